@@ -37,7 +37,7 @@ use yard_runtime::fd_limit;
 use yard_runtime::files::{DirectoryLock, FileError};
 use yard_runtime::identity::{Identity, Principal};
 use yard_runtime::sd_notify::ServiceManager;
-use yard_runtime::shutdown::{Signal, Signals, TokioTaskOutcome, TokioTasks};
+use yard_runtime::shutdown::{Signal, SignalReceiver, TokioTaskOutcome, TokioTasks};
 use yard_runtime::tls::TlsError;
 
 /// How long Tokio tasks may take to stop.
@@ -299,7 +299,7 @@ enum FailureCause {
 /// # Errors
 /// If it cannot start, or fails later.
 pub async fn run(options: Options) -> Result<(), ServiceError> {
-    let mut signals = Signals::install().map_err(ServiceError::Signals)?;
+    let mut signals = SignalReceiver::install().map_err(ServiceError::Signals)?;
     // The OOM killer should choose jobs before the agent. This fails without privileges.
     let _ = std::fs::write("/proc/self/oom_score_adj", "-900");
     // Each assignment needs several file descriptors.
@@ -322,7 +322,7 @@ pub async fn run(options: Options) -> Result<(), ServiceError> {
 /// Handles signals and systemd's watchdog until the agent is stopped or fails.
 async fn supervise(
     mut agent: RunningAgent,
-    signals: &mut Signals,
+    signals: &mut SignalReceiver,
     systemd: &ServiceManager,
 ) -> Result<(), ServiceError> {
     let mut watchdog_timer = systemd.watchdog_timer();

@@ -20,7 +20,7 @@ use crate::spec::search::{Method, Search};
 use crate::spec::text::Ident;
 use crate::spec::tree::Node;
 use crate::spec::volume::Volume;
-use crate::spec::{Draft, JobFields, JobSpec, Problems};
+use crate::spec::{Draft, Feature, JobFields, JobSpec, Problems};
 
 #[doc(hidden)]
 impl Cpus {
@@ -217,5 +217,13 @@ impl Volume {
 
     pub fn plain_options(&self) -> impl Iterator<Item = (&str, String)> {
         self.mount_program_options()
+    }
+}
+
+#[doc(hidden)]
+impl Feature {
+    #[must_use]
+    pub fn meanwhile(self) -> &'static str {
+        self.workaround()
     }
 }

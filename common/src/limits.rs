@@ -237,7 +237,7 @@ pub const SMALL_PAYLOAD_BYTES_MAX: usize = 256 * 1024;
 pub const PAGE_ROWS_MAX: usize = 1_000;
 /// Task runs (ranges of tasks with the same status) that are scanned to summarize a job; further
 /// runs are ignored.
-pub const SUMMARY_TASK_RUNS_MAX: usize = 1_000;
+pub const SUMMARY_TASK_RANGES_MAX: usize = 1_000;
 
 // --- Coordinators ---------------------------------------------------------------------------
 
@@ -334,7 +334,7 @@ pub const OUTPUT_ROWS_MAX: usize = 256;
 
 /// The scheduler starts to hold nodes for a multi-node task in back-off this long before its retry,
 /// so that tasks with lower precedence do not take them.
-pub const RETRY_CLAIM_LEAD_TIME_MS: u64 = 5 * 60 * 1_000;
+pub const RETRY_HOLD_LEAD_TIME_MS: u64 = 5 * 60 * 1_000;
 /// How long a gang in repair keeps its surviving nodes, and is scheduled ahead of the queues. For
 /// an elastic gang, the time starts when it may run with fewer nodes.
 pub const REPAIR_RESERVATION_MS: u64 = 5 * 60 * 1_000;

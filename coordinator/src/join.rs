@@ -150,7 +150,7 @@ pub async fn join(options: JoinOptions) -> Result<JoinOutcome, JoinError> {
         }
     };
     let outcome =
-        save_credentials(atomic_dir.staging_dir(), pending_join.key_request, verified_response)?;
+        save_credentials(atomic_dir.staging_dir(), pending_join.key_with_csr, verified_response)?;
     atomic_dir.commit()?;
     // Remove the key file only now, since a retry after an earlier crash needs it. The saved
     // identity contains the key.
@@ -200,7 +200,7 @@ fn read_join_ids(directory: &Path) -> Option<(TokenId, RequestId)> {
 /// The id and the private key of a join request, which stay the same across retries.
 struct PendingJoin {
     id: RequestId,
-    key_request: KeyWithCsr,
+    key_with_csr: KeyWithCsr,
     /// Whether the key was just created, so that no coordinator has seen it before this run.
     is_new: bool,
 }
@@ -213,7 +213,7 @@ fn load_or_create_request(directory: &Path, token_id: TokenId) -> Result<Pending
     if let Some((_, id)) = saved_ids
         && let Ok(key) = KeyWithCsr::load(&key_file)
     {
-        return Ok(PendingJoin { id, key_request: key, is_new: false });
+        return Ok(PendingJoin { id, key_with_csr: key, is_new: false });
     }
     let id = RequestId::from_u128(rand::random());
     let key = KeyWithCsr::new()?;
@@ -221,7 +221,7 @@ fn load_or_create_request(directory: &Path, token_id: TokenId) -> Result<Pending
     let text = format!("{token_id} {id}\n");
     // Written last, since this file marks the request as complete.
     files::write_durably(&directory.join(JOIN_IDS_FILE), text.as_bytes(), files::PRIVATE_MODE)?;
-    Ok(PendingJoin { id, key_request: key, is_new: true })
+    Ok(PendingJoin { id, key_with_csr: key, is_new: true })
 }
 
 /// A coordinator's response, and the TLS configuration that verified its connection.
@@ -308,7 +308,7 @@ async fn try_coordinator(
         request_id: convert::request_id_to_bytes(pending_join.id),
         token_id: convert::token_id_to_bytes(options.token.id),
         token_secret: Some(v1::Secret::from(options.token.secret.reveal().to_string())),
-        csr_der: pending_join.key_request.der().to_vec().into(),
+        csr_der: pending_join.key_with_csr.der().to_vec().into(),
         address: options.address.clone(),
         version: options.build.version.into(),
         feature_level_max: options.build.feature_level_max.0,

@@ -134,7 +134,7 @@ pub async fn read_offline_contents(
     let state_bytes = minicbor::to_vec(&state).expect("writing to memory does not fail");
     let source = RestoreSource::Directory(data_dir.to_path_buf());
     Ok(RestoreContents {
-        head: header,
+        header,
         authority,
         state,
         state_bytes,

@@ -454,7 +454,7 @@ impl Service {
             incarnation,
             timeouts,
             features: options.features,
-            inline_mount_servers: options.inline_mounts,
+            inline_mount_rules: options.inline_mounts,
             build,
             env,
             raft: raft_handle,

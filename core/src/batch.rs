@@ -79,7 +79,7 @@ pub struct WorkQueue {
     pub is_merged: bool,
     /// The allocation that wrote the item list; `None` until the items are listed.
     #[n(5)]
-    list_writer: Option<AllocationId>,
+    list_allocation_id: Option<AllocationId>,
     /// The first batch that was never granted.
     #[n(6)]
     next_batch: u32,
@@ -133,7 +133,7 @@ impl WorkQueue {
         self.workers.get(&task).map(|worker| WorkGrant {
             completed_unit_count: worker.last_report.completed_unit_count,
             units: worker.units.clone(),
-            list_allocation_id: self.list_writer.unwrap_or(worker.allocation),
+            list_allocation_id: self.list_allocation_id.unwrap_or(worker.allocation),
             is_final_grant: self.is_scoring_complete(),
         })
     }
@@ -157,7 +157,7 @@ impl WorkQueue {
         let newly_completed_count =
             report.completed_unit_count.saturating_sub(worker.last_report.completed_unit_count)
                 as usize;
-        let old_milestones = (self.list_writer, self.is_scoring_complete());
+        let old_milestones = (self.list_allocation_id, self.is_scoring_complete());
         if (1..=worker.units.len()).contains(&newly_completed_count) {
             let newly_failed_count =
                 report.failed_item_count.saturating_sub(worker.last_report.failed_item_count);
@@ -166,7 +166,7 @@ impl WorkQueue {
             for unit in worker.units.drain(..newly_completed_count) {
                 match unit {
                     WorkUnit::List => {
-                        self.list_writer = Some(allocation);
+                        self.list_allocation_id = Some(allocation);
                         self.item_count = report.listed_item_count;
                         self.rate_samples = [(now_ms, 0); 2];
                     }
@@ -184,7 +184,7 @@ impl WorkQueue {
             }
         }
         self.workers.insert(task, worker);
-        if old_milestones == (self.list_writer, self.is_scoring_complete()) {
+        if old_milestones == (self.list_allocation_id, self.is_scoring_complete()) {
             return vec![allocation];
         }
         // Listing or scoring has just finished, which changes the grant of every worker.
@@ -252,7 +252,7 @@ impl WorkQueue {
         let granted_item_count =
             self.next_batch.saturating_mul(self.batch_size).min(self.item_count);
         has_no_duplicates
-            && unfinished_units.contains(&WorkUnit::List) == self.list_writer.is_none()
+            && unfinished_units.contains(&WorkUnit::List) == self.list_allocation_id.is_none()
             && unfinished_units.contains(&WorkUnit::Merge)
                 == (self.is_scoring_complete() && !self.is_merged)
             && self.finished_item_count + unfinished_item_counts.sum::<u32>() == granted_item_count
@@ -260,7 +260,7 @@ impl WorkQueue {
 
     /// Whether the items are listed, and all of them have a result or have failed.
     fn is_scoring_complete(&self) -> bool {
-        self.list_writer.is_some() && self.finished_item_count == self.item_count
+        self.list_allocation_id.is_some() && self.finished_item_count == self.item_count
     }
 
     fn batch_len(&self, batch: u32) -> u32 {

@@ -128,7 +128,7 @@ pub struct NoticeResponse {
 
 /// The response to the events that the cloud listed at `polled_at_ms`. `drain_lead_ms` is how long
 /// before an event the node is drained. Times are on the boot clock.
-pub fn decide_reaction(
+pub fn decide_response(
     events: &[PlannedEvent],
     polled_at_ms: u64,
     drain_lead_ms: u64,

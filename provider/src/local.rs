@@ -105,7 +105,7 @@ struct AgentConfig {
 #[tonic::async_trait]
 impl Driver for LocalDriver {
     fn account_name(&self) -> String {
-        self.vms.account()
+        self.vms.store_name()
     }
 
     async fn describe_shape(&self, shape: &str) -> Result<MachineResources, ProviderError> {
@@ -149,7 +149,7 @@ impl Driver for LocalDriver {
         if matches!(state, VmState::Stopped { .. }) {
             // Jobs outlive their agent, but the cluster assumes that nothing runs on a stopped
             // machine. So kill the jobs.
-            clean_up(vm, self.context.kill_jobs).await?;
+            run_cleanup(vm, self.context.kill_jobs).await?;
         }
         Ok(state)
     }
@@ -169,15 +169,15 @@ impl Driver for LocalDriver {
         if !vm.begin_delete().await? {
             return Ok(());
         }
-        let vm = clean_up(vm, self.context.kill_jobs).await?;
-        clean_up(vm, self.context.remove_agent).await?.remove().await
+        let vm = run_cleanup(vm, self.context.kill_jobs).await?;
+        run_cleanup(vm, self.context.remove_agent).await?.remove().await
     }
 
     async fn reboot(&self, key: &VmKey) -> Result<(), ProviderError> {
         let vm = self.vms.lock(key).await?;
         vm.check_created()?;
         vm.kill().await?;
-        self.start(&clean_up(vm, self.context.kill_jobs).await?, key).await
+        self.start(&run_cleanup(vm, self.context.kill_jobs).await?, key).await
     }
 
     async fn boot_log(&self, key: &VmKey) -> Result<String, ProviderError> {
@@ -236,7 +236,7 @@ impl LocalDriver {
 }
 
 /// Runs one of the cleanup functions of [`DriverContext`] for a machine whose agent has exited.
-async fn clean_up(
+async fn run_cleanup(
     vm: LockedVm,
     cleanup: fn(&Path) -> Result<(), String>,
 ) -> Result<LockedVm, ProviderError> {

@@ -22,19 +22,19 @@ pub enum Signal {
 
 /// Receives the signals that stop or reload this process.
 #[derive(Debug)]
-pub struct Signals {
+pub struct SignalReceiver {
     terminate: SignalStream,
     interrupt: SignalStream,
     hang_up: SignalStream,
 }
 
-impl Signals {
+impl SignalReceiver {
     /// Installs the signal handlers. From now on, these signals no longer terminate the process.
     ///
     /// # Errors
     /// If a handler cannot be installed.
-    pub fn install() -> io::Result<Signals> {
-        Ok(Signals {
+    pub fn install() -> io::Result<SignalReceiver> {
+        Ok(SignalReceiver {
             terminate: signal(SignalKind::terminate())?,
             interrupt: signal(SignalKind::interrupt())?,
             hang_up: signal(SignalKind::hangup())?,
@@ -199,7 +199,7 @@ mod tests {
 
     #[tokio::test]
     async fn sighup_reloads_and_sigterm_stops() {
-        let mut signals = Signals::install().unwrap();
+        let mut signals = SignalReceiver::install().unwrap();
         let own_pid = rustix::process::getpid();
         rustix::process::kill_process(own_pid, rustix::process::Signal::HUP).unwrap();
         assert_eq!(signals.next().await, Signal::Reload);

@@ -127,7 +127,7 @@ struct Simulation {
     rng: Rng,
     authority: Authority,
     /// One key for all certificates, since the key does not affect renewal.
-    key_request: KeyWithCsr,
+    key_with_csr: KeyWithCsr,
     coordinators: Vec<Participant>,
     /// The agents and the users.
     clients: Vec<Participant>,
@@ -190,14 +190,7 @@ impl Simulation {
                 new_participant(principal, steps_between_actions)
             })
             .collect();
-        Simulation {
-            rng,
-            authority,
-            key_request: key_with_csr,
-            coordinators,
-            clients,
-            token_recovery_count: 0,
-        }
+        Simulation { rng, authority, key_with_csr, coordinators, clients, token_recovery_count: 0 }
     }
 
     fn step(&mut self, step_number: u64) {
@@ -237,7 +230,7 @@ impl Simulation {
     /// Lets a coordinator renew its certificate if that is due, and checks that the root user on
     /// its machine can log in.
     fn step_coordinator(&mut self, index: usize, now_ms: u64) {
-        let Simulation { rng, authority, key_request: key_with_csr, coordinators, .. } = self;
+        let Simulation { rng, authority, key_with_csr, coordinators, .. } = self;
         let coordinator = &mut coordinators[index];
         if !coordinator.machine.is_on(now_ms) {
             return;
@@ -264,7 +257,7 @@ impl Simulation {
     /// Simulates one action of a client: an agent checks its certificate, or a user runs a command.
     /// A client that cannot connect must have been absent for longer than `SAFE_ABSENCE_MS_MAX`.
     fn step_client(&mut self, index: usize, now_ms: u64) {
-        let Simulation { authority, key_request: key_with_csr, coordinators, clients, .. } = self;
+        let Simulation { authority, key_with_csr, coordinators, clients, .. } = self;
         let client = &mut clients[index];
         let clock_ms = client.machine.clock_ms(now_ms);
         let mut has_connected = false;

@@ -10,7 +10,7 @@ pub type Micros = u64;
 /// One millisecond of true time.
 pub const US_PER_MS: Micros = 1_000;
 /// One second of true time.
-pub const SECOND: Micros = 1_000_000;
+pub const US_PER_SECOND: Micros = 1_000_000;
 
 /// The correct wall-clock time at the start of a run: 2027-01-15 08:00 UTC.
 pub(crate) const RUN_START_WALL_MS: u64 = 1_800_000_000_000;

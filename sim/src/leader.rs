@@ -1,7 +1,7 @@
 //! The leader's work other than Raft: it batches requests and reports into log entries, runs the
 //! scheduler, fires the state's timers, and pushes desired sets to agents.
 
-use crate::clock::{Micros, SECOND, US_PER_MS};
+use crate::clock::{Micros, US_PER_MS, US_PER_SECOND};
 use crate::message::{Event, Hello, LeaderWork, Message, Party};
 use crate::world::World;
 use std::collections::{BTreeMap, VecDeque};
@@ -28,7 +28,7 @@ const PLAN_DELAY_US: Micros = 100 * US_PER_MS;
 const FAILURE_DETECTION_INTERVAL_US: Micros = 500 * US_PER_MS;
 /// Desired sets are not pushed to a session whose last hello is at least this old. In the
 /// simulator, the hello that opens an agent's control stream is repeated as its heartbeat.
-const PUSH_HELLO_AGE_US_MAX: Micros = 3 * SECOND;
+const PUSH_HELLO_AGE_US_MAX: Micros = 3 * US_PER_SECOND;
 
 /// The state that a coordinator has only while it is the leader.
 #[derive(Debug)]

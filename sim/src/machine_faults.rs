@@ -1,7 +1,7 @@
 //! Tracks the faults that affect each machine, and their durations. An attempt that did nothing
 //! wrong may be lost only because of one of these faults.
 
-use crate::clock::{Micros, SECOND};
+use crate::clock::{Micros, US_PER_SECOND};
 use crate::ground_truth::GroundTruth;
 use crate::machine::PowerState;
 use crate::message::Party;
@@ -43,15 +43,15 @@ pub struct MachineFault {
 
 /// Faults with a shorter gap between them form one series, because the gap may be too short for a
 /// lease renewal.
-const SERIES_GAP_US: Micros = 3 * SECOND;
+const SERIES_GAP_US: Micros = 3 * US_PER_SECOND;
 
 /// How long a coordinator may still refuse renewals after it is reachable again. It may have
 /// promised not to renew the lease, and that promise holds until the leader has committed the
 /// node's next lease.
-const RENEWAL_REFUSAL_US_MAX: Micros = 5 * SECOND;
+const RENEWAL_REFUSAL_US_MAX: Micros = 5 * US_PER_SECOND;
 
 /// The time within which an agent must find a working route to a coordinator, if there is one.
-const REROUTE_TIMEOUT_US: Micros = 10 * SECOND;
+const REROUTE_TIMEOUT_US: Micros = 10 * US_PER_SECOND;
 
 impl GroundTruth {
     /// Records whether a machine has a fault of this kind now, which may start or end its period.

@@ -3,7 +3,7 @@
 //! commands that initialize the cluster.
 
 use crate::ground_truth::Execution;
-use crate::invariants::{ApplyStep, InvariantSet, InvariantViolation, Observation};
+use crate::invariants::{ApplyStep, InvariantSet, Observation, ViolationFields};
 use crate::log::Entry;
 use crate::member::Member;
 use crate::world::World;
@@ -31,7 +31,7 @@ impl World {
     /// Calls `observe` with the invariants, and records the violation that it returns, if any.
     fn check_invariants(
         &mut self,
-        observe: impl FnOnce(&World, &mut InvariantSet) -> Option<InvariantViolation>,
+        observe: impl FnOnce(&World, &mut InvariantSet) -> Option<ViolationFields>,
     ) {
         let mut invariants = std::mem::take(&mut self.invariants);
         let violation = observe(self, &mut invariants);

@@ -1,14 +1,14 @@
 //! The routes from agents to coordinators: direct, or relayed by another coordinator while the
 //! direct link is partitioned. The simulator calls a coordinator a *member*, as Raft does.
 
-use crate::clock::{Micros, SECOND, US_PER_MS};
+use crate::clock::{Micros, US_PER_MS, US_PER_SECOND};
 use crate::message::Party;
 use crate::world::World;
 
 /// How long an agent waits for a coordinator's response before it tries another route.
 const RESPONSE_TIMEOUT_US: Micros = 1_000 * US_PER_MS;
 /// How long an agent uses a relay before it checks whether the direct route works again.
-const DIRECT_RETRY_DELAY_US: Micros = 10 * SECOND;
+const DIRECT_RETRY_DELAY_US: Micros = 10 * US_PER_SECOND;
 
 /// An agent's route to one coordinator.
 #[derive(Clone, Copy, Debug)]

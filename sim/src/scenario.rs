@@ -11,7 +11,7 @@ pub struct Scenario {
     /// The number of voting coordinators at the start.
     pub initial_voter_count: usize,
     /// The number of coordinators that can be added later, to grow the cluster or replace others.
-    pub extra_member_count: usize,
+    pub extra_coordinator_count: usize,
     /// Whether the cluster starts with one coordinator and adds more.
     pub should_grow: bool,
     /// When a growing cluster starts to add coordinators.
@@ -93,7 +93,7 @@ impl Scenario {
             seed,
             stresses_leases,
             initial_voter_count: if should_grow { 1 } else { voter_count },
-            extra_member_count: 2,
+            extra_coordinator_count: 2,
             should_grow,
             grow_at_ms,
             machine_count: rng.between(8, 11) as usize,

@@ -32,7 +32,7 @@ pub struct Shim {
     /// Selects which of the lease's deadlines applies.
     pub isolation: Isolation,
     /// How much longer the job's lease is than the node's. It extends that deadline.
-    lease_extra_ms: u64,
+    lease_excess_ms: u64,
     /// Whether the shim's process has exited. Its record remains.
     pub is_dead: bool,
     /// Whether the prepare steps have succeeded.
@@ -76,7 +76,7 @@ impl Shim {
             created_at_ms,
             chain: assignment.chain.clone(),
             isolation: assignment.isolation,
-            lease_extra_ms: assignment.lease_excess_ms.unwrap_or(0),
+            lease_excess_ms: assignment.lease_excess_ms.unwrap_or(0),
             is_dead: false,
             is_prepared: false,
             prepare_failure: None,
@@ -99,7 +99,7 @@ impl Shim {
     /// The time by which the shim must have killed its ranks under this lease.
     #[must_use]
     pub fn kill_deadline_ms(&self, lease_deadlines: &LeaseDeadlines) -> u64 {
-        lease_deadlines.kill_at_ms(self.isolation, self.lease_extra_ms)
+        lease_deadlines.kill_at_ms(self.isolation, self.lease_excess_ms)
     }
 
     /// Whether the shim is alive, and its assignment has been neither killed nor reaped. Only then

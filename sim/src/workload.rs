@@ -1,6 +1,6 @@
 //! The workload: the random jobs, job changes and operator commands that clients send.
 
-use crate::clock::{SECOND, US_PER_MS};
+use crate::clock::{US_PER_MS, US_PER_SECOND};
 use crate::ground_truth::JobBehavior;
 use crate::input_cache::input_locality_keys;
 use crate::rng::Rng;
@@ -93,7 +93,7 @@ impl Workload {
             self.make_gang(&mut compiled);
             add_spares_or_elasticity(&mut compiled, request_number);
         }
-        self.add_gpu_request(&mut compiled);
+        self.maybe_add_gpu_request(&mut compiled);
         if self.rng.chance_permille(250) {
             compiled.shape.groups[0].disk = Bytes(self.rng.log_uniform(1, 60) << 30);
         }
@@ -144,7 +144,7 @@ impl Workload {
         request_number: u64,
     ) -> (JobSubmission, JobBehavior) {
         let mut compiled = self.draw_single_task_job();
-        self.add_gpu_request(&mut compiled);
+        self.maybe_add_gpu_request(&mut compiled);
         compiled.priority = LOWEST_PRIORITY;
         let never_fails = (0, 0, 0);
         let behavior = JobBehavior {
@@ -209,7 +209,7 @@ impl Workload {
             compiled.shape.groups.len() == 1 && self.rng.chance_permille(150);
     }
 
-    fn add_gpu_request(&mut self, compiled: &mut CompiledJob) {
+    fn maybe_add_gpu_request(&mut self, compiled: &mut CompiledJob) {
         let count = match self.rng.below(100) {
             0..35 => GpuQuantity::None,
             35..75 => GpuQuantity::Whole(self.rng.between(1, 3) as u16),
@@ -348,7 +348,7 @@ impl Workload {
 
     /// How long a client waits for a reply.
     pub fn draw_timeout_us(&mut self) -> u64 {
-        self.rng.between(SECOND / 2, 2 * SECOND)
+        self.rng.between(US_PER_SECOND / 2, 2 * US_PER_SECOND)
     }
 
     /// A random number below `end`, for a client's choices outside this generator.

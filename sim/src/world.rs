@@ -4,7 +4,7 @@
 //! "True time" is the simulator's own clock. Simulated components see only their drifting clocks.
 
 use crate::client::Client;
-use crate::clock::{Clock, Micros, SECOND, US_PER_MS};
+use crate::clock::{Clock, Micros, US_PER_MS, US_PER_SECOND};
 use crate::coverage::Coverage;
 use crate::event_queue::EventQueue;
 use crate::ground_truth::GroundTruth;
@@ -24,11 +24,11 @@ use yard_core::lease::Renewal;
 
 /// The true time that each phase after the last fault may take, in addition to the run time of the
 /// unfinished tasks.
-const FINISH_TIMEOUT_US: Micros = 2_400 * SECOND;
+const FINISH_TIMEOUT_US: Micros = 2_400 * US_PER_SECOND;
 
 /// The true time after which faults stop, even if the run has applied fewer commands than its
 /// scenario's target.
-const FAULTING_PHASE_MAX_US: Micros = 150 * SECOND;
+const FAULTING_PHASE_MAX_US: Micros = 150 * US_PER_SECOND;
 
 /// The phase of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -196,12 +196,12 @@ impl World {
         }
         for client_index in 0..self.clients.len() {
             self.schedule_after(
-                2 * SECOND,
+                2 * US_PER_SECOND,
                 Event::ClientTimer { client_index, timer_generation: 0 },
             );
         }
-        self.schedule_after(3 * SECOND, Event::Fault(FaultEvent::InjectNext));
-        self.schedule_after(SECOND, Event::SuperviseRun);
+        self.schedule_after(3 * US_PER_SECOND, Event::Fault(FaultEvent::InjectNext));
+        self.schedule_after(US_PER_SECOND, Event::SuperviseRun);
         while self.phase != Phase::Finished && self.violation.is_none() {
             let Some((at_us, event)) = self.event_queue.pop() else { break };
             self.now_us = at_us;
@@ -470,7 +470,7 @@ impl World {
         self.update_machine_faults();
         // While nothing is applied, an occasional audit is enough.
         let has_new_entries = self.last_audit_index != self.highest_applied_index;
-        if has_new_entries || self.now_us >= self.last_audit_at_us + 20 * SECOND {
+        if has_new_entries || self.now_us >= self.last_audit_at_us + 20 * US_PER_SECOND {
             self.last_audit_index = self.highest_applied_index;
             self.last_audit_at_us = self.now_us;
             self.audit_latest_state();
@@ -503,7 +503,8 @@ impl World {
                 if let Some(unfinished_work) = self.describe_unsettled_state() {
                     self.settled_at_us = None;
                     self.check_finish_timeout(unfinished_work);
-                } else if *self.settled_at_us.get_or_insert(self.now_us) + 3 * SECOND <= self.now_us
+                } else if *self.settled_at_us.get_or_insert(self.now_us) + 3 * US_PER_SECOND
+                    <= self.now_us
                 {
                     self.observe_end_of_run();
                     self.phase = Phase::Finished;
@@ -511,7 +512,8 @@ impl World {
             }
             Phase::Finished => {}
         }
-        let wait_us = if self.phase == Phase::InjectingFaults { SECOND } else { 500 * US_PER_MS };
+        let wait_us =
+            if self.phase == Phase::InjectingFaults { US_PER_SECOND } else { 500 * US_PER_MS };
         self.schedule_after(wait_us, Event::SuperviseRun);
     }
 
@@ -580,8 +582,8 @@ fn draw_clock(rng: &mut Rng, has_max_drift: bool) -> Clock {
 /// The initial voters, followed by the coordinators that can be added later.
 fn create_members(scenario: &Scenario, rng: &mut Rng) -> Vec<Member> {
     let voters: Vec<MemberId> = (1..=scenario.initial_voter_count as u64).map(MemberId).collect();
-    let members =
-        (1..=(scenario.initial_voter_count + scenario.extra_member_count) as u64).map(|id| {
+    let members = (1..=(scenario.initial_voter_count + scenario.extra_coordinator_count) as u64)
+        .map(|id| {
             let has_max_drift = id.is_multiple_of(2);
             let mut member = Member::new(MemberId(id), &voters, draw_clock(rng, has_max_drift));
             member.is_in_cluster = id <= scenario.initial_voter_count as u64;

@@ -106,7 +106,7 @@ pub fn resolve_account(
     policy: &AccountPolicy,
 ) -> Result<Account, PrepareError> {
     let AccountPolicy { node, allows_agent_account, root_logins, dropped_groups } = policy;
-    resolve(
+    resolve_with_policy_ref(
         login,
         &AccountPolicyRef {
             node,
@@ -119,7 +119,7 @@ pub fn resolve_account(
 
 /// Resolves the account of a job's owner on this node, and checks it against the policy. `login` is
 /// `None` if the owner has no Unix login.
-pub fn resolve(
+pub fn resolve_with_policy_ref(
     login: Option<&str>,
     policy: &AccountPolicyRef<'_>,
 ) -> Result<Account, PrepareError> {
@@ -195,7 +195,7 @@ pub fn identity_of(
         root_logins: &[login.to_string()],
         dropped_groups,
     };
-    Ok(resolve(Some(login), &policy)?.identity)
+    Ok(resolve_with_policy_ref(Some(login), &policy)?.identity)
 }
 
 /// Encodes an account as a command-line argument, `LOGIN[:DROPPED_GROUP]...`, for a child process
@@ -255,7 +255,8 @@ mod tests {
 
     #[test]
     fn the_error_for_an_unknown_login_names_the_node() {
-        let error = resolve(Some("no-such-login"), &strict_policy(&[])).unwrap_err();
+        let error =
+            resolve_with_policy_ref(Some("no-such-login"), &strict_policy(&[])).unwrap_err();
         assert_eq!(error.step(), yard_common::cause::PrepareStep::Account);
         let text = error.to_string();
         assert!(text.starts_with("there is no account no-such-login on node n1;"), "{text}");
@@ -281,19 +282,23 @@ mod tests {
         let own_uid = geteuid();
         let login = User::from_uid(own_uid).unwrap().unwrap().name;
         let root_logins = [login.clone()];
-        assert_eq!(resolve(Some(&login), &strict_policy(&root_logins)).unwrap().identity, None);
+        assert_eq!(
+            resolve_with_policy_ref(Some(&login), &strict_policy(&root_logins)).unwrap().identity,
+            None
+        );
         if own_uid.is_root() {
-            let nobody = resolve(Some("nobody"), &agent_account_policy()).unwrap();
+            let nobody = resolve_with_policy_ref(Some("nobody"), &agent_account_policy()).unwrap();
             assert_eq!(nobody.identity.unwrap().uid, nobody.uid);
-            let error = resolve(None, &strict_policy(&[])).unwrap_err();
+            let error = resolve_with_policy_ref(None, &strict_policy(&[])).unwrap_err();
             // A retry would fail in the same way on any node.
             assert_eq!(error.step().fault(), yard_common::cause::Fault::User);
             assert!(error.to_string().contains("yard user set NAME --unix LOGIN"), "{error}");
-            assert_eq!(resolve(None, &agent_account_policy()).unwrap().name, login);
+            assert_eq!(resolve_with_policy_ref(None, &agent_account_policy()).unwrap().name, login);
         } else {
-            let error = resolve(Some("root"), &strict_policy(&root_logins)).unwrap_err();
+            let error =
+                resolve_with_policy_ref(Some("root"), &strict_policy(&root_logins)).unwrap_err();
             assert!(matches!(error, PrepareError::CannotSwitchAccount { .. }), "{error}");
-            assert_eq!(resolve(None, &strict_policy(&[])).unwrap().name, login);
+            assert_eq!(resolve_with_policy_ref(None, &strict_policy(&[])).unwrap().name, login);
         }
     }
 
@@ -322,11 +327,15 @@ mod tests {
     #[test]
     fn an_account_with_uid_0_needs_the_policys_permission_as_root() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");
-        let error = resolve(Some("root"), &strict_policy(&["toor".into()])).unwrap_err();
+        let error =
+            resolve_with_policy_ref(Some("root"), &strict_policy(&["toor".into()])).unwrap_err();
         assert!(matches!(error, PrepareError::RootAccount { .. }), "{error}");
         assert_eq!(error.step(), yard_common::cause::PrepareStep::Account);
         let root_logins = ["root".to_string()];
-        assert_eq!(resolve(Some("root"), &strict_policy(&root_logins)).unwrap().uid, 0);
-        assert_eq!(resolve(Some("root"), &agent_account_policy()).unwrap().uid, 0);
+        assert_eq!(
+            resolve_with_policy_ref(Some("root"), &strict_policy(&root_logins)).unwrap().uid,
+            0
+        );
+        assert_eq!(resolve_with_policy_ref(Some("root"), &agent_account_policy()).unwrap().uid, 0);
     }
 }

@@ -21,7 +21,7 @@ mod stream_layout;
 mod timestamps;
 mod write_order;
 
-pub use export_offset::ExportOffset;
+pub use export_offset::OffsetMapping;
 pub use hole_support::supports_holes;
 pub use retention::{RemovalTotals, Retention};
 pub use segments::SegmentWriter;

@@ -31,7 +31,7 @@ use yard_core::agent::{PersistentState, StateChange};
 use yard_runtime::reserved_space::{exchange_or_rename, is_disk_full, overwrite_in_place};
 
 /// The `tracing` target of this module's messages. Log filters select it by this name.
-const LOG_TARGET: &str = "yard_agent::store";
+const TRACING_TARGET: &str = "yard_agent::store";
 
 const MAGIC: [u8; 8] = *b"yardkept";
 const VERSION: u32 = 1;
@@ -231,7 +231,7 @@ impl Store {
         let reserve_result = ensure_spare_file(path, end_offset);
         if let Err(error) = &reserve_result {
             tracing::warn!(
-                target: LOG_TARGET,
+                target: TRACING_TARGET,
                 %error,
                 "cannot reserve disk space for the agent's state"
             );

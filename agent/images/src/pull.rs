@@ -385,7 +385,7 @@ impl<'a> ImagePull<'a> {
 
     async fn resolve_file(&mut self, file: &FileImage) -> Result<Digest, ImageFailure> {
         self.file_fingerprint =
-            self.request_text(&ReaderRequest::ReadFileStamp(file.path.clone())).await?;
+            self.request_text(&ReaderRequest::ReadFileFingerprint(file.path.clone())).await?;
         if let Some(record) =
             self.read_record().filter(|record| record.file_fingerprint == self.file_fingerprint)
         {
@@ -723,7 +723,7 @@ impl<'a> ImagePull<'a> {
             }
         }
         // Check that the file is unchanged, or its contents would be cached under the wrong digest.
-        if self.request_text(&ReaderRequest::ReadFileStamp(file.path.clone())).await?
+        if self.request_text(&ReaderRequest::ReadFileFingerprint(file.path.clone())).await?
             == self.file_fingerprint
         {
             Ok(())

@@ -35,7 +35,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use yard_agent_sys::boot_clock_ms;
 use yard_core::agent::LeaseDeadlines;
-use yard_core::notice::{NoticeReport, PlannedEvent, decide_reaction};
+use yard_core::notice::{NoticeReport, PlannedEvent, decide_response};
 use yard_runtime::shutdown::CancellationToken;
 
 /// The polling interval. The shortest notice period is 30 seconds.
@@ -147,7 +147,7 @@ pub(crate) async fn report_shutdown_notice(cluster: &Cluster, settings: &CloudSe
     };
     let now_ms = boot_clock_ms();
     let polled_at_ms = now_ms;
-    let notice = decide_reaction(&events, polled_at_ms, settings.drain_lead_ms, now_ms).notice;
+    let notice = decide_response(&events, polled_at_ms, settings.drain_lead_ms, now_ms).notice;
     if let Some(notice) = notice.filter(NoticeReport::stops_jobs_now)
         && let Err(error) = maintenance::request_maintenance(
             cluster,

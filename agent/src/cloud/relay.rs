@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use yard_agent_sys::boot_clock_ms;
 use yard_core::agent::LeaseDeadlines;
 use yard_core::lease::times::maintenance_until_ms;
-use yard_core::notice::{NoticeReport, NoticeResponse, decide_reaction, needs_report};
+use yard_core::notice::{NoticeReport, NoticeResponse, decide_response, needs_report};
 
 /// How often events are re-evaluated even without a new poll result, because the required action
 /// depends on the time until they start.
@@ -72,7 +72,7 @@ impl<'a> NoticeRelay<'a> {
             };
             let now_ms = boot_clock_ms();
             let NoticeResponse { notice, freeze_duration_ms, ids_to_approve } =
-                decide_reaction(&events, polled_at_ms, self.settings.drain_lead_ms, now_ms);
+                decide_response(&events, polled_at_ms, self.settings.drain_lead_ms, now_ms);
             if let Some(freeze_duration_ms) = freeze_duration_ms {
                 self.extend_lease_if_due(freeze_duration_ms).await;
             }

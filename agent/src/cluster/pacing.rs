@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_pause_ends_early_if_it_is_resumed_or_a_majority_needs_the_coordinator() {
+    async fn a_pause_ends_early_on_request_or_if_a_majority_needs_the_coordinator() {
         for (address, seconds_when_unreachable, seconds_when_ended) in
             [("a", 20, 3), ("b", 3, 20), ("removed", 20, 20)]
         {

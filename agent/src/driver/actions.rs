@@ -111,7 +111,7 @@ impl EventLoop {
             // No task has started, and none will.
             self.on_shim_event(id, ShimEvent::Truncated(0));
         } else {
-            self.log_step_if_prepare_timed_out(id);
+            self.log_shim_step_if_prepare_timed_out(id);
             self.with_live_shim(id, ShimHandle::send_signal_stop);
         }
     }
@@ -119,7 +119,7 @@ impl EventLoop {
     fn kill_assignment(&mut self, id: AssignmentId) {
         let was_waiting_for_shim = self.cancel_wait_for_shim(id);
         if !was_waiting_for_shim {
-            self.log_step_if_prepare_timed_out(id);
+            self.log_shim_step_if_prepare_timed_out(id);
         }
         match self.shims.get_mut(&id) {
             Some(shim) if !shim.is_dead => shim.send_kill(),
@@ -244,9 +244,15 @@ impl EventLoop {
                 self.request_check_after_failure(id, &exits);
                 self.on_shim_event(id, ShimEvent::Exited { first_position, exits });
             }
-            FromShim::Checkpoint(report) => self.inputs.push_back(Input::Checkpoint(id, report)),
-            FromShim::CheckpointProgress => self.inputs.push_back(Input::CheckpointProgress(id)),
-            FromShim::Progress(progress) => self.inputs.push_back(Input::Progress(id, progress)),
+            FromShim::Checkpoint(report) => {
+                self.automaton_inputs.push_back(Input::Checkpoint(id, report))
+            }
+            FromShim::CheckpointProgress => {
+                self.automaton_inputs.push_back(Input::CheckpointProgress(id))
+            }
+            FromShim::Progress(progress) => {
+                self.automaton_inputs.push_back(Input::Progress(id, progress))
+            }
             FromShim::ChainTruncated(len) => self.on_shim_event(id, ShimEvent::Truncated(len)),
             FromShim::Reaped => self.on_shim_event(id, ShimEvent::Reaped),
             FromShim::Stuck(description) => {
@@ -285,8 +291,8 @@ impl EventLoop {
         if state.started_count > 0 {
             self.on_shim_event(id, ShimEvent::Started(state.started_count));
         }
-        self.inputs.extend(state.checkpoint.map(|report| Input::Checkpoint(id, report)));
-        self.inputs.extend(state.progress.map(|progress| Input::Progress(id, progress)));
+        self.automaton_inputs.extend(state.checkpoint.map(|report| Input::Checkpoint(id, report)));
+        self.automaton_inputs.extend(state.progress.map(|progress| Input::Progress(id, progress)));
         let exits: Vec<ObservedExit> = state.exits.into_iter().map(ObservedExit::from).collect();
         if !exits.is_empty() {
             self.on_shim_event(id, ShimEvent::Exited { first_position: 0, exits });
@@ -306,7 +312,7 @@ impl EventLoop {
         let now_ms = sys::boot_clock_ms();
         if self.timers_due_at_ms.first().is_some_and(|at_ms| *at_ms <= now_ms) {
             self.timers_due_at_ms.retain(|at_ms| *at_ms > now_ms);
-            self.inputs.push_back(Input::Tick);
+            self.automaton_inputs.push_back(Input::Tick);
         }
         self.standby_shims.reap_and_refill();
         let is_running = |child: &mut Child| matches!(child.try_wait(), Ok(None));
@@ -413,7 +419,7 @@ impl EventLoop {
                 id: desired_assignment.id,
                 chain: desired_assignment.chain.clone(),
                 isolation: desired_assignment.isolation,
-                lease_extra_ms: desired_assignment.lease_excess_ms.unwrap_or(0),
+                lease_excess_ms: desired_assignment.lease_excess_ms.unwrap_or(0),
                 assignment: details_of_assignment,
                 settings: self.settings.clone(),
             };

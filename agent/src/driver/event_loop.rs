@@ -80,7 +80,7 @@ pub(super) struct EventLoop {
     pub(super) cpu_allocator: CpuAllocator,
     pub(super) quota_monitor: QuotaMonitor,
     /// Pending inputs of the automaton.
-    pub(super) inputs: VecDeque<Input>,
+    pub(super) automaton_inputs: VecDeque<Input>,
     /// The queue of reports for the control stream, while that is open.
     pub(super) report_tx: Option<mpsc::Sender<Report>>,
     /// When the automaton's timers are due, by the boot clock.
@@ -177,7 +177,7 @@ impl EventLoop {
             cleaner,
             cpu_allocator: CpuAllocator::for_this_node(),
             quota_monitor,
-            inputs: VecDeque::new(),
+            automaton_inputs: VecDeque::new(),
             report_tx: None,
             timers_due_at_ms: BTreeSet::new(),
             request_rx,
@@ -232,9 +232,9 @@ impl EventLoop {
 
     /// Steps the automaton until no input is pending.
     fn process_inputs(&mut self) -> Result<(), DriverError> {
-        while !self.inputs.is_empty() {
+        while !self.automaton_inputs.is_empty() {
             let now_ms = sys::boot_clock_ms();
-            let inputs = std::mem::take(&mut self.inputs);
+            let inputs = std::mem::take(&mut self.automaton_inputs);
             let action_lists =
                 inputs.into_iter().map(|input| self.automaton.step(input, now_ms)).collect();
             self.persist_and_execute(action_lists)?;
@@ -363,7 +363,7 @@ impl EventLoop {
         }
         self.process_inputs()?;
         self.report_tx = Some(report_tx);
-        self.inputs.push_back(Input::Connected(last_received));
+        self.automaton_inputs.push_back(Input::Connected(last_received));
         Ok(())
     }
 
@@ -373,7 +373,7 @@ impl EventLoop {
             match self.request_rx.try_recv() {
                 Ok(Request::ApplyDesiredSet(desired, details, reply)) => {
                     let new_ids = self.write_shim_inputs(&desired, details);
-                    self.inputs.push_back(Input::Desired(desired));
+                    self.automaton_inputs.push_back(Input::Desired(desired));
                     // Apply and persist the set before replying.
                     self.process_inputs()?;
                     self.shorten_save_timeouts();
@@ -386,7 +386,7 @@ impl EventLoop {
                 }
                 Ok(Request::Disconnected) => self.report_tx = None,
                 Ok(Request::Acknowledged(last_acknowledged)) => {
-                    self.inputs.push_back(Input::Acknowledged(last_acknowledged));
+                    self.automaton_inputs.push_back(Input::Acknowledged(last_acknowledged));
                 }
                 Ok(Request::GetStatuses(reply)) => {
                     self.process_inputs()?;
@@ -399,7 +399,7 @@ impl EventLoop {
                     self.on_gpu_fault(&gpu_uuids, xid, is_fatal);
                 }
                 Ok(Request::Stall(id, position, report)) => {
-                    self.inputs.push_back(Input::Stall { id, position, report });
+                    self.automaton_inputs.push_back(Input::Stall { id, position, report });
                 }
                 Ok(Request::PreflightResult(id, result)) => self.on_preflight_result(id, result),
                 Ok(Request::SlowStage(id, stage, started_wall_ms)) => {
@@ -407,7 +407,7 @@ impl EventLoop {
                 }
                 Ok(Request::FetchResult(id, result)) => self.on_fetch_result(id, result),
                 Ok(Request::SaveResult(id, losses)) => self.on_save_result(id, &losses),
-                Ok(Request::StagesReleased(id)) => self.on_stages_released(id),
+                Ok(Request::StagedDataReleased(id)) => self.on_data_released(id),
                 Ok(Request::RetryCleanup) => self.cleaner.retry_all(),
                 Ok(Request::Shutdown) | Err(mpsc::error::TryRecvError::Disconnected) => {
                     self.process_inputs()?;
@@ -451,7 +451,7 @@ impl EventLoop {
         if must_notify {
             self.shims.values_mut().for_each(ShimHandle::send_lease_changed);
         }
-        self.inputs.push_back(Input::Lease(lease));
+        self.automaton_inputs.push_back(Input::Lease(lease));
         Ok(())
     }
 

@@ -177,7 +177,7 @@ pub(super) enum Request {
     /// The stages have finished saving; the messages describe the data that could not be saved.
     SaveResult(AssignmentId, Vec<String>),
     /// The assignment's staged data has been released.
-    StagesReleased(AssignmentId),
+    StagedDataReleased(AssignmentId),
     /// Retries the removal of leftover job files.
     RetryCleanup,
     Shutdown,
@@ -395,8 +395,8 @@ impl DriverHandle {
     ///
     /// # Errors
     /// If the driver has stopped.
-    pub async fn report_data_released(&self, id: AssignmentId) -> Result<(), DriverError> {
-        self.send(Request::StagesReleased(id)).await
+    pub async fn report_stages_released(&self, id: AssignmentId) -> Result<(), DriverError> {
+        self.send(Request::StagedDataReleased(id)).await
     }
 
     /// Reports the result of a preflight check, the health check before an assignment starts. The

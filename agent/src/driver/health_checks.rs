@@ -187,7 +187,7 @@ impl EventLoop {
 
     /// After a prepare timeout, appends the shim's unfinished step to the job's log `prepare.err`,
     /// once. Does nothing after any other stop.
-    pub(super) fn log_step_if_prepare_timed_out(&mut self, id: AssignmentId) {
+    pub(super) fn log_shim_step_if_prepare_timed_out(&mut self, id: AssignmentId) {
         let step = self.shims.get(&id).and_then(|shim| shim.preparing_step.clone());
         let Some(reason) = self.prepare_timeout_message(id, step) else { return };
         self.set_preparing_step(id, None);
@@ -235,7 +235,7 @@ impl EventLoop {
                     is_fatal,
                     "a GPU assigned to the job failed"
                 );
-                self.inputs.push_back(Input::GpuFault { id, xid, is_fatal });
+                self.automaton_inputs.push_back(Input::GpuFault { id, xid, is_fatal });
             }
         }
     }

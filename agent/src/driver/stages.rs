@@ -47,7 +47,7 @@ pub enum StageRequest {
         timeout_ms: u64,
     },
     /// Release the fetched data, even if it is incomplete. The reply is
-    /// `DriverHandle::report_data_released`.
+    /// `DriverHandle::report_stages_released`.
     Release(AssignmentId),
 }
 
@@ -166,7 +166,7 @@ impl EventLoop {
             }
             _ => {}
         }
-        self.inputs.push_back(Input::Shim(id, event));
+        self.automaton_inputs.push_back(Input::Shim(id, event));
     }
 
     /// Requests the save of an assignment's data, if needed. Returns whether a save is now pending.
@@ -229,7 +229,7 @@ impl EventLoop {
         // leftover files are being cleaned up.
         let Some(record) = self.persistent_state().records.get(&id) else { return false };
         record.started_count > 0
-            || self.inputs.iter().any(|input| match input {
+            || self.automaton_inputs.iter().any(|input| match input {
                 Input::Shim(event_id, event) => *event_id == id && implies_start(event),
                 _ => false,
             })
@@ -246,7 +246,7 @@ impl EventLoop {
             let _ = file.and_then(|mut file| writeln!(file, "{}", loss_messages.join("\n")));
         }
         if self.staging.saving.remove(&id).is_some() {
-            self.inputs.push_back(Input::Shim(id, ShimEvent::Reaped));
+            self.automaton_inputs.push_back(Input::Shim(id, ShimEvent::Reaped));
         }
     }
 
@@ -273,7 +273,7 @@ impl EventLoop {
 
     /// Removes the shim directory once the staged data has been released, unless the driver still
     /// has a shim for the assignment.
-    pub(super) fn on_stages_released(&self, id: AssignmentId) {
+    pub(super) fn on_data_released(&self, id: AssignmentId) {
         if !self.shims.contains_key(&id) {
             self.cleaner.remove(&self.paths.shim_dir(id));
         }

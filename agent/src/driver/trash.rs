@@ -51,11 +51,11 @@ pub struct CleanupFailure {
 pub(super) struct Sweeper {
     command_tx: Option<UnixStream>,
     thread: Option<JoinHandle<()>>,
-    external_failures: ExternalFailures,
+    failures_outside_trash: FailuresOutsideTrash,
 }
 
 /// The paths that could be neither moved to the trash nor removed, each with the reason.
-type ExternalFailures = Arc<Mutex<BTreeMap<String, String>>>;
+type FailuresOutsideTrash = Arc<Mutex<BTreeMap<String, String>>>;
 
 impl Sweeper {
     /// Starts the thread, which first sweeps the entries that earlier agents left. `program` is the
@@ -67,9 +67,9 @@ impl Sweeper {
     ) -> io::Result<Sweeper> {
         let (command_tx, command_rx) = UnixStream::pair()?;
         command_tx.set_nonblocking(true)?;
-        let failures_outside_trash = ExternalFailures::default();
+        let failures_outside_trash = FailuresOutsideTrash::default();
         let supervisor = Supervisor {
-            external_failures: failures_outside_trash.clone(),
+            failures_outside_trash: failures_outside_trash.clone(),
             program,
             trash_directory,
             status_tx,
@@ -82,11 +82,7 @@ impl Sweeper {
         };
         let builder = std::thread::Builder::new().name("yard-sweep".into());
         let thread = builder.spawn(move || supervisor.run())?;
-        Ok(Sweeper {
-            command_tx: Some(command_tx),
-            thread: Some(thread),
-            external_failures: failures_outside_trash,
-        })
+        Ok(Sweeper { command_tx: Some(command_tx), thread: Some(thread), failures_outside_trash })
     }
 
     pub(super) fn notify_new_entry(&self) {
@@ -104,7 +100,7 @@ impl Sweeper {
             |(path, reason): (&PathBuf, &String)| (path.display().to_string(), reason.clone());
         let failures: BTreeMap<String, String> = failures.iter().map(with_text_path).collect();
         let mut current_failures =
-            self.external_failures.lock().unwrap_or_else(PoisonError::into_inner);
+            self.failures_outside_trash.lock().unwrap_or_else(PoisonError::into_inner);
         if *current_failures != failures {
             *current_failures = failures;
             drop(current_failures);
@@ -142,7 +138,7 @@ struct SweepProcess {
 /// The state of the thread that starts and watches the sweep process.
 #[derive(Debug)]
 struct Supervisor {
-    external_failures: ExternalFailures,
+    failures_outside_trash: FailuresOutsideTrash,
     program: PathBuf,
     trash_directory: PathBuf,
     status_tx: watch::Sender<Option<CleanupFailure>>,
@@ -404,7 +400,7 @@ impl Supervisor {
     /// Publishes the failed removals, if the report has changed.
     fn publish_status(&self) {
         let failures_outside_trash =
-            self.external_failures.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            self.failures_outside_trash.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let failures = failures_outside_trash
             .iter()
             .chain(&self.quarantined_entries)

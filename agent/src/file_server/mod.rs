@@ -53,7 +53,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(3_600);
 /// How long the server may take to start before a problem is reported.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// The first delay before an exited server is restarted. Jitter may halve it.
-const SERVER_RESTART_FIRST_STEP_MS: u64 = 500;
+const SERVER_RESTART_FIRST_DELAY_MS: u64 = 500;
 /// The longest delay before an exited server is restarted.
 const SERVER_RESTART_DELAY_MS_MAX: u64 = 60_000;
 /// How often to retry an export that the server rejected: its disk may have been mounted since.
@@ -261,7 +261,7 @@ impl Supervisor {
             server_process: ServerProcess::Stopped,
             last_failure: None,
             restart_backoff: Backoff::new(
-                SERVER_RESTART_FIRST_STEP_MS,
+                SERVER_RESTART_FIRST_DELAY_MS,
                 SERVER_RESTART_DELAY_MS_MAX,
             ),
             restart_at: now,

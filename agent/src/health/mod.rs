@@ -23,7 +23,7 @@ mod uvm;
 pub(crate) mod xids;
 
 pub(crate) use job_processes::JobProcessMatcher;
-pub(crate) use nvml::GpuDisplayInfo;
+pub(crate) use nvml::GpuDetails;
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -35,7 +35,7 @@ pub(crate) struct GpuScan {
     /// The GPUs, in NVML's order. A GPU in MIG mode is replaced by its instances.
     pub(crate) devices: Vec<GpuDevice>,
     /// The details of each device, in the same order.
-    pub(crate) details: Vec<GpuDisplayInfo>,
+    pub(crate) details: Vec<GpuDetails>,
     /// The measurements from which health conditions are derived. May include GPUs that are no
     /// longer in `devices`.
     pub(crate) readings: Vec<GpuReading>,
@@ -70,7 +70,7 @@ pub(crate) struct DriverVersions {
 /// Information about a device that does not affect its health; most of it is only displayed. Values
 /// that NVML does not report are 0 or empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct GpuDisplayInfo {
+pub(crate) struct GpuDetails {
     pub(crate) uuid: String,
     /// For a MIG instance, the UUID of its GPU; otherwise empty.
     pub(crate) parent_uuid: String,
@@ -216,7 +216,7 @@ fn scan_gpu(
     let name = device.name()?;
     let uuid = device.uuid()?;
     let is_mig_enabled = device.mig_mode().is_ok_and(|mode| mode.current != 0);
-    let details = read_detail(device, uuid.clone(), &name);
+    let details = read_details(device, uuid.clone(), &name);
     if !is_mig_enabled {
         let (total_bytes, _) = read_memory_bytes(device)?;
         let gpu_reading = take_reading(device, &uuid, job_processes)?;
@@ -246,7 +246,7 @@ fn scan_gpu(
         instance_reading.throttle_reason = gpu_reading.throttle_reason;
         instance_reading.uses_system_memory |= gpu_reading.uses_system_memory;
         scan.readings.push(instance_reading);
-        scan.details.push(GpuDisplayInfo {
+        scan.details.push(GpuDetails {
             uuid: instance_uuid.clone(),
             parent_uuid: uuid.clone(),
             numa_node: instance.numa_node_id().ok().or(details.numa_node),
@@ -397,10 +397,10 @@ fn format_throttle_reasons(reasons: ThrottleReasons) -> String {
     names.collect::<Vec<_>>().join(" ")
 }
 
-fn read_detail(device: &Device<'_>, uuid: String, name: &str) -> GpuDisplayInfo {
+fn read_details(device: &Device<'_>, uuid: String, name: &str) -> GpuDetails {
     let corrected_count_result =
         device.total_ecc_errors(MemoryError::Corrected, EccCounter::Volatile);
-    GpuDisplayInfo {
+    GpuDetails {
         uuid,
         parent_uuid: String::new(),
         name: name.to_string(),

@@ -14,7 +14,7 @@ use std::time::Duration;
 use yard_agent_base::search_path::candidate_paths;
 use yard_agent_base::secret_files;
 use yard_agent_data::packages;
-use yard_agent_shim::prepare::namespaces_are_possible;
+use yard_agent_shim::prepare::can_create_job_mount_namespace;
 use yard_agent_volumes::mounts::VOLUME_KINDS;
 use yard_common::capability::{KNOWN_CAPABILITIES, Support};
 use yard_common::limits::LABEL_BYTES_MAX;
@@ -34,7 +34,7 @@ type ProgramPaths = Vec<(&'static str, Option<String>)>;
 static HUNG_SEARCHES: Mutex<BTreeMap<String, Receiver<ProgramPaths>>> = Mutex::new(BTreeMap::new());
 
 /// Whether jobs can get their own mount namespace. This does not change while the agent runs.
-static CAN_MOUNT: LazyLock<bool> = LazyLock::new(namespaces_are_possible);
+static CAN_MOUNT: LazyLock<bool> = LazyLock::new(can_create_job_mount_namespace);
 
 /// Detects the built-in capabilities, the one for secrets, and those that depend on programs in
 /// `job_search_path`, the `PATH` of jobs. Returns them together with `extra_capabilities`, sorted

@@ -32,8 +32,8 @@ pub(super) fn detect(agent_address: Option<&str>) -> Vec<Capability> {
     let mut capabilities =
         subnet_capabilities(addresses.iter().cloned(), agent_address, Path::new("/sys"));
     let extra_capabilities = [
-        remaining_addresses_capability(ips, &capabilities),
-        remaining_interfaces_capability(&addresses, &capabilities),
+        extra_addresses_capability(ips, &capabilities),
+        extra_interfaces_capability(&addresses, &capabilities),
     ];
     capabilities.extend(extra_capabilities.into_iter().flatten());
     capabilities
@@ -41,7 +41,7 @@ pub(super) fn detect(agent_address: Option<&str>) -> Vec<Capability> {
 
 /// A capability that lists the interfaces that are not in any of the `subnets` capabilities. A job
 /// may select one of them.
-fn remaining_interfaces_capability(
+fn extra_interfaces_capability(
     addresses: &[LocalAddress],
     subnets: &[Capability],
 ) -> Option<Capability> {
@@ -58,10 +58,7 @@ fn remaining_interfaces_capability(
 
 /// A capability that lists the addresses that are not in any of the `subnets` capabilities. A file
 /// server must accept this node from each of them.
-fn remaining_addresses_capability(
-    ips: BTreeSet<IpAddr>,
-    subnets: &[Capability],
-) -> Option<Capability> {
+fn extra_addresses_capability(ips: BTreeSet<IpAddr>, subnets: &[Capability]) -> Option<Capability> {
     let is_reported = |address: &String| {
         subnets.iter().any(|subnet| subnet.details.split(' ').next() == Some(address.as_str()))
     };
@@ -173,7 +170,7 @@ mod tests {
             let on_eth0 = |ip: &&str| local_address("eth0", ip, 24);
             let parsed_ips = ips.iter().map(|ip| ip.parse().unwrap()).collect();
             let subnets = subnet_capabilities(ips.iter().map(on_eth0), None, Path::new("/nowhere"));
-            remaining_addresses_capability(parsed_ips, &subnets)
+            extra_addresses_capability(parsed_ips, &subnets)
         };
         let capability = extra_addresses(&["10.0.0.5", "10.0.0.17", "10.1.0.1"]).unwrap();
         assert_eq!((&*capability.name, &*capability.details), ("network", "10.0.0.17"));
@@ -233,14 +230,14 @@ mod tests {
     }
 
     #[test]
-    fn further_interfaces_of_a_subnet_are_reported_by_name() {
+    fn extra_interfaces_of_a_subnet_are_reported_by_name() {
         let addresses = [("ens5", "10.9.0.200"), ("ens5", "10.9.0.201"), ("ens6", "10.9.0.17")];
         let addresses = addresses.map(|(name, ip)| local_address(name, ip, 24));
         let subnets = subnet_capabilities(addresses.iter().cloned(), None, Path::new("/nowhere"));
         assert_eq!(
-            &*remaining_interfaces_capability(&addresses, &subnets).unwrap().details,
+            &*extra_interfaces_capability(&addresses, &subnets).unwrap().details,
             "ens6=10.9.0.17"
         );
-        assert_eq!(remaining_interfaces_capability(&addresses[..2], &subnets), None);
+        assert_eq!(extra_interfaces_capability(&addresses[..2], &subnets), None);
     }
 }

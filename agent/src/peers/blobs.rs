@@ -19,7 +19,7 @@ use yard_runtime::shutdown::CancellationToken;
 
 /// How long a request waits for the blob to be listed for the gang's image. That may never happen:
 /// with a different CPU architecture, this node needs other blobs.
-const DOWNLOAD_START_TIMEOUT: Duration = Duration::from_secs(10);
+const BLOB_LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to check whether the download has started.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -88,7 +88,7 @@ impl BlobRequest {
                 if let Some(download) = self.images.open_blob(&self.blob_key) {
                     return Ok(download);
                 }
-            } else if started_at.elapsed() > DOWNLOAD_START_TIMEOUT {
+            } else if started_at.elapsed() > BLOB_LISTING_TIMEOUT {
                 return Err(Status::not_found("this node is not downloading that blob"));
             }
             sleep(POLL_INTERVAL).await;

@@ -103,8 +103,8 @@ impl PeerListener {
             code_cache,
             images,
             arbiter,
-            code_reader_permits: code_download_permits,
-            blob_reader_permits: blob_download_permits,
+            code_download_permits,
+            blob_download_permits,
             stop: stop.clone(),
         };
         let server = Server::builder()
@@ -150,10 +150,10 @@ struct PeerServer {
     images: Arc<ImageManager>,
     arbiter: Arbiter,
     /// Limits the concurrent downloads of code bundles from this node.
-    code_reader_permits: Arc<Semaphore>,
+    code_download_permits: Arc<Semaphore>,
     /// Limits the concurrent downloads of image blobs from this node. Each other node downloads
     /// several blobs at a time.
-    blob_reader_permits: Arc<Semaphore>,
+    blob_download_permits: Arc<Semaphore>,
     stop: CancellationToken,
 }
 
@@ -231,8 +231,11 @@ impl PeerService for PeerServer {
             .code_cache
             .open_for_peer(serving_name)
             .ok_or_else(|| Status::not_found("the content is not on this node"))?;
-        let sender =
-            ContentSender { content, offset, _permit: acquire_permit(&self.code_reader_permits)? };
+        let sender = ContentSender {
+            content,
+            offset,
+            _permit: acquire_permit(&self.code_download_permits)?,
+        };
         // Do not log the serving name: any node that knows it can read the code bundle.
         tracing::debug!(node = %caller_id, offset, "serving content to another node");
         Ok(Response::new(sender.into_stream(self.stop.clone())))
@@ -257,7 +260,8 @@ impl PeerService for PeerServer {
             offset,
         };
         Ok(Response::new(
-            blob_request.into_stream(acquire_permit(&self.blob_reader_permits)?, self.stop.clone()),
+            blob_request
+                .into_stream(acquire_permit(&self.blob_download_permits)?, self.stop.clone()),
         ))
     }
 

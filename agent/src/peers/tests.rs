@@ -129,7 +129,7 @@ fn shim_input(assignment: AssignmentDetails, paths: &Paths) -> ShimInput {
         id: ASSIGNMENT_ID,
         chain,
         isolation: Isolation::Fenced,
-        lease_extra_ms: 0,
+        lease_excess_ms: 0,
         assignment,
         settings,
     }
@@ -239,7 +239,7 @@ async fn start_nodes(
         tokio::spawn(listener.run(
             paths.clone(),
             code_cache,
-            image_store(&paths),
+            image_manager(&paths),
             unconfigured_arbiter(&paths),
             certificate_source,
             stop.clone(),
@@ -316,7 +316,7 @@ async fn start_content_server(
     tokio::spawn(listener.run(
         paths.clone(),
         code_cache,
-        image_store(&paths),
+        image_manager(&paths),
         unconfigured_arbiter(&paths),
         certificate_source,
         stop.clone(),
@@ -388,6 +388,6 @@ async fn serving_content_requires_a_node_certificate_the_bundle_name_and_a_free_
     stop.cancel();
 }
 
-fn image_store(paths: &Paths) -> Arc<ImageManager> {
+fn image_manager(paths: &Paths) -> Arc<ImageManager> {
     ImageManager::new(paths, "yard".into(), images::ImageSettings::default(), CgroupSupport::none())
 }

@@ -18,7 +18,7 @@ use yard_runtime::shutdown::CancellationToken;
 
 /// The delay before the first round of samples, and after a failed one. A successful round chooses
 /// the next delay.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const DEFAULT_SAMPLE_DELAY: Duration = Duration::from_secs(1);
 
 /// Samples all running assignments repeatedly until `stop` is cancelled, and sends each round of
 /// samples to `samples_tx` for upload.
@@ -27,7 +27,7 @@ pub(super) async fn run(
     samples_tx: mpsc::Sender<SampleRound>,
     stop: CancellationToken,
 ) {
-    let mut next_sample_delay = RETRY_DELAY;
+    let mut next_sample_delay = DEFAULT_SAMPLE_DELAY;
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
@@ -60,7 +60,7 @@ pub(super) async fn run(
             Ok(results) => results,
             Err(error) => {
                 tracing::error!(%error, "cannot sample resource usage");
-                next_sample_delay = RETRY_DELAY;
+                next_sample_delay = DEFAULT_SAMPLE_DELAY;
                 continue;
             }
         };

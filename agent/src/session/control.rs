@@ -151,7 +151,7 @@ pub(crate) async fn run(
     stop: CancellationToken,
 ) -> Result<(), FatalError> {
     let mut handler =
-        AgentStreamHandler { data_requests: DataRequests::new(session.clone()), shared: &session };
+        AgentStreamHandler { data_requests: DataRequests::new(session.clone()), session: &session };
     let result = tokio::select! {
         () = stop.cancelled() => Ok(()),
         fatal = maintain_stream(&session.cluster, &mut handler) => Err(fatal),
@@ -171,14 +171,14 @@ pub(crate) trait StreamHandler {
 
 /// The agent daemon's handler of control streams.
 struct AgentStreamHandler<'a> {
-    shared: &'a Arc<SessionState>,
+    session: &'a Arc<SessionState>,
     data_requests: DataRequests,
 }
 
 impl StreamHandler for AgentStreamHandler<'_> {
     async fn serve(&mut self, route: &Route, welcomed_at: &mut Option<Instant>) -> StreamError {
-        let error = stream::serve(self.shared, &mut self.data_requests, route, welcomed_at).await;
-        self.shared
+        let error = stream::serve(self.session, &mut self.data_requests, route, welcomed_at).await;
+        self.session
             .driver
             .notify_disconnected()
             .await

@@ -19,7 +19,7 @@ use yard_core::command::Inventory;
 use yard_core::launch::LaunchSpec;
 use yard_proto::convert::ConvertError;
 use yard_proto::internal as wire;
-use yard_proto::internal::{AssignmentDetail, ChainTaskRange};
+use yard_proto::internal::{AssignmentDetailsMessage, ChainTaskRange};
 
 /// Why assignment details are rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -54,7 +54,7 @@ pub(crate) enum DetailError {
 type Result<T> = std::result::Result<T, DetailError>;
 
 /// The id of the assignment that a message describes.
-pub(crate) fn assignment_id(message: &AssignmentDetail) -> Result<AssignmentId> {
+pub(crate) fn assignment_id(message: &AssignmentDetailsMessage) -> Result<AssignmentId> {
     Ok(AssignmentId {
         allocation: AllocationId(message.allocation_id),
         group_index: parse_group(message.group_index)?,
@@ -62,8 +62,8 @@ pub(crate) fn assignment_id(message: &AssignmentDetail) -> Result<AssignmentId> 
 }
 
 /// Validates and converts a message. GPUs get their index from the node's inventory.
-pub(crate) fn to_assignment(
-    message: AssignmentDetail,
+pub(crate) fn to_assignment_details(
+    message: AssignmentDetailsMessage,
     inventory: &Inventory,
 ) -> Result<AssignmentDetails> {
     let group = parse_group(message.group_index)?;
@@ -144,7 +144,7 @@ fn parse_group(group: u32) -> Result<u8> {
     })
 }
 
-fn parse_gang_nodes(message: &AssignmentDetail) -> Result<Vec<GangNode>> {
+fn parse_gang_nodes(message: &AssignmentDetailsMessage) -> Result<Vec<GangNode>> {
     // The nodes arrive either as a separately encoded message, or as a plain list.
     let packed: wire::PackedGang = prost::Message::decode(&*message.packed_gang)?;
     let wire_nodes = if packed.nodes.is_empty() { &message.gang } else { &packed.nodes };
@@ -284,14 +284,14 @@ mod tests {
         }
     }
 
-    fn sample_detail() -> AssignmentDetail {
+    fn sample_message() -> AssignmentDetailsMessage {
         let chain_range = |first, kind: v1::ExitKind| ChainTaskRange {
             tasks: Some(v1::TaskRange { first, len: 1 }),
             last_cause: Some(v1::ExitCause { kind: kind.into(), ..Default::default() }),
             parameters: vec![wire::TaskParameter { key: "lr".into(), value: "1".into() }],
             first_user_index: first,
         };
-        AssignmentDetail {
+        AssignmentDetailsMessage {
             allocation_id: 57,
             group_index: 1,
             job_id: 8,
@@ -312,11 +312,11 @@ mod tests {
     }
 
     #[test]
-    fn details_become_an_assignment() {
-        let message = sample_detail();
+    fn a_message_becomes_assignment_details() {
+        let message = sample_message();
         let inventory = sample_inventory();
         assert_eq!(assignment_id(&message).unwrap().to_string(), "57/1");
-        let details = to_assignment(message, &inventory).unwrap();
+        let details = to_assignment_details(message, &inventory).unwrap();
         assert_eq!((details.first_rank(), details.world_size()), (2, 5));
         let gpus: Vec<_> = details.gpus.iter().map(|gpu| (gpu.index, &*gpu.uuid)).collect();
         assert_eq!(gpus, [(1, "g1"), (2, "g2")]);
@@ -330,10 +330,16 @@ mod tests {
     #[test]
     fn a_separately_encoded_node_list_equals_a_plain_one() {
         let bytes =
-            prost::Message::encode_to_vec(&wire::PackedGang { nodes: sample_detail().gang });
-        let mut packed =
-            AssignmentDetail { gang: Vec::new(), packed_gang: bytes.into(), ..sample_detail() };
-        assert_eq!(parse_gang_nodes(&packed).unwrap(), parse_gang_nodes(&sample_detail()).unwrap());
+            prost::Message::encode_to_vec(&wire::PackedGang { nodes: sample_message().gang });
+        let mut packed = AssignmentDetailsMessage {
+            gang: Vec::new(),
+            packed_gang: bytes.into(),
+            ..sample_message()
+        };
+        assert_eq!(
+            parse_gang_nodes(&packed).unwrap(),
+            parse_gang_nodes(&sample_message()).unwrap()
+        );
         packed.packed_gang.truncate(3);
         assert!(matches!(parse_gang_nodes(&packed), Err(DetailError::InvalidGang(_))));
     }
@@ -341,14 +347,14 @@ mod tests {
     #[test]
     fn tasks_of_an_array_with_gaps_keep_their_index() {
         // The tasks of `array: 0-3,8-9,12`, starting at position 3.
-        let mut message = sample_detail();
+        let mut message = sample_message();
         let chain_range = |first, len, first_display_index| ChainTaskRange {
             tasks: Some(v1::TaskRange { first, len }),
             first_user_index: first_display_index,
             ..Default::default()
         };
         message.tasks = vec![chain_range(3, 1, 3), chain_range(4, 2, 8), chain_range(6, 1, 12)];
-        let details = to_assignment(message, &sample_inventory()).unwrap();
+        let details = to_assignment_details(message, &sample_inventory()).unwrap();
         let display_indexes: Vec<u32> = (3..7).map(|task| details.display_index(task)).collect();
         assert_eq!(display_indexes, [3, 8, 9, 12]);
         assert_eq!(
@@ -360,14 +366,17 @@ mod tests {
 
     #[test]
     fn differing_causes_yield_no_last_cause() {
-        let mut message = sample_detail();
+        let mut message = sample_message();
         message.tasks[1].last_cause = None;
-        assert_eq!(to_assignment(message, &sample_inventory()).unwrap().last_exit_cause, None);
+        assert_eq!(
+            to_assignment_details(message, &sample_inventory()).unwrap().last_exit_cause,
+            None
+        );
     }
 
     #[test]
     fn invalid_details_are_rejected_with_the_field_name() {
-        type Corrupt = fn(&mut AssignmentDetail);
+        type Corrupt = fn(&mut AssignmentDetailsMessage);
         let cases: [(Corrupt, &str); 12] = [
             (|message| message.group_index = 256, "group: 256 exceeds the limit of 255"),
             (|message| message.spec = "x".repeat(SPEC_BYTES_MAX + 1), "spec: "),
@@ -392,9 +401,10 @@ mod tests {
             (|message| message.job_name = "x".repeat(NAME_BYTES_MAX + 1), "job_name: "),
         ];
         for (corrupt, expected_prefix) in cases {
-            let mut message = sample_detail();
+            let mut message = sample_message();
             corrupt(&mut message);
-            let error = to_assignment(message, &sample_inventory()).unwrap_err().to_string();
+            let error =
+                to_assignment_details(message, &sample_inventory()).unwrap_err().to_string();
             assert!(error.starts_with(expected_prefix), "{error} is not {expected_prefix}");
         }
     }

@@ -212,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn reserved_space_holds_the_largest_setup_file_on_a_full_disk_as_root() {
+    fn reserved_space_holds_the_largest_setup_state_on_a_full_disk_as_root() {
         assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
         let temp = tempfile::tempdir().unwrap();
         let _disk = SmallDisk::mount(temp.path());

@@ -37,7 +37,7 @@ const RELAY_RETRY_DELAY_MS_MIN: u64 = 1_000;
 const RELAY_RETRY_DELAY_MS_MAX: u64 = 30_000;
 /// If a majority responds without a coordinator, relaying its renewals is optional. It then starts
 /// only after a random delay of half to all of this, which leaves the coordinator time to restart.
-const RELAY_DELAY_MS: u64 = 20_000;
+const OPTIONAL_RELAY_DELAY_MS_MAX: u64 = 20_000;
 /// The number of consecutive failed calls between two tries of a seed address (see
 /// `MemberAddresses::seeds`). Trying seeds more often would disturb the other coordinators, since a
 /// seed may be another name for one of them.
@@ -135,8 +135,10 @@ impl RelayFallback {
             self.earliest_relay_times = Some((retry_at, retry_at));
             return;
         }
-        let after_relay_delay =
-            || now + Backoff::new(RELAY_DELAY_MS, RELAY_DELAY_MS).next_delay(random);
+        let after_relay_delay = || {
+            now + Backoff::new(OPTIONAL_RELAY_DELAY_MS_MAX, OPTIONAL_RELAY_DELAY_MS_MAX)
+                .next_delay(random)
+        };
         let (relay_at_if_needed, relay_at_if_optional) =
             *self.earliest_relay_times.get_or_insert_with(|| (now, after_relay_delay()));
         let is_needed_for_majority = 2 * reachable_addresses.len() <= member_count;

@@ -2,7 +2,7 @@
 //! Unlike the inventory, they are not stored, and no decision depends on them.
 
 use crate::driver::CleanupFailure;
-use crate::health::GpuDisplayInfo;
+use crate::health::GpuDetails;
 use crate::health::probe::ProbeResult;
 use crate::inventory::hardware::Hardware;
 use yard_agent_sys::wall_ms;
@@ -89,7 +89,7 @@ pub(crate) fn cleanup_failure_condition(failure: &CleanupFailure) -> v1::HealthC
     }
 }
 
-fn build_gpu_details(probed_gpu: &GpuDisplayInfo, probe_result: &ProbeResult) -> v1::GpuFacts {
+fn build_gpu_details(probed_gpu: &GpuDetails, probe_result: &ProbeResult) -> v1::GpuFacts {
     let reading = probe_result.scan.readings.iter().find(|reading| reading.uuid == probed_gpu.uuid);
     let gpu_details = v1::GpuFacts {
         uuid: probed_gpu.uuid.clone(),

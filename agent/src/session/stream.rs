@@ -163,7 +163,7 @@ struct ControlStream<'a> {
     /// When the node details were last sent.
     node_details_sent_at: Option<Instant>,
     /// The assignment details, such as launch specs, that arrived ahead of their desired set.
-    buffered_assignments: BTreeMap<AssignmentId, AssignmentDetails>,
+    buffered_details: BTreeMap<AssignmentId, AssignmentDetails>,
     /// The encoded size of `buffered_details`.
     buffered_details_bytes: usize,
 }
@@ -188,7 +188,7 @@ pub(super) async fn serve(
         incarnation: Incarnation(0),
         feature_level: FeatureLevel(0),
         node_details_sent_at: None,
-        buffered_assignments: BTreeMap::new(),
+        buffered_details: BTreeMap::new(),
         buffered_details_bytes: 0,
     };
     // Subscribe before sending the `Hello`, so that no later change is missed. Each change is
@@ -537,34 +537,37 @@ impl ControlStream<'_> {
             Some(DesiredSet::from_payload(&message.payload)?)
         };
         for detail_message in message.details {
-            self.buffer_detail(detail_message)?;
+            self.buffer_assignment_details(detail_message)?;
         }
         let Some(desired_set) = desired_set else { return Ok(None) };
         self.buffered_details_bytes = 0;
-        let details = std::mem::take(&mut self.buffered_assignments).into_iter().collect();
+        let details = std::mem::take(&mut self.buffered_details).into_iter().collect();
         Ok(Some(Box::pin(apply_desired_set(self.shared.clone(), desired_set, details))))
     }
 
     /// Buffers the details of one assignment until its set arrives. Invalid details are dropped,
     /// which fails only that assignment.
-    fn buffer_detail(&mut self, message: internal::AssignmentDetail) -> Result<(), StreamError> {
+    fn buffer_assignment_details(
+        &mut self,
+        message: internal::AssignmentDetailsMessage,
+    ) -> Result<(), StreamError> {
         self.buffered_details_bytes += prost::Message::encoded_len(&message);
         if self.buffered_details_bytes > BUFFERED_ASSIGNMENT_DETAILS_BYTES_MAX
-            || self.buffered_assignments.len() >= NODE_ASSIGNMENTS_MAX
+            || self.buffered_details.len() >= NODE_ASSIGNMENTS_MAX
         {
             return Err(StreamError::TooManyBufferedDetails(self.buffered_details_bytes));
         }
         let inventory = self.shared.inventory.borrow();
         let allocation = message.allocation_id;
         let decode_result = detail::assignment_id(&message)
-            .and_then(|id| Ok((id, detail::to_assignment(message, &inventory)?)));
+            .and_then(|id| Ok((id, detail::to_assignment_details(message, &inventory)?)));
         drop(inventory);
         match decode_result {
             Ok((id, mut assignment)) => {
                 if self.shared.accounts.is_some() && assignment.login.is_none() {
                     assignment.login = Some(default_login(&assignment.owner));
                 }
-                self.buffered_assignments.insert(
+                self.buffered_details.insert(
                     id,
                     AssignmentDetails { feature_level: self.feature_level, ..assignment },
                 );

@@ -15,7 +15,7 @@ const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// A node whose agent can be stopped and restarted.
 struct TestNode {
     directory: TempDir,
-    request_tx: watch::Sender<SetupTarget>,
+    target_tx: watch::Sender<SetupTarget>,
     /// The number of the last requested health check. Each new check retries a failed setup.
     health_check_tx: watch::Sender<u32>,
     options: SetupOptions,
@@ -34,7 +34,7 @@ impl TestNode {
     fn new() -> TestNode {
         TestNode {
             directory: tempfile::tempdir().unwrap(),
-            request_tx: watch::Sender::new(SetupTarget::default()),
+            target_tx: watch::Sender::new(SetupTarget::default()),
             health_check_tx: watch::Sender::new(0),
             options: SetupOptions::default(),
             boot_number: 1,
@@ -66,14 +66,14 @@ impl TestNode {
         let context = self.context();
         let setup_state = SetupState::load(&node_files).unwrap();
         let target = SetupTarget { desired: setup_state.desired.clone(), is_confirmed: false };
-        self.request_tx.send_replace(target);
+        self.target_tx.send_replace(target);
         let status_tx = watch::Sender::new(setup_state.stored_status(context.boot));
         let status_rx = status_tx.subscribe();
         let runner = SetupRunner {
             context,
             node_files,
             state: setup_state,
-            target_rx: self.request_tx.subscribe(),
+            target_rx: self.target_tx.subscribe(),
             health_check_rx: self.health_check_tx.subscribe(),
             status_tx,
         };
@@ -99,7 +99,7 @@ impl TestNode {
         let previous_id = SetupId { revision: revision - 1, hash: 1 };
         let id = previous_id.next(setup.as_ref());
         let desired = DesiredSetup { incarnation: 1, id, setup, pool: "gpu".into() };
-        self.request_tx.send_replace(SetupTarget { desired, is_confirmed: true });
+        self.target_tx.send_replace(SetupTarget { desired, is_confirmed: true });
     }
 
     /// Waits until the reported status matches.
@@ -165,7 +165,7 @@ async fn a_setup_runs_once_per_boot_and_revision() {
     node.start_agent();
     node.wait_for_stage(1, SetupStage::Done).await;
     let stored_setup = SetupState::load(&node.node_files()).unwrap().desired;
-    node.request_tx.send_replace(SetupTarget { desired: stored_setup.clone(), is_confirmed: true });
+    node.target_tx.send_replace(SetupTarget { desired: stored_setup.clone(), is_confirmed: true });
     node.set_setup(2, &format!("{count_run}; echo two"));
     node.wait_for_stage(2, SetupStage::Done).await;
     assert_eq!((node.last_run_log().as_str(), node.line_count("count")), ("two\n", 2));

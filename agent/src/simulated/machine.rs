@@ -142,7 +142,7 @@ impl SimulatedMachine {
     pub(super) fn add_shim(
         &mut self,
         assignment: &DesiredAssignment,
-        detail: &internal::AssignmentDetail,
+        detail: &internal::AssignmentDetailsMessage,
     ) {
         let Some(first_chain_link) = assignment.chain.0.first() else { return };
         // A numeric suffix of the job's name is the duration of its tasks, in milliseconds. Without

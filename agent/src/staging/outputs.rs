@@ -33,7 +33,7 @@ use yard_common::id::MemberId;
 use yard_core::agent::coordinators_by_log_replica_preference;
 use yard_core::launch::LaunchSpec;
 use yard_proto::internal::put_output_request::Payload;
-use yard_proto::internal::{AssignmentRef, OutputHead, PutOutputRequest};
+use yard_proto::internal::{AssignmentRef, OutputHeader, PutOutputRequest};
 use yard_runtime::backoff::Backoff;
 
 /// The timeout for archiving one output, and separately for sending it to one coordinator.
@@ -162,7 +162,7 @@ async fn copy_output(
             return CopyOutcome::RetryLater;
         }
     };
-    let header = OutputHead {
+    let header = OutputHeader {
         assignment: Some(AssignmentRef {
             allocation_id: record.assignment.allocation.0,
             group_index: u32::from(record.assignment.group_index),
@@ -272,7 +272,7 @@ async fn write_archive(
 async fn upload_archive(
     context: &StageContext,
     (coordinator, address): (MemberId, &str),
-    header: OutputHead,
+    header: OutputHeader,
     archive: &Arc<File>,
 ) -> Result<(), Status> {
     let relay = context.cluster.relay_address_for(address);
@@ -282,7 +282,7 @@ async fn upload_archive(
     let archive = Arc::clone(archive);
     let (request_tx, request_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
     let reader_task = spawn_blocking(move || {
-        let mut next_message = Some(Payload::Head(header));
+        let mut next_message = Some(Payload::Header(header));
         let mut offset = 0;
         while let Some(message) = next_message {
             // If the coordinator stops reading, its response gives the reason.

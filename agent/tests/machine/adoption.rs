@@ -4,7 +4,7 @@
 
 use crate::machine::harness::{
     AgentProcess, DataDirectory, FIRST_TASK, JOB_ID, ONE_HOUR_MS, ReportLog, TEST_YARD_EXECUTABLE,
-    TestNode, assignment_from_yaml, assignment_id, desired_entry, desired_set, driver_options,
+    TestNode, assignment_id, desired_entry, desired_set, details_from_yaml, driver_options,
     eventually, is_alive, read_log, require_cgroups, shim_directory, single_task_chain,
     test_cgroup_name,
 };
@@ -56,7 +56,7 @@ fn a_chain_continues_after_its_agent_is_killed_during_each_task() {
     );
     let desired =
         desired_set(Generation(1), vec![desired_entry(1, chain_of_length(6), DesiredPhase::Run)]);
-    let assignment_details = [(assignment_id(1), assignment_from_yaml(&yaml))];
+    let assignment_details = [(assignment_id(1), details_from_yaml(&yaml))];
     let mut reports = ReportLog::default();
     let mut agent = AgentProcess::start(data_dir.path());
     agent.grant_lease(ONE_HOUR_MS);
@@ -110,7 +110,7 @@ fn a_job_runs_exactly_once_if_its_agent_is_killed_during_the_start() {
             Generation(round),
             vec![desired_entry(round, single_task_chain(), DesiredPhase::Run)],
         );
-        let assignment_details = [(assignment_id(round), assignment_from_yaml(&yaml))];
+        let assignment_details = [(assignment_id(round), details_from_yaml(&yaml))];
         let mut agent = AgentProcess::start(data_dir.path());
         agent.grant_lease(ONE_HOUR_MS);
         agent.send_desired_set(&desired, &assignment_details);
@@ -157,8 +157,7 @@ fn an_interrupted_preparation_is_redone_in_a_clean_scratch_directory() {
     let mut reports = ReportLog::default();
     let mut agent = AgentProcess::start(data_dir.path());
     agent.grant_lease(ONE_HOUR_MS);
-    let assignment_details =
-        [(assignment_id(1), assignment_from_yaml("command: ls $YARD_JOB_TEMP"))];
+    let assignment_details = [(assignment_id(1), details_from_yaml("command: ls $YARD_JOB_TEMP"))];
     agent.send_desired_set(
         &desired_set(
             Generation(1),
@@ -233,7 +232,7 @@ fn the_processes_of_a_killed_shim_are_killed_as_root() {
             vec![desired_entry(1, chain_of_length(3), DesiredPhase::Run)],
         );
         agent.grant_lease(ONE_HOUR_MS);
-        agent.send_desired_set(&desired, &[(assignment_id(1), assignment_from_yaml(yaml))]);
+        agent.send_desired_set(&desired, &[(assignment_id(1), details_from_yaml(yaml))]);
         let mut reports = ReportLog::default();
         agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
         let read_stdout =
@@ -264,7 +263,7 @@ fn a_shim_that_died_while_no_agent_ran_is_reported_as_lost() {
         &desired,
         &[(
             assignment_id(1),
-            assignment_from_yaml("command: setsid sleep 1000 & echo $!; sleep 1000"),
+            details_from_yaml("command: setsid sleep 1000 & echo $!; sleep 1000"),
         )],
     );
     let mut reports = ReportLog::default();
@@ -287,7 +286,7 @@ fn a_shim_that_died_while_no_agent_ran_is_reported_as_lost() {
 /// `kill_all` finds them by their cgroup. It trusts the `YARD_ASSIGNMENT` variable only on a node
 /// without cgroups, since any process can set that variable.
 #[test]
-fn kill_all_finds_processes_that_the_data_directory_does_not_record_as_root() {
+fn kill_all_finds_unrecorded_processes_as_root() {
     let no_cgroups = CgroupSupport::none();
     for (has_cgroups, command) in [(true, "exec env -i sleep 1000"), (false, "exec sleep 1000")] {
         let data_dir = DataDirectory::new();
@@ -299,7 +298,7 @@ fn kill_all_finds_processes_that_the_data_directory_does_not_record_as_root() {
             if has_cgroups { &cgroup_name } else { "none" },
         );
         agent.grant_lease(ONE_HOUR_MS);
-        let job_assignment = assignment_from_yaml(&format!("command: '{command}'"));
+        let job_assignment = details_from_yaml(&format!("command: '{command}'"));
         agent.send_desired_set(
             &desired_set(
                 Generation(1),
@@ -332,13 +331,13 @@ fn kill_all_finds_processes_that_the_data_directory_does_not_record_as_root() {
 }
 
 #[tokio::test]
-async fn an_unrecorded_running_job_marks_the_data_directory_as_stale_as_root() {
+async fn an_unrecorded_running_job_reveals_a_stale_data_directory_as_root() {
     let data_dir = DataDirectory::new();
     let cgroups = require_cgroups(data_dir.path(), &[]);
     let cgroup_name = test_cgroup_name(data_dir.path());
     let mut agent = AgentProcess::start_with_cgroup(data_dir.path(), &cgroup_name);
     agent.grant_lease(ONE_HOUR_MS);
-    let job_assignment = assignment_from_yaml("command: sleep 1000");
+    let job_assignment = details_from_yaml("command: sleep 1000");
     agent.send_desired_set(
         &desired_set(Generation(1), vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)]),
         &[(assignment_id(1), job_assignment)],
@@ -374,7 +373,7 @@ fn the_shim_record_lists_the_started_processes() {
     agent.grant_lease(ONE_HOUR_MS);
     agent.send_desired_set(
         &desired,
-        &[(assignment_id(1), assignment_from_yaml("ranks_per_node: 2\ncommand: exec sleep 1000"))],
+        &[(assignment_id(1), details_from_yaml("ranks_per_node: 2\ncommand: exec sleep 1000"))],
     );
     let mut reports = ReportLog::default();
     agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);

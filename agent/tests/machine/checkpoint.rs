@@ -1,7 +1,7 @@
 //! A checkpoint is requested before the time limit expires.
 
 use crate::machine::harness::{
-    TestNode, assignment_from_yaml, assignment_id, desired_entry, read_log,
+    TestNode, assignment_id, desired_entry, details_from_yaml, read_log,
 };
 use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_common::ExitCause;
@@ -19,7 +19,7 @@ const WAIT_FOR_REQUEST_SCRIPT: &str = "until [ -e $YARD_CHECKPOINT_REQUEST ]; do
 async fn each_task_of_a_chain_gets_a_checkpoint_request_before_its_time_limit() {
     let mut node = TestNode::start().await;
     let yaml = format!("command: {WAIT_FOR_REQUEST_SCRIPT}\ncheckpoint: {{ dir: /c, notice: 1m }}");
-    let mut job_assignment = assignment_from_yaml(&yaml);
+    let mut job_assignment = details_from_yaml(&yaml);
     // With `checkpoint.notice`, the request is due one minute before the time limit. So with this
     // limit, it is due 50 ms after the start.
     job_assignment.time_limit_ms = Some(60_050);

@@ -3,8 +3,8 @@
 //! their uses in turn.
 
 use crate::machine::harness::{
-    AgentProcess, DataDirectory, ONE_HOUR_MS, ReportLog, assignment_from_yaml, assignment_id,
-    desired_entry, desired_set, eventually, is_alive, require_cgroups, single_task_chain,
+    AgentProcess, DataDirectory, ONE_HOUR_MS, ReportLog, assignment_id, desired_entry, desired_set,
+    details_from_yaml, eventually, is_alive, require_cgroups, single_task_chain,
 };
 use std::process::{Child, Command, Stdio};
 use yard_common::ExitCause;
@@ -99,7 +99,7 @@ fn run_with_injected_kill(
     require_cgroups(data_dir.path(), &["memory"]);
     let pid_log = data_dir.path().join("ran");
     let mut job_assignment =
-        assignment_from_yaml(&format!("command: 'echo $$ >>{}; {command}'", pid_log.display()));
+        details_from_yaml(&format!("command: 'echo $$ >>{}; {command}'", pid_log.display()));
     job_assignment.amounts.memory_bytes = 32 << 20;
     let desired =
         desired_set(Generation(1), vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)]);

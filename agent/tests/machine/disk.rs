@@ -2,8 +2,8 @@
 //! whose names end in `_as_root` must be run as root.
 
 use crate::machine::harness::{
-    DataDirectory, FIRST_TASK, JOB_ID, TestNode, assignment_from_yaml, assignment_id,
-    desired_entry, is_alive, single_task_chain,
+    DataDirectory, FIRST_TASK, JOB_ID, TestNode, assignment_id, desired_entry, details_from_yaml,
+    is_alive, single_task_chain,
 };
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use std::path::Path;
@@ -19,10 +19,10 @@ async fn only_the_job_that_exceeds_its_disk_quota_is_killed() {
     let mut node = TestNode::start().await;
     let run_entry = |allocation| desired_entry(allocation, single_task_chain(), DesiredPhase::Run);
     let mut over_quota_job =
-        assignment_from_yaml("command: head -c 20000000 /dev/zero >$YARD_JOB_TEMP/x; sleep 1000");
+        details_from_yaml("command: head -c 20000000 /dev/zero >$YARD_JOB_TEMP/x; sleep 1000");
     over_quota_job.amounts.disk_bytes = 10_000_000;
     let mut within_quota_job =
-        assignment_from_yaml("command: echo $$; head -c 5000000 /dev/zero >x; exec sleep 1000");
+        details_from_yaml("command: echo $$; head -c 5000000 /dev/zero >x; exec sleep 1000");
     within_quota_job.job = JobId(2);
     within_quota_job.amounts.disk_bytes = 10_000_000;
     node.send_desired_set(
@@ -43,7 +43,7 @@ async fn only_the_job_that_exceeds_its_disk_quota_is_killed() {
 #[tokio::test]
 async fn logs_count_towards_the_disk_quota() {
     let mut node = TestNode::start().await;
-    let mut verbose_job = assignment_from_yaml("command: head -c 20000000 /dev/zero; sleep 1000");
+    let mut verbose_job = details_from_yaml("command: head -c 20000000 /dev/zero; sleep 1000");
     verbose_job.amounts.disk_bytes = 10_000_000;
     node.start_assignment(1, verbose_job).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;

@@ -3,8 +3,8 @@
 
 use crate::machine::disk::TestFileSystem;
 use crate::machine::harness::{
-    AgentProcess, DataDirectory, ONE_HOUR_MS, ReportLog, TestNode, assignment_from_yaml,
-    assignment_id, desired_entry, desired_set, single_task_chain,
+    AgentProcess, DataDirectory, ONE_HOUR_MS, ReportLog, TestNode, assignment_id, desired_entry,
+    desired_set, details_from_yaml, single_task_chain,
 };
 use std::fs::File;
 use std::io::Write;
@@ -47,7 +47,7 @@ fn gated_assignment(
         "command: 'while [ ! -e {gate_file} ]; do sleep 0.1; done; exit {allocation}'\n\
          array: 0-3\nstop: {{grace: 10s}}"
     );
-    let mut assignment = assignment_from_yaml(&yaml);
+    let mut assignment = details_from_yaml(&yaml);
     assignment.job = JobId(allocation);
     (assignment_id(allocation), assignment)
 }
@@ -161,7 +161,7 @@ fn an_agent_survives_a_failed_write_of_its_lease_file() {
     let mut entry = run_entry(1, single_task_chain());
     agent.send_desired_set(
         &desired_set(Generation(1), vec![entry.clone()]),
-        &[(assignment_id(1), assignment_from_yaml("command: 'true'"))],
+        &[(assignment_id(1), details_from_yaml("command: 'true'"))],
     );
     agent.grant_lease(ONE_HOUR_MS);
     entry.phase = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 0 };

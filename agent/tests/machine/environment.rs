@@ -5,7 +5,7 @@
 //! `UPDATE=1` rewrites the file, so that you can review the diff.
 
 use crate::machine::harness::{
-    DataDirectory, FIRST_TASK, TestNode, assignment_from_yaml, assignment_id, parse_variables,
+    DataDirectory, FIRST_TASK, TestNode, assignment_id, details_from_yaml, parse_variables,
 };
 use std::collections::BTreeMap;
 use std::os::unix::fs::PermissionsExt;
@@ -39,7 +39,7 @@ async fn capture_environments(launcher: &str, writer: WriterId) -> [BTreeMap<Str
     })
     .await;
     // `OWN` is a variable that the job sets itself. Its `${HOME}` must arrive unexpanded.
-    let mut job_assignment = assignment_from_yaml(&format!(
+    let mut job_assignment = details_from_yaml(&format!(
         "command: [env]\nprepare: [env]\nlaunch: {launcher}\nranks_per_node: {rank_count}\n\
          env: {{OWN: '${{HOME}}'}}\ncheckpoint: {{dir: /share/checkpoints}}\n\
          resources: {{gpus: {{count: 2, visible: rank}}}}"

@@ -4,7 +4,7 @@
 //! first is an allocation id. The suffix `_as_root` marks a test that must run as root.
 
 use crate::machine::harness::{
-    FIRST_TASK, JOB_ID, TestNode, assignment_from_yaml, assignment_id, desired_entry, is_alive,
+    FIRST_TASK, JOB_ID, TestNode, assignment_id, desired_entry, details_from_yaml, is_alive,
     require_cgroups,
 };
 use yard_agent_base::logs::{StreamKind, WriterId};
@@ -54,7 +54,7 @@ async fn each_task_of_a_chain_has_its_own_index_attempt_and_exit_code() {
         ChainLink { tasks: TaskRange { first: 0, len: 15 }, attempt: AttemptNumber(1) },
         ChainLink { tasks: TaskRange { first: 40, len: 5 }, attempt: AttemptNumber(3) },
     ]);
-    let details = assignment_from_yaml(
+    let details = details_from_yaml(
         "command: echo $YARD_TASK_INDEX $YARD_ATTEMPT; exit $((YARD_TASK_INDEX % 3))\n\
          array: 0-99",
     );
@@ -85,11 +85,8 @@ async fn recalled_tasks_of_a_chain_never_start() {
     let yaml =
         format!("command: while [ ! -e {} ]; do sleep 0.1; done\narray: 0-3", gate_file.display());
     let mut entry = desired_entry(1, chain, DesiredPhase::Run);
-    node.send_desired_set(
-        vec![entry.clone()],
-        vec![(assignment_id(1), assignment_from_yaml(&yaml))],
-    )
-    .await;
+    node.send_desired_set(vec![entry.clone()], vec![(assignment_id(1), details_from_yaml(&yaml))])
+        .await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     // Recall (take back) the last two tasks of the chain, by allowing only two to start.
     entry.startable_task_count = 2;
@@ -153,7 +150,7 @@ async fn orphans_of_a_task_do_not_affect_the_next_task() {
     let chain =
         Chain(vec![ChainLink { tasks: TaskRange { first: 0, len: 4 }, attempt: AttemptNumber(1) }]);
     let details =
-        assignment_from_yaml("command: setsid sleep 1000 & exit $YARD_TASK_INDEX\narray: 0-3");
+        details_from_yaml("command: setsid sleep 1000 & exit $YARD_TASK_INDEX\narray: 0-3");
     node.send_desired_set(
         vec![desired_entry(1, chain, DesiredPhase::Run)],
         vec![(assignment_id(1), details)],
@@ -167,7 +164,7 @@ async fn orphans_of_a_task_do_not_affect_the_next_task() {
 #[tokio::test]
 async fn a_missing_working_directory_is_named_in_the_log() {
     let mut node = TestNode::start().await;
-    let mut details = assignment_from_yaml("command: 'true'");
+    let mut details = details_from_yaml("command: 'true'");
     details.submit_dir = Some("/no/such/directory".into());
     node.start_assignment(1, details).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
@@ -183,15 +180,14 @@ async fn a_missing_working_directory_is_named_in_the_log() {
 async fn an_oom_kill_is_distinguished_from_sigkill_as_root() {
     let mut node = TestNode::start().await;
     require_cgroups(node.data_dir.path(), &["memory"]);
-    let mut details =
-        assignment_from_yaml("command: 'head -c 200m /dev/zero | tail; kill -KILL $$'");
+    let mut details = details_from_yaml("command: 'head -c 200m /dev/zero | tail; kill -KILL $$'");
     details.amounts.memory_bytes = 32 << 20;
     node.start_assignment(1, details).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::OutOfMemory]);
     assert_eq!(node.run_to_exit(2, "command: kill -KILL $$").await, ExitCause::Signaled(9));
     // As with PyTorch's data loaders: the worker is killed, and its parent exits with an error.
-    let mut details = assignment_from_yaml("command: 'head -c 200m /dev/zero | tail || exit 1'");
+    let mut details = details_from_yaml("command: 'head -c 200m /dev/zero | tail || exit 1'");
     details.amounts.memory_bytes = 32 << 20;
     node.start_assignment(3, details).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(3))).await;
@@ -209,7 +205,7 @@ async fn node_memory_exhaustion_is_not_blamed_on_the_job_as_root() {
         None => cgroups.v2_root.as_ref().unwrap().join("memory.max"),
     };
     std::fs::write(&limit_file, (48 << 20).to_string()).unwrap();
-    let mut details = assignment_from_yaml("command: head -c 200m /dev/zero | tail; kill -KILL $$");
+    let mut details = details_from_yaml("command: head -c 200m /dev/zero | tail; kill -KILL $$");
     details.amounts.memory_bytes = 1 << 30;
     node.start_assignment(1, details).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;

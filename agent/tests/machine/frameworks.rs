@@ -5,7 +5,7 @@
 //! The rendezvous port is always 20001: a base of 20000 plus the allocation's id.
 
 use crate::machine::harness::{
-    DataDirectory, FIRST_TASK, TestNode, assignment_from_yaml, assignment_id, desired_entry,
+    DataDirectory, FIRST_TASK, TestNode, assignment_id, desired_entry, details_from_yaml,
     eventually, single_task_chain,
 };
 use std::os::unix::fs::PermissionsExt;
@@ -39,7 +39,7 @@ async fn run_and_read_logs(yaml: &str) -> String {
         options.job_search_path = search_path
     })
     .await;
-    let mut job_assignment = assignment_from_yaml(&yaml.replace("TOOLS", &tools_path));
+    let mut job_assignment = details_from_yaml(&yaml.replace("TOOLS", &tools_path));
     let this_node = job_assignment.nodes[0].clone();
     let first_node =
         GangNode { name: "n0".into(), address: "10.0.0.1".into(), rank_count: 1, ..this_node };
@@ -106,7 +106,7 @@ async fn the_shared_directory_is_removed_with_the_job() {
     let shared_dir = tempfile::tempdir().unwrap();
     let shared_path = shared_dir.path().display().to_string();
     let yaml = "command: cd $YARD_SHARED_TEMP && touch a && ls $AZ_BATCHAI_SHARED_JOB_TEMP";
-    let job_assignment = assignment_from_yaml(yaml);
+    let job_assignment = details_from_yaml(yaml);
     let nodes = [launch::GangNode { group_index: 0, address: "127.0.0.1", rank_count: 1 }];
     let node_rank = 0;
     let gang = launch::Gang {

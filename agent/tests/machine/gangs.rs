@@ -3,7 +3,7 @@
 //! Unless a test names another allocation, its gang is allocation 1, as in `assignment_id(1)`.
 
 use crate::machine::harness::{
-    DataDirectory, FIRST_TASK, TestNode, assignment_from_yaml, assignment_id, desired_entry,
+    DataDirectory, FIRST_TASK, TestNode, assignment_id, desired_entry, details_from_yaml,
     eventually, is_alive, parse_variables, single_task_chain,
 };
 use std::os::unix::fs::PermissionsExt;
@@ -79,7 +79,7 @@ fn gang_assignment(
     AssignmentDetails {
         node_rank,
         nodes: (0..node_count).map(gang_node).collect(),
-        ..assignment_from_yaml(yaml)
+        ..details_from_yaml(yaml)
     }
 }
 

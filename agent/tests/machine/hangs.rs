@@ -3,9 +3,9 @@
 
 use crate::machine::adoption::find_shim_pid;
 use crate::machine::harness::{
-    AgentProcess, DataDirectory, ONE_HOUR_MS, ReportLog, TestNode, WAIT_TIMEOUT,
-    assignment_from_yaml, assignment_id, desired_entry, desired_set, eventually, is_alive,
-    lease_valid_for, require_cgroups, shim_directory, single_task_chain, test_cgroup_name,
+    AgentProcess, DataDirectory, ONE_HOUR_MS, ReportLog, TestNode, WAIT_TIMEOUT, assignment_id,
+    desired_entry, desired_set, details_from_yaml, eventually, is_alive, lease_valid_for,
+    require_cgroups, shim_directory, single_task_chain, test_cgroup_name,
 };
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -162,7 +162,7 @@ async fn an_unkillable_process_is_reported_and_keeps_its_resources_as_root() {
         "{stuck_processes}"
     );
     // Other jobs still run.
-    let mut other_job = assignment_from_yaml("command: 'true'");
+    let mut other_job = details_from_yaml("command: 'true'");
     other_job.job = JobId(2);
     let entries = vec![
         desired_entry(1, single_task_chain(), stop),
@@ -193,7 +193,7 @@ async fn ranks_of_a_frozen_shim_are_still_killed() {
             .collect()
     };
     let assignment_for = |allocation| {
-        let mut assignment = assignment_from_yaml("command: exec sleep 1000");
+        let mut assignment = details_from_yaml("command: exec sleep 1000");
         assignment.job = JobId(allocation);
         (assignment_id(allocation), assignment)
     };
@@ -248,7 +248,7 @@ fn ranks_of_a_frozen_shim_of_an_earlier_agent_are_killed() {
     let mut reports = ReportLog::default();
     let mut agent = AgentProcess::start(data_dir.path());
     agent.grant_lease(ONE_HOUR_MS);
-    let assignment = assignment_from_yaml("command: exec sleep 1000");
+    let assignment = details_from_yaml("command: exec sleep 1000");
     agent.send_desired_set(
         &desired_set(Generation(1), vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)]),
         &[(assignment_id(1), assignment)],
@@ -272,7 +272,7 @@ fn ranks_of_a_frozen_shim_of_an_earlier_agent_are_killed() {
 async fn a_hung_shim_is_killed_when_its_job_is_cancelled_as_root() {
     let hung_fs = HungFileSystem::mount(HangKind::Killable);
     let mut node = TestNode::start().await;
-    let mut assignment = assignment_from_yaml("command: 'true'");
+    let mut assignment = details_from_yaml("command: 'true'");
     assignment.submit_dir = Some(hung_fs.path().display().to_string());
     node.start_assignment(1, assignment).await;
     let stop = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 0 };
@@ -328,7 +328,7 @@ fn assert_cleanup_after_cgroup_change(data_dir: &DataDirectory, old_cgroup: &str
     let mut reports = ReportLog::default();
     let mut agent = AgentProcess::start_with_cgroup(data_dir.path(), old_cgroup);
     agent.grant_lease(ONE_HOUR_MS);
-    let mut assignment = assignment_from_yaml("command: sleep 1000 & echo $!; wait");
+    let mut assignment = details_from_yaml("command: sleep 1000 & echo $!; wait");
     assignment.job = JobId(1);
     let run_entries = || vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)];
     agent.send_desired_set(

@@ -41,7 +41,7 @@ pub(crate) fn assignment_id(allocation: u64) -> AssignmentId {
 }
 
 /// The details of the assignment of a single-node job with this job file.
-pub(crate) fn assignment_from_yaml(yaml: &str) -> AssignmentDetails {
+pub(crate) fn details_from_yaml(yaml: &str) -> AssignmentDetails {
     let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
     let rank_count = spec.ranks_per_node.fixed().map_or(1, |rank_count| rank_count.get());
     let user = nix::unistd::User::from_uid(nix::unistd::geteuid()).unwrap().unwrap();
@@ -407,7 +407,7 @@ impl TestNode {
 
     /// Starts a single-node job, as the only assignment of the desired set.
     pub(crate) async fn start_job(&mut self, allocation: u64, yaml: &str) {
-        self.start_assignment(allocation, assignment_from_yaml(yaml)).await;
+        self.start_assignment(allocation, details_from_yaml(yaml)).await;
     }
 
     /// Starts one task of an assignment, as the only assignment of the desired set.

@@ -2,8 +2,8 @@
 
 use crate::machine::harness::{
     AgentProcess, DataDirectory, FIRST_TASK, ONE_HOUR_MS, ReportLog, TEST_YARD_EXECUTABLE,
-    TestNode, assignment_from_yaml, assignment_id, desired_entry, desired_set, eventually,
-    read_log, single_task_chain, test_cgroup_name,
+    TestNode, assignment_id, desired_entry, desired_set, details_from_yaml, eventually, read_log,
+    single_task_chain, test_cgroup_name,
 };
 use std::process::Command;
 use yard_agent_base::logs::{StreamKind, WriterId};
@@ -37,7 +37,7 @@ fn a_rank_inherits_no_process_state_when_the_agent_runs_as_root() {
         .arg(data_dir.path())
         .arg(cgroup_name);
     let mut agent = AgentProcess::spawn(&mut command);
-    let mut job_assignment = assignment_from_yaml(&format!(
+    let mut job_assignment = details_from_yaml(&format!(
         "command: \"{}\"",
         PRINT_INHERITED_STATE_SCRIPT.replace('"', "\\\"")
     ));
@@ -137,7 +137,7 @@ async fn temporary_files_are_private_to_each_attempt_when_the_agent_runs_as_root
          stat -c %a /tmp /dev/shm'"
     );
     for allocation in [1, 2] {
-        let mut job_assignment = assignment_from_yaml(&yaml);
+        let mut job_assignment = details_from_yaml(&yaml);
         job_assignment.login = Some("nobody".into());
         node.start_assignment(allocation, job_assignment).await;
         node.wait_until(|reports| reports.is_reaped(assignment_id(allocation))).await;
@@ -167,7 +167,7 @@ async fn only_the_job_enters_its_mount_namespace_when_the_agent_runs_as_root() {
     let yaml = "prepare: 'mkdir -p /tmp/venv/bin; ln -s /bin/true /tmp/venv/bin/python'\n\
                 env: {VIRTUAL_ENV: /tmp/venv}\n\
                 command: 'echo $PATH | cut -d: -f1; echo $$ $PPID; exec sleep 1000'";
-    let mut job_assignment = assignment_from_yaml(yaml);
+    let mut job_assignment = details_from_yaml(yaml);
     job_assignment.login = Some("nobody".into());
     node.start_assignment(1, job_assignment).await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
@@ -213,7 +213,7 @@ async fn shared_memory_is_private_to_each_attempt_when_the_agent_runs_as_root() 
         SHARED_MEMORY_SCRIPT.replace("KEY", &segment_key)
     );
     for allocation in [1, 2] {
-        let mut job_assignment = assignment_from_yaml(&yaml);
+        let mut job_assignment = details_from_yaml(&yaml);
         job_assignment.login = Some("nobody".into());
         node.start_assignment(allocation, job_assignment).await;
         node.wait_until(|reports| reports.is_reaped(assignment_id(allocation))).await;

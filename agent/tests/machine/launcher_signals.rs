@@ -86,7 +86,7 @@ impl RunningJob {
             scripts_dir.path().display()
         );
         let mut node = TestNode::start().await;
-        let mut job_assignment = crate::machine::harness::assignment_from_yaml(&yaml);
+        let mut job_assignment = crate::machine::harness::details_from_yaml(&yaml);
         // The time limit equals `checkpoint.notice`, the lead time of the checkpoint request. So a
         // checkpoint is requested as soon as the job starts.
         job_assignment.time_limit_ms = Some(600_000);

@@ -1,8 +1,8 @@
 //! Resource limits of a job, and its isolation from other jobs.
 
 use crate::machine::harness::{
-    DataDirectory, FIRST_TASK, JOB_ID, TestNode, assignment_from_yaml, assignment_id,
-    desired_entry, eventually, require_cgroups, single_task_chain,
+    DataDirectory, FIRST_TASK, JOB_ID, TestNode, assignment_id, desired_entry, details_from_yaml,
+    eventually, require_cgroups, single_task_chain,
 };
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use yard_agent_base::cgroup::{CgroupSupport, GpuDeviceFiles, GrantedGpu};
@@ -34,7 +34,7 @@ fn run_entry(allocation: u64) -> DesiredAssignment {
 }
 
 fn assignment_with_cpus(yaml: &str, job_id: u64, cpu_milli: u64) -> AssignmentDetails {
-    let mut job_assignment = assignment_from_yaml(yaml);
+    let mut job_assignment = details_from_yaml(yaml);
     job_assignment.job = JobId(job_id);
     job_assignment.amounts.cpu_milli = cpu_milli;
     job_assignment
@@ -106,7 +106,7 @@ async fn a_fraction_of_a_cpu_becomes_a_quota_as_root() {
 async fn a_job_cannot_exceed_its_memory_limit_by_swapping_as_root() {
     let mut node = TestNode::start().await;
     let cgroups = require_cgroups(node.data_dir.path(), &["memory"]);
-    let mut job_assignment = assignment_from_yaml("command: sleep 1000");
+    let mut job_assignment = details_from_yaml("command: sleep 1000");
     job_assignment.amounts.memory_bytes = 64 << 20;
     node.send_desired_set(vec![run_entry(1)], vec![(assignment_id(1), job_assignment)]).await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
@@ -131,7 +131,7 @@ async fn a_fork_bomb_is_limited_and_killed_with_its_job_as_root() {
     let cgroups = require_cgroups(node.data_dir.path(), &["pids"]);
     let yaml = "command: 'b() { b | b & }; echo on; b 2>/dev/null; while :; do sleep 1; done'\n\
                 limits: { pids: 64 }";
-    node.send_desired_set(vec![run_entry(1)], vec![(assignment_id(1), assignment_from_yaml(yaml))])
+    node.send_desired_set(vec![run_entry(1)], vec![(assignment_id(1), details_from_yaml(yaml))])
         .await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     let process_count = || {

@@ -2,7 +2,7 @@
 
 use crate::machine::harness::{
     AgentProcess, DataDirectory, FIRST_TASK, JOB_ID, ONE_HOUR_MS, ReportLog, TestNode,
-    WAIT_TIMEOUT, assignment_from_yaml, assignment_id, desired_entry, desired_set, eventually,
+    WAIT_TIMEOUT, assignment_id, desired_entry, desired_set, details_from_yaml, eventually,
     is_alive, require_cgroups, shim_directory, single_task_chain,
 };
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
@@ -49,7 +49,7 @@ async fn prepare_runs_once_before_all_tasks_of_a_chain() {
     let yaml = "command: echo $SEED; cat \"$YARD_JOB_TEMP/made\"\nargs: []\n\
                 prepare: 'echo made for ${YARD_RANK-nobody} in $PWD by $SEED | tee -a \
                           \"$YARD_JOB_TEMP/made\"'\nenv: {SEED: \"7\"}\narray: 0-2";
-    let assignment_details = assignment_from_yaml(yaml);
+    let assignment_details = details_from_yaml(yaml);
     node.send_desired_set(
         vec![desired_entry(ALLOCATION, chain, DesiredPhase::Run)],
         vec![(assignment_id(ALLOCATION), assignment_details)],
@@ -80,7 +80,7 @@ async fn a_gang_is_ready_once_prepare_has_succeeded() {
         "command: echo ran\nprepare: 'echo $$; while [ ! -e {} ]; do sleep 0.1; done'",
         gate_file.display()
     );
-    let assignment_details = assignment_from_yaml(&yaml);
+    let assignment_details = details_from_yaml(&yaml);
     node.send_desired_set(
         vec![desired_entry(ALLOCATION, single_task_chain(), DesiredPhase::Prepare)],
         vec![(assignment_id(ALLOCATION), assignment_details)],
@@ -208,7 +208,7 @@ async fn the_job_user_creates_the_log_export_directory_when_the_agent_runs_as_ro
         let mode = std::fs::Permissions::from_mode(mode);
         std::fs::set_permissions(export_dir.path(), mode).unwrap();
         let yaml = format!("command: echo ran\nlogs: {{dir: {}}}", export_dir.path().display());
-        let mut assignment_details = assignment_from_yaml(&yaml);
+        let mut assignment_details = details_from_yaml(&yaml);
         assignment_details.login = Some("nobody".into());
         node.start_assignment(allocation, assignment_details).await;
         node.wait_until(|reports| reports.is_reaped(assignment_id(allocation))).await;
@@ -249,7 +249,7 @@ fn prepare_steps_are_cleaned_up_after_an_agent_restart_as_root() {
     let mut agent = AgentProcess::start(data_dir.path());
     agent.grant_lease(ONE_HOUR_MS);
     let assignment_details =
-        assignment_from_yaml("command: 'true'\nprepare: touch $YARD_JOB_TEMP/begun; sleep 1000");
+        details_from_yaml("command: 'true'\nprepare: touch $YARD_JOB_TEMP/begun; sleep 1000");
     agent.send_desired_set(
         &desired_set(
             Generation(1),

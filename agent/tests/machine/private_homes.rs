@@ -1,8 +1,8 @@
 //! Working directories below home directories that only their owners can access.
 
 use crate::machine::harness::{
-    DataDirectory, FIRST_TASK, TEST_YARD_EXECUTABLE, TestNode, assignment_from_yaml, assignment_id,
-    desired_entry,
+    DataDirectory, FIRST_TASK, TEST_YARD_EXECUTABLE, TestNode, assignment_id, desired_entry,
+    details_from_yaml,
 };
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -49,7 +49,7 @@ async fn a_job_runs_in_a_private_home_as_root() {
         (4, 1, "gone", ExitCause::PrepareFailed(PrepareStep::Workdir)),
     ] {
         let chain = Chain::of_one_task(task, AttemptNumber(1));
-        let mut assignment = assignment_from_yaml("command: pwd");
+        let mut assignment = details_from_yaml("command: pwd");
         assignment.login = Some("nobody".into());
         assignment.submit_dir = Some(home.join(submit_dir_name).display().to_string());
         node.send_desired_set(

@@ -1,7 +1,7 @@
 //! A rank's execution context: its environment variables, user, limits and open files.
 
 use crate::machine::harness::{
-    FIRST_TASK, TestNode, assignment_from_yaml, assignment_id, desired_entry, parse_variables,
+    FIRST_TASK, TestNode, assignment_id, desired_entry, details_from_yaml, parse_variables,
     single_task_chain,
 };
 use std::fs::Permissions;
@@ -17,7 +17,7 @@ use yard_core::agent::{Chain, ChainLink, DesiredPhase};
 #[tokio::test]
 async fn a_rank_has_the_job_variables_but_not_the_agent_environment() {
     let mut node = TestNode::start().await;
-    let mut job_assignment = assignment_from_yaml(
+    let mut job_assignment = details_from_yaml(
         "name: digits\nranks_per_node: 2\ncommand: [env]\nenv: {LR: '0.1', LANG: de}\n\
          time_limit: 100d",
     );
@@ -103,7 +103,7 @@ fn now_wall_s() -> u64 {
 async fn a_task_of_an_array_with_gaps_receives_its_user_visible_index() {
     let mut node = TestNode::start().await;
     let command = "['/bin/sh', -c, 'echo $0 $YARD_TASK_INDEX', '${YARD_TASK_INDEX}']";
-    let mut job_assignment = assignment_from_yaml(&format!("array: 5,10\ncommand: {command}"));
+    let mut job_assignment = details_from_yaml(&format!("array: 5,10\ncommand: {command}"));
     let index_mapping = |position, display_index| DisplayIndexRange {
         positions: TaskRange::one(position),
         first_display_index: display_index,
@@ -155,7 +155,7 @@ async fn assert_job_runs_as_its_owner() {
     // Let other users traverse the directory.
     let mode = Permissions::from_mode(0o711);
     std::fs::set_permissions(node.data_dir.path(), mode).unwrap();
-    let mut job_assignment = assignment_from_yaml(
+    let mut job_assignment = details_from_yaml(
         "command: id -un; id -u; touch $TMPDIR/x; grep -E '^(Uid|Gid|CapEff)' /proc/self/status; \
          touch $YARD_LOG_DIR/x && echo bad; for i in $(seq 1000); do \
          grep -qs CapEff $YARD_LOG_DIR/*.out && echo read && break; sleep 0.01; done",
@@ -180,7 +180,7 @@ async fn assert_job_runs_as_its_owner() {
 
 async fn assert_job_of_another_user_fails() {
     let mut node = TestNode::start().await;
-    let mut job_assignment = assignment_from_yaml("command: 'true'");
+    let mut job_assignment = details_from_yaml("command: 'true'");
     job_assignment.login = Some("root".into());
     node.start_assignment(1, job_assignment).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
@@ -191,7 +191,7 @@ async fn assert_job_of_another_user_fails() {
 #[tokio::test]
 async fn a_job_file_that_an_older_coordinator_sends_without_a_launch_spec_runs() {
     let mut node = TestNode::start().await;
-    let mut job_assignment = assignment_from_yaml("command: [echo, '${YARD_RANK}']");
+    let mut job_assignment = details_from_yaml("command: [echo, '${YARD_RANK}']");
     let entries_for =
         |allocation| vec![desired_entry(allocation, single_task_chain(), DesiredPhase::Run)];
     node.send_desired_set_verbatim(

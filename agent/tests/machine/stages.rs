@@ -2,8 +2,8 @@
 //! afterwards.
 
 use crate::machine::harness::{
-    DataDirectory, FIRST_TASK, TestNode, WAIT_TIMEOUT, assignment_from_yaml, assignment_id,
-    desired_entry, eventually, shim_directory, single_task_chain,
+    DataDirectory, FIRST_TASK, TestNode, WAIT_TIMEOUT, assignment_id, desired_entry,
+    details_from_yaml, eventually, shim_directory, single_task_chain,
 };
 use tokio::sync::mpsc::{self, Receiver};
 use tokio::time::timeout;
@@ -71,7 +71,7 @@ async fn a_job_runs_after_staging_and_is_removed_after_its_data_is_released() {
     let (new_node, mut requests) = start_node_with_staging(data_dir).await;
     assert_eq!(next_request(&mut requests).await, StageRequest::Release(assignment_id(1)));
     assert!(shim_dir.exists());
-    new_node.driver.report_data_released(assignment_id(1)).await.unwrap();
+    new_node.driver.report_stages_released(assignment_id(1)).await.unwrap();
     eventually("the shim's directory is removed", || !shim_dir.exists());
     new_node.driver.shutdown().await.unwrap();
 }
@@ -88,7 +88,7 @@ async fn a_cancelled_job_does_not_wait_for_its_fetch() {
     assert_eq!(next_request(&mut requests).await, StageRequest::Release(assignment_id(1)));
     // A late staging result starts nothing.
     node.driver.report_fetch_result(assignment_id(1), Ok(())).await.unwrap();
-    node.driver.report_data_released(assignment_id(1)).await.unwrap();
+    node.driver.report_stages_released(assignment_id(1)).await.unwrap();
     node.start_job(2, "command: 'true'").await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(2))).await;
     assert_eq!(
@@ -181,7 +181,7 @@ async fn unstarted_tasks_return_to_the_queue_without_waiting_for_staging() {
     let mut entry = desired_entry(1, chain, DesiredPhase::Run);
     node.send_desired_set(
         vec![entry.clone()],
-        vec![(assignment_id(1), assignment_from_yaml(STAGED_JOB_YAML))],
+        vec![(assignment_id(1), details_from_yaml(STAGED_JOB_YAML))],
     )
     .await;
     assert_eq!(next_request(&mut requests).await, StageRequest::Fetch(assignment_id(1)));

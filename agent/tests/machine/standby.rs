@@ -4,9 +4,9 @@
 //! The suffix `_as_root` marks a test that must run as root.
 
 use crate::machine::harness::{
-    AgentProcess, DataDirectory, ONE_HOUR_MS, ReportLog, assignment_from_yaml, assignment_id,
-    desired_entry, desired_set, detect_cgroups, eventually, is_alive, require_cgroups,
-    shim_directory, single_task_chain,
+    AgentProcess, DataDirectory, ONE_HOUR_MS, ReportLog, assignment_id, desired_entry, desired_set,
+    details_from_yaml, detect_cgroups, eventually, is_alive, require_cgroups, shim_directory,
+    single_task_chain,
 };
 use std::path::{Path, PathBuf};
 use yard_agent::limits::standby_shim_count;
@@ -57,7 +57,7 @@ fn run_job(
     let generation = Generation(allocation);
     agent.send_desired_set(
         &desired_set(generation, vec![entry]),
-        &[(assignment_id(allocation), assignment_from_yaml(&yaml))],
+        &[(assignment_id(allocation), details_from_yaml(&yaml))],
     );
     agent.wait_until(reports, |reports| reports.started_count(assignment_id(allocation)) == 1);
     let shim_dir = shim_directory(data_dir, allocation);
@@ -152,7 +152,7 @@ fn job_cgroups_are_removed_after_the_shim_exits_as_root() {
     let entry = desired_entry(3, single_task_chain(), DesiredPhase::Run);
     agent.send_desired_set(
         &desired_set(Generation(3), vec![entry]),
-        &[(assignment_id(3), assignment_from_yaml(&yaml))],
+        &[(assignment_id(3), details_from_yaml(&yaml))],
     );
     agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(3)) == 1);
     let hierarchy_count = usize::from(cgroups.v2_root.is_some()) + cgroups.v1_roots.len();

@@ -1,7 +1,7 @@
 //! The ranks' stdout and stderr, including when programs reopen them by path.
 
 use crate::machine::harness::{
-    FIRST_TASK, JOB_ID, TestNode, assignment_from_yaml, assignment_id, desired_entry,
+    FIRST_TASK, JOB_ID, TestNode, assignment_id, desired_entry, details_from_yaml,
 };
 use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_agent_base::paths::Paths;
@@ -22,7 +22,7 @@ async fn reopening_stdout_or_stderr_appends_to_the_log_as_root() {
     std::fs::set_permissions(node.data_dir.path(), mode).unwrap();
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     for (allocation, login) in (1..).zip(["root", "nobody"]) {
-        let mut assignment = assignment_from_yaml(&format!(
+        let mut assignment = details_from_yaml(&format!(
             "prepare: {REOPEN_STREAMS_SCRIPT}\ncommand: {REOPEN_STREAMS_SCRIPT}"
         ));
         assignment.login = Some(login.into());
@@ -67,7 +67,7 @@ async fn a_shim_uses_one_inotify_instance_for_all_its_tasks() {
     const TASK_COUNT: u32 = 5;
     let mut node = TestNode::start().await;
     let assignment =
-        assignment_from_yaml("command: 'grep -h ^inotify /proc/$PPID/fdinfo/*'\narray: 0-4");
+        details_from_yaml("command: 'grep -h ^inotify /proc/$PPID/fdinfo/*'\narray: 0-4");
     let tasks = TaskRange { first: 0, len: TASK_COUNT };
     let chain = Chain(vec![ChainLink { tasks, attempt: AttemptNumber(1) }]);
     node.send_desired_set(

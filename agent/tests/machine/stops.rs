@@ -3,9 +3,9 @@
 //! The harness identifies an assignment by the number of its allocation, here 1 or 2.
 
 use crate::machine::harness::{
-    AgentProcess, DataDirectory, FIRST_TASK, ONE_HOUR_MS, ReportLog, TestNode,
-    assignment_from_yaml, assignment_id, desired_entry, desired_set, eventually, is_alive,
-    lease_valid_for, single_task_chain,
+    AgentProcess, DataDirectory, FIRST_TASK, ONE_HOUR_MS, ReportLog, TestNode, assignment_id,
+    desired_entry, desired_set, details_from_yaml, eventually, is_alive, lease_valid_for,
+    single_task_chain,
 };
 use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_common::ExitCause;
@@ -98,7 +98,7 @@ fn the_shim_kills_its_ranks_at_the_lease_deadline() {
     agent.grant_lease_with_fence_time(lease_ms, ONE_HOUR_MS);
     agent.send_desired_set(
         &desired,
-        &[(assignment_id(1), assignment_from_yaml("command: echo $$; exec sleep 1000"))],
+        &[(assignment_id(1), details_from_yaml("command: echo $$; exec sleep 1000"))],
     );
     let mut reports = ReportLog::default();
     agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
@@ -112,7 +112,7 @@ fn the_shim_kills_its_ranks_at_the_lease_deadline() {
     ];
     agent.send_desired_set(
         &desired_set(Generation(2), entries),
-        &[(assignment_id(2), assignment_from_yaml("command: 'true'"))],
+        &[(assignment_id(2), details_from_yaml("command: 'true'"))],
     );
     agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(2)) == 1);
     let read_stdout = || {
@@ -182,10 +182,7 @@ async fn no_rank_starts_without_a_lease() {
     let desired =
         desired_set(Generation(1), vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)]);
     driver
-        .apply_desired_set(
-            desired,
-            vec![(assignment_id(1), assignment_from_yaml("command: 'true'"))],
-        )
+        .apply_desired_set(desired, vec![(assignment_id(1), details_from_yaml("command: 'true'"))])
         .await
         .unwrap();
     let record_path = crate::machine::harness::shim_directory(data_dir.path(), 1).join("record");
@@ -215,7 +212,7 @@ async fn run_past_time_limit(yaml: &str) -> ExitCause {
         time_limit_ms: Some(1),
         ..desired_entry(1, single_task_chain(), DesiredPhase::Run)
     };
-    node.send_desired_set(vec![entry], vec![(assignment_id(1), assignment_from_yaml(yaml))]).await;
+    node.send_desired_set(vec![entry], vec![(assignment_id(1), details_from_yaml(yaml))]).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     node.report_log.exit_causes(assignment_id(1))[0]
 }
@@ -243,8 +240,7 @@ async fn an_extended_time_limit_applies_to_a_running_task() {
     };
     // After the time limit, the node briefly waits for a coordinator to act. The job runs longer
     // than that wait, so it would be stopped without the extension.
-    let new_assignments =
-        vec![(assignment_id(1), assignment_from_yaml("command: sleep 3; exit 7"))];
+    let new_assignments = vec![(assignment_id(1), details_from_yaml("command: sleep 3; exit 7"))];
     node.send_desired_set(entries_with_limit(1), new_assignments).await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     node.send_desired_set(entries_with_limit(ONE_HOUR_MS), Vec::new()).await;

@@ -110,7 +110,7 @@ pub(crate) struct Behavior {
     /// The leader to redirect agents to; `None` if this coordinator leads.
     pub(crate) leader_id: Option<u64>,
     /// The sequence number of the node's last report that the cluster has received.
-    pub(crate) reported_sequence: u64,
+    pub(crate) last_report_sequence: u64,
     /// The cluster incarnation that this coordinator reports; 0 for none.
     pub(crate) incarnation: u32,
     /// The sender of the current control stream.
@@ -380,7 +380,7 @@ impl AgentService for FakeCoordinator {
         }
         let (last_report_sequence, incarnation) = {
             let behavior = self.behavior.lock().unwrap();
-            (behavior.reported_sequence, behavior.incarnation)
+            (behavior.last_report_sequence, behavior.incarnation)
         };
         let membership_log_index = 2;
         let welcome = Welcome {
@@ -518,7 +518,7 @@ impl AgentService for FakeCoordinator {
         request: Request<CopyLogsRequest>,
     ) -> Result<Response<CopyLogsResponse>, Status> {
         authenticate_node(&request)?;
-        self.emit(Event::LogReplicas(request.into_inner().copies));
+        self.emit(Event::LogReplicas(request.into_inner().chunks));
         Ok(Response::new(CopyLogsResponse::default()))
     }
 }

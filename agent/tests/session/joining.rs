@@ -159,7 +159,7 @@ async fn an_agent_that_lost_its_report_history_restarts_with_a_new_boot_id() {
     join_cluster(&data_dir, &cluster).await;
     // The cluster has received more reports from this node than the agent has on record.
     let coordinator_id = 1;
-    cluster.behaviors[&coordinator_id].lock().unwrap().reported_sequence = 7;
+    cluster.behaviors[&coordinator_id].lock().unwrap().last_report_sequence = 7;
     let agent_task = tokio::spawn(yard_agent::service::run(agent_options(&data_dir)));
     let boot_id_of = |hello: Hello| Inventory::from_payload(&hello.inventory).unwrap().boot_id;
     let (_, first_hello) = cluster.wait_for_hello().await;

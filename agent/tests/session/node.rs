@@ -15,7 +15,9 @@ use yard_core::agent::{
     AssignmentId, Chain, DesiredAssignment, DesiredPhase, DesiredSet, Fence, Isolation,
 };
 use yard_proto::internal::coordinator_message::Payload as ToAgent;
-use yard_proto::internal::{self, AssignmentDetail, AssignmentRef, ChainTaskRange, GangNode};
+use yard_proto::internal::{
+    self, AssignmentDetailsMessage, AssignmentRef, ChainTaskRange, GangNode,
+};
 use yard_proto::v1;
 use yard_runtime::identity::Token;
 
@@ -123,7 +125,7 @@ pub(crate) fn desired_set(generation: Generation, allocations: &[u64]) -> Desire
 
 /// The full description that the leader sends for the assignment of a single-node job with this
 /// command.
-pub(crate) fn assignment_detail(allocation: u64, command: &str) -> AssignmentDetail {
+pub(crate) fn assignment_detail(allocation: u64, command: &str) -> AssignmentDetailsMessage {
     let yaml = format!("name: j\ncommand: {command:?}\n");
     let spec = JobSpec::from_yaml(&yaml).unwrap_or_else(|problems| panic!("{problems}"));
     let user = nix::unistd::User::from_uid(nix::unistd::geteuid()).unwrap().unwrap();
@@ -139,7 +141,7 @@ pub(crate) fn assignment_detail(allocation: u64, command: &str) -> AssignmentDet
         peer_port: 0,
         agent_address: String::new(),
     };
-    AssignmentDetail {
+    AssignmentDetailsMessage {
         allocation_id: allocation,
         job_id: JOB_ID,
         job_name: "j".into(),
@@ -160,7 +162,10 @@ pub(crate) fn assignment_detail(allocation: u64, command: &str) -> AssignmentDet
 }
 
 /// The message in which the leader sends a desired set.
-pub(crate) fn desired_message(desired: &DesiredSet, details: Vec<AssignmentDetail>) -> ToAgent {
+pub(crate) fn desired_message(
+    desired: &DesiredSet,
+    details: Vec<AssignmentDetailsMessage>,
+) -> ToAgent {
     ToAgent::Desired(internal::DesiredSetUpdate { payload: desired.to_payload().unwrap(), details })
 }
 

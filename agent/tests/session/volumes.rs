@@ -16,7 +16,7 @@ use yard_common::{Amounts, ExitCause};
 use yard_convert::wire::Payload;
 use yard_core::agent::{Report, ReportKind};
 use yard_core::launch::{self, DataSources, MountSpec};
-use yard_proto::internal::AssignmentDetail;
+use yard_proto::internal::AssignmentDetailsMessage;
 
 /// Creates a directory that other users can traverse.
 fn create_traversable_directory() -> tempfile::TempDir {
@@ -45,7 +45,7 @@ fn job_detail(
     allocation: u64,
     yaml: &str,
     find_volume: &dyn Fn(&str) -> Option<MountSpec>,
-) -> AssignmentDetail {
+) -> AssignmentDetailsMessage {
     let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
     let nodes = [launch::GangNode { group_index: 0, address: "127.0.0.1", rank_count: 1 }];
     let amounts = Amounts { cpu_milli: 1_000, memory_bytes: 0, disk_bytes: 0 };
@@ -53,7 +53,7 @@ fn job_detail(
     let gang = launch::Gang::new(&nodes, node_rank, amounts);
     let sources = DataSources { find_volume, ..DataSources::NONE };
     let launch = launch::compile(&spec, &gang, &sources).unwrap().to_payload().unwrap();
-    AssignmentDetail {
+    AssignmentDetailsMessage {
         launch_spec: launch,
         unix_login: "nobody".into(),
         ..assignment_detail(allocation, "true")
@@ -67,7 +67,7 @@ async fn run_job(
     cluster: &mut FakeCluster,
     leader_id: u64,
     generation: Generation,
-    detail: AssignmentDetail,
+    detail: AssignmentDetailsMessage,
 ) -> (ExitCause, String, String) {
     let allocation = detail.allocation_id;
     let desired = desired_set(generation, &[allocation]);

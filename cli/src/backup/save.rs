@@ -23,7 +23,7 @@ use yard_proto::v1;
 use yard_runtime::atomic_file::AtomicFile;
 use yard_runtime::files;
 use yard_runtime::passphrase::KdfParams;
-use yard_runtime::shutdown::{Signal, Signals};
+use yard_runtime::shutdown::{Signal, SignalReceiver};
 
 const RETRY_HINT: &str = "no backup was saved; run the command again";
 const INCOMPLETE_HINT: &str = "no backup was saved. Start any coordinator that is down, submit \
@@ -121,7 +121,7 @@ fn build_request(
 
 /// Waits for a signal that would kill the process, and returns the failure to report for it.
 async fn wait_for_stop_signal() -> Failure {
-    let mut signals = match Signals::install() {
+    let mut signals = match SignalReceiver::install() {
         Ok(signals) => signals,
         Err(error) => return Failure::local(&error, RETRY_HINT),
     };

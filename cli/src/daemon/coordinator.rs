@@ -20,7 +20,7 @@ use yard_coordinator::{
 };
 use yard_runtime::identity::{Token, TokenKind};
 use yard_runtime::sd_notify::ServiceManager;
-use yard_runtime::shutdown::{Signal, Signals};
+use yard_runtime::shutdown::{Signal, SignalReceiver};
 use yard_sdk::context::{Contexts, Environment, check_name};
 use yard_sdk::error::format_error_chain;
 
@@ -339,7 +339,7 @@ pub(crate) async fn run(args: &CoordinatorRunArgs, build: BuildInfo) -> Result<u
     options.build = build;
     check_running_account(options.user.as_deref())?;
     let service_manager = ServiceManager::from_environment();
-    let mut signals = Signals::install().map_err(|error| Failure::local(&error, ""))?;
+    let mut signals = SignalReceiver::install().map_err(|error| Failure::local(&error, ""))?;
     let service = match Service::start(options, Arc::new(SystemEnv)).await {
         Ok(service) => service,
         Err(error) => return Err(fatal_error_to_failure(&error)),

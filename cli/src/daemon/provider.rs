@@ -11,7 +11,7 @@ use yard_provider::config::Config;
 use yard_provider::conformance;
 use yard_provider::driver::DriverContext;
 use yard_provider::error::ProviderError;
-use yard_runtime::shutdown::Signals;
+use yard_runtime::shutdown::SignalReceiver;
 use yard_sdk::error::format_error_chain;
 
 /// The default path of the configuration file.
@@ -68,7 +68,7 @@ pub(crate) async fn run_conformance_test(args: &ProviderTestArgs) -> Result<u8, 
     let test = test.map_err(|error| to_failure(&error.message))?;
     test.run_preflight().await.map_err(|error| to_failure(&error.message))?;
     let mut signals =
-        Signals::install().map_err(|error| to_failure(&format_error_chain(&error)))?;
+        SignalReceiver::install().map_err(|error| to_failure(&format_error_chain(&error)))?;
     let result = run_until_signal(&mut signals, test.run_vm_steps()).await;
     if let Err(error) = &result {
         print_message(&format!("error: {}\ncleaning up", error.message));
@@ -83,7 +83,7 @@ pub(crate) async fn run_conformance_test(args: &ProviderTestArgs) -> Result<u8, 
 
 /// Runs `steps`, and aborts them with an error if a signal arrives.
 async fn run_until_signal(
-    signals: &mut Signals,
+    signals: &mut SignalReceiver,
     steps: impl Future<Output = Result<(), ProviderError>>,
 ) -> Result<(), ProviderError> {
     tokio::select! {

@@ -39,10 +39,10 @@ pub(crate) async fn restore(
     let data_dir = options.data_dir;
     let keys_dir = options.keys_dir;
     print_consequences(&backup, args, &address);
-    if !backup.head.has_sealing_keys || args.no_keys {
+    if !backup.header.has_sealing_keys || args.no_keys {
         report_missing_keys(&backup, &keys_dir);
     }
-    let cluster = backup.head.cluster.to_string();
+    let cluster = backup.header.cluster.to_string();
     confirm_by_typing("Restore this cluster from the backup?", &cluster, args.yes)?;
     let sealing_keys = decrypt_sealing_keys(&backup, args)?;
     let unreadable_secret_names = secrets_without_key(&backup, &sealing_keys, &keys_dir);
@@ -146,7 +146,7 @@ fn decrypt_sealing_keys(
     backup: &RestoreContents,
     args: &CoordinatorRestoreArgs,
 ) -> Result<Vec<SealingKey>, Failure> {
-    if !backup.head.has_sealing_keys || args.no_keys {
+    if !backup.header.has_sealing_keys || args.no_keys {
         return Ok(Vec::new());
     }
     let hint = "--no-keys restores everything except the secret encryption keys";
@@ -172,7 +172,7 @@ async fn read_data_directory(
 
 /// Prints the backup's header, and the consequences of restoring it.
 fn print_consequences(backup: &RestoreContents, args: &CoordinatorRestoreArgs, address: &str) {
-    let header = &backup.head;
+    let header = &backup.header;
     let header_text = view::format_header(header, backup.secret_count());
     print_message(header_text.trim_end());
     let age_ms = now_wall_ms().saturating_sub(header.created_wall_ms);

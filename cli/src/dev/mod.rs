@@ -22,7 +22,7 @@ use yard_coordinator::BuildInfo;
 use yard_present::json::to_value;
 use yard_present::output::{Listing, Row, column};
 use yard_runtime::files::{self, DirectoryLock};
-use yard_runtime::shutdown::{Signal, Signals};
+use yard_runtime::shutdown::{Signal, SignalReceiver};
 use yard_sdk::context::Environment;
 
 /// The name of the client context for the development cluster.
@@ -83,7 +83,7 @@ async fn run(layout: &Layout, args: &DevArgs, build: BuildInfo) -> Result<u8, Fa
     print_message(
         "try in another terminal: yard run -- hostname, or yard ui; Ctrl-C stops the cluster",
     );
-    let mut signals = Signals::install().map_err(|error| Failure::local(&error, ""))?;
+    let mut signals = SignalReceiver::install().map_err(|error| Failure::local(&error, ""))?;
     let mut exited_daemons = Vec::new();
     loop {
         tokio::select! {

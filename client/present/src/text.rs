@@ -291,7 +291,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_have_two_units() {
+    fn durations_have_at_most_two_units() {
         for (duration_ms, expected) in [
             (0, "0s"),
             (999, "0s"),

@@ -22,7 +22,7 @@ const COLLECTION_TIMEOUT: Duration = Duration::from_secs(1);
 ///
 /// # Errors
 /// If the job is unknown, or no coordinator answers.
-pub async fn details(cluster: &Cluster, job_id: u64) -> Result<Item, Error> {
+pub async fn job_details_item(cluster: &Cluster, job_id: u64) -> Result<Item, Error> {
     let JobData { job_response, latest_attempts, outputs, task_metrics, warnings, resource_usage } =
         read_job(cluster, job_id).await?;
     let mut item = view::job_details::details_item(
@@ -342,9 +342,9 @@ async fn list_outputs(
 // Former names, which released programs use.
 #[doc(hidden)]
 pub use self::{
-    job_details as typed_details, list_attempts as attempts, list_task_ranges as task_runs,
-    parse_job_state as state, read_comparison_side as side, read_comparison_side as read_diff_side,
-    runs_with_parameters as runs_of,
+    job_details as typed_details, job_details_item as details, list_attempts as attempts,
+    list_task_ranges as task_runs, parse_job_state as state, read_comparison_side as side,
+    read_comparison_side as read_diff_side, runs_with_parameters as runs_of,
 };
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ use yard_runtime::backoff::Backoff;
 use yard_runtime::files::{self, DirectoryLock, FileError};
 use yard_runtime::identity::{IDENTITY_FILE, Identity};
 use yard_runtime::sd_notify::ServiceManager;
-use yard_runtime::shutdown::{Signal, Signals};
+use yard_runtime::shutdown::{Signal, SignalReceiver};
 use yard_runtime::tls::ClientTls;
 
 /// The exit code for errors that a restart cannot fix (`EX_CONFIG`).
@@ -188,7 +188,7 @@ impl Service {
         hello: Bytes,
         active_work_tx: &watch::Sender<Option<ActiveWork>>,
     ) -> Result<(), ServiceError> {
-        let mut signals = Signals::install().map_err(|error| {
+        let mut signals = SignalReceiver::install().map_err(|error| {
             ServiceError::Failed(format!("cannot install signal handlers: {error}"))
         })?;
         let systemd = ServiceManager::from_environment();

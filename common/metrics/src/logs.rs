@@ -61,7 +61,7 @@ pub struct HuggingFaceParser {
     initial_evaluations: Vec<Report>,
     /// The bar's position at the end of the training. It is set once the Trainer has printed its
     /// summary.
-    final_position: Option<BarPosition>,
+    end_of_training_position: Option<BarPosition>,
     /// Metrics lines that wait for the step of their redrawn bar, oldest first.
     unpaired_reports: VecDeque<Report>,
     /// Redrawn bars that wait for their metrics line, oldest first.
@@ -129,9 +129,9 @@ impl HuggingFaceParser {
             let paired_bar = self.redrawn_bars.pop_front();
             if paired_bar.is_some() {
                 let is_summary = report.values.iter().any(|(name, _)| name == "train_runtime");
-                self.final_position = paired_bar.filter(|_| is_summary);
+                self.end_of_training_position = paired_bar.filter(|_| is_summary);
             }
-            let exact_position = paired_bar.or(self.final_position);
+            let exact_position = paired_bar.or(self.end_of_training_position);
             if exact_position.is_none() && report.step.is_none() {
                 report.problems.push(
                     if self.latest_position.is_some() {

@@ -32,7 +32,7 @@ pub(super) fn is_free_text_field(path: &str) -> bool {
 
 pub(super) fn classify_line(line: &str) -> ScriptLine<'_> {
     if let Some(rest) = line.strip_prefix("#YARD") {
-        return match parse_assignment(rest) {
+        return match parse_directive(rest) {
             Ok((path, value)) => ScriptLine::Set(path, value),
             Err(issue) => ScriptLine::Invalid(issue),
         };
@@ -45,7 +45,7 @@ pub(super) fn classify_line(line: &str) -> ScriptLine<'_> {
     let keyword = "yard";
     let starts_with_yard =
         comment.get(..keyword.len()).is_some_and(|word| word.eq_ignore_ascii_case(keyword));
-    match starts_with_yard.then(|| parse_assignment(&comment[keyword.len()..])) {
+    match starts_with_yard.then(|| parse_directive(&comment[keyword.len()..])) {
         Some(Ok((path, value))) => ScriptLine::SuspectedDirective(format!(
             "write #YARD {path}={}",
             escaped_excerpt(&value)
@@ -57,7 +57,7 @@ pub(super) fn classify_line(line: &str) -> ScriptLine<'_> {
 /// Parses the text after `#YARD` into a field path and a value. After whitespace or a colon, it
 /// accepts `nodes=2`, `nodes: 2`, `--nodes 2` and `--nodes=2`, each with an optional trailing
 /// comment.
-fn parse_assignment(after_prefix: &str) -> Result<(String, Cow<'_, str>), Issue> {
+fn parse_directive(after_prefix: &str) -> Result<(String, Cow<'_, str>), Issue> {
     let invalid_directive = || {
         let fix = "write #YARD key=value, such as #YARD nodes=2";
         Issue::new(ErrorCode::Syntax, "this line is not a valid directive", fix)

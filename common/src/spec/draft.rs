@@ -32,7 +32,7 @@ pub struct Draft {
     notes: Vec<String>,
     /// Whether the last of `notes` is the one for a parameter file with a single column. That note
     /// shows the column's name, in case the file has no header and the name is really a value.
-    has_parameter_note: bool,
+    has_single_column_note: bool,
     /// The name of the job file or script, if there is one.
     file: Option<String>,
     /// Whether the file could be parsed. If not, validation reports only the problems found so far.
@@ -55,7 +55,7 @@ impl Draft {
             problems: Problems::default(),
             directive_warnings: Vec::new(),
             notes: Vec::new(),
-            has_parameter_note: false,
+            has_single_column_note: false,
             file: None,
             is_parsed: true,
             is_stored: false,
@@ -75,7 +75,7 @@ impl Draft {
             problems,
             directive_warnings: Vec::new(),
             notes: Vec::new(),
-            has_parameter_note: false,
+            has_single_column_note: false,
             file: file.map(str::to_string),
             is_stored: false,
         }
@@ -92,7 +92,7 @@ impl Draft {
             problems,
             directive_warnings: Vec::new(),
             notes: Vec::new(),
-            has_parameter_note: false,
+            has_single_column_note: false,
             file: None,
             is_stored: true,
         }
@@ -283,7 +283,7 @@ impl Draft {
         let has_indices =
             self.root.get("array").is_some_and(|array| array.get("indices").is_some());
         let single_column_note = single_column_note.filter(|_| !has_indices);
-        self.has_parameter_note = single_column_note.is_some();
+        self.has_single_column_note = single_column_note.is_some();
         self.notes.extend(single_column_note);
     }
 
@@ -297,7 +297,7 @@ impl Draft {
     /// with a single column.
     #[must_use]
     pub fn notes_without_parameters(&self) -> &[String] {
-        &self.notes[..self.notes.len() - usize::from(self.has_parameter_note)]
+        &self.notes[..self.notes.len() - usize::from(self.has_single_column_note)]
     }
 
     /// Sets the array's indices and concurrency limit from the short form, such as `0-99%16`. The

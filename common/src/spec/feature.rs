@@ -44,7 +44,7 @@ macro_rules! features {
 
             /// The workaround that an error suggests while the feature is unavailable.
             #[must_use]
-            pub fn meanwhile(self) -> &'static str {
+            pub fn workaround(self) -> &'static str {
                 match self { $(Feature::$variant => $workaround,)* }
             }
 

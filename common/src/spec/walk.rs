@@ -296,7 +296,7 @@ impl Walk<'_> {
 
     /// The issue to report if this version lacks `feature`.
     pub(crate) fn missing_feature_issue(&self, feature: Feature) -> Option<Issue> {
-        let workaround = feature.meanwhile();
+        let workaround = feature.workaround();
         let message = format!("{} are not in this version", feature.name());
         let issue = Issue::new(ErrorCode::NotInThisVersion, message, workaround);
         (!self.features.has(feature)).then_some(issue)

@@ -115,11 +115,11 @@ fn every_missing_feature_suggests_a_workaround() {
         let text = job_file_for(feature);
         let draft = Draft::read(text.as_bytes(), None);
         let problems = draft.validate(&Features::all().without(feature)).unwrap_err();
-        let workaround = feature.meanwhile();
+        let workaround = feature.workaround();
         assert_eq!(problems.list()[0].fix, workaround);
         assert!(!workaround.contains("version"), "{}", feature.name());
     }
-    let code_workaround = Feature::Code.meanwhile();
+    let code_workaround = Feature::Code.workaround();
     assert!(code_workaround.contains("workdir that all nodes share"), "{code_workaround}");
 }
 

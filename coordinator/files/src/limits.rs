@@ -85,7 +85,7 @@ pub const BUNDLE_READ_BYTES_MAX: usize = LOG_READ_BYTES_MAX;
 /// Bytes that are written to a bundle between two flushes: the same as to the Raft log.
 pub const BUNDLE_UNFLUSHED_BYTES_MAX: usize = LOG_FLUSH_BYTES_MAX;
 /// Size of any file list in a backup. Evacuated copies have the longest lists.
-pub const BACKUP_FILE_LIST_BYTES_MAX: usize = EVACUATED_LIST_BYTES_MAX;
+pub const BACKUP_MANIFEST_BYTES_MAX: usize = EVACUATED_LIST_BYTES_MAX;
 
 // --- Evacuated outputs and logs ------------------------------------------------------------
 

@@ -162,7 +162,7 @@ fn code_items(
         }
         let key = ItemKey::Code(owner, manifest_hash);
         let jobs = [jobs_using_code.unfinished, jobs_using_code.finished].concat();
-        items.push(PlannedItem { key, owner, pin: None, jobs, sources, is_required });
+        items.push(PlannedItem { key, owner, retention: None, jobs, sources, is_required });
     }
     items
 }
@@ -256,7 +256,7 @@ async fn add_copies(
         plan.outputs_and_logs.push(PlannedItem {
             key,
             owner,
-            pin: retention,
+            retention,
             jobs: vec![id],
             sources,
             is_required,

@@ -54,7 +54,7 @@ fn encode_backup_in_format(
 ) -> Vec<u8> {
     let authority = &Authority::create(cluster_id(), 1_795_000_000_000).unwrap();
     let backup = Backup {
-        head: header,
+        header,
         authority,
         encrypted_sealing_keys: encrypted_keys,
         state,

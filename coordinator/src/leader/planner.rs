@@ -38,7 +38,7 @@ enum RoundOutcome {
     /// There is nothing to do until the state changes, or until this much time has passed.
     Idle(Option<Duration>),
     /// A plan has started or stopped attempts, and another round may place more.
-    PlanCommitted,
+    RunAgainNow,
     /// The round could not run, did not finish, or its plan may have had no effect. The next one
     /// follows after a delay.
     RetryLater,
@@ -65,7 +65,7 @@ pub(super) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationTo
         let mut idle_timeout = None;
         let retry_delay = match outcome {
             RoundOutcome::Stopped => return,
-            RoundOutcome::PlanCommitted => {
+            RoundOutcome::RunAgainNow => {
                 panic_backoff.reset();
                 continue;
             }
@@ -155,7 +155,7 @@ async fn run_round(
             if are_all_rejected {
                 RoundOutcome::RetryLater
             } else if changes_attempts {
-                RoundOutcome::PlanCommitted
+                RoundOutcome::RunAgainNow
             } else if has_parts_without_result {
                 // They may have been rejected, so plan again after a delay.
                 RoundOutcome::RetryLater
@@ -163,7 +163,7 @@ async fn run_round(
                 RoundOutcome::Idle(Some(idle_timeout))
             }
         }
-        Ok(Ok(_)) => RoundOutcome::PlanCommitted,
+        Ok(Ok(_)) => RoundOutcome::RunAgainNow,
         Ok(Err(rejection)) => {
             tracing::warn!(%rejection, "scheduling plan rejected");
             RoundOutcome::RetryLater

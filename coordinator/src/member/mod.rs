@@ -59,7 +59,7 @@ pub(crate) struct LocalCoordinator {
     pub(crate) features: Features,
     /// Patterns for the servers from which jobs may mount volumes that are defined inline in the
     /// job file.
-    pub(crate) inline_mount_servers: Vec<InlineMountRule>,
+    pub(crate) inline_mount_rules: Vec<InlineMountRule>,
     /// The version and feature level of this program.
     pub(crate) build: BuildInfo,
     /// Clocks, randomness, files and sockets.

@@ -89,12 +89,12 @@ impl UserLimits {
 pub(crate) struct RateLimit {
     burst: Duration,
     /// For each user, the instant at which the costs of all admitted operations will be paid off.
-    busy_until: Mutex<BTreeMap<PrincipalId, Instant>>,
+    paid_off_at_by_user: Mutex<BTreeMap<PrincipalId, Instant>>,
 }
 
 impl RateLimit {
     fn new(burst: Duration) -> RateLimit {
-        RateLimit { burst, busy_until: Mutex::default() }
+        RateLimit { burst, paid_off_at_by_user: Mutex::default() }
     }
 
     /// Waits until the user may start an operation, and charges its `cost`.
@@ -110,7 +110,7 @@ impl RateLimit {
     /// Charges `cost` to the user, and returns the instant at which the operation may start.
     fn reserve(&self, user: PrincipalId, cost: Duration, now: Instant) -> Instant {
         let mut paid_off_at_by_user =
-            self.busy_until.lock().unwrap_or_else(PoisonError::into_inner);
+            self.paid_off_at_by_user.lock().unwrap_or_else(PoisonError::into_inner);
         // Drop the entries of idle users.
         paid_off_at_by_user.retain(|_, paid_off_at| *paid_off_at > now);
         let paid_off_at = paid_off_at_by_user.entry(user).or_insert(now);
@@ -246,6 +246,6 @@ mod tests {
         assert!(delay(BOB, now).is_zero());
         assert_eq!(delay(ANN, now + 3 * cost), Duration::ZERO);
         assert!(delay(CAROL, now + 20 * cost).is_zero());
-        assert_eq!(rate.busy_until.lock().unwrap().len(), 1, "idle users have no entry");
+        assert_eq!(rate.paid_off_at_by_user.lock().unwrap().len(), 1, "idle users have no entry");
     }
 }

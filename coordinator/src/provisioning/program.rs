@@ -35,7 +35,7 @@ const RETRY_AFTER_S: u32 = 1;
 
 /// A download in progress. It counts toward the limits on concurrent downloads until it is dropped.
 struct Download {
-    member: Arc<LocalCoordinator>,
+    coordinator: Arc<LocalCoordinator>,
     machine: MachineId,
     caller: ConnectionInfo,
     executable: Executable,
@@ -96,7 +96,7 @@ async fn admit_download(
     }
     coordinator.counters.provisioning.program_downloads.inc();
     let download_deadline = Instant::now() + Duration::from_millis(PROGRAM_DOWNLOAD_TIMEOUT_MS);
-    Ok(Download { member: coordinator, machine, caller, executable, offset: 0, download_deadline })
+    Ok(Download { coordinator, machine, caller, executable, offset: 0, download_deadline })
 }
 
 /// The machine that a URL path identifies, and the SHA-256 digest that the machine expects the
@@ -117,7 +117,7 @@ impl Download {
         if self.offset == self.executable.size_bytes {
             return Ok(None);
         }
-        if self.member.stop.is_cancelled() {
+        if self.coordinator.stop.is_cancelled() {
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
         // Each chunk extends the connection's deadline only briefly, so a stalled download soon
@@ -127,7 +127,8 @@ impl Download {
         self.caller.extend_deadline(stall_deadline.min(self.download_deadline));
         let executable = self.executable.clone();
         let offset = self.offset;
-        let chunk = run_blocking(&*self.member.env, move || executable.read_chunk(offset)).await?;
+        let chunk =
+            run_blocking(&*self.coordinator.env, move || executable.read_chunk(offset)).await?;
         self.offset += chunk.len() as u64;
         Ok(Some((Frame::data(chunk), self)))
     }
@@ -135,6 +136,6 @@ impl Download {
 
 impl Drop for Download {
     fn drop(&mut self) {
-        self.member.executable.finish_download(self.machine);
+        self.coordinator.executable.finish_download(self.machine);
     }
 }

@@ -17,7 +17,7 @@ use yard_core::state::State;
 
 /// Decodes a hello into the instance that it describes.
 pub(crate) fn decode_hello(hello: &[u8]) -> Result<ServiceInstance, CloseReason> {
-    Ok(ProviderHello::from_payload(hello).map_err(decode_error_to_close_reason)?.instance)
+    Ok(ProviderHello::from_payload(hello).map_err(refuse_invalid_payload)?.instance)
 }
 
 /// The machines of a service that are not deleted.
@@ -82,8 +82,7 @@ pub(crate) async fn commit_observations(
     service: PrincipalId,
     report: &[u8],
 ) -> Result<(), CloseReason> {
-    let observations =
-        Vec::<Observation>::from_payload(report).map_err(decode_error_to_close_reason)?;
+    let observations = Vec::<Observation>::from_payload(report).map_err(refuse_invalid_payload)?;
     for chunk in observations.chunks(OBSERVATIONS_MAX) {
         let command = Command::Provision(ProvisionCommand::RecordObservations(chunk.to_vec()));
         let failure_reason =
@@ -108,6 +107,6 @@ pub(crate) async fn commit_observations(
     Ok(())
 }
 
-fn decode_error_to_close_reason(error: PayloadError) -> CloseReason {
+fn refuse_invalid_payload(error: PayloadError) -> CloseReason {
     CloseReason::Refuse(format!("the coordinator cannot use a message of this instance: {error}"))
 }

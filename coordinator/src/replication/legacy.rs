@@ -48,7 +48,7 @@ pub(super) async fn assemble_inventory(
             entries.extend(page.into_iter().map(|copy| InventoryEntry {
                 version: EVACUATED_COPY_VERSION,
                 last_used_wall_ms: coordinator.env.wall_ms(),
-                expires_wall_ms: copy.pin.expires_wall_ms,
+                expires_wall_ms: copy.retention.expires_wall_ms,
                 ..InventoryEntry::new(Item::Output(copy.label))
             }));
         }

@@ -138,7 +138,7 @@ mod tests {
     }
 
     /// The code of a finished job, which needs two copies.
-    fn code_row(job: u64, holders: &[u64]) -> SurveyedItem {
+    fn surveyed_code(job: u64, holders: &[u64]) -> SurveyedItem {
         let usage = ItemUsage { jobs: vec![JobId(job)], ..ItemUsage::default() };
         SurveyedItem {
             holders: ids(holders),
@@ -147,7 +147,7 @@ mod tests {
     }
 
     /// A sealing key, which every coordinator needs.
-    fn key_row(holders: &[u64]) -> SurveyedItem {
+    fn surveyed_key(holders: &[u64]) -> SurveyedItem {
         let usage = ItemUsage { is_required: true, ..ItemUsage::default() };
         SurveyedItem { holders: ids(holders), ..SurveyedItem::new(Item::Key(7), usage) }
     }
@@ -177,7 +177,7 @@ mod tests {
                 .map(|bit| member_ids[bit])
                 .collect();
             for leaving in [None, Some(MemberId(3))] {
-                let mut code = code_row(job, &holders);
+                let mut code = surveyed_code(job, &holders);
                 let staying_holder_count =
                     code.holders.iter().filter(|id| Some(**id) != leaving).count();
                 let targets = pull_targets(&code, &sites, leaving);
@@ -204,13 +204,13 @@ mod tests {
             MemberId(5),
             Site { inventory_status: InventoryStatus::Legacy, ..Site::default() },
         );
-        assert_eq!(sorted(pull_targets(&key_row(&[2]), &sites, None)), ids(&[1, 3, 5]));
-        assert_eq!(pull_targets(&key_row(&[]), &sites, None), [], "there is no source");
+        assert_eq!(sorted(pull_targets(&surveyed_key(&[2]), &sites, None)), ids(&[1, 3, 5]));
+        assert_eq!(pull_targets(&surveyed_key(&[]), &sites, None), [], "there is no source");
     }
 
     #[test]
     fn a_restart_moves_no_data_but_a_long_outage_and_a_removal_do() {
-        let code = code_row(5, &[1]);
+        let code = surveyed_code(5, &[1]);
         let mut sites = sites(&[1, 2, 3]);
         let first_target = pull_targets(&code, &sites, None)[0];
         // Whichever of the coordinators 2 and 3 is not the first target.
@@ -229,7 +229,7 @@ mod tests {
 
     #[test]
     fn next_coordinator_becomes_a_target_if_the_first_cannot_store() {
-        let code = code_row(5, &[1]);
+        let code = surveyed_code(5, &[1]);
         let mut sites = sites(&[1, 2, 3]);
         let first_target = pull_targets(&code, &sites, None)[0];
         let site_with_full_store = |kind: &str| Site {
@@ -246,26 +246,29 @@ mod tests {
     fn health_counts_only_reachable_coordinators_that_stay() {
         let mut sites = sites(&[1, 2, 3]);
         assert_eq!(
-            replication_health(&code_row(1, &[1]), &self::sites(&[1])),
+            replication_health(&surveyed_code(1, &[1]), &self::sites(&[1])),
             ReplicationHealth::Replicated
         );
         assert_eq!(
-            replication_health(&code_row(1, &[1]), &sites),
+            replication_health(&surveyed_code(1, &[1]), &sites),
             ReplicationHealth::UnderReplicated
         );
         assert_eq!(
-            replication_health(&key_row(&[1, 2]), &sites),
+            replication_health(&surveyed_key(&[1, 2]), &sites),
             ReplicationHealth::UnderReplicated
         );
-        assert_eq!(replication_health(&key_row(&[]), &sites), ReplicationHealth::Lost);
+        assert_eq!(replication_health(&surveyed_key(&[]), &sites), ReplicationHealth::Lost);
         sites.insert(MemberId(3), Site { is_leaving: true, ..Site::default() });
-        assert_eq!(replication_health(&key_row(&[1, 2]), &sites), ReplicationHealth::Replicated);
         assert_eq!(
-            replication_health(&code_row(1, &[1, 3]), &sites),
+            replication_health(&surveyed_key(&[1, 2]), &sites),
+            ReplicationHealth::Replicated
+        );
+        assert_eq!(
+            replication_health(&surveyed_code(1, &[1, 3]), &sites),
             ReplicationHealth::UnderReplicated
         );
         sites.insert(MemberId(3), unreachable_site(WITHIN_GRACE));
-        assert_eq!(replication_health(&key_row(&[]), &sites), ReplicationHealth::Unavailable);
+        assert_eq!(replication_health(&surveyed_key(&[]), &sites), ReplicationHealth::Unavailable);
     }
 
     #[test]
@@ -273,28 +276,31 @@ mod tests {
         let trusted = [MemberId(2)].into();
         let mut departure =
             Departure { id: MemberId(1), may_have_required_items: false, trusted_holders: trusted };
-        assert!(is_last_copy(&code_row(1, &[1]), &departure));
-        assert!(is_last_copy(&code_row(1, &[1, 3]), &departure), "3 has not verified its copy");
+        assert!(is_last_copy(&surveyed_code(1, &[1]), &departure));
+        assert!(
+            is_last_copy(&surveyed_code(1, &[1, 3]), &departure),
+            "3 has not verified its copy"
+        );
         assert!(is_last_copy(
-            &SurveyedItem { outdated_holders: ids(&[2]), ..code_row(1, &[1]) },
+            &SurveyedItem { outdated_holders: ids(&[2]), ..surveyed_code(1, &[1]) },
             &departure
         ));
         assert!(is_last_copy(
-            &SurveyedItem { unreachable_holders: ids(&[1]), ..code_row(1, &[]) },
+            &SurveyedItem { unreachable_holders: ids(&[1]), ..surveyed_code(1, &[]) },
             &departure
         ));
         assert!(is_last_copy(
-            &SurveyedItem { damaged_holders: ids(&[1]), ..code_row(1, &[]) },
+            &SurveyedItem { damaged_holders: ids(&[1]), ..surveyed_code(1, &[]) },
             &departure
         ));
         assert!(!is_last_copy(
-            &SurveyedItem { damaged_holders: ids(&[1]), ..code_row(1, &[2]) },
+            &SurveyedItem { damaged_holders: ids(&[1]), ..surveyed_code(1, &[2]) },
             &departure
         ));
-        assert!(!is_last_copy(&code_row(1, &[1, 2]), &departure));
-        assert!(!is_last_copy(&key_row(&[]), &departure), "it is lost already");
+        assert!(!is_last_copy(&surveyed_code(1, &[1, 2]), &departure));
+        assert!(!is_last_copy(&surveyed_key(&[]), &departure), "it is lost already");
         departure.may_have_required_items = true;
-        assert!(is_last_copy(&key_row(&[]), &departure));
-        assert!(!is_last_copy(&key_row(&[2]), &departure));
+        assert!(is_last_copy(&surveyed_key(&[]), &departure));
+        assert!(!is_last_copy(&surveyed_key(&[2]), &departure));
     }
 }

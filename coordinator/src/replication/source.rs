@@ -141,7 +141,7 @@ async fn read_local_chunk(
 /// Reads the *archive stream* of code or an output from a coordinator: the manifest, followed by
 /// the contents of the files.
 pub(super) struct ArchiveReader<'a> {
-    member: &'a LocalCoordinator,
+    local_coordinator: &'a LocalCoordinator,
     from: MemberId,
     item: &'a Item,
     /// The last chunk that was read. It often contains the next small file too.
@@ -164,7 +164,7 @@ impl<'a> ArchiveReader<'a> {
         from: MemberId,
         item: &'a Item,
     ) -> ArchiveReader<'a> {
-        ArchiveReader { member: local, from, item, buffered_chunk: Chunk::default() }
+        ArchiveReader { local_coordinator: local, from, item, buffered_chunk: Chunk::default() }
     }
 
     /// Reads the manifest, and checks its hash.
@@ -191,7 +191,7 @@ impl<'a> ArchiveReader<'a> {
             let manifest = Manifest::from_bytes(&bytes_to_parse).ok().filter(|_| is_intact);
             Ok::<_, io::Error>(manifest.map(|manifest| manifest.contents()))
         };
-        let contents = run_blocking(&*self.member.env, parse).await?;
+        let contents = run_blocking(&*self.local_coordinator.env, parse).await?;
         let contents = contents.ok_or(ReplicationError::NoCopy(from))?;
         let mut ranges = Vec::with_capacity(contents.len());
         for content in &contents {
@@ -223,7 +223,7 @@ impl<'a> ArchiveReader<'a> {
             ..self.buffered_chunk.offset + self.buffered_chunk.data.len() as u64;
         if !buffered_range.contains(&range.start) {
             self.buffered_chunk =
-                read_chunk(self.member, self.from, self.item, range.start).await?;
+                read_chunk(self.local_coordinator, self.from, self.item, range.start).await?;
         }
         let Chunk { offset, data, .. } = &self.buffered_chunk;
         if data.is_empty() {
@@ -269,7 +269,7 @@ impl RetentionCache {
         let page = self.pages.entry(from).or_default();
         loop {
             if let Ok(position) = page.binary_search_by(|copy| copy.label.cmp(label)) {
-                return Ok(Some(page[position].pin.clone()));
+                return Ok(Some(page[position].retention.clone()));
             }
             if cursor >= *label {
                 return Ok(None);

@@ -186,8 +186,8 @@ pub async fn restore(
     on_progress: &mut dyn FnMut(u64),
 ) -> Result<RestoreOutcome, RestoreError> {
     tls::endpoint(&options.address).map_err(RestoreError::Address)?;
-    let params = choose_params(&backup.head, &backup.state, env.wall_ms())?;
-    let cluster = backup.head.cluster;
+    let params = choose_params(&backup.header, &backup.state, env.wall_ms())?;
+    let cluster = backup.header.cluster;
     for previous_dir in &options.previous_data_dirs {
         let identity = Identity::load(&DataDir::new(previous_dir).identity_dir);
         // A damaged certificate is no reason to reject the directory's files.
@@ -227,7 +227,7 @@ async fn populate_data_dir(
     env: &Arc<dyn Env>,
     on_progress: &mut dyn FnMut(u64),
 ) -> Result<RestoreOutcome, RestoreError> {
-    let cluster = backup.head.cluster;
+    let cluster = backup.header.cluster;
     let RestoreContents { authority, state, state_bytes, source, .. } = backup;
     let dir = &DataDir::new(staging_dir);
     let first_new_job_id = bootstrap(dir, options, params, (&authority, state_bytes), env).await?;
@@ -315,7 +315,7 @@ mod tests {
 
     const NOW_MS: u64 = 1_795_000_000_000;
 
-    fn backup_head(created_wall_ms: u64) -> BackupHeader {
+    fn backup_header(created_wall_ms: u64) -> BackupHeader {
         let leader = LeaderId { term: 7, member: MemberId(3) };
         BackupHeader {
             cluster: ClusterId::from_u128(5),
@@ -334,7 +334,7 @@ mod tests {
 
     #[test]
     fn restoring_one_backup_twice_gives_incarnations_that_share_no_ids() {
-        let header = backup_head(NOW_MS - 3_600_000);
+        let header = backup_header(NOW_MS - 3_600_000);
         let state = State::default();
         let first_restore = choose_params(&header, &state, NOW_MS).unwrap();
         assert_eq!(
@@ -373,14 +373,16 @@ mod tests {
     fn wrong_clock_is_refused() {
         let state = State::default();
         let clock_behind =
-            choose_params(&backup_head(NOW_MS), &state, NOW_MS - CLOCK_BEHIND_MS_MAX - 1_000);
+            choose_params(&backup_header(NOW_MS), &state, NOW_MS - CLOCK_BEHIND_MS_MAX - 1_000);
         assert!(matches!(clock_behind, Err(RestoreError::ClockBehind { behind_s: 601 })));
-        assert!(choose_params(&backup_head(NOW_MS), &state, NOW_MS - CLOCK_BEHIND_MS_MAX).is_ok());
-        let clock_ahead = choose_params(&backup_head(NOW_MS), &state, u64::MAX);
+        assert!(
+            choose_params(&backup_header(NOW_MS), &state, NOW_MS - CLOCK_BEHIND_MS_MAX).is_ok()
+        );
+        let clock_ahead = choose_params(&backup_header(NOW_MS), &state, u64::MAX);
         assert!(matches!(clock_ahead, Err(RestoreError::ClockTooFarAhead)));
-        let last_applied = Position { index: LogIndex(u64::MAX), ..backup_head(0).last_applied };
+        let last_applied = Position { index: LogIndex(u64::MAX), ..backup_header(0).last_applied };
         let clock_ahead =
-            choose_params(&BackupHeader { last_applied, ..backup_head(NOW_MS) }, &state, NOW_MS);
+            choose_params(&BackupHeader { last_applied, ..backup_header(NOW_MS) }, &state, NOW_MS);
         assert!(matches!(clock_ahead, Err(RestoreError::ClockTooFarAhead)));
     }
 }

@@ -36,16 +36,16 @@ use yard_core::lease::{ArbiterTermsAck, MembershipId};
 use yard_core::locality::CacheEntry;
 use yard_core::state::{Node, State};
 use yard_proto::internal::agent_message::Payload as AgentPayload;
-use yard_proto::internal::coordinator_message::Payload as CoordinatorBody;
+use yard_proto::internal::coordinator_message::Payload as CoordinatorPayload;
 use yard_proto::internal::{
-    AgentMessage, ArbiterTerms, AssignmentDetail, CoordinatorMessage, FileServerConfig, Goodbye,
-    Hello, MemberAddress, Pong, PoolSetup, ReportAck, Welcome,
+    AgentMessage, ArbiterTerms, AssignmentDetailsMessage, CoordinatorMessage, FileServerConfig,
+    Goodbye, Hello, MemberAddress, Pong, PoolSetup, ReportAck, Welcome,
 };
 use yard_proto::v1::PoolImages;
 use yard_runtime::identity::Peer;
 
 /// The shortest time between two updates of a file server's configuration.
-const CLIENT_LIST_INTERVAL: Duration = Duration::from_secs(1);
+const FILE_SERVER_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Serves the control stream of a node whose agent is authenticated.
 pub(crate) fn serve_control_stream(
@@ -58,7 +58,7 @@ pub(crate) fn serve_control_stream(
     let Some(handle) = handle else {
         let leader = other_leader_address(&member);
         let reason = "this coordinator is not the leader".to_string();
-        let goodbye = wrap_message(CoordinatorBody::Goodbye(Goodbye {
+        let goodbye = wrap_message(CoordinatorPayload::Goodbye(Goodbye {
             leader,
             reason,
             is_node_removed: false,
@@ -102,7 +102,7 @@ pub(crate) fn serve_control_stream(
     }))
 }
 
-fn wrap_message(payload: CoordinatorBody) -> CoordinatorMessage {
+fn wrap_message(payload: CoordinatorPayload) -> CoordinatorMessage {
     CoordinatorMessage { payload: Some(payload) }
 }
 
@@ -116,7 +116,7 @@ fn other_leader_address(member: &LocalCoordinator) -> Option<MemberAddress> {
 type CloseReason = String;
 
 /// The result of proposing a node's inventory.
-type InventoryUpdateResult = Result<Result<Reply, Rejection>, ProposeError>;
+type InventoryProposalResult = Result<Result<Reply, Rejection>, ProposeError>;
 
 /// The file server configuration that a stream has sent, and the timing of its next update.
 #[derive(Default)]
@@ -163,7 +163,7 @@ struct ControlStream {
     /// An inventory that waits for `inventory_proposal` to finish before it is proposed.
     queued_inventory: Option<Inventory>,
     /// The proposal of an inventory that is in progress.
-    inventory_proposal: Option<BoxFuture<'static, InventoryUpdateResult>>,
+    inventory_proposal: Option<BoxFuture<'static, InventoryProposalResult>>,
     /// The highest fence of a desired set that was sent, or that the agent has reported.
     highest_fence: Fence,
     /// The assignments of the last desired set, whose details were sent on this stream.
@@ -202,7 +202,7 @@ impl ControlStream {
                 let leader = other_leader_address(&self.member);
                 let (_, state) = self.member.raft.state();
                 let is_node_removed = state.nodes.get(self.node).is_none();
-                self.send_queue.push_back(wrap_message(CoordinatorBody::Goodbye(Goodbye {
+                self.send_queue.push_back(wrap_message(CoordinatorPayload::Goodbye(Goodbye {
                     leader,
                     reason,
                     is_node_removed,
@@ -237,17 +237,17 @@ impl ControlStream {
                     // Send the desired set before the acknowledgment, because the set shows the
                     // agent which of its reported checkpoints were refused.
                     self.send_desired_set()?;
-                    self.enqueue(CoordinatorBody::ReportAck(ReportAck { sequence: committed_sequence.0 }));
+                    self.enqueue(CoordinatorPayload::ReportAck(ReportAck { sequence: committed_sequence.0 }));
                 }
                 Ok(())
             }
             outcome = inventory_proposal_finished => {
                 self.inventory_proposal = None;
-                self.on_inventory_updated(outcome)
+                self.on_inventory_proposal_finished(outcome)
             }
             () = self.handle.wake.notified() => self.on_wake(),
             Some(call) = self.handle.data_calls_rx.recv() => {
-                self.enqueue(CoordinatorBody::DataCall(call));
+                self.enqueue(CoordinatorPayload::DataCall(call));
                 Ok(())
             }
             received = self.inbound.message() => {
@@ -275,7 +275,7 @@ impl ControlStream {
         pool_lease_ms.min(self.member.leases.longest_lease().lease_ms())
     }
 
-    fn enqueue(&mut self, payload: CoordinatorBody) {
+    fn enqueue(&mut self, payload: CoordinatorPayload) {
         self.send_queue.push_back(wrap_message(payload));
     }
 
@@ -288,7 +288,7 @@ impl ControlStream {
         if self.agent_boot_id != Some(node.inventory.boot_id) {
             self.sync_inventory(&state, node);
             while let Some(proposal) = self.inventory_proposal.take() {
-                self.on_inventory_updated(proposal.await)?;
+                self.on_inventory_proposal_finished(proposal.await)?;
             }
         }
         Ok(())
@@ -321,7 +321,7 @@ impl ControlStream {
                 let fence = Fence::from_payload(&ping.fence).map_err(|error| error.to_string())?;
                 self.on_hello_or_ping(ping.held_lease_id, ping.sent_batch_count, fence)?;
                 let (_, state) = self.member.raft.state();
-                self.enqueue(CoordinatorBody::Pong(Pong { lease_ms: self.lease_ms(&state) }));
+                self.enqueue(CoordinatorPayload::Pong(Pong { lease_ms: self.lease_ms(&state) }));
                 self.send_evacuation(&state);
                 self.send_arbiter_terms(&state)
             }
@@ -380,7 +380,7 @@ impl ControlStream {
                      longest_lease_ms on all coordinators"
                 );
             }
-            self.enqueue(CoordinatorBody::Welcome(Welcome {
+            self.enqueue(CoordinatorPayload::Welcome(Welcome {
                 term: self.handle.leader.term,
                 member_id: self.handle.leader.member.0,
                 members: Some(members),
@@ -465,7 +465,10 @@ impl ControlStream {
         self.inventory_proposal = Some(propose.boxed());
     }
 
-    fn on_inventory_updated(&mut self, outcome: InventoryUpdateResult) -> Result<(), CloseReason> {
+    fn on_inventory_proposal_finished(
+        &mut self,
+        outcome: InventoryProposalResult,
+    ) -> Result<(), CloseReason> {
         match outcome {
             Ok(Ok(_)) => {
                 self.propose_inventory();
@@ -488,7 +491,7 @@ impl ControlStream {
         if self.sent_membership != Some(state.membership.id) {
             self.sent_membership = Some(state.membership.id);
             let members = self.member.member_addresses();
-            self.enqueue(CoordinatorBody::Members(members));
+            self.enqueue(CoordinatorPayload::Members(members));
         }
         if let Some(node) = state.nodes.get(self.node) {
             let is_new_stream = false;
@@ -536,7 +539,7 @@ impl ControlStream {
                 feature_level,
                 ..setup_message_for_agent(pool, agent_setup_id)
             };
-            self.enqueue(CoordinatorBody::Setup(setup));
+            self.enqueue(CoordinatorPayload::Setup(setup));
         }
         self.agent_setup_id = pool_setup_id;
         self.sent_path_checks = path_checks;
@@ -547,7 +550,7 @@ impl ControlStream {
             .is_some_and(|sent_images| is_new_stream || sent_images != image_references)
         {
             self.sent_preload_images = Some(image_references.to_vec());
-            self.enqueue(CoordinatorBody::PreloadImages(PoolImages {
+            self.enqueue(CoordinatorPayload::PreloadImages(PoolImages {
                 references: image_references.to_vec(),
             }));
         }
@@ -587,10 +590,11 @@ impl ControlStream {
             FileServerConfig { exports: exports.iter().map(ToProto::to_proto).collect(), clients };
         self.file_server.revision = revision;
         self.file_server.postponed_update_at = None;
-        self.file_server.next_update_allowed_at = Some(Instant::now() + CLIENT_LIST_INTERVAL);
+        self.file_server.next_update_allowed_at =
+            Some(Instant::now() + FILE_SERVER_UPDATE_INTERVAL);
         if self.file_server.sent_config.as_ref() != Some(&config) {
             self.file_server.sent_config = Some(config.clone());
-            self.enqueue(CoordinatorBody::FileServer(config));
+            self.enqueue(CoordinatorPayload::FileServer(config));
         }
     }
 
@@ -605,7 +609,7 @@ impl ControlStream {
             .and_then(|sent| sent.next_terms_if_due(state, self.node, arbiters))
         {
             let payload = terms.to_payload().map_err(|error| error.to_string())?;
-            self.enqueue(CoordinatorBody::ArbiterTerms(ArbiterTerms { payload }));
+            self.enqueue(CoordinatorPayload::ArbiterTerms(ArbiterTerms { payload }));
         }
         Ok(())
     }
@@ -616,7 +620,7 @@ impl ControlStream {
             .agent_boot_id
             .and_then(|_| self.sent_evacuation.next_request_to_send(state, self.node))
         {
-            self.enqueue(CoordinatorBody::Evacuate(request));
+            self.enqueue(CoordinatorPayload::Evacuate(request));
         }
     }
 
@@ -641,14 +645,18 @@ impl ControlStream {
         let details = new_ids.filter_map(|id| self.assignment_detail(&state, *id)).collect();
         let parts = desired_set_messages(&desired, details).map_err(|error| error.to_string())?;
         self.send_queue
-            .extend(parts.into_iter().map(|part| wrap_message(CoordinatorBody::Desired(part))));
+            .extend(parts.into_iter().map(|part| wrap_message(CoordinatorPayload::Desired(part))));
         self.sent_assignments = ids;
         self.highest_fence = fence;
         Ok(())
     }
 
     /// The data that the agent needs to run an assignment, such as its launch spec.
-    fn assignment_detail(&self, state: &State, id: AssignmentId) -> Option<AssignmentDetail> {
+    fn assignment_detail(
+        &self,
+        state: &State,
+        id: AssignmentId,
+    ) -> Option<AssignmentDetailsMessage> {
         let now_ms = self.member.env.monotonic_ms();
         self.member.sessions.assignment_details.detail_for(
             state,

@@ -1,4 +1,4 @@
-//! Builds the [`AssignmentDetail`] of an assignment: the data, such as the launch spec and the
+//! Builds the [`AssignmentDetailsMessage`] of an assignment: the data, such as the launch spec and the
 //! gang's nodes, that an agent needs in addition to the desired set. Caches the parts that many
 //! control streams need at the same time.
 
@@ -8,7 +8,7 @@ use yard_common::id::{AllocationId, JobId, NodeId};
 use yard_convert::detail::{GangLayout, ParsedSpec, build_detail};
 use yard_core::agent::AssignmentId;
 use yard_core::state::State;
-use yard_proto::internal::AssignmentDetail;
+use yard_proto::internal::AssignmentDetailsMessage;
 
 /// The maximum number of entries in each cache.
 const CACHE_ENTRIES_MAX: usize = 64;
@@ -36,7 +36,7 @@ impl DetailCache {
         id: AssignmentId,
         now_ms: u64,
         supports_packed_layout: bool,
-    ) -> Option<AssignmentDetail> {
+    ) -> Option<AssignmentDetailsMessage> {
         let allocation = state.allocations.get(id.allocation)?;
         let job = state.jobs.get(allocation.job)?;
         let parsed_spec = self.parsed_specs.get_or_insert_cell((allocation.job, job.revision));

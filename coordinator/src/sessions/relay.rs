@@ -99,7 +99,8 @@ fn target_address(
     if id == local_coordinator.id {
         return Err(RelayError::TargetIsSelf);
     }
-    let address = local_coordinator.address_of(id).and_then(|peer| host_and_port(&peer.address));
+    let address =
+        local_coordinator.address_of(id).and_then(|peer| split_host_and_port(&peer.address));
     address.ok_or(RelayError::UnknownMember(id))
 }
 
@@ -135,7 +136,7 @@ pub(crate) async fn relay_connection(
 }
 
 /// Splits a `host:port` address.
-fn host_and_port(address: &str) -> Option<(String, u16)> {
+fn split_host_and_port(address: &str) -> Option<(String, u16)> {
     let (host, port) = address.rsplit_once(':')?;
     // An IPv6 address is enclosed in brackets.
     let host = host.trim_start_matches('[').trim_end_matches(']');
@@ -194,7 +195,8 @@ mod tests {
 
     #[test]
     fn addresses_are_split_into_host_and_port() {
-        let parse = |address| host_and_port(address).map(|(host, port)| format!("{host} {port}"));
+        let parse =
+            |address| split_host_and_port(address).map(|(host, port)| format!("{host} {port}"));
         assert_eq!(parse("m1.lan:7100").as_deref(), Some("m1.lan 7100"));
         assert_eq!(parse("[fd00::1]:7100").as_deref(), Some("fd00::1 7100"));
         assert_eq!(parse("m1.lan"), None);

@@ -6,7 +6,7 @@
 use crate::OrderRequest;
 use std::collections::BTreeSet;
 use yard_common::id::MachineId;
-use yard_common::limits::RETRY_CLAIM_LEAD_TIME_MS;
+use yard_common::limits::RETRY_HOLD_LEAD_TIME_MS;
 use yard_core::state::{State, Timer};
 use yard_scheduler::{NewMachines, forecast};
 
@@ -20,7 +20,7 @@ pub struct Demand {
     /// removed as idle.
     pub needed_machines: BTreeSet<MachineId>,
     /// Machines that are draining because they were idle, and that waiting jobs can use.
-    pub drains_to_cancel: Vec<MachineId>,
+    pub machines_to_undrain: Vec<MachineId>,
     /// When the demand may change even if the state does not, in cluster time.
     pub recheck_at_ms: Option<u64>,
 }
@@ -47,17 +47,17 @@ pub fn demand(state: &State, now_ms: u64) -> Demand {
             state.machines_of(*id).filter_map(|(_, machine)| machine.reboot_requested_at_ms);
         reboot_times_ms.map(|at_ms| at_ms.saturating_add(pool.settings.boot_timeout_ms))
     });
-    // A gang that waits for a retry joins the forecast `RETRY_CLAIM_LEAD_TIME_MS` before that
+    // A gang that waits for a retry joins the forecast `RETRY_HOLD_LEAD_TIME_MS` before that
     // retry.
     let retry_timers = state.timers.iter().filter(|(_, timer)| matches!(timer, Timer::Backoff(..)));
     let forecast_entry_times_ms =
-        retry_timers.map(|(at_ms, _)| at_ms.saturating_sub(RETRY_CLAIM_LEAD_TIME_MS));
+        retry_timers.map(|(at_ms, _)| at_ms.saturating_sub(RETRY_HOLD_LEAD_TIME_MS));
     let change_times_ms =
         order_resume_times_ms.chain(reboot_deadlines_ms).chain(forecast_entry_times_ms);
     Demand {
         order_requests: forecast.orders.into_iter().map(to_request).collect(),
         needed_machines: forecast.needed_machines,
-        drains_to_cancel: forecast.machines_to_undrain,
+        machines_to_undrain: forecast.machines_to_undrain,
         recheck_at_ms: change_times_ms.filter(|at_ms| *at_ms > now_ms).min(),
     }
 }

@@ -194,7 +194,7 @@ impl Round<'_> {
             }
         };
         let assignments = nodes.into_iter().filter_map(|candidate| {
-            self.choose_open_ended_assignment(option, group_index, candidate)
+            self.choose_assignment_for_unknown_start(option, group_index, candidate)
         });
         // If the start is known, jobs that finish before it may still run on these nodes.
         let extension = Hold {
@@ -243,7 +243,7 @@ impl Round<'_> {
 
     /// Chooses the resources to hold on a node where an assignment of the group fits from `moment`
     /// on, for a hold whose start time is unknown.
-    pub(crate) fn choose_open_ended_assignment(
+    pub(crate) fn choose_assignment_for_unknown_start(
         &self,
         option: &PoolOption<'_>,
         group_index: usize,
@@ -316,7 +316,7 @@ impl Round<'_> {
                 *index < needed_busy_node_count || *moment == Moment::NOW
             });
             let assignments = nodes.filter_map(|(_, candidate)| {
-                self.choose_open_ended_assignment(option, group_index, candidate)
+                self.choose_assignment_for_unknown_start(option, group_index, candidate)
             });
             (option, assignments.collect::<Vec<_>>())
         });

@@ -33,7 +33,7 @@ use yard_core::state::Job;
 pub(crate) struct LocalitySavings {
     /// The locality keys of the job's data (inputs, packages, image), each with the size of that
     /// data in bytes.
-    cached_items: Vec<(LocalityKey, u64)>,
+    keys_and_sizes: Vec<(LocalityKey, u64)>,
     /// The nodes with their savings, largest saving first. Among equal savings, the node with the
     /// least free resources comes first.
     nodes: Vec<NodeSaving>,
@@ -54,7 +54,7 @@ impl LocalitySavings {
     /// The bytes that need not be copied to a node.
     fn saved_bytes_on(&self, node_id: NodeId, locality: &LocalityIndex) -> u64 {
         let cached_on_node =
-            self.cached_items.iter().filter(|(key, _)| locality.is_cached_on(*key, node_id));
+            self.keys_and_sizes.iter().filter(|(key, _)| locality.is_cached_on(*key, node_id));
         cached_on_node.fold(0, |sum: u64, (_, bytes)| sum.saturating_add(*bytes))
     }
 }
@@ -89,7 +89,7 @@ impl Round<'_> {
                 nodes.insert(node_id);
                 examined_count += 1;
             }
-            savings.cached_items.push((key, bytes_max));
+            savings.keys_and_sizes.push((key, bytes_max));
         }
         self.spend_work_budget(examined_count);
         nodes.retain(|node_id| self.fits_any_group(*node_id, request, &options.allowed));

@@ -159,7 +159,7 @@ impl NodeIndex {
             kind.schedulable_nodes.remove(&node_id);
             kind.open_nodes.remove(&entry.free_key);
         }
-        let new_entry = node.filter(|node| is_schedulable_soon(node, now_ms)).map(|node| {
+        let new_entry = node.filter(|node| is_schedulable(node, now_ms)).map(|node| {
             let reservation_windows =
                 state.reservations_of(node_id).map(|reservation| reservation.window).collect();
             let kind_index = self.find_or_add_kind(node, zone_of(state, node), reservation_windows);
@@ -228,7 +228,7 @@ pub(crate) fn accepts_tasks(node: &Node, now_ms: u64) -> bool {
 /// `Suspect` node soon recovers or is marked `Lost`, and a maintenance window expires. Such nodes
 /// stay in the index, since waiting gangs would starve if each brief interruption cost them their
 /// holds.
-pub(crate) fn is_schedulable_soon(node: &Node, now_ms: u64) -> bool {
+pub(crate) fn is_schedulable(node: &Node, now_ms: u64) -> bool {
     let may_be_reachable = match node.state {
         NodeState::Up | NodeState::Suspect => true,
         NodeState::Lost | NodeState::Removed => false,

@@ -189,7 +189,7 @@ impl<'a> PlacementRequest<'a> {
         let node_names =
             lacking_nodes.iter().filter_map(|(id, _)| Some(&*view.nodes.get(*id)?.name));
         let recent_attempt_lacked_path =
-            !view.managed_pools.is_empty() && recently_missed_a_path(job);
+            !view.managed_pools.is_empty() && recently_lacked_a_path(job);
         PlacementRequest {
             nodes_lacking_paths: node_names.collect(),
             recent_attempt_lacked_path,
@@ -417,7 +417,7 @@ pub(crate) fn capacity_preference_index(view: &State, order: CapacityOrder, pool
 
 /// Whether a missing required path caused one of the job's recorded failures, or the last failure
 /// of its next queued task.
-fn recently_missed_a_path(job: &Job) -> bool {
+fn recently_lacked_a_path(job: &Job) -> bool {
     let Some(required_paths) = &job.compiled.required_paths else { return false };
     let next_task_cause = job.tasks.queued().next().and_then(|(_, status)| status.cause);
     let failure_causes =

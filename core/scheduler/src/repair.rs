@@ -424,7 +424,7 @@ impl Round<'_> {
                     .find(|option| self.is_eligible(node_id, node_group, request, option))?;
                 let moment =
                     self.first_fitting_moment(request, option, group_index, node_id, Moment::NOW)?;
-                self.choose_open_ended_assignment(option, group_index, (moment, node_id))
+                self.choose_assignment_for_unknown_start(option, group_index, (moment, node_id))
             });
             let hold = Hold::new(task.job, HoldKind::Survivors(task.index), assignments.collect());
             self.ledger.add_hold(hold);

@@ -12,7 +12,7 @@ use crate::round::{PlacedGang, Round, WaitReason};
 use crate::select::Gang;
 use std::borrow::Cow;
 use yard_common::id::{JobId, TaskId};
-use yard_common::limits::RETRY_CLAIM_LEAD_TIME_MS;
+use yard_common::limits::RETRY_HOLD_LEAD_TIME_MS;
 use yard_common::state::TaskState;
 use yard_core::command::Placement;
 use yard_core::job::TaskShape;
@@ -223,7 +223,7 @@ impl<'a> Round<'a> {
         if !job.compiled.is_multi_node() || job.tasks.counts().in_state(TaskState::Backoff) == 0 {
             return 0;
         }
-        let horizon_at_ms = self.now_ms.saturating_add(RETRY_CLAIM_LEAD_TIME_MS);
+        let horizon_at_ms = self.now_ms.saturating_add(RETRY_HOLD_LEAD_TIME_MS);
         let is_due_soon =
             |phase| matches!(phase, TaskPhase::Backoff(at_ms) if at_ms <= horizon_at_ms);
         let ranges = job.tasks.iter().filter(|(_, status)| is_due_soon(status.phase));

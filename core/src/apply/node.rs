@@ -333,7 +333,7 @@ impl State {
         // The remaining allocations are those of `tolerant` jobs.
         if !self.nodes[id].allocations.is_empty() {
             if self.feature_level >= feature::RECOVERY {
-                self.cancel_tolerance_timers(id);
+                self.cancel_tolerant_isolation_timers(id);
             }
             let until_ms = context.now_plus_ms(limits::TOLERANT_ISOLATION_GRACE_MS);
             self.timers.set(until_ms, Timer::TolerantIsolationLimit(id));
@@ -344,7 +344,7 @@ impl State {
     /// Cancels the `TolerantIsolationLimit` timers of a node's earlier losses. Such a timer ends
     /// the `tolerant` jobs on a `Lost` node, and would fire too early: the node's ranks rely on the
     /// full grace period from the latest loss.
-    fn cancel_tolerance_timers(&mut self, id: NodeId) {
+    fn cancel_tolerant_isolation_timers(&mut self, id: NodeId) {
         let earlier_timers =
             self.timers.iter().filter(|(_, timer)| *timer == Timer::TolerantIsolationLimit(id));
         for (at_ms, timer) in earlier_timers.collect::<Vec<_>>() {

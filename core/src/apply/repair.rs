@@ -3,7 +3,7 @@
 
 use super::Context;
 use crate::feature;
-use crate::limits::{FREE_RETRY_AFTER_GROWTH_MS, REPAIRS_MAX, RETRY_CLAIM_LEAD_TIME_MS};
+use crate::limits::{FREE_RETRY_AFTER_GROWTH_MS, REPAIRS_MAX, RETRY_HOLD_LEAD_TIME_MS};
 use crate::mutant;
 use crate::state::{
     Allocation, Assignment, FailuresByNode, Repair, RepairOutcome, State, TaskPhase, Timer,
@@ -110,11 +110,11 @@ impl State {
         {
             return;
         }
-        // A task whose back-off ends more than `RETRY_CLAIM_LEAD_TIME_MS` from now keeps no nodes.
+        // A task whose back-off ends more than `RETRY_HOLD_LEAD_TIME_MS` from now keeps no nodes.
         let earliest_start_at_ms = match job.tasks.get(task_index).map(|status| status.phase) {
             Some(TaskPhase::Queued) => now_ms,
             Some(TaskPhase::Backoff(at_ms))
-                if at_ms <= now_ms.saturating_add(RETRY_CLAIM_LEAD_TIME_MS) =>
+                if at_ms <= now_ms.saturating_add(RETRY_HOLD_LEAD_TIME_MS) =>
             {
                 at_ms
             }

@@ -132,7 +132,11 @@ pub fn preconditions(command: &Command) -> Preconditions {
             provision_preconditions(command).with_required_level(feature::BUDGETS)
         }
         Command::Provision(
-            command @ ProvisionCommand::ConfigurePool { new_pool_settings, settings, .. },
+            command @ ProvisionCommand::ConfigurePool {
+                new_pool_config: new_pool_settings,
+                settings,
+                ..
+            },
         ) if settings.fallback_capacity_type.is_some()
             || settings.shapes.iter().any(|shape| shape.fallback_price_micros.is_some())
             || new_pool_settings.as_ref().is_some_and(|pool| pool.networks.is_some()) =>
@@ -167,11 +171,11 @@ fn provision_preconditions(command: &ProvisionCommand) -> Preconditions {
     match command {
         ProvisionCommand::AddService { .. } => BY_ADMIN.marked_as_new_work(),
         ProvisionCommand::RemoveService(_) => BY_ADMIN,
-        ProvisionCommand::ConfigurePool { new_pool_settings: Some(_), .. } => {
+        ProvisionCommand::ConfigurePool { new_pool_config: Some(_), .. } => {
             BY_OPERATOR.marked_as_new_work()
         }
         // Not new work: scaling in must be possible even if a coordinator's disk is nearly full.
-        ProvisionCommand::ConfigurePool { new_pool_settings: None, .. } => BY_OPERATOR,
+        ProvisionCommand::ConfigurePool { new_pool_config: None, .. } => BY_OPERATOR,
         ProvisionCommand::ConfirmDeleted(_)
         | ProvisionCommand::DeleteUnknownVm(..)
         | ProvisionCommand::SetBudget(..) => BY_OPERATOR,

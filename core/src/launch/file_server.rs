@@ -120,7 +120,7 @@ pub fn resolve_mount_on_node(state: &State, mount: MountSpec, node: NodeId) -> M
 
 /// The address at which `client` reaches `server`, in the syntax of an NFS source.
 fn server_address(client: &Node, server: &Node) -> Box<str> {
-    let network = Network::choose(&[endpoint(client), endpoint(server)], None);
+    let network = Network::choose(&[network_info(client), network_info(server)], None);
     // The routes are in the order of the nodes above, so the server's is the second.
     let server_route = network.routes.into_iter().nth(1);
     let address = server_route.map(|route| route.address);
@@ -131,7 +131,7 @@ fn server_address(client: &Node, server: &Node) -> Box<str> {
     }
 }
 
-fn endpoint(node: &Node) -> NodeNetworkInfo<'_> {
+fn network_info(node: &Node) -> NodeNetworkInfo<'_> {
     let capabilities = node.inventory.capabilities.as_deref().unwrap_or_default();
     NodeNetworkInfo { address: &node.inventory.address, capabilities }
 }

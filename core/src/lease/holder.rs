@@ -49,7 +49,7 @@ pub struct LeaseHolder {
     tallies: Vec<AckTally>,
     /// The deadlines from acknowledgments that are no longer tallied, such as those of earlier
     /// leases. Indexed by [`DeadlineKind`].
-    inherited_deadlines_ms: [Option<u64>; 3],
+    saved_deadlines_ms: [Option<u64>; 3],
     /// The send time of the latest arbiter poll that the node won; see [`Self::on_poll_won`].
     won_poll_sent_at_ms: Option<u64>,
     /// The fence times from the leader: with several coordinators, and with a single one.
@@ -88,7 +88,7 @@ impl LeaseHolder {
             base_times: times,
             send_times_ms: VecDeque::new(),
             tallies: Vec::new(),
-            inherited_deadlines_ms: [None; 3],
+            saved_deadlines_ms: [None; 3],
             won_poll_sent_at_ms: None,
             fence_times_ms: None,
         }
@@ -143,7 +143,7 @@ impl LeaseHolder {
     /// coordinators. Such a deadline is never before the expiry of the lease.
     #[must_use]
     pub fn deadline_ms(&self, kind: DeadlineKind) -> Option<u64> {
-        let saved_deadline_ms = self.inherited_deadlines_ms[kind as usize];
+        let saved_deadline_ms = self.saved_deadlines_ms[kind as usize];
         let times = self.times();
         let mut tallied_deadlines_ms = self.tallies.iter().filter_map(|tally| {
             let timeout_ms = times.timeout_after_renewal_ms(kind, &tally.membership);
@@ -255,7 +255,7 @@ impl LeaseHolder {
 
     /// Saves the deadlines, before the tallies that they derive from are dropped.
     fn save_deadlines(&mut self) {
-        self.inherited_deadlines_ms =
+        self.saved_deadlines_ms =
             [DeadlineKind::Strict, DeadlineKind::Fenced, DeadlineKind::Tolerant]
                 .map(|kind| self.deadline_ms(kind));
     }

@@ -18,12 +18,12 @@ pub struct LossVote {
     node: NodeId,
     lease: LeaseId,
     membership: Membership,
-    votes: BTreeMap<MemberId, Vote>,
+    ballots: BTreeMap<MemberId, Ballot>,
 }
 
 /// A coordinator's latest answer in a vote. A promise for this lease is final.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Vote {
+enum Ballot {
     Promised,
     NotPromised { heartbeat_age_ms: u64 },
 }
@@ -45,7 +45,7 @@ impl LossVote {
     /// Starts a vote. `membership` is the latest one in the leader's own log.
     #[must_use]
     pub fn new(node: NodeId, lease: LeaseId, membership: Membership) -> LossVote {
-        LossVote { node, lease, membership, votes: BTreeMap::new() }
+        LossVote { node, lease, membership, ballots: BTreeMap::new() }
     }
 
     /// Whether this vote is about this lease under this membership. If not, the vote is obsolete.
@@ -62,7 +62,7 @@ impl LossVote {
             && promise.membership == self.membership.id
             && self.membership.is_voter(promise.member);
         if is_valid {
-            self.votes.insert(promise.member, Vote::Promised);
+            self.ballots.insert(promise.member, Ballot::Promised);
         }
         is_valid
     }
@@ -70,8 +70,9 @@ impl LossVote {
     /// Records that a coordinator has not promised, and received the node's last heartbeat
     /// `heartbeat_age_ms` ago.
     pub fn on_not_promised(&mut self, member: MemberId, heartbeat_age_ms: u64) {
-        if self.membership.is_voter(member) && self.votes.get(&member) != Some(&Vote::Promised) {
-            self.votes.insert(member, Vote::NotPromised { heartbeat_age_ms });
+        if self.membership.is_voter(member) && self.ballots.get(&member) != Some(&Ballot::Promised)
+        {
+            self.ballots.insert(member, Ballot::NotPromised { heartbeat_age_ms });
         }
     }
 
@@ -79,7 +80,7 @@ impl LossVote {
     /// by the coordinators'.
     #[must_use]
     pub fn has_majority_promised(&self) -> bool {
-        self.membership.is_majority(|member| self.votes.get(&member) == Some(&Vote::Promised))
+        self.membership.is_majority(|member| self.ballots.get(&member) == Some(&Ballot::Promised))
     }
 
     /// The outcome of the ballots so far.
@@ -89,10 +90,10 @@ impl LossVote {
         if self.has_majority_promised() {
             return VoteOutcome::Lost(MarkLost { node, lease, membership: self.membership.id });
         }
-        let has_promise = self.votes.values().any(|ballot| *ballot == Vote::Promised);
-        let is_alive = self.votes.values().any(|ballot| match ballot {
-            Vote::Promised => false,
-            Vote::NotPromised { heartbeat_age_ms } => *heartbeat_age_ms <= SUSPECT_AFTER_MS,
+        let has_promise = self.ballots.values().any(|ballot| *ballot == Ballot::Promised);
+        let is_alive = self.ballots.values().any(|ballot| match ballot {
+            Ballot::Promised => false,
+            Ballot::NotPromised { heartbeat_age_ms } => *heartbeat_age_ms <= SUSPECT_AFTER_MS,
         });
         if has_promise && is_alive {
             VoteOutcome::LiftPromises(LiftPromises { node, lease })

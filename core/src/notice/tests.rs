@@ -24,7 +24,7 @@ fn event(kind: NoticeKind, name: &str, starts_in_ms: u64) -> PlannedEvent {
 }
 
 fn current_response(events: &[PlannedEvent]) -> NoticeResponse {
-    decide_reaction(events, NOW_MS, DRAIN_LEAD_MS, NOW_MS)
+    decide_response(events, NOW_MS, DRAIN_LEAD_MS, NOW_MS)
 }
 
 fn reported_name(events: &[PlannedEvent]) -> String {
@@ -105,7 +105,7 @@ fn only_due_events_that_affect_no_other_machine_are_approved() {
 fn an_overdue_event_expires_if_the_cloud_cannot_be_polled() {
     let events = [event(Down, "soon", 0), event(Down, "far", DAY_MS)];
     let reported_name_at = |polled_at_ms, now_ms| {
-        decide_reaction(&events, polled_at_ms, DRAIN_LEAD_MS, now_ms).notice.unwrap().name
+        decide_response(&events, polled_at_ms, DRAIN_LEAD_MS, now_ms).notice.unwrap().name
     };
     let expires_at_ms = NOW_MS + STALE_EVENT_TIMEOUT_MS;
     let polled_at_ms = NOW_MS;

@@ -1,6 +1,6 @@
 //! Budgets: limits on what a pool or a workspace spends per day or month (docs/adr/0082).
 
-use super::{Costs, DAY_MS, day_of};
+use super::{CostTable, DAY_MS, day_of};
 use crate::command::{Object, Stamp};
 use crate::table::OrderedMap;
 use minicbor::{Decode, Encode};
@@ -14,7 +14,7 @@ pub struct Spending {
     /// The cost of all machines, up to the last time that each machine's [`Meter`](super::Meter)
     /// was read.
     #[n(0)]
-    pub costs: Costs,
+    pub costs: CostTable,
     /// All budgets of pools and workspaces.
     #[n(1)]
     pub budgets: OrderedMap<BudgetKey, Budget>,

@@ -38,7 +38,7 @@ pub enum ProvisionCommand {
         /// If present, the pool is created in the same step, with these general settings. Otherwise
         /// it must exist.
         #[n(1)]
-        new_pool_settings: Option<Box<crate::command::PoolConfig>>,
+        new_pool_config: Option<Box<crate::command::PoolConfig>>,
         /// How the pool gets its machines.
         #[n(2)]
         settings: Box<ProvisioningSettings>,

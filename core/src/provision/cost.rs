@@ -106,7 +106,7 @@ pub struct Cost {
 
 /// The costs of all machines, with a row per day, pool and workspace.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Costs {
+pub struct CostTable {
     #[n(0)]
     rows: OrderedMap<CostKey, Cost>,
 }
@@ -181,7 +181,7 @@ impl Cost {
     }
 }
 
-impl Costs {
+impl CostTable {
     /// The rows from `day` on, oldest first.
     pub fn rows_since(&self, day: u32) -> impl Iterator<Item = (&CostKey, &Cost)> {
         self.rows.range(CostKey { day, pool: "".into(), workspace: "".into() }..)

@@ -35,7 +35,9 @@ pub use budget::{
 };
 pub use command::{NewMachine, Observation, Order, ProvisionCommand};
 pub(crate) use cost::split_by_day;
-pub use cost::{Cost, CostKey, Costs, DAY_MS, MachineActivity, Meter, Payer, UNDATED_DAY, day_of};
+pub use cost::{
+    Cost, CostKey, CostTable, DAY_MS, MachineActivity, Meter, Payer, UNDATED_DAY, day_of,
+};
 pub use intent_list::build_intent_list;
 pub use machine::{
     DrainPolicy, Evacuation, FirstBootInputs, Machine, MachinePhase, OrderId,

@@ -4,8 +4,8 @@ use super::State;
 use crate::command::Stamp;
 use crate::mutant;
 use crate::provision::{
-    BudgetKey, BudgetLevel, BudgetPeriod, BudgetScope, Cost, CostKey, Costs, Machine, MachineTime,
-    Meter, day_of, split_by_day,
+    BudgetKey, BudgetLevel, BudgetPeriod, BudgetScope, Cost, CostKey, CostTable, Machine,
+    MachineTime, Meter, day_of, split_by_day,
 };
 use std::collections::BTreeMap;
 use yard_common::id::{PoolId, WorkspaceId};
@@ -14,7 +14,7 @@ impl State {
     /// The costs up to `now`. A machine's *meter* records its cost periodically; the result also
     /// includes the cost that each machine has accrued since its meter was last advanced.
     #[must_use]
-    pub fn costs_at(&self, now: Stamp) -> Costs {
+    pub fn costs_at(&self, now: Stamp) -> CostTable {
         let mut costs = self.spending.costs.clone();
         for ((_, id), ()) in self.machine_index.not_deleted.iter() {
             let machine = &self.machines[*id];
@@ -32,7 +32,11 @@ impl State {
     /// For each budget, the machine time and cost of its pool or workspace, in the budget period
     /// that contains `wall_ms`.
     #[must_use]
-    pub fn spent_by_budget(&self, costs: &Costs, wall_ms: u64) -> BTreeMap<BudgetKey, MachineTime> {
+    pub fn spent_by_budget(
+        &self,
+        costs: &CostTable,
+        wall_ms: u64,
+    ) -> BTreeMap<BudgetKey, MachineTime> {
         let keys = self.spending.budgets.iter().map(|(key, _)| *key);
         let mut spent_by_key: BTreeMap<_, _> =
             keys.map(|key| (key, MachineTime::default())).collect();

@@ -13,7 +13,7 @@ use yard_core::state::{SecretName, State};
 
 const SECRET_SHA256: [u8; 32] = [3; 32];
 const ONE_CPU: u64 = 1;
-const FIRST_BOOT: u128 = 1;
+const BOOT_ID: u128 = 1;
 
 /// The grants of a user who has `role` in the whole cluster.
 fn cluster_wide_grants(role: Role) -> Vec<RoleGrant> {
@@ -427,7 +427,7 @@ fn all_invalid_tokens_get_the_same_rejection() {
         assert_eq!(rejection, Rejection::BadToken, "token {token_id}");
     }
     let join = |token_id| {
-        let inventory = node_inventory("b", ONE_CPU, NO_GPUS, FIRST_BOOT);
+        let inventory = node_inventory("b", ONE_CPU, NO_GPUS, BOOT_ID);
         let token = TokenId::from_u128(token_id);
         let name = "b".to_string();
         Command::Node(NodeCommand::Join { token, secret_sha256: SECRET_SHA256, name, inventory })
@@ -450,7 +450,7 @@ fn a_join_with_an_unknown_token_reveals_no_node_names() {
     cluster.join_node("a", ONE_CPU, NO_GPUS);
     for name in ["a", "b", "not a name"] {
         let token = TokenId::from_u128(404);
-        let inventory = node_inventory("a", ONE_CPU, NO_GPUS, FIRST_BOOT);
+        let inventory = node_inventory("a", ONE_CPU, NO_GPUS, BOOT_ID);
         let name = name.to_string();
         let join = NodeCommand::Join { token, secret_sha256: SECRET_SHA256, name, inventory };
         assert_eq!(

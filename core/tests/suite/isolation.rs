@@ -163,7 +163,7 @@ impl Fleet {
     }
 
     /// The condition that the jobs of an unreachable node wait for.
-    fn loss_wait(&self, node: u32) -> Option<RescheduleBlocker> {
+    fn reschedule_blocker(&self, node: u32) -> Option<RescheduleBlocker> {
         self.cluster.state.reschedule_blocker(NodeId(node))
     }
 
@@ -181,7 +181,7 @@ fn half_of_a_fleet_is_marked_lost_once_the_other_half_has_promised() {
     fleet.partition_with_jobs(&[0, 1], FENCED);
     fleet.run_for(500);
     assert_eq!(
-        (fleet.lost_nodes(), fleet.loss_wait(0)),
+        (fleet.lost_nodes(), fleet.reschedule_blocker(0)),
         (vec![], Some(RescheduleBlocker::Lease { lease_ms: 3_000 }))
     );
     fleet.run_for(500);
@@ -200,7 +200,7 @@ fn losing_most_of_a_fleet_needs_confirmation_even_if_new_nodes_join() {
     fleet.add_nodes(20);
     fleet.run_for(120_000);
     assert_eq!(
-        (fleet.lost_nodes(), fleet.loss_wait(2)),
+        (fleet.lost_nodes(), fleet.reschedule_blocker(2)),
         (vec![], Some(RescheduleBlocker::PowerOffConfirmation))
     );
     let old_lease = fleet.cluster.state.nodes[NodeId(2)].lease;
@@ -255,7 +255,7 @@ fn the_eviction_limit_applies_until_the_fence_time_has_passed() {
     fleet.partition_with_jobs(&[0, 1, 2, 3, 4], FENCED);
     fleet.run_for(15_000);
     let rate_limited = RescheduleBlocker::EvictionLimit { interval_ms: 10_000 };
-    assert_eq!((fleet.lost_nodes(), fleet.loss_wait(4)), (vec![0, 1], Some(rate_limited)));
+    assert_eq!((fleet.lost_nodes(), fleet.reschedule_blocker(4)), (vec![0, 1], Some(rate_limited)));
     fleet.run_for(6_000);
     assert_eq!(fleet.lost_nodes(), [0, 1, 2, 3, 4]);
 }
@@ -284,7 +284,7 @@ fn a_longer_job_lease_is_sent_to_the_node_and_delays_its_loss() {
     );
     fleet.run_for(29_000);
     assert_eq!(
-        (fleet.lost_nodes(), fleet.loss_wait(0)),
+        (fleet.lost_nodes(), fleet.reschedule_blocker(0)),
         (vec![], Some(RescheduleBlocker::Lease { lease_ms: 30_000 }))
     );
     fleet.run_for(1_500);
@@ -292,7 +292,7 @@ fn a_longer_job_lease_is_sent_to_the_node_and_delays_its_loss() {
 }
 
 #[test]
-fn the_tolerance_period_restarts_at_each_loss() {
+fn the_grace_period_of_tolerant_jobs_restarts_at_each_loss() {
     let mut fleet = Fleet::with_nodes(3);
     fleet.partition_with_jobs(
         &[0],
@@ -432,7 +432,7 @@ fn a_failed_node_needs_no_confirmation_once_the_reclaimed_majority_is_deleted() 
     fleet.partition_with_jobs(&[0, 2, 3, 4, 5, 6], FENCED);
     fleet.run_for(5_000);
     assert_eq!(
-        (fleet.lost_nodes(), fleet.loss_wait(0)),
+        (fleet.lost_nodes(), fleet.reschedule_blocker(0)),
         (vec![], Some(RescheduleBlocker::PowerOffConfirmation))
     );
     for machine_id in machine_ids {

@@ -7,7 +7,7 @@ use yard_core::feature;
 use yard_core::job::CompiledJob;
 
 /// The only task of a job that is not an array.
-const FIRST_TASK: TaskRange = TaskRange { first: 0, len: 1 };
+const ONLY_TASK: TaskRange = TaskRange { first: 0, len: 1 };
 
 #[test]
 fn a_new_time_limit_is_sent_to_the_nodes_that_enforce_it() {
@@ -16,7 +16,7 @@ fn a_new_time_limit_is_sent_to_the_nodes_that_enforce_it() {
         let cpu_count = 4;
         let node = cluster.join_node("a", cpu_count, &[]);
         let job = cluster.submit(CompiledJob { time_limit_ms: Some(50_000), ..single_task_job() });
-        let allocation = cluster.place(job, FIRST_TASK, &[node]);
+        let allocation = cluster.place(job, ONLY_TASK, &[node]);
         let started_task_count = 1;
         cluster.report_started(node, allocation, started_task_count);
         let generation_and_limit = |cluster: &TestCluster| {

@@ -131,7 +131,7 @@ fn a_lost_node_counts_as_dead_after_its_announced_reclaim() {
 }
 
 #[test]
-fn a_reclaim_can_be_postponed_and_an_operator_can_withdraw_it() {
+fn a_longer_delay_postpones_a_reclaim_and_an_operator_can_withdraw_the_notice() {
     let (mut cluster, node, ..) = node_with_running_job();
     report_notice(&mut cluster, node, Some(new_notice(NoticeKind::Gone, 10_000)));
     report_notice(&mut cluster, node, Some(new_notice(NoticeKind::Gone, DRAIN_LEAD_MS)));

@@ -321,7 +321,7 @@ fn a_link_token_works_once_unless_it_expires_or_is_withdrawn() {
 }
 
 #[test]
-fn session_tokens_are_created_only_by_their_user_and_are_limited_and_revocable() {
+fn session_tokens_are_limited_and_revocable_and_no_admin_creates_them_for_others() {
     let mut cluster = TestCluster::new();
     let user_actor @ Actor::User(user) = cluster.add_user("bo", Vec::new()) else { panic!() };
     cluster.apply_refused(cluster.admin_actor(), add_session_token_command(1, user));

@@ -49,7 +49,7 @@ struct RaftModel {
     leader: MemberId,
     voters: BTreeSet<MemberId>,
     /// The new voters, during a membership change.
-    next_voters: Option<BTreeSet<MemberId>>,
+    new_voters: Option<BTreeSet<MemberId>>,
     learners: BTreeSet<MemberId>,
     dead_members: BTreeSet<MemberId>,
     /// The members whose log is behind.
@@ -69,7 +69,7 @@ impl RaftModel {
             cluster,
             leader: MemberId(1),
             voters,
-            next_voters: None,
+            new_voters: None,
             learners: BTreeSet::new(),
             dead_members: BTreeSet::new(),
             lagging_members: BTreeSet::new(),
@@ -79,7 +79,7 @@ impl RaftModel {
     }
 
     fn members(&self) -> Vec<MemberId> {
-        let new_voters = self.next_voters.iter().flatten();
+        let new_voters = self.new_voters.iter().flatten();
         let members: BTreeSet<_> =
             self.voters.iter().chain(new_voters).chain(&self.learners).collect();
         members.into_iter().copied().collect()
@@ -95,15 +95,15 @@ impl RaftModel {
             2 * voter_set.iter().filter(|id| !self.dead_members.contains(id)).count()
                 > voter_set.len()
         };
-        has_live_majority(&self.voters) && self.next_voters.as_ref().is_none_or(has_live_majority)
+        has_live_majority(&self.voters) && self.new_voters.as_ref().is_none_or(has_live_majority)
     }
 
     fn membership_view(&self) -> MembershipView {
         let is_alive = |id: &MemberId| !self.dead_members.contains(id);
         MembershipView {
             leader: self.leader,
-            voters: self.next_voters.clone().unwrap_or_else(|| self.voters.clone()),
-            is_changing_voters: self.next_voters.is_some(),
+            voters: self.new_voters.clone().unwrap_or_else(|| self.voters.clone()),
+            is_changing_voters: self.new_voters.is_some(),
             learners: self.learners.clone(),
             responsive_members: self.members().into_iter().filter(is_alive).collect(),
             caught_up_members: self
@@ -117,7 +117,7 @@ impl RaftModel {
     /// Commits the current membership.
     fn commit_membership(&mut self) {
         let voters = self.voters.clone();
-        let new_voters = self.next_voters.clone();
+        let new_voters = self.new_voters.clone();
         let set_voters = ClusterCommand::SetVoters { voters, new_voters };
         self.cluster.apply_ok(Actor::Leader, Command::Cluster(set_voters));
     }
@@ -133,7 +133,7 @@ impl RaftModel {
     fn change_voters(&mut self, new_voters: BTreeSet<MemberId>, is_interrupted: bool) {
         self.learners.retain(|id| !new_voters.contains(id));
         if new_voters != self.voters {
-            self.next_voters = Some(new_voters.clone());
+            self.new_voters = Some(new_voters.clone());
             self.commit_membership();
         }
         if is_interrupted && self.has_quorum() {
@@ -141,7 +141,7 @@ impl RaftModel {
             self.elect_leader();
             return;
         }
-        self.next_voters = None;
+        self.new_voters = None;
         self.voters = new_voters;
         self.commit_membership();
         if !self.voters.contains(&self.leader) {
@@ -306,7 +306,7 @@ proptest! {
             step_count += 1;
             prop_assert!(step_count < 200, "the membership does not converge");
         }
-        prop_assert!(model.next_voters.is_none());
+        prop_assert!(model.new_voters.is_none());
         for (id, member) in model.cluster.state.members.iter() {
             prop_assert!(!member.is_leaving, "{id} has not left");
             prop_assert!(model.voters.contains(id) || model.learners.contains(id));

@@ -37,7 +37,7 @@ fn any_grants() -> impl Strategy<Value = Vec<RoleGrant>> {
     vec(grant, 0..3)
 }
 
-fn any_token() -> impl Strategy<Value = TokenId> {
+fn any_token_id() -> impl Strategy<Value = TokenId> {
     (0..6u128).prop_map(TokenId::from_u128)
 }
 
@@ -68,13 +68,13 @@ fn any_access_command() -> impl Strategy<Value = Command> {
         2 => (user(), any::<bool>())
             .prop_map(|(user, is_disabled)| AccessCommand::DisableUser { user, is_disabled }),
         1 => user().prop_map(AccessCommand::RevokeUser),
-        4 => (any_token(), any_secret_sha256(), any_token_scope(), lifetime_ms).prop_map(
+        4 => (any_token_id(), any_secret_sha256(), any_token_scope(), lifetime_ms).prop_map(
             |(token, secret_sha256, scope, lifetime_ms)| {
                 AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms }
             }
         ),
-        1 => any_token().prop_map(AccessCommand::DropToken),
-        2 => (any_token(), any_secret_sha256())
+        1 => any_token_id().prop_map(AccessCommand::DropToken),
+        2 => (any_token_id(), any_secret_sha256())
             .prop_map(|(token, secret_sha256)| AccessCommand::RedeemLogin { token, secret_sha256 }),
         1 => (vec(0..3u8, 0..2), any::<u64>()).prop_map(|(serial, expires_wall_ms)| {
             AccessCommand::RevokeCertificate { serial, reason: "lost".into(), expires_wall_ms }
@@ -86,7 +86,7 @@ fn any_access_command() -> impl Strategy<Value = Command> {
         ),
         1 => (workspace(), any_name())
             .prop_map(|(workspace, name)| AccessCommand::DropSecret { workspace, name }),
-        2 => (any_token(), any_secret_sha256(), 0..3u8, any_name(), 0..2u32).prop_map(
+        2 => (any_token_id(), any_secret_sha256(), 0..3u8, any_name(), 0..2u32).prop_map(
             |(token, secret_sha256, key_byte, address, level)| {
                 let key_sha256 = [key_byte; 32];
                 let level_max = FeatureLevel(level);
@@ -215,7 +215,7 @@ fn any_cluster_command() -> impl Strategy<Value = Command> {
 fn any_node_command() -> impl Strategy<Value = Command> {
     let node = || any_id().prop_map(NodeId);
     prop_oneof![
-        2 => (any_token(), any_secret_sha256(), any_name()).prop_map(|join_fields| {
+        2 => (any_token_id(), any_secret_sha256(), any_name()).prop_map(|join_fields| {
             let (token, secret_sha256, name) = join_fields;
             let inventory = node_inventory(&name, 2, &["h100"], 1);
             NodeCommand::Join { token, secret_sha256, name, inventory }

@@ -11,7 +11,7 @@ use yard_core::event::Event;
 use yard_core::job::CompiledJob;
 use yard_core::limits::STALL_STOP_DEFERRAL_MS;
 
-const FIRST_TASK: TaskRange = TaskRange { first: 0, len: 1 };
+const FIRST_TASK_RANGE: TaskRange = TaskRange { first: 0, len: 1 };
 const GANG_NODE_COUNT: u32 = 2;
 const CPUS_PER_NODE: u64 = 2;
 
@@ -43,7 +43,7 @@ fn start_gang(
         cluster.join_node("b", NODE_CPU_COUNT, NO_GPUS),
     ];
     let job = cluster.submit(compiled);
-    let allocation = cluster.place(job, FIRST_TASK, &nodes);
+    let allocation = cluster.place(job, FIRST_TASK_RANGE, &nodes);
     nodes.iter().for_each(|node| drop(cluster.report(*node, allocation, ReportKind::Ready)));
     nodes.iter().for_each(|node| cluster.report_started(*node, allocation, ONE_TASK));
     (job, allocation, nodes)
@@ -148,7 +148,7 @@ fn the_stall_timeout_is_deferred_while_the_agent_is_in_maintenance() {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let job = cluster.submit(with_stall_timeout(single_task_job(), 60_000));
-    let allocation = cluster.place(job, FIRST_TASK, &[node]);
+    let allocation = cluster.place(job, FIRST_TASK_RANGE, &[node]);
     cluster.report_started(node, allocation, ONE_TASK);
     cluster.report(node, allocation, stall_report(0));
     let maintenance = NodeCommand::SetMaintenance { node, duration_ms: 90_000 };

@@ -59,7 +59,7 @@ pub fn configure_pool_command(
     let settings = Box::new(settings);
     Command::Provision(ProvisionCommand::ConfigurePool {
         pool: pool_name.into(),
-        new_pool_settings,
+        new_pool_config: new_pool_settings,
         settings,
         initial_count,
         should_remeasure: None,

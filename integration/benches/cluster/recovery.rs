@@ -21,7 +21,7 @@ const NODE_COUNT: u16 = 1;
 /// The number of jobs in the state when the coordinators restart or a new one joins.
 const JOB_COUNT: usize = 100_000;
 /// Enough jobs for the Raft log to trigger several snapshots.
-const SNAPSHOT_RUN_JOB_COUNT: usize = 500_000;
+const JOB_COUNT_FOR_SNAPSHOTS: usize = 500_000;
 /// The number of arrays in the state when a new coordinator joins.
 const ARRAY_COUNT: usize = 10;
 const TASKS_PER_ARRAY: usize = 100_000;
@@ -100,7 +100,7 @@ async fn measure_snapshot_stalls() {
     let cluster_dir = cluster.dev_dir();
     let poller =
         std::thread::spawn(move || poll_snapshot_periods(&cluster_dir, &poller_should_poll));
-    let ack_times = submit_many(&cluster, SNAPSHOT_RUN_JOB_COUNT).await;
+    let ack_times = submit_many(&cluster, JOB_COUNT_FOR_SNAPSHOTS).await;
     should_poll.store(false, Ordering::Relaxed);
     print_stalls(&ack_times, &poller.join().expect("the poller does not panic"));
 }

@@ -104,7 +104,7 @@ fn sweep_tasks_share_a_checkpoint_directory_only_if_per_task_is_false() {
 }
 
 #[test]
-fn unshared_checkpoint_directory_is_detected_before_the_ranks_start_as_root() {
+fn unshared_checkpoint_directory_is_detected_in_advance_as_root() {
     let mut hosts = MultiHostCluster::start_with_short_lease(2);
     // Each host has its own `/dev/shm`.
     let dir = Path::new("/dev/shm/ck");

@@ -141,7 +141,7 @@ fn excluded_files_are_listed_and_explain_a_failure() {
 }
 
 #[test]
-fn table_larger_than_the_spec_size_limit_is_split_among_tasks() {
+fn csv_file_larger_than_the_spec_size_limit_is_split_among_tasks() {
     let cluster = Cluster::start(1);
     let rows: String = (0..6_000).map(|row| format!("/data/{row:070}.jpg\n")).collect();
     write_files(&cluster, &[("paths.csv", &format!("path\n{rows}"))]);

@@ -41,7 +41,7 @@ impl LoneCoordinator {
         self.home.path("disk/coordinator")
     }
 
-    fn data_file(&self, name: &str) -> PathBuf {
+    fn raft_storage_file(&self, name: &str) -> PathBuf {
         self.data_directory().join("data").join(name)
     }
 
@@ -125,7 +125,7 @@ fn damaged_or_foreign_files_are_refused_and_not_modified() {
         coordinator.submit(&format!("job-{index}")).expect("the job is accepted");
     }
     drop(process);
-    let log_path = coordinator.data_file("log-00000000000000000001");
+    let log_path = coordinator.raft_storage_file("log-00000000000000000001");
     let intact_log = fs::read(&log_path).expect("the log can be read");
     let middle_offset =
         intact_log.iter().rposition(|byte| *byte != 0).expect("the log has entries") / 2;
@@ -147,12 +147,14 @@ fn damaged_or_foreign_files_are_refused_and_not_modified() {
     // A metadata file from another cluster.
     let other_coordinator = LoneCoordinator::new();
     other_coordinator.init();
-    let original_meta = fs::read(coordinator.data_file("meta")).expect("the file can be read");
-    fs::copy(other_coordinator.data_file("meta"), coordinator.data_file("meta"))
+    let original_meta =
+        fs::read(coordinator.raft_storage_file("meta")).expect("the file can be read");
+    fs::copy(other_coordinator.raft_storage_file("meta"), coordinator.raft_storage_file("meta"))
         .expect("the file can be copied");
     coordinator
         .assert_start_fails(BAD_DATA_EXIT_CODE, &["[Y3003]", "belongs to member 1 of cluster"]);
-    fs::write(coordinator.data_file("meta"), original_meta).expect("the file can be written");
+    fs::write(coordinator.raft_storage_file("meta"), original_meta)
+        .expect("the file can be written");
     let _process = coordinator.start();
     let jobs = coordinator.home.yard(&["ls", "--all", "-o", "name"]).run_ok().stdout;
     assert_eq!(jobs.lines().count(), 5, "{jobs}");

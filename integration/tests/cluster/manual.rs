@@ -122,12 +122,12 @@ impl ManualReader {
 
     /// Writes the files and runs the examples of a page, in order.
     fn run_page_examples(&self, page: &str) {
-        self.follow_markdown(page, &read_page(page));
+        self.run_markdown_examples(page, &read_page(page));
     }
 
     /// Like [`Self::run_page_examples`], for the Markdown `text`. `page` only labels failure
     /// messages.
-    fn follow_markdown(&self, page: &str, text: &str) {
+    fn run_markdown_examples(&self, page: &str, text: &str) {
         let steps = page::parse_steps(text);
         assert!(steps.iter().any(|step| matches!(step, Step::RunScript(_))), "{page} runs nothing");
         for step in steps {
@@ -224,7 +224,7 @@ fn jax() {
         .run_page_examples("docs/jax.md");
 }
 
-fn follow_guide(page: &str) {
+fn run_guide_examples(page: &str) {
     ManualReader::with_two_nodes().run_page_examples(page);
 }
 
@@ -234,7 +234,7 @@ macro_rules! guides {
         $(
             #[test]
             fn $test() {
-                follow_guide($page);
+                run_guide_examples($page);
             }
         )*
     };
@@ -298,12 +298,12 @@ fn the_argument_parser_rejects_a_wrong_command() {
 #[should_panic(expected = "page:1 failed")]
 fn a_failing_command_fails_its_page() {
     ManualReader::new(Cluster::start(1))
-        .follow_markdown("page", "```sh\nyard run -- false\ntrue\n```\n");
+        .run_markdown_examples("page", "```sh\nyard run -- false\ntrue\n```\n");
 }
 
 #[test]
 #[should_panic(expected = "page:1 did not print \"b\"")]
 fn missing_output_fails_its_page() {
     let text = "```sh\necho a\n```\n<!-- expect -->\n```text\na\nb\n```\n";
-    ManualReader::new(Cluster::start(1)).follow_markdown("page", text);
+    ManualReader::new(Cluster::start(1)).run_markdown_examples("page", text);
 }

@@ -70,7 +70,7 @@ struct SmallDiskCluster {
 }
 
 /// Runs a command, and returns whether it succeeded.
-fn run_and_check_success(args: &[&str]) -> bool {
+fn command_succeeds(args: &[&str]) -> bool {
     let output = Command::new(args[0]).args(&args[1..]).output();
     output.is_ok_and(|output| output.status.success())
 }
@@ -106,10 +106,9 @@ impl SmallDiskCluster {
         File::create(&image)
             .and_then(|file| file.set_len(64 << 20))
             .expect("the image file can be created");
-        let is_formatted =
-            run_and_check_success(&["mkfs.ext4", "-q", "-m", "0", "-N", "2000", &image]);
+        let is_formatted = command_succeeds(&["mkfs.ext4", "-q", "-m", "0", "-N", "2000", &image]);
         assert!(is_formatted, "this test needs mkfs.ext4: apt-get install e2fsprogs");
-        let is_mounted = run_and_check_success(&["mount", "-o", "loop", &image, &disk]);
+        let is_mounted = command_succeeds(&["mount", "-o", "loop", &image, &disk]);
         assert!(is_mounted, "this test needs a loop device: modprobe loop");
     }
 
@@ -137,7 +136,7 @@ impl SmallDiskCluster {
     /// Stops the agent with SIGTERM, as a service manager does, and asserts that it exits cleanly.
     fn terminate_agent(&mut self) {
         let Some(agent) = self.agent.take() else { return };
-        assert!(run_and_check_success(&["kill", &agent.pid().to_string()]));
+        assert!(command_succeeds(&["kill", &agent.pid().to_string()]));
         let result = agent.wait();
         assert_eq!(result.exit_code, 0, "{result}");
     }
@@ -195,7 +194,7 @@ impl SmallDiskCluster {
 impl Drop for SmallDiskCluster {
     fn drop(&mut self) {
         self.kill_agent();
-        let _ = run_and_check_success(&["umount", "-l", &self.mount_point().display().to_string()]);
+        let _ = command_succeeds(&["umount", "-l", &self.mount_point().display().to_string()]);
     }
 }
 

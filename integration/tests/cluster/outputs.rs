@@ -24,7 +24,7 @@ fn yard_with_job_file(
 }
 
 /// Returns the stdout of `yard files cat`. `job_path` has the form `JOB:PATH`.
-fn read_job_file(cluster: &Cluster, job_path: &str) -> String {
+fn files_cat(cluster: &Cluster, job_path: &str) -> String {
     cluster.yard(&["files", "cat", job_path]).run_ok().stdout
 }
 
@@ -54,7 +54,7 @@ fn paths_below_the_working_directory_are_outputs() {
     );
     let paths = ["model/best/w", "best/w", "score/score.txt", "last/w"];
     // `last:` selects the last job. The job also has an output named `last`.
-    let contents = paths.map(|path| read_job_file(&cluster, &format!("last:{path}")));
+    let contents = paths.map(|path| files_cat(&cluster, &format!("last:{path}")));
     assert_eq!(contents, ["w\n", "w\n", "9\n", "7\n"]);
 
     // Without `code`, the working directory is the user's own, so its files stay in place.
@@ -66,7 +66,7 @@ fn paths_below_the_working_directory_are_outputs() {
     )
     .run_ok();
     assert_eq!(
-        (read_job_file(&cluster, "last:model/w"), workdir.join("out/w").exists()),
+        (files_cat(&cluster, "last:model/w"), workdir.join("out/w").exists()),
         ("w\n".into(), true)
     );
     yard_with_job_file(&cluster, "run", "outputs: {model: out}", "true")
@@ -148,7 +148,7 @@ fn output_declared_by_path_is_separate_per_task_and_per_node() {
         "yard files get '0[5]:workdir'",
     ]);
     assert_eq!(
-        [read_job_file(&cluster, "0[8]:model/w"), read_job_file(&cluster, "0[5]:workdir/v")],
+        [files_cat(&cluster, "0[8]:model/w"), files_cat(&cluster, "0[5]:workdir/v")],
         ["8\n", "x\n"]
     );
 
@@ -177,7 +177,7 @@ fn files_in_the_working_directory_of_an_image_are_collected_as_root() {
                 .run_ok();
         result.assert_stderr_has(&["the job wrote 2B in log, which is not an output"]);
         assert_eq!(
-            read_job_file(&cluster, "last:model/w") + &read_job_file(&cluster, "last:workdir/log"),
+            files_cat(&cluster, "last:model/w") + &files_cat(&cluster, "last:workdir/log"),
             "w\nl\n"
         );
     }

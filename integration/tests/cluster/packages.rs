@@ -149,7 +149,7 @@ greet = { path = "wheels/greet-1.0-py3-none-any.whl" }
 "#;
 
 #[test]
-fn lock_file_is_installed_once_and_must_be_current_as_root() {
+fn current_lock_file_is_installed_once_and_stale_one_is_refused_as_root() {
     let uv = uv_path();
     let uv_directory = uv.parent().expect("the path has a parent").display();
     let hosts = MultiHostCluster::start_with_settings(

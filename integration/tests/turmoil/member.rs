@@ -39,7 +39,7 @@ impl Member {
         let options = Options { disk: DISK_OPTIONS, ..Options::new(data_dir, listen_address) };
         let service = match Service::start(options, env).await {
             Ok(service) => service,
-            Err(_) if shared.is_expected_to_exit(id) => return Ok(()),
+            Err(_) if shared.is_allowed_to_exit(id) => return Ok(()),
             Err(error) => return Err(error.into()),
         };
         let handle = service.handle();
@@ -54,7 +54,7 @@ impl Member {
         };
         tokio::select! {
             result = service.wait() => {
-                if shared.is_expected_to_exit(id) && matches!(result, Err(ServeError::Fatal(_))) {
+                if shared.is_allowed_to_exit(id) && matches!(result, Err(ServeError::Fatal(_))) {
                     return Ok(());
                 }
                 Err(format!("coordinator {id} exited unexpectedly: {result:?}").into())

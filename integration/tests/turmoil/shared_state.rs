@@ -61,7 +61,7 @@ impl SharedState {
         self.lock().coordinators_allowed_to_exit.insert(member);
     }
 
-    pub(crate) fn is_expected_to_exit(&self, member: u64) -> bool {
+    pub(crate) fn is_allowed_to_exit(&self, member: u64) -> bool {
         self.lock().coordinators_allowed_to_exit.contains(&member)
     }
 

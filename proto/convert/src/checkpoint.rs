@@ -10,7 +10,7 @@ use yard_proto::v1;
 
 /// The most checkpoints that are scanned for a job's summary. The summary's scan of the job's tasks
 /// has the same limit.
-const SCANNED_CHECKPOINTS_MAX: usize = yard_common::limits::SUMMARY_TASK_RUNS_MAX;
+const SCANNED_CHECKPOINTS_MAX: usize = yard_common::limits::SUMMARY_TASK_RANGES_MAX;
 
 /// Returns the last checkpoint that a task reported. `task` is the task's position in the job.
 #[must_use]

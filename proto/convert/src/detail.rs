@@ -1,4 +1,4 @@
-//! Builds the *detail* of an assignment (the protobuf message [`AssignmentDetail`]): the data that
+//! Builds the *detail* of an assignment (the protobuf message [`AssignmentDetailsMessage`]): the data that
 //! its agent needs in addition to the desired set, such as the launch spec and the gang's nodes.
 
 use crate::task::{RankRange, TaskIndices, rank_ranges};
@@ -18,7 +18,7 @@ use yard_core::launch::{
 };
 use yard_core::state::{Allocation, Assignment, Job, SecretName, State};
 use yard_proto::internal::{
-    AssignmentDetail, ChainTaskRange, DesiredSetUpdate, GangNode, PackedGang, TaskParameter,
+    AssignmentDetailsMessage, ChainTaskRange, DesiredSetUpdate, GangNode, PackedGang, TaskParameter,
 };
 
 /// The maximum total size of the details in one message. It leaves space for the largest desired
@@ -87,8 +87,8 @@ impl GangLayout {
     /// Converts a detail for an older agent, which reads the gang's nodes from the field `gang`
     /// instead of `packed_gang`.
     #[must_use]
-    pub fn with_unpacked_gang(&self, detail: AssignmentDetail) -> AssignmentDetail {
-        AssignmentDetail { gang: self.nodes.clone(), packed_gang: Bytes::new(), ..detail }
+    pub fn with_unpacked_gang(&self, detail: AssignmentDetailsMessage) -> AssignmentDetailsMessage {
+        AssignmentDetailsMessage { gang: self.nodes.clone(), packed_gang: Bytes::new(), ..detail }
     }
 }
 
@@ -102,7 +102,7 @@ pub fn build_detail(
     id: AssignmentId,
     parsed_spec: &ParsedSpec,
     layout: &GangLayout,
-) -> Option<AssignmentDetail> {
+) -> Option<AssignmentDetailsMessage> {
     let allocation = state.allocations.get(id.allocation)?;
     let job = state.jobs.get(allocation.job)?;
     let task_shape: &TaskShape = state.task_shapes.try_get(allocation.task_shape_id)?;
@@ -128,7 +128,7 @@ pub fn build_detail(
         .into_iter()
         .flatten()
         .map(|(workspace, volume)| (workspace, resolve_on_node(volume)));
-    Some(AssignmentDetail {
+    Some(AssignmentDetailsMessage {
         allocation_id: id.allocation.0,
         group_index: id.group_index.into(),
         job_id: allocation.job.0,
@@ -351,7 +351,7 @@ fn detail_parameters(job: &Job, spec: &JobSpec, user_index: u32) -> Vec<TaskPara
 /// If the desired set, or a single detail, exceeds its size limit.
 pub fn desired_set_messages(
     desired_set: &agent::DesiredSet,
-    details: Vec<AssignmentDetail>,
+    details: Vec<AssignmentDetailsMessage>,
 ) -> Result<Vec<DesiredSetUpdate>, PayloadError> {
     let payload = desired_set.to_payload()?;
     let mut messages: Vec<DesiredSetUpdate> = Vec::new();

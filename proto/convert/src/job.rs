@@ -1,7 +1,7 @@
 //! Converts jobs to API messages.
 
 use crate::ToProto;
-use crate::limits::{SUMMARY_NODES_MAX, SUMMARY_TASK_RUNS_MAX};
+use crate::limits::{SUMMARY_NODES_MAX, SUMMARY_TASK_RANGES_MAX};
 use crate::task::allocation_ids;
 use std::collections::BTreeSet;
 use yard_common::gpu::{GpuQuantity, GpuRequest};
@@ -14,7 +14,7 @@ use yard_proto::v1;
 
 /// Converts a job. Tasks are stored run-length encoded: a *run* is a range of consecutive tasks
 /// with the same status. The fields that summarize the tasks (cause, attempt, nodes) consider only
-/// the first `SUMMARY_TASK_RUNS_MAX` runs.
+/// the first `SUMMARY_TASK_RANGES_MAX` runs.
 #[must_use]
 pub fn job_to_proto(state: &State, id: JobId, job: &Job) -> v1::Job {
     let compiled = &job.compiled;
@@ -140,8 +140,8 @@ struct TaskSummary {
 
 impl TaskSummary {
     fn new(state: &State, job: &Job) -> TaskSummary {
-        let statuses = || job.tasks.iter().take(SUMMARY_TASK_RUNS_MAX).map(|(_, status)| status);
-        let allocation_ids = allocation_ids(job, SUMMARY_TASK_RUNS_MAX);
+        let statuses = || job.tasks.iter().take(SUMMARY_TASK_RANGES_MAX).map(|(_, status)| status);
+        let allocation_ids = allocation_ids(job, SUMMARY_TASK_RANGES_MAX);
         let allocations: Vec<_> =
             allocation_ids.into_iter().filter_map(|id| state.allocations.get(id)).collect();
         let assignments = allocations.iter().flat_map(|allocation| &allocation.assignments);

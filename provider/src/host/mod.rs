@@ -105,7 +105,7 @@ impl VmStore {
 
     /// A random name that identifies this set of machines, for [`crate::driver::Driver::account`].
     #[must_use]
-    pub fn account(&self) -> String {
+    pub fn store_name(&self) -> String {
         self.account.clone()
     }
 

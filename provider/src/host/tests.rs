@@ -33,7 +33,7 @@ async fn calls_can_be_repeated_by_another_provider_instance() {
     let second_store = VmStore::open(directory.path()).unwrap();
     let key = vm_key(1, "a");
     // Equal account names mean that the two instances see the same VMs.
-    assert_eq!(first_store.account(), second_store.account());
+    assert_eq!(first_store.store_name(), second_store.store_name());
     let (first_process, second_process) =
         tokio::join!(create_vm(&first_store, &key), create_vm(&second_store, &key));
     assert!(first_process.is_some() && first_process == second_process);
@@ -110,7 +110,7 @@ async fn program_does_not_run_if_its_process_cannot_be_recorded() {
 }
 
 #[tokio::test]
-async fn machine_names_cannot_escape_the_directory() {
+async fn vm_names_cannot_escape_the_directory() {
     let directory = tempfile::tempdir().unwrap();
     let store = VmStore::open(directory.path()).unwrap();
     for name in ["", "..", "a/b"] {

@@ -18,7 +18,7 @@ fn qemu_driver(directory: &Path, settings_text: &str) -> QemuDriver {
     }
 }
 
-fn create_request(name: &str, shape: &str, image: Option<&str>) -> NewVm {
+fn new_vm_request(name: &str, shape: &str, image: Option<&str>) -> NewVm {
     let coordinator_addresses = vec!["127.0.0.1:7100".into()];
     let vm_image = image.map(Box::from);
     NewVm {
@@ -58,7 +58,7 @@ async fn invalid_create_call_explains_the_problem_and_leaves_a_deletable_vm() {
         ("bridge = \"br0\"", "1cpu-1gb", Some("/a.img"), "cannot reach the coordinator"),
     ] {
         let qemu = qemu_driver(directory.path(), settings_text);
-        let request = create_request("gpu-a", shape, image);
+        let request = new_vm_request("gpu-a", shape, image);
         let error = qemu.create(&request).await.unwrap_err();
         assert!(
             error.kind == ProviderFailureKind::Invalid && error.message.contains(expected_message),
@@ -73,8 +73,8 @@ async fn invalid_create_call_explains_the_problem_and_leaves_a_deletable_vm() {
 async fn vm_address_is_stable_and_unique() {
     let directory = tempfile::tempdir().unwrap();
     let qemu = qemu_driver(directory.path(), "");
-    let first_vm = create_request("gpu-a", "", None);
-    let second_vm = create_request("gpu-b", "", None);
+    let first_vm = new_vm_request("gpu-a", "", None);
+    let second_vm = new_vm_request("gpu-b", "", None);
     // Give the first VM the address that the second would prefer.
     let preferred_address = network::find_free_address("gpu-b", &BTreeSet::new()).unwrap();
     let locked_first_vm = qemu.vms.lock(&first_vm.key).await.unwrap();
@@ -91,7 +91,7 @@ async fn vm_address_is_stable_and_unique() {
 async fn a_long_console_log_keeps_its_end() {
     let directory = tempfile::tempdir().unwrap();
     let qemu = qemu_driver(directory.path(), "");
-    let key = create_request("gpu-a", "", None).key;
+    let key = new_vm_request("gpu-a", "", None).key;
     let vm = qemu.vms.lock(&key).await.unwrap();
     vm.begin_create().await.unwrap();
     let path = vm.directory().join(CONSOLE_FILE);

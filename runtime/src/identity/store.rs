@@ -100,7 +100,7 @@ impl fmt::Debug for KeyWithCsr {
 #[derive(Clone)]
 pub struct Identity {
     trust: Trust,
-    peer: Peer,
+    certificate_info: Peer,
     certificate: CertificateDer<'static>,
     key: Arc<PrivateKeyDer<'static>>,
 }
@@ -118,7 +118,7 @@ impl Identity {
         let not_before_wall_ms = Peer::from_der(&certificate)?.not_before_wall_ms;
         let not_before = UnixTime::since_unix_epoch(Duration::from_millis(not_before_wall_ms));
         let peer = trust.verify_client(&certificate, not_before)?;
-        Ok(Identity { trust, peer, certificate, key: Arc::new(key) })
+        Ok(Identity { trust, certificate_info: peer, certificate, key: Arc::new(key) })
     }
 
     /// Loads an identity from a directory.
@@ -170,7 +170,7 @@ impl Identity {
     /// The principal and validity period in this identity's own certificate, as its peers see them.
     #[must_use]
     pub fn certificate_info(&self) -> &Peer {
-        &self.peer
+        &self.certificate_info
     }
 
     /// The trusted CAs.
@@ -190,6 +190,6 @@ impl Identity {
 
 impl fmt::Debug for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Identity({} of {:?})", self.peer.principal, self.trust)
+        write!(f, "Identity({} of {:?})", self.certificate_info.principal, self.trust)
     }
 }

@@ -12,13 +12,13 @@ use yard_core::event::Event;
 
 /// Tracks the cancelled and the finished tasks.
 #[derive(Debug, Default)]
-pub struct CancellationIsFinal {
+pub struct CancelIsFinal {
     /// The tasks that were cancelled before they reached a terminal state.
     cancelled_tasks: BTreeSet<(JobId, TaskIndex)>,
     terminal_tasks: BTreeSet<(JobId, TaskIndex)>,
 }
 
-impl Invariant for CancellationIsFinal {
+impl Invariant for CancelIsFinal {
     fn name(&self) -> &'static str {
         "cancel_is_final"
     }

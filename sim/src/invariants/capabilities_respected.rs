@@ -6,9 +6,9 @@ use crate::ground_truth::GroundTruth;
 
 /// Checks the agent's version whenever the ranks of a job that needs a capability start.
 #[derive(Debug, Default)]
-pub struct StartsOnlyOnCapableAgents;
+pub struct CapabilitiesRespected;
 
-impl Invariant for StartsOnlyOnCapableAgents {
+impl Invariant for CapabilitiesRespected {
     fn name(&self) -> &'static str {
         "capabilities_respected"
     }

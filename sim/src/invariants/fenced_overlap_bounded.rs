@@ -5,13 +5,13 @@
 //! parent module).
 
 use super::{Invariant, Observation};
-use crate::clock::{SECOND, US_PER_MS};
+use crate::clock::{US_PER_MS, US_PER_SECOND};
 use crate::ground_truth::{Execution, GroundTruth};
 use yard_core::job::IsolationClass;
 
 /// The fence time of 60 s, plus 61 ms for a clock that is slow by a thousandth, plus 200 ms for the
 /// kill.
-const OVERLAP_US_MAX: u64 = 60 * SECOND + 61 * US_PER_MS + 200 * US_PER_MS;
+const OVERLAP_US_MAX: u64 = 60 * US_PER_SECOND + 61 * US_PER_MS + 200 * US_PER_MS;
 
 /// The same limit for the one-hour fence time of a single coordinator.
 const SINGLE_COORDINATOR_OVERLAP_US_MAX: u64 = 60 * OVERLAP_US_MAX;

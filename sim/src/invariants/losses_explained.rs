@@ -3,7 +3,7 @@
 //! guarantee P9 in the parent module: a machine's fault is never charged to a job.
 
 use super::{Invariant, Observation};
-use crate::clock::{Micros, SECOND};
+use crate::clock::{Micros, US_PER_SECOND};
 use crate::ground_truth::GroundTruth;
 use crate::machine_faults::{MachineFault, MachineFaultKind};
 use std::collections::BTreeMap;
@@ -17,7 +17,7 @@ use yard_core::feature;
 const HARMLESS_OUTAGE_US: Micros = 1_500 * 1_000;
 /// The cluster detects faults late. So an attempt that gets its nodes up to this long after a fault
 /// has ended may still be lost to that fault.
-const DETECTION_DELAY_US_MAX: Micros = 10 * SECOND;
+const DETECTION_DELAY_US_MAX: Micros = 10 * US_PER_SECOND;
 
 /// The cause of ranks that were killed because their node's lease expired.
 const LEASE_EXPIRED: ExitCause = ExitCause::Lost(LostReason::LeaseExpired);
@@ -33,7 +33,7 @@ pub struct LossesExplained {
 /// The shortest time between two attempts that one task loses to the same lasting fault. In this
 /// time, a flapping node can be marked `Lost`, return, and be marked again. It also equals the
 /// longest retry backoff.
-const REPEATED_LOSS_INTERVAL_US: Micros = 4 * SECOND;
+const REPEATED_LOSS_INTERVAL_US: Micros = 4 * US_PER_SECOND;
 
 /// The number of attempts that a fault may have cost one task by now.
 fn lost_attempts_max(fault: &MachineFault, now_us: Micros) -> usize {

@@ -152,7 +152,7 @@ pub enum Observation<'a> {
 }
 
 /// The fields of a [`Violation`]: the invariant's name, and the details.
-pub type InvariantViolation = (&'static str, String);
+pub type ViolationFields = (&'static str, String);
 
 /// A rule that must hold in every run.
 pub trait Invariant: std::fmt::Debug {
@@ -183,7 +183,7 @@ impl InvariantSet {
         &mut self,
         observation: &Observation<'_>,
         truth: &GroundTruth,
-    ) -> Option<InvariantViolation> {
+    ) -> Option<ViolationFields> {
         self.0.iter_mut().find_map(|invariant| {
             let description = invariant.observe(observation, truth).err()?;
             Some((invariant.name(), description))
@@ -199,8 +199,8 @@ pub fn all_invariants() -> InvariantSet {
         Box::<acked_submissions_survive::AckedSubmissionsSurvive>::default(),
         Box::<attempt_numbers_increase::AttemptNumbersIncrease>::default(),
         Box::<boots_in_order::BootsInOrder>::default(),
-        Box::<cancel_is_final::CancellationIsFinal>::default(),
-        Box::<capabilities_respected::StartsOnlyOnCapableAgents>::default(),
+        Box::<cancel_is_final::CancelIsFinal>::default(),
+        Box::<capabilities_respected::CapabilitiesRespected>::default(),
         Box::<checkpoints_fenced::CheckpointsFenced>::default(),
         Box::<cordons_explained::CordonsExplained>::default(),
         Box::<start_dates_respected::StartDatesRespected>::default(),

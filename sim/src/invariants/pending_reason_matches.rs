@@ -24,14 +24,14 @@ mod nodes;
 
 /// Only one in this many periodic checks is sampled, because an explanation costs as much as
 /// several plans.
-const AUDIT_SAMPLING_INTERVAL: u64 = 40;
+const PERIODIC_CHECK_SAMPLING_INTERVAL: u64 = 40;
 /// Only one in this many plans is sampled, for the same reason.
 const PLAN_SAMPLING_INTERVAL: u64 = 400;
 
 /// Samples periodic checks and plans, and verifies the explanations of up to two tasks in each.
 #[derive(Debug, Default)]
 pub struct PendingReasonMatches {
-    audit_count: u64,
+    periodic_check_count: u64,
     plan_count: u64,
     /// Rotates through the tasks of unfinished jobs, to choose the next one to check.
     task_cursor: usize,
@@ -45,8 +45,8 @@ impl Invariant for PendingReasonMatches {
     fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
         match observation {
             Observation::PeriodicCheck { state, .. } => {
-                self.audit_count += 1;
-                if self.audit_count % AUDIT_SAMPLING_INTERVAL == 1 {
+                self.periodic_check_count += 1;
+                if self.periodic_check_count % PERIODIC_CHECK_SAMPLING_INTERVAL == 1 {
                     let now_ms = state.now_ms();
                     let scheduler_inputs = SchedulerInputs::default();
                     let cache = &mut Cache::default();
@@ -117,7 +117,7 @@ impl PendingReasonMatches {
             let explanation =
                 explanation.ok_or_else(|| format!("{job}[{task}] has no explanation"))?;
             let shape = required_task_shape(state, plan, TaskId { job, index: task });
-            let oracle = Oracle { state, now_ms, plan, shape };
+            let oracle = Oracle { state, now_ms, plan, required_shape: shape };
             oracle.check_outlook(job, task, explanation.outlook).map_err(|contradiction| {
                 format!(
                     "{job}[{task}] is explained as {:?}, but {contradiction}",
@@ -135,7 +135,7 @@ struct Oracle<'a> {
     now_ms: u64,
     plan: &'a Plan,
     /// The nodes and resources that the explained task waits for.
-    shape: TaskShape,
+    required_shape: TaskShape,
 }
 
 fn expect_outlook(actual: Outlook, expected: Outlook) -> Result<(), String> {

@@ -48,7 +48,7 @@ impl NodeStatus {
 
 /// The queue head, and its circumstances. The check restarts when any of them changes.
 #[derive(Debug, PartialEq, Eq)]
-struct FirstInLine {
+struct QueueHead {
     job: JobId,
     queued_task_count: u32,
     eligible_nodes: Vec<NodeStatus>,
@@ -58,7 +58,7 @@ struct FirstInLine {
 #[derive(Debug, Default)]
 pub struct QueueHeadNotOvertaken {
     /// The queue head, and the lowest id of the allocations granted since it became the head.
-    first_in_line: Option<(FirstInLine, AllocationId)>,
+    queue_head: Option<(QueueHead, AllocationId)>,
     /// The log index of the newest state that was planned on. A deposed leader plans on older
     /// states, which are ignored.
     latest_log_index: u64,
@@ -94,7 +94,7 @@ impl Invariant for QueueHeadNotOvertaken {
                 && state.queues[job.queue].settings.starts_tasks
         };
         let Some((id, job)) = state.jobs.iter().filter(is_waiting).min_by_key(precedence) else {
-            self.first_in_line = None;
+            self.queue_head = None;
             return Ok(());
         };
         // The check is suspended in three cases, and restarts afterwards:
@@ -107,28 +107,28 @@ impl Invariant for QueueHeadNotOvertaken {
             || is_exempt(state, job)
             || drain_times_ms.any(|at_ms| at_ms > *now_ms)
         {
-            self.first_in_line = None;
+            self.queue_head = None;
             return Ok(());
         }
         let eligible_nodes = state.nodes.iter().filter(|(_, node)| is_eligible(state, job, node));
         let node_statuses =
             eligible_nodes.map(|(id, node)| NodeStatus::from_node(id, node, *now_ms));
-        let queue_head = FirstInLine {
+        let queue_head = QueueHead {
             job: id,
             queued_task_count: queued_count(job),
             eligible_nodes: node_statuses.collect(),
         };
         let next_allocation = state.allocations.next_id();
-        let first_new_allocation = match &self.first_in_line {
+        let first_new_allocation = match &self.queue_head {
             Some((previous, first_new_allocation)) if *previous == queue_head => {
                 *first_new_allocation
             }
             Some(_) | None => next_allocation,
         };
-        self.first_in_line = Some((queue_head, first_new_allocation));
+        self.queue_head = Some((queue_head, first_new_allocation));
         if round_result.plan.placements.iter().any(|placement| placement.job == id) {
             // The job's next task is now the head, even if the number of queued tasks is unchanged.
-            self.first_in_line = None;
+            self.queue_head = None;
             return Ok(());
         }
         if queued_count(job) == 0 {

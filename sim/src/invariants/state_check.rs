@@ -2,12 +2,12 @@
 //! from which it is derived. Part of guarantee P8 (see the parent module).
 
 use super::{Invariant, Observation};
-use crate::clock::{Micros, SECOND};
+use crate::clock::{Micros, US_PER_SECOND};
 use crate::ground_truth::GroundTruth;
 
 /// The minimum time between two checks. A check costs as much as hundreds of commands, and an
 /// inconsistency persists, so a later check still finds it.
-const CHECK_INTERVAL_US: Micros = 8 * SECOND;
+const CHECK_INTERVAL_US: Micros = 8 * US_PER_SECOND;
 
 /// Tracks when the next check is due.
 #[derive(Debug, Default)]

@@ -1,12 +1,12 @@
 //! The random faults of one run of the partition simulation, and their timing.
 
 use super::cluster::MEMBER_COUNT;
-use crate::clock::{Micros, SECOND, US_PER_MS};
+use crate::clock::{Micros, US_PER_MS, US_PER_SECOND};
 use crate::message::Party;
 use crate::rng::Rng;
 
 /// The time without faults at the start of a run, in which the nodes join and get leases.
-const WARMUP_US: Micros = 3 * SECOND;
+const WARMUP_US: Micros = 3 * US_PER_SECOND;
 /// The bit mask that selects every coordinator.
 const ALL_MEMBERS_MASK: u64 = 0b111;
 
@@ -134,7 +134,7 @@ pub(super) fn draw_episodes(
             }
             (FaultProfile::Mixed, _) => Fault::LossyNetwork,
         };
-        let starts_at_us = WARMUP_US + rng.below(10 * SECOND);
+        let starts_at_us = WARMUP_US + rng.below(10 * US_PER_SECOND);
         let shortest_ms = if profile == FaultProfile::SingleNodeIsolated { 25_000 } else { 500 };
         Episode {
             fault,
@@ -159,7 +159,7 @@ fn draw_coordinator_isolation(rng: &mut Rng, node_count: usize) -> Vec<Episode> 
         Episode {
             fault: Fault::Partition(partition),
             starts_at_us: WARMUP_US,
-            ends_at_us: healing_starts_at_us + rng.below(3 * SECOND),
+            ends_at_us: healing_starts_at_us + rng.below(3 * US_PER_SECOND),
         }
     };
     (0..node_count).map(draw_episode).collect()

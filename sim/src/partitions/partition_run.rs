@@ -5,7 +5,7 @@ use super::RunTotals;
 use super::cluster::{Cluster, FENCE_TIME_MS, Leadership, MEMBER_COUNT};
 use super::faults::{Episode, Fault, FaultProfile, draw_episodes};
 use super::node::Node;
-use crate::clock::{Clock, Micros, SECOND, US_PER_MS};
+use crate::clock::{Clock, Micros, US_PER_MS, US_PER_SECOND};
 use crate::invariants::Violation;
 use crate::message::Party;
 use crate::rng::Rng;
@@ -20,13 +20,13 @@ use yard_core::lease::{
 
 const STEP_US: Micros = 250 * US_PER_MS;
 /// How long a run continues after its last fault has healed.
-const COOLDOWN_US: Micros = 2 * SECOND;
+const COOLDOWN_US: Micros = 2 * US_PER_SECOND;
 /// How much longer than the fence time ranks may run, because the node's clock may be slow and
 /// killing them takes time.
 const FENCE_SLACK_US: Micros = 250 * US_PER_MS;
 /// A single partitioned node must be marked `Lost` within this time after its longest lease has
 /// expired.
-const LOSS_DELAY_US_MAX: Micros = 4 * SECOND;
+const LOSS_DELAY_US_MAX: Micros = 4 * US_PER_SECOND;
 
 enum Message {
     Renewal(Renewal),

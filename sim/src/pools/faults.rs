@@ -199,7 +199,7 @@ impl World {
         let settings = Box::new(settings);
         let configure = ProvisionCommand::ConfigurePool {
             pool,
-            new_pool_settings: None,
+            new_pool_config: None,
             settings,
             initial_count: 0,
             should_remeasure,

@@ -319,7 +319,7 @@ impl World {
         let initial_count = self.rng.pick(&[0, 0, 3]);
         let configure = ProvisionCommand::ConfigurePool {
             pool: pool_name.clone(),
-            new_pool_settings: Some(Box::default()),
+            new_pool_config: Some(Box::default()),
             settings,
             initial_count,
             should_remeasure: None,

@@ -97,7 +97,7 @@ impl ReplayCluster {
         let settings = Box::new(settings);
         let configure = ProvisionCommand::ConfigurePool {
             pool: POOL_NAME.into(),
-            new_pool_settings,
+            new_pool_config: new_pool_settings,
             settings,
             initial_count: 0,
             should_remeasure: None,

@@ -14,7 +14,7 @@ use yard_runtime::files;
 /// The position from which the export is contiguous: the end of the stream's last gap, or the
 /// stream's start if it has none.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct ExportOffset {
+pub struct OffsetMapping {
     /// The position as an offset in the stream.
     #[n(0)]
     pub stream_offset: u64,
@@ -26,9 +26,9 @@ pub struct ExportOffset {
     pub gap_marker: String,
 }
 
-impl ExportOffset {
+impl OffsetMapping {
     /// Reads the sidecar of a stream; `None` if nothing has been exported yet.
-    pub fn read(stream_path: &Path) -> Option<ExportOffset> {
+    pub fn read(stream_path: &Path) -> Option<OffsetMapping> {
         let bytes = files::read(&sidecar_path(stream_path), LOG_EXPORT_SIDECAR_BYTES_MAX).ok()?;
         minicbor::decode(&bytes).ok()
     }
@@ -67,14 +67,14 @@ mod tests {
     fn the_exported_length_determines_the_next_offset() {
         let directory = tempfile::tempdir().unwrap();
         let stream_path = directory.path().join("0.out");
-        assert_eq!(ExportOffset::read(&stream_path), None);
-        let offset = ExportOffset {
+        assert_eq!(OffsetMapping::read(&stream_path), None);
+        let offset = OffsetMapping {
             stream_offset: 1_000,
             exported_file_offset: 30,
             gap_marker: "some are missing".into(),
         };
         offset.save(&stream_path).unwrap();
-        assert_eq!(ExportOffset::read(&stream_path), Some(offset.clone()));
+        assert_eq!(OffsetMapping::read(&stream_path), Some(offset.clone()));
         assert_eq!(
             [29, 30, 37].map(|len| offset.next_stream_offset(len)),
             [None, Some(1_000), Some(1_007)]

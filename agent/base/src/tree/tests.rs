@@ -167,7 +167,7 @@ fn unusual_trees_are_removed() {
 }
 
 #[test]
-fn devices_are_removed_without_being_opened_as_root() {
+fn removal_does_not_open_device_files_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let fixture = Fixture::new();
     // Opening the console could hang.

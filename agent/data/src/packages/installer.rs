@@ -60,7 +60,7 @@ const INSTALLER_VARIABLE_PREFIXES: [&str; 6] =
     ["PIP_", "UV_", "CONDA_CHANNEL", "CONDA_OVERRIDE_", "CONDA_SUBDIR", "MAMBA_CHANNEL"];
 
 /// The installer program that creates environments on this node.
-pub(super) enum Tool {
+pub(super) enum InstallerProgram {
     /// The path of uv, and the interpreter to use.
     Uv(PathBuf, Python),
     Pip(Python),
@@ -70,7 +70,7 @@ pub(super) enum Tool {
 
 /// Installs one set of [`RequestedPackages`], by running an [`InstallerProgram`].
 pub(super) struct Installer<'a> {
-    tool: &'a Tool,
+    program: &'a InstallerProgram,
     pub(super) packages: &'a RequestedPackages,
     request: &'a EnvironmentRequest,
     variables: Variables,
@@ -98,7 +98,7 @@ impl InstallDirs<'_> {
 
 impl<'a> Installer<'a> {
     pub(super) fn new(
-        program: &'a Tool,
+        program: &'a InstallerProgram,
         packages: &'a RequestedPackages,
         request: &'a EnvironmentRequest,
         mut variables: Variables,
@@ -107,20 +107,13 @@ impl<'a> Installer<'a> {
             index::apply_node_settings(&request.settings, packages, &mut variables);
         let pip_config = index::read_pip_config(&home_directory(&variables));
         let is_index_disabled = match program {
-            Tool::Uv(..) => index::configure_uv(packages, &pip_config, &mut variables),
-            Tool::Pip(_) | Tool::Conda(_) => {
+            InstallerProgram::Uv(..) => index::configure_uv(packages, &pip_config, &mut variables),
+            InstallerProgram::Pip(_) | InstallerProgram::Conda(_) => {
                 index::configure_pip(&request.settings, &mut variables);
                 false
             }
         };
-        Installer {
-            tool: program,
-            packages,
-            request,
-            variables,
-            is_index_disabled,
-            has_wheel_fallback,
-        }
+        Installer { program, packages, request, variables, is_index_disabled, has_wheel_fallback }
     }
 
     /// The inputs of the environment's cache key: everything that the environment depends on.
@@ -139,10 +132,10 @@ impl<'a> Installer<'a> {
         let listed_paths = path_lists.flat_map(|path_list| path_list.split_whitespace());
         let mut files: Vec<PathBuf> =
             listed_paths.map(|path| self.packages.working_directory.join(path)).collect();
-        let program_description = match self.tool {
-            Tool::Uv(_, python) => format!("uv {python:?}"),
-            Tool::Pip(python) => format!("pip {python:?}"),
-            Tool::Conda(conda) => {
+        let program_description = match self.program {
+            InstallerProgram::Uv(_, python) => format!("uv {python:?}"),
+            InstallerProgram::Pip(python) => format!("pip {python:?}"),
+            InstallerProgram::Conda(conda) => {
                 files.extend([".condarc", ".mambarc"].map(|name| home.join(name)));
                 conda.display().to_string()
             }
@@ -173,18 +166,18 @@ impl<'a> Installer<'a> {
 
     /// Creates the environment, with its conda packages if it has any.
     pub(super) fn create_environment(&self, dirs: InstallDirs<'_>) -> Result<(), PackageFailure> {
-        let mut command = match self.tool {
-            Tool::Uv(uv, python) => {
+        let mut command = match self.program {
+            InstallerProgram::Uv(uv, python) => {
                 let mut command = self.base_command(uv, dirs, &[]);
                 command.args(["venv", "--quiet", "--no-project", "--python"]).arg(&python.path);
                 command
             }
-            Tool::Pip(python) => {
+            InstallerProgram::Pip(python) => {
                 let mut command = self.base_command(&python.path, dirs, &[]);
                 command.args(["-I", "-m", "venv"]);
                 command
             }
-            Tool::Conda(conda) => {
+            InstallerProgram::Conda(conda) => {
                 let file = dirs.cache_entry.join("environment.yml");
                 let text = self
                     .packages
@@ -276,7 +269,7 @@ impl<'a> Installer<'a> {
     }
 
     fn is_uv(&self) -> bool {
-        matches!(self.tool, Tool::Uv(..))
+        matches!(self.program, InstallerProgram::Uv(..))
     }
 
     /// Whether build isolation is off, so that builds can import the environment's packages.
@@ -290,8 +283,8 @@ impl<'a> Installer<'a> {
         let options = &self.request.options;
         let extras = options.extras.iter().map(|name| format!("--extra={name}"));
         let groups = options.groups.iter().map(|name| format!("--group={name}"));
-        let mut command = match (self.tool, packages.format) {
-            (Tool::Uv(uv, python), DependencyFormat::UvLock) => {
+        let mut command = match (self.program, packages.format) {
+            (InstallerProgram::Uv(uv, python), DependencyFormat::UvLock) => {
                 let mut sync_command = self.base_command(uv, dirs, installed_packages);
                 sync_command.args(["sync", "--frozen", "--inexact", "--python"]).arg(&python.path);
                 sync_command
@@ -330,7 +323,7 @@ impl<'a> Installer<'a> {
         dirs: InstallDirs<'_>,
         installed_packages: &[String],
     ) -> Command {
-        if let Tool::Uv(uv, _) = self.tool {
+        if let InstallerProgram::Uv(uv, _) = self.program {
             let mut command = self.base_command(uv, dirs, installed_packages);
             command.args(["pip", subcommand, "--python"]).arg(dirs.python_path());
             return command;

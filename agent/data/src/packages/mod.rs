@@ -37,7 +37,7 @@ pub use activation::Activation;
 
 use environment::EnvironmentBuilder;
 use index::Variables;
-use installer::{Installer, Tool};
+use installer::{Installer, InstallerProgram};
 use minicbor::{Decode, Encode};
 use request::RequestedPackages;
 use std::io;
@@ -210,7 +210,7 @@ fn select_tool(
     uv: Option<PathBuf>,
     variables: &Variables,
     node: &str,
-) -> Result<(Tool, Option<String>), PackageFailure> {
+) -> Result<(InstallerProgram, Option<String>), PackageFailure> {
     let search_path = variables.get("PATH").map_or("", String::as_str);
     if packages.conda.is_some() {
         let conda = CONDA_PROGRAMS
@@ -221,14 +221,14 @@ fn select_tool(
                     format!("node {node} has no micromamba, mamba or conda in {search_path}");
                 PackageFailure::job_error(format!("{reason}; add its directory to env.PATH"))
             })?;
-        return Ok((Tool::Conda(conda), None));
+        return Ok((InstallerProgram::Conda(conda), None));
     }
     let version_request = python::VersionRequest::read(packages, variables)?;
     let (python, warning) =
         python::find_interpreter(&version_request, search_path, uv.as_deref(), node)?;
     match (uv, packages.uv_required_by) {
-        (Some(uv), _) => Ok((Tool::Uv(uv, python), warning)),
-        (None, None) => Ok((Tool::Pip(python), warning)),
+        (Some(uv), _) => Ok((InstallerProgram::Uv(uv, python), warning)),
+        (None, None) => Ok((InstallerProgram::Pip(python), warning)),
         (None, Some(feature)) => Err(PackageFailure::job_error(format!(
             "{feature} needs uv, which node {node} does not have"
         ))),

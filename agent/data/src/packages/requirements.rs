@@ -496,7 +496,7 @@ mod tests {
 
     /// `pip freeze` writes such lines, which work on a node if the home directory is shared.
     #[test]
-    fn a_library_outside_the_code_is_recorded_as_node_files() {
+    fn a_library_outside_the_code_is_recorded_as_external_files() {
         let home = tempfile::tempdir().unwrap();
         let library = home.path().display();
         let code = code_with_files(&[(

@@ -47,7 +47,7 @@ pub struct PathChecker {
 #[derive(Debug)]
 struct CheckState {
     /// The latest result; `None` until the first check has finished or timed out.
-    result: Option<PathPresence>,
+    result: Option<PathAbsence>,
     /// When the result last changed.
     changed_wall_ms: u64,
     /// When the next check starts or, while one is running, when it times out.
@@ -57,10 +57,10 @@ struct CheckState {
 
 /// The result of a check: `None` if the path exists. Otherwise, what is absent (the path or an
 /// ancestor), and why.
-type PathPresence = Option<AbsentPath>;
+type PathAbsence = Option<AbsentPath>;
 
 /// A check and its result, which is `None` if the check process failed.
-type CheckOutcome = (PathCheck, Option<PathPresence>);
+type CheckOutcome = (PathCheck, Option<PathAbsence>);
 
 impl PathChecker {
     /// Runs the requested checks until `stop` is cancelled.
@@ -168,7 +168,7 @@ impl CheckState {
 
     /// Records the result of a check process that has exited (see [`CheckOutcome`]), and schedules
     /// the next check.
-    fn record_process_exit(&mut self, result: Option<PathPresence>) {
+    fn record_process_exit(&mut self, result: Option<PathAbsence>) {
         self.is_running = false;
         if let Some(result) = result {
             self.set_result(result);

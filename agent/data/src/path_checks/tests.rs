@@ -63,7 +63,7 @@ async fn a_path_that_appears_later_is_reported_as_present() {
 }
 
 #[tokio::test]
-async fn a_hanging_check_reports_the_path_missing_and_is_not_restarted() {
+async fn a_hanging_check_reports_the_path_as_absent_and_is_not_started_twice() {
     let directory = tempfile::tempdir().unwrap();
     let run_log = directory.path().join("ran");
     let (checker, requests_tx) = checker_with_script(

@@ -2,7 +2,7 @@
 //! squashfs file. This code runs in the *reader*, a child process of the agent that switches to the
 //! job's user before it handles any request.
 
-use super::program::ReplyWriter;
+use super::program::ResponseWriter;
 use super::{ImageVolume, PIECE_BYTES_MAX, ReaderRequest};
 use crate::ImageFailure;
 use crate::compression::{decompressing_reader, is_compressed};
@@ -66,10 +66,10 @@ impl OpenVolume {
     pub(super) fn handle_request(
         &self,
         mut request: ReaderRequest,
-        replies: &mut ReplyWriter,
+        replies: &mut ResponseWriter,
     ) -> Result<(), ImageFailure> {
         if let ReaderRequest::ReadFile(path, _)
-        | ReaderRequest::ReadFileStamp(path)
+        | ReaderRequest::ReadFileFingerprint(path)
         | ReaderRequest::HashFile(path)
         | ReaderRequest::Unsquash(path) = &mut request
         {
@@ -86,7 +86,7 @@ impl OpenVolume {
 /// Handles a request for an image file.
 pub(super) fn handle_request(
     request: &ReaderRequest,
-    replies: &mut ReplyWriter,
+    replies: &mut ResponseWriter,
 ) -> Result<(), ImageFailure> {
     match request {
         ReaderRequest::ReadFile(path, None) => send_file(Path::new(path), replies),
@@ -96,7 +96,7 @@ pub(super) fn handle_request(
         ReaderRequest::ReadFile(path, Some(name)) => {
             send_archive_member(Path::new(path), Path::new(name), replies)
         }
-        ReaderRequest::ReadFileStamp(path) => {
+        ReaderRequest::ReadFileFingerprint(path) => {
             // A file's stamp is a text that changes whenever the file does.
             let path = image_or_index_file(Path::new(path));
             let metadata =
@@ -189,7 +189,7 @@ fn for_each_piece(
     }
 }
 
-fn send_file(path: &Path, replies: &mut ReplyWriter) -> Result<(), ImageFailure> {
+fn send_file(path: &Path, replies: &mut ResponseWriter) -> Result<(), ImageFailure> {
     let file = open_regular_file(path)?;
     replies.send_size(file.metadata().map_err(read_error_converter(path))?.len())?;
     for_each_piece(file, path, |piece| replies.send_data(piece))
@@ -200,7 +200,7 @@ fn send_file(path: &Path, replies: &mut ReplyWriter) -> Result<(), ImageFailure>
 fn send_archive_member(
     path: &Path,
     name: &Path,
-    replies: &mut ReplyWriter,
+    replies: &mut ResponseWriter,
 ) -> Result<(), ImageFailure> {
     let mut name = confine_path(name);
     for _ in 0..ARCHIVE_LINKS_MAX {
@@ -213,9 +213,9 @@ fn send_archive_member(
                 last_keepalive_at: Instant::now(),
             };
             let mut archive = tar::Archive::new(stream);
-            send_entry(archive.entries(), path, &name, replies)?
+            find_and_send_member(archive.entries(), path, &name, replies)?
         } else {
-            send_entry(tar::Archive::new(file).entries_with_seek(), path, &name, replies)?
+            find_and_send_member(tar::Archive::new(file).entries_with_seek(), path, &name, replies)?
         };
         let Some(target) = link_target else { return Ok(()) };
         name = confine_path(&target);
@@ -226,7 +226,7 @@ fn send_archive_member(
 /// A reader that sends keepalives while unneeded archive members are skipped.
 struct KeepaliveReader<R> {
     inner: R,
-    replies: ReplyWriter,
+    replies: ResponseWriter,
     last_keepalive_at: Instant,
 }
 
@@ -242,11 +242,11 @@ impl<R: Read> Read for KeepaliveReader<R> {
 
 /// Sends the member called `name`, one of the `entries` of the archive at `path`. If the member is
 /// a link, returns its target instead.
-fn send_entry<R: Read>(
+fn find_and_send_member<R: Read>(
     entries: io::Result<tar::Entries<'_, R>>,
     path: &Path,
     name: &Path,
-    replies: &mut ReplyWriter,
+    replies: &mut ResponseWriter,
 ) -> Result<Option<PathBuf>, ImageFailure> {
     for entry in entries.map_err(read_error_converter(path))? {
         let entry = entry.map_err(read_error_converter(path))?;
@@ -268,7 +268,7 @@ fn send_entry<R: Read>(
 }
 
 /// Runs `unsquashfs`, which unpacks the image into the working directory.
-fn unsquash(path: &str, replies: &mut ReplyWriter) -> Result<(), ImageFailure> {
+fn unsquash(path: &str, replies: &mut ResponseWriter) -> Result<(), ImageFailure> {
     let program = find_unsquashfs().ok_or_else(|| {
         ImageFailure::node_error("unsquashfs is not installed on the node; install squashfs-tools")
     })?;

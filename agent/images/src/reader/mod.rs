@@ -132,7 +132,7 @@ pub(crate) enum ReaderRequest {
     /// Returns the *stamp* of the file at a path, the text by which changes are detected: its size,
     /// a space, and its inode and timestamps.
     #[n(4)]
-    ReadFileStamp(#[n(0)] String),
+    ReadFileFingerprint(#[n(0)] String),
     /// Returns the digest of the file at a path, as text.
     #[n(5)]
     HashFile(#[n(0)] String),

@@ -20,11 +20,11 @@ use yard_agent_sys::UnixIdentity;
 const MEMORY_BYTES_MAX: u64 = 512 << 20;
 
 /// The socket to the agent, on which responses are sent.
-pub(super) struct ReplyWriter {
+pub(super) struct ResponseWriter {
     socket: UnixStream,
 }
 
-impl ReplyWriter {
+impl ResponseWriter {
     fn send(&mut self, message: &ResponseMessage) -> Result<(), ImageFailure> {
         // The returned failure cannot be sent to the agent; it only aborts the current request.
         self.socket
@@ -33,8 +33,8 @@ impl ReplyWriter {
     }
 
     /// Duplicates the socket.
-    pub(super) fn try_clone(&self) -> io::Result<ReplyWriter> {
-        Ok(ReplyWriter { socket: self.socket.try_clone()? })
+    pub(super) fn try_clone(&self) -> io::Result<ResponseWriter> {
+        Ok(ResponseWriter { socket: self.socket.try_clone()? })
     }
 
     /// Sends the total size of the response.
@@ -68,7 +68,7 @@ pub fn main(cgroup_paths: impl Iterator<Item = String>) -> ExitCode {
 }
 
 fn serve(mut cgroup_paths: impl Iterator<Item = String>) -> io::Result<()> {
-    let mut writer = ReplyWriter { socket: sys::take_stdin()?.into() };
+    let mut writer = ResponseWriter { socket: sys::take_stdin()?.into() };
     let ReaderSetup { run_as, registry: registry_access, volume } =
         wire::read_message(&mut writer.socket, MESSAGE_BYTES_MAX)?;
     cgroup_paths

@@ -1,7 +1,7 @@
 //! Sends requests to a registry with `oci-client`, and classifies their errors. Runs in the
 //! *reader*, the child process that reads images for the agent.
 
-use super::program::ReplyWriter;
+use super::program::ResponseWriter;
 use super::{PIECE_BYTES_MAX, ReaderRequest, RegistryAccess, certificates};
 use crate::ImageFailure;
 use futures_util::{StreamExt, stream};
@@ -92,7 +92,7 @@ impl Registry {
     pub(super) fn handle_request(
         &mut self,
         request: &ReaderRequest,
-        replies: &mut ReplyWriter,
+        replies: &mut ResponseWriter,
     ) -> Result<(), ImageFailure> {
         let (ReaderRequest::ResolveDigest(repository, tag_or_digest)
         | ReaderRequest::ReadManifest(repository, tag_or_digest)
@@ -129,7 +129,7 @@ impl Registry {
         &mut self,
         image: &Reference,
         request: &ReaderRequest,
-        replies: &mut ReplyWriter,
+        replies: &mut ResponseWriter,
     ) -> Result<(), ImageFailure> {
         self.authenticate(image).await?;
         let auth = self.registry_auth();
@@ -208,7 +208,7 @@ impl Registry {
         image: &Reference,
         digest: &str,
         offset: u64,
-        replies: &mut ReplyWriter,
+        replies: &mut ResponseWriter,
     ) -> Result<(), ImageFailure> {
         let response = self.client.pull_blob_stream_partial(image, digest, offset, None).await;
         // A registry that ignores the range sends the whole blob.

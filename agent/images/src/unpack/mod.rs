@@ -71,7 +71,7 @@ struct Attributes {
 
 /// The state of unpacking one layer.
 struct LayerUnpacker<'a> {
-    path: &'a Path,
+    destination: &'a Path,
     root_fd: OwnedFd,
     /// Whether the agent is root, and so can give files the owners that the archive names.
     /// Otherwise the agent owns all files, and sets the mode bits that it needs to read them.
@@ -139,7 +139,7 @@ pub(crate) fn unpack(archive: impl Read, destination: &Path) -> Result<(), Image
     let corrupt_layer =
         |error| ImageFailure::job_error(format!("a layer is corrupt ({error}); rebuild the image"));
     let mut unpacker = LayerUnpacker {
-        path: destination,
+        destination,
         root_fd: open(destination, DIRECTORY_FLAGS, Mode::empty()).map_err(io::Error::from)?,
         is_agent_root: rustix::process::geteuid().is_root(),
         last_parent: None,
@@ -501,7 +501,7 @@ impl LayerUnpacker<'_> {
             return Ok(());
         }
         self.bytes_since_disk_check = 0;
-        disk::detect_shortage(self.path).map_or(Ok(()), |_shortage| Err(Errno::NOSPC))
+        disk::detect_shortage(self.destination).map_or(Ok(()), |_shortage| Err(Errno::NOSPC))
     }
 
     /// Applies the deferred attributes of directories, and saves the gaps.
@@ -514,7 +514,7 @@ impl LayerUnpacker<'_> {
             let _ = fchmod(&directory, mode)
                 .and(futimens(&directory, &timestamps_from_mtime(*mtime_s)));
         }
-        self.gaps.save(self.path)
+        self.gaps.save(self.destination)
     }
 }
 

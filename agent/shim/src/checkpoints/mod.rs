@@ -81,7 +81,7 @@ pub(crate) struct CheckpointFilesInput {
     /// a newer checkpoint may exist.
     #[n(12)]
     #[cbor(default)]
-    pub(crate) is_cluster_restored: bool,
+    pub(crate) is_after_restore: bool,
     /// The task as users see it: `$YARD_JOB_ID.$YARD_TASK_INDEX`.
     #[n(13)]
     #[cbor(default)]

@@ -127,7 +127,7 @@ impl Sandbox {
             last_checkpoint: checkpoint_settings.last_checkpoint.clone(),
             previous_checkpoint: checkpoint_settings.previous_checkpoint.clone(),
             reporting_node: checkpoint_settings.reporting_node.clone(),
-            is_cluster_restored: checkpoint_settings.is_after_restore,
+            is_after_restore: checkpoint_settings.is_after_restore,
             display_task_id: format!("{}.{}", assignment.job, assignment.display_index(task)),
             allocation_id: self.shim_input.id.allocation.0,
         };

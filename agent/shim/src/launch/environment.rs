@@ -35,7 +35,7 @@ impl Sandbox {
         self.set_account_and_default_variables(&mut env);
         self.set_image_variables(&mut env);
         self.set_job_variables(context, &mut env);
-        self.set_tracker_variables(context.task, &mut env);
+        self.set_experiment_tracker_variables(context.task, &mut env);
         self.set_gang_variables(&mut env);
         self.set_gpu_variables(local_rank, &mut env);
         if let Some(local_rank) = local_rank {

@@ -31,7 +31,7 @@ struct InterfaceRequirement<'a> {
     /// Whether the gang has a node on another host.
     is_distributed: bool,
     /// The address at which the other nodes of the gang reach this one.
-    gang_address: Option<IpAddr>,
+    own_address: Option<IpAddr>,
 }
 
 impl Sandbox {
@@ -55,7 +55,7 @@ impl Sandbox {
             name,
             may_use_mpi,
             is_distributed,
-            gang_address: own_address.parse().ok(),
+            own_address: own_address.parse().ok(),
         };
         let Some(reason) = unusable_reason(requirement, &addresses) else { return Ok(()) };
         let node = self.shim_input.settings.node_name.clone();
@@ -95,7 +95,7 @@ fn unusable_reason(
     let is_usable = |entry: &InterfaceAddress| {
         let is_host_only = entry.ip.is_loopback()
             || HOST_ONLY_PREFIXES.iter().any(|prefix| entry.interface_name.starts_with(prefix));
-        !requirement.is_distributed || !is_host_only || Some(entry.ip) == requirement.gang_address
+        !requirement.is_distributed || !is_host_only || Some(entry.ip) == requirement.own_address
     };
     if addresses.iter().any(|entry| matches_name(entry) && is_usable(entry)) {
         return None;
@@ -133,7 +133,7 @@ mod tests {
             name,
             may_use_mpi: true,
             is_distributed: true,
-            gang_address: node_address,
+            own_address: node_address,
         };
         let reason_for = |requirement: InterfaceRequirement<'_>| {
             unusable_reason(requirement, &addresses).unwrap_or_default()
@@ -159,7 +159,7 @@ mod tests {
         }
         assert_eq!(
             reason_for(InterfaceRequirement {
-                gang_address: "172.17.0.1".parse().ok(),
+                own_address: "172.17.0.1".parse().ok(),
                 ..mpi_requirement("docker0")
             }),
             ""

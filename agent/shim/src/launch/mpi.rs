@@ -12,7 +12,7 @@ use super::cpus;
 use super::environment::Variables;
 use super::mpi_kind::{self, DetectedMpi, PathLookupContext};
 use super::sandbox::Sandbox;
-use super::task::{Process, TaskContext, yard_process};
+use super::task::{Process, TaskContext, new_yard_process};
 use std::ffi::OsStr;
 use std::fs::File;
 use std::os::unix::ffi::OsStrExt;
@@ -160,7 +160,8 @@ impl Sandbox {
             variables.insert(name.into(), value.into());
         }
         let argv = ["yard".into(), "pmix-server".into(), library.to_string_lossy().into_owned()];
-        let server = yard_process(&argv, &variables, context.log_files.stream_paths("prepare"))?;
+        let server =
+            new_yard_process(&argv, &variables, context.log_files.stream_paths("prepare"))?;
         let assignment = &self.shim_input.assignment;
         let node_index = assignment.node_rank;
         let tmp_directory = job_env.get("TMPDIR").map_or("/tmp", String::as_str);

@@ -118,7 +118,7 @@ impl Sandbox {
             root_logins: &settings.root_logins,
             dropped_groups: &settings.dropped_groups,
         };
-        let account = account::resolve(assignment.login.as_deref(), &policy)?;
+        let account = account::resolve_with_policy_ref(assignment.login.as_deref(), &policy)?;
         let mut notes = Vec::new();
         if !account.dropped_groups.is_empty() {
             notes.push(format!(

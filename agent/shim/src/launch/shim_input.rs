@@ -31,7 +31,7 @@ pub struct ShimInput {
     /// the node's lease deadline.
     #[n(5)]
     #[cbor(default)]
-    pub lease_extra_ms: u64,
+    pub lease_excess_ms: u64,
 }
 
 /// Settings that are the same for all assignments of a node.

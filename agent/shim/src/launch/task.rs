@@ -387,7 +387,7 @@ impl Sandbox {
         let Some(export) = self.log_export(task, attempt) else { return Ok(None) };
         let LogExport { target, subdirectory, node, .. } = export;
         let argv = ["yard".into(), "deliver".into(), target.dir, subdirectory, node];
-        yard_process(
+        new_yard_process(
             &argv,
             &Variables::new(),
             self.create_task_files(task, attempt)?.stream_paths("prepare"),
@@ -403,7 +403,7 @@ impl Sandbox {
     ) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let argv = ["yard", subcommand].map(str::to_string);
-        let base_process = yard_process(
+        let base_process = new_yard_process(
             &argv,
             &Variables::new(),
             self.create_task_files(task, attempt)?.stream_paths("prepare"),
@@ -420,7 +420,7 @@ impl Sandbox {
     ) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let argv = ["yard".into(), "unpack".into(), destination.to_string_lossy().into_owned()];
-        let base_process = yard_process(
+        let base_process = new_yard_process(
             &argv,
             &Variables::new(),
             self.create_task_files(task, attempt)?.stream_paths("prepare"),
@@ -455,7 +455,7 @@ impl Sandbox {
         let endpoints_file = endpoints_file.to_string_lossy().into_owned();
         let argv = ["yard".into(), "network-check".into(), node_rank, endpoints_file];
         let log_files = self.create_task_files(task, attempt)?.stream_paths("prepare");
-        yard_process(&argv, &Variables::new(), log_files)
+        new_yard_process(&argv, &Variables::new(), log_files)
     }
 
     /// The process for a program of the node, which runs as the job's user before the first task,
@@ -559,7 +559,7 @@ impl TaskLaunch {
         argv.extend(
             expected_open_mpi.map(|open_mpi| open_mpi.mpi_library.to_string_lossy().into_owned()),
         );
-        yard_process(&argv, &Variables::new(), self.context.log_files.stream_paths("prepare"))
+        new_yard_process(&argv, &Variables::new(), self.context.log_files.stream_paths("prepare"))
             .map(Some)
     }
 
@@ -628,7 +628,7 @@ impl Process {
 }
 
 /// A process that runs the shim's own executable, even if that file has since been replaced.
-pub(super) fn yard_process(
+pub(super) fn new_yard_process(
     argv: &[String],
     variables: &Variables,
     log_files: [PathBuf; 2],

@@ -18,7 +18,11 @@ exec "$@""#;
 
 impl Sandbox {
     /// Sets the experiment tracker's variables. The job's own `env` overrides them.
-    pub(super) fn set_tracker_variables(&self, task_index: TaskIndex, env: &mut Variables) {
+    pub(super) fn set_experiment_tracker_variables(
+        &self,
+        task_index: TaskIndex,
+        env: &mut Variables,
+    ) {
         let Some(tracker) = &self.launch.tracker else { return };
         let assignment = &self.shim_input.assignment;
         let mut set_variable =

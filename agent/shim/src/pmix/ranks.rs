@@ -47,7 +47,7 @@ struct RankState {
     is_in_session: bool,
     has_exited: bool,
     /// The rank was already reported with `PmixAction::ExitedWithoutFinalize`.
-    is_reported_missing: bool,
+    is_exit_reported: bool,
 }
 
 /// A node's contribution to a round: its fence data, or `None` if all its ranks have exited.
@@ -97,7 +97,7 @@ impl RankTracker {
         let Some(rank_state) = self.ranks.get_mut(rank as usize) else { return Vec::new() };
         rank_state.has_exited = true;
         let unfinalized_exit_action = std::mem::take(&mut rank_state.is_in_session).then(|| {
-            rank_state.is_reported_missing = true;
+            rank_state.is_exit_reported = true;
             PmixAction::ExitedWithoutFinalize(rank)
         });
         let exit_action = unfinalized_exit_action.or_else(|| self.report_missing_rank());
@@ -132,11 +132,11 @@ impl RankTracker {
             ranks_in_session.map(|rank_state| rank_state.session_count).max()?;
         let is_missing = |rank_state: &RankState| {
             rank_state.has_exited
-                && !rank_state.is_reported_missing
+                && !rank_state.is_exit_reported
                 && rank_state.session_count < session_count_max
         };
         let local_rank = self.ranks.iter().position(is_missing)?;
-        self.ranks[local_rank].is_reported_missing = true;
+        self.ranks[local_rank].is_exit_reported = true;
         Some(PmixAction::ExitedWithoutFinalize(local_rank as u32))
     }
 

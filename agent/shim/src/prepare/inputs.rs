@@ -280,7 +280,7 @@ fn resolve_input(sandbox: &Sandbox, spec: &InputSpec) -> Input {
         (mounted_path, Location::OnVolume, None)
     };
     let source_id = match location {
-        Location::OnVolume => origin_on_volume(sandbox, &path),
+        Location::OnVolume => source_id_on_volume(sandbox, &path),
         Location::OnNode | Location::InTempDirectory | Location::InStagedFiles => {
             spec.path.to_string()
         }
@@ -313,7 +313,7 @@ fn locate_on_volume(sandbox: &Sandbox, path: &Path) -> Option<(usize, PathBuf)> 
 }
 
 /// Identifies an input on a volume, regardless of where a job mounts that volume.
-fn origin_on_volume(sandbox: &Sandbox, path: &Path) -> String {
+fn source_id_on_volume(sandbox: &Sandbox, path: &Path) -> String {
     let description = locate_on_volume(sandbox, path).map(|(mount_index, path_in_volume)| {
         let MountSpec { kind, source, options, .. } = &sandbox.launch.mounts[mount_index];
         format!("{kind} {source} {options:?} {}", path_in_volume.display())

@@ -34,7 +34,7 @@ mod shared_temp;
 mod workdir;
 mod wrappers;
 
-pub use namespaces::can_create_job_mount_namespace as namespaces_are_possible;
+pub use namespaces::can_create_job_mount_namespace;
 
 use crate::launch::{Process, Sandbox, ShimInput};
 use crate::limits::JOB_DIRECTORY_TIMEOUT_MS;

@@ -19,7 +19,7 @@ use yard_agent_sys as sys;
 const READ_CHUNK_BYTES: usize = 16 * 1024;
 /// How long a rank waits in a barrier before it is released early: see
 /// [`PmiServer::release_barrier_early`].
-const BARRIER_TIMEOUT_MS: u64 = 1_000;
+const EARLY_RELEASE_DELAY_MS: u64 = 1_000;
 /// A rank with this many bytes of unsent replies is not served until it has read some.
 const REPLY_BACKLOG_BYTES_MAX: usize = 64 * 1024;
 
@@ -110,7 +110,7 @@ impl PmiService {
 
     /// Releases the ranks from their barrier early, once they have waited for
     /// `EARLY_RELEASE_DELAY_MS`.
-    pub(super) fn release_expired_barrier(&mut self) {
+    pub(super) fn release_barrier_if_due(&mut self) {
         if self
             .barrier_release_at_ms
             .is_some_and(|release_at_ms| sys::boot_clock_ms() >= release_at_ms)
@@ -203,7 +203,8 @@ impl PmiService {
         }
         let has_waiters = !self.is_single_node && self.server.has_barrier_waiters();
         self.barrier_release_at_ms = if has_waiters {
-            self.barrier_release_at_ms.or_else(|| Some(sys::boot_clock_ms() + BARRIER_TIMEOUT_MS))
+            self.barrier_release_at_ms
+                .or_else(|| Some(sys::boot_clock_ms() + EARLY_RELEASE_DELAY_MS))
         } else {
             None
         };

@@ -77,7 +77,7 @@ impl StepExecution {
     }
 
     /// When the program times out.
-    fn deadline_at_ms(&self) -> u64 {
+    fn timeout_at_ms(&self) -> u64 {
         self.started_at_ms.saturating_add(self.program.timeout_ms)
     }
 
@@ -90,7 +90,7 @@ impl StepExecution {
         } else {
             self.started_at_ms.saturating_add(SLOW_STEP_THRESHOLD_MS)
         };
-        is_running.then(|| self.deadline_at_ms().min(report_at_ms))
+        is_running.then(|| self.timeout_at_ms().min(report_at_ms))
     }
 
     /// Makes the shim report a slow step again, for a new agent.
@@ -99,7 +99,7 @@ impl StepExecution {
     }
 
     /// Appends an explanation of the failure to the log file of the program's stderr.
-    fn write_to_stderr(&self, text: &str) {
+    fn append_to_stderr_log(&self, text: &str) {
         let [_, stderr_path] = &self.program.process.log_files;
         // The cause is reported to the agent even if this write fails.
         let stderr = open_for_appending_with_owner(stderr_path, self.owner_ids);
@@ -184,7 +184,7 @@ impl Shim {
             return self.start_step_program();
         }
         let Some(status) = execution.exit_status else {
-            if !execution.has_timed_out && sys::boot_clock_ms() >= execution.deadline_at_ms() {
+            if !execution.has_timed_out && sys::boot_clock_ms() >= execution.timeout_at_ms() {
                 execution.has_timed_out = true;
                 self.is_killing = true;
             }
@@ -260,8 +260,10 @@ impl Shim {
                 };
                 let os_error = std::io::Error::from_raw_os_error(error.errno);
                 let hint = sandbox.start_error_hint(&program.process, error.errno);
-                execution
-                    .write_to_stderr(&format!("{} did not start: {os_error}{hint}", program.name));
+                execution.append_to_stderr_log(&format!(
+                    "{} did not start: {os_error}{hint}",
+                    program.name
+                ));
                 self.fail_preparation_with_cause(cause)
             }
         }
@@ -299,18 +301,20 @@ impl Shim {
         let name = execution.program.name;
         match oom_cause {
             _ if execution.has_timed_out => {
-                execution.write_to_stderr(&execution.program.timeout_message)
+                execution.append_to_stderr_log(&execution.program.timeout_message)
             }
             Some(OomCause::Node) => {
-                execution
-                    .write_to_stderr(&format!("{name} was killed: the node ran out of memory"));
+                execution.append_to_stderr_log(&format!(
+                    "{name} was killed: the node ran out of memory"
+                ));
             }
             Some(OomCause::Limit) => {
-                execution
-                    .write_to_stderr(&format!("{name} ran out of memory: raise resources.memory"));
+                execution.append_to_stderr_log(&format!(
+                    "{name} ran out of memory: raise resources.memory"
+                ));
             }
             None if execution.program.prints_own_error => {}
-            None => execution.write_to_stderr(&format!("{name} failed: {cause:#}")),
+            None => execution.append_to_stderr_log(&format!("{name} failed: {cause:#}")),
         }
         let oom_exit_cause = self
             .sandbox

@@ -170,7 +170,7 @@ impl Shim {
     pub(super) fn serve_ranks_and_perform_actions(&mut self) -> Result<(), ShimError> {
         self.answer_rank_requests();
         if let Some(pmi) = self.rank_server.as_mut().and_then(RankServer::as_pmi_mut) {
-            pmi.release_expired_barrier();
+            pmi.release_barrier_if_due();
         }
         while let Some(action) = self.rank_server.as_mut().and_then(RankServer::take_action) {
             match action {

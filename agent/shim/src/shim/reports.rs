@@ -183,7 +183,7 @@ impl Shim {
             .map(|sandbox| PendingUploads::find(&sandbox.shim_dir, checkpoint_path, job_pids));
         let mut uploads = uploads.unwrap_or_default();
         if uploads.poll_all_uploaded() {
-            return self.accept_report(Some(connection), report);
+            return self.accept_or_refuse_report(Some(connection), report);
         }
         if self.checkpoint_reports.reports_awaiting_upload.len() >= CHECKPOINT_WAITERS_MAX {
             let max = CHECKPOINT_WAITERS_MAX;
@@ -217,7 +217,11 @@ impl Shim {
 
     /// Handles a report that waits for no upload. Refuses it if it is invalid. Otherwise records
     /// it, and replies immediately or adds its process to the waiters.
-    fn accept_report(&mut self, connection: Option<FramedConnection>, report: &JobReport) {
+    fn accept_or_refuse_report(
+        &mut self,
+        connection: Option<FramedConnection>,
+        report: &JobReport,
+    ) {
         match (self.record_report(report), connection) {
             (Ok(Some(checkpoint)), Some(connection)) => {
                 let awaited_number = if report.wait_for_publish { checkpoint.number } else { 0 };
@@ -242,7 +246,7 @@ impl Shim {
             std::mem::take(&mut self.checkpoint_reports.reports_awaiting_upload)
         {
             if self.running_task.is_none() || pending_report.uploads.poll_all_uploaded() {
-                self.accept_report(pending_report.connection, &pending_report.report);
+                self.accept_or_refuse_report(pending_report.connection, &pending_report.report);
             } else if now_ms >= pending_report.timeout_at_ms {
                 let timeout_text = format_duration(CHECKPOINT_WAIT_MS_MAX);
                 let reason =
@@ -329,11 +333,11 @@ impl Shim {
         Ok(Some(accepted_checkpoint))
     }
 
-    fn checkpoint_report_due_at_ms(&self) -> Option<u64> {
+    fn send_checkpoint_at_ms(&self) -> Option<u64> {
         self.checkpoint_reports.checkpoint_due_at_ms(self.journal.last_checkpoint.as_ref()?)
     }
 
-    fn progress_report_due_at_ms(&self) -> Option<u64> {
+    fn send_progress_at_ms(&self) -> Option<u64> {
         let notice_ms = self.sandbox.as_ref()?.launch.checkpoint.as_ref()?.time_limit_lead_ms;
         let is_stop_waiting = self.stop_signal_at_ms.is_some() && !self.journal.is_stopping();
         // Progress is not part of the state that is sent to a new agent, so it stays unsent until
@@ -350,11 +354,8 @@ impl Shim {
             .reports_awaiting_upload
             .first()
             .map(|_| sys::boot_clock_ms() + UPLOAD_POLL_INTERVAL_MS);
-        let due_times_ms = [
-            self.checkpoint_report_due_at_ms(),
-            self.progress_report_due_at_ms(),
-            upload_poll_at_ms,
-        ];
+        let due_times_ms =
+            [self.send_checkpoint_at_ms(), self.send_progress_at_ms(), upload_poll_at_ms];
         due_times_ms
             .into_iter()
             .chain([self.checkpoint_reports.checkpoint_watcher.due_at_ms()])
@@ -367,10 +368,10 @@ impl Shim {
     pub(super) fn send_due_reports_and_replies(&mut self) {
         let now_ms = sys::boot_clock_ms();
         self.poll_uploads(now_ms);
-        if self.checkpoint_report_due_at_ms().is_some_and(|due_at_ms| now_ms >= due_at_ms) {
+        if self.send_checkpoint_at_ms().is_some_and(|due_at_ms| now_ms >= due_at_ms) {
             self.send_unsent_checkpoint();
         }
-        if self.progress_report_due_at_ms().is_some_and(|due_at_ms| now_ms >= due_at_ms) {
+        if self.send_progress_at_ms().is_some_and(|due_at_ms| now_ms >= due_at_ms) {
             self.checkpoint_reports.has_unsent_progress = false;
             self.checkpoint_reports.progress_sent_at_ms = Some(now_ms);
             self.journal.report_to_agent(FromShim::CheckpointProgress);
@@ -477,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn a_damaged_checkpoint_file_is_ignored() {
+    fn a_damaged_report_file_is_ignored() {
         let shim_dir = tempfile::tempdir().unwrap();
         saved_report::write_report(
             &shim_dir.path().join(CHECKPOINT_REPORT_FILE),

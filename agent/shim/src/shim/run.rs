@@ -236,7 +236,7 @@ impl Shim {
 
     /// Fails if entries of the record are waiting for disk space. No task may start then, since its
     /// start would be unknown if the shim died. Running tasks are not affected.
-    pub(super) fn check_journal_is_written(&self) -> Result<(), PrepareError> {
+    pub(super) fn check_record_is_written(&self) -> Result<(), PrepareError> {
         let disk_full_error = || io::ErrorKind::StorageFull.into();
         if self.journal.has_unwritten_entries() {
             Err(PrepareError::CreatePath { path: RECORD_FILE.into(), source: disk_full_error() })

@@ -55,7 +55,7 @@ pub(super) struct RunningTask {
     pub(super) position: u32,
     /// The task's processes on this node, and how to start them.
     pub(super) task_launch: TaskLaunch,
-    pub(super) main_processes: Vec<TaskProcess>,
+    pub(super) main_processes: Vec<MainProcessState>,
     /// When the task started, by the boot clock.
     pub(super) started_at_ms: u64,
     /// The first failure, which becomes the task's exit cause, and the local rank responsible.
@@ -92,7 +92,7 @@ pub(super) struct RunningTask {
 
 /// The state of a *main process*, which the shim itself started for the task: a rank or a launcher.
 #[derive(Debug)]
-pub(super) struct TaskProcess {
+pub(super) struct MainProcessState {
     /// Its local rank; `None` for a launcher.
     pub(super) rank: Option<u32>,
     pub(super) pid: i32,
@@ -235,7 +235,7 @@ impl Shim {
             return Ok(true);
         };
         let launch_result = is_pmix_server_ready
-            .and_then(|_| self.check_journal_is_written())
+            .and_then(|_| self.check_record_is_written())
             .and_then(|()| sandbox.prepare_task_launch(task, attempt))
             .and_then(|task_launch| {
                 RankServer::install(task_launch, &mut self.rank_server, sandbox)
@@ -503,7 +503,7 @@ fn start_all_processes(
                 start_piped(sandbox, process, pmi_fd, lease_expires_at_ms, pipes)
             });
         match start_result {
-            Ok(pid) => running_task.main_processes.push(TaskProcess {
+            Ok(pid) => running_task.main_processes.push(MainProcessState {
                 rank: process.local_rank,
                 pid,
                 status: None,

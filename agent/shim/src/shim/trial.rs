@@ -21,7 +21,7 @@ pub(super) struct Trial {
 impl Shim {
     /// Updates the trial's results after the job has reported metrics. `total_steps` is the trial's
     /// planned number of steps, if the job reported it with those metrics.
-    pub(super) fn update_trial_result(&mut self, total_steps: Option<u64>) {
+    pub(super) fn update_trial_results(&mut self, total_steps: Option<u64>) {
         let Some(spec) = self.sandbox.as_ref().and_then(|sandbox| sandbox.launch.trial.as_ref())
         else {
             return;

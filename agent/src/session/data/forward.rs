@@ -68,7 +68,7 @@ pub(super) async fn handle_request(
     let (port_reader, port_writer) = stream.into_split();
     let sink = Sink::Port(port_writer);
     tokio::select! {
-        result = send_output(port_reader, replies) => Ok(result?),
+        result = relay_port_output(port_reader, replies) => Ok(result?),
         error = flow_control::forward_input(sink, inputs, replies, grant_reply, classify_input) => {
             Err(error)
         }
@@ -129,7 +129,7 @@ async fn send_reply(replies: &ReplySender, output: Output) -> Result<(), Disconn
 }
 
 /// Relays the process's output to the client, until the process closes the connection.
-async fn send_output(
+async fn relay_port_output(
     mut port_reader: OwnedReadHalf,
     replies: &ReplySender,
 ) -> Result<(), Disconnected> {

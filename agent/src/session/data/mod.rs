@@ -150,22 +150,22 @@ impl From<Disconnected> for ServeError {
 /// The data requests in progress. They outlive the control stream that announced them.
 #[derive(Debug)]
 pub(super) struct DataRequests {
-    shared: Arc<SessionState>,
-    request_limits: RequestLimiter,
+    session: Arc<SessionState>,
+    request_limiter: RequestLimiter,
     /// Limits how many refusals of excess requests are being sent at the same time.
-    rejection_limits: RequestLimiter,
+    refusal_limiter: RequestLimiter,
     /// Limits `exec` and `forward` sessions, which also count as requests.
-    interactive_limits: RequestLimiter,
+    interactive_limiter: RequestLimiter,
     handlers: JoinSet<()>,
 }
 
 impl DataRequests {
     pub(super) fn new(session_state: Arc<SessionState>) -> DataRequests {
         DataRequests {
-            shared: session_state,
-            request_limits: RequestLimiter::new(RequestLimits::REQUESTS),
-            rejection_limits: RequestLimiter::new(RequestLimits::REFUSALS),
-            interactive_limits: RequestLimiter::new(RequestLimits::INTERACTIVE_SESSIONS),
+            session: session_state,
+            request_limiter: RequestLimiter::new(RequestLimits::REQUESTS),
+            refusal_limiter: RequestLimiter::new(RequestLimits::REFUSALS),
+            interactive_limiter: RequestLimiter::new(RequestLimits::INTERACTIVE_SESSIONS),
             handlers: JoinSet::new(),
         }
     }
@@ -175,9 +175,9 @@ impl DataRequests {
         while let Some(result) = self.handlers.try_join_next() {
             log_panic(result);
         }
-        let (permit, reached_limit) = match self.request_limits.try_acquire(call.user_id) {
+        let (permit, reached_limit) = match self.request_limiter.try_acquire(call.user_id) {
             Ok(permit) => (permit, None),
-            Err(reached_limit) => match self.rejection_limits.try_acquire(call.user_id) {
+            Err(reached_limit) => match self.refusal_limiter.try_acquire(call.user_id) {
                 Ok(permit) => (permit, Some(reached_limit)),
                 Err(_) => {
                     // The request times out on the coordinator.
@@ -189,8 +189,8 @@ impl DataRequests {
                 }
             },
         };
-        let session = self.shared.clone();
-        let interactive_limiter = self.interactive_limits.clone();
+        let session = self.session.clone();
+        let interactive_limiter = self.interactive_limiter.clone();
         self.handlers.spawn(async move {
             let member = call.member_id;
             if let Err(error) =

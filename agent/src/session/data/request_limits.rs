@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_without_a_user_have_no_user_limit_but_cannot_take_reserved_permits() {
+    fn requests_without_a_user_are_exempt_only_from_the_per_user_limit() {
         let limiter = RequestLimiter::new(SMALL_LIMITS);
         let (userless_permits, limit) = acquire_until_limit(&limiter, None);
         assert_eq!((userless_permits.len(), limit), (6, LimitReached::Total(6, 2)));

@@ -42,7 +42,7 @@ pub(super) async fn handle_request(
             write_bytes_per_s: usage.written_bytes.and(rates).map(|rates| rates.write_bytes_per_s),
             log_bytes_per_s: rates.map(|rates| rates.log_bytes_per_s),
             process_count: usage.process_count,
-            inactive_ms: usage_report.idle_ms,
+            idle_ms: usage_report.idle_ms,
             gpu_busy_percent: usage_report.gpu_usage.and_then(|gpu| gpu.busy_percent),
             gpu_memory_bytes: usage_report.gpu_usage.map(|gpu| gpu.used_bytes),
             gpu_count: usage_report.gpu_usage.map_or(0, |gpu| gpu.count),
@@ -59,8 +59,5 @@ pub(super) async fn handle_request(
 }
 
 fn rank_samples(idle_ms_by_rank: &[(u32, u64)]) -> Vec<RankSample> {
-    idle_ms_by_rank
-        .iter()
-        .map(|&(rank, idle_ms)| RankSample { rank, inactive_ms: idle_ms })
-        .collect()
+    idle_ms_by_rank.iter().map(|&(rank, idle_ms)| RankSample { rank, idle_ms }).collect()
 }

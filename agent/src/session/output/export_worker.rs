@@ -19,7 +19,8 @@ use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 use yard_agent_base::logs::{
-    AttemptLogs, ExportOffset, LogPiece, SIZE_LIMIT_REASON, StreamInfo, enforce_attempt_size_limits,
+    AttemptLogs, LogPiece, OffsetMapping, SIZE_LIMIT_REASON, StreamInfo,
+    enforce_attempt_size_limits,
 };
 use yard_agent_base::paths::Paths;
 use yard_agent_shim::log_export::{
@@ -54,7 +55,7 @@ pub(super) struct ExportWorker {
     /// How far each stream has been exported, shared with the log monitor, which enforces the size
     /// limit.
     exported_offsets: ExportedOffsets,
-    writer: Option<WriterProcess>,
+    writer_process: Option<WriterProcess>,
     /// The streams whose position in the destination is known.
     positions: BTreeMap<StreamId, StreamPosition>,
 }
@@ -65,7 +66,7 @@ struct StreamPosition {
     path: String,
     /// Maps offsets in the destination file to offsets in the stream. It is saved in a sidecar file
     /// next to the stream's log file.
-    export_offset: ExportOffset,
+    mapping: OffsetMapping,
     /// The size of the destination file.
     file_len: u64,
     /// Set after an error: the file may end with a partial write beyond `file_len`.
@@ -109,7 +110,7 @@ impl ExportWorker {
             agent_executable,
             paths: paths.clone(),
             exported_offsets: exported_offsets.clone(),
-            writer: None,
+            writer_process: None,
             positions: BTreeMap::new(),
         }
     }
@@ -215,8 +216,7 @@ impl ExportWorker {
             self.positions.insert(stream_id, position);
         }
         let Some(position) = self.positions.get(&stream_id) else { return Ok(false) };
-        let Some(stream_offset) = position.export_offset.next_stream_offset(position.file_len)
-        else {
+        let Some(stream_offset) = position.mapping.next_stream_offset(position.file_len) else {
             return Ok(false);
         };
         self.exported_offsets.set_exported_offset(stream_id, stream_offset);
@@ -232,7 +232,7 @@ impl ExportWorker {
             LogPiece::Bytes(data) => (None, data),
             LogPiece::Gap { resume_offset, reason } => {
                 let marker = gap_marker(resume_offset - stream_offset, reason);
-                let new_mapping = ExportOffset {
+                let new_mapping = OffsetMapping {
                     stream_offset: resume_offset,
                     exported_file_offset: file_offset + marker.len() as u64,
                     gap_marker: marker.clone(),
@@ -253,10 +253,9 @@ impl ExportWorker {
         match reply {
             Ok(_) => {
                 position.file_len = file_offset + len;
-                position.export_offset =
-                    new_mapping.unwrap_or_else(|| position.export_offset.clone());
+                position.mapping = new_mapping.unwrap_or_else(|| position.mapping.clone());
                 if let Some(next_stream_offset) =
-                    position.export_offset.next_stream_offset(position.file_len)
+                    position.mapping.next_stream_offset(position.file_len)
                 {
                     self.exported_offsets.set_exported_offset(stream_id, next_stream_offset);
                 }
@@ -285,10 +284,10 @@ impl ExportWorker {
         let needs_reopen = false;
         let stream_path_to_read = stream_path.clone();
         let saved_mapping =
-            run_blocking(move || Ok(ExportOffset::read(&stream_path_to_read))).await?;
+            run_blocking(move || Ok(OffsetMapping::read(&stream_path_to_read))).await?;
         if let Some(mapping) = saved_mapping {
             if mapping.next_stream_offset(file_len).is_some() {
-                return Ok(StreamPosition { path, export_offset: mapping, file_len, needs_reopen });
+                return Ok(StreamPosition { path, mapping, file_len, needs_reopen });
             }
             let marker_start = mapping.exported_file_offset
                 - (mapping.gap_marker.len() as u64).min(mapping.exported_file_offset);
@@ -305,21 +304,21 @@ impl ExportWorker {
                 return Ok(StreamPosition {
                     path,
                     file_len: mapping.exported_file_offset,
-                    export_offset: mapping,
+                    mapping,
                     needs_reopen,
                 });
             }
             // Otherwise the file was removed or truncated: export the stream from its start.
         }
         // Append, to preserve existing content of the file.
-        let mapping = ExportOffset {
+        let mapping = OffsetMapping {
             stream_offset: 0,
             exported_file_offset: file_len,
             gap_marker: String::new(),
         };
         let mapping_to_save = mapping.clone();
         run_blocking(move || mapping_to_save.save(&stream_path)).await?;
-        Ok(StreamPosition { path, export_offset: mapping, file_len, needs_reopen })
+        Ok(StreamPosition { path, mapping, file_len, needs_reopen })
     }
 
     /// Closes the files of a completely exported attempt, and removes the record of its pending
@@ -354,7 +353,7 @@ impl ExportWorker {
         &mut self,
         request: &WriterRequest,
     ) -> Result<WriterReply, ExportError> {
-        let mut writer = match self.writer.take() {
+        let mut writer = match self.writer_process.take() {
             Some(writer) => writer,
             None => {
                 self.positions.values_mut().for_each(|position| position.needs_reopen = true);
@@ -362,7 +361,7 @@ impl ExportWorker {
             }
         };
         let reply = writer.request(request).await?;
-        self.writer = Some(writer);
+        self.writer_process = Some(writer);
         match reply {
             WriterReply::Failed(errno) => {
                 Err(ExportError::Destination(Errno::from_raw(errno), request.path().to_string()))

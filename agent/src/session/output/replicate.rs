@@ -255,7 +255,7 @@ impl Transfer {
             }
         };
         let response =
-            timeout(RESPONSE_TIMEOUT, client.copy_logs(CopyLogsRequest { copies: chunks })).await;
+            timeout(RESPONSE_TIMEOUT, client.copy_logs(CopyLogsRequest { chunks })).await;
         let response = response.map_err(|_| "the coordinator does not respond".to_string())?;
         let response = response.map_err(|status| link::describe_status(&status))?;
         self.progress.client = Some((self.address.clone(), client));
@@ -424,7 +424,7 @@ mod tests {
     const BUDGET_BYTES: u64 = LOG_REPLICA_ROUND_BYTES_MAX;
 
     #[test]
-    fn new_data_is_sent_in_full_or_as_head_and_tail() {
+    fn only_the_unsent_head_and_tail_are_sent() {
         for (sent_offset, size, budget_bytes, expected) in [
             (0, 10, BUDGET_BYTES, vec![(0, 10)]),
             (10, 10, BUDGET_BYTES, vec![]),

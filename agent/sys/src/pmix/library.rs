@@ -92,7 +92,7 @@ pub(super) struct ServerCallbacks {
     pub(super) fence: FenceCallback,
     /// A request for the data that a rank of another node has published. PMIx calls this a direct
     /// modex (module exchange).
-    pub(super) modex: ModexCallback,
+    pub(super) direct_modex: ModexCallback,
     pub(super) unused_before_job_control: [Unimplemented; 14],
     pub(super) job_control: JobControlCallback,
     pub(super) unused_after_job_control: [Unimplemented; 7],
@@ -195,32 +195,32 @@ functions! {
     /// Returns the library's version text.
     version, c"PMIx_Get_version", () -> *const c_char;
     /// Creates an attribute list.
-    list, c"PMIx_Info_list_start", () -> *mut c_void;
+    create_list, c"PMIx_Info_list_start", () -> *mut c_void;
     /// Adds an attribute to an attribute list, given its name, value and type. The value is copied.
-    add, c"PMIx_Info_list_add", (*mut c_void, *const c_char, *const c_void, u16) -> Status;
+    add_to_list, c"PMIx_Info_list_add", (*mut c_void, *const c_char, *const c_void, u16) -> Status;
     /// Copies an attribute list into an array.
-    convert, c"PMIx_Info_list_convert", (*mut c_void, *mut AttributeArray) -> Status;
+    list_to_array, c"PMIx_Info_list_convert", (*mut c_void, *mut AttributeArray) -> Status;
     /// Frees an attribute list.
-    release, c"PMIx_Info_list_release", (*mut c_void);
+    free_list, c"PMIx_Info_list_release", (*mut c_void);
     /// Encodes a list of node names as a node map.
-    map_nodes, c"PMIx_generate_regex", (*const c_char, *mut *mut c_char) -> Status;
+    encode_node_map, c"PMIx_generate_regex", (*const c_char, *mut *mut c_char) -> Status;
     /// Encodes the ranks of each node as a rank map.
-    map_ranks, c"PMIx_generate_ppn", (*const c_char, *mut *mut c_char) -> Status;
+    encode_rank_map, c"PMIx_generate_ppn", (*const c_char, *mut *mut c_char) -> Status;
     /// Initializes the server with its callbacks and attributes.
     init, c"PMIx_server_init", (*const ServerCallbacks, *const c_void, usize) -> Status;
     /// Registers a namespace. This function, `register_rank` and `deregister_namespace` block until
     /// completion if no callback is given.
-    register, c"PMIx_server_register_nspace",
+    register_namespace, c"PMIx_server_register_nspace",
         (*const c_char, c_int, *const c_void, usize, DoneCallback, *mut c_void) -> Status;
     /// Registers a local rank, with its UID and GID.
     register_rank, c"PMIx_server_register_client",
         (*const ProcessId, u32, u32, *mut c_void, DoneCallback, *mut c_void) -> Status;
     /// Deregisters a namespace.
-    deregister, c"PMIx_server_deregister_nspace", (*const c_char, DoneCallback, *mut c_void);
+    deregister_namespace, c"PMIx_server_deregister_nspace", (*const c_char, DoneCallback, *mut c_void);
     /// Returns the environment variables of a rank, in memory that is never freed.
-    variables, c"PMIx_server_setup_fork", (*const ProcessId, *mut *mut *mut c_char) -> Status;
+    get_rank_variables, c"PMIx_server_setup_fork", (*const ProcessId, *mut *mut *mut c_char) -> Status;
     /// Requests the data that a local rank has published.
-    find, c"PMIx_server_dmodex_request",
+    request_rank_data, c"PMIx_server_dmodex_request",
         (*const ProcessId, RankDataCallback, *mut c_void) -> Status;
 }
 

@@ -137,9 +137,11 @@ impl PmixLibraryServer {
         let mut node_map = ptr::null_mut();
         let mut rank_map = ptr::null_mut();
         // SAFETY: the input is a valid C string, and the library allocates the map.
-        let node_map_status = unsafe { (library.map_nodes)(node_list.as_ptr(), &mut node_map) };
+        let node_map_status =
+            unsafe { (library.encode_node_map)(node_list.as_ptr(), &mut node_map) };
         // SAFETY: as above.
-        let rank_map_status = unsafe { (library.map_ranks)(rank_list.as_ptr(), &mut rank_map) };
+        let rank_map_status =
+            unsafe { (library.encode_rank_map)(rank_list.as_ptr(), &mut rank_map) };
         check_status("PMIx_generate_regex", node_map_status)?;
         check_status("PMIx_generate_ppn", rank_map_status)?;
         let world_size = namespace.nodes.iter().map(|(_, rank_count)| *rank_count).sum();
@@ -160,7 +162,7 @@ impl PmixLibraryServer {
         check_status("PMIx_server_register_nspace", unsafe {
             let name = self.namespace_name.as_ptr();
             let local_rank_count = local_ranks.len() as i32;
-            (library.register)(
+            (library.register_namespace)(
                 name,
                 local_rank_count,
                 job_attributes.elements,
@@ -200,7 +202,7 @@ impl PmixLibraryServer {
         let mut cursor = ptr::null_mut();
         // SAFETY: the library allocates the list, and terminates it with a null pointer.
         check_status("PMIx_server_setup_fork", unsafe {
-            (self.library.variables)(&self.process_id(rank), &mut cursor)
+            (self.library.get_rank_variables)(&self.process_id(rank), &mut cursor)
         })?;
         let mut variables = Vec::new();
         // SAFETY: the list ends with a null pointer, and each string with a NUL.
@@ -230,7 +232,9 @@ impl PmixLibraryServer {
         }
         let context = request_id as *mut c_void;
         // SAFETY: the context is an integer, and is never dereferenced.
-        let status = unsafe { (self.library.find)(&self.process_id(rank), on_rank_data, context) };
+        let status = unsafe {
+            (self.library.request_rank_data)(&self.process_id(rank), on_rank_data, context)
+        };
         if status != SUCCESS {
             emit(PmixEvent::DataReady(request_id, None));
         }
@@ -239,7 +243,9 @@ impl PmixLibraryServer {
     /// Deregisters the namespace, which removes shared memory that the ranks failed to clean up.
     pub fn deregister(&self) {
         // SAFETY: without a callback, the library reads the name before the call returns.
-        unsafe { (self.library.deregister)(self.namespace_name.as_ptr(), None, ptr::null_mut()) }
+        unsafe {
+            (self.library.deregister_namespace)(self.namespace_name.as_ptr(), None, ptr::null_mut())
+        }
     }
 }
 
@@ -262,7 +268,7 @@ impl Library {
         // SAFETY: the list is created and released here. Each value has the declared type, and is
         // copied.
         unsafe {
-            let list = (self.list)();
+            let list = (self.create_list)();
             for (name, value) in attributes {
                 let (data_type, value): (u16, *const c_void) = match value {
                     AttributeValue::Flag(flag) => (TYPE_BOOL, ptr::from_ref(flag).cast()),
@@ -272,11 +278,11 @@ impl Library {
                 };
                 check_status(
                     "PMIx_Info_list_add",
-                    (self.add)(list, name.as_ptr(), value, data_type),
+                    (self.add_to_list)(list, name.as_ptr(), value, data_type),
                 )?;
             }
-            let convert_status = (self.convert)(list, &mut array);
-            (self.release)(list);
+            let convert_status = (self.list_to_array)(list, &mut array);
+            (self.free_list)(list);
             check_status("PMIx_Info_list_convert", convert_status)?;
         }
         Ok(array)
@@ -328,7 +334,7 @@ static CALLBACKS: ServerCallbacks = ServerCallbacks {
     finalized: on_finalized,
     abort: on_abort,
     fence: on_fence,
-    modex: on_direct_modex,
+    direct_modex: on_direct_modex,
     unused_before_job_control: [None; 14],
     job_control: on_job_control,
     unused_after_job_control: [None; 7],

@@ -391,7 +391,7 @@ mod tests {
     /// Returns the suggested fix for a command line. Returns `"valid"` instead if there is no
     /// error, and `"clap error"` if there is no better suggestion than clap's. Only `job.yaml` and
     /// `train.py` exist as files.
-    fn hint_for(line: &str) -> String {
+    fn suggested_fix(line: &str) -> String {
         let arguments: Vec<String> = line.split(' ').map(String::from).collect();
         if let Err(failure) = check_dashes(&arguments) {
             return failure.fix;
@@ -449,7 +449,7 @@ mod tests {
             ("yard ls --al-users", "clap error"),
             ("yard cancel 8 --reason –later", "valid"),
         ] {
-            assert_eq!(hint_for(command_line), expected_fix, "{command_line}");
+            assert_eq!(suggested_fix(command_line), expected_fix, "{command_line}");
         }
     }
 

@@ -107,7 +107,7 @@ pub(crate) async fn show(session: &Session, args: &ShowArgs) -> Result<u8, Failu
         session.print_list(&view::job::task_listing(&tasks))?;
         return Ok(0);
     }
-    session.print_item(&inspect::details(session, job_id).await?)?;
+    session.print_item(&inspect::job_details_item(session, job_id).await?)?;
     Ok(0)
 }
 

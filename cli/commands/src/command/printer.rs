@@ -43,7 +43,7 @@ pub(crate) struct LogPrinter {
     progress_text: String,
     /// The texts that `print_message_once` has printed, and the keys of those that `show_progress`
     /// has printed.
-    printed_messages_and_phases: BTreeSet<String>,
+    printed_keys: BTreeSet<String>,
     /// Whether bytes of stdout are missing from the logs of the latest attempt.
     has_stdout_gap: bool,
     /// Whether the note that a long line was split has been printed.
@@ -97,7 +97,7 @@ impl LogPrinter {
             formats,
             cursor,
             progress_text,
-            printed_messages_and_phases: BTreeSet::new(),
+            printed_keys: BTreeSet::new(),
             has_stdout_gap: false,
             has_noted_long_line: false,
             reported_interruptions: BTreeSet::new(),
@@ -266,7 +266,7 @@ impl LogPrinter {
 
     /// Prints a message, unless this method has printed the same text before.
     pub(crate) fn print_message_once(&mut self, text: &str) {
-        if self.printed_messages_and_phases.insert(text.into()) {
+        if self.printed_keys.insert(text.into()) {
             self.print_message(text);
         }
     }
@@ -285,7 +285,7 @@ impl LogPrinter {
             self.erase_progress();
             self.progress_text = lines.join("\n");
             self.writer.push(StdStream::Err, format!("{CLEAR_LINE}{}", self.progress_text));
-        } else if self.printed_messages_and_phases.insert(dedup_key.into()) {
+        } else if self.printed_keys.insert(dedup_key.into()) {
             self.print_message(text);
         }
     }

@@ -195,7 +195,7 @@ pub use self::{
 mod tests {
     use super::*;
 
-    fn sample_inventory() -> v1::NodeFacts {
+    fn sample_facts() -> v1::NodeFacts {
         v1::NodeFacts {
             kernel: "6.8".into(),
             gpu_source: "NVML".into(),
@@ -239,7 +239,7 @@ mod tests {
 
     #[test]
     fn description_omits_unknown_values() {
-        let text = describe(&sample_inventory());
+        let text = describe(&sample_facts());
         assert!(text.contains("gpus by  NVML (driver 550.54)\n"), "{text}");
         assert!(text.contains("4GiB of memory, for the system\n"), "{text}");
         assert!(text.contains("network  eth0, up, 25 Gbit/s\nnetwork  ib0, down, RDMA mlx5_0\n"));
@@ -278,7 +278,7 @@ mod tests {
 
     #[test]
     fn json_includes_gpu_peers_and_rdma_devices() {
-        let value = json_value(&sample_inventory());
+        let value = json_value(&sample_facts());
         assert_eq!(value["gpus"][0]["peers"][0]["links"], 18);
         assert_eq!(value["networks"][1]["rdma"], "mlx5_0");
     }

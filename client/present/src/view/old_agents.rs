@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn old_agents_are_listed_with_their_missing_features() {
+    fn old_agents_are_listed_with_their_missing_capabilities() {
         let versions = ["0.1.0", "0.2.0", "0.2.0", "0.3.0", "0.3.1", "0.10.0", ""];
         let nodes =
             (1..).zip(versions).map(|(number, version)| node(&format!("n{number}"), version));

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 pub(super) struct SourceFile {
     value: Value,
     /// The paths of the fields that were read.
-    visited_paths: RefCell<BTreeSet<String>>,
+    read_paths: RefCell<BTreeSet<String>>,
 }
 
 /// A value in a [`SourceFile`]; null if it is absent.
@@ -32,7 +32,7 @@ impl SourceFile {
             object
                 .retain(|key, _| !["$schema", "id", "type", "apiVersion"].contains(&key.as_str()));
         }
-        SourceFile { value, visited_paths: RefCell::default() }
+        SourceFile { value, read_paths: RefCell::default() }
     }
 
     pub(super) fn root(&self) -> Field<'_> {
@@ -67,7 +67,7 @@ impl<'a> Field<'a> {
 
     /// Marks the field and everything below it as read. Returns whether the field exists.
     pub(super) fn mark_read_and_check_exists(&self) -> bool {
-        self.source.visited_paths.borrow_mut().insert(self.path.clone());
+        self.source.read_paths.borrow_mut().insert(self.path.clone());
         self.exists()
     }
 
@@ -119,7 +119,7 @@ impl<'a> Field<'a> {
     /// The paths of the values that were not read.
     pub(super) fn unread_paths(&self) -> Vec<String> {
         match self.value {
-            _ if !self.exists() || self.source.visited_paths.borrow().contains(&self.path) => {
+            _ if !self.exists() || self.source.read_paths.borrow().contains(&self.path) => {
                 Vec::new()
             }
             Value::Object(object) => object

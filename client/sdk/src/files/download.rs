@@ -107,7 +107,7 @@ fn destination(requested_path: Option<&Path>, name: &str, is_directory: bool) ->
     match requested_path {
         // Use the path itself even if it exists, since it may hold an interrupted download to
         // resume.
-        Some(requested_path) if is_directory && !is_container_path(requested_path) => {
+        Some(requested_path) if is_directory && !is_enclosing_directory(requested_path) => {
             requested_path.into()
         }
         Some(requested_path) if requested_path.is_dir() || is_directory => {
@@ -120,7 +120,7 @@ fn destination(requested_path: Option<&Path>, name: &str, is_directory: bool) ->
 
 /// Whether `path` is a directory to download into, such as `copies/`, `.` or `..`, rather than the
 /// name that the download should get.
-fn is_container_path(path: &Path) -> bool {
+fn is_enclosing_directory(path: &Path) -> bool {
     let last_component = path.components().next_back();
     path.to_string_lossy().ends_with('/')
         || matches!(last_component, Some(Component::CurDir | Component::ParentDir))

@@ -77,7 +77,7 @@ struct Inner {
     difference_count: AtomicU64,
     /// A description of the latest difference, and the time at which it was found, in milliseconds
     /// of the monotonic clock.
-    last_difference_with_time: Mutex<Option<(String, u64)>>,
+    last_difference: Mutex<Option<(String, u64)>>,
     /// Whether the warning about a member with another hash schema has been logged.
     has_warned_of_schema: AtomicBool,
 }
@@ -105,7 +105,7 @@ impl ConsistencyChecker {
             received_statuses: Mutex::default(),
             equal_slice_count: AtomicU64::new(0),
             difference_count: AtomicU64::new(0),
-            last_difference_with_time: Mutex::default(),
+            last_difference: Mutex::default(),
             has_warned_of_schema: AtomicBool::new(false),
         }))
     }
@@ -124,8 +124,7 @@ impl ConsistencyChecker {
 
     /// A description of the latest difference, and its age in milliseconds.
     pub(crate) fn last_difference_with_age(&self) -> Option<(String, u64)> {
-        let last_difference =
-            self.0.last_difference_with_time.lock().unwrap_or_else(PoisonError::into_inner);
+        let last_difference = self.0.last_difference.lock().unwrap_or_else(PoisonError::into_inner);
         let (description, found_at_ms) = last_difference.clone()?;
         Some((description, self.0.dependencies.env.monotonic_ms().saturating_sub(found_at_ms)))
     }
@@ -419,8 +418,7 @@ impl ConsistencyChecker {
             format!("at log entry {index}: {description}"),
             self.0.dependencies.env.monotonic_ms(),
         );
-        *self.0.last_difference_with_time.lock().unwrap_or_else(PoisonError::into_inner) =
-            Some(difference);
+        *self.0.last_difference.lock().unwrap_or_else(PoisonError::into_inner) = Some(difference);
         tracing::error!(
             %index,
             difference = description,

@@ -1,6 +1,6 @@
 //! The leader's view of replication, and the leader's operations on other members.
 
-use super::types::{index_from_raft, members_from_raft};
+use super::types::{index_from_raft, membership_from_raft};
 use super::{Config, Consensus, MembershipError};
 use crate::limits::MEMBER_LAG_ENTRIES_MAX;
 use crate::storage::Peer;
@@ -51,7 +51,7 @@ impl Consensus {
         };
         let caught_up_members =
             member_ids.iter().filter(is_caught_up).copied().map(MemberId).collect();
-        let members = members_from_raft(metrics.membership_config.membership());
+        let members = membership_from_raft(metrics.membership_config.membership());
         let is_changing_voters = members.new_voters.is_some()
             || metrics.membership_config != metrics.committed_membership_config;
         // During a membership change, the old voters still vote, even those that the change

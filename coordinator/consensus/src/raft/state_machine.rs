@@ -39,7 +39,7 @@ pub(super) struct StateMachine {
 pub(super) struct SnapshotBuilder {
     state: State,
     meta: SnapshotMeta,
-    compaction_permit: PendingCompaction,
+    pending_compaction: PendingCompaction,
     snapshots: SnapshotStore,
     current_snapshot: Arc<Mutex<Option<Snapshot>>>,
     fatal_error: FatalErrorSlot,
@@ -331,7 +331,7 @@ impl RaftStateMachine<Config> for StateMachine {
         };
         SnapshotBuilder {
             state: locked_state.state.clone(),
-            compaction_permit: self
+            pending_compaction: self
                 .shared_state
                 .compaction_delay
                 .request_compaction(meta.last_included.index),
@@ -377,7 +377,7 @@ impl RaftSnapshotBuilder<Config> for SnapshotBuilder {
             }
         };
         let write_result = run_blocking(&**self.snapshots.env(), write_snapshot).await;
-        if write_result.is_ok() && !self.compaction_permit.wait_until_allowed().await {
+        if write_result.is_ok() && !self.pending_compaction.wait_until_allowed().await {
             return Err(io::Error::other("the coordinator has stopped"));
         }
         let store_result = match write_result {

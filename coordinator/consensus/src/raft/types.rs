@@ -88,7 +88,7 @@ pub(super) fn vote_to_raft(vote: Vote) -> VoteOf<Config> {
 }
 
 /// Converts openraft's membership to ours.
-pub(super) fn members_from_raft(membership: &Membership<u64, Peer>) -> MembershipConfig {
+pub(super) fn membership_from_raft(membership: &Membership<u64, Peer>) -> MembershipConfig {
     let to_member_ids =
         |ids: &BTreeSet<u64>| ids.iter().copied().map(MemberId).collect::<BTreeSet<_>>();
     let mut voter_sets = membership.get_joint_config().iter().map(to_member_ids);
@@ -103,7 +103,7 @@ pub(super) fn members_from_raft(membership: &Membership<u64, Peer>) -> Membershi
 ///
 /// # Panics
 /// If a voter has no address. No member writes such an entry.
-pub(super) fn members_to_raft(membership: &MembershipConfig) -> Membership<u64, Peer> {
+pub(super) fn membership_to_raft(membership: &MembershipConfig) -> Membership<u64, Peer> {
     let to_raft_ids =
         |ids: &BTreeSet<MemberId>| ids.iter().map(|id| id.0).collect::<BTreeSet<u64>>();
     let mut voter_sets = Vec::new();
@@ -133,14 +133,16 @@ pub(super) fn stored_membership_to_raft(
     membership: &MembershipConfig,
     position: Option<Position>,
 ) -> StoredMembershipOf<Config> {
-    openraft::StoredMembership::new(position.map(position_to_raft), members_to_raft(membership))
+    openraft::StoredMembership::new(position.map(position_to_raft), membership_to_raft(membership))
 }
 
 pub(super) fn entry_from_raft(entry: RaftEntry) -> Entry {
     let payload = match entry.payload {
         EntryPayload::Blank => Payload::Blank,
         EntryPayload::Normal(commands) => Payload::Commands(commands.0),
-        EntryPayload::Membership(membership) => Payload::Membership(members_from_raft(&membership)),
+        EntryPayload::Membership(membership) => {
+            Payload::Membership(membership_from_raft(&membership))
+        }
     };
     Entry { position: position_from_raft(&entry.log_id), payload }
 }
@@ -149,7 +151,9 @@ pub(super) fn entry_to_raft(entry: Entry) -> RaftEntry {
     let payload = match entry.payload {
         Payload::Blank => EntryPayload::Blank,
         Payload::Commands(bytes) => EntryPayload::Normal(EncodedCommands(bytes)),
-        Payload::Membership(membership) => EntryPayload::Membership(members_to_raft(&membership)),
+        Payload::Membership(membership) => {
+            EntryPayload::Membership(membership_to_raft(&membership))
+        }
     };
     openraft::Entry { log_id: position_to_raft(entry.position), payload }
 }

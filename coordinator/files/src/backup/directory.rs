@@ -7,7 +7,7 @@ use super::item::{BundleHeader, ItemKey};
 use super::receive::{HASH_MISMATCH_CAUSE, ItemReceiver};
 use crate::bundles::{BundleSummary, CopyLabel, TreeId};
 use crate::env::File;
-use crate::limits::{BACKUP_FILE_LIST_BYTES_MAX, BUNDLE_READ_BYTES_MAX};
+use crate::limits::{BACKUP_MANIFEST_BYTES_MAX, BUNDLE_READ_BYTES_MAX};
 use crate::log_replicas::{Replica, StreamId, read_replica};
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::FileExt;
@@ -143,7 +143,7 @@ impl ScannedDirectory {
         };
         let Some((path, offset, len)) = locate(manifest_hash) else { return Ok(()) };
         let manifest_bytes =
-            read_file_list(path, offset, ContentId { sha256: manifest_hash, len })?;
+            read_manifest_bytes(path, offset, ContentId { sha256: manifest_hash, len })?;
         let mut contents =
             Manifest::from_bytes(&manifest_bytes).map_err(io::Error::other)?.contents();
         contents.retain(|content| !receiver.has_code_file(owner, content));
@@ -220,8 +220,12 @@ async fn send_ranges(
 }
 
 /// Reads the encoded manifest at `offset` of a bundle file, and verifies its hash.
-pub(super) fn read_file_list(path: &Path, offset: u64, content: ContentId) -> io::Result<Vec<u8>> {
-    let len = usize::try_from(content.len).ok().filter(|len| *len <= BACKUP_FILE_LIST_BYTES_MAX);
+pub(super) fn read_manifest_bytes(
+    path: &Path,
+    offset: u64,
+    content: ContentId,
+) -> io::Result<Vec<u8>> {
+    let len = usize::try_from(content.len).ok().filter(|len| *len <= BACKUP_MANIFEST_BYTES_MAX);
     let mut manifest_bytes = vec![0; len.ok_or_else(|| io::Error::other(HASH_MISMATCH_CAUSE))?];
     let read_result =
         fs::File::open(path).and_then(|file| file.read_exact_at(&mut manifest_bytes, offset));

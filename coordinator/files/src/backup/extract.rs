@@ -1,10 +1,10 @@
 //! Writes the output copies and logs of a data directory as ordinary files, without a cluster.
 
-use super::directory::{ScannedDirectory, read_file_list, read_replica_file};
+use super::directory::{ScannedDirectory, read_manifest_bytes, read_replica_file};
 use super::item::ItemKey;
 use super::losses::{DataKind, Losses};
 use crate::bundles::{BundleSummary, CopyLabel};
-use crate::limits::BACKUP_FILE_LIST_BYTES_MAX;
+use crate::limits::BACKUP_MANIFEST_BYTES_MAX;
 use crate::log_replicas::StreamId;
 use std::collections::BTreeSet;
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
@@ -94,7 +94,8 @@ fn extract_copy(
     // The bundle's first content is the file list.
     let (list_content, list_offset) =
         *summary.content_offsets.first().ok_or("the copy has no file list")?;
-    let archive_header = Manifest::stream_prefix(&read_file_list(path, list_offset, list_content)?);
+    let archive_header =
+        Manifest::stream_prefix(&read_manifest_bytes(path, list_offset, list_content)?);
     let mut file = fs::File::open(path)?;
     file.seek(SeekFrom::Start(list_offset + list_content.len))?;
     let file_contents = &summary.content_offsets[1..];
@@ -103,7 +104,7 @@ fn extract_copy(
     unpack(
         archive_header.as_slice().chain(BufReader::new(file).take(data_len)),
         destination,
-        BACKUP_FILE_LIST_BYTES_MAX,
+        BACKUP_MANIFEST_BYTES_MAX,
     )?;
     Ok(())
 }

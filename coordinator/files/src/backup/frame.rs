@@ -36,7 +36,7 @@ const READ_BYTES_MIN: usize = 64 * 1024;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PartKind {
     /// Describes the backup as a whole.
-    Head = 1,
+    BackupHeader = 1,
     /// The CA certificates and their private keys.
     CaKeys = 2,
     /// A chunk of the encoded state.
@@ -63,7 +63,7 @@ impl PartKind {
     fn from_byte(byte: u8) -> Option<PartKind> {
         use PartKind::*;
         let all_kinds = [
-            Head,
+            BackupHeader,
             CaKeys,
             State,
             End,
@@ -80,9 +80,10 @@ impl PartKind {
 
     fn body_bytes_max(self) -> usize {
         match self {
-            PartKind::Head | PartKind::CaKeys | PartKind::End | PartKind::EncryptedSealingKeys => {
-                256 << 10
-            }
+            PartKind::BackupHeader
+            | PartKind::CaKeys
+            | PartKind::End
+            | PartKind::EncryptedSealingKeys => 256 << 10,
             PartKind::State | PartKind::BundleData => SNAPSHOT_CHUNK_BYTES,
             // An entry for each file takes at most 64 bytes, and 16 more entries allow for the
             // other fields. An evacuated copy may also have an output listing.
@@ -96,7 +97,7 @@ impl PartKind {
 
 /// The body of the last part. Its hash covers all preceding bytes of the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-struct EndMarker {
+struct Trailer {
     /// The size of the encoded state, summed over all `State` parts.
     #[n(0)]
     state_bytes: u64,
@@ -180,7 +181,7 @@ impl<'a> Writer<'a> {
     pub(super) fn finish(mut self) -> io::Result<()> {
         self.flush_state()?;
         let trailer =
-            EndMarker { state_bytes: self.state_bytes, sha256: self.file_hasher.clone().finish() };
+            Trailer { state_bytes: self.state_bytes, sha256: self.file_hasher.clone().finish() };
         self.write_part_without_flush(
             PartKind::End,
             &minicbor::to_vec(trailer).map_err(io::Error::other)?,
@@ -356,7 +357,7 @@ impl<R: Read> Reader<R> {
             return Ok(ReadOutcome::Damaged(part_offset));
         }
         if is_valid && kind == PartKind::End {
-            return self.verify_end_marker(&body, part_len);
+            return self.verify_trailer(&body, part_len);
         }
         // Formats without marks have no other way to find the next part than this part's length, so
         // trust it even if the checksum is wrong.
@@ -369,11 +370,11 @@ impl<R: Read> Reader<R> {
         Ok(if is_valid { ReadOutcome::Part(kind, body) } else { ReadOutcome::Damaged(part_offset) })
     }
 
-    fn verify_end_marker(&mut self, body: &[u8], part_len: usize) -> io::Result<ReadOutcome> {
+    fn verify_trailer(&mut self, body: &[u8], part_len: usize) -> io::Result<ReadOutcome> {
         let expected_trailer =
-            EndMarker { state_bytes: self.state_bytes, sha256: self.file_hasher.clone().finish() };
+            Trailer { state_bytes: self.state_bytes, sha256: self.file_hasher.clone().finish() };
         self.consume(part_len);
-        if !self.is_damaged && minicbor::decode::<EndMarker>(body).ok() != Some(expected_trailer) {
+        if !self.is_damaged && minicbor::decode::<Trailer>(body).ok() != Some(expected_trailer) {
             return Ok(ReadOutcome::WrongHash);
         }
         Ok(if self.fill_buffer(1)? { ReadOutcome::TrailingBytes } else { ReadOutcome::End })

@@ -21,7 +21,7 @@ use zeroize::Zeroizing;
 /// The data from which a cluster is restored. The header, keys and state are verified.
 pub struct RestoreContents {
     /// Describes the backup.
-    pub head: BackupHeader,
+    pub header: BackupHeader,
     /// The CAs.
     pub authority: Authority,
     /// The decoded state.
@@ -53,7 +53,7 @@ pub struct ItemReader<R> {
 
 /// The parts that precede the items.
 struct Preamble {
-    head: BackupHeader,
+    header: BackupHeader,
     ca_keys: CaKeys,
     encrypted_sealing_keys: Option<EncryptedSealingKeys>,
     state_bytes: Vec<u8>,
@@ -69,7 +69,7 @@ impl RestoreContents {
     pub fn decrypt_sealing_keys(&self, passphrase: &[u8]) -> Result<Vec<SealingKey>, BackupError> {
         let encrypted_keys = self.encrypted_sealing_keys.as_ref();
         encrypted_keys.map_or(Ok(Vec::new()), |encrypted_keys| {
-            encrypted_keys.decrypt(self.head.cluster, passphrase)
+            encrypted_keys.decrypt(self.header.cluster, passphrase)
         })
     }
 
@@ -113,21 +113,14 @@ pub fn undecryptable_secrets(state: &State, has_key: impl Fn(u64) -> bool) -> Ve
 pub fn open(path: &Path, level_max: FeatureLevel) -> Result<RestoreContents, BackupError> {
     let file = File::open(path).map_err(|error| BackupError::Io(path.into(), "open", error))?;
     let (preamble, item_reader) = ItemReader::open(file, path)?;
-    let backup_level = preamble.head.feature_level;
+    let backup_level = preamble.header.feature_level;
     if backup_level > level_max {
         return Err(BackupError::UnsupportedLevel { level: backup_level, level_max });
     }
     let (authority, state) = preamble.decode(&item_reader.lookahead)?;
-    let Preamble { head: header, encrypted_sealing_keys, state_bytes, .. } = preamble;
+    let Preamble { header, encrypted_sealing_keys, state_bytes, .. } = preamble;
     let source = RestoreSource::File(Box::new(item_reader));
-    Ok(RestoreContents {
-        head: header,
-        authority,
-        state,
-        state_bytes,
-        encrypted_sealing_keys,
-        source,
-    })
+    Ok(RestoreContents { header, authority, state, state_bytes, encrypted_sealing_keys, source })
 }
 
 /// Reads a whole backup, and verifies every hash in it. `on_progress` receives the number of bytes
@@ -143,7 +136,7 @@ pub async fn verify(
 ) -> Result<(BackupHeader, Report), BackupError> {
     let (preamble, item_reader) = ItemReader::open(source, path)?;
     // A state that a newer version wrote cannot be decoded, so only its checksums are verified.
-    let is_supported = preamble.head.feature_level <= level_max;
+    let is_supported = preamble.header.feature_level <= level_max;
     let state = is_supported
         .then(|| preamble.decode(&item_reader.lookahead))
         .transpose()?
@@ -152,7 +145,7 @@ pub async fn verify(
     let allows_damaged_end = false;
     let source_read_result =
         item_reader.read_into(&mut receiver, allows_damaged_end, on_progress).await?;
-    Ok((preamble.head, Report::new(state.as_ref(), &source_read_result, &receiver.outcomes)))
+    Ok((preamble.header, Report::new(state.as_ref(), &source_read_result, &receiver.outcomes)))
 }
 
 impl Preamble {
@@ -160,7 +153,7 @@ impl Preamble {
     /// result of the first read after the state. If that read found damage or truncation, part of
     /// the state may be missing, so a decoding error is reported as damage or truncation.
     fn decode(&self, after_state: &ReadOutcome) -> Result<(Authority, State), BackupError> {
-        let Preamble { head: header, ca_keys, .. } = self;
+        let Preamble { header, ca_keys, .. } = self;
         let state = State::from_bytes(&self.state_bytes).map_err(|error| match after_state {
             ReadOutcome::Part(..) | ReadOutcome::End => BackupError::InvalidState(error),
             _ => damage_error(
@@ -191,10 +184,10 @@ impl<R: Read> ItemReader<R> {
             OpenError::UnknownFormat(format) => BackupError::UnsupportedFormat { format },
         })?;
         let mut next_part = || reader.next_part().map_err(to_read_error);
-        let header = decode_part(next_part()?, PartKind::Head, "the head")?;
+        let header = decode_part(next_part()?, PartKind::BackupHeader, "the head")?;
         let ca_keys = decode_part(next_part()?, PartKind::CaKeys, "the keys")?;
         let mut preamble = Preamble {
-            head: header,
+            header,
             ca_keys,
             encrypted_sealing_keys: None,
             state_bytes: Vec::new(),

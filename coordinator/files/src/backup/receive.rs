@@ -5,7 +5,7 @@ use super::database::{self, DatabasePage, DatabaseSink};
 use super::frame::PartKind;
 use super::item::{BackupSummary, BundleHeader, ContentVerifier, ItemKey, LogReplicaPart};
 use crate::bundles::{BundleError, BundleStore, CopyLabel, Upload};
-use crate::limits::BACKUP_FILE_LIST_BYTES_MAX;
+use crate::limits::BACKUP_MANIFEST_BYTES_MAX;
 use crate::log_replicas::{LogReplicas, Replica, ReplicaPiece, StreamId};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -142,7 +142,7 @@ impl ItemReceiver {
             .clone()
             .map_or(ItemKey::Code(header.owner, list_content.sha256), ItemKey::Copy);
         let file_list_len = usize::try_from(list_content.len).unwrap_or(usize::MAX);
-        if file_list_len > BACKUP_FILE_LIST_BYTES_MAX {
+        if file_list_len > BACKUP_MANIFEST_BYTES_MAX {
             self.outcomes.failed_items.insert(key, "the file list is too long".into());
             return;
         }

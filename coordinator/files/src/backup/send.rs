@@ -8,7 +8,7 @@ use super::frame::{FORMAT_CURRENT, PartKind, Writer};
 use super::item::{BackupSummary, BundleHeader, ContentVerifier, ItemKey, LogReplicaPart};
 use crate::bundles::EvacuationRetention;
 use crate::limits::{
-    BACKUP_FILE_LIST_BYTES_MAX, BUNDLE_READ_BYTES_MAX, LOG_REPLICA_HEAD_BYTES,
+    BACKUP_MANIFEST_BYTES_MAX, BUNDLE_READ_BYTES_MAX, LOG_REPLICA_HEAD_BYTES,
     LOG_REPLICA_TAIL_BYTES,
 };
 use crate::log_replicas::{Replica, StreamEnd};
@@ -32,7 +32,7 @@ pub struct PlannedItem {
     /// The item's owner. Unused for log replicas.
     pub owner: PrincipalId,
     /// Present for an evacuated copy, which must not be evicted.
-    pub pin: Option<EvacuationRetention>,
+    pub retention: Option<EvacuationRetention>,
     /// The jobs that are affected if the item is missing.
     pub jobs: Vec<JobId>,
     /// The coordinators that have the item, in the order in which they are tried.
@@ -179,7 +179,7 @@ impl<'a> ItemWriter<'a> {
         let contents: Vec<_> =
             [file_list_id].into_iter().chain(all_contents.iter().copied().filter(is_new)).collect();
         let label = if let ItemKey::Copy(label) = &item.key { Some(label.clone()) } else { None };
-        let header = BundleHeader { owner, contents, label, retention: item.pin.clone() };
+        let header = BundleHeader { owner, contents, label, retention: item.retention.clone() };
         // The first entry is the file list, which was checked when it was read.
         let mut verifier = ContentVerifier::new(&header.contents[1..]);
         if let Some(writer) = &mut writer {
@@ -302,7 +302,7 @@ impl ArchiveReader<'_, '_> {
     fn read_file_list(&mut self) -> Result<(Vec<u8>, Vec<ContentId>), FetchError> {
         let mut prefix = Vec::new();
         let list_range = loop {
-            match manifest_byte_range(&prefix, BACKUP_FILE_LIST_BYTES_MAX)
+            match manifest_byte_range(&prefix, BACKUP_MANIFEST_BYTES_MAX)
                 .map_err(|_| FetchError::Damaged)?
             {
                 Some(list_range) if list_range.end <= prefix.len() => break list_range,

@@ -57,7 +57,7 @@ fn log_stream(job: u64) -> StreamId {
     StreamId { job: JobId(job), task: 0, attempt: AttemptNumber(1), rank: 0, is_stderr: false }
 }
 
-fn evacuation_pin() -> EvacuationRetention {
+fn evacuation_retention() -> EvacuationRetention {
     EvacuationRetention { expires_wall_ms: u64::MAX, version: [1; 32], output_listing: Vec::new() }
 }
 
@@ -113,10 +113,9 @@ impl FakeCluster {
             let jobs = vec![JobId(job)];
             let sources = COORDINATORS.into();
             let key = key.clone();
-            let retention = (job == 2).then(evacuation_pin);
+            let retention = (job == 2).then(evacuation_retention);
             let is_required = job < 3;
-            let item =
-                PlannedItem { key, owner: OWNER, pin: retention, jobs, sources, is_required };
+            let item = PlannedItem { key, owner: OWNER, retention, jobs, sources, is_required };
             item_writer.write_item(&mut writer, &item).unwrap();
         }
         let summary = item_writer.summary;
@@ -307,7 +306,7 @@ async fn directory_is_restored_and_extracted_despite_damaged_files() {
     );
     let copy = open_stores(&new_dir).outputs.describe_copy(copy_label(2, "model")).await.unwrap();
     let (_, stored_retention, _) = copy.unwrap();
-    assert_eq!(stored_retention, Some(evacuation_pin()));
+    assert_eq!(stored_retention, Some(evacuation_retention()));
     assert_eq!(std::fs::read(&bundle_path).unwrap(), bytes, "the source is only read");
 
     let target = root.path().join("files");

@@ -39,7 +39,7 @@ pub struct BackupPlan {
 /// The contents of a backup that is about to be written.
 pub struct Backup<'a> {
     /// Describes the backup as a whole.
-    pub head: &'a BackupHeader,
+    pub header: &'a BackupHeader,
     /// The CAs.
     pub authority: &'a Authority,
     /// The encrypted sealing keys, if they were requested.
@@ -65,9 +65,9 @@ impl Backup<'_> {
         sink: &mut dyn FnMut(Vec<u8>) -> io::Result<()>,
         on_item_done: &dyn Fn(),
     ) -> io::Result<Result<(), Losses>> {
-        let Backup { head: header, authority, encrypted_sealing_keys, state, plan } = self;
+        let Backup { header, authority, encrypted_sealing_keys, state, plan } = self;
         let mut writer = Writer::new(plan.format, sink)?;
-        writer.write_part(PartKind::Head, &to_bytes(header))?;
+        writer.write_part(PartKind::BackupHeader, &to_bytes(header))?;
         let trust_pem = authority.trust().to_pem();
         let ca_keys = CaKeys { certificates_pem: trust_pem, keys_pem: authority.keys_pem().into() };
         writer.write_part(PartKind::CaKeys, &Zeroizing::new(to_bytes(&ca_keys)))?;

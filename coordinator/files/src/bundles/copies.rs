@@ -237,7 +237,7 @@ impl BundleStore {
                 page.push(EvacuatedCopy {
                     label: copy.label.clone(),
                     owner: bundle.owner,
-                    pin: retention,
+                    retention,
                 });
                 if page_bytes >= EVACUATED_PAGE_BYTES {
                     break;

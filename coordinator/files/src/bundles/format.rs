@@ -112,7 +112,7 @@ pub struct EvacuatedCopy {
     pub owner: PrincipalId,
     /// The copy's version and time of expiry.
     #[n(2)]
-    pub pin: EvacuationRetention,
+    pub retention: EvacuationRetention,
 }
 
 /// A range of bytes in a bundle file.

@@ -77,7 +77,7 @@ impl BundleStore {
             expired_numbers.into_iter().for_each(|number| index.remove_bundle(number));
         })?;
         let (to_compact, cutoff_wall_ms) = self.with_index(|index, directory| {
-            let cutoff_wall_ms = index.protected_since_wall_ms(now_wall_ms);
+            let cutoff_wall_ms = index.eviction_cutoff_wall_ms(now_wall_ms);
             // Request no space, for no user: eviction then only restores the disk's free space.
             let no_user = PrincipalId(u32::MAX);
             let request = index.space_request(&**directory, no_user, SpaceUsage::default())?;
@@ -107,7 +107,7 @@ impl BundleStore {
             let (begin_result, to_compact, cutoff_wall_ms) =
                 self.with_index(|index, directory| {
                     let request = index.space_request(&**directory, owner, required_usage)?;
-                    let cutoff_wall_ms = index.protected_since_wall_ms(now_wall_ms);
+                    let cutoff_wall_ms = index.eviction_cutoff_wall_ms(now_wall_ms);
                     let eviction_plan =
                         index.plan_eviction(request, cutoff_wall_ms).map_err(BundleError::Full)?;
                     eviction_plan.to_remove.iter().for_each(|number| index.remove_bundle(*number));

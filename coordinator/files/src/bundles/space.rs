@@ -248,7 +248,7 @@ impl Index {
     ///   of use, which would otherwise protect all of its contents after a restart.
     /// - For code, the cutoff is not after the code of unfinished jobs was last marked as used, so
     ///   that this code is always protected. This rule overrides the first.
-    pub(super) fn protected_since_wall_ms(&self, now_wall_ms: u64) -> u64 {
+    pub(super) fn eviction_cutoff_wall_ms(&self, now_wall_ms: u64) -> u64 {
         let cutoff_wall_ms = now_wall_ms
             .saturating_sub(self.settings.eviction_grace_ms)
             .max(self.opened_at_ms)

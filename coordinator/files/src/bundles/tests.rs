@@ -12,7 +12,7 @@ use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest, StreamReader}
 use yard_runtime::digest::Sha256;
 
 const OWNER: PrincipalId = PrincipalId(1);
-const BEN: PrincipalId = PrincipalId(2);
+const OTHER_USER: PrincipalId = PrincipalId(2);
 /// The wall clock time at which each test begins.
 const START_WALL_MS: u64 = 1_000_000;
 
@@ -129,14 +129,17 @@ async fn files_of_one_user_are_invisible_to_another() {
     upload_files(&store, OWNER, &["a"]).await.unwrap();
     assert!(
         touch_and_is_complete(&store, OWNER, &["a"]).await
-            && !touch_and_is_complete(&store, BEN, &["a"]).await
+            && !touch_and_is_complete(&store, OTHER_USER, &["a"]).await
     );
-    assert_eq!(store.verify_and_find_missing(BEN, vec![content_of("a")]).await.unwrap(), [0]);
-    assert!(store.open_contents(BEN, vec![content_of("a")]).await.unwrap().is_none());
+    assert_eq!(
+        store.verify_and_find_missing(OTHER_USER, vec![content_of("a")]).await.unwrap(),
+        [0]
+    );
+    assert!(store.open_contents(OTHER_USER, vec![content_of("a")]).await.unwrap().is_none());
 }
 
 #[tokio::test]
-async fn upload_that_does_not_match_its_list_is_refused_and_leaves_no_file() {
+async fn upload_that_does_not_match_its_manifest_is_refused_and_leaves_no_file() {
     let disk = MemoryDisk::default();
     let store = open_code_store(&disk);
     let manifest = manifest_of(&["abc"]);
@@ -232,10 +235,10 @@ async fn uploads_respect_space_limits_and_a_damaged_bundle_is_discarded() {
     change_settings(&store, |settings| settings.per_owner_max.bytes = 400);
     let error = upload_files(&store, OWNER, &["b"]).await.unwrap_err();
     assert!(matches!(error, BundleError::Full(Shortage::Owner { .. })), "{error}");
-    upload_files(&store, BEN, &["b"]).await.unwrap();
+    upload_files(&store, OTHER_USER, &["b"]).await.unwrap();
     change_settings(&store, |settings| settings.per_owner_max.bytes = BUNDLES_PER_OWNER_BYTES_MAX);
     disk.set_capacity(Some(BUNDLES_FREE_BYTES_MIN));
-    let error = upload_files(&store, BEN, &["c"]).await.unwrap_err();
+    let error = upload_files(&store, OTHER_USER, &["c"]).await.unwrap_err();
     assert!(matches!(error, BundleError::Full(Shortage::Disk(_))), "{error}");
     disk.set_capacity(None);
     let file_name = disk.file_names().into_iter().next().unwrap();

@@ -29,7 +29,7 @@ enum Source {
     /// `delivered_index`: the recorder may have processed the dropped entries before a restart.
     Overflowed,
     /// A replay of the log up to this index, after which the subscription continues.
-    Log(LogIndex),
+    Replay(LogIndex),
 }
 
 pub(super) struct Feed {
@@ -63,7 +63,7 @@ impl Feed {
     pub(super) fn advance(&mut self) -> Result<Option<FeedStep>, FatalError> {
         match self.source {
             Source::Subscription | Source::Overflowed => Ok(self.receive_update()),
-            Source::Log(last_index) => self.replay_next(last_index).map(Some),
+            Source::Replay(last_index) => self.replay_next(last_index).map(Some),
         }
     }
 
@@ -95,8 +95,8 @@ impl Feed {
                 }
                 return Some(FeedStep::Entry(entry));
             }
-            Update::Entry(entry) => self.source = Source::Log(entry.index),
-            Update::SnapshotInstalled(index) => self.source = Source::Log(index),
+            Update::Entry(entry) => self.source = Source::Replay(entry.index),
+            Update::SnapshotInstalled(index) => self.source = Source::Replay(index),
         }
         Some(FeedStep::Empty)
     }

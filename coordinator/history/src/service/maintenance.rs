@@ -15,10 +15,10 @@ const SIZE_CHECK_PERIOD: Duration = Duration::from_secs(5);
 /// A full database evicts with every write, so evictions are summed and logged once per period.
 const EVICTION_LOG_PERIOD: Duration = Duration::from_secs(60);
 /// The pause after each batch of records that a scrub verifies.
-const SCRUB_STEP_PAUSE: Duration = Duration::from_secs(1);
+const SCRUB_BATCH_PAUSE: Duration = Duration::from_secs(1);
 /// The pause after a whole scrub is this duration times the number of its batches, so a larger
 /// database is scrubbed less often.
-const SCRUB_RESTART_DELAY_PER_STEP: Duration = Duration::from_secs(30);
+const SCRUB_RESTART_DELAY_PER_BATCH: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(history: &History) {
     tokio::join!(expire_records(history), enforce_size_limit(history), scrub(history));
@@ -105,8 +105,8 @@ async fn scrub(history: &History) {
         while let Ok(Some(sequence)) = history.read(move |db| db.scrub_batch(last_sequence)).await {
             last_sequence = sequence;
             batch_count += 1;
-            sleep(SCRUB_STEP_PAUSE).await;
+            sleep(SCRUB_BATCH_PAUSE).await;
         }
-        sleep(SCRUB_RESTART_DELAY_PER_STEP * batch_count).await;
+        sleep(SCRUB_RESTART_DELAY_PER_BATCH * batch_count).await;
     }
 }

@@ -115,22 +115,22 @@ fn wrong_caller_kind(expected: &str) -> Refusal {
 /// A Tower layer that adds authentication to a service.
 #[derive(Clone)]
 pub(crate) struct AuthLayer {
-    member: Arc<LocalCoordinator>,
-    limits: UnauthenticatedCallLimiter,
+    coordinator: Arc<LocalCoordinator>,
+    unauthenticated_limiter: UnauthenticatedCallLimiter,
 }
 
 impl AuthLayer {
     /// Creates the layer for this coordinator.
     pub(crate) fn new(coordinator: Arc<LocalCoordinator>) -> AuthLayer {
-        AuthLayer { member: coordinator, limits: UnauthenticatedCallLimiter::default() }
+        AuthLayer { coordinator, unauthenticated_limiter: UnauthenticatedCallLimiter::default() }
     }
 }
 
 /// Authenticates the calls of a service.
 #[derive(Clone)]
 pub(crate) struct AuthService<S> {
-    member: Arc<LocalCoordinator>,
-    limits: UnauthenticatedCallLimiter,
+    coordinator: Arc<LocalCoordinator>,
+    unauthenticated_limiter: UnauthenticatedCallLimiter,
     inner: S,
 }
 
@@ -138,9 +138,9 @@ impl<S> Layer<S> for AuthLayer {
     type Service = AuthService<S>;
 
     fn layer(&self, inner: S) -> AuthService<S> {
-        let coordinator = Arc::clone(&self.member);
-        let unauthenticated_limiter = self.limits.clone();
-        AuthService { member: coordinator, limits: unauthenticated_limiter, inner }
+        let coordinator = Arc::clone(&self.coordinator);
+        let unauthenticated_limiter = self.unauthenticated_limiter.clone();
+        AuthService { coordinator, unauthenticated_limiter, inner }
     }
 }
 
@@ -159,7 +159,7 @@ where
     }
 
     fn call(&mut self, mut request: http::Request<Body>) -> Self::Future {
-        let coordinator = &self.member;
+        let coordinator = &self.coordinator;
         let connection = request.extensions().get::<ConnectionInfo>().cloned();
         let peer = connection.as_ref().and_then(|connection| connection.authenticated_peer.clone());
         if request.method() == http::Method::GET || request.version() != http::Version::HTTP_2 {
@@ -233,7 +233,7 @@ impl<S> AuthService<S> {
         request: &http::Request<Body>,
         connection: Option<ConnectionInfo>,
     ) -> BoxFuture<'static, http::Response<Body>> {
-        let coordinator = Arc::clone(&self.member);
+        let coordinator = Arc::clone(&self.coordinator);
         let path = request.uri().path().to_string();
         let format = metrics::Format::from_request(request);
         let is_http2 = request.version() == http::Version::HTTP_2;
@@ -254,7 +254,7 @@ impl<S> AuthService<S> {
                 }
                 (connection, Ok(_)) if is_http2 => {
                     let peer = connection.and_then(|connection| connection.authenticated_peer);
-                    serve_plain_http(&coordinator, &path, peer.as_deref(), format)
+                    serve_monitoring_endpoint(&coordinator, &path, peer.as_deref(), format)
                 }
                 (_, Ok(_)) => text_response(505, PLAIN_TEXT, "use HTTP/2\n".into()),
             };
@@ -277,7 +277,7 @@ impl<S> AuthService<S> {
         else {
             return Ok(None);
         };
-        match self.limits.try_acquire(anonymous_connection.address) {
+        match self.unauthenticated_limiter.try_acquire(anonymous_connection.address) {
             Some(permit) => Ok(Some(permit)),
             None => {
                 let message = "too many concurrent calls on a connection without a certificate";
@@ -504,7 +504,7 @@ fn check_membership(
 }
 
 /// Serves the HTTP endpoints for liveness, readiness and Prometheus metrics.
-fn serve_plain_http(
+fn serve_monitoring_endpoint(
     coordinator: &LocalCoordinator,
     path: &str,
     peer: Option<&Peer>,

@@ -36,7 +36,7 @@ type PieceSender = mpsc::Sender<Result<v1::BackupPiece, Status>>;
 
 /// The inputs of a backup that has passed all checks, and can be written.
 struct PreparedBackup {
-    head: BackupHeader,
+    header: BackupHeader,
     encrypted_sealing_keys: Option<EncryptedSealingKeys>,
     state: Arc<State>,
     scope: BackupScope,
@@ -114,13 +114,12 @@ impl Api {
             encrypted_sealing_keys = Some(keys);
             scope.key_ids = Some(key_ids);
         }
-        let header = self.backup_head(index, &state);
+        let header = self.backup_header(index, &state);
         let header = BackupHeader { has_sealing_keys: encrypted_sealing_keys.is_some(), ..header };
         tracing::info!(user = %caller.user()?, %index, "sending a cluster backup");
         let (piece_tx, mut piece_rx) = mpsc::channel(BACKUP_BUFFERED_CHUNKS_MAX);
         let api = self.clone();
-        let prepared =
-            PreparedBackup { head: header, encrypted_sealing_keys, state, scope, permit };
+        let prepared = PreparedBackup { header, encrypted_sealing_keys, state, scope, permit };
         // Write in a separate Tokio task. Otherwise a slow client would stall the fetches from
         // other coordinators until they time out.
         tokio::spawn(async move {
@@ -147,8 +146,7 @@ impl Api {
         prepared: PreparedBackup,
         piece_tx: PieceSender,
     ) -> Result<(), Refusal> {
-        let PreparedBackup { head: header, encrypted_sealing_keys, state, scope, permit } =
-            prepared;
+        let PreparedBackup { header, encrypted_sealing_keys, state, scope, permit } = prepared;
         let backup_failed =
             |error: String| Refusal::unavailable(format!("the backup failed: {error}"));
         let backup_plan = backup::plan_backup(self, &state, &scope).await;
@@ -186,13 +184,8 @@ impl Api {
             let header = &header;
             let encrypted_sealing_keys = encrypted_sealing_keys.as_ref();
             let state = &state;
-            let backup = Backup {
-                head: header,
-                authority,
-                encrypted_sealing_keys,
-                state,
-                plan: backup_plan,
-            };
+            let backup =
+                Backup { header, authority, encrypted_sealing_keys, state, plan: backup_plan };
             let on_item_done = || done_count.set(done_count.get() + 1);
             backup.write(&mut fetch, &mut sink, &on_item_done)
         };
@@ -234,7 +227,7 @@ impl Api {
         ))
     }
 
-    fn backup_head(&self, index: LogIndex, state: &State) -> BackupHeader {
+    fn backup_header(&self, index: LogIndex, state: &State) -> BackupHeader {
         let no_leader = LeaderId { term: 0, member: MemberId(0) };
         let last_applied = Position { leader: state.leader.unwrap_or(no_leader), index };
         let peers = self.raft.peers().into_iter().map(|(id, peer)| (id, peer.address)).collect();

@@ -72,12 +72,12 @@ struct UploadManifest {
     /// The distinct file contents that the manifest refers to.
     contents: Vec<ContentId>,
     /// The indexes into `contents` of the file contents that this coordinator lacks.
-    missing_positions: Vec<u32>,
+    missing_indexes: Vec<u32>,
 }
 
 impl UploadManifest {
     fn missing_contents(&self) -> Vec<ContentId> {
-        contents_at(&self.contents, &self.missing_positions)
+        contents_at(&self.contents, &self.missing_indexes)
     }
 }
 
@@ -99,7 +99,7 @@ impl Api {
             let step = match upload_state {
                 UploadState::ReceivingManifest(mut requests) => {
                     api.receive_manifest(user, &mut requests).await.map(|upload_manifest| {
-                        let positions = upload_manifest.missing_positions.clone();
+                        let positions = upload_manifest.missing_indexes.clone();
                         let missing = v1::MissingFiles { positions };
                         let next_state =
                             Some((api, UploadState::ReceivingContents(requests, upload_manifest)));
@@ -146,12 +146,7 @@ impl Api {
         let contents = manifest.contents();
         let missing_indexes =
             self.code_bundles.verify_and_find_missing(user, contents.clone()).await?;
-        Ok(UploadManifest {
-            encoded: bytes,
-            manifest,
-            contents,
-            missing_positions: missing_indexes,
-        })
+        Ok(UploadManifest { encoded: bytes, manifest, contents, missing_indexes })
     }
 
     /// Parses a manifest and checks its limits. Parsing a long manifest is slow, so it runs on a
@@ -338,8 +333,8 @@ impl Api {
         self.counters.count_job_code_request("coordinator");
         let transfer = CodeTransfer {
             env: Arc::clone(&self.env),
-            reader_slots: self.code_bundles.read_permits(),
-            slot: None,
+            read_permits: self.code_bundles.read_permits(),
+            permit: None,
             reader: Arc::new(reader),
             offset: request.offset,
             _registration: registration,
@@ -381,8 +376,8 @@ impl Api {
     ) -> ResponseStream<ContentPiece> {
         let redirect = ContentPiece { source: Some(source), ..ContentPiece::default() };
         let redirected = RedirectedTransfer {
-            reader_slots: self.code_bundles.read_permits(),
-            slot: None,
+            read_permits: self.code_bundles.read_permits(),
+            permit: None,
             stop: self.stop.clone(),
             registration,
         };
@@ -397,9 +392,9 @@ impl Api {
 /// The open call of an agent that was redirected to another node.
 struct RedirectedTransfer {
     /// Limits how many agents this coordinator serves concurrently.
-    reader_slots: Arc<Semaphore>,
+    read_permits: Arc<Semaphore>,
     /// Reserved for the agent once this coordinator has offered to serve it.
-    slot: Option<OwnedSemaphorePermit>,
+    permit: Option<OwnedSemaphorePermit>,
     stop: CancellationToken,
     /// Registers the node's download of the tree, until it is dropped.
     registration: DownloadGuard,
@@ -409,14 +404,14 @@ impl RedirectedTransfer {
     /// Waits until this coordinator can serve the agent, and returns an empty piece as the offer to
     /// do so. The next call returns `None`, which ends the stream.
     async fn wait_for_takeover_offer(&mut self) -> Option<ContentPiece> {
-        while self.slot.is_none() {
+        while self.permit.is_none() {
             tokio::select! {
                 () = self.stop.cancelled() => return None,
                 () = sleep(TAKEOVER_POLL_INTERVAL) => {}
             }
-            let permit = Arc::clone(&self.reader_slots).try_acquire_owned().ok();
-            self.slot = permit.filter(|_| self.registration.try_take_over());
-            if self.slot.is_some() {
+            let permit = Arc::clone(&self.read_permits).try_acquire_owned().ok();
+            self.permit = permit.filter(|_| self.registration.try_take_over());
+            if self.permit.is_some() {
                 return Some(ContentPiece::default());
             }
         }
@@ -430,8 +425,8 @@ impl RedirectedTransfer {
 struct CodeTransfer {
     env: Arc<dyn Env>,
     /// Limits how many agents this coordinator serves concurrently.
-    reader_slots: Arc<Semaphore>,
-    slot: Option<OwnedSemaphorePermit>,
+    read_permits: Arc<Semaphore>,
+    permit: Option<OwnedSemaphorePermit>,
     reader: Arc<ContentReader>,
     offset: u64,
     /// Registers the node's download of the tree, until it is dropped.
@@ -440,10 +435,10 @@ struct CodeTransfer {
 
 impl CodeTransfer {
     async fn next_piece(&mut self) -> Option<Result<ContentPiece, Status>> {
-        if self.slot.is_none() {
+        if self.permit.is_none() {
             // Serve a few nodes at full speed rather than all slowly, so that the first ones start
             // earlier.
-            self.slot = Some(Arc::clone(&self.reader_slots).acquire_owned().await.ok()?);
+            self.permit = Some(Arc::clone(&self.read_permits).acquire_owned().await.ok()?);
         }
         let size_bytes = self.reader.len();
         match self.reader.read_piece(&*self.env, self.offset).await {

@@ -56,7 +56,7 @@ impl Api {
                 current_pool.and_then(|current_pool| current_pool.settings.unsaved_data_timeout_ms);
         }
         let command = ProvisionCommand::ConfigurePool {
-            new_pool_settings: config_to_create.transpose()?.map(Box::new),
+            new_pool_config: config_to_create.transpose()?.map(Box::new),
             settings: Box::new(provisioning_settings),
             pool: request.pool,
             initial_count: request.initial,

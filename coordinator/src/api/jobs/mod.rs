@@ -23,7 +23,7 @@ use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
 use crate::attempts::AllocationRecord;
-use crate::limits::{FILTER_LABELS_MAX, LIST_SCAN_MAX, SUMMARY_TASK_RUNS_MAX};
+use crate::limits::{FILTER_LABELS_MAX, LIST_SCAN_MAX, SUMMARY_TASK_RANGES_MAX};
 use pending_reasons::PendingReasonFinder;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{AllocationId, JobId, TaskIndex, TaskRange};
@@ -377,10 +377,10 @@ fn attempt_started_at(
     record.start_of(first_position).as_ref().map(ToProto::to_proto)
 }
 
-/// The allocations of a job's tasks. Only the first [`SUMMARY_TASK_RUNS_MAX`] task runs (ranges of
+/// The allocations of a job's tasks. Only the first [`SUMMARY_TASK_RANGES_MAX`] task runs (ranges of
 /// consecutive tasks with the same status) are scanned.
 fn allocations_of(job: &Job) -> BTreeSet<AllocationId> {
-    let runs = job.tasks.iter().take(SUMMARY_TASK_RUNS_MAX);
+    let runs = job.tasks.iter().take(SUMMARY_TASK_RANGES_MAX);
     runs.filter_map(|(_, status)| status.phase.allocation()).collect()
 }
 

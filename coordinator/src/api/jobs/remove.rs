@@ -10,7 +10,7 @@ use crate::api::shared::log_replicas::{is_lost_or_removed, is_removed};
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::attempts::AllocationEntry;
-use crate::limits::{SUMMARY_TASK_RUNS_MAX, UNREACHABLE_NODES_LISTED_MAX};
+use crate::limits::{SUMMARY_TASK_RANGES_MAX, UNREACHABLE_NODES_LISTED_MAX};
 use futures_util::{StreamExt, stream};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -114,7 +114,7 @@ impl View {
         let is_recorded = |task, attempt| {
             journal_entries.iter().any(|(_, record)| record.has_attempt(task, attempt))
         };
-        job.tasks.iter().take(SUMMARY_TASK_RUNS_MAX).all(|(tasks, status)| {
+        job.tasks.iter().take(SUMMARY_TASK_RANGES_MAX).all(|(tasks, status)| {
             (1..=status.attempt.0).all(|attempt| is_recorded(tasks.first, AttemptNumber(attempt)))
         })
     }

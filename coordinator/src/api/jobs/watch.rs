@@ -50,7 +50,7 @@ struct Watch {
     /// The log index from which the next poll reads.
     next_index: u64,
     /// Changes when the events of a new log entry become available.
-    latest_index: watch::Receiver<LogIndex>,
+    last_index_rx: watch::Receiver<LogIndex>,
     outgoing_responses: VecDeque<v1::WatchResponse>,
     /// When a progress message is due, unless another message is sent first.
     progress_due_at: Instant,
@@ -129,7 +129,7 @@ impl Api {
             uncharged_message_count: 0,
             filter,
             next_index,
-            latest_index: self.recent_events.subscribe_to_last_index(),
+            last_index_rx: self.recent_events.subscribe_to_last_index(),
             outgoing_responses: VecDeque::new(),
             progress_due_at: Instant::now() + PROGRESS_INTERVAL,
             has_caught_up: false,
@@ -152,7 +152,7 @@ impl Watch {
                 return None;
             }
             self.yield_to_other_watches().await;
-            self.latest_index.borrow_and_update();
+            self.last_index_rx.borrow_and_update();
             let previous_index = self.next_index;
             match self.api.recent_events.read_from(self.next_index, WATCH_EVENTS_MAX) {
                 Page::Entries(entries, next_index) => {
@@ -192,7 +192,7 @@ impl Watch {
         tokio::select! {
             () = stop.cancelled() => self.is_finished = true,
             () = sleep_until(self.progress_due_at) => {}
-            result = self.latest_index.changed() => self.is_finished = result.is_err(),
+            result = self.last_index_rx.changed() => self.is_finished = result.is_err(),
         }
     }
 

@@ -90,7 +90,7 @@ impl Api {
                 yard_convert::node_summary_to_proto
             };
             let row = to_message(state, id, node, heartbeat_age_ms);
-            (id, view.redact_node(self.with_session_status(row)))
+            (id, view.redact_node(self.with_control_stream_status(row)))
         });
         let (nodes, next_key) = collect_page(rows, request.page.as_ref());
         Ok(v1::ListNodesResponse {
@@ -110,11 +110,11 @@ impl Api {
         let node = view.state.nodes.get(id).map(|node| {
             let heartbeat_age_ms = Some(self.leases.heartbeat_age_ms(id));
             let node = yard_convert::node_to_proto(&view.state, id, node, heartbeat_age_ms);
-            view.redact_node(self.with_session_status(node))
+            view.redact_node(self.with_control_stream_status(node))
         });
         let mut details = node.as_ref().and_then(|_| self.sessions.node_details(id));
         if let Some(details) = &mut details {
-            view.redact_inventory(details);
+            view.redact_node_facts(details);
         }
         let applied_index = view.applied_index();
         let now = view.now_proto();
@@ -143,7 +143,7 @@ impl Api {
 
     /// Adds what the node's control stream reveals: the coordinator that relays the stream, if any,
     /// and further health conditions.
-    fn with_session_status(&self, node: v1::Node) -> v1::Node {
+    fn with_control_stream_status(&self, node: v1::Node) -> v1::Node {
         let id = NodeId(node.id);
         let through_member_id = self.sessions.relaying_coordinator(id).map(|member| member.0);
         let mut health = node.health;

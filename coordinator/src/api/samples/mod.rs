@@ -118,7 +118,7 @@ impl Api {
         let answers: Vec<_> = answers.buffer_unordered(CONCURRENT_REQUESTS_MAX).collect().await;
         let mut ranks = Vec::new();
         for (node, samples) in answers {
-            for RankSample { rank, inactive_ms: silent_ms } in
+            for RankSample { rank, idle_ms: silent_ms } in
                 samples.into_iter().flat_map(|sample| sample.ranks)
             {
                 ranks.push(v1::SilentRank { rank, node: node.clone(), silent_ms });
@@ -241,7 +241,7 @@ fn sample_message(view: &View, node: NodeId, sample: &AssignmentSample) -> Optio
         write_bytes_per_s: sample.write_bytes_per_s,
         log_bytes_per_s: sample.log_bytes_per_s,
         processes: sample.process_count,
-        silent_ms: sample.inactive_ms,
+        silent_ms: sample.idle_ms,
         gpu_busy_percent: sample.gpu_busy_percent,
         gpu_memory_bytes: sample.gpu_memory_bytes,
         gpus: sample.gpu_count,

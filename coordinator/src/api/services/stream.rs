@@ -135,7 +135,7 @@ impl Session {
         }
         api.confirm_leadership().await?;
         let (_, state) = api.raft.state();
-        let kind = state.services.get(&service).ok_or_else(close_as_revoked)?.kind;
+        let kind = state.services.get(&service).ok_or_else(revoked_close_reason)?.kind;
         let (instance, warnings) = match kind {
             ServiceKind::Provider => (provider::decode_hello(&hello.payload)?, Vec::new()),
             ServiceKind::Portal => portal::parse_hello(&state, &hello.payload)?,
@@ -309,7 +309,7 @@ impl Session {
             // The instance has probably renewed its certificate since it connected.
             return Err(CloseReason::Redirect("the certificate of this stream has expired".into()));
         }
-        self.caller.reauthorize(&self.api).map_err(|_| close_as_revoked())
+        self.caller.reauthorize(&self.api).map_err(|_| revoked_close_reason())
     }
 }
 
@@ -323,7 +323,7 @@ impl Drop for Session {
     }
 }
 
-fn close_as_revoked() -> CloseReason {
+fn revoked_close_reason() -> CloseReason {
     let reason = "the service was removed, or this instance's certificate was revoked; `yard \
                   service token NAME` creates a new token";
     CloseReason::Refuse(reason.into())

@@ -41,7 +41,7 @@ impl Api {
                 "the node is not in a managed pool",
             ));
         }
-        // If the job was removed, reply `is_forgotten`, so that the node drops its files. Do not do
+        // If the job was removed, reply `is_job_removed`, so that the node drops its files. Do not do
         // so for an allocation from before the last restore: the restore may have lost its job,
         // although the job was never removed.
         let first_id_since_restore = state.incarnation.first_number();
@@ -50,7 +50,7 @@ impl Api {
             && label.job < state.jobs.next_id()
             && state.jobs.get(label.job).is_none()
         {
-            return Ok(PutOutputResponse { is_stored: false, is_forgotten: true });
+            return Ok(PutOutputResponse { is_stored: false, is_job_removed: true });
         }
         // One user must not fill all the space for evacuated copies, or the machines with other
         // users' data could not be deleted.
@@ -61,7 +61,7 @@ impl Api {
         };
         drop(state);
         let owner = self.validate_label_and_get_owner(&label)?;
-        let retention = retention_pin(&header, self.env.wall_ms())?;
+        let retention = retention_from_header(&header, self.env.wall_ms())?;
         if header.is_probe {
             let probe_result = self
                 .output_copies
@@ -74,7 +74,7 @@ impl Api {
                 .await;
             return Ok(PutOutputResponse {
                 is_stored: probe_result.map_err(storage_refusal)?,
-                is_forgotten: false,
+                is_job_removed: false,
             });
         }
         let (file_list_bytes, initial_data) =
@@ -101,7 +101,7 @@ impl Api {
             upload.write(data).await.map_err(storage_refusal)?;
         }
         upload.finish().await.map_err(storage_refusal)?;
-        Ok(PutOutputResponse { is_stored: true, is_forgotten: false })
+        Ok(PutOutputResponse { is_stored: true, is_job_removed: false })
     }
 }
 
@@ -119,7 +119,7 @@ fn has_several_submitters(state: &State) -> bool {
 /// times: the expiry date that the node has shown to users, and the end of the remaining retention
 /// time by this coordinator's clock, in case the node's clock is behind. It is never kept for more
 /// than `FINISHED_JOB_RETENTION_MS`.
-fn retention_pin(
+fn retention_from_header(
     header: &EvacuatedCopyHeader,
     now_wall_ms: u64,
 ) -> Result<EvacuationRetention, Refusal> {
@@ -172,13 +172,15 @@ mod tests {
             let version = vec![0; 32].into();
             let header =
                 EvacuatedCopyHeader { until_wall_ms, remaining_ms, version, ..Default::default() };
-            retention_pin(&header, now_wall_ms).ok().map(|retention| retention.expires_wall_ms)
+            retention_from_header(&header, now_wall_ms)
+                .ok()
+                .map(|retention| retention.expires_wall_ms)
         };
         assert_eq!(expiry(9_000, 1_000), Some(9_000), "the node's clock is ahead");
         assert_eq!(expiry(2_000, 1_000), Some(6_000), "the node's clock is behind");
         assert_eq!(expiry(u64::MAX, u64::MAX), Some(now_wall_ms + FINISHED_JOB_RETENTION_MS));
         assert!(
-            retention_pin(&EvacuatedCopyHeader::default(), 0).is_err(),
+            retention_from_header(&EvacuatedCopyHeader::default(), 0).is_err(),
             "a request without a version is invalid"
         );
     }

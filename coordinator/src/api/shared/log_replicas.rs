@@ -35,7 +35,7 @@ impl Api {
         node: NodeId,
         request: internal::CopyLogsRequest,
     ) -> Result<internal::CopyLogsResponse, Refusal> {
-        let chunks = request.copies;
+        let chunks = request.chunks;
         let total_bytes = chunks.iter().map(|chunk| chunk.data.len()).sum::<usize>();
         if chunks.len() > LOG_REPLICA_CHUNKS_MAX
             || total_bytes > LOG_REPLICA_MESSAGE_BYTES_MAX + LOG_READ_BYTES_MAX

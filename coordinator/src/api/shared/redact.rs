@@ -40,7 +40,7 @@ impl View {
     }
 
     /// Removes the jobs, mounts and NFS exports of other workspaces from a node's status report.
-    pub(crate) fn redact_inventory(&self, facts: &mut v1::NodeFacts) {
+    pub(crate) fn redact_node_facts(&self, facts: &mut v1::NodeFacts) {
         let is_visible = |job| self.can_see_job(JobId(job));
         facts.stuck.retain(|stuck_processes| is_visible(stuck_processes.job_id));
         facts.preparing.retain(|prepare_step| is_visible(prepare_step.job_id));

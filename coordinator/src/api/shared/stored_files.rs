@@ -128,7 +128,7 @@ impl Api {
         node: NodeId,
         mut messages: Streaming<PutOutputRequest>,
     ) -> Result<PutOutputResponse, Refusal> {
-        let Some(Payload::Head(head)) = next_message(&mut messages).await? else {
+        let Some(Payload::Header(head)) = next_message(&mut messages).await? else {
             return Err(Refusal::invalid("head", "must be the first message"));
         };
         let assignment = head.assignment.unwrap_or_default();
@@ -362,18 +362,23 @@ pub(super) struct StoredTreeReader {
     last_source: Option<MemberId>,
     /// The manifest hash of the version of the tree that is being read; empty until it is known.
     /// Chunks of another version are ignored.
-    tree_hash: Bytes,
+    manifest_hash: Bytes,
 }
 
 impl StoredTreeReader {
     pub(super) fn new(api: &Api, request: ReadOutputRequest) -> StoredTreeReader {
-        StoredTreeReader { api: api.clone(), request, last_source: None, tree_hash: Bytes::new() }
+        StoredTreeReader {
+            api: api.clone(),
+            request,
+            last_source: None,
+            manifest_hash: Bytes::new(),
+        }
     }
 
     /// The chunk at `offset`. Its data is empty if no coordinator has it.
     pub(super) async fn read_chunk(&mut self, offset: u64) -> ReadOutputResponse {
         let request = ReadOutputRequest { offset, ..self.request.clone() };
-        let expected_hash = self.tree_hash.clone();
+        let expected_hash = self.manifest_hash.clone();
         let is_usable = |response: &ReadOutputResponse| {
             let is_same_version = expected_hash.is_empty()
                 || response.manifest_hash.is_empty()
@@ -395,7 +400,7 @@ impl StoredTreeReader {
         while let Some((id, response)) = responses.next().await {
             if is_usable(&response) {
                 self.last_source = Some(id);
-                self.tree_hash = response.manifest_hash.clone();
+                self.manifest_hash = response.manifest_hash.clone();
                 return response;
             }
         }
@@ -422,7 +427,7 @@ impl StoredTreeReader {
         // Any tree may be an evacuated copy, whose file list has the highest size limit.
         let Range { start, end } =
             manifest_byte_range(&first_chunk, EVACUATED_LIST_BYTES_MAX).ok()??;
-        if let Some(list) = self.api.output_copies.file_list_cache.get(&self.tree_hash) {
+        if let Some(list) = self.api.output_copies.file_list_cache.get(&self.manifest_hash) {
             return Some(list);
         }
         let bytes = if end <= first_chunk.len() {
@@ -534,7 +539,7 @@ pub(super) async fn next_data(
 ) -> Result<Option<Bytes>, Refusal> {
     match next_message(messages).await? {
         Some(Payload::Data(data)) => Ok(Some(data)),
-        Some(Payload::Head(_)) => Err(Refusal::invalid("head", "must be sent only once")),
+        Some(Payload::Header(_)) => Err(Refusal::invalid("head", "must be sent only once")),
         None => Ok(None),
     }
 }

@@ -95,7 +95,7 @@ impl Api {
             ..Default::default()
         };
         if !request.subject.is_empty() || !request.issuer.is_empty() {
-            let sso_subject = issuer_and_subject(&state, &request)?;
+            let sso_subject = requested_sso_subject(&state, &request)?;
             let link = PortalCommand::LinkSubject(id, sso_subject.clone(), role_source);
             self.write_as_user(caller, &request.request_id, Command::Portal(link)).await?;
             return Ok(v1::LinkSsoResponse { sso_subject, ..response });
@@ -140,7 +140,7 @@ fn role_source_from_proto(sso: v1::Sso) -> Option<RoleSource> {
 }
 
 /// The SSO subject of the account that a request names, in the form in which the portal sends it.
-fn issuer_and_subject(state: &State, request: &v1::LinkSsoRequest) -> Result<String, Refusal> {
+fn requested_sso_subject(state: &State, request: &v1::LinkSsoRequest) -> Result<String, Refusal> {
     let subject = request.subject.trim();
     if subject.is_empty() || subject.contains(char::is_control) {
         let problem = format!("{:?} is not valid; give the account's `sub` claim", request.subject);

@@ -32,7 +32,7 @@ pub(super) fn sample_trials(
                 let resample_count = 0;
                 sample_parameters(search, &[], task, resample_count)
             }
-            Method::Tpe => suggest_by_tpe(search, &ranking, task),
+            Method::Tpe => sample_by_tpe(search, &ranking, task),
         };
         // Rank the new trial last until it has a result, which steers concurrent trials away from
         // its values.
@@ -56,7 +56,7 @@ fn grid_point(search: &Search, mut task: TaskIndex) -> Vec<Box<str>> {
 }
 
 /// Samples by TPE, and resamples at random while the values repeat an earlier trial.
-fn suggest_by_tpe(search: &Search, ranking: &[Trial], task: TaskIndex) -> Vec<Box<str>> {
+fn sample_by_tpe(search: &Search, ranking: &[Trial], task: TaskIndex) -> Vec<Box<str>> {
     let is_evaluated = |trial: &&Trial| {
         trial.last_observation.is_some()
             && (trial.status != TrialStatus::Active || trial.rungs_passed > 0)

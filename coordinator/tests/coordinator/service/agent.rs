@@ -22,7 +22,7 @@ use yard_proto::internal::agent_message::Payload as ToCoordinator;
 use yard_proto::internal::agent_service_client::AgentServiceClient;
 use yard_proto::internal::coordinator_message::Payload as ToAgent;
 use yard_proto::internal::renew_response::Answer;
-use yard_proto::internal::{self, AgentMessage, AssignmentDetail, CoordinatorMessage};
+use yard_proto::internal::{self, AgentMessage, AssignmentDetailsMessage, CoordinatorMessage};
 use yard_runtime::identity::{Identity, KeyWithCsr, Token};
 
 const GIB: u64 = 1 << 30;
@@ -275,7 +275,9 @@ impl ControlStream {
 
     /// Waits for the next non-empty desired set. Returns it with the details (launch spec, job name
     /// and owner) of the assignments that are new on this stream.
-    pub(crate) async fn wait_for_assignments(&mut self) -> (DesiredSet, Vec<AssignmentDetail>) {
+    pub(crate) async fn wait_for_assignments(
+        &mut self,
+    ) -> (DesiredSet, Vec<AssignmentDetailsMessage>) {
         loop {
             match self.receive().await {
                 Some(ToAgent::Desired(message)) => {

@@ -442,7 +442,7 @@ async fn log_replicas_are_accepted_only_for_the_nodes_own_ranks() {
             replica_chunk(job_id, 1, "one\n"),
             replica_chunk(job_id + 1, 0, "nobody's\n"),
         ];
-        let request = internal::CopyLogsRequest { copies: chunks };
+        let request = internal::CopyLogsRequest { chunks };
         let response = agent.client(&cluster).copy_logs(request).await.unwrap();
         refused_indexes.push(response.into_inner().refused);
     }
@@ -451,7 +451,7 @@ async fn log_replicas_are_accepted_only_for_the_nodes_own_ranks() {
     assert_eq!(refused_indexes, [[0, 2], [1, 2]]);
     let too_many_chunks =
         vec![replica_chunk(job_id, 0, ""); yard_common::limits::LOG_REPLICA_CHUNKS_MAX + 1];
-    let request = internal::CopyLogsRequest { copies: too_many_chunks };
+    let request = internal::CopyLogsRequest { chunks: too_many_chunks };
     let status = first_agent.client(&cluster).copy_logs(request).await.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument, "{status}");
     cluster.stop().await;

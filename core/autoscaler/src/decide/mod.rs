@@ -59,7 +59,7 @@ pub fn decide(state: &State, now_ms: u64) -> Decisions {
             pool,
             machines: &machines,
             min_machines: if is_over_budget { 0 } else { pool.settings.machines_min },
-            is_over_budget,
+            is_pool_budget_exhausted: is_over_budget,
             incomplete_gangs: BTreeSet::new(),
             demand: &demand,
             file_servers: &file_servers,
@@ -131,7 +131,7 @@ struct PoolRound<'a> {
     /// The pool's minimum, or 0 while its budget is exhausted.
     min_machines: u32,
     /// Whether the pool's own budget is exhausted.
-    is_over_budget: bool,
+    is_pool_budget_exhausted: bool,
     /// The jobs whose gangs wait for the replacement of a failed machine, while their other
     /// machines are healthy.
     incomplete_gangs: BTreeSet<JobId>,
@@ -154,7 +154,7 @@ struct PoolRound<'a> {
 impl<'a> PoolRound<'a> {
     /// Schedules another round at `at_ms`, unless that time has passed or an earlier round is
     /// scheduled.
-    fn schedule_wakeup(&mut self, at_ms: u64) {
+    fn schedule_round(&mut self, at_ms: u64) {
         if at_ms > self.now_ms && !mutant!("deadline_not_awaited") {
             let earliest_at_ms = self.decisions.wake_at_ms.get_or_insert(at_ms);
             *earliest_at_ms = at_ms.min(*earliest_at_ms);
@@ -163,7 +163,7 @@ impl<'a> PoolRound<'a> {
 
     /// Whether `at_ms` has been reached. If not, another round is scheduled for that time.
     fn is_due_or_schedule_round(&mut self, at_ms: u64) -> bool {
-        self.schedule_wakeup(at_ms);
+        self.schedule_round(at_ms);
         at_ms <= self.now_ms
     }
 
@@ -172,7 +172,7 @@ impl<'a> PoolRound<'a> {
     ///
     /// Time without a provider does not count: a VM is then neither created nor rebooted, and a
     /// reclaim cannot be detected.
-    fn has_timed_out_else_wake(&mut self, since_ms: u64, timeout_ms: u64) -> bool {
+    fn has_timed_out_or_schedule_round(&mut self, since_ms: u64, timeout_ms: u64) -> bool {
         let Some(connected_since_ms) = self.provider_connected_since_ms else { return false };
         self.is_due_or_schedule_round(since_ms.max(connected_since_ms).saturating_add(timeout_ms))
     }

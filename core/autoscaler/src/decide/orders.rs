@@ -16,7 +16,7 @@ impl PoolRound<'_> {
         let needs_breaker_reset = pool.is_paused_until_reset();
         let is_ordering_blocked = self.provider_connected_since_ms.is_none()
             || needs_breaker_reset
-            || self.is_over_budget;
+            || self.is_pool_budget_exhausted;
         if is_ordering_blocked || !self.is_due_or_schedule_round(breaker_open_until_ms) {
             return requests.retain(|request| request.pool != pool_id);
         }

@@ -101,7 +101,8 @@ impl PoolRound<'_> {
             .reboot_requested_at_ms
             .filter(|_| !is_gang_waiting)
             .unwrap_or(machine.ordered_at_ms);
-        let has_boot_timed_out = self.has_timed_out_else_wake(boot_started_at_ms, boot_timeout_ms)
+        let has_boot_timed_out = self
+            .has_timed_out_or_schedule_round(boot_started_at_ms, boot_timeout_ms)
             && !mutant!("boot_timeout_ignored");
         let may_reboot = machine.reboots_requested == 0 && machine.phase != MachinePhase::Requested;
         if has_boot_timed_out && (is_gang_waiting || !may_reboot) {
@@ -111,7 +112,7 @@ impl PoolRound<'_> {
             return self.propose_deletion(pool_machine, reason, force);
         }
         let has_setup_timed_out = pool_machine.node.is_some_and(has_failed_setup)
-            && self.has_timed_out_else_wake(
+            && self.has_timed_out_or_schedule_round(
                 machine.phase_since_ms,
                 SETUP_RETRY_TIMEOUT_MS.min(boot_timeout_ms),
             );
@@ -149,15 +150,16 @@ impl PoolRound<'_> {
             .reboot_requested_at_ms
             .filter(|at_ms| at_ms + relapse_window_ms >= unhealthy_since_ms);
         let breaker_open_until_ms = self.pool.paused_until_ms;
-        let is_repair_due = self.has_timed_out_else_wake(unhealthy_since_ms, fault_timeout_ms)
+        let is_repair_due = self
+            .has_timed_out_or_schedule_round(unhealthy_since_ms, fault_timeout_ms)
             && recent_reboot_at_ms
-                .is_none_or(|at_ms| self.has_timed_out_else_wake(at_ms, reboot_timeout_ms))
+                .is_none_or(|at_ms| self.has_timed_out_or_schedule_round(at_ms, reboot_timeout_ms))
             && self.is_due_or_schedule_round(breaker_open_until_ms);
         if !is_repair_due {
             return;
         }
         if allowance.remaining_repairs == 0 {
-            return self.schedule_wakeup(allowance.refill_at_ms);
+            return self.schedule_round(allowance.refill_at_ms);
         }
         let has_no_allocations = pool_machine.node.is_none_or(|node| node.allocations.is_empty());
         if has_no_allocations

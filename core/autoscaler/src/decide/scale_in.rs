@@ -170,7 +170,7 @@ impl PoolRound<'_> {
         let is_exhausted = |payer: &Payer| {
             self.state.exhausted_budget(self.pool_id, Some(payer.workspace)).is_some()
         };
-        self.is_over_budget || (!payers.is_empty() && payers.iter().all(is_exhausted))
+        self.is_pool_budget_exhausted || (!payers.is_empty() && payers.iter().all(is_exhausted))
     }
 
     /// Whether a machine could not save its results, and it is too early to try again. If so,
@@ -203,7 +203,7 @@ impl PoolRound<'_> {
     ) -> bool {
         let settings = &self.pool.settings;
         let is_needed = self.active_machine_count < self.min_machines
-            || self.demand.drains_to_cancel.contains(&pool_machine.id);
+            || self.demand.machines_to_undrain.contains(&pool_machine.id);
         let has_reclaim_notice = pool_machine.node.and_then(reclaim_drain_at_ms).is_some();
         let may_stay = self.active_machine_count < settings.machines_max && !has_reclaim_notice;
         match reason {

@@ -356,7 +356,7 @@ fn early_reclaims_try_every_spot_offering_and_then_the_fallback() {
 }
 
 #[test]
-fn a_pool_that_loses_every_vm_raises_its_alarm_and_stops_ordering_until_reset() {
+fn a_pool_that_loses_every_vm_opens_its_circuit_breaker_until_reset() {
     for (mut simulation, is_reclaimed) in [
         (Simulation::with_spot_offerings_and_fallback(), true),
         (Simulation::new(|settings| settings.machines_min = 1), false),
@@ -464,7 +464,7 @@ fn a_node_at_risk_of_reclaim_runs_jobs_only_if_no_other_has_capacity() {
 }
 
 #[test]
-fn a_pool_whose_machines_never_get_a_job_raises_its_alarm() {
+fn a_pool_whose_machines_never_get_a_job_opens_its_circuit_breaker() {
     let mut simulation = Simulation::new(|_| ());
     for _ in 0..3 {
         assert!(!simulation.managed_pool().is_breaker_tripped());

@@ -421,7 +421,7 @@ fn a_drain_is_cancelled_instead_of_ordering_a_machine() {
     }
     fixture.cluster.submit(single_task_job());
     assert_eq!(
-        (fixture.requested_machine_count(), fixture.demand().drains_to_cancel),
+        (fixture.requested_machine_count(), fixture.demand().machines_to_undrain),
         (0, vec![machines[0]])
     );
 }

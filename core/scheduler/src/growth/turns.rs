@@ -17,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use yard_common::Amounts;
 use yard_common::gpu::GpuQuantity;
 use yard_common::id::{AllocationId, JobId, MachineId, NodeId, PoolId, TaskId};
-use yard_common::limits::RETRY_CLAIM_LEAD_TIME_MS;
+use yard_common::limits::RETRY_HOLD_LEAD_TIME_MS;
 use yard_core::fit::Demand;
 use yard_core::job::TaskShape;
 use yard_core::provision::{MachinePhase, Offering};
@@ -266,7 +266,7 @@ impl<'a> Forecaster<'a> {
         let now_ms = self.round.now_ms;
         let job = &view.jobs[task.job];
         // A task in backoff needs machines only if its retry is due soon.
-        let horizon_at_ms = now_ms + RETRY_CLAIM_LEAD_TIME_MS;
+        let horizon_at_ms = now_ms + RETRY_HOLD_LEAD_TIME_MS;
         let is_due_soon = job.tasks.get(task.index).is_some_and(|status| {
 !matches!(status.phase, TaskPhase::Backoff(retry_at_ms) if retry_at_ms > horizon_at_ms)
 });

@@ -9,7 +9,7 @@
 
 use super::{JobWithHold, Linter, ViolationKind};
 use crate::HoldKind;
-use crate::node_index::is_schedulable_soon;
+use crate::node_index::is_schedulable;
 use crate::placement_request::FIRST_GROUP;
 use crate::zones::{Zone, needs_one_zone, zone_of};
 use std::collections::BTreeSet;
@@ -276,7 +276,7 @@ impl<'a> Linter<'a> {
             && is_in_topology_domain
             && has_model
             && ends_before_drain
-            && is_schedulable_soon(node, self.now_ms)
+            && is_schedulable(node, self.now_ms)
             && self.view.check_node_allowed(shape, pools, node).is_ok()
             && fit::check_fits_when_empty(demand, domain.gpu_model, node).is_ok()
     }

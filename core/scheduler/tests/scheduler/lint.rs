@@ -202,7 +202,7 @@ fn chain_of_long_tasks_is_detected() {
 }
 
 #[test]
-fn avoidable_copy_is_detected() {
+fn avoidable_copy_of_a_cached_input_is_detected() {
     let mut cluster = TestCluster::new();
     for name in ["a", "b"] {
         let node = cluster.join_node(name, 8, &[]);

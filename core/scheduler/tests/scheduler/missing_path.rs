@@ -196,7 +196,7 @@ fn fail_with_missing_directory(cluster: &mut TestCluster, node: NodeId, path: &s
 }
 
 #[test]
-fn a_missing_path_record_expires_after_a_day() {
+fn record_of_a_path_that_only_some_nodes_lack_expires_after_a_day() {
     let mut cluster = TestCluster::new();
     let [node_a, node_b] = ["a", "b"].map(|name| cluster.join_node(name, NODE_CPU_COUNT, NO_GPUS));
     for path in ["/tmp/run1", "/tmp/run2"] {

@@ -17,7 +17,7 @@ pub(super) struct FakeShim {
     pub(super) has_received_start: bool,
     /// The number of tasks that the chain may run: its length at the start, or less after it was
     /// truncated.
-    pub(super) effective_len: u32,
+    pub(super) startable_count: u32,
     /// The number of tasks of the chain that have started.
     pub(super) started_count: u32,
     pub(super) exits: Vec<ObservedExit>,
@@ -68,7 +68,7 @@ impl FakeShim {
             && self.has_received_start
             && !self.has_received_stop
             && !self.has_running_ranks
-            && self.started_count < self.effective_len
+            && self.started_count < self.startable_count
     }
 }
 
@@ -83,7 +83,7 @@ impl FakeNode {
                 let Some(shim) = self.shims.get_mut(&id) else { return };
                 if !shim.has_received_start {
                     shim.has_received_start = true;
-                    shim.effective_len = len;
+                    shim.startable_count = len;
                 }
             }
             Action::Truncate { id, len } => self.truncate_chain(id, len),
@@ -119,8 +119,8 @@ impl FakeNode {
     /// Shortens a chain to `len` tasks, but never drops a task that has started.
     fn truncate_chain(&mut self, id: AssignmentId, len: u32) {
         let Some(shim) = self.shims.get_mut(&id).filter(|shim| !shim.is_dead) else { return };
-        shim.effective_len = shim.effective_len.min(len.max(shim.started_count));
-        let len = shim.effective_len;
+        shim.startable_count = shim.startable_count.min(len.max(shim.started_count));
+        let len = shim.startable_count;
         self.events.push_back((id, ShimEvent::Truncated(len)));
     }
 
@@ -242,7 +242,7 @@ impl FakeNode {
             is_prepared: shim.is_prepared,
             has_received_start: shim.has_received_start,
             started_count: shim.started_count,
-            startable_count: shim.effective_len,
+            startable_count: shim.startable_count,
             exits: shim.exits.clone(),
             failure: shim.failure,
             checkpoint: None,

@@ -15,7 +15,7 @@ pub(super) const PREEMPTION_STOP: DesiredPhase =
 pub(super) const FIRST_ASSIGNMENT: AssignmentId =
     AssignmentId { allocation: AllocationId(0), group_index: 0 };
 /// The second assignment that a test adds: another node group (job role) of the same allocation.
-pub(super) const SECOND_ID: AssignmentId =
+pub(super) const SECOND_ASSIGNMENT: AssignmentId =
     AssignmentId { allocation: AllocationId(0), group_index: 1 };
 
 /// A world in which the agent is connected, holds its lease, and has received one assignment.

@@ -254,9 +254,9 @@ fn no_task_starts_without_the_lease_of_its_desired_set() {
     world.add_assignment(DesiredPhase::Run, Isolation::Fenced, 1);
     world.advance_time(LEASE_MS);
     world.deliver_latest_set();
-    assert!(!world.node.shims[&SECOND_ID].has_received_start, "the lease has expired");
+    assert!(!world.node.shims[&SECOND_ASSIGNMENT].has_received_start, "the lease has expired");
     world.renew_lease();
-    assert!(world.node.shims[&SECOND_ID].has_received_start);
+    assert!(world.node.shims[&SECOND_ASSIGNMENT].has_received_start);
 }
 
 #[test]

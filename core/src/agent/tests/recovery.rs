@@ -224,10 +224,10 @@ fn the_lower_of_two_attempts_of_a_task_is_killed() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
     world.add_assignment(DesiredPhase::Run, Isolation::Fenced, 1);
     let chain = Chain::of_one_task(0, AttemptNumber(2));
-    world.created_assignments.get_mut(&SECOND_ID).unwrap().chain = chain.clone();
-    update_desired(&mut world, SECOND_ID, |assignment| assignment.chain = chain);
+    world.created_assignments.get_mut(&SECOND_ASSIGNMENT).unwrap().chain = chain.clone();
+    update_desired(&mut world, SECOND_ASSIGNMENT, |assignment| assignment.chain = chain);
     assert!(world.node.shims[&FIRST_ASSIGNMENT].has_received_kill);
-    assert!(!world.node.shims[&SECOND_ID].has_received_kill);
+    assert!(!world.node.shims[&SECOND_ASSIGNMENT].has_received_kill);
 }
 
 #[test]
@@ -274,10 +274,13 @@ fn reports_in_flight_and_the_outbox_are_limited() {
     assert_eq!(world.reports_in_flight.len() as u64, UNACKNOWLEDGED_REPORTS_MAX);
     world.add_assignment(DesiredPhase::Run, Isolation::Fenced, 1);
     world.deliver_latest_set();
-    assert!(!world.node.shims.contains_key(&SECOND_ID), "nothing new while the outbox is full");
+    assert!(
+        !world.node.shims.contains_key(&SECOND_ASSIGNMENT),
+        "nothing new while the outbox is full"
+    );
     world.step(Input::Acknowledged(Sequence(UNACKNOWLEDGED_REPORTS_MAX)));
     assert_eq!(world.reports_in_flight.len() as u64, 2 * UNACKNOWLEDGED_REPORTS_MAX);
-    assert!(world.node.shims.contains_key(&SECOND_ID));
+    assert!(world.node.shims.contains_key(&SECOND_ASSIGNMENT));
 }
 
 #[test]

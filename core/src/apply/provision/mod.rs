@@ -44,7 +44,7 @@ impl State {
             }
             ProvisionCommand::ConfigurePool {
                 pool,
-                new_pool_settings,
+                new_pool_config: new_pool_settings,
                 settings,
                 initial_count,
                 should_remeasure,

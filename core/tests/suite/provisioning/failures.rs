@@ -121,14 +121,11 @@ fn a_reboot_is_requested_once_and_dropped_if_the_machine_recovers() {
     cloud.cluster.apply_provision_command(reboot.clone());
     cloud.cluster.apply_refused(Actor::Leader, Command::Provision(reboot.clone()));
     // The number in `Reboot` and `Rebooted` counts the machine's reboots.
-    assert_eq!(cloud.provider_work().intents[0].action, DesiredAction::Reboot(1));
+    assert_eq!(cloud.intent_list().intents[0].action, DesiredAction::Reboot(1));
     cloud.cluster.report_observation(id, |name| Observation::Rebooted(name, 1));
     cloud.cluster.apply_provision_command(reboot);
     cloud.cluster.update_inventory(node, |inventory| inventory.devices[0].healthy = true);
-    assert_eq!(
-        cloud.provider_work().intents[0].action,
-        DesiredAction::Watch { is_reachable: true }
-    );
+    assert_eq!(cloud.intent_list().intents[0].action, DesiredAction::Watch { is_reachable: true });
     // Each of the two reboots counts as a repair of a machine.
     assert_eq!(
         (cloud.machine(id).unhealthy_since_ms, cloud.managed_pool().repair_times_ms.len()),

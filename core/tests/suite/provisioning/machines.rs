@@ -6,7 +6,7 @@ use yard_core::limits::*;
 
 /// The `Debug` form of the action that the provider must take for the first machine.
 fn desired_action_text(cloud: &CloudFixture) -> String {
-    format!("{:?}", cloud.provider_work().intents[0].action)
+    format!("{:?}", cloud.intent_list().intents[0].action)
 }
 
 fn delete_idle_command(machine: MachineId) -> ProvisionCommand {
@@ -45,9 +45,9 @@ fn a_machine_boots_works_drains_and_is_deleted_with_its_node() {
     assert_eq!(desired_action_text(&cloud), "Delete(boot_log: false)");
     cloud.cluster.advance_time(8_000);
     cloud.cluster.report_observation(id, Observation::Deleted);
-    assert!(cloud.cluster.state.nodes.is_empty() && cloud.provider_work().intents.is_empty());
+    assert!(cloud.cluster.state.nodes.is_empty() && cloud.intent_list().intents.is_empty());
     cloud.cluster.advance_time(DELETED_MACHINE_RETENTION_MS - 1);
-    assert_eq!(cloud.provider_work().deleted_machines.len(), 1);
+    assert_eq!(cloud.intent_list().deleted_machines.len(), 1);
     cloud.cluster.advance_time(1);
     assert!(cloud.cluster.state.machines.is_empty());
     let machine_time = cloud.cluster.state.machine_time(cloud.pool, cloud.cluster.now_ms);
@@ -228,7 +228,7 @@ fn node_commands_cannot_leave_a_vm_without_its_machine_record() {
     cloud.cluster.mark_lost(node);
     cloud.cluster.apply_ok(admin, confirm_deleted_command);
     assert!(
-        cloud.cluster.state.nodes.is_empty() && cloud.provider_work().deleted_machines.len() == 1
+        cloud.cluster.state.nodes.is_empty() && cloud.intent_list().deleted_machines.len() == 1
     );
 }
 

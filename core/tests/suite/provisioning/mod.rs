@@ -101,7 +101,7 @@ impl CloudFixture {
 
     /// The message that the provider would receive now. It lists the desired state (the *intent*)
     /// of each machine, and the requests that the provider must answer.
-    fn provider_work(&self) -> IntentList {
+    fn intent_list(&self) -> IntentList {
         let fake_join_token = |machine: &Machine| machine.token_id.to_string().into();
         build_intent_list(&self.cluster.state, self.provider, fake_join_token)
     }

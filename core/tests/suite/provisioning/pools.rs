@@ -106,7 +106,7 @@ fn pools_and_services_are_removed_only_when_they_have_no_machines() {
     );
     cloud.force_delete(id, RebootOrRemovalReason::Operator);
     cloud.cluster.apply_ok(cloud.cluster.admin_actor(), remove_pool);
-    assert_eq!(cloud.provider_work().deleted_machines, [cloud.machine(id).name.clone()]);
+    assert_eq!(cloud.intent_list().deleted_machines, [cloud.machine(id).name.clone()]);
     cloud.cluster.apply_ok(cloud.cluster.admin_actor(), remove_service);
     assert_ne!(
         cloud.cluster.add_provider("cloud"),
@@ -266,7 +266,7 @@ fn the_provider_supplies_shape_resources_that_the_settings_omit() {
         )]);
         cloud.cluster.apply_ok(Actor::User(cloud.provider), Command::Provision(observe));
         assert_eq!(cloud.managed_pool().resources("small").is_some(), is_known);
-        assert_eq!(cloud.provider_work().shapes_to_describe.is_empty(), is_known);
+        assert_eq!(cloud.intent_list().shapes_to_describe.is_empty(), is_known);
     }
 }
 
@@ -362,7 +362,7 @@ fn only_vms_without_a_machine_record_are_listed_as_unknown() {
     cloud
         .cluster
         .report_observation(id, |name| Observation::UnknownVms(vec!["z".into(), name, "a".into()]));
-    assert_eq!(cloud.provider_work().unknown_vms, ["a", "z"].map(Box::from));
+    assert_eq!(cloud.intent_list().unknown_vms, ["a", "z"].map(Box::from));
 }
 
 #[test]
@@ -378,7 +378,7 @@ fn after_a_measurement_reset_only_new_machines_measure_the_shape() {
     );
     let reset_measurements = ProvisionCommand::ConfigurePool {
         pool: "gpu".into(),
-        new_pool_settings: None,
+        new_pool_config: None,
         settings: Box::new(cloud.managed_pool().settings.clone()),
         initial_count: 0,
         should_remeasure: Some(true),

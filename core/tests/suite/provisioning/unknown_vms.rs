@@ -28,16 +28,16 @@ fn an_unknown_vm_is_deleted_only_if_it_was_reported_and_has_a_generated_name() {
     assert!(
         cloud.apply_refused_with_message(delete_command("database")).contains("did not create it")
     );
-    assert_eq!(cloud.provider_work().unknown_vms_to_delete, None);
+    assert_eq!(cloud.intent_list().unknown_vms_to_delete, None);
     // Repeating the request is accepted.
     for _ in 0..2 {
         cloud.cluster.apply_ok(cloud.cluster.admin_actor(), delete_command(&name));
     }
     report_unknown_vms(&mut cloud, &[&name]);
-    assert_eq!(cloud.provider_work().unknown_vms_to_delete, Some(vec![name.clone()]));
+    assert_eq!(cloud.intent_list().unknown_vms_to_delete, Some(vec![name.clone()]));
 
     // The deletion request does not apply to a later VM with the same name.
     report_unknown_vms(&mut cloud, &[]);
     report_unknown_vms(&mut cloud, &[&name]);
-    assert_eq!(cloud.provider_work().unknown_vms_to_delete, None);
+    assert_eq!(cloud.intent_list().unknown_vms_to_delete, None);
 }

@@ -187,7 +187,7 @@ fn evacuation_restarts_after_the_agent_is_killed() {
     drop(restarted_agent);
     provider.thaw();
     await_empty_pool(&cluster);
-    assert_download_has_printed_checksum(&cluster, &job);
+    assert_output_matches_logged_checksum(&cluster, &job);
 }
 
 #[test]
@@ -200,7 +200,7 @@ fn a_spot_machine_copies_a_large_output_right_after_the_job() {
     await_output_and_log_copies(&cluster);
     local_agent(&cluster, &await_machines(&cluster, "p", 1, "Idle")[0]).kill();
     await_empty_pool(&cluster);
-    assert_download_has_printed_checksum(&cluster, &job);
+    assert_output_matches_logged_checksum(&cluster, &job);
 }
 
 #[test]
@@ -219,12 +219,12 @@ fn evacuated_copies_outlive_the_coordinator_that_received_them() {
         copy_counts.contains(&2)
     });
     cluster.kill(COORDINATOR);
-    assert_download_has_printed_checksum(&cluster, &job);
+    assert_output_matches_logged_checksum(&cluster, &job);
     assert_prints(&cluster.yard(&["show", &job]).run_ok(), &["moved from p-"]);
 }
 
 /// Downloads a job's output, and compares its checksum with the one in the job's log.
-fn assert_download_has_printed_checksum(cluster: &Cluster, job: &str) {
+fn assert_output_matches_logged_checksum(cluster: &Cluster, job: &str) {
     let download = cluster.yard(&["files", "get", &format!("{job}:model")]);
     download.timeout(Duration::from_secs(600)).run_ok();
     let file = cluster.home.work_dir().join("model/weights");

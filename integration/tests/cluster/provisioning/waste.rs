@@ -20,19 +20,19 @@ const VMS_MAX: usize = 10;
 
 /// A cluster with a provider and one managed pool. The pool's name selects the failure that
 /// `troubled_cloud.py` simulates.
-struct TestCluster {
+struct Fixture {
     _provider: RunningCommand,
     cluster: Cluster,
 }
 
-impl TestCluster {
-    fn start(pool: &str, flags: &str) -> TestCluster {
+impl Fixture {
+    fn start(pool: &str, flags: &str) -> Fixture {
         let cluster = Cluster::start(1);
         create_private_dir(&cluster.home.path("vms"));
         let script =
             repository_root().join("integration/tests/cluster/provisioning/troubled_cloud.py");
         add_script_provider(&cluster, &script);
-        let fixture = TestCluster { _provider: start_script_provider(&cluster), cluster };
+        let fixture = Fixture { _provider: start_script_provider(&cluster), cluster };
         fixture.run_yard(&format!("pool create {pool} --provider cloud --price 3600 {flags}"), 0);
         fixture
     }
@@ -62,7 +62,7 @@ impl TestCluster {
     }
 }
 
-impl Drop for TestCluster {
+impl Drop for Fixture {
     fn drop(&mut self) {
         // VMs outlive their provider, and shims outlive an agent that the cloud has killed.
         let vms_directory = self.cluster.home.path("vms");
@@ -85,10 +85,8 @@ fn processes_working_in(directory: &Path) -> Vec<Process> {
 #[test]
 #[ignore = "slow: needs a boot timeout"]
 fn a_gang_with_one_bad_vm_runs_on_its_healthy_vms_and_one_replacement() {
-    let fixture = TestCluster::start(
-        "hangs",
-        "--shape small --zone a,b --max 8 --boot-timeout 10s --lease 1m",
-    );
+    let fixture =
+        Fixture::start("hangs", "--shape small --zone a,b --max 8 --boot-timeout 10s --lease 1m");
     let job = fixture.cluster.submit(&["--pool", "hangs", "--nodes", "4", "--", "true"]);
     fixture.await_within_vm_limit("the gang has run", || {
         fixture.cluster.job(job)["state"] == "Succeeded"
@@ -99,8 +97,7 @@ fn a_gang_with_one_bad_vm_runs_on_its_healthy_vms_and_one_replacement() {
 #[test]
 #[ignore = "slow: loses four VMs, one after the other"]
 fn pool_tries_other_offerings_and_then_on_demand_after_early_spot_reclaims() {
-    let fixture =
-        TestCluster::start("reclaims", "--spot --shape A,B --zone a,b --on-demand-fallback");
+    let fixture = Fixture::start("reclaims", "--spot --shape A,B --zone a,b --on-demand-fallback");
     // The job keeps running, because it waits at a gate that is never opened.
     Gate::new(&fixture.cluster, "job").submit(&fixture.cluster, &["--pool", "reclaims"]);
     let has_fallback = || fixture.created_vms().last().is_some_and(|vm| vm.ends_with("dedicated"));
@@ -117,7 +114,7 @@ fn pool_tries_other_offerings_and_then_on_demand_after_early_spot_reclaims() {
 #[test]
 #[ignore = "slow: loses three VMs, one after the other"]
 fn a_pool_whose_vms_are_stopped_early_raises_an_alarm_with_the_cause_and_the_cost() {
-    let fixture = TestCluster::start("stops", "--shape small --min 1");
+    let fixture = Fixture::start("stops", "--shape small --min 1");
     fixture.await_within_vm_limit("the alarm is raised", || {
         fixture.doctor_report().contains("circuit breaker is open")
     });
@@ -135,7 +132,7 @@ fn a_pool_whose_vms_are_stopped_early_raises_an_alarm_with_the_cause_and_the_cos
 
 #[test]
 fn vm_with_an_at_risk_notice_still_runs_the_job() {
-    let fixture = TestCluster::start("risky", "--shape small --spot --min 1 --lease 1m");
+    let fixture = Fixture::start("risky", "--shape small --spot --min 1 --lease 1m");
     let node = await_machines(&fixture.cluster, "risky", 1, "Idle").remove(0);
     let identity = Identity::load(&fixture.cluster.home.path("config/yard/contexts/dev")).unwrap();
     let options = Options::new(vec![fixture.cluster.port.address()], identity);
@@ -152,7 +149,7 @@ fn vm_with_an_at_risk_notice_still_runs_the_job() {
 
 #[test]
 fn vm_image_without_gpus_is_reported_until_the_backoff_is_reset() {
-    let fixture = TestCluster::start("gpus", "--shape gpu --idle 1h --max 2 --lease 1m");
+    let fixture = Fixture::start("gpus", "--shape gpu --idle 1h --max 2 --lease 1m");
     let job = fixture.cluster.submit(&["--pool", "gpus", "--gpus", "2", "--", "true"]);
     let machine = await_machines(&fixture.cluster, "gpus", 1, "Idle").remove(0);
     let expected_problem =

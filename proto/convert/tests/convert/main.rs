@@ -2,7 +2,7 @@
 
 #![allow(missing_docs, clippy::unwrap_used)]
 
+mod error_statuses;
 mod payloads;
-mod refusals;
 mod round_trips;
 mod views;

@@ -55,7 +55,7 @@ impl TestCluster {
         &self,
         node: NodeId,
         id: AssignmentId,
-    ) -> Option<internal::AssignmentDetail> {
+    ) -> Option<internal::AssignmentDetailsMessage> {
         let job = self.state.allocations[id.allocation].job;
         let parsed_spec = ParsedSpec::parse(&self.state.jobs[job]);
         let layout =
@@ -312,9 +312,9 @@ fn details_that_do_not_fit_with_the_desired_set_are_sent_first() {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("n1", 0);
     let desired_set = cluster.state.desired_set(node).unwrap();
-    let detail = internal::AssignmentDetail {
+    let detail = internal::AssignmentDetailsMessage {
         spec: "x".repeat(3 << 20),
-        ..internal::AssignmentDetail::default()
+        ..internal::AssignmentDetailsMessage::default()
     };
     let messages =
         yard_convert::detail::desired_set_messages(&desired_set, vec![detail; 5]).unwrap();

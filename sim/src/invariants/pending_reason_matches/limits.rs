@@ -78,7 +78,7 @@ impl Oracle<'_> {
     /// The resources that the explained task needs at its minimum size in a pool. An exclusive job
     /// may take more.
     fn minimum_task_usage(&self, pool: PoolId) -> QuotaUsage {
-        let shape = &self.shape;
+        let shape = &self.required_shape;
         let mut usage = QuotaUsage { task_count: 1, ..QuotaUsage::default() };
         for (group_index, group) in shape.groups.iter().enumerate() {
             for _ in 0..group.nodes_min {

@@ -227,7 +227,7 @@ impl<'a> Oracle<'a> {
     /// Whether one more task certainly fits on the nodes and within the limits. Always `false` for
     /// a job with several groups.
     pub(super) fn certainly_fits(&self, job: &Job, assumption: Assumption) -> bool {
-        let required_shape = &self.shape;
+        let required_shape = &self.required_shape;
         let [group] = &required_shape.groups[..] else { return false };
         let avoids_node = job.node_to_avoid(self.now_ms).is_some();
         if avoids_node || required_shape.is_exclusive && !self.has_no_quota(job) {
@@ -243,7 +243,7 @@ impl<'a> Oracle<'a> {
     /// Whether the empty cluster could run the job's gang. `None` if its groups might compete for
     /// the same nodes, since deciding that requires trying many placements.
     pub(super) fn could_ever_fit(&self, job: &Job) -> Option<bool> {
-        let groups = &self.shape.groups;
+        let groups = &self.required_shape.groups;
         let nodes_min = |group: &Group| group.nodes_min as usize;
         let total_node_count = groups.iter().map(nodes_min).sum();
         let mut each_group_fits_alone = false;

@@ -4,7 +4,7 @@
 use super::*;
 use yard_common::state::TaskState;
 use yard_core::agent::{AssignmentId, ChainLink, Exit, ObservedExit, Report, ReportKind};
-use yard_sim::clock::SECOND;
+use yard_sim::clock::US_PER_SECOND;
 use yard_sim::ground_truth::Execution;
 
 planted! {
@@ -12,7 +12,7 @@ planted! {
     "attempt_numbers_increase": detects_repeated_attempt_number,
     "checkpoints_fenced": detects_checkpoint_of_replaced_attempt,
     "exit_status_accurate": detects_success_without_a_real_exit,
-    "stopped_attempt_not_successful": detects_success_of_ranks_that_exited_because_a_peer_was_stopped,
+    "stopped_attempt_not_successful": detects_success_after_a_peer_was_stopped,
     "retries_within_budget": detects_retry_beyond_the_budget,
     "retries_within_budget": detects_final_failure_with_retries_remaining,
     "retries_within_budget": detects_free_retry_after_growth_when_an_old_node_fails_first,
@@ -81,7 +81,7 @@ fn detects_success_without_a_real_exit() -> DetectedViolation {
     Checkers::with_leader().observe_events(events, &State::default())
 }
 
-fn detects_success_of_ranks_that_exited_because_a_peer_was_stopped() -> DetectedViolation {
+fn detects_success_after_a_peer_was_stopped() -> DetectedViolation {
     let mut checkers = Checkers::with_leader();
     checkers.truth.exited_after_peer_stopped.insert(AllocationId(1));
     observe_successful_exit(checkers)
@@ -219,7 +219,7 @@ fn observe_reboots_and_losses(reboot_count: u64, loss_count: u32) -> DetectedVio
     // Record the task's assignment on that machine, as an empty GPU grant.
     checkers.truth.gpu_grants.insert((AllocationId(1), 0, machine_index), Default::default());
     for reboot_index in 0..reboot_count {
-        checkers.truth.now_us += reboot_index * SECOND;
+        checkers.truth.now_us += reboot_index * US_PER_SECOND;
         checkers.truth.record_momentary_fault(
             machine_index,
             yard_sim::machine_faults::MachineFaultKind::Reboot,
@@ -289,10 +289,13 @@ fn accepts_overlapping_attempts_of_a_fenced_job() {
 /// `multi_voter_renewal_at_s`, when a cluster with several voters first renews the lease.
 fn observe_fenced_overlap(overlap_s: u64, multi_voter_renewal_at_s: u64) -> DetectedViolation {
     let mut checkers = Checkers::with_truth(ground_truth_with_job(IsolationClass::Fenced));
-    checkers.truth.first_multi_voter_renewal_at_us.insert(0, multi_voter_renewal_at_s * SECOND);
+    checkers
+        .truth
+        .first_multi_voter_renewal_at_us
+        .insert(0, multi_voter_renewal_at_s * US_PER_SECOND);
     checkers.truth.record_start(new_execution(0, 1, 1));
     checkers.truth.record_start(new_execution(1, 2, 2));
-    checkers.truth.now_us = overlap_s * SECOND;
+    checkers.truth.now_us = overlap_s * US_PER_SECOND;
     let older_index = checkers.truth.record_end(0, new_execution(0, 1, 1).assignment, None);
     let violation = checkers.invariants.observe(
         &Observation::RanksEnded(&checkers.truth.executions[older_index]),

@@ -146,7 +146,7 @@ fn accepts_node_marked_lost_a_full_lease_after_maintenance() {
 }
 
 #[test]
-fn accepts_early_loss_after_a_repeated_maintenance_request() {
+fn accepts_node_marked_lost_within_a_lease_after_a_repeated_request() {
     let is_repeated_request = true;
     assert_eq!(observe_loss_after_maintenance(700, is_repeated_request), None);
 }
@@ -297,9 +297,9 @@ fn detects_wrong_allocation_count() -> DetectedViolation {
     let mut cluster = TestCluster::new();
     let job = cluster.submit(/* node_count */ 1, |_| ());
     let mut checkers = Checkers::with_leader();
-    assert_eq!(checkers.observe_audit(&cluster.state), None);
+    assert_eq!(checkers.observe_periodic_check(&cluster.state), None);
     cluster.state.jobs.get_mut(job).expect("the job was submitted").allocation_count = 1;
     // The checker skips periodic checks that follow each other too closely.
-    checkers.truth.now_us += 60 * yard_sim::clock::SECOND;
-    checkers.observe_audit(&cluster.state)
+    checkers.truth.now_us += 60 * yard_sim::clock::US_PER_SECOND;
+    checkers.observe_periodic_check(&cluster.state)
 }

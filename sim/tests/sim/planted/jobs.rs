@@ -156,13 +156,13 @@ fn accepts_grant_before_a_scheduled_drain() {
 fn detects_pending_reason_that_wrongly_claims_full_nodes() -> DetectedViolation {
     let mut cluster = TestCluster::new();
     cluster.submit(ONE_NODE, |_| ());
-    assert_eq!(Checkers::with_leader().observe_audit(&cluster.state), None);
+    assert_eq!(Checkers::with_leader().observe_periodic_check(&cluster.state), None);
     // The nodes' usage totals claim that they are full, although they have no allocations.
     for id in 0..2 {
         let node = cluster.state.nodes.get_mut(NodeId(id)).expect("the node has joined");
         node.used_amounts = node.inventory.amounts;
     }
-    Checkers::with_leader().observe_audit(&cluster.state)
+    Checkers::with_leader().observe_periodic_check(&cluster.state)
 }
 
 fn detects_pending_reason_that_contradicts_the_plan() -> DetectedViolation {
@@ -199,7 +199,7 @@ fn accepts_correct_pending_reasons() {
     let mut checkers = Checkers::with_leader();
     // The checker examines two tasks at every 40th periodic check, so this covers all of them.
     for _ in 0..800 {
-        assert_eq!(checkers.observe_audit(&cluster.state), None);
+        assert_eq!(checkers.observe_periodic_check(&cluster.state), None);
     }
 }
 

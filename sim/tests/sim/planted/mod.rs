@@ -156,7 +156,7 @@ impl Checkers {
     }
 
     /// Observes one of the simulator's periodic checks of the whole state.
-    fn observe_audit(&mut self, state: &State) -> DetectedViolation {
+    fn observe_periodic_check(&mut self, state: &State) -> DetectedViolation {
         self.observe(&Observation::PeriodicCheck { state, machines: &[] })
     }
 

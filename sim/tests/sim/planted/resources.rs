@@ -141,14 +141,14 @@ fn detects_gang_with_a_missing_assignment() -> DetectedViolation {
     cluster.submit(2, |_| ());
     cluster.commit_plan();
     let mut checkers = Checkers::with_leader();
-    assert_eq!(checkers.observe_audit(&cluster.state), None);
+    assert_eq!(checkers.observe_periodic_check(&cluster.state), None);
     let allocation = cluster
         .state
         .allocations
         .get_mut(cluster.first_allocation())
         .expect("the allocation exists");
     allocation.assignments.pop();
-    checkers.observe_audit(&cluster.state)
+    checkers.observe_periodic_check(&cluster.state)
 }
 
 fn detects_node_holding_a_released_allocation() -> DetectedViolation {

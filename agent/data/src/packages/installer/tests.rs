@@ -8,13 +8,13 @@ const UNRELATED_VARIABLE: &str = "A";
 
 /// Owns the values that an [`Installer`] borrows.
 struct InstallerFixture {
-    tool: Tool,
+    tool: InstallerProgram,
     packages: RequestedPackages,
     request: EnvironmentRequest,
 }
 
 impl InstallerFixture {
-    fn new(tool: Tool, format: DependencyFormat) -> InstallerFixture {
+    fn new(tool: InstallerProgram, format: DependencyFormat) -> InstallerFixture {
         let request = EnvironmentRequest {
             cache_directory: "/cache".into(),
             code_directory: "/code".into(),
@@ -60,12 +60,12 @@ fn python() -> Python {
     Python { path: "/usr/bin/python3".into(), version: "3.12".into() }
 }
 
-fn uv() -> Tool {
-    Tool::Uv("uv".into(), python())
+fn uv() -> InstallerProgram {
+    InstallerProgram::Uv("uv".into(), python())
 }
 
-fn pip() -> Tool {
-    Tool::Pip(python())
+fn pip() -> InstallerProgram {
+    InstallerProgram::Pip(python())
 }
 
 fn install_dirs(entry: &Path) -> InstallDirs<'_> {
@@ -95,7 +95,7 @@ fn no_variable_redirects_an_install_out_of_the_virtual_environment() {
 }
 
 #[test]
-fn uv_is_passed_the_project_with_its_extras_and_groups() {
+fn uv_gets_extras_and_groups_as_flags_and_pip_gets_a_requirements_file() {
     for (tool, format, expected_suffix) in [
         (uv(), DependencyFormat::ProjectDependencies, "-r pyproject.toml --extra=a --group=b"),
         (uv(), DependencyFormat::PackageProject, "-e .[a] --group=b"),

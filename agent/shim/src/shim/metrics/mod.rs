@@ -68,7 +68,7 @@ struct TaskMetrics {
     /// The path of the newest spool file, until it is known to be uploaded.
     pending_upload_path: Option<PathBuf>,
     /// The batches that are not known to be uploaded.
-    unsent_batches: Recording,
+    pending_batches: Recording,
     /// When the newest spool file was written.
     written_at_ms: u64,
     /// When the next batch is written, or the upload is checked again.
@@ -131,7 +131,7 @@ impl TaskMetrics {
             recorder: Recorder::new(first_rank, resume_step, packages),
             spool_file: SpoolFile { job, task, attempt, first_rank, sequence: 0, is_last: false },
             pending_upload_path: None,
-            unsent_batches: Recording::default(),
+            pending_batches: Recording::default(),
             written_at_ms: 0,
             due_at_ms: None,
         })
@@ -157,7 +157,7 @@ impl TaskMetrics {
     /// deleted that file, drops the batches that were in it.
     fn poll_pending_upload(&mut self) -> bool {
         if self.pending_upload_path.take_if(|path| !path.exists()).is_some() {
-            self.unsent_batches = Recording::default();
+            self.pending_batches = Recording::default();
         }
         self.pending_upload_path.is_some()
     }
@@ -166,13 +166,13 @@ impl TaskMetrics {
     fn flush(&mut self, sandbox: &Sandbox) {
         self.due_at_ms = None;
         if !self.poll_pending_upload()
-            && self.unsent_batches.batch_numbers.is_empty()
+            && self.pending_batches.batch_numbers.is_empty()
             && !self.recorder.has_changes()
         {
             return;
         }
-        self.unsent_batches.merge(self.recorder.take_batch());
-        self.unsent_batches.downsample(SERIES_POINTS_MAX);
+        self.pending_batches.merge(self.recorder.take_batch());
+        self.pending_batches.downsample(SERIES_POINTS_MAX);
         self.spool_file.sequence += 1;
         self.written_at_ms = sys::boot_clock_ms();
         let path = Paths::new(&sandbox.shim_input.settings.data_directory)
@@ -180,7 +180,7 @@ impl TaskMetrics {
             .join(self.spool_file.to_string());
         let temporary_path = path.with_extension("new");
         let previous_path = self.pending_upload_path.take();
-        let write_result = fs::write(&temporary_path, self.unsent_batches.to_bytes())
+        let write_result = fs::write(&temporary_path, self.pending_batches.to_bytes())
             .and_then(|()| fs::rename(&temporary_path, &path));
         match write_result {
             Ok(()) => {
@@ -234,7 +234,7 @@ impl Shim {
             let total_steps = report.total_steps;
             let problems = task_metrics.recorder.record(report, sys::wall_ms());
             problems.iter().for_each(|problem| task_metrics.warn(sandbox, problem));
-            self.update_trial_result(total_steps);
+            self.update_trial_results(total_steps);
             problems
         });
         self.metrics.trial_decision_deadline_at_ms = self.trial_decision_deadline_at_ms();

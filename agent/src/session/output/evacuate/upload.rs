@@ -27,7 +27,7 @@ use yard_common::id::MemberId;
 use yard_core::agent::coordinators_by_log_replica_preference;
 use yard_proto::internal::put_output_request::Payload;
 use yard_proto::internal::{
-    AssignmentRef, EvacuatedCopyHeader, OutputHead, OutputListing, PutOutputRequest,
+    AssignmentRef, EvacuatedCopyHeader, OutputHeader, OutputListing, PutOutputRequest,
     PutOutputResponse,
 };
 use yard_runtime::digest::Hash;
@@ -96,7 +96,7 @@ struct ResponseTally {
 
 impl ResponseTally {
     /// The number of coordinators that must still store the copy.
-    fn missing_copy_count(&self) -> usize {
+    fn missing_replica_count(&self) -> usize {
         let required_replica_count =
             REPLICA_COUNT.min(self.coordinator_count.saturating_sub(self.not_found_count).max(1));
         if self.is_job_removed {
@@ -120,7 +120,7 @@ impl ResponseTally {
     ) -> bool {
         // The problems name no job (`None`) and no size, since neither is known here.
         let problem = match response {
-            Ok(PutOutputResponse { is_stored, is_forgotten: is_job_removed }) => {
+            Ok(PutOutputResponse { is_stored, is_job_removed }) => {
                 self.stored_count += usize::from(is_stored);
                 self.is_job_removed |= is_job_removed;
                 return !is_stored && !is_job_removed;
@@ -172,7 +172,7 @@ impl<'a> Uploader<'a> {
             ResponseTally { coordinator_count: members.len(), ..ResponseTally::default() };
         loop {
             let mut targets = Vec::new();
-            while targets.len() < tally.missing_copy_count() {
+            while targets.len() < tally.missing_replica_count() {
                 let Some((id, address)) = candidates.next() else { break };
                 let client = self.get_or_connect(*id, address);
                 let response =
@@ -186,7 +186,7 @@ impl<'a> Uploader<'a> {
                     targets.extend(client.map(|client| (*id, client)));
                 }
             }
-            if tally.missing_copy_count() == 0 || (tally.is_attempt_unknown() && item.is_empty) {
+            if tally.missing_replica_count() == 0 || (tally.is_attempt_unknown() && item.is_empty) {
                 return Ok(());
             }
             if tally.is_attempt_unknown() {
@@ -274,8 +274,8 @@ fn build_head(
         task_index: attempt.task,
         attempt: attempt.number.0,
     });
-    let head = OutputHead { assignment, name: item.name.clone(), evacuated: Some(evacuated) };
-    PutOutputRequest { payload: Some(Payload::Head(head)) }
+    let head = OutputHeader { assignment, name: item.name.clone(), evacuated: Some(evacuated) };
+    PutOutputRequest { payload: Some(Payload::Header(head)) }
 }
 
 fn timeout_status() -> Status {
@@ -439,12 +439,12 @@ mod tests {
                 "down" => Err(Status::unavailable("refused")),
                 "full" => Err(Status::resource_exhausted("quota")),
                 "not found" => Err(Status::not_found("attempt")),
-                _ => Ok(PutOutputResponse { is_stored, is_forgotten: is_job_removed }),
+                _ => Ok(PutOutputResponse { is_stored, is_job_removed }),
             };
             tally.record_response(MemberId(id), response);
         }
         (
-            tally.missing_copy_count(),
+            tally.missing_replica_count(),
             tally.first_problem.map(|problem| problem.reason).unwrap_or_default(),
         )
     }

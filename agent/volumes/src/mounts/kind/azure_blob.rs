@@ -1,7 +1,7 @@
 //! Azure Blob Storage containers, mounted with `blobfuse2` or `rclone`.
 
 use super::{
-    Blame, Invocation, MountClient, VolumeDriver, cache, cache_time_option_s, definition_failure,
+    Blame, Invocation, MountClient, MountableKind, cache, cache_time_option_s, definition_failure,
     owner_options, rclone, require_single_line, volume_option,
 };
 use crate::mounts::MountRequest;
@@ -9,7 +9,7 @@ use crate::mounts::bind::MountFailure;
 use crate::mounts::client_record::ClientRecord;
 use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static KIND: VolumeDriver = VolumeDriver {
+pub(super) static DRIVER: MountableKind = MountableKind {
     name: "azure-blob",
     needs_mount_per_user: true,
     clients: &[

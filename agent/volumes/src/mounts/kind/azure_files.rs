@@ -1,14 +1,14 @@
 //! Azure Files shares, mounted over SMB with the account name as user and its key as password.
 
 use super::{
-    Invocation, MountClient, VolumeDriver, definition_failure, mount_args_with_source,
+    Invocation, MountClient, MountableKind, definition_failure, mount_args_with_source,
     owner_options, require_single_line, smb, volume_option,
 };
 use crate::mounts::MountRequest;
 use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static KIND: VolumeDriver = VolumeDriver {
+pub(super) static DRIVER: MountableKind = MountableKind {
     name: "azure-files",
     needs_mount_per_user: true,
     clients: &[MountClient {

@@ -1,14 +1,14 @@
 //! CephFS, mounted by the kernel.
 
 use super::{
-    Blame, Invocation, MountClient, VolumeDriver, mount_args, require_single_line, volume_option,
+    Blame, Invocation, MountClient, MountableKind, mount_args, require_single_line, volume_option,
 };
 use crate::mounts::MountRequest;
 use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 
 /// How the agent mounts volumes of the kind `cephfs`.
-pub(super) static KIND: VolumeDriver = VolumeDriver {
+pub(super) static DRIVER: MountableKind = MountableKind {
     name: "cephfs",
     needs_mount_per_user: false,
     clients: &[MountClient {

@@ -3,12 +3,12 @@
 //! The program's environment variables and its required behavior are a public interface: see
 //! docs/volumes.md.
 
-use super::{Invocation, MountClient, VolumeDriver};
+use super::{Invocation, MountClient, MountableKind};
 use crate::mounts::MountRequest;
 use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static KIND: VolumeDriver = VolumeDriver {
+pub(super) static DRIVER: MountableKind = MountableKind {
     name: "custom",
     // Each Unix user gets a separate mount.
     needs_mount_per_user: true,

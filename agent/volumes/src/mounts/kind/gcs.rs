@@ -1,7 +1,7 @@
 //! Google Cloud Storage buckets, mounted with `gcsfuse` or `rclone`.
 
 use super::{
-    Blame, Invocation, MountClient, VolumeDriver, cache, cache_time_option_s, definition_failure,
+    Blame, Invocation, MountClient, MountableKind, cache, cache_time_option_s, definition_failure,
     owner_options, rclone, volume_option,
 };
 use crate::mounts::MountRequest;
@@ -9,7 +9,7 @@ use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 use serde_json::{Map, Value};
 
-pub(super) static KIND: VolumeDriver = VolumeDriver {
+pub(super) static DRIVER: MountableKind = MountableKind {
     name: "gcs",
     needs_mount_per_user: true,
     clients: &[

@@ -1,11 +1,11 @@
 //! Lustre, mounted by the kernel.
 
-use super::{Blame, Invocation, MountClient, VolumeDriver, mount_args, volume_option};
+use super::{Blame, Invocation, MountClient, MountableKind, mount_args, volume_option};
 use crate::mounts::MountRequest;
 use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static KIND: VolumeDriver = VolumeDriver {
+pub(super) static DRIVER: MountableKind = MountableKind {
     name: "lustre",
     needs_mount_per_user: false,
     clients: &[MountClient {

@@ -53,7 +53,7 @@ pub(super) const SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/
 const THROTTLE_RETRY_DELAYS_S: [u64; 4] = [1, 2, 4, 8];
 
 /// A kind of volume, with the clients that mount it.
-pub struct VolumeDriver {
+pub struct MountableKind {
     /// The name of the kind in job files.
     pub name: &'static str,
     /// Whether the mount presents all files as owned by one user. If so, each Unix user gets a
@@ -120,24 +120,24 @@ pub(super) struct PreparedClient {
 }
 
 /// All kinds of volumes, sorted by name.
-pub static VOLUME_KINDS: &[&VolumeDriver] = &[
-    &azure_blob::KIND,
-    &azure_files::KIND,
-    &beegfs::KIND,
-    &cephfs::KIND,
-    &custom::KIND,
-    &gcs::KIND,
-    &glusterfs::KIND,
-    &VolumeDriver { name: "local", needs_mount_per_user: false, clients: &[] },
-    &lustre::KIND,
-    &nfs::KIND,
-    &s3::KIND,
-    &smb::KIND,
-    &ssh::KIND,
-    &VolumeDriver { name: "tmpfs", needs_mount_per_user: false, clients: &[] },
+pub static VOLUME_KINDS: &[&MountableKind] = &[
+    &azure_blob::DRIVER,
+    &azure_files::DRIVER,
+    &beegfs::DRIVER,
+    &cephfs::DRIVER,
+    &custom::DRIVER,
+    &gcs::DRIVER,
+    &glusterfs::DRIVER,
+    &MountableKind { name: "local", needs_mount_per_user: false, clients: &[] },
+    &lustre::DRIVER,
+    &nfs::DRIVER,
+    &s3::DRIVER,
+    &smb::DRIVER,
+    &ssh::DRIVER,
+    &MountableKind { name: "tmpfs", needs_mount_per_user: false, clients: &[] },
 ];
 
-impl VolumeDriver {
+impl MountableKind {
     /// Whether the volume is mounted once on the node and shared by jobs, rather than per job.
     pub fn is_mounted_once_per_node(&self) -> bool {
         !self.clients.is_empty()
@@ -195,7 +195,7 @@ impl MountClient {
 }
 
 /// Finds a kind by name. A custom kind is written `custom.PROGRAM`.
-pub fn find_kind(name: &str) -> Result<&'static VolumeDriver, String> {
+pub fn find_kind(name: &str) -> Result<&'static MountableKind, String> {
     let kind_name = name.split_once('.').map_or(name, |(kind, _)| kind);
     let kind = VOLUME_KINDS.iter().copied().find(|kind| kind.name == kind_name);
     kind.ok_or_else(|| format!("this agent does not support {name} volumes; upgrade the agent"))

@@ -1,12 +1,12 @@
 //! NFS shares, mounted by the kernel.
 
-use super::{Blame, Invocation, MountClient, VolumeDriver, mount_args, volume_option};
+use super::{Blame, Invocation, MountClient, MountableKind, mount_args, volume_option};
 use crate::mounts::MountRequest;
 use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 
 /// The driver for volumes of the kind `nfs`.
-pub(super) static KIND: VolumeDriver = VolumeDriver {
+pub(super) static DRIVER: MountableKind = MountableKind {
     name: "nfs",
     needs_mount_per_user: false,
     clients: &[MountClient {

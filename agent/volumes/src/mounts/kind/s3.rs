@@ -2,7 +2,7 @@
 //! otherwise with `s3fs` or `rclone`.
 
 use super::{
-    Blame, Invocation, MountClient, VolumeDriver, cache, cache_time_option_s, explain_output,
+    Blame, Invocation, MountClient, MountableKind, cache, cache_time_option_s, explain_output,
     owner_options, split_credentials, volume_option,
 };
 use super::{mount_args_with_source, rclone, run_server_check};
@@ -14,7 +14,7 @@ use crate::mounts::volume::VolumeDirectory;
 use serde_json::Value;
 use yard_common::spec::volume::bucket;
 
-pub(super) static KIND: VolumeDriver = VolumeDriver {
+pub(super) static DRIVER: MountableKind = MountableKind {
     name: "s3",
     needs_mount_per_user: true,
     // Some error patterns omit their first letter, so that they match whether or not it is

@@ -1,14 +1,14 @@
 //! SMB shares of Windows and Samba servers, mounted by the kernel.
 
 use super::{
-    Blame, Invocation, KnownError, MountClient, VolumeDriver, definition_failure, mount_args,
+    Blame, Invocation, KnownError, MountClient, MountableKind, definition_failure, mount_args,
     owner_options, split_credentials, volume_option,
 };
 use crate::mounts::MountRequest;
 use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static KIND: VolumeDriver = VolumeDriver {
+pub(super) static DRIVER: MountableKind = MountableKind {
     name: "smb",
     needs_mount_per_user: true,
     clients: &[MountClient {

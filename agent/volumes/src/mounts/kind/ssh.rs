@@ -1,14 +1,14 @@
 //! Directories on SSH servers, mounted with `sshfs`.
 
 use super::{
-    Blame, Invocation, MountClient, VolumeDriver, definition_failure, mount_args, owner_options,
+    Blame, Invocation, MountClient, MountableKind, definition_failure, mount_args, owner_options,
     volume_option,
 };
 use crate::mounts::MountRequest;
 use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static KIND: VolumeDriver = VolumeDriver {
+pub(super) static DRIVER: MountableKind = MountableKind {
     name: "ssh",
     needs_mount_per_user: true,
     clients: &[MountClient {

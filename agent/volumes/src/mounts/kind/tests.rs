@@ -361,7 +361,7 @@ fn an_old_rclone_is_refused_for_an_azure_key_with_a_custom_endpoint() {
 }
 
 #[test]
-fn only_clients_that_read_their_key_again_are_reloaded() {
+fn only_clients_that_reread_their_secret_can_be_reloaded() {
     const SAS_TOKEN: &str = "sv=1&sig=AAAA";
     let reloadable_clients = |old_secret: &str, new_secret: &str| {
         let mut clients = Vec::new();
@@ -395,7 +395,7 @@ fn only_clients_that_read_their_key_again_are_reloaded() {
 }
 
 #[test]
-fn a_probe_distinguishes_a_rejected_key_from_an_outage_and_from_throttling() {
+fn a_volume_check_distinguishes_rejected_credentials_an_outage_and_throttling() {
     assert_eq!(
         rclone::describe_check_failure("ERROR : InvalidAccessKeyId"),
         "refuses its credentials"

@@ -58,7 +58,7 @@ fn request_above_the_whole_quota_shows_the_command_to_raise_it() {
 /// Without nodes, a default request is the smallest valid amount: a thousandth of a CPU and no
 /// memory. The user did not request these amounts.
 #[test]
-fn placeholder_amounts_are_omitted() {
+fn minimal_default_amounts_are_omitted() {
     let group_numbers = v1::GroupNumbers {
         name: "main".into(),
         wanted: 1,

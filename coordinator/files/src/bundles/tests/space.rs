@@ -37,7 +37,7 @@ async fn oldest_copies_of_the_user_who_stores_the_most_are_evicted() {
     change_settings(&store, |settings| settings.total_max.bundle_count = 4);
     store_small_copy(&store, OWNER, copy_label(1)).await.unwrap();
     for job in 10..20 {
-        store_small_copy(&store, BEN, copy_label(job)).await.unwrap();
+        store_small_copy(&store, OTHER_USER, copy_label(job)).await.unwrap();
     }
     assert_eq!(jobs_with_copies(&store).await, [1, 17, 18, 19]);
     store_small_copy(&store, CAROL, copy_label(2)).await.unwrap();
@@ -54,9 +54,9 @@ async fn upload_evicts_neither_copies_from_a_lost_node_nor_copies_of_a_user_who_
     change_settings(&store, |settings| settings.total_max.bundle_count = 3);
     store_small_copy(&store, OWNER, copy_label(1)).await.unwrap();
     for job in [10, 11] {
-        store_small_copy(&store, BEN, label_on_lost_node(job)).await.unwrap();
+        store_small_copy(&store, OTHER_USER, label_on_lost_node(job)).await.unwrap();
     }
-    let error = store_small_copy(&store, BEN, copy_label(12)).await.unwrap_err();
+    let error = store_small_copy(&store, OTHER_USER, copy_label(12)).await.unwrap_err();
     assert!(error.to_string().contains("output copies fill"), "{error}");
     assert_eq!(jobs_with_copies(&store).await, [1, 10, 11]);
 }
@@ -224,7 +224,7 @@ async fn one_user_takes_at_most_half_of_the_space_for_evacuated_copies() {
         .check_evacuated_upload(OWNER, (copy_label(2), version), copy_bytes, EvacuationQuota::Half)
         .await
         .unwrap_err();
-    evacuate(BEN, 3, EvacuationQuota::Half).await.unwrap();
+    evacuate(OTHER_USER, 3, EvacuationQuota::Half).await.unwrap();
     evacuate(OWNER, 2, EvacuationQuota::All).await.unwrap();
 }
 

@@ -36,13 +36,13 @@ pub(crate) fn unreachable_nodes_of(
     let unreachable_nodes = blockers.iter().filter_map(|(node, _)| state.nodes.get(*node));
     let names: Vec<String> =
         unreachable_nodes.take(LISTED_NODES_MAX).map(|node| node.name.to_string()).collect();
-    let (waits_for, text) = wait_description(state, blocker, now_ms);
+    let (waits_for, text) = describe_blocker(state, blocker, now_ms);
     let count = u32::try_from(blockers.len()).unwrap_or(u32::MAX);
     Some(v1::UnheardNodes { nodes: names, count, waits_for: waits_for.into(), text })
 }
 
 /// The API value for the condition that the task waits for, and a text that explains it to users.
-fn wait_description(
+fn describe_blocker(
     state: &State,
     blocker: &RescheduleBlocker,
     now_ms: u64,

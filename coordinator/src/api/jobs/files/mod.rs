@@ -89,7 +89,7 @@ impl Api {
                 after_name: after_name.to_string(),
                 entries_max: u32::try_from(rows_max).unwrap_or(u32::MAX),
             };
-            match self.stored_copy_location(view, &target, &location) {
+            match self.stored_copy_for(view, &target, &location) {
                 Some(StoredCopy { path, is_node_gone: true }) => {
                     to_page(self.list_stored_directory(&path).await?)
                 }
@@ -138,7 +138,7 @@ impl Api {
                 .await;
         }
         let target = self.resolve_file_target(view, &location).await?;
-        let copy = match self.stored_copy_location(view, &target, &location) {
+        let copy = match self.stored_copy_for(view, &target, &location) {
             Some(StoredCopy { path, is_node_gone: true }) => {
                 return self.read_stored_file(&path, offset, len).await;
             }
@@ -185,7 +185,7 @@ impl Api {
     }
 
     /// The coordinators' copy of the files at `location`. `None` if such files are never copied.
-    fn stored_copy_location(
+    fn stored_copy_for(
         &self,
         view: &View,
         target: &FileTarget,

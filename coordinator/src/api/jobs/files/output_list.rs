@@ -171,7 +171,7 @@ impl Api {
         let may_have_evacuated_copies = may_be_evacuated(&state, node);
         if !is_lost_or_removed(self, node) {
             let mut rows =
-                rows_from_sizes(node_name, self.fetch_output_sizes(node, sizes_request).await);
+                rows_from_listing(node_name, self.fetch_output_listing(node, sizes_request).await);
             rows.outputs
                 .iter_mut()
                 .for_each(|row| row.evacuation_pending = may_have_evacuated_copies);
@@ -191,10 +191,10 @@ impl Api {
         }
         let reason =
             if is_removed(&state, node) { NODE_REMOVED_MESSAGE } else { "the node is unreachable" };
-        rows_from_sizes(node_name, Err(Refusal::unavailable(reason)))
+        rows_from_listing(node_name, Err(Refusal::unavailable(reason)))
     }
 
-    async fn fetch_output_sizes(
+    async fn fetch_output_listing(
         &self,
         node: NodeId,
         sizes_request: OutputSizesRequest,
@@ -223,7 +223,7 @@ impl Api {
 }
 
 /// Converts one node's response to rows. A node that did not respond gets one row without a name.
-fn rows_from_sizes(
+fn rows_from_listing(
     node_name: &str,
     listing: Result<OutputListing, Refusal>,
 ) -> v1::ListOutputsResponse {
@@ -263,7 +263,7 @@ fn evacuated_rows(
     listing: OutputListing,
     now_wall_ms: u64,
 ) -> v1::ListOutputsResponse {
-    let mut rows = rows_from_sizes(node_name, Ok(listing));
+    let mut rows = rows_from_listing(node_name, Ok(listing));
     for row in &mut rows.outputs {
         row.evacuated = true;
         row.node_until_wall_ms = None;

@@ -241,7 +241,7 @@ fn choose_volume_nodes(
     if let Some(name) = required_node {
         let node = yard_convert::node_id(state, name)?;
         let is_usable_server =
-            file_server_name.as_deref() == Some(name) && can_serve_files(state, node);
+            file_server_name.as_deref() == Some(name) && accepts_file_requests(state, node);
         nodes = Vec::from_iter((is_usable_server || nodes.contains(&node)).then_some(node));
     }
     let Some(first_node) = nodes.first().copied() else {
@@ -265,7 +265,7 @@ fn choose_volume_nodes(
 }
 
 /// Whether a node is up, and its agent supports file requests.
-fn can_serve_files(state: &State, id: NodeId) -> bool {
+fn accepts_file_requests(state: &State, id: NodeId) -> bool {
     let node = state.nodes.get(id);
     node.is_some_and(|node| {
         node.state == NodeState::Up && node.inventory.has_capability(capability::FILES)
@@ -304,7 +304,7 @@ fn nodes_that_can_mount(
     let candidates = candidates.filter(|(_, node)| {
         node.state == NodeState::Up && node.inventory.has_capability(&required_capability)
     });
-    let candidates = candidates.map(|(id, _)| id).filter(|id| can_serve_files(state, *id));
+    let candidates = candidates.map(|(id, _)| id).filter(|id| accepts_file_requests(state, *id));
     let mut nodes: Vec<NodeId> = candidates.collect();
     nodes.sort_by_key(sort_key);
     nodes

@@ -47,7 +47,7 @@ impl Api {
             volume,
         };
         let messages_for_agent =
-            client_messages.scan((), |(), message| ready(wrap_upload_input(message)));
+            client_messages.scan((), |(), message| ready(wrap_for_agent(message)));
         let messages_for_agent: ResponseStream<CoordinatorDataMessage> = match job {
             // The response stream rechecks authorization only while the client reads it, and a
             // client might send without reading. So the client's messages need their own check.
@@ -77,7 +77,7 @@ impl Api {
 
 /// Wraps a client's message for the agent. Returns `None`, which ends the stream, for an error or
 /// an oversized chunk.
-fn wrap_upload_input(
+fn wrap_for_agent(
     message: Result<v1::WriteFilesRequest, Status>,
 ) -> Option<Result<CoordinatorDataMessage, Status>> {
     let message = message.ok()?;

@@ -62,7 +62,7 @@ struct ParsedJob {
     code: Option<CodeRef>,
     /// The hash of the file that lists the job's Python packages. `None` if there is no such file,
     /// or this coordinator lacks the code.
-    packages_hash: Option<Hash>,
+    packages_sha256: Option<Hash>,
     /// Whether the job file sets `workdir` or `code`, rather than defaulting to the submission
     /// directory.
     has_explicit_workdir: bool,
@@ -134,7 +134,7 @@ impl ParsedJob {
             spec,
             canonical_json,
             code,
-            packages_hash: None,
+            packages_sha256: None,
             has_explicit_workdir,
             host_env_names,
         })
@@ -156,7 +156,7 @@ impl Api {
         let mut parsed =
             self.parse_job(request, large_file_permit.as_ref(), default_workspace).await?;
         self.bind_job_inputs(caller, &mut parsed, SubmissionKind::New(&request_id)).await?;
-        parsed.packages_hash = self.packages_file_hash(caller, &parsed).await;
+        parsed.packages_sha256 = self.packages_file_hash(caller, &parsed).await;
         let parse_warnings = match format {
             // A client that sends canonical JSON has already parsed the user's file and shown its
             // warnings.
@@ -252,7 +252,7 @@ impl Api {
         let mut parsed =
             self.parse_job(submit_request, large_file_permit.as_ref(), default_workspace).await?;
         self.bind_job_inputs(caller, &mut parsed, SubmissionKind::Replace(request.job_id)).await?;
-        parsed.packages_hash = self.packages_file_hash(caller, &parsed).await;
+        parsed.packages_sha256 = self.packages_file_hash(caller, &parsed).await;
         let parsed_request_id = convert::request_id_from_bytes(&request_id)?;
         let job_id = request.job_id;
         let revision = request.revision;
@@ -437,7 +437,7 @@ impl Api {
     ) -> Result<JobSubmission, Refusal> {
         let state = &view.state;
         let spec = &parsed.spec;
-        volumes::check_mounts(spec, &self.inline_mount_servers)
+        volumes::check_mounts(spec, &self.inline_mount_rules)
             .map_err(|(field, problem)| Refusal::invalid(&field, &problem))?;
         let (workspace, queue, pool) = resolve_workspace_queue_and_pool(view, parsed)?;
         let pool_image = state.default_image(pool, queue);
@@ -458,7 +458,7 @@ impl Api {
         let cache_account =
             owner.map_or("", |owner| owner.unix_login.as_deref().unwrap_or(&owner.name));
         let wall_ms = self.env.wall_ms();
-        let packages_sha256 = parsed.packages_hash;
+        let packages_sha256 = parsed.packages_sha256;
         let level = state.feature_level;
         let context = CompileContext {
             pool,

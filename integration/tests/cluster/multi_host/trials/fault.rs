@@ -15,7 +15,7 @@ use std::time::Duration;
 const OLD_ATTEMPT: u32 = 1;
 /// The exit code of the new attempt. The old one never exits with this code, so the job's exit code
 /// shows which attempt's result the cluster accepted.
-const CURRENT_ATTEMPT_EXIT_CODE: i32 = 7;
+const NEW_ATTEMPT_EXIT_CODE: i32 = 7;
 
 /// The fault that hits a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -360,10 +360,10 @@ fn finish_and_list_violations(
         violations.push(format!("attempt {attempt} alone should be alive: {all_ranks:?}"));
     }
     let latest_attempt = all_ranks.last().map_or(attempt, |rank| rank.attempt);
-    let job_exit_code = fleet.finish_job(job, latest_attempt, CURRENT_ATTEMPT_EXIT_CODE);
-    if job_exit_code != CURRENT_ATTEMPT_EXIT_CODE {
+    let job_exit_code = fleet.finish_job(job, latest_attempt, NEW_ATTEMPT_EXIT_CODE);
+    if job_exit_code != NEW_ATTEMPT_EXIT_CODE {
         violations.push(format!(
-            "the job ended with {job_exit_code}, its last attempt with {CURRENT_ATTEMPT_EXIT_CODE}"
+            "the job ended with {job_exit_code}, its last attempt with {NEW_ATTEMPT_EXIT_CODE}"
         ));
     }
     violations

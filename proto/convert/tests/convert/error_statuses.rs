@@ -131,7 +131,7 @@ fn problems_that_do_not_fit_into_the_headers_are_only_counted() {
 }
 
 #[test]
-fn no_refusal_is_too_long_for_a_client() {
+fn no_error_status_is_too_long_for_a_client() {
     let new_problem = |code: &str, number: usize| v1::Problem {
         code: code.into(),
         field: format!("env.V{number}"),
