@@ -17,7 +17,7 @@ use yard_sdk::retry::{self, RetryOptions};
 /// The result of an action.
 #[derive(Default, Serialize, JsonSchema)]
 pub(crate) struct Outcome {
-    /// For people; its wording may change.
+    /// A human-readable result; its wording may change.
     pub(crate) message: String,
     /// The jobs that the action has submitted.
     pub(crate) job_ids: Vec<u64>,

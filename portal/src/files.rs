@@ -39,7 +39,7 @@ pub(crate) struct FileQuery {
     pub(crate) node: String,
     /// The index of a task; required for an array.
     pub(crate) task: Option<u32>,
-    /// By default the latest.
+    /// The attempt's number; by default, the latest attempt.
     pub(crate) attempt: u32,
     /// In a listing, the `next` value of the previous page.
     pub(crate) after: String,

@@ -339,12 +339,12 @@ fn gap_message(gap: &v1::LogGap) -> String {
 pub(crate) struct LogDownloadQuery {
     /// The index of a task; required for an array.
     task: Option<u32>,
-    /// By default the latest.
+    /// The attempt's number; by default, the latest attempt.
     attempt: u32,
     rank: u32,
     /// `stdout`, `stderr` or `prepare`; by default stdout and stderr.
     stream: String,
-    /// Only the last lines of each stream; 0: all.
+    /// Returns only this many of each stream's last lines; 0 returns all lines.
     tail: u32,
     /// Keeps streaming until the attempt has finished.
     follow: bool,

@@ -205,11 +205,11 @@ pub(crate) const USAGE_GROUPS: [&str; 5] = ["workspace", "owner", "queue", "pool
 #[derive(Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct UsageFilter {
-    /// What to sum by.
+    /// The attribute by which usage is grouped.
     #[schemars(extend("enum" = USAGE_GROUPS))]
     #[serde(rename = "by")]
     pub(crate) group_by: String,
-    /// Days in UTC, including today.
+    /// The number of days to report, in UTC, including today.
     pub(crate) days: u16,
 }
 

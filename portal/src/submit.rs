@@ -26,7 +26,7 @@ pub(crate) struct Submission {
     /// Only validates the job.
     #[serde(default)]
     pub(crate) dry_run: bool,
-    /// Any unique text. Repeating a request with the same one returns the same job.
+    /// Any unique text. Repeating a request with the same `request_id` returns the same job.
     pub(crate) request_id: Option<String>,
 }
 

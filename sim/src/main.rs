@@ -17,7 +17,7 @@ use yard_sim::replay::{self, Outcome, Settings};
 use yard_sim::runner::{Totals, install_panic_hook, run_seed, run_seeds};
 use yard_sim::{shared_cluster, traces};
 
-/// Whole clusters in virtual time, from one seed each.
+/// Simulates whole clusters in virtual time. Each run is determined by one seed.
 #[derive(Debug, Parser)]
 #[command(name = "yard-sim")]
 struct Cli {
@@ -27,14 +27,14 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum SimCommand {
-    /// Runs seeds until all are done or a rule is broken.
+    /// Runs seeds until all have passed or an invariant is violated.
     Run(RunArgs),
-    /// Cuts networks and stops coordinators, and nothing else, until a rule is broken.
+    /// Injects only network partitions and coordinator stops, until an invariant is violated.
     Cuts {
-        /// How many cuts each class of isolation meets.
+        /// Number of partitions to test for each isolation class.
         #[arg(long, default_value_t = 5_000)]
         count: u64,
-        /// With this deliberate bug; for a build that has them.
+        /// Activate this deliberate bug; needs a build with the feature `mutants`.
         #[arg(long)]
         mutant: Option<String>,
     },
@@ -49,28 +49,28 @@ enum SimCommand {
     Replay {
         #[command(flatten)]
         options: traces::Options,
-        /// The time from the order of a machine until it accepts jobs: seconds, or such as 3m.
+        /// Time from ordering a machine until it accepts jobs, in seconds or with a unit (3m).
         #[arg(long = "boot-s", default_value = "3m", conflicts_with = "trace")]
         #[arg(value_parser = |text: &str| parse_duration_up_to(text, 3_600_000))]
         boot: DurationMs,
-        /// The idle time after which a machine is removed: seconds, or such as 10m.
+        /// Idle time after which a machine is removed, in seconds or with a unit (10m).
         #[arg(long = "idle-s", default_value = "10m", conflicts_with = "trace")]
         #[arg(value_parser = |text: &str| parse_duration_up_to(text, 86_400_000))]
         idle: DurationMs,
     },
     /// Times one decision of the autoscaler on large states.
     TimeAutoscaler,
-    /// Runs seeds twice each and compares the traces.
+    /// Checks determinism: runs each seed twice and compares the traces.
     Meta {
-        /// How many.
+        /// Number of seeds.
         #[arg(long, default_value_t = 3)]
         seeds: u64,
     },
-    /// Runs many seeds for the figures of `docs/benchmarks`.
+    /// Runs many seeds for the measurements in `docs/benchmarks`.
     Bench,
-    /// Wakes each deliberate bug in turn and runs seeds until it is caught.
+    /// Activates each deliberate bug in turn, and runs seeds until it is caught.
     Mutants {
-        /// This one only.
+        /// Test only this deliberate bug.
         #[arg(long)]
         only: Option<String>,
         /// Threads to run seeds on.
@@ -93,22 +93,22 @@ fn parse_duration_up_to(text: &str, max_ms: u64) -> Result<DurationMs, String> {
 
 #[derive(Debug, Args)]
 struct RunArgs {
-    /// How many seeds, from `--from` on.
+    /// Number of seeds, starting at `--from`.
     #[arg(long, conflicts_with_all = ["seed", "random"])]
     seeds: Option<u64>,
     /// The first seed.
     #[arg(long, default_value_t = 1)]
     from: u64,
-    /// This seed only.
+    /// Run only this seed.
     #[arg(long)]
     seed: Option<u64>,
-    /// So many seeds that nobody has chosen.
+    /// Run this many random seeds.
     #[arg(long, conflicts_with = "seed")]
     random: Option<u64>,
-    /// Prints what happens, of a single seed.
+    /// Print the events of a single seed.
     #[arg(long, requires = "seed")]
     trace: bool,
-    /// With this deliberate bug; for a build that has them.
+    /// Activate this deliberate bug; needs a build with the feature `mutants`.
     #[arg(long)]
     mutant: Option<String>,
     /// Threads to run seeds on.
@@ -118,7 +118,7 @@ struct RunArgs {
 
 #[derive(Debug, Args)]
 struct SeedRunArgs {
-    /// Number of schedules.
+    /// Number of seeds.
     #[arg(long, default_value_t = 1_000, conflicts_with = "seed")]
     seeds: u64,
     /// The first seed.

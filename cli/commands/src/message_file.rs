@@ -46,7 +46,7 @@ struct MessageLine {
 struct Message {
     /// How important it is.
     level: Level,
-    /// The text that standard error would have; may have several lines.
+    /// The message as `yard` would print it on stderr; may have several lines.
     text: String,
 }
 

@@ -23,7 +23,7 @@ pub(super) struct Backup {
     jobs_live: u64,
     /// The number of nodes.
     nodes: u64,
-    /// Whether it includes the keys of the secrets.
+    /// Whether it includes the secrets' encryption keys.
     has_secret_keys: bool,
     /// The coordinators at that time.
     members: Vec<Coordinator>,

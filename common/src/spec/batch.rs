@@ -24,9 +24,10 @@ record! {
         workers: Count<1, BATCH_WORKERS_MAX> = Count::SMALLEST,
         /// Items per batch.
         size: Count<1, BATCH_SIZE_MAX> = Count::constant(100),
-        /// How often an item that fails on its own is retried before it is listed as failed.
+        /// Number of retries for an item that fails in a batch of its own, before it is listed as
+        /// failed.
         retries: Count<0, 10> = Count::constant(2),
-        /// Time limit for one reply, including the start of the program.
+        /// Time limit for the command's reply to one batch, including the command's startup.
         timeout: DurationMs = DurationMs::minutes(30),
     }
 }

@@ -22,13 +22,13 @@ record! {
     pub struct Metrics reads "format" {
         /// Log format of a known framework.
         format: Option<LogFormat> = None,
-        /// Regular expressions for log lines. Each named group is a metric, `step` or
-        /// `total_steps`.
+        /// Regular expressions for log lines. Each named group captures a metric, except for the
+        /// groups `step` and `total_steps`.
         patterns: Vec<LogPattern> = Vec::new(),
         /// JSON Lines file that the job appends to. The path starts at the working directory, and
         /// may contain the job's variables.
         file: Option<Word> = None,
-        /// Directory of TensorBoard event files. The path is written like that of `file`.
+        /// Directory of TensorBoard event files. The path follows the same rules as `file`.
         tensorboard: Option<Word> = None,
         /// Rank whose logs are read, and on whose node the files are.
         rank: Count<0, { u32::MAX }> = Count::SMALLEST,

@@ -96,7 +96,7 @@ keyword_enum! {
 }
 
 record! {
-    /// Launcher options. [`Launch::options`] lists those that each launcher supports.
+    /// Launcher options. Each launcher supports only some of them.
     pub struct LaunchOptions {
         /// MPI implementation, for MPI launchers. Defaults to the one that the program is linked
         /// against, or else that of `mpirun` in `PATH`.
@@ -336,7 +336,7 @@ keyword_enum! {
         /// Pulls the layers that the node lacks. Uses the node's cached image if the registry is
         /// unreachable.
         Missing = "missing",
-        /// Like `Missing`, but fails if the registry is unreachable.
+        /// Like `missing`, but fails if the registry is unreachable.
         Always = "always",
         /// Never pulls: the node must already have the image.
         Never = "never",

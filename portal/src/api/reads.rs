@@ -153,7 +153,7 @@ struct MetricFilter {
     task: Option<u32>,
     /// A name, or a prefix followed by `*`.
     name: Option<String>,
-    /// Downsamples each series to this many points; by default 1000, and 0: as stored.
+    /// Downsamples each series to this many points; 1000 by default. 0 returns all stored points.
     points: Option<u32>,
     /// The `next` value of the previous page.
     after: String,

@@ -4,7 +4,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use yard_present::json;
 
-/// A notification in the format of Standard Webhooks.
+/// A notification that follows the Standard Webhooks specification.
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "{T}Payload")]
 pub(crate) struct Payload<T> {
@@ -13,7 +13,7 @@ pub(crate) struct Payload<T> {
     pub(super) event: String,
     /// When the event happened, as in RFC 3339.
     pub(super) timestamp: String,
-    /// The object of the event.
+    /// The details of the event, which concerns a job or a budget.
     pub(super) data: T,
 }
 
@@ -35,7 +35,7 @@ pub(crate) struct BudgetEvent {
     pub(super) url: String,
     /// A description for people; its wording may change.
     pub(super) text: String,
-    /// The budget at that time.
+    /// The budget's state and spending at that time.
     pub(super) budget: json::BudgetChange,
 }
 

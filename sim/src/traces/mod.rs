@@ -34,18 +34,18 @@ pub struct Options {
     /// Source of the jobs' time limits.
     #[arg(long, requires = "trace", default_value = "user")]
     estimates: TimeLimitSource,
-    /// Number of waiting jobs that get a hold.
+    /// Number of waiting jobs that backfill must not delay.
     #[arg(long, default_value_t = 1, value_parser = value_parser!(u32).range(1..=1_024))]
     backfill_depth: u32,
-    /// Guarantee each user an equal part of the cluster, and reclaim it from these victims. Jobs
-    /// checkpoint every 30 minutes, but not when they are preempted.
+    /// Guarantee each user an equal part of the cluster, and reclaim it by preempting jobs in this
+    /// order. Jobs checkpoint every 30 minutes, but not when they are preempted.
     #[arg(long, requires = "trace")]
     preempt: Option<VictimOrder>,
     /// Measure packing: jobs arrive in random order and never leave, until they have requested this
     /// percentage of the GPUs.
     #[arg(long, requires = "trace", value_parser = value_parser!(u64).range(1..=1_000))]
     arrive_pct: Option<u64>,
-    /// Seed of that order.
+    /// Seed of the arrival order for --arrive-pct.
     #[arg(long, requires = "arrive_pct", default_value_t = 1)]
     seed: u64,
 }
@@ -54,7 +54,7 @@ pub struct Options {
 enum PolicyName {
     /// Submission order, without backfill.
     Fifo,
-    /// EASY backfill.
+    /// EASY backfill: later jobs start early if they do not delay the first waiting jobs.
     Easy,
     /// EASY backfill, shortest job first.
     EasySjbf,
@@ -64,7 +64,7 @@ enum PolicyName {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 enum TimeLimitSource {
-    /// The `limit_s` column, or the run time if that is longer; without it, no time limit.
+    /// The `limit_s` column, or the run time if that is longer; no limit if the column is missing.
     User,
     /// The actual run time.
     Perfect,

@@ -143,8 +143,8 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
             let Err(failure) = result else { return ExitCode::SUCCESS };
             failure
         }
-        // `ORDER` stands for the encoded `CheckpointFilesInput`.
-        _ => "usage: checkpoint-files resume|watch <ORDER".to_string().into(),
+        // `INPUT` stands for the encoded `CheckpointFilesInput`.
+        _ => "usage: checkpoint-files resume|watch < INPUT".to_string().into(),
     };
     eprintln!("{CHECKPOINT_NOTE_PREFIX}{}", failure.reason);
     if failure.is_job_fault {

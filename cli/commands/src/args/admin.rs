@@ -45,7 +45,7 @@ pub enum NodeCommand {
     Logs {
         /// Node name
         node: String,
-        /// Print the log of the run before the latest
+        /// Print the log of the script's previous run
         #[arg(long)]
         previous: bool,
     },

@@ -289,7 +289,8 @@ pub struct ProviderArgs {
     /// Configuration file [default: /etc/yard/provider.toml]
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Coordinator addresses, separated by commas [default: from the configuration, or remembered]
+    /// Coordinator addresses, separated by commas [default: from the configuration, or saved by an
+    /// earlier run]
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     pub server: Vec<String>,
     /// File with a token from `yard service add` or `yard service token`, for the first start
@@ -323,7 +324,7 @@ pub struct ProviderInstallArgs {
 }
 
 // Shared by the provider and the portal.
-/// The installation of any service.
+/// Flags for installing a provider or a portal.
 #[derive(Debug, Args)]
 pub struct ServiceInstallArgs {
     /// Coordinator addresses for a configuration file that has none, separated by commas
@@ -405,7 +406,7 @@ pub struct ProviderTestArgs {
     /// Use a spot VM
     #[arg(long)]
     pub spot: bool,
-    /// Pool whose table in the configuration applies [default: the driver's own settings]
+    /// Use this pool's section of the configuration file [default: the driver's own settings]
     #[arg(long)]
     pub pool: Option<String>,
     /// Do not wait for the VM to boot, for a driver without cloud-init or a console

@@ -26,7 +26,7 @@ pub struct FilesLsArgs {
     /// Remote path, as JOB:PATH or mount:VOLUME/PATH. A job's paths start with an output name,
     /// `code`, `logs` or `scratch`
     #[arg(value_name = "PLACE", required = true, num_args = 1..=2)]
-    pub place: Vec<String>,
+    pub remote_path: Vec<String>,
     #[command(flatten)]
     pub scope: FileScopeArgs,
 }
@@ -36,7 +36,7 @@ pub struct FilesGetArgs {
     /// Remote path, as JOB:PATH or mount:VOLUME/PATH, then the local destination [default: the same
     /// name in the current directory]
     #[arg(value_names = ["PLACE", "TO"], required = true, num_args = 1..=3)]
-    pub words: Vec<String>,
+    pub paths: Vec<String>,
     /// Write one directory per node instead of one merged tree
     #[arg(long)]
     pub per_node: bool,
@@ -61,7 +61,7 @@ pub struct FilesCatArgs {
     /// Remote path, as JOB:PATH or mount:VOLUME/PATH. A job's paths start with an output name,
     /// `code`, `logs` or `scratch`
     #[arg(value_name = "PLACE", required = true, num_args = 1..=2)]
-    pub place: Vec<String>,
+    pub remote_path: Vec<String>,
     /// Byte offset to start at
     #[arg(long, value_name = "BYTES", default_value_t = 0)]
     pub offset: u64,
@@ -77,7 +77,7 @@ pub struct FilesFollowArgs {
     /// Remote path, as JOB:PATH or mount:VOLUME/PATH. A job's paths start with an output name,
     /// `code`, `logs` or `scratch`
     #[arg(value_name = "PLACE", required = true, num_args = 1..=2)]
-    pub place: Vec<String>,
+    pub remote_path: Vec<String>,
     /// Number of existing lines to print first
     #[arg(long, value_name = "LINES", default_value_t = 10)]
     pub tail: usize,

@@ -61,7 +61,7 @@ pub struct SshArgs {
     /// Rank whose node and environment the session gets
     #[arg(long, default_value_t = 0)]
     pub rank: u32,
-    /// User that ssh logs in as, so that a wrong one gets a clear error
+    /// User name that ssh logs in with; used only to report a wrong name clearly
     #[arg(long, value_name = "USER")]
     pub login: Option<String>,
     /// Print the lines for ~/.ssh/config that make `ssh JOB.yard` work

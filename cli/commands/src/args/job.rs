@@ -11,14 +11,16 @@ use yard_common::spec::time::DurationMs;
 
 /// The source of a job, and the flags that override its fields.
 #[derive(Clone, Debug, Default, Args)]
-#[command(group = ArgGroup::new("job_input").args(["file", "words"]).required(true).multiple(true))]
+#[command(
+    group = ArgGroup::new("job_input").args(["file", "command"]).required(true).multiple(true)
+)]
 pub struct JobSourceArgs {
     /// Job file (YAML or JSON), script with optional `#YARD key=value` lines, or `-` for stdin
     pub file: Option<PathBuf>,
     /// Command to run, or extra arguments for FILE's command. Runs without a shell, unless it is a
     /// single quoted argument that contains spaces
     #[arg(last = true, value_name = "CMD")]
-    pub words: Vec<String>,
+    pub command: Vec<String>,
     /// Set any job file field, e.g. resources.memory=64GiB; repeatable
     #[arg(long, value_name = "FIELD=VALUE")]
     pub set: Vec<String>,
@@ -34,7 +36,7 @@ pub struct JobSourceArgs {
     /// Start only after this job (id, name or `last`) has succeeded; repeatable
     #[arg(long, value_name = "JOB", value_delimiter = ',')]
     pub after: Vec<String>,
-    /// Upload this file with the code, into its directory .yard-attached; repeatable
+    /// Add this file to the uploaded code, under .yard-attached/; repeatable
     #[arg(long, value_name = "FILE")]
     pub attach: Vec<PathBuf>,
     #[command(flatten)]
@@ -130,7 +132,7 @@ impl JobSourceArgs {
     pub(crate) fn to_job_source(&self) -> yard_sdk::JobSource {
         let JobSourceArgs {
             file,
-            words: command,
+            command,
             set: mut field_overrides,
             array,
             each,
@@ -229,7 +231,7 @@ pub struct ExecArgs {
     /// Command to run. Runs without a shell, unless it is a single quoted argument that contains
     /// spaces [default: an interactive shell]
     #[arg(last = true, value_name = "CMD")]
-    pub words: Vec<String>,
+    pub command: Vec<String>,
 }
 
 impl ExecArgs {
@@ -435,8 +437,8 @@ pub struct ReportArgs {
     /// Location of a complete checkpoint: a URI, or a path relative to $YARD_CHECKPOINT_DIR
     #[arg(long, value_name = "URI", requires = "step", conflicts_with = "progress")]
     pub checkpoint: Option<String>,
-    /// Training step. A checkpoint's must not decrease during an attempt [default for a metric: its
-    /// previous step plus 1]
+    /// Training step; for checkpoints, it must not decrease within an attempt [default for a
+    /// metric: its previous step plus 1]
     #[arg(long, value_name = "N")]
     pub step: Option<u64>,
     /// Step at which the training will finish, for the progress in `yard show`
@@ -446,8 +448,8 @@ pub struct ReportArgs {
     /// wait until this node's volumes have uploaded all closed files
     #[arg(long)]
     pub wait: bool,
-    /// Report that a checkpoint is still being written, which delays a stop by another
-    /// checkpoint.notice
+    /// Report that a checkpoint is still being written, so that a stop waits for another
+    /// checkpoint.notice period
     #[arg(long)]
     pub progress: bool,
 }

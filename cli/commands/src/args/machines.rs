@@ -76,12 +76,12 @@ pub struct ProvisioningArgs {
     /// Do not let new nodes create Unix accounts, as in a new pool by default
     #[arg(long)]
     pub no_create_accounts: bool,
-    /// Time after which a machine that cannot save its outputs, logs or checkpoints is deleted with
-    /// them, or `none` [new pool: none]
+    /// Delete a machine after this long even if its outputs, logs or checkpoints cannot be saved,
+    /// which loses them; or `none` [new pool: none]
     #[arg(long, value_name = "DURATION")]
     pub keep_at_most: Option<MachineRetentionLimit>,
-    /// Order machines again now: end the back-offs, close the circuit breaker, and discard what was
-    /// measured about the shapes
+    /// Order machines again now: clear the back-offs, the circuit breaker and the shapes' measured
+    /// resources
     #[arg(long)]
     pub reset_backoff: bool,
 }

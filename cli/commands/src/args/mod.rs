@@ -187,7 +187,7 @@ pub enum Command {
     /// Manage pools: groups of nodes with shared settings, and their autoscaling
     #[command(subcommand)]
     Pool(PoolCommand),
-    /// List, inspect and remove the VMs of autoscaling pools
+    /// List, inspect and remove the VMs of managed pools
     #[command(subcommand)]
     Machine(MachineCommand),
     /// Manage queues: priorities, time limits, quotas and allowed pools
@@ -389,7 +389,7 @@ mod tests {
     fn arguments_after_two_dashes_are_passed_unchanged() {
         let cli = parse("yard run --nodes 2 -- python3 train.py --lr 3 -o x").unwrap();
         let Command::Run(args) = cli.command else { panic!("run") };
-        assert_eq!(args.source.words, ["python3", "train.py", "--lr", "3", "-o", "x"]);
+        assert_eq!(args.source.command, ["python3", "train.py", "--lr", "3", "-o", "x"]);
         assert_eq!(args.source.file, None);
         assert_eq!(args.source.fields.nodes.as_deref(), Some("2"));
         assert_eq!(cli.global.output, None);
@@ -400,7 +400,7 @@ mod tests {
         let cli = parse("yard submit job.yaml --array 0-9%2 --set env.A=b -- --lr 3").unwrap();
         let Command::Submit(args) = cli.command else { panic!("submit") };
         assert_eq!(args.source.file.as_deref(), Some(std::path::Path::new("job.yaml")));
-        assert_eq!(args.source.words, ["--lr", "3"]);
+        assert_eq!(args.source.command, ["--lr", "3"]);
         assert_eq!(args.source.set, ["env.A=b"]);
     }
 

@@ -11,7 +11,7 @@ pub struct UiArgs {
     /// Port on 127.0.0.1; 0 picks a free one [default: 7180 if it is free]
     #[arg(long)]
     pub port: Option<u16>,
-    /// Address under which a reverse proxy serves the pages, with any path prefix
+    /// Public URL of the portal behind a reverse proxy, including any path prefix
     #[arg(long)]
     pub url: Option<PublicUrl>,
     /// Only print the URL
@@ -27,7 +27,8 @@ pub struct PortalArgs {
     /// Configuration file [default: /etc/yard/portal.toml]
     #[arg(long, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Coordinator addresses, separated by commas [default: from the configuration, or remembered]
+    /// Coordinator addresses, separated by commas [default: from the configuration, or saved by an
+    /// earlier run]
     #[arg(long, value_name = "HOST:PORT", value_delimiter = ',')]
     pub server: Vec<String>,
     /// File with a token from `yard service add` or `yard service token`, for the first start
@@ -57,7 +58,7 @@ pub enum PortalCommand {
 
 #[derive(Debug, Args)]
 pub struct PortalInstallArgs {
-    /// Address that users open, for a new configuration file
+    /// Public URL of the portal, to write into a new configuration file
     #[arg(long)]
     pub url: Option<PublicUrl>,
     #[command(flatten)]

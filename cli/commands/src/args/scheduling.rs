@@ -5,7 +5,7 @@ use yard_common::spec::time::{DurationMs, Time};
 
 #[derive(Debug, Args)]
 pub struct QueuePolicyArgs {
-    /// Which jobs may overtake a waiting one that they do not delay [default: easy]
+    /// How jobs may start ahead of a waiting job without delaying it [default: easy]
     #[arg(long, value_name = "MODE", value_parser = ["easy", "shortest-first", "off"])]
     pub backfill: Option<String>,
     /// Number of waiting tasks per pool and GPU model that backfill must not delay [default: 16]
@@ -14,7 +14,7 @@ pub struct QueuePolicyArgs {
     /// Order jobs of equal priority by their workspace's and user's usage [default: false]
     #[arg(long, value_name = "true|false")]
     pub fair_share: Option<bool>,
-    /// Wait after which a user's oldest job goes first, or none [default: 1d with fair share]
+    /// Waiting time until a user's oldest job goes first, or none [default: 1d with fair share]
     #[arg(long, value_name = "DURATION", value_parser = parse_positive_duration_ms_or_none)]
     pub aging: Option<u64>,
     /// Let this queue's jobs preempt preemptible jobs of any queue [default: false]
@@ -63,10 +63,10 @@ pub struct ReserveArgs {
     /// Number of nodes
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     pub nodes: u32,
-    /// Start in your time zone: "mon 09:00", "tomorrow 9:00", "2027-01-31 09:00", +2h or now
+    /// Start time, in your time zone: "mon 09:00", "tomorrow 9:00", "2027-01-31 09:00", +2h or now
     #[arg(long, value_name = "TIME", value_parser = super::parse_start_time)]
     pub from: Time,
-    /// Length, such as 4h
+    /// Duration of the reservation, e.g. 4h
     #[arg(long = "for", value_name = "DURATION", value_parser = parse_positive_duration)]
     pub length: DurationMs,
     /// Workspace whose jobs may use the nodes
@@ -101,7 +101,7 @@ pub enum SchedulerCommand {
     /// Change the settings that apply to all queues
     #[command(group = clap::ArgGroup::new("change").required(true).multiple(true))]
     Set {
-        /// Time after which past usage counts half [default: 7d]
+        /// Half-life of past usage, for fair share [default: 7d]
         #[arg(long, group = "change", value_name = "DURATION")]
         #[arg(value_parser = parse_positive_duration)]
         half_life: Option<DurationMs>,

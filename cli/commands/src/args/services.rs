@@ -12,7 +12,7 @@ pub enum ServiceCommand {
     Add {
         #[command(flatten)]
         token: ServiceTokenArgs,
-        /// What the service does
+        /// Kind of service
         #[arg(long, value_enum)]
         kind: ServiceKindName,
     },

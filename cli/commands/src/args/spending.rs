@@ -5,7 +5,7 @@ use clap::{Args, Subcommand, ValueEnum};
 
 #[derive(Debug, Args)]
 pub struct CostArgs {
-    /// What distinguishes the rows, e.g. day,pool
+    /// Group the costs by these columns, e.g. day,pool
     #[arg(
         long,
         value_enum,
@@ -23,7 +23,7 @@ pub struct CostArgs {
     /// Count only the machines of this pool, even if it was removed
     #[arg(long)]
     pub pool: Option<String>,
-    /// Count only what the jobs of this workspace caused
+    /// Count only the costs of this workspace's jobs
     #[arg(long)]
     pub workspace: Option<String>,
 }
@@ -61,7 +61,7 @@ pub struct BudgetSetArgs {
     /// 5000/month
     #[arg(value_name = "AMOUNT/PERIOD")]
     pub limit: String,
-    /// Share of the limit at which a warning is raised, e.g. 90% [new budget: 80%]
+    /// Percentage of the limit at which to warn, e.g. 90% [new budget: 80%]
     #[arg(long, value_name = "PERCENT", value_parser = parse_percent)]
     pub warn_at: Option<u32>,
     /// Action for jobs that run on paid VMs when the limit is reached [new budget: wait]

@@ -367,7 +367,7 @@ fn looks_like_program(argument: &str) -> bool {
 /// command, or as the value of a flag.
 pub(crate) fn missing_job_file_hint(args: &JobSourceArgs) -> String {
     let file = args.file.as_ref().map(|path| path.display().to_string()).unwrap_or_default();
-    let arguments_after_separator = &args.words;
+    let arguments_after_separator = &args.command;
     let has_command = !arguments_after_separator.is_empty();
     if has_command && file.contains('=') {
         format!("a variable needs its own flag: --env {file}")
@@ -457,11 +457,8 @@ mod tests {
     fn the_hint_for_a_missing_file_depends_on_its_name() {
         let hint = |file: &str, command: &[&str]| {
             let command = command.iter().map(|word| (*word).to_string()).collect();
-            let args = JobSourceArgs {
-                file: Some(file.into()),
-                words: command,
-                ..JobSourceArgs::default()
-            };
+            let args =
+                JobSourceArgs { file: Some(file.into()), command, ..JobSourceArgs::default() };
             missing_job_file_hint(&args)
         };
         assert!(hint("hostname", &[]).contains("yard run -- hostname;"));

@@ -75,7 +75,8 @@ pub struct UserArgs {
 pub struct SsoArgs {
     /// User name
     pub user: String,
-    /// Link the user now to the account with this `sub` claim, which is not its user name
+    /// Link the user now to the identity provider's account with this `sub` claim (an account id,
+    /// not a user name)
     #[arg(long, value_name = "SUB", value_parser = NonEmptyStringValueParser::new())]
     pub subject: Option<String>,
     /// Issuer of --subject [default: that of the running portal]

@@ -11,7 +11,7 @@ use yard_sdk::files::{FileLocation, FileScope};
 
 /// Runs `yard files get`. Its positional arguments are the remote path and an optional destination.
 pub(super) async fn get(session: &Session, args: &FilesGetArgs) -> Result<u8, Failure> {
-    let (remote_path, remaining_args) = FileLocation::parse_prefix(&args.words)?;
+    let (remote_path, remaining_args) = FileLocation::parse_prefix(&args.paths)?;
     let destination = match remaining_args {
         [] => None,
         [destination] => Some(Path::new(destination)),

@@ -54,7 +54,7 @@ pub(crate) async fn exec(session: &Session, args: &ExecArgs) -> Result<u8, Failu
         exec_pipes::exit_with_parent(parent_pid);
     }
     let target = resolve_rank(session, &args.job, args.rank, args.attempt).await?;
-    let command = wrap_shell_line(&args.words);
+    let command = wrap_shell_line(&args.command);
     run_exec_session(&session.client, target, command, args.uses_pty()).await
 }
 
@@ -290,7 +290,7 @@ async fn prepare_placeholder_job(
     let placeholder_command = ["/bin/sh", "-c", PLACEHOLDER_SCRIPT];
     let mut placeholder_args = args.clone();
     let field_overrides = &args.set;
-    let command = &args.words[..];
+    let command = &args.command[..];
     let sets_launcher = |field_override: &String| field_override.starts_with("launch=");
     if args.fields.launch.is_some() || field_overrides.iter().any(sets_launcher) {
         let hint = "omit --launch, and start the other ranks from the terminal, using YARD_HOSTS";
@@ -311,7 +311,7 @@ async fn prepare_placeholder_job(
     // The `custom` launcher starts only one process. With several ranks, the others would not exit
     // when the terminal closes.
     placeholder_args.fields.launch = Some("custom".into());
-    placeholder_args.words = placeholder_command.map(String::from).into();
+    placeholder_args.command = placeholder_command.map(String::from).into();
     if placeholder_args.fields.name.is_none()
         && !field_overrides.iter().any(|field_override| field_override.starts_with("name="))
     {

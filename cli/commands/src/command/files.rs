@@ -26,7 +26,7 @@ pub(crate) async fn files(session: &Session, command: &FilesCommand) -> Result<u
 }
 
 async fn ls(session: &Session, args: &FilesLsArgs) -> Result<u8, Failure> {
-    let remote_path = FileLocation::parse(&args.place)?;
+    let remote_path = FileLocation::parse(&args.remote_path)?;
     if let FileLocation::Job { job, .. } = &remote_path
         && remote_path.is_whole_job()
     {
@@ -131,7 +131,7 @@ async fn cat(session: &Session, args: &FilesCatArgs) -> Result<u8, Failure> {
     if args.len == Some(0) {
         return Ok(0);
     }
-    let remote_path = FileLocation::parse(&args.place)?;
+    let remote_path = FileLocation::parse(&args.remote_path)?;
     let all_tasks_by_default = false;
     let scope = args.scope.to_file_scope();
     let tasks = remote_path.files_by_task(session, &scope, all_tasks_by_default).await?;

@@ -22,7 +22,7 @@ const ALL_LINES: usize = usize::MAX;
 /// Follows a job's file until its task finishes, or a volume's file until the user interrupts.
 pub(super) async fn follow(session: &Session, args: &FilesFollowArgs) -> Result<u8, Failure> {
     let scope = args.scope.to_file_scope();
-    let location = FileLocation::parse(&args.place)?;
+    let location = FileLocation::parse(&args.remote_path)?;
     let remote_file = location.resolve(session, &scope).await?;
     let mut follower =
         FileFollower { session, writer: OutputWriter::open()?, has_noted_missing_file: false };

@@ -116,7 +116,7 @@ async fn submit_notebook_job(
     }
     let prepared = submit::prepare(
         global,
-        &JobSourceArgs { words: command, set: field_overrides, fields, ..Default::default() },
+        &JobSourceArgs { command, set: field_overrides, fields, ..Default::default() },
     )
     .await?;
     let is_strict = false;

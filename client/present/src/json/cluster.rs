@@ -218,11 +218,11 @@ impl From<&v1::StoredKind> for StoredData {
 pub struct CoordinatorStorage {
     /// The coordinator's id.
     pub id: u64,
-    /// Whether it listed all of its copies.
+    /// Whether the coordinator reported the complete list of its copies.
     pub listed: bool,
-    /// The keys and code that it has yet to fetch.
+    /// The keys and job code that it has yet to fetch. Jobs cannot start without this data.
     pub lacks_required: AffectedData,
-    /// Whether it cannot vote until it has fetched them.
+    /// Whether it cannot vote until it has fetched the data in `lacks_required`.
     pub vote_blocked: bool,
     /// Its storage problems, for people.
     pub problems: Vec<String>,

@@ -33,7 +33,7 @@ impl From<&v1::ResourceAmounts> for Amounts {
 /// Why an attempt, a task or a job finished.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct Cause {
-    /// The kind with its number, such as `Exited(3)`.
+    /// `kind` and `number` as one string, such as `Exited(3)`.
     pub text: String,
     /// Such as `Exited`, `Signaled` or `OutOfMemory`.
     pub kind: String,

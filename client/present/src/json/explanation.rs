@@ -139,13 +139,13 @@ pub struct ProgressReport {
     pub deadline_cluster_ms: Option<u64>,
     /// The number of nodes that are ready.
     pub ready: u32,
-    /// The number of nodes.
+    /// The attempt's total number of nodes.
     pub shares: u32,
     /// How long all ranks have been stalled.
     pub silent_ms: Option<u64>,
     /// Killed processes that have not exited.
     pub stuck: Vec<StuckProcesses>,
-    /// Logs that do not arrive.
+    /// The logs whose export to `logs.dir` is delayed.
     pub late: Vec<LateOutput>,
     /// Slow preparation steps.
     pub preparing: Vec<PreparingStep>,
@@ -159,7 +159,8 @@ pub struct ProgressReport {
     pub stop_cause: Option<Cause>,
     /// Until when the stop waits for a checkpoint.
     pub checkpoint_until_cluster_ms: Option<u64>,
-    /// The latest such time, if the job reports progress.
+    /// The latest time to which the job can extend that wait, by reporting that it is still saving
+    /// a checkpoint.
     pub checkpoint_until_max_cluster_ms: Option<u64>,
     /// The nodes whose ranks are all stalled, while others are not.
     pub silent_nodes: Vec<String>,
@@ -201,7 +202,7 @@ pub struct UnreachableNodes {
     pub count: u32,
     /// What the task waits for before it restarts elsewhere.
     pub waits_for: String,
-    /// The same for people.
+    /// A human-readable description of `waits_for`.
     pub text: String,
 }
 
@@ -268,15 +269,16 @@ impl From<&v1::SilentRank> for RankActivity {
 pub struct StartEstimate {
     /// The time until the start, if it can be estimated.
     pub in_ms: Option<u64>,
-    /// What the estimate rests on, such as `Free`, `TimeLimits` or `Preemption`.
+    /// The basis of the estimate, such as `Free`, `TimeLimits` or `Preemption`.
     pub basis: String,
     /// The names of the expected nodes.
     pub nodes: Vec<String>,
-    /// The entry of `any_of`, from 1; 0 for the job's first choice.
+    /// The `any_of` entry that the task would use, counted from 1; 0 for the job's own `nodes` and
+    /// `resources`.
     pub alternative: u32,
     /// The tasks that would be preempted.
     pub victims: Vec<Victim>,
-    /// The number of further such tasks, in workspaces that you cannot read.
+    /// The number of other tasks that would be preempted, in workspaces that you cannot read.
     pub hidden_victims: u32,
     /// The jobs without a time limit that the task waits for.
     pub unlimited_job_ids: Vec<u64>,

@@ -32,7 +32,7 @@ pub struct AuditRecord {
     pub action: String,
     /// The object of the action.
     pub object: String,
-    /// Its arguments.
+    /// Further information, such as a reason or the granted roles.
     pub detail: String,
     /// Why it was rejected.
     pub error: Option<String>,
@@ -62,15 +62,15 @@ pub struct Usage {
     pub gpu_hours: f64,
     /// The allocated CPU-hours.
     pub cpu_hours: f64,
-    /// The GPU-hours that were lost after the last checkpoint.
+    /// The GPU-hours of lost work, which no checkpoint had saved.
     pub lost_gpu_hours: f64,
-    /// The CPU-hours that were lost after the last checkpoint.
+    /// The CPU-hours of lost work, which no checkpoint had saved.
     pub lost_cpu_hours: f64,
     /// The GPU-hours in which the GPUs were idle.
     pub idle_gpu_hours: f64,
-    /// The cost on VMs with a price.
+    /// The cost of the usage on VMs whose price is known.
     pub cost: Option<f64>,
-    /// The CPU-hours on VMs with a price.
+    /// The CPU-hours on VMs whose price is known.
     pub priced_cpu_hours: f64,
 }
 

@@ -42,7 +42,7 @@ pub struct Job {
     pub priority: i32,
     /// The wall-clock limit per attempt.
     pub time_limit_ms: Option<u64>,
-    /// What happens to ranks on an unreachable node.
+    /// The isolation class, which decides what happens to ranks on an unreachable node.
     pub isolation: String,
     /// How long ranks may keep running on an unreachable node.
     pub cut_off_ms: u64,
@@ -92,7 +92,7 @@ pub struct Job {
     pub spares_held_count: u32,
     /// The number of stalled attempts.
     pub silent_attempts: u32,
-    /// Since when an attempt has been stalled.
+    /// When the stall of an attempt began.
     pub silent_cluster_ms: Option<u64>,
     /// The last checkpoint.
     pub checkpoint: Option<Checkpoint>,
@@ -282,7 +282,7 @@ pub struct Attempt {
     pub granted_cluster_ms: Option<u64>,
     /// When it reaches its preparation timeout or its time limit.
     pub deadline_cluster_ms: Option<u64>,
-    /// Since when the attempt has been stalled.
+    /// When the attempt's stall began.
     pub silent_cluster_ms: Option<u64>,
     /// When the ranks started.
     pub started: Option<Stamp>,
@@ -321,7 +321,7 @@ impl From<&v1::Attempt> for Attempt {
 pub struct Assignment {
     /// The node's name.
     pub node: String,
-    /// The index of the node's role.
+    /// The name of the role that the node runs.
     pub group: String,
     /// The allocated resources.
     pub amounts: Option<Amounts>,
@@ -365,7 +365,7 @@ pub struct TaskResult {
     pub attempt: u32,
     /// How long the last attempt ran.
     pub duration_ms: Option<u64>,
-    /// Whether the duration is only an upper bound, as it covers several tasks.
+    /// Whether `duration_ms` is only an upper bound, because it covers several tasks.
     pub duration_is_bound: bool,
     /// The parameters, by name.
     pub parameters: BTreeMap<String, String>,
@@ -387,7 +387,7 @@ pub struct Submitted {
     pub id: u64,
     /// The log index of the submission.
     pub applied_index: u64,
-    /// What happens to ranks on an unreachable node.
+    /// The isolation class, which decides what happens to ranks on an unreachable node.
     pub isolation: String,
     /// How long ranks may keep running on an unreachable node.
     pub cut_off_ms: u64,

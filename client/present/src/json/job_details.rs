@@ -13,7 +13,7 @@ use yard_proto::v1;
 /// A job as `yard show` prints it.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct JobDetails {
-    /// The keys that lists also have.
+    /// The job's summary, as in `yard ls`.
     #[serde(flatten)]
     pub job: Job,
     /// The latest metrics of a job that is not an array.
@@ -179,7 +179,7 @@ impl JobOutput {
 /// The files that a job wrote on one node outside of its outputs.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct UndeclaredFiles {
-    /// The keys that outputs also have.
+    /// The files' node, size and retention, with the same keys as an output.
     #[serde(flatten)]
     pub output: JobOutput,
     /// The largest files and directories.
@@ -272,11 +272,11 @@ impl BatchProgress {
 /// The per-node resources that an attempt requested, and those that it used.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct Utilization {
-    /// The number of GPUs; unknown once the attempt has finished.
+    /// The number of requested GPUs; unknown once the attempt has finished.
     pub requested_gpus: Option<u64>,
     /// The mean GPU utilization.
     pub gpu_percent: Option<f64>,
-    /// The number of CPUs.
+    /// The number of requested CPUs.
     pub requested_cpus: Option<f64>,
     /// The mean number of busy CPUs.
     pub cpus: Option<f64>,

@@ -26,11 +26,11 @@ pub struct Machine {
     pub reason: Option<String>,
     /// The provider's error.
     pub error: Option<ProviderError>,
-    /// The VM size.
+    /// The machine type.
     pub shape: String,
     /// The availability zone.
     pub zone: String,
-    /// The kind of VM, such as spot or dedicated.
+    /// The VM's purchase option: spot, reserved or dedicated (on-demand).
     pub capacity: Option<String>,
     /// The hourly price, in millionths of the currency.
     pub price_micros: Option<u64>,
@@ -95,7 +95,7 @@ impl From<&v1::Machine> for Machine {
 /// A machine as `yard machine show` prints it.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct MachineDetails {
-    /// The keys that lists also have.
+    /// The machine's summary, as in `yard machine ls`.
     #[serde(flatten)]
     pub machine: Machine,
     /// Its errors.
@@ -150,7 +150,7 @@ pub struct MachineError {
     pub wall_ms: u64,
     /// The machine that last failed in this way.
     pub machine: String,
-    /// The VM size.
+    /// The machine type.
     pub shape: String,
     /// The availability zone.
     pub zone: String,
@@ -182,7 +182,7 @@ impl From<&v1::MachineError> for MachineError {
 /// A failure of a machine, with its boot log.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct MachineErrorWithLog {
-    /// The keys that a pool's errors also have.
+    /// The failure, as in a pool's `errors`.
     #[serde(flatten)]
     pub error: MachineError,
     /// The end of the boot log, which only operators can read.
@@ -228,12 +228,13 @@ impl From<&v1::MachineTime> for MachineTime {
 /// A row of `yard cost`.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct Cost {
-    /// The row's `day`, `month`, `pool` or `workspace`, as far as the report is grouped by them.
+    /// The row's value for each key that the report is grouped by: `day`, `month`, `pool` or
+    /// `workspace`.
     #[serde(flatten)]
     pub groups: BTreeMap<String, Option<String>>,
     /// The time and cost.
     pub time: MachineTime,
-    /// The part of that time in which no coordinator ran.
+    /// The part of that time in which no coordinator was running.
     pub outage_ms: u64,
 }
 
@@ -266,13 +267,13 @@ pub struct Budget {
     pub scope: BudgetScope,
     /// The limit per period, in millionths of the currency.
     pub limit_micros: u64,
-    /// The share of the limit at which it warns.
+    /// The percentage of the limit at which a warning is raised.
     pub warn_percent: u32,
     /// Whether running jobs are stopped at the limit.
     pub stops_jobs: bool,
     /// The webhook that is notified.
     pub webhook: Option<String>,
-    /// Whether the warning level or the limit is reached.
+    /// The level that spending has reached: below the warning, the warning, or the limit.
     pub state: String,
     /// The time and cost in the current period.
     pub spent: Option<MachineTime>,
@@ -302,11 +303,11 @@ pub struct BudgetChange {
     /// The spending that it limits.
     #[serde(flatten)]
     pub scope: BudgetScope,
-    /// Whether the warning level or the limit is reached.
+    /// The level that spending has reached: below the warning, the warning, or the limit.
     pub state: String,
     /// The cost in the current period, in millionths of the currency.
     pub spent_micros: u64,
-    /// The limit per period.
+    /// The limit per period, in millionths of the currency.
     pub limit_micros: u64,
 }
 

@@ -17,13 +17,13 @@ use yard_proto::v1;
 pub struct ManagedPool {
     /// The provider's name.
     pub provider: String,
-    /// The VM sizes, in order of preference.
+    /// The machine types, in order of preference.
     pub shapes: Vec<Shape>,
     /// The availability zones.
     pub zones: Vec<String>,
-    /// Whether on-demand VMs replace unavailable spot VMs.
+    /// Whether on-demand VMs are ordered while no spot or reserved ones are available.
     pub on_demand_fallback: bool,
-    /// The kind of VM to order, such as spot or dedicated.
+    /// The purchase option of new VMs: spot, reserved or dedicated (on-demand).
     pub capacity: String,
     /// The number of VMs to keep even without jobs.
     pub min: u32,
@@ -45,7 +45,7 @@ pub struct ManagedPool {
     pub machines: BTreeMap<String, u32>,
     /// The provider's active instance.
     pub instance: Option<ProviderInstance>,
-    /// The offerings that are not ordered at present, after errors.
+    /// The offerings (machine types in a zone) whose orders are paused after errors.
     pub backoffs: Vec<Backoff>,
     /// The number of consecutive failed machines.
     pub failures: u32,
@@ -115,20 +115,20 @@ fn machine_counts(pool: &v1::ManagedPool) -> BTreeMap<String, u32> {
     zero_counts.chain(reported_counts).map(to_name_and_count).collect()
 }
 
-/// A VM size that a pool may order.
+/// A machine type that a pool may order.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct Shape {
     /// The cloud's name for it.
     pub name: String,
     /// The hourly price, in millionths of the currency.
     pub price_micros: Option<u64>,
-    /// The hourly price of an on-demand replacement.
+    /// The hourly price of an on-demand replacement, in millionths of the currency.
     pub fallback_price_micros: Option<u64>,
     /// The resources that an operator configured.
     pub resources: Option<ShapeResources>,
     /// The resources that the provider reported.
     pub described: Option<ShapeResources>,
-    /// The resources that a node of this size reported.
+    /// The resources that a node of this machine type reported.
     pub measured: Option<ShapeResources>,
     /// That node's name.
     pub measured_machine: Option<String>,
@@ -136,7 +136,7 @@ pub struct Shape {
     pub measured_wall_ms: Option<u64>,
     /// A machine that had fewer GPUs than expected.
     pub missing_gpus: Option<MissingGpus>,
-    /// Why the provider cannot describe it.
+    /// Why the provider cannot report this machine type's resources.
     pub error: Option<ProviderError>,
 }
 
@@ -157,7 +157,7 @@ impl From<(&v1::ShapeChoice, &v1::ShapeStatus)> for Shape {
     }
 }
 
-/// The resources of a VM size.
+/// The resources of a machine type.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct ShapeResources {
     /// CPU, memory and disk.
@@ -181,7 +181,7 @@ impl From<&v1::ShapeResources> for ShapeResources {
     }
 }
 
-/// A machine that had fewer GPUs than its size should have.
+/// A machine that had fewer GPUs than its machine type should have.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct MissingGpus {
     /// The machine's name.
@@ -222,10 +222,10 @@ impl From<&v1::ProviderInstance> for ProviderInstance {
     }
 }
 
-/// An offering that is not ordered at present, after errors.
+/// An offering (a machine type in a zone) whose orders are paused after errors.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct Backoff {
-    /// The VM size.
+    /// The machine type.
     pub shape: String,
     /// The availability zone.
     pub zone: String,
@@ -257,17 +257,17 @@ impl From<&v1::OfferingBackoff> for Backoff {
 pub struct PoolWaste {
     /// Why the circuit breaker is open.
     pub cause: Option<String>,
-    /// Why the last such machine was removed.
+    /// Why the last machine that did no work was removed.
     pub reason: Option<String>,
     /// Whether the pool has stopped ordering.
     pub stopped: bool,
-    /// The number of such machines.
+    /// The number of machines that did no work.
     pub machines: u32,
-    /// Their cost, in millionths of the currency.
+    /// The cost of the machines that did no work, in millionths of the currency.
     pub cost_micros: u64,
     /// The number of VMs that were lost soon after their start.
     pub early_losses: u32,
-    /// The offerings that are avoided for that reason.
+    /// The offerings that are avoided because their VMs were lost soon after starting.
     pub avoided: Vec<AvoidedOffering>,
     /// The jobs for which not all machines could be created.
     pub failed_gangs: Vec<FailedGang>,
@@ -292,7 +292,7 @@ impl From<&v1::ManagedPool> for PoolWaste {
 /// An offering that is avoided, because its VMs were lost early.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct AvoidedOffering {
-    /// The VM size.
+    /// The machine type.
     pub shape: String,
     /// The availability zone.
     pub zone: String,
@@ -324,7 +324,7 @@ pub struct FailedGang {
     pub error: Option<ProviderError>,
     /// The number of failed machines.
     pub failed_machines: u32,
-    /// How often the job's other machines were released.
+    /// How often the job's healthy machines were released because the rest did not become ready.
     pub releases: u32,
     /// Their cost, in millionths of the currency.
     pub cost_micros: u64,

@@ -127,7 +127,7 @@ pub struct Trial {
     pub job: u64,
     /// The task's index.
     pub task: u32,
-    /// Such as `Running`.
+    /// The trial's state, such as `Running`.
     pub state: String,
     /// The value of the metric by which trials are ranked.
     pub value: Option<MetricValue>,

@@ -29,7 +29,7 @@ pub struct Node {
     pub name: String,
     /// The pool's name.
     pub pool: String,
-    /// Such as `Lost`.
+    /// The node's state, such as `Lost`.
     pub state: String,
     /// Why the node accepts no jobs, most important first.
     pub conditions: Vec<String>,
@@ -61,7 +61,7 @@ pub struct Node {
     pub cordon_reason: Option<String>,
     /// The problems that health checks found.
     pub health: Vec<HealthCondition>,
-    /// The GPUs that an operator took out of service.
+    /// The GPUs that an operator has drained.
     pub held_back: Vec<WithheldGpu>,
     /// The number of the latest requested health check.
     pub check_asked: u32,
@@ -126,7 +126,7 @@ impl From<&v1::Node> for Node {
 /// A node as `yard node show` prints it.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct NodeDetails {
-    /// The keys that lists also have.
+    /// The node's summary, as in `yard node ls`.
     #[serde(flatten)]
     pub node: Node,
     /// What the node's agent last reported.
@@ -161,9 +161,9 @@ pub struct Gpu {
     pub mig_profile: String,
     /// Whether it has passed its health checks.
     pub healthy: bool,
-    /// The allocated share, in ten-thousandths.
+    /// The allocated fraction of the GPU, in ten-thousandths.
     pub parts_used: u32,
-    /// Whether an operator took it out of service.
+    /// Whether an operator has drained it.
     pub held_back: bool,
 }
 
@@ -233,7 +233,7 @@ pub struct HealthCondition {
     pub why: String,
     /// Whether it lasts until the node reboots.
     pub until_boot: bool,
-    /// What it excludes from scheduling.
+    /// What the problem excludes from scheduling: nothing, the GPU or the whole node.
     pub bars: String,
 }
 
@@ -250,7 +250,7 @@ impl From<&v1::HealthCondition> for HealthCondition {
     }
 }
 
-/// A GPU that an operator took out of service.
+/// A GPU that an operator has drained.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct WithheldGpu {
     /// The GPU's UUID.
@@ -282,7 +282,7 @@ pub struct NodeSetup {
     pub stage: String,
     /// When this stage began.
     pub since_wall_ms: u64,
-    /// Whether the node still has to run the script.
+    /// Whether the node accepts no new jobs until the script has succeeded.
     pub due: bool,
 }
 

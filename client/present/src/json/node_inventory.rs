@@ -40,7 +40,7 @@ pub struct NodeFacts {
     pub gpus: Vec<GpuFacts>,
     /// Killed processes that have not exited.
     pub stuck: Vec<StuckProcesses>,
-    /// Logs that do not arrive.
+    /// The logs whose export to `logs.dir` is delayed.
     pub late: Vec<LateOutput>,
     /// Slow preparation steps.
     pub preparing: Vec<PreparingStep>,
@@ -126,7 +126,8 @@ impl From<&v1::DiskFacts> for Disk {
     }
 }
 
-/// The state of a GPU. A value that the driver does not report is null.
+/// The state of a GPU. A value that the driver does not report is null if its type allows that, and
+/// otherwise 0 or empty.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct GpuFacts {
     /// The GPU's UUID.
@@ -281,7 +282,8 @@ impl From<&v1::PreparingStep> for PreparingStep {
     }
 }
 
-/// Logs of an attempt that do not arrive.
+/// Logs of an attempt that cannot be written to `logs.dir` now. They stay on the node, and are
+/// exported when possible.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct LateOutput {
     /// The job's id.

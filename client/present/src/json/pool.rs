@@ -140,7 +140,7 @@ pub struct PoolSetup {
     pub nodes_failed: u32,
     /// The number of nodes that still have to run it.
     pub nodes_due: u32,
-    /// Absent if you may not read the script.
+    /// The script itself; absent if you may not read it.
     #[serde(flatten)]
     pub script: Option<SetupScript>,
 }

@@ -40,13 +40,13 @@ pub struct Queue {
     pub preemptible: bool,
     /// Its scheduling policy.
     pub policy: Option<QueuePolicy>,
-    /// Which pools its jobs use first.
+    /// Whether its jobs use dedicated or spot pools first.
     pub capacity_order: Option<String>,
     /// The number of jobs, including finished ones that are not archived.
     pub jobs: u64,
     /// The number of jobs with waiting tasks.
     pub jobs_pending: u64,
-    /// What counts toward its quota.
+    /// The jobs and resources that count toward its quota.
     pub held: QuotaUsage,
     /// The quota of all its jobs together.
     pub limit: Option<Quota>,
@@ -89,7 +89,7 @@ pub struct QueuePolicy {
     pub backfill_depth: Option<u32>,
     /// Whether jobs are ordered by the recent usage of workspaces and users.
     pub fair_share: Option<bool>,
-    /// The waiting time that raises a job's priority.
+    /// The waiting time after which a user's oldest job moves ahead in the queue; 0 for never.
     pub aging_ms: Option<u64>,
     /// Whether its jobs may preempt others.
     pub preemption: Option<bool>,
@@ -306,9 +306,9 @@ pub struct FairShare {
     pub guaranteed_gpus: f64,
     /// The guaranteed number of CPUs.
     pub guaranteed_cpus: f64,
-    /// The current usage.
+    /// The current usage, in GPUs; 16 CPUs count as one GPU.
     pub running: f64,
-    /// The decayed average of past usage.
+    /// The average of past usage, in GPUs, weighted by the fair-share half-life.
     pub average: f64,
 }
 

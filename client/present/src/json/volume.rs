@@ -32,10 +32,10 @@ impl From<&v1::Volume> for Volume {
 /// A volume as `yard mount show` prints it.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct VolumeDetails {
-    /// The keys that lists also have.
+    /// The volume's name and definition, as in `yard mount ls`.
     #[serde(flatten)]
     pub volume: Volume,
-    /// What jobs can do on it; absent if that is unknown.
+    /// The file operations that the volume supports; absent if they are unknown.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub can: Option<VolumeAbilities>,
     /// The number of running jobs that mount it.
@@ -57,7 +57,8 @@ pub struct VolumeAbilities {
     pub overwrite: bool,
     /// Whether file locks apply across nodes.
     pub lock_between_nodes: bool,
-    /// The seconds until other nodes see a closed file; null if they never do.
+    /// The number of seconds until other nodes see a file after it is closed; null if changes never
+    /// reach other nodes.
     pub seen_by_other_nodes_within_s: Option<u32>,
 }
 

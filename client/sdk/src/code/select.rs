@@ -38,7 +38,7 @@ pub struct Excluded {
     pub path: String,
     /// The file and line of the rule, such as `.gitignore:3`, or another reason.
     pub reason: String,
-    /// Whether git tracks it, or a file in it, and `.yardignore` overrides that.
+    /// Whether `.yardignore` excludes it even though Git tracks it, or a file in it.
     pub tracked: bool,
     /// Whether some files of this directory are uploaded nevertheless.
     pub partial: bool,

@@ -40,7 +40,7 @@ record! {
         metric: Word,
         /// Whether the lowest or the highest value is best.
         goal: Goal,
-        /// Sampling method. Defaults to `random` with `samples`, and otherwise to `grid`.
+        /// Sampling method. Defaults to `random` if `samples` is set, and otherwise to `grid`.
         method: Option<Method> = None,
         /// Number of trials of a random or TPE search.
         samples: Option<TrialCount> = None,
@@ -67,7 +67,7 @@ record! {
     pub struct EarlyStop {
         /// Step of the metric at which trials are first compared.
         min_steps: Count<1, { u32::MAX }>,
-        /// One in this many trials continues, to a step that is this many times higher.
+        /// Reduction factor: with 3, the best third of the trials continues to 3 times the step.
         factor: Count<2, 16> = Count::constant(3),
         /// Whether losing trials are paused, so that they can be promoted later. Requires
         /// `checkpoint`.
