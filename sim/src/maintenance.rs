@@ -34,7 +34,7 @@ impl World {
 
     /// Reports an agent's return from maintenance. This repeats at each heartbeat until the leader
     /// confirms it. Current agents wait for a valid lease first, but those of the previous version
-    /// do not. Every second machine imitates the previous version here.
+    /// do not. Here, the machines with an even index imitate the previous version.
     pub fn report_return_from_maintenance(&mut self, machine_index: usize) {
         let machine = &self.machines[machine_index];
         let now_ms = machine.clock.boot_ms(self.now_us);

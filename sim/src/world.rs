@@ -27,7 +27,7 @@ use yard_core::lease::Renewal;
 const FINISH_TIMEOUT_US: Micros = 2_400 * US_PER_SECOND;
 
 /// The true time after which faults stop, even if the run has applied fewer commands than its
-/// scenario's target.
+/// scenario's target. At least `FAULTS_MIN` faults are injected in any case.
 const FAULTING_PHASE_MAX_US: Micros = 150 * US_PER_SECOND;
 
 /// The phase of a run.

@@ -332,7 +332,7 @@ impl ReportLog {
             self.reports.iter().filter(|report| report.assignment == assignment);
         assignment_reports
             .map(|report| match &report.kind {
-                ReportKind::Recalled(tail) => tail.len(),
+                ReportKind::Recalled(chain) => chain.len(),
                 _ => 0,
             })
             .sum()
@@ -386,7 +386,7 @@ impl TestNode {
     ) {
         let details = details
             .into_iter()
-            .map(|(id, assignment)| (id, with_launch_spec(assignment)))
+            .map(|(id, assignment_details)| (id, with_launch_spec(assignment_details)))
             .collect();
         self.send_desired_set_verbatim(assignments, details).await;
     }

@@ -21,7 +21,7 @@ pub mod exit {
     /// No coordinator is reachable.
     pub const UNREACHABLE: u8 = 69;
     /// The result is incomplete: for example, a job succeeded but some of its logs are missing, or
-    /// a backup lacks data.
+    /// a backup lacks data. A download that lacks files exits with [`FAILED`] instead.
     pub const INCOMPLETE: u8 = 74;
     /// The caller is not authenticated, or lacks permission.
     pub const DENIED: u8 = 77;

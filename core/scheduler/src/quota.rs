@@ -56,9 +56,9 @@ impl Round<'_> {
         }
     }
 
-    /// Returns why quotas block a job: a quota is exceeded, or an earlier job has claimed it. In
-    /// the first case the job claims the quota, and so gets it as it is freed, unless the job could
-    /// never start anyway.
+    /// Returns why quotas block a job: a quota is exceeded, or an earlier job has claimed it. If no
+    /// earlier job has, this job claims the quota, and so gets it as it is freed. A job that could
+    /// never start anyway claims nothing.
     pub(crate) fn claim_blocking_quota(
         &mut self,
         job_id: JobId,

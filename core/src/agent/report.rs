@@ -163,7 +163,8 @@ pub struct Exit {
     /// outcome, but a failure ends a stop's wait for a checkpoint.
     #[n(2)]
     pub overridden_status: Option<ExitCause>,
-    /// The first local rank that failed, if the failure is attributed to one.
+    /// The local rank (the index among this node's ranks) of the first process that failed, if the
+    /// failure is attributed to one.
     #[n(3)]
     pub rank: Option<u32>,
 }

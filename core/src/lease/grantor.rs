@@ -1,5 +1,5 @@
 //! A coordinator's lease grantor: decides which renewals to acknowledge, and when to promise that a
-//! lease is never renewed again.
+//! lease is never renewed again. A node's renewals are also its heartbeats.
 
 use crate::lease::loss_vote::SUSPECT_AFTER_MS;
 use crate::lease::membership::{Membership, MembershipId};

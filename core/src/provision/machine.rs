@@ -99,7 +99,7 @@ pub struct Machine {
     /// SHA-256 of the secret part of its join token.
     #[n(27)]
     pub secret_sha256: [u8; 32],
-    /// The policy for running jobs in its last drain; `None` if it was never drained.
+    /// How its last drain treats the jobs that run on it; `None` if it was never drained.
     #[n(28)]
     pub last_drain_policy: Option<DrainPolicy>,
     /// Whether it was ordered for the pool's initial size (`--initial`). If it cannot be created,

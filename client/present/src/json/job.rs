@@ -52,7 +52,7 @@ pub struct Job {
     pub gpus: String,
     /// Whether the job's tasks have indices.
     pub is_array: bool,
-    /// Whether the job's logs, outputs and code have expired.
+    /// Whether the job remains only in the history, without its logs, outputs and code.
     pub archived: bool,
     /// The number of tasks.
     pub task_count: u32,

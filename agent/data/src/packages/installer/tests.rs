@@ -14,7 +14,7 @@ struct InstallerFixture {
 }
 
 impl InstallerFixture {
-    fn new(tool: InstallerProgram, format: DependencyFormat) -> InstallerFixture {
+    fn new(program: InstallerProgram, format: DependencyFormat) -> InstallerFixture {
         let request = EnvironmentRequest {
             cache_directory: "/cache".into(),
             code_directory: "/code".into(),
@@ -25,7 +25,7 @@ impl InstallerFixture {
             options: PythonOptions::default(),
         };
         InstallerFixture {
-            tool,
+            tool: program,
             packages: RequestedPackages {
                 format,
                 code_directory: "/code".into(),
@@ -68,8 +68,8 @@ fn pip() -> InstallerProgram {
     InstallerProgram::Pip(python())
 }
 
-fn install_dirs(entry: &Path) -> InstallDirs<'_> {
-    InstallDirs { cache_entry: entry, downloads: Path::new("/cache/downloads") }
+fn install_dirs(cache_entry: &Path) -> InstallDirs<'_> {
+    InstallDirs { cache_entry, downloads: Path::new("/cache/downloads") }
 }
 
 fn variable_value(command: &Command, variable_name: &str) -> Option<String> {
@@ -85,8 +85,8 @@ fn no_variable_redirects_an_install_out_of_the_virtual_environment() {
         ("PIP_TARGET", "/home/ann/lib"),
         ("PIP_USER", "1"),
     ];
-    for tool in [uv(), pip()] {
-        let command = InstallerFixture::new(tool, DependencyFormat::Requirements)
+    for program in [uv(), pip()] {
+        let command = InstallerFixture::new(program, DependencyFormat::Requirements)
             .install_command(&overrides, &[]);
         let actual = overrides.map(|(name, _)| variable_value(&command, name));
         let expected = [Some("/cache/a/env"), Some("hardlink"), None, Some("0")];
@@ -96,13 +96,13 @@ fn no_variable_redirects_an_install_out_of_the_virtual_environment() {
 
 #[test]
 fn uv_gets_extras_and_groups_as_flags_and_pip_gets_a_requirements_file() {
-    for (tool, format, expected_suffix) in [
+    for (program, format, expected_suffix) in [
         (uv(), DependencyFormat::ProjectDependencies, "-r pyproject.toml --extra=a --group=b"),
         (uv(), DependencyFormat::PackageProject, "-e .[a] --group=b"),
         (uv(), DependencyFormat::UvLock, "--python /usr/bin/python3 --extra=a --group=b"),
         (pip(), DependencyFormat::PackageProject, "-r .yard-requirements.txt"),
     ] {
-        let mut fixture = InstallerFixture::new(tool, format);
+        let mut fixture = InstallerFixture::new(program, format);
         fixture.request.options.extras.push("a".into());
         fixture.request.options.groups.push("b".into());
         assert!(
@@ -172,10 +172,10 @@ fn the_cache_key_covers_packages_and_build_settings_but_not_credentials() {
 
 #[test]
 fn a_killed_installer_is_reported_as_killed_and_not_as_a_job_error() {
-    let entry = tempfile::tempdir().unwrap();
+    let cache_entry = tempfile::tempdir().unwrap();
     let mut shell = Command::new("/bin/sh");
     shell.args(["-c", "kill -9 $$"]);
     let fixture = InstallerFixture::new(pip(), DependencyFormat::Requirements);
-    let failure = fixture.installer(&[]).run(shell, install_dirs(entry.path())).unwrap_err();
+    let failure = fixture.installer(&[]).run(shell, install_dirs(cache_entry.path())).unwrap_err();
     assert_eq!(failure.cause, FailureCause::Killed, "{failure:?}");
 }
