@@ -2,8 +2,9 @@
 //!
 //! - Layout on disk: `paths`, `shim_dir`, `task_files`.
 //! - `metric_spool`: the files in which shims queue metrics for the agent.
-//! - Durable state: `store` (assignments), `node_files` (the node's own files), `lease_file` (the
-//!   deadlines that all shims read), `secret_files` (in memory only).
+//! - Durable state: `store` (assignments), `node_files` (the node's own files).
+//! - State that lasts for one boot at most: `lease_file` (the deadlines that all shims read),
+//!   `secret_files` (in memory only).
 //! - Encodings: `frames` for records in files, `wire` for messages over sockets.
 //! - Processes: `cgroup` (docs/adr/0016), `process` and `listening_ports` (from `/proc`),
 //!   `account`, `dropped_groups` (Unix groups that jobs do not get), `search_path` (`PATH` lookup),

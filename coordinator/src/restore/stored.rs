@@ -65,7 +65,7 @@ pub(super) async fn restore_stored_data(
     });
     receiver.database_sink = Some(database_sink(dir.history.clone(), &**env));
     let mut source_dirs = options.previous_data_dirs.clone();
-    let source_contents = match source {
+    let source_read_result = match source {
         RestoreSource::File(items) => {
             items.read_into(&mut receiver, options.allows_truncated, on_progress).await?
         }
@@ -74,27 +74,27 @@ pub(super) async fn restore_stored_data(
             SourceReadResult::default()
         }
     };
-    let code_trees: Vec<_> =
-        code_bundles_by_priority(state).into_iter().map(|(tree, _)| tree).collect();
+    let code_bundle_ids: Vec<_> =
+        code_bundles_by_priority(state).into_iter().map(|(id, _)| id).collect();
     let mut read_errors = Vec::new();
     for source_dir in &source_dirs {
         let scanned_files = scan_stored_files(source_dir);
-        scanned_files.send_code(&mut receiver, &code_trees).await;
+        scanned_files.send_code(&mut receiver, &code_bundle_ids).await;
         let should_restore_job = |job| state.jobs.contains(job) || lost_jobs.contains(job);
         scanned_files.send_copies(&mut receiver, should_restore_job).await;
         offline_database_pages(&DataDir::new(source_dir).history)
             .for_each(|page| receiver.receive_database_page(page));
         let path = DataDir::new(source_dir).attempts;
         match journal::read_offline(&path) {
-            Ok(records) => source_contents.attempt_history.merge_entries(records),
+            Ok(records) => source_read_result.attempt_history.merge_entries(records),
             Err(error) => read_errors.push(format!("cannot read {}: {error}", path.display())),
         }
     }
-    let mut attempt_records = source_contents.attempt_history.all_entries();
+    let mut attempt_records = source_read_result.attempt_history.all_entries();
     attempt_records.retain(|(id, record)| {
         *id < state.allocations.next_id() && state.jobs.contains(record.job)
     });
-    let mut report = Report::new(Some(state), &source_contents, &receiver.outcomes);
+    let mut report = Report::new(Some(state), &source_read_result, &receiver.outcomes);
     read_errors
         .iter()
         .for_each(|message| report.missing.add(DataKind::AttemptHistory, message, []));

@@ -1,6 +1,6 @@
-//! Additional nodes for running attempts: new spares after the old ones have replaced lost nodes,
-//! and the growth of elastic gangs. These attempts get only the resources that remain after all
-//! waiting jobs were considered, and get no holds.
+//! Adds nodes to running attempts: to replenish spares that were used up, and to grow elastic
+//! gangs. These attempts get only the resources that remain after all waiting jobs were considered,
+//! and get no holds.
 
 use crate::order::Precedence;
 use crate::placement_request::{PlacementRequest, PoolOption};
@@ -16,7 +16,6 @@ impl Round<'_> {
     /// precedence.
     pub(crate) fn add_nodes_to_running_attempts(&mut self) {
         let view = self.view;
-        // Expandable allocations are those that have spares or can grow.
         let expansions = view.expandable_allocations.iter().filter_map(|(allocation_id, ())| {
             let allocation = &view.allocations[*allocation_id];
             let node_count = view.usable_extra_node_count(allocation, self.now_ms) as usize;
@@ -40,7 +39,7 @@ impl Round<'_> {
         allocation: &Allocation,
         option: &PoolOption<'_>,
     ) -> bool {
-        let growing_group_index = self.view.jobs[allocation.job].compiled.sizing().group_index;
+        let resizable_group_index = self.view.jobs[allocation.job].compiled.sizing().group_index;
         let mut assignments = allocation.assignments.iter();
         let model = assignments.find_map(|assignment| {
             fit::granted_gpu_model(self.view.nodes.get(assignment.node)?, &assignment.gpus)
@@ -51,12 +50,12 @@ impl Round<'_> {
         let mut group_assignments = allocation
             .assignments
             .iter()
-            .filter(|assignment| assignment.group_index == growing_group_index);
+            .filter(|assignment| assignment.group_index == resizable_group_index);
         group_assignments
             .find_map(|assignment| self.cache.node_index.get(assignment.node))
             .is_some_and(|indexed_node| {
                 let node_kind = &self.ledger.node_kinds[indexed_node.kind_index];
-                let demand = &option.demands[usize::from(growing_group_index)];
+                let demand = &option.demands[usize::from(resizable_group_index)];
                 option.includes(node_kind)
                     && node_kind.has_gpus(demand, option.gpu_model.as_deref())
             })

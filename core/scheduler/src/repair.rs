@@ -7,7 +7,8 @@
 //!
 //! A *turn* is a job's chance to be placed in a round. An *option* is a pool, zone and GPU model
 //! that a gang could use. A *shape* here is a task shape: the groups of a gang, with their node
-//! counts and per-node resources.
+//! counts and per-node resources. A node is *reaping* until the processes of the last attempt have
+//! exited there.
 
 use crate::hold::{Hold, HoldKind};
 use crate::order::Precedence;
@@ -349,9 +350,9 @@ impl Round<'_> {
             && self.is_big_enough(option, group_index.into(), &self.view.nodes[node_id])
     }
 
-    /// Chooses the nodes of the repaired gang. The gang uses nodes on which the job failed only if
-    /// it would be smaller otherwise, and the nodes of other repairs only if it cannot start
-    /// without them.
+    /// Chooses the nodes of the repaired gang. The gang uses the request's `avoided_nodes` only if
+    /// it would be smaller otherwise, and the surviving nodes of other repairs only if it cannot
+    /// start without them.
     fn choose_repaired_gang<'r>(
         &mut self,
         request: &mut PlacementRequest<'_>,

@@ -84,8 +84,8 @@ impl Cgroup {
         let Some(directory) = self.v1_directory("memory") else { return Ok(()) };
         write_control_file(directory.join("memory.limit_in_bytes"), bytes)?;
         let memory_and_swap = directory.join("memory.memsw.limit_in_bytes");
+        // The file is missing on kernels without swap accounting.
         if memory_and_swap.exists() {
-            // The file is missing on kernels without swap accounting.
             write_control_file(memory_and_swap, bytes)?;
         }
         Ok(())

@@ -68,15 +68,15 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let stream_path = directory.path().join("0.out");
         assert_eq!(OffsetMapping::read(&stream_path), None);
-        let offset = OffsetMapping {
+        let mapping = OffsetMapping {
             stream_offset: 1_000,
             exported_file_offset: 30,
             gap_marker: "some are missing".into(),
         };
-        offset.save(&stream_path).unwrap();
-        assert_eq!(OffsetMapping::read(&stream_path), Some(offset.clone()));
+        mapping.save(&stream_path).unwrap();
+        assert_eq!(OffsetMapping::read(&stream_path), Some(mapping.clone()));
         assert_eq!(
-            [29, 30, 37].map(|len| offset.next_stream_offset(len)),
+            [29, 30, 37].map(|len| mapping.next_stream_offset(len)),
             [None, Some(1_000), Some(1_007)]
         );
     }

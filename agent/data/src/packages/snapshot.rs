@@ -73,8 +73,8 @@ impl CodeSnapshot {
         Ok(true)
     }
 
-    /// Copies the files that [`Self::save_build`] saved into the scratch directory of another job
-    /// with the same code.
+    /// Restores a build from a cache entry that [`Self::save_build`] wrote. `code_directory`
+    /// belongs to another job with the same code, whose scratch directory receives the files.
     pub(super) fn restore_build(cache_entry: &Path, code_directory: &Path) -> io::Result<()> {
         let scratch = scratch_directory(code_directory);
         let saved_directory = cache_entry.join(SAVED_FILES_SUBDIRECTORY);

@@ -33,7 +33,8 @@ const MANIFEST_MEDIA_TYPES: [&str; 4] = [
 ];
 /// How many blobs are checked concurrently.
 const CONCURRENT_BLOB_CHECKS_MAX: usize = 8;
-/// How long a blob's bytes are buffered before they are sent to the agent, in milliseconds.
+/// A blob's buffered bytes are sent to the agent when they reach `PIECE_BYTES_MAX`, or when more
+/// arrive at least this long after the previous message.
 const BATCH_INTERVAL_MS: u128 = 100;
 /// The length limit of an error's cause when it is quoted to the user.
 const CAUSE_CHARS_MAX: usize = 160;
@@ -92,7 +93,7 @@ impl Registry {
     pub(super) fn handle_request(
         &mut self,
         request: &ReaderRequest,
-        replies: &mut ResponseWriter,
+        response_writer: &mut ResponseWriter,
     ) -> Result<(), ImageFailure> {
         let (ReaderRequest::ResolveDigest(repository, tag_or_digest)
         | ReaderRequest::ReadManifest(repository, tag_or_digest)
@@ -112,12 +113,12 @@ impl Registry {
         };
         Arc::clone(&self.runtime).block_on(async {
             let is_token_reused = self.authenticated_repository.as_ref() == Some(repository);
-            match self.send_request_once(&image, request, replies).await {
+            match self.send_request_once(&image, request, response_writer).await {
                 // The failure may mean that the token has expired: `oci-client` falls back to
                 // anonymous access if it cannot renew a token. So authenticate again.
                 Err(failure) if is_token_reused && failure.blame.is_refusal() => {
                     self.authenticated_repository = None;
-                    self.send_request_once(&image, request, replies).await
+                    self.send_request_once(&image, request, response_writer).await
                 }
                 result => result,
             }
@@ -129,21 +130,23 @@ impl Registry {
         &mut self,
         image: &Reference,
         request: &ReaderRequest,
-        replies: &mut ResponseWriter,
+        response_writer: &mut ResponseWriter,
     ) -> Result<(), ImageFailure> {
         self.authenticate(image).await?;
         let auth = self.registry_auth();
         let to_failure = |error| classify_error(&self.access, &error);
         match request {
             ReaderRequest::ReadBlob(_, digest, offset) => {
-                self.send_blob(image, digest, *offset, replies).await
+                self.send_blob(image, digest, *offset, response_writer).await
             }
             ReaderRequest::CheckBlobs(_, _, digests) => {
                 let checks =
                     stream::iter(digests).map(|digest| self.check_blob_exists(image, digest));
                 let mut checks = checks.buffer_unordered(CONCURRENT_BLOB_CHECKS_MAX);
                 while let Some(check_result) = checks.next().await {
-                    check_result.map_err(to_failure).and_then(|()| replies.send_keepalive())?;
+                    check_result
+                        .map_err(to_failure)
+                        .and_then(|()| response_writer.send_keepalive())?;
                 }
                 Ok(())
             }
@@ -151,12 +154,12 @@ impl Registry {
                 let response =
                     self.client.pull_manifest_raw(image, &auth, &MANIFEST_MEDIA_TYPES).await;
                 let (manifest, _digest) = response.map_err(to_failure)?;
-                replies.send_data(&manifest)
+                response_writer.send_data(&manifest)
             }
             // Only `ResolveDigest` remains: `handle_request` has rejected file requests.
             _ => {
                 let response = self.client.fetch_manifest_digest(image, &auth).await;
-                replies.send_data(response.map_err(to_failure)?.as_bytes())
+                response_writer.send_data(response.map_err(to_failure)?.as_bytes())
             }
         }
     }
@@ -208,22 +211,22 @@ impl Registry {
         image: &Reference,
         digest: &str,
         offset: u64,
-        replies: &mut ResponseWriter,
+        response_writer: &mut ResponseWriter,
     ) -> Result<(), ImageFailure> {
         let response = self.client.pull_blob_stream_partial(image, digest, offset, None).await;
         // A registry that ignores the range sends the whole blob.
-        let (mut pieces, mut bytes_to_skip) =
+        let (mut chunks, mut bytes_to_skip) =
             match response.map_err(|error| classify_error(&self.access, &error))? {
                 BlobResponse::Partial(rest) => (rest, 0),
                 BlobResponse::Full(body) => (body, offset),
             };
         let mut buffer = Vec::with_capacity(2 * PIECE_BYTES_MAX);
         let mut last_sent_at = std::time::Instant::now();
-        while let Some(piece) = pieces.next().await {
-            let piece = match piece {
-                Ok(piece) => piece,
+        while let Some(chunk) = chunks.next().await {
+            let chunk = match chunk {
+                Ok(chunk) => chunk,
                 Err(error) => {
-                    replies.send_data(&buffer)?;
+                    response_writer.send_data(&buffer)?;
                     let host = &self.access.host;
                     let reason = root_cause(&error);
                     return Err(ImageFailure::source_error(format!(
@@ -232,23 +235,23 @@ impl Registry {
                 }
             };
             let skipped_bytes =
-                usize::try_from(bytes_to_skip).unwrap_or(usize::MAX).min(piece.len());
+                usize::try_from(bytes_to_skip).unwrap_or(usize::MAX).min(chunk.len());
             bytes_to_skip -= skipped_bytes as u64;
-            buffer.extend_from_slice(&piece[skipped_bytes..]);
+            buffer.extend_from_slice(&chunk[skipped_bytes..]);
             // Batch the data: TLS delivers 16 KiB at a time, and each message wakes three threads.
             if buffer.len() >= PIECE_BYTES_MAX
                 || last_sent_at.elapsed().as_millis() >= BATCH_INTERVAL_MS
             {
                 if buffer.is_empty() {
-                    replies.send_keepalive()
+                    response_writer.send_keepalive()
                 } else {
-                    replies.send_data(&buffer)
+                    response_writer.send_data(&buffer)
                 }?;
                 buffer.clear();
                 last_sent_at = std::time::Instant::now();
             }
         }
-        replies.send_data(&buffer)
+        response_writer.send_data(&buffer)
     }
 }
 

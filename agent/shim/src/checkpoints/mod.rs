@@ -52,8 +52,8 @@ pub(crate) struct CheckpointFilesInput {
     /// other mode is `simple`.
     #[n(3)]
     pub(crate) is_published_mode: bool,
-    /// Identifies the task among all that may use `configured_directory`: the job's id, a dot, and
-    /// the task's position in the job.
+    /// The task as `JOB_ID.POSITION`, which distinguishes it from all others that may use
+    /// `configured_directory`. Positions count a job's tasks from 0.
     #[n(4)]
     pub(crate) task_id: String,
     #[n(5)]
@@ -82,7 +82,8 @@ pub(crate) struct CheckpointFilesInput {
     #[n(12)]
     #[cbor(default)]
     pub(crate) is_after_restore: bool,
-    /// The task as users see it: `$YARD_JOB_ID.$YARD_TASK_INDEX`.
+    /// The task as users see it: `$YARD_JOB_ID.$YARD_TASK_INDEX`. The index may differ from the
+    /// position in `task_id`: `array: 5,10` has the indexes 5 and 10, at positions 0 and 1.
     #[n(13)]
     #[cbor(default)]
     pub(crate) display_task_id: String,

@@ -34,7 +34,7 @@ impl Excluded {
 }
 
 impl CodeBundle {
-    /// One line about the exclusions, if there are any.
+    /// One line about the exclusions that are worth reporting, if there are any.
     pub fn summary(&self) -> Option<String> {
         let mut exclusions: Vec<&Excluded> = self.notable_exclusions.iter().collect();
         // The excluded files that a job is most likely to need come first.

@@ -182,7 +182,7 @@ impl Forecaster<'_> {
     }
 
     /// The latent nodes that suit an option and belong to existing machines of `last_tier` or a
-    /// better tier. Returns no more nodes than the task can use.
+    /// better tier. For a task with a single group, returns no more nodes than it needs to start.
     fn existing_machine_nodes(
         &self,
         task: UnplacedTask<'_>,
@@ -533,7 +533,8 @@ impl Forecaster<'_> {
     }
 
     /// Orders machines for these nodes of an offering's stock, and adds the nodes to the round.
-    /// Orders that are not for a gang are merged where possible.
+    /// `gang_job` is the job whose multi-node task needs all of them. Orders without one are merged
+    /// where possible.
     fn add_order(
         &mut self,
         task: UnplacedTask<'_>,

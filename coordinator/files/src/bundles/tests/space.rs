@@ -1,4 +1,5 @@
-//! Tests of eviction, compaction and quotas.
+//! Tests of eviction, compaction and quotas. A `tree` is the id of an uploaded file tree, such as a
+//! job's code.
 
 use super::*;
 
