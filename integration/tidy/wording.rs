@@ -23,7 +23,7 @@ const BANNED_WORDS: [(&[&str], &str); 15] = [
     (&["verb", "verbs"], "command"),
 ];
 /// Path prefixes whose wording must not change: the table of terms itself, the numbered ADRs, and
-/// the texts of rejections that coordinators hash for the consistency check.
+/// the frozen keys of rejections, which coordinators hash for the consistency check.
 const EXEMPT_PATH_PREFIXES: [&str; 4] =
     ["STYLE.md", "docs/adr/0", "core/src/detail/", "common/src/image/defect.rs"];
 /// Crates that no user runs.

@@ -6,8 +6,8 @@
 //! failed leader's uncommitted entries are later committed or truncated, a deposed leader keeps
 //! running, and a member loses its unflushed writes.
 //!
-//! An index that is named after a party, such as `member_index` or `follower_index`, is an index
-//! into [`World::members`]. The others, such as `commit_index` and `match_index`, are log indexes.
+//! The index of a member, such as `member_index`, `leader_index` or `follower_index`, is its
+//! position in [`World::members`]. `commit_index`, `match_index` and the like are log indexes.
 
 use crate::clock::US_PER_MS;
 use crate::leader::Leadership;

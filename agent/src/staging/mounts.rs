@@ -42,8 +42,8 @@ impl Stage for MountsStage {
     ) -> StageFuture<'a, Result<(), StartFailure>> {
         Box::pin(async move {
             let data_dir = staged.context.paths.root();
-            // Mount points contain no symlinks, but the path of the data directory may, so check
-            // both forms.
+            // A mount's target must contain no symlinks, but the path of the data directory may. So
+            // compare the target with both forms of that path.
             let real_data_dir = data_dir.canonicalize().unwrap_or_else(|_| data_dir.into());
             let hides_agent_files = |spec: &&MountSpec| {
                 let target = Path::new(&*spec.target);

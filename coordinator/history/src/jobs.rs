@@ -181,9 +181,11 @@ impl ReadTransaction<'_> {
         let until_wall_ms = request.ended_until_wall_ms.unwrap_or(u64::MAX);
         // Narrow the id range to the jobs that finished on the days of the requested period.
         let days = [since_wall_ms / DAY_MS, until_wall_ms / DAY_MS];
-        let query_id = |sql| self.query_value::<u64>(sql, days).map(Option::unwrap_or_default);
-        let first_id = query_id("SELECT min(first_job) FROM job_days WHERE day BETWEEN ? AND ?")?;
-        let end_id = query_id("SELECT max(last_job) + 1 FROM job_days WHERE day BETWEEN ? AND ?")?;
+        let select_job_id = |sql| self.query_value::<u64>(sql, days).map(Option::unwrap_or_default);
+        let first_id =
+            select_job_id("SELECT min(first_job) FROM job_days WHERE day BETWEEN ? AND ?")?;
+        let end_id =
+            select_job_id("SELECT max(last_job) + 1 FROM job_days WHERE day BETWEEN ? AND ?")?;
         let bounds =
             [first_id.max(id_range.start), end_id.min(id_range.end), since_wall_ms, until_wall_ms];
         let mut values = bounds.map(|number| Value::from(saturating_i64(number))).to_vec();

@@ -140,9 +140,10 @@ fn call_of(command: &Command) -> Option<Call> {
     let Command::Job(command) = command else { return None };
     match command {
         JobCommand::Submit(submit) => {
+            // The tests' clients number their job files, and name the job of file N `job-N`.
             let file_number =
                 submit.compiled.name.strip_prefix("job-").and_then(|digits| digits.parse().ok());
-            Some(Call::Submit(file_number.expect("the clients name jobs by their file numbers")))
+            Some(Call::Submit(file_number.expect("the job's name has a file number")))
         }
         JobCommand::Cancel { job, .. } => Some(Call::Cancel(job.0)),
         JobCommand::Hold { job, .. } => Some(Call::Hold(job.0)),

@@ -177,8 +177,10 @@ fn prepare_environment(
         &variables,
     )?;
     let uv = find_program("uv", variables.get("PATH").map_or("", String::as_str));
-    let (tool, warning) = select_tool(&packages, uv.clone(), &variables, &request.node)?;
-    let new_installer = |packages| Installer::new(&tool, packages, request, variables.clone());
+    let (installer_program, warning) =
+        select_tool(&packages, uv.clone(), &variables, &request.node)?;
+    let new_installer =
+        |packages| Installer::new(&installer_program, packages, request, variables.clone());
     let builder = EnvironmentBuilder {
         request,
         main_installer: new_installer(&packages),
@@ -203,8 +205,8 @@ fn prepare_environment(
     response.write_line(&activation.to_line()).map_err(response_error)
 }
 
-/// Selects the tool that creates the environment. Also returns a warning if its Python is not the
-/// requested version.
+/// Selects the program that creates the environment. Also returns a warning if its Python is not
+/// the requested version.
 fn select_tool(
     packages: &RequestedPackages,
     uv: Option<PathBuf>,

@@ -1,8 +1,9 @@
 //! Serves data requests, such as those for logs, files, `exec` and `forward`. The control stream
 //! announces a request with a ticket, a token that identifies it. The agent connects to the
 //! coordinator that received the request from the client, presents the ticket, receives the
-//! request, and replies. Only small requests share the persistent connection to that coordinator.
-//! Every other request gets its own connection, so that bulk data delays nothing else.
+//! request, and replies. Only requests with a small response share the persistent connection to
+//! that coordinator. Every other request gets its own connection, so that bulk data delays nothing
+//! else.
 
 mod attempt_ref;
 mod checkpoint;

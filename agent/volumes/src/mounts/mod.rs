@@ -7,7 +7,7 @@
 //! /run/yard/<agent>/volumes/   a tmpfs, so that credentials never reach a disk
 //!   <key>/                     one mounted volume; see `mount_key` for the key
 //!     at                       the mount point
-//!     uses/57-0                one file per consumer, which holds the volume's path in that job
+//!     uses/57-0                one file per consumer; it contains the volume's path in that job
 //!     what                     the volume's spec, without its credentials
 //!     said                     the log of its client
 //!     running                  describes its running client, including the credentials

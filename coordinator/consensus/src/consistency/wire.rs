@@ -1,7 +1,8 @@
 //! The messages of the consistency check, encoded as CBOR with numbered fields.
 //!
 //! For hashing, the state is divided into fixed parts, called *slices*. A *scan* hashes a range of
-//! them.
+//! them. The *hash schema* defines how the state is hashed at a feature level, including the number
+//! of slices.
 
 use crate::limits::{MEMBER_MESSAGE_BYTES_MAX, RECENT_SCANS_MAX, SLICES_PER_SCAN_MAX};
 use crate::raft::Ack;

@@ -272,9 +272,8 @@ impl RaftHandle {
         self.0.consensus.replay(self.0.build)
     }
 
-    /// The lock with which the history recorder delays log compaction until it has read the
-    /// entries. It has no effect unless the member was started with a subscriber, by
-    /// `Service::start_subscribed`.
+    /// Lets the history recorder delay log compaction until it has read the entries. The delay has
+    /// no effect unless the member was started with a subscriber, by `Service::start_subscribed`.
     #[must_use]
     pub fn compaction_delay(&self) -> &CompactionDelay {
         &self.0.shared_state.compaction_delay

@@ -33,6 +33,7 @@ impl LostWork {
         let mut failed_count = 0u32;
         let mut task_count = 0u32;
         let mut checkpoint_at_ms = 0;
+        // Tasks that were *recalled*, taken back from the chain before they started, do not count.
         for (task, attempt) in allocation.chain.slice(0, allocation.unrecalled_chain_len).tasks() {
             let Some(status) = job.tasks.get(task) else { continue };
             let fault = status.cause.map(|cause| cause.fault());

@@ -200,7 +200,7 @@ fn polls_start_quickly_and_stay_within_azures_limit_even_if_the_node_flaps() {
     assert_eq!(
         harness.call_times_ms("get a"),
         [],
-        "a VM that is missing from the cloud's VM list is not polled"
+        "a reachable node's VM is not polled, even if the cloud does not list it"
     );
     for second in 101..=700 {
         harness.set_intents(intent_list_for_vm_a(DesiredAction::Watch {

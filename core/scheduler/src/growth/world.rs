@@ -36,7 +36,8 @@ pub(super) struct ForecastWorld {
 pub(super) struct LatentNode {
     pub(super) node: NodeId,
     pub(super) machine: MachineId,
-    /// The job that the machine was ordered for, if that job is a gang.
+    /// The job whose gang needs all machines of this machine's order; `None` if each is useful
+    /// alone.
     pub(super) gang_job: Option<JobId>,
     /// Whether the machine is draining because it was idle. Otherwise it is starting.
     pub(super) is_draining: bool,

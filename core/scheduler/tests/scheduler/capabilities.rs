@@ -121,7 +121,7 @@ fn job_runs_on_a_capable_node_and_incapable_nodes_are_explained() {
 fn nodes_that_lack_a_capability_for_the_same_reason_are_grouped() {
     let mut cluster = TestCluster::new();
     let nodes = ["n1", "n2", "n3"].map(|name| cluster.join_node(name, 1, &[]));
-    // The job is on hold, so it stays pending even once a node could run it.
+    // The job is held, as by `yard hold`, so it stays pending even once a node could run it.
     let job = cluster.submit(CompiledJob { starts_held: true, ..job_needing_launch() });
     assert_eq!(
         incapable_nodes(&cluster, job),
@@ -210,6 +210,7 @@ fn a_job_runs_where_its_volumes_are_reachable() {
 
 #[test]
 fn capabilities_are_rejected_below_their_feature_level() {
+    // `USER_QUOTAS` is the last feature level before `CAPABILITIES`.
     let mut cluster = TestCluster::at_level(feature::USER_QUOTAS);
     let node = cluster.join_node("n1", 1, &[]);
     let request_id = cluster.next_request_id();
@@ -236,6 +237,7 @@ fn capabilities_are_rejected_below_their_feature_level() {
 
 #[test]
 fn data_capabilities_are_rejected_below_their_feature_level() {
+    // `CAPABILITIES` is the last feature level before `JOB_DATA`.
     let mut cluster = TestCluster::at_level(feature::CAPABILITIES);
     for name in ["secrets", "inputs", "packages", "code", "save", "mount.nfs"] {
         let mut compiled = job_needing_launch();
@@ -254,6 +256,7 @@ fn data_capabilities_are_rejected_below_their_feature_level() {
 
 #[test]
 fn python_options_and_conda_are_rejected_below_their_feature_level() {
+    // The feature level `IMAGES` has Python packages, but predates their options and conda.
     let mut cluster = TestCluster::at_level(feature::IMAGES);
     for (python, needs_newer_level) in
         [("uv.lock", false), ("uv.lock[gpu]", true), ("environment.yml", true)]

@@ -1,7 +1,8 @@
 //! Tests of stale desired sets, dead agents, dead shims, reboots and lost messages.
 //!
 //! A report such as `0: exited 2-3#1` reads: on assignment 0, tasks 2 to 3 exited in attempt 1. A
-//! *recalled* task was taken back from its chain before it started.
+//! *recalled* task was taken back from its chain before it started. The agent's *outbox* is its
+//! queue of unacknowledged reports.
 
 use super::fake_node::{FakeShim, ShimStep};
 use super::helpers::*;
@@ -256,8 +257,7 @@ fn reports_are_sent_again_in_order_until_they_are_acknowledged() {
     assert!(world.disk.outbox.is_empty());
 }
 
-/// The agent's outbox, its queue of unacknowledged reports, must not grow without limit while the
-/// coordinators are unreachable.
+/// The outbox must not grow without limit while the coordinators are unreachable.
 #[test]
 fn reports_in_flight_and_the_outbox_are_limited() {
     let mut world = world_with_assignment(DesiredPhase::Prepare, Isolation::Fenced, 1);

@@ -135,12 +135,12 @@ fn files_are_uploaded_to_a_running_job_and_followed_as_they_grow() {
     await_printed("one\ntwo\n");
     let node_data_dir = cluster.dev_path("n1");
     let job_directory = node_data_dir.join(format!("jobs/{job}"));
-    let scratch_dir = fs::read_dir(job_directory)
+    let scratch_dir_entry = fs::read_dir(job_directory)
         .expect("the job has a directory")
         .flatten()
         .next()
-        .expect("the job has an attempt");
-    let file = fs::OpenOptions::new().append(true).open(scratch_dir.path().join("in/grown"));
+        .expect("the job has a scratch directory");
+    let file = fs::OpenOptions::new().append(true).open(scratch_dir_entry.path().join("in/grown"));
     std::io::Write::write_all(&mut file.expect("the file exists"), b"three\n")
         .expect("a file can be written");
     await_printed("one\ntwo\nthree\n");
@@ -228,9 +228,10 @@ fn symlinks_and_special_files_of_a_job_are_not_read() {
     // While the file is repeatedly swapped with a symlink, a read returns the plain file or fails.
     // It never returns the symlink's target.
     let node_data_dir = cluster.dev_path("n1");
-    let attempt_dirs =
+    let scratch_dirs =
         fs::read_dir(node_data_dir.join(format!("jobs/{job}"))).expect("the job has a directory");
-    let scratch_dir = attempt_dirs.flatten().next().expect("the job has an attempt").path();
+    let scratch_dir =
+        scratch_dirs.flatten().next().expect("the job has a scratch directory").path();
     let swapped_file = scratch_dir.join("f");
     let plain_file = scratch_dir.join("g");
     let link = scratch_dir.join("l");
