@@ -48,12 +48,12 @@ async fn check_gpus(
 ) -> Result<(), String> {
     let deadline = Instant::now() + time_limit;
     loop {
-        let round = probe_client.run_fresh_round().await;
-        let problem = match round.detection {
+        let probe_result = probe_client.run_fresh_round().await;
+        let problem = match probe_result.detection {
             GpuDetection::Fake => None,
-            GpuDetection::Nvml => match round.scan.unusable_reason.clone() {
+            GpuDetection::Nvml => match probe_result.scan.unusable_reason.clone() {
                 Some(reason) => Some(GpuProblem { reason, is_transient: false }),
-                None => first_problem(&round.scan.readings, request),
+                None => first_problem(&probe_result.scan.readings, request),
             },
             ref detection => {
                 Some(GpuProblem { reason: detection.to_string(), is_transient: false })

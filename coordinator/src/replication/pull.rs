@@ -49,12 +49,12 @@ impl PullSources {
 
 /// Pulls an item from the first of its holders that delivers it.
 pub(super) async fn pull_item(
-    member: &LocalCoordinator,
+    local: &LocalCoordinator,
     survey: &Survey,
     surveyed: &SurveyedItem,
     sources: &mut PullSources,
 ) -> Result<(), ReplicationError> {
-    let _pull_lock = member.replication.pull_locks[surveyed.item.kind() as usize].lock().await;
+    let _pull_lock = local.replication.pull_locks[surveyed.item.kind() as usize].lock().await;
     let mut outcome = Ok(());
     for holder in surveyed.holders.iter().copied() {
         if sources.is_down(holder) {
@@ -63,22 +63,21 @@ pub(super) async fn pull_item(
         }
         outcome = match &surveyed.item {
             Item::Key(id) => {
-                keys::fetch_and_store_key(member, *id).await.map(drop).map_err(Into::into)
+                keys::fetch_and_store_key(local, *id).await.map(drop).map_err(Into::into)
             }
             Item::Attempt(_, id) => {
-                pull_attempt(member, holder, (*id, surveyed.version), sources).await
+                pull_attempt(local, holder, (*id, surveyed.version), sources).await
             }
-            Item::Code(owner, file_list_hash) => {
+            Item::Code(owner, manifest_hash) => {
                 let last_used_wall_ms =
                     (!surveyed.usage.is_required).then_some(surveyed.last_used_wall_ms);
-                pull_code(member, holder, (*owner, *file_list_hash), last_used_wall_ms).await
+                pull_code(local, holder, (*owner, *manifest_hash), last_used_wall_ms).await
             }
             Item::Output(label) => {
-                pull_output(member, holder, survey, (surveyed, label), &mut sources.retentions)
-                    .await
+                pull_output(local, holder, survey, (surveyed, label), &mut sources.retentions).await
             }
             Item::Log(stream) => {
-                pull_log(member, holder, (surveyed, *stream), survey.local_version(surveyed)).await
+                pull_log(local, holder, (surveyed, *stream), survey.local_version(surveyed)).await
             }
         };
         sources.record_outcome(holder, &outcome);
@@ -91,15 +90,15 @@ pub(super) async fn pull_item(
 
 /// Pulls the code of a job that is being submitted.
 pub(super) async fn pull_required_code(
-    member: &LocalCoordinator,
+    local: &LocalCoordinator,
     tree_id: TreeId,
     holders: &[MemberId],
 ) -> Result<(), ReplicationError> {
-    let _pull_lock = member.replication.pull_locks[ItemKind::Code as usize].lock().await;
+    let _pull_lock = local.replication.pull_locks[ItemKind::Code as usize].lock().await;
     let mut outcome = Ok(());
     for holder in holders {
         let last_used_wall_ms = None;
-        outcome = pull_code(member, *holder, tree_id, last_used_wall_ms).await;
+        outcome = pull_code(local, *holder, tree_id, last_used_wall_ms).await;
         if outcome.is_ok() {
             break;
         }
@@ -110,19 +109,18 @@ pub(super) async fn pull_required_code(
 /// Pulls a code bundle. `last_used_wall_ms` is `Some` if only finished jobs use the code. The copy
 /// then keeps that time of last use, and evicts no other bundle.
 async fn pull_code(
-    member: &LocalCoordinator,
+    local: &LocalCoordinator,
     from: MemberId,
-    (owner, file_list_hash): TreeId,
+    (owner, manifest_hash): TreeId,
     last_used_wall_ms: Option<u64>,
 ) -> Result<(), ReplicationError> {
-    let bundles = &member.code_bundles;
-    if !bundles.find_complete_trees([(owner, file_list_hash)].into()).await?.is_empty() {
+    let bundles = &local.code_bundles;
+    if !bundles.find_complete_trees([(owner, manifest_hash)].into()).await?.is_empty() {
         return Ok(());
     }
-    let item = Item::Code(owner, file_list_hash);
-    let mut archive = ArchiveReader::new(member, from, &item);
-    let ArchiveHeader { manifest_bytes: file_list, contents, ranges } =
-        archive.read_header().await?;
+    let item = Item::Code(owner, manifest_hash);
+    let mut archive = ArchiveReader::new(local, from, &item);
+    let ArchiveHeader { manifest_bytes, contents, ranges } = archive.read_header().await?;
     let missing_positions = match last_used_wall_ms {
         Some(_) => bundles.find_missing(owner, contents.clone()).await?,
         None => bundles.verify_and_find_missing(owner, contents.clone()).await?,
@@ -140,7 +138,7 @@ async fn pull_code(
             bundles
                 .begin_replica(
                     owner,
-                    file_list,
+                    manifest_bytes,
                     missing_contents,
                     output_label,
                     retention,
@@ -148,20 +146,20 @@ async fn pull_code(
                 )
                 .await?
         }
-        None => bundles.begin_upload(owner, file_list, missing_contents, None).await?,
+        None => bundles.begin_upload(owner, manifest_bytes, missing_contents, None).await?,
     };
     archive.copy_ranges(missing_ranges, upload).await
 }
 
 async fn pull_output(
-    member: &LocalCoordinator,
+    local: &LocalCoordinator,
     from: MemberId,
     survey: &Survey,
     (surveyed, label): (&SurveyedItem, &CopyLabel),
     retentions: &mut RetentionCache,
 ) -> Result<(), ReplicationError> {
     let is_evacuated = surveyed.version == EVACUATED_COPY_VERSION;
-    let local_copy = member.output_copies.describe_copy(label.clone()).await?;
+    let local_copy = local.output_copies.describe_copy(label.clone()).await?;
     // An existing local copy is replaced only if it is an ordinary one (it has no retention record)
     // and the source's copy is an evacuated one.
     if local_copy.is_some_and(|(_, retention, _)| retention.is_some() || !is_evacuated) {
@@ -169,7 +167,7 @@ async fn pull_output(
     }
     // The job may have been removed since the survey.
     let job_exists = {
-        let (_, state) = member.raft.state();
+        let (_, state) = local.raft.state();
         state.jobs.contains(label.job)
     };
     let owner = survey.state.jobs.get(label.job).map(|job| job.owner);
@@ -177,28 +175,27 @@ async fn pull_output(
     let retention = if is_evacuated {
         Some(
             retentions
-                .get_or_fetch(member, from, label)
+                .get_or_fetch(local, from, label)
                 .await?
                 .ok_or(ReplicationError::NoCopy(from))?,
         )
     } else {
         None
     };
-    let mut archive = ArchiveReader::new(member, from, &surveyed.item);
-    let ArchiveHeader { manifest_bytes: file_list, contents, ranges } =
-        archive.read_header().await?;
+    let mut archive = ArchiveReader::new(local, from, &surveyed.item);
+    let ArchiveHeader { manifest_bytes, contents, ranges } = archive.read_header().await?;
     let label = Some(label.clone());
     let last_used_wall_ms = surveyed.last_used_wall_ms;
-    let upload = member
+    let upload = local
         .output_copies
-        .begin_replica(owner, file_list, contents, label, retention, last_used_wall_ms)
+        .begin_replica(owner, manifest_bytes, contents, label, retention, last_used_wall_ms)
         .await?;
     archive.copy_ranges(ranges, upload).await
 }
 
 /// Extends the local replica of a log stream up to the end offset that the survey found.
 async fn pull_log(
-    member: &LocalCoordinator,
+    local: &LocalCoordinator,
     from: MemberId,
     (surveyed, stream): (&SurveyedItem, StreamId),
     local_version: u64,
@@ -212,18 +209,18 @@ async fn pull_log(
         local_extent.end_offset
     };
     while offset < target_extent.end_offset {
-        let chunk = source::read_chunk(member, from, &surveyed.item, offset).await?;
+        let chunk = source::read_chunk(local, from, &surveyed.item, offset).await?;
         if chunk.data.is_empty() || chunk.offset < offset {
             return Err(ReplicationError::NoCopy(from));
         }
         offset = chunk.offset.saturating_add(chunk.data.len() as u64);
         let piece = ReplicaPiece { stream, offset: chunk.offset, data: chunk.data };
-        if !member.log_replicas.store_from_peer(piece, surveyed.last_used_wall_ms).await {
+        if !local.log_replicas.store_from_peer(piece, surveyed.last_used_wall_ms).await {
             return Err(io::Error::other("the disk for log copies is full or has failed").into());
         }
     }
-    if let Some(end) = source::read_chunk(member, from, &surveyed.item, offset).await?.end {
-        member.log_replicas.record_ends(vec![(stream, end)]).await;
+    if let Some(end) = source::read_chunk(local, from, &surveyed.item, offset).await?.end {
+        local.log_replicas.record_ends(vec![(stream, end)]).await;
     }
     Ok(())
 }
@@ -232,19 +229,19 @@ async fn pull_log(
 /// for the survey. Each source is merged only once per repair: a merge skips the records of removed
 /// jobs, so they stay missing, and each of them would cause another merge.
 async fn pull_attempt(
-    member: &LocalCoordinator,
+    local: &LocalCoordinator,
     from: MemberId,
     (id, version): (AllocationId, u64),
     sources: &mut PullSources,
 ) -> Result<(), ReplicationError> {
-    let local_version = member
+    let local_version = local
         .attempts
         .get_record(id)
         .map(|record| InventoryEntry::for_attempt(id, &record).version);
     if local_version.is_none_or(|local_version| local_version < version)
         && !sources.merged_sources.contains(&from)
     {
-        merge_attempts(member, from).await?;
+        merge_attempts(local, from).await?;
         sources.merged_sources.insert(from);
     }
     Ok(())
@@ -253,45 +250,45 @@ async fn pull_attempt(
 /// Fetches the names of removed nodes that the local attempt records lack. A survey cannot detect
 /// missing names: a record's version does not count them, since coordinators of all releases must
 /// compute the same version.
-pub(super) async fn pull_node_names(member: &LocalCoordinator, survey: &Survey) {
-    let Some(last_unnamed_allocation) = member.attempts.latest_with_missing_names() else { return };
+pub(super) async fn pull_node_names(local: &LocalCoordinator, survey: &Survey) {
+    let Some(last_unnamed_allocation) = local.attempts.latest_with_missing_names() else { return };
     let mut are_all_merged = true;
-    let other_coordinators = survey.sites.iter().filter(|(id, _)| **id != member.id);
+    let other_coordinators = survey.sites.iter().filter(|(id, _)| **id != local.id);
     for (id, status) in other_coordinators {
         let is_reachable = !matches!(status.inventory_status, InventoryStatus::Unreachable { .. });
-        are_all_merged &= is_reachable && merge_attempts(member, *id).await.is_ok();
+        are_all_merged &= is_reachable && merge_attempts(local, *id).await.is_ok();
     }
     if are_all_merged {
-        member.attempts.mark_names_fetched(last_unnamed_allocation);
+        local.attempts.mark_names_fetched(last_unnamed_allocation);
     }
 }
 
 /// Merges all attempt records of another coordinator into those of this one.
 pub(crate) async fn merge_attempts(
-    member: &LocalCoordinator,
+    local: &LocalCoordinator,
     from: MemberId,
 ) -> Result<(), ReplicationError> {
     let mut next_page_start = Some(AllocationId(0));
     while let Some(page_start) = next_page_start {
         let mut records;
-        (records, next_page_start) = fetch_attempt_page(member, from, page_start).await?;
+        (records, next_page_start) = fetch_attempt_page(local, from, page_start).await?;
         // Do not resurrect the records of a removed job.
-        let (_, state) = member.raft.state();
+        let (_, state) = local.raft.state();
         records.retain(|(_, record)| state.jobs.contains(record.job));
-        member.attempts.merge_entries(records);
+        local.attempts.merge_entries(records);
     }
     Ok(())
 }
 
 /// Fetches one page of another coordinator's attempt records, and the start of the next page.
 pub(super) async fn fetch_attempt_page(
-    member: &LocalCoordinator,
+    local: &LocalCoordinator,
     from: MemberId,
     page_start: AllocationId,
 ) -> Result<(Vec<AllocationEntry>, Option<AllocationId>), ReplicationError> {
-    let page = member
+    let page = local
         .peers
-        .read_attempt_journal(from, &coordinator_address(member, from)?, page_start)
+        .read_attempt_journal(from, &coordinator_address(local, from)?, page_start)
         .await;
     let page = page.map_err(|error| ReplicationError::Peer(from, error))?;
     let last_id = page

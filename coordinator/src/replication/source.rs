@@ -1,5 +1,6 @@
-//! Reads items from one coordinator, which may be this one. Coordinators of every release serve the
-//! calls that are used here.
+//! Reads an [`Item`] of stored data, such as job code, an output copy or a log replica, from one
+//! coordinator, which may be this one. Coordinators of every release serve the calls that are used
+//! here.
 
 use super::{Item, ReplicationError};
 use crate::bundles::{CopyLabel, EvacuatedCopy, EvacuationRetention, Upload};

@@ -404,8 +404,9 @@ fn a_coordinator_stall_does_not_make_an_unreachable_node_reachable() {
         grantor.record_liveness(now_ms);
     }
     assert_eq!(grantor.adjusted_heartbeat_age_ms(NODE, 2_000), 2_000);
-    // The node was already unreachable, and stays so. But the promise waits until the node has had
-    // time to renew.
+    // The node's last heartbeat was already older than `SUSPECT_AFTER_MS` when the stall began, so
+    // the stall does not reset that age. But the promise waits until the node has had time to
+    // renew.
     grantor.record_liveness(9_000);
     assert_eq!(grantor.adjusted_heartbeat_age_ms(NODE, 9_000), 9_000);
     assert!(matches!(

@@ -113,7 +113,8 @@ impl State {
         })
     }
 
-    /// The job that a machine was ordered for, if that job is a gang and still has a queued task.
+    /// The job whose gang needs all machines of this machine's order, if there is such a job and it
+    /// still has a queued task.
     #[must_use]
     pub fn waiting_gang_job(&self, machine: &Machine) -> Option<JobId> {
         machine.gang_job.filter(|job| self.has_queued_tasks(*job))

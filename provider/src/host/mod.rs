@@ -103,7 +103,8 @@ impl VmStore {
         Ok(VmStore { root, account })
     }
 
-    /// A random name that identifies this set of machines, for [`crate::driver::Driver::account`].
+    /// A random name that identifies this set of machines, for
+    /// [`crate::driver::Driver::account_name`].
     #[must_use]
     pub fn store_name(&self) -> String {
         self.account.clone()

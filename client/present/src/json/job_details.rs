@@ -1,3 +1,6 @@
+//! The details of a job for `yard show`: its code, timeline, outputs, progress and utilization.
+//! Also the entries of a directory listing.
+//!
 //! The JSON keys `files`, `copies` and `items` hold counts, not lists. They are released, and
 //! cannot be renamed.
 

@@ -70,11 +70,12 @@ impl Round<'_> {
     /// How many more GPU parts would be stranded on a node after placing `demand` there; `None` if
     /// it has no free GPUs, or if fewer would be stranded.
     fn newly_stranded_parts(&self, node_id: NodeId, demand: &Demand<'_>) -> Option<u64> {
-        let (node_kind_index, free_key) = self
+        let (node_kind_index, free_resources_key) = self
             .ledger
             .kind_and_free_key(node_id)
-            .filter(|(_, free_key)| free_key.gpu_parts > 0)?;
+            .filter(|(_, free_resources_key)| free_resources_key.gpu_parts > 0)?;
         let node = &self.view.nodes[node_id];
+        // A node kind is a set of similar nodes, which all have the same GPUs.
         let total_gpu_parts =
             self.ledger.node_kinds[node_kind_index].gpus.len() as u64 * u64::from(GPU_PARTS);
         // The GPU parts that a free amount of CPUs or memory can serve: if half of it is free, half
@@ -96,9 +97,9 @@ impl Round<'_> {
             .get(node_id)
             .map_or_else(|| node.free_amounts(), |entry| entry.free_resources.amounts);
         let stranded_after = stranded_parts(
-            free_key.gpu_parts - demand.gpus.parts(),
+            free_resources_key.gpu_parts - demand.gpus.parts(),
             free_amounts.checked_sub(&demand.amounts)?,
         );
-        stranded_after.checked_sub(stranded_parts(free_key.gpu_parts, free_amounts))
+        stranded_after.checked_sub(stranded_parts(free_resources_key.gpu_parts, free_amounts))
     }
 }

@@ -62,7 +62,7 @@ pub(crate) struct MultiHostCluster {
 
 impl MultiHostCluster {
     /// Starts one coordinator and the hosts, and waits until they are up. The lease is one minute,
-    /// so that no host is marked `Lost` on a busy test machine.
+    /// so that no host is marked `Lost` when the computer that runs the tests is busy.
     pub(crate) fn start(host_count: u8) -> MultiHostCluster {
         MultiHostCluster::start_with_settings(host_count, "")
     }
@@ -122,9 +122,10 @@ impl MultiHostCluster {
             cluster.join_host(host, agent_settings);
         }
         for host in cluster.host_numbers() {
-            // A node is `Up` as soon as it joins, but the join reports the test machine's boot id
-            // and no capabilities. A job that is placed before the agent reports the host's own
-            // boot id would be lost, so wait for the capabilities.
+            // A node is `Up` as soon as it joins, but the join runs outside the host's mount
+            // namespace: it reports the real kernel's boot id, and no capabilities. A job that is
+            // placed before the agent reports the host's own boot id would be lost, so wait for the
+            // capabilities.
             await_true(&format!("the agent of n{host} has connected"), || {
                 let node = cluster.node_details(host);
                 node["state"] == "Up" && node["capabilities"].get(0).is_some()

@@ -9,7 +9,7 @@
 //! - `contrast`: the ranks whose activity differs from the others'
 //! - `late`: delayed log exports
 //! - `unheard`: unreachable nodes
-//! - `NodeFacts`: a node's last report, which `node_details` returns
+//! - `NodeFacts`: a node's last report, which `Sessions::node_details` returns
 
 mod failure_report;
 mod findings;
@@ -149,8 +149,8 @@ impl Api {
         attempt_status.unheard = unreachable_nodes_of(state, status, now_ms);
     }
 
-    /// All remarks about a task. If the job's stderr repeats a checkpoint note or the warning about
-    /// a finding, it is listed only once.
+    /// All remarks about a task. A checkpoint note or a warning about a finding is listed only
+    /// once, even if the job's stderr repeats it.
     async fn task_remarks(
         &self,
         view: &View,
@@ -167,12 +167,12 @@ impl Api {
             drains.into_iter().map(remark::note).collect()
         };
         remarks.extend(self.unsaved_data_remarks(&view.state, (id, job), (task, status)).await);
-        let mut notes = self.warnings_from_findings((id, job), task, status).await;
+        let mut warnings_and_notes = self.warnings_from_findings((id, job), task, status).await;
         let checkpoint_notes =
             self.checkpoint_notes(&view.state, (id, job), (task, status), explanation).await;
-        notes.extend(checkpoint_notes.into_iter().map(remark::note));
-        remarks.retain(|remark| notes.iter().all(|note| note.text != remark.text));
-        remarks.extend(notes);
+        warnings_and_notes.extend(checkpoint_notes.into_iter().map(remark::note));
+        remarks.retain(|remark| warnings_and_notes.iter().all(|other| other.text != remark.text));
+        remarks.extend(warnings_and_notes);
         remarks.extend(self.lease_warnings(&view.state, job, status).await);
         remarks.extend(policies::policy_remarks(view, job, task, status));
         let notification_warnings = crate::api::services::portal::notification_warnings(
@@ -281,7 +281,6 @@ impl Api {
         let state = &view.state;
         let cause = status.cause.filter(|cause| !cause.is_success())?;
         let mut report = v1::FailureReport { cause: Some(cause.into()), ..Default::default() };
-        // While a new attempt is running, the cause belongs to the previous one.
         let ended_attempt = self
             .attempts
             .entries_of_job(id)
@@ -295,6 +294,7 @@ impl Api {
                 report.rank = record.global_rank_of(state, root_failure);
             }
         } else {
+            // While a new attempt is running, the cause belongs to the previous one.
             let is_running = status.phase.allocation().is_some();
             report.attempt = status.attempt.0 - u32::from(is_running && status.attempt.0 > 0);
         }
