@@ -31,9 +31,9 @@ impl World {
         }
     }
 
-    /// Answers the leader's liveness query with the heartbeat age of every node. For each lease in
-    /// `promise_requests`, the response also says whether this coordinator promises never to renew
-    /// it. A new promise is reported only by a later response, once it is durable.
+    /// Answers the leader's liveness query with the heartbeat age of every node. For each current
+    /// lease in `promise_requests`, the response also says whether this coordinator promises never
+    /// to renew it. A new promise is reported only by a later response, once it is durable.
     pub fn on_liveness_query(
         &mut self,
         member_index: usize,

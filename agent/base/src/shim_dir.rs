@@ -5,7 +5,7 @@
 
 use std::io::Write;
 
-/// The file with the shim's input: the encoded details of the assignment.
+/// The file with the shim's input: its assignment, and the node's settings.
 pub const SHIM_INPUT_FILE: &str = "detail";
 
 /// The shim's record: an append-only file of the starts and exits of its processes.

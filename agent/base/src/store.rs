@@ -78,7 +78,7 @@ pub enum StoreError {
         /// The byte offset of the damage.
         offset: usize,
     },
-    /// A frame contains a record that this release cannot decode.
+    /// A frame contains a base state or a change that this release cannot decode.
     #[error("{path} contains a record that this release does not support")]
     UnsupportedRecord {
         /// The file.

@@ -135,12 +135,12 @@ impl RelayFallback {
             self.earliest_relay_times = Some((retry_at, retry_at));
             return;
         }
-        let after_relay_delay = || {
+        let after_optional_delay = || {
             now + Backoff::new(OPTIONAL_RELAY_DELAY_MS_MAX, OPTIONAL_RELAY_DELAY_MS_MAX)
                 .next_delay(random)
         };
         let (relay_at_if_needed, relay_at_if_optional) =
-            *self.earliest_relay_times.get_or_insert_with(|| (now, after_relay_delay()));
+            *self.earliest_relay_times.get_or_insert_with(|| (now, after_optional_delay()));
         let is_needed_for_majority = 2 * reachable_addresses.len() <= member_count;
         let relay_at =
             if is_needed_for_majority { relay_at_if_needed } else { relay_at_if_optional };
@@ -309,13 +309,13 @@ impl LeaseConnection {
             return Ok(connections.persistent_client(member, address)?);
         };
         connections.discard_client(member);
-        let expected_peer = ExpectedServer::Only(Principal::Member(member));
+        let expected_server = ExpectedServer::Only(Principal::Member(member));
         Ok(link::relayed_client(
             address,
             connections.client_for_address(relay_address)?,
             Some(member),
             &connections.tls,
-            expected_peer,
+            expected_server,
         )?)
     }
 

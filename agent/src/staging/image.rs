@@ -155,6 +155,8 @@ async fn pull_image(
         Reference::File(file) => mounts::volume_of(staged, &file.path),
         Reference::Registry(_) => None,
     };
+    // If a peer proves access for this job, the node records the workspace as the grantee, since
+    // the peer may have used a credential helper that serves only this workspace.
     let workspace_grantee_name =
         uses_shared_credentials.then(|| format!("workspace {}", assignment.workspace));
     let requester = Requester {

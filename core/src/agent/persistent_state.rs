@@ -30,12 +30,12 @@ pub struct PersistentState {
     /// The sequence number of the last report created.
     #[n(5)]
     pub last_sequence: Sequence,
-    /// The value of `last_sequence` when the agent process started, or `None` once the state is
-    /// confirmed.
+    /// The value of `last_sequence` at the first start of the agent since the state was last
+    /// confirmed, or `None` while the state is confirmed.
     ///
-    /// A leader **confirms** the state if it has received no report with a higher sequence number
-    /// than this. Until then the state may be stale, and reports created since the start may reuse
-    /// the sequence numbers of reports that the leader already has.
+    /// A leader **confirms** the state if no report that the leader has received has a higher
+    /// sequence number than this. Until then the state may be stale, and reports created since that
+    /// start may reuse the sequence numbers of reports that the leader already has.
     #[n(6)]
     #[cbor(default)]
     pub last_sequence_before_start: Option<Sequence>,

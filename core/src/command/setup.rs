@@ -37,7 +37,7 @@ pub struct SetupId {
     pub hash: u64,
 }
 
-/// The status of a setup on one node.
+/// How far a setup has come on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(index_only)]
 pub enum SetupStage {
@@ -61,7 +61,7 @@ pub struct SetupReport {
     /// The setup that the report is about.
     #[n(0)]
     pub id: SetupId,
-    /// The status of that setup on the agent's node.
+    /// How far that setup has come on the agent's node.
     #[n(1)]
     pub stage: SetupStage,
     /// When the setup entered `stage`, by the node's clock, in milliseconds since 1970. For display

@@ -1,4 +1,4 @@
-//! A task of a chain that is lost, or recalled (taken back before it starts), does not inherit the
+//! If a chained task is lost, or recalled (taken back before it starts), it does not inherit the
 //! result of the previous task.
 
 use crate::support::*;

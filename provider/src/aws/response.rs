@@ -94,8 +94,8 @@ struct ErrorElement {
     message: String,
 }
 
-/// Parses the response to an action, as EC2 calls an API call, or returns the error that it
-/// reports.
+/// Parses the response to the EC2 API call that `action` names, or returns the error that the
+/// response reports.
 pub(super) fn parse(action: &str, response: &Response) -> Result<ResponseBody, ProviderError> {
     let unexpected_error = || response.unexpected_error(action);
     // Check the name of the root element: since all fields are optional, any other page, such as a

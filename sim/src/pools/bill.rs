@@ -1,5 +1,6 @@
-//! The invariants about cost: wasted machine time, budgets, and cost accounting. They use the fake
-//! cloud, not the replicated state, to tell which VMs are billed and which run jobs.
+//! The invariants about cost: wasted machine time, budgets, and cost accounting. The check of
+//! wasted time uses the fake cloud, not the replicated state, to tell which VMs are billed and
+//! which run jobs.
 //!
 //! The cluster raises an *alarm* when its status reports why a pool wastes machine time. Costs are
 //! in *micros*, millionths of the currency unit.
@@ -99,8 +100,8 @@ impl World {
             PoolWaste { last_task_finished_at_ms: self.now_ms, ..PoolWaste::default() };
     }
 
-    /// Checks that an accepted order was within all budgets. A budget may be exceeded by the cost
-    /// of one review interval.
+    /// Checks that an accepted order was within all budgets. The cluster checks budgets only every
+    /// `BUDGET_REVIEW_INTERVAL_MS`, so a budget may be exceeded by the cost of that interval.
     pub(super) fn check_budgets(&mut self, order: &Order) {
         // Allows for machines that were billed recently, but are already deleted.
         const DELETED_MACHINES_MARGIN: u64 = 16;

@@ -23,7 +23,8 @@ pub const INVARIANTS: &[&str] = &[
     "no_vm_leaked",
     // No two VMs have the same name, and a repeated create call has the same arguments.
     "vm_unique",
-    // Only a VM whose deletion was committed is deleted, and no VM of another cluster.
+    // Only a VM whose deletion was committed is deleted, and only one that this cluster has tried
+    // to create is rebooted. No VM of another cluster is deleted.
     "only_own_vms_deleted",
     // Ordering machines never takes a pool above its maximum, and a pool above it is shrunk.
     "max_respected",

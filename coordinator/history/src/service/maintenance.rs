@@ -96,7 +96,7 @@ async fn enforce_size_limit(history: &History) {
     }
 }
 
-/// Reads and verifies all records in a loop. Each read registers the damaged rows that it finds for
+/// Reads and verifies all records in a loop. Any damaged rows that a read finds are registered for
 /// repair.
 async fn scrub(history: &History) {
     loop {

@@ -49,9 +49,9 @@ impl Api {
             let problem = format!("{lifetime} is not between one minute and 30 days");
             return Err(Refusal::invalid("life_ms", &problem));
         }
-        let purpose =
+        let kind_and_scope =
             (TokenKind::Login, TokenScope::Session { user, lifetime_ms: session_lifetime_ms });
-        let token = self.mint_token(caller, request_id, purpose, TOKEN_LIFETIME_MS).await?;
+        let token = self.mint_token(caller, request_id, kind_and_scope, TOKEN_LIFETIME_MS).await?;
         let (_, state) = self.raft.state();
         Ok(v1::SessionToken {
             token: Some(token.text),

@@ -78,8 +78,9 @@ impl Api {
         self.write_and_acknowledge(caller, &request.request_id, command).await
     }
 
-    /// Links a user to the account that the request names. If it names none, returns the existing
-    /// link, or a token with which the user links an account at sign-in.
+    /// Links a user to the account that the request names. If it names none, updates the role
+    /// source of a user who has one, and returns the existing link, or a token with which the user
+    /// links an account at sign-in.
     pub(super) async fn link_user(
         &self,
         caller: &ApiCaller,

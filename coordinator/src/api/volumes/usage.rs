@@ -17,19 +17,19 @@ pub(super) fn running_jobs(view: &View, workspace: WorkspaceId) -> Vec<JobId> {
     jobs.into_iter().filter(is_in_workspace).collect()
 }
 
-/// The API message for a volume, with the jobs and pools that mount it. `running_job_ids` is the
-/// result of [`running_jobs`].
+/// The API message for a volume, with the jobs and pools that mount it. `candidate_jobs` is the
+/// result of [`running_jobs`] for the volume's workspace.
 pub(super) fn volume_message(
     view: &View,
     (workspace, name): (WorkspaceId, &str),
     definition: String,
-    running_job_ids: &[JobId],
+    candidate_jobs: &[JobId],
 ) -> v1::Volume {
     let state = &view.state;
     let job_mounts_volume =
         |id: &&JobId| state.jobs.get(**id).is_some_and(|job| job.mounts_volume(name));
     let job_ids: Vec<u64> =
-        running_job_ids.iter().filter(job_mounts_volume).map(|id| id.0).collect();
+        candidate_jobs.iter().filter(job_mounts_volume).map(|id| id.0).collect();
     let is_this_volume = |mount: &PoolMount| mount.workspace == workspace && mount.name == name;
     let pools = state
         .pools

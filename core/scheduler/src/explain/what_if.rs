@@ -16,8 +16,8 @@ fn node_ids(view: &State) -> Vec<NodeId> {
     view.nodes.iter().map(|(id, _)| id).collect()
 }
 
-/// The state in which unreachable nodes are up again, and all processes that finished attempts have
-/// left behind are reaped.
+/// The state in which unreachable nodes are up again, and the leftover processes of finished
+/// attempts are reaped.
 pub(super) fn with_nodes_recovered(view: &State) -> State {
     let mut copy = view.clone();
     for id in node_ids(view) {

@@ -1,5 +1,5 @@
-//! Registry credentials that expire, and credential helpers. The registry is real. A password
-//! "expires" when the secret is set to one that the registry rejects, and the helper is a script.
+//! Registry credentials that expire, and credential helpers. The registry is real, and the helper
+//! is a script. A password "expires" when the secret is set to one that the registry rejects.
 
 use super::{
     IMAGE_CLUSTER_FAULT, IMAGE_USER_FAULT, JobRunner, REGISTRY_SECRET, private_image_field,

@@ -1,5 +1,5 @@
-//! Buckets of S3 and compatible servers, mounted with `mount-s3` if they are read-only, and
-//! otherwise with `s3fs` or `rclone`.
+//! Buckets of S3 and compatible servers, mounted with `mount-s3`, `s3fs` or `rclone`, in that order
+//! of preference. `mount-s3` is used only for read-only mounts.
 
 use super::{
     Blame, Invocation, MountClient, MountableKind, cache, cache_time_option_s, explain_output,
@@ -93,14 +93,15 @@ fn parse_access_key(request: &MountRequest) -> Result<Option<(&str, &str)>, Moun
 
 fn mount_s3_invocation(
     request: &MountRequest,
-    volume: VolumeDirectory<'_>,
+    volume_dir: VolumeDirectory<'_>,
 ) -> Result<Invocation, MountFailure> {
     let (bucket, directory) = match request.spec.source.split_once('/') {
         Some((bucket, directory)) => (bucket, Some(directory)),
         None => (&*request.spec.source, None),
     };
     let fixed_args = ["--foreground", "--read-only", "--allow-other", "--file-mode=0500"];
-    let mut args = vec![bucket.to_string(), volume.mount_point().to_string_lossy().into_owned()];
+    let mut args =
+        vec![bucket.to_string(), volume_dir.mount_point().to_string_lossy().into_owned()];
     args.extend(fixed_args.map(String::from));
     args.push("--dir-mode=0500".into());
     args.extend(owner_options(request).into_iter().map(|option| format!("--{option}")));
@@ -111,7 +112,7 @@ fn mount_s3_invocation(
     args.extend(volume_option(request, "region").map(|region| format!("--region={region}")));
     let mut variables = vec![("AWS_CONFIG_FILE".into(), "/dev/null".into())];
     args.extend(cache_time_option_s(request).map(|seconds| format!("--metadata-ttl={seconds}")));
-    match write_mount_s3_credentials(request, volume)? {
+    match write_mount_s3_credentials(request, volume_dir)? {
         Some(path) => variables.push(("AWS_SHARED_CREDENTIALS_FILE".into(), path)),
         None => args.push("--no-sign-request".into()),
     }
@@ -121,12 +122,12 @@ fn mount_s3_invocation(
 /// Writes the credentials file of `mount-s3`, and returns its path; `None` for a public bucket.
 pub(super) fn write_mount_s3_credentials(
     request: &MountRequest,
-    volume: VolumeDirectory<'_>,
+    volume_dir: VolumeDirectory<'_>,
 ) -> Result<Option<String>, MountFailure> {
     let Some((key_id, secret_key)) = parse_access_key(request)? else { return Ok(None) };
     let text =
         format!("[default]\naws_access_key_id={key_id}\naws_secret_access_key={secret_key}\n");
-    Ok(Some(volume.replace_file("credentials", text)?))
+    Ok(Some(volume_dir.replace_file("credentials", text)?))
 }
 
 fn part_size_mib(request: &MountRequest) -> Option<u64> {
@@ -137,7 +138,7 @@ fn part_size_mib(request: &MountRequest) -> Option<u64> {
 /// file as soon as `close` returns.
 fn s3fs_invocation(
     request: &MountRequest,
-    volume: VolumeDirectory<'_>,
+    volume_dir: VolumeDirectory<'_>,
 ) -> Result<Invocation, MountFailure> {
     let mut options = owner_options(request);
     let fixed_options = [
@@ -152,10 +153,10 @@ fn s3fs_invocation(
     let ttl_s = cache_time_option_s(request).unwrap_or(S3FS_CACHE_TIME_S);
     options.push(format!("stat_cache_expire={ttl_s}"));
     options.extend(part_size_mib(request).map(|mib| format!("multipart_size={mib}")));
-    options.push(format!("tmpdir={}", cache::create(request, volume)?));
+    options.push(format!("tmpdir={}", cache::create(request, volume_dir)?));
     match parse_access_key(request)? {
         Some((key_id, secret_key)) => {
-            let path = volume.write_file("credentials", &format!("{key_id}:{secret_key}\n"))?;
+            let path = volume_dir.write_file("credentials", &format!("{key_id}:{secret_key}\n"))?;
             options.push(format!("passwd_file={path}"));
         }
         None => options.push("public_bucket=1".into()),
@@ -167,19 +168,19 @@ fn s3fs_invocation(
     options.extend(volume_option(request, "region").map(|region| format!("endpoint={region}")));
     // s3fs expects `BUCKET:/DIRECTORY`.
     let source = request.spec.source.replacen('/', ":/", 1);
-    let mut args = mount_args_with_source(source, request, volume, options);
+    let mut args = mount_args_with_source(source, request, volume_dir, options);
     args.push("-f".into());
     // s3fs flushes each line to a log file, but buffers its standard output until it exits.
     let variables = vec![(
         "S3FS_LOGFILE".into(),
-        volume.file_path(CLIENT_LOG_FILE).to_string_lossy().into_owned(),
+        volume_dir.file_path(CLIENT_LOG_FILE).to_string_lossy().into_owned(),
     )];
     Ok(Invocation { args, variables, ..Invocation::default() })
 }
 
 fn rclone_invocation(
     request: &MountRequest,
-    volume: VolumeDirectory<'_>,
+    volume_dir: VolumeDirectory<'_>,
 ) -> Result<Invocation, MountFailure> {
     let endpoint = volume_option(request, "endpoint");
     let region = volume_option(request, "region");
@@ -201,15 +202,18 @@ fn rclone_invocation(
     );
     remote_config.extend(region.map(|region| ("region", region)));
     let mut invocation =
-        rclone::build_rclone_invocation(request, volume, &remote_config, &request.spec.source)?;
+        rclone::build_rclone_invocation(request, volume_dir, &remote_config, &request.spec.source)?;
     if let Some(access_key) = access_key {
-        let script_path = volume.write_file("key.sh", CREDENTIAL_PROCESS_SCRIPT)?;
+        let script_path = volume_dir.write_file("key.sh", CREDENTIAL_PROCESS_SCRIPT)?;
         let profile = format!("[default]\ncredential_process = /bin/sh {script_path}\n");
         invocation.variables = vec![
-            ("AWS_CONFIG_FILE".into(), volume.write_file("profile", &profile)?),
+            ("AWS_CONFIG_FILE".into(), volume_dir.write_file("profile", &profile)?),
             // Root's own credentials would otherwise take precedence.
             ("AWS_SHARED_CREDENTIALS_FILE".into(), "/dev/null".into()),
-            (KEY_FILE_VARIABLE.into(), volume.replace_file(KEY_FILE, key_json_fields(access_key))?),
+            (
+                KEY_FILE_VARIABLE.into(),
+                volume_dir.replace_file(KEY_FILE, key_json_fields(access_key))?,
+            ),
         ];
     }
     Ok(invocation)
@@ -220,7 +224,7 @@ fn rclone_invocation(
 pub(super) fn update_rclone_key(
     record: &ClientRecord,
     request: &MountRequest,
-    volume: VolumeDirectory<'_>,
+    volume_dir: VolumeDirectory<'_>,
 ) -> Result<(), MountFailure> {
     let Some((access_key, check_args)) =
         parse_access_key(request)?.zip(record.server_check_args.as_ref())
@@ -232,11 +236,11 @@ pub(super) fn update_rclone_key(
     let mut variables = record.variables.clone();
     variables.push((
         KEY_FILE_VARIABLE.into(),
-        volume.replace_file("key.new", key_json_fields(access_key))?,
+        volume_dir.replace_file("key.new", key_json_fields(access_key))?,
     ));
     run_server_check(rclone::PROGRAM, check_args, &variables)
         .map_err(|output| explain_output(rclone::PROGRAM, rclone::KNOWN_ERRORS, &output))?;
-    volume.replace_file(KEY_FILE, key_json_fields(access_key))?;
+    volume_dir.replace_file(KEY_FILE, key_json_fields(access_key))?;
     Ok(())
 }
 
