@@ -11,11 +11,11 @@ use tokio::time::timeout;
 pub(super) const REQUEST_EXIT_CODE: i32 = 194;
 /// The file in which systemd records a shutdown that `shutdown -r` has scheduled.
 const SCHEDULED_SHUTDOWN_FILE: &str = "/run/systemd/shutdown/scheduled";
-/// Time limit of the reboot command and of a query to systemd.
+/// The time limit of a command that [`run_with_timeout`] runs.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Whether the node is about to shut down, because of a command that ran after `since`. The
-/// script's exit code cannot show this: `reboot` exits successfully before the shutdown starts.
+/// Whether the node is about to shut down: a shutdown has begun, or was scheduled after `since`.
+/// The script's exit code cannot show this: `reboot` exits successfully before the shutdown starts.
 pub(super) async fn is_pending(since: SystemTime) -> bool {
     let is_systemd_running = Path::new("/run/systemd/system").is_dir();
     if !is_systemd_running {

@@ -171,7 +171,7 @@ impl Recorder {
     }
 
     /// Records the valid values of a report, at `now_wall_ms` unless the report has a time. Returns
-    /// a problem for each value that was not recorded.
+    /// the report's own problems, and one for each value that was not recorded.
     pub fn record(&mut self, report: Report, now_wall_ms: u64) -> Vec<String> {
         let mut problems = report.problems;
         let rank = report.rank.unwrap_or(self.default_rank);

@@ -4,7 +4,7 @@
 //! A `record!` declares a mapping of the job file. After its name, `short "x"` lets a plain scalar
 //! stand for the field `x`, and `check f` validates the mapping with `f`. A [`Word`] is any
 //! non-blank text. A `Node` is an element of the parsed YAML tree, and a `Walk` collects the
-//! problems while that tree is read.
+//! problems while that tree is read. An `Issue` is a problem that does not have its location yet.
 
 use super::declare::{keyword_enum, record};
 use super::job::JobFields;

@@ -48,8 +48,9 @@ impl AgentAutomaton {
                     // had a record on this node and may have started. Treat it as lost, so that it
                     // never starts twice.
                     record.instruction = ShimInstruction::Start;
-                    let unrecalled_task_count = record.unrecalled_task_count;
-                    record.started_count = unrecalled_task_count;
+                    // Assume that all tasks of the chain have started, except those that the leader
+                    // has *recalled*: taken back into the queue.
+                    record.started_count = record.unrecalled_task_count;
                     record.stop_immediately(ExitCause::Lost(LostReason::Unknown), now_ms);
                 }
                 DesiredPhase::Stop { cause, grace_ms } => {
@@ -148,8 +149,9 @@ fn stop_undesired(record: &mut AssignmentRecord, now_ms: u64, effects: &mut Effe
     stop_with_grace(record, ExitCause::StoppedWithGang, grace_ms, now_ms, effects);
 }
 
-/// Stops an assignment: signals its ranks now, and kills them after the grace period. An assignment
-/// that has not been started gets neither signal nor grace period.
+/// Stops an assignment: signals its ranks now, and kills them after the grace period. With a grace
+/// period of 0, no stop signal is sent. An assignment that has not been started gets no grace
+/// period.
 fn stop_with_grace(
     record: &mut AssignmentRecord,
     cause: ExitCause,

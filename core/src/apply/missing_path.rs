@@ -18,8 +18,8 @@ use yard_common::state::NodeState;
 
 impl State {
     /// Records that tasks failed on a missing path, requests checks of that path, and decides
-    /// whether the tasks are retried on another node. Returns `None` if the ordinary retry rules
-    /// apply.
+    /// whether the tasks are *relocated*: run again on another node. Returns `None` if the ordinary
+    /// retry rules apply.
     pub(super) fn handle_missing_path(
         &mut self,
         context: &mut Context,
@@ -67,7 +67,7 @@ impl State {
         }
     }
 
-    /// Whether the node or the job is at fault for a missing path.
+    /// Whether the node or the job is at fault for the missing path at `path_index`.
     fn missing_path_blame(&self, path_index: usize, job_id: JobId, now_ms: u64) -> PathBlame {
         self.blame_for_missing_path(&self.missing_paths[path_index], &self.jobs[job_id], now_ms)
     }

@@ -132,14 +132,10 @@ pub fn preconditions(command: &Command) -> Preconditions {
             provision_preconditions(command).with_required_level(feature::BUDGETS)
         }
         Command::Provision(
-            command @ ProvisionCommand::ConfigurePool {
-                new_pool_config: new_pool_settings,
-                settings,
-                ..
-            },
+            command @ ProvisionCommand::ConfigurePool { new_pool_config, settings, .. },
         ) if settings.fallback_capacity_type.is_some()
             || settings.shapes.iter().any(|shape| shape.fallback_price_micros.is_some())
-            || new_pool_settings.as_ref().is_some_and(|pool| pool.networks.is_some()) =>
+            || new_pool_config.as_ref().is_some_and(|pool| pool.networks.is_some()) =>
         {
             provision_preconditions(command).with_required_level(feature::PORTAL)
         }
@@ -466,8 +462,6 @@ fn required_level_of_job(compiled: &CompiledJob) -> FeatureLevel {
     if compiled.code.is_some() || capabilities().any(capability::is_for_job_data) {
         return feature::JOB_DATA;
     }
-    // The alternative task shapes (`other_shapes`) have the same node selector as `shape`, so
-    // checking `shape` is enough.
     if compiled.shape.selector.required_capabilities.is_some() {
         feature::CAPABILITIES
     } else if compiled.required_paths.is_some() {

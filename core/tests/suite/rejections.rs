@@ -1,4 +1,5 @@
-//! Every kind of rejection, each with a command that causes it and the message that users see.
+//! The kinds of rejection, each with a command that causes it and the message that users see.
+//! `rollback.rs` tests the remaining kind, `BreaksInvariant`.
 
 use crate::support::*;
 use std::collections::BTreeSet;
@@ -8,7 +9,7 @@ use yard_common::id::*;
 use yard_core::command::*;
 use yard_core::limits;
 
-/// One rejection of each kind, with its expected message.
+/// One rejection of each kind except `BreaksInvariant`, with its expected message.
 #[expect(clippy::too_many_lines, reason = "a table of cases")]
 fn rejection_cases() -> Vec<(Rejection, &'static str)> {
     let mut cluster = TestCluster::new();

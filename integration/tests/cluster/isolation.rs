@@ -53,6 +53,7 @@ fn job_isolation_defaults_to_that_of_its_pool() {
         .assert_stderr_has(&["fence_ms", "10s"]);
 }
 
+/// The suffix `_as_root` marks a test that needs root.
 #[test]
 fn job_is_requeued_only_after_confirm_dead_if_most_nodes_are_unreachable_as_root() {
     let mut hosts = MultiHostCluster::start_with_short_lease(3);

@@ -15,8 +15,8 @@ pub(crate) fn can_job_start(file_number: u64) -> bool {
 /// Generates the calls and request ids of one client.
 pub(crate) struct CallGenerator {
     client_number: ClientNumber,
-    /// The number of clients, and so the step between the successive numbers of one client. No two
-    /// clients ever get the same number.
+    /// The number of clients. [`CallGenerator::switch_client_number`] adds it to `client_number`,
+    /// so no two clients ever get the same number.
     client_count: ClientNumber,
     write_count: u64,
     /// The last write with its request id, which the client may repeat.

@@ -18,14 +18,14 @@ impl Invariant for LeaderFenced {
     }
 
     fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Observation::CommandApplied(step) = observation else { return Ok(()) };
-        let stamping_leader = step.envelope.leader;
-        let is_refused = step.result.reply == Err(Rejection::StaleLeader);
-        if matches!(step.command, Command::Cluster(ClusterCommand::SetVoters { .. })) {
+        let Observation::CommandApplied(applied_command) = observation else { return Ok(()) };
+        let stamping_leader = applied_command.envelope.leader;
+        let is_refused = applied_command.result.reply == Err(Rejection::StaleLeader);
+        if matches!(applied_command.command, Command::Cluster(ClusterCommand::SetVoters { .. })) {
             // A membership change takes effect through the Raft log, whichever leader stamped it.
             return Ok(());
         }
-        if *step.command == Command::Cluster(ClusterCommand::LeaderStarted) {
+        if *applied_command.command == Command::Cluster(ClusterCommand::LeaderStarted) {
             let is_newer_leader = self.current_leader.is_none_or(|leader| stamping_leader > leader);
             let should_be_refused = !is_newer_leader;
             if is_refused != should_be_refused {

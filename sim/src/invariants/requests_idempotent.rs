@@ -21,12 +21,13 @@ impl Invariant for RequestsIdempotent {
 
     fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
         match observation {
-            Observation::CommandApplied(step) => {
-                let (Some(request), Ok(reply)) = (step.envelope.request_id, &step.result.reply)
+            Observation::CommandApplied(applied_command) => {
+                let (Some(request), Ok(reply)) =
+                    (applied_command.envelope.request_id, &applied_command.result.reply)
                 else {
                     return Ok(());
                 };
-                let key = (step.envelope.actor, request);
+                let key = (applied_command.envelope.actor, request);
                 match self.first_replies.get(&key) {
                     None => {
                         self.first_replies.insert(key, reply.clone());

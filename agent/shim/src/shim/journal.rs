@@ -27,7 +27,7 @@ pub(super) struct Journal {
     pub(super) unsent_events: EventBatch,
     /// The number of task exits that are durable: flushed in this record, or saved by the agent.
     pub(super) durable_exit_count: u32,
-    /// When the record is flushed, unless the agent makes the exits durable first.
+    /// The time at which to flush the record, unless the agent makes the exits durable first.
     pub(super) flush_at_ms: Option<u64>,
     /// The last checkpoint that the job has reported.
     pub(super) last_checkpoint: Option<CheckpointReport>,

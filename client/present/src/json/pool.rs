@@ -1,8 +1,8 @@
 //! Pools, with their images and setup scripts.
 //!
 //! The JSON keys cannot be renamed. They use `needs` for required paths, `floor` for the per-node
-//! minimum, and `due` for pending. A [`Finding`] is a problem with its fix; a [`PoolFinding`] is
-//! the result of a check, which may have passed.
+//! minimum, and `due` for pending. A [`Finding`] describes a problem and how to fix it; a
+//! [`PoolFinding`] is the result of a check, which may have passed.
 
 use super::{Amounts, Finding, ManagedPool, convert_all};
 use crate::text;

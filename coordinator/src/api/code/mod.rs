@@ -218,6 +218,7 @@ impl Api {
             )
         };
         match begin().await {
+            // Until this coordinator has caught up, its state may lack jobs that need their code.
             Err(BundleError::Full(_)) if self.catch_up.is_done() => {}
             result => return result,
         }
@@ -415,7 +416,8 @@ impl RedirectedTransfer {
                 return Some(ContentPiece::default());
             }
         }
-        // Keep the permit a little longer: the agent closes the call when it receives the offer.
+        // Keep the call and its permit a little longer, so that the agent has time to receive the
+        // offer and close the call.
         sleep(TAKEOVER_POLL_INTERVAL).await;
         None
     }

@@ -29,9 +29,9 @@ async fn connect_agent(
     };
     let nfs_port = "7102";
     let nfs_client = capability("mount.nfs", "");
-    let outputs_and_volumes = capability("save", "");
+    let output_saver = capability("save", "");
     let file_server = capability("serve", nfs_port);
-    agent.inventory.capabilities = Some([nfs_client, outputs_and_volumes, file_server].into());
+    agent.inventory.capabilities = Some([nfs_client, output_saver, file_server].into());
     agent.inventory.address = address.into();
     let mut stream = agent.connect(cluster).await;
     stream.expect_welcome().await;
@@ -65,14 +65,14 @@ async fn create_volume(
     };
     let create_call = tokio::spawn(async move { volumes.create(request).await });
     let call = wait_for_data_call(stream).await;
-    let (frame_tx, data_request, _open_inbound_stream) =
+    let (reply_tx, data_request, _open_inbound_stream) =
         open_data_stream(cluster, agent, call.ticket).await.unwrap();
     // A `ListExports` request that names a directory also asks the agent to prepare it.
     let coordinator_data_message::Payload::ListExports(exports_request) = data_request else {
         panic!("{data_request:?}")
     };
     assert_eq!(exports_request.directory, "/srv/data");
-    frame_tx.send(data_message(agent_reply)).await.unwrap();
+    reply_tx.send(data_message(agent_reply)).await.unwrap();
     create_call.await.unwrap().map(drop)
 }
 

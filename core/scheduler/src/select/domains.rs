@@ -15,6 +15,7 @@ use yard_common::id::NodeId;
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct DomainCandidate<'a> {
     level_index: usize,
+    /// In fractions of a GPU; see [`yard_common::gpu::GPU_PARTS`].
     free_gpu_parts: u64,
     free_cpu_milli: u64,
     name: &'a str,
@@ -24,8 +25,9 @@ struct DomainCandidate<'a> {
 /// The domains that are still to be tried.
 pub(super) struct DomainQueue<'a> {
     candidates: BinaryHeap<Reverse<DomainCandidate<'a>>>,
-    /// The free resources that a node needs for the gang's **hardest group**: the group with the
-    /// most GPUs, then the most CPUs.
+    /// The free resources that a node needs for the gang's **hardest group**. A group is a set of
+    /// the gang's nodes with the same resource request. The hardest is the one with the most GPUs,
+    /// then the most CPUs.
     minimum_free: MinimumFree,
     /// How many nodes the gang's hardest group needs.
     node_count: usize,

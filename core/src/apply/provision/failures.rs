@@ -233,8 +233,8 @@ impl ManagedPool {
         self.paused_until_ms =
             now_ms + exponential_backoff_ms(BREAKER_PAUSE_MS, doublings, BREAKER_PAUSE_MS_MAX);
         if let Some(waste) = &mut self.waste {
-            // A failed create call costs nothing, so it does not count toward the maximum number of
-            // pauses.
+            // `waste` tracks the pool's spending that produced no work. A failed create call costs
+            // nothing, so it does not count toward the maximum number of pauses.
             let was_billed = !matches!(reason, RebootOrRemovalReason::CreateFailed(_));
             waste.pause_count = waste.pause_count.saturating_add(was_billed.into());
             waste.breaker_cause = Some(BreakerTripCause::Failures(reason.clone()));
@@ -249,6 +249,7 @@ impl ManagedPool {
         if let Some(waste) = &mut self.waste {
             waste.breaker_cause.take_if(|cause| matches!(cause, BreakerTripCause::Failures(_)));
         }
+        // The breaker counts as tripped while it is open or half-open.
         if !self.is_breaker_tripped() {
             self.paused_until_ms = 0;
         }

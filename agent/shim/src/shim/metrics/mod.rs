@@ -2,8 +2,9 @@
 //! agent uploads and then deletes (docs/adr/0072).
 //!
 //! **Invariants:** the shim reads the job's metric reports whether or not an agent runs. It reports
-//! a task's exit only after the task's last metrics were uploaded, unless that takes longer than
-//! [`UPLOAD_TIMEOUT_MS`].
+//! a task's exit only after the task's last metrics were uploaded, or after [`UPLOAD_TIMEOUT_MS`].
+//! It skips that wait if no agent is connected, the assignment is being killed, or an earlier
+//! upload is stuck.
 
 mod socket;
 
@@ -105,7 +106,7 @@ impl MetricsCollector {
             .min()
     }
 
-    /// The last value of a metric from a rank.
+    /// The last point that `rank` has reported for the metric `name`.
     pub(super) fn latest_point(&self, name: &str, rank: u32) -> Option<Point> {
         self.task_metrics.as_ref()?.recorder.last_point(name, rank)
     }

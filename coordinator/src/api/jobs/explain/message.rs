@@ -98,13 +98,13 @@ fn constraint_to_proto<'a>(
             ConstraintKind::InDoubt(v1::InDoubt { silent: *unreachable, unreaped: *unreaped })
         }
         Constraint::CordonedNodes(nodes) => cordoned_nodes_constraint(state, nodes),
-        Constraint::MissingCapabilities(lacking_sets) => {
-            let nodes_with_capability_name = |lacking_set: &'a IncapableNodes| {
-                lacking_set.nodes.iter().map(|id| (*id, &*lacking_set.capability))
+        Constraint::MissingCapabilities(incapable_sets) => {
+            let nodes_with_capability_name = |incapable_nodes: &'a IncapableNodes| {
+                incapable_nodes.nodes.iter().map(|id| (*id, &*incapable_nodes.capability))
             };
             lacking_nodes_constraint(
                 state,
-                lacking_sets.iter().flat_map(nodes_with_capability_name),
+                incapable_sets.iter().flat_map(nodes_with_capability_name),
             )
         }
         Constraint::MissingPaths(nodes) => {
@@ -140,8 +140,8 @@ fn constraint_text(
     now_ms: u64,
 ) -> String {
     match (constraint, kind) {
-        (Constraint::MissingCapabilities(lacking_sets), _) => {
-            missing_capabilities_text(state, lacking_sets)
+        (Constraint::MissingCapabilities(incapable_sets), _) => {
+            missing_capabilities_text(state, incapable_sets)
         }
         (Constraint::MissingPaths(nodes), _) => wording::describe_missing_paths(
             nodes.iter().map(|(id, missing)| (node_name(state, *id), missing.to_string())),
@@ -162,27 +162,30 @@ fn constraint_text(
 }
 
 /// One line for each set of nodes that lack a capability.
-pub(crate) fn missing_capabilities_text(state: &State, lacking_sets: &[IncapableNodes]) -> String {
-    let to_line = |lacking_set: &IncapableNodes| {
-        wording::describe_missing_capability(&missing_capability(state, lacking_set))
+pub(crate) fn missing_capabilities_text(
+    state: &State,
+    incapable_sets: &[IncapableNodes],
+) -> String {
+    let to_line = |incapable_nodes: &IncapableNodes| {
+        wording::describe_missing_capability(&missing_capability(state, incapable_nodes))
     };
-    lacking_sets.iter().map(to_line).collect::<Vec<_>>().join("\n")
+    incapable_sets.iter().map(to_line).collect::<Vec<_>>().join("\n")
 }
 
 /// Converts a set of nodes that lack a capability to its presentation type, with the nodes' names.
 pub(crate) fn missing_capability<'a>(
     state: &State,
-    lacking_set: &'a IncapableNodes,
+    incapable_nodes: &'a IncapableNodes,
 ) -> MissingCapability<'a> {
     MissingCapability {
-        name: &lacking_set.capability,
-        nodes: lacking_set.nodes.iter().map(|id| node_name(state, *id)).collect(),
-        cause: match &lacking_set.reason {
+        name: &incapable_nodes.capability,
+        nodes: incapable_nodes.nodes.iter().map(|id| node_name(state, *id)).collect(),
+        cause: match &incapable_nodes.reason {
             MissingCapabilityReason::UnknownToAgent(version) => {
                 CapabilityCause::UnknownToAgent(version)
             }
             MissingCapabilityReason::MissingPrerequisite(reason)
-                if capability::is_volume_reachability(&lacking_set.capability) =>
+                if capability::is_volume_reachability(&incapable_nodes.capability) =>
             {
                 CapabilityCause::Volume(reason)
             }
@@ -190,7 +193,7 @@ pub(crate) fn missing_capability<'a>(
                 CapabilityCause::Prerequisite(reason)
             }
         },
-        is_everywhere: lacking_set.affects_all_nodes,
+        is_everywhere: incapable_nodes.affects_all_nodes,
     }
 }
 
