@@ -192,7 +192,8 @@ pub(crate) struct Supervisor {
     last_failure: Option<String>,
     /// The delays between restarts of the server.
     restart_backoff: Backoff,
-    /// The earliest time at which the server may be restarted.
+    /// The earliest time at which the server may be restarted. When this agent starts the server,
+    /// it sets this to the time of that start.
     restart_at: Instant,
     /// When the server last read its configuration.
     reloaded_at: Instant,

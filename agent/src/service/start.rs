@@ -56,8 +56,8 @@ use yard_runtime::tls::ClientTls;
 const LOG_TARGET: &str = "yard_agent::service";
 /// Fatal errors that may be queued; the first one stops the agent.
 const FATAL_QUEUE_LEN_MAX: usize = 8;
-/// Queued requests for staging: each assignment may have one to fetch its data and one to release
-/// it.
+/// The capacity of the queue of staging requests: two for each assignment, such as one to fetch its
+/// data and one to release that data.
 const STAGE_QUEUE_LEN_MAX: usize = 2 * NODE_ASSIGNMENTS_MAX;
 /// The capacity of the queue of new assignments that wait for their gang link, the connection
 /// between the shims of a gang.
@@ -298,6 +298,7 @@ impl Startup {
                 lease_times(self.identity_file.lease_ms),
             ),
             cluster: cluster.clone(),
+            // The arbiter and fencing settings from the leader; unrelated to Raft's terms.
             arbiter_terms: arbiter.subscribe_to_terms(),
             leader_relay,
             new_lease_ids: new_lease_rx,
@@ -330,11 +331,13 @@ impl Startup {
         check_requests: mpsc::Receiver<HealthCheckRequest>,
         requested_check_number_rx: watch::Receiver<u32>,
     ) -> Result<HealthMonitorParts, ServiceError> {
-        let boot_id_override = self
+        // If the agent had to reset its state without a reboot, it reports a replacement for the
+        // kernel's boot id.
+        let replacement_boot_id = self
             .node_files
             .read_replacement_boot(process::boot_id().map_err(ServiceError::BootId)?)?;
         let inventory_options =
-            options.inventory_options(&self.identity_file, boot_id_override, self.peer_port());
+            options.inventory_options(&self.identity_file, replacement_boot_id, self.peer_port());
         let probe = inventory_report::start_gpu_probe(
             &inventory_options,
             &options.health,

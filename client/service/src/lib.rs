@@ -41,7 +41,8 @@ pub const EXIT_REFUSED: u8 = 78;
 pub const TOKEN_FILE: &str = "token";
 /// The subdirectory of the data directory that holds the certificate and the known coordinators.
 const IDENTITY_DIRECTORY: &str = "identity";
-/// The delay between two rounds of connection attempts. A round tries every coordinator once.
+/// The delay between two rounds of connection attempts. A round has one more attempt than there are
+/// coordinators.
 const RECONNECT_BACKOFF: Backoff = Backoff::new(50, 2_000);
 /// How long coordinators must keep rejecting the certificate before the service exits. A single
 /// rejection may come from a coordinator that lags behind, or that is left over from before a
@@ -158,7 +159,8 @@ impl Service {
     /// Creates and locks the data directory.
     ///
     /// # Errors
-    /// If another process uses the directory, or other users can access it.
+    /// If a coordinator's address is invalid, another process uses the directory, or other users
+    /// can access it.
     pub fn open(options: Options) -> Result<Service, ServiceError> {
         for address in &options.coordinators {
             yard_runtime::tls::endpoint(address)

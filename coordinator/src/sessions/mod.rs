@@ -93,7 +93,7 @@ pub(crate) struct StreamHandle {
     pub(crate) leader: LeaderId,
     /// Notified when the stream may have a message to send.
     pub(crate) wake: Arc<Notify>,
-    /// *Data calls*: requests from a coordinator that the agent open a data stream to it.
+    /// The *data calls* to send. Each asks the agent to open a data stream to a coordinator.
     pub(crate) data_calls_rx: mpsc::Receiver<DataCall>,
     /// Cancelled when the stream must close.
     pub(crate) closed: CancellationToken,

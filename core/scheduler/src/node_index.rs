@@ -139,8 +139,8 @@ pub(crate) struct IndexedNode {
 /// All node kinds, and the kind and free resources of each node.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NodeIndex {
-    /// The kinds of all schedulable nodes. A kind that has lost all of its nodes stays until its
-    /// index is reused.
+    /// The kinds of all schedulable nodes. A kind that has lost all of its nodes stays until a new
+    /// kind takes its slot.
     pub(crate) kinds: Vec<NodeKind>,
     entries: NodeMap<IndexedNode>,
 }
@@ -203,8 +203,8 @@ impl NodeIndex {
             schedulable_nodes: OrderedMap::default(),
             open_nodes: OrderedMap::default(),
         };
-        // A kind without nodes is unused. Its index is reused, so that kinds do not pile up over
-        // years of planned drains.
+        // A new kind takes the slot of one without nodes, so that kinds do not pile up over years
+        // of planned drains.
         match kinds.iter().position(|kind| kind.schedulable_nodes.is_empty()) {
             Some(index) => {
                 kinds[index] = kind;
@@ -218,7 +218,8 @@ impl NodeIndex {
     }
 }
 
-/// Whether a node accepts tasks now, regardless of its free resources.
+/// Whether a node accepts tasks now, regardless of its free resources. This is
+/// [`Node::accepts_work`], and the node must also be below its limit of assignments.
 pub(crate) fn accepts_tasks(node: &Node, now_ms: u64) -> bool {
     let unreaped_count = node.leftovers.len();
     node.accepts_work(now_ms) && node.allocations.len() + unreaped_count < NODE_ASSIGNMENTS_MAX

@@ -181,11 +181,12 @@ impl State {
         }
         let volumes = settings.volumes.iter().flatten().filter_map(|mount| self.volume_of(mount));
         let volume_capabilities = volumes.flat_map(|volume| {
-            let needs_flush = volume.has_server() && !volume.read_only;
+            let is_remote_and_writable = volume.has_server() && !volume.read_only;
             let mount_capability = capability::for_mount_kind(&volume.kind);
             let tuning_capability =
                 volume.has_tuning_options().then(|| capability::BUCKET_OPTIONS.into());
-            let save_capability = needs_flush.then(|| capability::SAVE.into());
+            // Writes to such a volume must be flushed before the job counts as finished.
+            let save_capability = is_remote_and_writable.then(|| capability::SAVE.into());
             [
                 volume.reachability_capability,
                 save_capability,

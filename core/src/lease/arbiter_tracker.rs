@@ -1,6 +1,9 @@
 //! The leader's side of the [arbiter protocol](crate::lease::arbiter): the promises that the leader
 //! needs to mark a node `Lost`, and when it may *rotate*, that is, start the next arbiter set. An
-//! arbiter set is the list of nodes that are arbiters for each other.
+//! arbiter set is the list of nodes from which each node's arbiters are chosen.
+//!
+//! The leader sends each node its *arbiter terms*: its arbiter set, and the promises that are
+//! requested from it. They are unrelated to Raft's terms.
 
 use crate::command::ClusterCommand;
 use crate::feature;

@@ -16,7 +16,8 @@ use yard_fake_nvml::{FakeGpuScript, Gpu};
 
 /// The rank of a job that has only one.
 const ONLY_RANK: u32 = 0;
-/// Resource flags small enough for all jobs of a test to run concurrently.
+/// Resource flags small enough for all jobs of a test to run concurrently, and the `--` that
+/// precedes the command.
 const SMALL_JOB_FLAGS: [&str; 5] = ["--cpus", "0.1", "--memory", "32MiB", "--"];
 /// Frequent checks keep the tests fast. The timeout is so long that only a hanging call reaches it.
 const HEALTH_CONFIG: &str = "\n[health]\nevery_ms = 200\ntimeout_ms = 5000\n";
@@ -310,7 +311,7 @@ fn contained_ecc_error_is_blamed_on_the_node_and_undrain_clears_a_fault() {
 #[test]
 fn recovery_actions_requested_by_the_driver_are_reported_until_done() {
     let mut fixture = GpuCluster::new(2, "");
-    // In NVML's codes, GPU 0 has a pending row remapping (1), and GPU 1 needs a reset (1).
+    // GPU 0 has a pending row remapping (state 1), and GPU 1 needs a reset (recovery action 1).
     fixture.update_gpus(|gpus| (gpus[0].row_remap_state, gpus[1].recovery_action) = (1, 1));
     fixture.await_condition("GpuResetDue", Some(0));
     fixture.await_condition("GpuFault", Some(1));
@@ -544,7 +545,8 @@ fn gpu_with_a_foreign_process_is_not_allocated_and_ranks_are_not_foreign() {
     fixture.await_healthy();
 }
 
-/// A node check that fails while a file exists. Returns that file's path, and the check's setting.
+/// A custom health check, the operator's own program, that fails while a file exists. Returns that
+/// file's path, and the line for the agent's `[health]` section.
 fn switchable_node_check(home: &Home) -> (PathBuf, String) {
     let failure_file = home.path("sick");
     let script = format!("[ ! -e {0} ] || {{ echo bad fan; exit 1; }}", failure_file.display());

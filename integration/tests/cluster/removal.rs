@@ -1,4 +1,5 @@
-//! `yard rm` removes a job and everything that the cluster stores for it, and nothing else.
+//! `yard rm` removes a job and everything that the cluster stores for it, and nothing else. The
+//! removal of a node loses no logs if its agent was stopped cleanly.
 
 use crate::exit_code;
 use crate::world::{COORDINATOR, Cluster, await_true};

@@ -117,8 +117,8 @@ impl Client {
             self.fail_over(call, status.as_ref());
             sleep(Duration::from_millis(self.rng.in_range(5, 100))).await;
         }
-        // The call may still take effect, so it stays open in the recorded call history. That
-        // allows only one open call per client number.
+        // The call may still take effect, so it stays open in the recorded call history. The
+        // history allows only one open call per client number, so continue under a new number.
         self.call_generator.switch_client_number();
         false
     }

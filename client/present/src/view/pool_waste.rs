@@ -1,5 +1,6 @@
 //! Describes two problems of a managed pool: *waste*, which is spending on machines that did no
-//! work, and faulty VM images.
+//! work, and faulty VM images. A [`Finding`] here is a problem with its fix, as `yard doctor` lists
+//! them.
 
 use super::doctor::{Finding, finding};
 use super::vm;
@@ -9,6 +10,7 @@ use yard_proto::v1::{self, BreakerCause};
 /// The findings about waste in pool `pool_name`: an open or half-open circuit breaker, gangs whose
 /// orders keep failing, and VMs that cannot be deleted. Each needs an operator's attention.
 pub fn findings(pool_name: &str, pool: &v1::ManagedPool) -> Vec<Finding> {
+    // `pauses` counts how often the pool has paused its orders for the gang.
     let repeatedly_failed_gangs = pool.failed_gangs.iter().filter(|gang| gang.pauses > 0);
     let gang_findings = repeatedly_failed_gangs.map(|gang| {
         let job = gang.job_id.map_or("a multi-node job".into(), |id| format!("job {id}"));
@@ -144,8 +146,9 @@ pub(super) fn describe_avoided_offerings(pool: &v1::ManagedPool) -> String {
     let offerings = pool.waste.as_ref().map_or(&[][..], |waste| &waste.avoided);
     let Some(first_offering) = offerings.first() else { return String::new() };
     let offering_name = |offering: &v1::AvoidedOffering| {
+        let is_on_demand_fallback = offering.fallback;
         vm::describe_offering(&offering.shape, &offering.zone)
-            + if offering.fallback { " (on demand)" } else { "" }
+            + if is_on_demand_fallback { " (on demand)" } else { "" }
     };
     let names: Vec<String> = offerings.iter().map(offering_name).collect();
     let duration = text::duration(first_offering.for_ms);
@@ -164,8 +167,12 @@ fn waste_fix(pool_name: &str, pool: &v1::ManagedPool) -> String {
     )
 }
 
-fn cost_suffix(micros: u64) -> String {
-    if micros == 0 { String::new() } else { format!(", at a cost of {}", text::cost(micros)) }
+fn cost_suffix(cost_micros: u64) -> String {
+    if cost_micros == 0 {
+        String::new()
+    } else {
+        format!(", at a cost of {}", text::cost(cost_micros))
+    }
 }
 
 fn format_vm_count(count: u32) -> String {

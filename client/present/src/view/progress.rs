@@ -47,8 +47,8 @@ pub fn result_line(response: &GetJobResponse) -> Option<String> {
     results_line.or_else(|| search::best_line(response.search.as_ref()?))
 }
 
-/// The warnings of a search (failed or suspicious trials), or those of a batch scoring job (failed
-/// items, failed workers and unmerged results).
+/// The warnings of a search (failed trials, unusable results and reached limits), or those of a
+/// batch scoring job (failed items, failed workers and unmerged results).
 #[must_use]
 pub fn warnings(response: &GetJobResponse) -> Vec<String> {
     let Some(job) = &response.job else { return Vec::new() };

@@ -1,5 +1,5 @@
-//! Uploads a user's files to a running attempt or to a volume. Messages are relayed unchanged
-//! between the client and the agent.
+//! Uploads a user's files to a running attempt or to a volume. The client's first message names the
+//! target directory. All later messages are relayed unchanged between the client and the agent.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -40,7 +40,7 @@ impl Api {
             self.audit_session(caller, job_id, assignment.task_index, Interaction::Exec).await?;
         }
         let (assignment, volume) = target.request_fields();
-        let write_request = StartUploadRequest {
+        let start_request = StartUploadRequest {
             assignment,
             root: target_directory.root,
             path: target_directory.path,
@@ -60,7 +60,7 @@ impl Api {
                 Box::pin(messages_for_agent.take_until(Box::pin(revocation)))
             }
         };
-        let request = coordinator_data_message::Payload::WriteFiles(write_request);
+        let request = coordinator_data_message::Payload::WriteFiles(start_request);
         let agent_stream =
             self.send_streaming_file_request(caller, &target, request, messages_for_agent).await?;
         let idle_timeout = None;
