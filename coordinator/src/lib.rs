@@ -34,7 +34,8 @@
 //! | `history` | finished jobs, metrics, usage and audit records |
 //! | [`limits`] | the limits that this crate enforces |
 //!
-//! **Invariant:** every decision is made by `yard-core`, and this crate only carries it out.
+//! **Invariant:** every decision is made by `yard-core`, the scheduler or the autoscaler, and this
+//! crate only carries it out.
 #![forbid(unsafe_code)]
 
 mod address_changes;

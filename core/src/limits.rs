@@ -282,14 +282,14 @@ pub const OBSERVATIONS_MAX: usize = 256;
 pub const BOOT_LOG_BYTES_MAX: usize = 8 * 1_024;
 /// Bytes of a provider's error message; the end of a longer one is dropped.
 pub const PROVIDER_MESSAGE_BYTES_MAX: usize = 1_024;
-/// VMs with the cluster's tag but no machine record that are listed for one service. Only the first
-/// ones by name are kept.
+/// Unknown VMs that the state lists for one service: VMs with the cluster's tag, but without a
+/// machine record. Only the first ones by name are kept.
 pub const SERVICE_UNKNOWN_VMS_MAX: usize = 256;
 /// Jobs that an [`UnsavedData`](crate::provision::UnsavedData) names. A longer list is rejected.
 pub const UNSAVED_JOBS_MAX: usize = 16;
 /// Distinct errors that a pool keeps; the oldest are dropped first.
 pub const POOL_ERRORS_MAX: usize = 16;
-/// Reboots and replacements of machines whose times a pool records; the oldest are dropped first.
+/// Times of machine reboots and replacements that a pool records; the oldest are dropped first.
 pub const POOL_REPAIRS_MAX: usize = 1_024;
 /// How long the time of a reboot or replacement stays on record: an hour.
 pub const POOL_REPAIR_RETENTION_MS: u64 = 3_600_000;

@@ -91,7 +91,8 @@ pub(crate) struct RoundPreemptions {
     pub(crate) victims: BTreeSet<AllocationId>,
     /// How many nodes were examined for victims.
     pub(crate) examined_node_count: Cell<usize>,
-    /// When the next attempt that a task could preempt reaches its minimum run time.
+    /// The earliest time at which a potential victim reaches its minimum run time, and so becomes
+    /// preemptible.
     pub(crate) next_preemptible_at_ms: Cell<Option<u64>>,
     /// The resources that each workspace's stopping attempts hold.
     stopping_usage: BTreeMap<WorkspaceId, QuotaUsage>,
@@ -230,7 +231,8 @@ impl Round<'_> {
         true
     }
 
-    /// The cheapest set of victims in any pool that quotas allow.
+    /// The cheapest set of victims among all `options`. A set is skipped if the task would then
+    /// exceed a quota.
     pub(crate) fn find_victims(
         &mut self,
         job_id: JobId,
@@ -439,7 +441,7 @@ impl Round<'_> {
         rights: PreemptionRights,
     ) -> impl Iterator<Item = AllocationId> {
         // Merge the sorted lists of all profiles with a heap that holds the next attempt of each.
-        let (is_preferred_by_list, mut lists): (Vec<_>, Vec<_>) = self
+        let (is_list_preferred, mut lists): (Vec<_>, Vec<_>) = self
             .preemptible_attempts_by_profile(rights)
             .map(|(victim_profile, list)| {
                 (victim_profile.uses_gpus || !rights.profile.uses_gpus, list)
@@ -447,7 +449,7 @@ impl Round<'_> {
             .unzip();
         let list_count = lists.len();
         let mut next_of_list = move |list_index: usize| {
-            Some((is_preferred_by_list[list_index], lists[list_index].next()?, list_index))
+            Some((is_list_preferred[list_index], lists[list_index].next()?, list_index))
         };
         let mut heads: BinaryHeap<_> = (0..list_count).filter_map(&mut next_of_list).collect();
         std::iter::from_fn(move || {

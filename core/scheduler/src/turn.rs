@@ -144,7 +144,8 @@ impl<'a> Round<'a> {
         let backlog = self.backlog(turn.job);
         let startable_count = backlog.startable_count().min(tasks_max);
         let mut waiting_count = backlog.waiting_count().min(tasks_max);
-        // A quick check, for a task that uses no quota: can the job preempt anything at all?
+        // A quick check whether the job can preempt anything at all. It assumes the best case, in
+        // which the task needs no quota.
         let zero_usage = QuotaUsage::default();
         if self.has_preemption_victims(turn.class.preemption_profile(), &zero_usage) {
             let awaiting_machines_count =

@@ -23,8 +23,8 @@ pub const BRIDGE_PREFIXES: [&str; 6] = ["docker", "virbr", "cni", "podman", "lxc
 /// interfaces have the same addresses on all nodes.
 #[must_use]
 pub fn is_container_or_vm_interface(name: &str) -> bool {
-    // These prefixes only suggest a local interface: interfaces to real networks sometimes have
-    // them too. That is why they are not in `BRIDGE_PREFIXES`.
+    // Interfaces to real networks sometimes have these prefixes too. So they are not in
+    // `BRIDGE_PREFIXES`, which the shim also uses to exclude interfaces from MPI traffic.
     let ambiguous_prefixes = ["br-", "veth", "vnet"];
     BRIDGE_PREFIXES.iter().chain(&ambiguous_prefixes).any(|prefix| name.starts_with(prefix))
 }

@@ -34,7 +34,7 @@ use yard_common::cause::PrepareStep;
 use yard_common::limits::ASSIGNMENT_DETAIL_BYTES_MAX;
 
 /// The state of a shim that has just received its assignment: the agent's handover, and the
-/// descriptor for SIGCHLD.
+/// descriptor for SIGCHLD and SIGTERM.
 pub(super) struct Startup {
     handover: Handover,
     signal_fd: SignalFd,

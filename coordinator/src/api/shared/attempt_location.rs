@@ -24,7 +24,8 @@ pub(crate) struct AttemptLocation {
     pub(crate) attempt: AttemptNumber,
     /// Its assignments, in rank order.
     pub(crate) assignments: Vec<AssignmentLocation>,
-    /// The recorded names of its nodes, which may have been removed since.
+    /// The node names from the attempt history, needed because the nodes may have left the state.
+    /// Empty for a running attempt.
     pub(crate) node_names: NodeNames,
 }
 

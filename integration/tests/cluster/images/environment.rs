@@ -14,7 +14,8 @@ pub(super) const PRINT_PRIVILEGES_SCRIPT: &str =
 /// The output of that command for a process that has no capabilities and cannot gain any.
 pub(super) const NO_PRIVILEGES_OUTPUT: &str = "0 0 0 1";
 
-/// Starts a cluster, and writes an image as an OCI layout. Also returns the image's reference.
+/// Starts a cluster, and writes an image as an OCI layout. The image's file `/name` contains
+/// `inside`. Returns the cluster and the image's reference.
 fn start_with_image() -> (Cluster, String) {
     let cluster = Cluster::start(1);
     let reference = Image::busybox_with_name("inside").write_layout(&cluster.home.path("layout"));

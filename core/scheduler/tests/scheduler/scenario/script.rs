@@ -31,7 +31,8 @@
 //! start ALLOCATION                       starts its ranks
 //! checkpoint ALLOCATION                  reports a checkpoint
 //! unprepared ALLOCATION NODE             fails its preparation on the node
-//! exit ALLOCATION [NODES..] [code=1] [stuck]   ranks exit on NODES (default: all that are up)
+//! exit ALLOCATION [NODES..] [code=1] [stuck]   ranks exit on NODES (default: all that are up);
+//!        with `stuck`, their processes remain until `reap`
 //! end ALLOCATION.. [code=1] [tasks=2]    runs its next tasks to completion
 //!
 //! explain JOB [TASK]                     shows why the task waits
@@ -409,7 +410,7 @@ impl ScriptRunner {
         let allocation_id = AllocationId(allocation_id.parse().expect("a number"));
         let allocation = self.cluster.state.allocations[allocation_id].clone();
         let chain = allocation.chain.slice(0, 1);
-        // The exit cause of a stopped attempt is the cause of the stop.
+        // Unless `code=` is given, the exit cause of a stopped attempt is the cause of the stop.
         let rank_exit_cause = ExitCause::Exited(args.number_or("code", 1) as i32);
         let cause =
             allocation.stop_cause.filter(|_| args.get("code").is_none()).unwrap_or(rank_exit_cause);
