@@ -86,11 +86,11 @@ impl RunningJob {
             scripts_dir.path().display()
         );
         let mut node = TestNode::start().await;
-        let mut job_assignment = crate::machine::harness::details_from_yaml(&yaml);
+        let mut assignment_details = crate::machine::harness::details_from_yaml(&yaml);
         // The time limit equals `checkpoint.notice`, the lead time of the checkpoint request. So a
         // checkpoint is requested as soon as the job starts.
-        job_assignment.time_limit_ms = Some(600_000);
-        node.start_assignment(1, job_assignment).await;
+        assignment_details.time_limit_ms = Some(600_000);
+        node.start_assignment(1, assignment_details).await;
         node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
         RunningJob { node, _scripts_dir: scripts_dir }
     }

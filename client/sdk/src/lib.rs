@@ -1,13 +1,13 @@
 //! The Rust SDK of Trainyard: builds and submits jobs, follows them, and downloads their files.
 //!
 //! Start with [`Cluster::connect`], [`Cluster::submit`] and [`Job`]; `docs/rust-sdk.md` has an
-//! example. The SDK never prints or reads the terminal: it returns an [`Error`], and passes each
-//! [`Notice`] to a callback.
+//! example. The SDK never uses the terminal: it returns an [`Error`], and passes each [`Notice`] to
+//! a callback.
 //!
 //! The high-level API and the `yard` program are both built from these modules:
 //!
-//! - [`context`] reads the user's clusters and certificates, and [`credential`] reads the
-//!   credential of a service account. [`select`] and [`tasks`] resolve job selectors such as `last`
+//! - [`context`] reads the user's clusters and certificates, and [`credential`] reads a credential
+//!   from the environment, for CI. [`select`] and [`tasks`] resolve job selectors such as `last`
 //!   and `812[3-7]`.
 //! - [`draft`] builds a job from files and fields, [`code`] scans and uploads its files, and
 //!   [`submit`] sends it.

@@ -1,7 +1,7 @@
 //! Interpreters, such as shells and Python: finds the arguments of a command that are inline code,
 //! and builds the command that runs a script file instead.
 //!
-//! In `bash -c 'echo "${YARD_PARAM_NAME}"'`, the last argument is a program. A value that is
+//! In `bash -c 'echo "${YARD_PARAM_NAME}"'`, the last argument is inline code. A value that is
 //! substituted into it would be parsed as code, regardless of quoting. So placeholders are not
 //! replaced in inline code, which reads the value from its environment instead.
 
@@ -37,8 +37,8 @@ enum CodePosition {
     RepeatableOptionValue,
     /// In the value of a code option, which may also follow non-option arguments: `su ann -c CODE`.
     OptionAnywhere,
-    /// In the first non-option argument, unless an option names a program file. `awk` works this
-    /// way.
+    /// In the first non-option argument, unless an option names a file with the code. `awk` works
+    /// this way.
     FirstOperand,
     /// In all arguments after the host name, which are joined and run by a shell on that host.
     /// `ssh` works this way.
@@ -224,7 +224,7 @@ impl Interpreter {
                     Some((name, value)) => (name, Some(value)),
                     None => (long_option, None),
                 };
-                // If awk gets its program from an option, its first operand is data.
+                // If awk gets its code from an option, its first operand is data.
                 operand_is_code &=
                     self.code_position != FirstOperand || !LONG_CODE_OPTIONS.contains(&name);
                 match (LONG_CODE_OPTIONS.contains(&name), value) {
@@ -317,7 +317,7 @@ enum OptionEffect {
     ValueThenCodeFollow,
     /// The inline code is the rest of this argument.
     CodeAttached,
-    /// The program is in a file or module.
+    /// The code is in a file or module.
     RunsFile,
 }
 

@@ -390,8 +390,8 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
     }
 
     /// Whether `name` is the environment variable of one of the job's parameters, inputs or
-    /// outputs. Uses the source tree and not the parsed job, so that an invalid input is not also
-    /// reported as an unknown placeholder.
+    /// outputs. Uses the job file's syntax tree and not the parsed job, so that an invalid input is
+    /// not also reported as an unknown placeholder.
     fn declares_variable(&self, name: &str) -> bool {
         let field_has_id =
             |key: &str, uppercase_id: &str| match self.map.get(key).map(|node| &node.value) {

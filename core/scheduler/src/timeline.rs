@@ -24,7 +24,8 @@ use yard_core::state::{Allocation, Job, State};
 
 /// The placeholder for the end time of an attempt without a time limit.
 pub(crate) const UNKNOWN_TIME_MS: u64 = u64::MAX - 1;
-/// The number of thresholds for CPUs, and for GPUs.
+/// The number of threshold indexes for CPUs, and for GPUs. The first index of each is not an
+/// amount; see the module's documentation.
 const THRESHOLDS_PER_RESOURCE: usize = 16;
 /// The lowest GPU threshold: a sixteenth of a GPU.
 const SMALLEST_GPU_PARTS: u64 = 625;

@@ -30,8 +30,8 @@ pub fn is_volume_reachability(name: &str) -> bool {
 }
 
 /// The name of the capability that a node reports if it has several addresses in one subnet. A node
-/// reports one capability per subnet, which holds only one address, so the `details` of this one
-/// list the others.
+/// reports one capability per subnet. That capability holds only one address, so the `details` of
+/// this one list the others.
 pub const EXTRA_ADDRESSES: &str = "network";
 
 /// The name of the capability that a node reports if it has several interfaces in one subnet. The
@@ -66,8 +66,9 @@ pub fn is_for_job_data(name: &str) -> bool {
 /// The feature level that a job needs if it requires this capability. Coordinators below that level
 /// cannot read the job fields that use the capability.
 ///
-/// Returns `None` for an unknown capability, and for one from before 0.3.0 (the level `RESULTS`).
-/// Those versions had several levels each, so the version does not identify a level.
+/// Returns `None` for an unknown capability, and for one that is older than version 0.3.0, which
+/// introduced the level `RESULTS`. The older versions had several levels each, so the version does
+/// not identify a level.
 pub(super) fn required_level(name: &str) -> Option<FeatureLevel> {
     let first_version = KNOWN_CAPABILITIES
         .iter()

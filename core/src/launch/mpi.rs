@@ -88,8 +88,8 @@ pub(super) fn open_mpi_variables(spec: &JobSpec, gang: &Gang<'_>) -> Vec<Variabl
         Variable::new("OMPI_ALLOW_RUN_AS_ROOT_CONFIRM", "1"),
         Variable::new("OMPI_MCA_plm_rsh_agent", REMOTE_SHELLS),
         Variable::new("OMPI_MCA_plm_rsh_no_tree_spawn", "1"),
-        // The same settings for Open MPI 5. Without a remote shell, it needs `ssh` even if all
-        // ranks are on one node.
+        // The same settings for Open MPI 5. Unless its remote shell is set here, it requires `ssh`
+        // to be installed, even if all ranks are on one node.
         Variable::new("PRTE_ALLOW_RUN_AS_ROOT", "1"),
         Variable::new("PRTE_ALLOW_RUN_AS_ROOT_CONFIRM", "1"),
         Variable::new("PRTE_MCA_plm_ssh_agent", REMOTE_SHELLS),

@@ -119,8 +119,8 @@ async fn submit_notebook_job(
         &JobSourceArgs { command, set: field_overrides, fields, ..Default::default() },
     )
     .await?;
-    let is_strict = false;
-    let job_id = yard_sdk::submit::send(session, &prepared, is_strict).await?.job_id;
+    let fails_on_warnings = false;
+    let job_id = yard_sdk::submit::send(session, &prepared, fails_on_warnings).await?.job_id;
     print_message(&format!("job {job_id} ({}) is submitted", prepared.spec.name()));
     if let Some(idle_policy) = idle_policy {
         print_message(&idle_policy.describe());

@@ -89,7 +89,8 @@ impl DryRun<'_> {
     }
 
     /// Returns the nodes on which the task would fit if it were not for holds ahead of it, each
-    /// with the job that holds the node. As a side effect, removes all other holds from the ledger.
+    /// with the job that holds the node. As a side effect, removes the holds that are not ahead of
+    /// the task from the ledger.
     fn prune_holds_and_find_held_nodes(
         &self,
         round: &mut Round<'_>,

@@ -201,7 +201,8 @@ fn a_private_image_stays_private_on_a_node_that_has_it() {
     assert_eq!(jobs.run(&private_image_field(&reference), "cat /name"), "ours\n");
     cluster.yard(&["secret", "set", "guess"]).input(&format!("{REGISTRY_USER}:guess")).run_ok();
     let pinned_reference = format!("{reference}@{}", image.manifest().digest);
-    // Another team has a secret of the same name.
+    // Another workspace also has a secret with the name `REGISTRY_SECRET`, but with a wrong
+    // password.
     cluster.yard(&["workspace", "create", "theirs"]).run_ok();
     let set_secret = cluster.yard(&["secret", "set", REGISTRY_SECRET, "--workspace", "theirs"]);
     set_secret.input(&format!("{REGISTRY_USER}:guess")).run_ok();

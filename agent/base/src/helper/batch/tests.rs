@@ -89,7 +89,7 @@ fn manifests_accept_common_encodings_and_reject_invalid_lines() {
 
 #[test]
 fn bad_items_are_isolated_and_retried() {
-    // Items 0 and 7 always fail. Item 5 fails until its third try on its own.
+    // Items 0 and 7 always fail. Item 5 fails until it is tried alone for the third time.
     let mut flaky_item_tries = 0;
     let item_retries = 2;
     let mut scorer = Scorer::new(item_retries, |items: &[String]| {
