@@ -27,8 +27,8 @@ pub(crate) struct Outcome {
 
 /// An outcome with this message, the warnings that the request has collected, and no submitted
 /// jobs.
-pub(crate) fn success_outcome(viewer: &AuthenticatedUser, message: String) -> Outcome {
-    Outcome { message, job_ids: Vec::new(), warnings: viewer.warnings() }
+pub(crate) fn success_outcome(caller: &AuthenticatedUser, message: String) -> Outcome {
+    Outcome { message, job_ids: Vec::new(), warnings: caller.warnings() }
 }
 
 // The body or query of a request that takes no parameters. Any parameter is an error.
@@ -46,52 +46,52 @@ pub(crate) struct ReasonBody {
 }
 
 pub(crate) async fn cancel_job(
-    viewer: AuthenticatedUser,
+    caller: AuthenticatedUser,
     job_id: u64,
     ReasonBody { reason }: ReasonBody,
 ) -> Result<Outcome> {
     let response =
-        viewer.client.cancel(v1::CancelRequest { job_id, reason, ..Default::default() }).await?;
+        caller.client.cancel(v1::CancelRequest { job_id, reason, ..Default::default() }).await?;
     let canceled_task_count = response.tasks;
     let result_text =
         if canceled_task_count == 0 { "had no tasks left to cancel" } else { "canceled" };
-    Ok(success_outcome(&viewer, format!("job {job_id} {result_text}")))
+    Ok(success_outcome(&caller, format!("job {job_id} {result_text}")))
 }
 
 pub(crate) async fn hold_job(
-    viewer: AuthenticatedUser,
+    caller: AuthenticatedUser,
     job_id: u64,
     ReasonBody { reason }: ReasonBody,
 ) -> Result<Outcome> {
-    viewer.client.hold(v1::HoldRequest { job_id, reason, ..Default::default() }).await?;
-    Ok(success_outcome(&viewer, format!("job {job_id} held")))
+    caller.client.hold(v1::HoldRequest { job_id, reason, ..Default::default() }).await?;
+    Ok(success_outcome(&caller, format!("job {job_id} held")))
 }
 
 pub(crate) async fn release_job(
-    viewer: AuthenticatedUser,
+    caller: AuthenticatedUser,
     job_id: u64,
     _: NoParameters,
 ) -> Result<Outcome> {
-    viewer.client.release(v1::ReleaseRequest { job_id, ..Default::default() }).await?;
-    Ok(success_outcome(&viewer, format!("job {job_id} released")))
+    caller.client.release(v1::ReleaseRequest { job_id, ..Default::default() }).await?;
+    Ok(success_outcome(&caller, format!("job {job_id} released")))
 }
 
 pub(crate) async fn suspend_job(
-    viewer: AuthenticatedUser,
+    caller: AuthenticatedUser,
     job_id: u64,
     ReasonBody { reason }: ReasonBody,
 ) -> Result<Outcome> {
-    viewer.client.suspend(v1::SuspendRequest { job_id, reason, ..Default::default() }).await?;
-    Ok(success_outcome(&viewer, format!("job {job_id} suspended")))
+    caller.client.suspend(v1::SuspendRequest { job_id, reason, ..Default::default() }).await?;
+    Ok(success_outcome(&caller, format!("job {job_id} suspended")))
 }
 
 pub(crate) async fn resume_job(
-    viewer: AuthenticatedUser,
+    caller: AuthenticatedUser,
     job_id: u64,
     _: NoParameters,
 ) -> Result<Outcome> {
-    viewer.client.resume(v1::ResumeRequest { job_id, ..Default::default() }).await?;
-    Ok(success_outcome(&viewer, format!("job {job_id} resumed")))
+    caller.client.resume(v1::ResumeRequest { job_id, ..Default::default() }).await?;
+    Ok(success_outcome(&caller, format!("job {job_id} resumed")))
 }
 
 #[derive(Default, Deserialize, JsonSchema)]
@@ -104,25 +104,25 @@ pub(crate) struct RerunBody {
 }
 
 pub(crate) async fn rerun_job(
-    viewer: AuthenticatedUser,
+    caller: AuthenticatedUser,
     job_id: u64,
     body: RerunBody,
 ) -> Result<Outcome> {
     let mut new_jobs = Vec::new();
     let result = retry::retry(
-        &viewer,
+        &caller,
         &RetryOptions { job: job_id.to_string(), failed: body.only_failed, ..Default::default() },
         |new_job| new_jobs.push(new_job),
     )
     .await;
     match result {
         Err(error) if new_jobs.is_empty() => return Err(error.into()),
-        Err(error) => viewer.add_warnings([format!("the other tasks were not submitted: {error}")]),
+        Err(error) => caller.add_warnings([format!("the other tasks were not submitted: {error}")]),
         Ok(()) => {}
     }
     let message = new_jobs.iter().map(|job| &*job.summary).collect::<Vec<_>>().join("; ");
     let job_ids = new_jobs.iter().map(|job| job.response.job_id).collect();
-    Ok(Outcome { job_ids, ..success_outcome(&viewer, message) })
+    Ok(Outcome { job_ids, ..success_outcome(&caller, message) })
 }
 
 #[derive(Default, Deserialize, JsonSchema)]
@@ -135,7 +135,7 @@ pub(crate) struct DrainBody {
 }
 
 pub(crate) async fn drain_node(
-    viewer: AuthenticatedUser,
+    caller: AuthenticatedUser,
     node: String,
     DrainBody { reason, deadline }: DrainBody,
 ) -> Result<Outcome> {
@@ -145,30 +145,30 @@ pub(crate) async fn drain_node(
         text.parse().map(DurationMs::ms).map_err(invalid_deadline)
     };
     let deadline_ms = deadline.as_deref().map(parse_duration_ms).transpose()?;
-    let node_details = viewer.client.node(v1::GetNodeRequest { node: node.clone() }).await?;
+    let node_details = caller.client.node(v1::GetNodeRequest { node: node.clone() }).await?;
     let job_ids = node_details.node.unwrap_or_default().job_ids;
     let request =
         v1::DrainRequest { node: node.clone(), reason, deadline_ms, ..Default::default() };
-    viewer.client.drain(request).await?;
+    caller.client.drain(request).await?;
     let effect_on_jobs =
         deadline.map_or("finish first".into(), |delay| format!("be requeued after {delay}"));
     if !job_ids.is_empty() {
-        viewer.add_warnings([format!("{} will {effect_on_jobs}", vm::describe_jobs(&job_ids))]);
+        caller.add_warnings([format!("{} will {effect_on_jobs}", vm::describe_jobs(&job_ids))]);
     }
-    Ok(success_outcome(&viewer, format!("node {node} accepts no new jobs")))
+    Ok(success_outcome(&caller, format!("node {node} accepts no new jobs")))
 }
 
 pub(crate) async fn undrain_node(
-    viewer: AuthenticatedUser,
+    caller: AuthenticatedUser,
     node: String,
     _: NoParameters,
 ) -> Result<Outcome> {
-    viewer.client.undrain(v1::UndrainRequest { node: node.clone(), ..Default::default() }).await?;
-    let node_details = viewer.client.node(v1::GetNodeRequest { node: node.clone() }).await?;
+    caller.client.undrain(v1::UndrainRequest { node: node.clone(), ..Default::default() }).await?;
+    let node_details = caller.client.node(v1::GetNodeRequest { node: node.clone() }).await?;
     // The node may still be about to leave service, for example because of a cloud's notice. If so,
     // `leaving` says why.
-    viewer.add_warnings(node_details.leaving);
-    Ok(success_outcome(&viewer, format!("node {node} undrained")))
+    caller.add_warnings(node_details.leaving);
+    Ok(success_outcome(&caller, format!("node {node} undrained")))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -193,11 +193,11 @@ enum RunningJobsPolicy {
 }
 
 pub(crate) async fn resize_pool(
-    viewer: AuthenticatedUser,
+    caller: AuthenticatedUser,
     pool: String,
     ResizeBody { min, max, running_jobs_policy: requested_policy }: ResizeBody,
 ) -> Result<Outcome> {
-    let response = viewer.client.pool(v1::GetPoolRequest { pool: pool.clone() }).await?;
+    let response = caller.client.pool(v1::GetPoolRequest { pool: pool.clone() }).await?;
     let managed = response.pool.and_then(|pool| pool.managed).unwrap_or_default();
     let Some(old_settings) = managed.settings.clone() else {
         let message = format!("cannot resize pool {pool}: it has no provider");
@@ -216,7 +216,7 @@ pub(crate) async fn resize_pool(
     let settings =
         v1::Provisioning { min, max, running: running_jobs_policy.into(), ..old_settings };
     let message = format!("pool {pool} is now {}", managed_pool::describe_size(&settings));
-    viewer
+    caller
         .client
         .configure_pool(v1::ConfigurePoolRequest {
             pool,
@@ -224,11 +224,11 @@ pub(crate) async fn resize_pool(
             ..Default::default()
         })
         .await?;
-    viewer.add_warnings(
+    caller.add_warnings(
         managed_pool::no_provider_problem(&managed)
             .map(|(problem, fix)| format!("{problem}; {fix}")),
     );
-    Ok(success_outcome(&viewer, message))
+    Ok(success_outcome(&caller, message))
 }
 
 impl Outcome {

@@ -97,8 +97,7 @@ impl InstantCluster {
         self.apply(ADMIN, &Command::Access(add_token));
         let inventory = build_inventory(resources, &name, node_number.into());
         let join = NodeCommand::Join { token, secret_sha256: SECRET_SHA256, name, inventory };
-        let token_bearer = Actor::TokenBearer;
-        self.apply(token_bearer, &Command::Node(join));
+        self.apply(Actor::TokenBearer, &Command::Node(join));
     }
 
     /// Adds a user with a workspace of their own.

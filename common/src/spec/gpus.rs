@@ -250,7 +250,8 @@ impl SpecValue for Gpus {
             (_, None) => Gpus::read_record(node, walk),
         }?;
         gpus.normalize_models();
-        // In the long form, reading the field `count` has already checked the feature.
+        // Mappings are skipped: in the long form, reading the field `count` has already checked the
+        // feature.
         if matches!(gpus.count, GpuQuantity::Part(_)) && !matches!(node.value, Value::Map(_)) {
             walk.require_feature(Feature::GpuShares, &node.at);
         }

@@ -204,10 +204,11 @@ impl Round<'_> {
         (!extension.assignments.is_empty()).then_some(extension)
     }
 
-    /// Nodes that are free before `start_moment`, followed by nodes that are occupied by attempts
-    /// without a time limit. It takes up to `node_count` of the latter, or up to the group's
-    /// minimum if that is larger. Empty unless the exit of those attempts could let the task start
-    /// before `start_moment`.
+    /// Nodes for the task's group that is hardest to place, which needs at least `nodes_min` of
+    /// them. First come up to `nodes_min` nodes that are free before `start_moment`. Then come
+    /// nodes that are occupied by attempts without a time limit: up to `node_count` or `nodes_min`,
+    /// whichever is larger. Empty unless the exit of those attempts could let the task start before
+    /// `start_moment`.
     fn nodes_possibly_free_sooner(
         &self,
         request: &PlacementRequest<'_>,
@@ -217,13 +218,14 @@ impl Round<'_> {
     ) -> Vec<(Moment, NodeId)> {
         let group_index = request.hardest_group_index();
         let nodes_min = request.shape.groups[group_index].nodes_min as usize;
-        let kind_indexes: Vec<usize> = self.suitable_kinds(request, option, group_index).collect();
+        let node_kind_indexes: Vec<usize> =
+            self.suitable_kinds(request, option, group_index).collect();
         let nodes_with_unknown_end =
             self.cache.timelines.nodes_with_unknown_end.iter().filter_map(|&node_id| {
                 self.cache
                     .node_index
                     .get(node_id)
-                    .filter(|index_entry| kind_indexes.contains(&index_entry.kind_index))?;
+                    .filter(|index_entry| node_kind_indexes.contains(&index_entry.kind_index))?;
                 self.spend_work_budget(1);
                 let moment =
                     self.first_fitting_moment(request, option, group_index, node_id, Moment::NOW)?;

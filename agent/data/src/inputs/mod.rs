@@ -40,8 +40,8 @@ pub struct Input {
     /// same path.
     #[n(4)]
     pub source_id: String,
-    /// The input's location, if it is on a public volume. All Unix accounts may share the cached
-    /// copies of such inputs. If `None`, a copy is private to the job's account.
+    /// The input's volume and its path there, if that volume is public. All Unix accounts may share
+    /// the cached copies of such inputs. If `None`, a copy is private to the job's account.
     #[n(5)]
     pub public_path: Option<PublicVolumePath>,
 }

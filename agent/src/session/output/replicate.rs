@@ -249,8 +249,8 @@ impl Transfer {
         let mut client = match cached_client {
             Some((_, client)) => client,
             None => {
-                let expected_peer = ExpectedServer::Only(Principal::Member(self.member));
-                link::direct_client(&self.address, tls, expected_peer)
+                let expected_server = ExpectedServer::Only(Principal::Member(self.member));
+                link::direct_client(&self.address, tls, expected_server)
                     .map_err(|error| error.to_string())?
             }
         };

@@ -205,21 +205,21 @@ async fn create(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     let initial_count = args.provisioning.initial.unwrap_or(0);
     // No machine may start a job before the setup script is set. So a pool with a script is created
     // with a maximum of 0 machines, and gets its real size afterwards.
-    let has_setup_flag = setup::has_setup_flags(&args.setup);
+    let has_setup_flags = setup::has_setup_flags(&args.setup);
     let without_machines = v1::Provisioning { min: 0, max: 0, ..new_provisioning.clone() };
     let request = v1::ConfigurePoolRequest {
         pool: pool.clone(),
         create: Some(settings),
-        provisioning: Some(if has_setup_flag {
+        provisioning: Some(if has_setup_flags {
             without_machines
         } else {
             new_provisioning.clone()
         }),
-        initial: if has_setup_flag { 0 } else { initial_count },
+        initial: if has_setup_flags { 0 } else { initial_count },
         ..v1::ConfigurePoolRequest::default()
     };
     session.client.configure_pool(request).await?;
-    if has_setup_flag {
+    if has_setup_flags {
         let finish_setup = async {
             setup::update_setup(session, args).await?;
             set_provisioning(session, pool, &new_provisioning, initial_count).await
@@ -246,9 +246,9 @@ async fn update(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     let old_provisioning = managed.as_ref().and_then(|managed| managed.settings.as_ref());
     let new_provisioning =
         provisioning::apply_provisioning_flags(pool, old_provisioning, &args.provisioning)?;
-    let has_setup_flag = setup::has_setup_flags(&args.setup);
+    let has_setup_flags = setup::has_setup_flags(&args.setup);
     // Send the settings if they have changed, or if no other request follows.
-    if settings != current_settings || !(has_setup_flag || new_provisioning.is_some()) {
+    if settings != current_settings || !(has_setup_flags || new_provisioning.is_some()) {
         let name = pool.clone();
         let settings = Some(settings);
         let request = v1::SetPoolRequest { pool: name, settings, ..Default::default() };
@@ -258,7 +258,7 @@ async fn update(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     // A new setup script may fix the failures that opened the circuit breaker. So send the
     // provisioning settings even if they are unchanged, which makes the pool order machines again.
     let may_fix_failures =
-        has_setup_flag && managed.as_ref().is_some_and(has_provisioning_failures);
+        has_setup_flags && managed.as_ref().is_some_and(has_provisioning_failures);
     let Some(new_provisioning) =
         new_provisioning.or_else(|| old_provisioning.filter(|_| may_fix_failures).cloned())
     else {

@@ -24,7 +24,8 @@ pub(super) struct LiveProgress {
 }
 
 impl LiveProgress {
-    /// Updates the progress from `details`, and prints it unless the job has finished. Does nothing
+    /// Updates the progress from `details`, and prints it unless the job has finished. Before
+    /// printing, it updates the running trials in `details` with their latest metrics. Does nothing
     /// unless the job is a search or a batch scoring job.
     pub(super) async fn update_and_show(
         &mut self,

@@ -5,7 +5,7 @@
 //!
 //! - [`lease`]: findings about pools whose lease is too long.
 //! - [`lines`]: merges the logs of several ranks.
-//! - [`machine`]: a node's inventory. The machines of managed pools are in [`vm`].
+//! - [`machine`]: a node's hardware and problems. The machines of managed pools are in [`vm`].
 //! - [`progress`]: the status of a search or a batch scoring job.
 //! - [`references`]: warnings that a removed secret or volume is still in use.
 //! - [`report`]: the blocks of an explanation.

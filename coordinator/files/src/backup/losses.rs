@@ -18,7 +18,7 @@ pub enum DataKind {
     /// Log replicas and evacuated logs.
     #[n(2)]
     Logs,
-    /// The attempt history.
+    /// The records of the attempt journal: where attempts ran, and how they ended.
     #[n(3)]
     AttemptHistory,
     /// Sealing keys.

@@ -13,9 +13,9 @@
 //! Nothing is flushed: a replica is needed only if a node is lost, and a second coordinator has
 //! another one.
 //!
-//! Files from before data format 13 have no checksums of their text. If an older version of the
-//! program writes to a newer file, it updates the range record's checksum but not the inverse. The
-//! file is then treated as having no text checksums.
+//! Files that were written before format 13 of the coordinator's data directory have no checksums
+//! of their text. If an older version of the program writes to a newer file, it updates the range
+//! record's checksum but not the inverse. The file is then treated as having no text checksums.
 
 use super::blocks;
 use crate::env::File;

@@ -27,13 +27,13 @@ fn custom_volumes_are_mounted_and_dry_runs_report_volume_problems() {
     fs::write(&program, MOUNT_PROGRAM).expect("a file can be written");
     fs::set_permissions(&program, Permissions::from_mode(0o755)).expect("the test owns the file");
     let settings = format!("volume_programs = [\"memory={}\"]\n", program.display());
-    let hosts = MultiHostCluster::start_with_settings(1, &settings);
-    hosts.yard(&["secret", "set", "key"]).input("open sesame").run_ok();
+    let cluster = MultiHostCluster::start_with_settings(1, &settings);
+    cluster.yard(&["secret", "set", "key"]).input("open sesame").run_ok();
     let create_volume = |name: &str, source: &str, program: &str| {
         let program_option = format!("program={program}");
         let args =
             ["mount", "create", name, "custom", source, "--secret", "key", "-O", &program_option];
-        hosts.yard(&[&args[..], &["-O", "cache=a b"]].concat()).run_ok();
+        cluster.yard(&[&args[..], &["-O", "cache=a b"]].concat()).run_ok();
     };
     create_volume("data", "some://where", "memory");
     create_volume("broken", "broken", "memory");
@@ -42,53 +42,53 @@ fn custom_volumes_are_mounted_and_dry_runs_report_volume_problems() {
         |fields: &str| format!("resources: {{cpus: 0.1, memory: 64MiB}}\nretry: none\n{fields}\n");
     let reader_fields =
         "command: cat \"$YARD_JOB_MOUNT_ROOT/data/settings\"\nmounts: [{name: data, path: data}]";
-    let result = hosts.yard_run_command(&job_yaml(reader_fields)).run_ok();
+    let result = cluster.yard_run_command(&job_yaml(reader_fields)).run_ok();
     assert_eq!(
         result.stdout,
         "YARD_VOLUME_GID=0\nYARD_VOLUME_OPTION_cache=a b\nYARD_VOLUME_READ_ONLY=false\n\
          YARD_VOLUME_SOURCE=some://where\nYARD_VOLUME_UID=0\nopen sesame"
     );
     let broken_fields = "command: 'true'\nmounts: [{name: broken, path: data}]";
-    hosts
+    cluster
         .yard_run_command(&job_yaml(broken_fields))
         .run_expecting(exit_code::JOB_WITHOUT_EXIT_CODE)
         .assert_stderr_has(&["PrepareFailed(Mount)", "no such thing: broken"]);
-    await_volume_cleanup(&hosts, 1, &[]);
+    await_volume_cleanup(&cluster, 1, &[]);
     // A slow mount is not mistaken for a hung server: the node keeps accepting jobs.
     create_volume("slow", "slow", "memory");
     let mount_point = temp_dir.path().join("slow");
     fs::create_dir(&mount_point).expect("a directory can be created");
     let mount_point = mount_point.display();
-    hosts.yard(&["pool", "set", "default", "--mount", &format!("slow:{mount_point}")]).run_ok();
-    let result = hosts
+    cluster.yard(&["pool", "set", "default", "--mount", &format!("slow:{mount_point}")]).run_ok();
+    let result = cluster
         .yard_run_command(&job_yaml(&format!("command: grep SOURCE {mount_point}/settings")))
         .run_ok();
     assert_eq!(result.stdout.trim(), "YARD_VOLUME_SOURCE=slow");
-    hosts.yard(&["pool", "set", "default", "--mount="]).run_ok();
+    cluster.yard(&["pool", "set", "default", "--mount="]).run_ok();
 
     // A volume that no node can mount is reported at submission, with the fix.
     let dry_run = |text: &str| {
-        fs::write(hosts.home.work_dir().join("dry.yaml"), text).expect("a file can be written");
-        hosts.yard(&["submit", "--dry-run", "dry.yaml"]).run()
+        fs::write(cluster.home.work_dir().join("dry.yaml"), text).expect("a file can be written");
+        cluster.yard(&["submit", "--dry-run", "dry.yaml"]).run()
     };
     let missing_program =
         dry_run(&job_yaml("command: 'true'\nmounts: [{name: other, path: data}]"));
     missing_program.assert_stderr_has(&["mount.custom.juicefs", "volume_programs"]);
     // Outputs and checkpoints on an unsuitable volume are also reported at submission.
-    hosts.yard(&["mount", "create", "fast", "tmpfs"]).run_ok();
+    cluster.yard(&["mount", "create", "fast", "tmpfs"]).run_ok();
     let storage_problem = dry_run(&job_yaml(
         "command: 'true'\noutputs: {model: {path: /data/m}}\n\
                          mounts: [{name: fast, path: /data}]",
     ));
     storage_problem
         .assert_stderr_has(&["outputs.model", "in memory, which is deleted with the attempt"]);
-    hosts.yard(&["mount", "create", "sets", "s3", "sets", "--read-only"]).run_ok();
+    cluster.yard(&["mount", "create", "sets", "s3", "sets", "--read-only"]).run_ok();
     let storage_problem = dry_run(&job_yaml(
         "command: 'true'\ncheckpoint: /data/run\n\
                          mounts: [{name: sets, path: /data}]",
     ));
     storage_problem.assert_stderr_has(&["checkpoint.dir", "that is read-only"]);
-    hosts.yard(&["mount", "create", "runs", "s3", "runs"]).run_ok();
+    cluster.yard(&["mount", "create", "runs", "s3", "runs"]).run_ok();
     let slow_rename = dry_run(&job_yaml(
         "command: 'true'\ncheckpoint: /data/run\n\
                           mounts: [{name: runs, path: /data}]",
