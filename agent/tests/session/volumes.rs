@@ -39,8 +39,8 @@ fn mount_spec(kind: &str, source: &str, options: &[(&str, &str)]) -> MountSpec {
     }
 }
 
-/// The description of the assignment of a job that runs as the user `nobody`. `find_volume`
-/// resolves the names of its volumes.
+/// The assignment details of a job that runs as the user `nobody`. `find_volume` resolves the names
+/// of its volumes.
 fn job_detail(
     allocation: u64,
     yaml: &str,

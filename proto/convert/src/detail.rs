@@ -1,5 +1,6 @@
-//! Builds the *detail* of an assignment (the protobuf message [`AssignmentDetailsMessage`]): the data that
-//! its agent needs in addition to the desired set, such as the launch spec and the gang's nodes.
+//! Builds the *detail* of an assignment: the data that its agent needs in addition to the desired
+//! set, such as the launch spec and the gang's nodes. One detail is one
+//! [`AssignmentDetailsMessage`].
 
 use crate::task::{RankRange, TaskIndices, rank_ranges};
 use crate::wire::{Payload, PayloadError};

@@ -44,7 +44,7 @@ impl Step for CreateNamespaces {
     }
 
     /// Only root can create namespaces, so a job is isolated only if the shim runs as root and
-    /// switches to another user. Afterwards, the scratch directory is given to the job's user.
+    /// switches to another user. Isolated or not, the job's user then gets the scratch directory.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         // `identity` holds the ids to switch to, and is `None` if no switch is needed.
         let switches_user = sandbox.account.identity.is_some();

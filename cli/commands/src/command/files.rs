@@ -57,7 +57,8 @@ async fn ls(session: &Session, args: &FilesLsArgs) -> Result<u8, Failure> {
     Ok(report_missing(&missing_notes))
 }
 
-/// Lists the top-level directories of a job: the outputs of its first selected task, and its code.
+/// Lists the top-level directories of a job: `logs`, `scratch`, the outputs of its first selected
+/// task, and `code` if it has uploaded code.
 async fn ls_top_level(session: &Session, job: &str, args: &FilesLsArgs) -> Result<u8, Failure> {
     // Every task that has run has the path `logs`, so resolving it yields the task's nodes.
     let logs_path = FileLocation::Job { job: job.into(), path: "logs".into() };

@@ -134,7 +134,7 @@ async fn fetch_finished_job(
             format!("cancel it first: yard cancel {job_id}"),
         ));
     }
-    // A later search may extend this one, and refer to its completed trials.
+    // If the job is a search, a later search may extend it, and refer to its completed trials.
     let has_completed_trial = response.search.is_some_and(|search| search.has_best);
     if has_completed_trial {
         print_message(&format!(

@@ -14,8 +14,9 @@ pub fn listing(entries: &[v1::FileEntry]) -> Listing {
     Listing { kind: "File", columns: columns(), rows: entries.iter().map(entry_row).collect() }
 }
 
-/// The listing of a job's top-level directories: `logs`, `scratch` and its outputs.
-pub fn root_listing(outputs: &[v1::FileEntry]) -> Listing {
+/// The listing of a job's top-level directories: `logs` and `scratch`, followed by
+/// `other_directories`, such as its outputs and its code.
+pub fn root_listing(other_directories: &[v1::FileEntry]) -> Listing {
     let directory_row = |name: &str| {
         entry_row(&v1::FileEntry {
             name: name.into(),
@@ -25,7 +26,7 @@ pub fn root_listing(outputs: &[v1::FileEntry]) -> Listing {
     };
     let rows = [directory_row("logs"), directory_row("scratch")]
         .into_iter()
-        .chain(outputs.iter().map(entry_row));
+        .chain(other_directories.iter().map(entry_row));
     Listing { kind: "File", columns: columns(), rows: rows.collect() }
 }
 

@@ -123,7 +123,7 @@ pub fn summary(job: &v1::Job) -> String {
     format!("{}{counts_suffix}", state_with_reason(job, None))
 }
 
-/// The job's state, with its stall, pending reason or exit cause in parentheses.
+/// The job's state, with the text of [`reason_cell`] in parentheses if there is any.
 pub fn state_with_reason(job: &v1::Job, now: Option<&v1::Stamp>) -> String {
     let state = text::job_state(job.state);
     match reason_cell(job, now).as_str() {

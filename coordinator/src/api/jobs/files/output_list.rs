@@ -33,8 +33,8 @@ const NODE_REMOVED_MESSAGE: &str = "the node was removed; files without a copy o
     have expired, or were lost with the node";
 
 impl Api {
-    /// Lists the outputs of one attempt. With `warnings_only`, lists the problems of all attempts
-    /// instead.
+    /// Lists the outputs of one attempt. With `warnings_only`, lists the undeclared files and the
+    /// output problems of the whole job instead.
     pub(crate) async fn list_job_outputs(
         &self,
         caller: &ApiCaller,
@@ -99,8 +99,9 @@ impl Api {
         response
     }
 
-    /// Lists a job's undeclared files, and its outputs that are empty or have a `note` about a
-    /// problem in collecting them. Queries each node once, for all attempts that ran there.
+    /// Lists a job's undeclared files, and those outputs of each task's last attempt that are empty
+    /// or have a `note` about a problem in collecting them. Queries each node once, for all
+    /// attempts that ran there.
     async fn list_output_warnings(
         &self,
         view: &View,
