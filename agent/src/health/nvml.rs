@@ -67,8 +67,8 @@ pub(crate) struct DriverVersions {
     pub(crate) cuda: String,
 }
 
-/// Information about a device that does not affect its health; most of it is only displayed. Values
-/// that NVML does not report are 0 or empty.
+/// Details of a device, most of which are only displayed. Health conditions are derived from
+/// [`GpuReading`] instead. Values that NVML does not report are 0 or empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct GpuDetails {
     pub(crate) uuid: String,

@@ -298,13 +298,13 @@ fn kill_all_finds_unrecorded_processes_as_root() {
             if has_cgroups { &cgroup_name } else { "none" },
         );
         agent.grant_lease(ONE_HOUR_MS);
-        let job_assignment = details_from_yaml(&format!("command: '{command}'"));
+        let assignment_details = details_from_yaml(&format!("command: '{command}'"));
         agent.send_desired_set(
             &desired_set(
                 Generation(1),
                 vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)],
             ),
-            &[(assignment_id(1), job_assignment)],
+            &[(assignment_id(1), assignment_details)],
         );
         let mut reports = ReportLog::default();
         agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
@@ -337,10 +337,10 @@ async fn an_unrecorded_running_job_reveals_a_stale_data_directory_as_root() {
     let cgroup_name = test_cgroup_name(data_dir.path());
     let mut agent = AgentProcess::start_with_cgroup(data_dir.path(), &cgroup_name);
     agent.grant_lease(ONE_HOUR_MS);
-    let job_assignment = details_from_yaml("command: sleep 1000");
+    let assignment_details = details_from_yaml("command: sleep 1000");
     agent.send_desired_set(
         &desired_set(Generation(1), vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)]),
-        &[(assignment_id(1), job_assignment)],
+        &[(assignment_id(1), assignment_details)],
     );
     agent.wait_until(&mut ReportLog::default(), |reports| {
         reports.started_count(assignment_id(1)) == 1

@@ -19,17 +19,17 @@ const WAIT_FOR_REQUEST_SCRIPT: &str = "until [ -e $YARD_CHECKPOINT_REQUEST ]; do
 async fn each_task_of_a_chain_gets_a_checkpoint_request_before_its_time_limit() {
     let mut node = TestNode::start().await;
     let yaml = format!("command: {WAIT_FOR_REQUEST_SCRIPT}\ncheckpoint: {{ dir: /c, notice: 1m }}");
-    let mut job_assignment = details_from_yaml(&yaml);
+    let mut assignment_details = details_from_yaml(&yaml);
     // With `checkpoint.notice`, the request is due one minute before the time limit. So with this
     // limit, it is due 50 ms after the start.
-    job_assignment.time_limit_ms = Some(60_050);
+    assignment_details.time_limit_ms = Some(60_050);
     let chain =
         Chain(vec![ChainLink { tasks: TaskRange::between(0, 2), attempt: AttemptNumber(1) }]);
     let allocation = 1;
     let id = assignment_id(allocation);
     node.send_desired_set(
         vec![desired_entry(allocation, chain, DesiredPhase::Run)],
-        vec![(id, job_assignment)],
+        vec![(id, assignment_details)],
     )
     .await;
     node.wait_until(|reports| reports.is_reaped(id)).await;

@@ -6,6 +6,9 @@
 //!
 //! A *survey* collects the inventories of all coordinators. Each of its *rows* is one stored item,
 //! with the coordinators that have it.
+//!
+//! A backup has two histories: the *attempt history*, which is what the attempt journal stores, and
+//! the *history database* of finished jobs, metrics, usage and audit records.
 
 use super::{BackupPlan, code_bundles_by_priority, undecryptable_secrets};
 use crate::attempts::AttemptPage;
@@ -44,8 +47,8 @@ pub(crate) struct BackupScope {
     pub(crate) key_ids: Option<BTreeSet<u64>>,
 }
 
-/// Plans a backup of `state`: finds the coordinators that store each item, and brings the local
-/// history up to date.
+/// Plans a backup of `state`: finds the coordinators that store each item, and brings this
+/// coordinator's two histories up to date.
 pub(crate) async fn plan_backup(
     coordinator: &Arc<LocalCoordinator>,
     state: &State,
@@ -93,7 +96,7 @@ pub(crate) async fn plan_backup(
     let backlog_warning = history.flush().await;
     plan.history_database_pages = Some(crate::history::backup::database_pages(history));
     let health = history.health();
-    // Report the history's gaps from all time.
+    // Report the gaps of the history database, however old they are.
     let since_wall_ms = 0;
     for reason in health
         .concern_descriptions()
@@ -122,10 +125,10 @@ pub(crate) async fn plan_backup(
     Ok(plan)
 }
 
-/// Copies the attempt history and the job history of another coordinator to this one.
+/// Copies what this coordinator lacks of another one's attempt history and history database.
 async fn fetch_histories(coordinator: &Arc<LocalCoordinator>, id: MemberId) {
-    // A failure is harmless: this coordinator normally has the whole history already, and lacks
-    // parts only just after its start.
+    // A failure is harmless: this coordinator normally has all of both already, and lacks parts
+    // only just after its start.
     if let Err(error) = replication::merge_attempts(coordinator, id).await {
         tracing::debug!(%id, %error, "cannot fetch the attempt history for a backup");
     }

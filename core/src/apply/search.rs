@@ -137,8 +137,8 @@ impl State {
         }
     }
 
-    /// Promotes paused trials into the slots at the next rung that disqualified trials, such as
-    /// failed ones, have freed. Cancels the remaining trials if the search is aborted or exhausted.
+    /// Promotes paused trials in place of trials that have been disqualified, for example by a
+    /// failure. Cancels the remaining trials if the search is aborted or exhausted.
     pub(super) fn update_search(&mut self, context: &mut Context, id: JobId) {
         let Job { compiled, search, .. } = &mut self.jobs[id];
         let (Some(policy), Some(search)) = (&compiled.search, search) else { return };

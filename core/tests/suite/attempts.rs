@@ -1,8 +1,8 @@
 //! The lifecycle of attempts: start, exit, retry, cancellation and dependencies.
 //!
 //! The most common helpers are `join_node(name, cpu_count, gpu_models)`, `gang_of(node_count,
-//! cpus_per_node)` and `array_of(task_count)`. A node *recalls* tasks by reporting that they never
-//! started there, and never will.
+//! cpus_per_node)` and `array_of(task_count)`. With a `Recalled` report, a node confirms that tasks
+//! never started there, and never will.
 
 mod node_events;
 

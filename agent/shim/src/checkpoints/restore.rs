@@ -174,7 +174,8 @@ mod tests {
         /// Writes a checkpoint, and records it as a report does.
         fn save_and_report(&self, attempt: u32, step: u64) -> CheckpointLocation {
             let get_variable = |name: &str| match name {
-                // The value ends in the assignment's tag, which starts with the allocation id.
+                // The value ends in `ALLOCATION-GROUP`. Here, each attempt has its own allocation
+                // id.
                 "YARD_ASSIGNMENT" => Some(format!("/var/lib/a-b/{}-0", attempt * 5)),
                 "YARD_ATTEMPT" => Some(attempt.to_string()),
                 "YARD_JOB_ID" => Some("7".into()),

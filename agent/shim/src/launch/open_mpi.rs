@@ -40,7 +40,8 @@ pub(super) fn find_pmix_compatible_open_mpi(
     program: Option<&Path>,
     context: PathLookupContext<'_>,
 ) -> Option<PmixCompatibleOpenMpi> {
-    // Maps a path as the job sees it to the path at which the shim can open it.
+    // Maps a path as the job sees it to the path at which the shim can open it, and resolves
+    // symlinks.
     let to_shim_path = context.to_shim_path;
     let is_file = |path: &Path| to_shim_path(path).is_some_and(|file| file.is_file());
     // List the directories in the search order of the dynamic loader.
@@ -82,8 +83,8 @@ fn installation_prefix(context: PathLookupContext<'_>) -> Option<PathBuf> {
     for path in candidate_paths("mpirun", context.search_path) {
         let resolved_path = (context.to_shim_path)(Path::new(&path))?;
         if resolved_path.is_file() {
-            // `/usr/bin/mpirun` is a symlink to the selected installation, so use the path in which
-            // `to_shim_path` has resolved it. Elsewhere, keep the path as the job sees it.
+            // `/usr/bin/mpirun` is a symlink into the selected installation, so use its target,
+            // which `to_shim_path` returns. Elsewhere, keep the path as the job sees it.
             let mpirun = if path.starts_with("/usr/bin/") { resolved_path } else { path.into() };
             return Some(mpirun.parent()?.parent()?.to_path_buf());
         }

@@ -130,7 +130,7 @@ async fn remove(session: &Session, name: &str, force: bool) -> Result<(), Failur
 
 /// Revokes the credentials of all instances of a service.
 async fn revoke(session: &Session, name: &str) -> Result<(), Failure> {
-    // Check that this is a service, because the call below also revokes users.
+    // Check that `name` is a service, because the call below also accepts the name of a user.
     let response = session.client.services(v1::ListServicesRequest {}).await?;
     if !response.services.iter().any(|service| service.name == name) {
         let message = format!("service {name:?} does not exist");

@@ -82,7 +82,7 @@ impl NodeNames {
     }
 }
 
-/// An entry of the attempt history: an allocation's id and its record.
+/// An allocation's id and its record.
 pub type AllocationEntry = (AllocationId, AllocationRecord);
 
 /// The start of one attempt of a range of tasks.

@@ -1,8 +1,8 @@
 //! Verified reads from one bundle file. All file access is blocking.
 //!
 //! A bundle stores the files of one upload. A *content* is the data of one of them. The *file list*
-//! names the uploaded files, and the *table of contents* has the hash and the length of each
-//! content.
+//! (the upload's manifest) names the uploaded files, and the *table of contents* has the hash and
+//! the length of each content.
 
 use super::format::{self, BLOCK_BYTES, ByteRange, CHECKSUM_BYTES, DATA_OFFSET, Verifier};
 use super::{BundleError, lock};

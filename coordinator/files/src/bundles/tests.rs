@@ -37,7 +37,7 @@ fn file_text(name: &str) -> &str {
     if name == "empty" { "" } else { name }
 }
 
-/// The manifest that lists the test files with these names.
+/// The manifest (the bundle's *file list*) of the test files with these names.
 fn manifest_of(names: &[&str]) -> Manifest {
     let entry = |name: &&str| Entry {
         path: name.as_bytes().to_vec(),
@@ -195,7 +195,8 @@ async fn unused_code_is_evicted_unless_a_job_needs_it() {
         upload_files(&store, OWNER, &[name]).await.unwrap();
         tokio::time::advance(Duration::from_secs(60)).await;
     }
-    // The store is full: each of its three bundles has two contents, a manifest and a file.
+    // The store is full: each of its three bundles counts as two contents, one for its manifest and
+    // one for its file.
     change_settings(&store, |settings| settings.total_max.content_count = 6);
     let error = upload_files(&store, OWNER, &["d"]).await.unwrap_err();
     assert!(

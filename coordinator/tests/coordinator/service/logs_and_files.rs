@@ -277,8 +277,8 @@ async fn coordinator_restarted_from_a_snapshot_knows_the_running_attempts() {
     assert_eq!((failure.attempt, failure.rank, failure.node.as_str()), (1, Some(0), "n1"));
     let request = v1::LogsRequest { job_id: job.job_id, ..Default::default() };
     let logs_call = tokio::spawn(async move { admin.jobs.logs(request).await });
-    // Skip the data call that `explain` sent above, to read the log's tail. That data call has
-    // timed out.
+    // The `explain` request above sent a data call for the log's tail. That data call has timed
+    // out, so skip it.
     wait_for_data_call(&mut stream).await;
     let call = wait_for_data_call(&mut stream).await;
     let (_frame_tx, data_request, _inbound_stream) =

@@ -1,4 +1,4 @@
-//! Real S3 clients behind a proxy, against a mock server that throttles and revokes keys.
+//! Real S3 clients behind a proxy, against a mock server that throttles requests and revokes keys.
 
 use crate::multi_host::hosts::{MultiHostCluster, USER_MACHINE};
 use crate::world::await_true;
