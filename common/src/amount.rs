@@ -126,8 +126,8 @@ const BINARY_UNIT_COUNT: usize = 5;
 impl FromStr for Bytes {
     type Err = AmountError;
 
-    /// Parses `64GiB`, `1.5TB` or `512 MiB`; a unit is required unless the amount is 0. `64G` and
-    /// `64Gi` mean `64GiB`, as in Docker, Slurm and Kubernetes.
+    /// Parses `64GiB`, `1.5TB` or `512 MiB`; a unit is required unless the amount is 0. `64G` (as
+    /// in Docker and Slurm) and `64Gi` (as in Kubernetes) both mean `64GiB`.
     fn from_str(text: &str) -> Result<Bytes, AmountError> {
         let unit_start = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
         let number = &text[..unit_start];

@@ -1,9 +1,9 @@
 //! The limits that several crates share. A limit that only one crate uses is in that crate's
 //! `limits.rs`.
 //!
-//! A limit's comment names what is counted or measured. Its name ends with the unit, if any, and
-//! then `MAX`, `MIN` or `DEFAULT`. The compiler checks the relations between limits. Input that
-//! exceeds a limit is rejected, unless the limit's comment says otherwise.
+//! A limit's comment names what is counted or measured. Its name has the unit, if any, and usually
+//! ends with `MAX`, `MIN` or `DEFAULT`. The compiler checks the relations between limits. Input
+//! that exceeds a limit is rejected, unless the limit's comment says otherwise.
 
 // --- Names and text -------------------------------------------------------------------------
 
@@ -71,7 +71,8 @@ pub const NODE_FAILED_JOBS_MAX: usize = 2;
 pub const NODE_FAILURE_WINDOW_MS: u64 = 10 * 60 * 1_000;
 /// Voting coordinators.
 pub const VOTERS_MAX: usize = 9;
-/// How long a job with `tolerant` isolation waits for a lost node to return: 6 hours.
+/// How long a job with `tolerant` isolation waits for a lost node to return, and how long that node
+/// keeps the job's ranks running after its last lease renewal: 6 hours.
 pub const TOLERANT_ISOLATION_GRACE_MS: u64 = 6 * 3_600 * 1_000;
 /// The default lease duration of a node. A pool can set another.
 pub const LEASE_MS_DEFAULT: u64 = 3_000;
@@ -111,8 +112,8 @@ pub const MAINTENANCE_MS_MAX: u64 = 10 * 60 * 1_000;
 
 /// Size of one message between an agent and a shim; a longer message closes the connection.
 pub const SHIM_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
-/// Size of the description that a node receives for one assignment, including the job's spec and
-/// the launch spec.
+/// Size of the details that a node receives for one assignment, including the job's spec and the
+/// launch spec.
 pub const ASSIGNMENT_DETAIL_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Bytes of one read from a rank's log.
 pub const LOG_READ_BYTES_MAX: usize = 256 * 1024;
@@ -235,8 +236,8 @@ pub const PAYLOAD_BYTES_MAX: usize = 8 * 1024 * 1024;
 pub const SMALL_PAYLOAD_BYTES_MAX: usize = 256 * 1024;
 /// Rows of one page of a list; a request for more gets this many.
 pub const PAGE_ROWS_MAX: usize = 1_000;
-/// Task runs (ranges of tasks with the same status) that are scanned to summarize a job; further
-/// runs are ignored.
+/// Ranges of tasks with the same status that are scanned to summarize a job; further ranges are
+/// ignored.
 pub const SUMMARY_TASK_RANGES_MAX: usize = 1_000;
 
 // --- Coordinators ---------------------------------------------------------------------------

@@ -21,8 +21,8 @@ const NOISE_BURST_BYTES: u64 = 64 * 1_024;
 /// A rank counts as the first to stall if it became idle at least this long before all others.
 const FIRST_STALL_LEAD_MS_MIN: u64 = 2 * STALL_SAMPLE_GAP_MS_MAX;
 
-/// Activity counters of a rank or an assignment. They are cumulative. A counter that decreased
-/// between two samples was reset, so that difference is meaningless.
+/// Activity counters of a rank or an assignment. They are cumulative. If a counter decreased
+/// between two samples, it was reset, and the difference is meaningless.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ActivityCounters {
     /// Bytes of stdout and stderr.
@@ -83,8 +83,8 @@ impl IdleTimer {
         // Adds a counter's increase to its bucket, and returns whether the bucket has overflowed.
         let fill_bucket =
             |bucket: &mut LeakyBucket, increase: u64, noise_per_s: u64, burst: u64| {
-                // A burst may not exceed the noise of one stall threshold, which matters if that
-                // threshold is short.
+                // A burst may not exceed the noise that accumulates during `stall_threshold_ms`.
+                // This matters if that threshold is short.
                 let burst = burst.min(noise_during(noise_per_s, scale.stall_threshold_ms));
                 bucket.fill(
                     increase,
@@ -217,7 +217,7 @@ pub enum Outliers {
     FirstStalled {
         /// The rank.
         rank: u32,
-        /// How long before the next rank it became idle.
+        /// How much earlier than any other rank it became idle.
         lead_ms: u64,
     },
     /// These ranks are stalled, while at least half are active. Lists only the few that have been

@@ -66,15 +66,19 @@ pub(crate) fn to_assignment_details(
     message: AssignmentDetailsMessage,
     inventory: &Inventory,
 ) -> Result<AssignmentDetails> {
-    let group = parse_group(message.group_index)?;
+    let group_index = parse_group(message.group_index)?;
     check_limit("spec", message.spec.len(), SPEC_BYTES_MAX)?;
     check_limit("task_count", message.task_count as usize, ARRAY_TASKS_MAX as usize)?;
     check_limit("tasks", message.tasks.len(), CHAIN_TASKS_MAX as usize)?;
     let nodes = parse_gang_nodes(&message)?;
     let this_node = nodes.get(message.node_rank as usize);
-    if this_node.is_none_or(|node| node.group_index != group) {
+    if this_node.is_none_or(|node| node.group_index != group_index) {
         let node_rank = message.node_rank;
-        return Err(DetailError::InvalidNodeRank { node_rank, node_count: nodes.len(), group });
+        return Err(DetailError::InvalidNodeRank {
+            node_rank,
+            node_count: nodes.len(),
+            group: group_index,
+        });
     }
     let payload = Some(&message.launch_spec).filter(|payload| !payload.is_empty());
     let launch = payload.map(|payload| LaunchSpec::from_payload(payload)).transpose()?;
@@ -86,7 +90,7 @@ pub(crate) fn to_assignment_details(
         display_indexes: display_index_ranges(&message.tasks)?,
         params: parse_task_params(message.tasks)?,
         gpus: resolve_gpus(message.gpu_uuids, inventory)?,
-        group_index: group,
+        group_index,
         node_rank: message.node_rank,
         nodes,
         task_count: message.task_count,
@@ -135,11 +139,11 @@ fn check_text_length(field: &'static str, text: String) -> Result<String> {
     Ok(text)
 }
 
-fn parse_group(group: u32) -> Result<u8> {
+fn parse_group(group_index: u32) -> Result<u8> {
     let limit = u64::from(u8::MAX);
-    u8::try_from(group).map_err(|_| DetailError::LimitExceeded {
+    u8::try_from(group_index).map_err(|_| DetailError::LimitExceeded {
         field: "group",
-        actual: group.into(),
+        actual: group_index.into(),
         limit,
     })
 }
@@ -274,9 +278,9 @@ mod tests {
         }
     }
 
-    fn gang_node(group: u32, rank_count: u32, first_rank: u32) -> wire::GangNode {
+    fn gang_node(group_index: u32, rank_count: u32, first_rank: u32) -> wire::GangNode {
         wire::GangNode {
-            group_index: group,
+            group_index,
             rank_count,
             first_rank,
             node_name: "n".into(),

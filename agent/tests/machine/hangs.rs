@@ -162,13 +162,13 @@ async fn an_unkillable_process_is_reported_and_keeps_its_resources_as_root() {
         "{stuck_processes}"
     );
     // Other jobs still run.
-    let mut other_job = details_from_yaml("command: 'true'");
-    other_job.job = JobId(2);
+    let mut other_details = details_from_yaml("command: 'true'");
+    other_details.job = JobId(2);
     let entries = vec![
         desired_entry(1, single_task_chain(), stop),
         desired_entry(2, single_task_chain(), DesiredPhase::Run),
     ];
-    node.send_desired_set(entries, vec![(assignment_id(2), other_job)]).await;
+    node.send_desired_set(entries, vec![(assignment_id(2), other_details)]).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(2))).await;
     assert!(
         !node.report_log.is_reaped(assignment_id(1)),
@@ -192,15 +192,15 @@ async fn ranks_of_a_frozen_shim_are_still_killed() {
             .map(|(allocation, phase)| desired_entry(allocation, single_task_chain(), phase))
             .collect()
     };
-    let assignment_for = |allocation| {
-        let mut assignment = details_from_yaml("command: exec sleep 1000");
-        assignment.job = JobId(allocation);
-        (assignment_id(allocation), assignment)
+    let id_and_details = |allocation| {
+        let mut details = details_from_yaml("command: exec sleep 1000");
+        details.job = JobId(allocation);
+        (assignment_id(allocation), details)
     };
     let run_phase = DesiredPhase::Run;
     node.send_desired_set(
         entries_with_phases([run_phase; 3]),
-        ALLOCATIONS.map(assignment_for).into(),
+        ALLOCATIONS.map(id_and_details).into(),
     )
     .await;
     node.wait_until(|reports| {
@@ -248,10 +248,10 @@ fn ranks_of_a_frozen_shim_of_an_earlier_agent_are_killed() {
     let mut reports = ReportLog::default();
     let mut agent = AgentProcess::start(data_dir.path());
     agent.grant_lease(ONE_HOUR_MS);
-    let assignment = details_from_yaml("command: exec sleep 1000");
+    let details = details_from_yaml("command: exec sleep 1000");
     agent.send_desired_set(
         &desired_set(Generation(1), vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)]),
-        &[(assignment_id(1), assignment)],
+        &[(assignment_id(1), details)],
     );
     agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
     let shim_pid = find_shim_pid(data_dir.path(), 1);
@@ -272,9 +272,9 @@ fn ranks_of_a_frozen_shim_of_an_earlier_agent_are_killed() {
 async fn a_hung_shim_is_killed_when_its_job_is_cancelled_as_root() {
     let hung_fs = HungFileSystem::mount(HangKind::Killable);
     let mut node = TestNode::start().await;
-    let mut assignment = details_from_yaml("command: 'true'");
-    assignment.submit_dir = Some(hung_fs.path().display().to_string());
-    node.start_assignment(1, assignment).await;
+    let mut details = details_from_yaml("command: 'true'");
+    details.submit_dir = Some(hung_fs.path().display().to_string());
+    node.start_assignment(1, details).await;
     let stop = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 0 };
     node.send_desired_set(vec![desired_entry(1, single_task_chain(), stop)], Vec::new()).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
@@ -328,12 +328,12 @@ fn assert_cleanup_after_cgroup_change(data_dir: &DataDirectory, old_cgroup: &str
     let mut reports = ReportLog::default();
     let mut agent = AgentProcess::start_with_cgroup(data_dir.path(), old_cgroup);
     agent.grant_lease(ONE_HOUR_MS);
-    let mut assignment = details_from_yaml("command: sleep 1000 & echo $!; wait");
-    assignment.job = JobId(1);
+    let mut details = details_from_yaml("command: sleep 1000 & echo $!; wait");
+    details.job = JobId(1);
     let run_entries = || vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)];
     agent.send_desired_set(
         &desired_set(Generation(1), run_entries()),
-        &[(assignment_id(1), assignment)],
+        &[(assignment_id(1), details)],
     );
     agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
     // This is the stdout of job 1, task 0, attempt 1, rank 0.

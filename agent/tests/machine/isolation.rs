@@ -37,11 +37,11 @@ fn a_rank_inherits_no_process_state_when_the_agent_runs_as_root() {
         .arg(data_dir.path())
         .arg(cgroup_name);
     let mut agent = AgentProcess::spawn(&mut command);
-    let mut job_assignment = details_from_yaml(&format!(
+    let mut details = details_from_yaml(&format!(
         "command: \"{}\"",
         PRINT_INHERITED_STATE_SCRIPT.replace('"', "\\\"")
     ));
-    job_assignment.login = Some("nobody".into());
+    details.login = Some("nobody".into());
     agent.grant_lease(ONE_HOUR_MS);
     let allocation = 1;
     let id = assignment_id(allocation);
@@ -50,7 +50,7 @@ fn a_rank_inherits_no_process_state_when_the_agent_runs_as_root() {
             Generation(1),
             vec![desired_entry(allocation, single_task_chain(), DesiredPhase::Run)],
         ),
-        &[(id, job_assignment)],
+        &[(id, details)],
     );
     let mut reports = ReportLog::default();
     agent.wait_until(&mut reports, |reports| reports.is_reaped(id));
@@ -137,9 +137,9 @@ async fn temporary_files_are_private_to_each_attempt_when_the_agent_runs_as_root
          stat -c %a /tmp /dev/shm'"
     );
     for allocation in [1, 2] {
-        let mut job_assignment = details_from_yaml(&yaml);
-        job_assignment.login = Some("nobody".into());
-        node.start_assignment(allocation, job_assignment).await;
+        let mut details = details_from_yaml(&yaml);
+        details.login = Some("nobody".into());
+        node.start_assignment(allocation, details).await;
         node.wait_until(|reports| reports.is_reaped(assignment_id(allocation))).await;
         let stdout = node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout);
         let expected = format!("0\n{file_name}\n/tmp\n1777\n1777\n");
@@ -167,9 +167,9 @@ async fn only_the_job_enters_its_mount_namespace_when_the_agent_runs_as_root() {
     let yaml = "prepare: 'mkdir -p /tmp/venv/bin; ln -s /bin/true /tmp/venv/bin/python'\n\
                 env: {VIRTUAL_ENV: /tmp/venv}\n\
                 command: 'echo $PATH | cut -d: -f1; echo $$ $PPID; exec sleep 1000'";
-    let mut job_assignment = details_from_yaml(yaml);
-    job_assignment.login = Some("nobody".into());
-    node.start_assignment(1, job_assignment).await;
+    let mut details = details_from_yaml(yaml);
+    details.login = Some("nobody".into());
+    node.start_assignment(1, details).await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     let mut stdout = String::new();
     eventually("the rank has printed both lines", || {
@@ -213,9 +213,9 @@ async fn shared_memory_is_private_to_each_attempt_when_the_agent_runs_as_root() 
         SHARED_MEMORY_SCRIPT.replace("KEY", &segment_key)
     );
     for allocation in [1, 2] {
-        let mut job_assignment = details_from_yaml(&yaml);
-        job_assignment.login = Some("nobody".into());
-        node.start_assignment(allocation, job_assignment).await;
+        let mut details = details_from_yaml(&yaml);
+        details.login = Some("nobody".into());
+        node.start_assignment(allocation, details).await;
         node.wait_until(|reports| reports.is_reaped(assignment_id(allocation))).await;
         assert_eq!(
             node.report_log.exit_causes(assignment_id(allocation)),

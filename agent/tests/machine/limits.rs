@@ -34,10 +34,10 @@ fn run_entry(allocation: u64) -> DesiredAssignment {
 }
 
 fn assignment_with_cpus(yaml: &str, job_id: u64, cpu_milli: u64) -> AssignmentDetails {
-    let mut job_assignment = details_from_yaml(yaml);
-    job_assignment.job = JobId(job_id);
-    job_assignment.amounts.cpu_milli = cpu_milli;
-    job_assignment
+    let mut details = details_from_yaml(yaml);
+    details.job = JobId(job_id);
+    details.amounts.cpu_milli = cpu_milli;
+    details
 }
 
 #[tokio::test]
@@ -75,12 +75,12 @@ async fn whole_cpus_are_exclusive_as_root() {
     })
     .await;
     // The CPUs are free again, so a job that requests all of them is not limited to one.
-    let all_cpus_job = assignment_with_cpus(
+    let all_cpus_details = assignment_with_cpus(
         "command: grep Cpus_allowed_list /proc/self/status",
         3,
         cpu_count as u64 * 1_000,
     );
-    node.send_desired_set(vec![run_entry(3)], vec![(assignment_id(3), all_cpus_job)]).await;
+    node.send_desired_set(vec![run_entry(3)], vec![(assignment_id(3), all_cpus_details)]).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(3))).await;
     let stdout = std::fs::read_to_string(data_dir.join("logs/3/0.1/0.out")).unwrap();
     let single_cpu_list = format!("\t{}", printed_cpu(1).unwrap_or(0));
@@ -93,8 +93,8 @@ async fn a_fraction_of_a_cpu_becomes_a_quota_as_root() {
     let cgroups = require_cgroups(node.data_dir.path(), &["cpu"]);
     let JobId(job_id) = JOB_ID;
     let cpu_milli = 500;
-    let job_assignment = assignment_with_cpus("command: sleep 1000", job_id, cpu_milli);
-    node.send_desired_set(vec![run_entry(1)], vec![(assignment_id(1), job_assignment)]).await;
+    let details = assignment_with_cpus("command: sleep 1000", job_id, cpu_milli);
+    node.send_desired_set(vec![run_entry(1)], vec![(assignment_id(1), details)]).await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     let quota_us = read_cgroup_file(&cgroups, "cpu", "cpu.max", "cpu.cfs_quota_us");
     assert!(quota_us.starts_with("50000"), "{quota_us}");
@@ -106,9 +106,9 @@ async fn a_fraction_of_a_cpu_becomes_a_quota_as_root() {
 async fn a_job_cannot_exceed_its_memory_limit_by_swapping_as_root() {
     let mut node = TestNode::start().await;
     let cgroups = require_cgroups(node.data_dir.path(), &["memory"]);
-    let mut job_assignment = details_from_yaml("command: sleep 1000");
-    job_assignment.amounts.memory_bytes = 64 << 20;
-    node.send_desired_set(vec![run_entry(1)], vec![(assignment_id(1), job_assignment)]).await;
+    let mut details = details_from_yaml("command: sleep 1000");
+    details.amounts.memory_bytes = 64 << 20;
+    node.send_desired_set(vec![run_entry(1)], vec![(assignment_id(1), details)]).await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     let memory_limit = read_cgroup_file(&cgroups, "memory", "memory.max", "memory.limit_in_bytes");
     assert_eq!(memory_limit, (64 << 20).to_string());
@@ -182,13 +182,12 @@ async fn a_job_opens_its_own_gpus_and_no_others_as_root() {
         (3, vec!["GPU-full", "GPU-zero"], "zero\nfull\ndone\n"),
         (4, vec![], "done\n"),
     ] {
-        let mut job_assignment = assignment_with_cpus(yaml, allocation, 0);
+        let mut details = assignment_with_cpus(yaml, allocation, 0);
         let gpus = granted_uuids.into_iter().zip(0..);
-        job_assignment.gpus =
-            gpus.map(|(uuid, index)| GrantedGpu { uuid: uuid.into(), index }).collect();
+        details.gpus = gpus.map(|(uuid, index)| GrantedGpu { uuid: uuid.into(), index }).collect();
         node.send_desired_set(
             vec![run_entry(allocation)],
-            vec![(assignment_id(allocation), job_assignment)],
+            vec![(assignment_id(allocation), details)],
         )
         .await;
         node.wait_until(|reports| reports.is_reaped(assignment_id(allocation))).await;

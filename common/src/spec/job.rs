@@ -40,7 +40,7 @@ record! {
         /// program.
         name: Option<Name> = None,
         /// Workspace that owns the job. Workspaces separate teams. If you cannot submit to
-        /// `default`, the default is your only workspace.
+        /// `default` and have only one workspace, that one is used.
         workspace: Name = Name::default_name(),
         /// Experiment that groups related jobs. It is created on first use.
         experiment: Option<Name> = None,
@@ -104,8 +104,8 @@ record! {
         roles: Vec<Role> = Vec::new(),
         /// Command that runs once on each node before the ranks start.
         prepare: Option<Command> = None,
-        /// Time limit for `prepare` on each node. All nodes must be ready one minute later,
-        /// including the job's files and volumes.
+        /// Time limit for `prepare` on each node. Within this limit plus one minute, all nodes must
+        /// be ready, with the job's files and volumes.
         prepare_timeout: DurationMs = DurationMs::minutes(15),
         /// Whether the nodes test their connections to each other before the ranks start.
         preflight: bool = false,
@@ -123,7 +123,7 @@ record! {
         /// such as `NCCL_*`, or `all`.
         inherit_env: InheritEnv = InheritEnv::NONE,
         /// Workspace secrets, by environment variable. `NAME: secret` sets the variable to the path
-        /// of a file.
+        /// of a file that holds the secret.
         secrets: BTreeMap<EnvName, SecretRef> = BTreeMap::new(),
         /// Permission bits that are cleared on new files, as a quoted octal number.
         umask: Umask = Umask::DEFAULT,

@@ -40,7 +40,7 @@ pub(crate) async fn run(
             };
             journal = returned_journal;
             if let Err(error) = result {
-                tracing::debug!(%error, "cannot write the attempt history");
+                tracing::debug!(%error, "cannot write the attempt journal");
             }
         }
         if is_stopping {

@@ -32,7 +32,7 @@ const MILLION: u64 = 1_000_000;
 /// them kills its ranks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DeadlineKind {
-    /// The expiry of the lease itself: no process of the attempt runs after it.
+    /// The expiry of the lease itself: no `strict` rank runs after it.
     Strict,
     /// When a node kills its `fenced` ranks. They survive a short coordinator outage.
     Fenced,
@@ -265,7 +265,8 @@ impl LeaseTimes {
 }
 
 /// The time that is reserved for killing the ranks at the end of a maintenance window, in
-/// milliseconds. It includes a safety margin.
+/// milliseconds. It includes a safety margin. A *maintenance window* is the time that the
+/// coordinators grant an agent to be down, such as for an upgrade.
 const MAINTENANCE_KILL_MS: u64 = 500;
 
 /// The time until which ranks may keep running without a lease during their agent's maintenance, by

@@ -1,4 +1,5 @@
-//! `/jobs/ID/logs`: the live tail of a log, any earlier part, or the results of a search.
+//! `/jobs/ID/logs`: the live tail of a log, any earlier part, or the lines that match a search
+//! text.
 
 use super::job_frame::{JobFrame, job_url};
 use crate::app::AuthenticatedUser;

@@ -123,7 +123,8 @@ impl Sandbox {
         })
     }
 
-    /// Creates the log directory of a task, and records its log export and result paths there.
+    /// Creates the log directory of a task, and records its log export there. Also records the
+    /// directories in which the task saves its results.
     fn create_task_files(
         &self,
         task: TaskIndex,
@@ -380,7 +381,7 @@ impl Sandbox {
         new_process(None, &argv, &variables, context.log_files.stream_paths("prepare")).map(Some)
     }
 
-    /// The process that creates the log export directory (`yard deliver`); `None` without a log
+    /// The `yard deliver` process, which creates the log export directory; `None` without a log
     /// export.
     pub(crate) fn log_export_mkdir_process(&self) -> Result<Option<Process>, PrepareError> {
         let (task, attempt) = self.first_task()?;

@@ -63,7 +63,8 @@ pub struct UserArgs {
     /// Unix account that runs the user's jobs
     #[arg(long, value_name = "LOGIN")]
     pub unix: Option<String>,
-    /// Role in --workspace, or else in the whole cluster; `none` removes it [new user: user]
+    /// Role in --workspace, or else in the whole cluster; `none` removes it [default for a new
+    /// user: user]
     #[arg(long, value_enum)]
     pub role: Option<RoleName>,
     /// Workspace in which the role applies; repeatable [default: all workspaces]

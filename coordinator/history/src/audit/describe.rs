@@ -343,13 +343,8 @@ fn describe_provision_command(state: &State, command: &ProvisionCommand) -> Opti
             audit_record("create", &format!("service {name}"), "")
         }
         ProvisionCommand::RemoveService(id) => object_record("remove", Object::Service(*id)),
-        ProvisionCommand::ConfigurePool {
-            pool,
-            new_pool_config: new_pool_settings,
-            settings,
-            ..
-        } => {
-            let action = if new_pool_settings.is_some() { "create" } else { "set" };
+        ProvisionCommand::ConfigurePool { pool, new_pool_config, settings, .. } => {
+            let action = if new_pool_config.is_some() { "create" } else { "set" };
             audit_record(
                 action,
                 &format!("pool {pool}"),

@@ -15,7 +15,8 @@ use yard_core::state::{Job, State};
 
 impl Linter<'_> {
     /// Whether priorities and submission order alone decide the order of jobs, and each job has one
-    /// task shape. Only then can the linter compute that order itself.
+    /// task shape or is a single task in repair. Only then can the linter compute that order
+    /// itself.
     pub(super) fn has_fixed_order(&self, jobs: &[JobId]) -> bool {
         let view = self.view;
         let sharing = &self.view.sharing;

@@ -103,8 +103,8 @@ impl DraftGang {
 }
 
 impl<'a> Round<'a> {
-    /// Chooses the nodes of one more task in the first option where it fits. Removes the options
-    /// whose nodes turn out to exceed a quota.
+    /// Chooses the nodes of one more task in the first option where it fits, or in a later one that
+    /// strands fewer GPUs. Removes the options whose nodes turn out to exceed a quota.
     pub(crate) fn choose_gang(
         &mut self,
         request: &PlacementRequest<'_>,

@@ -241,8 +241,8 @@ fn an_order_is_accepted_once_and_never_exceeds_the_maximum() {
     );
     // A stopped VM no longer counts toward the pool's maximum, but only a limited number of them
     // may await deletion.
-    let second_machine = MachineId(1);
-    cloud.report_reclaimed(second_machine);
+    let machine_of_first_order = MachineId(1);
+    cloud.report_reclaimed(machine_of_first_order);
     for _ in 0..2 {
         let id = cloud.order_machine();
         cloud.report_reclaimed(id);

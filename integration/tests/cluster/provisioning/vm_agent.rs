@@ -232,7 +232,8 @@ fn unsent_metrics_delay_machine_deletion_only_for_a_limited_time() {
     let job = cluster.submit(&["--pool", "p", "--", "true"]);
     assert_eq!(cluster.wait(job), 0);
     await_machines(&cluster, "p", 1, "Idle");
-    // The agent cannot read a directory, so it never uploads this entry of its spool.
+    // This entry of the agent's metrics spool is a directory instead of a file, so the agent can
+    // never read and upload it.
     let unsent_entry = local_vms(&cluster)[0].join(format!("agent/metrics/{job}.0.1.0.99.last"));
     fs::create_dir(&unsent_entry).expect("the spool exists");
     cluster.yard(&["pool", "set", "p", "--min", "0", "--idle", "1s"]).run_ok();
