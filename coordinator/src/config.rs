@@ -17,7 +17,7 @@ const ROUND_TRIP_MS_MAX: u64 = 300;
 /// The maximum number of entries in `inline_mounts`. That setting lists the servers whose volumes a
 /// job file may describe and mount directly.
 const INLINE_MOUNTS_MAX: usize = 256;
-/// The largest value of a disk space setting, in MiB: 1 TiB.
+/// The largest value of a disk space setting other than `evacuated_mib`, in MiB: 1 TiB.
 const DISK_MIB_MAX: u64 = 1 << 20;
 /// The largest space for evacuated outputs and logs, in MiB: 1 PiB.
 const EVACUATED_MIB_MAX: u64 = 1 << 30;
@@ -119,13 +119,13 @@ fn disk_options(root: &mut Section<'_>) -> DiskOptions {
     }
 }
 
-/// The renewal period and kill timeout for a lease of `lease_ms`, which must be between
-/// `LEASE_MS_MIN` and `LEASE_MS_MAX`. Like the default lease, it is renewed six times within its
-/// length.
+/// The renewal interval and the time allowed for a kill, for a lease of `lease_ms`, which must be
+/// between `LEASE_MS_MIN` and `LEASE_MS_MAX`. Like the default lease, it is renewed six times
+/// within its length.
 fn lease_times(lease_ms: u64) -> LeaseTimes {
-    let renew_period_ms = lease_ms / 6;
-    let kill_timeout_ms = 200;
-    LeaseTimes::new(lease_ms, renew_period_ms, kill_timeout_ms)
+    let renew_interval_ms = lease_ms / 6;
+    let kill_duration_ms = 200;
+    LeaseTimes::new(lease_ms, renew_interval_ms, kill_duration_ms)
         .expect("the range of the setting is valid")
 }
 

@@ -47,25 +47,25 @@ impl World {
         let is_first_application = log_index > self.highest_applied_index;
         let mut results = Vec::with_capacity(entry.commands.len());
         for (command_index, (envelope, command)) in entry.commands.iter().enumerate() {
-            let applied =
+            let apply_result =
                 self.members[member_index].state.apply(LogIndex(log_index), envelope, command);
-            self.update_lease_grantor(member_index, command, &applied);
+            self.update_lease_grantor(member_index, command, &apply_result);
             if is_first_application {
                 self.observe_applied(
                     member_index,
                     (log_index, command_index),
                     envelope,
                     command,
-                    &applied,
+                    &apply_result,
                 );
             }
             if self.members[member_index]
                 .leadership_mut()
                 .is_some_and(|leadership| leadership.has_started)
             {
-                self.push_changed_desired_sets(member_index, &applied);
+                self.push_changed_desired_sets(member_index, &apply_result);
             }
-            results.push(applied.reply);
+            results.push(apply_result.reply);
         }
         self.highest_applied_index = self.highest_applied_index.max(log_index);
         let member = &mut self.members[member_index];
@@ -80,8 +80,9 @@ impl World {
     pub fn observe_stamp(&mut self, cluster_ms: u64) {
         let now_us = self.now_us;
         let cluster_size = self.members.iter().filter(|member| member.is_in_cluster).count();
-        // A coordinator that restarted after the others does not count until it has received the
-        // cluster time, since it could not pass that time on to a new leader.
+        // The invariants need to know whether a majority has stayed up since the previous
+        // timestamp. A coordinator that restarted after the others counts as down until it has
+        // received the cluster time, since it could not pass that time on to a new leader.
         let knows_time = |member: &Member| {
             member.is_up && member.cluster_now_ms(now_us) + CLOCK_LAG_MS_MAX > cluster_ms
         };
@@ -115,16 +116,16 @@ impl World {
         &mut self,
         member_index: usize,
         command: &Command,
-        applied: &ApplyResult,
+        apply_result: &ApplyResult,
     ) {
         let now_us = self.now_us;
         let member = &mut self.members[member_index];
         let local_now_ms = member.local_now_ms(now_us);
         match command {
-            Command::Cluster(ClusterCommand::SetVoters { .. }) if applied.reply.is_ok() => {
+            Command::Cluster(ClusterCommand::SetVoters { .. }) if apply_result.reply.is_ok() => {
                 member.grantor.on_membership_applied(member.state.membership.clone(), local_now_ms);
             }
-            Command::Node(_) if applied.reply.is_ok() => {
+            Command::Node(_) if apply_result.reply.is_ok() => {
                 let leases: Vec<_> =
                     member.state.nodes.iter().map(|(id, node)| (id, node.lease)).collect();
                 for (node, lease) in leases {
@@ -157,13 +158,13 @@ impl World {
         (log_index, command_index): (u64, usize),
         envelope: &Envelope,
         command: &Command,
-        applied: &ApplyResult,
+        apply_result: &ApplyResult,
     ) {
         self.stats.commands_applied += 1;
         self.write_trace(|_| {
             let command_text = format!("{command:?}");
             let command_text: String = command_text.chars().take(160).collect();
-            let reply = format!("{:?}", applied.reply);
+            let reply = format!("{:?}", apply_result.reply);
             let reply: String = reply.chars().take(120).collect();
             format!("{log_index}.{command_index} {:?} {command_text} -> {reply}", envelope.actor)
         });
@@ -171,7 +172,7 @@ impl World {
             Ok(Reply::Job(job)),
             Command::Job(JobCommand::Submit(submission)),
             Some(request_id),
-        ) = (&applied.reply, command, envelope.request_id)
+        ) = (&apply_result.reply, command, envelope.request_id)
         {
             if self.ground_truth.jobs.contains_key(job) {
                 self.record_coverage("duplicate submit answered");
@@ -179,19 +180,19 @@ impl World {
             self.record_submitted_job(envelope.actor, request_id, *job, &submission.compiled);
         }
         if let (Ok(_), Command::Job(JobCommand::Replace { job, replacement, .. })) =
-            (&applied.reply, command)
+            (&apply_result.reply, command)
             && let Some(job_truth) = self.ground_truth.jobs.get_mut(job)
         {
             job_truth.compiled = replacement.compiled.clone();
         }
-        if applied.reply == Err(Rejection::StaleLeader) {
+        if apply_result.reply == Err(Rejection::StaleLeader) {
             self.record_coverage("stale leader refused");
         }
-        for event in &applied.events {
+        for event in &apply_result.events {
             self.record_state_event(member_index, event);
         }
-        if applied.reply.is_ok()
-            && !applied.events.is_empty()
+        if apply_result.reply.is_ok()
+            && !apply_result.events.is_empty()
             && let Some(point) = crate::operator_changes::reached_coverage_point(
                 &self.members[member_index].state,
                 command,
@@ -199,7 +200,7 @@ impl World {
         {
             self.record_coverage(point);
         }
-        self.record_command_coverage(member_index, command, applied);
+        self.record_command_coverage(member_index, command, apply_result);
         self.check_invariants(|world, invariants| {
             let state = &world.members[member_index].state;
             invariants.observe(
@@ -208,7 +209,7 @@ impl World {
                     command_index,
                     envelope,
                     command,
-                    result: applied,
+                    result: apply_result,
                     state,
                 }),
                 &world.ground_truth,
@@ -256,20 +257,20 @@ impl World {
         &mut self,
         member_index: usize,
         command: &Command,
-        applied: &ApplyResult,
+        apply_result: &ApplyResult,
     ) {
         match command {
             Command::Plan(plan) if plan.node_additions.is_some() => {
                 self.record_coverage("spare replaced")
             }
-            Command::Node(NodeCommand::LiftLeasePromises(_)) if applied.reply.is_ok() => {
+            Command::Node(NodeCommand::LiftLeasePromises(_)) if apply_result.reply.is_ok() => {
                 self.record_coverage("promise released");
             }
-            Command::Node(NodeCommand::MarkReachable { .. }) if applied.reply.is_ok() => {
+            Command::Node(NodeCommand::MarkReachable { .. }) if apply_result.reply.is_ok() => {
                 self.record_coverage("node returned");
             }
             Command::Node(NodeCommand::UpdateInventory { node, inventory })
-                if applied.reply.is_ok() =>
+                if apply_result.reply.is_ok() =>
             {
                 let used =
                     self.members[member_index].state.nodes.get(*node).map(|node| node.used_amounts);
@@ -277,9 +278,9 @@ impl World {
                     self.record_coverage("node shrank below its allocations");
                 }
             }
-            Command::Report(batch) if applied.reply.is_ok() => {
+            Command::Report(batch) if apply_result.reply.is_ok() => {
                 let state = &self.members[member_index].state;
-                for point in report_coverage_points(state, batch, applied) {
+                for point in report_coverage_points(state, batch, apply_result) {
                     self.record_coverage(point);
                 }
             }
@@ -484,17 +485,16 @@ impl World {
 fn report_coverage_points(
     state: &State,
     batch: &NodeReportBatch,
-    applied: &ApplyResult,
+    apply_result: &ApplyResult,
 ) -> Vec<&'static str> {
     let has_attempt_ended_as = |expected_cause: ExitCause| {
-        applied.events.iter().any(
+        apply_result.events.iter().any(
             |event| matches!(event, Event::AttemptEnded { cause, .. } if *cause == expected_cause),
         )
     };
     let was_cancelled = has_attempt_ended_as(ExitCause::Cancelled);
     let mut points = Vec::new();
     if has_attempt_ended_as(ExitCause::Stalled) {
-        // A stall: the attempt's ranks showed no activity for too long.
         points.push("stalled attempt stopped");
     }
     for report in &batch.reports {
@@ -503,7 +503,7 @@ fn report_coverage_points(
             ReportKind::Recalled(_) => {
                 points.push("chain recalled");
             }
-            ReportKind::Exited(_) if !allocation_exists && applied.events.is_empty() => {
+            ReportKind::Exited(_) if !allocation_exists && apply_result.events.is_empty() => {
                 points.push("exit reported after the node was lost");
             }
             ReportKind::Exited(exits)
@@ -520,7 +520,7 @@ fn report_coverage_points(
             {
                 points.push("gang stopped by one failure");
             }
-            ReportKind::Reaped if !allocation_exists && !applied.events.is_empty() => {
+            ReportKind::Reaped if !allocation_exists && !apply_result.events.is_empty() => {
                 points.push("in-doubt assignment reaped");
             }
             _ => {}

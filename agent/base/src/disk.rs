@@ -54,7 +54,7 @@ pub fn free_bytes_above_reserve(path: &Path, percent: u32) -> u64 {
     free_bytes.saturating_sub(capacity_percent_to_bytes(path, percent.into()))
 }
 
-/// The resource of a disk of which less than `percent` is free, if any.
+/// The resource, space or inodes, that is less than `percent` free on the disk of `path`, if any.
 fn shortage_at_threshold(path: &Path, percent: u32) -> Option<Shortage> {
     let stat = statvfs(path).ok()?;
     // Blocks reserved for root are not available to jobs.

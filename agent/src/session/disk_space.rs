@@ -217,8 +217,8 @@ mod tests {
         let temp = tempfile::tempdir().unwrap();
         let _disk = SmallDisk::mount(temp.path());
         let node_files = NodeFiles::create(&temp.path().join("agent")).unwrap();
-        // The number of the last requested health check is another small file that must stay
-        // writable.
+        // Besides the setup state, the file with the number of the last requested health check must
+        // stay writable.
         node_files.save_requested_check_number(0).unwrap();
         SetupState::default().save(&node_files).unwrap();
         reserved_space::refill_spare_files(node_files.directory()).unwrap();

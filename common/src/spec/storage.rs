@@ -189,11 +189,11 @@ record! {
 /// A named output; its directory is in `YARD_OUTPUT_<ID>`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Output {
-    /// The default: a directory in the workspace's default storage.
+    /// The default: a directory that the cluster stores when the attempt ends.
     Default,
     /// The directory `<under>/<the job's own directory>/<suffix>`, which is created for the job.
     Under {
-        /// The parent directory. A relative path is below the workspace's default storage.
+        /// The parent directory. A coordinator refuses the job if this path is relative.
         under: AnyPath,
         /// A subdirectory of the job's own directory.
         suffix: Option<RelPath>,

@@ -23,7 +23,7 @@ pub struct LaunchSpec {
     /// The program that each rank runs.
     #[n(1)]
     pub program: Program,
-    /// The job's `prepare` command, which runs once on the node before the first task.
+    /// The job's `prepare` command, which runs on the node before the ranks start.
     #[n(2)]
     pub prepare: Option<PrepareCommand>,
     /// The launcher's environment variables, as templates. Those in `env` override them.
@@ -325,7 +325,8 @@ pub enum InterpreterKind {
     Other,
 }
 
-/// A command that runs once on a node before the first task, with the variables of that task.
+/// A command that runs once per assignment, before its ranks start. In a chain of tasks, it runs
+/// only before the first one, with the variables of that task.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct PrepareCommand {
     /// The command.

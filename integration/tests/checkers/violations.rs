@@ -69,7 +69,9 @@ impl Scenario {
 
     fn is_linearizable(&self) -> bool {
         let limits = SearchLimits::default();
-        objects::check_linearizability(&self.recorder.history(), &[], |_| false, limits).is_ok()
+        let is_schedulable = |_job| false;
+        objects::check_linearizability(&self.recorder.history(), &[], is_schedulable, limits)
+            .is_ok()
     }
 }
 
@@ -243,10 +245,11 @@ fn gpu_that_is_allocated_twice_is_detected() {
             observations.push(observation(20, GpuEvent::Freed(1)));
         }
         let history = scenario.recorder.history();
+        let is_schedulable = |_job| true;
         let result = objects::check_linearizability(
             &history,
             &observations,
-            |_| true,
+            is_schedulable,
             SearchLimits::default(),
         );
         assert_eq!(result.is_ok(), is_reaped, "{result:?}");
@@ -401,9 +404,10 @@ const INJECTORS: [(&str, Injector); 4] = [
         trace.log.push(LogRecord { index, event: LogEvent::Request { request, call, answer } });
         true
     }),
-    ("a GPU that is granted again before it is free", |trace, _| {
-        let is_grant = |record: &LogRecord| matches!(record.event, LogEvent::GpusAllocated { .. });
-        let Some(position) = trace.log.iter().position(is_grant) else { return false };
+    ("a GPU that is allocated again before it is free", |trace, _| {
+        let is_allocation =
+            |record: &LogRecord| matches!(record.event, LogEvent::GpusAllocated { .. });
+        let Some(position) = trace.log.iter().position(is_allocation) else { return false };
         let LogEvent::GpusAllocated { gpus, .. } = trace.log[position].event.clone() else {
             return false;
         };

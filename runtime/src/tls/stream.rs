@@ -53,14 +53,14 @@ pub struct AcceptedConnection<IO> {
 impl<IO> AcceptedConnection<IO> {
     pub(super) fn new(
         tls_stream: TlsStream<IO>,
-        caller: ConnectionInfo,
+        info: ConnectionInfo,
         expiry_timer: Option<Pin<Box<Sleep>>>,
         permit: ConnectionPermit,
     ) -> AcceptedConnection<IO> {
-        AcceptedConnection { tls_stream, caller, expiry_timer, _permit: permit }
+        AcceptedConnection { tls_stream, caller: info, expiry_timer, _permit: permit }
     }
 
-    /// Information about the client, which is the caller of every request on this connection.
+    /// Information about the connection's client.
     #[must_use]
     pub fn caller(&self) -> &ConnectionInfo {
         &self.caller

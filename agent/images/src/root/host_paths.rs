@@ -13,11 +13,12 @@ use std::path::Path;
 use yard_agent_sys::FsIdentityGuard;
 use yard_common::limits::IMAGE_NOTE_PREFIX;
 
-/// Directories that belong to the image, including everything below them, although the node has
-/// them too.
+/// The image's system directories, which no host path may hide. The node's working directory is not
+/// mounted if it is at or below one of them.
 const SYSTEM_DIRECTORIES: [&str; 9] =
     ["/bin", "/etc", "/lib", "/lib32", "/lib64", "/proc", "/sbin", "/sys", "/usr"];
-/// Directories that belong to the image, but below which paths of the node may be mounted.
+/// The image's other standard directories, which no host path may hide either. The node's working
+/// directory may be mounted below them.
 const MOUNT_PARENT_DIRECTORIES: [&str; 8] =
     ["/", "/dev", "/dev/shm", "/opt", "/run", "/tmp", "/var", "/var/tmp"];
 

@@ -1,5 +1,5 @@
-//! Puts the unfinished jobs of a user whose access has changed on hold, as `yard hold` does, and
-//! reports them.
+//! After a change of a user's access, holds their unfinished jobs, as `yard hold` does, and reports
+//! them.
 
 use crate::failure::{Failure, exit};
 use crate::input::JOBS_WITHOUT_CONFIRMATION_MAX;

@@ -103,8 +103,8 @@ impl From<&v1::ManagedPool> for ManagedPool {
     }
 }
 
-/// Counts the pool's machines by lowercase state name. Every state that this version knows has a
-/// key, even if its count is 0.
+/// Counts the pool's machines by lowercase state name. Every state that this version knows, except
+/// `Deleted`, has a key even if its count is 0.
 fn machine_counts(pool: &v1::ManagedPool) -> BTreeMap<String, u32> {
     let known_states = v1::MachineState::Requested as i32..=v1::MachineState::Deleting as i32;
     let zero_counts = known_states.map(|state| (state, 0));
@@ -326,7 +326,7 @@ pub struct FailedGang {
     pub failed_machines: u32,
     /// How often the job's healthy machines were released because the rest did not become ready.
     pub releases: u32,
-    /// Their cost, in millionths of the currency.
+    /// The cost of the failed and the released machines, in millionths of the currency.
     pub cost_micros: u64,
     /// How long orders for the job remain paused.
     pub paused_for_ms: Option<u64>,

@@ -215,8 +215,8 @@ impl StateMachine {
                 state.apply(index, envelope, command)
             })
         });
-        // A command that violates an invariant panics. Catch that, and apply the entry again
-        // without the offending commands.
+        // A command that violates an invariant panics. Catch that, and apply the entry again, this
+        // time rejecting the offending commands.
         let (replies, outcomes) = match catch_unwind(apply) {
             Ok(results) => results,
             Err(_) => {

@@ -64,13 +64,12 @@ impl Api {
                 continue;
             }
             let stream = stream_id((job, task, attempt), chunk.rank, chunk.stream());
-            let LogReplicaChunk { offset, data, is_end, other_is_empty, .. } = chunk;
+            let LogReplicaChunk {
+                offset, data, is_end, other_is_empty: is_other_stream_empty, ..
+            } = chunk;
             if is_end {
                 end_indexes.push(index);
-                ends.push((
-                    stream,
-                    StreamEnd { size: offset, is_other_stream_empty: other_is_empty },
-                ));
+                ends.push((stream, StreamEnd { size: offset, is_other_stream_empty }));
             } else {
                 piece_indexes.push(index);
                 pieces.push(ReplicaPiece { stream, offset, data });
@@ -111,15 +110,9 @@ async fn read_local_replica(
     };
     let end =
         if data.is_empty() { coordinator.log_replicas.stream_end(stream).await } else { None };
-    let (final_size, other_is_empty) =
+    let (final_size, is_other_stream_empty) =
         end.map_or((0, false), |end| (end.size, end.is_other_stream_empty));
-    ReadLogReplicaResponse {
-        found: true,
-        offset,
-        data,
-        final_size,
-        is_other_stream_empty: other_is_empty,
-    }
+    ReadLogReplicaResponse { found: true, offset, data, final_size, is_other_stream_empty }
 }
 
 fn stream_id(

@@ -75,7 +75,7 @@ async fn unknown_or_malformed_ids_are_reported() {
     assert_eq!(admin.jobs.list(list_request).await.unwrap_err().code(), Code::InvalidArgument);
     let after_key = usize::MAX.to_string();
     let page = Some(v1::Page { after_key, ..Default::default() });
-    // `HolderService` manages queues, pools and workspaces, and their limits.
+    // `HolderService` manages queues, pools and workspaces. Its `list_limits` lists quotas.
     let mut config_client = HolderServiceClient::new(admin.channel.clone());
     let limits_response = config_client.list_limits(v1::ListLimitsRequest { page }).await.unwrap();
     assert!(limits_response.into_inner().limits.is_empty(), "a page after the end is empty");

@@ -49,7 +49,7 @@ impl State {
         let Some(job) = self.jobs.get(preemption.job) else { return false };
         let task_shape = &job.compiled.shape;
         let job_profile = job.preemption_profile();
-        // The resources that the job's workspace would hold once the task has started.
+        // The total usage of the job's workspace once the task has started.
         let mut workspace_total = self.quota_table.usage(QuotaKey::Workspace(job.workspace));
         for assignment in &preemption.assignments {
             let Some(node) = self.nodes.get(assignment.node) else { return false };
