@@ -9,6 +9,7 @@
 //! - [`Upload`] uploads a job's code to the cluster. [`FileWriter`] writes files to a running job
 //!   or to a volume.
 //! - [`login()`] exchanges a login token for an identity, after it has authenticated the server.
+//! - [`Roster`] is the list of coordinators that a client has learned from the cluster.
 //! - [`ClientError`] has a variant for each kind of failure that a caller can handle.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]

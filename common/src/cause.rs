@@ -18,7 +18,8 @@ pub enum ExitCause {
     /// The attempt's time limit expired.
     #[n(3)]
     TimedOut,
-    /// The attempt's resources were given to a task of higher priority.
+    /// The scheduler took the attempt's resources for other work, such as a task of higher
+    /// priority.
     #[n(4)]
     Preempted,
     /// An operator drained one of the attempt's nodes.
@@ -74,7 +75,7 @@ pub enum ExitCause {
     #[n(20)]
     NodeOutOfMemory,
     /// An input of the job was missing on the node. The number is its position among the inputs,
-    /// sorted by id.
+    /// sorted by name.
     #[n(21)]
     InputMissing(#[n(0)] u16),
 }

@@ -169,7 +169,7 @@ pub enum Message {
     /// A coordinator refuses a renewal.
     LeaseRefusal(RenewalRefusal),
     /// The leader asks a coordinator for the nodes' heartbeat ages, and for promises not to renew
-    /// the leases in `promise_requests`.
+    /// the leases in `promise_requests`. A real leader sends a `LeaseSweep` for this.
     LivenessQuery { leader: LeaderId, promise_requests: Vec<(NodeId, LeaseId)> },
     /// A coordinator's response to a liveness query. `votes` answers the requests for promises, and
     /// is unrelated to Raft's votes.

@@ -20,9 +20,10 @@ struct LocalAddress {
     prefix_len: u8,
 }
 
-/// Returns a capability per subnet, which names one interface and address, and up to two more
-/// capabilities that list the *extra* addresses and interfaces. Among equally fast interfaces, the
-/// one with `agent_address` is preferred, since that address is known to work.
+/// Returns a capability per subnet, which names one interface and address. Up to two more
+/// capabilities list the *extra* addresses and interfaces: those that no subnet's capability names.
+/// Among equally fast interfaces, the one with `agent_address` is preferred, since that address is
+/// known to work.
 pub(super) fn detect(agent_address: Option<&str>) -> Vec<Capability> {
     let agent_address = agent_address.and_then(|text| text.parse().ok());
     let entries = getifaddrs().into_iter().flatten();

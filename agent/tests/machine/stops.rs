@@ -85,15 +85,15 @@ async fn an_assignment_that_leaves_the_desired_set_is_removed_completely() {
     assert_eq!(std::fs::read_dir(shims_dir).unwrap().count(), 0);
 }
 
-/// The shim enforces the deadline on its own: no agent is running when it passes.
+/// The shim enforces the lease's kill deadline on its own: no agent is running when it passes.
 #[test]
 fn the_shim_kills_its_ranks_at_the_lease_deadline() {
     let data_dir = DataDirectory::new();
     let mut agent = AgentProcess::start(data_dir.path());
     let desired: DesiredSet =
         desired_set(Generation(1), vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)]);
-    // The first lease has a long fence time, as with a single coordinator. The second has a short
-    // one, as with several coordinators, and so moves the kill deadline earlier.
+    // The first lease has a long fence time. The second has a short one, and so moves the kill
+    // deadline earlier. That happens when a cluster grows from one coordinator to several.
     let lease_ms = 2_000;
     agent.grant_lease_with_fence_time(lease_ms, ONE_HOUR_MS);
     agent.send_desired_set(

@@ -44,8 +44,8 @@ impl DamagedRows {
 }
 
 impl ReadTransaction<'_> {
-    /// Verifies one batch of the records after `after_seq`. Returns the sequence number after which
-    /// to continue, or `None` at the end.
+    /// Verifies the records after `after_seq`, until about `SCRUB_STEP_BYTES_MAX` bytes are read.
+    /// Returns the sequence number after which to continue, or `None` at the end.
     pub fn scrub_batch(&self, after_seq: i64) -> Result<Option<i64>> {
         let sql =
             "SELECT body, seq, key, octet_length(body) FROM records WHERE seq > ? ORDER BY seq";

@@ -101,6 +101,8 @@ pub fn lint(
     result: &RoundResult,
 ) -> Vec<Violation> {
     let placements = &result.plan.placements;
+    // A plan may switch a job to another of its alternative shapes (`any_of` in the job file). The
+    // placements are checked against the shapes that the plan has chosen.
     let view_with_new_shapes = result
         .plan
         .policy_decisions
@@ -365,6 +367,8 @@ impl<'a> Linter<'a> {
         } else {
             Ok(())
         };
+        // `Unfit::Lacks` means that the node lacks a directory, program or volume that the job
+        // needs.
         let lacks_path = self
             .view
             .nodes_lacking_paths(job)

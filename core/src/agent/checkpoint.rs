@@ -50,8 +50,9 @@ impl AgentAutomaton {
     }
 
     /// The checkpoints to report again on a new control stream. The leader has received the reports
-    /// up to `last_received`. If one of those is still in the outbox, and carries the latest
-    /// checkpoint of its assignment, that checkpoint is reported again.
+    /// up to `last_received`. If one of those is still in the outbox (the agent's queue of
+    /// unacknowledged reports), and carries the latest checkpoint of its assignment, that
+    /// checkpoint is reported again.
     ///
     /// This is needed because a new stream acknowledges the received reports before it delivers a
     /// desired set, so the agent cannot know whether the cluster accepted them.

@@ -55,11 +55,11 @@ pub fn configure_pool_command(
     settings: ProvisioningSettings,
     initial_count: u32,
 ) -> Command {
-    let new_pool_settings = should_create.then(Box::default);
+    let new_pool_config = should_create.then(Box::default);
     let settings = Box::new(settings);
     Command::Provision(ProvisionCommand::ConfigurePool {
         pool: pool_name.into(),
-        new_pool_config: new_pool_settings,
+        new_pool_config,
         settings,
         initial_count,
         should_remeasure: None,

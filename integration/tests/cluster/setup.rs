@@ -58,6 +58,7 @@ fn node_accepts_jobs_only_after_the_setup_of_its_pool_succeeds() {
     let fixture = Fixture::new();
     let cluster = &fixture.cluster;
     let setup_release_file = fixture.path("release-setup");
+    // The job's rank keeps running until the test opens this gate.
     let job_gate = Gate::new(cluster, "before");
     let running_job = job_gate.submit(cluster, &[]);
     let rank_process = job_gate.await_process_of_rank(0);
@@ -115,6 +116,8 @@ fn node_accepts_jobs_only_after_the_setup_of_its_pool_succeeds() {
 
     fixture.set_setup_script("", &[]);
     assert_eq!(cluster.wait(waiting_job), 0, "the fixed script is applied");
+    // In the JSON, `health` lists the problems that health checks have found, and `conditions` the
+    // reasons why the node accepts no jobs.
     let conditions = await_some("the node is healthy", || {
         let node = cluster.json(&["node", "show", "n1"]);
         (node["health"] == Value::Array(Vec::new())).then(|| node["conditions"].clone())

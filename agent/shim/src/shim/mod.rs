@@ -9,7 +9,8 @@
 //! them to the agent.
 //!
 //! Each exit is handled in this order: detect it with `waitid(WNOWAIT)`, append it to the record,
-//! make it durable, and reap the process. To save flushes, the agent usually makes it durable:
+//! make it durable, and reap the process. To save flushes, it is usually the agent, not the shim,
+//! that makes an exit durable:
 //!
 //! - The shim sends a connected agent the starts and exits of tasks in batches, at most
 //!   `SHIM_BATCH_DELAY_MS` late. It sends an exit immediately if no further task will start.

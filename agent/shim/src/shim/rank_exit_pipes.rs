@@ -1,8 +1,9 @@
 //! Detects failures of ranks that a launcher, rather than the shim, has started.
 //!
 //! A launcher such as `mpirun` exits with one code for all ranks, and only after it has killed the
-//! others. So a failing rank writes its own exit code to a named pipe. From that, the shim of its
-//! node learns immediately which rank failed, and fails the task.
+//! others. So each rank runs in a wrapper script, which writes the rank's exit code to a named pipe
+//! if the rank fails. From that, the shim of its node learns immediately which rank failed, and
+//! fails the task.
 
 use super::pipes::create_named_pipe;
 use super::run::Shim;
@@ -51,7 +52,7 @@ impl RankExitPipes {
 }
 
 impl Shim {
-    /// Fails the task if a rank has written a failure to its pipe.
+    /// Fails the task if a rank's pipe reports a failure.
     pub(super) fn poll_rank_exit_pipes(&mut self) {
         let failure = self
             .running_task

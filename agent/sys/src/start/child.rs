@@ -53,8 +53,8 @@ unsafe fn set_up_and_exec(args: &ChildArgs) -> (StartStep, i32) {
         {
             return (StartStep::Cgroup, errno());
         }
-        // Do this before entering the mount namespace: it opens a path as root, which must not
-        // resolve in a job's image.
+        // `reset_priority` opens a path as root, which must not resolve in a job's image. So it
+        // runs before the mount namespace is entered.
         reset_priority();
         if !enter_mount_namespace(args) {
             return (StartStep::MountNamespace, errno());
@@ -122,8 +122,9 @@ unsafe fn set_up_and_exec(args: &ChildArgs) -> (StartStep, i32) {
 /// Must be called only in the child.
 // SAFETY: callers must meet the requirements above.
 unsafe fn enter_mount_namespace(args: &ChildArgs) -> bool {
-    // An unprivileged agent created the mount namespace inside a user namespace, which must be
-    // entered first.
+    // Without an identity to switch to, a user namespace is that of an unprivileged agent. The
+    // mount namespace was created inside it, so it must be entered first. With an identity,
+    // `switch_identity` enters the user namespace later.
     let user_namespace = args.user_namespace.filter(|_| args.identity.is_none());
     // SAFETY: the system calls take no pointers.
     unsafe {
@@ -202,7 +203,8 @@ pub(crate) unsafe fn become_user(
             }
         }
         if let Some((uid, gid, groups)) = identity {
-            // Use raw system calls, since the libc wrappers would signal the parent's threads.
+            // Use raw system calls: the libc wrappers would apply the change to every thread that
+            // libc knows of, and in the child, libc's state is that of the parent.
             let has_switched = libc::syscall(libc::SYS_setgroups, groups.len(), groups.as_ptr())
                 == 0
                 && libc::syscall(libc::SYS_setresgid, gid, gid, gid) == 0
@@ -233,7 +235,8 @@ unsafe fn verify_identity(uid: u32, gid: u32, group_count: usize) -> bool {
             && user_ids == [uid; 3]
             && group_ids == [gid; 3]
             && libc::getgroups(0, ptr::null_mut()) == group_count as libc::c_int;
-        // This check comes last, since its expected failure sets `errno`.
+        // This call is expected to fail. It comes last so that `errno` holds its refusal, which the
+        // caller reports if the ids are wrong.
         let is_irreversible = uid == 0 || libc::syscall(libc::SYS_setresuid, 0, 0, 0) != 0;
         has_expected_ids && is_irreversible
     }

@@ -10,7 +10,8 @@ use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// The name of the log file in a volume's directory, which holds what the mount client "said".
+/// The name of the mount client's log file, within the volume's directory. The file holds what the
+/// client has "said".
 pub(super) const CLIENT_LOG_FILE: &str = "said";
 /// How many bytes at the end of the log are kept.
 const LOG_BYTES_MAX: u64 = 64 * 1024;

@@ -323,7 +323,6 @@ pub struct ProviderInstallArgs {
     pub service: ServiceInstallArgs,
 }
 
-// Shared by the provider and the portal.
 /// Flags for installing a provider or a portal.
 #[derive(Debug, Args)]
 pub struct ServiceInstallArgs {

@@ -159,6 +159,7 @@ impl FileLocation {
         scope: &FileScope,
         select_all_by_default: bool,
     ) -> Result<Vec<TaskFiles<'a>>, Error> {
+        // `is_alone` marks the only selected task, whose files need no directory of their own.
         let single_task_files = |location| {
             let files = Ok(RemoteFiles::new(cluster, location, Vec::new()));
             Ok(vec![TaskFiles { index: 0, is_alone: true, files }])
@@ -281,8 +282,8 @@ async fn fetch_spec(cluster: &Cluster, job_id: u64) -> Result<Option<JobSpec>, E
 }
 
 /// Whether a job declares the output `name`. Fails if the cluster does not store that output, since
-/// it has a path of the user's choice. Also fails if `name` is no output but `best`, the selector
-/// of a search's best trial.
+/// it has a path of the user's choice. Also fails for the name `best` in a search that has no such
+/// output: the user probably meant to select the best trial.
 async fn declares_output(cluster: &Cluster, job_id: u64, name: &str) -> Result<bool, Error> {
     let Some(spec) = fetch_spec(cluster, job_id).await? else { return Ok(false) };
     match spec.outputs.0.iter().find(|(output_name, _)| output_name.as_str() == name) {

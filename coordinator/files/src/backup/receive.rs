@@ -234,7 +234,8 @@ impl IncomingBundle {
                 let file_list = Bytes::copy_from_slice(&self.file_list);
                 // The first entry is the file list itself.
                 let contents = contents.split_off(1);
-                // `begin_replica` evicts nothing, so the items that were restored earlier stay.
+                // Store the bundle as a replica, because that evicts nothing: the items that were
+                // restored earlier must stay.
                 store
                     .begin_replica(
                         owner,

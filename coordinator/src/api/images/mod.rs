@@ -24,9 +24,9 @@ use yard_proto::internal::{NodeImagesRequest, coordinator_data_message, node_ima
 use yard_proto::v1::image_service_server::ImageService;
 use yard_proto::{internal, v1};
 
-/// How long a request for an attempt's pinned digest waits for the *resolver*: the one assignment
-/// of the attempt, identified by its allocation and node, that queries the registry for the image's
-/// digest.
+/// How long a request for an attempt's pinned digest waits for the *resolver*: the one assignment,
+/// identified by its allocation and node, that queries the registry for the image's digest. All
+/// tasks of a job that have the same attempt number share a resolver.
 const RESOLVER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The first interval for polling whether the resolver has pinned a digest. It doubles each time.
 const PIN_POLL_INTERVAL_MIN: Duration = Duration::from_millis(2);

@@ -19,6 +19,7 @@ use yard_proto::v1::user_service_server::UserService;
 use yard_proto::{convert, v1};
 use yard_runtime::identity::{CREDENTIAL_LIFETIME_RANGE_MS, Principal, TokenKind};
 
+// The brackets list the service's stream types: it has none.
 serve!(UserService [] {
     who_am_i: v1::WhoAmIRequest => v1::WhoAmIResponse = who_am_i;
     list: v1::ListUsersRequest => v1::ListUsersResponse = list_users;
@@ -217,6 +218,8 @@ impl Api {
     ) -> Result<v1::CertificateResponse, Refusal> {
         let presented_token = parse_token(&request.token_id, request.token_secret.as_ref())?;
         let (_, state) = self.raft.state();
+        // Bind the request id to the public key in the CSR, so that a retry with another key counts
+        // as a new request, and cannot use the consumed token.
         let request_id = key_bound_request_id(&state, &request.request_id, &request.csr_der)?;
         self.check_token(&presented_token, &request_id).await?;
         let PresentedToken { id: token, secret_sha256 } = presented_token;

@@ -327,8 +327,8 @@ fn run_history(setup_commands: &[&str], steps: &[Step]) -> Result<(), TestCaseEr
     Ok(())
 }
 
-/// Plans with an unlimited and with a small work budget, which lints both plans. After every fifth
-/// step, also checks the explanations of some pending tasks of each job.
+/// Makes and lints two plans: one with an unlimited work budget, and one with a small one. After
+/// every fifth step, also checks the explanations of some pending tasks of each job.
 fn check_step(script: &mut ScriptRunner, step_index: usize) -> Result<(), String> {
     let result = script.plan();
     let _ = script.plan_within(WorkBudget(step_index as u64 * 7 % 60));

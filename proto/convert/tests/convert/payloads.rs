@@ -99,6 +99,7 @@ fn every_payload_round_trips() {
     let not_found = Rejection::NotFound(Object::Job(JobId(9)));
     assert_round_trips(&ForwardedCommandReply::new(LogIndex(4), Err(not_found)));
     assert_round_trips(&ForwardedCommandReply::new(LogIndex(5), Ok(Reply::Job(JobId(9)))));
+    // In a `LeaseSweep`, the leader asks a coordinator for heartbeat ages and lease promises.
     let leader = LeaderId { term: 2, member: MemberId(1) };
     assert_round_trips(&LeaseSweep { leader, promise_requests: vec![(node, lease)] });
     let membership_id = MembershipId(LogIndex(4));

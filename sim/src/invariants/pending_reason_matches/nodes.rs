@@ -224,8 +224,8 @@ impl<'a> Oracle<'a> {
         has_one_group && self.has_no_quota(job) && job.node_to_avoid(self.now_ms).is_none()
     }
 
-    /// Whether one more task certainly fits on the nodes and within the limits. Always `false` for
-    /// a job with several groups.
+    /// Whether one more task certainly fits on the nodes, and within the limits of its quotas.
+    /// Always `false` for a job with several groups.
     pub(super) fn certainly_fits(&self, job: &Job, assumption: Assumption) -> bool {
         let required_shape = &self.required_shape;
         let [group] = &required_shape.groups[..] else { return false };

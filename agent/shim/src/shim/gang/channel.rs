@@ -17,11 +17,13 @@ const ACKNOWLEDGE_STEP_BYTES: u64 = 64 * 1024;
 /// The size of a frame's header, which holds the length of its body.
 const FRAME_HEADER_BYTES: usize = 4;
 
-/// A message on a connection between two shims of a gang. The agents relay that connection.
+/// A message on a connection between two shims of a gang. Between hosts, the agents relay that
+/// connection.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ChannelMessage {
-    /// Sent by this node's agent to its shim at the start of a connection: the authenticated node
-    /// rank of the peer.
+    /// The node rank of the peer, at the start of an incoming connection. This node's agent sends
+    /// it, after it has authenticated the peer. If all nodes run on one host, the connecting shim
+    /// sends it itself.
     #[n(0)]
     Neighbour(#[n(0)] u32),
     /// Sent by this node's agent as the only message of a connection: why the parent's agent is
@@ -58,8 +60,8 @@ pub(super) enum ChannelError {
     /// Bytes are missing.
     #[error("gap in the stream: expected offset {expected_offset}, received {received_offset}")]
     Gap { received_offset: u64, expected_offset: u64 },
-    /// The peer sent a message that only this node's agent may send, and only at the start of a
-    /// connection.
+    /// The peer sent `Neighbour` or `ParentUnreachable`, which are valid only as the first message
+    /// of a connection.
     #[error("unexpected message type")]
     UnexpectedMessage,
     /// A frame is too long.
