@@ -66,7 +66,8 @@ pub(crate) struct Turn {
     pub(crate) job: JobId,
     pub(crate) class: ClassKey,
     pub(crate) tier: Tier,
-    /// Whether the turn ends after one gang, because each placement can change the order of jobs.
+    /// Whether the turn ends after one gang: either it is a promoted turn, or each placement can
+    /// change the order of jobs.
     pub(crate) is_for_one_gang: bool,
 }
 
@@ -161,6 +162,7 @@ impl<'a> TurnOrder<'a> {
             state.queues.iter().filter(|(_, queue)| queue.settings.policy().uses_fair_share);
         let fair_share_priorities: BTreeSet<i32> =
             fair_share_queues.map(|(_, queue)| queue.settings.priority).collect();
+        // A workspace's entitlement consists of its guarantee and its fair-share weight.
         let guaranteed_keys =
             state.sharing.entitlements.iter().map(|(id, _)| QuotaKey::Workspace(*id));
         let mut turn_order = TurnOrder {
@@ -179,7 +181,7 @@ impl<'a> TurnOrder<'a> {
             next_promotion_at_ms: None,
         };
         let explained_job = explained_job.map(|id| (id, ClassKey::for_job(id, &state.jobs[id])));
-        for (key, heads) in &classes.family_heads_by_lane {
+        for (key, family_heads) in &classes.family_heads_by_lane {
             let queue = &state.queues[key.queue].settings;
             if !queue.starts_tasks {
                 continue;
@@ -197,7 +199,7 @@ impl<'a> TurnOrder<'a> {
                 (class.lane_position(id), FamilyHead { class, has_more_classes: false })
             });
             let added_turns = added_turns.collect();
-            let mut later_families = heads.iter();
+            let mut later_families = family_heads.iter();
             let next_family = later_families.next();
             turn_order.lanes.push(Lane {
                 key: *key,
@@ -207,18 +209,18 @@ impl<'a> TurnOrder<'a> {
                 added_turns,
             });
             turn_order.add_to_ranking(turn_order.lanes.len() - 1);
-            turn_order.queue_promotions(key, heads, now_ms);
+            turn_order.queue_promotions(key, family_heads, now_ms);
         }
         turn_order
     }
 
-    /// Implements aging: queues a promoted turn for the first job of each class in a lane, if that
+    /// Implements aging: adds a promoted turn for the first job of each class in a lane, if that
     /// job has waited a whole aging period since both its submission and its user's last promotion.
     /// The oldest of these jobs goes first.
     fn queue_promotions(
         &mut self,
         lane: &LaneKey,
-        heads: &BTreeMap<LanePosition, FamilyHead>,
+        family_heads: &BTreeMap<LanePosition, FamilyHead>,
         now_ms: u64,
     ) {
         let period_ms = self.state.queues[lane.queue].settings.policy().effective_aging_ms();
@@ -230,7 +232,8 @@ impl<'a> TurnOrder<'a> {
             state.jobs[job_id].submitted_at.cluster_ms.max(last_promoted_at_ms) + period_ms
         };
         // Job ids rise with the time of submission, so the lowest id is due first.
-        let Some(first_due_at_ms) = heads.keys().map(|(_, job_id)| *job_id).min().map(due_at_ms)
+        let Some(first_due_at_ms) =
+            family_heads.keys().map(|(_, job_id)| *job_id).min().map(due_at_ms)
         else {
             return;
         };
@@ -238,7 +241,7 @@ impl<'a> TurnOrder<'a> {
             self.record_next_promotion(first_due_at_ms);
             return;
         }
-        for FamilyHead { class, .. } in heads.values() {
+        for FamilyHead { class, .. } in family_heads.values() {
             for (&job_id, &duration) in
                 classes.family(class).iter().flat_map(|family| &family.heads)
             {

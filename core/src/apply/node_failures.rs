@@ -21,8 +21,8 @@ use yard_common::id::{FeatureLevel, JobId, NodeId, TaskRange};
 const DISK_REPORT_TIMEOUT_MS: u64 = 10_000;
 
 impl State {
-    /// Records how an attempt exited on a node, and cordons the node if it is faulty. `link` names
-    /// the tasks and their attempt number.
+    /// Records how an attempt exited on a node, and cordons any node that this shows to be faulty.
+    /// `link` names the tasks and their attempt number.
     pub(super) fn record_exit_on_node(
         &mut self,
         context: &mut Context,
@@ -73,8 +73,8 @@ impl State {
         self.jobs[job].failures_by_node.get_or_insert_default().record_failure(failure);
     }
 
-    /// Records a success. The earlier failures of these tasks now count against the nodes where
-    /// they occurred.
+    /// Records a job's success on `node`. The job's earlier failures on other nodes may now count
+    /// against those nodes.
     fn record_job_success(
         &mut self,
         context: &mut Context,
@@ -328,8 +328,9 @@ fn is_recent(at_ms: u64, now_ms: u64) -> bool {
     at_ms.saturating_add(NODE_FAILURE_WINDOW_MS) > now_ms
 }
 
-/// Whether a failure originated on the node. That excludes attempts that were stopped by request or
-/// with their gang, and failures that the coordinators caused, which affect all nodes alike.
+/// Whether a failure originated on the node, by the fault of either the node or the job. That
+/// excludes attempts that were stopped by request or with their gang, and failures that the
+/// coordinators caused, which affect all nodes alike.
 fn is_local_failure(cause: ExitCause) -> bool {
     let lease_expired = ExitCause::Lost(LostReason::LeaseExpired);
     let code_lost = ExitCause::PrepareFailed(PrepareStep::CodeLost);

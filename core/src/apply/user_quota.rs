@@ -155,7 +155,7 @@ impl State {
     }
 
     /// Evicts finished jobs that are too old or exceed the limits; the history database keeps them.
-    /// Jobs on which others still depend stay.
+    /// A job is not evicted while an unfinished job depends on it.
     pub(super) fn evict_finished_jobs(&mut self, context: &mut Context) {
         let surplus_count = if self.feature_level < feature::USER_QUOTAS {
             self.finished_jobs.len().saturating_sub(FINISHED_JOBS_MAX)
@@ -181,6 +181,7 @@ impl State {
             }
         }
         for _ in 0..REMOVALS_PER_APPLY_MAX {
+            // A job's weight is its size in bytes, but at least `FINISHED_JOB_BYTES_MIN`.
             if self.evictable_jobs.total_weight() <= FINISHED_JOBS_BYTES_MAX {
                 return;
             }

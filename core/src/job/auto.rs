@@ -1,4 +1,5 @@
-//! Resolves `auto` CPUs and memory to a fraction of a node that could run the job.
+//! Resolves `auto` CPUs and memory to a fraction of a node that could run the job. They are
+//! resolved for each [`Group`]: the nodes of a gang that have the same role and resources.
 
 use super::{Group, RequestedAmount};
 use minicbor::{Decode, Encode};

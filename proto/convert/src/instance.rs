@@ -21,6 +21,7 @@ impl Payload for ProviderHello {
     const BYTES_MAX: usize = SMALL_PAYLOAD_BYTES_MAX;
 
     fn validate(&self) -> Result<(), String> {
+        // The portal uses `ServiceInstance` too, for its OIDC issuer and its URL.
         let ServiceInstance { host, version, driver_or_issuer: driver, account_or_url: account } =
             &self.instance;
         let fields =

@@ -41,6 +41,7 @@ pub async fn run(
     let service = Service::open(service::Options { directory, coordinators, token_file })?;
     let driver = driver_settings.create_driver(context);
     let driver = driver.map_err(|error| ServiceError::Refused(error.message.into()))?;
+    // The portal uses this type too, for its OIDC issuer and its URL.
     let instance = ServiceInstance {
         host: rustix::system::uname().nodename().to_string_lossy().into(),
         version: version.into(),

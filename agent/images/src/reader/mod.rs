@@ -129,8 +129,8 @@ pub(crate) enum ReaderRequest {
     /// the path.
     #[n(3)]
     ReadFile(#[n(0)] String, #[n(1)] Option<String>),
-    /// Returns the *stamp* of the file at a path, the text by which changes are detected: its size,
-    /// a space, and its inode and timestamps.
+    /// Returns the fingerprint of the file at a path, a text that changes whenever the file does:
+    /// its size, a space, and its inode and timestamps.
     #[n(4)]
     ReadFileFingerprint(#[n(0)] String),
     /// Returns the digest of the file at a path, as text.

@@ -111,8 +111,9 @@ fn start_watcher_process(
     let Some(watcher) = sandbox.checkpoint_watcher_process().map_err(io::Error::other)? else {
         return Ok(None);
     };
-    let [_stdout_path, watcher_log_path] = &watcher.log_files;
-    let watcher_log = open_for_appending_with_owner(watcher_log_path, sandbox.owner_ids())?;
+    // The watcher's stdout goes to the stderr log of the prepare steps.
+    let [_stdout_path, prepare_stderr_path] = &watcher.log_files;
+    let watcher_log = open_for_appending_with_owner(prepare_stderr_path, sandbox.owner_ids())?;
     // The watcher's warnings go to the first rank's stderr. They are discarded if the file system
     // cannot punch holes in files: logs are then split into segment files, which allow only one
     // writer.

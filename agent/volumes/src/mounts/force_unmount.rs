@@ -1,8 +1,9 @@
 //! Force-unmounts a volume whose server does not respond, and unblocks the processes that wait for
 //! it.
 //!
-//! **Invariant:** a forced unmount fails the pending I/O of all mounts of the same file system. So
-//! it is used only if no running job uses the file system, and the node has no other mount of it.
+//! **Invariant:** a forced unmount (`MNT_FORCE`) fails the pending I/O of all mounts of the same
+//! file system. So it is used only if no running job uses the file system, and the node has no
+//! other mount of it. A FUSE connection, however, is aborted in any case.
 
 use super::kind;
 use super::mount_table::{self, MountEntry};
@@ -26,8 +27,9 @@ const UNBLOCK_INTERVAL: Duration = Duration::from_millis(200);
 /// The mount point of `fusectl`, the control file system of FUSE connections.
 const FUSE_CONNECTIONS_DIR: &str = "/sys/fs/fuse/connections";
 
-/// Detaches a mount. This runs `umount` as a separate process, since the unmount may block forever
-/// on unwritten data. `is_used` is whether running jobs still use the mount.
+/// Detaches a mount, by force if the module's invariant allows it. This runs `umount` as a separate
+/// process, since the unmount may block forever on unwritten data. `is_used` is whether running
+/// jobs still use the mount.
 pub(super) fn detach(mount_point: &Path, entry: &MountEntry, is_used: bool) -> Result<(), String> {
     if entry.fs_type.starts_with("fuse") {
         // The id of a FUSE connection is the minor device number of its mount.

@@ -56,8 +56,8 @@ impl Api {
         }
     }
 
-    /// Fails if the job is archived or evicted, with an error that explains why it has no logs or
-    /// files. If the history cannot be read, the check passes.
+    /// Fails if the job is archived, or if its record was evicted from the history. The error
+    /// explains why the job has no logs or files. If the history cannot be read, the check passes.
     pub(crate) async fn check_not_archived(&self, view: &View, id: u64) -> Result<(), Refusal> {
         match self.find_archived_job(view, id).await {
             Ok(Some(_)) => {}

@@ -1,8 +1,9 @@
 //! The resource constraints of an explanation: requested and free resources, the jobs that use or
 //! reserve them, and the changes that would let the task start.
 //!
-//! A *group* is the nodes of a gang that have the same role and resources. A node is *eligible* if
-//! some group could use it when it is empty.
+//! A *group* is the nodes of a gang that have the same role and resources. A group's *capable*
+//! nodes are those that it could use if they were empty. The *eligible* nodes are the capable nodes
+//! of all groups together.
 
 use super::what_if;
 use super::{
@@ -163,19 +164,19 @@ impl DryRun<'_> {
             Ok(()) => counts.free_node_count += u32::from(!is_held_or_reserved),
             Err(unfit) => *counts.unfit_counts.entry(unfit).or_default() += 1,
         }
-        let could_ever_fit = !fit_result.is_err_and(Unfit::is_permanent);
-        // `max_free_amounts` describes the nodes that could ever run the group. While none has been
-        // found, it describes the nodes that are too small instead.
-        if !could_ever_fit
+        let is_capable = !fit_result.is_err_and(Unfit::is_permanent);
+        // `max_free_amounts` describes the capable nodes. While none has been found, it describes
+        // the nodes that are too small instead.
+        if !is_capable
             && (counts.capable_node_count > 0 || !fit_result.is_err_and(Unfit::is_too_small))
         {
             return;
         }
-        if could_ever_fit && counts.capable_node_count == 0 {
+        if is_capable && counts.capable_node_count == 0 {
             counts.max_free_amounts = None;
             counts.max_free_gpu_count = 0;
         }
-        counts.capable_node_count += u32::from(could_ever_fit);
+        counts.capable_node_count += u32::from(is_capable);
         let most_free = counts.max_free_amounts.unwrap_or(Amounts::ZERO);
         counts.max_free_amounts = Some(Amounts {
             cpu_milli: most_free.cpu_milli.max(free.amounts.cpu_milli),

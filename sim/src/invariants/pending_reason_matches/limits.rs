@@ -75,7 +75,7 @@ impl Oracle<'_> {
         usage
     }
 
-    /// The resources that the explained task needs at its minimum size in a pool. An exclusive job
+    /// The resources that the pending task needs at its minimum size in a pool. An exclusive job
     /// may take more.
     fn minimum_task_usage(&self, pool: PoolId) -> QuotaUsage {
         let shape = &self.required_shape;

@@ -285,10 +285,10 @@ impl Api {
     /// Returns `result`, unless it is the refusal of a retry whose first try succeeded. In that
     /// case, returns the response for the job that the first try produced.
     ///
-    /// A retry can compile to a different command, because a delay counts from a later time or a
-    /// name resolves differently. So the job's spec, which the state keeps, distinguishes a retry
-    /// from another request with the same id. `is_result_of_request` checks whether this request
-    /// could have produced the job in the state.
+    /// A retry can compile to a different command, because `not_before: +2h` counts from a later
+    /// time, or a name resolves differently. So the job's spec, which the state keeps,
+    /// distinguishes a retry from another request with the same id. `is_result_of_request` checks
+    /// whether this request could have produced the job in the state.
     async fn recover_if_retry(
         &self,
         caller: &ApiCaller,
@@ -377,8 +377,9 @@ impl Api {
     /// The hash of the file that lists a job's Python packages. The scheduler uses it to prefer
     /// nodes that have cached them.
     async fn packages_file_hash(&self, caller: &ApiCaller, parsed: &ParsedJob) -> Option<Hash> {
-        let file = &parsed.spec.python.as_ref()?.file;
+        let packages_path = &parsed.spec.python.as_ref()?.file;
         let code = parsed.code.as_ref()?;
+        // The manifest is the list of the code's files, with the hash of each.
         let encoded_manifest = self
             .code_bundles
             .touch_and_read_file_list((caller.user().ok()?, code.manifest_sha256))
@@ -387,7 +388,7 @@ impl Api {
         let manifest = self.parse_manifest(encoded_manifest).await.ok()?;
         let mut files = manifest.files();
         files.find_map(|(entry, content)| {
-            (entry.path == file.as_str().as_bytes()).then_some(content.sha256)
+            (entry.path == packages_path.as_str().as_bytes()).then_some(content.sha256)
         })
     }
 
@@ -614,7 +615,8 @@ fn check_strict_with_one_coordinator(isolation: IsolationPolicy) -> Result<(), R
     Err(Refusal::invalid("isolation", problem))
 }
 
-/// The response to a submission or a dry run, with all warnings, but without a job id.
+/// The response to a submission or a dry run, with the warnings about the resolved job, but without
+/// a job id.
 fn submit_response(
     state: &State,
     owner: PrincipalId,
