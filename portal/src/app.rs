@@ -21,7 +21,8 @@ pub(crate) const SESSION_COOKIE: &str = "session";
 /// that the page currently shows.
 pub(crate) const PAGE_VERSION_HEADER: &str = "yard-version";
 
-/// The state that all requests share.
+/// The state that all requests to one [`Site`] share. `yard ui` has two `App`s: one for its public
+/// site, and one for its [`Self::signed_in_site`].
 pub(crate) struct App {
     pub(crate) site: Site,
     pub(crate) mode: Mode,

@@ -1,4 +1,5 @@
-//! Tests the `Supervisor` with a real NFS server.
+//! Tests the `Supervisor` with a real NFS server. The suffix `_as_root` marks tests that must run
+//! as root.
 
 use super::*;
 use std::net::TcpListener;

@@ -230,13 +230,13 @@ impl CertificateRenewer {
     /// ones.
     async fn request_and_save_certificate(&self, directory: &Path) -> Result<Identity, Error> {
         let local_error = |error: &dyn std::error::Error| Error::local(error, "");
-        let key_request = KeyWithCsr::new().map_err(|error| local_error(&error))?;
-        let request = v1::RenewCertificateRequest { csr_der: key_request.der().to_vec().into() };
+        let key_with_csr = KeyWithCsr::new().map_err(|error| local_error(&error))?;
+        let request = v1::RenewCertificateRequest { csr_der: key_with_csr.der().to_vec().into() };
         let response = self.client.renew_certificate(request).await?;
         let leaf = response.chain_der.first().ok_or(ClientError::Incomplete("certificate"))?;
         let trust = self.identity.trust().clone();
         let renewed_identity =
-            key_request.into_identity(leaf, trust).map_err(|error| local_error(&error))?;
+            key_with_csr.into_identity(leaf, trust).map_err(|error| local_error(&error))?;
         if !renewed_identity
             .certificate_info()
             .may_replace(self.identity.certificate_info(), now_wall_ms())

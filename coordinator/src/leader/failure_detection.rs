@@ -68,19 +68,19 @@ impl Sweeper {
     async fn sweep(&mut self) {
         let (_, state) = self.coordinator.raft.state();
         self.detector.sync_with_state(&state);
-        for response in self.collect_responses(&state).await {
+        for reply in self.collect_responses(&state).await {
             let now_ms = self.coordinator.env.monotonic_ms();
             self.detector.record_reply(
-                response.member,
-                &response.heartbeat_ages_ms,
-                &response.lease_votes,
+                reply.member,
+                &reply.heartbeat_ages_ms,
+                &reply.lease_votes,
                 now_ms,
             );
         }
         let coordinator = &self.coordinator;
         let sessions = &self.coordinator.sessions;
-        // Each arbiter acknowledges its `ArbiterTerms`, which have the arbiter set and the promises
-        // that the leader requests of it.
+        // The leader sends each arbiter its settings (`ArbiterTerms`): the arbiter set, and the
+        // promises that it requests. An ack says that the arbiter has persisted them.
         for (arbiter_id, ack) in sessions.arbiters.take_acks() {
             self.detector.on_arbiter_terms_ack(arbiter_id, ack);
         }
@@ -139,7 +139,7 @@ impl Sweeper {
         proposals.collect::<FuturesUnordered<_>>().collect::<Vec<()>>().await;
     }
 
-    /// Collects the responses of all coordinators. A coordinator that times out is left out of this
+    /// Collects the replies of all coordinators. A coordinator that times out is left out of this
     /// sweep. While a loss is imminent, a majority is enough, since a coordinator may have failed
     /// together with the node.
     async fn collect_responses(&self, state: &State) -> Vec<LeaseSweepReply> {
@@ -152,14 +152,14 @@ impl Sweeper {
         let remote_calls = peers.iter().filter(|(id, _)| **id != coordinator.id).map(|(id, peer)| {
             let request = request_for(*id);
             Either::Left(async move {
-                let response =
+                let reply =
                     coordinator.peers.send_lease_sweep(*id, &peer.address, &request).await;
                 let log_failure =
                     |error| tracing::debug!(member = %id, %error, "no response to a lease sweep");
-                response.map_err(log_failure).ok()
+                reply.map_err(log_failure).ok()
             })
         });
-        // A slow local disk must not delay the responses of the other coordinators.
+        // A slow local disk must not delay the replies of the other coordinators.
         let local_request = request_for(coordinator.id);
         let local_sweep = timeout(
             coordinator.timeouts.quick_request(),
@@ -167,21 +167,20 @@ impl Sweeper {
         );
         let local_call = Either::Right(async { local_sweep.await.ok() });
         let mut calls: FuturesUnordered<_> = remote_calls.chain([local_call]).collect();
-        let mut responses: Vec<LeaseSweepReply> = Vec::new();
-        while let Some(response) = calls.next().await {
-            responses.extend(response);
-            let has_responded =
-                |id: MemberId| responses.iter().any(|response| response.member == id);
-            if self.is_loss_imminent && state.membership.is_majority(has_responded) {
+        let mut replies: Vec<LeaseSweepReply> = Vec::new();
+        while let Some(reply) = calls.next().await {
+            replies.extend(reply);
+            let has_replied = |id: MemberId| replies.iter().any(|reply| reply.member == id);
+            if self.is_loss_imminent && state.membership.is_majority(has_replied) {
                 // Wait briefly for the other coordinators, since one of them may still be receiving
                 // the node's heartbeats.
-                let late_responses: Vec<_> =
+                let late_replies: Vec<_> =
                     calls.take_until(sleep(FAST_SWEEP_PAUSE)).collect().await;
-                responses.extend(late_responses.into_iter().flatten());
+                replies.extend(late_replies.into_iter().flatten());
                 break;
             }
         }
-        responses
+        replies
     }
 }
 

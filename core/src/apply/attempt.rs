@@ -106,8 +106,8 @@ impl State {
         if allocation.state == AttemptState::Stopping {
             if cause == ExitCause::Cancelled && allocation.stop_cause.replace(cause) != Some(cause)
             {
-                // Besides pool volumes, this feature level introduced that nodes are notified when
-                // a stopping attempt is cancelled. They then spend less time saving its results.
+                // Since the feature level `POOL_VOLUMES`, nodes are notified when a stopping
+                // attempt is cancelled. They then spend less time saving its results.
                 let notifies_nodes_of_cancel = self.feature_level >= feature::POOL_VOLUMES;
                 if notifies_nodes_of_cancel {
                     self.bump_gang_generations(context, id);

@@ -6,9 +6,9 @@ use super::remote_and_pool_volumes::normal_components;
 use crate::locality::{LocalityKey, LocalityKeys};
 use yard_common::spec::JobSpec;
 
-/// The keys of a job's cache entries; `None` if it has nothing to copy or install. `account` is the
-/// Unix account that owns the private entries. `packages_sha256` is the hash of the file that lists
-/// the job's packages, if known.
+/// The keys of a job's cache entries; `None` if it has no cached inputs, packages or image.
+/// `account` is the Unix account that owns the private entries. `packages_sha256` is the hash of
+/// the file that lists the job's packages, if known.
 pub(crate) fn locality_keys(
     spec: &JobSpec,
     sources: &DataSources<'_>,

@@ -71,8 +71,8 @@ pub enum BreakerTripCause {
     NoJobs,
 }
 
-/// The failed orders for one gang. These failures pause only the orders for similar jobs, not those
-/// of the whole pool.
+/// The failed orders for one gang. These failures pause only the orders for jobs with the same task
+/// shape, not those of the whole pool.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct GangFailures {
     /// The job.
@@ -185,7 +185,7 @@ impl ProvisioningSettings {
     }
 
     /// How long the healthy machines of a gang wait for replacements of its failed ones, counted
-    /// from the order of the gang's oldest machine.
+    /// from when the gang's oldest machine was ordered.
     #[must_use]
     pub fn gang_wait_ms_max(&self) -> u64 {
         GANG_WAIT_IN_BOOT_TIMEOUTS * self.boot_timeout_ms

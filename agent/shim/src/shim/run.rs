@@ -83,7 +83,7 @@ pub(super) struct Shim {
     pub(super) stop_signal_at_ms: Option<u64>,
     pub(super) checkpoint_reports: CheckpointReports,
     pub(super) metrics: MetricsCollector,
-    /// The job's results so far, if it is a trial of a search.
+    /// The task's results so far, if it is a trial of a search.
     pub(super) trial: Trial,
     /// The socket through which a batch worker receives work and reports progress.
     pub(super) work_socket: WorkSocket,

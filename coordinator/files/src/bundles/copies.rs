@@ -1,8 +1,10 @@
 //! Finds and reads copies of job outputs. Each copy is one bundle, which shares no data with other
-//! bundles. A copy is identified by its *label*: job, task, attempt, node and output name.
+//! bundles. A copy is identified by its *label*: job, task, attempt, node and output name. Its
+//! *file list* is an encoded [`Manifest`].
 //!
 //! An *evacuated* copy comes from a node that is deleted or about to be. Its
-//! [`EvacuationRetention`] protects it from eviction, and holds its version and expiry.
+//! [`EvacuationRetention`] protects it from eviction, and holds its expiry and its *version*: the
+//! agent's fingerprint of the files.
 
 use super::bundle_file::BundleFile;
 use super::format::{ByteRange, DATA_OFFSET};
@@ -366,12 +368,12 @@ impl BundleStore {
 
     fn read_file_list_of_copy(
         &self,
-        bundle: &BundleFile,
+        bundle_file: &BundleFile,
         file_list_id: ContentId,
     ) -> io::Result<Option<Bytes>> {
         self.discard_if_damaged(
-            bundle,
-            bundle.read_file_list(
+            bundle_file,
+            bundle_file.read_file_list(
                 file_list_id.sha256,
                 ByteRange { offset: DATA_OFFSET, len: file_list_id.len },
             ),

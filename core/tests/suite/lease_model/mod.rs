@@ -7,10 +7,11 @@
 //!
 //! Each test explores a few *worlds*: sets of parameters that allow different events. In all of
 //! them, members (coordinators) acknowledge, refuse and promise at any time, and renewals are lost,
-//! delayed, duplicated and reordered. Time advances in *steps* of `STEP_MS`. It is unlimited, since
-//! all ages beyond the longest wait are treated as equal. The model is limited to three members,
-//! one membership change (through its joint phase), one loss, and one *lift* of the promises: the
-//! commit of a new lease, which voids the promises about the old one.
+//! delayed, duplicated and reordered. Time advances in *steps* of `STEP_MS`. Their number is
+//! unlimited, since all ages beyond the longest wait are treated as equal. The model is limited to
+//! three members, one membership change (through its joint phase), one loss, and one *lift* of the
+//! promises: the commit of a new lease, which voids the promises about the old one. A "lifted
+//! lease" is that new lease.
 //!
 //! The check takes about ten seconds without optimization. The automata run only once per distinct
 //! member state, so most of that time is spent on exploring states.
@@ -88,7 +89,7 @@ fn assert_violated(world: World, weakening: Weakening) {
     let world = World { weakening: Some(weakening), ..world };
     let exploration = explore(&world);
     let path_len = exploration.violation_path.map(|path| path.len());
-    println!("{weakening:?} in {}: violated after {path_len:?} steps", world.name);
+    println!("{weakening:?} in {}: violated after {path_len:?} transitions", world.name);
     assert!(path_len.is_some(), "{weakening:?} is not detected in {}", world.name);
 }
 

@@ -137,14 +137,14 @@ fn cost_includes_coordinator_outages() {
     // A fixed sleep is needed here: the outage is the time that must be metered.
     std::thread::sleep(Duration::from_secs(3));
     cluster.start_stopped_daemons();
-    let least_metered_time = started_at.elapsed() - Duration::from_secs(1);
+    let expected_metered_time_min = started_at.elapsed() - Duration::from_secs(1);
     let machine_after = cluster.json(&["machine", "show", &machine]);
     assert_eq!(machine_after["ordered_wall_ms"], machine_before["ordered_wall_ms"]);
     // A second costs 1, so the cost in micros equals the metered time in microseconds.
     let cost_micros = machine_after["time"]["cost_micros"].as_u64().expect("a number");
     assert!(
-        u128::from(cost_micros) >= least_metered_time.as_micros(),
-        "{least_metered_time:?}: {machine_after}"
+        u128::from(cost_micros) >= expected_metered_time_min.as_micros(),
+        "{expected_metered_time_min:?}: {machine_after}"
     );
     yard_command(&cluster, "cost").run_ok().assert_stderr_has(&["in which no coordinator ran"]);
 }

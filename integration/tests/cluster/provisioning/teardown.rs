@@ -15,8 +15,8 @@ use std::fs;
 const UNKNOWN_VM: &str = "gpu-3f9k2m0c7tq1x";
 
 /// The example provider with two changes. It starts with two VMs that the cluster does not know:
-/// `UNKNOWN_VM`, and `database`, whose name is not that of a machine. And its deletions fail while
-/// the file `locked` exists.
+/// `UNKNOWN_VM`, and `database`, whose name lacks the format of machine names. And its deletions
+/// fail while the file `locked` exists.
 const FAKE_CLOUD_SCRIPT: &str = r#"
 import sys
 sys.path.insert(0, EXAMPLE)
