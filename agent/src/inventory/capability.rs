@@ -181,7 +181,7 @@ fn find_programs(search_path: &str) -> ProgramPaths {
 /// Runs `search` on a separate thread, and returns `None` if it times out. A hung search must delay
 /// neither the agent's startup nor its GPU checks.
 fn search_with_timeout(
-    time_limit: Duration,
+    timeout: Duration,
     search_path: &str,
     search: fn(&str) -> ProgramPaths,
 ) -> Option<ProgramPaths> {
@@ -202,7 +202,7 @@ fn search_with_timeout(
     // The receiver may have been dropped.
     let run_search = move || drop(result_tx.send(search(&owned_search_path)));
     Builder::new().name("yard-programs".into()).spawn(run_search).ok()?;
-    let program_paths = result_rx.recv_timeout(time_limit).ok();
+    let program_paths = result_rx.recv_timeout(timeout).ok();
     if program_paths.is_none() {
         hung_searches.insert(search_path.into(), result_rx);
     }
@@ -262,9 +262,8 @@ mod tests {
             drop(HUNG_SHARE.lock());
             vec![("mpirun", None)]
         };
-        let try_search = |time_limit_ms| {
-            search_with_timeout(Duration::from_millis(time_limit_ms), "/a share", search)
-        };
+        let try_search =
+            |timeout_ms| search_with_timeout(Duration::from_millis(timeout_ms), "/a share", search);
         assert_eq!(
             [try_search(10), try_search(60_000)],
             [None, None],

@@ -57,21 +57,21 @@ impl FakeCluster {
             join_reply_coordinators_max: usize::MAX,
         };
         let shared_state = Arc::new(Mutex::new(shared_state));
-        let (events_tx, event_rx) = mpsc::unbounded_channel();
+        let (event_tx, event_rx) = mpsc::unbounded_channel();
         let mut behaviors = BTreeMap::new();
         let mut servers = JoinSet::new();
         for id in 1..=coordinator_count {
-            let key_request = KeyWithCsr::new().unwrap();
+            let key_with_csr = KeyWithCsr::new().unwrap();
             let principal = Principal::Member(MemberId(id));
             let dns_names = ["localhost".to_string()];
             let issue_result = shared_state.lock().unwrap().authority.issue(
-                key_request.der(),
+                key_with_csr.der(),
                 principal,
                 &dns_names,
                 now_wall_ms(),
                 LONG_CERTIFICATE_LIFETIME_MS,
             );
-            let identity = key_request
+            let identity = key_with_csr
                 .into_identity(&issue_result.unwrap().certificate, trust.clone())
                 .unwrap();
             let tls = ServerTls::new(&identity, ClientPolicy::AllowUnauthenticated).unwrap();
@@ -85,7 +85,7 @@ impl FakeCluster {
                 id,
                 shared: shared_state.clone(),
                 behavior,
-                events_tx: events_tx.clone(),
+                events_tx: event_tx.clone(),
             };
             let server = Server::builder()
                 .add_service(AgentServiceServer::new(coordinator.clone()))

@@ -3,8 +3,8 @@
 //! and then all pending jobs.
 //!
 //! A *shape* here is a task shape: the groups of a gang, with their node counts and per-node
-//! resources. A *lane* is a set of jobs that fair share treats alike; they have the same queue,
-//! workspace and owner.
+//! resources. A *lane* is a set of jobs that fair share treats alike: they have the same queue,
+//! workspace and owner, and either all or none of them use GPUs.
 
 use crate::cache::Cache;
 use crate::job_classes::{ClassKey, JobDuration};
@@ -72,6 +72,7 @@ struct EligibilityKey {
     queue: QueueId,
     /// The workspace, if it has a reservation or a budget.
     workspace: Option<WorkspaceId>,
+    /// Whether the jobs may be preempted; `None` for their queue's default.
     preemptible: Option<bool>,
     /// The nodes that lack a path which the jobs need.
     nodes_lacking_paths: Vec<NodeId>,
@@ -98,9 +99,9 @@ pub(crate) struct Round<'a> {
     pub(crate) node_additions: Vec<NodeAddition>,
     pub(crate) job_decisions: BTreeMap<JobId, JobDecisions>,
     pub(crate) preemptions: RoundPreemptions,
-    /// Repairs that were placed.
+    /// The tasks under repair whose gangs were placed.
     pub(crate) placed_repairs: Vec<TaskId>,
-    /// Repairs that wait.
+    /// The tasks under repair that wait, each with what it lacks.
     pub(crate) repair_shortages: BTreeMap<TaskId, RepairShortage>,
     /// The number of waiting tasks that have a hold, by pool and GPU model.
     pub(crate) hold_counts_by_pool: BTreeMap<(PoolId, Option<String>), u32>,

@@ -94,10 +94,11 @@ impl Network {
     }
 }
 
-/// The multicast address and port for the set of VMs that `vm_set_id` identifies. The port is below
-/// the range of ephemeral ports.
-pub(super) fn multicast_group(vm_set_id: &str) -> SocketAddrV4 {
-    let [third_octet, fourth_octet, port_high, port_low, ..] = hash(vm_set_id);
+/// The multicast address and port of a private network. `network_id` identifies that network: there
+/// is one for each cluster in a provider's directory of VMs. The port is below the range of
+/// ephemeral ports.
+pub(super) fn multicast_group(network_id: &str) -> SocketAddrV4 {
+    let [third_octet, fourth_octet, port_high, port_low, ..] = hash(network_id);
     let address = Ipv4Addr::new(239, 192, third_octet, fourth_octet);
     let port = 20_000 + u16::from_be_bytes([port_high, port_low]) % 10_000;
     SocketAddrV4::new(address, port)

@@ -1,6 +1,6 @@
 //! Handles requests for *image files*: images that are stored as an archive, an OCI layout or a
-//! squashfs file. This code runs in the *reader*, a child process of the agent that switches to the
-//! job's user before it handles any request.
+//! squashfs file. This code runs in the *reader*, a child process of the agent. A reader that works
+//! for a job switches to the job's user before it handles any request.
 
 use super::program::ResponseWriter;
 use super::{ImageVolume, PIECE_BYTES_MAX, ReaderRequest};
@@ -66,7 +66,7 @@ impl OpenVolume {
     pub(super) fn handle_request(
         &self,
         mut request: ReaderRequest,
-        replies: &mut ResponseWriter,
+        writer: &mut ResponseWriter,
     ) -> Result<(), ImageFailure> {
         if let ReaderRequest::ReadFile(path, _)
         | ReaderRequest::ReadFileFingerprint(path)
@@ -79,25 +79,25 @@ impl OpenVolume {
             message: failure.message.replace(&self.reader_path, &self.job_path),
             ..failure
         };
-        handle_request(&request, replies).map_err(with_job_paths)
+        handle_request(&request, writer).map_err(with_job_paths)
     }
 }
 
 /// Handles a request for an image file.
 pub(super) fn handle_request(
     request: &ReaderRequest,
-    replies: &mut ResponseWriter,
+    writer: &mut ResponseWriter,
 ) -> Result<(), ImageFailure> {
     match request {
-        ReaderRequest::ReadFile(path, None) => send_file(Path::new(path), replies),
+        ReaderRequest::ReadFile(path, None) => send_file(Path::new(path), writer),
         ReaderRequest::ReadFile(path, Some(name)) if Path::new(path).is_dir() => {
-            send_file(&Path::new(path).join(confine_path(Path::new(name))), replies)
+            send_file(&Path::new(path).join(confine_path(Path::new(name))), writer)
         }
         ReaderRequest::ReadFile(path, Some(name)) => {
-            send_archive_member(Path::new(path), Path::new(name), replies)
+            send_archive_member(Path::new(path), Path::new(name), writer)
         }
         ReaderRequest::ReadFileFingerprint(path) => {
-            // A file's stamp is a text that changes whenever the file does.
+            // A file's fingerprint is a text that changes whenever the file does.
             let path = image_or_index_file(Path::new(path));
             let metadata =
                 open_regular_file(&path)?.metadata().map_err(read_error_converter(&path))?;
@@ -105,13 +105,13 @@ pub(super) fn handle_request(
             let inode = (metadata.dev(), metadata.ino());
             let times =
                 (metadata.mtime(), metadata.mtime_nsec(), metadata.ctime(), metadata.ctime_nsec());
-            replies.send_data(format!("{size} {inode:?} {times:?}").as_bytes())
+            writer.send_data(format!("{size} {inode:?} {times:?}").as_bytes())
         }
         ReaderRequest::CheckFileExists(path) => {
             let path = image_or_index_file(Path::new(path));
             match path.metadata() {
-                // On an NFS share with `root_squash`, a job's user may have access that the agent
-                // lacks.
+                // This check runs as the agent's user, not for a job. On an NFS share with
+                // `root_squash`, a job's user may have access that the agent lacks.
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
                 metadata => metadata.map(drop).map_err(read_error_converter(&path)),
             }
@@ -126,11 +126,11 @@ pub(super) fn handle_request(
                     return Ok(());
                 }
                 last_keepalive_at = Instant::now();
-                replies.send_keepalive()
+                writer.send_keepalive()
             })?;
-            replies.send_data(Digest(hash.finish()).to_string().as_bytes())
+            writer.send_data(Digest(hash.finish()).to_string().as_bytes())
         }
-        ReaderRequest::Unsquash(path) => unsquash(path, replies),
+        ReaderRequest::Unsquash(path) => unsquash(path, writer),
         ReaderRequest::ResolveDigest(..)
         | ReaderRequest::ReadManifest(..)
         | ReaderRequest::ReadBlob(..)
@@ -189,10 +189,10 @@ fn for_each_piece(
     }
 }
 
-fn send_file(path: &Path, replies: &mut ResponseWriter) -> Result<(), ImageFailure> {
+fn send_file(path: &Path, writer: &mut ResponseWriter) -> Result<(), ImageFailure> {
     let file = open_regular_file(path)?;
-    replies.send_size(file.metadata().map_err(read_error_converter(path))?.len())?;
-    for_each_piece(file, path, |piece| replies.send_data(piece))
+    writer.send_size(file.metadata().map_err(read_error_converter(path))?.len())?;
+    for_each_piece(file, path, |piece| writer.send_data(piece))
 }
 
 /// Sends one file (a *member*) of a tar archive. A compressed archive allows no seeking, so it is
@@ -200,7 +200,7 @@ fn send_file(path: &Path, replies: &mut ResponseWriter) -> Result<(), ImageFailu
 fn send_archive_member(
     path: &Path,
     name: &Path,
-    replies: &mut ResponseWriter,
+    writer: &mut ResponseWriter,
 ) -> Result<(), ImageFailure> {
     let mut name = confine_path(name);
     for _ in 0..ARCHIVE_LINKS_MAX {
@@ -209,13 +209,13 @@ fn send_archive_member(
             let stream = decompressing_reader(file).map_err(read_error_converter(path))?;
             let stream = KeepaliveReader {
                 inner: stream,
-                replies: replies.try_clone()?,
+                replies: writer.try_clone()?,
                 last_keepalive_at: Instant::now(),
             };
             let mut archive = tar::Archive::new(stream);
-            find_and_send_member(archive.entries(), path, &name, replies)?
+            find_and_send_member(archive.entries(), path, &name, writer)?
         } else {
-            find_and_send_member(tar::Archive::new(file).entries_with_seek(), path, &name, replies)?
+            find_and_send_member(tar::Archive::new(file).entries_with_seek(), path, &name, writer)?
         };
         let Some(target) = link_target else { return Ok(()) };
         name = confine_path(&target);
@@ -246,7 +246,7 @@ fn find_and_send_member<R: Read>(
     entries: io::Result<tar::Entries<'_, R>>,
     path: &Path,
     name: &Path,
-    replies: &mut ResponseWriter,
+    writer: &mut ResponseWriter,
 ) -> Result<Option<PathBuf>, ImageFailure> {
     for entry in entries.map_err(read_error_converter(path))? {
         let entry = entry.map_err(read_error_converter(path))?;
@@ -257,8 +257,8 @@ fn find_and_send_member<R: Read>(
             let link_directory = name.parent().filter(|_| entry.header().entry_type().is_symlink());
             return Ok(Some(link_directory.unwrap_or(Path::new("")).join(target)));
         }
-        replies.send_size(entry.size())?;
-        return for_each_piece(entry, path, |piece| replies.send_data(piece)).map(|()| None);
+        writer.send_size(entry.size())?;
+        return for_each_piece(entry, path, |piece| writer.send_data(piece)).map(|()| None);
     }
     Err(ImageFailure::job_error(format!(
         "{} does not contain {name:?}; use docker-archive: for a `docker save` file, and \
@@ -268,7 +268,7 @@ fn find_and_send_member<R: Read>(
 }
 
 /// Runs `unsquashfs`, which unpacks the image into the working directory.
-fn unsquash(path: &str, replies: &mut ResponseWriter) -> Result<(), ImageFailure> {
+fn unsquash(path: &str, writer: &mut ResponseWriter) -> Result<(), ImageFailure> {
     let program = find_unsquashfs().ok_or_else(|| {
         ImageFailure::node_error("unsquashfs is not installed on the node; install squashfs-tools")
     })?;
@@ -285,7 +285,7 @@ fn unsquash(path: &str, replies: &mut ResponseWriter) -> Result<(), ImageFailure
         match receiver.recv_timeout(KEEPALIVE_INTERVAL) {
             Ok(last_line) => break last_line,
             // If the agent has exited, kill `unsquashfs`: only the agent monitors free disk space.
-            Err(_) => replies.send_keepalive().inspect_err(|_| drop(child.kill()))?,
+            Err(_) => writer.send_keepalive().inspect_err(|_| drop(child.kill()))?,
         }
     };
     match child.wait()?.code() {

@@ -20,7 +20,7 @@ impl Step for InstallPackages {
     }
 
     fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
-        let (Some(packages_file), Some(code_directory)) =
+        let (Some(package_file), Some(code_directory)) =
             (&sandbox.launch.packages_file, code::code_directory(sandbox))
         else {
             return Ok(None);
@@ -31,7 +31,7 @@ impl Step for InstallPackages {
             cache_directory: cache_directory.to_string_lossy().into_owned(),
             code_directory: code_directory.to_string(),
             code_hash: sandbox.launch.code.as_ref().map_or([0; 32], |code| code.manifest_sha256),
-            package_file: packages_file.to_string(),
+            package_file: package_file.to_string(),
             settings: sandbox.shim_input.settings.packages.clone(),
             node: sandbox.shim_input.settings.node_name.clone(),
             options: sandbox.launch.python_options.as_deref().cloned().unwrap_or_default(),
@@ -50,7 +50,8 @@ impl Step for InstallPackages {
                 "python: the packages were not installed within the job's prepare_timeout of \
                  {timeout_text}; raise it"
             ),
-            // The packages count as part of the job's code.
+            // The packages count as part of the job's code. A failure that the job itself causes,
+            // including a timeout, is reported as `Setup` instead.
             failure_kind: PrepareStep::Code,
             prints_own_error: true,
         }))

@@ -11,8 +11,8 @@ use yard_runtime::archive::ContentId;
 /// The file name extension of damage records.
 pub(super) const EXTENSION: &str = "damaged";
 
-/// The stored form of a record: `(table, used_at_ms, has_block_checksums)`. `table` is the bundle's
-/// table of contents, and `used_at_ms` the time of the bundle's last use.
+/// The stored form of a record: `(table, last_use_wall_ms, has_block_checksums)`, as in the
+/// bundle's [`Metadata`].
 type DamageRecord = (TableOfContents, u64, bool);
 
 /// Encodes a record, followed by its CRC-32. The record's table of contents has only two entries:
@@ -51,10 +51,11 @@ pub(super) fn read(directory: &dyn DirectoryHandle, name: &str) -> Option<Metada
     if crc32fast::hash(body).to_le_bytes() != *checksum {
         return None;
     }
-    let (table, used_at_ms, has_block_checksums) = minicbor::decode::<DamageRecord>(body).ok()?;
+    let (table, last_use_wall_ms, has_block_checksums) =
+        minicbor::decode::<DamageRecord>(body).ok()?;
     Some(Metadata {
         table,
-        last_use_wall_ms: Some(used_at_ms),
+        last_use_wall_ms: Some(last_use_wall_ms),
         has_block_checksums,
         is_marked_damaged: true,
     })

@@ -113,7 +113,7 @@ fn oldest_budget_alerts(state: &State) -> Vec<Notification> {
 
 /// Commits a portal's report: its list of webhooks, or the result of a delivery.
 pub(super) async fn commit_report(
-    member: &LocalCoordinator,
+    coordinator: &LocalCoordinator,
     service: PrincipalId,
     report: &[u8],
 ) -> Result<(), CloseReason> {
@@ -142,10 +142,10 @@ pub(super) async fn commit_report(
         // A kind of report that a later version has added.
         None => return Ok(()),
     };
-    let reason = match member.raft.propose(Actor::User(service), None, &command).await {
+    let reason = match coordinator.raft.propose(Actor::User(service), None, &command).await {
         Ok(Ok(_)) => return Ok(()),
         Ok(Err(rejection)) => {
-            let (_, state) = member.raft.state();
+            let (_, state) = coordinator.raft.state();
             rejection.describe(&state)
         }
         Err(error) => error.to_string(),

@@ -51,15 +51,15 @@ pub fn decide(state: &State, now_ms: u64) -> Decisions {
             .map(|id_and_machine| PoolMachine::new(state, id_and_machine))
             .collect();
         let provider = state.services.get(&pool.settings.provider);
-        let is_over_budget = state.exhausted_budget(pool_id, None).is_some();
+        let is_pool_budget_exhausted = state.exhausted_budget(pool_id, None).is_some();
         let mut round = PoolRound {
             state,
             now_ms,
             pool_id,
             pool,
             machines: &machines,
-            min_machines: if is_over_budget { 0 } else { pool.settings.machines_min },
-            is_pool_budget_exhausted: is_over_budget,
+            min_machines: if is_pool_budget_exhausted { 0 } else { pool.settings.machines_min },
+            is_pool_budget_exhausted,
             incomplete_gangs: BTreeSet::new(),
             demand: &demand,
             file_servers: &file_servers,
@@ -167,10 +167,10 @@ impl<'a> PoolRound<'a> {
         at_ms <= self.now_ms
     }
 
-    /// Whether `timeout_ms` has passed since `since_ms` with a provider connected. If the timeout
-    /// is still running, another round is scheduled for its end.
+    /// Whether `timeout_ms` has passed both since `since_ms` and since the provider connected. If
+    /// the timeout is still running, another round is scheduled for its end.
     ///
-    /// Time without a provider does not count: a VM is then neither created nor rebooted, and a
+    /// Nothing times out without a provider: a VM is then neither created nor rebooted, and a
     /// reclaim cannot be detected.
     fn has_timed_out_or_schedule_round(&mut self, since_ms: u64, timeout_ms: u64) -> bool {
         let Some(connected_since_ms) = self.provider_connected_since_ms else { return false };

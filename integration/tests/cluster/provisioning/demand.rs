@@ -53,7 +53,7 @@ fn submit_why_and_ls_explain_pending_jobs_in_a_managed_pool() {
     assert_prints(&cluster, "why last", &["Unsatisfiable", "does not fit shape"]);
     assert_eq!(machines(&cluster, "cheap").len(), 0);
 
-    // The cluster's static node is free, but `--spot` jobs cannot use it.
+    // The node that the cluster started with is free, but `--spot` jobs cannot use it.
     let [first_job, second_job] =
         [(); 2].map(|()| submit("").stdout.trim().parse::<u64>().unwrap());
     await_true("a machine is ordered", || machines(&cluster, "cheap").len() == 1);

@@ -163,7 +163,8 @@ fn two_nodes_read_and_write_s3_through_rclone() {
     hosts.replace_file(2, "/usr/bin/rclone", &installed_path("stores/conda/bin/rclone"));
     run_workload(&hosts);
     direct_client.assert_has_rank_files();
-    // A misconfigured volume fails in the prepare step `Setup`.
+    // A misconfigured volume is reported as `PrepareFailed(Setup)`: a failure that the job causes,
+    // and not the node.
     assert!(
         run_job_with_failing_mount(&hosts, "wrong", "Setup")
             .contains("the key in the secret is wrong")
