@@ -16,8 +16,8 @@
 //!   cache/         packages and copies of inputs, see `cache`
 //!   locality/      the locality keys of the cache entries
 //!   images/        resolved image references and the list to preload, see `yard_agent_images`
-//!   setup/         files written by runs of the pool's setup
-//!   volumes/       data that volume clients have not uploaded yet
+//!   setup/         files written by runs of the pool's setup script
+//!   volumes/       writes to mounted volumes that are not uploaded yet
 //!   file-server/   the file server's configuration, log and record of client locks
 //!   identity/      the node's certificate, key and state files, see `node_files`
 //!   lock           held by the agent
@@ -146,7 +146,7 @@ impl Paths {
         self.root.join("images")
     }
 
-    /// The directory of files written by runs of the pool's setup.
+    /// The directory of files written by runs of the pool's setup script.
     #[must_use]
     pub fn setup(&self) -> PathBuf {
         self.root.join("setup")
@@ -165,8 +165,9 @@ impl Paths {
         self.root.join("file-server")
     }
 
-    /// The parent of the volumes' mount points. It is below `/run`, so a reboot clears it. Its path
-    /// includes a hash of the data directory, to separate several agents on one host.
+    /// The parent of the volumes' directories, each of which contains a mount point. It is below
+    /// `/run`, so a reboot clears it. Its path includes a hash of the data directory, to separate
+    /// several agents on one host.
     #[must_use]
     pub fn volume_mounts(&self) -> PathBuf {
         let mut hash = Sha256::default();

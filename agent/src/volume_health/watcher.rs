@@ -422,8 +422,9 @@ impl Watcher {
     }
 
     /// Aborts the mounts on which killed jobs are stuck. A process that waits for a server may
-    /// ignore SIGKILL: always with FUSE, and with NFS while its last writes are in flight. A mount
-    /// that other jobs use is not aborted, since the server may recover and receive their writes.
+    /// ignore SIGKILL: always with FUSE, and with NFS while its last writes are in flight.
+    /// [`release_volume`] keeps a mount that other jobs use, since the server may recover and
+    /// receive their writes.
     fn abort_mounts_of_killed_jobs(&mut self, assignments: &[AssignmentStatus]) {
         let now = Instant::now();
         for (directory, volume) in &self.volumes {

@@ -28,7 +28,8 @@ pub(super) fn read(text: &str, rows: &mut Rows, problems: &mut Problems) {
 /// A problem that stops the reading of the table.
 type FatalProblem = Box<Problem>;
 
-/// Builds a fatal problem. `line` and `column` count from 1; column 0 refers to the whole line.
+/// Builds a fatal problem. `column` is a character position in the line, not a column of the table.
+/// Both `line` and `column` count from 1; a `column` of 0 refers to the whole line.
 fn fatal_problem(line: u32, column: u32, message: &str, fix: &str) -> FatalProblem {
     Box::new(syntax_problem(line, column, message, fix))
 }

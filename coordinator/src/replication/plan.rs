@@ -1,7 +1,7 @@
 //! Decides which copies to add, and which items are at risk. The input is a *survey*: a list of the
-//! stored items, with the coordinators that have each. Every coordinator computes the same
-//! replication plan from the same survey, so they need no further agreement. A `Site` is a
-//! coordinator as a store of copies.
+//! stored items with the coordinators that have each, and a [`Site`] with the status of each
+//! coordinator. Every coordinator computes the same replication plan from the same survey, so they
+//! need no further agreement. An item is *required* if jobs cannot start without it.
 
 use super::item::{ItemKind, target_copy_count};
 use super::survey::{InventoryStatus, Site, Sites, SurveyedItem};
@@ -27,9 +27,10 @@ pub(super) enum ReplicationHealth {
 /// Candidates are considered in the order in which agents choose coordinators for log replicas. Two
 /// kinds are special:
 ///
-/// - A candidate that is restarting, or whose software is too old to list the item (`Legacy`),
-///   probably has a copy, so it counts as having one. That does not apply while a coordinator is
-///   being removed. A `Legacy` candidate becomes a target only for a required item.
+/// - A candidate that has been unreachable only briefly, as during a restart, or whose software is
+///   too old to list the item (`Legacy`), probably has a copy, so it counts as having one. That
+///   does not apply while a coordinator is being removed. A `Legacy` candidate becomes a target
+///   only for a required item.
 /// - A candidate whose last repair failed becomes a target, but may fail again. So the next
 ///   candidate becomes a target too.
 pub(super) fn pull_targets(
@@ -77,7 +78,8 @@ pub(super) fn pull_targets(
     targets
 }
 
-/// How well an item is replicated on the reachable coordinators.
+/// How well an item is replicated on the reachable coordinators. While its attempt is running, one
+/// copy is enough.
 pub(super) fn replication_health(surveyed: &SurveyedItem, sites: &Sites) -> ReplicationHealth {
     if surveyed.holders.is_empty() {
         let are_all_reachable = sites.values().all(Site::is_reachable);
@@ -104,7 +106,7 @@ pub(super) fn replication_health(surveyed: &SurveyedItem, sites: &Sites) -> Repl
 pub(super) struct Departure {
     pub(super) id: MemberId,
     /// Whether it is an unreachable voter. Such a coordinator must be assumed to have every
-    /// required item, which is an item without which jobs cannot start.
+    /// required item.
     pub(super) may_have_required_items: bool,
     /// The remaining coordinators whose copies count as safe, for example because they have
     /// verified them.

@@ -274,8 +274,8 @@ impl AssignmentRecord {
             return None;
         }
         let stop_cause = self.stop.map(|stop| stop.cause);
-        // A shim may report ranks that were killed before it received the kill request. Those count
-        // as stopped too.
+        // Once a kill was requested, a rank that died of SIGKILL counts as stopped, even if it died
+        // before the shim received the request.
         let is_kill_requested = self.is_kill_requested;
         let was_stopped = |exit: &ObservedExit| {
             exit.was_stopped || is_kill_requested && exit.status == KILLED_BY_SIGKILL

@@ -50,8 +50,8 @@ impl Context {
         self.now_ms.saturating_add(delay_ms)
     }
 
-    /// Converts a wall-clock time to the cluster's time. Returns the current time if `wall_ms` is
-    /// in the past or `None`.
+    /// Converts a wall-clock time to the cluster's time, at most `DURATION_MS_MAX` from now.
+    /// Returns the current time if `wall_ms` is in the past or `None`.
     pub(crate) fn wall_to_cluster_ms(&self, wall_ms: Option<u64>) -> u64 {
         let delay_ms = wall_ms.map_or(0, |at_wall_ms| at_wall_ms.saturating_sub(self.wall_ms));
         self.now_plus_ms(delay_ms.min(DURATION_MS_MAX))

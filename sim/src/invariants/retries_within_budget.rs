@@ -33,7 +33,8 @@ struct TaskHistory {
 #[derive(Debug, Default)]
 pub struct RetriesWithinBudget {
     histories: BTreeMap<TaskId, TaskHistory>,
-    /// The index of the machine that first reported a failure of each allocation.
+    /// For each allocation, the simulated machine that first reported a failure of it. A machine's
+    /// index equals the id of its node.
     first_failed_machines: BTreeMap<AllocationId, usize>,
 }
 

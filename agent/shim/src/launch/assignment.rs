@@ -70,8 +70,9 @@ pub struct AssignmentDetails {
     /// How the task's previous attempt ended.
     #[n(18)]
     pub last_exit_cause: Option<ExitCause>,
-    /// Maps the positions of the chain's tasks within the job to their user-visible indexes. Tasks
-    /// whose index equals their position are omitted.
+    /// The user-visible indexes of the tasks that this assignment runs; see
+    /// [`AssignmentDetails::display_index`]. A task is omitted if that index equals its position in
+    /// the job.
     #[n(19)]
     #[cbor(default)]
     pub display_indexes: Vec<DisplayIndexRange>,

@@ -287,8 +287,8 @@ async fn directory_is_restored_and_extracted_despite_damaged_files() {
     std::fs::write(&bundle_path, &bytes).unwrap();
     std::fs::write(old_dir.join("outputs/output-9.pack"), "not a bundle").unwrap();
 
-    let code_ids = [["aa", "shared"], ["bb", "shared"]];
-    let code_ids = code_ids.map(|names| {
+    let file_names_by_bundle = [["aa", "shared"], ["bb", "shared"]];
+    let code_ids = file_names_by_bundle.map(|names| {
         let (file_list, _) = file_list_and_contents(&names);
         (OWNER, Manifest::hash_of(&file_list))
     });

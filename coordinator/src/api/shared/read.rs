@@ -21,8 +21,8 @@ pub(crate) struct View {
     pub(crate) state: Arc<State>,
     /// The caller, whose roles determine which objects are visible.
     pub(crate) user: PrincipalId,
-    /// The time at which the view was created. Unlike the state's time, it advances even while no
-    /// entry is applied. It is only shown to users: no decision depends on it.
+    /// The time at which the view was created, by this coordinator's clocks. Unlike the state's
+    /// time, it advances even while no entry is applied. The replicated state never depends on it.
     now: Stamp,
 }
 

@@ -2,9 +2,9 @@
 //! *fault trials*: experiments that inject a fault under running jobs; see [`super::trials`]. The
 //! ranks run `yard-witness`, which records when each of them ran.
 //!
-//! These tests assert order and outcome; `scripts/bench resume` measures durations. The slow,
-//! ignored tests combine a host's fault with an *extra failure*, a second one at the same time, for
-//! `strict` and `fenced` jobs.
+//! These tests assert order and outcome; `scripts/bench resume` measures durations. A trial may
+//! combine a host's fault with an *extra failure*, a second one at the same time. The slow, ignored
+//! tests try many such combinations, for `strict` and `fenced` jobs.
 
 use super::trials::fault::{ExtraFailure, Fault, FaultTrial, OldAttemptFate, TrialOutcome};
 use super::trials::stop::{StopReason, measure_lost_steps};
@@ -135,7 +135,8 @@ fn packet_loss_and_short_freezes_mark_no_node_lost() {
     );
 }
 
-/// Combines the partition `fault` with each extra failure, for two jobs at the same time.
+/// Combines the partition `fault` with each extra failure, for two jobs at the same time. A last
+/// trial heals the partition while the old attempt still runs.
 fn run_with_each_extra_failure(fault: Fault) {
     let mut fleet = Fleet::start_with_short_fence(5);
     for extra_failure in EXTRA_FAILURES {
