@@ -222,8 +222,8 @@ impl FakeCoordinator {
 
 /// The id of the calling node, and the serial number of its certificate.
 fn authenticate_node<T>(request: &Request<T>) -> Result<(u32, Vec<u8>), Status> {
-    let caller = request.extensions().get::<ConnectionInfo>().cloned();
-    let peer = caller.and_then(|caller| caller.authenticated_peer);
+    let connection = request.extensions().get::<ConnectionInfo>().cloned();
+    let peer = connection.and_then(|connection| connection.authenticated_peer);
     match peer.as_ref().map(|peer| peer.principal) {
         Some(Principal::Node(NodeId(node_id))) => Ok((node_id, peer.unwrap().serial.clone())),
         _ => Err(Status::unauthenticated("no node")),
@@ -421,7 +421,7 @@ impl AgentService for FakeCoordinator {
                         });
                     }
                     // The tests ignore the node's details, its cache contents and its
-                    // acknowledgments of arbiter settings.
+                    // acknowledgments of arbiter terms.
                     FromAgent::NodeDetails(_)
                     | FromAgent::CacheContents(_)
                     | FromAgent::ArbiterTermsAck(_) => {}

@@ -49,14 +49,14 @@ const FILE_SERVER_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Serves the control stream of a node whose agent is authenticated.
 pub(crate) fn serve_control_stream(
-    member: Arc<LocalCoordinator>,
+    coordinator: Arc<LocalCoordinator>,
     node: NodeId,
-    peer: Arc<Peer>,
+    agent_certificate: Arc<Peer>,
     inbound: Streaming<AgentMessage>,
 ) -> ResponseStream<CoordinatorMessage> {
-    let handle = member.sessions.register(node);
+    let handle = coordinator.sessions.register(node);
     let Some(handle) = handle else {
-        let leader = other_leader_address(&member);
+        let leader = other_leader_address(&coordinator);
         let reason = "this coordinator is not the leader".to_string();
         let goodbye = wrap_message(CoordinatorPayload::Goodbye(Goodbye {
             leader,
@@ -66,11 +66,11 @@ pub(crate) fn serve_control_stream(
         return Box::pin(stream::iter([Ok(goodbye)]));
     };
     let control_stream = ControlStream {
-        report_batcher: ReportBatcher::new(node, member.raft.clone()),
+        report_batcher: ReportBatcher::new(node, coordinator.raft.clone()),
         last_received_at: Instant::now(),
-        member,
+        member: coordinator,
         node,
-        peer,
+        peer: agent_certificate,
         handle,
         inbound,
         send_queue: VecDeque::new(),
@@ -107,9 +107,9 @@ fn wrap_message(payload: CoordinatorPayload) -> CoordinatorMessage {
 }
 
 /// The address of the leader, unless that is this coordinator.
-fn other_leader_address(member: &LocalCoordinator) -> Option<MemberAddress> {
-    let leader = member.leader().filter(|leader| *leader != member.id)?;
-    member.address_of(leader)
+fn other_leader_address(coordinator: &LocalCoordinator) -> Option<MemberAddress> {
+    let leader = coordinator.leader().filter(|leader| *leader != coordinator.id)?;
+    coordinator.address_of(leader)
 }
 
 /// Why a stream is closed, for the agent's log.
@@ -237,7 +237,8 @@ impl ControlStream {
                     // Send the desired set before the acknowledgment, because the set shows the
                     // agent which of its reported checkpoints were refused.
                     self.send_desired_set()?;
-                    self.enqueue(CoordinatorPayload::ReportAck(ReportAck { sequence: committed_sequence.0 }));
+                    let ack = ReportAck { sequence: committed_sequence.0 };
+                    self.enqueue(CoordinatorPayload::ReportAck(ack));
                 }
                 Ok(())
             }
@@ -566,20 +567,16 @@ impl ControlStream {
         let file_servers = &self.member.sessions.file_servers;
         let (_, state) = self.member.raft.state();
         let (revision, exports) = file_servers.exports_of(self.node, &state);
-        let FileServerSync {
-            revision: sent_revision,
-            next_update_allowed_at: not_before,
-            sent_config: sent,
-            ..
-        } = &self.file_server;
-        let is_first_update = sent.is_none();
+        let FileServerSync { revision: sent_revision, next_update_allowed_at, sent_config, .. } =
+            &self.file_server;
+        let is_first_update = sent_config.is_none();
         if !is_first_update && *sent_revision == revision {
             return;
         }
-        if let Some(not_before) =
-            not_before.filter(|not_before| *not_before > Instant::now() && !exports.is_empty())
+        if let Some(allowed_at) = next_update_allowed_at
+            .filter(|allowed_at| *allowed_at > Instant::now() && !exports.is_empty())
         {
-            self.file_server.postponed_update_at = Some(not_before);
+            self.file_server.postponed_update_at = Some(allowed_at);
             return;
         }
         // Read the state again, after the revision was read. A node that joins after this read then

@@ -76,6 +76,7 @@ fn an_invalid_csr_is_refused() {
     let authority = new_authority();
     let issue_error =
         |csr: &[u8]| authority.issue(csr, USER, &[], NOW_WALL_MS, 60_000).unwrap_err();
+    // `ReadRequest` means that the CSR is malformed, or is not signed by its key.
     assert!(matches!(issue_error(b"not a CSR"), IdentityError::ReadRequest(_)));
     // One byte more than the limit of 8 KiB.
     assert!(matches!(issue_error(&[0x30; 8 * 1024 + 1]), IdentityError::LargeRequest(8_193)));
@@ -111,6 +112,7 @@ fn a_certificate_is_trusted_only_from_its_ca_and_until_it_expires() {
             trust.verify_server(&leaf, unix_time(NOW_WALL_MS)).unwrap().principal,
             principal
         );
+        // `NotIssued` is also the error for an expired certificate.
         let after_expiry = unix_time(NOW_WALL_MS + CERTIFICATE_LIFETIME_MS + 1_000);
         assert_eq!(trust.verify_client(&leaf, after_expiry), Err(PeerError::NotIssued));
         assert_eq!(trust.verify_server(&leaf, after_expiry), Err(PeerError::NotIssued));
@@ -166,7 +168,7 @@ fn saved_authorities_load_and_are_never_overwritten() {
     let leaf = issue_certificate(&loaded_authority, NODE);
     assert!(created_authority.trust().verify_client(&leaf, unix_time(NOW_WALL_MS)).is_ok());
     assert!(matches!(new_authority().save(&path), Err(IdentityError::Exists(_))));
-    // Replace one key with the key of a different CA.
+    // Replace one key with the key of a different CA, so that it no longer matches its certificate.
     let other_path = directory.path().join("other");
     new_authority().save(&other_path).unwrap();
     std::fs::copy(other_path.join("node-ca.key"), path.join("node-ca.key")).unwrap();
@@ -235,6 +237,7 @@ fn an_identity_round_trips_and_rejects_mismatched_parts() {
 fn debug_output_shows_no_keys() {
     let authority = new_authority();
     let key_with_csr = KeyWithCsr::new().unwrap();
+    // The output uses the name of the type's alias, `KeyRequest`.
     assert_eq!(format!("{key_with_csr:?}"), "KeyRequest(...)");
     let issued = authority.issue(key_with_csr.der(), NODE, &[], NOW_WALL_MS, 60_000).unwrap();
     let identity =

@@ -39,18 +39,18 @@ impl Invariant for MaintenanceNotPenalized {
         observation: &Observation<'_>,
         truth: &GroundTruth,
     ) -> Result<(), String> {
-        let Observation::CommandApplied(step) = observation else { return Ok(()) };
+        let Observation::CommandApplied(applied_command) = observation else { return Ok(()) };
         let leader_since_us = match self.leader {
-            Some((leader, since_us)) if leader == step.envelope.leader => since_us,
+            Some((leader, since_us)) if leader == applied_command.envelope.leader => since_us,
             Some(_) | None => truth.now_us,
         };
-        self.leader = Some((step.envelope.leader, leader_since_us));
-        let Command::Node(command) = step.command else { return Ok(()) };
+        self.leader = Some((applied_command.envelope.leader, leader_since_us));
+        let Command::Node(command) = applied_command.command else { return Ok(()) };
         // A repeated request has no events, and does not extend a window.
-        if step.result.reply.is_err() || step.result.events.is_empty() {
+        if applied_command.result.reply.is_err() || applied_command.result.events.is_empty() {
             return Ok(());
         }
-        let now_ms = step.envelope.stamp.cluster_ms;
+        let now_ms = applied_command.envelope.stamp.cluster_ms;
         match command {
             // A window of length 0, like `AgentReconnected`, reports the agent's return.
             NodeCommand::SetMaintenance { node, duration_ms: 0 }
@@ -64,7 +64,7 @@ impl Invariant for MaintenanceNotPenalized {
                 });
                 if was_visible {
                     self.returns_from_maintenance
-                        .insert(*node, (truth.now_us, step.envelope.leader));
+                        .insert(*node, (truth.now_us, applied_command.envelope.leader));
                 }
             }
             NodeCommand::SetMaintenance { node, duration_ms }
@@ -77,16 +77,17 @@ impl Invariant for MaintenanceNotPenalized {
                 }
                 *ends_at_ms = (*ends_at_ms).max(now_ms + duration_ms);
             }
-            NodeCommand::MarkLost(loss) => {
-                let Some((returned_at_us, leader)) = self.returns_from_maintenance.get(&loss.node)
+            NodeCommand::MarkLost(mark_lost) => {
+                let Some((returned_at_us, leader)) =
+                    self.returns_from_maintenance.get(&mark_lost.node)
                 else {
                     return Ok(());
                 };
                 let elapsed_us = truth.now_us - returned_at_us;
-                if elapsed_us < LEASE_US && *leader == step.envelope.leader {
+                if elapsed_us < LEASE_US && *leader == applied_command.envelope.leader {
                     return Err(format!(
                         "node {} was marked Lost {} ms after its agent returned",
-                        loss.node,
+                        mark_lost.node,
                         elapsed_us / US_PER_MS
                     ));
                 }

@@ -485,11 +485,11 @@ mod tests {
                 gap @ LogPiece::Gap { .. } => panic!("{gap:?}"),
             }
         };
-        let has_finished = true;
-        let has_not_finished = false;
-        assert_eq!(shown_text(0, StreamKind::Stderr, has_finished), "no mpirun");
-        assert_eq!(shown_text(0, StreamKind::Stderr, has_not_finished), "");
-        assert_eq!(shown_text(1, StreamKind::Stderr, has_finished), "");
-        assert_eq!(shown_text(0, StreamKind::Stdout, has_finished), "x");
+        let after_finish = |rank, kind| shown_text(rank, kind, true);
+        let while_running = |rank, kind| shown_text(rank, kind, false);
+        assert_eq!(after_finish(0, StreamKind::Stderr), "no mpirun");
+        assert_eq!(while_running(0, StreamKind::Stderr), "");
+        assert_eq!(after_finish(1, StreamKind::Stderr), "");
+        assert_eq!(after_finish(0, StreamKind::Stdout), "x");
     }
 }

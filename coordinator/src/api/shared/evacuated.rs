@@ -41,8 +41,8 @@ impl Api {
                 "the node is not in a managed pool",
             ));
         }
-        // If the job was removed, reply `is_job_removed`, so that the node drops its files. Do not do
-        // so for an allocation from before the last restore: the restore may have lost its job,
+        // If the job was removed, reply `is_job_removed`, so that the node drops its files. Do not
+        // do so for an allocation from before the last restore: the restore may have lost its job,
         // although the job was never removed.
         let first_id_since_restore = state.incarnation.first_number();
         let is_current_incarnation = allocation_id >= first_id_since_restore;

@@ -170,8 +170,8 @@ async fn revoking_a_user_invalidates_all_earlier_certificates() {
     // The revocation applies to the open connection, which cannot renew the certificate either.
     let error = bob.users.who_am_i(v1::WhoAmIRequest {}).await.unwrap_err();
     assert_eq!(ErrorStatus::from_status(&error).reason, IDENTITY_REVOKED, "{error}");
-    let key_request = KeyWithCsr::new().unwrap();
-    let renew_request = v1::RenewCertificateRequest { csr_der: key_request.der().to_vec().into() };
+    let key_with_csr = KeyWithCsr::new().unwrap();
+    let renew_request = v1::RenewCertificateRequest { csr_der: key_with_csr.der().to_vec().into() };
     assert_eq!(bob.users.renew_certificate(renew_request).await.unwrap_err().code(), error.code());
     assert!(cluster.log_in(&unused_token).await.is_err(), "unused tokens are revoked too");
     // A new certificate works immediately, even within the same second, until the next revocation.
@@ -221,11 +221,12 @@ async fn certificate_dated_after_a_future_revocation_is_accepted() {
         admin.users.revoke(request).await.unwrap();
     }
     let bob_id = PrincipalId(1);
-    let bob_with_new_certificate = |valid_from_wall_ms| {
-        cluster.clients_for(&cluster.issue_certificate(bob_id, valid_from_wall_ms))
+    // The certificate is dated now, or at `valid_from_wall_ms_min` if that is later.
+    let bob_with_new_certificate = |valid_from_wall_ms_min| {
+        cluster.clients_for(&cluster.issue_certificate(bob_id, valid_from_wall_ms_min))
     };
-    let valid_from_now = 0;
-    let error = bob_with_new_certificate(valid_from_now)
+    let no_minimum = 0;
+    let error = bob_with_new_certificate(no_minimum)
         .users
         .who_am_i(v1::WhoAmIRequest {})
         .await
@@ -374,8 +375,8 @@ async fn agent_can_request_maintenance_only_for_its_own_node() {
     let _other_agent = FakeAgent::join_and_keep_alive(&cluster, "n2").await;
     let mut agent_client =
         v1::node_service_client::NodeServiceClient::new(cluster.channel(&agent.identity));
-    // `for_ms` is the duration of the maintenance, `back` ends it, and `goes_down` announces that
-    // the node will shut down.
+    // `for_ms` is the duration of the maintenance window, `back` announces that the agent has
+    // returned, and `goes_down` that the node will shut down.
     let maintenance_request = |node: &str| v1::MaintenanceRequest {
         request_id: request_id(),
         node: node.into(),
@@ -387,13 +388,13 @@ async fn agent_can_request_maintenance_only_for_its_own_node() {
     let get_request = |node: &str| v1::GetNodeRequest { node: node.into() };
     let node = admin.nodes.get(get_request("n1")).await.unwrap().into_inner().node.unwrap();
     assert!(node.maintenance_until_cluster_ms.is_some_and(|until_ms| until_ms > 0), "{node:?}");
-    // A request cannot both end the maintenance and give it a duration.
+    // A request cannot both announce the agent's return and set a duration.
     let contradictory_request = v1::MaintenanceRequest { back: true, ..maintenance_request("n1") };
     let error = agent_client.maintenance(contradictory_request).await.unwrap_err();
     assert_eq!(error.code(), Code::InvalidArgument, "{error}");
-    let end_maintenance_request =
+    let return_request =
         v1::MaintenanceRequest { back: true, for_ms: 0, ..maintenance_request("n1") };
-    agent_client.maintenance(end_maintenance_request).await.unwrap();
+    agent_client.maintenance(return_request).await.unwrap();
     let node = admin.nodes.get(get_request("n1")).await.unwrap().into_inner().node.unwrap();
     assert_eq!((node.maintenance_until_cluster_ms, node.conditions.len()), (None, 0), "{node:?}");
     // `n2` exists and `n3` does not, but an agent gets the same error for both.

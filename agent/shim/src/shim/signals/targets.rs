@@ -76,8 +76,8 @@ impl ProcessTree {
 }
 
 /// Selects the topmost programs that handle the checkpoint signal, and the shells above them that
-/// trap it. Launchers get no signal. Neither do the children of a selected program: forked
-/// `DataLoader` workers inherit the handler, and would each write a checkpoint.
+/// trap it. Launchers get no signal. Neither do the children of a selected program: the processes
+/// that PyTorch's `DataLoader` forks inherit the handler, and would each write a checkpoint.
 ///
 /// `is_usr1_or_usr2` is whether the signal is `SIGUSR1` or `SIGUSR2`. Libraries catch any other
 /// signal only to exit. So for another signal, the children of a `ProcessKind::Program` are not

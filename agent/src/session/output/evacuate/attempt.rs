@@ -133,7 +133,7 @@ pub(super) async fn copy_attempt(
     let mut problems = Vec::new();
     for item in outputs {
         let Err(cause) = uploader.store(attempt, &item, None).await else { continue };
-        // If the machine is lost or deleted by force, this note shows users which output is
+        // If the machine is lost or deleted by force, `copy_problem` shows users which output is
         // missing.
         let rows = listing.outputs.iter_mut().chain(&mut listing.undeclared);
         for row in rows.filter(|row| row.name == item.name) {

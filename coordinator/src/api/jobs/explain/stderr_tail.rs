@@ -22,8 +22,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Api {
     /// The last lines of stderr of the rank that caused an attempt to fail, or of its node's
-    /// prepare log if preparation failed. Empty if no rank is known, or the node does not respond
-    /// in time.
+    /// prepare log if preparation failed. Empty if no rank is known, or no line arrives in time.
     pub(crate) async fn failure_stderr_tail(
         &self,
         job: JobId,
@@ -53,8 +52,8 @@ impl Api {
         .await
     }
 
-    /// The `yard: ` messages at the end of a successful attempt's stderr, for example that orphaned
-    /// processes were killed.
+    /// The `yard: ` messages at the end of the stderr of a successful attempt's first rank, for
+    /// example that orphaned processes were killed.
     pub(crate) async fn final_stderr_messages(
         &self,
         job: JobId,
