@@ -1,9 +1,10 @@
 //! Fault injection: which component fails, when, and for how long. Each seed enables a random
 //! subset of the fault kinds, so that rare combinations occur (swarm testing: Groce et al. 2012).
 //!
-//! Faults that affect a machine are recorded in `ground_truth`, for the invariants to check
-//! against. This file also grows the cluster, and delivers messages to the *parties* (coordinators,
-//! machines and clients) that are up.
+//! Most faults that affect a machine are recorded in `ground_truth`, for the invariants to check
+//! against. A *local* fault is specific to one machine, unlike a wider network fault. This file
+//! also grows the cluster, and delivers messages to the *parties* (coordinators, machines and
+//! clients) that are up.
 
 use crate::clock::{Micros, US_PER_MS};
 use crate::inventory_changes::InventoryChange;

@@ -35,8 +35,8 @@ fn exhaust(directory: &Path, resource: DiskResource) {
     }
 }
 
-/// The assignment of a job that waits until its *gate file* exists, and then exits with its
-/// allocation number as the exit code.
+/// The id and details of an assignment whose job waits until its *gate file* exists, and then exits
+/// with its allocation number as the exit code.
 fn gated_assignment(
     allocation: u64,
     gate_dir: &Path,
@@ -47,9 +47,9 @@ fn gated_assignment(
         "command: 'while [ ! -e {gate_file} ]; do sleep 0.1; done; exit {allocation}'\n\
          array: 0-3\nstop: {{grace: 10s}}"
     );
-    let mut assignment = details_from_yaml(&yaml);
-    assignment.job = JobId(allocation);
-    (assignment_id(allocation), assignment)
+    let mut details = details_from_yaml(&yaml);
+    details.job = JobId(allocation);
+    (assignment_id(allocation), details)
 }
 
 /// The desired set's entry that runs a chain. The job's id equals the allocation number.

@@ -60,7 +60,7 @@ async fn start_nodes_with(
     (shared_dir, nodes)
 }
 
-/// The assignment of one node of a gang.
+/// The details of the assignment of one node of a gang.
 fn gang_assignment(
     yaml: &str,
     node_rank: u32,
@@ -83,7 +83,7 @@ fn gang_assignment(
     }
 }
 
-/// The assignment of the first node in a gang of two, with one rank on each.
+/// The details of the first node's assignment, in a gang of two nodes with one rank on each.
 fn first_node_assignment(yaml: &str) -> AssignmentDetails {
     let node_rank = 0;
     let node_count = 2;
@@ -95,10 +95,10 @@ fn first_node_assignment(yaml: &str) -> AssignmentDetails {
 pub(crate) async fn start_gang(nodes: &mut [TestNode], yaml: &str, ranks_per_node: u32) {
     let node_count = nodes.len() as u32;
     for (node_rank, node) in (0..).zip(nodes.iter_mut()) {
-        let job_assignment = gang_assignment(yaml, node_rank, node_count, ranks_per_node);
+        let details = gang_assignment(yaml, node_rank, node_count, ranks_per_node);
         node.send_desired_set(
             vec![desired_entry(1, single_task_chain(), DesiredPhase::Prepare)],
-            vec![(assignment_id(1), job_assignment)],
+            vec![(assignment_id(1), details)],
         )
         .await;
     }
@@ -169,10 +169,10 @@ async fn a_port_in_use_is_not_blamed_on_the_job() {
     // The nodes of a larger gang derive the port independently, so they cannot switch.
     let (_shared_dir, mut nodes) = start_nodes(2).await;
     let yaml = "nodes: 2\nlaunch: torch\ncommand: 'true'";
-    let job_assignment = first_node_assignment(yaml);
+    let details = first_node_assignment(yaml);
     let entry = desired_entry(PORT_TEST_ALLOCATION, single_task_chain(), DesiredPhase::Run);
     nodes[0]
-        .send_desired_set(vec![entry], vec![(assignment_id(PORT_TEST_ALLOCATION), job_assignment)])
+        .send_desired_set(vec![entry], vec![(assignment_id(PORT_TEST_ALLOCATION), details)])
         .await;
     nodes[0].wait_until(|reports| reports.is_reaped(assignment_id(PORT_TEST_ALLOCATION))).await;
     // `Barrier` is the prepare step in which the nodes of a gang meet.
@@ -325,10 +325,10 @@ async fn a_rank_is_released_from_a_barrier_even_if_its_shim_is_idle() {
 async fn mpi_fails_as_a_user_fault_if_shims_cannot_reach_each_other() {
     // This node has no `gang_dir`, in which its shim could find the other shims.
     let mut node = TestNode::start().await;
-    let job_assignment = first_node_assignment("nodes: 2\nlaunch: mpi\ncommand: 'true'");
+    let details = first_node_assignment("nodes: 2\nlaunch: mpi\ncommand: 'true'");
     node.send_desired_set(
         vec![desired_entry(1, single_task_chain(), DesiredPhase::Prepare)],
-        vec![(assignment_id(1), job_assignment)],
+        vec![(assignment_id(1), details)],
     )
     .await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;

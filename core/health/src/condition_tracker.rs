@@ -276,8 +276,8 @@ fn detected_conditions(observation: &HealthObservation<'_>) -> BTreeMap<Conditio
 
 /// Builds the report of an active condition. A condition that was reported before keeps its start
 /// time and its reason, since a reason that changes with each poll would cause a new report each
-/// time. The exception is the `Setup` condition, whose reason shows how far the pool's setup has
-/// advanced.
+/// time. There are two exceptions: a condition whose `persists_until_reboot` has changed, and the
+/// `Setup` condition, whose reason shows how far the pool's setup has advanced.
 fn condition_to_report(
     (kind, device_index): ConditionKey,
     details: &ConditionDetails,
@@ -296,8 +296,9 @@ fn condition_to_report(
     Condition { kind, device_index, since_wall_ms, reason, persists_until_reboot }
 }
 
-/// Whether a reported condition of this kind is treated as sticky, even if a poll raised it rather
-/// than an XID: a restarted agent restores it, and debouncing does not delay its clearing.
+/// Whether a restarted agent restores a reported condition of this kind as sticky, even if a poll
+/// raised it rather than an XID. Without a restart, one that only a poll raised is cleared by the
+/// first poll that does not detect it.
 fn is_sticky(kind: ConditionKind) -> bool {
     matches!(kind, ConditionKind::GpuFault)
 }

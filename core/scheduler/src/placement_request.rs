@@ -6,7 +6,8 @@
 //! amounts that a job leaves as `auto`.
 //!
 //! A *shape* here is a task shape: the groups of a gang, with their node counts and per-node
-//! resources. A node *kind* is a set of nodes with the same pool, zone and GPUs.
+//! resources. A node *kind* is a set of nodes with the same pool, zone, GPUs, drain time and
+//! reservations.
 
 use crate::locality::LocalitySavings;
 use crate::node_index::NodeKind;

@@ -229,8 +229,9 @@ impl Repair {
     }
 }
 
-/// Whether an exit cause means that the reporting node itself failed. `NodeLost` does not: a node
-/// that reports it only repeats the cause of the stop that it received.
+/// Whether an exit cause means that the reporting node itself failed. `Lost`, an unknown exit
+/// status, does. `NodeLost` does not: a node that reports it only repeats the cause of the stop
+/// that it received.
 pub(super) fn is_node_failure(cause: ExitCause) -> bool {
     matches!(cause, ExitCause::GpuFault(_) | ExitCause::NodeOutOfMemory | ExitCause::Lost(_))
 }

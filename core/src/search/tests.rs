@@ -18,7 +18,7 @@ fn objective(factor: u32, pauses_trials: bool, maximizes: bool) -> Objective {
     Objective { metric: "loss".into(), maximizes, halving }
 }
 
-/// Minimizes the metric with a factor of 3, and stops the trials that are not promoted.
+/// Minimizes the metric, promotes the best third of the trials at each rung, and stops the others.
 fn default_objective() -> Objective {
     let pauses_trials = false;
     let maximizes = false;

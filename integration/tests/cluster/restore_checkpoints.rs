@@ -1,4 +1,5 @@
-//! Training jobs that run during a restore resume from their newest checkpoints.
+//! After a cluster is restored from a backup, the training jobs that were running resume from their
+//! newest checkpoints.
 
 use crate::world::{COORDINATOR, Cluster, await_some, await_true};
 use std::fs;

@@ -1,4 +1,6 @@
-//! Runs the operator's program once, and limits how much of its stdout and stderr is kept.
+//! Runs the program that the operator has configured for the `command` driver, once. The program
+//! gets a request on stdin, and writes its response to stdout. Only a limited amount of its stdout
+//! and stderr is kept.
 
 use crate::error::{invalid_request_error, transient_error};
 use crate::text;

@@ -44,7 +44,7 @@ impl State {
             }
             ProvisionCommand::ConfigurePool {
                 pool,
-                new_pool_config: new_pool_settings,
+                new_pool_config,
                 settings,
                 initial_count,
                 should_remeasure,
@@ -52,7 +52,7 @@ impl State {
                 let reply = self.configure_pool(
                     context,
                     pool,
-                    new_pool_settings.as_deref(),
+                    new_pool_config.as_deref(),
                     settings,
                     *initial_count,
                 )?;

@@ -46,12 +46,13 @@ fn accepts_rejected_command_of_a_stale_leader() {
     );
 }
 
-/// Node 1 is cordoned. Before that, its machine may have had a fault, and `failed_job_count` jobs
-/// failed there and then succeeded on node 0.
+/// Node 1 is cordoned after `failed_job_count` jobs have failed there and then succeeded on node 0.
+/// With `had_fault`, its machine also has a fault on record.
 fn observe_cordon(had_fault: bool, failed_job_count: u64) -> DetectedViolation {
     let mut cluster = TestCluster::new();
     let mut checkers = Checkers::with_leader();
     if had_fault {
+        // A fault justifies a cordon only until it is too old, which this one never is.
         checkers.truth.record_local_fault(1, FAR_FUTURE_AT_US);
     }
     for job in 2..2 + failed_job_count {

@@ -1,5 +1,5 @@
-//! The kinds of volumes, one per file: the client programs that mount each, their command lines,
-//! and the meaning of their errors.
+//! The kinds of volumes. Each kind that needs a client program has a file with its clients, their
+//! command lines, and the meaning of their errors. `cache`, `rclone` and `reload` are shared code.
 //!
 //! To add a kind, add a file to this directory and an entry to [`VOLUME_KINDS`]. The valid settings
 //! of each kind are defined in `yard_common::spec::volume`.

@@ -1,5 +1,6 @@
 //! Damages every byte of a small storage directory in several ways. The store must either reject
-//! the damage or be unaffected by it. A *frame* is one checksummed record in a file.
+//! the damage or be unaffected by it. The exception is a zeroed sector at the end of the log, which
+//! looks like a write that a crash interrupted. A *frame* is one checksummed record in a file.
 
 use super::*;
 use std::fmt;
