@@ -48,7 +48,7 @@ use yard_runtime::identity::{Authority, Identity, IdentityError, Principal};
 use yard_runtime::shutdown::{FinishedTask, TokioTaskOutcome, TokioTasks};
 use yard_runtime::tls::{ClientPolicy, ClientTls, Incoming, ListenerLimits, ServerTls, TlsError};
 
-/// How long a stopping leader waits after the transfer, so that its forwarded writes complete.
+/// How long a stopping leader waits after handing over leadership, so forwarded writes complete.
 const POST_TRANSFER_GRACE: Duration = Duration::from_millis(50);
 /// How long calls in progress may take to finish when this coordinator stops.
 const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
@@ -332,31 +332,31 @@ fn load_attempts_and_addresses(
 
 /// Spawns the coordinator's background Tokio tasks. The strings only label them in logs and errors.
 fn spawn_background_tasks(
-    member: &Arc<LocalCoordinator>,
+    coordinator: &Arc<LocalCoordinator>,
     data_dir: PathBuf,
     journal: AttemptJournal,
     tasks: &mut TokioTasks,
 ) {
-    let stop = || member.stop.clone();
-    tasks.spawn("attempt journal", attempt_journal::run(Arc::clone(member), journal, stop()));
-    tasks.spawn("leases", leases::run_liveness_ticker(Arc::clone(member), stop()));
-    tasks.spawn("catching up", catch_up::run(Arc::clone(member), stop()));
-    tasks.spawn("leader", leader::run(Arc::clone(member), stop()));
-    tasks.spawn("certificate", certificate_renewal::run(Arc::clone(member), stop()));
-    tasks.spawn("standing", stop_when_removed(Arc::clone(member), stop()));
-    tasks.spawn("replication", crate::replication::run(Arc::clone(member), stop()));
-    tasks.spawn("copies", removed_jobs::run(Arc::clone(member), data_dir, stop()));
-    tasks.spawn("scrub", scrub_stored_files(Arc::clone(member), stop()));
-    tasks.spawn("moves", address_propagation::run(Arc::clone(member), stop()));
+    let stop = || coordinator.stop.clone();
+    tasks.spawn("attempt journal", attempt_journal::run(Arc::clone(coordinator), journal, stop()));
+    tasks.spawn("leases", leases::run_liveness_ticker(Arc::clone(coordinator), stop()));
+    tasks.spawn("catching up", catch_up::run(Arc::clone(coordinator), stop()));
+    tasks.spawn("leader", leader::run(Arc::clone(coordinator), stop()));
+    tasks.spawn("certificate", certificate_renewal::run(Arc::clone(coordinator), stop()));
+    tasks.spawn("standing", stop_when_removed(Arc::clone(coordinator), stop()));
+    tasks.spawn("replication", crate::replication::run(Arc::clone(coordinator), stop()));
+    tasks.spawn("copies", removed_jobs::run(Arc::clone(coordinator), data_dir, stop()));
+    tasks.spawn("scrub", scrub_stored_files(Arc::clone(coordinator), stop()));
+    tasks.spawn("moves", address_propagation::run(Arc::clone(coordinator), stop()));
 }
 
 /// Verifies the stored code, outputs and logs in the background, until `stop` is cancelled.
-async fn scrub_stored_files(member: Arc<LocalCoordinator>, stop: CancellationToken) {
+async fn scrub_stored_files(coordinator: Arc<LocalCoordinator>, stop: CancellationToken) {
     tokio::select! {
         () = stop.cancelled() => {}
-        () = member.code_bundles.scrub() => {}
-        () = member.output_copies.scrub() => {}
-        () = member.log_replicas.scrub() => {}
+        () = coordinator.code_bundles.scrub() => {}
+        () = coordinator.output_copies.scrub() => {}
+        () = coordinator.log_replicas.scrub() => {}
     }
 }
 
@@ -418,10 +418,10 @@ impl Service {
             round_trip_ms: options.round_trip_ms,
             build,
         };
-        let (raft, history_feed) =
+        let (raft_service, history_feed) =
             proposer::Service::start_subscribed(raft_options, Arc::clone(&env), peers.clone())
                 .await?;
-        let raft_handle = raft.handle();
+        let raft_handle = raft_service.handle();
         let history = History::new(
             dir.history.clone(),
             Arc::clone(&env),
@@ -448,7 +448,7 @@ impl Service {
         let shutdown_requested = CancellationToken::new();
         let certificate =
             CertificateManager::new(dir, identity, server_tls, client_tls, peers.clone());
-        let member = Arc::new(LocalCoordinator {
+        let coordinator = Arc::new(LocalCoordinator {
             id: storage_identity.member,
             cluster: storage_identity.cluster,
             incarnation,
@@ -486,23 +486,29 @@ impl Service {
             counters: Default::default(),
             stop: stop.clone(),
         });
-        let (health_reporter, router) = build_router(&member)?;
+        let (health_reporter, router) = build_router(&coordinator)?;
         let mut tasks = TokioTasks::new(stop.clone());
-        tasks.spawn("follow", dispatch::run(Arc::clone(&member), updates, stop.clone()));
+        tasks.spawn("follow", dispatch::run(Arc::clone(&coordinator), updates, stop.clone()));
         tasks.spawn("promises", promise_writer.run(stop.clone()));
         tasks.spawn("reads", read_index_fetcher.run(stop.clone()));
-        tasks.spawn("health", report_health(Arc::clone(&member), health_reporter, stop.clone()));
+        tasks.spawn(
+            "health",
+            report_health(Arc::clone(&coordinator), health_reporter, stop.clone()),
+        );
         tasks.spawn("server", serve(router, incoming, stop));
-        tasks.spawn("history", history::run(member.clone(), history_feed, member.stop.clone()));
-        spawn_background_tasks(&member, options.data_dir, journal, &mut tasks);
-        let handle = Handle { member: Arc::clone(&member), local_addr, shutdown_requested };
+        tasks.spawn(
+            "history",
+            history::run(coordinator.clone(), history_feed, coordinator.stop.clone()),
+        );
+        spawn_background_tasks(&coordinator, options.data_dir, journal, &mut tasks);
+        let handle = Handle { member: Arc::clone(&coordinator), local_addr, shutdown_requested };
         tracing::info!(
-            member = %member.id,
-            cluster = %member.cluster,
+            member = %coordinator.id,
+            cluster = %coordinator.cluster,
             listen = %local_addr,
             "API is listening"
         );
-        Ok(Service { handle, member, raft, tasks })
+        Ok(Service { handle, member: coordinator, raft: raft_service, tasks })
     }
 
     /// A handle that controls this coordinator.
@@ -517,8 +523,8 @@ impl Service {
     /// # Errors
     /// The failure that stopped it. The process must then exit, usually with [`EXIT_FATAL`].
     pub async fn wait(self) -> Result<(), ServeError> {
-        let Service { handle, member, raft, mut tasks } = self;
-        let raft_exit = raft.wait();
+        let Service { handle, member: coordinator, raft: raft_service, mut tasks } = self;
+        let raft_exit = raft_service.wait();
         tokio::pin!(raft_exit);
         let mut raft_result = None;
         let failed_task = tokio::select! {
@@ -531,11 +537,11 @@ impl Service {
         };
         if raft_result.is_none() && failed_task.is_none() {
             tokio::select! {
-                () = transfer_leadership_before_stop(&member) => (),
+                () = transfer_leadership_before_stop(&coordinator) => (),
                 outcome = &mut raft_exit => raft_result = Some(outcome),
             }
         }
-        member.stop.cancel();
+        coordinator.stop.cancel();
         // Raft keeps running until the Tokio tasks that use it have stopped.
         let stopping_tasks = tasks.stop(SHUTDOWN_GRACE);
         tokio::pin!(stopping_tasks);
@@ -555,7 +561,7 @@ impl Service {
         let outcome = match raft_result {
             Some(outcome) => outcome,
             None => {
-                member.raft.shutdown();
+                coordinator.raft.shutdown();
                 raft_exit.await
             }
         };
@@ -586,24 +592,27 @@ where
 
 /// Transfers leadership before a leader stops. If there is no successor, commits a tick instead, so
 /// that the log records the current cluster time for the next start.
-async fn transfer_leadership_before_stop(member: &LocalCoordinator) {
-    let Some(successor) = member.choose_successor().await.filter(|_| member.is_leader()) else {
-        if member.is_leader() {
+async fn transfer_leadership_before_stop(coordinator: &LocalCoordinator) {
+    let Some(successor) = coordinator.choose_successor().await.filter(|_| coordinator.is_leader())
+    else {
+        if coordinator.is_leader() {
             let tick = Command::Cluster(ClusterCommand::Tick);
-            let commit = member.raft.propose(Actor::Leader, None, &tick);
-            let _ = timeout(member.timeouts.leadership_transfer(), commit).await;
+            let commit = coordinator.raft.propose(Actor::Leader, None, &tick);
+            let _ = timeout(coordinator.timeouts.leadership_transfer(), commit).await;
         }
         return;
     };
-    tracing::info!(member = %member.id, to = %successor, "transferring leadership before shutdown");
-    if member.raft.transfer_leadership(successor).await.is_err() {
+    tracing::info!(
+        member = %coordinator.id, to = %successor, "transferring leadership before shutdown"
+    );
+    if coordinator.raft.transfer_leadership(successor).await.is_err() {
         return;
     }
     let has_other_leader = || {
-        let (_, state) = member.raft.state();
-        state.leader.is_some_and(|leader: LeaderId| leader.member != member.id)
+        let (_, state) = coordinator.raft.state();
+        state.leader.is_some_and(|leader: LeaderId| leader.member != coordinator.id)
     };
-    let mut applied_index_rx = member.raft.watch_applied_index();
+    let mut applied_index_rx = coordinator.raft.watch_applied_index();
     let takeover = async {
         // Do not use `wait_for` with a closure that reads the state. The Tokio task that applies
         // entries holds the locks of both the watch and the state, so that could deadlock.
@@ -615,7 +624,7 @@ async fn transfer_leadership_before_stop(member: &LocalCoordinator) {
         tokio::time::sleep(POST_TRANSFER_GRACE).await;
     };
     // Stop even after a timeout; the other coordinators then elect a leader.
-    let _ = timeout(member.timeouts.leadership_transfer(), takeover).await;
+    let _ = timeout(coordinator.timeouts.leadership_transfer(), takeover).await;
 }
 
 type Router = tonic::transport::server::Router<
@@ -623,21 +632,23 @@ type Router = tonic::transport::server::Router<
 >;
 
 /// Builds the gRPC services of a coordinator, behind authentication.
-fn build_router(member: &Arc<LocalCoordinator>) -> Result<(HealthReporter, Router), ServeError> {
+fn build_router(
+    coordinator: &Arc<LocalCoordinator>,
+) -> Result<(HealthReporter, Router), ServeError> {
     let (reporter, health) = tonic_health::server::health_reporter();
     let reflection = tonic_reflection::server::Builder::configure()
         .register_encoded_file_descriptor_set(PUBLIC_DESCRIPTORS)
         .build_v1()
         .map_err(ServeError::Reflection)?;
     let router = Server::builder()
-        .layer(AuthLayer::new(Arc::clone(member)))
+        .layer(AuthLayer::new(Arc::clone(coordinator)))
         // `AuthLayer` allows HTTP/1 only for downloads of the executable.
         .accept_http1(true)
         .http2_keepalive_interval(Some(KEEPALIVE_PERIOD))
         .http2_keepalive_timeout(Some(KEEPALIVE_PERIOD))
         .http2_max_header_list_size(HEADER_BYTES_MAX)
         .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
-        .add_routes(api::routes(member))
+        .add_routes(api::routes(coordinator))
         .add_service(health)
         .add_service(reflection);
     Ok((reporter, router))
@@ -657,11 +668,11 @@ async fn serve(
 
 /// Stops this coordinator when another one reports that this one was removed from the cluster. This
 /// one's state does not show the removal, so it would otherwise start elections forever.
-async fn stop_when_removed(member: Arc<LocalCoordinator>, stop: CancellationToken) {
+async fn stop_when_removed(coordinator: Arc<LocalCoordinator>, stop: CancellationToken) {
     tokio::select! {
         () = stop.cancelled() => return,
-        reporter = member.peers.wait_for_removal() => {
-            member.raft.stop_with_error(FatalError::Removed { reporter })
+        reporter = coordinator.peers.wait_for_removal() => {
+            coordinator.raft.stop_with_error(FatalError::Removed { reporter })
         }
     }
     stop.cancelled().await;
@@ -669,17 +680,17 @@ async fn stop_when_removed(member: Arc<LocalCoordinator>, stop: CancellationToke
 
 /// Keeps the gRPC health status in sync with the coordinator's readiness.
 async fn report_health(
-    member: Arc<LocalCoordinator>,
+    coordinator: Arc<LocalCoordinator>,
     reporter: HealthReporter,
     stop: CancellationToken,
 ) {
-    let mut leadership = member.raft.watch_leadership();
-    let mut caught_up_rx = member.catch_up.subscribe();
+    let mut leadership = coordinator.raft.watch_leadership();
+    let mut caught_up_rx = coordinator.catch_up.subscribe();
     loop {
         leadership.borrow_and_update();
         caught_up_rx.borrow_and_update();
         let status =
-            if member.is_ready() { ServingStatus::Serving } else { ServingStatus::NotServing };
+            if coordinator.is_ready() { ServingStatus::Serving } else { ServingStatus::NotServing };
         reporter.set_service_status("", status).await;
         tokio::select! {
             () = stop.cancelled() => return,
@@ -688,7 +699,7 @@ async fn report_health(
                     return;
                 }
             }
-            // This cannot fail, because `member` owns the sender.
+            // This cannot fail, because `coordinator` owns the sender.
             Ok(()) = caught_up_rx.changed() => (),
         }
     }

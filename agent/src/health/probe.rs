@@ -289,6 +289,7 @@ fn run_probe_loop(
             run_round(options, job_process_matcher, &mut library, &mut scan_cache, step_tracker);
         if !scan.devices.is_empty() {
             step_tracker.begin_step(None);
+            // CUDA needs the device file for unified virtual memory (UVM).
             scan.unusable_reason = uvm_device.create_or_describe_problem(options);
         }
         if scan.unusable_reason.is_some() {

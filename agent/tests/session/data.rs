@@ -240,6 +240,7 @@ fn read_request(path: &str, file_root: i32, offset: u64, len: u64) -> DataReques
     })
 }
 
+// The suffix `_as_root` marks a test that must run as root.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn job_files_are_readable_and_escaping_paths_are_refused_as_root() {
     let data_dir = DataDirectory::new();
@@ -260,12 +261,12 @@ async fn job_files_are_readable_and_escaping_paths_are_refused_as_root() {
     while !scratch_dir.join("ready").exists() {
         tokio::time::sleep(std::time::Duration::from_millis(2)).await;
     }
-    let temp_root: i32 = FileRoot::Temp.into();
+    let scratch_root: i32 = FileRoot::Temp.into();
     let list_request = |path: &str| {
         let path = path.into();
         DataRequest::Files(ListDirectoryRequest {
             assignment: assignment_ref(ALLOCATION),
-            root: temp_root,
+            root: scratch_root,
             path,
             ..ListDirectoryRequest::default()
         })
@@ -280,18 +281,18 @@ async fn job_files_are_readable_and_escaping_paths_are_refused_as_root() {
     let offset = 2;
     let len = 3;
     let responses =
-        cluster.request_data(leader_id, read_request("f", temp_root, offset, len)).await;
+        cluster.request_data(leader_id, read_request("f", scratch_root, offset, len)).await;
     let Some(DataResponse::File(file)) = responses[1].payload.clone() else {
         panic!("{responses:?}")
     };
     assert_eq!((file.offset, &file.data[..], file.size_bytes), (2, &b"cde"[..], 6));
     let read_whole_file = |path: &str, file_root: i32| read_request(path, file_root, 0, 0);
     for (path, file_root, expected_kind) in [
-        ("key", temp_root, DataErrorKind::NotAllowed),
-        ("../../../identity/identity.pem", temp_root, DataErrorKind::NotAllowed),
-        ("/etc/passwd", temp_root, DataErrorKind::NotAllowed),
-        ("d", temp_root, DataErrorKind::NotAllowed),
-        ("none", temp_root, DataErrorKind::NotFound),
+        ("key", scratch_root, DataErrorKind::NotAllowed),
+        ("../../../identity/identity.pem", scratch_root, DataErrorKind::NotAllowed),
+        ("/etc/passwd", scratch_root, DataErrorKind::NotAllowed),
+        ("d", scratch_root, DataErrorKind::NotAllowed),
+        ("none", scratch_root, DataErrorKind::NotFound),
         ("f", FileRoot::Unspecified.into(), DataErrorKind::NotAllowed),
     ] {
         let responses = cluster.request_data(leader_id, read_whole_file(path, file_root)).await;

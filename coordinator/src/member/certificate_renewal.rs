@@ -23,14 +23,14 @@ pub(crate) enum RenewalOutcome {
 }
 
 /// Renews the certificate whenever that is due, until `stop` is cancelled.
-pub(crate) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) {
-    let certificate = &member.certificate;
+pub(crate) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationToken) {
+    let certificate = &coordinator.certificate;
     // Draw the jitter only once. With a new value for each check, the renewal would occur at the
     // earliest of many random times, and renewals would not be spread out.
-    let jitter = member.env.random();
+    let jitter = coordinator.env.random();
     loop {
-        if certificate.is_renewal_due(member.env.wall_ms(), jitter) {
-            match renew(&member) {
+        if certificate.is_renewal_due(coordinator.env.wall_ms(), jitter) {
+            match renew(&coordinator) {
                 Ok(RenewalOutcome::Renewed) => tracing::info!("coordinator certificate renewed"),
                 Ok(RenewalOutcome::NoCaKeys) => {
                     tracing::warn!(
@@ -56,21 +56,21 @@ pub(crate) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) 
 
 /// Issues a new certificate with this coordinator's copy of the CA keys, saves it, and starts
 /// using it.
-pub(crate) fn renew(member: &LocalCoordinator) -> Result<RenewalOutcome, ReplaceError> {
-    let (_, state) = member.raft.state();
-    if state.has_left(member.id) {
+pub(crate) fn renew(coordinator: &LocalCoordinator) -> Result<RenewalOutcome, ReplaceError> {
+    let (_, state) = coordinator.raft.state();
+    if state.has_left(coordinator.id) {
         return Ok(RenewalOutcome::CoordinatorRemoved);
     }
-    let Some(certificate_authority) = &member.authority else {
+    let Some(certificate_authority) = &coordinator.authority else {
         return Ok(RenewalOutcome::NoCaKeys);
     };
-    let principal = yard_runtime::identity::Principal::Member(member.id);
+    let principal = yard_runtime::identity::Principal::Member(coordinator.id);
     let identity = issue_identity(
         certificate_authority,
         principal,
-        &member.own_address(),
-        member.env.wall_ms(),
+        &coordinator.own_address(),
+        coordinator.env.wall_ms(),
     )?;
-    member.certificate.save_and_replace(identity)?;
+    coordinator.certificate.save_and_replace(identity)?;
     Ok(RenewalOutcome::Renewed)
 }

@@ -1,6 +1,6 @@
-//! Stores a new key or new code on a majority of the voters, before the secret or the job that
-//! needs it is committed. The state does not reference the item yet, so no coordinator would pull
-//! it. Instead, the coordinator that has the item pushes it.
+//! Stores a new sealing key or new code on a majority of the voters, before the secret or the job
+//! that needs it is committed. The state does not reference the item yet, so no coordinator would
+//! pull it. Instead, the coordinator that has the item pushes it.
 
 use super::source::coordinator_address;
 use super::{Item, ReplicationError, keys, lock, pull};
@@ -89,7 +89,7 @@ pub(crate) async fn replicate_code(
     ))
 }
 
-/// Sends a key to all coordinators, and waits for a majority of the current voters.
+/// Sends a sealing key to all coordinators, and waits for a majority of the current voters.
 pub(crate) async fn replicate_key(
     coordinator: &Arc<LocalCoordinator>,
     id: u64,

@@ -80,8 +80,8 @@ impl State {
         let allocation = allocation.ok_or(Rejection::NotFound(Object::Allocation(id)))?;
         let job = &self.jobs[allocation.job];
         let sizing = job.compiled.sizing();
-        let nodes_max = self.usable_extra_node_count(allocation, context.now_ms) as usize;
-        let is_valid_addition = proposed_assignments.len() <= nodes_max
+        let extra_nodes_max = self.usable_extra_node_count(allocation, context.now_ms) as usize;
+        let is_valid_addition = proposed_assignments.len() <= extra_nodes_max
             && proposed_assignments.is_sorted_by(|left, right| left.node < right.node)
             && proposed_assignments.iter().all(|proposed| {
                 proposed.group_index == sizing.group_index
@@ -97,7 +97,7 @@ impl State {
             proposed_assignments,
         )?;
         let added_task_count = 0;
-        // Only check the quotas here; `allocate_spares` charges them.
+        // Only check the quotas here; `allocate_spares` counts the spares toward them.
         self.validated_quota_usage(job, &new_spares, added_task_count)?;
         self.allocate_spares(context, id, &new_spares);
         if self.allocations[id].spares().len() > sizing.spare_count as usize {
@@ -139,8 +139,8 @@ impl State {
         }
     }
 
-    /// Allocates the resources of `assignments` as spares of an allocation, and charges its job for
-    /// them.
+    /// Allocates the resources of `assignments` as spares of an allocation, and counts them toward
+    /// its job's quotas.
     fn allocate_spares(
         &mut self,
         context: &mut Context,
@@ -160,7 +160,8 @@ impl State {
         context.emit_changed(Object::Job(job_id));
     }
 
-    /// Releases the spares of an allocation that is about to end.
+    /// Releases the spares of an allocation that is about to end, and removes the allocation from
+    /// `expandable_allocations`.
     pub(super) fn release_all_spares(&mut self, context: &mut Context, id: AllocationId) {
         if self.expandable_allocations.remove(&id).is_some() {
             for spare in self.allocations[id].spares().to_vec() {

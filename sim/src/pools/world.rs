@@ -49,7 +49,8 @@ pub(super) enum Event {
     SubmitAffectedJob,
     FixPersistentFault,
     InjectFault,
-    /// An operator restores the original settings of the pool with this index.
+    /// An operator restores the original settings of the pool with this index. After the last
+    /// fault, the operator also removes the budget.
     ResetPoolSettings(usize),
     /// Ends the run if the cluster has settled. The value is the deadline for settling.
     CheckSettled(u64),
@@ -80,7 +81,8 @@ pub(super) struct World {
     pub(super) persistent_fault: Option<PersistentFault>,
     /// The machine time that each pool has spent since it last finished a task.
     pub(super) waste: WasteTracker,
-    /// How often each coverage point was reached, and a few totals such as `commands`.
+    /// How often each *coverage point* (a named situation that runs should reach) was reached, and
+    /// a few totals such as `commands`.
     pub(super) counts: BTreeMap<&'static str, u64>,
     pub(super) violation: Option<Violation>,
     pub(super) trace: Option<String>,

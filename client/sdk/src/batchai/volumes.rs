@@ -47,7 +47,8 @@ pub(super) fn translate(
 /// Adds the commands for an Azure Files share, and returns the volume's name.
 fn translate_file_share(entry: &Field<'_>, import: &mut Import) -> Result<String, String> {
     let url_field = entry.get("azureFileUrl");
-    // The account is taken from the URL instead. Only mark the field as read.
+    // The account is taken from the URL instead. Mark the field as read, so that it is not reported
+    // as dropped.
     entry.get("accountName").mark_read_and_check_exists();
     let url = url_field.read_required_text()?;
     let parse_url = || {
@@ -83,7 +84,8 @@ fn add_storage_volume(
     host_flag: &str,
     import: &mut Import,
 ) -> String {
-    // The credentials are not imported, but replaced by a secret. Only mark the field as read.
+    // A secret replaces the credentials. Mark the field as read, so that it is not reported as
+    // dropped.
     entry.get("credentials").mark_read_and_check_exists();
     let flags =
         format!("{host_flag}{}", translate_mount_options(&entry.get("mountOptions"), import));

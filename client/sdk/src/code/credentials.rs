@@ -103,21 +103,22 @@ fn has_secret(text: &str) -> bool {
     };
     text.contains("PRIVATE KEY-----")
         || words.any(is_token)
+        // Split lines at commas too, since one line of JSON may have several fields.
         || lines
             .flat_map(|line| line.split(','))
             .any(|part| has_password(part) || assigns_secret(part))
 }
 
-/// Whether a line has a URL with a password, or is a `.netrc` entry with one.
-fn has_password(line: &str) -> bool {
-    let authority = line.split_once("://").and_then(|(_, rest)| rest.split('/').next());
+/// Whether a text has a URL with a password, or is a `.netrc` entry with one.
+fn has_password(text: &str) -> bool {
+    let authority = text.split_once("://").and_then(|(_, rest)| rest.split('/').next());
     let user_and_password = authority.and_then(|authority| {
         let (user_info, _host) = authority.rsplit_once('@')?;
         user_info.split_once(':')
     });
     let mut words_after_password =
-        line.split_whitespace().skip_while(|word| *word != "password").skip(1);
-    let is_netrc = ["machine ", "password "].iter().any(|word| line.trim_start().starts_with(word));
+        text.split_whitespace().skip_while(|word| *word != "password").skip(1);
+    let is_netrc = ["machine ", "password "].iter().any(|word| text.trim_start().starts_with(word));
     user_and_password.is_some_and(|(_, password)| could_be_secret_value(password))
         || is_netrc
             && words_after_password
@@ -125,9 +126,9 @@ fn has_password(line: &str) -> bool {
                 .is_some_and(|word| word != "=" && could_be_secret_value(word))
 }
 
-/// Whether a line is `NAME=value` or `"name": "value"`, with a name that is typical of secrets.
-fn assigns_secret(line: &str) -> bool {
-    let Some((name, value)) = line.split_once(['=', ':']) else { return false };
+/// Whether a text is `NAME=value` or `"name": "value"`, with a name that is typical of secrets.
+fn assigns_secret(text: &str) -> bool {
+    let Some((name, value)) = text.split_once(['=', ':']) else { return false };
     let is_delimiter = |c: char| c.is_whitespace() || "\"'{}".contains(c);
     let name = name.trim_matches(is_delimiter).trim_start_matches("export ").replace('-', "_");
     let value = value.trim_matches(is_delimiter);

@@ -126,8 +126,9 @@ fn is_enclosing_directory(path: &Path) -> bool {
         || matches!(last_component, Some(Component::CurDir | Component::ParentDir))
 }
 
-/// Downloads each of several tasks into `target/INDEX`, and a single one into `target`. A task that
-/// fails does not stop the others.
+/// Downloads each of several tasks into `target/INDEX`, and a single one into `target`. If the
+/// remote path is a file, it is saved there as `name`. A failed download of one task does not stop
+/// the others.
 async fn download_tasks(
     cluster: &Cluster,
     tasks: &[TaskFiles<'_>],

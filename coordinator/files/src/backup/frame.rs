@@ -252,7 +252,7 @@ pub(super) enum OpenError {
 pub(super) enum ReadOutcome {
     /// A part with a valid checksum.
     Part(PartKind, Vec<u8>),
-    /// The bytes from this offset on were damaged, and were skipped.
+    /// A damaged range of bytes, which begins at this offset, was skipped.
     Damaged(u64),
     /// The file has no `End` part.
     Truncated,

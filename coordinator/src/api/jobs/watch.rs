@@ -105,7 +105,8 @@ impl Api {
     ) -> Result<ResponseStream<v1::WatchResponse>, Refusal> {
         let permit = self.acquire_watch_permit(caller)?;
         let view = self.view(caller, None).await?;
-        // An event kind from a newer client matches nothing here.
+        // Event kinds that this version does not know, from a newer client, are dropped from the
+        // list.
         let kinds = request.kinds().collect();
         let responses =
             self.start_watch(permit, &view, request.from_index, WatchFilter::Cluster(kinds));

@@ -1,7 +1,5 @@
-//! A node serves a directory to other nodes over NFS, with a real server.
-//!
-//! The test machine's kernel may be unable to mount NFS, so the clients use `libnfs`. Real mounts
-//! are tested in the virtual machine.
+//! The kernel on which the tests run may be unable to mount NFS, so the clients use `libnfs`. Real
+//! mounts are tested in the virtual machine.
 
 use super::hosts::{MultiHostCluster, USER_MACHINE};
 use crate::world::await_true;
@@ -11,15 +9,16 @@ use std::process::Command;
 /// The NFS export name of a cluster's first volume, if that volume is called `data`.
 const NFS_EXPORT_NAME: &str = "data.0";
 
-/// Runs a `libnfs` tool on `machine` against the file server, and returns its stdout, or `None` if
-/// it fails. An argument `nfs:PATH` is expanded to the URL of that path.
-fn run_nfs_tool(hosts: &MultiHostCluster, machine: u8, args: &[&str]) -> Option<String> {
+/// Runs a `libnfs` tool against the file server, on the simulated machine with this number. Returns
+/// the tool's stdout, or `None` if it fails. An argument `nfs:PATH` is expanded to the URL of that
+/// path.
+fn run_nfs_tool(hosts: &MultiHostCluster, machine_number: u8, args: &[&str]) -> Option<String> {
     let address = crate::world::network::Network::address(hosts.host_machine(1));
     let expand_url = |arg: &&str| match arg.strip_prefix("nfs:") {
         Some(path) => format!("nfs://{address}/{NFS_EXPORT_NAME}/{path}?version=4&nfsport=7102"),
         None => arg.to_string(),
     };
-    let wrapper = hosts.network.exec_prefix(machine);
+    let wrapper = hosts.network.exec_prefix(machine_number);
     let args = args.iter().map(expand_url);
     let result =
         Command::new(&wrapper[0]).args(&wrapper[1..]).args(["timeout", "20"]).args(args).output();

@@ -46,6 +46,7 @@ fn gang_starts_through_the_coordinator_if_the_agent_port_is_blocked() {
     assert_gang_runs_on_all_hosts(&hosts);
 }
 
+/// In the *preflight*, the nodes test their connections to each other before the ranks start.
 #[test]
 fn preflight_names_the_pair_of_nodes_that_cannot_connect() {
     let hosts = MultiHostCluster::start(4);
