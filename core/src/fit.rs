@@ -155,7 +155,7 @@ pub fn check_spot(shape: &TaskShape, capacity_type: CapacityType) -> Result<(), 
 }
 
 /// Checks that the node's pool, name, labels and capabilities suit the job, and that the node can
-/// reach the job's volumes. An unreachable volume is a temporary failure; all others are permanent.
+/// reach the job's volumes. All failures are permanent, except for an unreachable volume.
 ///
 /// # Errors
 /// The reason why the job may not use the node.

@@ -85,7 +85,7 @@ pub fn refill_spare_files(directory: &Path) -> io::Result<()> {
             continue;
         }
         // Give the spare another name while it is being written, so that `claim_spare` cannot take
-        // it.
+        // it even in another process.
         let refill_path = spare_path.with_extension("new");
         match fs::rename(&spare_path, &refill_path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

@@ -312,6 +312,8 @@ impl ControlStream<'_> {
                     &mut subscriptions.evacuation,
                 ) => {
                     changed.map_err(|_| StreamError::Closed)?;
+                    // The `Hello` carries both values, and is sent again whenever one of them
+                    // changes.
                     let hello = self.hello_message()?;
                     outbound_tx.send(hello).await.map_err(|_| StreamError::Closed)?;
                 }
@@ -563,14 +565,12 @@ impl ControlStream<'_> {
             .and_then(|id| Ok((id, detail::to_assignment_details(message, &inventory)?)));
         drop(inventory);
         match decode_result {
-            Ok((id, mut assignment)) => {
-                if self.shared.accounts.is_some() && assignment.login.is_none() {
-                    assignment.login = Some(default_login(&assignment.owner));
+            Ok((id, mut details)) => {
+                if self.shared.accounts.is_some() && details.login.is_none() {
+                    details.login = Some(default_login(&details.owner));
                 }
-                self.buffered_details.insert(
-                    id,
-                    AssignmentDetails { feature_level: self.feature_level, ..assignment },
-                );
+                self.buffered_details
+                    .insert(id, AssignmentDetails { feature_level: self.feature_level, ..details });
             }
             Err(error) => {
                 tracing::error!(allocation, %error, "rejected invalid assignment details")
@@ -692,10 +692,13 @@ async fn apply_desired_set(
         let save_result = tokio::task::spawn_blocking(move || node_files.save_lease(&file)).await;
         save_result.expect("writing a file does not panic").map_err(FatalError::from)?;
     }
-    let details_needing_first_rank_file =
-        details.iter().filter(|(_, assignment)| data::needs_first_rank_file(assignment));
+    let details_needing_first_rank_file = details
+        .iter()
+        .filter(|(_, assignment_details)| data::needs_first_rank_file(assignment_details));
     let first_ranks: Vec<_> = details_needing_first_rank_file
-        .map(|(id, assignment)| (*id, assignment.job, assignment.first_rank()))
+        .map(|(id, assignment_details)| {
+            (*id, assignment_details.job, assignment_details.first_rank())
+        })
         .collect();
     if is_newer && health_check_number > *shared.requested_check_number.borrow() {
         // Save the health check request first: the leader does not resend a set that the agent has
@@ -712,7 +715,7 @@ async fn apply_desired_set(
     let is_single_host = false;
     let ids_needing_gang_link: Vec<AssignmentId> = details
         .iter()
-        .filter(|(_, assignment)| assignment.needs_gang_link(is_single_host))
+        .filter(|(_, assignment_details)| assignment_details.needs_gang_link(is_single_host))
         .map(|(id, _)| *id)
         .collect();
     shared.driver.apply_desired_set(desired_set, details).await?;

@@ -1,7 +1,8 @@
 //! Stores records, lists changes for replication, and deletes expired records.
 //!
-//! **Invariant:** a record that is not newer than the stored one gets no new sequence number, so
-//! coordinators that copy each other's changes converge and stop sending.
+//! **Invariant:** a record that is not newer than the stored one gets no new sequence number,
+//! unless the stored one is damaged. So coordinators that copy each other's changes converge and
+//! stop sending.
 
 use crate::database::{ReadTransaction, Result, WriteTransaction, saturating_i64};
 use crate::limits::{CHANGE_PAGE_BYTES_MAX, EXPIRED_RECORDS_PER_TRANSACTION_MAX};
@@ -124,7 +125,8 @@ impl ReadTransaction<'_> {
 }
 
 impl WriteTransaction<'_> {
-    /// Stores the records that are new, or newer than the stored version.
+    /// Stores each record that is new, is newer than the stored one, or replaces a damaged one of
+    /// the same version.
     pub fn put(&self, records: &[HistoryRecord]) -> Result<()> {
         records.iter().try_for_each(|record| self.put_one(record))
     }

@@ -23,7 +23,8 @@ use std::time::{Duration, Instant, SystemTime};
 const TRAINING_TIMEOUT: Duration = Duration::from_secs(600);
 /// Both examples save this many checkpoints.
 const CHECKPOINT_COUNT: u64 = 8;
-/// A host is powered off at most this long after a save has begun: a few steps of training.
+/// In a run that blocks no save, a host is powered off at most this long after a save has begun: a
+/// few steps of training.
 const POWER_OFF_DELAY_MAX_MS: u64 = 200;
 
 /// A training example in `examples/`.

@@ -5,7 +5,7 @@ pub(crate) use yard_common::limits::*;
 // --- Assignments -----------------------------------------------------------------------------
 
 /// The maximum size of a launch spec, which holds the commands and variables of both the job and
-/// its launcher. The launch spec is part of an `AssignmentDetailsMessage` message.
+/// its launcher. The launch spec is part of an `AssignmentDetailsMessage`.
 pub(crate) const LAUNCH_BYTES_MAX: usize = 1024 * 1024;
 
 // --- API messages ----------------------------------------------------------------------------

@@ -13,10 +13,10 @@
 //! When the disk fills up, attempts that have only logs, or whose guarantee has ended, are removed
 //! early, oldest first.
 //!
-//! **Invariants:** while a job has an assignment on this node, none of its files are removed.
-//! Only the command `yard rm` removes outputs before their guarantee ends, or undeclared files
-//! before their own expiry time. A directory is renamed before it is removed, so that readers never
-//! see half of an attempt.
+//! **Invariants:** while a job has an assignment on this node, none of its files are removed. Only
+//! the command `yard rm` removes outputs before their guarantee ends, or undeclared files before
+//! their own expiry time. Unless the disk is too full for a rename, an attempt's directory is
+//! renamed before it is removed, so that readers never see half of an attempt.
 
 use crate::disk::STAT_BLOCK_BYTES;
 use crate::limits::{

@@ -43,10 +43,10 @@ impl Shim {
         match self.lease_file.as_ref().and_then(LeaseFile::read) {
             Some(lease) => {
                 let isolation = sandbox.shim_input.isolation;
-                let lease_extra_ms = sandbox.shim_input.lease_excess_ms;
-                deadlines.kill_at_ms = lease.kill_at_ms(isolation, lease_extra_ms);
+                let lease_excess_ms = sandbox.shim_input.lease_excess_ms;
+                deadlines.kill_at_ms = lease.kill_at_ms(isolation, lease_excess_ms);
                 deadlines.signal_at_ms =
-                    lease.signal_at_ms(isolation, lease_extra_ms, sandbox.launch.stop.grace_ms);
+                    lease.signal_at_ms(isolation, lease_excess_ms, sandbox.launch.stop.grace_ms);
             }
             // An unreadable lease counts as not renewed, so the last deadlines still apply.
             None if deadlines.kill_at_ms > 0 => {}

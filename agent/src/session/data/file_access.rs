@@ -349,13 +349,13 @@ impl UploadWriter {
     }
 
     fn make_directory(&self, header: &FileBegin) -> Result<(), DataError> {
-        let (parent, name, display_path) = self.open_parent(&header.path)?;
+        let (parent, name, full_path) = self.open_parent(&header.path)?;
         let mode = if header.is_private { 0o700 } else { 0o777 };
         match mkdirat(&parent, &*name, Mode::from_bits_truncate(mode)) {
             Ok(()) => Ok(()),
             // Fails if the existing entry is not a directory.
-            Err(Errno::EEXIST) => self.base_dir.open_directory(&display_path).map(drop),
-            Err(errno) => Err(write_error_from_errno(&display_path, errno)),
+            Err(Errno::EEXIST) => self.base_dir.open_directory(&full_path).map(drop),
+            Err(errno) => Err(write_error_from_errno(&full_path, errno)),
         }
     }
 

@@ -68,7 +68,9 @@ impl BundleStore {
     fn expire_and_evict(&self) -> Result<(), BundleError> {
         let now_wall_ms = self.env.wall_ms();
         self.with_index(|index, _| {
+            // Evacuated copies have their own retention period.
             index.remove_expired(now_wall_ms);
+            // All other bundles expire `BUNDLE_RETENTION_MS` after their last use.
             let expired_bundles = index.bundles.iter().filter(|(_, bundle)| {
                 bundle.evacuation_retention().is_none()
                     && bundle.used_at_ms.saturating_add(BUNDLE_RETENTION_MS) < now_wall_ms

@@ -2,11 +2,12 @@
 //! applies.
 //!
 //! Records are written in batches, each with a *checkpoint*: the last log entry whose records are
-//! stored. A *gap* is a range of entries that were compacted before they were recorded.
+//! stored. A *gap* is a range of entries that a snapshot replaced before they were recorded.
 //!
 //! **Invariants.** The recorder holds one batch, and derives no further records until that batch is
-//! stored. The log is not compacted beyond the checkpoint, so a stall or a crash loses nothing
-//! (docs/adr/0084).
+//! stored. Compaction of the log beyond the checkpoint is delayed, so a stall or a crash loses
+//! nothing, unless the log grows by `COMPACTION_DELAY_LOG_BYTES_MAX` or the disk fills up in the
+//! meantime (docs/adr/0084).
 
 use super::feed::{Feed, FeedStep};
 use super::health::Concern;

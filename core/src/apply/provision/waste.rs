@@ -99,7 +99,7 @@ impl State {
         // Machines that the cloud reclaims together count as one loss: a loss counts only if its
         // machine was ordered after the last loss that counted.
         let is_new_loss =
-            waste.last_counted_order.is_none_or(|counted_order| counted_order < order);
+            waste.last_counted_order.is_none_or(|newest_order_then| newest_order_then < order);
         if is_new_loss {
             if waste.early_losses == 0 && waste.avoided_until_ms <= context.now_ms {
                 waste.avoided_offerings.clear();
@@ -247,7 +247,7 @@ impl State {
         waste.jobless_ms += elapsed_ms;
         if waste.jobless_ms >= pool.settings.jobless_ms_max() && !mutant!("waste_ignored") {
             waste.jobless_ms = 0;
-            // An open breaker already names a more specific cause.
+            // If the breaker has tripped before, keep its cause, which may be more specific.
             let cause = waste.breaker_cause.clone().unwrap_or(BreakerTripCause::NoJobs);
             pool.open_breaker(cause, context.now_ms);
             context.emit_changed(Object::Pool(id));
