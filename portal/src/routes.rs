@@ -87,7 +87,7 @@ async fn handle_request(State(app): State<Arc<App>>, request: Request, next: Nex
 }
 
 /// Checks the host and the origin. Then passes the request to its route, without the path prefix
-/// and with a timeout. In local mode, a `?token=` URL signs the user in instead.
+/// and with a timeout. In local mode (`yard ui`), a `?token=` URL signs the user in instead.
 async fn check_and_route(
     app: &App,
     relative_url: &str,

@@ -222,6 +222,7 @@ impl World {
             }
             LeaderWork::DetectFailures => {
                 self.run_failure_detection(member_index);
+                // Searches have no timer of their own, and share this one.
                 self.advance_searches(member_index);
                 self.schedule_after(FAILURE_DETECTION_INTERVAL_US, next_timer);
             }
@@ -312,7 +313,8 @@ impl World {
         if is_new_cluster {
             let leader_id = leadership.id;
             let (commands, voters) = self.bootstrap_commands(member_index, leader_id);
-            self.append_entry(member_index, commands, Some((voters, None)));
+            let next_voters = None;
+            self.append_entry(member_index, commands, Some((voters, next_voters)));
         }
         self.schedule_leader_work(
             member_index,
@@ -551,17 +553,17 @@ impl World {
         let member = &self.members[member_index];
         let stream_id = hello.stream_id;
         let node_record = member.state.nodes.get(node);
-        let Some(node_state) = node_record.filter(|_| member.is_active_leader()) else {
+        let Some(node_record) = node_record.filter(|_| member.is_active_leader()) else {
             let leader_hint = member.leader_hint.filter(|leader_hint| *leader_hint != member_index);
             return self.send_stream_closed(member_index, machine_index, stream_id, leader_hint);
         };
-        let has_rebooted = node_state.inventory.boot_id != hello.inventory.boot_id;
-        let has_inventory_changed = *node_state.inventory != *hello.inventory;
+        let has_rebooted = node_record.inventory.boot_id != hello.inventory.boot_id;
+        let has_inventory_changed = *node_record.inventory != *hello.inventory;
         let fence = yard_core::agent::Fence {
             incarnation: member.state.incarnation,
-            generation: node_state.generation,
+            generation: node_record.generation,
         };
-        let last_committed_report = node_state.last_report_sequence;
+        let last_committed_report = node_record.last_report_sequence;
         let desired_set = (fence > hello.fence && !has_rebooted)
             .then(|| member.state.desired_set(node))
             .flatten();

@@ -89,6 +89,7 @@ impl State {
             time_limit_ms: compiled.time_limit_ms.filter(|_| {
                 self.feature_level >= feature::NODE_FAULTS && !mutant!("time_limit_not_sent")
             }),
+            // How much longer the job's own lease is than the pool's.
             lease_excess_ms: Some(compiled.isolation.lease_excess_ms(lease_ms))
                 .filter(|excess_ms| *excess_ms > 0),
             // While the stop signal is delayed, the ranks have time to save a checkpoint.

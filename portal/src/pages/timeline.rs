@@ -23,8 +23,8 @@ pub(super) fn render(frame: &JobFrame, attempts: &[v1::Attempt]) -> Markup {
     let mut bounds_by_attempt: Vec<[u64; 4]> = Vec::new();
     for attempt in attempts.iter().rev() {
         let ended_at_ms = to_cluster_ms(attempt.ended).unwrap_or(job_end_at_ms);
-        // The responding coordinator may lack the `granted` stamp. `granted_cluster_ms` is the same
-        // moment, without the wall time.
+        // `granted` is when the attempt got its resources. The responding coordinator may lack that
+        // stamp; `granted_cluster_ms` is the same moment, without the wall time.
         let granted_at_ms =
             to_cluster_ms(attempt.granted).or(attempt.granted_cluster_ms).unwrap_or(ended_at_ms);
         let queued_at_ms = wait_started_at_ms.unwrap_or(granted_at_ms);

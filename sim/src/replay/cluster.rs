@@ -93,11 +93,11 @@ impl ReplayCluster {
             fallback_capacity_type: None,
         };
         cluster.pool = cluster.instant_cluster.state.pools.next_id();
-        let new_pool_settings = Some(Box::default());
+        let new_pool_config = Some(Box::default());
         let settings = Box::new(settings);
         let configure = ProvisionCommand::ConfigurePool {
             pool: POOL_NAME.into(),
-            new_pool_config: new_pool_settings,
+            new_pool_config,
             settings,
             initial_count: 0,
             should_remeasure: None,
@@ -260,9 +260,10 @@ impl ReplayCluster {
     }
 
     fn report_observation(&mut self, observation: Observation) {
-        let observe = Command::Provision(ProvisionCommand::RecordObservations(vec![observation]));
+        let record_command =
+            Command::Provision(ProvisionCommand::RecordObservations(vec![observation]));
         // `Actor::User` covers services too.
-        self.instant_cluster.apply(Actor::User(self.provider), &observe);
+        self.instant_cluster.apply(Actor::User(self.provider), &record_command);
     }
 
     fn join_machine(&mut self, id: MachineId) {

@@ -130,7 +130,8 @@ fn run_probe(
         runs_as_root: as_root,
         ..RootFsRequest::default()
     };
-    let request_path = path_of("order");
+    let request_file_name = "order";
+    let request_path = path_of(request_file_name);
     fs::write(&request_path, minicbor::to_vec(request).map_err(io::Error::other)?)?;
     let (receiving_socket, child_socket) = UnixDatagram::pair()?;
     let mut command = Command::new(agent_executable);

@@ -1,6 +1,7 @@
 //! The environment of a rank. Nothing is inherited from the agent. The documented variables are set
 //! first, then those of the prepare steps ([`crate::prepare`]), the launcher's, and the job's.
-//! Later ones override earlier ones.
+//! Later ones override earlier ones. Finally, the Python environment is activated, search paths
+//! such as `PATH` are extended, and the [`assignment_marker`] is added.
 
 use super::sandbox::Sandbox;
 use super::shim_input::NodeSettings;

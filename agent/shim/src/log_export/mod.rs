@@ -94,9 +94,10 @@ impl LogExport {
         }
     }
 
-    /// The path of the file for a stream that `source` has produced, relative to the target
-    /// directory. Rank numbers are unique in the gang. The launcher and the prepare steps produce
-    /// logs on every node, so their paths include the node's name.
+    /// The path of the file for a stream, relative to the target directory. `source` is what
+    /// printed the stream, not the export's writer. Rank numbers are unique in the gang. The
+    /// launcher and the prepare steps produce logs on every node, so their paths include the node's
+    /// name.
     pub fn relative_path(&self, source: WriterId, kind: StreamKind) -> String {
         let LogExport { subdirectory, node, .. } = self;
         let extension = match kind {

@@ -265,10 +265,11 @@ impl Shim {
             if program.is_on_terminal { SessionKind::Terminal } else { SessionKind::Session };
         let [stdin, stdout, stderr] = &stdio_fds;
         let stdio = [stdin.as_fd(), stdout.as_fd(), stderr.as_fd()];
+        let extra_fd = None;
         let start_result = start_with_stdio(
             sandbox,
             &process,
-            (stdio, None),
+            (stdio, extra_fd),
             unix_session_kind,
             lease_expires_at_ms,
         );

@@ -43,7 +43,7 @@ fn each_kind_of_record_is_skipped_and_then_fetched_from_a_peer() {
         &[audit_record(1), audit_record(2), job_record(2)],
     ]
     .concat();
-    let local_db = database_with(1, &records);
+    let local_db = database_with(/* database_id */ 1, &records);
     local_db.write(|db| db.set_last_processed_index(Incarnation(1), LogIndex(9))).unwrap();
     // Damage the first four records: `records_to_damage` and the first metric batch.
     execute_sql(&local_db, "UPDATE records SET body = substr(body, 3) WHERE seq <= 4");

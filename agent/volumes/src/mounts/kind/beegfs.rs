@@ -11,6 +11,7 @@ pub(super) static DRIVER: MountableKind = MountableKind {
     clients: &[MountClient {
         program: "mount",
         package: "beegfs-client",
+        // The client counts as installed only if this file exists.
         dependency_alternatives: &[DEFAULT_CONFIG_PATH],
         supports_writes: true,
         stays_in_foreground: false,
@@ -32,13 +33,13 @@ const DEFAULT_CONFIG_PATH: &str = "/etc/beegfs/beegfs-client.conf";
 
 fn beegfs_invocation(
     request: &MountRequest,
-    volume: VolumeDirectory<'_>,
+    volume_dir: VolumeDirectory<'_>,
 ) -> Result<Invocation, MountFailure> {
     let config_path = volume_option(request, "config").unwrap_or(DEFAULT_CONFIG_PATH);
     let options =
         vec![format!("cfgFile={config_path}"), format!("sysMgmtdHost={}", request.spec.source)];
     // BeeGFS takes its server from the options, so the source is a placeholder.
-    let mut args = mount_args_with_source("beegfs_nodev".into(), request, volume, options);
+    let mut args = mount_args_with_source("beegfs_nodev".into(), request, volume_dir, options);
     // With this file system type, `mount` runs the BeeGFS mount helper if one is installed.
     args.splice(0..0, ["-t", "beegfs"].map(String::from));
     Ok(args.into())

@@ -37,12 +37,12 @@ pub(super) static DRIVER: MountableKind = MountableKind {
 
 fn sshfs_invocation(
     request: &MountRequest,
-    volume: VolumeDirectory<'_>,
+    volume_dir: VolumeDirectory<'_>,
 ) -> Result<Invocation, MountFailure> {
     let host_key = volume_option(request, "host_key")
         .ok_or_else(|| definition_failure("the volume has no host_key; get it with ssh-keyscan"))?;
-    let known_hosts_path = volume.write_file("known_hosts", &format!("* {host_key}\n"))?;
-    let private_key_path = write_private_key(request, volume)?;
+    let known_hosts_path = volume_dir.write_file("known_hosts", &format!("* {host_key}\n"))?;
+    let private_key_path = write_private_key(request, volume_dir)?;
     let mut options = owner_options(request);
     let fixed_options = [
         "allow_other",
@@ -66,7 +66,7 @@ fn sshfs_invocation(
         format!("IdentityFile={private_key_path}"),
     ]);
     options.extend(volume_option(request, "port").map(|port| format!("port={port}")));
-    let mut args = mount_args(request, volume, options);
+    let mut args = mount_args(request, volume_dir, options);
     // Ignore root's own SSH configuration.
     args.extend(["-F", "/dev/null"].map(String::from));
     Ok(args.into())
@@ -76,11 +76,11 @@ fn sshfs_invocation(
 /// it for each connection.
 pub(super) fn write_private_key(
     request: &MountRequest,
-    volume: VolumeDirectory<'_>,
+    volume_dir: VolumeDirectory<'_>,
 ) -> Result<String, MountFailure> {
     let key = request.credentials.as_deref();
     let key = key.ok_or_else(|| {
         definition_failure("the volume has no secret; set one that holds a private key")
     })?;
-    Ok(volume.replace_file("credentials", format!("{}\n", key.trim_end()))?)
+    Ok(volume_dir.replace_file("credentials", format!("{}\n", key.trim_end()))?)
 }
