@@ -21,12 +21,13 @@ pub const FREEZE_MS_MAX: u64 = 60_000;
 const FREEZE_DEFAULT_DURATION_MS: u64 = 30_000;
 /// How long before a freeze the lease is extended.
 const FREEZE_LEAD_MS: u64 = 30_000;
-/// How long an event stays in effect after its start time, if the cloud cannot be polled.
+/// If the cloud cannot be polled, an event stays in effect for this long after its start time or
+/// the last successful poll, whichever is later.
 const STALE_EVENT_TIMEOUT_MS: u64 = 10 * 60_000;
 /// The interval at which an unchanged notice is reported again.
 const REPORT_INTERVAL_MS: u64 = 10 * 60_000;
-/// How long the cluster keeps a notice whose start time has passed, if the agent does not repeat
-/// it. That happens if the agent has stopped, or no longer polls the cloud.
+/// How long the cluster keeps a notice whose start time has passed, if the agent does not repeat it
+/// because it has stopped, or no longer polls the cloud.
 pub const NOTICE_RETENTION_MS: u64 = 3 * REPORT_INTERVAL_MS;
 /// How far an event's start time may shift without counting as a change. Small shifts result from
 /// delays in reading the clocks.

@@ -131,7 +131,7 @@ fn merge_retries(history: &History) -> Result<Vec<CallInterval<JobStep>>, Object
         let Operation { request_id: request, call, started_at, ended_at, outcome: _, client: _ } =
             *operation;
         let answer = operation.answer_and_index().map(|(answer, _)| answer);
-        // A call that has ended without an answer certainly had no effect, and is left out.
+        // A request that has ended without an answer certainly had no effect, and is left out.
         let had_no_effect = ended_at.is_some() && answer.is_none();
         let interval = CallInterval {
             step: JobStep { request, call, answer },

@@ -15,8 +15,8 @@ const LAYERS: [(&str, &[&str]); 19] = [
     ("core/scheduler", &["common", "core"]),
     ("core/autoscaler", &["common", "core", "core/scheduler"]),
     ("proto", &["common"]),
-    // The agent links this crate and must not depend on the scheduler, so only this crate's tests
-    // may use the scheduler.
+    // `core/scheduler` is listed for this crate's tests only: the agent links this crate, and must
+    // not depend on the scheduler.
     ("proto/convert", &["common", "core", "core/scheduler", "proto"]),
     ("runtime", &["common"]),
     ("runtime/allocator", &[]),
@@ -121,8 +121,9 @@ fn unused_dependencies(manifest: &File, sources: &[&File]) -> Vec<Finding> {
     unused.map(|name| Finding::new(&manifest.path, 1, format!("{name} is not used"))).collect()
 }
 
-/// Finds third-party packages whose features in a crate differ from those in the `selector`
-/// manifest ([`FEATURE_SELECTOR_CRATE`]), and packages that only `selector` lists.
+/// Finds third-party dependencies of a crate that are not inherited from the workspace, are missing
+/// in the `selector` manifest ([`FEATURE_SELECTOR_CRATE`]), or have other features there. Also
+/// finds packages that only `selector` lists.
 fn feature_mismatches(selector: &File, crate_manifests: &[&File]) -> Vec<Finding> {
     let third_party_dependencies =
         |manifest| dependencies(manifest).into_iter().filter(|(name, _)| !name.starts_with("yard"));

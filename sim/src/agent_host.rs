@@ -1,7 +1,8 @@
 //! The simulated agent daemon around the real automaton: its lease, its control stream to the
 //! leader, its disk, and its calls to shims.
 //!
-//! In the simulator, a *machine* is the host of any node, and a *member* is a coordinator.
+//! In the simulator, a *machine* is any node's computer, a *host* is the agent daemon
+//! ([`AgentHost`]), and a *member* is a coordinator.
 
 use crate::clock::{Micros, US_PER_MS};
 use crate::machine::PowerState;
@@ -62,7 +63,8 @@ pub struct AgentHost {
     pub pending_maintenance: Option<PendingMaintenance>,
 }
 
-/// A request for a maintenance window that the leader has not granted yet.
+/// A request for a maintenance window that the leader has not granted yet. During such a window,
+/// missed heartbeats do not mark the node `Lost`.
 #[derive(Clone, Copy, Debug)]
 pub struct PendingMaintenance {
     /// When the request was sent, by the machine's boot clock.

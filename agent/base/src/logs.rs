@@ -46,9 +46,9 @@ use yard_agent_sys as sys;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_common::limits::{LOG_READ_BYTES_MAX, LOG_STREAMS_MAX};
 
-/// The name of the file with an attempt's findings ([`yard_core::launch::Finding`]). A single
-/// node's finding is not always worth a warning. So the file is not listed as a stream, and users
-/// do not see it in the logs.
+/// The name of the file with an attempt's findings ([`yard_core::launch::Finding`]). It is not
+/// listed as a stream, so users do not see it in the logs: what a single node observes does not
+/// always justify a warning.
 pub const FINDINGS_FILE: &str = "findings";
 
 /// Identifies the writer of a stream.

@@ -190,7 +190,7 @@ pub struct UsageRates {
     pub write_bytes_per_s: u64,
     /// Bytes logged per second.
     pub log_bytes_per_s: u64,
-    /// Network bytes per second, if they can be measured.
+    /// TCP bytes per second; `None` unless both samples include the TCP traffic.
     pub net_bytes_per_s: Option<u64>,
 }
 

@@ -200,7 +200,8 @@ impl EventLoop {
         self.automaton.persistent_state().fence
     }
 
-    /// The fence and the maintenance window that were recovered from disk.
+    /// The fence and the end of the *maintenance window* that were recovered from disk. During that
+    /// window, missed heartbeats do not mark the node `Lost`.
     pub(super) fn recovered_state(&self) -> RecoveredState {
         let maintenance_until_ms =
             self.lease_file.read().map_or(0, |lease| lease.maintenance_until_ms);

@@ -38,7 +38,7 @@ pub async fn job_details_item(cluster: &Cluster, job_id: u64) -> Result<Item, Er
     Ok(item)
 }
 
-/// The details of a job as a type of the stable JSON, for `yard show -o json`.
+/// The details of a job as the typed value that `yard show -o json` prints.
 ///
 /// # Errors
 /// If the job is unknown, or no coordinator answers.
@@ -152,12 +152,12 @@ pub async fn warnings(cluster: &Cluster, job_id: u64, spec: &JobSpec) -> Vec<Str
     let response = cluster.client.explain(v1::ExplainRequest { job_id, task_index: None }).await;
     let explanation = response.ok().and_then(|response| response.explanation).unwrap_or_default();
     let remarks = view::remark::classified(&explanation).task;
-    let warnings = remarks.iter().filter(|remark| remark.kind() == v1::RemarkKind::Warning);
+    let warning_remarks = remarks.iter().filter(|remark| remark.kind() == v1::RemarkKind::Warning);
     // The workers of a batch scoring job report skipped files together with their metrics.
     let worker_metrics =
         metrics::latest_values_or_warn(cluster, spec.batch.as_ref().map(|_| job_id).as_slice())
             .await;
-    warnings
+    warning_remarks
         .map(|warning| yard_present::text::sanitize(&warning.text))
         .chain(view::metrics::warnings(&worker_metrics))
         .collect()

@@ -71,7 +71,7 @@ pub enum Style {
     /// In quotes or as a block scalar, so it is always a string.
     Quoted,
     /// Text that did not come from YAML, such as the value of a flag. Unlike for `Plain`, YAML's
-    /// type inference does not apply.
+    /// type inference does not apply, except that `null` is null.
     Bare,
 }
 
@@ -111,7 +111,8 @@ impl Node {
         Node { value: Value::Map(Vec::new()), at: Location::WHOLE_FILE }
     }
 
-    /// Whether this is YAML's null: an empty value, `~` or `null`, without quotes.
+    /// Whether this is null: in YAML, an empty value, `~` or `null`, without quotes; in
+    /// [`Style::Bare`] text, only `null`.
     #[must_use]
     pub fn is_null(&self) -> bool {
         match &self.value {

@@ -47,7 +47,8 @@ pub struct ListenerLimits {
     pub handshake_timeout_ms: u64,
     /// The most connections with a client certificate, in total.
     pub authenticated_max: usize,
-    /// The most connections of one authenticated principal.
+    /// The most connections of one authenticated peer, which is identified by the principal in its
+    /// certificate.
     pub per_principal_max: usize,
     /// The most connections without a client certificate, in total.
     pub unauthenticated_max: usize,

@@ -104,8 +104,8 @@ impl OrderChecker {
     }
 
     /// The job that should start first, and the name of the invariant that requires it. `None` if
-    /// the round has other constraints, or if the fair-share usages are too close to determine an
-    /// order.
+    /// there are repairs, preemptions, reservations, quotas or drains, or if the fair-share usages
+    /// are too close to determine an order.
     fn expected_first_job(&self, round: &Round<'_>) -> Option<(JobId, &'static str)> {
         let state = round.is_unconstrained().then_some(round.state)?;
         let top_queue_settings = round

@@ -275,8 +275,9 @@ mod tests {
             (with_index, variables(&[])),
             (default_packages(), variables(&[("PIP_EXTRA_INDEX_URL", "https://a")])),
         ] {
-            let has_wheel_fallback = apply_node_settings(&settings, &packages, &mut job_variables);
-            assert!(has_wheel_fallback);
+            let uses_wheels_and_job_index =
+                apply_node_settings(&settings, &packages, &mut job_variables);
+            assert!(uses_wheels_and_job_index);
             let is_index_disabled = configure_uv(&packages, &Variables::new(), &mut job_variables);
             assert!(!is_index_disabled);
             assert_eq!(

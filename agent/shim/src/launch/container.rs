@@ -28,7 +28,8 @@ impl Container {
 }
 
 impl Sandbox {
-    /// Overrides the account's default variables with the image's.
+    /// Overrides the account's default variables with the image's, and sets `USER`, `LOGNAME` and
+    /// `HOME` for the user that runs in the image.
     pub(super) fn set_image_variables(&self, variables: &mut Variables) {
         let (Some(Container { root, config }), Some(image)) = (&self.container, &self.launch.image)
         else {

@@ -18,7 +18,8 @@ pub const EXPIRY_WARNING_MS: u64 = 3 * 24 * 3_600 * 1_000;
 /// report stays readable. Cordoned nodes are all listed.
 const FINDINGS_PER_KIND_MAX: usize = 16;
 
-/// A problem with its fix.
+/// A problem that `yard doctor` reports, with its fix. It is unrelated to the findings that a node
+/// records about an attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
     /// What is wrong.

@@ -1,4 +1,7 @@
 //! Tests of the commands that the failure detector derives from missed heartbeats and promises.
+//!
+//! During a node's *maintenance*, a period that its agent requests, missed heartbeats do not mark
+//! it `Lost`.
 
 use super::*;
 use crate::command::{

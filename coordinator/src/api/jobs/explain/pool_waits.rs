@@ -111,9 +111,9 @@ fn shape_mismatch_to_proto(
     // Mention GPUs that the shape's VMs lack only if the job would fit with them.
     let missing_gpus = state.missing_gpus(pool, &mismatch.shape).filter(|missing| {
         let expected_parts = u64::from(missing.expected_count) * u64::from(GPU_PARTS);
-        let lacks_model_or_count =
+        let has_wrong_or_too_few_gpus =
             matches!(mismatch.failed_check, Unfit::GpuKind | Unfit::GpusEver);
-        lacks_model_or_count && mismatch.requested_gpu_parts <= expected_parts
+        has_wrong_or_too_few_gpus && mismatch.requested_gpu_parts <= expected_parts
     });
     v1::ShapeMisfit {
         why: mismatch.failed_check.to_proto().into(),
