@@ -139,8 +139,9 @@ pub struct RunningAgent {
     driver: Arc<driver::DriverHandle>,
     /// All Tokio tasks except `maintenance_task`.
     tasks: TokioTasks,
-    /// Contains only the Tokio task that manages maintenance windows. A planned stop must stop this
-    /// task before the others, or the task could end the window that the stop requests.
+    /// Contains only the Tokio task that ends the maintenance window of the last planned stop, and
+    /// then watches for cloud notices. A planned stop must stop this task before the others, or the
+    /// task could end the window that the stop requests.
     maintenance_task: TokioTasks,
     fatal_rx: mpsc::Receiver<FatalError>,
     /// Incremented with each new certificate.
@@ -331,7 +332,8 @@ async fn supervise(
             signal = signals.next() => match signal {
                 Signal::Stop => {
                     systemd.notify_stopping();
-                    return if shutdown::is_in_progress().await {
+                    let is_machine_shutting_down = shutdown::is_in_progress().await;
+                    return if is_machine_shutting_down {
                         agent.stop_for_shutdown(systemd).await
                     } else {
                         agent.stop_for_maintenance().await

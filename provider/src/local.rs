@@ -39,7 +39,7 @@ exec \"$0\" agent run --config \"$2\"";
 struct Settings {
     machines_max: u64,
     /// The agents' setting `gang_dir`, the directory in which the shims of a gang on this host find
-    /// each other; `None` for `gang` in the data directory.
+    /// each other; `None` for the subdirectory `gang` of the provider's data directory.
     gang_dir: Option<PathBuf>,
 }
 

@@ -208,9 +208,8 @@ impl Draft {
         self.set_node(path, node);
     }
 
-    /// The job references in `after`, which name the jobs that must finish first. A valid spec
-    /// needs job ids, so the submitting client overwrites other references, such as names, with
-    /// ids.
+    /// The selectors in `after`, which name the jobs that must finish first. A valid spec needs job
+    /// ids, so the submitting client overwrites other selectors, such as job names, with ids.
     pub fn dependency_selectors_mut(&mut self) -> Vec<&mut String> {
         self.expand_short_form("after", "ok");
         let Value::Map(fields) = &mut self.root.value else { return Vec::new() };
@@ -218,13 +217,13 @@ impl Draft {
         let Some(Node { value: Value::Map(lists), .. }) = after.map(|(_, node)| node) else {
             return Vec::new();
         };
-        let mut references = Vec::new();
+        let mut selectors = Vec::new();
         for (_, list) in lists.iter_mut().filter(|(_, list)| !list.is_null()) {
             match &mut list.value {
-                Value::Scalar(reference, _) => references.push(reference),
-                Value::List(items) => references.extend(items.iter_mut().filter_map(|item| {
-                    if let Value::Scalar(reference, _) = &mut item.value {
-                        Some(reference)
+                Value::Scalar(selector, _) => selectors.push(selector),
+                Value::List(items) => selectors.extend(items.iter_mut().filter_map(|item| {
+                    if let Value::Scalar(selector, _) = &mut item.value {
+                        Some(selector)
                     } else {
                         None
                     }
@@ -232,7 +231,7 @@ impl Draft {
                 Value::Map(_) => {}
             }
         }
-        references
+        selectors
     }
 
     /// The path of the parameter file that `array.each` names.

@@ -1,4 +1,4 @@
-//! Commands with which owners and operators change jobs.
+//! Commands that change jobs, and the end of a job's wait for its dependencies or for a back-off.
 
 use super::Context;
 use super::validation::check_max_bytes;

@@ -84,7 +84,8 @@ struct LoadSnapshot {
 }
 
 fn measure_load() {
-    let cluster = BenchCluster::start_with_coordinators(2, 3);
+    let (node_count, coordinator_count) = (2, 3);
+    let cluster = BenchCluster::start_with_coordinators(node_count, coordinator_count);
     let runtime = tokio::runtime::Runtime::new().expect("threads can be started");
     let client = runtime.block_on(async { cluster.client() });
     let job_id = submit_reporting_array(&cluster);

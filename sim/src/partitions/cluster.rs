@@ -122,7 +122,6 @@ impl Cluster {
         let name = machine.name.clone();
         let inventory = machine.inventory();
         let join = NodeCommand::Join { token, secret_sha256, name, inventory };
-        // A joining node acts as the bearer of a token.
         self.commit_or_panic(Actor::TokenBearer, Command::Node(join));
         for isolation in isolations {
             let (seed, request_number) = (0, 0);

@@ -1,6 +1,6 @@
 //! The checkpoint watcher, which runs next to the ranks of the first node. It checks once that all
-//! nodes share the checkpoint directory, and then reports each new complete checkpoint as `yard
-//! report` would.
+//! nodes share the checkpoint directory and chose the same checkpoint to resume from. It then
+//! reports each new complete checkpoint as `yard report` would.
 
 use super::layout::{self, Candidate, CompleteCheckpoint};
 use super::sharing::{self, SharingProblem};

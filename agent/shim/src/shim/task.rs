@@ -362,9 +362,9 @@ impl Shim {
         self.oom_counters_after_last_task = Some(oom_counters);
         let (mut exit_cause, mut failed_rank) =
             running_task.failure.unwrap_or((ExitCause::Exited(0), None));
-        // Programs report an OOM-killed worker in different ways, such as exit code 137 or 1. So
-        // any failure may be an OOM kill, unless it follows a stop or the job expects that exit
-        // status.
+        // Programs report an OOM-killed worker in different ways, such as exit code 137 or 1. So a
+        // `SIGKILL` or exit code 137 may always be an OOM kill. Any other failure may be one too,
+        // unless it follows a stop or the job expects that exit status.
         let is_expected =
             self.sandbox.as_ref().is_some_and(|sandbox| sandbox.expects_cause(exit_cause));
         let is_unexpected_failure = !exit_cause.is_success() && !was_stopped && !is_expected;

@@ -1,10 +1,11 @@
-//! Measures the duration of scheduling rounds. Prints `name value unit` lines, each the best of
-//! several runs, since other load on the machine can only add to the time.
+//! Measures the duration of scheduling rounds, and prints `name value unit` lines. The cases in
+//! this file print the best of several runs, since other load on the machine can only add to the
+//! time. The module `policies` has a case with every policy enabled.
 //!
 //! All cases have 10,000 nodes and 100,000 pending jobs or tasks. *Cold* rounds start with an empty
 //! cache, and are measured when the plan reaches its size limit, when all jobs wait, when quotas
-//! block all jobs, and when all time limits differ. *Warm* rounds reuse the cache after one event:
-//! a submission, an exit or a drain.
+//! block all jobs, when all time limits differ, and for one large array. *Warm* rounds reuse the
+//! cache after one event: a submission, an exit or a drain.
 
 // A benchmark measures time, which the scheduler itself may not do.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, unused_crate_dependencies)]
@@ -134,8 +135,8 @@ fn add_users(cluster: &mut TestCluster, count: u32) -> Vec<PrincipalId> {
     ids
 }
 
-/// A job with one of ten task shapes, from a fraction of a GPU to a gang of 16 whole nodes, and one
-/// of three priorities.
+/// A job whose size and priority depend on `kind`. There are seven task shapes, from a few CPUs to
+/// a gang of 16 whole nodes, and three priorities.
 fn job_of_kind(kind: u32) -> CompiledJob {
     let mut compiled = single_task_job();
     let group = &mut compiled.shape.groups[0];
@@ -165,7 +166,7 @@ fn submit_as(cluster: &mut TestCluster, owner: PrincipalId, compiled: CompiledJo
     assert!(reply.is_ok(), "{reply:?}");
 }
 
-/// Submits `JOB_COUNT` jobs of ten task shapes, spread over `owners`.
+/// Submits `JOB_COUNT` jobs of all kinds, spread over `owners`.
 fn submit_job_backlog(cluster: &mut TestCluster, owners: &[PrincipalId], time_limits: TimeLimits) {
     for index in 0..JOB_COUNT {
         let mut compiled = job_of_kind(index);

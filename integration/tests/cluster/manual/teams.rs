@@ -121,6 +121,8 @@ fn check_quota_display_and_warnings(cluster: &Cluster) {
     );
 }
 
+/// Removing a secret or disabling a user lists the jobs and volumes that are affected. Also checks
+/// `ls --owner`, and the errors and warnings of role changes.
 fn check_removals_list_affected_objects(cluster: &Cluster, running_job: u64) {
     let delayed_job_args = ["--set", "not_before=+1h", "--secret", "T=speech-hub", "--", "true"];
     let queued_job = submit_as(cluster, "ben", &delayed_job_args);
