@@ -33,7 +33,8 @@ macro_rules! levels {
 
 levels! {
     0 INITIAL "0.1.0" "The commands of the first release.",
-    1 NODE_FAULTS "0.1.0" "Cordons for node faults only, recall of unstarted tasks, wider names.",
+    1 NODE_FAULTS "0.1.0" "Cordons for node faults only, taking back unstarted tasks from nodes, \
+        and looser rules for user names and logins.",
     2 REQUIRED_PATHS "0.1.0" "Jobs avoid nodes that lack a path; quotas count unstarted tasks.",
     3 USER_QUOTAS "0.1.0" "Per-user quotas on jobs and requests; revocation of users.",
     4 CAPABILITIES "0.1.0" "Agents report capabilities, and jobs can require them.",
@@ -49,8 +50,9 @@ levels! {
     14 SEARCH "0.7.0" "Hyperparameter searches and batch scoring.",
     15 PORTAL "0.8.0" "The portal and single sign-on; network restrictions; on-demand fallback.",
     16 SHARING "0.9.0" "Queue policies, preemption, fair share, reservations and `any_of`.",
-    17 TASK_DEADLINES "0.10.0" "Recalling queued array tasks keeps the current task's deadline.",
-    18 BUDGETS "0.11.0" "Budgets, limits on wasted machine time, and sign-on links by subject.",
+    17 TASK_DEADLINES "0.10.0" "Taking back queued array tasks keeps the current task's deadline.",
+    18 BUDGETS "0.11.0" "Budgets, limits on wasted machine time, and users that are linked to \
+        single sign-on accounts by issuer and subject.",
 }
 
 /// The highest feature level that this version supports.

@@ -74,7 +74,7 @@ pub const RELAY_TO_HEADER: &str = "yard-relay-to";
 /// this name.
 pub const EVACUATED_LOGS_OUTPUT_NAME: &str = ".logs";
 
-/// The name of the file, among the evacuated logs, that holds the [`internal::LogIndex`].
+/// The name of the file, among the evacuated logs, that holds the [`internal::EvacuatedLogIndex`].
 pub const EVACUATED_LOG_INDEX_FILE: &str = "index";
 
 pub use descriptor::{PUBLIC_DESCRIPTORS, Rpc, rpcs};

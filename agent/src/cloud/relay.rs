@@ -43,7 +43,7 @@ pub(super) struct NoticeRelay<'a> {
     last_sent: Option<SentNotice>,
     /// The end of the lease extension, on the boot clock.
     lease_extended_until_ms: u64,
-    /// When the announced shutdown expires in the cluster, on the boot clock.
+    /// The end of the maintenance window that announces a shutdown, on the boot clock.
     shutdown_expires_at_ms: u64,
     /// The ids of the current events that the agent has approved, that is, allowed to start early.
     approved_ids: Vec<String>,

@@ -34,7 +34,7 @@ pub enum Input {
     /// window was committed.
     Lease(LeaseDeadlines),
     /// A control stream to the leader has opened. The field is the sequence number of the last
-    /// report that the leader has received; later reports are resent. Before its first connection,
+    /// report that the leader has committed; later reports are resent. Before its first connection,
     /// the agent neither prepares nor starts anything.
     Connected(Sequence),
     /// The leader has committed every report up to this sequence number.
@@ -222,7 +222,7 @@ pub enum Action {
     Send(Report),
     /// Deliver a `Tick` at this time on the boot clock, or immediately if it has passed.
     SetTimer(u64),
-    /// The persistent state is stale: the leader has received reports up to this sequence number,
+    /// The persistent state is stale: the leader has committed reports up to this sequence number,
     /// which the state lacks. The state may list work that finished long ago, and omit work that is
     /// running.
     ///

@@ -6,6 +6,7 @@
 use super::NoticeKind::{AtRisk, Down, Freeze, Gone};
 use super::*;
 
+/// How long before an event's start the node is drained.
 const DRAIN_LEAD_MS: u64 = 900_000;
 const NOW_MS: u64 = 10_000_000;
 const DAY_MS: u64 = 86_400_000;

@@ -340,6 +340,7 @@ impl World {
         }
         self.count_coverage("repair", state.repairs.len());
         self.count_coverage("preemption", decisions.preemptions.len());
+        // A job is promoted when it starts ahead of its turn, because it has waited for long.
         self.count_coverage("promotion", decisions.promoted_jobs.len());
         self.count_coverage("alternative", decisions.alternatives.len());
         let next_round_at_ms =

@@ -42,6 +42,8 @@ impl Step for MountImage {
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         let Some(image) = sandbox.launch.image.clone() else { return Ok(()) };
+        // `HELPER_EXECUTABLE` is the job's substitute for `yard` inside the image, not the mount
+        // helper.
         scripts::write_executable(
             &sandbox.yard_program_path(),
             HELPER_EXECUTABLE,

@@ -2,7 +2,7 @@
 //!
 //! A task's *main processes* are the ranks or the launcher that the shim has started for it. A
 //! *remote command* is a command that the gang's launcher runs on this node through the shim, in
-//! place of `ssh`.
+//! place of `ssh`. *Auxiliary processes* belong to exec sessions, or serve or monitor the ranks.
 
 use super::ShimError;
 use super::background_processes::BackgroundProcesses;
@@ -168,7 +168,7 @@ impl Shim {
         let is_finished = match running_task.task_launch.role {
             // A node that runs remote commands is finished when all of their processes have exited.
             // If the job's own script is the launcher, it may send further commands, so the node
-            // finishes only with a stop.
+            // finishes only once the assignment is being stopped.
             NodeRole::RunsRemoteCommands => {
                 let expects_no_more_commands =
                     running_task.has_run_remote_command && !is_launched_by_script;

@@ -12,8 +12,9 @@
 //! end       the length of the state, and the SHA-256 of all preceding bytes
 //! ```
 //!
-//! This is format 4. A *mark* is a point at which a reader can resume after damage. Formats 1 to 3
-//! have no marks and no summary, and code is their only kind of item.
+//! This is format 4. A *mark* is a point at which a reader can resume after damage. The *attempt
+//! history* records where attempts ran and how they ended. Formats 1 to 3 have no marks and no
+//! summary, and code is their only kind of item.
 //!
 //! **Invariants.** A truncated file is never mistaken for a complete one. An item counts as present
 //! in the backup only after both the writer and the reader have verified all of its hashes. In
