@@ -188,9 +188,12 @@ pub enum PrepareError {
 
 impl PrepareError {
     /// The prepare step that the failure is reported under, which also determines whose fault it
-    /// is. There are few steps, so some cover more than their name suggests: `Limits` also covers
-    /// the creation of files, `Code` the shim's input and the job spec, `Barrier` all contact among
-    /// the nodes of a gang, and `Setup` errors in the job's own settings.
+    /// is. There are few steps, so some cover more than their name suggests:
+    ///
+    /// - `Limits` also covers network restrictions and the creation of files.
+    /// - `Code` also covers the shim's input and the job spec.
+    /// - `Barrier` covers failures to connect the nodes or ranks of a gang.
+    /// - `Setup` covers errors that the job's own settings cause.
     #[must_use]
     pub fn step(&self) -> PrepareStep {
         match self {

@@ -47,7 +47,7 @@ pub enum StageRequest {
         timeout_ms: u64,
     },
     /// Release the fetched data, even if it is incomplete. The reply is
-    /// `DriverHandle::report_stages_released`.
+    /// `DriverHandle::report_staged_data_released`.
     Release(AssignmentId),
 }
 

@@ -225,7 +225,7 @@ async fn survey_including_leaving(
 }
 
 /// Runs a repair (a pull of all missing items) on all staying coordinators, and returns their
-/// errors. Adds those that have verified their copies to `verified_coordinators`.
+/// errors. Each coordinator that has verified its copies is added to `verified_coordinators`.
 async fn repair_all(
     coordinator: &Arc<LocalCoordinator>,
     survey: &Survey,

@@ -26,7 +26,7 @@ impl SentEvacuation {
         let node = state.nodes.get(node_id)?;
         let machine = state.machine_of(node)?;
         let has_unsaved_data = machine.unsaved_data.is_some();
-        // The number is `None` if the node must not evacuate now.
+        // The number identifies the evacuation. `None` means that none is due now.
         let evacuation_number = must_evacuate(machine.phase, has_unsaved_data, node.is_idle())
             .then_some(machine.evacuation_number);
         if let Some((sent_request, computed_at)) = &self.0

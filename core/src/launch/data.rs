@@ -141,7 +141,7 @@ impl fmt::Debug for DataSources<'_> {
     }
 }
 
-/// The volumes of a job, sorted so that parent directories come first.
+/// The volumes of a job, sorted by mount point.
 pub(super) fn compile_mounts(
     spec: &JobSpec,
     sources: &DataSources<'_>,

@@ -397,8 +397,8 @@ fn nodes_take_work_only_if_they_can_mount_the_pool_volumes() {
     );
     apply_as_admin(&mut cluster, set_volumes(vec![pool_mount("sets", "/data")]));
     assert!(cluster.state.nodes[node].is_unhealthy, "the node has reported no capabilities yet");
-    // A writable volume also needs the capability `save`: the node flushes a job's writes after it
-    // exits.
+    // A writable volume also needs the capability `save`: the node flushes a job's writes after the
+    // job exits.
     let capabilities = [("mount.nfs", None), ("save", None)];
     report_capabilities(&mut cluster, node, &capabilities);
     assert!(!cluster.state.nodes[node].is_unhealthy);
@@ -417,7 +417,8 @@ fn nodes_take_work_only_if_they_can_mount_the_pool_volumes() {
     apply_as_admin(&mut cluster, ConfigCommand::SetVolume(volume, new_definition.into()));
     assert!(!cluster.state.nodes[node].is_unhealthy);
     assert_eq!(cluster.state.check(), []);
-    // A client that predates pool volumes omits them from its change, which keeps them.
+    // A client that predates pool volumes sends settings without them. The pool then keeps its
+    // volumes.
     apply_as_admin(&mut cluster, ConfigCommand::SetPool(pool, PoolConfig::default()));
     let rejection = apply_refused_as_admin(&mut cluster, ConfigCommand::RemoveVolume(volume));
     assert!(matches!(rejection, Rejection::InUse(..)), "{rejection}");

@@ -1,5 +1,5 @@
-//! Answers the leader's query for the VMs that exist in the provider's account. In the answer's
-//! `error`, "it" is the provider.
+//! Answers the leader's query for the VMs that exist in the provider's account. The answer's error
+//! messages refer to the provider as "it".
 
 use super::{CallExecutor, sanitize_error};
 use crate::driver::{ListedVm, VmState};

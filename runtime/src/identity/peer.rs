@@ -130,7 +130,7 @@ pub struct Peer {
 }
 
 /// Why a certificate is rejected.
-// The variant names are part of the released SDK, and a variant cannot have an alias.
+// Do not rename the variants: their names are part of the released SDK.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PeerError {
     /// The data is not an X.509 certificate.

@@ -1,5 +1,5 @@
 //! No task runs longer than its time limit plus its grace period, whether or not its node can reach
-//! a coordinator. Part of guarantee P7, which the parent module defines.
+//! a coordinator. This is part of P7 in the parent module's list of guarantees.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

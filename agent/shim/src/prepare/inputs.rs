@@ -3,7 +3,7 @@
 //! with one line per input, which the next step reads.
 //!
 //! The *shared cache* (`CacheKind::PublicInputs`) holds inputs from public volumes, which every
-//! user may read. Each account also has a private cache (`CacheKind::Inputs`).
+//! user may read. Each account also has its own cache (`CacheKind::Inputs`).
 
 use super::namespaces::SHARED_MEMORY_DIRECTORY;
 use super::{Step, StepProgram, code};
@@ -55,8 +55,8 @@ impl Step for CheckInputs {
         if sandbox.launch.inputs.is_empty() {
             return Ok(None);
         }
-        // The check copies nothing. It only shares its request file with the copy to the private
-        // cache.
+        // The check copies nothing. It has a cache kind only because it uses the same request file
+        // as the copy to the account's own cache.
         let request_file = write_request_file(sandbox, CacheKind::Inputs, resolve_inputs(sandbox))?;
         Ok(Some(StepProgram {
             process: user_helper_process(sandbox, "find-inputs", request_file)?,

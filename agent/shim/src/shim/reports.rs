@@ -53,8 +53,8 @@ pub(super) struct CheckpointReports {
     waiters: Vec<Waiter>,
     /// Reports that wait for a write-back volume to upload their files, in order of arrival.
     reports_awaiting_upload: Vec<ReportAwaitingUpload>,
-    /// The state of the *checkpoint watcher*, the process that finds and reports checkpoints for a
-    /// job with `checkpoint.format`.
+    /// The state of the *checkpoint watcher*, the process that scans for checkpoints and reports
+    /// them, for a job with `checkpoint.format`.
     pub(super) checkpoint_watcher: ScannerState,
 }
 

@@ -1,9 +1,10 @@
 //! Consistency checks between members, so that no member diverges from the others unnoticed.
 //!
-//! In each round, once a second, every member requests two kinds of hashes from every other member.
-//! The *state hashes* cover the replies, the events and a rolling sample of the records, up to a
-//! log entry that both members have applied. A *scan* hashes a few slices (fixed parts) of the
-//! state ([`scan`]). A member whose hashes are in the minority stops ([`verdict`]).
+//! In each round, once a second, every member compares two kinds of hashes with every other member.
+//! The *state hashes* cover the replies, the events and a rolling sample of the state's tables, up
+//! to a log entry that both members have applied. A *scan*, which the leader requests, hashes a few
+//! slices (fixed parts) of the state ([`scan`]). A member whose hashes are in the minority stops
+//! ([`verdict`]).
 //!
 //! The same messages also carry:
 //!

@@ -3,7 +3,8 @@
 //! capabilities.
 //!
 //! An *option* is a pool, zone and GPU model that a gang could use. A node *kind* is a set of nodes
-//! with the same pool, zone and GPUs.
+//! with the same pool, zone and GPUs. A *group* is the part of a gang that has one role. A job's
+//! *smallest gang* has the minimum number of nodes in each group.
 
 use crate::gpus::NodeAvailability;
 use crate::growth::supply;
