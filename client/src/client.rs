@@ -313,8 +313,8 @@ impl Client {
         if let Some(channel) = coordinators.channels.get(&address) {
             return Ok((address, channel.clone(), coordinator_count));
         }
-        let expected_peer = ExpectedServer::Any(PrincipalKind::Member);
-        let channel = tls::channel(&address, &self.shared.tls, expected_peer);
+        let expected_server = ExpectedServer::Any(PrincipalKind::Member);
+        let channel = tls::channel(&address, &self.shared.tls, expected_server);
         let channel = channel.map_err(ClientError::Address)?;
         coordinators.channels.insert(address.clone(), channel.clone());
         Ok((address, channel, coordinator_count))

@@ -223,8 +223,9 @@ fn replay_job_trace(options: &traces::Options) -> bool {
     metrics.is_ok()
 }
 
-/// Runs `yard-sim pools` or `yard-sim shared`. In their help and output, a *schedule* is the random
-/// sequence of commands and faults of one seed; it is unrelated to the scheduler.
+/// Runs `yard-sim pools` or `yard-sim shared`. `required_points` are the *coverage points*: the
+/// risky situations that the seeds must reach. In the output, a *schedule* is the random sequence
+/// of commands and faults of one seed.
 fn run_seeded_simulation(
     subcommand: &str,
     run_seed: fn(u64, bool) -> pools::Outcome,

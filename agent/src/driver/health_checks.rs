@@ -3,8 +3,8 @@
 //! start, or what it was waiting for when its prepare timeout expired.
 //!
 //! Checks are slow, so a Tokio task runs them, outside the driver's thread. Until the result of a
-//! preflight check arrives, the assignment has no shim process, only a placeholder handle that
-//! buffers the shim's commands. So a kill has no process to signal.
+//! preflight check arrives, the assignment has no shim process that could be signaled or killed,
+//! only a placeholder handle that buffers the shim's commands.
 
 use super::event_loop::EventLoop;
 use super::shims::ShimHandle;

@@ -17,20 +17,20 @@ use yard_core::agent::{Chain, ChainLink, DesiredPhase};
 #[tokio::test]
 async fn a_rank_has_the_job_variables_but_not_the_agent_environment() {
     let mut node = TestNode::start().await;
-    let mut job_assignment = details_from_yaml(
+    let mut details = details_from_yaml(
         "name: digits\nranks_per_node: 2\ncommand: [env]\nenv: {LR: '0.1', LANG: de}\n\
          time_limit: 100d",
     );
-    job_assignment.gpus = ["GPU-a", "GPU-b"]
+    details.gpus = ["GPU-a", "GPU-b"]
         .into_iter()
         .zip(0..)
         .map(|(uuid, index)| GrantedGpu { uuid: uuid.into(), index })
         .collect();
-    job_assignment.last_exit_cause = Some(ExitCause::NodeLost);
+    details.last_exit_cause = Some(ExitCause::NodeLost);
     // The job's queue allows a shorter time limit than the job requests.
-    job_assignment.time_limit_ms = Some(60_000);
+    details.time_limit_ms = Some(60_000);
     let started_wall_s = now_wall_s();
-    node.start_assignment(1, job_assignment).await;
+    node.start_assignment(1, details).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(node.report_log.exit_causes(assignment_id(1)), [ExitCause::Exited(0)]);
     let env = parse_variables(&node.read_log(FIRST_TASK, WriterId::Rank(1), StreamKind::Stdout));
@@ -103,17 +103,17 @@ fn now_wall_s() -> u64 {
 async fn a_task_of_an_array_with_gaps_receives_its_user_visible_index() {
     let mut node = TestNode::start().await;
     let command = "['/bin/sh', -c, 'echo $0 $YARD_TASK_INDEX', '${YARD_TASK_INDEX}']";
-    let mut job_assignment = details_from_yaml(&format!("array: 5,10\ncommand: {command}"));
+    let mut details = details_from_yaml(&format!("array: 5,10\ncommand: {command}"));
     let index_mapping = |position, display_index| DisplayIndexRange {
         positions: TaskRange::one(position),
         first_display_index: display_index,
     };
-    job_assignment.display_indexes = vec![index_mapping(0, 5), index_mapping(1, 10)];
+    details.display_indexes = vec![index_mapping(0, 5), index_mapping(1, 10)];
     let tasks = TaskRange { first: 0, len: 2 };
     let chain = Chain(vec![ChainLink { tasks, attempt: AttemptNumber(1) }]);
     node.send_desired_set(
         vec![desired_entry(1, chain, DesiredPhase::Run)],
-        vec![(assignment_id(1), job_assignment)],
+        vec![(assignment_id(1), details)],
     )
     .await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
@@ -155,13 +155,13 @@ async fn assert_job_runs_as_its_owner() {
     // Let other users traverse the directory.
     let mode = Permissions::from_mode(0o711);
     std::fs::set_permissions(node.data_dir.path(), mode).unwrap();
-    let mut job_assignment = details_from_yaml(
+    let mut details = details_from_yaml(
         "command: id -un; id -u; touch $TMPDIR/x; grep -E '^(Uid|Gid|CapEff)' /proc/self/status; \
          touch $YARD_LOG_DIR/x && echo bad; for i in $(seq 1000); do \
          grep -qs CapEff $YARD_LOG_DIR/*.out && echo read && break; sleep 0.01; done",
     );
-    job_assignment.login = Some("nobody".into());
-    node.start_assignment(1, job_assignment).await;
+    details.login = Some("nobody".into());
+    node.start_assignment(1, details).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     let stdout = node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout);
     let nobody = nix::unistd::User::from_name("nobody").unwrap().unwrap();
@@ -180,9 +180,9 @@ async fn assert_job_runs_as_its_owner() {
 
 async fn assert_job_of_another_user_fails() {
     let mut node = TestNode::start().await;
-    let mut job_assignment = details_from_yaml("command: 'true'");
-    job_assignment.login = Some("root".into());
-    node.start_assignment(1, job_assignment).await;
+    let mut details = details_from_yaml("command: 'true'");
+    details.login = Some("root".into());
+    node.start_assignment(1, details).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     let cause = ExitCause::PrepareFailed(PrepareStep::Account);
     assert_eq!(node.report_log.exit_causes(assignment_id(1)), [cause]);
@@ -191,20 +191,15 @@ async fn assert_job_of_another_user_fails() {
 #[tokio::test]
 async fn a_job_file_that_an_older_coordinator_sends_without_a_launch_spec_runs() {
     let mut node = TestNode::start().await;
-    let mut job_assignment = details_from_yaml("command: [echo, '${YARD_RANK}']");
+    let mut details = details_from_yaml("command: [echo, '${YARD_RANK}']");
     let entries_for =
         |allocation| vec![desired_entry(allocation, single_task_chain(), DesiredPhase::Run)];
-    node.send_desired_set_verbatim(
-        entries_for(1),
-        vec![(assignment_id(1), job_assignment.clone())],
-    )
-    .await;
+    node.send_desired_set_verbatim(entries_for(1), vec![(assignment_id(1), details.clone())]).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout), "0\n");
     // A job file with an unknown field, as from a newer version, fails without blaming the job.
-    job_assignment.job_file_json =
-        job_assignment.job_file_json.replacen('{', "{\"future_field\": 1,", 1);
-    node.send_desired_set_verbatim(entries_for(2), vec![(assignment_id(2), job_assignment)]).await;
+    details.job_file_json = details.job_file_json.replacen('{', "{\"future_field\": 1,", 1);
+    node.send_desired_set_verbatim(entries_for(2), vec![(assignment_id(2), details)]).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(2))).await;
     let cause = ExitCause::PrepareFailed(PrepareStep::Code);
     assert_eq!(node.report_log.exit_causes(assignment_id(2)), [cause]);

@@ -175,6 +175,7 @@ fn a_restore_invalidates_allocations_leases_and_tokens() {
     let node = &cluster.state.nodes[node_a];
     let first_lease_number = Incarnation(incarnation).first_number();
     assert!(node.lease > old_lease && node.lease.0 == first_lease_number);
+    // `leftovers` are the assignments of ended attempts that are not yet known to be reaped.
     assert!(node.leftovers.iter().all(|(_, leftover)| leftover.may_still_run) && !node.is_idle());
     assert!(cluster.state.desired_set(node_a).unwrap().fence > old_fence);
     assert_eq!(node.state, NodeState::Up);

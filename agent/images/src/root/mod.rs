@@ -132,7 +132,7 @@ pub struct RootFsRequest {
     pub image_user: String,
 }
 
-/// The `WORKDIR` of an image; `None` if the image sets none.
+/// The `WORKDIR` of an image. It contains `None` if the image sets none.
 #[derive(Clone, Debug, Encode, Decode)]
 pub struct ImageWorkdir(#[n(0)] pub Option<String>);
 

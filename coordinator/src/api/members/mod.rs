@@ -184,8 +184,8 @@ impl MemberService for Api {
         Ok(Response::new(self.handle_sealing_key_request(request.into_inner()).await?))
     }
 
-    /// Reports which files of a code upload (a file *tree*) this coordinator lacks. It *holds*
-    /// those that it already has: they are kept for at least an hour.
+    /// Reports which files of a code upload (a file *tree*) this coordinator lacks, and keeps those
+    /// that it has for at least an hour.
     async fn hold_tree(
         &self,
         request: Request<internal::MissingCodeRequest>,

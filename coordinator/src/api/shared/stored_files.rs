@@ -128,12 +128,12 @@ impl Api {
         node: NodeId,
         mut messages: Streaming<PutOutputRequest>,
     ) -> Result<PutOutputResponse, Refusal> {
-        let Some(Payload::Header(head)) = next_message(&mut messages).await? else {
+        let Some(Payload::Header(header)) = next_message(&mut messages).await? else {
             return Err(Refusal::invalid("head", "must be the first message"));
         };
-        let assignment = head.assignment.unwrap_or_default();
-        let label = copy_label(node, &assignment, &head.name);
-        if let Some(evacuation) = head.evacuated {
+        let assignment = header.assignment.unwrap_or_default();
+        let label = copy_label(node, &assignment, &header.name);
+        if let Some(evacuation) = header.evacuated {
             return self
                 .receive_evacuated(label, assignment.allocation_id, evacuation, messages)
                 .await;
@@ -175,8 +175,8 @@ impl Api {
     }
 
     /// Answers a request from this coordinator's own storage. Depending on the request, returns a
-    /// page of the list of evacuated copies, the names of an attempt's outputs, or a chunk of an
-    /// output or of a code bundle.
+    /// page of the list of evacuated copies, a listing of an attempt's outputs on one node, or a
+    /// chunk of an output or of a code bundle.
     pub(crate) async fn answer_from_local_storage(
         &self,
         request: &ReadOutputRequest,

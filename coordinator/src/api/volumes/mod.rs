@@ -138,8 +138,8 @@ impl Api {
         self.write_and_acknowledge(caller, &request.request_id, command).await
     }
 
-    /// Prepares the directory of a file server. Does nothing if the feature level is too low for
-    /// `command`, which will then be rejected.
+    /// If the volume is a file server, prepares its directory. Does nothing if the feature level is
+    /// too low for `command`, which will then be rejected.
     async fn prepare_volume(
         &self,
         view: &View,

@@ -5,7 +5,8 @@
 //! preemption would discard, for a sample of nodes, and takes the cheapest nodes. It then drops
 //! each victim that the task can do without, most expensive first.
 //!
-//! An *option* is a pool, zone and GPU model that a gang could use.
+//! An *option* is a pool, zone and GPU model that a gang could use. A *group* is those of a gang's
+//! nodes that share one resource request.
 
 use crate::VictimChoice;
 use crate::gpus::NodeAvailability;
@@ -43,7 +44,7 @@ struct NodeCost {
 #[derive(Default)]
 struct WorkspaceVictims {
     total_usage: QuotaUsage,
-    /// The usage of each victim, sorted by its GPU parts and CPUs.
+    /// The usage of each victim, sorted by its GPU parts (fractions of a GPU) and CPUs.
     usage_by_size: BTreeMap<(u64, u64, AllocationId), QuotaUsage>,
 }
 
@@ -52,8 +53,8 @@ impl WorkspaceVictims {
     /// counting the smallest of them. If `next_victim` has GPUs, only a victim with GPUs can be the
     /// smallest.
     ///
-    /// The workspace must still exceed its guarantee after losing this much. Otherwise the smallest
-    /// victim would fit the guarantee again once it is requeued, and could itself preempt.
+    /// The workspace must still exceed its guaranteed quota after losing this much. Otherwise the
+    /// smallest victim would fit that quota again once it is requeued, and could itself preempt.
     fn usage_without_smallest(&self, next_victim: &QuotaUsage) -> QuotaUsage {
         let key = |gpu_parts, cpu_milli| (gpu_parts, cpu_milli, AllocationId(0));
         let mut smaller_victims = self.usage_by_size.range(
@@ -403,6 +404,7 @@ impl<'t> VictimSelector<'t> {
         }) {
             return None;
         }
+        // With no known start time, the hold prefers GPUs that are already free.
         let has_known_start = false;
         let mut assignments = Vec::new();
         let mut remaining_by_node = BTreeMap::new();

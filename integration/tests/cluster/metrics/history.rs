@@ -195,7 +195,7 @@ fn full_database_evicts_jobs_and_metrics_but_keeps_audit_records() {
 fn usage_counts_running_and_failed_jobs_once_even_after_a_crash() {
     let cluster = Cluster::start(1);
     // The job runs until the gate is opened.
-    let gate = Gate::new(&cluster, "held");
+    let gate = Gate::new(&cluster, "gate");
     let job = submit_script_job(&cluster, "experiment: e", &gate.script());
     gate.await_process_of_rank(/* rank */ 0);
     let usage_hours = |key: &str| {
