@@ -1,4 +1,5 @@
-//! The sources of an image's bytes: a peer (another node of the gang), a registry, or a file.
+//! The sources of an image's bytes: a peer (another node of the gang), a registry, or a file. The
+//! agent accesses registries and files through a helper, the *reader process*.
 
 use crate::manifest::Blob;
 use crate::reader::{ImageVolume, ReaderRequest, ReaderSetup, RegistryAccess, ResponseStream};

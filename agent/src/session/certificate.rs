@@ -205,7 +205,8 @@ impl CertificateRenewer {
     }
 }
 
-/// Uses an identity for all new connections.
+/// Uses an identity for all new connections, and signals that open connections should be
+/// re-established with it.
 pub(crate) fn activate_identity(
     tls: &ClientTls,
     certificate_generation: &watch::Sender<u64>,

@@ -160,7 +160,7 @@ async fn start(
         return Err(Failure::usage(message, hint));
     }
     files::ensure_private_directory(&directory).map_err(|error| Failure::local(&error, ""))?;
-    // Open the driver first, so that a missing prerequisite is reported before registration.
+    // Create the driver first, so that a missing prerequisite is reported before registration.
     let driver = config.driver_settings.create_driver(&provider::driver_context(&directory)?);
     let driver = driver.map_err(|error| provider_failure(&error.message))?;
     if should_register {

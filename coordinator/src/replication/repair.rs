@@ -36,22 +36,22 @@ const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) const SURVEY_PAUSE_FACTOR: u32 = 4;
 
 /// Repairs in the background, and applies the stores' retention, until the coordinator stops.
-pub(crate) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) {
+pub(crate) async fn run(local: Arc<LocalCoordinator>, stop: CancellationToken) {
     let background_loops = async {
         // Before the coordinator has caught up, its state may lack items that are needed.
-        if member.catch_up.subscribe().wait_for(|is_done| *is_done).await.is_err() {
+        if local.catch_up.subscribe().wait_for(|is_done| *is_done).await.is_err() {
             return;
         }
         let retention_loop = async {
             loop {
-                if let Err(error) = apply_retention(&member).await {
+                if let Err(error) = apply_retention(&local).await {
                     tracing::warn!(%error, "cannot delete expired code and output copies");
                 }
                 sleep(Duration::from_millis(REPAIR_INTERVAL_MS)).await;
             }
         };
         let ((), (), ()) =
-            join3(retention_loop, repair_on_changes(&member), recopy::run(&member)).await;
+            join3(retention_loop, repair_on_changes(&local), recopy::run(&local)).await;
     };
     tokio::select! {
         () = stop.cancelled() => {}
@@ -61,36 +61,37 @@ pub(crate) async fn run(member: Arc<LocalCoordinator>, stop: CancellationToken) 
 
 /// Tells the stores which code is still needed and which nodes still serve their own outputs, and
 /// lets them delete their expired items.
-async fn apply_retention(member: &LocalCoordinator) -> Result<(), ReplicationError> {
-    let (_, state) = member.raft.state();
+async fn apply_retention(local: &LocalCoordinator) -> Result<(), ReplicationError> {
+    let (_, state) = local.raft.state();
     let find_in_use =
         move || Ok::<_, io::Error>((code_of_unfinished_jobs(&state), serving_nodes(&state)));
-    let (needed_code, serving_node_ids) = run_blocking(&*member.env, find_in_use).await?;
-    member.code_bundles.collect_garbage(needed_code).await?;
-    member.output_copies.set_serving_nodes(serving_node_ids).await?;
+    let (needed_code, serving_node_ids) = run_blocking(&*local.env, find_in_use).await?;
+    local.code_bundles.collect_garbage(needed_code).await?;
+    local.output_copies.set_serving_nodes(serving_node_ids).await?;
+    // The argument lists the code to protect from eviction, and this store holds no code.
     let no_needed_code = BTreeSet::new();
-    Ok(member.output_copies.collect_garbage(no_needed_code).await?)
+    Ok(local.output_copies.collect_garbage(no_needed_code).await?)
 }
 
-async fn repair_on_changes(member: &Arc<LocalCoordinator>) {
-    let code_damaged = member.code_bundles.damage_signal();
-    let output_damaged = member.output_copies.damage_signal();
-    let log_damaged = member.log_replicas.damage_signal();
+async fn repair_on_changes(local: &Arc<LocalCoordinator>) {
+    let code_damaged = local.code_bundles.damage_signal();
+    let output_damaged = local.output_copies.damage_signal();
+    let log_damaged = local.log_replicas.damage_signal();
     // Signals that this coordinator has missed log entries, and so may lack attempt records.
-    let mut attempt_gaps_rx = member.attempts.watch_gaps();
+    let mut attempt_gaps_rx = local.attempts.watch_gaps();
     let mut backoff = RETRY_BACKOFF;
     let mut should_wake_others = true;
     loop {
-        let membership_index = member.raft.membership_index();
-        let is_complete = run_background_repair(member, should_wake_others).await;
+        let membership_index = local.raft.membership_index();
+        let is_complete = run_background_repair(local, should_wake_others).await;
         let delay = if is_complete {
             backoff = RETRY_BACKOFF;
             Duration::from_millis(REPAIR_INTERVAL_MS)
         } else {
-            backoff.next_delay(member.env.random())
+            backoff.next_delay(local.env.random())
         };
         let membership_changed = async {
-            while member.raft.membership_index() == membership_index {
+            while local.raft.membership_index() == membership_index {
                 sleep(MEMBERSHIP_POLL_INTERVAL).await;
             }
         };
@@ -98,7 +99,7 @@ async fn repair_on_changes(member: &Arc<LocalCoordinator>) {
             biased;
             () = code_damaged.notified() => true,
             () = output_damaged.notified() => {
-                member.replication.damage_found.notify_one();
+                local.replication.damage_found.notify_one();
                 true
             }
             () = log_damaged.notified() => true,
@@ -108,20 +109,20 @@ async fn repair_on_changes(member: &Arc<LocalCoordinator>) {
             // If another coordinator requested the repair, do not request repairs from others in
             // turn. Otherwise two coordinators that cannot store an item would wake each other
             // forever.
-            () = member.replication.repair_requested.notified() => false,
+            () = local.replication.repair_requested.notified() => false,
         };
     }
 }
 
 /// Runs one survey and repair. Returns false if the repair failed or a coordinator was unreachable,
 /// so that it should soon be repeated.
-async fn run_background_repair(member: &Arc<LocalCoordinator>, should_wake_others: bool) -> bool {
-    if member.raft.peers().len() < 2 {
-        lock(&member.replication.repair_errors).clear();
+async fn run_background_repair(local: &Arc<LocalCoordinator>, should_wake_others: bool) -> bool {
+    if local.raft.peers().len() < 2 {
+        lock(&local.replication.repair_errors).clear();
         return true;
     }
     let started_at = Instant::now();
-    let survey = match survey(member).await {
+    let survey = match survey(local).await {
         Ok(survey) => survey,
         Err(error) => {
             tracing::warn!(%error, "cannot check the replication of stored data");
@@ -131,12 +132,12 @@ async fn run_background_repair(member: &Arc<LocalCoordinator>, should_wake_other
     let pause = started_at.elapsed() * SURVEY_PAUSE_FACTOR;
     let wake_if_requested = async {
         if should_wake_others {
-            wake_others(member, &survey).await;
+            wake_others(local, &survey).await;
         }
     };
     let leaving = None;
     let (pull_result, ()) =
-        join(pull_assigned_items(member, &survey, leaving), wake_if_requested).await;
+        join(pull_assigned_items(local, &survey, leaving), wake_if_requested).await;
     let is_complete = pull_result.is_ok() && survey.unreachable_coordinators().next().is_none();
     drop(survey);
     sleep(pause.min(Duration::from_millis(REPAIR_INTERVAL_MS))).await;
@@ -144,15 +145,15 @@ async fn run_background_repair(member: &Arc<LocalCoordinator>, should_wake_other
 }
 
 /// Starts a repair on each other coordinator that has copies to pull.
-async fn wake_others(member: &Arc<LocalCoordinator>, survey: &Survey) {
+async fn wake_others(local: &Arc<LocalCoordinator>, survey: &Survey) {
     let mut target_ids = BTreeSet::new();
     for row in survey.rows.iter().filter(|row| !row.usage.is_attempt_running) {
         target_ids.extend(pull_targets(row, &survey.sites, None));
     }
-    target_ids.remove(&member.id);
+    target_ids.remove(&local.id);
     for id in target_ids {
         let request = RepairRequest { in_background: true, ..RepairRequest::default() };
-        if let Err(error) = request_repair(member, id, request).await {
+        if let Err(error) = request_repair(local, id, request).await {
             tracing::debug!(%id, %error, "cannot start a repair on a coordinator");
         }
     }
@@ -161,25 +162,25 @@ async fn wake_others(member: &Arc<LocalCoordinator>, survey: &Survey) {
 /// Pulls the items that the replication plan assigns to this coordinator. Returns the first
 /// failure.
 async fn pull_assigned_items(
-    member: &LocalCoordinator,
+    local: &LocalCoordinator,
     survey: &Survey,
     leaving: Option<MemberId>,
 ) -> Result<(), ReplicationError> {
     let pulls_by_kind =
-        ItemKind::ALL.map(|kind| pull_assigned_items_of_kind(member, survey, leaving, kind));
-    let (results, ()) = join(join_all(pulls_by_kind), pull::pull_node_names(member, survey)).await;
+        ItemKind::ALL.map(|kind| pull_assigned_items_of_kind(local, survey, leaving, kind));
+    let (results, ()) = join(join_all(pulls_by_kind), pull::pull_node_names(local, survey)).await;
     results.into_iter().collect()
 }
 
 async fn pull_assigned_items_of_kind(
-    member: &LocalCoordinator,
+    local: &LocalCoordinator,
     survey: &Survey,
     leaving: Option<MemberId>,
     kind: ItemKind,
 ) -> Result<(), ReplicationError> {
     let mut assigned_rows: Vec<&SurveyedItem> = Vec::new();
     for row in &survey.rows {
-        if row.item.kind() == kind && pull_targets(row, &survey.sites, leaving).contains(&member.id)
+        if row.item.kind() == kind && pull_targets(row, &survey.sites, leaving).contains(&local.id)
         {
             assigned_rows.push(row);
         }
@@ -200,7 +201,7 @@ async fn pull_assigned_items_of_kind(
         if *consecutive_failures >= REPLICATION_ITEM_FAILURES_MAX {
             continue;
         }
-        match pull::pull_item(member, survey, row, &mut sources).await {
+        match pull::pull_item(local, survey, row, &mut sources).await {
             Ok(()) => {
                 pulled_count += 1;
                 *consecutive_failures = 0;
@@ -214,7 +215,7 @@ async fn pull_assigned_items_of_kind(
     if pulled_count > 0 {
         tracing::info!(kind = kind.name(), items = pulled_count, "replicated stored data");
     }
-    let mut repair_errors = lock(&member.replication.repair_errors);
+    let mut repair_errors = lock(&local.replication.repair_errors);
     let Some(error) = first_error else {
         repair_errors.remove(&kind);
         return Ok(());
@@ -228,23 +229,22 @@ async fn pull_assigned_items_of_kind(
 /// Asks a coordinator to repair its copies. Waits until the repair has finished, unless
 /// `request.in_background` is set.
 pub(super) async fn request_repair(
-    member: &Arc<LocalCoordinator>,
+    local: &Arc<LocalCoordinator>,
     id: MemberId,
     mut request: RepairRequest,
 ) -> Result<RepairResponse, ReplicationError> {
-    let (applied_index, _) = member.raft.state();
+    let (applied_index, _) = local.raft.state();
     request.applied_index = applied_index.0;
-    if id == member.id {
-        return Ok(serve_repair(member, request).await);
+    if id == local.id {
+        return Ok(serve_repair(local, request).await);
     }
-    match member
+    match local
         .peers
-        .request_pull_of_missing_items(id, &coordinator_address(member, id)?, request)
+        .request_pull_of_missing_items(id, &coordinator_address(local, id)?, request)
         .await
     {
         Err(error) if error.is_unimplemented() => {
-            let problem =
-                push_required_items(member, id).await.err().map(|error| error.to_string());
+            let problem = push_required_items(local, id).await.err().map(|error| error.to_string());
             // Version 0.4.0 cannot verify its copies, so they have to be trusted.
             Ok(RepairResponse { problem: problem.unwrap_or_default(), is_verified: true })
         }
@@ -254,26 +254,26 @@ pub(super) async fn request_repair(
 
 /// Pushes the required items to a coordinator of version 0.4.0, which does not pull them.
 async fn push_required_items(
-    member: &LocalCoordinator,
+    local: &LocalCoordinator,
     id: MemberId,
 ) -> Result<(), ReplicationError> {
-    let (_, state) = member.raft.state();
-    for item in scan_referenced_items(member, state, Scope::Required).await?.into_keys() {
-        quorum::push(member, id, &item).await?;
+    let (_, state) = local.raft.state();
+    for item in scan_referenced_items(local, state, Scope::Required).await?.into_keys() {
+        quorum::push(local, id, &item).await?;
     }
     Ok(())
 }
 
 /// Serves a repair request.
 pub(crate) async fn serve_repair(
-    member: &Arc<LocalCoordinator>,
+    local: &Arc<LocalCoordinator>,
     request: RepairRequest,
 ) -> RepairResponse {
     let mut response = RepairResponse::default();
     if request.in_background {
-        member.replication.repair_requested.notify_one();
+        local.replication.repair_requested.notify_one();
     } else if let Err(error) =
-        run_requested_repair(member, &request, &mut response.is_verified).await
+        run_requested_repair(local, &request, &mut response.is_verified).await
     {
         response.problem = error.to_string();
     }
@@ -283,29 +283,29 @@ pub(crate) async fn serve_repair(
 /// Runs a requested repair. Sets `is_verified` once the local copies are verified, even if a later
 /// step fails.
 async fn run_requested_repair(
-    member: &Arc<LocalCoordinator>,
+    local: &Arc<LocalCoordinator>,
     request: &RepairRequest,
     is_verified: &mut bool,
 ) -> Result<(), ReplicationError> {
-    wait_for_applied_index(member, LogIndex(request.applied_index)).await?;
+    wait_for_applied_index(local, LogIndex(request.applied_index)).await?;
     let leaving = (request.leaving_member_id != 0).then_some(MemberId(request.leaving_member_id));
     let scope = if request.required_only { Scope::Required } else { Scope::All };
-    let mut survey = survey_with_timeout(member, scope, member.timeouts.leader_request()).await?;
+    let mut survey = survey_with_timeout(local, scope, local.timeouts.leader_request()).await?;
     if let Some(leaving) = leaving.filter(|_| request.verify) {
         // Copy the records of the leaving coordinator's history database.
-        crate::history::pull(member.as_ref(), leaving).await.map_err(ReplicationError::Message)?;
-        let is_intact = verify_shared_copies(member, &survey, leaving).await?;
+        crate::history::pull(local.as_ref(), leaving).await.map_err(ReplicationError::Message)?;
+        let is_intact = verify_shared_copies(local, &survey, leaving).await?;
         *is_verified = true;
         if !is_intact {
-            survey = survey_with_timeout(member, scope, member.timeouts.leader_request()).await?;
+            survey = survey_with_timeout(local, scope, local.timeouts.leader_request()).await?;
         }
     }
     // Fail if the local inventory could not be listed. The plan would then assign nothing to this
     // coordinator, although it may lack every item.
-    if let Some((_, reason)) = survey.unreachable_coordinators().find(|(id, _)| *id == member.id) {
+    if let Some((_, reason)) = survey.unreachable_coordinators().find(|(id, _)| *id == local.id) {
         return Err(ReplicationError::Message(reason.into()));
     }
-    pull_assigned_items(member, &survey, leaving).await?;
+    pull_assigned_items(local, &survey, leaving).await?;
     // A required item was originally stored on a majority, so it is provably lost only if a
     // majority has responded without it.
     let has_responded = |id| survey.sites.get(&id).is_some_and(|site| site.is_reachable());
@@ -322,24 +322,24 @@ async fn run_requested_repair(
 /// become the only ones. If it is unreachable, verifies all local copies. Damaged copies then count
 /// as missing. Returns whether all were intact.
 async fn verify_shared_copies(
-    member: &LocalCoordinator,
+    local: &LocalCoordinator,
     survey: &Survey,
     leaving: MemberId,
 ) -> Result<bool, ReplicationError> {
     let is_leaving_reachable = survey.sites.get(&leaving).is_some_and(|site| site.is_reachable());
     let mut is_intact = true;
     for row in &survey.rows {
-        if !row.holders.contains(&member.id)
+        if !row.holders.contains(&local.id)
             || (is_leaving_reachable && !row.holders.contains(&leaving))
         {
             continue;
         }
         is_intact &= match &row.item {
             Item::Code(owner, manifest_hash) => {
-                member.code_bundles.verify_tree((*owner, *manifest_hash)).await?
+                local.code_bundles.verify_tree((*owner, *manifest_hash)).await?
             }
-            Item::Output(label) => member.output_copies.verify_copy(label.clone()).await?,
-            Item::Log(stream) => member.log_replicas.verify(*stream).await,
+            Item::Output(label) => local.output_copies.verify_copy(label.clone()).await?,
+            Item::Log(stream) => local.log_replicas.verify(*stream).await,
             // Listing the inventory has already read the keys, and attempt records are in memory.
             Item::Key(_) | Item::Attempt(..) => true,
         };

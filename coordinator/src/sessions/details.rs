@@ -1,6 +1,6 @@
-//! Builds the [`AssignmentDetailsMessage`] of an assignment: the data, such as the launch spec and the
-//! gang's nodes, that an agent needs in addition to the desired set. Caches the parts that many
-//! control streams need at the same time.
+//! Builds the *detail* of an assignment, an [`AssignmentDetailsMessage`]: the data, such as the
+//! launch spec and the gang's nodes, that an agent needs in addition to the desired set. Caches the
+//! parts that many control streams need at the same time.
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};

@@ -149,6 +149,8 @@ impl State {
         self.allocations.push(Allocation {
             job: placement.job,
             task_shape_id,
+            // Initially, the whole chain may start: no task has been *recalled*, that is, taken
+            // back from its node before its start.
             unrecalled_chain_len: validated_placement.chain.len(),
             startable_task_count: validated_placement.chain.len(),
             chain: validated_placement.chain,

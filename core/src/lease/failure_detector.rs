@@ -3,7 +3,8 @@
 //!
 //! A node without a lease *polls* its arbiters, and wins the poll if most of them vouch for it. Its
 //! arbiters are chosen from an *arbiter set*, which the leader replaces as the fleet changes. A job
-//! may have a *job lease* of its own, which is longer than its node's lease.
+//! may have a *job lease* of its own, which is longer than its node's lease. A node is in
+//! *maintenance* during a planned stop of its agent.
 
 use crate::command::{ClusterCommand, NodeCommand};
 use crate::lease::arbiter_tracker::ArbiterTracker;
@@ -25,7 +26,7 @@ pub const LEASE_REPORT_VALIDITY_MS: u64 = 5_000;
 const _: () = assert!(heartbeat::INTERVAL_MS_MAX < LEASE_REPORT_VALIDITY_MS);
 
 /// How long a coordinator may fail to reply before its last report about nodes is distrusted, in
-/// milliseconds. The leader polls several times within this period.
+/// milliseconds. The leader queries each coordinator several times within this period.
 pub const COORDINATOR_REPLY_TIMEOUT_MS: u64 = 3_000;
 
 /// A node's loss counts as imminent from this long before its lease expires, in milliseconds.
@@ -44,7 +45,7 @@ pub struct FailureDetector {
     /// The time since each node's last heartbeat, as each coordinator reported it, in milliseconds.
     /// Coordinators subtract an allowance for a long heartbeat interval: see [`unadjusted_age_ms`].
     heartbeat_ages_ms: BTreeMap<NodeId, BTreeMap<MemberId, u64>>,
-    /// When each voter last replied, or was first polled, by the leader's boot clock.
+    /// When each voter last replied, or was first queried, by the leader's boot clock.
     replied_at_ms: BTreeMap<MemberId, u64>,
     /// The vote on each node, with the lease and the membership that it is about.
     votes: BTreeMap<NodeId, (LeaseId, Membership, LossVote)>,
@@ -257,7 +258,7 @@ impl FailureDetector {
     }
 
     /// Adds the command that marks a node with an expired lease `Lost`, unless its jobs may outlive
-    /// the lease and must still be waited for.
+    /// the lease and must still be waited for, or the eviction limit defers it.
     fn try_mark_lost(
         &mut self,
         state: &State,

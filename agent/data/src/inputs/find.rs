@@ -59,6 +59,7 @@ fn check_inputs(
                 let fix = "use an absolute path, or mount the volume elsewhere";
                 return Ok(Some(format!("inputs.{id}: {}: {reason}; {fix}", input.spec.path)));
             }
+            // The input is usable where it is.
             respond(RESPONSE_READ_AT_SOURCE)?;
             continue;
         };
@@ -86,8 +87,8 @@ struct InputProblem {
     is_always_fatal: bool,
 }
 
-/// Checks one input. Returns `None` if it is usable. An I/O error is the fault of the node or of a
-/// file server.
+/// Checks one input. Returns `None` if it is usable. An I/O error is the fault of the node, or of
+/// the server that stores the input.
 fn check_input(path: &Path, input: &Input, node: &str) -> io::Result<Option<InputProblem>> {
     let fatal_problem = |reason: String| Ok(Some(InputProblem { reason, is_always_fatal: true }));
     // Users know staged files, such as uploaded code, by their relative path. So messages omit the

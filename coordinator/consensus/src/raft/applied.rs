@@ -121,7 +121,8 @@ impl LockedState {
 #[derive(Clone)]
 pub(crate) struct SharedState {
     locked: Arc<Mutex<LockedState>>,
-    /// The state after the last complete entry. Readers share it, and never wait for an apply.
+    /// The index of the last published entry, and the state after it. Readers share that state, and
+    /// never wait for an apply.
     published: Arc<Mutex<(LogIndex, Arc<State>)>>,
     clock: Arc<Mutex<ClusterClock>>,
     update_tx: broadcast::Sender<Update>,

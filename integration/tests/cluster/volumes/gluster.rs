@@ -83,8 +83,8 @@ fn two_nodes_read_and_write_a_gluster_volume() {
         let actual = fs::read_to_string(server.brick.join(&name)).expect("the rank wrote the file");
         assert!(actual == expected, "{name} has {} bytes", actual.len());
     }
-    // A volume or directory that does not exist is a configuration error, which fails the prepare
-    // step `Setup`.
+    // A volume or directory that does not exist is a configuration error, which is reported as
+    // `PrepareFailed(Setup)`.
     create_volume("gone", "none");
     assert!(
         run_job_with_failing_mount(&hosts, "gone", "Setup")
@@ -95,7 +95,7 @@ fn two_nodes_read_and_write_a_gluster_volume() {
         run_job_with_failing_mount(&hosts, "below", "Setup")
             .contains("the volume has no such directory")
     );
-    // An unreachable server fails the step `Mount`.
+    // An unreachable server is reported as `PrepareFailed(Mount)`.
     drop(server);
     assert!(
         run_job_with_failing_mount(&hosts, "data", "Mount").contains("no Gluster server responds")

@@ -1,6 +1,7 @@
 //! Tests that damaged bundles are detected, and that their intact files stay readable.
 //!
-//! A bundle holds either a *tree*, which is a job's uploaded code, or a *copy* of a job's output.
+//! In these tests, a *tree* is a job's uploaded code, and a *copy* is a copy of a job's output.
+//! Each is stored in a bundle.
 
 use super::*;
 use crate::bundles::format::{self, DATA_OFFSET};
@@ -73,7 +74,7 @@ async fn damaged_file_is_never_served_and_a_new_upload_repairs_it() {
 
 #[tokio::test(start_paused = true)]
 async fn upload_and_verification_detect_each_kind_of_damage() {
-    // Damage to a file, to the file list (which has the path `0000`), and to the whole bundle:
+    // Damage to a file's data, to its name (`0000`) in the file list, and to the whole bundle:
     // truncation and deletion.
     let damage_kinds: [fn(&MemoryDisk); 4] = [
         |disk| corrupt(disk, "content"),
