@@ -125,10 +125,10 @@ fn error_code_suffix(code: &str) -> String {
 /// Joins the cluster. If this machine has already joined with the same token, returns that result.
 ///
 /// # Errors
-/// If the join did not complete. It can be retried with the same token, unless all coordinators
-/// refused. A retry is possible even after an error from a server of another cluster or of an
-/// earlier incarnation, because a coordinator that was tried before that server may have accepted
-/// the request.
+/// If the join did not complete. Another call with the same token then retries it with the same
+/// key. The key is deleted only if the failed call created it and all coordinators refused it. An
+/// error from just one server, even one of another cluster or of an earlier incarnation, is not
+/// enough, because another coordinator may have accepted the request.
 pub async fn join(options: JoinOptions) -> Result<JoinOutcome, JoinError> {
     validate_options(&options)?;
     let atomic_dir = AtomicDir::new(&options.data_dir, "join")?;

@@ -150,21 +150,21 @@ impl<Spec: SequentialSpec> Search<'_, Spec> {
                 surviving_configurations.insert((state, applied_mask & !closing_bit));
                 continue;
             }
-            for (other_slot, occupant) in self.slots.iter().enumerate() {
-                let Some(other_call) = occupant else { continue };
-                let other_bit = 1u64 << other_slot;
-                if applied_mask & other_bit != 0 {
+            for (candidate_slot, occupant) in self.slots.iter().enumerate() {
+                let Some(candidate_call) = occupant else { continue };
+                let candidate_bit = 1u64 << candidate_slot;
+                if applied_mask & candidate_bit != 0 {
                     continue;
                 }
                 self.step_count += 1;
                 if self.step_count > self.limits.steps_max {
                     return Err(CheckError::LimitExceeded("too many steps"));
                 }
-                let Some(next_state) = self.spec.apply(&state, &self.calls[*other_call].step)
+                let Some(next_state) = self.spec.apply(&state, &self.calls[*candidate_call].step)
                 else {
                     continue;
                 };
-                let successor = (next_state, applied_mask | other_bit);
+                let successor = (next_state, applied_mask | candidate_bit);
                 if visited.insert(successor.clone()) {
                     if visited.len() > self.limits.configurations_max {
                         return Err(CheckError::LimitExceeded("too many configurations"));

@@ -244,11 +244,11 @@ impl Simulation {
             // step out of ten.
             return;
         }
-        let root_certificate =
+        let root_user_certificate =
             issue_certificate(authority, key_with_csr, Principal::User(PrincipalId(0)), clock_ms);
         let can_log_in = can_connect(
             authority.trust(),
-            (&root_certificate, clock_ms),
+            (&root_user_certificate, clock_ms),
             (&coordinator.certificate, clock_ms),
         );
         assert!(can_log_in, "root is locked out of {} at {clock_ms}", coordinator.principal);

@@ -52,8 +52,9 @@ impl State {
         Ok(Reply::ReportsApplied(self.nodes[batch.node].last_report_sequence))
     }
 
-    /// Applies one report. If its attempt has ended, the report can only free a leftover: the
-    /// resources that the assignment kept until it was reaped.
+    /// Applies one report. If its attempt has ended, a checkpoint is ignored, and the report can
+    /// only free the resources of a *leftover*: an assignment of that attempt that was not yet
+    /// reaped.
     fn apply_report(&mut self, context: &mut Context, node: NodeId, report: &Report) {
         let id = report.assignment.allocation;
         let allocation = self.allocations.get(id);
@@ -399,8 +400,9 @@ impl State {
         // cluster took its resources back, as in a preemption, it counts as never placed.
         let stop_cause = allocation.stop_cause.filter(|cause| cause.fault() != Fault::Reclaim);
         let job = allocation.job;
-        // The stop ends only the current task. From the feature level `NODE_FAULTS` on, that task
-        // must also still be startable: one that had already been recalled was not going to start.
+        // The stop ends the first of the recalled tasks, but only if that is the chain's current
+        // task. From the feature level `NODE_FAULTS` on, the task must also be startable. Otherwise
+        // it was already being recalled, and would not have started even without the stop.
         let is_below_node_faults_level = self.feature_level < feature::NODE_FAULTS;
         let stop_cause = stop_cause.filter(|_| {
             new_len == allocation.ended_task_count

@@ -1,4 +1,6 @@
 //! Nodes that lack a path which other nodes have, such as a network share that is not mounted.
+//!
+//! The suffix `_as_root` in a test's name only means that the test must run as root.
 
 use crate::world::image::Image;
 use crate::world::{Cluster, await_true, require_root};

@@ -1,6 +1,6 @@
 //! Checks that a plan places gangs in repair before all others, uses or holds their surviving
-//! nodes, and does not enlarge them. Also checks the nodes that a plan adds to running attempts: no
-//! waiting job may need them.
+//! nodes, and does not enlarge them beyond their target size. Also checks the nodes that a plan
+//! adds to running attempts: no waiting job may need them.
 
 use super::{Linter, ViolationKind};
 use crate::repair::repair_precedence;
@@ -76,8 +76,8 @@ impl<'a> Linter<'a> {
         (!domains.is_empty()).then_some(fits_now)
     }
 
-    /// Checks that a repaired gang with one group does not grow, and takes no new node in place of
-    /// an equivalent surviving one.
+    /// Checks that a repaired gang with one group has no more nodes than its target size or its
+    /// survivors, whichever is more, and takes no new node in place of an equivalent surviving one.
     fn check_keeps_survivors(&mut self, job: &Job, repair: &Repair, placement: &Placement) {
         let task_shape = self.task_shape(job);
         let view = self.view;

@@ -13,9 +13,8 @@ use yard_present::view::remark;
 use yard_proto::v1;
 
 impl Api {
-    /// The warnings about a task's last attempt, each prefixed with `warning: `. The nodes are
-    /// queried only if the job can have findings, that is, if it has several assignments or a
-    /// checkpoint signal.
+    /// The warnings about a task's last attempt. The nodes are queried only if the job can have
+    /// findings, that is, if it has several assignments or a checkpoint signal.
     pub(crate) async fn warnings_from_findings(
         &self,
         (id, job): (JobId, &Job),
