@@ -22,7 +22,7 @@ pub const PUBLIC_MODE: u32 = 0o644;
 const PID_TEXT_BYTES_MAX: usize = 32;
 
 /// A failed file operation, by the step that failed.
-// The variant names are part of the released SDK, and a variant cannot have an alias.
+// The variants cannot be renamed: their names are part of the released SDK.
 #[derive(Debug, thiserror::Error)]
 pub enum FileError {
     /// The file could not be opened.

@@ -30,8 +30,8 @@ pub(super) struct ShimHandle {
     pub(super) is_disconnected: bool,
     /// Whether the shim has died, or will never be started.
     pub(super) is_dead: bool,
-    // The fields from `start_task_count` to `permit` hold the commands so far, which are resent
-    // after a reconnect.
+    // The fields from `start_task_count` to `permit`, and `durable_exit_count`, hold the commands
+    // so far, which are resent after a reconnect.
     /// The number of tasks to start.
     start_task_count: Option<u32>,
     /// The length to which the chain has been truncated.
@@ -263,8 +263,8 @@ impl ShimHandle {
         self.send(&ToShim::Kill);
     }
 
-    /// Notifies the shim that its job exceeds the disk quota. The driver calls this repeatedly
-    /// while the job is over the quota.
+    /// Tells the shim to kill its processes, because the job exceeds its disk quota. The driver
+    /// calls this repeatedly while the job is over the quota.
     pub(super) fn send_quota_exceeded(&mut self) {
         self.track_kill();
         self.send(&ToShim::DiskQuotaExceeded);

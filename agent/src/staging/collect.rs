@@ -70,6 +70,7 @@ async fn collect_outputs(staged: &StagedAssignment) {
         let collector_result = run_collector(staged, &collection_plan, &undeclared_dir).await;
         let mut warnings =
             collector_result.unwrap_or_else(|error| warnings_for_failure(&collection_plan, &error));
+        // The record stores the collector's warnings as collection errors.
         let mut take_warning =
             |name: &str| truncate_for_record(&warnings.remove(name).unwrap_or_default());
         for output in &mut record.outputs {
@@ -151,8 +152,8 @@ pub(super) fn truncate_for_record(text: &str) -> String {
     text[..text.floor_char_boundary(OUTPUT_NOTE_BYTES_MAX)].to_string()
 }
 
-/// Runs the `collect-outputs` sub-program, which moves the files as the job's user. Returns its
-/// warnings by output name.
+/// Runs the *collector*, the helper `collect-outputs`, which moves the files as the job's user.
+/// Returns its warnings by output name.
 async fn run_collector(
     staged: &StagedAssignment,
     collection_plan: &CollectionPlan,

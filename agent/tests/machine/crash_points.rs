@@ -98,12 +98,12 @@ fn run_with_injected_kill(
     let data_dir = DataDirectory::new();
     require_cgroups(data_dir.path(), &["memory"]);
     let pid_log = data_dir.path().join("ran");
-    let mut job_assignment =
+    let mut details =
         details_from_yaml(&format!("command: 'echo $$ >>{}; {command}'", pid_log.display()));
-    job_assignment.amounts.memory_bytes = 32 << 20;
+    details.amounts.memory_bytes = 32 << 20;
     let desired =
         desired_set(Generation(1), vec![desired_entry(1, single_task_chain(), DesiredPhase::Run)]);
-    let assignment_details = [(assignment_id(1), job_assignment)];
+    let details_by_id = [(assignment_id(1), details)];
     let mut reports = ReportLog::default();
     let mut agent = AgentProcess::start(data_dir.path());
     eventually("the agent has started", || {
@@ -115,14 +115,14 @@ fn run_with_injected_kill(
     {
         let _kill_injector = KillInjector::attach(&select_threads(&agent), syscall, nth);
         agent.grant_lease(ONE_HOUR_MS);
-        agent.send_desired_set(&desired, &assignment_details);
+        agent.send_desired_set(&desired, &details_by_id);
         if !agent
             .wait_until_or_agent_exit(&mut reports, |reports| reports.is_reaped(assignment_id(1)))
         {
             agent.kill();
             agent = AgentProcess::start(data_dir.path());
             agent.grant_lease(ONE_HOUR_MS);
-            agent.send_desired_set(&desired, &assignment_details);
+            agent.send_desired_set(&desired, &details_by_id);
             agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
         }
     }

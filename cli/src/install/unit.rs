@@ -40,7 +40,9 @@ pub(super) fn check_path(path: &Path) -> Result<(), Failure> {
 }
 
 /// The unit of an agent. The agent runs as root, because it starts processes for all users. The
-/// unit has no sandbox options, because jobs would inherit them.
+/// unit has no sandbox options, because jobs would inherit them. It is ordered after the unit of a
+/// coordinator on the same host, so that at shutdown the agent stops first and can still report to
+/// that coordinator.
 pub(super) fn agent_unit(paths: UnitPaths<'_>) -> String {
     let UnitPaths { program, config_path, data_dir, .. } = paths;
     let program = program.display();

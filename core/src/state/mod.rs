@@ -141,7 +141,7 @@ pub struct State {
     /// Cluster-wide settings.
     #[n(19)]
     pub settings: OrderedMap<Box<str>, Box<str>>,
-    /// Volumes. A `VolumeId` identifies a volume, not one mount of it.
+    /// Volumes.
     #[n(20)]
     pub volumes: Table<VolumeId, VolumeRecord>,
     /// Volumes by workspace and name.
@@ -318,7 +318,8 @@ impl State {
 
     /// The issue time for a user's new certificate, in milliseconds since 1970 (UTC). It is taken
     /// from the leader's clock, like the times of revocations. If it came from a coordinator whose
-    /// clock is ahead, the certificate would survive the next revocation.
+    /// clock is ahead, the certificate would survive the next revocation. It is never before the
+    /// time from which the user's certificates are valid.
     #[must_use]
     pub fn certificate_issue_wall_ms(&self, user: &Principal) -> u64 {
         self.clock.wall_ms.max(user.valid_from_wall_ms.unwrap_or(0))

@@ -390,7 +390,7 @@ impl Scenario {
     }
 
     /// Changes a node's CPU, memory and disk amounts, and removes, adds, reorders or alters its
-    /// GPUs.
+    /// GPUs. Sometimes it also changes the boot id, as a reboot does.
     fn change_inventory(&mut self, seeds: [u8; 4]) {
         let [node_seed, cpu_seed, memory_seed, disk_seed] = seeds;
         let node = self.pick_node(node_seed);

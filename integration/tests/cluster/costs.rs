@@ -83,9 +83,10 @@ fn cheapest_task(trace: &str) -> Option<TaskCost> {
             lines.iter().filter(|(pid, _)| *pid == shim_pid).map(|(_, call)| *call).collect();
         let calls_by_task: Vec<&[&str]> = shim_calls.split(|call| is_task_start(call)).collect();
         costs.extend(calls_by_task[1..calls_by_task.len() - 1].iter().map(|task_calls| {
-            let calls_matching = |name| task_calls.iter().filter(move |call| call.contains(name));
+            let calls_matching =
+                |pattern| task_calls.iter().filter(move |call| call.contains(pattern));
             let is_counted =
-                |call: &str| !UNCOUNTED_LINE_PATTERNS.iter().any(|name| call.contains(name));
+                |call: &str| !UNCOUNTED_LINE_PATTERNS.iter().any(|pattern| call.contains(pattern));
             TaskCost {
                 flush_count: calls_matching("sync(").count(),
                 system_call_count: task_calls.iter().filter(|call| is_counted(call)).count(),
@@ -154,7 +155,8 @@ fn simulated_agents_run_a_large_gang_and_an_array() {
         runtime.spawn(agent.unwrap().run());
     }
     for size_flag in ["--nodes=32", "--array=1-100"] {
-        // Simulated agents take the duration of a task, in milliseconds, from the name's suffix.
+        // Simulated agents take the duration of a task, in milliseconds, from the suffix of the
+        // job's name.
         let job = cluster.submit(&[size_flag, "--name", "short-1", "--gpus", "8", "--", "true"]);
         assert_eq!(cluster.wait(job), 0, "{size_flag}");
     }

@@ -59,8 +59,8 @@ pub(crate) fn random_schedule(seed: u64) -> Vec<(u64, FaultEvent)> {
     let mut rng = SeededRng::new(seed, "faults");
     let mut schedule = Vec::new();
     let mut at_ms = 1_000;
-    // When the current fault of each coordinator, node and link ends. None of them gets a new fault
-    // before then.
+    // When the current outage of each coordinator, node and link ends. None of them gets a new
+    // outage before then.
     let mut member_healthy_at_ms = [0; MEMBER_ARRAY_LEN];
     let mut node_healthy_at_ms = [0; NODE_COUNT as usize];
     let mut link_healthy_at_ms = [[0; MEMBER_ARRAY_LEN]; MEMBER_ARRAY_LEN];
@@ -80,8 +80,8 @@ pub(crate) fn random_schedule(seed: u64) -> Vec<(u64, FaultEvent)> {
             schedule.push((at_ms, start));
             schedule.push((end_at_ms, end));
         };
-        // Choose a kind of fault at random; an arm that matches more numbers is more likely. A
-        // fault is skipped if an earlier fault of its target has not ended.
+        // Choose a kind of fault at random; an arm that matches more numbers is more likely. An
+        // outage of a coordinator, node or link is skipped if its previous one has not ended.
         match rng.in_range(0, 14) {
             0..3 if member_healthy_at_ms[member as usize] <= at_ms => {
                 let crash = random_crash(&mut rng);
@@ -123,8 +123,7 @@ pub(crate) fn random_schedule(seed: u64) -> Vec<(u64, FaultEvent)> {
             }
             _ => continue,
         }
-        // If the last event ends a fault of a link, that link is unavailable for new faults until
-        // then.
+        // If the last event ends an outage of a link, that link gets no new outage until then.
         let last_event = schedule.last().map(|(_, event)| *event);
         if matches!(last_event, Some(FaultEvent::ReleaseMessages(..) | FaultEvent::Heal(..))) {
             link_healthy_at_ms[lower_id][higher_id] = end_at_ms + 1;

@@ -136,6 +136,7 @@ impl DryRun<'_> {
         options: &[PoolOption<'_>],
     ) -> Option<u64> {
         let job_id = self.task.job;
+        // A removed hold stays in the ledger's list, without assignments.
         let is_job_hold = |hold: &Hold| hold.job == job_id && !hold.assignments.is_empty();
         while let Some(hold_id) = round.ledger.holds.iter().position(is_job_hold) {
             round.ledger.remove_hold(hold_id);
@@ -178,7 +179,8 @@ impl DryRun<'_> {
     }
 
     /// The task's hold. Holds do not record their task: the job's nth hold belongs to its nth
-    /// queued task without a placement.
+    /// queued task without a placement. A hold without assignments has been removed, and does not
+    /// count.
     fn find_task_hold<'r>(&self, round: &'r Round<'_>) -> Option<&'r Hold> {
         let ranges = self.job().tasks.queued().map(|(range, _)| range);
         let earlier_task_counts =

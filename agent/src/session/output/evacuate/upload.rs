@@ -33,9 +33,9 @@ use yard_proto::internal::{
 use yard_runtime::digest::Hash;
 use yard_runtime::shutdown::CancellationToken;
 
-/// How long a coordinator may take to accept a piece or to respond. This must be less than 30
-/// seconds: while one coordinator stalls, the other receives nothing, and it aborts an upload after
-/// 30 seconds without data.
+/// How long a coordinator may take to accept a piece, or to respond to a probe. This must be less
+/// than 30 seconds: while one coordinator stalls, the other receives nothing, and it aborts an
+/// upload after 30 seconds without data.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// `yard pack` hashes all files before it prints anything. It is given `HASH_TIMEOUT_SECONDS_MIN`
 /// for that, plus one second per this many bytes.
@@ -64,7 +64,8 @@ pub(super) struct CopyItem {
 
 /// Where the files of a copy are.
 pub(super) enum CopySource {
-    /// A directory that is read as this login, or as the agent's account if the login is empty.
+    /// A directory that is read as the Unix user named `login`, or as the agent's user if `login`
+    /// is empty.
     Directory {
         login: String,
         path: PathBuf,
@@ -257,14 +258,14 @@ fn build_head(
     attempt: TaskAttempt,
     item: &CopyItem,
     listing: Option<OutputListing>,
-    kind: HeadKind,
+    purpose: HeadKind,
 ) -> PutOutputRequest {
     let evacuated = EvacuatedCopyHeader {
         until_wall_ms: item.expires_at_wall_ms,
         remaining_ms: item.expires_at_wall_ms.saturating_sub(wall_ms()),
         version: item.version.to_vec().into(),
         size_bytes: item.size_bytes,
-        is_probe: kind == HeadKind::Probe,
+        is_probe: purpose == HeadKind::Probe,
         listing,
     };
     let assignment = Some(AssignmentRef {
@@ -274,8 +275,8 @@ fn build_head(
         task_index: attempt.task,
         attempt: attempt.number.0,
     });
-    let head = OutputHeader { assignment, name: item.name.clone(), evacuated: Some(evacuated) };
-    PutOutputRequest { payload: Some(Payload::Header(head)) }
+    let header = OutputHeader { assignment, name: item.name.clone(), evacuated: Some(evacuated) };
+    PutOutputRequest { payload: Some(Payload::Header(header)) }
 }
 
 fn timeout_status() -> Status {
@@ -286,17 +287,18 @@ fn timeout_status() -> Status {
 /// file is read for this.
 async fn probe(
     client: Result<link::Client, Status>,
-    head: PutOutputRequest,
+    header_message: PutOutputRequest,
 ) -> Result<PutOutputResponse, Status> {
     let mut client = client?;
-    let response = timeout(STALL_TIMEOUT, client.put_output(tokio_stream::once(head))).await;
+    let response =
+        timeout(STALL_TIMEOUT, client.put_output(tokio_stream::once(header_message))).await;
     Ok(response.map_err(|_| timeout_status())??.into_inner())
 }
 
 /// Sends the pieces to all targets. A target that fails or stalls does not stop the others.
 async fn send_to_all(
     targets: Vec<(MemberId, link::Client)>,
-    head: PutOutputRequest,
+    header_message: PutOutputRequest,
     mut pieces: mpsc::Receiver<Bytes>,
 ) -> Vec<(MemberId, Result<PutOutputResponse, Status>)> {
     // Start the calls only once the first piece is ready: a coordinator would time out while the
@@ -308,7 +310,7 @@ async fn send_to_all(
     let mut calls = Vec::new();
     for (id, mut client) in targets {
         let (queue, request_rx) = mpsc::channel(QUEUED_PIECES_MAX);
-        let _ = queue.try_send(head.clone());
+        let _ = queue.try_send(header_message.clone());
         queues.push(queue);
         calls.push(async move {
             let timeout_after_send = async {
