@@ -99,6 +99,11 @@ impl JobSpec {
 
 #[doc(hidden)]
 impl Draft {
+    #[must_use]
+    pub fn notes_without_parameters(&self) -> &[String] {
+        self.notes_without_single_column_note()
+    }
+
     pub fn jobs_before(&mut self) -> Vec<&mut String> {
         self.dependency_selectors_mut()
     }

@@ -463,7 +463,7 @@ impl Peers {
     }
 
     /// Asks a coordinator to pull the items that it lacks.
-    pub(crate) async fn request_pull_of_missing_items(
+    pub(crate) async fn request_repair(
         &self,
         to: MemberId,
         address: &str,

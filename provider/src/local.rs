@@ -105,7 +105,7 @@ struct AgentConfig {
 #[tonic::async_trait]
 impl Driver for LocalDriver {
     fn account_name(&self) -> String {
-        self.vms.store_name()
+        self.vms.account_name()
     }
 
     async fn describe_shape(&self, shape: &str) -> Result<MachineResources, ProviderError> {

@@ -8,7 +8,8 @@
 use crate::archive::Manifest;
 use crate::files::FileError;
 use crate::identity::{
-    Identity, IdentityError, KeyWithCsr, Peer, PeerError, Principal, PrincipalKind, Trust,
+    CertificateInfo, Identity, IdentityError, KeyWithCsr, PeerError, Principal, PrincipalKind,
+    Trust,
 };
 
 #[doc(hidden)]
@@ -54,9 +55,9 @@ impl Principal {
 }
 
 #[doc(hidden)]
-impl Peer {
-    pub fn read(der: &[u8]) -> Result<Peer, PeerError> {
-        Peer::from_der(der)
+impl CertificateInfo {
+    pub fn read(der: &[u8]) -> Result<CertificateInfo, PeerError> {
+        CertificateInfo::from_der(der)
     }
 
     #[must_use]
@@ -65,7 +66,7 @@ impl Peer {
     }
 
     #[must_use]
-    pub fn may_follow(&self, old: &Peer, now_wall_ms: u64) -> bool {
+    pub fn may_follow(&self, old: &CertificateInfo, now_wall_ms: u64) -> bool {
         self.may_replace(old, now_wall_ms)
     }
 
@@ -83,7 +84,7 @@ impl Peer {
 #[doc(hidden)]
 impl Identity {
     #[must_use]
-    pub fn peer(&self) -> &Peer {
+    pub fn peer(&self) -> &CertificateInfo {
         self.certificate_info()
     }
 }

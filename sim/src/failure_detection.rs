@@ -113,7 +113,7 @@ impl World {
             next_arbiter_set_command,
             is_loss_imminent: _,
         } = leadership.detector.evaluate(&member.state, reported_lease, local_now_ms);
-        leadership.requested_promises = arbiter_requests;
+        leadership.arbiter_requests = arbiter_requests;
         if !nodes_awaiting_arbiters.is_empty() {
             self.record_coverage("node loss waited for arbiters");
         }

@@ -65,7 +65,7 @@ pub struct Leadership {
     /// For each arbiter, the leases for which it must promise not to vouch. To vouch is to confirm
     /// to a node without a lease that the coordinators are unavailable, so that its ranks may keep
     /// running.
-    pub requested_promises: BTreeMap<NodeId, Vec<NodeLease>>,
+    pub arbiter_requests: BTreeMap<NodeId, Vec<NodeLease>>,
     /// The cache contents that the nodes last reported.
     pub locality: LocalityIndex,
 }
@@ -170,7 +170,7 @@ impl Leadership {
             sessions: BTreeMap::new(),
             detector: FailureDetector::default(),
             reported_leases: BTreeMap::new(),
-            requested_promises: BTreeMap::new(),
+            arbiter_requests: BTreeMap::new(),
             locality: LocalityIndex::default(),
         }
     }

@@ -28,7 +28,7 @@ const FINISH_TIMEOUT_US: Micros = 2_400 * US_PER_SECOND;
 
 /// The true time after which faults stop, even if the run has applied fewer commands than its
 /// scenario's target. At least `FAULTS_MIN` faults are injected in any case.
-const FAULTING_PHASE_MAX_US: Micros = 150 * US_PER_SECOND;
+const FAULT_PHASE_MAX_US: Micros = 150 * US_PER_SECOND;
 
 /// The phase of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -480,7 +480,7 @@ impl World {
                 self.grow_cluster_if_due();
                 let has_enough_commands =
                     self.stats.commands_applied >= self.scenario.commands_target;
-                let is_overdue = self.now_us > FAULTING_PHASE_MAX_US;
+                let is_overdue = self.now_us > FAULT_PHASE_MAX_US;
                 if (has_enough_commands || is_overdue) && self.stats.faults_injected >= FAULTS_MIN {
                     let last_job = self.ground_truth.jobs.last_key_value();
                     self.first_job_after_faults =

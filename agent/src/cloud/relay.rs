@@ -44,7 +44,7 @@ pub(super) struct NoticeRelay<'a> {
     /// The end of the lease extension, on the boot clock.
     lease_extended_until_ms: u64,
     /// The end of the maintenance window that announces a shutdown, on the boot clock.
-    shutdown_expires_at_ms: u64,
+    shutdown_window_end_ms: u64,
     /// The ids of the current events that the agent has approved, that is, allowed to start early.
     approved_ids: Vec<String>,
 }
@@ -56,7 +56,7 @@ impl<'a> NoticeRelay<'a> {
             settings,
             last_sent: None,
             lease_extended_until_ms: 0,
-            shutdown_expires_at_ms: 0,
+            shutdown_window_end_ms: 0,
             approved_ids: Vec::new(),
         }
     }
@@ -169,7 +169,7 @@ impl<'a> NoticeRelay<'a> {
     /// The announcement expires automatically, so it is repeated when half of its time has passed.
     async fn announce_shutdown_if_due(&mut self) {
         let requested_at_ms = boot_clock_ms();
-        if requested_at_ms + MAINTENANCE_MARGIN_MS / 2 < self.shutdown_expires_at_ms {
+        if requested_at_ms + MAINTENANCE_MARGIN_MS / 2 < self.shutdown_window_end_ms {
             return;
         }
         match maintenance::request_maintenance(
@@ -179,7 +179,7 @@ impl<'a> NoticeRelay<'a> {
         )
         .await
         {
-            Ok(()) => self.shutdown_expires_at_ms = requested_at_ms + MAINTENANCE_MARGIN_MS,
+            Ok(()) => self.shutdown_window_end_ms = requested_at_ms + MAINTENANCE_MARGIN_MS,
             Err(error) => tracing::warn!(%error, "cannot report a cloud notice to the coordinator"),
         }
     }

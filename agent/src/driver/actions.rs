@@ -274,7 +274,7 @@ impl EventLoop {
     /// clears them.
     pub(super) fn set_preparing_step(&mut self, id: AssignmentId, step: Option<(String, u64)>) {
         if let Some(shim) = self.shims.get_mut(&id) {
-            shim.preparing_step = step;
+            shim.slow_prepare_step = step;
         }
     }
 

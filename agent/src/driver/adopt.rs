@@ -170,7 +170,7 @@ fn probe_shim(shim: &mut ShimHandle, live_state: &mut ShimState) -> bool {
                 FromShim::Progress(progress) => live_state.progress = Some(progress),
                 FromShim::Stuck(description) => shim.stuck_processes = Some(description),
                 FromShim::SlowPrepareStep(step, started_wall_ms) => {
-                    shim.preparing_step = Some((step, started_wall_ms));
+                    shim.slow_prepare_step = Some((step, started_wall_ms));
                 }
                 // These events are in the shim record too, or do not affect the restored state.
                 FromShim::Prepared

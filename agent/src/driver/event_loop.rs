@@ -103,7 +103,7 @@ fn lock_data_directory(paths: &Paths) -> Result<File, DriverError> {
                 std::thread::sleep(Duration::from_millis(POLL_INTERVAL_MS));
             }
             Err(TryLockError::WouldBlock) => {
-                return Err(DriverError::InUse { root: paths.root().into() });
+                return Err(DriverError::InUse { data_directory: paths.root().into() });
             }
             Err(TryLockError::Error(error)) => return Err(io_error(error)),
         }
@@ -471,7 +471,10 @@ impl EventLoop {
                 is_stopping: record.stop.is_some(),
                 is_stalled: record.is_stalled,
                 stuck_processes: self.stuck_processes_description(*id),
-                preparing_step: self.shims.get(id).and_then(|shim| shim.preparing_step.clone()),
+                slow_prepare_step: self
+                    .shims
+                    .get(id)
+                    .and_then(|shim| shim.slow_prepare_step.clone()),
             };
         self.persistent_state().records.iter().map(to_status).collect()
     }

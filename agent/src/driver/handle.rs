@@ -96,10 +96,10 @@ pub enum DriverError {
         source: io::Error,
     },
     /// Another agent uses the data directory.
-    #[error("{root} is in use by another agent")]
+    #[error("{data_directory} is in use by another agent")]
     InUse {
         /// The directory.
-        root: PathBuf,
+        data_directory: PathBuf,
     },
     /// The data directory has no record of a report that the coordinator has received, or of a job
     /// that still runs; see `yard_core::agent::Action::ResetState`.
@@ -136,7 +136,7 @@ pub struct AssignmentStatus {
     /// assignment is not reaped and keeps its resources.
     pub stuck_processes: Option<String>,
     /// The slow prepare step in progress, and its start time in UTC milliseconds.
-    pub preparing_step: Option<(String, u64)>,
+    pub slow_prepare_step: Option<(String, u64)>,
 }
 
 /// An assignment that has been released: its files and cgroup were removed from the node, except
@@ -395,7 +395,7 @@ impl DriverHandle {
     ///
     /// # Errors
     /// If the driver has stopped.
-    pub async fn report_stages_released(&self, id: AssignmentId) -> Result<(), DriverError> {
+    pub async fn report_staged_data_released(&self, id: AssignmentId) -> Result<(), DriverError> {
         self.send(Request::StagedDataReleased(id)).await
     }
 

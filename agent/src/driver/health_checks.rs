@@ -171,7 +171,7 @@ impl EventLoop {
             let placeholder = self.shims.insert(id, ShimHandle::dead(self.paths.shim_dir(id)));
             self.log_stage_if_prepare_timed_out(
                 id,
-                placeholder.and_then(|shim| shim.preparing_step),
+                placeholder.and_then(|shim| shim.slow_prepare_step),
             );
         }
         was_waiting
@@ -188,7 +188,7 @@ impl EventLoop {
     /// After a prepare timeout, appends the shim's unfinished step to the job's log `prepare.err`,
     /// once. Does nothing after any other stop.
     pub(super) fn log_shim_step_if_prepare_timed_out(&mut self, id: AssignmentId) {
-        let step = self.shims.get(&id).and_then(|shim| shim.preparing_step.clone());
+        let step = self.shims.get(&id).and_then(|shim| shim.slow_prepare_step.clone());
         let Some(reason) = self.prepare_timeout_message(id, step) else { return };
         self.set_preparing_step(id, None);
         let Some(shim_input) = self.read_shim_input(id) else { return };

@@ -56,7 +56,7 @@ pub(super) struct ShimHandle {
     /// A description of the processes that were killed but have not exited.
     pub(super) stuck_processes: Option<String>,
     /// The slow prepare step in progress, and its start time in UTC milliseconds.
-    pub(super) preparing_step: Option<(String, u64)>,
+    pub(super) slow_prepare_step: Option<(String, u64)>,
 }
 
 impl ShimHandle {
@@ -79,7 +79,7 @@ impl ShimHandle {
             is_reaped: false,
             durable_exit_count: 0,
             stuck_processes: None,
-            preparing_step: None,
+            slow_prepare_step: None,
         }
     }
 

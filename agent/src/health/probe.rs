@@ -290,7 +290,7 @@ fn run_probe_loop(
         if !scan.devices.is_empty() {
             step_tracker.begin_step(None);
             // CUDA needs the device file for unified virtual memory (UVM).
-            scan.unusable_reason = uvm_device.create_or_describe_problem(options);
+            scan.unusable_reason = uvm_device.create_and_diagnose(options);
         }
         if scan.unusable_reason.is_some() {
             scan.devices.iter_mut().for_each(|device| device.healthy = false);

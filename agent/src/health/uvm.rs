@@ -27,7 +27,7 @@ pub(super) struct UvmDevice {
 impl UvmDevice {
     /// Creates the device if it is missing. Returns `None` if it is usable or not needed, and
     /// otherwise the reason why CUDA cannot work. Blocks.
-    pub(super) fn create_or_describe_problem(&mut self, options: &Options) -> Option<String> {
+    pub(super) fn create_and_diagnose(&mut self, options: &Options) -> Option<String> {
         self.try_reap_modprobe();
         // Without `nvidiactl`, the node does not use the native Linux driver, and does not need the
         // device. That is the case on WSL.
@@ -89,11 +89,11 @@ mod tests {
         let nvidia_modprobe = temp_dir.path().join("absent");
         let options = Options { dev_dir, nvidia_modprobe, ..Options::default() };
         let mut uvm = UvmDevice::default();
-        assert_eq!(uvm.create_or_describe_problem(&options), None);
+        assert_eq!(uvm.create_and_diagnose(&options), None);
         fs::write(temp_dir.path().join("nvidiactl"), "").unwrap();
-        let reason = uvm.create_or_describe_problem(&options).unwrap();
+        let reason = uvm.create_and_diagnose(&options).unwrap();
         assert!(reason.contains("nvidia-uvm") && reason.contains("install "), "{reason}");
         fs::write(temp_dir.path().join("nvidia-uvm"), "").unwrap();
-        assert_eq!(uvm.create_or_describe_problem(&options), None);
+        assert_eq!(uvm.create_and_diagnose(&options), None);
     }
 }

@@ -10,7 +10,7 @@ use thiserror::Error;
 use yard_agent_shim::gang_tree::parent_node_rank;
 use yard_agent_shim::launch::AssignmentDetails;
 use yard_common::id::NodeId;
-use yard_runtime::identity::{Peer, Principal};
+use yard_runtime::identity::{CertificateInfo, Principal};
 
 /// Why a caller is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
@@ -32,7 +32,10 @@ pub(super) enum PeerAuthError {
 /// Returns the id of the calling node. No further authorization is needed to read a code bundle
 /// whose random name the caller knows: coordinators reveal that name only to the nodes that they
 /// direct to the bundle.
-pub(super) fn authenticate_node(caller: &Peer, now_wall_ms: u64) -> Result<NodeId, PeerAuthError> {
+pub(super) fn authenticate_node(
+    caller: &CertificateInfo,
+    now_wall_ms: u64,
+) -> Result<NodeId, PeerAuthError> {
     match caller.principal {
         _ if !caller.is_unexpired(now_wall_ms) => Err(PeerAuthError::Expired),
         Principal::Node(node) => Ok(node),
@@ -43,7 +46,7 @@ pub(super) fn authenticate_node(caller: &Peer, now_wall_ms: u64) -> Result<NodeI
 /// Checks that the caller is the gang's node at `node_rank`, and that this node is its parent in
 /// the gang's tree.
 pub(super) fn authorize_link(
-    caller: &Peer,
+    caller: &CertificateInfo,
     now_wall_ms: u64,
     node_rank: u32,
     assignment: &AssignmentDetails,

@@ -48,7 +48,7 @@ pub(crate) enum FetchError {
     /// The call failed for any other reason: for example, the node is busy, lacks the content,
     /// denies access or does not respond.
     #[error("{0}")]
-    Refused(String),
+    CallFailed(String),
 }
 
 /// Fetches a code bundle, starting at `offset`, from the node that a coordinator has named as its
@@ -92,7 +92,7 @@ async fn open_stream<F: Future<Output = Result<Response<Streaming<ContentPiece>>
         }
     };
     let channel = channel_over(&address, tls, expected_server, dial_and_set_flag);
-    let channel = channel.map_err(|error| FetchError::Refused(error.to_string()))?;
+    let channel = channel.map_err(|error| FetchError::CallFailed(error.to_string()))?;
     let mut pending_call = pin!(call(PeerServiceClient::new(channel)));
     let response = match timeout(CONNECT_TIMEOUT, &mut pending_call).await {
         Err(_) if !is_connected.load(Ordering::Relaxed) => return Err(FetchError::Unreachable),
@@ -100,8 +100,9 @@ async fn open_stream<F: Future<Output = Result<Response<Streaming<ContentPiece>>
         Err(_) => timeout(RESPONSE_TIMEOUT, pending_call).await,
         result => result,
     };
-    let response = response.map_err(|_| FetchError::Refused("the node does not respond".into()))?;
-    Ok(response.map_err(|status| FetchError::Refused(describe_status(&status)))?.into_inner())
+    let response =
+        response.map_err(|_| FetchError::CallFailed("the node does not respond".into()))?;
+    Ok(response.map_err(|status| FetchError::CallFailed(describe_status(&status)))?.into_inner())
 }
 
 /// Sends content to another node.

@@ -40,7 +40,7 @@ use yard_proto::internal::{
     ContentPiece, FetchBlobRequest, FetchRequest, TunnelChunk, VouchRequest, VouchResponse,
 };
 use yard_runtime::digest::Hash;
-use yard_runtime::identity::{Identity, Peer, Principal};
+use yard_runtime::identity::{CertificateInfo, Identity, Principal};
 use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::{
     ClientPolicy, ConnectionInfo, Incoming, ServerTls, TcpConnections, TlsError, Tunnel,
@@ -163,7 +163,7 @@ impl PeerServer {
     async fn connect_to_shim(
         &self,
         link_ends: &GangLinkEnds,
-        caller: &Peer,
+        caller: &CertificateInfo,
     ) -> Result<UnixStream, Status> {
         let shim_dir = self.paths.shim_dir(link_ends.target_assignment);
         let deadline = Instant::now() + SHIM_START_TIMEOUT;
@@ -195,7 +195,7 @@ fn acquire_permit(permits: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Stat
 }
 
 /// The peer that sent a request, if it is a node.
-fn calling_node<T>(request: &Request<T>) -> Result<Arc<Peer>, Status> {
+fn calling_node<T>(request: &Request<T>) -> Result<Arc<CertificateInfo>, Status> {
     let caller = request
         .extensions()
         .get::<ConnectionInfo>()

@@ -33,14 +33,14 @@ use yard_common::spec::JobSpec;
 use yard_convert::GangLinkEnds;
 use yard_core::agent::{AssignmentId, Chain, Isolation};
 use yard_proto::internal::ContentSource;
-use yard_runtime::identity::{Authority, Identity, KeyWithCsr, Peer, Principal};
+use yard_runtime::identity::{Authority, CertificateInfo, Identity, KeyWithCsr, Principal};
 use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::ClientTls;
 
 const CERTIFICATE_LIFETIME_MS: u64 = 3_600_000;
 /// The name under which `start_content_server` serves its code bundle. Knowing the name authorizes
 /// the download.
-const BUNDLE_NAME: [u8; 32] = [7; 32];
+const BUNDLE_SERVING_NAME: [u8; 32] = [7; 32];
 const ASSIGNMENT_ID: AssignmentId = AssignmentId { allocation: AllocationId(7), group_index: 0 };
 
 fn issue_identity(authority: &Authority, principal: Principal) -> Identity {
@@ -146,7 +146,7 @@ fn only_children_in_the_same_gang_are_admitted() {
     // The first of 40 nodes, which have the ids 10 to 49.
     let assignment = gang_assignment(0, &ports);
     assert_eq!(authorize_link(&node(11), now_wall_ms, 1, &assignment), Ok(()));
-    let wrong_node = |caller: &Peer, node_rank| {
+    let wrong_node = |caller: &CertificateInfo, node_rank| {
         Err(PeerAuthError::WrongNode { caller: caller.principal, node_rank })
     };
     // A node outside the gang, two nodes that claim another's node rank, and a node rank out of
@@ -311,7 +311,7 @@ async fn start_content_server(
         file: Arc::new(file.try_clone().unwrap()),
         progress: progress_tx.subscribe(),
     };
-    code_cache.share_partial(BUNDLE_NAME, download);
+    code_cache.share_partial(BUNDLE_SERVING_NAME, download);
     let certificate_source = ("/nowhere".into(), watch::Sender::new(0).subscribe());
     tokio::spawn(listener.run(
         paths.clone(),
@@ -321,7 +321,7 @@ async fn start_content_server(
         certificate_source,
         stop.clone(),
     ));
-    let name = BUNDLE_NAME.to_vec().into();
+    let name = BUNDLE_SERVING_NAME.to_vec().into();
     (ContentSource { node_id: 10, address, port, serving_name: name }, file, progress_tx)
 }
 
@@ -366,7 +366,7 @@ async fn content_is_served_while_it_is_still_downloading() {
 }
 
 #[tokio::test]
-async fn serving_content_requires_a_node_certificate_the_bundle_name_and_a_free_reader_slot() {
+async fn serving_content_requires_a_node_certificate_the_serving_name_and_a_download_permit() {
     let authority = create_authority();
     let stop = CancellationToken::new();
     let (source, _file, _progress_tx) = start_content_server(&authority, &stop).await;

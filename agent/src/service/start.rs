@@ -157,12 +157,12 @@ impl AgentDaemon {
             certificate_generation: startup.certificate_generation.subscribe(),
             leader_relay,
             fence: watch::Sender::new(startup.driver.recovered_fence()),
-            setup_request: watch::Sender::new(SetupTarget {
+            setup_target: watch::Sender::new(SetupTarget {
                 desired: setup_state.desired.clone(),
                 is_confirmed: false,
             }),
             assignment_delays: status_channels.assignment_delays,
-            export_problems: status_channels.export_problems,
+            log_export_problems: status_channels.log_export_problems,
             evacuation: output::EvacuationState::new(options.power_off.is_enabled()),
             lost_logs: output::LostLogs::default(),
             requested_check_number: requested_check_number_tx,
@@ -230,7 +230,7 @@ impl AgentDaemon {
 #[derive(Default)]
 struct StatusChannels {
     assignment_delays: watch::Sender<AssignmentDelays>,
-    export_problems: watch::Sender<Vec<v1::LateOutput>>,
+    log_export_problems: watch::Sender<Vec<v1::LateOutput>>,
     path_results: watch::Sender<Vec<PathResult>>,
     volumes: watch::Sender<Vec<VolumeStatus>>,
     served_directories: watch::Sender<Vec<v1::ServedDirectory>>,
@@ -429,7 +429,7 @@ impl Startup {
             custom_check: Arc::new(CustomCheck::new(options.health.custom_check_argv.clone())),
             health_problems: watch::Sender::new(health_problems),
             assignment_delays: status_channels.assignment_delays.subscribe(),
-            log_export_problems: status_channels.export_problems.subscribe(),
+            log_export_problems: status_channels.log_export_problems.subscribe(),
             setup_status: setup_status_tx.subscribe(),
             published_setup_status,
             path_results: status_channels.path_results.subscribe(),
@@ -504,8 +504,8 @@ impl Startup {
             context,
             node_files: self.node_files.clone(),
             state: setup_state,
-            target_rx: session.setup_request.subscribe(),
-            health_check_rx: session.requested_check_number.subscribe(),
+            target_rx: session.setup_target.subscribe(),
+            requested_check_number_rx: session.requested_check_number.subscribe(),
             status_tx,
         };
         self.spawn_fallible("setup", runner.run(self.tasks.stop_token()));

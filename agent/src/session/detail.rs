@@ -23,7 +23,7 @@ use yard_proto::internal::{AssignmentDetailsMessage, ChainTaskRange};
 
 /// Why assignment details are rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
-pub(crate) enum DetailError {
+pub(crate) enum DetailsError {
     /// A value exceeds its limit.
     #[error("{field}: {actual} exceeds the limit of {limit}")]
     LimitExceeded { field: &'static str, actual: u64, limit: u64 },
@@ -51,13 +51,13 @@ pub(crate) enum DetailError {
     InvalidGang(#[from] prost::DecodeError),
 }
 
-type Result<T> = std::result::Result<T, DetailError>;
+type Result<T> = std::result::Result<T, DetailsError>;
 
 /// The id of the assignment that a message describes.
 pub(crate) fn assignment_id(message: &AssignmentDetailsMessage) -> Result<AssignmentId> {
     Ok(AssignmentId {
         allocation: AllocationId(message.allocation_id),
-        group_index: parse_group(message.group_index)?,
+        group_index: parse_group_index(message.group_index)?,
     })
 }
 
@@ -66,7 +66,7 @@ pub(crate) fn to_assignment_details(
     message: AssignmentDetailsMessage,
     inventory: &Inventory,
 ) -> Result<AssignmentDetails> {
-    let group_index = parse_group(message.group_index)?;
+    let group_index = parse_group_index(message.group_index)?;
     check_limit("spec", message.spec.len(), SPEC_BYTES_MAX)?;
     check_limit("task_count", message.task_count as usize, ARRAY_TASKS_MAX as usize)?;
     check_limit("tasks", message.tasks.len(), CHAIN_TASKS_MAX as usize)?;
@@ -74,7 +74,7 @@ pub(crate) fn to_assignment_details(
     let this_node = nodes.get(message.node_rank as usize);
     if this_node.is_none_or(|node| node.group_index != group_index) {
         let node_rank = message.node_rank;
-        return Err(DetailError::InvalidNodeRank {
+        return Err(DetailsError::InvalidNodeRank {
             node_rank,
             node_count: nodes.len(),
             group: group_index,
@@ -82,7 +82,7 @@ pub(crate) fn to_assignment_details(
     }
     let payload = Some(&message.launch_spec).filter(|payload| !payload.is_empty());
     let launch = payload.map(|payload| LaunchSpec::from_payload(payload)).transpose()?;
-    let amounts = message.amounts.as_ref().ok_or(DetailError::Missing("amounts"))?;
+    let amounts = message.amounts.as_ref().ok_or(DetailsError::Missing("amounts"))?;
     Ok(AssignmentDetails {
         job: JobId(message.job_id),
         amounts: amounts.into(),
@@ -120,7 +120,7 @@ pub(crate) fn to_assignment_details(
 
 fn check_limit(field: &'static str, actual: usize, limit: usize) -> Result<()> {
     if actual > limit {
-        return Err(DetailError::LimitExceeded {
+        return Err(DetailsError::LimitExceeded {
             field,
             actual: actual as u64,
             limit: limit as u64,
@@ -139,9 +139,9 @@ fn check_text_length(field: &'static str, text: String) -> Result<String> {
     Ok(text)
 }
 
-fn parse_group(group_index: u32) -> Result<u8> {
+fn parse_group_index(group_index: u32) -> Result<u8> {
     let limit = u64::from(u8::MAX);
-    u8::try_from(group_index).map_err(|_| DetailError::LimitExceeded {
+    u8::try_from(group_index).map_err(|_| DetailsError::LimitExceeded {
         field: "group",
         actual: group_index.into(),
         limit,
@@ -159,7 +159,7 @@ fn parse_gang_nodes(message: &AssignmentDetailsMessage) -> Result<Vec<GangNode>>
         let wire::GangNode { rank_count, first_rank, .. } = *node;
         check_limit("gang.ranks", rank_count as usize, RANKS_PER_NODE_MAX as usize)?;
         if first_rank != next_rank {
-            return Err(DetailError::InvalidFirstRank {
+            return Err(DetailsError::InvalidFirstRank {
                 node_index,
                 actual: first_rank,
                 expected: next_rank,
@@ -168,7 +168,7 @@ fn parse_gang_nodes(message: &AssignmentDetailsMessage) -> Result<Vec<GangNode>>
         // Cannot overflow: at most 10,000 nodes of 1,024 ranks.
         next_rank += rank_count;
         nodes.push(GangNode {
-            group_index: parse_group(node.group_index)?,
+            group_index: parse_group_index(node.group_index)?,
             name: check_text_length("gang.name", node.node_name.clone())?,
             address: check_text_length("gang.address", node.address.clone())?,
             rank_count,
@@ -186,7 +186,7 @@ fn resolve_gpus(uuids: Vec<String>, inventory: &Inventory) -> Result<Vec<Granted
     for uuid in uuids {
         let position = inventory.devices.iter().position(|device| device.uuid == uuid);
         let Some(index) = position.and_then(|position| u32::try_from(position).ok()) else {
-            return Err(DetailError::UnknownGpu(uuid.chars().take(LABEL_BYTES_MAX).collect()));
+            return Err(DetailsError::UnknownGpu(uuid.chars().take(LABEL_BYTES_MAX).collect()));
         };
         granted_gpus.push(GrantedGpu { uuid, index });
     }
@@ -227,7 +227,7 @@ fn display_index_ranges(tasks: &[ChainTaskRange]) -> Result<Vec<DisplayIndexRang
 
 fn parse_task_range(chain_range: &ChainTaskRange) -> Result<TaskRange> {
     let range = yard_proto::convert::task_range_from_proto(chain_range.tasks.as_ref())?;
-    range.ok_or(DetailError::Missing("tasks.tasks"))
+    range.ok_or(DetailsError::Missing("tasks.tasks"))
 }
 
 fn parse_task_params(tasks: Vec<ChainTaskRange>) -> Result<Vec<TaskParams>> {
@@ -345,7 +345,7 @@ mod tests {
             parse_gang_nodes(&sample_message()).unwrap()
         );
         packed.packed_gang.truncate(3);
-        assert!(matches!(parse_gang_nodes(&packed), Err(DetailError::InvalidGang(_))));
+        assert!(matches!(parse_gang_nodes(&packed), Err(DetailsError::InvalidGang(_))));
     }
 
     #[test]

@@ -110,14 +110,14 @@ pub(crate) struct SessionState {
     /// Why assignments are slow to start or to finish.
     pub(crate) assignment_delays: watch::Sender<AssignmentDelays>,
     /// The logs that cannot be written to their jobs' `logs.dir` now (`LateOutput` in the API).
-    pub(crate) export_problems: watch::Sender<Vec<v1::LateOutput>>,
+    pub(crate) log_export_problems: watch::Sender<Vec<v1::LateOutput>>,
     /// The leader's request to copy outputs and logs to the coordinators, and the node's answer.
     pub(crate) evacuation: output::EvacuationState,
     /// The finished attempts whose logs must be replicated again, because the coordinators have
     /// lost their replicas.
     pub(crate) lost_logs: output::LostLogs,
     /// The setup that the pool requires before the node takes work.
-    pub(crate) setup_request: watch::Sender<SetupTarget>,
+    pub(crate) setup_target: watch::Sender<SetupTarget>,
     /// The sequence number of the last health check that the leader requested.
     pub(crate) requested_check_number: watch::Sender<u32>,
     /// The paths to check; `None` until the leader has sent the list.

@@ -499,11 +499,11 @@ impl ControlStream<'_> {
         self.shared.images.set_default_image(message.default_image.clone());
         let pool = message.pool.clone();
         let (id, setup) = setup_from_proto(message).map_err(StreamError::InvalidSetup)?;
-        let current_setup = self.shared.setup_request.borrow().desired.clone();
+        let current_setup = self.shared.setup_target.borrow().desired.clone();
         let updated_setup = current_setup.with_update(self.incarnation, id, setup, pool);
         match updated_setup.map_err(StreamError::Protocol)? {
             Some(desired) => {
-                self.shared.setup_request.send_replace(SetupTarget { desired, is_confirmed: true });
+                self.shared.setup_target.send_replace(SetupTarget { desired, is_confirmed: true });
             }
             None => tracing::debug!(%id, "ignoring an outdated setup"),
         }
@@ -594,7 +594,7 @@ impl ControlStream<'_> {
             held_lease_id: lease_id_if_unexpired(&self.shared.lease.borrow()).map(|lease| lease.0),
             sent_batch_count: self.sent_batch_count,
             agent_version: inventory.version,
-            setup: Some(self.shared.setup_request.borrow().desired.id.to_proto()),
+            setup: Some(self.shared.setup_target.borrow().desired.id.to_proto()),
             relay_member_id: self
                 .route
                 .relay_address

@@ -17,7 +17,7 @@ pub(crate) mod output;
 mod reboot;
 mod run;
 
-pub(crate) use reboot::run_with_timeout as run_system_command;
+pub(crate) use reboot::run_system_command;
 
 use crate::fatal::FatalError;
 use crate::limits::{
@@ -193,7 +193,7 @@ pub(crate) struct SetupRunner {
     pub(crate) target_rx: watch::Receiver<SetupTarget>,
     /// The sequence number of the last requested health check. Each new check retries a failed
     /// setup.
-    pub(crate) health_check_rx: watch::Receiver<u32>,
+    pub(crate) requested_check_number_rx: watch::Receiver<u32>,
     /// Publishes the status.
     pub(crate) status_tx: watch::Sender<SetupStatus>,
 }
@@ -250,7 +250,7 @@ impl SetupRunner {
                 }
                 self.report_failure(id, &failure);
             } else if needs_run && self.context.options.is_allowed && retry_at.is_none() {
-                self.health_check_rx.mark_unchanged();
+                self.requested_check_number_rx.mark_unchanged();
                 match self.run_once(&stop).await? {
                     RunOutcome::Succeeded => retry_schedule = RetrySchedule::default(),
                     RunOutcome::Failed(_) => retry_schedule = retry_schedule.after_failure(),
@@ -269,7 +269,7 @@ impl SetupRunner {
                 () = sleep_until(retry_at.unwrap_or_else(Instant::now)), if retry_at.is_some() => {
                     retry_schedule.retry_at = None;
                 }
-                changed = self.health_check_rx.changed(),
+                changed = self.requested_check_number_rx.changed(),
                     if retry_at.is_some() || has_too_many_reboots =>
                 {
                     if changed.is_err() {

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 pub(super) const REQUEST_EXIT_CODE: i32 = 194;
 /// The file in which systemd records a shutdown that `shutdown -r` has scheduled.
 const SCHEDULED_SHUTDOWN_FILE: &str = "/run/systemd/shutdown/scheduled";
-/// The time limit of a command that [`run_with_timeout`] runs.
+/// The time limit of a command that [`run_system_command`] runs.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Whether the node is about to shut down: a shutdown has begun, or was scheduled after `since`.
@@ -38,7 +38,7 @@ pub(super) async fn start(command: &[String], search_path: &str) -> Result<(), S
         return Err("a reboot request, but agent.toml has no reboot_command".into());
     };
     let result =
-        run_with_timeout(Command::new(program).args(arguments).env("PATH", search_path)).await;
+        run_system_command(Command::new(program).args(arguments).env("PATH", search_path)).await;
     result.map(drop).map_err(|reason| format!("a reboot request, and {program} failed: {reason}"))
 }
 
@@ -49,11 +49,11 @@ async fn is_shutdown_delayed() -> bool {
     let mut command = Command::new("busctl");
     command.arg("get-property").args(service_and_object).args(interface_and_property);
     // `busctl` prints the type of the value, `b` for a boolean, before the value.
-    run_with_timeout(&mut command).await.is_ok_and(|stdout| stdout.trim() == "b true")
+    run_system_command(&mut command).await.is_ok_and(|stdout| stdout.trim() == "b true")
 }
 
 /// Runs a command with a timeout. Returns its stdout, or why it failed.
-pub(crate) async fn run_with_timeout(command: &mut Command) -> Result<String, String> {
+pub(crate) async fn run_system_command(command: &mut Command) -> Result<String, String> {
     let output = timeout(COMMAND_TIMEOUT, command.stdin(Stdio::null()).kill_on_drop(true).output());
     let output = output.await.map_err(|_| "timed out")?.map_err(|error| error.to_string())?;
     let to_text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();

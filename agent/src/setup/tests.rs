@@ -74,7 +74,7 @@ impl TestNode {
             node_files,
             state: setup_state,
             target_rx: self.target_tx.subscribe(),
-            health_check_rx: self.health_check_tx.subscribe(),
+            requested_check_number_rx: self.health_check_tx.subscribe(),
             status_tx,
         };
         let stop = CancellationToken::new();

@@ -256,7 +256,7 @@ fn source_and_request(
     secrets: &Secrets,
 ) -> Result<(BindSource, Option<HelperRequest>), String> {
     let kind = find_kind(&spec.kind)?;
-    if !kind.is_mounted_once_per_node() {
+    if !kind.has_node_level_mount() {
         let size_option = spec.options.iter().find(|(name, _)| **name == *"size");
         let source = match kind.name {
             "tmpfs" => BindSource::Tmpfs(size_option.map(|(_, value)| value.to_string())),

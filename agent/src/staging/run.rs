@@ -115,7 +115,7 @@ impl StageRunner {
                         let _ = done_rx.await;
                     }
                     release(&context, id).await;
-                    let _ = context.driver.report_stages_released(id).await;
+                    let _ = context.driver.report_staged_data_released(id).await;
                 });
             }
         }

@@ -721,7 +721,7 @@ mod tests {
             is_stopping,
             is_stalled: false,
             stuck_processes: stuck_processes.map(String::from),
-            preparing_step: None,
+            slow_prepare_step: None,
         };
         let stopping = |stuck_processes| assignment(true, stuck_processes);
         let running = |stuck_processes| assignment(false, stuck_processes);

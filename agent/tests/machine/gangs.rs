@@ -61,7 +61,7 @@ async fn start_nodes_with(
 }
 
 /// The details of the assignment of one node of a gang.
-fn gang_assignment(
+fn gang_details(
     yaml: &str,
     node_rank: u32,
     node_count: u32,
@@ -84,18 +84,18 @@ fn gang_assignment(
 }
 
 /// The details of the first node's assignment, in a gang of two nodes with one rank on each.
-fn first_node_assignment(yaml: &str) -> AssignmentDetails {
+fn first_node_details(yaml: &str) -> AssignmentDetails {
     let node_rank = 0;
     let node_count = 2;
     let ranks_per_node = 1;
-    gang_assignment(yaml, node_rank, node_count, ranks_per_node)
+    gang_details(yaml, node_rank, node_count, ranks_per_node)
 }
 
 /// Prepares a gang on all nodes, and starts it once all are ready.
 pub(crate) async fn start_gang(nodes: &mut [TestNode], yaml: &str, ranks_per_node: u32) {
     let node_count = nodes.len() as u32;
     for (node_rank, node) in (0..).zip(nodes.iter_mut()) {
-        let details = gang_assignment(yaml, node_rank, node_count, ranks_per_node);
+        let details = gang_details(yaml, node_rank, node_count, ranks_per_node);
         node.send_desired_set(
             vec![desired_entry(1, single_task_chain(), DesiredPhase::Prepare)],
             vec![(assignment_id(1), details)],
@@ -169,7 +169,7 @@ async fn a_port_in_use_is_not_blamed_on_the_job() {
     // The nodes of a larger gang derive the port independently, so they cannot switch.
     let (_shared_dir, mut nodes) = start_nodes(2).await;
     let yaml = "nodes: 2\nlaunch: torch\ncommand: 'true'";
-    let details = first_node_assignment(yaml);
+    let details = first_node_details(yaml);
     let entry = desired_entry(PORT_TEST_ALLOCATION, single_task_chain(), DesiredPhase::Run);
     nodes[0]
         .send_desired_set(vec![entry], vec![(assignment_id(PORT_TEST_ALLOCATION), details)])
@@ -325,7 +325,7 @@ async fn a_rank_is_released_from_a_barrier_even_if_its_shim_is_idle() {
 async fn mpi_fails_as_a_user_fault_if_shims_cannot_reach_each_other() {
     // This node has no `gang_dir`, in which its shim could find the other shims.
     let mut node = TestNode::start().await;
-    let details = first_node_assignment("nodes: 2\nlaunch: mpi\ncommand: 'true'");
+    let details = first_node_details("nodes: 2\nlaunch: mpi\ncommand: 'true'");
     node.send_desired_set(
         vec![desired_entry(1, single_task_chain(), DesiredPhase::Prepare)],
         vec![(assignment_id(1), details)],

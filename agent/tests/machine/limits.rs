@@ -33,7 +33,7 @@ fn run_entry(allocation: u64) -> DesiredAssignment {
     desired_entry(allocation, single_task_chain(), DesiredPhase::Run)
 }
 
-fn assignment_with_cpus(yaml: &str, job_id: u64, cpu_milli: u64) -> AssignmentDetails {
+fn details_with_cpus(yaml: &str, job_id: u64, cpu_milli: u64) -> AssignmentDetails {
     let mut details = details_from_yaml(yaml);
     details.job = JobId(job_id);
     details.amounts.cpu_milli = cpu_milli;
@@ -48,9 +48,7 @@ async fn whole_cpus_are_exclusive_as_root() {
     assert!(cpu_count >= 2, "this test needs two CPUs");
     let yaml = "command: grep Cpus_allowed_list /proc/self/status; exec sleep 1000";
     let details = (1..=2)
-        .map(|allocation| {
-            (assignment_id(allocation), assignment_with_cpus(yaml, allocation, 1_000))
-        })
+        .map(|allocation| (assignment_id(allocation), details_with_cpus(yaml, allocation, 1_000)))
         .collect();
     node.send_desired_set(vec![run_entry(1), run_entry(2)], details).await;
     node.wait_until(|reports| {
@@ -75,7 +73,7 @@ async fn whole_cpus_are_exclusive_as_root() {
     })
     .await;
     // The CPUs are free again, so a job that requests all of them is not limited to one.
-    let all_cpus_details = assignment_with_cpus(
+    let all_cpus_details = details_with_cpus(
         "command: grep Cpus_allowed_list /proc/self/status",
         3,
         cpu_count as u64 * 1_000,
@@ -93,7 +91,7 @@ async fn a_fraction_of_a_cpu_becomes_a_quota_as_root() {
     let cgroups = require_cgroups(node.data_dir.path(), &["cpu"]);
     let JobId(job_id) = JOB_ID;
     let cpu_milli = 500;
-    let details = assignment_with_cpus("command: sleep 1000", job_id, cpu_milli);
+    let details = details_with_cpus("command: sleep 1000", job_id, cpu_milli);
     node.send_desired_set(vec![run_entry(1)], vec![(assignment_id(1), details)]).await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     let quota_us = read_cgroup_file(&cgroups, "cpu", "cpu.max", "cpu.cfs_quota_us");
@@ -143,7 +141,7 @@ async fn a_fork_bomb_is_limited_and_killed_with_its_job_as_root() {
     // Another job still starts.
     node.send_desired_set(
         vec![run_entry(1), run_entry(2)],
-        vec![(assignment_id(2), assignment_with_cpus("command: 'true'", 2, 0))],
+        vec![(assignment_id(2), details_with_cpus("command: 'true'", 2, 0))],
     )
     .await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(2))).await;
@@ -182,7 +180,7 @@ async fn a_job_opens_its_own_gpus_and_no_others_as_root() {
         (3, vec!["GPU-full", "GPU-zero"], "zero\nfull\ndone\n"),
         (4, vec![], "done\n"),
     ] {
-        let mut details = assignment_with_cpus(yaml, allocation, 0);
+        let mut details = details_with_cpus(yaml, allocation, 0);
         let gpus = granted_uuids.into_iter().zip(0..);
         details.gpus = gpus.map(|(uuid, index)| GrantedGpu { uuid: uuid.into(), index }).collect();
         node.send_desired_set(

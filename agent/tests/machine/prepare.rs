@@ -32,7 +32,7 @@ async fn wait_for_slow_step(node: &TestNode) -> String {
     let poll_step = async {
         loop {
             let (_, statuses) = node.driver.statuses().await.unwrap();
-            match statuses.iter().find_map(|status| status.preparing_step.clone()) {
+            match statuses.iter().find_map(|status| status.slow_prepare_step.clone()) {
                 Some((step_name, _)) => break step_name,
                 None => tokio::time::sleep(std::time::Duration::from_millis(2)).await,
             }

@@ -59,7 +59,7 @@ async fn a_job_runs_after_staging_and_is_removed_after_its_data_is_released() {
     let started_wall_ms = 5;
     old_node.driver.report_slow_stage(assignment_id(1), "secrets", started_wall_ms).await.unwrap();
     let (_, statuses) = old_node.driver.statuses().await.unwrap();
-    assert_eq!(statuses[0].preparing_step, Some(("secrets".into(), started_wall_ms)));
+    assert_eq!(statuses[0].slow_prepare_step, Some(("secrets".into(), started_wall_ms)));
     old_node.driver.report_fetch_result(assignment_id(1), Ok(())).await.unwrap();
     complete_save_request(&mut old_node, &mut requests).await;
     old_node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
@@ -71,7 +71,7 @@ async fn a_job_runs_after_staging_and_is_removed_after_its_data_is_released() {
     let (new_node, mut requests) = start_node_with_staging(data_dir).await;
     assert_eq!(next_request(&mut requests).await, StageRequest::Release(assignment_id(1)));
     assert!(shim_dir.exists());
-    new_node.driver.report_stages_released(assignment_id(1)).await.unwrap();
+    new_node.driver.report_staged_data_released(assignment_id(1)).await.unwrap();
     eventually("the shim's directory is removed", || !shim_dir.exists());
     new_node.driver.shutdown().await.unwrap();
 }
@@ -88,7 +88,7 @@ async fn a_cancelled_job_does_not_wait_for_its_fetch() {
     assert_eq!(next_request(&mut requests).await, StageRequest::Release(assignment_id(1)));
     // A late staging result starts nothing.
     node.driver.report_fetch_result(assignment_id(1), Ok(())).await.unwrap();
-    node.driver.report_stages_released(assignment_id(1)).await.unwrap();
+    node.driver.report_staged_data_released(assignment_id(1)).await.unwrap();
     node.start_job(2, "command: 'true'").await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(2))).await;
     assert_eq!(

@@ -85,7 +85,7 @@ impl FakeCluster {
                 id,
                 shared: shared_state.clone(),
                 behavior,
-                events_tx: event_tx.clone(),
+                event_tx: event_tx.clone(),
             };
             let server = Server::builder()
                 .add_service(AgentServiceServer::new(coordinator.clone()))

@@ -264,7 +264,7 @@ async fn job_files_are_readable_and_escaping_paths_are_refused_as_root() {
     let scratch_root: i32 = FileRoot::Temp.into();
     let list_request = |path: &str| {
         let path = path.into();
-        DataRequest::Files(ListDirectoryRequest {
+        DataRequest::ListDirectory(ListDirectoryRequest {
             assignment: assignment_ref(ALLOCATION),
             root: scratch_root,
             path,
@@ -273,7 +273,7 @@ async fn job_files_are_readable_and_escaping_paths_are_refused_as_root() {
     };
     let responses = cluster.request_data(leader_id, list_request("")).await;
     // The first response is the ticket.
-    let Some(DataResponse::Files(listing)) = responses[1].payload.clone() else {
+    let Some(DataResponse::FileList(listing)) = responses[1].payload.clone() else {
         panic!("{responses:?}")
     };
     let names: Vec<&str> = listing.entries.iter().map(|entry| &*entry.name).collect();
@@ -370,7 +370,9 @@ async fn the_data_call_limit_applies_per_user() {
         ..ListDirectoryRequest::default()
     };
     let other_user_id = 2;
-    cluster.start_data_call_as(other_user_id, leader_id, DataRequest::Files(list_request)).await;
+    cluster
+        .start_data_call_as(other_user_id, leader_id, DataRequest::ListDirectory(list_request))
+        .await;
     let responses = cluster.collect_data_responses().await;
     // Other errors are acceptable, since the job's directory may not exist yet.
     let is_busy_error = |response: &AgentDataMessage| match &response.payload {

@@ -127,7 +127,7 @@ pub(crate) struct FakeCoordinator {
     pub(crate) id: u64,
     pub(crate) shared: Arc<Mutex<SharedState>>,
     pub(crate) behavior: Arc<Mutex<Behavior>>,
-    pub(crate) events_tx: mpsc::UnboundedSender<Event>,
+    pub(crate) event_tx: mpsc::UnboundedSender<Event>,
 }
 
 pub(crate) fn coordinator_message(message: ToAgent) -> CoordinatorMessage {
@@ -137,7 +137,7 @@ pub(crate) fn coordinator_message(message: ToAgent) -> CoordinatorMessage {
 impl FakeCoordinator {
     fn emit(&self, event: Event) {
         // The receiver is gone if the test has finished.
-        let _ = self.events_tx.send(event);
+        let _ = self.event_tx.send(event);
     }
 
     /// The first `count` coordinators, as the membership at `log_index`.

@@ -36,7 +36,7 @@ pub fn resolve_volume(
     credentials: Option<String>,
 ) -> Result<VolumeSource, String> {
     let kind = find_kind(&spec.kind)?;
-    if !kind.is_mounted_once_per_node() {
+    if !kind.has_node_level_mount() {
         if kind.name == "local" {
             return Ok(VolumeSource::Local(spec.source.to_string()));
         }

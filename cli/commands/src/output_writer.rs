@@ -66,7 +66,7 @@ impl OutputWriter {
         let (progress_tx, progress_rx) = watch::channel(WriteProgress::default());
         // The thread is never joined: only the exit of the process can abort a blocked write.
         std::thread::Builder::new()
-            .name("outlet".into())
+            .name("output-writer".into())
             .spawn(move || run_writer_thread(&files, &queue_rx, &progress_tx))?;
         Ok(OutputWriter { queue, queued_bytes_total: 0, progress_rx })
     }

@@ -8,7 +8,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use yard_client::Options;
 use yard_present::text;
-use yard_runtime::identity::{Credential, Peer};
+use yard_runtime::identity::{CertificateInfo, Credential};
 
 /// The environment variable that holds a credential.
 const CREDENTIAL_VARIABLE: &str = "YARD_CREDENTIAL";
@@ -54,7 +54,7 @@ pub(crate) fn is_set() -> bool {
 
 /// A note about the upcoming expiry, if the credential is both in the last quarter of its lifetime
 /// and within its last 14 days.
-pub(crate) fn expiry_note(certificate: &Peer, now_wall_ms: u64) -> Option<String> {
+pub(crate) fn expiry_note(certificate: &CertificateInfo, now_wall_ms: u64) -> Option<String> {
     let lifetime_ms = certificate.not_after_wall_ms.saturating_sub(certificate.issued_wall_ms());
     let remaining_ms = certificate.not_after_wall_ms.saturating_sub(now_wall_ms);
     (remaining_ms < EXPIRY_NOTE_PERIOD_MAX_MS.min(lifetime_ms / 4)).then(|| {
@@ -133,7 +133,7 @@ mod tests {
     fn expiry_note_appears_only_shortly_before_expiry() {
         const DAY_MS: u64 = 24 * 3_600_000;
         let has_note = |lifetime_days: u64, age_days: u64| {
-            let certificate = Peer {
+            let certificate = CertificateInfo {
                 principal: Principal::User(PrincipalId(1)),
                 cluster: ClusterId::from_u128(1),
                 serial: Vec::new(),

@@ -492,7 +492,7 @@ impl UncheckedJob {
         let notes = if self.extra_files.row_file_count == 0 {
             self.draft.notes()
         } else {
-            self.draft.notes_without_parameters()
+            self.draft.notes_without_single_column_note()
         };
         notes.iter().chain(&self.extra_files.note)
     }

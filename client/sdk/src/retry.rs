@@ -350,7 +350,7 @@ pub use self::{RetryOptions as Retry, SubmittedRetry as Retried};
 mod tests {
     use super::*;
 
-    fn retried_spec(yaml: &str, tasks: &[TaskRange], dependency_ids: &[u64]) -> JobSpec {
+    fn parsed_retry_spec(yaml: &str, tasks: &[TaskRange], dependency_ids: &[u64]) -> JobSpec {
         let old_spec = JobSpec::from_yaml(yaml).unwrap();
         JobSpec::from_json(&retry_spec(&old_spec.to_json(), tasks, dependency_ids).unwrap())
             .unwrap()
@@ -361,8 +361,8 @@ mod tests {
         let old_yaml =
             "command: x\nworkdir: /srv\nhold: true\nnot_before: +2h\nafter: { ok: [7] }\n";
         let without_conditions = JobSpec::from_yaml("command: x\nworkdir: /srv\n").unwrap();
-        assert_eq!(retried_spec(old_yaml, &[], &[]), without_conditions);
-        let with_dependency = retried_spec(old_yaml, &[], &[9]);
+        assert_eq!(parsed_retry_spec(old_yaml, &[], &[]), without_conditions);
+        let with_dependency = parsed_retry_spec(old_yaml, &[], &[9]);
         let dependencies: Vec<_> = with_dependency.after.jobs().collect();
         assert_eq!(dependencies, [yard_common::id::JobId(9)]);
     }
@@ -370,7 +370,7 @@ mod tests {
     #[test]
     fn tasks_keep_their_index_and_their_parameters() {
         let tasks = [TaskRange::between(1, 2), TaskRange::between(3, 5)];
-        let array = retried_spec("command: x\narray: 0-9%2\n", &tasks, &[]);
+        let array = parsed_retry_spec("command: x\narray: 0-9%2\n", &tasks, &[]);
         assert_eq!(array.task_count(), Some(3));
         assert!(array.to_json().contains(r#""indices":"1,3-4","max_running":2"#));
         for yaml in [
@@ -378,7 +378,7 @@ mod tests {
             "command: x\narray: { each: [{lr: 1, seed: 0}, {lr: 1, seed: 1}, {lr: 1, seed: 2}, \
              {lr: 2, seed: 0}, {lr: 2, seed: 1}] }\n",
         ] {
-            let retried = retried_spec(yaml, &tasks, &[]);
+            let retried = parsed_retry_spec(yaml, &tasks, &[]);
             assert_eq!(retried.task_count(), Some(3), "{yaml}");
             assert_eq!(retried.parameters(3), [("lr", "2".into()), ("seed", "0".into())], "{yaml}");
         }

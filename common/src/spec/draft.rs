@@ -295,7 +295,7 @@ impl Draft {
     /// Like [`Draft::notes`], but without the note that shows the column's name in a parameter file
     /// with a single column.
     #[must_use]
-    pub fn notes_without_parameters(&self) -> &[String] {
+    pub fn notes_without_single_column_note(&self) -> &[String] {
         &self.notes[..self.notes.len() - usize::from(self.has_single_column_note)]
     }
 

@@ -68,7 +68,7 @@ impl Sweeper {
     async fn sweep(&mut self) {
         let (_, state) = self.coordinator.raft.state();
         self.detector.sync_with_state(&state);
-        for reply in self.collect_responses(&state).await {
+        for reply in self.collect_replies(&state).await {
             let now_ms = self.coordinator.env.monotonic_ms();
             self.detector.record_reply(
                 reply.member,
@@ -142,7 +142,7 @@ impl Sweeper {
     /// Collects the replies of all coordinators. A coordinator that times out is left out of this
     /// sweep. While a loss is imminent, a majority is enough, since a coordinator may have failed
     /// together with the node.
-    async fn collect_responses(&self, state: &State) -> Vec<LeaseSweepReply> {
+    async fn collect_replies(&self, state: &State) -> Vec<LeaseSweepReply> {
         let coordinator = &self.coordinator;
         let peers = self.coordinator.raft.peers();
         let request_for = |id| LeaseSweep {

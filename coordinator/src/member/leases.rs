@@ -99,7 +99,7 @@ impl LeaseService {
         // Read the clock under the lock, so that the grantor never gets a time that is earlier than
         // that of a promise which another caller has just decided.
         let now_ms = self.env.monotonic_ms();
-        grantor.record_liveness(now_ms);
+        grantor.record_own_liveness(now_ms);
         (grantor, now_ms)
     }
 

@@ -253,7 +253,7 @@ async fn pull_attempt(
 pub(super) async fn pull_node_names(local: &LocalCoordinator, survey: &Survey) {
     let Some(last_unnamed_allocation) = local.attempts.latest_with_missing_names() else { return };
     let mut are_all_merged = true;
-    let other_coordinators = survey.sites.iter().filter(|(id, _)| **id != local.id);
+    let other_coordinators = survey.status_by_coordinator.iter().filter(|(id, _)| **id != local.id);
     for (id, status) in other_coordinators {
         let is_reachable = !matches!(status.inventory_status, InventoryStatus::Unreachable { .. });
         are_all_merged &= is_reachable && merge_attempts(local, *id).await.is_ok();

@@ -274,7 +274,8 @@ async fn track_remaining_copies(
 fn remaining_copies(survey: &Survey, leaving: MemberId) -> RemainingCopies {
     let mut remaining = RemainingCopies::default();
     for row in survey.rows.iter().filter(|row| !row.usage.is_attempt_running) {
-        let copy_count = pull_targets(row, &survey.sites, Some(leaving)).len() as u64;
+        let copy_count =
+            pull_targets(row, &survey.status_by_coordinator, Some(leaving)).len() as u64;
         remaining.copy_count += copy_count;
         remaining.bytes = remaining.bytes.saturating_add(row.size_bytes.saturating_mul(copy_count));
     }
@@ -291,12 +292,12 @@ fn answers_heartbeats(coordinator: &LocalCoordinator, id: MemberId) -> bool {
 
 /// Whether a coordinator has responded to the survey.
 fn has_answered_survey(survey: &Survey, id: MemberId) -> bool {
-    survey.sites.get(&id).is_some_and(|site| site.is_reachable())
+    survey.status_by_coordinator.get(&id).is_some_and(|site| site.is_reachable())
 }
 
 /// The reachable coordinators that are not being removed.
 fn staying_coordinators(survey: &Survey, leaving: MemberId) -> BTreeSet<MemberId> {
-    let others = survey.sites.iter().filter(|(id, _)| **id != leaving);
+    let others = survey.status_by_coordinator.iter().filter(|(id, _)| **id != leaving);
     others.filter(|(_, site)| site.is_reachable() && !site.is_leaving).map(|(id, _)| *id).collect()
 }
 

@@ -148,7 +148,7 @@ async fn run_background_repair(local: &Arc<LocalCoordinator>, should_wake_others
 async fn wake_others(local: &Arc<LocalCoordinator>, survey: &Survey) {
     let mut target_ids = BTreeSet::new();
     for row in survey.rows.iter().filter(|row| !row.usage.is_attempt_running) {
-        target_ids.extend(pull_targets(row, &survey.sites, None));
+        target_ids.extend(pull_targets(row, &survey.status_by_coordinator, None));
     }
     target_ids.remove(&local.id);
     for id in target_ids {
@@ -180,7 +180,8 @@ async fn pull_assigned_items_of_kind(
 ) -> Result<(), ReplicationError> {
     let mut assigned_rows: Vec<&SurveyedItem> = Vec::new();
     for row in &survey.rows {
-        if row.item.kind() == kind && pull_targets(row, &survey.sites, leaving).contains(&local.id)
+        if row.item.kind() == kind
+            && pull_targets(row, &survey.status_by_coordinator, leaving).contains(&local.id)
         {
             assigned_rows.push(row);
         }
@@ -238,11 +239,7 @@ pub(super) async fn request_repair(
     if id == local.id {
         return Ok(serve_repair(local, request).await);
     }
-    match local
-        .peers
-        .request_pull_of_missing_items(id, &coordinator_address(local, id)?, request)
-        .await
-    {
+    match local.peers.request_repair(id, &coordinator_address(local, id)?, request).await {
         Err(error) if error.is_unimplemented() => {
             let problem = push_required_items(local, id).await.err().map(|error| error.to_string());
             // Version 0.4.0 cannot verify its copies, so they have to be trusted.
@@ -308,7 +305,8 @@ async fn run_requested_repair(
     pull_assigned_items(local, &survey, leaving).await?;
     // A required item was originally stored on a majority, so it is provably lost only if a
     // majority has responded without it.
-    let has_responded = |id| survey.sites.get(&id).is_some_and(|site| site.is_reachable());
+    let has_responded =
+        |id| survey.status_by_coordinator.get(&id).is_some_and(|site| site.is_reachable());
     let is_required_item_missing =
         survey.rows.iter().any(|row| row.usage.is_required && row.holders.is_empty());
     if is_required_item_missing && !survey.state.membership.is_majority(has_responded) {
@@ -326,7 +324,8 @@ async fn verify_shared_copies(
     survey: &Survey,
     leaving: MemberId,
 ) -> Result<bool, ReplicationError> {
-    let is_leaving_reachable = survey.sites.get(&leaving).is_some_and(|site| site.is_reachable());
+    let is_leaving_reachable =
+        survey.status_by_coordinator.get(&leaving).is_some_and(|site| site.is_reachable());
     let mut is_intact = true;
     for row in &survey.rows {
         if !row.holders.contains(&local.id)

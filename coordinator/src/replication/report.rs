@@ -64,7 +64,7 @@ fn summarize_survey(
         let mut lost_rows = vec![];
         for row in survey.rows.iter().filter(|row| row.item.kind() == kind) {
             item_count += 1;
-            match replication_health(row, &survey.sites) {
+            match replication_health(row, &survey.status_by_coordinator) {
                 ReplicationHealth::Replicated => {}
                 ReplicationHealth::UnderReplicated => under_replicated_rows.push(row),
                 ReplicationHealth::Unavailable => unavailable_rows.push(row),
@@ -80,7 +80,10 @@ fn summarize_survey(
             lost: Some(affected_data_of_rows(&lost_rows)),
         }
     };
-    let members = survey.sites.iter().map(|(id, site)| coordinator_summary(survey, *id, site));
+    let members = survey
+        .status_by_coordinator
+        .iter()
+        .map(|(id, site)| coordinator_summary(survey, *id, site));
     v1::ReplicationStatusResponse {
         kinds: ItemKind::ALL.map(summarize_kind).into(),
         members: members.collect(),

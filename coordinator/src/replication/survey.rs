@@ -28,7 +28,7 @@ pub(crate) struct Survey {
     /// coordinator's store.
     pub(crate) excess_logs: Vec<SurveyedItem>,
     /// The status of each coordinator.
-    pub(super) sites: Sites,
+    pub(super) status_by_coordinator: Sites,
     /// The inventory of this coordinator, sorted by item.
     local_entries: Arc<Vec<InventoryEntry>>,
 }
@@ -107,7 +107,7 @@ pub(super) struct SurveyCache {
 impl Survey {
     /// The coordinators that have not responded, each with the reason.
     pub(crate) fn unreachable_coordinators(&self) -> impl Iterator<Item = (MemberId, &str)> {
-        self.sites.iter().filter_map(|(id, site)| match &site.inventory_status {
+        self.status_by_coordinator.iter().filter_map(|(id, site)| match &site.inventory_status {
             InventoryStatus::Unreachable { reason, .. } => Some((*id, reason.as_str())),
             InventoryStatus::Listed | InventoryStatus::Legacy => None,
         })
@@ -116,7 +116,7 @@ impl Survey {
     /// The coordinators whose software is so old that it lists only keys, evacuated copies, attempt
     /// records and the code of unfinished jobs.
     pub(crate) fn legacy_coordinators(&self) -> impl Iterator<Item = MemberId> {
-        self.sites
+        self.status_by_coordinator
             .iter()
             .filter(|(_, site)| site.inventory_status == InventoryStatus::Legacy)
             .map(|(id, _)| *id)
@@ -226,7 +226,13 @@ pub(super) async fn survey_with_timeout(
             LOG_REPLICAS_BYTES_MAX,
         );
         let local_entries = local_entries.unwrap_or_default();
-        Ok::<_, ReplicationError>(Survey { state, rows, excess_logs, sites, local_entries })
+        Ok::<_, ReplicationError>(Survey {
+            state,
+            rows,
+            excess_logs,
+            status_by_coordinator: sites,
+            local_entries,
+        })
     };
     run_blocking(&*coordinator.env, combine).await
 }

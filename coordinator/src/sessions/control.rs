@@ -42,7 +42,7 @@ use yard_proto::internal::{
     Goodbye, Hello, MemberAddress, Pong, PoolSetup, ReportAck, Welcome,
 };
 use yard_proto::v1::PoolImages;
-use yard_runtime::identity::Peer;
+use yard_runtime::identity::CertificateInfo;
 
 /// The shortest time between two updates of a file server's configuration.
 const FILE_SERVER_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
@@ -51,7 +51,7 @@ const FILE_SERVER_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) fn serve_control_stream(
     coordinator: Arc<LocalCoordinator>,
     node: NodeId,
-    agent_certificate: Arc<Peer>,
+    agent_certificate: Arc<CertificateInfo>,
     inbound: Streaming<AgentMessage>,
 ) -> ResponseStream<CoordinatorMessage> {
     let handle = coordinator.sessions.register(node);
@@ -68,9 +68,9 @@ pub(crate) fn serve_control_stream(
     let control_stream = ControlStream {
         report_batcher: ReportBatcher::new(node, coordinator.raft.clone()),
         last_received_at: Instant::now(),
-        member: coordinator,
+        coordinator,
         node,
-        peer: agent_certificate,
+        agent_certificate,
         handle,
         inbound,
         send_queue: VecDeque::new(),
@@ -142,9 +142,9 @@ async fn sleep_until_optional(deadline: Option<Instant>) {
 
 /// The state of one control stream.
 struct ControlStream {
-    member: Arc<LocalCoordinator>,
+    coordinator: Arc<LocalCoordinator>,
     node: NodeId,
-    peer: Arc<Peer>,
+    agent_certificate: Arc<CertificateInfo>,
     handle: StreamHandle,
     inbound: Streaming<AgentMessage>,
     send_queue: VecDeque<CoordinatorMessage>,
@@ -199,8 +199,8 @@ impl ControlStream {
             }
             if let Err(reason) = self.handle_next_event().await {
                 tracing::debug!(node = %self.node, reason, "control stream closed");
-                let leader = other_leader_address(&self.member);
-                let (_, state) = self.member.raft.state();
+                let leader = other_leader_address(&self.coordinator);
+                let (_, state) = self.coordinator.raft.state();
                 let is_node_removed = state.nodes.get(self.node).is_none();
                 self.send_queue.push_back(wrap_message(CoordinatorPayload::Goodbye(Goodbye {
                     leader,
@@ -227,7 +227,7 @@ impl ControlStream {
             biased;
             // Check this first: a stopping coordinator also loses leadership, which would be a
             // misleading reason.
-            () = self.member.stop.cancelled() => Err("this coordinator is stopping".into()),
+            () = self.coordinator.stop.cancelled() => Err("this coordinator is stopping".into()),
             () = self.handle.closed.cancelled() => {
                 Err("this coordinator is no longer the leader, or the agent has a newer \
                      stream".into())
@@ -273,7 +273,7 @@ impl ControlStream {
     /// The lease duration of the node's pool, capped at the longest that this coordinator grants.
     fn lease_ms(&self, state: &State) -> u64 {
         let pool_lease_ms = state.nodes.get(self.node).map_or(0, |node| state.lease_ms(node.pool));
-        pool_lease_ms.min(self.member.leases.longest_lease().lease_ms())
+        pool_lease_ms.min(self.coordinator.leases.longest_lease().lease_ms())
     }
 
     fn enqueue(&mut self, payload: CoordinatorPayload) {
@@ -284,7 +284,7 @@ impl ControlStream {
     /// before any later report is processed.
     async fn confirm(&mut self) -> Result<(), CloseReason> {
         self.is_confirmed = true;
-        let (_, state) = self.member.raft.state();
+        let (_, state) = self.coordinator.raft.state();
         let node = state.nodes.get(self.node).ok_or("this node was removed")?;
         if self.agent_boot_id != Some(node.inventory.boot_id) {
             self.sync_inventory(&state, node);
@@ -321,7 +321,7 @@ impl ControlStream {
             Some(AgentPayload::Ping(ping)) => {
                 let fence = Fence::from_payload(&ping.fence).map_err(|error| error.to_string())?;
                 self.on_hello_or_ping(ping.held_lease_id, ping.sent_batch_count, fence)?;
-                let (_, state) = self.member.raft.state();
+                let (_, state) = self.coordinator.raft.state();
                 self.enqueue(CoordinatorPayload::Pong(Pong { lease_ms: self.lease_ms(&state) }));
                 self.send_evacuation(&state);
                 self.send_arbiter_terms(&state)
@@ -329,21 +329,21 @@ impl ControlStream {
             Some(AgentPayload::ArbiterTermsAck(encoded)) => {
                 let ack = ArbiterTermsAck::from_payload(&encoded.payload);
                 let ack = ack.map_err(|error| error.to_string())?;
-                self.member.sessions.arbiters.record_ack(self.node, ack);
+                self.coordinator.sessions.arbiters.record_ack(self.node, ack);
                 Ok(())
             }
             Some(AgentPayload::NodeDetails(report)) => {
                 let details = report.details.unwrap_or_default();
                 // Node details are informational, so oversized ones are ignored rather than fatal.
                 if node_details_encoded_len(&details) <= NODE_DETAILS_BYTES_MAX {
-                    self.member.sessions.set_node_details(self.node, details);
+                    self.coordinator.sessions.set_node_details(self.node, details);
                 }
                 Ok(())
             }
             Some(AgentPayload::CacheContents(encoded)) => {
                 // The contents are only a hint for the scheduler, so an invalid message is ignored.
                 if let Ok(cache_entries) = Vec::<CacheEntry>::from_payload(&encoded.payload) {
-                    self.member.sessions.set_cached_data(self.node, cache_entries);
+                    self.coordinator.sessions.set_cached_data(self.node, cache_entries);
                 }
                 Ok(())
             }
@@ -357,7 +357,7 @@ impl ControlStream {
             // The `Welcome` message carries the sequence number of the node's last committed
             // report. From that number, the agent detects whether its own disk has lost data. A
             // deposed leader might send a stale number, so confirm leadership first.
-            let barrier = self.member.raft.read_barrier().await;
+            let barrier = self.coordinator.raft.read_barrier().await;
             barrier.map_err(|error| {
                 format!("this coordinator may no longer be the leader: {error}")
             })?;
@@ -367,11 +367,11 @@ impl ControlStream {
         let inventory = inventory.map_err(|error| error.to_string())?;
         self.on_hello_or_ping(hello.held_lease_id, hello.sent_batch_count, fence)?;
         let relaying_coordinator = hello.relay_member_id.map(MemberId);
-        self.member.sessions.set_relaying_coordinator(self.node, relaying_coordinator);
-        let (_, state) = self.member.raft.state();
+        self.coordinator.sessions.set_relaying_coordinator(self.node, relaying_coordinator);
+        let (_, state) = self.coordinator.raft.state();
         let node = state.nodes.get(self.node).ok_or("this node was removed")?;
         if self.agent_boot_id.is_none() {
-            let members = self.member.member_addresses();
+            let members = self.coordinator.member_addresses();
             self.sent_membership = Some(state.membership.id);
             if self.lease_ms(&state) < state.lease_ms(node.pool) {
                 tracing::warn!(
@@ -388,7 +388,7 @@ impl ControlStream {
                 lease_ms: self.lease_ms(&state),
                 last_report_sequence: node.last_report_sequence.0,
                 incarnation: state.incarnation.0,
-                wall_ms: self.member.env.wall_ms(),
+                wall_ms: self.coordinator.env.wall_ms(),
                 feature_level: state.feature_level.0,
             }));
             self.agent_setup_id = hello.setup.map(SetupId::from_proto).unwrap_or_default();
@@ -422,9 +422,9 @@ impl ControlStream {
                 self.batches_received
             ));
         }
-        let now_ms = self.member.env.monotonic_ms();
-        self.member.sessions.set_held_lease(self.node, held_lease.map(LeaseId), now_ms);
-        if !self.peer.is_unexpired(self.member.env.wall_ms()) {
+        let now_ms = self.coordinator.env.monotonic_ms();
+        self.coordinator.sessions.set_held_lease(self.node, held_lease.map(LeaseId), now_ms);
+        if !self.agent_certificate.is_unexpired(self.coordinator.env.wall_ms()) {
             return Err("the certificate of this stream has expired".into());
         }
         self.highest_fence = self.highest_fence.max(fence);
@@ -458,7 +458,7 @@ impl ControlStream {
         }
         let Some(inventory) = self.queued_inventory.take() else { return };
         let node = self.node;
-        let raft = self.member.raft.clone();
+        let raft = self.coordinator.raft.clone();
         let propose = async move {
             let command = Command::Node(NodeCommand::UpdateInventory { node, inventory });
             raft.propose(Actor::Node(node), None, &command).await
@@ -485,13 +485,13 @@ impl ControlStream {
         if self.agent_boot_id.is_none() {
             return Ok(());
         }
-        let (_, state) = self.member.raft.state();
-        if state.revocations.contains(&self.peer.serial) {
+        let (_, state) = self.coordinator.raft.state();
+        if state.revocations.contains(&self.agent_certificate.serial) {
             return Err("the certificate of this stream was revoked".into());
         }
         if self.sent_membership != Some(state.membership.id) {
             self.sent_membership = Some(state.membership.id);
-            let members = self.member.member_addresses();
+            let members = self.coordinator.member_addresses();
             self.enqueue(CoordinatorPayload::Members(members));
         }
         if let Some(node) = state.nodes.get(self.node) {
@@ -564,8 +564,8 @@ impl ControlStream {
         if !self.file_server.is_supported {
             return;
         }
-        let file_servers = &self.member.sessions.file_servers;
-        let (_, state) = self.member.raft.state();
+        let file_servers = &self.coordinator.sessions.file_servers;
+        let (_, state) = self.coordinator.raft.state();
         let (revision, exports) = file_servers.exports_of(self.node, &state);
         let FileServerSync { revision: sent_revision, next_update_allowed_at, sent_config, .. } =
             &self.file_server;
@@ -581,7 +581,7 @@ impl ControlStream {
         }
         // Read the state again, after the revision was read. A node that joins after this read then
         // raises the revision, and so causes another update.
-        let (_, state) = self.member.raft.state();
+        let (_, state) = self.coordinator.raft.state();
         let clients = if exports.is_empty() { Vec::new() } else { launch::client_networks(&state) };
         let config =
             FileServerConfig { exports: exports.iter().map(ToProto::to_proto).collect(), clients };
@@ -599,7 +599,7 @@ impl ControlStream {
     /// when it has no lease, and the leases of other nodes that it must no longer vouch for (see
     /// [`super::arbiters`]).
     fn send_arbiter_terms(&mut self, state: &State) -> Result<(), CloseReason> {
-        let arbiters = &self.member.sessions.arbiters;
+        let arbiters = &self.coordinator.sessions.arbiters;
         if let Some(terms) = self
             .sent_arbiter_terms
             .as_mut()
@@ -623,7 +623,7 @@ impl ControlStream {
 
     /// Sends the desired set, if it is newer than the agent's.
     fn send_desired_set(&mut self) -> Result<(), CloseReason> {
-        let (_, state) = self.member.raft.state();
+        let (_, state) = self.coordinator.raft.state();
         // Send the arbiter terms first: a node that was lost must not run jobs under an obsolete
         // arbiter set.
         self.send_arbiter_terms(&state)?;
@@ -639,7 +639,7 @@ impl ControlStream {
         let ids: BTreeSet<AssignmentId> =
             desired.assignments.iter().map(|assignment| assignment.id).collect();
         let new_ids = ids.difference(&self.sent_assignments);
-        let details = new_ids.filter_map(|id| self.assignment_detail(&state, *id)).collect();
+        let details = new_ids.filter_map(|id| self.assignment_details(&state, *id)).collect();
         let parts = desired_set_messages(&desired, details).map_err(|error| error.to_string())?;
         self.send_queue
             .extend(parts.into_iter().map(|part| wrap_message(CoordinatorPayload::Desired(part))));
@@ -649,13 +649,13 @@ impl ControlStream {
     }
 
     /// The data that the agent needs to run an assignment, such as its launch spec.
-    fn assignment_detail(
+    fn assignment_details(
         &self,
         state: &State,
         id: AssignmentId,
     ) -> Option<AssignmentDetailsMessage> {
-        let now_ms = self.member.env.monotonic_ms();
-        self.member.sessions.assignment_details.detail_for(
+        let now_ms = self.coordinator.env.monotonic_ms();
+        self.coordinator.sessions.assignment_details.detail_for(
             state,
             self.node,
             id,

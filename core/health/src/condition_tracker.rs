@@ -92,7 +92,7 @@ impl ConditionTracker {
     pub fn new(overrides: XidOverrides, previous_conditions: &[Condition]) -> ConditionTracker {
         let sticky_conditions = previous_conditions
             .iter()
-            .filter(|condition| is_sticky(condition.kind))
+            .filter(|condition| is_sticky_after_restart(condition.kind))
             .map(|condition| {
                 let details = ConditionDetails {
                     reason: condition.reason.clone(),
@@ -208,7 +208,8 @@ impl ConditionTracker {
         previous_by_key: &BTreeMap<ConditionKey, &Condition>,
         now_ms: u64,
     ) -> BTreeMap<ConditionKey, ConditionDetails> {
-        let previous_polled_keys = previous_by_key.keys().filter(|(kind, _)| !is_sticky(*kind));
+        let previous_polled_keys =
+            previous_by_key.keys().filter(|(kind, _)| !is_sticky_after_restart(*kind));
         let keys: BTreeSet<ConditionKey> =
             detected_reasons.keys().chain(previous_polled_keys).copied().collect();
         self.pending_changes.retain(|key, _| keys.contains(key));
@@ -299,7 +300,7 @@ fn condition_to_report(
 /// Whether a restarted agent restores a reported condition of this kind as sticky, even if a poll
 /// raised it rather than an XID. Without a restart, one that only a poll raised is cleared by the
 /// first poll that does not detect it.
-fn is_sticky(kind: ConditionKind) -> bool {
+fn is_sticky_after_restart(kind: ConditionKind) -> bool {
     matches!(kind, ConditionKind::GpuFault)
 }
 

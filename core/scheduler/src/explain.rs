@@ -163,7 +163,7 @@ pub struct GroupNodeCounts {
     /// The number of nodes in the cluster.
     pub total_node_count: u32,
     /// The number of nodes that could run an assignment of the group if they were empty.
-    pub capable_node_count: u32,
+    pub eligible_node_count: u32,
     /// The number of nodes on which an assignment fits now, and that are neither held nor reserved
     /// for other jobs.
     pub free_node_count: u32,
@@ -246,10 +246,9 @@ pub fn explain(
         let dry_run = DryRun { view, now_ms, inputs, task: task_id };
         let result = dry_run.run();
         outlook = result.outlook(&dry_run);
-        start_estimate = result
-            .start_estimate
-            .clone()
-            .map(|estimate| dry_run.estimate_later_preemption(&estimate).unwrap_or(estimate));
+        start_estimate = result.start_estimate.clone().map(|estimate| {
+            dry_run.estimate_start_by_future_preemption(&estimate).unwrap_or(estimate)
+        });
         // If the estimate is for another of the job's alternative task shapes (`any_of`), explain
         // the wait for that task shape.
         let view_with_chosen_shape = result
@@ -283,7 +282,7 @@ pub fn explain(
 
 /// The nodes that a task avoids because attempts of its job failed there.
 fn avoided_nodes(job: &Job, task_index: TaskIndex, now_ms: u64) -> Option<Constraint> {
-    let excluded_node = job.node_to_avoid(now_ms);
+    let excluded_node = job.failing_node(now_ms);
     let nodes =
         job.failures_by_node.iter().flat_map(FailuresByNode::records).map(|failure| AvoidedNode {
             node: failure.node,

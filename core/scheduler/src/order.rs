@@ -209,7 +209,7 @@ impl<'a> TurnOrder<'a> {
                 added_turns,
             });
             turn_order.add_to_ranking(turn_order.lanes.len() - 1);
-            turn_order.queue_promotions(key, family_heads, now_ms);
+            turn_order.add_promoted_turns(key, family_heads, now_ms);
         }
         turn_order
     }
@@ -217,7 +217,7 @@ impl<'a> TurnOrder<'a> {
     /// Implements aging: adds a promoted turn for the first job of each class in a lane, if that
     /// job has waited a whole aging period since both its submission and its user's last promotion.
     /// The oldest of these jobs goes first.
-    fn queue_promotions(
+    fn add_promoted_turns(
         &mut self,
         lane: &LaneKey,
         family_heads: &BTreeMap<LanePosition, FamilyHead>,

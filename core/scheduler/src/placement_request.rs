@@ -175,7 +175,7 @@ impl<'a> PlacementRequest<'a> {
     ) -> PlacementRequest<'a> {
         let request = self.with_required_paths(view, job);
         let Some(failures) = &job.failures_by_node else { return request };
-        let failing_node = job.node_to_avoid(now_ms).and_then(|id| view.nodes.get(id));
+        let failing_node = job.failing_node(now_ms).and_then(|id| view.nodes.get(id));
         let avoided_nodes = failures.records().iter().map(|failure| failure.node).collect();
         PlacementRequest {
             avoided_nodes,

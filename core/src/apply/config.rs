@@ -92,7 +92,7 @@ impl State {
             let problem = detail::workspace_not_empty(job_count, object_count);
             return Err(Rejection::InUse(object, problem));
         }
-        self.check_unreserved(object)?;
+        self.check_no_reservations(object)?;
         self.workspaces.remove(id, &name);
         self.remove_fair_share_records(id);
         self.remove_budgets(BudgetScope::Workspace(id));
@@ -181,7 +181,7 @@ impl State {
         }
         let volumes = settings.volumes.iter().flatten().filter_map(|mount| self.volume_of(mount));
         let volume_capabilities = volumes.flat_map(|volume| {
-            let is_remote_and_writable = volume.has_server() && !volume.read_only;
+            let is_remote_and_writable = volume.is_remote() && !volume.read_only;
             let mount_capability = capability::for_mount_kind(&volume.kind);
             let tuning_capability =
                 volume.has_tuning_options().then(|| capability::BUCKET_OPTIONS.into());
@@ -351,7 +351,7 @@ impl State {
         let node_count = pool.node_count;
         check_not_default(object, &name)?;
         self.check_no_machines(id)?;
-        self.check_unreserved(object)?;
+        self.check_no_reservations(object)?;
         if node_count > 0 {
             return Err(Rejection::InUse(object, detail::pool_not_empty(node_count)));
         }

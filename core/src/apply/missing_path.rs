@@ -48,13 +48,13 @@ impl State {
         // Ask further nodes if too few were asked so far. Also ask whenever a node is blamed for
         // the first time, because it may turn out that most nodes lack the path.
         let is_node_fault =
-            self.missing_path_blame(path_index, job_id, context.now_ms) == PathBlame::Node;
+            self.blame_by_path_index(path_index, job_id, context.now_ms) == PathBlame::Node;
         if is_first_miss_on_node && is_node_fault
             || self.count_checking_nodes(path_index, job_id, node) < MISSING_PATH_CHECK_NODE_COUNT
         {
             self.request_path_checks(context, job_id, node, path_index);
         }
-        match self.missing_path_blame(path_index, job_id, context.now_ms) {
+        match self.blame_by_path_index(path_index, job_id, context.now_ms) {
             PathBlame::Node => Some(RelocationTiming::Now),
             PathBlame::Job => None,
             PathBlame::Undecided => {
@@ -68,7 +68,7 @@ impl State {
     }
 
     /// Whether the node or the job is at fault for the missing path at `path_index`.
-    fn missing_path_blame(&self, path_index: usize, job_id: JobId, now_ms: u64) -> PathBlame {
+    fn blame_by_path_index(&self, path_index: usize, job_id: JobId, now_ms: u64) -> PathBlame {
         self.blame_for_missing_path(&self.missing_paths[path_index], &self.jobs[job_id], now_ms)
     }
 
@@ -166,7 +166,7 @@ impl State {
                 if self.jobs.get(job_id).is_none() {
                     continue;
                 }
-                let blame = self.missing_path_blame(path_index, job_id, context.now_ms);
+                let blame = self.blame_by_path_index(path_index, job_id, context.now_ms);
                 match blame {
                     PathBlame::Undecided => {
                         self.missing_paths[path_index].waiting_tasks.push((job_id, tasks))

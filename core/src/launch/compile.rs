@@ -102,7 +102,7 @@ pub fn compile(
         has_preflight_check: spec.preflight || gang.forces_preflight,
         wrappers,
         code: sources.code.cloned(),
-        packages_file: spec.python.as_ref().map(|python| python.file.as_str().into()),
+        package_file: spec.python.as_ref().map(|python| python.file.as_str().into()),
         python_options: spec.python.as_ref().and_then(|python| python.options()).map(Box::new),
         mounts: data::compile_mounts(spec, sources)?,
         inputs: data::compile_inputs(spec),

@@ -17,7 +17,7 @@ use yard_common::spec::volume::bucket::is_tuning_option;
 impl MountSpec {
     /// Whether the volume is remote, as all are except local directories and tmpfs.
     #[must_use]
-    pub fn has_server(&self) -> bool {
+    pub fn is_remote(&self) -> bool {
         !["local", "tmpfs"].contains(&&*self.kind)
     }
 
@@ -36,7 +36,7 @@ impl MountSpec {
         let hash = chained_hash(seed, &(kind, source, options, secret));
         MountSpec {
             reachability_capability: self
-                .has_server()
+                .is_remote()
                 .then(|| capability::for_volume_reachability(hash)),
             ..self
         }

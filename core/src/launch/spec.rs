@@ -81,7 +81,7 @@ pub struct LaunchSpec {
     pub code: Option<CodeRef>,
     /// The file in `code` that lists the job's Python packages.
     #[n(21)]
-    pub packages_file: Option<Box<str>>,
+    pub package_file: Option<Box<str>>,
     /// The options for installing those packages, if any.
     #[n(29)]
     pub python_options: Option<Box<PythonOptions>>,

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use yard_common::heartbeat;
 use yard_common::id::{LeaseId, MemberId, NodeId};
 
-/// A gap between two calls of [`LeaseGrantor::record_liveness`] that exceeds this many milliseconds
+/// A gap between two calls of [`LeaseGrantor::record_own_liveness`] that exceeds this many milliseconds
 /// counts as a stall of the coordinator: its process was stopped or starved of CPU, or its machine
 /// was suspended.
 pub const STALL_THRESHOLD_MS: u64 = 1_000;
@@ -27,7 +27,7 @@ pub struct LeaseGrantor {
     /// acknowledgments, so a restarted coordinator must assume that lease for every node.
     longest_times: LeaseTimes,
     started_at_ms: u64,
-    /// The time of the last call of `record_liveness`. `None` if there was none.
+    /// The time of the last call of `record_own_liveness`. `None` if there was none.
     last_alive_at_ms: Option<u64>,
     /// When the last stall ended, or the process started. Renewals that were sent before then may
     /// be unread or lost.
@@ -156,7 +156,7 @@ impl LeaseGrantor {
     ///
     /// A stalled coordinator receives nothing, and must not mistake that for missed heartbeats.
     /// After a stall, it makes no promise for a node until the node has had time to renew.
-    pub fn record_liveness(&mut self, now_ms: u64) {
+    pub fn record_own_liveness(&mut self, now_ms: u64) {
         let latest_at_ms =
             self.last_alive_at_ms.map_or(now_ms, |previous_at_ms| previous_at_ms.max(now_ms));
         let has_stalled_since = |at_ms: &u64| now_ms.saturating_sub(*at_ms) > STALL_THRESHOLD_MS;
@@ -207,7 +207,7 @@ impl LeaseGrantor {
     /// Records the committed lease of a node, from a snapshot or from an applied command.
     pub fn on_lease_applied(&mut self, node: NodeId, lease: LeaseId) {
         // A node that has just joined needs time for its first heartbeat. The last call of
-        // `record_liveness` stands for the time of the join.
+        // `record_own_liveness` stands for the time of the join.
         let new_record_at = |joined_at_ms| NodeRecord {
             monitored_since_ms: joined_at_ms,
             no_promise_until_ms: joined_at_ms + self.longest_times.lease_ms(),
@@ -451,13 +451,13 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_joins_has_a_lease_duration_for_its_first_heartbeat() {
+    fn a_new_node_may_take_one_lease_duration_to_send_its_first_heartbeat() {
         let node = NodeId(1);
         let lease = LeaseId(1);
         let member = MemberId(1);
         let membership = Membership::new(MembershipId(LogIndex(1)), [member]);
         let mut grantor = LeaseGrantor::new(member, membership, LeaseTimes::DEFAULT, 0);
-        grantor.record_liveness(60_000);
+        grantor.record_own_liveness(60_000);
         grantor.on_lease_applied(node, lease);
         assert!(matches!(
             grantor.on_promise_request(node, lease, 63_000),

@@ -95,7 +95,7 @@
 //! # What callers must do
 //!
 //! 1. Read the boot clock (which advances during a suspend) right before each call, and report to
-//!    the grantor that its process is running (`LeaseGrantor::record_liveness`).
+//!    the grantor that its process is running (`LeaseGrantor::record_own_liveness`).
 //! 2. Kill at the deadline from outside the agent: the shim enforces the deadline, and checks it
 //!    again between forking a rank and letting it run.
 //! 3. Sync `PendingPromise::record` before `LeaseGrantor::confirm_durable`, and give all records to

@@ -344,22 +344,22 @@ fn extreme_times_do_not_overflow() {
 fn a_stalled_coordinator_does_not_mistake_its_stall_for_missed_heartbeats() {
     let mut grantor = grantor();
     for now_ms in (0..=10_000).step_by(250) {
-        grantor.record_liveness(now_ms);
+        grantor.record_own_liveness(now_ms);
         assert!(grantor.on_renewal(&renewal(now_ms), now_ms).is_ok());
     }
     // The coordinator was stopped for a minute, and read none of the node's renewals.
     let resumed_at_ms = 70_000;
-    grantor.record_liveness(resumed_at_ms);
+    grantor.record_own_liveness(resumed_at_ms);
     assert_eq!(grantor.adjusted_heartbeat_age_ms(NODE, resumed_at_ms), 0);
     let is_waiting = |response| matches!(response, PromiseResponse::Waiting { .. });
     assert!(is_waiting(grantor.on_promise_request(NODE, LEASE, resumed_at_ms)));
     for now_ms in (resumed_at_ms..=resumed_at_ms + PROMISE_WAIT_MS).step_by(250) {
-        grantor.record_liveness(now_ms);
+        grantor.record_own_liveness(now_ms);
         assert!(is_waiting(grantor.on_promise_request(NODE, LEASE, now_ms)), "at {now_ms}");
     }
     // A node that sends nothing after the stall is unreachable.
     let wait_ends_at_ms = resumed_at_ms + PROMISE_WAIT_MS + 1;
-    grantor.record_liveness(wait_ends_at_ms);
+    grantor.record_own_liveness(wait_ends_at_ms);
     assert_eq!(grantor.adjusted_heartbeat_age_ms(NODE, wait_ends_at_ms), PROMISE_WAIT_MS + 1);
     let _ = expect_pending_promise(grantor.on_promise_request(NODE, LEASE, wait_ends_at_ms));
 }
@@ -369,9 +369,9 @@ fn short_coordinator_pauses_do_not_hide_missed_heartbeats() {
     let mut grantor = grantor();
     assert!(grantor.on_renewal(&renewal(0), 0).is_ok());
     for now_ms in (0..=PROMISE_WAIT_MS + 1).step_by(grantor::STALL_THRESHOLD_MS as usize) {
-        grantor.record_liveness(now_ms);
+        grantor.record_own_liveness(now_ms);
     }
-    grantor.record_liveness(PROMISE_WAIT_MS + 1);
+    grantor.record_own_liveness(PROMISE_WAIT_MS + 1);
     let _ = expect_pending_promise(grantor.on_promise_request(NODE, LEASE, PROMISE_WAIT_MS + 1));
 }
 
@@ -381,12 +381,12 @@ fn after_a_stall_a_coordinator_waits_for_each_nodes_own_lease_duration() {
     let mut grantor = LeaseGrantor::new(MemberId(1), membership(1, &[1, 2, 3]), longest_times, 0);
     grantor.on_lease_applied(NODE, LEASE);
     for now_ms in (0..=70_000).step_by(500) {
-        grantor.record_liveness(now_ms);
+        grantor.record_own_liveness(now_ms);
         assert!(grantor.on_renewal(&renewal(now_ms), now_ms).is_ok());
     }
     // The wait depends on this node's lease, not on the longest allowed one.
     let resumed_at_ms = 80_000;
-    grantor.record_liveness(resumed_at_ms);
+    grantor.record_own_liveness(resumed_at_ms);
     let wait_ends_at_ms = resumed_at_ms + longest_times.promise_wait_ms_for(3_000);
     let response = grantor.on_promise_request(NODE, LEASE, wait_ends_at_ms);
     assert!(
@@ -401,23 +401,23 @@ fn a_coordinator_stall_does_not_make_an_unreachable_node_reachable() {
     let mut grantor = grantor();
     assert!(grantor.on_renewal(&renewal(0), 0).is_ok());
     for now_ms in (0..=2_000).step_by(250) {
-        grantor.record_liveness(now_ms);
+        grantor.record_own_liveness(now_ms);
     }
     assert_eq!(grantor.adjusted_heartbeat_age_ms(NODE, 2_000), 2_000);
     // The node's last heartbeat was already older than `SUSPECT_AFTER_MS` when the stall began, so
     // the stall does not reset that age. But the promise waits until the node has had time to
     // renew.
-    grantor.record_liveness(9_000);
+    grantor.record_own_liveness(9_000);
     assert_eq!(grantor.adjusted_heartbeat_age_ms(NODE, 9_000), 9_000);
     assert!(matches!(
         grantor.on_promise_request(NODE, LEASE, 9_000),
         PromiseResponse::Waiting { .. }
     ));
     assert!(grantor.on_renewal(&renewal(9_100), 9_100).is_ok());
-    grantor.record_liveness(9_100);
+    grantor.record_own_liveness(9_100);
     // Two stalls in a row, with no time for a heartbeat in between.
-    grantor.record_liveness(20_000);
-    grantor.record_liveness(20_100);
-    grantor.record_liveness(40_000);
+    grantor.record_own_liveness(20_000);
+    grantor.record_own_liveness(20_100);
+    grantor.record_own_liveness(40_000);
     assert_eq!(grantor.adjusted_heartbeat_age_ms(NODE, 40_000), 0);
 }

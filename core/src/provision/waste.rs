@@ -31,7 +31,7 @@ pub struct Waste {
     /// The newest order at the time of the last counted early loss. Machines of this order or an
     /// older one existed at that time, so their losses belong to that same loss.
     #[n(3)]
-    pub last_counted_order: Option<OrderId>,
+    pub newest_order_at_last_loss: Option<OrderId>,
     /// How long the pool has paid for machines while it ran no job.
     #[n(4)]
     pub jobless_ms: u64,
@@ -91,7 +91,7 @@ pub struct GangFailures {
     /// The newest order at the time of the last release. Releases of machines of this order or an
     /// older one do not count again.
     #[n(4)]
-    pub last_counted_order: Option<OrderId>,
+    pub newest_order_at_last_release: Option<OrderId>,
     /// The cost of its failed and released machines, in millionths of the operator's currency.
     #[n(5)]
     pub cost_micros: u64,

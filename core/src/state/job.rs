@@ -278,7 +278,7 @@ impl Job {
     /// The node on which the job's tasks keep failing. The job avoids it if other nodes are
     /// available.
     #[must_use]
-    pub fn node_to_avoid(&self, now_ms: u64) -> Option<NodeId> {
+    pub fn failing_node(&self, now_ms: u64) -> Option<NodeId> {
         self.failures_by_node.as_ref()?.node_to_avoid(now_ms, self.allocation_count > 0)
     }
 

@@ -98,7 +98,7 @@ fn render_spec(launch_spec: &LaunchSpec) -> (String, Vec<String>) {
         exec_shell,
         has_preflight_check,
         code,
-        packages_file,
+        package_file: packages_file,
         python_options,
         mounts,
         inputs,

@@ -248,8 +248,8 @@ fn print_disturbances(name: &str, report: &resilience::DisturbanceReport) {
     println!("{name}_ranks {} ranks", report.rank_count);
     println!("{name}_disturbed {} ranks", report.disturbed_rank_count);
     println!("{name}_longest_pause {:.0} ms", report.pause_ms_max);
-    println!("{name}_suspected {} times", report.suspect_event_count);
-    println!("{name}_lost {} times", report.lost_event_count);
+    println!("{name}_suspected {} times", report.marked_suspect_count);
+    println!("{name}_lost {} times", report.marked_lost_count);
 }
 
 /// Hosts lose packets, and are frozen briefly.

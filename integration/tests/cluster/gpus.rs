@@ -547,16 +547,16 @@ fn gpu_with_a_foreign_process_is_not_allocated_and_ranks_are_not_foreign() {
 
 /// A custom health check, the operator's own program, that fails while a file exists. Returns that
 /// file's path, and the line for the agent's `[health]` section.
-fn switchable_node_check(home: &Home) -> (PathBuf, String) {
+fn switchable_custom_check(home: &Home) -> (PathBuf, String) {
     let failure_file = home.path("sick");
     let script = format!("[ ! -e {0} ] || {{ echo bad fan; exit 1; }}", failure_file.display());
     (failure_file, format!("command = [\"/bin/sh\", \"-c\", {script:?}]\n"))
 }
 
 #[test]
-fn node_check_keeps_jobs_off_an_unhealthy_node() {
+fn custom_check_keeps_jobs_off_an_unhealthy_node() {
     let fixture = GpuCluster::new(1, "");
-    let (failure_file, settings) = switchable_node_check(&fixture.cluster.home);
+    let (failure_file, settings) = switchable_custom_check(&fixture.cluster.home);
     append_settings(&fixture.cluster.dev_path("n1.toml"), &settings);
     fixture.restart_agent();
     assert_eq!(fixture.run_job(&[], "echo ok"), "ok\n");
@@ -580,9 +580,9 @@ fn node_check_keeps_jobs_off_an_unhealthy_node() {
 }
 
 #[test]
-fn node_check_runs_after_a_job_fails() {
+fn custom_check_runs_after_a_job_fails() {
     let fixture = GpuCluster::new(1, "");
-    let (failure_file, settings) = switchable_node_check(&fixture.cluster.home);
+    let (failure_file, settings) = switchable_custom_check(&fixture.cluster.home);
     append_settings(&fixture.cluster.dev_path("n1.toml"), &settings);
     fixture.restart_agent();
     let script = format!("touch {}; exit 1", failure_file.display());

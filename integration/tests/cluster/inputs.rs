@@ -124,7 +124,7 @@ struct InputCopy {
 }
 
 #[test]
-fn accounts_share_one_cached_copy_of_a_public_volume_as_root() {
+fn accounts_share_one_cached_copy_of_a_public_volume_when_the_agent_runs_as_root() {
     let directory = tempfile::tempdir().expect("a directory can be created");
     let program = directory.path().join("mount-copy");
     let datasets = directory.path().join("sets");

@@ -149,7 +149,7 @@ greet = { path = "wheels/greet-1.0-py3-none-any.whl" }
 "#;
 
 #[test]
-fn current_lock_file_is_installed_once_and_stale_one_is_refused_as_root() {
+fn lock_file_is_installed_once_and_refused_if_stale_when_the_agent_runs_as_root() {
     let uv = uv_path();
     let uv_directory = uv.parent().expect("the path has a parent").display();
     let hosts = MultiHostCluster::start_with_settings(

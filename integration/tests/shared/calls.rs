@@ -100,19 +100,19 @@ pub(crate) fn refusal_for_code(code: &str) -> Option<Refusal> {
 }
 
 /// Converts the response to a [`Call::Show`] into an answer and its log index.
-pub(crate) fn answer_to_show(response: v1::GetJobResponse) -> (Answer, Option<u64>) {
+pub(crate) fn show_response_to_answer(response: v1::GetJobResponse) -> (Answer, Option<u64>) {
     let job = response.job.unwrap_or_default();
     let status = JobStatus { phase: phase_of(job.state()), is_held: job.held.is_some() };
     (Answer::Status(status), Some(response.applied_index))
 }
 
 /// Converts the response to a cancel, hold or release into an answer and its log index.
-pub(crate) fn answer_to_change(response: v1::JobChanged) -> (Answer, Option<u64>) {
+pub(crate) fn change_response_to_answer(response: v1::JobChanged) -> (Answer, Option<u64>) {
     (Answer::TasksAffected(response.tasks), Some(response.applied_index))
 }
 
 /// Converts the response to a submit into an answer and its log index.
-pub(crate) fn answer_to_submit(response: v1::SubmitResponse) -> (Answer, Option<u64>) {
+pub(crate) fn submit_response_to_answer(response: v1::SubmitResponse) -> (Answer, Option<u64>) {
     (Answer::Job(response.job_id), Some(response.applied_index))
 }
 

@@ -6,8 +6,8 @@ use super::initial_cluster::{MEMBER_COUNT, coordinator_address};
 use super::net::{self, Connections};
 use super::shared_state::SharedState;
 use crate::calls::{
-    CallGenerator, answer_to_change, answer_to_show, answer_to_submit, can_job_start,
-    refusal_for_code,
+    CallGenerator, can_job_start, change_response_to_answer, refusal_for_code,
+    show_response_to_answer, submit_response_to_answer,
 };
 use crate::seeded_rng::SeededRng;
 use std::sync::Arc;
@@ -185,28 +185,37 @@ impl Client {
                     submit_dir,
                     ..Default::default()
                 };
-                client.submit(request).await.map(|response| answer_to_submit(response.into_inner()))
+                client
+                    .submit(request)
+                    .await
+                    .map(|response| submit_response_to_answer(response.into_inner()))
             }
             Call::Cancel(job_id) => {
                 let request =
                     v1::CancelRequest { request_id: id_bytes(), job_id, ..Default::default() };
-                client.cancel(request).await.map(|response| answer_to_change(response.into_inner()))
+                client
+                    .cancel(request)
+                    .await
+                    .map(|response| change_response_to_answer(response.into_inner()))
             }
             Call::Hold(job_id) => {
                 let request =
                     v1::HoldRequest { request_id: id_bytes(), job_id, reason: "test".into() };
-                client.hold(request).await.map(|response| answer_to_change(response.into_inner()))
+                client
+                    .hold(request)
+                    .await
+                    .map(|response| change_response_to_answer(response.into_inner()))
             }
             Call::Release(job_id) => {
                 let request = v1::ReleaseRequest { request_id: id_bytes(), job_id };
                 client
                     .release(request)
                     .await
-                    .map(|response| answer_to_change(response.into_inner()))
+                    .map(|response| change_response_to_answer(response.into_inner()))
             }
             Call::Show(job_id) => {
                 let response = client.get(v1::GetJobRequest { job_id }).await;
-                response.map(|response| answer_to_show(response.into_inner()))
+                response.map(|response| show_response_to_answer(response.into_inner()))
             }
         };
         result.or_else(refusal_as_answer)

@@ -195,7 +195,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn terminated_instance_reports_spot_eviction_or_launch_error() {
+    fn terminated_instance_reports_spot_reclaim_or_launch_error() {
         for (code, expected) in [
             ("Server.SpotInstanceTermination", (true, None)),
             ("Client.InstanceInitiatedShutdown", (false, None)),

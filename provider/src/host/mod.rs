@@ -55,7 +55,7 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Clone, Debug)]
 pub struct VmStore {
     root: PathBuf,
-    account: String,
+    account_name: String,
 }
 
 /// The lock on one machine. The machine need not exist. Other calls for it wait until this value is
@@ -73,7 +73,7 @@ pub struct LockedVm {
 /// # Errors
 /// If a directory cannot be read.
 pub fn count_machines(data_directory: &Path) -> Result<usize, ProviderError> {
-    Ok(VmStore { root: data_directory.join(VMS_DIRECTORY), account: String::new() }
+    Ok(VmStore { root: data_directory.join(VMS_DIRECTORY), account_name: String::new() }
         .all_vm_keys()?
         .len())
 }
@@ -100,14 +100,14 @@ impl VmStore {
         }
         let account = files::read_text(&path, 64)
             .map_err(|error| invalid_request_error(format_error_chain(&error)))?;
-        Ok(VmStore { root, account })
+        Ok(VmStore { root, account_name: account })
     }
 
     /// A random name that identifies this set of machines, for
     /// [`crate::driver::Driver::account_name`].
     #[must_use]
-    pub fn store_name(&self) -> String {
-        self.account.clone()
+    pub fn account_name(&self) -> String {
+        self.account_name.clone()
     }
 
     /// Waits for exclusive access to a machine.

@@ -106,7 +106,7 @@ struct QemuDriver {
 #[tonic::async_trait]
 impl Driver for QemuDriver {
     fn account_name(&self) -> String {
-        self.vms.store_name()
+        self.vms.account_name()
     }
 
     async fn describe_shape(&self, shape: &str) -> Result<MachineResources, ProviderError> {
@@ -217,7 +217,7 @@ impl QemuDriver {
             address.ok_or_else(|| no_capacity_error("the VMs' network has no free address"))?;
         vm.write_file(ADDRESS_FILE, address.to_string().as_bytes())?;
         let multicast_group =
-            network::multicast_group(&format!("{}/{cluster}", self.vms.store_name()));
+            network::multicast_group(&format!("{}/{cluster}", self.vms.account_name()));
         Ok(Network::Private { group: multicast_group, address })
     }
 }

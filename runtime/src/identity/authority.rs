@@ -7,7 +7,7 @@
 
 use super::token::fill_random;
 use super::trust::authority_uri;
-use super::{IdentityError, Peer, Principal, PrincipalKind, Token, TokenKind, Trust};
+use super::{CertificateInfo, IdentityError, Principal, PrincipalKind, Token, TokenKind, Trust};
 use crate::files;
 use crate::limits::{CSR_BYTES_MAX, PEM_FILE_BYTES_MAX};
 use rcgen::{
@@ -59,7 +59,7 @@ pub struct IssuedCertificate {
     pub certificate: Vec<u8>,
     /// The principal and validity period in the certificate, as the other end of a connection sees
     /// them.
-    pub peer: Peer,
+    pub peer: CertificateInfo,
 }
 
 impl Authority {
@@ -247,7 +247,7 @@ impl Authority {
         }
         let issuer = &self.issuers[kind as usize];
         let certificate = params.signed_by(&csr.public_key, issuer).map_err(IdentityError::Sign)?;
-        let peer = Peer::from_der(certificate.der())?;
+        let peer = CertificateInfo::from_der(certificate.der())?;
         Ok(IssuedCertificate { certificate: certificate.der().to_vec(), peer })
     }
 }

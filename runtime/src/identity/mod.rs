@@ -9,7 +9,7 @@
 //!
 //! - An [`Identity`] is a private key with its certificate.
 //! - A [`KeyWithCsr`] is a private key with its certificate signing request.
-//! - A [`Peer`] is the information in a certificate, such as its principal.
+//! - A [`CertificateInfo`] is the information in a certificate, such as its principal.
 //! - A [`Trust`] is the CA certificates of a cluster.
 //!
 //! Invariants: the issuer chooses the names in a certificate, and never takes them from a signing
@@ -28,14 +28,17 @@ mod tests;
 
 pub use authority::{Authority, CERTIFICATE_LIFETIME_MS, IssuedCertificate, csr_key_sha256};
 pub use credential::{CREDENTIAL_LIFETIME_RANGE_MS, Credential};
-pub use peer::{Peer, PeerError, Principal, PrincipalKind};
+pub use peer::{CertificateInfo, PeerError, Principal, PrincipalKind};
 pub use store::{IDENTITY_FILE, Identity, KeyWithCsr, TRUST_FILE};
 pub use token::{Token, TokenError, TokenKind, TokenSecret};
 pub use trust::{Fingerprint, Trust};
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::{CREDENTIAL_LIFETIME_RANGE_MS as CREDENTIAL_LIFE_MS, KeyWithCsr as KeyRequest};
+pub use self::{
+    CREDENTIAL_LIFETIME_RANGE_MS as CREDENTIAL_LIFE_MS, CertificateInfo as Peer,
+    KeyWithCsr as KeyRequest,
+};
 
 use crate::files::FileError;
 

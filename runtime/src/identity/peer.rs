@@ -116,7 +116,7 @@ impl fmt::Display for Principal {
 /// can be trusted only if the certificate was verified, as it is for all connections of
 /// `crate::tls`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Peer {
+pub struct CertificateInfo {
     /// The subject of the certificate.
     pub principal: Principal,
     /// The cluster that the principal belongs to.
@@ -154,12 +154,12 @@ pub enum PeerError {
     NotIssued,
 }
 
-impl Peer {
+impl CertificateInfo {
     /// Parses a certificate without verifying it. The TLS handshake does the verification.
     ///
     /// # Errors
     /// If the certificate is malformed, or does not name exactly one principal.
-    pub fn from_der(der: &[u8]) -> Result<Peer, PeerError> {
+    pub fn from_der(der: &[u8]) -> Result<CertificateInfo, PeerError> {
         let (trailing_bytes, certificate) =
             X509Certificate::from_der(der).map_err(|_| PeerError::Unreadable)?;
         if !trailing_bytes.is_empty() {
@@ -173,7 +173,7 @@ impl Peer {
         }
         let validity = certificate.validity();
         let to_wall_ms = |seconds: i64| u64::try_from(seconds).unwrap_or(0).saturating_mul(1_000);
-        Ok(Peer {
+        Ok(CertificateInfo {
             principal,
             cluster,
             serial,
@@ -216,7 +216,7 @@ impl Peer {
     /// - It expires before `old`. The issuer's clock was behind, so the certificate may turn out to
     ///   have expired once all clocks are correct.
     #[must_use]
-    pub fn may_replace(&self, old: &Peer, now_wall_ms: u64) -> bool {
+    pub fn may_replace(&self, old: &CertificateInfo, now_wall_ms: u64) -> bool {
         self.not_after_wall_ms >= old.not_after_wall_ms
             && (self.is_valid(now_wall_ms) || !old.is_valid(now_wall_ms))
     }
@@ -298,7 +298,7 @@ mod tests {
 
     #[test]
     fn renewal_is_due_after_two_thirds_of_the_lifetime() {
-        let current_certificate = Peer {
+        let current_certificate = CertificateInfo {
             principal: Principal::User(PrincipalId(1)),
             cluster: CLUSTER.parse().unwrap(),
             serial: vec![1],
@@ -310,7 +310,7 @@ mod tests {
         assert!(
             current_certificate.is_unexpired(32_999) && !current_certificate.is_unexpired(33_000)
         );
-        let future_certificate = Peer {
+        let future_certificate = CertificateInfo {
             not_before_wall_ms: 40_000,
             not_after_wall_ms: 90_000,
             ..current_certificate.clone()
@@ -340,7 +340,7 @@ mod tests {
     #[test]
     fn garbage_is_not_a_certificate() {
         for garbage in [&b""[..], b"\x30", b"\x30\x82\xff\xff", &[0xff; 300]] {
-            assert_eq!(Peer::from_der(garbage), Err(PeerError::Unreadable));
+            assert_eq!(CertificateInfo::from_der(garbage), Err(PeerError::Unreadable));
         }
     }
 }

@@ -5,7 +5,7 @@
 
 use super::authority::generate_key;
 use super::trust::to_pem;
-use super::{IdentityError, Peer, Trust};
+use super::{CertificateInfo, IdentityError, Trust};
 use crate::files;
 use crate::limits::PEM_FILE_BYTES_MAX;
 use crate::tls;
@@ -96,11 +96,11 @@ impl fmt::Debug for KeyWithCsr {
 
 /// The key and certificate with which a principal authenticates. The key always matches the
 /// certificate, which one of the trusted CAs issued. The certificate may have expired: see
-/// [`Peer::is_unexpired`].
+/// [`CertificateInfo::is_unexpired`].
 #[derive(Clone)]
 pub struct Identity {
     trust: Trust,
-    certificate_info: Peer,
+    certificate_info: CertificateInfo,
     certificate: CertificateDer<'static>,
     key: Arc<PrivateKeyDer<'static>>,
 }
@@ -115,7 +115,7 @@ impl Identity {
         CertifiedKey::from_der(chain, key.clone_key(), &tls::crypto_provider())
             .map_err(IdentityError::KeyMismatch)?;
         // Verify at the start of the validity period, so that an expired identity still loads.
-        let not_before_wall_ms = Peer::from_der(&certificate)?.not_before_wall_ms;
+        let not_before_wall_ms = CertificateInfo::from_der(&certificate)?.not_before_wall_ms;
         let not_before = UnixTime::since_unix_epoch(Duration::from_millis(not_before_wall_ms));
         let peer = trust.verify_client(&certificate, not_before)?;
         Ok(Identity { trust, certificate_info: peer, certificate, key: Arc::new(key) })
@@ -169,7 +169,7 @@ impl Identity {
 
     /// The principal and validity period in this identity's own certificate, as its peers see them.
     #[must_use]
-    pub fn certificate_info(&self) -> &Peer {
+    pub fn certificate_info(&self) -> &CertificateInfo {
         &self.certificate_info
     }
 

@@ -2,7 +2,7 @@
 //! three certificates together are the "CA bundle", which is unrelated to code bundles.
 
 use super::IdentityError;
-use super::peer::{self, Peer, PeerError, PrincipalKind, URI_PREFIX};
+use super::peer::{self, CertificateInfo, PeerError, PrincipalKind, URI_PREFIX};
 use super::token::decode_hex;
 use crate::tls;
 use data_encoding::HEXLOWER;
@@ -154,7 +154,7 @@ impl Trust {
         &self,
         leaf: &CertificateDer<'_>,
         now: UnixTime,
-    ) -> Result<Peer, PeerError> {
+    ) -> Result<CertificateInfo, PeerError> {
         let peer = self.parse_and_check_cluster(leaf)?;
         let verifier = &self.client_verifiers[peer.principal.kind() as usize];
         let effective_now = verification_time(&peer, now);
@@ -173,7 +173,7 @@ impl Trust {
         &self,
         leaf: &CertificateDer<'_>,
         now: UnixTime,
-    ) -> Result<Peer, PeerError> {
+    ) -> Result<CertificateInfo, PeerError> {
         let peer = self.parse_and_check_cluster(leaf)?;
         let parsed_leaf = ParsedCertificate::try_from(leaf).map_err(|_| PeerError::Unreadable)?;
         let roots = &self.root_stores[peer.principal.kind() as usize];
@@ -191,8 +191,11 @@ impl Trust {
     }
 
     /// Parses a certificate, and checks that it names this cluster.
-    fn parse_and_check_cluster(&self, leaf: &CertificateDer<'_>) -> Result<Peer, PeerError> {
-        let peer = Peer::from_der(leaf)?;
+    fn parse_and_check_cluster(
+        &self,
+        leaf: &CertificateDer<'_>,
+    ) -> Result<CertificateInfo, PeerError> {
+        let peer = CertificateInfo::from_der(leaf)?;
         if peer.cluster != self.cluster {
             return Err(PeerError::OtherCluster);
         }
@@ -204,7 +207,7 @@ impl Trust {
 /// A certificate that is not valid yet means that the issuer's clock was ahead or the local clock
 /// is behind. It is still authentic, so only its expiry is enforced. Otherwise a time server that
 /// was wrong for an hour would lock out every principal that renewed during that hour.
-fn verification_time(peer: &Peer, now: UnixTime) -> UnixTime {
+fn verification_time(peer: &CertificateInfo, now: UnixTime) -> UnixTime {
     now.max(UnixTime::since_unix_epoch(Duration::from_millis(peer.not_before_wall_ms)))
 }
 

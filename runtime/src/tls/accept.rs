@@ -9,7 +9,7 @@ use super::connection_limits::{ConnectionLimiter, ConnectionPermit, LimitReached
 use super::stream::{AcceptedConnection, ConnectionInfo};
 use super::{ALPN_HTTP2, ServerTls};
 use crate::fd_limit;
-use crate::identity::Peer;
+use crate::identity::CertificateInfo;
 use crate::limits::{
     CONNECTIONS_MAX, CONNECTIONS_PER_PEER_MAX, HANDSHAKE_TIMEOUT_MS, HANDSHAKES_MAX,
     UNAUTHENTICATED_CONNECTION_TIMEOUT_MS, UNAUTHENTICATED_CONNECTIONS_MAX,
@@ -270,7 +270,7 @@ async fn perform_handshake<IO: AsyncRead + AsyncWrite + Unpin>(
     }
     let peer = match connection.peer_certificates().and_then(<[_]>::first) {
         // The handshake has verified the certificate, so it only needs parsing.
-        Some(leaf) => Some(Arc::new(Peer::from_der(leaf).ok()?)),
+        Some(leaf) => Some(Arc::new(CertificateInfo::from_der(leaf).ok()?)),
         None => None,
     };
     let client_name = peer
@@ -294,7 +294,7 @@ async fn perform_handshake<IO: AsyncRead + AsyncWrite + Unpin>(
 /// rejected client would not learn why its connection was closed.
 async fn acquire_permit(
     limiter: &ConnectionLimiter,
-    peer: Option<&Peer>,
+    peer: Option<&CertificateInfo>,
     address: IpAddr,
     wait_max: Duration,
 ) -> Result<ConnectionPermit, LimitReached> {

@@ -2,7 +2,7 @@
 
 use super::accept::set_socket_options;
 use super::{ALPN_HTTP2, ClientTls};
-use crate::identity::{Peer, Principal, PrincipalKind};
+use crate::identity::{CertificateInfo, Principal, PrincipalKind};
 use crate::limits::HANDSHAKE_TIMEOUT_MS;
 use http::Uri;
 use hyper_util::rt::TokioIo;
@@ -189,7 +189,8 @@ fn check_server<IO>(
     }
     // The handshake has verified the certificate, so it only needs parsing.
     let leaf = connection.peer_certificates().and_then(<[_]>::first);
-    let server = leaf.and_then(|leaf| Peer::from_der(leaf).ok()).map(|peer| peer.principal);
+    let server =
+        leaf.and_then(|leaf| CertificateInfo::from_der(leaf).ok()).map(|peer| peer.principal);
     match server {
         Some(server) if expected.accepts(server) => Ok(()),
         Some(server) => Err(ConnectError::OtherPeer { address, found: server, expected }),

@@ -5,7 +5,7 @@
 //! `Lost`, and coordinators could not elect a leader.
 
 use super::accept::ListenerLimits;
-use crate::identity::{Peer, Principal};
+use crate::identity::{CertificateInfo, Principal};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -70,7 +70,7 @@ impl ConnectionLimiter {
     /// `address`.
     pub(super) fn try_acquire(
         &self,
-        peer: Option<&Peer>,
+        peer: Option<&CertificateInfo>,
         address: IpAddr,
     ) -> Result<ConnectionPermit, LimitReached> {
         let LimiterState {
@@ -164,8 +164,8 @@ mod tests {
     use super::*;
     use yard_common::id::{ClusterId, MemberId, NodeId, PrincipalId};
 
-    fn peer(principal: Principal) -> Peer {
-        Peer {
+    fn peer(principal: Principal) -> CertificateInfo {
+        CertificateInfo {
             principal,
             cluster: ClusterId::from_u128(1),
             serial: vec![1],

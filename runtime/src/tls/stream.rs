@@ -1,7 +1,7 @@
 //! An accepted connection, and the identity of its client.
 
 use super::connection_limits::ConnectionPermit;
-use crate::identity::Peer;
+use crate::identity::CertificateInfo;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -17,7 +17,7 @@ use tonic::transport::server::Connected;
 pub struct ConnectionInfo {
     /// The identity in the client's verified certificate. `None` if the client presented no
     /// certificate. Such a client may only join, log in or download the `yard` program.
-    pub authenticated_peer: Option<Arc<Peer>>,
+    pub authenticated_peer: Option<Arc<CertificateInfo>>,
     /// The client's address, for audit records.
     pub address: SocketAddr,
     /// The deadline that [`ConnectionInfo::extend_deadline`] set for the connection.
@@ -25,7 +25,7 @@ pub struct ConnectionInfo {
 }
 
 impl ConnectionInfo {
-    pub(super) fn new(peer: Option<Arc<Peer>>, address: SocketAddr) -> ConnectionInfo {
+    pub(super) fn new(peer: Option<Arc<CertificateInfo>>, address: SocketAddr) -> ConnectionInfo {
         ConnectionInfo { authenticated_peer: peer, address, extended_deadline: Arc::default() }
     }
 
@@ -43,7 +43,7 @@ impl ConnectionInfo {
 #[derive(Debug)]
 pub struct AcceptedConnection<IO> {
     tls_stream: TlsStream<IO>,
-    caller: ConnectionInfo,
+    info: ConnectionInfo,
     /// The timer that closes the connection, if the client has presented no certificate.
     expiry_timer: Option<Pin<Box<Sleep>>>,
     /// Counts the connection towards the listener's limits until it is dropped.
@@ -57,13 +57,13 @@ impl<IO> AcceptedConnection<IO> {
         expiry_timer: Option<Pin<Box<Sleep>>>,
         permit: ConnectionPermit,
     ) -> AcceptedConnection<IO> {
-        AcceptedConnection { tls_stream, caller: info, expiry_timer, _permit: permit }
+        AcceptedConnection { tls_stream, info, expiry_timer, _permit: permit }
     }
 
     /// Information about the connection's client.
     #[must_use]
-    pub fn caller(&self) -> &ConnectionInfo {
-        &self.caller
+    pub fn info(&self) -> &ConnectionInfo {
+        &self.info
     }
 
     /// Fails if the connection's time limit, including any extension, has expired. Otherwise
@@ -72,7 +72,7 @@ impl<IO> AcceptedConnection<IO> {
         let Some(expiry_timer) = &mut self.expiry_timer else { return Ok(()) };
         while expiry_timer.as_mut().poll(cx).is_ready() {
             let extended_deadline =
-                *self.caller.extended_deadline.lock().unwrap_or_else(PoisonError::into_inner);
+                *self.info.extended_deadline.lock().unwrap_or_else(PoisonError::into_inner);
             let Some(deadline) =
                 extended_deadline.filter(|deadline| *deadline > expiry_timer.deadline())
             else {
@@ -91,7 +91,7 @@ impl<IO> Connected for AcceptedConnection<IO> {
     type ConnectInfo = ConnectionInfo;
 
     fn connect_info(&self) -> ConnectionInfo {
-        self.caller.clone()
+        self.info.clone()
     }
 }
 

@@ -62,7 +62,7 @@ async fn spawn_echo_server(
         let mut connections = tokio::task::JoinSet::new();
         while let Some(Ok(mut stream)) = incoming.next().await {
             connections.spawn(async move {
-                let peer = stream.caller().authenticated_peer.clone();
+                let peer = stream.info().authenticated_peer.clone();
                 let name = peer.map_or("unauthenticated".into(), |peer| peer.principal.to_string());
                 let _ = stream.write_all(format!("{name}\n").as_bytes()).await;
                 let _ = stream.flush().await;
@@ -248,7 +248,7 @@ async fn the_time_limit_of_a_connection_can_be_extended() {
     let (_client, server_side) = tokio::join!(connect_future, incoming.next());
     let mut server_side = server_side.unwrap().unwrap();
     let deadline = tokio::time::Instant::now() + std::time::Duration::from_millis(100);
-    server_side.caller().extend_deadline(deadline);
+    server_side.info().extend_deadline(deadline);
     assert_eq!(server_side.read_u8().await.unwrap_err().kind(), std::io::ErrorKind::TimedOut);
     assert!(tokio::time::Instant::now() >= deadline);
 }
@@ -350,7 +350,7 @@ async fn replacing_certificates_keeps_open_connections() {
     let server_serial = |stream: &ClientStream| {
         let (_, connection) = stream.get_ref();
         let leaf = &connection.peer_certificates().unwrap()[0];
-        crate::identity::Peer::from_der(leaf).unwrap().serial
+        crate::identity::CertificateInfo::from_der(leaf).unwrap().serial
     };
     let mut old_stream =
         connect(address, &client_tls, ExpectedServer::Only(COORDINATOR)).await.unwrap();

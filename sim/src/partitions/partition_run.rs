@@ -318,7 +318,7 @@ impl PartitionRun<'_> {
                     .reported_leases
                     .extend(held_lease.map(|lease| (node_id, (lease, now_ms))));
                 let promises =
-                    leadership.requested_promises.get(&node_id).cloned().unwrap_or_default();
+                    leadership.arbiter_requests.get(&node_id).cloned().unwrap_or_default();
                 let node = &cluster.state.nodes[node_id];
                 let has_work = !node.allocations.is_empty();
                 let pong = |terms| Message::Pong { terms, lease: node.lease, has_work };
@@ -395,7 +395,7 @@ impl PartitionRun<'_> {
             |node_id| leadership.reported_leases.get(&node_id).copied(),
             now_ms,
         );
-        leadership.requested_promises = verdict.arbiter_requests;
+        leadership.arbiter_requests = verdict.arbiter_requests;
         let commands = verdict.commands.into_iter().map(Command::Node);
         for command in commands.chain(verdict.next_arbiter_set_command.map(Command::Cluster)) {
             if cluster.commit(Actor::Leader, &command).is_some()

@@ -128,7 +128,7 @@ impl World {
             let provider = &mut self.providers[instance_index];
             if provider.is_running
                 && !provider.is_connected
-                && (!has_active_instance || self.scenario.has_two_active_providers)
+                && (!has_active_instance || self.scenario.has_two_active_instances)
             {
                 provider.is_connected = true;
                 provider.is_active = true;

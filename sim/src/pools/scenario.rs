@@ -27,7 +27,7 @@ pub(super) const HOURLY_PRICE_MICROS: u64 = 3_600_000;
 pub(super) struct Scenario {
     pub(super) cloud_kind: CloudKind,
     /// Whether the leader sends work to both of the provider's two instances, rather than to one.
-    pub(super) has_two_active_providers: bool,
+    pub(super) has_two_active_instances: bool,
     /// The base probability of each kind of fault in a call or message, in thousandths.
     pub(super) call_fault_permille: u64,
     /// The probability that a new VM is defective.
@@ -44,7 +44,7 @@ impl Scenario {
     pub(super) fn random(rng: &mut Rng) -> Scenario {
         Scenario {
             cloud_kind: rng.pick(&[CloudKind::Azure, CloudKind::Ec2, CloudKind::Google]),
-            has_two_active_providers: rng.chance_permille(250),
+            has_two_active_instances: rng.chance_permille(250),
             call_fault_permille: rng.pick(&[0, 20, 60, 120]),
             defect_permille: rng.pick(&[0, 0, 100, 200, 700]),
             vms_per_shape_max: rng.pick(&[3, 6, 100, 100]),

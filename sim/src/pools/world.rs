@@ -259,7 +259,7 @@ impl World {
 
     fn set_up(&mut self) {
         self.count_coverage(self.scenario.cloud_kind.name());
-        if self.scenario.has_two_active_providers {
+        if self.scenario.has_two_active_instances {
             self.count_coverage("two_active_instances");
         }
         self.leader.is_up = true;

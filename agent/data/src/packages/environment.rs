@@ -49,7 +49,7 @@ struct EnvironmentRecord {
     #[n(0)]
     projects: Vec<LocalProject>,
     /// The requirements that these projects had when the environment was created, as the text of
-    /// `Overlay::dependencies_fingerprint`.
+    /// `Overlay::installed_projects_fingerprint`.
     #[n(1)]
     requirements: String,
     #[n(2)]
@@ -212,7 +212,7 @@ impl EnvironmentBuilder<'_> {
             CodeSnapshot::restore_build(entry.path(), code_directory)
                 .and_then(|()| entry.touch())
                 .map_err(to_write_failure)?;
-            return Ok(state.overlay.dependencies_fingerprint(projects));
+            return Ok(state.overlay.installed_projects_fingerprint(projects));
         }
         entry.clear().map_err(&to_write_failure)?;
         let snapshot = state.snapshot.get_or_insert_with(|| CodeSnapshot::take(code_directory));
@@ -231,7 +231,7 @@ impl EnvironmentBuilder<'_> {
         if snapshot.save_build(state.overlay.path(), entry.path()).map_err(&to_write_failure)? {
             entry.mark_complete().map_err(&to_write_failure)?;
         }
-        Ok(state.overlay.dependencies_fingerprint(projects))
+        Ok(state.overlay.installed_projects_fingerprint(projects))
     }
 }
 

@@ -178,7 +178,7 @@ fn prepare_environment(
     )?;
     let uv = find_program("uv", variables.get("PATH").map_or("", String::as_str));
     let (installer_program, warning) =
-        select_tool(&packages, uv.clone(), &variables, &request.node)?;
+        select_installer_program(&packages, uv.clone(), &variables, &request.node)?;
     let new_installer =
         |packages| Installer::new(&installer_program, packages, request, variables.clone());
     let builder = EnvironmentBuilder {
@@ -207,7 +207,7 @@ fn prepare_environment(
 
 /// Selects the program that creates the environment. Also returns a warning if its Python is not
 /// the requested version.
-fn select_tool(
+fn select_installer_program(
     packages: &RequestedPackages,
     uv: Option<PathBuf>,
     variables: &Variables,

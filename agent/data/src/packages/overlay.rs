@@ -96,7 +96,7 @@ impl Overlay {
 
     /// A text with all properties of the installed projects that determine their dependencies. It
     /// does not contain the job's directory, so it can be compared between jobs.
-    pub(super) fn dependencies_fingerprint(&self, projects: &[LocalProject]) -> String {
+    pub(super) fn installed_projects_fingerprint(&self, projects: &[LocalProject]) -> String {
         let mut lines = self.project_names();
         for (core_metadata, egg_requirements) in self.read_metadata() {
             let headers = core_metadata.lines().take_while(|line| !line.is_empty());

@@ -209,7 +209,7 @@ fn send_archive_member(
             let stream = decompressing_reader(file).map_err(read_error_converter(path))?;
             let stream = KeepaliveReader {
                 inner: stream,
-                replies: writer.try_clone()?,
+                writer: writer.try_clone()?,
                 last_keepalive_at: Instant::now(),
             };
             let mut archive = tar::Archive::new(stream);
@@ -226,14 +226,14 @@ fn send_archive_member(
 /// A reader that sends keepalives while unneeded archive members are skipped.
 struct KeepaliveReader<R> {
     inner: R,
-    replies: ResponseWriter,
+    writer: ResponseWriter,
     last_keepalive_at: Instant,
 }
 
 impl<R: Read> Read for KeepaliveReader<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.last_keepalive_at.elapsed() >= KEEPALIVE_INTERVAL {
-            self.replies.send_keepalive().map_err(|_| io::ErrorKind::BrokenPipe)?;
+            self.writer.send_keepalive().map_err(|_| io::ErrorKind::BrokenPipe)?;
             self.last_keepalive_at = Instant::now();
         }
         self.inner.read(buffer)

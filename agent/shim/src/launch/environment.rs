@@ -61,7 +61,7 @@ impl Sandbox {
             Some(activation) => virtual_env::activate_prepared(activation, &mut env),
             // Ignore a virtual environment that was active at submission: it has different
             // packages.
-            None if self.launch.packages_file.is_some() || self.launch.image.is_some() => {}
+            None if self.launch.package_file.is_some() || self.launch.image.is_some() => {}
             None => {
                 virtual_env::activate_from_submission(
                     &self.launch.env,

@@ -28,7 +28,7 @@ use yard_core::launch::{ImageSpec, SHARED_TEMP_VARIABLE};
 const MOUNT_TIMEOUT_MS: u64 = 120_000;
 /// The file in the shim's directory that contains the mount helper's input, a `RootFsRequest`. In
 /// the file's name, "order" means a request.
-const ROOT_REQUEST_FILE: &str = "image-order";
+const ROOT_FS_REQUEST_FILE: &str = "image-order";
 /// The prefixes of the variables that hold the paths of the job's inputs and outputs.
 const PATH_VARIABLE_PREFIXES: [&str; 2] = ["YARD_INPUT_", "YARD_OUTPUT_"];
 
@@ -53,9 +53,9 @@ impl Step for MountImage {
         let path = sandbox.yard_program_directory();
         python_package::install(&path)
             .map_err(|source| PrepareError::CreatePath { path, source })?;
-        let request = build_root_request(sandbox, &image, read_staged_image(sandbox)?)?;
+        let request = build_root_fs_request(sandbox, &image, read_staged_image(sandbox)?)?;
         let bytes = minicbor::to_vec(request).expect("writing to memory does not fail");
-        let path = sandbox.shim_dir.join(ROOT_REQUEST_FILE);
+        let path = sandbox.shim_dir.join(ROOT_FS_REQUEST_FILE);
         fs::write(&path, bytes).map_err(|source| PrepareError::CreatePath { path, source })?;
         let (shim_socket, helper_socket) =
             UnixDatagram::pair().map_err(PrepareError::ImageNotReady)?;
@@ -69,7 +69,9 @@ impl Step for MountImage {
         let helper_stdin =
             File::from(helper_socket.try_clone().map_err(PrepareError::ImageNotReady)?);
         let mut process = sandbox.root_helper_process("image-root", helper_stdin)?;
-        process.argv.push(c_string(&sandbox.shim_dir.join(ROOT_REQUEST_FILE).to_string_lossy())?);
+        process
+            .argv
+            .push(c_string(&sandbox.shim_dir.join(ROOT_FS_REQUEST_FILE).to_string_lossy())?);
         Ok(Some(StepProgram {
             process,
             name: "container setup",
@@ -122,7 +124,7 @@ fn read_staged_image(sandbox: &Sandbox) -> Result<StagedImage, PrepareError> {
 }
 
 /// Builds the input of the helper that mounts the image.
-fn build_root_request(
+fn build_root_fs_request(
     sandbox: &Sandbox,
     image: &ImageSpec,
     staged_image: StagedImage,

@@ -21,7 +21,7 @@ impl Step for InstallPackages {
 
     fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let (Some(package_file), Some(code_directory)) =
-            (&sandbox.launch.packages_file, code::code_directory(sandbox))
+            (&sandbox.launch.package_file, code::code_directory(sandbox))
         else {
             return Ok(None);
         };
@@ -67,7 +67,7 @@ impl Step for ActivateEnvironment {
     }
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
-        if sandbox.launch.packages_file.is_some() {
+        if sandbox.launch.package_file.is_some() {
             // The installer's response lists keys of cache entries, and the last key is that of the
             // environment. The response's final line describes how to activate the environment.
             let response_lines = cache::read_response(&sandbox.shim_dir, CacheKind::Packages);

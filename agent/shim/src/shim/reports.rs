@@ -333,11 +333,11 @@ impl Shim {
         Ok(Some(accepted_checkpoint))
     }
 
-    fn send_checkpoint_at_ms(&self) -> Option<u64> {
+    fn next_checkpoint_send_at_ms(&self) -> Option<u64> {
         self.checkpoint_reports.checkpoint_due_at_ms(self.journal.last_checkpoint.as_ref()?)
     }
 
-    fn send_progress_at_ms(&self) -> Option<u64> {
+    fn next_progress_send_at_ms(&self) -> Option<u64> {
         let notice_ms = self.sandbox.as_ref()?.launch.checkpoint.as_ref()?.time_limit_lead_ms;
         let is_stop_waiting = self.stop_signal_at_ms.is_some() && !self.journal.is_stopping();
         // Progress is not part of the state that is sent to a new agent, so it stays unsent until
@@ -355,7 +355,7 @@ impl Shim {
             .first()
             .map(|_| sys::boot_clock_ms() + UPLOAD_POLL_INTERVAL_MS);
         let due_times_ms =
-            [self.send_checkpoint_at_ms(), self.send_progress_at_ms(), upload_poll_at_ms];
+            [self.next_checkpoint_send_at_ms(), self.next_progress_send_at_ms(), upload_poll_at_ms];
         due_times_ms
             .into_iter()
             .chain([self.checkpoint_reports.checkpoint_watcher.due_at_ms()])
@@ -368,10 +368,10 @@ impl Shim {
     pub(super) fn send_due_reports_and_replies(&mut self) {
         let now_ms = sys::boot_clock_ms();
         self.poll_uploads(now_ms);
-        if self.send_checkpoint_at_ms().is_some_and(|due_at_ms| now_ms >= due_at_ms) {
+        if self.next_checkpoint_send_at_ms().is_some_and(|due_at_ms| now_ms >= due_at_ms) {
             self.send_unsent_checkpoint();
         }
-        if self.send_progress_at_ms().is_some_and(|due_at_ms| now_ms >= due_at_ms) {
+        if self.next_progress_send_at_ms().is_some_and(|due_at_ms| now_ms >= due_at_ms) {
             self.checkpoint_reports.has_unsent_progress = false;
             self.checkpoint_reports.progress_sent_at_ms = Some(now_ms);
             self.journal.report_to_agent(FromShim::CheckpointProgress);

@@ -28,7 +28,7 @@ impl Shim {
         };
         let trial = &mut self.trial;
         trial.total_steps = total_steps.or(trial.total_steps);
-        let Some(point) = self.metrics.latest_point(&spec.objective.metric, spec.rank) else {
+        let Some(point) = self.metrics.last_point(&spec.objective.metric, spec.rank) else {
             return;
         };
         let observation = MetricObservation { step: point.step, score: Score::new(point.value) };

@@ -187,7 +187,7 @@ impl FileRequest {
                     &after_name,
                     count_max as usize,
                 )?;
-                Ok(send_reply(output, Reply::Files(list))?)
+                Ok(send_reply(output, Reply::FileList(list))?)
             }
             Operation::Read { path, offset, len, should_follow } => {
                 send_file(FileReader::open(base_dir, path, offset)?, len, should_follow, output)

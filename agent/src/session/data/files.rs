@@ -111,7 +111,7 @@ pub(super) async fn handle_list(
         Ok(list)
     });
     let list = read_directory.await?;
-    Ok(replies.send(Reply::Files(list)).await?)
+    Ok(replies.send(Reply::FileList(list)).await?)
 }
 
 /// Lists up to `count_max` entries whose names sort after `after_name`. A `count_max` of 0 means

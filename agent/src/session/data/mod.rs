@@ -346,7 +346,7 @@ async fn dispatch_without_input(
 ) -> Result<(), ServeError> {
     match request {
         Request::Log(request) => logs::handle_request(session, request, replies).await,
-        Request::Files(request) => files::handle_list(session, request, replies).await,
+        Request::ListDirectory(request) => files::handle_list(session, request, replies).await,
         Request::File(request) => files::handle_read(session, request, replies).await,
         Request::Samples(request) => samples::handle_request(session, request, replies).await,
         Request::Checkpoint(request) => checkpoint::handle_request(session, request, replies).await,

@@ -5,7 +5,7 @@
 //! A pending export is recorded next to the logs until it completes, so that a restarted agent
 //! resumes it.
 
-use super::MaintenanceResult;
+use super::LogMaintenanceResult;
 use super::export_worker::{ExportRoundResult, ExportWorker, PendingExport};
 use super::exported_offsets::ExportedOffsets;
 use super::monitor::TaskAttempt;
@@ -102,7 +102,7 @@ impl LogExporter {
     pub(super) fn start_rounds(
         &mut self,
         scanned_exports: Vec<PendingExport>,
-        tokio_tasks: &mut JoinSet<MaintenanceResult>,
+        tokio_tasks: &mut JoinSet<LogMaintenanceResult>,
     ) -> Vec<(TaskAttempt, String)> {
         let now = Instant::now();
         let mut exports_by_target: BTreeMap<ExportTarget, Vec<PendingExport>> = BTreeMap::new();
@@ -146,7 +146,7 @@ impl LogExporter {
             if let Some(worker) = slot.worker.take() {
                 slot.round_started_at = now;
                 tokio_tasks.spawn(async move {
-                    MaintenanceResult::Exported(Box::new(worker.run_round(exports).await))
+                    LogMaintenanceResult::Exported(Box::new(worker.run_round(exports).await))
                 });
             }
         }

@@ -68,7 +68,7 @@ pub(crate) async fn run(
 }
 
 /// The result of a Tokio task that runs concurrently with the scans.
-enum MaintenanceResult {
+enum LogMaintenanceResult {
     /// A round of replication has finished, and returns the replicator for the next round.
     Replicated(LogReplicator),
     /// A round of one export has finished.
@@ -80,7 +80,7 @@ enum MaintenanceResult {
 
 async fn maintain_logs(
     session: &Arc<SessionState>,
-    tokio_tasks: &mut JoinSet<MaintenanceResult>,
+    tokio_tasks: &mut JoinSet<LogMaintenanceResult>,
     stop: &CancellationToken,
 ) -> Result<(), FatalError> {
     let exported_offsets = ExportedOffsets::default();
@@ -120,7 +120,7 @@ async fn maintain_logs(
                     let running_attempts = running_attempts.clone();
                     let finished_attempts = std::mem::take(&mut finished_attempts);
                     let round = replicator.run_round(running_attempts, finished_attempts);
-                    tokio_tasks.spawn(async move { MaintenanceResult::Replicated(round.await) });
+                    tokio_tasks.spawn(async move { LogMaintenanceResult::Replicated(round.await) });
                 }
             }
             _ = removal_ticks.tick(), if !is_removal_running => {
@@ -128,17 +128,17 @@ async fn maintain_logs(
                 spawn_old_log_removal(session, tokio_tasks);
             }
             Some(result) = tokio_tasks.join_next(), if !tokio_tasks.is_empty() => match result {
-                Ok(MaintenanceResult::Replicated(idle)) => replicator = Some(idle),
-                Ok(MaintenanceResult::Exported(round)) => {
+                Ok(LogMaintenanceResult::Replicated(idle)) => replicator = Some(idle),
+                Ok(LogMaintenanceResult::Exported(round)) => {
                     let problems = exporter.on_round_finished(*round);
                     warn_users(session, problems, tokio_tasks);
                     publish_export_problems(session, &exporter);
                 }
-                Ok(MaintenanceResult::OldLogsRemoved(pending_exports)) => {
+                Ok(LogMaintenanceResult::OldLogsRemoved(pending_exports)) => {
                     is_removal_running = false;
                     exporter.resume(pending_exports);
                 }
-                Ok(MaintenanceResult::WarningsWritten) => {}
+                Ok(LogMaintenanceResult::WarningsWritten) => {}
                 Err(error) => {
                     tracing::error!(%error, "a log maintenance task was interrupted");
                     replicator.get_or_insert_with(|| LogReplicator::new(session));
@@ -160,7 +160,7 @@ async fn maintain_logs(
 /// `None` while it runs a round.
 async fn idle_replicator(
     session: &Arc<SessionState>,
-    tokio_tasks: &mut JoinSet<MaintenanceResult>,
+    tokio_tasks: &mut JoinSet<LogMaintenanceResult>,
     mut replicator: Option<LogReplicator>,
 ) -> LogReplicator {
     if replicator.is_none() {
@@ -188,10 +188,10 @@ async fn scan_logs(
 /// Waits for the round of replication that is in progress, and returns its replicator. `None` if
 /// any Tokio task fails first, or no round is in progress.
 async fn wait_for_replication_round(
-    tokio_tasks: &mut JoinSet<MaintenanceResult>,
+    tokio_tasks: &mut JoinSet<LogMaintenanceResult>,
 ) -> Option<LogReplicator> {
     loop {
-        if let MaintenanceResult::Replicated(replicator) = tokio_tasks.join_next().await?.ok()? {
+        if let LogMaintenanceResult::Replicated(replicator) = tokio_tasks.join_next().await?.ok()? {
             return Some(replicator);
         }
     }
@@ -201,7 +201,7 @@ async fn wait_for_replication_round(
 /// remain.
 fn spawn_old_log_removal(
     session: &Arc<SessionState>,
-    tokio_tasks: &mut JoinSet<MaintenanceResult>,
+    tokio_tasks: &mut JoinSet<LogMaintenanceResult>,
 ) {
     let paths = session.paths.clone();
     tokio_tasks.spawn(async move {
@@ -210,7 +210,7 @@ fn spawn_old_log_removal(
             remove_old_logs(&Retention::new(&paths));
             export::find_pending(&paths)
         });
-        MaintenanceResult::OldLogsRemoved(pending_exports.await.unwrap_or_default())
+        LogMaintenanceResult::OldLogsRemoved(pending_exports.await.unwrap_or_default())
     });
 }
 
@@ -218,14 +218,14 @@ fn spawn_old_log_removal(
 fn warn_users(
     session: &Arc<SessionState>,
     problems: Vec<(TaskAttempt, String)>,
-    tokio_tasks: &mut JoinSet<MaintenanceResult>,
+    tokio_tasks: &mut JoinSet<LogMaintenanceResult>,
 ) {
     if !problems.is_empty() {
         let paths = session.paths.clone();
         tokio_tasks.spawn(async move {
             // Ignore a failure: the warning is only informational.
             let _ = spawn_blocking(move || export::write_warnings(&paths, problems)).await;
-            MaintenanceResult::WarningsWritten
+            LogMaintenanceResult::WarningsWritten
         });
     }
 }
@@ -242,7 +242,7 @@ fn publish_export_problems(session: &SessionState, exporter: &LogExporter) {
     };
     let problems: Vec<_> =
         exporter.problems().iter().map(to_proto).take(REPORTED_DELAYED_EXPORTS_MAX).collect();
-    session.export_problems.send_if_modified(|published| {
+    session.log_export_problems.send_if_modified(|published| {
         let has_changed = *published != problems;
         *published = problems;
         has_changed

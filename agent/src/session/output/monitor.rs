@@ -391,7 +391,7 @@ mod tests {
                 is_stopping: false,
                 is_stalled: false,
                 stuck_processes: None,
-                preparing_step: None,
+                slow_prepare_step: None,
             };
             self.monitor.scan(&[status], Vec::new(), wall_ms)
         }

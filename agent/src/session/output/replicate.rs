@@ -339,7 +339,7 @@ fn end_markers(sizes: &BTreeMap<RankStreamId, u64>) -> impl Iterator<Item = LogR
         let is_other_stream_empty = !(has_data(StreamKind::Stdout) && has_data(StreamKind::Stderr));
         LogReplicaChunk {
             is_end: true,
-            other_is_empty: is_other_stream_empty,
+            is_other_stream_empty,
             ..empty_chunk((attempt, rank, kind), *size)
         }
     })

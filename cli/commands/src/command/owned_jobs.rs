@@ -132,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn report_cancels_few_jobs_by_id_and_many_by_filter() {
+    fn cancel_hint_selects_few_jobs_by_id_and_many_by_filter() {
         let job = |id, state: JobState| v1::Job {
             id,
             state: state.into(),

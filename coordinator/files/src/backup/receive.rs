@@ -203,7 +203,7 @@ impl ItemReceiver {
             let valid_pieces = pieces.into_iter().filter(|(offset, _)| *offset <= u64::MAX / 2);
             let pieces =
                 valid_pieces.map(|(offset, data)| ReplicaPiece { stream, offset, data }).collect();
-            let stored_flags = stores.logs.store_without_owners(pieces).await;
+            let stored_flags = stores.logs.store_without_owner_lookup(pieces).await;
             if stored_flags.contains(&false) {
                 let cause = "cannot write to the data directory; its disk may be nearly full";
                 self.outcomes.failed_items.insert(key, cause.into());

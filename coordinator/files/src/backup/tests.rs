@@ -279,7 +279,7 @@ async fn directory_is_restored_and_extracted_despite_damaged_files() {
         read_backup(&backup, ItemReceiver::with_stores(open_stores(&old_dir))).await;
     assert_eq!(outcomes.intact_items.len(), ITEM_COUNT, "{outcomes:?}");
     let tail = ReplicaPiece { stream: log_stream(3), offset: 10 << 20, data: "end\n".into() };
-    assert_eq!(open_stores(&old_dir).logs.store_without_owners(vec![tail]).await, [true]);
+    assert_eq!(open_stores(&old_dir).logs.store_without_owner_lookup(vec![tail]).await, [true]);
     let bundle_path = old_dir.join("packs/code-1.pack");
     let mut bytes = std::fs::read(&bundle_path).unwrap();
     let offset = bytes.windows(8).position(|window| window == b"aaaaaaaa").unwrap();

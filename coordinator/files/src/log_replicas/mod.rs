@@ -197,7 +197,7 @@ impl LogReplicas {
 
     /// Stores pieces without looking up the owners of their jobs, and returns whether each piece
     /// was stored.
-    pub(crate) async fn store_without_owners(&self, pieces: Vec<ReplicaPiece>) -> Vec<bool> {
+    pub(crate) async fn store_without_owner_lookup(&self, pieces: Vec<ReplicaPiece>) -> Vec<bool> {
         self.store_pieces(pieces, self.env.wall_ms(), |_| {}).await
     }
 

@@ -57,7 +57,10 @@ async fn stored_pieces_are_readable_after_a_restart() {
     let replicas_before_restart = open_replicas(&env);
     assert_eq!(read_text(&replicas_before_restart, 8, 0).await, None);
     let pieces = vec![piece(8, 0, "abc"), piece(9, 0, "x"), piece(8, 3, "de")];
-    assert_eq!(replicas_before_restart.store_without_owners(pieces).await, [true, true, true]);
+    assert_eq!(
+        replicas_before_restart.store_without_owner_lookup(pieces).await,
+        [true, true, true]
+    );
     for replicas in [replicas_before_restart, open_replicas(&env)] {
         assert_eq!(read_text(&replicas, 8, 1).await, Some((1, "bcde".into())));
         assert_eq!(read_text(&replicas, 8, 5).await, Some((5, String::new())));
@@ -76,7 +79,7 @@ async fn oldest_replica_is_evicted_beyond_the_byte_or_stream_limit() {
         change_limits(&replicas, set_limit);
         for job in [5, 6, 7] {
             advance_clock(1_000).await;
-            replicas.store_without_owners(vec![piece(job, 0, "abc")]).await;
+            replicas.store_without_owner_lookup(vec![piece(job, 0, "abc")]).await;
         }
         assert_eq!(read_text(&replicas, 5, 0).await, None);
         assert!(
@@ -89,9 +92,9 @@ async fn oldest_replica_is_evicted_beyond_the_byte_or_stream_limit() {
 #[tokio::test(start_paused = true)]
 async fn replica_expires_after_the_retention_period() {
     let replicas = open_replicas(&test_env(&MemoryDisk::default()));
-    replicas.store_without_owners(vec![piece(5, 0, "abc")]).await;
+    replicas.store_without_owner_lookup(vec![piece(5, 0, "abc")]).await;
     advance_clock(LOG_REPLICAS_RETENTION_MS + 1_000).await;
-    replicas.store_without_owners(vec![piece(6, 0, "abc")]).await;
+    replicas.store_without_owner_lookup(vec![piece(6, 0, "abc")]).await;
     assert_eq!(read_text(&replicas, 5, 0).await, None);
     assert!(read_text(&replicas, 6, 0).await.is_some());
 }
@@ -99,7 +102,7 @@ async fn replica_expires_after_the_retention_period() {
 #[tokio::test]
 async fn only_the_replicas_of_selected_jobs_are_removed() {
     let replicas = open_replicas(&test_env(&MemoryDisk::default()));
-    replicas.store_without_owners(vec![piece(5, 0, "abc"), piece(6, 0, "abc")]).await;
+    replicas.store_without_owner_lookup(vec![piece(5, 0, "abc"), piece(6, 0, "abc")]).await;
     replicas.remove_replicas_of_jobs(|job| job == JobId(5)).await;
     assert_eq!(read_text(&replicas, 5, 0).await, None);
     assert!(read_text(&replicas, 6, 0).await.is_some());
@@ -109,22 +112,22 @@ async fn only_the_replicas_of_selected_jobs_are_removed() {
 async fn nearly_full_disk_refuses_replicas_and_evicts_only_if_that_frees_enough() {
     let disk = MemoryDisk::default();
     let replicas = open_replicas(&test_env(&disk));
-    replicas.store_without_owners(vec![piece(5, 0, "abc")]).await;
+    replicas.store_without_owner_lookup(vec![piece(5, 0, "abc")]).await;
     change_limits(&replicas, |limits| limits.free_bytes_min = u64::MAX);
     disk.set_capacity(Some(1 << 20));
-    assert_eq!(replicas.store_without_owners(vec![piece(6, 0, "abc")]).await, [false]);
+    assert_eq!(replicas.store_without_owner_lookup(vec![piece(6, 0, "abc")]).await, [false]);
     assert!(
         read_text(&replicas, 5, 0).await.is_some() && read_text(&replicas, 6, 0).await.is_none()
     );
     change_limits(&replicas, |limits| limits.free_bytes_min = (1 << 20) - 1);
-    assert_eq!(replicas.store_without_owners(vec![piece(6, 0, "abc")]).await, [true]);
+    assert_eq!(replicas.store_without_owner_lookup(vec![piece(6, 0, "abc")]).await, [true]);
     assert_eq!(read_text(&replicas, 5, 0).await, None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn replicas_of_the_user_who_has_the_most_are_evicted_first_even_after_a_restart() {
     let env = test_env(&MemoryDisk::default());
-    open_replicas(&env).store_without_owners(vec![piece(1, 0, "of the first user")]).await;
+    open_replicas(&env).store_without_owner_lookup(vec![piece(1, 0, "of the first user")]).await;
     let replicas = open_replicas(&env);
     change_limits(&replicas, |limits| limits.streams_max = 3);
     for job in 2..8 {
@@ -143,15 +146,15 @@ async fn replica_is_complete_only_at_the_final_size_of_its_stream() {
     let replicas = open_replicas(&env);
     let stream = stream_id(8, 0);
     let end = StreamEnd { size: 5, is_other_stream_empty: true };
-    replicas.store_without_owners(vec![piece(8, 0, "abc")]).await;
+    replicas.store_without_owner_lookup(vec![piece(8, 0, "abc")]).await;
     assert_eq!(
         (replicas.record_ends(vec![(stream, end)]).await, replicas.stream_end(stream).await),
         (vec![false], None)
     );
-    replicas.store_without_owners(vec![piece(8, 3, "de")]).await;
+    replicas.store_without_owner_lookup(vec![piece(8, 3, "de")]).await;
     assert_eq!(replicas.record_ends(vec![(stream, end)]).await, [true]);
     assert_eq!(open_replicas(&env).stream_end(stream).await, Some(end));
-    replicas.store_without_owners(vec![piece(8, 5, "f")]).await;
+    replicas.store_without_owner_lookup(vec![piece(8, 5, "f")]).await;
     assert_eq!(replicas.stream_end(stream).await, None);
 }
 
@@ -159,7 +162,7 @@ async fn replica_is_complete_only_at_the_final_size_of_its_stream() {
 async fn scrub_discards_a_damaged_replica_and_signals_the_damage() {
     let disk = MemoryDisk::default();
     let replicas = open_replicas(&test_env(&disk));
-    replicas.store_without_owners(vec![piece(5, 0, "abc"), piece(6, 0, "abc")]).await;
+    replicas.store_without_owner_lookup(vec![piece(5, 0, "abc"), piece(6, 0, "abc")]).await;
     let name = stream_id(5, 0).to_string();
     let mut bytes = disk.read_file(&name).unwrap();
     *bytes.last_mut().unwrap() ^= 1;

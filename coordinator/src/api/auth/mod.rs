@@ -35,7 +35,7 @@ use yard_core::command::{Object, Role};
 use yard_core::state::State;
 use yard_proto::convert::error::{ErrorStatus, VALID_FROM_KEY};
 use yard_proto::{INCARNATION_HEADER, MEMBERSHIP_INDEX_HEADER};
-use yard_runtime::identity::{Peer, Principal};
+use yard_runtime::identity::{CertificateInfo, Principal};
 use yard_runtime::tls::ConnectionInfo;
 
 const PLAIN_TEXT: &str = "text/plain";
@@ -43,7 +43,7 @@ const PLAIN_TEXT: &str = "text/plain";
 /// The authenticated caller. Stored in the extensions of every request.
 #[derive(Clone, Debug)]
 pub(crate) struct ApiCaller {
-    peer: Option<Arc<Peer>>,
+    peer: Option<Arc<CertificateInfo>>,
     /// The permission that the called RPC requires, kept so that it can be checked again.
     required_permission: Permission,
 }
@@ -95,7 +95,7 @@ impl ApiCaller {
     }
 
     /// The identity from the caller's certificate. Fails if the caller has no certificate.
-    pub(crate) fn peer(&self) -> Result<Arc<Peer>, Refusal> {
+    pub(crate) fn peer(&self) -> Result<Arc<CertificateInfo>, Refusal> {
         self.peer.clone().ok_or_else(|| wrong_caller_kind("authenticated with a certificate"))
     }
 
@@ -349,7 +349,7 @@ fn check_incarnation(
 fn authorize_rpc(
     coordinator: &LocalCoordinator,
     path: &str,
-    peer: Option<&Peer>,
+    peer: Option<&CertificateInfo>,
 ) -> Result<Permission, Refusal> {
     let Some(required) = required_permission(path) else {
         return Err(Refusal::without_error_code(Code::Unimplemented, "unknown RPC method"));
@@ -360,7 +360,7 @@ fn authorize_rpc(
 fn check_permission(
     coordinator: &LocalCoordinator,
     required: Permission,
-    peer: Option<&Peer>,
+    peer: Option<&CertificateInfo>,
 ) -> Result<(), Refusal> {
     if required == Permission::Anonymous {
         return Ok(());
@@ -430,7 +430,7 @@ fn has_role_in_any_workspace(state: &State, id: PrincipalId, role: Role) -> bool
 fn check_certificate(
     coordinator: &LocalCoordinator,
     state: &State,
-    peer: &Peer,
+    peer: &CertificateInfo,
 ) -> Result<(), Refusal> {
     let revoked_refusal = |subject: &str| {
         let message = format!("{subject} is disabled or revoked");
@@ -507,7 +507,7 @@ fn check_membership(
 fn serve_monitoring_endpoint(
     coordinator: &LocalCoordinator,
     path: &str,
-    peer: Option<&Peer>,
+    peer: Option<&CertificateInfo>,
     format: metrics::Format,
 ) -> http::Response<Body> {
     let (status, content_type, text) = match path {

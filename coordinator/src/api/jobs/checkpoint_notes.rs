@@ -23,7 +23,7 @@ use yard_proto::v1::{Explanation, Warning};
 /// Prefixes of the options of the Hugging Face Trainer and of Lightning that name the checkpoint to
 /// resume from. An empty value does not disable such an option: the program tries to load it as a
 /// path.
-const RESUME_OPTIONS: [&str; 3] =
+const RESUME_OPTION_PREFIXES: [&str; 3] =
     ["--resume_from_checkpoint", "--resume-from-checkpoint", "--ckpt"];
 /// Shell commands that only prepare the environment, and are never the training program.
 const SETUP_COMMANDS: [&str; 11] =
@@ -241,7 +241,8 @@ fn empty_resume_path_warning(command: &str) -> Option<Warning> {
     let words: Vec<&str> = command.split([' ', '=']).filter(|word| !word.is_empty()).collect();
     let option = words.windows(2).find_map(|pair| {
         let [option, value] = *pair else { return None };
-        let is_resume_option = RESUME_OPTIONS.iter().any(|prefix| option.starts_with(prefix));
+        let is_resume_option =
+            RESUME_OPTION_PREFIXES.iter().any(|prefix| option.starts_with(prefix));
         let is_variable = value.trim_matches(['"', '$', '{', '}', '\n']) == "YARD_RESUME_FROM";
         (is_resume_option && is_variable).then_some(option)
     });

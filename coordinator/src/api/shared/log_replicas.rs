@@ -64,9 +64,7 @@ impl Api {
                 continue;
             }
             let stream = stream_id((job, task, attempt), chunk.rank, chunk.stream());
-            let LogReplicaChunk {
-                offset, data, is_end, other_is_empty: is_other_stream_empty, ..
-            } = chunk;
+            let LogReplicaChunk { offset, data, is_end, is_other_stream_empty, .. } = chunk;
             if is_end {
                 end_indexes.push(index);
                 ends.push((stream, StreamEnd { size: offset, is_other_stream_empty }));

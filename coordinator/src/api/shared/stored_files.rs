@@ -231,7 +231,7 @@ impl Api {
 
     /// Sends a request to one coordinator. The response is empty if that coordinator is
     /// unreachable.
-    async fn read_copy_from(
+    async fn query_coordinator(
         &self,
         coordinator: MemberId,
         request: ReadOutputRequest,
@@ -251,7 +251,7 @@ impl Api {
         request: &ReadOutputRequest,
     ) -> Vec<ReadOutputResponse> {
         let calls =
-            self.raft.peers().into_keys().map(|id| self.read_copy_from(id, request.clone()));
+            self.raft.peers().into_keys().map(|id| self.query_coordinator(id, request.clone()));
         let responses: Vec<ReadOutputResponse> = join_all(calls).await;
         responses.into_iter().filter(is_non_empty).collect()
     }
@@ -386,7 +386,7 @@ impl StoredTreeReader {
             is_same_version && !response.data.is_empty()
         };
         if let Some(last_source) = self.last_source {
-            let response = self.api.read_copy_from(last_source, request.clone()).await;
+            let response = self.api.query_coordinator(last_source, request.clone()).await;
             if is_usable(&response) {
                 return response;
             }
@@ -394,7 +394,7 @@ impl StoredTreeReader {
         let api = &self.api;
         let query = |id| {
             let request = request.clone();
-            async move { (id, api.read_copy_from(id, request).await) }
+            async move { (id, api.query_coordinator(id, request).await) }
         };
         let mut responses: FuturesUnordered<_> = api.raft.peers().into_keys().map(query).collect();
         while let Some((id, response)) = responses.next().await {

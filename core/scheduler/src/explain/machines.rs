@@ -48,7 +48,7 @@ pub(super) fn add_pool_waits(
         let Constraint::TooFewNodes(groups) = constraint else { return false };
         groups.iter().any(|group| {
             group.total_node_count == 0
-                || pool_check_result.is_ok() && group.capable_node_count < group.needed_node_count
+                || pool_check_result.is_ok() && group.eligible_node_count < group.needed_node_count
         })
     };
     constraints.retain(|constraint| !is_misleading(constraint));

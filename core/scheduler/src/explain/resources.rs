@@ -111,7 +111,7 @@ impl DryRun<'_> {
                 amounts,
                 gpus: group.gpus.count,
                 total_node_count: 0,
-                capable_node_count: 0,
+                eligible_node_count: 0,
                 free_node_count: 0,
                 unfit_counts: BTreeMap::new(),
                 max_free_amounts: None,
@@ -168,15 +168,15 @@ impl DryRun<'_> {
         // `max_free_amounts` describes the capable nodes. While none has been found, it describes
         // the nodes that are too small instead.
         if !is_capable
-            && (counts.capable_node_count > 0 || !fit_result.is_err_and(Unfit::is_too_small))
+            && (counts.eligible_node_count > 0 || !fit_result.is_err_and(Unfit::is_too_small))
         {
             return;
         }
-        if is_capable && counts.capable_node_count == 0 {
+        if is_capable && counts.eligible_node_count == 0 {
             counts.max_free_amounts = None;
             counts.max_free_gpu_count = 0;
         }
-        counts.capable_node_count += u32::from(is_capable);
+        counts.eligible_node_count += u32::from(is_capable);
         let most_free = counts.max_free_amounts.unwrap_or(Amounts::ZERO);
         counts.max_free_amounts = Some(Amounts {
             cpu_milli: most_free.cpu_milli.max(free.amounts.cpu_milli),

@@ -150,7 +150,7 @@ impl DryRun<'_> {
     /// Returns an estimate that is earlier than `current_estimate`, if the task can preempt
     /// attempts once they have reached their minimum run time. Tries only the first and the last
     /// such time.
-    pub(super) fn estimate_later_preemption(
+    pub(super) fn estimate_start_by_future_preemption(
         &self,
         current_estimate: &StartEstimate,
     ) -> Option<StartEstimate> {

@@ -116,7 +116,7 @@ impl<'a> Linter<'a> {
         domain: &PlacementDomain<'_>,
     ) -> Vec<NodeId> {
         // The scheduler excludes the node on which the job's tasks keep failing.
-        let failing_node = job.node_to_avoid(self.now_ms);
+        let failing_node = job.failing_node(self.now_ms);
         let nodes_lacking_paths = self.view.nodes_lacking_paths(job);
         let usable_nodes = self.view.nodes.iter().filter(|(node_id, node)| {
             Some(*node_id) != failing_node

@@ -145,7 +145,7 @@ fn placement_of_a_job_that_is_not_pending_is_detected() {
 }
 
 #[test]
-fn exceeded_throttle_and_invalid_chains_are_detected() {
+fn too_many_running_array_tasks_and_invalid_chains_are_detected() {
     let mut cluster = TestCluster::new();
     cluster.join_node("a", 8, &[]);
     let mut compiled = array_of(10);

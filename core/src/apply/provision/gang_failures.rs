@@ -97,7 +97,7 @@ impl State {
                     reason: reason.clone(),
                     failed_machines: 0,
                     machine_release_count: 0,
-                    last_counted_order: None,
+                    newest_order_at_last_release: None,
                     cost_micros: 0,
                     pause_count: 0,
                     paused_until_ms: 0,
@@ -127,12 +127,13 @@ impl State {
         // costs nothing, and users may wait for capacity for days.
         let was_never_billed = failure_kind.is_some_and(|kind| kind != ProviderFailureKind::Quota)
             && machine.node.is_none();
-        let is_already_counted =
-            gang.last_counted_order.is_some_and(|counted_order| machine.order <= counted_order);
+        let is_already_counted = gang
+            .newest_order_at_last_release
+            .is_some_and(|counted_order| machine.order <= counted_order);
         if was_never_billed || is_already_counted || mutant!("waste_ignored") {
             return;
         }
-        gang.last_counted_order = Some(order_id_max);
+        gang.newest_order_at_last_release = Some(order_id_max);
         gang.machine_release_count = gang.machine_release_count.saturating_add(1);
         if gang.machine_release_count <= immediate_retries_max(&pool.settings, failure_kind) {
             return;

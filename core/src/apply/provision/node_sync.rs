@@ -179,7 +179,7 @@ impl State {
         // The field `measured_machine` was added at the same feature level as budgets.
         let should_record_machine = self.feature_level >= feature::BUDGETS;
         let measured_machine = kept_machine.or_else(|| {
-            should_record_machine.then(|| describe_measured_machine(id, node, context.wall_ms))
+            should_record_machine.then(|| measured_machine_record(id, node, context.wall_ms))
         });
         let described_resources = old_info.described_resources.clone();
         let new_info = ShapeInfo {
@@ -259,7 +259,7 @@ impl State {
 }
 
 /// The record of the machine on which a shape was measured.
-fn describe_measured_machine(id: MachineId, node: &Node, wall_ms: u64) -> MeasuredMachine {
+fn measured_machine_record(id: MachineId, node: &Node, wall_ms: u64) -> MeasuredMachine {
     let capabilities = node.inventory.capabilities.iter().flatten();
     let missing_capabilities = capabilities.filter_map(|capability| {
         Some((capability.name.clone(), capability.unavailable_reason.clone()?))

@@ -98,14 +98,15 @@ impl State {
         let Some(waste) = &mut pool.waste else { return };
         // Machines that the cloud reclaims together count as one loss: a loss counts only if its
         // machine was ordered after the last loss that counted.
-        let is_new_loss =
-            waste.last_counted_order.is_none_or(|newest_order_then| newest_order_then < order);
+        let is_new_loss = waste
+            .newest_order_at_last_loss
+            .is_none_or(|newest_order_then| newest_order_then < order);
         if is_new_loss {
             if waste.early_losses == 0 && waste.avoided_until_ms <= context.now_ms {
                 waste.avoided_offerings.clear();
             }
             waste.early_losses = waste.early_losses.saturating_add(1);
-            waste.last_counted_order = Some(newest_order);
+            waste.newest_order_at_last_loss = Some(newest_order);
         }
         let loss_count = waste.early_losses;
         if is_new_loss && loss_count >= losses_max {
@@ -310,7 +311,7 @@ impl State {
         let machine = &self.machines[id];
         let has_worked = machine.meter.as_ref().is_some_and(|meter| meter.has_passed_probation);
         let waste = self.managed_pools[machine.pool].waste.as_ref();
-        let newest_order_at_last_loss = waste.and_then(|waste| waste.last_counted_order);
+        let newest_order_at_last_loss = waste.and_then(|waste| waste.newest_order_at_last_loss);
         if has_worked && newest_order_at_last_loss.is_some_and(|order| order < machine.order) {
             self.clear_waste(context, machine.pool);
         }

@@ -71,7 +71,7 @@ impl State {
     }
 
     /// Rejects the removal of a pool or workspace that has a reservation.
-    pub(in crate::apply) fn check_unreserved(&self, object: Object) -> Result<(), Rejection> {
+    pub(in crate::apply) fn check_no_reservations(&self, object: Object) -> Result<(), Rejection> {
         for (name, Reservation { request, .. }) in self.sharing.reservations.iter() {
             if object == Object::Pool(request.pool)
                 || object == Object::Workspace(request.workspace)

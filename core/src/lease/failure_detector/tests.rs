@@ -323,7 +323,7 @@ impl LeaseSimulation {
             let links = self.is_link_up.into_iter().zip(self.is_running);
             for (grantor, (is_link_up, is_running)) in self.grantors.iter_mut().zip(links) {
                 // Shows the grantor that its own coordinator has not stalled.
-                grantor.record_liveness(self.now_ms);
+                grantor.record_own_liveness(self.now_ms);
                 let renewal_result =
                     (is_link_up && is_running).then(|| grantor.on_renewal(&renewal, self.now_ms));
                 if let Some(Ok(ack)) = renewal_result {
@@ -341,7 +341,7 @@ impl LeaseSimulation {
         self.detector.sync_with_state(&self.cluster.state);
         let grantors = (1..).map(MemberId).zip(&mut self.grantors).zip(self.is_running);
         for ((id, grantor), _) in grantors.filter(|(_, is_running)| *is_running) {
-            grantor.record_liveness(now_ms);
+            grantor.record_own_liveness(now_ms);
             let heartbeat_ages_ms = [(NODE, grantor.adjusted_heartbeat_age_ms(NODE, now_ms))];
             let mut votes = Vec::new();
             for (node, lease) in self.detector.promise_requests(id) {
@@ -417,7 +417,7 @@ fn promises_to_an_earlier_leader_are_lifted_once_the_node_is_reachable() {
     // Time jumps ahead, so the coordinators consider themselves stalled.
     simulation.now_ms += 9_000;
     for grantor in &mut simulation.grantors[..2] {
-        grantor.record_liveness(simulation.now_ms);
+        grantor.record_own_liveness(simulation.now_ms);
         let PromiseResponse::Waiting { remaining_wait_ms, .. } =
             grantor.on_promise_request(NODE, FIRST_LEASE, simulation.now_ms)
         else {
@@ -425,7 +425,7 @@ fn promises_to_an_earlier_leader_are_lifted_once_the_node_is_reachable() {
         };
         for _ in 0..=remaining_wait_ms / 500 {
             simulation.now_ms += 500;
-            grantor.record_liveness(simulation.now_ms);
+            grantor.record_own_liveness(simulation.now_ms);
         }
         let PromiseResponse::MustPersist(intent) =
             grantor.on_promise_request(NODE, FIRST_LEASE, simulation.now_ms)

@@ -9,7 +9,7 @@ use yard_core::limits::*;
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 /// The cost of one machine of the test's shape for one minute, in millionths of the currency.
-const MICROS_PER_MINUTE: u64 = 60_000;
+const MINUTE_COST_MICROS: u64 = 60_000;
 /// With this day, `rows_since` returns all rows of the cost table.
 const EARLIEST_DAY: u32 = UNDATED_DAY;
 
@@ -49,7 +49,7 @@ fn set_budget(
 ) -> BudgetKey {
     let key = BudgetKey { scope, period: BudgetPeriod::Day };
     let settings = BudgetSettings {
-        limit_micros: machine_minutes * MICROS_PER_MINUTE,
+        limit_micros: machine_minutes * MINUTE_COST_MICROS,
         warn_percent: 80,
         stops_jobs,
         webhook: Some("ops".into()),
@@ -110,7 +110,7 @@ fn a_workspace_pays_for_the_boot_and_the_idle_time_that_it_causes() {
     cloud.cluster.advance_time(10 * MINUTE_MS);
     cloud.cluster.advance_time(7 * MINUTE_MS);
     assert_eq!(cost_rows(&cloud), ["gpu/ 7=0+7+0", "gpu/default 33=20+10+3"]);
-    assert_eq!(total_cost_micros(&cloud), 40 * MICROS_PER_MINUTE);
+    assert_eq!(total_cost_micros(&cloud), 40 * MINUTE_COST_MICROS);
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn old_daily_costs_are_merged_into_one_undated_row() {
     assert_eq!(cost_rows(&cloud).len(), COST_DAYS_MAX as usize + 1);
     assert_eq!(
         total_cost_micros(&cloud),
-        u64::from(COST_DAYS_MAX + 10) * 24 * 60 * MICROS_PER_MINUTE
+        u64::from(COST_DAYS_MAX + 10) * 24 * 60 * MINUTE_COST_MICROS
     );
 }
 
@@ -149,7 +149,7 @@ fn machine_time_during_an_outage_is_charged_and_the_order_time_is_unchanged() {
     cloud.cluster.advance_time(MINUTE_MS / 2);
     restart_after_outage(&mut cloud, 48 * HOUR_MS);
     cloud.cluster.advance_time(MINUTE_MS / 2);
-    let expected_micros = (48 * 60 + 1) * MICROS_PER_MINUTE;
+    let expected_micros = (48 * 60 + 1) * MINUTE_COST_MICROS;
     assert_eq!(total_cost_micros(&cloud), expected_micros);
     assert_eq!(
         cloud.cluster.state.machine_time(cloud.pool, cloud.cluster.now_ms).cost_micros,
@@ -160,7 +160,7 @@ fn machine_time_during_an_outage_is_charged_and_the_order_time_is_unchanged() {
     cloud.cluster.wall_offset_ms += 24 * HOUR_MS;
     cloud.cluster.advance_time(MINUTE_MS);
     restart_after_outage(&mut cloud, 0);
-    assert_eq!(total_cost_micros(&cloud), expected_micros + MICROS_PER_MINUTE);
+    assert_eq!(total_cost_micros(&cloud), expected_micros + MINUTE_COST_MICROS);
 }
 
 #[test]
@@ -178,10 +178,10 @@ fn raising_the_feature_level_keeps_the_earlier_cost() {
     let raise = ClusterCommand::RaiseFeatureLevel(feature_level_raise(feature::BUDGETS.0));
     cloud.cluster.apply_ok(Actor::Leader, Command::Cluster(raise));
     cloud.cluster.advance_time(5 * MINUTE_MS);
-    assert_eq!(total_cost_micros(&cloud), 25 * MICROS_PER_MINUTE);
+    assert_eq!(total_cost_micros(&cloud), 25 * MINUTE_COST_MICROS);
     assert_eq!(
         cloud.cluster.state.machine_time(pool, cloud.cluster.now_ms).cost_micros,
-        25 * MICROS_PER_MINUTE
+        25 * MINUTE_COST_MICROS
     );
 }
 

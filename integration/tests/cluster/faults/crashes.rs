@@ -1,7 +1,7 @@
 //! Coordinators of a cluster of three (a `Trio`) are killed or frozen under load. Meanwhile a job
 //! keeps running: its rank waits at a `Gate` until the test opens it.
 
-use super::{HISTORY_REQUIREMENTS, RECOVERY_TIME_MAX, SEED, await_recovery, let_load_run_for};
+use super::{CALL_HISTORY_REQUIREMENTS, RECOVERY_TIME_MAX, SEED, await_recovery, let_load_run_for};
 use crate::world::await_some;
 use crate::world::clients::{ClientLoad, longest_write_gap_ms};
 use crate::world::gate::Gate;
@@ -118,7 +118,7 @@ fn finish_and_verify(
     cluster.yard(&[&["wait", &job][..], &timeout_flag].concat()).run_ok();
     let job_json = cluster.yard(&["show", &job, "-o", "json"]).run_ok().json();
     assert_eq!(job_json["attempt"], 1, "{job_json}");
-    let history = load.stop_and_check(cluster, HISTORY_REQUIREMENTS);
+    let history = load.stop_and_check(cluster, CALL_HISTORY_REQUIREMENTS);
     let gaps_ms = fault_periods
         .iter()
         .map(|(start_at_ms, end_at_ms)| longest_write_gap_ms(&history, *start_at_ms, *end_at_ms));

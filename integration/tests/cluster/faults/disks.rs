@@ -1,6 +1,6 @@
 //! Coordinators' disks become full, or fail to flush, under load.
 
-use super::{HISTORY_REQUIREMENTS, RECOVERY_TIME_MAX, SEED, await_recovery};
+use super::{CALL_HISTORY_REQUIREMENTS, RECOVERY_TIME_MAX, SEED, await_recovery};
 use crate::world::clients::ClientLoad;
 use crate::world::trio::{Trio, TrioOptions};
 use crate::world::{await_some, await_true};
@@ -61,7 +61,7 @@ fn one_disk_and_then_a_majority_fill_up_under_load() {
          recovered {recovery_time:?} after space was freed"
     );
     assert!(recovery_time < RECOVERY_TIME_MAX);
-    load.stop_and_check(&cluster, HISTORY_REQUIREMENTS);
+    load.stop_and_check(&cluster, CALL_HISTORY_REQUIREMENTS);
 }
 
 /// Makes every later flush of a process fail, with strace's fault injection. A preloaded library
@@ -95,5 +95,5 @@ fn flushes_fail_under_load() {
         cluster.restart(member);
         cluster.await_caught_up();
     }
-    load.stop_and_check(&cluster, HISTORY_REQUIREMENTS);
+    load.stop_and_check(&cluster, CALL_HISTORY_REQUIREMENTS);
 }

@@ -1,7 +1,7 @@
 //! Faulty links between coordinators: links that are slow, that buffer data and release it in a
 //! burst, that discard data, that stop reading, and whose connections are reset.
 
-use super::{HISTORY_REQUIREMENTS, RECOVERY_TIME_MAX, SEED, await_recovery, let_load_run_for};
+use super::{CALL_HISTORY_REQUIREMENTS, RECOVERY_TIME_MAX, SEED, await_recovery, let_load_run_for};
 use crate::world::clients::{ClientLoad, longest_write_gap_ms};
 use crate::world::fault_proxy::{LinkMode, LinkState, links_between, links_of};
 use crate::world::trio::{COORDINATOR_IDS, Trio, TrioOptions};
@@ -48,7 +48,7 @@ fn slow_links_keep_their_leader() {
     // Fewer calls are answered than usual, because each waits for one or two slow round trips.
     let history = load.stop_and_check(
         &cluster,
-        HistoryRequirements { answered_calls_min: 60, ..HISTORY_REQUIREMENTS },
+        HistoryRequirements { answered_calls_min: 60, ..CALL_HISTORY_REQUIREMENTS },
     );
     let steady_gap_ms =
         longest_write_gap_ms(&history, steady_start_at_ms, steady_start_at_ms + steady_duration_ms);
@@ -100,5 +100,5 @@ fn cluster_recovers_from_stalled_lossy_and_reset_links() {
     let recovery_time = await_recovery(&load);
     println!("recovered {recovery_time:?} after the last of many resets");
     assert!(recovery_time < RECOVERY_TIME_MAX);
-    load.stop_and_check(&cluster, HISTORY_REQUIREMENTS);
+    load.stop_and_check(&cluster, CALL_HISTORY_REQUIREMENTS);
 }

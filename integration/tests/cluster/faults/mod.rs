@@ -17,7 +17,7 @@ use yard_integration::replay::HistoryRequirements;
 const SEED: u64 = 1;
 /// The limits within which a history is meaningful. A call's outcome is unknown if the client timed
 /// out, which is rare but affects all clients at the same time.
-const HISTORY_REQUIREMENTS: HistoryRequirements =
+const CALL_HISTORY_REQUIREMENTS: HistoryRequirements =
     HistoryRequirements { answered_calls_min: 200, unknown_calls_max: 40 };
 /// The time within which the cluster must recover after a fault.
 const RECOVERY_TIME_MAX: Duration = Duration::from_secs(20);

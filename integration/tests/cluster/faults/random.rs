@@ -1,6 +1,6 @@
 //! Random faults, on a schedule that a seed determines. See CONTRIBUTING.md.
 
-use super::{HISTORY_REQUIREMENTS, RECOVERY_TIME_MAX, await_recovery};
+use super::{CALL_HISTORY_REQUIREMENTS, RECOVERY_TIME_MAX, await_recovery};
 use crate::seeded_rng::SeededRng;
 use crate::world::clients::ClientLoad;
 use crate::world::fault_proxy::{Link, LinkMode, LinkState, links_between, links_of};
@@ -143,7 +143,7 @@ fn random_faults_lose_no_acknowledged_write() {
     load.await_more_answers(ANSWERS_WITHOUT_FAULTS_MIN);
     cluster.proxy().set_link_state(&links_between(&COORDINATOR_IDS), LinkState::default());
     // Check the history of the clients' calls and their answers.
-    load.stop_and_check(&cluster, HISTORY_REQUIREMENTS);
+    load.stop_and_check(&cluster, CALL_HISTORY_REQUIREMENTS);
 }
 
 fn apply_fault_event(cluster: &mut Trio, killed_coordinators: &mut Vec<u8>, event: FaultEvent) {

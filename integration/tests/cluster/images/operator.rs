@@ -33,14 +33,9 @@ fn operators_can_pull_and_remove_images_on_a_node() {
         |subcommand: &str, image: &str| cluster.yard(&["image", subcommand, image, "--node", "n1"]);
     let refusal = image_command("pull", &first_reference).run();
     assert_ne!(refusal.assert_stderr_has(&["login"]).exit_code, 0, "{refusal}");
-    cluster
-        .yard(&["image", "login", &registry.host_and_port])
-        .input("no user")
-        .run_expecting(exit_code::USAGE);
-    cluster
-        .yard(&["image", "login", &registry.host_and_port])
-        .input(&registry.credentials())
-        .run_ok();
+    let login_command = ["image", "login", &registry.host_and_port];
+    cluster.yard(&login_command).input("no user").run_expecting(exit_code::USAGE);
+    cluster.yard(&login_command).input(&registry.credentials()).run_ok();
     // Discards the requests recorded so far.
     registry.take_requests();
     image_command("pull", &first_reference).run_ok().assert_stderr_has(&[&image.manifest().digest]);

@@ -111,7 +111,7 @@ fn ranks_survive_a_coordinator_outage_longer_than_the_fence_time() {
         Duration::from_secs(u64::from(SHORT_FENCE_S) + 1),
     );
     assert_eq!(
-        (report.rank_count, report.disturbed_rank_count, report.lost_event_count),
+        (report.rank_count, report.disturbed_rank_count, report.marked_lost_count),
         (3, 0, 0),
         "{report:?}"
     );
@@ -125,12 +125,12 @@ fn packet_loss_and_short_freezes_mark_no_node_lost() {
     let (report, freeze_durations_ms) =
         resilience::run_packet_loss_and_freezes(&Fleet::start(8), job_count, minutes);
     assert_eq!(
-        (report.disturbed_rank_count, report.lost_event_count),
+        (report.disturbed_rank_count, report.marked_lost_count),
         (0, 0),
         "{report:?} after freezes of {freeze_durations_ms:?} ms"
     );
     assert!(
-        report.pause_ms_max > 1_000.0 && report.suspect_event_count > 0,
+        report.pause_ms_max > 1_000.0 && report.marked_suspect_count > 0,
         "the freezes must have an effect: {report:?}"
     );
 }

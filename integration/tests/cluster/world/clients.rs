@@ -4,8 +4,8 @@
 use super::raft_log;
 use super::trio::{COORDINATOR_IDS, GPU_COUNT, Trio};
 use crate::calls::{
-    CallGenerator, answer_to_change, answer_to_show, answer_to_submit, can_job_start,
-    refusal_for_code,
+    CallGenerator, can_job_start, change_response_to_answer, refusal_for_code,
+    show_response_to_answer, submit_response_to_answer,
 };
 use crate::seeded_rng::SeededRng;
 use std::path::{Path, PathBuf};
@@ -110,7 +110,8 @@ impl ClientLoad {
                 ))
                 .await
         });
-        let (answer, log_index) = answer_to_submit(response.expect("the cluster is healthy"));
+        let (answer, log_index) =
+            submit_response_to_answer(response.expect("the cluster is healthy"));
         self.shared.recorder.end(pending_call, Outcome::Answered { answer, log_index }, now_ms());
         let Answer::Job(job) = answer else { panic!("a submit is answered with a job") };
         job
@@ -300,24 +301,24 @@ impl RandomClient {
                 client
                     .submit(submit_request(request_id.unwrap_or(0), file_number, fields))
                     .await
-                    .map(answer_to_submit)
+                    .map(submit_response_to_answer)
             }
             Call::Cancel(job_id) => {
                 let request =
                     v1::CancelRequest { request_id: id_bytes(), job_id, ..Default::default() };
-                client.cancel(request).await.map(answer_to_change)
+                client.cancel(request).await.map(change_response_to_answer)
             }
             Call::Hold(job_id) => {
                 let request =
                     v1::HoldRequest { request_id: id_bytes(), job_id, reason: "test".into() };
-                client.hold(request).await.map(answer_to_change)
+                client.hold(request).await.map(change_response_to_answer)
             }
             Call::Release(job_id) => client
                 .release(v1::ReleaseRequest { request_id: id_bytes(), job_id })
                 .await
-                .map(answer_to_change),
+                .map(change_response_to_answer),
             Call::Show(job_id) => {
-                client.job(v1::GetJobRequest { job_id }).await.map(answer_to_show)
+                client.job(v1::GetJobRequest { job_id }).await.map(show_response_to_answer)
             }
         }
     }

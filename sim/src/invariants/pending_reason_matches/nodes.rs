@@ -221,7 +221,7 @@ impl<'a> Oracle<'a> {
     /// is then easy to decide exactly whether a task fits.
     pub(super) fn is_simple_job(&self, job: &Job) -> bool {
         let has_one_group = self.state.task_shapes.get(job.task_shape_id).groups.len() == 1;
-        has_one_group && self.has_no_quota(job) && job.node_to_avoid(self.now_ms).is_none()
+        has_one_group && self.has_no_quota(job) && job.failing_node(self.now_ms).is_none()
     }
 
     /// Whether one more task certainly fits on the nodes, and within the limits of its quotas.
@@ -229,7 +229,7 @@ impl<'a> Oracle<'a> {
     pub(super) fn certainly_fits(&self, job: &Job, assumption: Assumption) -> bool {
         let required_shape = &self.required_shape;
         let [group] = &required_shape.groups[..] else { return false };
-        let avoids_node = job.node_to_avoid(self.now_ms).is_some();
+        let avoids_node = job.failing_node(self.now_ms).is_some();
         if avoids_node || required_shape.is_exclusive && !self.has_no_quota(job) {
             return false;
         }

@@ -8,7 +8,7 @@ const UNRELATED_VARIABLE: &str = "A";
 
 /// Owns the values that an [`Installer`] borrows.
 struct InstallerFixture {
-    tool: InstallerProgram,
+    program: InstallerProgram,
     packages: RequestedPackages,
     request: EnvironmentRequest,
 }
@@ -25,7 +25,7 @@ impl InstallerFixture {
             options: PythonOptions::default(),
         };
         InstallerFixture {
-            tool: program,
+            program,
             packages: RequestedPackages {
                 format,
                 code_directory: "/code".into(),
@@ -38,7 +38,7 @@ impl InstallerFixture {
 
     fn installer(&self, variables: &[(&str, &str)]) -> Installer<'_> {
         let pairs = variables.iter().map(|(name, value)| ((*name).into(), (*value).into()));
-        Installer::new(&self.tool, &self.packages, &self.request, pairs.collect())
+        Installer::new(&self.program, &self.packages, &self.request, pairs.collect())
     }
 
     fn install_command(

@@ -107,7 +107,7 @@ impl MetricsCollector {
     }
 
     /// The last point that `rank` has reported for the metric `name`.
-    pub(super) fn latest_point(&self, name: &str, rank: u32) -> Option<Point> {
+    pub(super) fn last_point(&self, name: &str, rank: u32) -> Option<Point> {
         self.task_metrics.as_ref()?.recorder.last_point(name, rank)
     }
 }

@@ -292,7 +292,7 @@ async fn wait_for_export(
     while attempt.pending_export(&session.paths).is_some() {
         // A `LateOutput` describes a log export that cannot be written at present.
         let is_for_job = |problem: &&v1::LateOutput| problem.job_id == attempt.job.0;
-        let export_problem = session.export_problems.borrow().iter().find(is_for_job).cloned();
+        let export_problem = session.log_export_problems.borrow().iter().find(is_for_job).cloned();
         if let Some(problem) = export_problem {
             return Err(format!("cannot write job {}'s logs.dir: {}", attempt.job, problem.text));
         }

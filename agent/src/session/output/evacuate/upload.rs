@@ -176,8 +176,11 @@ impl<'a> Uploader<'a> {
             while targets.len() < tally.missing_replica_count() {
                 let Some((id, address)) = candidates.next() else { break };
                 let client = self.get_or_connect(*id, address);
-                let response =
-                    probe(client.clone(), build_head(attempt, item, None, HeadKind::Probe)).await;
+                let response = probe(
+                    client.clone(),
+                    build_header_message(attempt, item, None, PutPurpose::Probe),
+                )
+                .await;
                 if let Err(status) = &response
                     && is_unreachable(status)
                 {
@@ -213,7 +216,7 @@ impl<'a> Uploader<'a> {
                 stream_archive(self.session, item, piece_tx),
                 send_to_all(
                     targets,
-                    build_head(attempt, item, listing.clone(), HeadKind::Upload),
+                    build_header_message(attempt, item, listing.clone(), PutPurpose::Upload),
                     piece_rx
                 )
             );
@@ -248,24 +251,24 @@ fn is_unreachable(status: &Status) -> bool {
 
 /// The purpose of a `put_output` call: to ask whether a copy is needed, or to upload it.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum HeadKind {
+enum PutPurpose {
     Probe,
     Upload,
 }
 
 /// The first message of a `put_output` call, which describes the copy.
-fn build_head(
+fn build_header_message(
     attempt: TaskAttempt,
     item: &CopyItem,
     listing: Option<OutputListing>,
-    purpose: HeadKind,
+    purpose: PutPurpose,
 ) -> PutOutputRequest {
     let evacuated = EvacuatedCopyHeader {
         until_wall_ms: item.expires_at_wall_ms,
         remaining_ms: item.expires_at_wall_ms.saturating_sub(wall_ms()),
         version: item.version.to_vec().into(),
         size_bytes: item.size_bytes,
-        is_probe: purpose == HeadKind::Probe,
+        is_probe: purpose == PutPurpose::Probe,
         listing,
     };
     let assignment = Some(AssignmentRef {

@@ -139,7 +139,7 @@ pub static VOLUME_KINDS: &[&MountableKind] = &[
 
 impl MountableKind {
     /// Whether the volume is mounted once on the node and shared by jobs, rather than per job.
-    pub fn is_mounted_once_per_node(&self) -> bool {
+    pub fn has_node_level_mount(&self) -> bool {
         !self.clients.is_empty()
     }
 

@@ -136,7 +136,7 @@ fn every_kind_with_a_client_has_a_valid_example() {
     // The kinds with a client are those that are mounted once for all jobs of a node.
     let kinds_with_client: Vec<&str> = VOLUME_KINDS
         .iter()
-        .filter(|kind| kind.is_mounted_once_per_node())
+        .filter(|kind| kind.has_node_level_mount())
         .map(|kind| kind.name)
         .collect();
     assert_eq!(kinds_with_client, VALID_VOLUMES.iter().map(|(kind, ..)| *kind).collect::<Vec<_>>());

@@ -3,7 +3,7 @@
 
 use super::*;
 
-const CAROL: PrincipalId = PrincipalId(3);
+const THIRD_USER: PrincipalId = PrincipalId(3);
 
 /// Opens an output store in which the copies from node 2 are evictable, because that node still
 /// serves the originals. [`copy_label`] creates labels for node 2.
@@ -41,7 +41,7 @@ async fn oldest_copies_of_the_user_who_stores_the_most_are_evicted() {
         store_small_copy(&store, OTHER_USER, copy_label(job)).await.unwrap();
     }
     assert_eq!(jobs_with_copies(&store).await, [1, 17, 18, 19]);
-    store_small_copy(&store, CAROL, copy_label(2)).await.unwrap();
+    store_small_copy(&store, THIRD_USER, copy_label(2)).await.unwrap();
     assert_eq!(
         jobs_with_copies(&store).await,
         [1, 2, 18, 19],

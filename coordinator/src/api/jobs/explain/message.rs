@@ -294,7 +294,7 @@ pub(crate) fn group_node_counts_to_proto(group: &GroupNodeCounts) -> v1::GroupNu
         },
         mig_profile: mig_profile(group.gpus),
         nodes: group.total_node_count,
-        ever: group.capable_node_count,
+        ever: group.eligible_node_count,
         free: group.free_node_count,
         unfit: unfit_counts.collect(),
         most_free: group.max_free_amounts.as_ref().map(Into::into),

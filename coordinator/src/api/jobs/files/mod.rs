@@ -114,10 +114,14 @@ impl Api {
         request: ListDirectoryRequest,
     ) -> Result<FileList, Refusal> {
         let mut agent_stream = self
-            .send_file_request(view, target, coordinator_data_message::Payload::Files(request))
+            .send_file_request(
+                view,
+                target,
+                coordinator_data_message::Payload::ListDirectory(request),
+            )
             .await?;
         match next_agent_message(&mut agent_stream, Some(FILE_MESSAGE_TIMEOUT)).await {
-            Ok(Some(AgentPayload::Files(list))) => Ok(list),
+            Ok(Some(AgentPayload::FileList(list))) => Ok(list),
             Ok(Some(AgentPayload::Error(error))) => Err(agent_error(&error)),
             Ok(Some(_) | None) => Err(unexpected_reply()),
             Err(status) => Err(stream_error(&status)),

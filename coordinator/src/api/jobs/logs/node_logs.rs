@@ -386,7 +386,7 @@ impl NodeLogs {
             }
             AgentPayload::Error(_)
             | AgentPayload::Ticket(_)
-            | AgentPayload::Files(_)
+            | AgentPayload::FileList(_)
             | AgentPayload::File(_)
             | AgentPayload::Exec(_)
             | AgentPayload::Forward(_)

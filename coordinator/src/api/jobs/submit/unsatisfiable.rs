@@ -136,7 +136,7 @@ pub(super) fn capacity_warning(state: &State, submission: &JobSubmission) -> Opt
         amounts,
         gpus: group.gpus.count,
         total_node_count: saturating_count(current_nodes()),
-        capable_node_count: fitting_node_count,
+        eligible_node_count: fitting_node_count,
         free_node_count: 0,
         unfit_counts: BTreeMap::new(),
         max_free_amounts: None,

@@ -247,7 +247,7 @@ fn format_group_counts(group: &GroupNodeCounts) -> String {
     );
     let counts = format!(
         "{} of {} could ever, {} can now",
-        group.capable_node_count, group.total_node_count, group.free_node_count
+        group.eligible_node_count, group.total_node_count, group.free_node_count
     );
     let most_free_note = most_free_note.unwrap_or_default();
     format!(

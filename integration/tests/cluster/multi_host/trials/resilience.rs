@@ -22,9 +22,9 @@ pub(crate) struct DisturbanceReport {
     /// The longest pause of any rank: the time between two consecutive timestamps that it wrote.
     pub(crate) pause_ms_max: f64,
     /// How often a node was marked `Lost`.
-    pub(crate) lost_event_count: usize,
+    pub(crate) marked_lost_count: usize,
     /// How often a node was marked `Suspect`.
-    pub(crate) suspect_event_count: usize,
+    pub(crate) marked_suspect_count: usize,
 }
 
 /// Switches all coordinator machines off for `duration`, while every host runs a job.
@@ -102,8 +102,8 @@ fn finish_jobs(fleet: &Fleet, jobs: &[(u64, Vec<RankRecord>)]) -> DisturbanceRep
         rank_count: 0,
         disturbed_rank_count: 0,
         pause_ms_max: 0.0,
-        lost_event_count: 0,
-        suspect_event_count: 0,
+        marked_lost_count: 0,
+        marked_suspect_count: 0,
     };
     for (job, initial_ranks) in jobs {
         let ranks = fleet.witness.all_ranks(*job);
@@ -131,8 +131,8 @@ fn finish_jobs(fleet: &Fleet, jobs: &[(u64, Vec<RankRecord>)]) -> DisturbanceRep
     let count_events =
         |suffix: &str| lines_since_first_job().filter(|line| line.ends_with(suffix)).count();
     DisturbanceReport {
-        lost_event_count: count_events(" is Lost"),
-        suspect_event_count: count_events(" is Suspect"),
+        marked_lost_count: count_events(" is Lost"),
+        marked_suspect_count: count_events(" is Suspect"),
         ..report
     }
 }
