@@ -2,8 +2,8 @@
 //! items that the replication plan assigns to it. This is unrelated to the repair of a gang.
 //!
 //! A repair starts with a *survey*. Its `rows` list each stored item with the coordinators that
-//! have a copy, and its `sites` give the status of each coordinator. An item is *required* if jobs
-//! cannot start without it.
+//! have a copy, and its `status_by_coordinator` give the status of each coordinator. An item is
+//! *required* if jobs cannot start without it.
 
 use super::inventory::wait_for_applied_index;
 use super::item::{Item, ItemKind, code_of_unfinished_jobs, scan_referenced_items, serving_nodes};

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use yard_common::heartbeat;
 use yard_common::id::{LeaseId, MemberId, NodeId};
 
-/// A gap between two calls of [`LeaseGrantor::record_own_liveness`] that exceeds this many milliseconds
-/// counts as a stall of the coordinator: its process was stopped or starved of CPU, or its machine
-/// was suspended.
+/// A gap between two calls of [`LeaseGrantor::record_own_liveness`] that exceeds this many
+/// milliseconds counts as a stall of the coordinator: its process was stopped or starved of CPU, or
+/// its machine was suspended.
 pub const STALL_THRESHOLD_MS: u64 = 1_000;
 
 /// One coordinator's view of the leases of all nodes. All times are from its own boot clock.

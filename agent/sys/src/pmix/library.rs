@@ -216,9 +216,11 @@ functions! {
     register_rank, c"PMIx_server_register_client",
         (*const ProcessId, u32, u32, *mut c_void, DoneCallback, *mut c_void) -> Status;
     /// Deregisters a namespace.
-    deregister_namespace, c"PMIx_server_deregister_nspace", (*const c_char, DoneCallback, *mut c_void);
+    deregister_namespace, c"PMIx_server_deregister_nspace",
+        (*const c_char, DoneCallback, *mut c_void);
     /// Returns the environment variables of a rank, in memory that is never freed.
-    get_rank_variables, c"PMIx_server_setup_fork", (*const ProcessId, *mut *mut *mut c_char) -> Status;
+    get_rank_variables, c"PMIx_server_setup_fork",
+        (*const ProcessId, *mut *mut *mut c_char) -> Status;
     /// Requests the data that a local rank has published.
     request_rank_data, c"PMIx_server_dmodex_request",
         (*const ProcessId, RankDataCallback, *mut c_void) -> Status;

@@ -377,8 +377,8 @@ fn attempt_started_at(
     record.start_of(first_position).as_ref().map(ToProto::to_proto)
 }
 
-/// The allocations of a job's tasks. Only the first [`SUMMARY_TASK_RANGES_MAX`] task runs (ranges of
-/// consecutive tasks with the same status) are scanned.
+/// The allocations of a job's tasks. Only the first [`SUMMARY_TASK_RANGES_MAX`] task runs (ranges
+/// of consecutive tasks with the same status) are scanned.
 fn allocations_of(job: &Job) -> BTreeSet<AllocationId> {
     let runs = job.tasks.iter().take(SUMMARY_TASK_RANGES_MAX);
     runs.filter_map(|(_, status)| status.phase.allocation()).collect()
