@@ -217,6 +217,14 @@ fn run_batch(cluster: &mut TestCluster, jobs: &[JobId], node: NodeId) {
 fn bench_million_jobs() {
     let baseline_bytes = resident_bytes();
     let (mut cluster, _) = cluster_with_nodes(10);
+    // By default, a user may have far fewer unfinished jobs.
+    let quota = QuotaLimits {
+        jobs: Some(2 * u64::from(MILLION)),
+        job_bytes: Some(16 << 30),
+        ..QuotaLimits::default()
+    };
+    let set_quota = ConfigCommand::SetQuota(QuotaScope::Owner(cluster.admin), Some(quota));
+    cluster.apply_ok(cluster.admin_actor(), Command::Config(set_quota));
     let started_at = Instant::now();
     for seed in 0..MILLION {
         let mut job = single_task_job();
@@ -229,7 +237,8 @@ fn bench_million_jobs() {
         )
         .into();
         let command = Command::Job(JobCommand::Submit(Box::new(submission)));
-        let _ = cluster.apply(cluster.admin_actor(), Some(request_id), command);
+        let reply = cluster.apply(cluster.admin_actor(), Some(request_id), command).reply;
+        assert!(reply.is_ok(), "job {seed} was rejected: {reply:?}");
     }
     print_measurement(
         "submit_separate_jobs",
