@@ -56,9 +56,9 @@ pub(super) fn agent_unit(paths: UnitPaths<'_>) -> String {
 Description=Trainyard agent: runs jobs on this machine
 Wants=network-online.target
 After=network-online.target nss-user-lookup.target time-sync.target remote-fs.target
-# If there is one here: it must learn of a shutdown, and of the final state of the jobs.
+# Stop before a coordinator on this host, to report the shutdown and the final state of the jobs.
 After=yard-coordinator.service
-# A machine that is no node yet has nothing to run: yard agent join.
+# The agent starts only after the machine has joined a cluster: yard agent join.
 ConditionPathExists={node_identity_file}
 StartLimitIntervalSec=0
 
