@@ -211,7 +211,7 @@ impl Authority {
         self.sign(csr, principal.kind(), &params)
     }
 
-    /// Issues a user certificate that is not [renewable](Peer::is_renewable).
+    /// Issues a user certificate that is not [renewable](CertificateInfo::is_renewable).
     ///
     /// # Errors
     /// As [`Authority::issue`].

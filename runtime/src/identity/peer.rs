@@ -222,16 +222,16 @@ impl CertificateInfo {
     }
 
     /// Whether the certificate's owner should request a renewal now. `random` is the jitter input
-    /// of [`Peer::renew_at_wall_ms`]. A certificate that is not valid yet needs no renewal: peers
-    /// accept it, and the local clock may be wrong.
+    /// of [`CertificateInfo::renew_at_wall_ms`]. A certificate that is not valid yet needs no
+    /// renewal: peers accept it, and the local clock may be wrong.
     #[must_use]
     pub fn should_request_renewal(&self, now_wall_ms: u64, random: u64) -> bool {
         self.renew_at_wall_ms(random) <= now_wall_ms
     }
 
     /// Whether a coordinator, which has the CA keys, should reissue its own certificate now. Unlike
-    /// [`Peer::should_request_renewal`], this is also true whenever the certificate is not valid by
-    /// the local clock.
+    /// [`CertificateInfo::should_request_renewal`], this is also true whenever the certificate is
+    /// not valid by the local clock.
     #[must_use]
     pub fn should_reissue(&self, now_wall_ms: u64, random: u64) -> bool {
         self.should_request_renewal(now_wall_ms, random) || !self.is_valid(now_wall_ms)
