@@ -87,7 +87,8 @@ pub fn kill_file_server(data_dir: &Path) {
     file_server::kill_server(&Paths::new(data_dir));
 }
 
-/// Kills processes that the data directory has no record of, as after a restore from a backup.
+/// Kills processes that the data directory has no record of, as when that directory was replaced by
+/// an older copy.
 fn kill_untracked(
     data_dir: &Path,
     cgroups: &CgroupSupport,

@@ -6,9 +6,9 @@ use crate::repo::{self, File, Finding};
 use std::collections::BTreeSet;
 use toml::Table;
 
-/// The layers of the architecture, lowest first, each with the layers that it may use; `*` allows
-/// all. A layer is a directory. A crate belongs to the deepest listed directory that contains it,
-/// and may also use the other crates of that layer.
+/// The layers of the architecture, each with the layers that it may use; `*` allows all. A layer is
+/// a directory. A crate belongs to the deepest listed directory that contains it, and may also use
+/// the other crates of that layer.
 const LAYERS: [(&str, &[&str]); 19] = [
     ("common", &[]),
     ("core", &["common"]),

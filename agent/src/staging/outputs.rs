@@ -123,7 +123,8 @@ pub(super) async fn make_missing_copies(
         });
         match outcome {
             CopyOutcome::Done => key.dequeue(&paths),
-            // Enqueue the attempt again: the first enqueue may have failed on a full disk.
+            // The attempt was enqueued when its outputs were collected, but that may have failed on
+            // a full disk, so enqueue it again.
             CopyOutcome::RetryLater | CopyOutcome::AttemptUnknown | CopyOutcome::Unreachable => {
                 key.enqueue(&paths)?
             }

@@ -196,8 +196,8 @@ fn print_consequences(backup: &RestoreContents, args: &CoordinatorRestoreArgs, a
     ));
     print_message("running jobs will be stopped, and unfinished tasks will run again");
     print_message("the previous coordinators must not run again: stop and reset them");
-    // Code, output copies and logs are each stored on two coordinators, so warn only if two or more
-    // data directories are missing.
+    // Code, output copies and logs are each stored on at least two coordinators, so warn only if
+    // two or more data directories are missing.
     let given_directory_count = 1 + args.copies_from.len();
     if args.file.is_dir() && header.coordinators.len() > given_directory_count + 1 {
         print_message(

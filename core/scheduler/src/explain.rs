@@ -43,7 +43,7 @@ pub struct Explanation {
     pub state: TaskState,
     /// Whether the task waits, and for which reason.
     pub outlook: Outlook,
-    /// All constraints that block the task. Those that match the pending reason come first.
+    /// All facts that explain why the task waits. Those that match the pending reason come first.
     pub constraints: Vec<Constraint>,
     /// Suggested changes. Each one alone would let the task start immediately.
     pub suggestions: Vec<SuggestedChange>,
@@ -73,7 +73,8 @@ pub enum Outlook {
     Waits(PendingReason),
 }
 
-/// A condition that blocks a task.
+/// A fact that explains why a task waits: a condition that blocks it, or context such as its
+/// position in its queue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Constraint {
     /// A user or an operator has put the job on hold, with this reason. This is unrelated to the
@@ -473,7 +474,7 @@ impl DryRunResult {
 }
 
 impl DryRun<'_> {
-    /// The resource constraints that block the task. Those that match the pending reason come
+    /// The constraints of a task that depend on resources. Those that match the pending reason come
     /// first.
     fn resource_constraints(&self, result: &DryRunResult, outlook: Outlook) -> Vec<Constraint> {
         let job = self.job();

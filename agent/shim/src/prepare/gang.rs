@@ -1,5 +1,6 @@
-//! Sets up how the ranks of a gang find each other: the hostfile and, if one launcher starts the
-//! ranks of all nodes, a replacement for `ssh`.
+//! Sets up how the ranks of a gang find each other. Checks the job's network interface, sets
+//! `YARD_SOCKET`, and writes the hostfiles. If one launcher starts the ranks of all nodes, also
+//! writes a replacement for `ssh`.
 //!
 //! That replacement is a script that calls this node's shim, which forwards the command to the
 //! target node's shim. So every process runs in its node's assignment, and no key or `sshd` is

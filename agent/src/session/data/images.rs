@@ -31,7 +31,8 @@ pub(super) async fn handle_request(
             let report_progress = |done_bytes, total_bytes| {
                 let progress =
                     v1::PullImageResponse { done_bytes, total_bytes, digest: String::new() };
-                // If the queue is full, this update is dropped; a later one supersedes it.
+                // Without a digest, `ImagePulled` only reports progress. If the queue is full, this
+                // update is dropped; a later one supersedes it.
                 let _ = replies
                     .queue
                     .try_send(AgentDataMessage { payload: Some(Reply::ImagePulled(progress)) });

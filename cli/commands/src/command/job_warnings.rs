@@ -68,11 +68,12 @@ async fn fetch_warnings(session: &Session, job_id: u64) -> Vec<String> {
 /// shows, and from the lines that `yard` itself wrote to the failed rank's stderr. Every remark
 /// about a volume counts as a warning.
 fn extract_warnings(explanation: &v1::Explanation) -> Vec<String> {
-    let v1::ClassifiedRemarks { task, failure } = remark::classified(explanation);
+    let v1::ClassifiedRemarks { task: task_remarks, failure: failure_remarks } =
+        remark::classified(explanation);
     let is_warning = |remark: &&v1::Remark| {
         matches!(remark.kind(), v1::RemarkKind::Warning | v1::RemarkKind::VolumeNote)
     };
-    let warnings = task.iter().chain(&failure).filter(is_warning);
+    let warnings = task_remarks.iter().chain(&failure_remarks).filter(is_warning);
     warnings.map(|warning| format!("warning: {}", warning.text)).collect()
 }
 

@@ -108,6 +108,7 @@ impl LogPrinter {
     pub(crate) fn print(&mut self, item: &LogItem) {
         match item {
             LogItem::Head(attempt_header) => {
+                // The logs of a new attempt begin.
                 self.has_stdout_gap = false;
                 self.reported_interruptions.clear();
                 let rank_count = attempt_header.ranks;

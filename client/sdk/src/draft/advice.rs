@@ -2,7 +2,7 @@
 
 use crate::error::Error;
 use yard_common::spec::JobSpec;
-use yard_common::spec::interpreter::{self, Interpreter};
+use yard_common::spec::interpreter::{self, InlineCode, Interpreter};
 use yard_common::spec::run::Command;
 
 /// Shell syntax that reads a script's arguments.
@@ -61,16 +61,16 @@ fn interpreter_of(spec: &JobSpec) -> Option<&'static Interpreter> {
 /// as the argument of `python -c`. The agent does not replace placeholders in inline code, so only
 /// a shell would expand them, from its environment.
 fn unexpanded_placeholder_warning(words: &[&str]) -> Option<String> {
-    let code_arguments = interpreter::find_inline_code(words);
-    // `code.at` is the index of the argument, and `code.by` the interpreter that runs it.
-    let mut code_with_placeholder =
-        code_arguments.iter().filter(|code| words[code.at].contains("${YARD_"));
+    let mut interpreters_with_placeholder = interpreter::find_inline_code(words)
+        .into_iter()
+        .filter(|&InlineCode { at: code_index, .. }| words[code_index].contains("${YARD_"))
+        .map(|InlineCode { by: interpreter, .. }| interpreter);
     // These programs pass the code to a shell on the same node.
     let starts_local_shell = |program: &Interpreter| {
         matches!(program.name(), "env" | "su" | "runuser" | "script" | "flock")
     };
-    let program =
-        code_with_placeholder.find(|code| !code.by.is_shell() && !starts_local_shell(code.by))?.by;
+    let program = interpreters_with_placeholder
+        .find(|&program| !program.is_shell() && !starts_local_shell(program))?;
     let name = program.name();
     Some(if program.inherits_environment() {
         format!(

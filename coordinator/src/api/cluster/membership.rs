@@ -28,7 +28,8 @@ const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// While a promotion is pending, how often to check whether the learner has failed to fetch the
 /// data that it needs.
 const PROMOTION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How long a new leader waits for the first responses of its followers.
+/// How long the leader waits for its followers to respond, or for the target of a leadership
+/// transfer to catch up.
 const FOLLOWER_CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval for polling the applied state or the leader's view of its followers.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -8,7 +8,7 @@ use crate::world::trio::{COORDINATOR_IDS, Trio, TrioOptions};
 use std::time::{Duration, Instant};
 use yard_integration::replay::HistoryRequirements;
 
-/// How long a link stays faulty: longer than an election.
+/// How long a link stays faulty after clients get answers again: longer than an election.
 const FAULT_DURATION: Duration = Duration::from_millis(1_500);
 
 fn current_term(cluster: &Trio) -> u64 {
@@ -16,7 +16,7 @@ fn current_term(cluster: &Trio) -> u64 {
     status.leader.expect("there is a leader").term
 }
 
-/// The test raises the setting `round_trip_ms`, as an operator would for such links.
+/// The test raises the setting `round_trip_ms`, as an operator would for slow links.
 #[test]
 fn slow_links_keep_their_leader() {
     let settings = "round_trip_ms = 300\n";

@@ -15,8 +15,9 @@ use yard_integration::replay::HistoryRequirements;
 
 /// The seed of the tests that have a fixed fault schedule.
 const SEED: u64 = 1;
-/// The limits within which a history is meaningful. A call's outcome is unknown if the client timed
-/// out, which is rare but affects all clients at the same time.
+/// A history is meaningful only with enough answered calls, and few whose outcome is unknown
+/// because the client timed out. Timeouts are rare, but affect all clients at once, so the second
+/// limit allows for such bursts.
 const CALL_HISTORY_REQUIREMENTS: HistoryRequirements =
     HistoryRequirements { answered_calls_min: 200, unknown_calls_max: 40 };
 /// The time within which the cluster must recover after a fault.

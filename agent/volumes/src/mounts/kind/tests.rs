@@ -133,7 +133,7 @@ fn find_client(kind: &str, program: &str) -> &'static MountClient {
 
 #[test]
 fn every_kind_with_a_client_has_a_valid_example() {
-    // The kinds with a client are those that are mounted once for all jobs of a node.
+    // The kinds with a client are those whose mounts are shared by the jobs of a node.
     let kinds_with_client: Vec<&str> = VOLUME_KINDS
         .iter()
         .filter(|kind| kind.has_node_level_mount())
