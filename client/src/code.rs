@@ -13,13 +13,15 @@ use yard_proto::v1::{
 
 /// The capacity of the send queue. Senders wait while it is full.
 const SEND_QUEUE_LEN_MAX: usize = 8;
+/// The size limit of the data in one upload message. It equals the limit for log reads.
+const UPLOAD_CHUNK_BYTES_MAX: usize = LOG_READ_BYTES_MAX;
 
 /// An upload in progress: the file list was sent, and the coordinator has reported which file
 /// contents it lacks.
 #[derive(Debug)]
 pub struct Upload {
-    /// The contents that must be sent, in order, as indices into the distinct contents of the file
-    /// list.
+    /// The indices of the file contents that must be sent, in order. Identical files in the file
+    /// list share one content, and so one index.
     pub missing: Vec<u32>,
     sender: UploadSender,
     responses: Streaming<UploadResponse>,
@@ -71,10 +73,9 @@ impl Upload {
         mut responses: Streaming<UploadResponse>,
         file_list: Bytes,
     ) -> Result<Upload, Status> {
-        // Split the list into messages. The size limit for log reads also applies to upload
-        // messages.
-        let list_chunks = (0..file_list.len()).step_by(LOG_READ_BYTES_MAX).map(|start| {
-            let end = file_list.len().min(start + LOG_READ_BYTES_MAX);
+        // Split the list into messages.
+        let list_chunks = (0..file_list.len()).step_by(UPLOAD_CHUNK_BYTES_MAX).map(|start| {
+            let end = file_list.len().min(start + UPLOAD_CHUNK_BYTES_MAX);
             upload_request::What::List(file_list.slice(start..end))
         });
         for payload in list_chunks.chain([upload_request::What::ListEnd(UploadListEnd {})]) {

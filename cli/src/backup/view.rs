@@ -71,8 +71,9 @@ pub(crate) fn stored_item_counts(report: &Report) -> String {
     )
 }
 
-/// A warning for each kind of data that was left out on purpose. The report describes a backup
-/// file, or a data directory that a restore reads instead of one.
+/// A warning for each kind of data whose absence is expected, such as code that was left out on
+/// request. The report describes a backup file, or a data directory that a restore reads instead of
+/// one.
 pub(crate) fn omission_warnings(report: &Report) -> Vec<String> {
     let is_backup_file = report.format.is_some();
     let source_kind = if is_backup_file { "backup" } else { "data directory" };

@@ -234,7 +234,8 @@ async fn populate_data_dir(
     let source_dir =
         if let RestoreSource::Directory(source_dir) = &source { Some(source_dir) } else { None };
     let sources = source_dir.into_iter().chain(&options.previous_data_dirs);
-    // The restore skips job ids. Any job that was submitted after the backup has one of them.
+    // The restore advances the next job id past a gap. Jobs that were submitted after the backup
+    // have their ids in that gap.
     let lost_jobs = LostJobs::after_restore(state.jobs.next_id()..first_new_job_id, sources);
     lost_jobs.write(staging_dir)?;
     // Restore the stored files last, so that they cannot take the disk space that the log needs.

@@ -22,7 +22,7 @@ pub(crate) enum BatchError {
     /// The state rejected the reports.
     #[error("reports were rejected: {0}")]
     Rejected(Rejection),
-    /// The reports were not committed.
+    /// The proposal failed, or its outcome is unknown.
     #[error("reports were not committed: {0}")]
     NotCommitted(ProposeError),
     /// The agent exceeded the limit on unacknowledged reports.

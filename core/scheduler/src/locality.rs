@@ -5,8 +5,8 @@
 //! instead, with two exceptions. They keep idle nodes and GPU nodes free for gangs, which may wait
 //! hours for such nodes:
 //!
-//! - The job would move to an idle node.
-//! - A job without GPUs would move to a GPU node.
+//! - The job would move to an idle node, from a node that is busy or smaller.
+//! - A job without GPUs would move to a GPU node, from a node without GPUs.
 //!
 //! Both exceptions are waived if the copy would take minutes. Even then, an idle node is used only
 //! if another node remains that is at least as free. Locality never makes a job wait, and costs

@@ -21,6 +21,7 @@ impl State {
         context: &mut Context,
         volume_id: VolumeId,
     ) {
+        // Coordinators from before this feature level leave the jobs unchanged.
         if self.feature_level < feature::OPERATIONS {
             return;
         }

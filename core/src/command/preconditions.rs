@@ -4,6 +4,9 @@
 //! A coordinator exits on a command that it cannot decode, so no command may be written to the log
 //! before all coordinators support it. Proposers look up the required level here, and apply rejects
 //! a command that was proposed anyway (docs/adr/0014).
+//!
+//! A level is named after only one of the features that it added, so its name may be unrelated to a
+//! command that needs it.
 
 use super::capability;
 use super::{
@@ -43,7 +46,7 @@ pub(crate) enum RequiredActor {
     /// The job's owner, while still a user of its workspace, or an admin of that workspace. An
     /// operator is not enough, because access to the ranks means acting as the job's owner.
     OwnerOrAdmin(JobId),
-    /// An actor that would be allowed to create this token.
+    /// An actor that may revoke this token; see [`RequiredActor::for_token_creation`].
     TokenCreator(TokenId),
     /// This user, or the portal if the user is linked to an account of the identity provider.
     UserOrPortal(PrincipalId),
@@ -247,7 +250,8 @@ fn access_preconditions(command: &AccessCommand) -> Preconditions {
 }
 
 impl RequiredActor {
-    /// The actors that may create a token with this scope.
+    /// The actors that may create or revoke a token with this scope. For a session token, this
+    /// covers only revocation: its user or the portal creates it.
     pub(crate) fn for_token_creation(scope: TokenScope) -> RequiredActor {
         match scope {
             TokenScope::JoinPool(_) | TokenScope::RenewNodeCertificate(_) => {

@@ -3,8 +3,9 @@
 //! **Invariant:** whatever the cloud does, the machine time that a pool spends without running a
 //! job is limited. Failed boots, early losses and time without a job each open the pool's circuit
 //! breaker, which pauses orders and raises an alarm. After the pause, the breaker is *half-open*:
-//! the pool orders again, but the alarm stays. Only a machine that does work closes the breaker
-//! fully. After [`BREAKER_PAUSES_MAX`] pauses, the pool orders nothing until an operator resets it.
+//! the pool orders again, but the alarm stays. The breaker closes when a machine does work (after
+//! failed boots, when one becomes ready), or when the pool has spent nothing for a long time. After
+//! [`BREAKER_PAUSES_MAX`] pauses, the pool orders nothing until an operator resets it.
 
 use super::{ManagedPool, Offering, OrderId, ProvisioningSettings, RebootOrRemovalReason};
 use crate::limits::{
@@ -35,7 +36,8 @@ pub struct Waste {
     /// How long the pool has paid for machines while it ran no job.
     #[n(4)]
     pub jobless_ms: u64,
-    /// How many times the circuit breaker has opened after the pool had paid for machines.
+    /// How many times the circuit breaker has opened. An opening that a failed create call caused
+    /// does not count, since such a call costs nothing.
     #[n(5)]
     pub pause_count: u32,
     /// Why the circuit breaker is open or half-open; `None` if it is closed.

@@ -265,8 +265,9 @@ impl QuotaTable {
         )
     }
 
-    /// The keys of the totals in which the scheduler *claims* quota (sets it aside) for a request
-    /// that exceeds a quota. Empty if the request exceeds none.
+    /// For a request that a quota blocks: the keys of the totals in which the scheduler *claims*
+    /// the requested resources, that is, counts them as used while the request waits. Empty if no
+    /// quota blocks the request.
     ///
     /// The keys go from narrow to wide (owner in queue, owner, workspace, queue), and end with the
     /// first total whose quota is exceeded. The narrower totals are included because the request

@@ -12,9 +12,9 @@ use yard_core::job::{CompiledJob, Group, RequestedAmount};
 use yard_core::state::{Job, State, TaskCounts, TaskPhase, TaskStatus};
 use yard_proto::v1;
 
-/// Converts a job. Tasks are stored run-length encoded: a *run* is a range of consecutive tasks
-/// with the same status. The fields that summarize the tasks (cause, attempt, nodes) consider only
-/// the first `SUMMARY_TASK_RANGES_MAX` runs.
+/// Converts a job. Its tasks are stored as ranges of consecutive tasks with the same status. The
+/// fields that summarize the tasks (cause, attempt, nodes) consider only the first
+/// `SUMMARY_TASK_RANGES_MAX` ranges.
 #[must_use]
 pub fn job_to_proto(state: &State, id: JobId, job: &Job) -> v1::Job {
     let compiled = &job.compiled;

@@ -29,7 +29,8 @@ pub struct Report {
     /// Data that should be present but is not. If there is any, the backup or restore is
     /// incomplete.
     pub missing: Losses,
-    /// Data that was left out on request, or because the backup has an earlier format.
+    /// Data whose absence is expected: it was left out on request, the coordinators were free to
+    /// evict it, or the backup has an earlier format.
     pub omitted: Losses,
     /// Whether `omitted` includes data that was left out because the client or a coordinator ran
     /// too old a version.

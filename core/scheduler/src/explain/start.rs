@@ -137,8 +137,9 @@ impl DryRun<'_> {
     ) -> Option<u64> {
         let job_id = self.task.job;
         // A removed hold stays in the ledger's list, without assignments.
-        let is_job_hold = |hold: &Hold| hold.job == job_id && !hold.assignments.is_empty();
-        while let Some(hold_id) = round.ledger.holds.iter().position(is_job_hold) {
+        let is_remaining_job_hold =
+            |hold: &Hold| hold.job == job_id && !hold.assignments.is_empty();
+        while let Some(hold_id) = round.ledger.holds.iter().position(is_remaining_job_hold) {
             round.ledger.remove_hold(hold_id);
         }
         let fits = options
@@ -198,7 +199,8 @@ impl DryRun<'_> {
         job_holds.nth(hold_position as usize)
     }
 
-    /// The jobs without a time limit that run on the nodes of a hold.
+    /// The jobs without a time limit that run on the nodes of a hold; at most
+    /// `LISTED_JOBS_OR_RESERVATIONS_MAX` of them.
     fn jobs_without_time_limit(&self, round: &Round<'_>, hold: &Hold) -> Vec<JobId> {
         let releases = hold.nodes().flat_map(|node| round.ledger.releases(node));
         let unknown_releases = releases.filter(|release| release.moment.at_ms == UNKNOWN_TIME_MS);

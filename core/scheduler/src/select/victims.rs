@@ -296,8 +296,8 @@ impl<'t> VictimSelector<'t> {
         node.allocations.iter().map(|(id, ())| id).chain(node.spare_of()).copied().collect()
     }
 
-    /// The cost of preempting an attempt: by default, the time since its last checkpoint, weighted
-    /// by its resources.
+    /// The cost of preempting an attempt: by default, the time since its last checkpoint plus the
+    /// time for a restart, weighted by its resources.
     fn loss(&self, allocation_id: AllocationId) -> u128 {
         let allocation = &self.round.view.allocations[allocation_id];
         let now_ms = self.round.now_ms;

@@ -26,8 +26,9 @@ pub enum ChannelMessage {
     /// sends it itself.
     #[n(0)]
     Neighbour(#[n(0)] u32),
-    /// Sent by this node's agent as the only message of a connection: why the parent's agent is
-    /// unreachable. `None` if that agent is reachable, but its shim has not started yet.
+    /// Sent by this node's agent as the only message of a connection, if it cannot connect to the
+    /// parent shim. The text says why the parent's agent is unreachable. It is `None` if that agent
+    /// is reachable, but its shim has not started yet.
     #[n(1)]
     ParentUnreachable(#[n(0)] Option<String>),
     /// Sent by each shim at the start of a connection: the number of bytes that it has received on
@@ -60,8 +61,8 @@ pub(super) enum ChannelError {
     /// Bytes are missing.
     #[error("gap in the stream: expected offset {expected_offset}, received {received_offset}")]
     Gap { received_offset: u64, expected_offset: u64 },
-    /// The peer sent `Neighbour` or `ParentUnreachable`, which are valid only as the first message
-    /// of a connection.
+    /// The peer sent `PeerNodeRank` or `ParentUnavailable`, which are valid only as the first
+    /// message of a connection.
     #[error("unexpected message type")]
     UnexpectedMessage,
     /// A frame is too long.

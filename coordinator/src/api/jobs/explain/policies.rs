@@ -74,8 +74,8 @@ pub(super) fn reservation_constraint(
     v1::Constraint { text: lines.collect::<Vec<_>>().join("\n"), what: None }
 }
 
-/// The remarks about a task: its last preemption, the entry of `any_of` that it uses, idle GPUs,
-/// reservations and fair share.
+/// The remarks about a task: its last preemption, which of the job's alternative task shapes
+/// (`any_of`) it uses, idle GPUs, reservations and fair share.
 pub(super) fn policy_remarks(
     view: &View,
     job: &Job,

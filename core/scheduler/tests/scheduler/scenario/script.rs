@@ -376,9 +376,9 @@ impl ScriptRunner {
         };
         let exits: Vec<_> = chain.0.iter().map(exit_of).collect();
         let is_chain_finished = allocation.remaining_chain().len() == task_count;
-        let is_gang = allocation.assignments.len() > 1;
+        let has_several_nodes = allocation.assignments.len() > 1;
         let report_kinds = [
-            is_gang.then_some(ReportKind::Ready),
+            has_several_nodes.then_some(ReportKind::Ready),
             Some(ReportKind::Started(chain)),
             Some(ReportKind::Exited(exits)),
             is_chain_finished.then_some(ReportKind::Reaped),
@@ -418,9 +418,9 @@ impl ScriptRunner {
         let report_kinds = match action {
             "start" => vec![ReportKind::Ready, ReportKind::Started(chain)],
             "checkpoint" => {
-                let answers_stop = false;
+                let is_for_planned_stop = false;
                 let step = self.cluster.now_ms;
-                vec![support::checkpoint_report(step, answers_stop)]
+                vec![support::checkpoint_report(step, is_for_planned_stop)]
             }
             _ if args.has_flag("stuck") => vec![ReportKind::Exited(vec![exit])],
             _ => vec![ReportKind::Exited(vec![exit]), ReportKind::Reaped],
