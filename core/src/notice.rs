@@ -121,7 +121,8 @@ impl NoticeReport {
 pub struct NoticeResponse {
     /// The most urgent event, to be reported to the cluster.
     pub notice: Option<NoticeReport>,
-    /// The duration of a freeze that may start at any moment. The node's lease must outlast it.
+    /// The duration of the longest freeze that may start within `FREEZE_LEAD_MS`. The node's lease
+    /// must outlast it.
     pub freeze_duration_ms: Option<u64>,
     /// The ids of the events to approve once the cluster has the notice and the node is empty.
     pub ids_to_approve: Vec<String>,

@@ -22,6 +22,7 @@ impl World {
             let hello = Hello {
                 stream_id: self.opened_stream_count,
                 sent_batch_count: 0,
+                // Acknowledges no arbiter settings. These "terms" are unrelated to Raft's.
                 arbiter_terms_ack: None,
                 ..hello
             };

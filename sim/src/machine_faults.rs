@@ -1,5 +1,5 @@
-//! Tracks the faults that affect each machine, and their durations. An attempt that did nothing
-//! wrong may be lost only because of one of these faults.
+//! Tracks the faults that affect each machine, and their durations. These faults are the only valid
+//! reasons for losing an attempt that did nothing wrong.
 
 use crate::clock::{Micros, US_PER_SECOND};
 use crate::ground_truth::GroundTruth;
@@ -185,9 +185,11 @@ impl World {
                 .any(|relay_index| self.can_relay(relay_index, machine_index, member_index))
     }
 
-    /// Whether a machine counts as able to reach a coordinator: either its agent's current route
-    /// works, or another route has been available for `REROUTE_TIMEOUT_US`, so that the agent is to
-    /// blame for not using it. As a side effect, records when the current route failed.
+    /// Whether a machine counts as able to reach a coordinator. Its agent must count as running,
+    /// the coordinator must know its node, and the network must not endanger leases. Then either
+    /// the agent's current route works, or another route has been available for
+    /// `REROUTE_TIMEOUT_US`, so that the agent is to blame for not using it. As a side effect,
+    /// records when the current route failed.
     fn probe_reachability(&mut self, machine_index: usize, member_index: usize) -> bool {
         let machine = &self.machines[machine_index];
         // During its maintenance window, a stopped agent counts as running.

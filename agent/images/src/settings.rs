@@ -52,8 +52,8 @@ impl Default for ImageSettings {
 }
 
 impl ImageSettings {
-    /// Reads the `[images]` section. The last argument of each getter describes a valid value, for
-    /// templates and error messages.
+    /// Reads the `[images]` section. The string that is passed last to `optional`, `list` and
+    /// `list_or` describes a valid value, for templates and error messages.
     pub fn read(section: &mut Section<'_>) -> ImageSettings {
         section.describe_next_key("CA certificates for registries, in addition to the system's");
         let ca_file = section.optional::<AbsPath>("ca", "an absolute path");

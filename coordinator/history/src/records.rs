@@ -126,7 +126,7 @@ impl ReadTransaction<'_> {
 
 impl WriteTransaction<'_> {
     /// Stores each record that is new, is newer than the stored one, or replaces a damaged one of
-    /// the same version.
+    /// the same version. The record of a job that was already evicted is not stored again.
     pub fn put(&self, records: &[HistoryRecord]) -> Result<()> {
         records.iter().try_for_each(|record| self.put_one(record))
     }

@@ -8,7 +8,7 @@
 //! A *turn* is a job's chance to be placed in a round. An *option* is a pool, zone and GPU model
 //! that a gang could use. A *shape* here is a task shape: the groups of a gang, with their node
 //! counts and per-node resources. A node is *reaping* until the processes of the last attempt have
-//! exited there.
+//! exited there; until then, their assignments are among the node's `leftovers`.
 
 use crate::hold::{Hold, HoldKind};
 use crate::order::Precedence;
@@ -25,8 +25,8 @@ use yard_core::fit::Demand;
 use yard_core::job::TaskShape;
 use yard_core::state::{Job, QuotaTable, Repair, State, TaskPhase};
 
-/// The argument of `Repair::surviving_nodes` where only the node ids are used, so that the group
-/// index of spares does not matter.
+/// The group index that `Repair::surviving_nodes` gives to spares. This value is arbitrary, for
+/// callers that use only the node ids.
 const UNUSED_SPARE_GROUP_INDEX: u8 = 0;
 
 /// Why a repair has to wait, and which nodes it has and needs.

@@ -18,8 +18,8 @@ use yard_common::state::TaskState;
 
 impl State {
     /// Validates a new search. It may extend an earlier search, its *base*, and inherit that one's
-    /// trials. Its tasks are then numbered after those of the base, and its `memory_bytes` includes
-    /// that of the base.
+    /// trials. Its tasks are then numbered after those of the base, and its `trial_state_bytes`
+    /// includes that of the base.
     pub(super) fn validate_and_link_to_base_search(
         &self,
         workspace: WorkspaceId,

@@ -154,8 +154,9 @@ fn compile_stop_settings(stop: &policy::Stop) -> StopSettings {
     }
 }
 
-/// The process exits for which the job has a retry rule. Rules for other causes are omitted: agents
-/// do not need them, and an older agent might not be able to decode a newer cause.
+/// The causes in the job's retry rules that describe how a process exited, or that it could not
+/// start. Rules for other causes are omitted: agents do not need them, and an older agent might not
+/// be able to decode a newer cause.
 fn expected_exits(spec: &JobSpec) -> Vec<CausePattern> {
     let causes = spec.retry.on.rules().iter().map(|rule| CausePattern::from(rule.cause));
     let is_process_exit = |cause: &CausePattern| {

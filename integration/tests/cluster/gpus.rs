@@ -417,7 +417,7 @@ fn drivers_before_510_work_and_an_unusable_driver_is_reported() {
     );
 }
 
-/// Regular files substitute for the device files, and a script for `nvidia-modprobe`.
+/// The test uses regular files as the device files, and a shell script as `nvidia-modprobe`.
 #[test]
 fn gpu_jobs_wait_until_the_agent_has_created_the_unified_memory_device() {
     let fake_dev_dir = Home::new();

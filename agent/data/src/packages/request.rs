@@ -29,7 +29,7 @@ pub(super) struct RequestedPackages {
     /// The requirements for pip; empty if the installer reads them from a requirements file or a
     /// lock file.
     pub(super) requirement_lines: Vec<String>,
-    /// The version pins: the allowed versions, as lines of a constraints file.
+    /// The allowed versions of packages, as lines of a constraints file.
     pub(super) pins: Vec<String>,
     /// All inputs that determine what is installed, for the cache key.
     pub(super) cache_key_parts: Vec<String>,
@@ -41,7 +41,7 @@ pub(super) struct RequestedPackages {
     pub(super) replaces_index: bool,
     /// Whether the package file or uv's settings specify any package index.
     pub(super) specifies_index: bool,
-    /// The files to install that are on the node, outside the job's code.
+    /// The files and directories to install that are on the node, outside the job's code.
     pub(super) external_files: Vec<PathBuf>,
     /// The file or section that requires uv; `None` if pip works too.
     pub(super) uv_required_by: Option<&'static str>,
@@ -194,8 +194,8 @@ impl RequestedPackages {
         Ok(())
     }
 
-    /// Adds the inputs outside the package file: uv's settings, and the contents of
-    /// `external_files`.
+    /// Adds the inputs outside the package file: uv's settings, and the sizes and modification
+    /// times of `external_files`.
     fn add_external_inputs(&mut self) {
         let uv_indexes = pyproject::read_uv_indexes(&self.working_directory);
         let index_lines = || self.index_lines.iter();
@@ -208,9 +208,9 @@ impl RequestedPackages {
             .extend(self.external_files.iter().map(|path| local::fingerprint(path)));
     }
 
-    /// Makes `self` install `lines` before `main_packages`, with the same indexes and version pins.
-    /// Without the pins, it could install a version that `main_packages` then replaces, after other
-    /// packages were built against it.
+    /// Makes `self` install `lines` before `main_packages`, with the same indexes and version
+    /// constraints. Without the constraints, it could install a version that `main_packages` then
+    /// replaces, after other packages were built against it.
     fn configure_as_preinstall(
         &mut self,
         main_packages: &RequestedPackages,

@@ -22,8 +22,8 @@ const EXTRA_INDEX_OPTIONS: [&str; 1] = ["--extra-index-url"];
 /// The information that is collected from requirements files.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Requirements {
-    /// Inputs of the cache key: each line without its comment, and the hash of each package file
-    /// that is installed from the job's code.
+    /// Inputs of the cache key: each line without its comment, the hash of each wheel or archive
+    /// that is installed from the job's code, and a fingerprint of each `--find-links` path there.
     pub(super) cache_key_parts: Vec<String>,
     /// The requirements that restrict a version, in the form of pip constraints.
     pub(super) version_constraints: Vec<String>,
@@ -31,7 +31,7 @@ pub(super) struct Requirements {
     pub(super) projects: Vec<LocalProject>,
     /// The lines that configure package sources.
     pub(super) index_lines: Vec<String>,
-    /// The files on the node, outside the job's code, that are installed.
+    /// The files and directories to install that are on the node, outside the job's code.
     pub(super) external_files: Vec<PathBuf>,
 }
 

@@ -1,4 +1,4 @@
-//! `yard node`: lists, inspects, invites and removes nodes.
+//! `yard node`: the subcommands that inspect and manage nodes.
 
 use super::{drain, file_servers, setup};
 use crate::args::NodeCommand;

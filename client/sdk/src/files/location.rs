@@ -323,7 +323,8 @@ fn split_root(path: &str) -> Result<(v1::FileRoot, &str), Error> {
     match root {
         "logs" => Ok((v1::FileRoot::Logs, rest)),
         "scratch" => Ok((v1::FileRoot::Temp, rest)),
-        // Any other valid name is the name of an output.
+        // Any other valid name is taken for the name of an output. That includes `code`, which
+        // `files_by_task` distinguishes once it has the job's spec.
         name if name.parse::<Ident>().is_ok() => Ok((v1::FileRoot::Output, path)),
         _ => {
             let message = format!("{path:?} is not in one of the job's directories");
