@@ -113,8 +113,8 @@ impl Coverage {
     #[must_use]
     pub fn missing_points(&self, seeds: &[u64]) -> Vec<&'static str> {
         let seed_count = seeds.len() as u64;
-        // A smaller set of seeds may miss a point by chance, so it is checked only if it includes
-        // the CI seeds.
+        // A set of fewer than `FULL_COVERAGE_SEED_COUNT` seeds may miss a point by chance, so it is
+        // checked only if it includes the CI seeds.
         let has_ci_seeds = (1..=CI_SEED_COUNT).all(|seed| seeds.contains(&seed));
         let is_required = |point: &str| {
             seed_count >= FULL_COVERAGE_SEED_COUNT || has_ci_seeds && !RARE_POINTS.contains(&point)

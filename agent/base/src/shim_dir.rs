@@ -48,7 +48,7 @@ pub const WRITABLE_LAYER_DIR: &str = "top";
 pub const JOB_INPUTS_DIR: &str = "job-inputs";
 
 /// The file with the agent's notes on the inputs in [`JOB_INPUTS_DIR`]. The shim copies them to the
-/// preparation log.
+/// log of the prepare steps.
 pub const JOB_INPUT_NOTES_FILE: &str = "job-input-notes";
 
 /// Writes a line to the shim's log. Unlike `eprintln!`, does not panic if the disk is full.

@@ -121,8 +121,8 @@ async fn orphans_are_killed_when_their_rank_exits() {
     assert!(!is_alive(pid), "process {pid} was left behind");
 }
 
-/// A script that pipes its output through a child exits while that child still holds the last
-/// lines.
+/// If a script pipes its output through a child process, that child may still hold the last lines
+/// when the script exits.
 #[tokio::test]
 async fn the_last_lines_arrive_through_a_child_that_outlives_the_rank() {
     let mut node = TestNode::start().await;

@@ -172,7 +172,7 @@ pub(crate) fn driver_options(
         cgroups,
         runs_jobs_as_agent: false,
         enforces_cpu_limits: true,
-        // Jobs run as the user who runs the tests.
+        // Jobs run as the user who runs the tests, so allow root in case that user is root.
         root_logins: vec!["root".into()],
         dropped_groups: Vec::new(),
         is_managed: false,
@@ -378,7 +378,8 @@ impl TestNode {
         TestNode { data_dir, driver, report_rx, report_log: ReportLog::default(), generation: 0 }
     }
 
-    /// Sends the next desired set, with the details of its new assignments.
+    /// Sends the next desired set, with the details of its new assignments. Their job files are
+    /// first compiled into launch specs.
     pub(crate) async fn send_desired_set(
         &mut self,
         assignments: Vec<DesiredAssignment>,

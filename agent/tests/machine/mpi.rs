@@ -91,6 +91,8 @@ async fn ranks_do_not_wait_for_a_node_whose_only_rank_has_exited() {
         let ranks_per_node = 1;
         start_gang(&mut nodes, &yaml, ranks_per_node).await;
         nodes[0].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+        // Rank 0 exits with code 0, but without `MPI_Finalize`. If rank 1 still runs after a short
+        // grace period, the first node reports that as a failure with code 1.
         if nodes[0].report_log.exit_causes(assignment_id(1)) == [ExitCause::Exited(1)] {
             // Stop the other node, as the coordinator would.
             let stop = DesiredPhase::Stop { cause: ExitCause::Exited(1), grace_ms: 1_000 };

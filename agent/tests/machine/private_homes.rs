@@ -49,12 +49,12 @@ async fn a_job_runs_in_a_private_home_as_root() {
         (4, 1, "gone", ExitCause::PrepareFailed(PrepareStep::Workdir)),
     ] {
         let chain = Chain::of_one_task(task, AttemptNumber(1));
-        let mut assignment = details_from_yaml("command: pwd");
-        assignment.login = Some("nobody".into());
-        assignment.submit_dir = Some(home.join(submit_dir_name).display().to_string());
+        let mut details = details_from_yaml("command: pwd");
+        details.login = Some("nobody".into());
+        details.submit_dir = Some(home.join(submit_dir_name).display().to_string());
         node.send_desired_set(
             vec![desired_entry(allocation, chain, DesiredPhase::Run)],
-            vec![(assignment_id(allocation), assignment)],
+            vec![(assignment_id(allocation), details)],
         )
         .await;
         node.wait_until(|reports| reports.is_reaped(assignment_id(allocation))).await;

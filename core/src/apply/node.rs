@@ -275,8 +275,8 @@ impl State {
         if node.lease == lease { Ok(node) } else { Err(Rejection::Stale(Object::Node(id))) }
     }
 
-    /// Rejects a change of reachability if the lease is superseded, or if the node is in a
-    /// maintenance window.
+    /// Rejects a change of reachability if the lease is superseded, or if the node's agent is away
+    /// for maintenance.
     fn check_reachability_change(
         &self,
         context: &Context,
@@ -406,32 +406,39 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Prepares for a node's shutdown. All ranks of a gang are stopped together, so that they can
-    /// checkpoint together, and none fails on a missing peer before the cause is known.
+    /// Prepares for a node's shutdown. `shutdown_window_ms` is both the length of the node's
+    /// maintenance window and the time within which its attempts must stop. All ranks of a gang are
+    /// stopped together, so that they can checkpoint together, and none fails on a missing peer
+    /// before the cause is known.
     fn prepare_shutdown(
         &mut self,
         context: &mut Context,
         id: NodeId,
-        downtime_ms: u64,
+        shutdown_window_ms: u64,
     ) -> Result<Reply, Rejection> {
-        if downtime_ms == 0 {
+        if shutdown_window_ms == 0 {
             return Err(Rejection::invalid("for_ms", detail::zero_shutdown_time()));
         }
         // End the maintenance window no later than the cloud reclaims the machine: from then on,
         // missing heartbeats mean a loss as usual.
         let reclaim_delay_ms =
             self.node(id)?.reclaim_at_ms().map(|at_ms| at_ms.saturating_sub(context.now_ms));
-        let window_ms =
-            reclaim_delay_ms.map_or(downtime_ms, |delay_ms| delay_ms.clamp(1, downtime_ms));
-        self.set_maintenance(context, id, window_ms)?;
+        let maintenance_ms = reclaim_delay_ms
+            .map_or(shutdown_window_ms, |delay_ms| delay_ms.clamp(1, shutdown_window_ms));
+        self.set_maintenance(context, id, maintenance_ms)?;
         for allocation_id in self.allocations_on(id) {
-            self.begin_stop_within(context, allocation_id, ExitCause::PlannedEvent, downtime_ms);
+            self.begin_stop_within(
+                context,
+                allocation_id,
+                ExitCause::PlannedEvent,
+                shutdown_window_ms,
+            );
         }
         Ok(Reply::Done)
     }
 
     /// Records that a node's agent has reconnected during its maintenance window. Does nothing
-    /// outside such a window.
+    /// unless the agent was away for maintenance.
     fn mark_agent_reconnected(
         &mut self,
         context: &mut Context,
@@ -452,9 +459,9 @@ impl State {
     ) -> Result<Reply, Rejection> {
         let is_immediate = schedule.delay_ms == 0;
         self.check_drain_change(id, is_immediate)?;
-        let longest_delay_ms = schedule.delay_ms.max(schedule.grace_ms.unwrap_or(0));
-        if longest_delay_ms > limits::DURATION_MS_MAX {
-            let problem = detail::duration_too_long(longest_delay_ms, limits::DURATION_MS_MAX);
+        let longest_duration_ms = schedule.delay_ms.max(schedule.grace_ms.unwrap_or(0));
+        if longest_duration_ms > limits::DURATION_MS_MAX {
+            let problem = detail::duration_too_long(longest_duration_ms, limits::DURATION_MS_MAX);
             return Err(Rejection::invalid("at", problem));
         }
         if schedule.reason.len() > limits::REASON_BYTES_MAX {

@@ -29,14 +29,13 @@ pub fn is_volume_reachability(name: &str) -> bool {
     name.starts_with(VOLUME_PREFIX)
 }
 
-/// The name of the capability that a node reports if it has several addresses in one subnet. A node
-/// reports one capability per subnet. That capability holds only one address, so the `details` of
-/// this one list the others.
+/// The name of the capability whose `details` list a node's additional addresses. A node also
+/// reports one capability per subnet, but each of those holds only one address. So this capability
+/// is reported if the node has several addresses in one subnet.
 pub const EXTRA_ADDRESSES: &str = "network";
 
-/// The name of the capability that a node reports if it has several interfaces in one subnet. The
-/// capability of the subnet holds only one interface, so the `details` of this one list the others,
-/// such as `eth1=10.0.0.7 eth2=10.0.0.8`.
+/// Like [`EXTRA_ADDRESSES`], for a node with several interfaces in one subnet. Its `details` list
+/// the additional interfaces, such as `eth1=10.0.0.7 eth2=10.0.0.8`.
 pub const EXTRA_INTERFACES: &str = "interfaces";
 
 /// The volume kind of a directory that a node of the cluster serves.

@@ -64,7 +64,7 @@
 //!    these acknowledge only the next lease.
 //!
 //! *A promise without `MarkLost`* occurs if the other coordinators still got the node's renewals.
-//! The promise never expires, since a leader may still count it toward a majority. As such promises
+//! The promise never expires, since a leader may still count it toward a majority. If such promises
 //! accumulate, the node could lose its lease without the leader ever seeing a majority of them. So
 //! the leader commits a new lease ([`LiftPromises`]); nothing else undoes a promise. After the
 //! switch, the holder keeps the deadlines of its old lease. That is safe: before a coordinator

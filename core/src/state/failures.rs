@@ -120,8 +120,8 @@ impl FailuresByNode {
     /// Records that `tasks` succeeded on a node, and removes the node's failure record. Exception:
     /// the record is kept if the failed task is not among `tasks`, and still awaits a retry.
     ///
-    /// Returns the failures on other nodes that can now be blamed on those nodes: failures of the
-    /// same task, or repeated failures on a single node.
+    /// Returns the failures on other nodes that can now be blamed on those nodes: recent failures
+    /// of one of `tasks`, or repeated failures on a single node.
     pub(crate) fn record_success(
         &mut self,
         now_ms: u64,
@@ -140,8 +140,10 @@ impl FailuresByNode {
                 continue;
             }
             record.has_succeeded_elsewhere = true;
-            let is_same_task = tasks.contains(record.task) && record.is_recent(now_ms);
-            if !record.is_blamed_on_node && (is_same_task || sole_failing_node == Some(record.node))
+            let failed_these_tasks_recently =
+                tasks.contains(record.task) && record.is_recent(now_ms);
+            if !record.is_blamed_on_node
+                && (failed_these_tasks_recently || sole_failing_node == Some(record.node))
             {
                 record.is_blamed_on_node = true;
                 blamed_failures.push(*record);

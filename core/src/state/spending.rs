@@ -1,4 +1,5 @@
-//! Queries about costs and budgets.
+//! Queries about costs and budgets. A [`MachineTime`] holds both the time that machines ran and
+//! what that time cost.
 
 use super::State;
 use crate::command::Stamp;

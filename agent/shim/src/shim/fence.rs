@@ -9,8 +9,8 @@ use yard_agent_sys as sys;
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
 
-/// How far the kill deadline must advance before the shim's journal records it again. The entry is
-/// only for diagnosis, and the journal's file must stay small even if a job runs for weeks.
+/// How far the kill deadline must advance before it is written to the shim's record file again. The
+/// entry is only for diagnosis, and that file must stay small even if a job runs for weeks.
 const DEADLINE_RECORD_STEP_MS: u64 = 600_000;
 
 /// The fencing deadlines, as last read from the lease file. All times are by the boot clock.
@@ -24,7 +24,7 @@ pub(super) struct FencingDeadlines {
     pub(super) check_at_ms: u64,
     /// Whether the agent has reported a lease change, which may have made a deadline earlier.
     pub(super) has_lease_changed: bool,
-    /// The last `kill_at_ms` that the journal has recorded.
+    /// The last `kill_at_ms` that was written to the shim's record file.
     recorded_kill_at_ms: u64,
 }
 

@@ -116,14 +116,15 @@ unsafe fn set_up_and_exec(args: &ChildArgs) -> (StartStep, i32) {
     }
 }
 
-/// Enters the mount namespace, if there is one. Returns whether that succeeded.
+/// Enters the mount namespace, if there is one. Under an unprivileged agent, first enters that
+/// agent's user namespace. Returns whether every step succeeded.
 ///
 /// # Safety
 /// Must be called only in the child.
 // SAFETY: callers must meet the requirements above.
 unsafe fn enter_mount_namespace(args: &ChildArgs) -> bool {
-    // Without an identity to switch to, a user namespace is that of an unprivileged agent. The
-    // mount namespace was created inside it, so it must be entered first. With an identity,
+    // Without an identity to switch to, the user namespace is that of an unprivileged agent. That
+    // user namespace owns the mount namespace, and so must be entered first. With an identity,
     // `switch_identity` enters the user namespace later.
     let user_namespace = args.user_namespace.filter(|_| args.identity.is_none());
     // SAFETY: the system calls take no pointers.
@@ -323,8 +324,8 @@ unsafe fn bind_cpus(share_index: usize, share_count: usize, cpu_groups: &[libc::
     }
 }
 
-/// Sets the soft and the hard limit. If that is denied, sets the soft limit as high as the hard one
-/// allows.
+/// Sets the soft and the hard limit. If that is denied, sets only the soft limit, capped at the
+/// current hard limit.
 ///
 /// # Safety
 /// Must be called only in the child.

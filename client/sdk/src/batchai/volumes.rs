@@ -123,7 +123,7 @@ fn translate_file_server(entry: &Field<'_>, import: &mut Import) -> Result<Strin
 }
 
 /// Translates a user's own mount command, and returns the volume's name. The command may contain a
-/// password, so only an NFS export is taken from it.
+/// password, so only an NFS export and its read-only option are taken from it.
 fn translate_mount_command(
     command_field: &Field<'_>,
     path: &str,

@@ -1,10 +1,10 @@
-//! Recovery of running jobs when hosts die, reboot, freeze or are partitioned. Each test runs
+//! Recovery of running jobs when hosts die, reboot, freeze or are partitioned. Most tests run
 //! *fault trials*: experiments that inject a fault under running jobs; see [`super::trials`]. The
 //! ranks run `yard-witness`, which records when each of them ran.
 //!
 //! These tests assert order and outcome; `scripts/bench resume` measures durations. A trial may
 //! combine a host's fault with an *extra failure*, a second one at the same time. The slow, ignored
-//! tests try many such combinations, for `strict` and `fenced` jobs.
+//! tests at the end of this file try many such combinations, for `strict` and `fenced` jobs.
 
 use super::trials::fault::{ExtraFailure, Fault, FaultTrial, OldAttemptFate, TrialOutcome};
 use super::trials::stop::{StopReason, measure_lost_steps};

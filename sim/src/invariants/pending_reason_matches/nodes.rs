@@ -225,7 +225,8 @@ impl<'a> Oracle<'a> {
     }
 
     /// Whether one more task certainly fits on the nodes, and within the limits of its quotas.
-    /// Always `false` for a job with several groups.
+    /// Always `false` for a job that has several groups, that avoids a node after a failure there,
+    /// or that is exclusive and has a quota.
     pub(super) fn certainly_fits(&self, job: &Job, assumption: Assumption) -> bool {
         let required_shape = &self.required_shape;
         let [group] = &required_shape.groups[..] else { return false };

@@ -1,5 +1,5 @@
 //! Finds the files that match a pattern with `*`, `?`, `[a-z]` and `**`, sorted within each
-//! directory. Like a shell, wildcards match no hidden names, and `**` follows no symlinks.
+//! directory. As in a shell, wildcards match no hidden names, and `**` follows no symlinks.
 
 use super::error_context;
 use std::collections::BTreeSet;

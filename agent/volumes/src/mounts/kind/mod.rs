@@ -304,7 +304,8 @@ impl PreparedClient {
     }
 }
 
-/// Explains the first known error in a client's output, and quotes the matching line.
+/// Explains a client's output by the first of `known_errors` that occurs in it, and quotes the
+/// matching line. If none occurs, quotes the last lines.
 fn explain_output(program: &str, known_errors: &[KnownError], output: &str) -> MountFailure {
     // Some clients already prefix their lines with their name.
     let prefix_with_program =

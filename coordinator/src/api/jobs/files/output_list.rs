@@ -169,16 +169,15 @@ impl Api {
         sizes_request: OutputSizesRequest,
     ) -> v1::ListOutputsResponse {
         let (_, state) = self.raft.state();
-        let may_have_evacuated_copies = may_be_evacuated(&state, node);
+        let is_managed_or_removed = may_be_evacuated(&state, node);
         if !is_lost_or_removed(self, node) {
             let mut rows =
                 rows_from_listing(node_name, self.fetch_output_listing(node, sizes_request).await);
-            rows.outputs
-                .iter_mut()
-                .for_each(|row| row.evacuation_pending = may_have_evacuated_copies);
+            // A node of a managed pool will evacuate its outputs before its VM is deleted.
+            rows.outputs.iter_mut().for_each(|row| row.evacuation_pending = is_managed_or_removed);
             return rows;
         }
-        if may_have_evacuated_copies {
+        if is_managed_or_removed {
             let no_name_filter = "";
             let request =
                 output_request(node, &sizes_request.assignment.unwrap_or_default(), no_name_filter);
