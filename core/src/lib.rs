@@ -37,7 +37,7 @@
 //! - `mutant`: deliberate bugs that the simulator must catch; only a special build has them
 //! - `limits`: the limits that this crate enforces
 //!
-//! `core/scheduler/`, `core/autoscaler/` and `core/health/` are separate crates.
+//! `core/scheduler/`, `core/autoscaler/`, `core/health/` and `core/table/` are separate crates.
 //!
 //! `core/tests/` has example-based tests, and properties checked against simple reference
 //! implementations. `core/benches/` measures single-threaded throughput.

@@ -32,6 +32,7 @@ pub(crate) struct Submission {
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(untagged, expecting = "expected the job file as a string or an object")]
+#[schemars(rename = "Spec")]
 pub(crate) enum Spec {
     Text(String),
     Fields(Map<String, Value>),
@@ -39,15 +40,15 @@ pub(crate) enum Spec {
 
 /// Validates a job, and submits it as `user`.
 pub(crate) async fn submit(user: &AuthenticatedUser, submission: Submission) -> Result<Outcome> {
-    let Submission { spec, workspace, dry_run, request_id } = submission;
-    let spec = match spec {
+    let Submission { spec: job_file, workspace, dry_run, request_id } = submission;
+    let job_file_text = match job_file {
         Spec::Text(text) => text,
         Spec::Fields(fields) => Value::Object(fields).to_string(),
     };
-    if let Some(code_directory) = &validate(&Draft::read(spec.as_bytes(), None))?.code {
+    if let Some(code_directory) = &validate(&Draft::read(job_file_text.as_bytes(), None))?.code {
         return Err(invalid_job_error(vec![Problem {
             field: "code".into(),
-            line: spec
+            line: job_file_text
                 .lines()
                 .position(|line| line.starts_with("code:"))
                 .map_or(0, |index| index + 1),
@@ -60,7 +61,13 @@ pub(crate) async fn submit(user: &AuthenticatedUser, submission: Submission) -> 
         request_id.map(|text| sha256(text)[..REQUEST_ID_BYTES].to_vec()).unwrap_or_default().into();
     let response = user
         .client
-        .submit(v1::SubmitRequest { request_id, workspace, spec, dry_run, ..Default::default() })
+        .submit(v1::SubmitRequest {
+            request_id,
+            workspace,
+            spec: job_file_text,
+            dry_run,
+            ..Default::default()
+        })
         .await?;
     user.add_warnings(view::price::notes(&response.prices));
     user.add_warnings(response.warnings.iter().map(view::submission::format_warning));

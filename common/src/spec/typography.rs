@@ -3,8 +3,8 @@
 
 use std::borrow::Cow;
 
-/// Maps a typographic space, dash or quote, or a fullwidth character, to ASCII. Other characters
-/// are returned unchanged, except that invisible ones yield `None`.
+/// Maps any whitespace, a typographic dash or quote, `×` or a fullwidth character to ASCII. Other
+/// characters are returned unchanged, except that invisible ones yield `None`.
 fn normalize_char(c: char) -> Option<char> {
     Some(match c {
         '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | '\u{feff}' => return None,

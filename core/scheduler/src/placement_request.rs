@@ -92,7 +92,7 @@ pub(crate) struct PoolOption<'a> {
     pub(crate) gpu_model: Option<String>,
     /// The demand of one assignment in this pool, by group index.
     pub(crate) demands: Vec<Demand<'a>>,
-    /// The minimum quota usage of the smallest gang.
+    /// The minimum quota usage of the gang at its smallest size.
     pub(crate) min_usage: QuotaUsage,
 }
 
@@ -220,7 +220,7 @@ impl<'a> PlacementRequest<'a> {
 
     /// The node's topology domain: its value for the label of the job's required topology level
     /// (`within` in a job file), which all nodes of the gang must share. `None` if the job requires
-    /// no level.
+    /// no level, or the node lacks the label.
     pub(crate) fn domain_of<'n>(&self, node: &'n Node) -> Option<&'n str> {
         self.shape
             .selector
@@ -429,7 +429,7 @@ fn recently_lacked_a_path(job: &Job) -> bool {
         .any(|cause| required_paths.missing_path(cause).is_some())
 }
 
-/// The minimum quota usage of the smallest gang. Exclusive nodes may count for more.
+/// The minimum quota usage of a gang at its smallest size. Exclusive nodes may count for more.
 fn min_quota_usage(shape: &TaskShape, demands: &[Demand<'_>]) -> QuotaUsage {
     let mut usage = QuotaUsage { task_count: 1, ..QuotaUsage::default() };
     for (group, demand) in shape.groups.iter().zip(demands) {

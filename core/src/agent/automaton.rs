@@ -93,8 +93,8 @@ impl AgentAutomaton {
         match input {
             Input::Desired(desired) => self.reconcile(desired, &mut effects),
             Input::Shim(id, event) => self.on_shim_event(id, &event, &mut effects),
-            // The expiry, `strict_until_ms`, is 0 until a coordinator first renews the lease. Such
-            // a lease is ignored, so that it does not count as expired.
+            // The expiry is 0 until a coordinator first renews the lease. Such a lease is ignored,
+            // so that it does not count as expired.
             Input::Lease(lease) => {
                 self.lease = Some(lease).filter(|lease| lease.strict_until_ms > 0)
             }
@@ -146,7 +146,7 @@ impl AgentAutomaton {
         actions
     }
 
-    /// Makes the transition of one assignment that is due, if any.
+    /// Advances one assignment, if a transition is due for it.
     fn advance(&mut self, id: AssignmentId, effects: &mut Effects) {
         let may_start = self.may_start();
         let awaits_older_incarnation = self.waits_for_older_incarnation(id);
@@ -155,9 +155,11 @@ impl AgentAutomaton {
         let now_ms = self.now_ms;
         let lease = self.lease;
         let Some(record) = self.persistent.records.get_mut(&id) else { return };
+        let is_recall_requested =
+            record.assignment.startable_task_count < record.unrecalled_task_count;
         if record.is_unfinished()
             && record.instruction < ShimInstruction::Start
-            && record.assignment.startable_task_count < record.unrecalled_task_count
+            && is_recall_requested
         {
             // Before the start instruction, tasks are recalled (returned to the queue unstarted)
             // without involving the shim. After a disk rollback, the record may count started tasks
@@ -216,11 +218,11 @@ impl AgentAutomaton {
     /// an assignment, its record stays, so that it is not mistaken for a new one.
     fn drop_finished_records(&mut self, effects: &mut Effects) {
         self.persistent.records.retain(|id, record| {
-            let is_finished = record.state == AssignmentState::Reaped && !record.is_desired;
-            if is_finished {
+            let is_obsolete = record.state == AssignmentState::Reaped && !record.is_desired;
+            if is_obsolete {
                 effects.dirty_records.insert(*id);
             }
-            !is_finished
+            !is_obsolete
         });
     }
 
@@ -423,7 +425,7 @@ impl AgentAutomaton {
         }
     }
 
-    /// Sends unsent reports in order, up to the limit of reports that may await an acknowledgment.
+    /// Sends unsent reports in order, up to the limit of reports in flight.
     fn send_pending_reports(&mut self, actions: &mut Vec<Action>) {
         if !self.is_state_confirmed {
             return;

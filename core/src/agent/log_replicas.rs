@@ -2,8 +2,8 @@
 
 use yard_common::id::{JobId, MemberId};
 
-/// Sorts the coordinators by preference for a job's log replicas. The first `REPLICA_COUNT` of them
-/// each store one. A reader asks all coordinators in this order, since the membership may have
+/// Sorts the coordinators by preference for a job's log replicas. An agent sends a replica to each
+/// of the first two. A reader asks all coordinators in this order, since the membership may have
 /// changed after the replicas were written.
 ///
 /// Each coordinator has a score for each job, so jobs spread evenly, and a membership change

@@ -13,7 +13,8 @@ use yard_common::state::NodeState;
 /// continue.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RescheduleBlocker {
-    /// The expiry of a lease: the longest among that of the node's pool and those of its jobs.
+    /// The expiry of the pool's lease, or of the longest lease of the node's jobs if that is
+    /// longer.
     Lease {
         /// The duration of the lease, in milliseconds.
         lease_ms: u64,

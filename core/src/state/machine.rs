@@ -169,7 +169,8 @@ impl State {
         })
     }
 
-    /// Whether `ProvisionCommand::Delete` is accepted without `force`. One of these must be true:
+    /// Whether `ProvisionCommand::Delete` may begin a deletion without `force`. False if the
+    /// deletion has already begun. Otherwise, one of these must be true:
     ///
     /// - the machine never joined;
     /// - its node is lost;

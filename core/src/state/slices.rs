@@ -1,9 +1,9 @@
 //! Hashes of the state, slice by slice, for the consistency check between coordinators.
 //!
 //! `State::history_hash` detects when two coordinators decide differently, and `State::digest`
-//! hashes a few more records with every command. Neither quickly detects memory corruption in data
-//! that is never read. So coordinators also hash the whole state in parts, called *slices*, and
-//! compare them at equal log positions. Every field of the state is in some slice.
+//! scans the main tables, a few records per command. Neither quickly detects memory corruption in
+//! data that is never read. So coordinators also hash the whole state in parts, called *slices*,
+//! and compare them at equal log positions. Every field of the state is in some slice.
 //!
 //! **Invariant.** The hashed data and its order depend only on the feature level, so coordinators
 //! of different versions compute equal hashes at the same level. Each hashing scheme is called a

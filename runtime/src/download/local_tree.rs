@@ -144,8 +144,8 @@ impl LocalTree {
     }
 }
 
-/// Whether a remote file has the same content as a local file. An unreadable remote file counts as
-/// different.
+/// Whether a remote file has the same content as a local file. A remote file that its node cannot
+/// read counts as different, but an unreachable node is an error.
 pub(super) async fn has_same_content<R: RemoteDirectory>(
     remote: &R,
     file: &RemoteFile,

@@ -1,4 +1,7 @@
 //! A benchmark of one autoscaler decision, on a pool of up to 1,000 machines.
+//!
+//! The state and the simulated clock are those of an *instant cluster*, whose commands commit
+//! immediately.
 
 use super::TraceJob;
 use super::cluster::{GPUS_PER_MACHINE, ReplayCluster};

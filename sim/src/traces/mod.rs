@@ -56,7 +56,7 @@ enum PolicyName {
     Fifo,
     /// EASY backfill: later jobs start early if they do not delay the first waiting jobs.
     Easy,
-    /// EASY backfill, shortest job first.
+    /// EASY backfill, with the shortest job backfilled first.
     EasySjbf,
     /// Fair share by user, with EASY backfill.
     Fair,

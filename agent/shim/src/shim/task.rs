@@ -134,7 +134,7 @@ impl RunningTask {
     }
 
     /// Whether every main process has exited. Always false on a node that only runs remote
-    /// commands, which is finished when those have exited; see `reap`.
+    /// commands: there, the task finishes when those commands have exited (see `reap`).
     pub(super) fn have_main_processes_exited(&self) -> bool {
         self.task_launch.role != NodeRole::RunsRemoteCommands
             && self.main_processes.iter().all(|main_process| main_process.status.is_some())
@@ -216,15 +216,14 @@ impl Shim {
     /// has to wait.
     fn start_next_task_or_wait(&mut self) -> Result<bool, ShimError> {
         let lease = self.lease_file.as_ref().and_then(LeaseFile::read);
-        // `strict_until_ms` is the expiry of the lease itself, whatever the job's isolation.
         let lease_expires_at_ms = lease.map_or(0, |lease| lease.strict_until_ms);
         if sys::boot_clock_ms() >= lease_expires_at_ms {
             self.is_waiting_for_lease = true;
             return Ok(true);
         }
         let position = self.journal.exit_count();
-        let is_pmix_server_ready = self.ensure_pmix_server(position, lease_expires_at_ms);
-        if matches!(is_pmix_server_ready, Ok(false)) {
+        let pmix_ready_result = self.ensure_pmix_server(position, lease_expires_at_ms);
+        if matches!(pmix_ready_result, Ok(false)) {
             return Ok(true);
         }
         if self.journal.recorded_state.started_or_starting_count <= position {
@@ -234,7 +233,7 @@ impl Shim {
         let Some((task, attempt)) = sandbox.shim_input.chain.tasks().nth(position as usize) else {
             return Ok(true);
         };
-        let launch_result = is_pmix_server_ready
+        let launch_result = pmix_ready_result
             .and_then(|_| self.check_record_is_written())
             .and_then(|()| sandbox.prepare_task_launch(task, attempt))
             .and_then(|task_launch| {
@@ -255,14 +254,14 @@ impl Shim {
             self.oom_counters_after_last_task.unwrap_or_else(|| sandbox.cgroup.oom_counters());
         let mut running_task = RunningTask::new(position, task_launch, sandbox, oom_counters);
         let pmi = self.rank_server.as_mut().and_then(RankServer::as_pmi_mut);
-        let (start_error, failed_rank) = start_all_processes(
+        let (start_error, failed_local_rank) = start_all_processes(
             sandbox,
             &mut running_task,
             lease_expires_at_ms,
             (&mut self.log_pipes, pmi),
         )
         .unzip();
-        let failed_rank = failed_rank.flatten();
+        let failed_local_rank = failed_local_rank.flatten();
         if running_task.main_processes.is_empty()
             && start_error.is_some_and(|error| error.step == StartStep::Deadline)
         {
@@ -274,12 +273,13 @@ impl Shim {
         if running_task.main_processes.is_empty()
             && let Some(error) = start_error
         {
-            self.record_start_failure(position, exit_cause_of_start_error(error), failed_rank)?;
+            let cause = exit_cause_of_start_error(error);
+            self.record_start_failure(position, cause, failed_local_rank)?;
             return Ok(false);
         }
         if let Some(error) = start_error {
             // Only some processes started: the task has failed, and they are killed.
-            running_task.failure = Some((exit_cause_of_start_error(error), failed_rank));
+            running_task.failure = Some((exit_cause_of_start_error(error), failed_local_rank));
             self.is_killing = true;
         }
         let processes = main_process_records(&running_task);
@@ -300,23 +300,24 @@ impl Shim {
         main_process.status = Some(status);
         let position = running_task.position;
         let pid = main_process.pid;
-        let rank = main_process.rank;
+        let local_rank = main_process.rank;
         let cause = exit_cause_of(status);
         let exited_at_ms = sys::boot_clock_ms();
-        self.journal.write(&Entry::RankExited { position, rank, status: cause, exited_at_ms })?;
+        let entry = Entry::RankExited { position, rank: local_rank, status: cause, exited_at_ms };
+        self.journal.write(&entry)?;
         self.zombies.push((position, pid));
         if !cause.is_success() {
-            self.on_rank_failed(cause, rank);
+            self.on_rank_failed(cause, local_rank);
         }
-        if let (Some(server), Some(rank)) = (&mut self.rank_server, rank) {
-            server.on_rank_exit(rank);
+        if let (Some(server), Some(local_rank)) = (&mut self.rank_server, local_rank) {
+            server.on_rank_exit(local_rank);
         }
         Ok(())
     }
 
     /// Records the task's first failure, and stops the other ranks. Their exits do not change the
     /// task's exit cause.
-    pub(super) fn on_rank_failed(&mut self, cause: ExitCause, rank: Option<u32>) {
+    pub(super) fn on_rank_failed(&mut self, cause: ExitCause, local_rank: Option<u32>) {
         let is_stopping = self.journal.is_stopping();
         let (Some(running_task), Some(sandbox)) = (&mut self.running_task, &self.sandbox) else {
             return;
@@ -324,7 +325,7 @@ impl Shim {
         if running_task.failure.is_some() {
             return;
         }
-        running_task.failure = Some((cause, rank));
+        running_task.failure = Some((cause, local_rank));
         if !is_stopping && !running_task.have_main_processes_exited() {
             running_task.send_stop_signal(sandbox);
             let grace_ms = sandbox.launch.stop.grace_ms.min(SIBLING_RANK_GRACE_MS);
@@ -360,7 +361,7 @@ impl Shim {
         let oom_counters = self.sandbox.as_ref().map(|sandbox| sandbox.cgroup.oom_counters());
         let oom_counters = oom_counters.unwrap_or_default();
         self.oom_counters_after_last_task = Some(oom_counters);
-        let (mut exit_cause, mut failed_rank) =
+        let (mut exit_cause, mut failed_local_rank) =
             running_task.failure.unwrap_or((ExitCause::Exited(0), None));
         // Programs report an OOM-killed worker in different ways, such as exit code 137 or 1. So a
         // `SIGKILL` or exit code 137 may always be an OOM kill. Any other failure may be one too,
@@ -377,7 +378,7 @@ impl Shim {
             exit_cause = sandbox.oom_exit_cause(oom_cause);
             // If the OOM killer kills the whole cgroup together, the first rank to exit is
             // arbitrary, so blame none.
-            failed_rank = failed_rank.filter(|_| {
+            failed_local_rank = failed_local_rank.filter(|_| {
                 running_task.main_processes.len() == 1 || !sandbox.cgroup.has_oom_group()
             });
         }
@@ -397,9 +398,9 @@ impl Shim {
         if let Some(sandbox) =
             self.sandbox.as_ref().filter(|_| !exit_cause.is_success() && !was_stopped)
         {
-            repeat_stderr_preamble(&running_task, failed_rank, sandbox.owner_ids());
+            repeat_stderr_preamble(&running_task, failed_local_rank, sandbox.owner_ids());
         }
-        self.record_exit(running_task.position, exit_cause, failed_rank, was_stopped)
+        self.record_exit(running_task.position, exit_cause, failed_local_rank, was_stopped)
     }
 
     /// Detects a task that failed because another program took its rendezvous port after the port
@@ -426,26 +427,26 @@ impl Shim {
         &mut self,
         position: u32,
         cause: ExitCause,
-        failed_rank: Option<u32>,
+        failed_local_rank: Option<u32>,
     ) -> Result<(), ShimError> {
         let was_stopped = false;
-        self.record_exit(position, cause, failed_rank, was_stopped)
+        self.record_exit(position, cause, failed_local_rank, was_stopped)
     }
 
     fn record_exit(
         &mut self,
         position: u32,
         cause: ExitCause,
-        failed_rank: Option<u32>,
+        failed_local_rank: Option<u32>,
         was_stopped: bool,
     ) -> Result<(), ShimError> {
         self.journal.write(&Entry::TaskExited {
             position,
             status: cause,
             was_stopped,
-            failed_rank,
+            failed_rank: failed_local_rank,
         })?;
-        let exit = super::message::TaskExit { status: cause, was_stopped, rank: failed_rank };
+        let exit = super::message::TaskExit { status: cause, was_stopped, rank: failed_local_rank };
         self.journal.unsent_events.record_exit(position, exit);
         Ok(())
     }
@@ -457,7 +458,7 @@ impl Shim {
 /// already contains the preamble.
 fn repeat_stderr_preamble(
     running_task: &RunningTask,
-    failed_rank: Option<u32>,
+    failed_local_rank: Option<u32>,
     owner_ids: (u32, u32),
 ) {
     let processes = &running_task.task_launch.processes;
@@ -466,8 +467,10 @@ fn repeat_stderr_preamble(
     else {
         return;
     };
-    let failed_process =
-        processes.iter().find(|process| process.local_rank == failed_rank).unwrap_or(first_process);
+    let failed_process = processes
+        .iter()
+        .find(|process| process.local_rank == failed_local_rank)
+        .unwrap_or(first_process);
     let stderr_path = &failed_process.log_files[STDERR];
     let stderr_bytes = std::fs::metadata(stderr_path).map_or(0, |metadata| metadata.len());
     if failed_process.local_rank != first_process.local_rank
@@ -479,7 +482,7 @@ fn repeat_stderr_preamble(
 }
 
 /// Starts every process of a task, and adds each to `running_task`. Stops at the first error, and
-/// returns it with the rank that is at fault, if any.
+/// returns it with the local rank that is at fault, if any.
 fn start_all_processes(
     sandbox: &Sandbox,
     running_task: &mut RunningTask,

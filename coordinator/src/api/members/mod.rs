@@ -1,4 +1,6 @@
 //! `MemberService`: the internal calls between coordinators.
+//!
+//! The names of its methods are part of the protocol and cannot change, so some use former terms.
 
 mod join;
 

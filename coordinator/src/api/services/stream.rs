@@ -1,6 +1,7 @@
 //! The stream of one service instance: the leader sends the instance its *work* (machine intents
-//! for a provider, notifications for a portal), and receives its reports. The protocol calls every
-//! message to the instance a *reply*, even if it answers no request.
+//! for a provider, notifications for a portal), and receives its reports. It also sends *queries*
+//! on behalf of API calls, such as for a provider's list of VMs. The protocol calls every message
+//! to the instance a *reply*, even if it answers no request.
 //!
 //! **Invariants.** Work comes from the applied state, and is sent only after a majority has
 //! confirmed that this coordinator still leads. The caller's certificate is checked again before

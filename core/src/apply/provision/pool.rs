@@ -15,9 +15,9 @@ use crate::state::State;
 use yard_common::id::{MachineId, PoolId};
 
 impl State {
-    /// Sets how a pool gets its machines, and resets its back-offs and circuit breaker. With
-    /// `new_pool_config`, creates the pool first. `initial_count` machines are ordered even without
-    /// demand.
+    /// Sets how a pool gets its machines, resets its back-offs and circuit breaker, and drops the
+    /// tokens for joining it by hand. With `new_pool_config`, creates the pool first.
+    /// `initial_count` machines are ordered even without demand.
     pub(super) fn configure_pool(
         &mut self,
         context: &mut Context,

@@ -158,8 +158,8 @@ fn a_node_whose_lease_expired_during_maintenance_gets_the_next_lease() {
     cluster.commit(Actor::Leader, Command::Node(lift_promises));
     detector.sync_with_state(&cluster.state);
     assert_eq!(derive_commands(&mut detector, &cluster), []);
-    // The agent returns, and the node becomes unreachable again. It is marked `Suspect`, but not
-    // `Lost` yet.
+    // The agent returns, and the node becomes unreachable again. Once the agent has had time to
+    // reconnect, the node is marked `Suspect`, but not `Lost` yet.
     cluster.commit(Actor::Node(NODE), Command::Node(NodeCommand::AgentReconnected(NODE)));
     for member in [1, 2, 3] {
         cluster.send_promise(&mut detector, member, 9_000);
