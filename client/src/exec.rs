@@ -18,8 +18,8 @@ use yard_proto::v1::{
 /// The capacity of the send queue. Senders wait while it is full.
 const SEND_QUEUE_LEN_MAX: usize = 8;
 
-/// A bidirectional exec or port-forward stream. It ends with its connection and is not retried,
-/// because a retry would start another process or connection.
+/// A bidirectional exec or port-forward stream. Once open, it ends with its connection and is not
+/// reopened, because that would start another process or connection.
 #[derive(Debug)]
 pub struct InteractiveStream<In, Out> {
     inputs: InputSender<In>,

@@ -90,7 +90,7 @@ pub(crate) fn agent_options(data_dir: &DataDirectory) -> Options {
     // The name `none` disables cgroups.
     options.cgroup_name_override = Some("none".into());
     options.listen_address = None;
-    // Jobs run as the user who runs the tests.
+    // Jobs run as the user who runs the tests. That may be root, so allow jobs to run as root.
     options.root_logins = vec!["root".into()];
     options
 }

@@ -1,5 +1,5 @@
 //! Restores the data outside the Raft log: code, output copies, log replicas, the history database,
-//! and the attempt journal, which backups call the *attempt history*.
+//! and the attempt history, whose file is the attempt journal.
 //!
 //! **Invariant.** If an item cannot be restored, the restore continues, and its report lists the
 //! item.

@@ -112,7 +112,8 @@ impl Sharing {
         self.accounts.get(&key).copied().unwrap_or_default()
     }
 
-    /// The sum of an account's average and running cost. Fair share schedules the lowest first.
+    /// The sum of an account's average and running cost. Fair share schedules the lowest first,
+    /// after dividing a workspace's score by its weight.
     #[must_use]
     pub fn usage_score(&self, key: AccountKey, now_ms: u64) -> u64 {
         let account = self.account(key);

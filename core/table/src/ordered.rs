@@ -38,8 +38,9 @@ impl<K: Ord + Clone, V: Clone> OrderedMap<K, V> {
         self.len == 0
     }
 
-    /// Like [`Node::find_leaf`], with a fast path: most maps have a single leaf, and need no
-    /// dynamic call of `is_before`.
+    /// The entries of the leaf for a search position, and the first key of the next leaf; see
+    /// [`Node::find_leaf`]. Most maps have a single leaf, and so need no dynamic call of
+    /// `is_before`.
     fn find_leaf(&self, is_before: &dyn Fn(&K) -> bool) -> (&[(K, V)], Option<&K>) {
         match self.root.as_deref() {
             None => (&[], None),

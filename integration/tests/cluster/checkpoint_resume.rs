@@ -103,6 +103,7 @@ fn sweep_tasks_share_a_checkpoint_directory_only_if_per_task_is_false() {
     }
 }
 
+/// The suffix `_as_root` marks a test that needs root.
 #[test]
 fn unshared_checkpoint_directory_is_detected_in_advance_as_root() {
     let mut hosts = MultiHostCluster::start_with_short_lease(2);

@@ -65,6 +65,7 @@ fn cluster_is_restored_from_its_backup() {
     let status = cluster.json(&["cluster", "status"]);
     let incarnation = status["incarnation"].as_u64().expect("the incarnation is a number");
     assert!(incarnation > RESTORED_INCARNATION_MIN, "{status}");
+    // The restored coordinator takes the incarnation as its id, so that no id is reused.
     assert_eq!(status["members"][0]["id"], incarnation, "{status}");
     assert!(
         status["applied_index"].as_u64()
@@ -234,6 +235,7 @@ fn check_second_coordinator_joins(cluster: &Cluster, incarnation: u64) {
         "--folder",
         &data_directory,
     ];
+    // The restored coordinator's id is `incarnation`, and the new one gets the next id.
     let joined_message = format!("this machine is coordinator {}", incarnation + 1);
     cluster.yard(&join_args).input(&token).run_ok().assert_stderr_has(&[&joined_message]);
     let run_args = ["coordinator", "run", "--folder", &data_directory, "--listen", &address];
@@ -385,7 +387,7 @@ fn stored_files_survive_a_restore_or_are_reported_missing() {
         .json();
     assert_eq!(summary["missing"][0]["job_ids"][0].to_string(), alpha_job, "{summary}");
 
-    // The backup file is damaged.
+    // Damage the same job's code in the full backup too.
     assert!(corrupt_code_in_file(Path::new(&full_backup), "alpha"));
     snapshot_command(&["show", &full_backup])
         .run_expecting(exit_code::REJECTED)

@@ -125,8 +125,8 @@ pub(crate) fn table(label: &str, titles: &[impl AsRef<str>], rows: Markup) -> Ma
     }
 }
 
-/// Renders a table of the CLI, without the columns that only `-o wide` shows. `render_first_cell`
-/// renders the first cell of each row, usually as a link.
+/// Renders a table of the CLI, without untitled columns and those that only `-o wide` shows.
+/// `render_first_cell` renders the first cell of each row, usually as a link.
 pub(crate) fn listing_table(
     listing: &Listing,
     render_first_cell: impl Fn(&Row) -> Markup,
@@ -199,7 +199,8 @@ pub(crate) fn select(
 }
 
 /// A button labeled `action` that opens a confirmation dialog, which posts `fields` to
-/// `{object_url}/{action}`. `effect` explains the action to the user.
+/// `{object_url}/{action}`, with the action in lower case. `effect` explains the action to the
+/// user.
 pub(crate) fn action_button(
     object_url: &str,
     object_name: &str,

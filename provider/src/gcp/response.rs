@@ -6,7 +6,8 @@ use serde_json::Value;
 use yard_core::provision::{MachineResources, ProviderError, ProviderFailureKind};
 
 /// Classifies an error by Google's error code. An HTTP response has that code in the field
-/// `reason`, and a long-running operation in the field `code`. Unknown codes get `default_kind`.
+/// `reason`, and a long-running operation in the field `code`. If both are absent, `status` is
+/// used. Unknown codes get `default_kind`.
 pub(super) fn classify_error(error: &Value, default_kind: ProviderFailureKind) -> ProviderError {
     let first_error = &error["errors"][0];
     let code = first_error["reason"]
@@ -39,6 +40,7 @@ pub(super) fn vm_state(instance: &Value) -> VmState {
         "TERMINATED" | "STOPPED" => VmState::Stopped {
             was_reclaimed: instance["scheduling"]["provisioningModel"] == "SPOT",
         },
+        // Google has no status for a deletion: an instance reports the same as while it stops.
         "STOPPING" | "DEPROVISIONING" => VmState::Deleting,
         // A suspended instance counts as running too, because its processes could resume.
         _ => VmState::Running,

@@ -51,7 +51,7 @@ impl Pyproject {
         Some(value_at(&self.document, &["project", "requires-python"])?.as_str()?.into())
     }
 
-    /// Whether the file configures package sources for uv, which pip would ignore.
+    /// Whether the file configures package sources or indexes for uv, which pip would ignore.
     pub(super) fn has_uv_sources(&self) -> bool {
         let keys = ["sources", "index", "index-url", "extra-index-url"];
         keys.iter().any(|key| value_at(&self.document, &["tool", "uv", key]).is_some())
@@ -246,7 +246,8 @@ pub(super) fn read_uv_indexes(directory: &Path) -> UvIndexes {
     UvIndexes { replaces_default, names_any_index: replaces_default || adds_index }
 }
 
-/// The files and directories that `[tool.uv.sources]` of the project in a directory names.
+/// The local files and directories that are listed in `[tool.uv.sources]` of the project in
+/// `directory`.
 pub(super) fn uv_source_paths(directory: &Path) -> Vec<PathBuf> {
     let pyproject = read_optional_toml(&directory.join(PYPROJECT_FILE));
     let sources = value_at(&pyproject, &["tool", "uv", "sources"]).and_then(Value::as_table);
@@ -258,8 +259,9 @@ pub(super) fn uv_source_paths(directory: &Path) -> Vec<PathBuf> {
     sources.filter_map(|source| Some(source.get("path")?.as_str()?.into())).collect()
 }
 
-/// A fingerprint of the settings that determine the dependencies of the project in a directory. A
-/// new version number, a comment or the settings of another tool leave it unchanged.
+/// A fingerprint of the settings that determine the dependencies of the project in a directory, and
+/// of the contents of the files in its `[tool.uv.sources]`. A new version number, a comment or the
+/// settings of another tool leave it unchanged.
 pub(super) fn dependency_fingerprint(directory: &Path) -> String {
     let pyproject = read_optional_toml(&directory.join(PYPROJECT_FILE));
     let settings = DEPENDENCY_KEYS.map(|key_path| value_at(&pyproject, key_path));

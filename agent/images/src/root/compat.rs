@@ -24,8 +24,8 @@ pub(super) struct CompatLibrary {
     directory: &'static str,
     /// The driver branch (major version) that the library belongs to, such as 575.
     branch: u32,
-    /// The driver branches that the library supports; `None` if the library is too old to have the
-    /// ELF note.
+    /// The driver branches that the library supports; `None` if it lists none, for example because
+    /// it is too old to have the ELF note.
     supported_branches: Option<Vec<u32>>,
 }
 

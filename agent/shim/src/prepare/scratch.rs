@@ -40,8 +40,8 @@ impl Step for CreateScratch {
             .paths
             .scratch(finished_assignment.input.assignment.job, finished_assignment.input.id);
         let shim_dir = finished_assignment.paths.shim_dir(finished_assignment.input.id);
-        // Outputs that have not been collected yet must not be deleted. In that case, move the
-        // scratch directory into the shim's directory, which is removed last.
+        // If outputs have not been collected yet, keep them by moving the scratch directory into
+        // the shim's directory, which is removed last. Otherwise, or if the move fails, delete it.
         let awaits_collection = shim_dir.join(COLLECTION_PLAN_FILE).exists();
         if !awaits_collection
             || fs::rename(&scratch_dir, shim_dir.join(RETAINED_SCRATCH_DIRECTORY)).is_err()

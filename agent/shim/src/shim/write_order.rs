@@ -72,7 +72,7 @@ impl WriteOrderRecorder {
         }
     }
 
-    /// Stores all remaining turns, after the last write to a stream.
+    /// Stores all remaining turns. Call it once no stream will be written to again.
     pub(super) fn finish(mut self) {
         // A single stream needs no order.
         let is_single_stream = self.recorded_order.is_empty() && self.finished_turns.is_empty();

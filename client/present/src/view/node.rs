@@ -4,7 +4,7 @@
 //! for the scope that a health condition excludes from scheduling.
 
 use super::format_fields;
-use super::machine::describe as describe_inventory;
+use super::machine::describe as describe_facts;
 use crate::json::{self, to_value};
 use crate::output::{Item, Listing, Row, Tone, column};
 use crate::text::{self, NONE};
@@ -152,7 +152,7 @@ pub fn json_value(node: &v1::Node) -> Value {
     to_value(json::Node::from(node))
 }
 
-/// Describes one node for `yard node show`, without its inventory.
+/// Describes one node for `yard node show`, without the lines that [`details`] adds.
 pub fn describe(node: &v1::Node) -> String {
     let format_amounts = |amounts: &Option<v1::ResourceAmounts>| match amounts {
         None => String::new(),
@@ -333,21 +333,21 @@ fn health_lines(node: &v1::Node) -> String {
     out
 }
 
-/// One node with its inventory, as `yard node show` prints it.
+/// One node as `yard node show` prints it, with its VM, its cache size and the *facts* that it
+/// reports: details of its hardware, and current problems.
 pub fn details(response: v1::GetNodeResponse) -> Item {
     let value = to_value(json::NodeDetails::from(&response));
     let node = response.node.unwrap_or_default();
-    let inventory = response.facts.as_ref();
+    let facts = response.facts.as_ref();
     let vm_lines = response.machine.as_ref().map(super::vm::node_vm_lines).unwrap_or_default();
     let cache_bytes = response.kept_bytes;
     let cache_line = match cache_bytes {
         0 => String::new(),
         bytes => format!("has  {} of cached inputs, packages and job code\n", text::bytes(bytes)),
     };
-    let inventory_lines = inventory.map(describe_inventory).unwrap_or_default();
+    let fact_lines = facts.map(describe_facts).unwrap_or_default();
     let drain_and_notice_lines = super::sanitized_lines(&response.leaving);
-    let text =
-        describe(&node) + &vm_lines + &drain_and_notice_lines + &inventory_lines + &cache_line;
+    let text = describe(&node) + &vm_lines + &drain_and_notice_lines + &fact_lines + &cache_line;
     Item::new("Node", node.name, value, text)
 }
 

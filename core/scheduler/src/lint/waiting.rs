@@ -142,13 +142,14 @@ impl<'a> Linter<'a> {
     }
 
     /// If a quota on tasks or GPUs is this job's only obstacle, checks that no later job uses that
-    /// quota.
+    /// quota. Jobs with several groups or with exclusive nodes are not checked.
     fn check_quota_claim(&mut self, job_id: JobId, job: &Job) {
         let shape = self.task_shape(job);
         let subjects = State::quota_subjects(job);
         let [group] = &shape.groups[..] else { return };
-        // For each usable domain, the key and the excess of the quota that blocks the job there;
-        // `None` if no quota does.
+        // For each usable domain: the key of the narrowest quota that blocks the job there, and the
+        // excess that `first_excess` finds, which may be that of another quota. `None` if no quota
+        // blocks the job.
         let mut blocking_quotas = Vec::new();
         for domain in self.placement_domains(shape) {
             let demands = [self.demand(shape, FIRST_GROUP, domain.pool)];
@@ -168,14 +169,14 @@ impl<'a> Linter<'a> {
             }
         }
         let Some(Some((key, excess))) = blocking_quotas.first().copied() else { return };
-        let is_key_of_exceeded_quota = subjects
+        let is_excess_of_same_quota = subjects
             .keys_scopes_and_reasons()
             .iter()
             .any(|(other_key, scope, _)| (*other_key, *scope) == (key, excess.scope));
         let is_only_obstacle = blocking_quotas.iter().all(|blocking_quota| {
             blocking_quota.is_some_and(|(_, other_excess)| other_excess == excess)
         });
-        if shape.is_exclusive || !is_only_obstacle || !is_key_of_exceeded_quota {
+        if shape.is_exclusive || !is_only_obstacle || !is_excess_of_same_quota {
             return;
         }
         let takes_quota = |placement: &&Placement| {

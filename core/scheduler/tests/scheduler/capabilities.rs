@@ -77,7 +77,7 @@ fn schedule(cluster: &mut TestCluster) -> Vec<(JobId, NodeId)> {
 fn job_runs_on_a_capable_node_and_incapable_nodes_are_explained() {
     let mut cluster = TestCluster::new();
     let [old_agent_node, node_without_prerequisite, node_to_upgrade] =
-        ["old", "bare", "new"].map(|name| cluster.join_node(name, 1, &[]));
+        ["old", "no-driver", "to-upgrade"].map(|name| cluster.join_node(name, 1, &[]));
     report_launch_capability(&mut cluster, node_without_prerequisite, Some("install a driver"));
     let job = cluster.submit(job_needing_launch());
     assert_eq!(schedule(&mut cluster), []);
