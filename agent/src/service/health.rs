@@ -1,4 +1,5 @@
-//! The section `[health]` of the configuration file.
+//! Reads the section `[health]` of the configuration file, and creates the channel for requests of
+//! health checks.
 
 use crate::driver::{HealthCheckOptions, HealthCheckRequest};
 use crate::health;
@@ -73,8 +74,8 @@ pub(super) fn read(section: &mut Section<'_>) -> health::Options {
 }
 
 /// Creates the channel on which the driver, which runs the node's assignments, requests health
-/// checks. The sender is in the returned options for the driver. Those are `None` if no assignment
-/// needs a check.
+/// checks. The sender is returned inside the options for the driver. There are no such options if
+/// the configuration enables no check before jobs. Fake GPUs are never checked before jobs.
 pub(super) fn create_check_channel(
     options: &health::Options,
     has_fake_gpus: bool,

@@ -298,7 +298,8 @@ impl Startup {
                 lease_times(self.identity_file.lease_ms),
             ),
             cluster: cluster.clone(),
-            // The arbiter and fencing settings from the leader; unrelated to Raft's terms.
+            // The node's arbiters and its fence time, as the leader set them. These are not Raft
+            // terms.
             arbiter_terms: arbiter.subscribe_to_terms(),
             leader_relay,
             new_lease_ids: new_lease_rx,

@@ -2,9 +2,8 @@
 //! their own copies and pull the missing ones. The leader then determines which items the removal
 //! would still lose.
 //!
-//! A [`Survey`] collects the inventories of all coordinators. It has a *row* for each item: a
-//! [`SurveyedItem`], which lists the item's *holders*, the coordinators that store it. It also has
-//! a *site* for each coordinator, with that coordinator's status.
+//! A [`Survey`] collects the inventories and the status of all coordinators. It has a *row* for
+//! each item: a [`SurveyedItem`], which lists the item's *holders*, the coordinators that store it.
 
 use super::item::ItemKind;
 use super::plan::{Departure, is_last_copy, pull_targets};
@@ -292,13 +291,16 @@ fn answers_heartbeats(coordinator: &LocalCoordinator, id: MemberId) -> bool {
 
 /// Whether a coordinator has responded to the survey.
 fn has_answered_survey(survey: &Survey, id: MemberId) -> bool {
-    survey.status_by_coordinator.get(&id).is_some_and(|site| site.is_reachable())
+    survey.status_by_coordinator.get(&id).is_some_and(|status| status.is_reachable())
 }
 
 /// The reachable coordinators that are not being removed.
 fn staying_coordinators(survey: &Survey, leaving: MemberId) -> BTreeSet<MemberId> {
     let others = survey.status_by_coordinator.iter().filter(|(id, _)| **id != leaving);
-    others.filter(|(_, site)| site.is_reachable() && !site.is_leaving).map(|(id, _)| *id).collect()
+    others
+        .filter(|(_, status)| status.is_reachable() && !status.is_leaving)
+        .map(|(id, _)| *id)
+        .collect()
 }
 
 fn build_departure(

@@ -1,9 +1,9 @@
 //! Runs *repairs*, in the background and on request. In a repair, this coordinator pulls the stored
 //! items that the replication plan assigns to it. This is unrelated to the repair of a gang.
 //!
-//! A repair starts with a *survey*. Its `rows` list each stored item with the coordinators that
-//! have a copy, and its `status_by_coordinator` give the status of each coordinator. An item is
-//! *required* if jobs cannot start without it.
+//! A repair starts with a *survey* of all coordinators. It has their status, and a *row* for each
+//! stored item, which lists the coordinators that have a copy. An item is *required* if jobs cannot
+//! start without it.
 
 use super::inventory::wait_for_applied_index;
 use super::item::{Item, ItemKind, code_of_unfinished_jobs, scan_referenced_items, serving_nodes};
@@ -306,7 +306,7 @@ async fn run_requested_repair(
     // A required item was originally stored on a majority, so it is provably lost only if a
     // majority has responded without it.
     let has_responded =
-        |id| survey.status_by_coordinator.get(&id).is_some_and(|site| site.is_reachable());
+        |id| survey.status_by_coordinator.get(&id).is_some_and(|status| status.is_reachable());
     let is_required_item_missing =
         survey.rows.iter().any(|row| row.usage.is_required && row.holders.is_empty());
     if is_required_item_missing && !survey.state.membership.is_majority(has_responded) {
@@ -325,7 +325,7 @@ async fn verify_shared_copies(
     leaving: MemberId,
 ) -> Result<bool, ReplicationError> {
     let is_leaving_reachable =
-        survey.status_by_coordinator.get(&leaving).is_some_and(|site| site.is_reachable());
+        survey.status_by_coordinator.get(&leaving).is_some_and(|status| status.is_reachable());
     let mut is_intact = true;
     for row in &survey.rows {
         if !row.holders.contains(&local.id)

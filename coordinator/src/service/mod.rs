@@ -59,7 +59,8 @@ const BIND_RETRY_DELAY: Duration = Duration::from_millis(10);
 const KEEPALIVE_PERIOD: Duration = Duration::from_secs(10);
 /// The exit code after a fatal error.
 pub const EXIT_FATAL: u8 = 70;
-/// The exit code if the data directory is damaged or another coordinator's. No restart helps.
+/// The exit code if the data directory is damaged or belongs to another coordinator. No restart
+/// helps.
 pub const EXIT_BAD_DATA_DIR: u8 = 65;
 /// The exit code if this version is too old for the cluster. Only an upgrade helps.
 pub const EXIT_VERSION_TOO_OLD: u8 = 78;
@@ -211,7 +212,8 @@ impl ServeError {
         }
     }
 
-    /// Whether the data directory is damaged or another coordinator's; see [`EXIT_BAD_DATA_DIR`].
+    /// Whether the data directory is damaged or belongs to another coordinator; see
+    /// [`EXIT_BAD_DATA_DIR`].
     #[must_use]
     pub fn is_bad_data_dir(&self) -> bool {
         match self {
@@ -375,7 +377,7 @@ async fn bind_listener(
     ))
 }
 
-/// Opens the stores of log replicas, code bundles and output copies, in this order.
+/// Opens the stores, and returns them in this order: log replicas, code bundles, output copies.
 fn open_stores(
     dir: &DataDir,
     env: &Arc<dyn Env>,

@@ -69,8 +69,8 @@ impl Chain {
         })
     }
 
-    /// Whether `links` equal the slice of this chain that begins at position `start`, and has as
-    /// many tasks as they do.
+    /// Whether this chain contains exactly `links`, beginning at position `start`. Further tasks
+    /// may follow them.
     #[must_use]
     pub fn has_links_at(&self, start: u32, links: &[ChainLink]) -> bool {
         let len = links.iter().fold(0, |sum: u32, link| sum.saturating_add(link.tasks.len));

@@ -15,8 +15,9 @@ pub(super) fn rank_cpu_binding(
     local_rank: u32,
     rank_count: u32,
 ) -> Option<CpuShare> {
-    // A *group* is the CPUs of one socket or NUMA node. Each rank gets an equal part of the allowed
-    // CPUs, and the whole group in which that part starts.
+    // A *group* is the CPUs of one socket or NUMA node. The allowed CPUs are divided into equal
+    // parts, one per rank. A rank is bound to its part, extended by the group that contains the
+    // part's first CPU.
     let cpu_groups = match (mpi.binding_level, mpi.binds_to_cores) {
         (Some(level), _) => {
             let detected_groups = read_cpu_groups(level, Path::new(SYSFS_TOPOLOGY_DIRECTORY));

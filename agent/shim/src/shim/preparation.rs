@@ -3,9 +3,9 @@
 //! A step may run a program. That program is a *probe* if it only tests for something: its failure
 //! is recorded as a result, and the preparation continues.
 //!
-//! The shim does not write these programs to its record (the file in which it logs its state
-//! changes). If the shim dies, the agent finds their processes as it finds the leftover processes
-//! of ranks: by their cgroup, or by an environment variable that marks them.
+//! The shim logs its state changes in a file, its *record*, through `Shim::journal`. It does not
+//! log these programs there. If the shim dies, the agent finds their processes as it finds the
+//! leftover processes of ranks: by their cgroup, or by an environment variable that marks them.
 
 use super::ShimError;
 use super::message::FromShim;

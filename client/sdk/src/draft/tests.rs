@@ -1,5 +1,5 @@
-//! Tests of building jobs from job files, scripts, commands and flags. File contents are passed in
-//! memory.
+//! Tests of building jobs from job files, scripts, commands and flags. The contents of job files
+//! and parameter files are passed in memory.
 
 use super::*;
 use crate::error::ErrorKind;

@@ -1,5 +1,6 @@
-//! The writer of the Raft log, which is stored in a sequence of *segment* files. It writes all
-//! queued operations as one *frame*, a checksummed unit, with a single flush (group commit).
+//! The writer of the Raft log, which is stored in a sequence of *segment* files. It writes each
+//! batch of queued operations as one *frame*, a checksummed unit, with a single flush (group
+//! commit).
 
 use super::frame;
 use super::index::{EntryLocation, Index};

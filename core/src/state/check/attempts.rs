@@ -103,10 +103,10 @@ fn check_task_phase(
     });
 }
 
-/// An allocation's task counts satisfy `ended <= started <= length`, and at least one task has not
-/// ended. The length of the chain excludes *recalled* tasks, which returned to the queue without
-/// starting. No task occurs twice in the chain. Only a single-node allocation has several tasks. An
-/// allocation has a stop cause exactly if it is stopping.
+/// An allocation's task counts satisfy `ended <= started <= length` and `startable <= length`, and
+/// at least one task has not ended. The length of the chain excludes *recalled* tasks, which
+/// returned to the queue without starting. No task occurs twice in the chain. Only a single-node
+/// allocation has several tasks. An allocation has a stop cause exactly if it is stopping.
 fn check_chain(id: AllocationId, allocation: &Allocation, checker: &mut Checker) {
     let Allocation {
         chain,

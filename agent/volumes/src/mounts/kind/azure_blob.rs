@@ -9,6 +9,7 @@ use crate::mounts::bind::MountFailure;
 use crate::mounts::client_record::ClientRecord;
 use crate::mounts::volume::VolumeDirectory;
 
+/// How the agent mounts volumes of the kind `azure-blob`.
 pub(super) static DRIVER: MountableKind = MountableKind {
     name: "azure-blob",
     needs_mount_per_user: true,
