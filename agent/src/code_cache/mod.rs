@@ -185,8 +185,9 @@ impl CodeCache {
         Ok(())
     }
 
-    /// Evicts the least recently used bundles until the rest fit into `bytes_max`, or all but the
-    /// newest if the disk is short of space. Also removes stale partial downloads.
+    /// Evicts the least recently used bundles until the rest fit into `bytes_max`, which counts as
+    /// 0 if the disk is short of space. The most recently used bundle always stays. Also removes
+    /// stale partial downloads.
     fn evict(&self, bytes_max: u64) {
         let bytes_max =
             if disk::detect_shortage(&self.directory).is_some() { 0 } else { bytes_max };

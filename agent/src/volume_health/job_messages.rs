@@ -109,7 +109,7 @@ impl JobMessageTracker {
     }
 }
 
-/// Words a failed write, which a mount client has logged, for the job's owner.
+/// The message for the job's owner about a failed write that a mount client has logged.
 pub(crate) fn describe_write_error(error: &ClientError) -> String {
     format!("writes may be lost: {} ({})", error.cause, error.log_line)
 }

@@ -1,16 +1,16 @@
 //! The Rust SDK of Trainyard: builds and submits jobs, follows them, and downloads their files.
 //!
 //! Start with [`Cluster::connect`], [`Cluster::submit`] and [`Job`]; `docs/rust-sdk.md` has an
-//! example. The SDK never uses the terminal: it returns an [`Error`], and passes each [`Notice`] to
-//! a callback.
+//! example. The SDK never uses the terminal: it returns an [`Error`], and passes each message for
+//! the user, a [`Notice`], to a callback.
 //!
 //! The high-level API and the `yard` program are both built from these modules:
 //!
 //! - [`context`] reads the user's clusters and certificates, and [`credential`] reads a credential
 //!   from the environment, for CI. [`select`] and [`tasks`] resolve job selectors such as `last`
 //!   and `812[3-7]`.
-//! - [`draft`] builds a job from files and fields, [`code`] scans and uploads its files, and
-//!   [`submit`] sends it.
+//! - [`input`] reads the files that a user names, [`draft`] builds a job from files and fields,
+//!   [`code`] scans and uploads the job's files, and [`submit`] sends the job.
 //! - [`follow`] and [`wait`] track a job, [`hints`] explains common failures, and [`files`]
 //!   downloads its files. [`inspect`] reads its details, and [`retry`] submits it again.
 //! - [`batchai`] translates the files of Azure Batch AI.

@@ -319,8 +319,7 @@ record! {
 }
 
 impl Limits {
-    /// The defaults: as many open files and as much locked memory as the node allows, and no core
-    /// files.
+    /// The defaults: `max` for open files and for locked memory, and no core files.
     pub const DEFAULT: Limits = Limits {
         nofile: Limit::Max,
         memlock: Limit::Max,

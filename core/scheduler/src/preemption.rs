@@ -27,7 +27,8 @@ use yard_core::state::{QuotaKey, QuotaUsage, State};
 /// divisible by every number up to 16, so that common fractions are exact.
 const PARTS_PER_MACHINE: usize = 720_720;
 
-/// The running attempts of preemptible jobs. Part of the scheduler's cache, which outlives a round.
+/// The running attempts of preemptible jobs, and all attempts that are being stopped. Part of the
+/// scheduler's cache, which outlives a round.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VictimIndex {
     /// The attempts with each preemption profile, as `(unsaved_since_ms, allocation,

@@ -1,5 +1,5 @@
-//! Zones: all nodes of a gang in a managed pool are in one zone, unless no single zone of the pool
-//! could ever fit the gang.
+//! Zones: all nodes of a gang in a managed pool are in one zone, unless the pool's maximum size
+//! keeps every zone from growing to the gang's size.
 
 use crate::node_index::NodeKind;
 use std::collections::{BTreeMap, BTreeSet};

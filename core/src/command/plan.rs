@@ -14,7 +14,7 @@ pub struct Plan {
     /// The attempts to start.
     #[n(0)]
     pub placements: Vec<Placement>,
-    /// The attempts to stop, so that others can start.
+    /// The attempts to stop.
     #[n(1)]
     pub stops: Vec<AttemptStop>,
     /// The scheduler's holds for waiting tasks. They replace those of all earlier plans.

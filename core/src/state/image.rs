@@ -21,8 +21,8 @@ pub struct ImagePins {
 }
 
 impl Job {
-    /// The image digest of an attempt; `None` if no node has resolved it yet. A pinned digest does
-    /// not change.
+    /// The image digest of an attempt; `None` if no node has resolved it yet. The digest does not
+    /// change while the attempt's pin is among the last `IMAGE_PINS_MAX`.
     #[must_use]
     pub fn image_digest(&self, attempt: AttemptNumber) -> Option<Digest> {
         let pins = self.image_pins.as_deref().filter(|pins| attempt <= pins.last_attempt)?;

@@ -57,8 +57,8 @@ pub(crate) struct InitialCluster {
 }
 
 impl InitialCluster {
-    /// Creates a cluster that has only coordinator 1, and the identities with which the others
-    /// join.
+    /// Creates a cluster with all nodes, but only the first coordinator. The other coordinators get
+    /// their identities here, and join later.
     pub(crate) fn new(seed: u64) -> InitialCluster {
         let root = tempfile::tempdir().unwrap();
         let cluster = ClusterId::from_u128(u128::from(seed) + 1);

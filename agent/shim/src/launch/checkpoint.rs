@@ -182,7 +182,7 @@ pub(crate) struct CheckpointRequester<'a> {
     pub(super) scratch_dir: &'a Path,
     /// The uid and gid of the job's user.
     pub(super) owner_ids: (u32, u32),
-    /// The signal to send to the ranks' main processes.
+    /// The signal that accompanies a request, if the job configures one.
     pub(crate) signal: Option<i32>,
 }
 

@@ -17,8 +17,8 @@ use yard_common::spec::time::DurationMs;
 pub struct JobSourceArgs {
     /// Job file (YAML or JSON), script with optional `#YARD key=value` lines, or `-` for stdin
     pub file: Option<PathBuf>,
-    /// Command to run, or extra arguments for FILE's command. Runs without a shell, unless it is a
-    /// single quoted argument that contains spaces
+    /// Command to run, or extra arguments for FILE's command. Runs without a shell, unless it is
+    /// one quoted argument that contains spaces
     #[arg(last = true, value_name = "CMD")]
     pub command: Vec<String>,
     /// Set any job file field, e.g. resources.memory=64GiB; repeatable
@@ -228,8 +228,8 @@ pub struct ExecArgs {
     /// Internal: id of the process whose standard streams and signals to use
     #[arg(long, hide = true)]
     pub behind: Option<u32>,
-    /// Command to run. Runs without a shell, unless it is a single quoted argument that contains
-    /// spaces [default: an interactive shell]
+    /// Command to run. Runs without a shell, unless it is one quoted argument that contains spaces
+    /// [default: an interactive shell]
     #[arg(last = true, value_name = "CMD")]
     pub command: Vec<String>,
 }

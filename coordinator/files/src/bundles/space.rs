@@ -246,8 +246,8 @@ impl Index {
     ///
     /// - The cutoff is not before the directory was scanned. A bundle's file records only one time
     ///   of use, which would otherwise protect all of its contents after a restart.
-    /// - For code, the cutoff is not after the code of unfinished jobs was last marked as used, so
-    ///   that this code is always protected. This rule overrides the first.
+    /// - For code, the cutoff is at most the time at which the code of unfinished jobs was last
+    ///   marked as used, so that this code is always protected. This rule overrides the first.
     pub(super) fn eviction_cutoff_wall_ms(&self, now_wall_ms: u64) -> u64 {
         let cutoff_wall_ms = now_wall_ms
             .saturating_sub(self.settings.eviction_grace_ms)
@@ -312,9 +312,10 @@ impl Index {
         usage_by_owner
     }
 
-    /// An owner's bundles in eviction order: first the unused ones, oldest first; then the partly
-    /// used ones, starting with the smallest used fraction. With `should_merge`, also includes
-    /// bundles that are entirely in use, because merging them lowers the number of bundles.
+    /// An owner's bundles in eviction order: first the unused ones, least recently used first; then
+    /// the partly used ones, starting with the smallest used fraction. With `should_merge`, also
+    /// includes bundles that are entirely in use, because merging them lowers the number of
+    /// bundles.
     fn eviction_candidates(
         &self,
         owner: PrincipalId,

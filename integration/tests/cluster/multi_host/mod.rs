@@ -1,5 +1,5 @@
-//! Jobs on several simulated machines. Each has its own address, host name, processes and shared
-//! memory, and there is no `ssh` between them. [`hosts`] creates them.
+//! Jobs on several simulated machines. Each machine has its own address, host name, processes and
+//! shared memory, and there is no `ssh` between the machines. [`hosts`] creates them.
 //!
 //! `links` tests the connections between the nodes of a gang. `trials` has fault trials:
 //! experiments that inject faults under running jobs.

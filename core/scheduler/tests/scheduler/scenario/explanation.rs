@@ -8,8 +8,8 @@ use yard_scheduler::{
     Constraint, Explanation, GroupNodeCounts, Outlook, RepairStatus, SuggestedChange,
 };
 
-/// One line for the outlook (whether the task starts or waits), and one for each constraint and
-/// each suggested change.
+/// Formats the outlook (whether the task starts or waits), the constraints and the suggested
+/// changes. Each begins on a new line.
 pub(crate) fn render(explanation: &Explanation) -> String {
     let mut lines = vec![match explanation.outlook {
         Outlook::NotPending => format!("{} is {}", explanation.task, explanation.state),
