@@ -1,4 +1,5 @@
-//! Tests each cloud's event source against a fake metadata service on loopback.
+//! Tests each cloud's event source against a fake metadata service on loopback. An *event* here is
+//! a pause, restart or removal that a cloud announces, and that the agent reports as a notice.
 
 #[path = "../../tests/support/metadata_server.rs"]
 mod server;

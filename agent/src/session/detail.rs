@@ -1,6 +1,8 @@
 //! Converts an [`AssignmentDetailsMessage`], in which a coordinator sends an assignment's launch
 //! spec, gang and tasks, into the [`AssignmentDetails`] for the shim. Only this module validates
 //! the message: any input yields the details or an error, never a panic.
+//!
+//! A *group* is a set of a gang's nodes with the same command and resources.
 
 use thiserror::Error;
 use yard_agent_base::cgroup::GrantedGpu;
@@ -196,12 +198,12 @@ fn resolve_gpus(uuids: Vec<String>, inventory: &Inventory) -> Result<Vec<Granted
 
 /// The exit cause of the tasks' previous attempts, if it is the same for all tasks. An assignment
 /// can pass only one cause to its ranks.
-fn common_last_exit_cause(tasks: &[ChainTaskRange]) -> Result<Option<ExitCause>> {
+fn common_last_exit_cause(chain_ranges: &[ChainTaskRange]) -> Result<Option<ExitCause>> {
     let parse_cause = |chain_range: &ChainTaskRange| {
         chain_range.last_cause.as_ref().map(ExitCause::try_from).transpose()
     };
     let mut causes = Vec::new();
-    for chain_range in tasks {
+    for chain_range in chain_ranges {
         causes.push(parse_cause(chain_range)?);
     }
     causes.dedup();
@@ -210,9 +212,9 @@ fn common_last_exit_cause(tasks: &[ChainTaskRange]) -> Result<Option<ExitCause>>
 
 /// The ranges of tasks whose user-visible index differs from their position in the array. The
 /// difference is constant within a range.
-fn display_index_ranges(tasks: &[ChainTaskRange]) -> Result<Vec<DisplayIndexRange>> {
+fn display_index_ranges(chain_ranges: &[ChainTaskRange]) -> Result<Vec<DisplayIndexRange>> {
     let mut display_ranges = Vec::new();
-    for chain_range in tasks {
+    for chain_range in chain_ranges {
         let range = parse_task_range(chain_range)?;
         // `first_user_index` is the user-visible index of the range's first task.
         if chain_range.first_user_index != range.first {
@@ -230,9 +232,9 @@ fn parse_task_range(chain_range: &ChainTaskRange) -> Result<TaskRange> {
     range.ok_or(DetailsError::Missing("tasks.tasks"))
 }
 
-fn parse_task_params(tasks: Vec<ChainTaskRange>) -> Result<Vec<TaskParams>> {
+fn parse_task_params(chain_ranges: Vec<ChainTaskRange>) -> Result<Vec<TaskParams>> {
     let mut task_params = Vec::new();
-    for chain_range in tasks {
+    for chain_range in chain_ranges {
         if chain_range.parameters.is_empty() {
             continue;
         }

@@ -302,9 +302,7 @@ impl LeaseRenewer {
     /// Begins a poll of the arbiters, if the node has no valid lease and a poll is due.
     fn poll_arbiters_if_due(&self, polls: &mut ArbiterPolls) {
         let now_ms = boot_clock_ms();
-        // `may_start` is true if and only if the lease is valid.
-        let has_valid_lease = self.holder.may_start(now_ms);
-        if has_valid_lease {
+        if self.holder.may_start(now_ms) {
             *polls = ArbiterPolls::default();
             return;
         }

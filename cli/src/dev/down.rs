@@ -37,7 +37,7 @@ pub(super) async fn stop(layout: &Layout) -> Result<(), Failure> {
         let kill_result = join_result.map_err(|error| Failure::local(&error, no_fix))?;
         killed_attempt_count += kill_result.map_err(|error| Failure::local(&error, no_fix))?;
     }
-    // Stop the coordinators concurrently. None remains, so no leadership transfer is needed.
+    // Stop the coordinators concurrently. Since all of them stop, no leadership transfer is needed.
     let coordinator_names = layout.coordinators();
     let coordinators =
         coordinator_names.iter().filter_map(|name| process::find_running(&layout.pid_file(name)));

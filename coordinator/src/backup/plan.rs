@@ -34,8 +34,8 @@ const READ_TRIES_MAX: usize = 3;
 /// The data that a client has requested in a backup.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BackupScope {
-    /// The client reads only formats 1 to 3, so it gets no stored items except the code of
-    /// unfinished jobs.
+    /// The client reads only formats 1 to 3, so it gets no stored items except sealing keys and the
+    /// code of unfinished jobs.
     pub(crate) is_legacy: bool,
     /// Whether to include the uploaded code of jobs.
     pub(crate) includes_code: bool,

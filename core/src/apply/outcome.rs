@@ -78,7 +78,9 @@ impl Assignment {
     }
 }
 
-/// Whether a cause comes from outside the job's own processes.
+/// Whether a cause means that the cluster, a user or a node's failure cut the ranks' work short.
+/// That is not so if the ranks ended by themselves, could not start, or were stopped only because
+/// another rank of their gang had ended.
 fn is_interruption(cause: ExitCause) -> bool {
     match cause {
         ExitCause::Exited(_)

@@ -84,8 +84,8 @@ fn sample_state(level: FeatureLevel) -> State {
     if level >= feature::SHARING {
         crate::sharing::add_sample_records(&mut cluster);
     }
-    // The state contains a digest of its own records, to which each tick adds a few. Tick until the
-    // digest has covered all of them.
+    // The state contains a digest of its own records, and each tick hashes a few more records into
+    // it. Tick until the digest has covered all of them.
     for _ in 0..50 {
         cluster.advance_time(100);
     }

@@ -4,7 +4,7 @@
 //!
 //! In the first series, each job is submitted as soon as the previous one's exit is known, so it
 //! overlaps that job's cleanup. The second series pauses between jobs, which lets the CPUs enter
-//! sleep states. A third series counts flushes.
+//! sleep states. A third series counts flushes. The benchmark also times a few `yard` commands.
 
 use crate::flush_counter::FlushTracer;
 use crate::harness::{BenchCluster, is_finished, print_percentiles, submit_request};

@@ -1,11 +1,12 @@
 //! The robustness and the resource use of one node's agent.
 //!
+//! - The startup time of a shim.
 //! - The agent is killed 100 times while ranks start, run and exit. The benchmark counts the ranks
-//!   that die, start more than once, have a wrongly reported exit status, or have a gap in their
-//!   logs. A second run also replaces the `yard` binary after each kill.
+//!   that die, do not start exactly once, have a wrongly reported exit status, or have a gap in
+//!   their logs. A second run also replaces the `yard` binary after each kill.
 //! - The time until all ranks of one job run, and the memory of the agent and the shim, with 500
 //!   and 1,000 ranks.
-//! - The agent's CPU use while 100 jobs sleep.
+//! - The agent's CPU and memory use while 100 jobs sleep.
 //! - The throughput of an array of no-op tasks, relative to the machine's best rate of starting and
 //!   reaping processes.
 

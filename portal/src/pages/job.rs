@@ -152,8 +152,8 @@ fn render_details(frame: &JobFrame) -> Markup {
     ])
 }
 
-/// The metrics, timeline and ranks of one task. Only metrics whose name starts with `metric_prefix`
-/// are shown.
+/// The metrics, resource use, timeline and ranks of one task. Of the job's own metrics, only those
+/// whose name starts with `metric_prefix` are shown.
 async fn render_task(
     viewer: &AuthenticatedUser,
     frame: &JobFrame,

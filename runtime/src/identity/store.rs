@@ -117,8 +117,8 @@ impl Identity {
         // Verify at the start of the validity period, so that an expired identity still loads.
         let not_before_wall_ms = CertificateInfo::from_der(&certificate)?.not_before_wall_ms;
         let not_before = UnixTime::since_unix_epoch(Duration::from_millis(not_before_wall_ms));
-        let peer = trust.verify_client(&certificate, not_before)?;
-        Ok(Identity { trust, certificate_info: peer, certificate, key: Arc::new(key) })
+        let certificate_info = trust.verify_client(&certificate, not_before)?;
+        Ok(Identity { trust, certificate_info, certificate, key: Arc::new(key) })
     }
 
     /// Loads an identity from a directory.
@@ -167,7 +167,7 @@ impl Identity {
         Ok(())
     }
 
-    /// The principal and validity period in this identity's own certificate, as its peers see them.
+    /// The principal and validity period in this identity's certificate.
     #[must_use]
     pub fn certificate_info(&self) -> &CertificateInfo {
         &self.certificate_info

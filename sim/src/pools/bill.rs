@@ -37,7 +37,7 @@ struct PoolWaste {
     wasted_ms: u64,
     /// The largest number of idle VMs at one time.
     idle_vms_peak: u64,
-    /// Whether the cluster has raised an alarm for the pool.
+    /// Whether the cluster has raised an alarm for the pool since the pool last finished a task.
     has_alarmed: bool,
 }
 

@@ -101,6 +101,7 @@ async fn remove(session: &Session, name: &str, force: bool) -> Result<(), Failur
             && service.kind() == v1::ServiceKind::Provider
             && service.pools.is_empty()
     });
+    // As in `yard doctor`, a finding is a problem with its fix.
     let LeftoverVms { has_vms, findings } = if is_unused_provider {
         unknown_vms::find_leftover_vms(session, name).await?
     } else {

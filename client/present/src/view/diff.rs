@@ -133,8 +133,8 @@ fn field_sections(side: &ComparisonSide) -> [FieldValues; 6] {
         .filter_map(|(name, value)| Some((format!("result.{name}"), value?)))
         .collect();
 
-    let metric_fields: FieldValues = side
-        .values
+    let latest_metrics = &side.values;
+    let metric_fields: FieldValues = latest_metrics
         .iter()
         .map(|metric| (format!("metrics.{}", metric.name), format!("{:?}", metric.value)))
         .collect();

@@ -76,7 +76,7 @@ impl EscapeFilter {
             }
             // After ESC, `[` starts a control sequence, and each of `]`, `P`, `X`, `^` and `_`
             // starts a control string. The bytes from space to `/` continue the escape sequence,
-            // and any other byte ends it.
+            // another ESC restarts it, and any other byte ends it.
             (ParserState::AfterEscape | ParserState::ControlStringEscape, b'[') => {
                 ParserState::ControlSequence
             }

@@ -178,8 +178,8 @@ pub fn describe(pool_name: &str, pool: &v1::ManagedPool) -> String {
         + &recent_error_lines(&pool.errors)
 }
 
-/// How long a machine is kept because it has the only copy of some data; `None` if there is no
-/// limit.
+/// The longest time for which a machine is kept because it has the only copy of some data; `None`
+/// if there is no limit.
 pub(crate) fn keep_limit_ms(settings: &v1::Provisioning) -> Option<u64> {
     settings.keep_limit?.for_ms
 }

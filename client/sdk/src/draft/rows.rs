@@ -14,9 +14,11 @@ use yard_common::image::NO_IMAGE;
 use yard_common::spec::each::Row;
 use yard_common::spec::{Draft, JobSpec};
 
-/// The directory of the row files, relative to the root of the code. As the value of a job's
-/// `code`, it means that only in-memory files are uploaded, and no local directory.
+/// The directory of the row files, relative to the root of the code. It is also a special value of
+/// a job's `code`: see `NO_CODE_DIRECTORY`.
 pub const ROWS_DIRECTORY: &str = ".yard-rows";
+/// The value of a job's `code` if only in-memory files are uploaded, and no local directory.
+const NO_CODE_DIRECTORY: &str = ROWS_DIRECTORY;
 /// The flag's name. Error messages show it as the origin of the fields that this module sets.
 pub(super) const ROWS_PER_TASK_FLAG: &str = "--rows-per-task";
 
@@ -76,7 +78,7 @@ impl UncheckedJob {
     /// Makes the row files the only code of a job that had no `code`. The job keeps the working
     /// directory that it would have without an upload.
     pub(super) fn use_row_files_as_code(&mut self) {
-        self.draft.set_text("code", ROWS_DIRECTORY, ROWS_PER_TASK_FLAG);
+        self.draft.set_text("code", NO_CODE_DIRECTORY, ROWS_PER_TASK_FLAG);
         if self.submit_dir.is_empty() {
             return;
         }
@@ -84,6 +86,7 @@ impl UncheckedJob {
         let image = self.draft.text("image").or(self.draft.text("image.ref"));
         if image.is_some_and(|image| image != NO_IMAGE) && !self.draft.has_path("image.use_workdir")
         {
+            // Start the ranks in the image's `WORKDIR`, as for a job without `code`.
             self.draft.set("image.use_workdir", "true", SUBMIT_CONTEXT_ORIGIN);
         }
     }

@@ -1,5 +1,6 @@
 //! The `JobService` calls for archived jobs, which exist only in the history database. A job that
-//! is still in the state is always served from the state.
+//! is still in the state is always served from the state. The database identifies a workspace by
+//! its *scope*, a string of its id and name.
 
 use super::{ALL_WORKSPACES, eviction_warning};
 use crate::api::Api;

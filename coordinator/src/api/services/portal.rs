@@ -20,7 +20,8 @@ use yard_proto::internal::{
     PortalWork,
 };
 
-/// A notification that has been pending for this long gets a warning.
+/// A notification is overdue once it has been pending for this long, or at once if no portal is
+/// connected.
 const OVERDUE_AGE_MS: u64 = 10_000;
 
 /// Decodes the first message of a portal's stream, its *hello*. Returns a description of that
@@ -142,6 +143,7 @@ pub(super) async fn commit_report(
         // A kind of report that a later version has added.
         None => return Ok(()),
     };
+    // `Actor::User` also stands for services.
     let reason = match coordinator.raft.propose(Actor::User(service), None, &command).await {
         Ok(Ok(_)) => return Ok(()),
         Ok(Err(rejection)) => {

@@ -1,5 +1,6 @@
-//! Limits on the fields of provisioning commands. User input beyond a limit is rejected. Text from
-//! a provider is truncated instead, so that the command that reports it still takes effect.
+//! Limits on the fields of provisioning commands. A value beyond a limit is rejected. A provider's
+//! error messages, boot logs and names of unknown VMs are truncated instead, so that the command
+//! that reports them still takes effect.
 //!
 //! The field names in rejections never change, because they enter the hashes that coordinators
 //! compare. So some differ from the Rust fields: `keep_ms_max` stands for
@@ -20,8 +21,9 @@ use crate::provision::{
     ServiceInstance, is_valid_machine_name,
 };
 
-/// The maximum length of each field of a service instance. It is this large because
-/// `account_or_url`, which identifies a provider's cloud account, may be a path.
+/// The maximum length of each field of a service instance. `driver_or_issuer` and `account_or_url`
+/// hold a provider's driver and cloud account, or a portal's OIDC issuer and URL. The limit is this
+/// large because an account may be a path.
 const INSTANCE_FIELD_BYTES_MAX: usize = 4_608;
 /// The maximum number of capabilities in a shape's description.
 const SHAPE_CAPABILITIES_MAX: usize = 256;
