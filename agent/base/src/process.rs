@@ -260,9 +260,8 @@ pub fn uid_of(pid: i32) -> Option<u32> {
     Some(std::fs::metadata(format!("/proc/{pid}")).ok()?.uid())
 }
 
-/// The start of a `cmdline` file, which includes the program and its first argument; empty if it
-/// cannot be read. The read is limited, since a process can make that file as long as its own
-/// memory.
+/// Reads enough of a `cmdline` file to get the program and its first argument; empty if it cannot
+/// be read. The read is limited, since a process can make that file as long as its own memory.
 pub fn command_line_start(path: &Path) -> Vec<u8> {
     let mut bytes = Vec::new();
     let file = std::fs::File::open(path);

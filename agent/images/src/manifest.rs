@@ -238,7 +238,7 @@ fn select_by_platform(manifests: &[Descriptor], architecture: &str) -> Result<Bl
     chosen.ok_or_else(|| platform_mismatch_failure(platforms, architecture))?.to_blob()
 }
 
-/// Returns the layers unchanged if their number is within the limit.
+/// Returns the layers unchanged if there are between 1 and [`IMAGE_LAYERS_MAX`] of them.
 fn check_layer_count(layers: Vec<Blob>) -> Result<Vec<Blob>, ImageFailure> {
     match layers.len() {
         1..=IMAGE_LAYERS_MAX => Ok(layers),

@@ -194,7 +194,8 @@ impl XidListener {
             match event_set.wait(EVENT_TIMEOUT_MS) {
                 Ok(event) => self.handle_event(&event, state),
                 Err(NvmlError::Timeout) => {}
-                // The wait also fails when a GPU is lost. NVML sends no event for that error.
+                // A lost GPU may fail the wait instead of causing an event. The caller then polls
+                // the kernel log.
                 Err(error) => return Err(error),
             }
         }

@@ -270,7 +270,7 @@ impl Draft {
         let at =
             Location { line: 0, column: 0, origin: Origin::Rows(escaped_excerpt(file).into()) };
         let value = if row_nodes.is_empty() {
-            // A placeholder avoids a second error about missing rows; the file's own problems have
+            // A dummy value avoids a second error about missing rows; the file's own problems have
             // been reported.
             Value::Scalar("rows".into(), Style::Quoted)
         } else {

@@ -114,11 +114,11 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
     /// alternatives to them.
     fn check_roles_and_alternatives(&mut self) {
         let job = self.job;
-        let has_nodes = job.nodes != Nodes::ONE;
-        let has_resources = job.resources != Resources::defaults();
+        let has_non_default_nodes = job.nodes != Nodes::ONE;
+        let has_non_default_resources = job.resources != Resources::defaults();
         let gang_fields = [
-            ("nodes", has_nodes),
-            ("resources", has_resources),
+            ("nodes", has_non_default_nodes),
+            ("resources", has_non_default_resources),
             ("ranks_per_node", job.ranks_per_node != Auto::Auto),
             ("command", job.command.is_some()),
             ("any_of", !job.any_of.is_empty()),
@@ -132,8 +132,8 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
         // The first choice is the top-level `nodes` and `resources`. Without them, it would be the
         // defaults: one node and no GPU.
         let is_set_or_invalid = |key: &str, is_set: bool| is_set || !self.is_field_valid(key);
-        let has_first_choice =
-            is_set_or_invalid("nodes", has_nodes) || is_set_or_invalid("resources", has_resources);
+        let has_first_choice = is_set_or_invalid("nodes", has_non_default_nodes)
+            || is_set_or_invalid("resources", has_non_default_resources);
         if !job.any_of.is_empty() && job.roles.is_empty() && !has_first_choice {
             let message = "any_of lists alternatives, but the job has no first choice";
             let fix = "write nodes and resources of the first choice at the top";
@@ -265,6 +265,7 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
         // -c`, is left out, because placeholders are not replaced in it.
         let expandable_args = |args: &[Text], first_index: usize| -> IndexedArgs {
             let texts: Vec<&str> = args.iter().map(|arg| arg.as_str()).collect();
+            // `code.at` is the index of the argument that holds the code.
             let code_indexes: Vec<usize> =
                 interpreter::find_inline_code(&texts).iter().map(|code| code.at).collect();
             let is_inline_code = |index: usize| code_indexes.contains(&index);
@@ -606,14 +607,14 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
         check_not_zero("time_limit", job.time_limit, self.map, self.walk);
         check_not_zero("prepare_timeout", Some(job.prepare_timeout), self.map, self.walk);
         // `checkpoint.notice` is how long before the time limit a checkpoint is requested.
-        let checkpoint_with_notice =
+        let awaited_checkpoint =
             job.checkpoint.as_ref().filter(|checkpoint| checkpoint.wait_ms() > 0);
-        let notice = checkpoint_with_notice.map(|checkpoint| checkpoint.notice);
-        if let (Some(notice), Some(limit)) = (notice, job.time_limit)
-            && notice >= limit
+        let lead_time = awaited_checkpoint.map(|checkpoint| checkpoint.notice);
+        if let (Some(lead_time), Some(limit)) = (lead_time, job.time_limit)
+            && lead_time >= limit
         {
             let message = format!(
-                "a checkpoint would be requested {notice} before the time limit of {limit}, \
+                "a checkpoint would be requested {lead_time} before the time limit of {limit}, \
                  that is, immediately"
             );
             self.report_conflict("checkpoint", message, "write a shorter checkpoint.notice");

@@ -22,7 +22,7 @@ pub(crate) struct Survey {
     /// The state that determined what each item is needed for (its [`ItemUsage`]).
     pub(crate) state: Arc<State>,
     /// One row for each required item (one without which jobs cannot start), and for each other
-    /// item that some coordinator has. Sorted by item.
+    /// item that is still of use and has an unexpired copy. Sorted by item.
     pub(crate) rows: Vec<SurveyedItem>,
     /// The log streams that are omitted from `rows`, because they exceed the limits of one
     /// coordinator's store.
@@ -55,7 +55,7 @@ pub(crate) struct SurveyedItem {
 
 pub(super) type Sites = BTreeMap<MemberId, Site>;
 
-/// A *site* is a coordinator in its role as a store of copies. This is its status.
+/// The status of a coordinator as a store of copies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Site {
     pub(super) inventory_status: InventoryStatus,
@@ -107,9 +107,11 @@ pub(super) struct SurveyCache {
 impl Survey {
     /// The coordinators that have not responded, each with the reason.
     pub(crate) fn unreachable_coordinators(&self) -> impl Iterator<Item = (MemberId, &str)> {
-        self.status_by_coordinator.iter().filter_map(|(id, site)| match &site.inventory_status {
-            InventoryStatus::Unreachable { reason, .. } => Some((*id, reason.as_str())),
-            InventoryStatus::Listed | InventoryStatus::Legacy => None,
+        self.status_by_coordinator.iter().filter_map(|(id, status)| {
+            match &status.inventory_status {
+                InventoryStatus::Unreachable { reason, .. } => Some((*id, reason.as_str())),
+                InventoryStatus::Listed | InventoryStatus::Legacy => None,
+            }
         })
     }
 
@@ -118,7 +120,7 @@ impl Survey {
     pub(crate) fn legacy_coordinators(&self) -> impl Iterator<Item = MemberId> {
         self.status_by_coordinator
             .iter()
-            .filter(|(_, site)| site.inventory_status == InventoryStatus::Legacy)
+            .filter(|(_, status)| status.inventory_status == InventoryStatus::Legacy)
             .map(|(id, _)| *id)
     }
 
@@ -199,10 +201,10 @@ pub(super) async fn survey_with_timeout(
         join_all(ids.iter().map(|id| inventory::fetch_inventory(coordinator, *id, &query))).await;
     let inventories = ids.into_iter().zip(inventories).collect();
     let monotonic_now_ms = coordinator.env.monotonic_ms();
-    let (mut sites, entries) =
+    let (mut statuses, entries) =
         lock(&coordinator.replication.survey_cache).update(inventories, scope, monotonic_now_ms);
-    for (id, site) in &mut sites {
-        site.is_leaving = state.members.get(id).is_some_and(|record| record.is_leaving);
+    for (id, status) in &mut statuses {
+        status.is_leaving = state.members.get(id).is_some_and(|record| record.is_leaving);
     }
     let now_wall_ms = coordinator.env.wall_ms();
     let local_entries = entries.get(&coordinator.id).cloned();
@@ -210,14 +212,14 @@ pub(super) async fn survey_with_timeout(
         let mut rows = build_rows(
             referenced_items,
             |item| item::derive_usage(&state, item),
-            &sites,
+            &statuses,
             &entries,
             now_wall_ms,
         );
         // Stores evict old attempt records and logs. Replicating more than a store can hold would
-        // never finish, so leave those out. The attempt journal can be relied on to keep only half
-        // of its limit: when full, it first evicts the records of jobs without saved files, until
-        // those are down to that half.
+        // never finish, so leave those out. For attempt records, use half of the limit: a full
+        // journal starts to evict the records of jobs that save no files as soon as they fill more
+        // than half of it.
         remove_excess_rows(&mut rows, ItemKind::Attempt, ATTEMPT_RECORDS_MAX / 2, u64::MAX);
         let excess_logs = remove_excess_rows(
             &mut rows,
@@ -230,7 +232,7 @@ pub(super) async fn survey_with_timeout(
             state,
             rows,
             excess_logs,
-            status_by_coordinator: sites,
+            status_by_coordinator: statuses,
             local_entries,
         })
     };
@@ -240,8 +242,8 @@ pub(super) async fn survey_with_timeout(
 type EntriesByCoordinator = BTreeMap<MemberId, Arc<Vec<InventoryEntry>>>;
 
 impl SurveyCache {
-    /// Records the results of a survey. Returns the status and the entries of each coordinator; for
-    /// an unreachable one, its last known entries.
+    /// Records the results of a survey. Returns the status and the entries of each coordinator. An
+    /// unreachable one gets its last known entries with [`Scope::All`], and otherwise none.
     fn update(
         &mut self,
         inventories: BTreeMap<MemberId, Result<Inventory, ReplicationError>>,
@@ -250,42 +252,43 @@ impl SurveyCache {
     ) -> (Sites, EntriesByCoordinator) {
         self.last_known_entries.retain(|id, _| inventories.contains_key(id));
         self.unreachable_since_ms.retain(|id, _| inventories.get(id).is_some_and(Result::is_err));
-        let mut sites = Sites::new();
+        let mut statuses = Sites::new();
         let mut entries = EntriesByCoordinator::new();
         for (id, result) in inventories {
-            let mut site = Site::default();
+            let mut status = Site::default();
             match result {
                 Ok(inventory) => {
-                    site.problems = inventory.problems;
+                    status.problems = inventory.problems;
                     if inventory.is_legacy {
-                        site.inventory_status = InventoryStatus::Legacy;
+                        status.inventory_status = InventoryStatus::Legacy;
                     }
                     entries.insert(id, Arc::new(inventory.entries));
                 }
                 Err(error) => {
                     let since_ms = *self.unreachable_since_ms.entry(id).or_insert(now_ms);
                     let is_overdue = now_ms.saturating_sub(since_ms) >= REPLICATION_GRACE_MS;
-                    site.inventory_status =
+                    status.inventory_status =
                         InventoryStatus::Unreachable { reason: error.to_string(), is_overdue };
                     let last_known =
                         self.last_known_entries.get(&id).filter(|_| scope == Scope::All);
                     entries.extend(last_known.map(|last_known| (id, Arc::clone(last_known))));
                 }
             }
-            sites.insert(id, site);
+            statuses.insert(id, status);
         }
         if scope == Scope::All {
             self.last_known_entries.clone_from(&entries);
         }
-        (sites, entries)
+        (statuses, entries)
     }
 }
 
-/// Builds the survey's rows. Omits expired items, and those that the state has no use for.
+/// Builds the survey's rows. A required item always gets one. Any other item gets one only if the
+/// state has a use for it and it has an unexpired copy.
 fn build_rows(
     referenced_items: BTreeMap<Item, ItemUsage>,
     derive_usage: impl Fn(&Item) -> Option<ItemUsage>,
-    sites: &Sites,
+    statuses: &Sites,
     entries: &EntriesByCoordinator,
     now_wall_ms: u64,
 ) -> Vec<SurveyedItem> {
@@ -294,7 +297,7 @@ fn build_rows(
     let mut rows: BTreeMap<Item, SurveyedItem> =
         referenced_items.into_iter().map(keyed_row).collect();
     for (id, entries) in entries {
-        let is_reachable = sites.get(id).is_some_and(Site::is_reachable);
+        let is_reachable = statuses.get(id).is_some_and(Site::is_reachable);
         for entry in entries.iter() {
             if !rows.contains_key(&entry.item) {
                 rows.extend(
@@ -380,7 +383,7 @@ mod tests {
         let referenced_items =
             [(Item::Key(1), required_usage), (Item::Key(2), ItemUsage::default())].into();
         let expired = InventoryEntry { expires_wall_ms: 99, ..InventoryEntry::new(attempt(2)) };
-        let (sites, entries) = SurveyCache::default().update(
+        let (statuses, entries) = SurveyCache::default().update(
             inventories(vec![
                 Some(vec![entry(attempt(1), 3), expired]),
                 Some(vec![entry(attempt(1), 5), entry(attempt(9), 1)]),
@@ -390,7 +393,7 @@ mod tests {
             0,
         );
         let derive_usage = |item: &Item| (*item != attempt(9)).then(ItemUsage::default);
-        let rows = build_rows(referenced_items, derive_usage, &sites, &entries, 100);
+        let rows = build_rows(referenced_items, derive_usage, &statuses, &entries, 100);
         let items: Vec<Item> = rows.iter().map(|row| row.item.clone()).collect();
         assert_eq!(items, [Item::Key(1), attempt(1)]);
         assert!(rows[0].holders.is_empty());
@@ -404,12 +407,12 @@ mod tests {
         cache.update(inventories(vec![Some(vec![entry(attempt(1), 1)])]), Scope::All, 0);
         cache.update(inventories(vec![Some(Vec::new())]), Scope::Required, 0);
         for (now_ms, is_overdue) in [(5, false), (5 + REPLICATION_GRACE_MS, true)] {
-            let (sites, entries) = cache.update(inventories(vec![None]), Scope::All, now_ms);
+            let (statuses, entries) = cache.update(inventories(vec![None]), Scope::All, now_ms);
             let reason = ReplicationError::NoQuorum.to_string();
             let expected_status = InventoryStatus::Unreachable { reason, is_overdue };
-            assert_eq!(sites[&MemberId(1)].inventory_status, expected_status);
+            assert_eq!(statuses[&MemberId(1)].inventory_status, expected_status);
             let rows =
-                build_rows(BTreeMap::new(), |_| Some(ItemUsage::default()), &sites, &entries, 0);
+                build_rows(BTreeMap::new(), |_| Some(ItemUsage::default()), &statuses, &entries, 0);
             assert_eq!(
                 (rows[0].holders.len(), &rows[0].unreachable_holders),
                 (0, &vec![MemberId(1)])
@@ -457,8 +460,9 @@ mod tests {
     fn an_item_whose_only_copy_is_damaged_is_listed_without_holders() {
         let damaged = InventoryEntry { is_damaged: true, ..entry(attempt(1), 1) };
         let results = inventories(vec![Some(Vec::new()), Some(vec![damaged])]);
-        let (sites, entries) = SurveyCache::default().update(results, Scope::All, 0);
-        let rows = build_rows(BTreeMap::new(), |_| Some(ItemUsage::default()), &sites, &entries, 0);
+        let (statuses, entries) = SurveyCache::default().update(results, Scope::All, 0);
+        let rows =
+            build_rows(BTreeMap::new(), |_| Some(ItemUsage::default()), &statuses, &entries, 0);
         assert_eq!((rows[0].holders.len(), &rows[0].damaged_holders), (0, &vec![MemberId(2)]));
     }
 }

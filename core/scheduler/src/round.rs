@@ -247,6 +247,8 @@ impl<'a> Round<'a> {
         if self.inputs.cursor.skipped_classes.contains(class) {
             return true;
         }
+        // First check whether the whole class is stuck, even with no node excluded for lacking a
+        // path. Then check this job, with the nodes that lack its paths.
         let stuck_duration = self.stuck_duration(class, Vec::new());
         let is_stuck = stuck_duration
             .or_else(|| self.stuck_duration(class, self.nodes_lacking_paths(turn.job)))

@@ -52,9 +52,8 @@ impl State {
         Ok(Reply::ReportsApplied(self.nodes[batch.node].last_report_sequence))
     }
 
-    /// Applies one report. If its attempt has ended, a checkpoint is ignored, and the report can
-    /// only free the resources of a *leftover*: an assignment of that attempt that was not yet
-    /// reaped.
+    /// Applies one report. If its attempt has ended, the report can only free the resources of a
+    /// *leftover*: an assignment of that attempt that was not yet reaped.
     fn apply_report(&mut self, context: &mut Context, node: NodeId, report: &Report) {
         let id = report.assignment.allocation;
         let allocation = self.allocations.get(id);
@@ -65,6 +64,7 @@ impl State {
             if report.kind == ReportKind::Reaped {
                 self.reap_leftover(context, node, report);
             } else if let ReportKind::Checkpoint(checkpoint) = &report.kind {
+                // This ignores the checkpoint, except under a mutant.
                 self.on_late_checkpoint_report(context, node, report.assignment, checkpoint);
             }
             return;
@@ -94,12 +94,12 @@ impl State {
     }
 
     /// Frees the resources that an ended attempt still held on a node.
-    fn reap_leftover(&mut self, context: &mut Context, id: NodeId, report: &Report) {
-        let node = &mut self.nodes[id];
+    fn reap_leftover(&mut self, context: &mut Context, node_id: NodeId, report: &Report) {
+        let node = &mut self.nodes[node_id];
         if let Some(leftover) = node.leftovers.remove(&report.assignment) {
             node.release(&leftover.amounts, &leftover.gpus);
             context.emit_changed(Object::Allocation(report.assignment.allocation));
-            context.bump_generation(id, node);
+            context.bump_generation(node_id, node);
         }
     }
 
@@ -420,6 +420,7 @@ impl State {
                 id,
             );
         }
+        // No node has started these tasks, so their attempt numbers can be reused.
         let never_started = true;
         let returned_tasks = recalled_tasks.slice(stopped_task_count, recalled_count);
         self.return_unstarted_tasks(context, id, &returned_tasks, never_started);

@@ -71,8 +71,8 @@ pub enum Timer {
     /// no longer held for it.
     #[n(17)]
     ReservationReview,
-    /// The costs of machines are recorded, and each pool's budgets and wasted machine time are
-    /// checked.
+    /// The costs of machines are recorded. The budgets of pools and workspaces, and each pool's
+    /// wasted machine time, are checked.
     #[n(18)]
     SpendingReview,
 }

@@ -96,8 +96,8 @@ pub fn queue_config_from_proto(
     })
 }
 
-/// Converts a pool. The API calls the resources of its smallest node its `floor`. The caller fills
-/// in `setup`, `managed` and `image_status`.
+/// Converts a pool. The API's `floor` is the smallest amount of each resource among the pool's
+/// nodes and shapes. The caller fills in `setup`, `managed` and `image_status`.
 #[must_use]
 pub fn pool_to_proto(state: &State, id: PoolId, pool: &Pool) -> v1::Pool {
     let mount_to_proto = |mount: &PoolMount| v1::PoolMount {

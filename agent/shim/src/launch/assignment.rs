@@ -174,11 +174,14 @@ impl AssignmentDetails {
     /// Whether this shim needs a gang link, a connection to the shims of the other nodes.
     /// `is_single_host` means that all nodes run on this host, as in `yard dev`.
     pub fn needs_gang_link(&self, is_single_host: bool) -> bool {
+        // The preflight check, in which the nodes test that they can reach each other, needs the
+        // link.
         let needs_link = |launch: LaunchSpec| match launch.start_mode {
             // A program such as `mpirun` starts the ranks of all nodes through the link.
             StartMode::Program(_) => true,
-            // The first rank starts the others, and may reach their nodes without the link. So the
-            // link is optional, and is skipped if some agent does not listen for other agents.
+            // The first rank starts the others, and may reach their nodes without the link. So
+            // without a preflight check the link is optional, and is used only if it can work: on a
+            // single host, or if every agent listens for other agents.
             StartMode::FirstRank => {
                 launch.has_preflight_check
                     || is_single_host

@@ -2,8 +2,8 @@
 //! them.
 //!
 //! **Invariants:** replication has its own connections, and delays nothing else. An offset advances
-//! only after the coordinator has accepted the data, and resent data is identical. A stream that
-//! grows faster than it is replicated loses its middle, never its end.
+//! only to the end of a chunk that the coordinator has accepted, and resent data is identical. A
+//! stream that grows faster than it is replicated loses its middle, never its end.
 
 use super::monitor::TaskAttempt;
 use crate::cluster::link;
@@ -42,7 +42,7 @@ type RankStreamId = (TaskAttempt, u32, StreamKind);
 pub(super) struct LogReplicator {
     session: Arc<SessionState>,
     progress_by_coordinator: BTreeMap<MemberId, CoordinatorProgress>,
-    /// The finished attempts that may not be completely replicated, each with the deadline for
+    /// The finished attempts whose replicas might still be incomplete, each with the deadline for
     /// retries.
     retry_deadlines: BTreeMap<TaskAttempt, Instant>,
     round_count: usize,

@@ -28,7 +28,7 @@ impl UploadRecord {
     /// Saves the record of an upload. Errors are ignored, since a missing record only means that a
     /// hint is missing later.
     pub(crate) fn save(bundle: &CodeBundle) {
-        // Omit the paths that are always excluded, such as `.git`.
+        // The notable exclusions are all but `.git` and `__pycache__`.
         let notable_exclusions = bundle.notable_exclusions.iter();
         let excluded = notable_exclusions.take(EXCLUSIONS_PER_RECORD_MAX).cloned().collect();
         let record = UploadRecord { root: bundle.root.clone(), excluded };

@@ -61,10 +61,10 @@ pub(super) enum Statement {
     /// `( ... )`
     Subshell(CommandList),
     /// An `if` or a `case`. The first field has the tokens that select the branch: the first
-    /// condition of an `if`, or the word that a `case` matches. The second has the body of each
-    /// branch.
+    /// condition of an `if` and its `then`, or the word that a `case` matches and its `in`. The
+    /// second has the body of each branch.
     Branches(Vec<Token>, Vec<CommandList>),
-    /// The body of `for`, `while` and `until`.
+    /// The body of `for`, `select`, `while` or `until`.
     Loop(CommandList),
     /// A function definition, with the name and the body.
     Function(String, CommandList),

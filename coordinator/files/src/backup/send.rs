@@ -58,8 +58,8 @@ pub enum FetchError {
 /// A chunk of an item.
 #[derive(Clone, Debug)]
 pub struct FetchedChunk {
-    /// The offset of the data. If the request pointed into a gap of a log replica, this is the
-    /// offset of the first byte after the gap.
+    /// The offset of the data. If the request pointed into a range that a log replica lacks, this
+    /// is the offset of the first byte after that range.
     pub offset: u64,
     /// The chunk's bytes. Empty at the end of the item.
     pub data: Bytes,
@@ -183,6 +183,7 @@ impl<'a> ItemWriter<'a> {
         // The first entry is the file list, which was checked when it was read.
         let mut verifier = ContentVerifier::new(&header.contents[1..]);
         if let Some(writer) = &mut writer {
+            // The mark before this part is where a reader can resume after damage.
             writer.write_marked_part(PartKind::BundleHeader, &header)?;
         }
         let mut write_data = |data: &[u8]| match &mut writer {

@@ -195,9 +195,10 @@ impl State {
             self.timers.set(until_ms, Timer::ShapeMeasurement(pool_id));
         }
         self.managed_pools[pool_id].shape_infos[shape_index] = new_info;
-        // Recompute the pool's node sizes only if the resources changed. That visits every node of
-        // the pool, and this line is reached for every new machine, since each becomes the measured
-        // machine.
+        // Recomputing the pool's node sizes visits every node of the pool, and this line is reached
+        // for every new machine, since each becomes the measured machine. So recompute only if the
+        // resources changed. Below the feature level `BUDGETS`, always recompute, as older
+        // coordinators do.
         if !is_unchanged || self.feature_level < feature::BUDGETS {
             self.recompute_pool_node_sizes(pool_id);
         }

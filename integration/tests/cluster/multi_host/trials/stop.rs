@@ -1,5 +1,5 @@
-//! An experiment with a planned stop: the cluster stops a healthy job, which then resumes from its
-//! checkpoint. The job runs `yard-witness`, which records when its ranks ran.
+//! Measures the work that a planned stop loses: the cluster stops a healthy job, which then resumes
+//! from its checkpoint. The job runs `yard-witness`, which records when its ranks ran.
 
 use super::{CHECKPOINT_NOTICE_S, Fleet};
 use std::time::Duration;
