@@ -2,7 +2,8 @@
 //! library so that upgrade tests can build it with a newer version number.
 //!
 //! - `dispatch` runs a command here, or passes it to `yard-cli`.
-//! - `daemon` runs coordinators, agents and providers; `install` makes systemd services of them.
+//! - `daemon` runs coordinators, agents, providers and portals; `install` makes systemd services of
+//!   them.
 //! - `dev` runs a local cluster.
 //! - `backup` saves and checks backups; `report` is `yard report`, which runs inside a job.
 #![cfg(target_os = "linux")]

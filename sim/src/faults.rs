@@ -525,12 +525,12 @@ impl World {
         }
     }
 
-    /// The number of coordinators that are currently part of the cluster.
     fn enrolled_count(&self) -> usize {
         self.members.iter().filter(|member| member.is_in_cluster).count()
     }
 
-    /// Starts an unused coordinator. The leader makes it a voter once it has caught up.
+    /// Adds an unused coordinator to the cluster, and starts it. The leader makes it a voter once
+    /// it has caught up.
     fn enroll_member(&mut self, new_index: usize, replaced_index: Option<usize>) {
         self.members[new_index].is_in_cluster = true;
         self.start_member(new_index);

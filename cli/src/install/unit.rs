@@ -180,8 +180,8 @@ pub(super) fn service_unit(
 ) -> String {
     let UnitPaths { program, config_path, data_dir, .. } = paths;
     let command = unit_name.trim_start_matches("yard-");
-    // `StateDirectory=` makes systemd set the directory's owner when the service starts. An install
-    // into an image cannot set the owner itself.
+    // `StateDirectory=` makes systemd set the directory's owner when the service starts. The
+    // installer cannot set the owner itself when it installs into a machine image.
     let state_settings = data_dir.strip_prefix("/var/lib").map_or(String::new(), |relative_path| {
         format!("StateDirectory={}\nStateDirectoryMode=0700\n", relative_path.display())
     });

@@ -29,8 +29,8 @@ const SEND_QUEUE_LEN_MAX: usize = 1_024;
 pub(super) enum CloseReason {
     /// The coordinator is unreachable or failed.
     ConnectionLost(String),
-    /// The coordinator is not the leader. Holds the leader's address, if known, and then the reason
-    /// that the coordinator gave.
+    /// The coordinator is not the leader. The first field is the leader's address, if known. The
+    /// second is the reason that the coordinator gave.
     Redirected(Option<String>, String),
     /// The coordinator does not accept the certificate.
     Denied(String),
@@ -142,8 +142,8 @@ impl SessionContext<'_> {
                     let message = format!("the cluster refuses this instance: {}", refusal.reason);
                     return Err(CloseReason::Fatal(ServiceError::Refused(message)));
                 }
-                // Ignore heartbeats, messages that arrive before the welcome, and message types
-                // that this version does not know (`None`).
+                // Ignore heartbeats, message types that this version does not know (`None`), and
+                // any `Members` or `Work` that arrives before the welcome.
                 Some(Payload::Heartbeat(_) | Payload::Members(_) | Payload::Work(_)) | None => {}
             }
         }

@@ -86,8 +86,8 @@ pub struct Machine {
     /// When the last reboot was requested.
     #[n(23)]
     pub reboot_requested_at_ms: Option<u64>,
-    /// Identifies the latest request for an [`Evacuation`]. It increases with each drain of the
-    /// machine and each restore of the cluster.
+    /// Identifies the latest evacuation request. It increases with each drain of the machine and
+    /// each restore of the cluster.
     #[n(24)]
     pub evacuation_number: u32,
     /// The data that its last drain could not evacuate, if that drain was cancelled as a result.

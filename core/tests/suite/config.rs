@@ -607,7 +607,7 @@ fn bucket_options_require_their_feature_level_and_an_agent_capability() {
         apply_refused_as_admin(&mut old_cluster, add_volume(definition_with_bucket_options)).code(),
         ErrorCode::FeatureLevelTooLow
     );
-    // A custom volume is no bucket, so its option of the same name needs no newer feature level.
+    // A custom volume is not a bucket, so its option of the same name needs no newer feature level.
     let custom_volume =
         r#"{"kind":"custom","source":"x","options":{"part_size":"1","program":"p"}}"#;
     create_object(&mut old_cluster, add_volume(custom_volume));

@@ -30,8 +30,8 @@ pub(super) struct Leader {
     scheduler_cache: Cache,
 }
 
-/// A machine's join token and the hash of its secret. Both are derived from the machine's name, so
-/// every leader computes the same values.
+/// The id of a machine's join token, and the hash of the token's secret. Both are derived from the
+/// machine's name, so every leader computes the same values.
 pub(super) fn join_token_of(name: &str) -> (TokenId, [u8; 32]) {
     let hash = hash_words(&name.bytes().map(u64::from).collect::<Vec<_>>());
     (TokenId::from_u128(hash.into()), std::array::from_fn(|index| hash.to_le_bytes()[index % 8]))
@@ -98,10 +98,10 @@ impl World {
     pub(super) fn commit_proposal(&mut self, term: u64) {
         let proposal = self.leader.proposal.take_if(|_| term == self.leader.term);
         let Some((commands, computed_at_index)) = proposal else { return };
-        let is_current = computed_at_index == self.state.applied_index
+        let is_up_to_date = computed_at_index == self.state.applied_index
             && self.state.timers.next_due_at_ms().is_none_or(|at_ms| at_ms > self.cluster_ms());
         for command in &commands {
-            if is_current {
+            if is_up_to_date {
                 self.apply_expecting_success(Actor::Leader, command);
             } else if self.apply(Actor::Leader, command).is_err() {
                 self.count_coverage("outdated_proposal");

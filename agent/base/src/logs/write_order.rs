@@ -3,8 +3,8 @@
 //! writes switch to another stream.
 //!
 //! A record gives the stream's length at the end of its turn. When the file has more than
-//! `LOG_TURNS_MAX` records, every second record of the older half is dropped. The bytes of a
-//! dropped turn are then attributed to the stream's next turn.
+//! `LOG_STREAM_SWITCHES_MAX` records, every second record of the older half is dropped. The bytes
+//! of a dropped turn are then attributed to the stream's next turn.
 
 use super::timestamps::Mark;
 use super::{StreamKind, WriterId, parse_stream_file_name};
@@ -129,7 +129,7 @@ impl WriteOrder {
     }
 
     /// Merges a stream's turns with its coarser `marks`, and returns the combined marks. A *mark*
-    /// is a timestamp: the length of the stream at a point in time.
+    /// records the stream's length at a wall-clock time.
     pub(super) fn refine_marks(
         &self,
         stream: (WriterId, StreamKind),

@@ -45,13 +45,15 @@ pub(super) fn mount_id_of(directory: &OwnedFd) -> io::Result<Option<u32>> {
     Ok(id.and_then(|id| id.trim().parse().ok()))
 }
 
-/// Whether the same file system is also mounted elsewhere on the node. The kernel keeps one state
-/// for all mounts of a file system, so a forced unmount affects them all.
+/// Whether this process's mount namespace has the same file system at a path other than
+/// `mount_point`. The kernel keeps one state for all mounts of a file system, so a forced unmount
+/// affects them all.
 pub fn is_mounted_elsewhere(entry: &MountEntry, mount_point: &Path) -> io::Result<bool> {
     Ok(has_other_mount(&fs::read_to_string("/proc/self/mountinfo")?, entry, mount_point))
 }
 
-/// Whether the file system is still mounted in another mount namespace, such as a job's.
+/// Whether another mount namespace, such as a job's, still has the file system at a path other than
+/// `mount_point`.
 pub(super) fn is_mounted_in_other_namespace(entry: &MountEntry, mount_point: &Path) -> bool {
     let list_entries = |directory: PathBuf| fs::read_dir(directory).into_iter().flatten().flatten();
     // Check all threads: the main thread of a killed process may exit before the others.

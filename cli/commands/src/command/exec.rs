@@ -30,17 +30,17 @@ const PORT_NOTE_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::f
 /// How long `run --pty` waits for its job to finish after the terminal session is over.
 const JOB_END_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// The command of a `run --pty` job: a placeholder that keeps the allocation while the user's
-/// program runs in an exec session. The script reads the program's exit code from a FIFO, and exits
-/// with that code. If the session is killed, the FIFO closes, and the script exits with 129
-/// (SIGHUP). A session that attaches creates the marker file `$f.on`. The script also exits if no
-/// session attaches within 5 minutes, for example because the terminal was closed.
+/// The command of a `run --pty` job. It only keeps the job running while the user's program runs in
+/// an exec session. The script reads the program's exit code from a FIFO, and exits with that code.
+/// If the session is killed, the FIFO closes, and the script exits with 129 (SIGHUP). A session
+/// that attaches creates the marker file `$f.on`. The script also exits if no session attaches
+/// within 5 minutes, for example because the terminal was closed.
 const PLACEHOLDER_SCRIPT: &str = "f=\"$YARD_JOB_TEMP/.terminal-$YARD_ATTEMPT\"; \
     mkfifo -m 600 \"$f\" || exit 1; \
     (sleep 300; [ -e \"$f.on\" ] || : > \"$f\") & \
     read -r code < \"$f\" || code=129; exit \"$code\"";
-/// The command of the exec session: it opens the placeholder's FIFO, runs the user's program, and
-/// writes the program's exit code to the FIFO.
+/// The command of the exec session: it opens the keepalive script's FIFO, runs the user's program,
+/// and writes the program's exit code to the FIFO.
 const ATTACH_SCRIPT: &str = "f=\"$YARD_JOB_TEMP/.terminal-$YARD_ATTEMPT\"; \
                         until [ -p \"$f\" ]; do sleep 0.02; done; : > \"$f.on\"; \
                         exec 9> \"$f\"; \"$@\" 9>&-; code=$?; echo \"$code\" >&9; \
@@ -229,8 +229,8 @@ async fn forward_stdin(inputs: InputSender<v1::ExecInput>, is_raw_mode: bool) {
     let _ = inputs.end().await;
 }
 
-/// Runs `yard run --pty`: submits a placeholder job, and runs the user's program in it on this
-/// terminal.
+/// Runs `yard run --pty`: submits a job that runs [`KEEPALIVE_SCRIPT`], and runs the user's program
+/// in that job, on this terminal.
 pub(crate) async fn run_on_terminal(
     global: &GlobalArgs,
     args: &JobSourceArgs,
@@ -282,13 +282,13 @@ async fn wait_for_job_end(session: &Session, job_id: u64) -> Result<u8, Failure>
     super::wait::wait_for_exit_code(session, &[job_id], wait_for_any, Some(JOB_END_TIMEOUT)).await
 }
 
-/// Returns the placeholder job of `run --pty`, and the user's command to run on the terminal.
+/// Returns the job that runs the keepalive script, and the user's command to run on the terminal.
 async fn prepare_placeholder_job(
     global: &GlobalArgs,
     args: &JobSourceArgs,
 ) -> Result<(PreparedJob, Vec<String>), Failure> {
-    let placeholder_command = ["/bin/sh", "-c", PLACEHOLDER_SCRIPT];
-    let mut placeholder_args = args.clone();
+    let keepalive_command = ["/bin/sh", "-c", PLACEHOLDER_SCRIPT];
+    let mut keepalive_args = args.clone();
     let field_overrides = &args.set;
     let command = &args.command[..];
     let sets_launcher = |field_override: &String| field_override.starts_with("launch=");
@@ -300,24 +300,24 @@ async fn prepare_placeholder_job(
         ));
     }
     let (None, [program, ..]) = (&args.file, command) else {
-        // The command comes from a job file. The job runs the placeholder instead, and the file's
-        // command runs on the terminal.
+        // The command comes from a job file. The job runs the keepalive script instead, and the
+        // file's command runs on the terminal.
         let mut unchecked_job = super::submit::read_job(args)?;
-        unchecked_job.set_keepalive_command(&placeholder_command);
+        unchecked_job.set_keepalive_command(&keepalive_command);
         let prepared = super::submit::validate_job(global, unchecked_job).await?;
         let user_command = prepared.on_terminal.clone();
         return Ok((prepared, user_command));
     };
     // The `custom` launcher starts only one process. With several ranks, the others would not exit
     // when the terminal closes.
-    placeholder_args.fields.launch = Some("custom".into());
-    placeholder_args.command = placeholder_command.map(String::from).into();
-    if placeholder_args.fields.name.is_none()
+    keepalive_args.fields.launch = Some("custom".into());
+    keepalive_args.command = keepalive_command.map(String::from).into();
+    if keepalive_args.fields.name.is_none()
         && !field_overrides.iter().any(|field_override| field_override.starts_with("name="))
     {
-        placeholder_args.fields.name = job_name_from_program(program);
+        keepalive_args.fields.name = job_name_from_program(program);
     }
-    Ok((super::submit::prepare(global, &placeholder_args).await?, wrap_shell_line(command)))
+    Ok((super::submit::prepare(global, &keepalive_args).await?, wrap_shell_line(command)))
 }
 
 /// Derives a job name from a program's path, or returns `None` if the result is not a valid name.

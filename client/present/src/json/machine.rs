@@ -1,7 +1,7 @@
 //! The machines of managed pools, their costs, and budgets.
 //!
-//! The released keys use `capacity` for the purchase option, such as spot, and `micros` for
-//! millionths of the currency.
+//! The JSON keys, which cannot change, use `capacity` for the purchase option, such as spot, and
+//! `micros` for millionths of the currency.
 
 use super::{convert_all, none_if_empty};
 use crate::text;

@@ -59,13 +59,14 @@ pub(super) fn translate(
         count_field.read_count(/* min */ 1, /* default */ node_count)?
     };
     if launcher == "tensorflow" {
-        let default = u32::from(process_count > 1);
-        let parameter_server_count = toolkit.get("parameterServerCount").read_count(0, default)?;
-        if process_count + parameter_server_count > 1 {
+        let default_server_count = u32::from(process_count > 1);
+        let server_count =
+            toolkit.get("parameterServerCount").read_count(0, default_server_count)?;
+        if process_count + server_count > 1 {
             let roles = tensorflow_roles(
                 node_count,
                 process_count,
-                parameter_server_count,
+                server_count,
                 gpus_per_node,
                 &build_command,
             );
@@ -131,11 +132,12 @@ fn tensorflow_roles(
     gpus_per_node: Option<u32>,
     build_command: &dyn Fn(&[&str]) -> String,
 ) -> Vec<Value> {
-    let workers_per_node = worker_count.div_ceil(node_count);
+    let workers_per_node_max = worker_count.div_ceil(node_count);
     // The workers of a node divide its GPUs, but each gets at least one if the node has any.
     let gpus_per_worker =
-        gpus_per_node.map_or(1, |gpus| (gpus / workers_per_node).max(gpus.min(1)));
-    let worker_ranks_per_node = largest_divisor(worker_count - 1, workers_per_node);
+        gpus_per_node.map_or(1, |gpus| (gpus / workers_per_node_max).max(gpus.min(1)));
+    // The role `worker` has all workers but the master, and its nodes must run equally many.
+    let worker_ranks_per_node = largest_divisor(worker_count - 1, workers_per_node_max);
     // Each role's name, node count, ranks per node, GPUs per rank, and the key of its arguments.
     let roles = [
         ("master", 1, 1, gpus_per_worker, "masterCommandLineArgs"),

@@ -1,5 +1,4 @@
-//! The recorder's *checkpoint* (`last_processed_index`: the last Raft log entry that it has
-//! processed), and the gaps before it.
+//! The index of the last Raft log entry that the recorder has processed, and the gaps before it.
 
 use super::*;
 use crate::progress::Gap;
@@ -24,12 +23,12 @@ fn gaps(database: &Database) -> Vec<(u64, u64)> {
 #[test]
 fn a_checkpoint_applies_only_to_the_log_of_its_incarnation() {
     let database = database_with(LOCAL_DATABASE_ID, &[]);
-    let checkpoint = |incarnation| {
+    let last_processed_in = |incarnation| {
         database.read(|db| db.last_processed_index(Incarnation(incarnation))).unwrap().0
     };
-    assert_eq!(checkpoint(1), 0);
+    assert_eq!(last_processed_in(1), 0);
     database.write(|db| db.set_last_processed_index(FIRST_INCARNATION, LogIndex(900))).unwrap();
-    assert_eq!((checkpoint(1), checkpoint(2)), (900, 0));
+    assert_eq!((last_processed_in(1), last_processed_in(2)), (900, 0));
 }
 
 #[test]
@@ -56,8 +55,8 @@ fn gap_survives_a_restart_and_shrinks_only_by_ranges_that_a_peer_recorded() {
 #[test]
 fn lagging_checkpoint_of_an_earlier_version_is_not_a_gap() {
     let upgraded_db = database_with(LOCAL_DATABASE_ID, &[]);
-    // This row marks the checkpoint as written by an earlier version, which let it lag by up to 256
-    // entries. So gaps of at most that length are ignored until a new checkpoint is set.
+    // This row marks the last processed index as written by an earlier version, which let it lag by
+    // up to 256 entries. So gaps of at most that length are ignored until the index is set again.
     execute_sql(&upgraded_db, "INSERT INTO cursors VALUES (-2, 0, 0)");
     add_gap(&upgraded_db, 1_000, 1_256);
     add_gap(&upgraded_db, 2_000, 2_257);

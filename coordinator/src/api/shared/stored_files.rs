@@ -50,8 +50,8 @@ pub(crate) struct StoredPath {
 }
 
 impl StoredPath {
-    /// A path among the outputs or logs that an attempt wrote on a node. Returns `None` if
-    /// coordinators do not store files of that kind.
+    /// A path among the outputs or logs that an attempt wrote on a node. Returns `None` for other
+    /// kinds of files, and for the logs of a node that cannot have been evacuated.
     pub(crate) fn of_attempt(
         view: &View,
         (node, node_name): (NodeId, &str),

@@ -15,7 +15,7 @@
 //! invalid frame that is followed by a valid one. Damaged data has been acknowledged, so it must
 //! never be dropped.
 //!
-//! A frame's first or last sector may contain only one byte of the frame: the first byte of the
+//! It can happen that a frame has just one byte in its first or last sector: the first byte of the
 //! magic, or the end mark. Losing such a sector loses no data: the checksums still match, and the
 //! frame counts as complete.
 

@@ -6,9 +6,9 @@ use yard_core::limits::ORDER_MACHINES_MAX;
 use yard_core::provision::Offering;
 
 impl PoolRound<'_> {
-    /// Adjusts this pool's entries in `requests`: adds machines for its minimum and initial size.
-    /// Removes all of them instead if the pool has no connected provider, has exceeded its budget,
-    /// or has an open circuit breaker.
+    /// Adds a request for the machines that this pool lacks for its minimum and initial size. If
+    /// the pool has no connected provider, has exceeded its budget, or has an open circuit breaker,
+    /// removes all of its requests instead. If the breaker is half-open, keeps at most one.
     pub(super) fn adjust_order_requests(&mut self, requests: &mut Vec<OrderRequest>) {
         let pool_id = self.pool_id;
         let pool = self.pool;

@@ -2,10 +2,11 @@
 //! all.
 //!
 //! - An *option* is a pool, zone and GPU model that a gang could use.
-//! - A node *kind* is a set of nodes with the same pool, zone and GPUs.
+//! - A node *kind* is a set of nodes with the same pool, zone, GPUs, reservations and drain time.
 //! - A topology *level* is a label such as `rack`, and a *domain* is the nodes with one value of
 //!   it.
-//! - A gang's *hardest* group is the one that needs the most GPUs, and then the most CPUs.
+//! - A *group* is the nodes of one role of the job; a job without roles has one group. The
+//!   *hardest* group is the one that needs the most GPUs, and then the most CPUs.
 //! - A request's *preferred* nodes are tried first, such as the surviving nodes of a repair.
 
 use super::domains::DomainNodes;
@@ -43,7 +44,8 @@ struct DraftGang {
     remaining_by_node: BTreeMap<NodeId, FreeResources>,
     quota_usage: QuotaUsage,
     /// The GPU parts (ten-thousandths of a GPU) that the gang would **strand**: leave free, but
-    /// without CPUs or memory. Computed only for a single-node task, and otherwise 0.
+    /// without CPUs or memory. It is 0 unless the task has a single node, chosen without regard to
+    /// cached data.
     stranded_gpu_parts: u64,
 }
 
@@ -265,12 +267,12 @@ impl<'a> Round<'a> {
     /// survivors, and then to the one with the fewest fitting nodes.
     fn choose_in_one_domain(&mut self, query: NodeQuery<'_>, label: &str) -> Option<DraftGang> {
         let NodeQuery { request, option, .. } = query;
-        let hardest_group = *request.groups_hardest_first.first()?;
-        let group = &request.shape.groups[hardest_group];
+        let hardest_group_index = *request.groups_hardest_first.first()?;
+        let group = &request.shape.groups[hardest_group_index];
         let mut fitting_counts: BTreeMap<&str, u32> = BTreeMap::new();
         let view = self.view;
         let mut examined_count = 0;
-        for node_id in self.candidate_nodes(request, option, hardest_group) {
+        for node_id in self.candidate_nodes(request, option, hardest_group_index) {
             examined_count += 1;
             let node = &view.nodes[node_id];
             let fits = || {
@@ -278,7 +280,7 @@ impl<'a> Round<'a> {
                     && !request.avoids_node(node_id)
                     && self
                         .availability(request, node_id, node, None)
-                        .choose_gpus_for_group(option, hardest_group)
+                        .choose_gpus_for_group(option, hardest_group_index)
                         .is_some()
             };
             if let Some(value) = fit::label_value(node, label).filter(|_| fits()) {
@@ -288,16 +290,16 @@ impl<'a> Round<'a> {
         self.spend_work_budget(examined_count);
         let large_enough_domains =
             fitting_counts.into_iter().filter(|(_, count)| *count >= group.nodes_min);
-        let mut label_values: Vec<_> = large_enough_domains.collect();
+        let mut values_and_counts: Vec<_> = large_enough_domains.collect();
         let preferred_count = |value: &str| {
             let preferred =
                 request.preferred_nodes.iter().map(|(node_id, _)| &view.nodes[*node_id]);
             preferred.filter(|node| fit::label_value(node, label) == Some(value)).count()
         };
-        label_values.sort_by_cached_key(|(value, count)| {
+        values_and_counts.sort_by_cached_key(|(value, count)| {
             (Reverse(*count.min(&group.nodes_max)), Reverse(preferred_count(value)), *count, *value)
         });
-        for (value, _) in label_values {
+        for (value, _) in values_and_counts {
             let required_domain = Some(RequiredDomain { label, value });
             if let Some(draft) = self.draft_gang(NodeQuery { required_domain, ..query }) {
                 return Some(draft);

@@ -9,9 +9,9 @@ use std::path::Path;
 
 const SMALL_RESOURCES_FIELD: &str = "resources: {cpus: 0.1, memory: 32MiB}\n";
 
-/// A job in which each node writes three files. Its shard has a name of its own, `config` is equal
-/// on both nodes, and `log` differs. The first node also writes symlinks, a script and a second
-/// output, `first`.
+/// A job in which each node writes three files: a shard whose name is unique to the node, `config`,
+/// which is equal on both nodes, and `log`, which differs. The first node also writes symlinks, a
+/// script and a second output, `first`.
 const SHARDED_JOB_YAML: &str = r#"name: train
 nodes: 2
 outputs: [model, first]

@@ -120,6 +120,8 @@ pub(super) async fn run(session: &SessionState) -> Infallible {
 
 /// Copies all data and answers the request. While any data is unsaved, retries the copies and
 /// updates the answer. `evacuation_number` identifies the request that the answer belongs to.
+/// `checkpoints` are those from which unfinished tasks will resume; one on the node's own disks
+/// counts as unsaved.
 async fn evacuate(
     session: &SessionState,
     evacuation_number: u32,
@@ -140,8 +142,8 @@ async fn evacuate(
         let paths = session.paths.clone();
         let unsent_metrics =
             run_blocking(move || metrics::find_unsent(&paths)).await.unwrap_or_default();
-        // Even overdue metrics count as lost only after a few rounds: the coordinators may have
-        // just become reachable.
+        // Unsent metrics count as lost once they are too old to delay the machine's deletion, but
+        // only after a few rounds: the coordinators may have just become reachable.
         let is_lost = |written_at: &SystemTime| {
             round_count >= FAILED_ROUNDS_BEFORE_REPORT
                 && metrics::are_overdue(*written_at, SystemTime::now())
