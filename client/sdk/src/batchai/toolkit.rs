@@ -59,9 +59,8 @@ pub(super) fn translate(
         count_field.read_count(/* min */ 1, /* default */ node_count)?
     };
     if launcher == "tensorflow" {
-        let default_server_count = u32::from(process_count > 1);
-        let server_count =
-            toolkit.get("parameterServerCount").read_count(0, default_server_count)?;
+        let default_count = u32::from(process_count > 1);
+        let server_count = toolkit.get("parameterServerCount").read_count(0, default_count)?;
         if process_count + server_count > 1 {
             let roles = tensorflow_roles(
                 node_count,
