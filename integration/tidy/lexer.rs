@@ -128,6 +128,8 @@ fn hash_sign_count_after(chars: &[char], position: usize) -> usize {
 /// If a raw string starts at `position`, returns its number of `#`. `position` must be that of the
 /// `r`, as in `r"`, `r#"` and `br"`.
 fn raw_string_hash_count(chars: &[char], position: usize) -> Option<usize> {
+    // A `b` before the `r` is taken as the prefix of a raw byte string, not as part of an
+    // identifier.
     let continues_identifier = |c: &char| c.is_alphanumeric() && *c != 'b' || *c == '_';
     if chars[position] != 'r' || position > 0 && continues_identifier(&chars[position - 1]) {
         return None;

@@ -19,7 +19,7 @@ const MOUNT_USE_BYTES: usize = 32;
 /// The last known status of a volume.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct VolumeStatus {
-    /// The description of the mount that users see.
+    /// The details of the mount that users see, which the API calls its facts.
     pub(crate) details: v1::MountFacts,
     /// The volume's directory on this node, which identifies the mount.
     pub(super) directory: String,

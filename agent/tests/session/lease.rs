@@ -154,11 +154,10 @@ async fn a_certificate_that_is_not_yet_valid_is_discarded() {
     // The coordinator's clock is ten days ahead, so its certificates are not yet valid on the node.
     cluster.shared_state.lock().unwrap().clock_ahead_ms = 10 * 24 * 3_600_000;
     let agent = start_agent(&data_dir).await;
-    let match_certificate_renewal =
-        |event| matches!(event, Event::CertificateRenewed).then_some(());
-    cluster.wait_for_event(match_certificate_renewal).await;
-    // A second request shows that the agent discarded the first certificate.
-    cluster.wait_for_event(match_certificate_renewal).await;
+    let match_issued_certificate = |event| matches!(event, Event::CertificateRenewed).then_some(());
+    cluster.wait_for_event(match_issued_certificate).await;
+    // A second certificate is issued, which shows that the agent discarded the first one.
+    cluster.wait_for_event(match_issued_certificate).await;
     assert_eq!(stored_serial(), old_serial);
     cluster.shared_state.lock().unwrap().clock_ahead_ms = 0;
     let match_new_serial = |event| match event {

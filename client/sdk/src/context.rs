@@ -95,14 +95,18 @@ impl Context {
         // skipped, because an address that the user gave may belong to a coordinator that is left
         // over from before a restore.
         let incarnation = cached_coordinators.as_ref().map_or(0, |cached| cached.life);
-        // The log index of the membership that was cached.
-        let members_index = cached_coordinators.as_ref().map_or(0, |cached| cached.index);
+        let membership_log_index = cached_coordinators.as_ref().map_or(0, |cached| cached.index);
         let cached_coordinators = cached_coordinators.filter(|_| !skips_cached_addresses);
         let addresses = crate::coordinator_cache::merge_addresses(
             cached_coordinators.as_ref(),
             &self.addresses,
         );
-        Options { members_index, life: incarnation, on_wait, ..Options::new(addresses, identity) }
+        Options {
+            members_index: membership_log_index,
+            life: incarnation,
+            on_wait,
+            ..Options::new(addresses, identity)
+        }
     }
 }
 

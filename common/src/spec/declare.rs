@@ -6,7 +6,8 @@
 //! its description in `yard schema` and in `docs/reference/job-file.md`, so write it for users.
 
 /// Declares a mapping of a job file. Its fields have a name, a type and a default, and are written
-/// in the order of their declaration. A field without a default is required.
+/// in the order of their declaration. A field without a default is required. A field's key in the
+/// file is its name, unless `as "key"` follows the name.
 ///
 /// These options may follow the struct's name:
 ///

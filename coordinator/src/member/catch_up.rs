@@ -46,8 +46,8 @@ pub(crate) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationTo
             match coordinator.read_index.fetch().await {
                 Ok(read_index) => {
                     // Wait until the entry at the read index is not only applied, but also
-                    // dispatched to the consumers of the state, such as the lease grantor.
-                    // `recent_events` gets each entry after them.
+                    // dispatched to the consumers of the state, such as the lease grantor. An entry
+                    // is added to `recent_events` only after those consumers have received it.
                     let mut dispatched_index_rx =
                         coordinator.recent_events.subscribe_to_last_index();
                     let result =

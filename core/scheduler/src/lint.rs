@@ -45,7 +45,7 @@ pub struct Violation {
 pub enum ViolationKind {
     /// The plan has this many placements, which exceeds the limit.
     TooManyPlacements(usize),
-    /// The job is not pending, or its queue is closed.
+    /// The job is not pending, or its queue does not start tasks.
     NotPending,
     /// The job was placed after a job of lower precedence.
     OutOfOrder,
@@ -79,8 +79,8 @@ pub enum ViolationKind {
     QuotaTakenByLaterJobs(QuotaExcess),
     /// The job waits although it would fit.
     WaitsAlthoughItFits,
-    /// The job copies data that is cached on this node, although the node is in use anyway and the
-    /// job fits there.
+    /// The job is placed where it must copy data, although the given node has that data cached, is
+    /// in use anyway, and has room for the job.
     AvoidableCopy(NodeId),
     /// The job skips this node, although it fits there and its queue prefers the node's capacity
     /// type (reserved, dedicated or spot).
@@ -187,7 +187,7 @@ struct Linter<'a> {
     placements: &'a [Placement],
     /// Each job's position in the order of precedence.
     precedence_positions: BTreeMap<JobId, usize>,
-    /// The nodes that checked placements use.
+    /// The usage of each node that has one of the placements checked so far.
     usage_by_node: BTreeMap<NodeId, NodeUsage>,
     /// The quotas, with the usage of the checked placements.
     quotas: QuotaTable,

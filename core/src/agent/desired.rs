@@ -184,7 +184,7 @@ pub enum DesiredSetError {
     /// An assignment id is listed twice.
     #[error("assignments: {0} is listed twice; merge the entries")]
     DuplicateAssignment(AssignmentId),
-    /// A chain has no tasks, or too many.
+    /// A chain has no tasks or too many, or one of its task ranges is empty.
     #[error("chain: assignment {id} has {task_count} tasks; give 1 to {CHAIN_TASKS_MAX}")]
     ChainLength {
         /// The assignment.

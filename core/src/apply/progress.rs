@@ -35,8 +35,8 @@ impl State {
         context.mark_job_for_update(job_id);
     }
 
-    /// Assigns queued batches to running workers. If the job's results are already merged, cancels
-    /// the workers that have not started instead.
+    /// Assigns queued batches to running workers. Once the job's results are merged, it instead
+    /// cancels the workers that have not started.
     pub(super) fn update_batch_scoring(&mut self, context: &mut Context, job_id: JobId) {
         let Job { work_queue: Some(work_queue), tasks, .. } = &mut self.jobs[job_id] else {
             return;

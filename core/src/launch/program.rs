@@ -56,8 +56,8 @@ fn compile_shell_text(spec: &JobSpec, source: &str, args: &[&str]) -> Program {
         .iter()
         .any(|argument| Interpreter::of(argument).is_some_and(Interpreter::is_shell));
     let trimmed_source = source.trim();
-    // If the text is a single line, append `"$@"` to it. The command then receives the arguments
-    // without the shell parsing them.
+    // If a shell runs a single line and there are arguments, append `"$@"` to the line. The command
+    // then receives the arguments without the shell parsing them.
     let text: Box<str> = if is_unix_shell && !args.is_empty() && !trimmed_source.contains('\n') {
         format!("{trimmed_source} \"$@\"").into()
     } else {
@@ -218,10 +218,12 @@ mod tests {
                 &["/usr/bin/env", "-S", "tcl", "x", "/s/job."],
             ),
             ("command: |\n  #!/usr/bin/python3\n  f()", &["/usr/bin/python3", "/s/job.py"]),
+            // Bash also runs scripts that name `sh`.
             ("command: |\n  #!/bin/sh\n  f", &["/bin/bash", "/s/job.sh"]),
         ] {
             assert_eq!(argv(yaml), expected, "{yaml}");
         }
+        // Julia is an exception: its code stays inline, even with a `#!` line.
         let julia =
             "shell: [/usr/bin/julia, -e]\ncommand: |\n  #!/usr/bin/julia\n  include(\"a.jl\")";
         assert_eq!(argv(julia)[..2], ["/usr/bin/julia", "-e"]);

@@ -86,7 +86,8 @@ impl Fleet {
         machine_ids
     }
 
-    /// Drains an idle node and immediately shuts it down, which grants it a maintenance window.
+    /// Drains an idle node, and immediately shuts it down. Its agent announces the shutdown first,
+    /// so the cluster expects the node to be unreachable for two minutes.
     fn drain_and_shut_down(&mut self, node: u32) {
         let node = NodeId(node);
         let schedule = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
@@ -110,8 +111,9 @@ impl Fleet {
     }
 
     /// Advances time in steps of 500 ms. Each step runs the failure detector and commits its
-    /// commands. Then each reachable node acknowledges its arbiter *terms*: the arbiter sets, and
-    /// the promises that the detector requests from it.
+    /// commands. Then each reachable node acknowledges its arbiter *terms*: the *arbiter sets*,
+    /// which list the nodes that are each other's arbiters, and the promises that the detector
+    /// requests from it.
     fn run_for(&mut self, duration_ms: u64) {
         for _ in 0..duration_ms / 500 {
             self.cluster.advance_time(500);
@@ -428,7 +430,8 @@ fn drained_nodes_do_not_count_toward_the_eviction_limit() {
 fn a_failed_node_needs_no_confirmation_once_the_reclaimed_majority_is_deleted() {
     let mut fleet = Fleet::with_nodes(2);
     let machine_ids = fleet.add_spot_machines(5);
-    // A node that was installed by hand fails at the same moment.
+    // The spot machines, nodes 2 to 6, are reclaimed. Node 0, which was installed by hand, fails at
+    // the same moment.
     fleet.partition_with_jobs(&[0, 2, 3, 4, 5, 6], FENCED);
     fleet.run_for(5_000);
     assert_eq!(

@@ -91,6 +91,7 @@ fn a_drain_and_a_notice_are_cleared_independently() {
     let drain = Command::Node(NodeCommand::Drain { node, schedule });
     cluster.apply_ok(cluster.admin_actor(), drain.clone());
     report_notice(&mut cluster, node, Some(new_notice(NoticeKind::AtRisk, 0)));
+    // On a drained node, `Undrain` clears only the drain, so the notice still keeps jobs away.
     cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Undrain(node)));
     assert_eq!(check_accepts_job(&cluster, node, None), Err(Unfit::Draining));
     cluster.apply_ok(cluster.admin_actor(), drain);
@@ -137,6 +138,7 @@ fn a_longer_delay_postpones_a_reclaim_and_an_operator_can_withdraw_the_notice() 
     report_notice(&mut cluster, node, Some(new_notice(NoticeKind::Gone, DRAIN_LEAD_MS)));
     cluster.advance_time(20_000);
     assert!(!cluster.state.nodes[node].is_reclaimed(cluster.now_ms));
+    // On a node that is neither drained nor cordoned, `Undrain` withdraws the notice instead.
     cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Undrain(node)));
     assert_eq!(cluster.state.nodes[node].notice, None);
 }

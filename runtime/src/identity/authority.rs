@@ -247,8 +247,8 @@ impl Authority {
         }
         let issuer = &self.issuers[kind as usize];
         let certificate = params.signed_by(&csr.public_key, issuer).map_err(IdentityError::Sign)?;
-        let peer = CertificateInfo::from_der(certificate.der())?;
-        Ok(IssuedCertificate { certificate: certificate.der().to_vec(), peer })
+        let info = CertificateInfo::from_der(certificate.der())?;
+        Ok(IssuedCertificate { certificate: certificate.der().to_vec(), peer: info })
     }
 }
 

@@ -317,12 +317,12 @@ impl PartitionRun<'_> {
                 leadership
                     .reported_leases
                     .extend(held_lease.map(|lease| (node_id, (lease, now_ms))));
-                let promises =
+                let requested_promises =
                     leadership.arbiter_requests.get(&node_id).cloned().unwrap_or_default();
                 let node = &cluster.state.nodes[node_id];
                 let has_work = !node.allocations.is_empty();
                 let pong = |terms| Message::Pong { terms, lease: node.lease, has_work };
-                cluster.state.arbiter_terms(node_id, promises).map(pong)
+                cluster.state.arbiter_terms(node_id, requested_promises).map(pong)
             }
             (Message::TermsAck(terms_ack), _, Some(leadership)) => {
                 leadership.detector.on_arbiter_terms_ack(node_id, terms_ack);

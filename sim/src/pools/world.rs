@@ -238,8 +238,8 @@ impl World {
             self.record_and_check_command(&previous_state, command);
         }
         if matches!(command, Command::Plan(_)) {
-            // Check the plan's new attempts now: a node's reboot may end one before the leader's
-            // next step.
+            // Record right away which jobs the plan has placed on faulted VMs, because a node's
+            // reboot may end their attempts before the leader's next step.
             self.record_jobs_on_faulted_vms();
         }
         let leader_delay_ms = 5;

@@ -192,7 +192,8 @@ impl Registry {
         while self.authenticated_repository.as_deref() != Some(image.repository()) {
             match self.client.auth(image, &self.registry_auth(), RegistryOperation::Pull).await {
                 Ok(_) => self.authenticated_repository = Some(image.repository().into()),
-                // Fall back to plain HTTP, as Docker does: loopback traffic cannot be intercepted.
+                // For a registry on the loopback interface, fall back to plain HTTP, as Docker
+                // does: that traffic cannot be intercepted.
                 Err(error)
                     if root_cause(&error).contains(NO_TLS_ERROR)
                         && may_fall_back_to_plain_http(&self.access) =>

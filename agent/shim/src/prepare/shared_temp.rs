@@ -23,9 +23,9 @@ const CREATE_TIMEOUT_MS: u64 = crate::limits::LOG_EXPORT_DIR_TIMEOUT_MS;
 /// the path of the shared directory.
 const UNDO_FILE: &str = "shared";
 
-/// A shell script that creates the directory `$1`, and in it a marker file named `$2`, the node's
-/// index in the gang. It checks the directory's type and owner, since the parent may be
-/// world-writable. It retries, since a node that finishes may remove the directory concurrently.
+/// A shell script that creates the directory `$1`, and the marker file `$1/.nodes/$2`, where `$2`
+/// is the node's index in the gang. It checks the directory's type and owner, since the parent may
+/// be world-writable. It retries, since a node that finishes may remove the directory concurrently.
 const CREATE_SCRIPT: &str = "for try in 1 2 3; do mkdir -m 700 \"$1\" 2>/dev/null; \
     [ -d \"$1\" ] && [ ! -L \"$1\" ] && [ -O \"$1\" ] || continue; \
     mkdir \"$1/.nodes\" 2>/dev/null; : 2>/dev/null >\"$1/.nodes/$2\" && exit; done; \

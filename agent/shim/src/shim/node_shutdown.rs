@@ -1,5 +1,5 @@
-//! Recognizes the shutdown of a node that does not run systemd. Other init systems send SIGTERM to
-//! all processes together.
+//! Recognizes the shutdown of a node that does not run systemd. The init system of such a node
+//! sends SIGTERM to all processes together.
 //!
 //! The agent cannot distinguish such a shutdown from its own restart, and the ranks exit before any
 //! stop is requested. But a restart of the agent never signals a shim. So a task that exits soon

@@ -5,7 +5,7 @@
 //! - `facts`: the inventory
 //! - `told`: reported
 //! - `member`: a coordinator
-//! - `held_back`: out of service
+//! - `held_back`: drained by an operator
 //! - `kept`: cached
 //! - `conditions`: the reasons why a node accepts no jobs; its health conditions are in `health`
 //! - `bars`: the scope that a health condition excludes from scheduling

@@ -33,7 +33,8 @@ use yard_proto::internal::history_record::Payload as RecordPayload;
 
 /// How long entries are collected for one transaction.
 const BATCH_WINDOW: Duration = Duration::from_millis(250);
-/// The longest wait between two steps of the recorder, and so also the delay before a retry.
+/// How long the recorder waits for a new entry before it goes on without one, and so also the delay
+/// before a retry.
 const STEP_INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// How long a query of the history waits for the recorder to catch up.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);

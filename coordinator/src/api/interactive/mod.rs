@@ -1,4 +1,5 @@
-//! Exec sessions and port forwarding, which give a user access to the ranks of a running job.
+//! Exec sessions and port forwarding, which give a user access to the ranks of a running job. The
+//! same gRPC service handles a user's checkpoint requests: see `checkpoint`.
 //!
 //! A session acts as the job's owner, so only the owner and admins of the job's workspace may open
 //! one. Each session starts with a Raft command, which is authorized against the replicated state

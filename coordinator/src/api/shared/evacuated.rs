@@ -115,10 +115,11 @@ fn has_several_submitters(state: &State) -> bool {
     second_submitter.is_some()
 }
 
-/// Builds the retention that protects a copy from eviction. The copy is kept until the later of two
-/// times: the expiry date that the node has shown to users, and the end of the remaining retention
-/// time by this coordinator's clock, in case the node's clock is behind. It is never kept for more
-/// than `FINISHED_JOB_RETENTION_MS`.
+/// Builds the record that protects a copy from eviction: its expiry, with its version and the
+/// listing of its outputs. The copy is kept until the later of two times: the expiry date that the
+/// node has shown to users, and the end of the remaining retention time by this coordinator's
+/// clock, in case the node's clock is behind. It is never kept for more than
+/// `FINISHED_JOB_RETENTION_MS`.
 fn retention_from_header(
     header: &EvacuatedCopyHeader,
     now_wall_ms: u64,

@@ -1,9 +1,9 @@
 //! The resource constraints of an explanation: requested and free resources, the jobs that use or
 //! reserve them, and the changes that would let the task start.
 //!
-//! A *group* is the nodes of a gang that have the same role and resources. A group's *capable*
-//! nodes are those that it could use if they were empty. The *eligible* nodes are the capable nodes
-//! of all groups together.
+//! A *group* is the nodes of a gang that have the same role and resources. A node is *eligible* for
+//! a group if the group could use the empty node. It is eligible for the task, or simply eligible,
+//! if it is eligible for any group.
 
 use super::what_if;
 use super::{
@@ -164,19 +164,19 @@ impl DryRun<'_> {
             Ok(()) => counts.free_node_count += u32::from(!is_held_or_reserved),
             Err(unfit) => *counts.unfit_counts.entry(unfit).or_default() += 1,
         }
-        let is_capable = !fit_result.is_err_and(Unfit::is_permanent);
-        // `max_free_amounts` describes the capable nodes. While none has been found, it describes
-        // the nodes that are too small instead.
-        if !is_capable
+        let is_eligible = !fit_result.is_err_and(Unfit::is_permanent);
+        // `max_free_amounts` describes the group's eligible nodes. While none has been found, it
+        // describes the nodes that are too small instead.
+        if !is_eligible
             && (counts.eligible_node_count > 0 || !fit_result.is_err_and(Unfit::is_too_small))
         {
             return;
         }
-        if is_capable && counts.eligible_node_count == 0 {
+        if is_eligible && counts.eligible_node_count == 0 {
             counts.max_free_amounts = None;
             counts.max_free_gpu_count = 0;
         }
-        counts.eligible_node_count += u32::from(is_capable);
+        counts.eligible_node_count += u32::from(is_eligible);
         let most_free = counts.max_free_amounts.unwrap_or(Amounts::ZERO);
         counts.max_free_amounts = Some(Amounts {
             cpu_milli: most_free.cpu_milli.max(free.amounts.cpu_milli),

@@ -332,7 +332,8 @@ impl World {
         membership_index.map(|index| index as u8)
     }
 
-    /// Requests a promise from the member, and returns its reply.
+    /// Requests a promise from the member. Returns its [`PromiseResponse`], reduced to the cases
+    /// that the model distinguishes.
     pub(crate) fn request_promise(
         &self,
         member_state: &MemberState,

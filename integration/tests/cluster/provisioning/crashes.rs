@@ -57,7 +57,8 @@ impl CrashSpec {
             call,
             victim,
             dies_before_effect,
-            // Only seeds 0 to 17, 36 to 53 and so on delay effects.
+            // Effects are delayed only in every other cycle of 18 seeds, so that the same crash
+            // also runs without a delay.
             is_effect_delayed: victim == Victim::Provider && dies_before_effect && seed % 36 < 18,
             delay_ms: rng.in_range(0, 600),
             machine_count: if call == "reboot" { 1 } else { rng.in_range(1, 3) as usize },

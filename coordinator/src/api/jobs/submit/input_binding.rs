@@ -52,7 +52,7 @@ impl Api {
         let (view, submitted_job_id) =
             self.owner_view_and_job_id(self.view(caller, None).await?, submission)?;
         let workspace = view.workspace(spec.workspace.as_str())?;
-        let encoded_manifest = match code {
+        let encoded_file_list = match code {
             Some(code) => {
                 self.code_bundles
                     .touch_and_read_file_list((view.user, code.manifest_sha256))
@@ -60,7 +60,8 @@ impl Api {
             }
             None => None,
         };
-        let code_manifest = match encoded_manifest {
+        // The file list is an encoded manifest.
+        let code_manifest = match encoded_file_list {
             Some(encoded) => self.parse_manifest(encoded).await?,
             None => Default::default(),
         };
@@ -105,6 +106,8 @@ impl Api {
                 let first_try =
                     request_id.and_then(|id| view.state.dedup.get(Actor::User(view.user), id));
                 let id = match first_try.map(|entry| &entry.outcome) {
+                    // `NoJob` means that the request created no job. Its reply may still name an
+                    // existing one.
                     Some(RequestOutcome::Job(id) | RequestOutcome::NoJob(_, Reply::Job(id))) => {
                         Some(*id)
                     }
