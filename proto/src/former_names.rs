@@ -1,4 +1,4 @@
-//! The former names of this crate's methods and associated constants.
+//! The former names of this crate's methods.
 //!
 //! They forward to the present names, so that released programs keep compiling. New code uses the
 //! present names. `client/sdk/tests/released_names` checks that no released name disappears.

@@ -55,7 +55,8 @@ const SPACE_VALUES_BYTES: u32 = 16;
 pub(super) enum ProbeError {
     /// The server is not running, or does not respond.
     NoResponse,
-    /// The server responds, but does not have the export.
+    /// The server responds, but does not have the export, denies the request, or sends an invalid
+    /// reply.
     NoSuchExport,
 }
 

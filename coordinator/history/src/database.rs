@@ -26,7 +26,8 @@ pub enum HistoryError {
     /// A file system operation failed.
     #[error(transparent)]
     Io(#[from] io::Error),
-    /// A later version of the coordinator wrote the database, with this schema version.
+    /// A later version of the coordinator wrote the database. The number is the database's schema
+    /// version.
     #[error("its schema is {0}, and this version supports only {SCHEMA_VERSION}")]
     UnsupportedSchema(i64),
 }

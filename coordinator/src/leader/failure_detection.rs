@@ -32,8 +32,9 @@ struct Sweeper {
     detector: FailureDetector,
     /// Whether a node with jobs is about to be marked `Lost`.
     is_loss_imminent: bool,
-    /// As of the previous sweep, the number of nodes that cannot be marked `Lost` because too few
-    /// of their arbiters are reachable. A warning is logged when the number grows.
+    /// The number of nodes that cannot be marked `Lost` because too few of their arbiters are
+    /// reachable, as of the last sweep in which no loss was imminent. A warning is logged when the
+    /// number grows.
     awaiting_arbiters_count: usize,
 }
 

@@ -135,8 +135,8 @@ impl State {
             // The ranks exited in time, and their results are being saved.
             return;
         }
-        let has_task_started = allocation.started_task_count > allocation.ended_task_count;
-        let is_between_chained_tasks = !has_task_started && allocation.ended_task_count > 0;
+        let is_task_running = allocation.started_task_count > allocation.ended_task_count;
+        let is_between_chained_tasks = !is_task_running && allocation.ended_task_count > 0;
         if is_between_chained_tasks && self.feature_level >= feature::CAPABILITIES {
             // Ignore the previous task's deadline: the next task's start has not been reported yet.
             // Below the feature level `CAPABILITIES`, that deadline also stops the next task.
@@ -144,7 +144,7 @@ impl State {
         }
         // `Barrier` is the prepare step in which a node waits for the rest of its gang.
         let ready_timeout_cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
-        let cause = if has_task_started { ExitCause::TimedOut } else { ready_timeout_cause };
+        let cause = if is_task_running { ExitCause::TimedOut } else { ready_timeout_cause };
         self.begin_stop(context, id, cause);
     }
 

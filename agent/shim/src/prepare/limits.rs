@@ -112,7 +112,7 @@ fn hard_limit_if_unraisable(resource: Resource, value: u64) -> Option<u64> {
 }
 
 /// The default limit on an assignment's processes and threads: half of the node's maximum, so that
-/// a fork bomb leaves capacity for other jobs and the agent.
+/// a fork bomb leaves capacity for other jobs and the agent. It is at least `ASSIGNMENT_PIDS_MIN`.
 fn default_pids_max() -> u32 {
     let sysctl_paths = ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"];
     let node_pids_max = sysctl_paths.into_iter().filter_map(read_number).min().unwrap_or(0);

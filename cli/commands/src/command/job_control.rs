@@ -66,14 +66,14 @@ pub(crate) async fn checkpoint(session: &Session, args: &JobSelectionArgs) -> Re
     for_each_job(select_jobs(session, args, "checkpoint").await?, async |selected| {
         let mut rank_count = 0;
         let mut node_count = 0;
-        let mut unreachable_nodes = Vec::new();
+        let mut failed_nodes = Vec::new();
         let mut first_problem = String::new();
         for tasks in task_ranges(selected) {
             let request = v1::CheckpointRequest { job_id: selected.job, tasks };
             let response = session.client.checkpoint(request).await?;
             rank_count += response.ranks;
             node_count += response.nodes;
-            unreachable_nodes.extend(response.missing_nodes);
+            failed_nodes.extend(response.missing_nodes);
             if first_problem.is_empty() {
                 first_problem = response.problem;
             }
@@ -92,13 +92,13 @@ pub(crate) async fn checkpoint(session: &Session, args: &JobSelectionArgs) -> Re
                 pluralize(node_count, "node")
             )),
         }
-        if !unreachable_nodes.is_empty() {
+        if !failed_nodes.is_empty() {
             print_message(&format!(
                 "{selected}: cannot request a checkpoint on {}: {first_problem}",
-                unreachable_nodes.join(", ")
+                failed_nodes.join(", ")
             ));
         }
-        let has_failed = rank_count == 0 || !unreachable_nodes.is_empty();
+        let has_failed = rank_count == 0 || !failed_nodes.is_empty();
         Ok(u8::from(has_failed))
     })
     .await

@@ -41,8 +41,9 @@ pub fn removal_progress(member_id: u64, removal: &v1::DecommissionMemberResponse
     }
 }
 
-/// The findings of `yard doctor`: data that cannot be read, and coordinators that cannot store
-/// their copies. Under-replication is not reported, since it is briefly normal for new data.
+/// The findings of `yard doctor`: data that cannot be read, problems of history databases, and
+/// coordinators that cannot store their copies. Under-replication is not reported, since it is
+/// briefly normal for new data.
 pub fn findings(status: &v1::ReplicationStatusResponse) -> Vec<Finding> {
     let mut findings = Vec::new();
     for kind in &status.kinds {
@@ -101,8 +102,8 @@ pub fn sole_copy_warning(node: &str, status: &v1::ReplicationStatusResponse) -> 
     })
 }
 
-/// The lines of `yard cluster status` about stored data, and about learners that have yet to fetch
-/// the keys and code that jobs need.
+/// The lines of `yard cluster status` about stored data, about learners that have yet to fetch the
+/// keys and code that jobs need, and about each coordinator's storage problems.
 pub(super) fn status_lines(
     status: &v1::ReplicationStatusResponse,
     members: &[v1::Member],
@@ -182,8 +183,8 @@ pub(crate) fn data_blocking_vote<'a>(
     member: &v1::Member,
     storage: &'a v1::MemberStorage,
 ) -> Option<&'a v1::AffectedData> {
-    let is_learner = member.role() == v1::MemberRole::Learner && !member.leaves;
-    storage.lacks_required.as_ref().filter(|missing_data| is_learner && missing_data.items > 0)
+    let is_future_voter = member.role() == v1::MemberRole::Learner && !member.leaves;
+    storage.lacks_required.as_ref().filter(|missing_data| is_future_voter && missing_data.items > 0)
 }
 
 // Former names, which released programs use.

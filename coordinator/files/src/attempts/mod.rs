@@ -2,8 +2,8 @@
 //!
 //! The state drops an attempt when its resources are freed, but users ask for its logs and its
 //! failure afterwards. The history is derived from the applied commands, kept in memory, persisted
-//! in the attempt [`journal`], and replicated between coordinators. It has a limit: the oldest
-//! records are dropped first.
+//! in the attempt [`journal`], and replicated between coordinators. When it exceeds its limit, old
+//! records are evicted.
 //!
 //! There is one *record* per allocation. An *entry* is a record together with its allocation id. A
 //! *link* is a range of an allocation's tasks that have the same attempt number.

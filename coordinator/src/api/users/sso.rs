@@ -78,9 +78,9 @@ impl Api {
         self.write_and_acknowledge(caller, &request.request_id, command).await
     }
 
-    /// Links a user to the account that the request names. If it names none, updates the role
-    /// source of a user who has one, and returns the existing link, or a token with which the user
-    /// links an account at sign-in.
+    /// Links a user to the account that the request names. If the request names no account, returns
+    /// the existing link, or a token with which the user links an account at sign-in. In that case,
+    /// it also updates the user's role source, if they already have a role source.
     pub(super) async fn link_user(
         &self,
         caller: &ApiCaller,
@@ -161,9 +161,9 @@ fn requested_sso_subject(state: &State, request: &v1::LinkSsoRequest) -> Result<
     Ok(format!("{issuer} {subject}"))
 }
 
-/// Builds the sign-in command. Omits grants for unknown workspaces, and a Unix account that is
-/// reserved or taken, and returns warnings about these omissions. If the sign-in would create a
-/// user, such a Unix account is an error instead.
+/// Builds the sign-in command, and the warnings for the user. The command omits grants for unknown
+/// workspaces, and a Unix account that is reserved or taken. If the sign-in would create a user,
+/// such a Unix account is an error instead.
 fn sanitize_sign_in(
     state: &State,
     request: &v1::SignInRequest,
