@@ -55,10 +55,11 @@ impl FromStr for Cidr {
 
 impl fmt::Display for Cidr {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let prefix_len = self.prefix;
         match self.address.to_ipv4_mapped() {
             // The first 96 bits of a mapped address are the fixed prefix `::ffff:0:0`.
-            Some(address) => write!(f, "{address}/{}", self.prefix - 96),
-            None => write!(f, "{}/{}", self.address, self.prefix),
+            Some(address) => write!(f, "{address}/{}", prefix_len - 96),
+            None => write!(f, "{}/{prefix_len}", self.address),
         }
     }
 }

@@ -1,5 +1,6 @@
 //! The *script* that controls the fake NVML library. It is not a program, but a text file that
-//! tests write and the library reads. Each line describes one fake GPU as `key=value` pairs.
+//! tests write and the library reads. Each line describes one fake GPU as `key=value` pairs, unless
+//! it starts with `#`, as `NO_DRIVER_LINE` does.
 
 use std::fmt::Write as _;
 use std::fs::{self, File};

@@ -1,5 +1,6 @@
 //! Tests that the protocol stays backward compatible: compares every field, enum value and RPC in
-//! the descriptors with the list in `published.txt`.
+//! the descriptors with the list in `published.txt`. Also tests the conventions for enums and
+//! request ids.
 //!
 //! A line that disappears or changes breaks peers of earlier versions. Record new lines with
 //! `UPDATE=1 cargo test -p yard-proto`, and review them like code.

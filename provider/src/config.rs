@@ -6,6 +6,7 @@
 //!
 //! [command]
 //! program = "/usr/local/lib/yard/my-cloud"
+//! account = "project/region"
 //! ```
 
 use crate::driver::DriverSettings;

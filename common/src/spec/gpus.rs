@@ -250,8 +250,8 @@ impl SpecValue for Gpus {
             (_, None) => Gpus::read_record(node, walk),
         }?;
         gpus.normalize_models();
-        // Mappings are skipped: in the long form, reading the field `count` has already checked the
-        // feature.
+        // A fraction requires the feature `GpuShares`. Mappings are not checked here. In the long
+        // form, reading the field `count` has already checked the feature.
         if matches!(gpus.count, GpuQuantity::Part(_)) && !matches!(node.value, Value::Map(_)) {
             walk.require_feature(Feature::GpuShares, &node.at);
         }
@@ -427,7 +427,8 @@ fn normalize_model(model: Model) -> Option<(Model, Option<Bytes>)> {
 impl Scalar for GpuQuantity {
     const EXPECTED: &'static str = "a number of GPUs such as 8 or 0.5";
 
-    /// Parses a number of whole devices, or a fraction below 1.
+    /// Parses a number of whole devices, or a fraction below 1. A fraction is stored in *parts*:
+    /// ten-thousandths of a GPU.
     fn parse(text: &str) -> Result<GpuQuantity, Issue> {
         let text = &*without_exponent(text);
         // Generated job files may write 2 as `2.0`.

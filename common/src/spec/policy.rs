@@ -248,8 +248,9 @@ impl Checkpoint {
     const NOTICE_DEFAULT: DurationMs = DurationMs::seconds(120);
 
     /// The effective `checkpoint.notice`: how long a stop waits for a checkpoint, in milliseconds.
-    /// (It is unrelated to a cloud's notice.) An unmodified program with a `format` saves on its
-    /// own schedule, so by default a stop does not wait for it.
+    /// (It is unrelated to a cloud's notice.) A job that has a `format`, but neither `signal` nor
+    /// `every`, is taken to save on its own schedule. A stop waits for such a job only if `notice`
+    /// differs from its default.
     #[must_use]
     pub fn wait_ms(&self) -> u64 {
         let ignores_requests =

@@ -19,7 +19,8 @@ const LEGACY_CHECKPOINT_LAG: u64 = 256;
 pub struct Gap {
     /// The range of entries.
     pub log_range: LogRange,
-    /// The time of the last entry.
+    /// The time of the last entry of the original gap. It stays the same when the gap shrinks or is
+    /// split.
     pub last_entry_at: Stamp,
 }
 

@@ -112,7 +112,7 @@ mod tests {
         }
     }
 
-    /// The slow, obvious version: the latest time that a majority has reached.
+    /// The slow, obvious version of `value_reached_by_majority`, with times as the values.
     fn oracle(membership: &Membership, times: &[Option<u64>]) -> Option<u64> {
         let time_of = |member: MemberId| times.get(member.index()).copied().flatten();
         let mut candidates: Vec<u64> = times.iter().flatten().copied().collect();

@@ -169,5 +169,6 @@ fn completed_trials_rank_first_then_stopped_then_failed_ones() {
         search.trials.get_mut(&task).unwrap().status = status;
     }
     let ranked_tasks: Vec<_> = search.ranking(&objective).iter().map(|(task, _)| *task).collect();
+    // Trial 1 has no finite value, and trial 6 has no report, so both rank with the failed trial.
     assert_eq!(ranked_tasks, [5, 4, 3, 2, 0, 1, 6]);
 }

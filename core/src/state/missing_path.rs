@@ -1,8 +1,9 @@
 //! Missing paths: paths that a job did not find on some node, and which nodes have them.
 //!
-//! If another node has the path, the node that lacks it is at fault, and gets no job that needs the
-//! path until the path appears there. If no node has the path, the job is at fault. To decide, the
-//! leader requests a path check from a few other nodes; a check needs no free resources.
+//! If the job could run on other nodes that have the path, the node that lacks it is at fault, and
+//! gets no job that needs the path until the path appears there. Otherwise the job is at fault. To
+//! decide, the leader requests a path check from a few other nodes; a check needs no free
+//! resources.
 
 use super::{Job, State};
 use crate::command::{AbsentPath, PathCheck, PathResult};
@@ -55,7 +56,7 @@ pub enum PathStatus {
 /// Whether the node or the job is at fault for a missing path.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PathBlame {
-    /// The node, because another node has the path.
+    /// The node, because the job could run on other nodes that have the path.
     Node,
     /// The job, because too few of the nodes that it may use have the path.
     Job,
@@ -135,9 +136,10 @@ impl MissingPathRecord {
         was_present
     }
 
-    /// Expires the `Missing` statuses that the node's own check has not confirmed, because such a
-    /// node would never report that the path has appeared. Returns the nodes whose statuses
-    /// expired.
+    /// Removes the `Missing` statuses that the node's own check has not confirmed, once
+    /// `MISSING_PATH_RETENTION_MS` has passed since a job last failed to find the path. Such a node
+    /// would never report that the path has appeared. Returns the nodes whose statuses were
+    /// removed.
     fn expire_unconfirmed(&mut self, now_ms: u64) -> Vec<NodeId> {
         if self.missed_at_ms.saturating_add(MISSING_PATH_RETENTION_MS) > now_ms {
             return Vec::new();

@@ -1,4 +1,5 @@
-//! Authorization of every command for every kind of actor, and the rejections that actors receive.
+//! Authorization of commands for every kind of actor, and the rejections that actors receive.
+//! Sharing and portal commands are tested in `sharing.rs` and `portal.rs` instead.
 
 use crate::support::*;
 use std::collections::BTreeSet;
@@ -106,7 +107,8 @@ fn new_fixture() -> Fixture {
 }
 
 /// The actors that may send `command`. Deliberately independent of the rules in `State::apply`. A
-/// new command causes a compile error until it is added here.
+/// new command, other than a sharing or portal command, causes a compile error until it is added
+/// here.
 fn allowed_actors(command: &Command) -> &'static [ActorKey] {
     match command {
         Command::Plan(_) => &[LEADER],

@@ -1,5 +1,5 @@
 //! `yard exec` and `yard forward`: programs that run next to a job's ranks, and access to its
-//! ports.
+//! ports. Also `yard run --pty`, which runs a job on the user's terminal.
 
 use crate::exit_code;
 use crate::user::{User, invite};

@@ -124,6 +124,7 @@ fn enter_volume(
     }
 }
 
+/// The suffix `_as_root` of a test's name only means that the test must be run by the root user.
 #[cfg(test)]
 mod tests {
     use super::super::Location;

@@ -118,7 +118,8 @@ enum FailureCause {
 }
 
 impl PackageFailure {
-    /// Returns a function that converts an I/O error at `path` into a failure of the node.
+    /// Returns a function that converts an I/O error into a failure of the node, with the message
+    /// "cannot write `path`".
     fn io_error_at(path: &Path) -> impl Fn(io::Error) -> PackageFailure {
         move |error| PackageFailure::node_error(format!("cannot write {}: {error}", path.display()))
     }

@@ -1,5 +1,5 @@
-//! The prepare step that records the *baseline* of the job's metric files: their sizes before the
-//! ranks write to them.
+//! The prepare step that writes the configuration of the metric reader, and records the *baseline*
+//! of the job's metric files: their sizes before the ranks write to them.
 
 use super::{Step, StepProgram};
 use crate::launch::Sandbox;

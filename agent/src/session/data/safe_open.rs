@@ -147,6 +147,7 @@ fn validate_relative_path(path: &str) -> Result<PathBuf, DataError> {
     Ok(if path.as_os_str().is_empty() { PathBuf::from(".") } else { path.to_path_buf() })
 }
 
+/// The suffix `_as_root` of a test's name only means that the test must be run by the root user.
 #[cfg(test)]
 mod tests {
     use super::*;

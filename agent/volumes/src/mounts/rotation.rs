@@ -22,8 +22,9 @@ pub enum RotationOutcome {
     NotApplied(String),
 }
 
-/// Passes `secret` to the client of the volume in `directory`. `secret` is `None` if the volume's
-/// definition no longer refers to the secret that the volume was mounted with.
+/// Passes `secret` to the client of the volume in `directory`. `secret` is `None` if the secret
+/// that the volume was mounted with has been removed, or if the volume's definition no longer
+/// refers to it.
 pub async fn rotate_secret(
     yard_executable: &Path,
     directory: &str,

@@ -137,6 +137,8 @@ struct JobFollower<'a> {
     /// When to print the note that outputs are being saved. Set when the logs end, and cleared when
     /// the attempt ends.
     saving_note_at: Option<Instant>,
+    /// The status display of a search or a batch scoring job. Its summary, if it has one, replaces
+    /// the phase.
     progress: LiveProgress,
     printer: LogPrinter,
     interrupts: Signal,

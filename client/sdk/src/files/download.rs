@@ -126,9 +126,9 @@ fn is_enclosing_directory(path: &Path) -> bool {
         || matches!(last_component, Some(Component::CurDir | Component::ParentDir))
 }
 
-/// Downloads each of several tasks into `target/INDEX`, and a single one into `target`. If the
-/// remote path is a file, it is saved there as `name`. A failed download of one task does not stop
-/// the others.
+/// Downloads each task into `target/INDEX`, or into `target` if it is the only selected task
+/// (`is_alone`). If the remote path is a file, it is saved there as `name`. A failed download of
+/// one task does not stop the others.
 async fn download_tasks(
     cluster: &Cluster,
     tasks: &[TaskFiles<'_>],
@@ -138,8 +138,8 @@ async fn download_tasks(
 ) -> Result<Summary, Error> {
     let mut total = Summary::default();
     let mut incomplete_tasks = Vec::new();
-    for TaskFiles { index, is_alone: is_only_task, files } in tasks {
-        let target = if *is_only_task { target.into() } else { target.join(index.to_string()) };
+    for TaskFiles { index, is_alone, files } in tasks {
+        let target = if *is_alone { target.into() } else { target.join(index.to_string()) };
         let task_download = async {
             let files = files.as_ref().map_err(Clone::clone)?;
             let located = files.locate().await?;

@@ -1,9 +1,9 @@
 //! Named volumes of a workspace: an operator defines a volume once, and jobs refer to it in
 //! `mounts`.
 //!
-//! The agent passes the source and the options to mount programs as root. So each kind has a fixed
-//! list of options, each with a format, and no value may contain characters that would start
-//! another option or argument.
+//! The agent passes the source and the options to mount programs as root. So each kind except
+//! `custom` has a fixed list of options, each with a format. No value may contain characters that
+//! would start another option or argument.
 //!
 //! [`kinds`] has the properties of each kind, and `format` the formats of sources and options.
 

@@ -52,7 +52,7 @@ fn paginate(
 
 /// Returns a function that stores pages in the database of a new data directory.
 pub fn database_sink(directory: PathBuf, env: &dyn Env) -> DatabaseSink {
-    // No quota during the restore: the coordinator applies its configured quota later.
+    // No per-user quota during the restore: the coordinator applies its configured one later.
     let quotas = Quotas { user_bytes: u64::MAX, ..Quotas::default() };
     // On a simulated file system, the database is kept in memory.
     let open_database =

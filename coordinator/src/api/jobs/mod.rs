@@ -1,7 +1,7 @@
 //! `JobService`. This file reads, lists and changes jobs; the submodules serve the other calls.
 //!
-//! A task has two numbers: its *user index*, the array index that users see, and its *position*
-//! among the job's tasks, counted without gaps, which the state uses.
+//! A task has two numbers. Its *user index* is the array index that users see. Its *position* among
+//! the job's tasks is counted without gaps; the state uses it, and its type is `TaskIndex`.
 
 mod checkpoint_notes;
 mod explain;

@@ -27,29 +27,29 @@ impl<'a> PendingReasonFinder<'a> {
         PendingReasonFinder { state, unsatisfiable_cache: BTreeMap::new(), now_ms, forecast: None }
     }
 
-    /// Sets the pending reason in a job's message, if the job can never run or waits for a managed
+    /// Sets the pending reason in `job_proto`, if the job can never run or waits for a managed
     /// pool. Other reasons, such as a job with higher precedence or an exceeded quota, need a dry
     /// run of the scheduler for each job, so only `explain` reports them.
-    pub(crate) fn set_reason(&mut self, id: JobId, job: &Job, message: &mut v1::Job) {
+    pub(crate) fn set_reason(&mut self, id: JobId, job: &Job, job_proto: &mut v1::Job) {
         let is_queued =
             job.state == JobState::Queued && job.tasks.counts().in_state(TaskState::Queued) > 0;
-        let lacks_reason = message.reason() == v1::PendingReason::Unspecified;
+        let lacks_reason = job_proto.reason() == v1::PendingReason::Unspecified;
         if !is_queued || !lacks_reason {
             return;
         }
         let state = self.state;
         let has_single_task_shape = job.compiled.other_shapes.is_empty();
         if has_single_task_shape && self.is_unsatisfiable(job) {
-            message.set_reason(PendingReason::Unsatisfiable.into());
+            job_proto.set_reason(PendingReason::Unsatisfiable.into());
         } else if !state.managed_pools.is_empty()
             && state.pending_jobs.len() <= LIST_FORECAST_JOBS_MAX
         {
             let cached_forecast = self.forecast.get_or_insert_with(|| forecast(state, self.now_ms));
             let waits = cached_forecast.waits(state, id);
             let waits = waits.into_iter().filter(|wait| !wait.cause.is_permanent()).take(1);
-            message.pool_wait = pool_waits_to_proto(state, &waits.collect::<Vec<_>>()).pop();
-            if message.pool_wait.is_some() {
-                message.set_reason(PendingReason::Resources.into());
+            job_proto.pool_wait = pool_waits_to_proto(state, &waits.collect::<Vec<_>>()).pop();
+            if job_proto.pool_wait.is_some() {
+                job_proto.set_reason(PendingReason::Resources.into());
             }
         }
     }

@@ -227,7 +227,6 @@ impl Watch {
         for entry in entries {
             let mut position = 0;
             for event in &entry.events {
-                // Count filtered events too, so that an event has the same position in every watch.
                 let is_selected = self.is_selected(&view, event);
                 for mut payload in yard_convert::event_to_proto(&view.state, event) {
                     if is_selected {
@@ -240,6 +239,8 @@ impl Watch {
                         );
                         self.push_message(WatchMessage::Event(event));
                     }
+                    // Count filtered events too, so that an event has the same position in every
+                    // watch.
                     position += 1;
                 }
             }

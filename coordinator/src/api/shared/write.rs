@@ -1,5 +1,5 @@
 //! Commits commands for API calls. Any coordinator accepts a command, forwards it to the leader,
-//! and retries until the outcome is known.
+//! and retries until the outcome is known, or until it runs out of time or tries.
 //!
 //! A `Rejection` is the state machine's error for a command. A `Refusal` is the error of an API
 //! call.

@@ -219,8 +219,9 @@ impl ManagedPool {
         );
     }
 
-    /// Counts a failure, and opens the circuit breaker after enough of them. Machines that fail
-    /// while it is open were ordered earlier, and do not extend the pause.
+    /// Counts a failure. After enough of them, opens the circuit breaker, which pauses the pool's
+    /// orders for a time. Machines that fail during that pause were ordered earlier, and do not
+    /// extend it.
     fn count_failure(&mut self, reason: &RebootOrRemovalReason, now_ms: u64) {
         if self.paused_until_ms > now_ms {
             return;

@@ -121,7 +121,7 @@ fn ten_thousand_submissions_survive_a_stall_crashes_and_compaction_as_root() {
     submitted_jobs.extend(submit_held_jobs(&trio, 50, 0));
     assert_eq!(submitted_jobs.len(), 10_000);
 
-    // Only the second coordinator's database is unlocked, so that coordinator must recover from its
+    // Unlock only the second coordinator's database. That coordinator must then recover from its
     // own log.
     let [first_lock, second_lock, third_lock] = locks;
     drop(second_lock);

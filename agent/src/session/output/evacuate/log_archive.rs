@@ -55,7 +55,8 @@ pub(super) fn write_archive(logs: &AttemptLogs, output: &mut dyn Write) -> io::R
     Ok(())
 }
 
-/// Writes the bytes of a stream. Returns its size and its gaps.
+/// Writes the bytes of a stream that the node still has. Returns the stream's size, including its
+/// gaps, and those gaps.
 fn copy_stream(reader: &LogStreamReader, output: &mut dyn Write) -> io::Result<(u64, Vec<LogGap>)> {
     let mut offset = 0;
     let mut gaps = Vec::new();
