@@ -71,6 +71,8 @@ pub async fn run(config: Config, version: &str) -> Result<(), ServiceError> {
         session_lifetime_ms,
     };
     let app = App::new(Site { url, extra_hosts }, Mode::MultiUser(Box::new(multi_user_portal)));
+    // While this instance is the active one, the channel holds the leader's latest message for the
+    // notifier. Otherwise it holds `None`.
     let (active_work_tx, active_work_rx) = watch::channel(None);
     tokio::select! {
         result = service.run(hello.encode_to_vec().into(), &active_work_tx) => result,

@@ -1,8 +1,8 @@
 //! Redacts tokens from driver errors and boot logs, and truncates such text to the size limits of
 //! the cluster's state.
 
-/// A token is one of these prefixes, followed by its id, secret and fingerprint in hexadecimal,
-/// with dots between them.
+/// The prefixes of the tokens that are redacted: all kinds except single sign-on. After its prefix,
+/// a token has its id, secret and fingerprint in hexadecimal, with dots between them.
 const TOKEN_PREFIXES: [&str; 4] = ["yard-join-", "yard-login-", "yard-member-", "yard-renew-"];
 /// The fewest hexadecimal digits and dots after a prefix that count as a token. A shorter run is
 /// part of an ordinary name.

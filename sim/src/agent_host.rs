@@ -109,6 +109,7 @@ impl World {
         for change in std::mem::take(&mut machine.unflushed_changes) {
             machine.flushed_state.apply(change);
         }
+        // The state on the disk may be stale, until a leader confirms that it is not.
         machine.flushed_state.mark_unconfirmed();
         let persistent_state = machine.flushed_state.clone();
         let boot_id = BootId::from_u128(u128::from(machine.boot_count));
@@ -274,9 +275,11 @@ impl World {
         );
     }
 
-    /// Handles the leader's `SessionOpened` by sending a second hello, which confirms the session.
-    /// Real agents send a second message on every stream. The simulated leader requests one only
-    /// after a reboot, the only case in which it has an effect.
+    /// Handles `SessionOpened`: the leader has created a *session*, its state for this stream.
+    /// Confirms the session with a second hello, which proves that the first one was not a delayed
+    /// message from an earlier boot. Real agents send a second message on every stream. The
+    /// simulated leader requests one only after a reboot, the only case in which it needs that
+    /// proof.
     pub fn on_session_opened(&mut self, machine_index: usize, stream_id: u64, session_id: u64) {
         let Some(host) =
             self.machines[machine_index].agent.as_mut().filter(|host| host.stream_id == stream_id)

@@ -137,6 +137,7 @@ async fn windows_line_endings_are_normalized() {
          command: \"\\uFEFF#!/bin/bash\\r\\necho b > b.txt\\r\\nls\\r\\n\""
     );
     assert_eq!(run_and_read_stdout(&yaml).await, "a.txt\nb.txt\n");
+    // Also check that the default umask, `0022`, applies to the job's files.
     let mode = std::fs::metadata(directory.path().join("a.txt")).unwrap().permissions().mode();
     assert_eq!(mode & 0o777, 0o644);
 }

@@ -319,16 +319,17 @@ fn expand_node_list(text: &str) -> Result<Vec<String>, String> {
     let mut rest = text.trim();
     while !rest.is_empty() {
         let end = rest.find([',', '[']).unwrap_or(rest.len());
-        let (prefix, tail) = rest.split_at(end);
-        let Some(after_open_bracket) = tail.strip_prefix('[') else {
+        let (prefix, after_prefix) = rest.split_at(end);
+        let Some(after_open_bracket) = after_prefix.strip_prefix('[') else {
             names.push(prefix.trim().to_string());
-            rest = tail.trim_start_matches([',', ' ']);
+            rest = after_prefix.trim_start_matches([',', ' ']);
             continue;
         };
         let syntax_fix = || "write the names in brackets: [n1, n2]".to_string();
-        let (ranges_text, remainder) = after_open_bracket.split_once(']').ok_or_else(syntax_fix)?;
-        let (suffix, remainder) =
-            remainder.split_at(remainder.find(',').unwrap_or(remainder.len()));
+        let (ranges_text, after_ranges) =
+            after_open_bracket.split_once(']').ok_or_else(syntax_fix)?;
+        let (suffix, after_suffix) =
+            after_ranges.split_at(after_ranges.find(',').unwrap_or(after_ranges.len()));
         for range in ranges_text.split(',') {
             let (first_text, last_text) =
                 range.trim().split_once('-').unwrap_or((range.trim(), range.trim()));
@@ -347,7 +348,7 @@ fn expand_node_list(text: &str) -> Result<Vec<String>, String> {
                 return Err(format!("name at most {NODE_LIST_MAX} nodes"));
             }
         }
-        rest = remainder.trim_start_matches([',', ' ']);
+        rest = after_suffix.trim_start_matches([',', ' ']);
     }
     Ok(names)
 }

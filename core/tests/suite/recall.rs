@@ -220,19 +220,20 @@ fn removing_a_pool_from_a_queue_recalls_the_queues_unstarted_tasks_in_that_pool(
         Command::Config(ConfigCommand::AddPool("other".into(), PoolConfig::default())),
     );
     let other_pool = cluster.state.pools.find("other").unwrap();
-    let default_pool_config = QueueConfig {
+    let queue_with_default_pool = QueueConfig {
         pools: vec![cluster.pool],
         ..cluster.state.queues[cluster.queue].settings.clone()
     };
-    let other_pool_config = QueueConfig { pools: vec![other_pool], ..default_pool_config.clone() };
+    let queue_with_other_pool =
+        QueueConfig { pools: vec![other_pool], ..queue_with_default_pool.clone() };
     cluster.apply_ok(
         cluster.admin_actor(),
-        Command::Config(ConfigCommand::SetQueue(cluster.queue, default_pool_config)),
+        Command::Config(ConfigCommand::SetQueue(cluster.queue, queue_with_default_pool)),
     );
     assert_eq!(startable_task_count(&cluster, node), 6);
     cluster.apply_ok(
         cluster.admin_actor(),
-        Command::Config(ConfigCommand::SetQueue(cluster.queue, other_pool_config)),
+        Command::Config(ConfigCommand::SetQueue(cluster.queue, queue_with_other_pool)),
     );
     assert_eq!(startable_task_count(&cluster, node), 1);
 }

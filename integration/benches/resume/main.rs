@@ -122,10 +122,7 @@ fn print_summary(name: &str, results: &[(FaultTrial, TrialOutcome)]) {
         results.iter().map(|(_, outcome)| outcome.resume_delay_ms),
     );
     println!("{name}_overlaps {} runs", count_outcomes(|outcome| outcome.overlap_ms > 0.0));
-    println!(
-        "{name}_wrong_effects {} runs",
-        count_outcomes(|outcome| !outcome.violations.is_empty())
-    );
+    println!("{name}_violations {} runs", count_outcomes(|outcome| !outcome.violations.is_empty()));
 }
 
 /// A job's host is powered off. In half of the runs, the leader is killed too.
@@ -198,6 +195,7 @@ fn measure_strict_isolation() {
         trials.map(to_trial).take(200 / PARTITIONED_HOST_COUNT),
     );
     print_summary("strict", &results);
+    // The margin is the time from the old rank's last sign of life to the new rank's start.
     print_min_median_max(
         "strict_margin",
         results.iter().map(|(_, outcome)| {

@@ -18,8 +18,8 @@ const MINOR_VERSIONS: RangeInclusive<u32> = 7..=20;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Python {
     pub(super) path: PathBuf,
-    /// The version and build as the interpreter reports them, so that different builds get
-    /// different cache keys.
+    /// The version, build and installation prefix as the interpreter reports them, so that
+    /// different builds and installations get different cache keys.
     pub(super) version: String,
 }
 

@@ -3,10 +3,12 @@
 //! enters that namespace; the shim never does. The namespace disappears with its last process, and
 //! leaves no mount behind.
 //!
-//! `tree` creates the mounts, `owners` decides which files of the image the job owns, and
-//! `host_paths` opens the node's paths that the job sees. `accounts` writes the files in `/etc`,
-//! `gpus`, `cdi` and `compat` add devices and their drivers, and `probe` checks whether a node
-//! supports all this.
+//! - `namespaces` creates the namespaces, and `tree` the mounts.
+//! - `owners` decides which files of the image the job owns.
+//! - `host_paths` opens the node's paths that the job sees.
+//! - `accounts` writes the files in `/etc`.
+//! - `gpus`, `cdi` and `compat` add devices and their drivers.
+//! - `probe` checks whether a node supports all this.
 //!
 //! **Invariants.** Files of the node (the request, layers, accounts, CDI files and hooks) are
 //! opened in the node's mount namespace. Paths that a job names are opened as its user in the job's

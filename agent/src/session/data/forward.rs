@@ -49,6 +49,7 @@ pub(super) async fn handle_request(
     let address =
         wait_for_listener(session, &attempt_ref, port, Duration::from_millis(request.wait_ms))
             .await?;
+    // The coordinator fills in the node's name.
     let opened_reply =
         Output::Opened(ForwardOpened { attempt: attempt_ref.attempt.0, node: String::new() });
     // A probe only checks that the port has a listener. It must not connect: debuggers such as

@@ -34,7 +34,7 @@ pub fn status_item(status: &v1::StatusResponse) -> Item {
         // A live job is one that has not finished.
         ("jobs", format!("{} live of {} known{stale_suffix}", counts.jobs_live, counts.jobs)),
         ("version", format!("{}, feature level {}", status.version, status.feature_level)),
-        // `life` is the released label of the incarnation.
+        // Released versions print the incarnation as `life`, so that label must stay.
         ("life", describe_incarnation(status.incarnation)),
     ]);
     out.push('\n');

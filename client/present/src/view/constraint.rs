@@ -96,6 +96,7 @@ pub fn describe(constraint: &Kind, now_cluster_ms: u64) -> String {
             nodes.join(" ")
         ),
         Kind::Avoided(avoided_nodes) => describe_avoided_nodes(&avoided_nodes.nodes, None),
+        // `path` is the missing path, or the name of a missing capability.
         Kind::Lacking(lacking_nodes) => describe_missing_paths(
             lacking_nodes.nodes.iter().map(|entry| (&entry.node, &entry.path)),
         ),
@@ -167,7 +168,8 @@ pub fn describe_missing_capability(missing: &MissingCapability<'_>) -> String {
     }
 }
 
-/// Describes nodes that lack a path, from pairs of a node's name and its problem.
+/// Describes nodes that lack something that the job needs, usually a path. Each item of `nodes` is
+/// a node's name, and the text to print about what it lacks.
 pub fn describe_missing_paths(
     nodes: impl Iterator<Item = (impl AsRef<str>, impl AsRef<str>)>,
 ) -> String {
@@ -349,8 +351,8 @@ fn describe_group(group: &v1::GroupNumbers) -> String {
     out.push_str(&format!(
         "\n{suitable_count} of {all_nodes} could ever run it, {free_count} can now"
     ));
-    if let Some(free_in_one_domain) = group.together {
-        out.push_str(&format!(", {free_in_one_domain} of them together"));
+    if let Some(free_in_one_topology_domain) = group.together {
+        out.push_str(&format!(", {free_in_one_topology_domain} of them together"));
     }
     if !group.unfit.is_empty() {
         out.push_str(&format!("\nother nodes: {}", describe_unfit_nodes(group)));

@@ -7,7 +7,7 @@ use std::time::Duration;
 use thiserror::Error;
 use yard_common::id::MemberId;
 
-/// The kind of a request. The receiver passes it unchanged to `Handle::handle_rpc`.
+/// The kind of a request. The receiver passes it unchanged to `RaftHandle::handle_rpc`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RpcKind {
     /// Raft's `AppendEntries`, which is also the heartbeat.

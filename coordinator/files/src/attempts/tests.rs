@@ -87,6 +87,7 @@ fn finished_attempt_records_its_first_failure() {
         vec![ended_event],
     );
     let (id, record) = history.find_attempt(JOB, 1, AttemptNumber(1)).unwrap();
+    // A record identifies an assignment by the pair `(node, group index)`.
     assert_eq!((id, record.assignments.as_slice()), (AllocationId(1), &[(NODE, 0)][..]));
     assert_eq!(record.root_failure_of(1).unwrap().local_rank, Some(2));
     assert_eq!(record.end_of(1).unwrap().cause, ExitCause::Exited(3));

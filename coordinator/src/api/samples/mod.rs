@@ -96,8 +96,9 @@ impl Api {
         Ok(v1::LatestSamplesResponse { samples, missing_nodes, more: is_truncated })
     }
 
-    /// How long each rank of an attempt has been inactive (*silent*, in the API), to explain a
-    /// stall. Omits the ranks of nodes that do not answer within a short timeout.
+    /// How long each rank of an attempt has been stalled. Agents call such a rank *idle*, and the
+    /// public API calls it *silent*. Omits the ranks of nodes that do not answer within a short
+    /// timeout.
     pub(crate) async fn fetch_rank_stall_times(
         &self,
         state: &State,

@@ -85,7 +85,7 @@ impl Api {
                 format!("task {task} of job {job_id} has had no attempt yet"),
             ));
         }
-        // A running attempt is in the state; a finished one is in the attempt journal.
+        // A running attempt is in the state; a finished one is in the attempt history.
         let live_allocation_id =
             status.phase.allocation().filter(|_| attempt_number == status.attempt);
         let live_allocation = live_allocation_id.and_then(|live_allocation_id| {
@@ -151,8 +151,8 @@ pub(crate) fn assignment_locations(
 ) -> Vec<AssignmentLocation> {
     let mut first_rank = 0u32;
     let locate = |(node, group_index): &(NodeId, u8)| {
-        let group_shape = job.compiled.shape.groups.get(usize::from(*group_index));
-        let rank_count = group_shape.map_or(0, |shape| shape.ranks_per_node);
+        let group = job.compiled.shape.groups.get(usize::from(*group_index));
+        let rank_count = group.map_or(0, |group| group.ranks_per_node);
         let location = AssignmentLocation {
             node: *node,
             assignment: AssignmentRef {

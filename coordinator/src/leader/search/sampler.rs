@@ -120,8 +120,8 @@ fn best_position(
     };
     let mut optimizer = TpeOptimizer::new(estimator, tpe::range(0.0, width).ok()?);
     for (place_in_ranking, position) in (0..).zip(earlier_positions) {
-        // An error is ignored. If this search extends an earlier one, that one's trials may lie
-        // outside the current range.
+        // Skip a position that the optimizer rejects as out of range. That can happen if this
+        // search extends an earlier search that had a different range.
         let _ = optimizer.tell(position * width, f64::from(place_in_ranking));
     }
     Some((optimizer.ask(rng).ok()? + offset) / width)

@@ -19,9 +19,9 @@ impl<'a> PoolRound<'a> {
         let mut machines_to_release = Vec::new();
         for (job, mut gang_machines) in self.unused_machines_by_waiting_job() {
             // Consider only as many machines as the pool has above its minimum, starting with those
-            // that have made the least boot progress. The machines that are left out may belong to
-            // an earlier failed order, and be kept only to maintain the minimum. That order's
-            // failures must not count against the current one.
+            // that have made the least boot progress. The others may remain from an earlier order
+            // that failed, because the pool must keep its minimum size. That order's failures must
+            // not count against the current one.
             gang_machines.sort_by_key(|entry| {
                 (entry.machine.ready_at_ms.is_some(), entry.machine.phase, Reverse(entry.id))
             });

@@ -1,5 +1,5 @@
-//! The kernel on which the tests run may be unable to mount NFS, so the clients use `libnfs`. Real
-//! mounts are tested in the virtual machine.
+//! Tests a file server. The kernel on which the tests run may be unable to mount NFS, so this test
+//! reads the served files with `libnfs`. Real mounts are tested in the virtual machine.
 
 use super::hosts::{MultiHostCluster, USER_MACHINE};
 use crate::world::await_true;

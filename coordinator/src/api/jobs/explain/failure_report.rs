@@ -62,7 +62,7 @@ impl FailedAttempt<'_> {
                 NextAction::Nothing
             },
             has_image: compiled.has_image(),
-            // The agent's version, if it is too old for the job's image.
+            // The agent's version, if it is too old to support an image's `USER`.
             old_image_agent: self.old_agent_version(),
             pool_image: self.refused_pool_image(),
             // The pool's restrictions on the networks that jobs may reach.
