@@ -24,9 +24,10 @@ pub enum Party {
 
 /// An entry of the event queue.
 ///
-/// The fields `start_count`, `boot_count`, `shim_generation` and `timer_generation` hold the value
-/// that this counter of the coordinator, agent, machine, shim or client had when the event was
-/// scheduled. If the counter has changed since, the event is stale.
+/// Some fields hold the value that a counter had when the event was scheduled. If the counter has
+/// changed since, the event is stale. `start_count` counts the starts of the coordinator or agent,
+/// and `boot_count` the boots of the machine. `shim_generation` rises whenever the shim's ranks
+/// start or exit, and `timer_generation` whenever the client's timer is set.
 #[derive(Debug)]
 pub enum Event {
     /// A message arrives.
@@ -108,7 +109,7 @@ pub enum ShimWork {
 /// A coordinator's write that waits for a flush, with the data needed to continue afterwards.
 #[derive(Debug)]
 pub enum PendingWrite {
-    /// A Raft vote for the candidate `vote`, and the reply to send once it is durable.
+    /// A Raft vote, and the reply to send once it is durable.
     Vote { vote: LeaderId, reply: Option<(Party, Message)> },
     /// The log entries up to and including `last_position`.
     Log { last_position: LogPosition },
@@ -147,7 +148,7 @@ pub enum FaultEvent {
 pub enum Message {
     /// A candidate requests a vote.
     VoteRequest { candidate: LeaderId, last_position: LogPosition },
-    /// The response to a candidate. `vote` is the candidate for which the voter has last voted.
+    /// The response to a candidate, with the voter's latest vote.
     VoteResponse { candidate: LeaderId, is_granted: bool, vote: LeaderId },
     /// The log entries after `previous_position`. Also serves as Raft's heartbeat.
     AppendEntries {
@@ -158,9 +159,8 @@ pub enum Message {
     },
     /// A snapshot, for a follower that needs compacted entries.
     InstallSnapshot { leader: LeaderId, snapshot: Rc<Snapshot>, commit_index: u64 },
-    /// A follower's response. On success, its log is durable and matches the leader's up to
-    /// `index`. Otherwise, `index` is the last one at which the logs may match. `vote` is the
-    /// follower's current Raft vote.
+    /// A follower's response, with its latest Raft vote. On success, its log is durable and matches
+    /// the leader's up to `index`. Otherwise, `index` is the last one at which the logs may match.
     AppendResponse { leader: LeaderId, is_success: bool, index: u64, vote: LeaderId },
     /// A node renews its lease.
     LeaseRenewal(Renewal),
@@ -171,8 +171,7 @@ pub enum Message {
     /// The leader asks a coordinator for the nodes' heartbeat ages, and for promises not to renew
     /// the leases in `promise_requests`. A real leader sends a `LeaseSweep` for this.
     LivenessQuery { leader: LeaderId, promise_requests: Vec<(NodeId, LeaseId)> },
-    /// A coordinator's response to a liveness query. `votes` answers the requests for promises, and
-    /// is unrelated to Raft's votes.
+    /// A coordinator's response to a liveness query and to its requests for promises.
     LivenessResponse {
         leader: LeaderId,
         member: MemberId,

@@ -61,7 +61,8 @@ async fn check_gpus(
         };
         match problem {
             None => return Ok(()),
-            // Retry, because GPU memory is released only some time after its process exits.
+            // Retry, because a process that uses the GPU may be about to exit, and its GPU memory
+            // is released only some time afterwards.
             Some(problem) if problem.is_transient && Instant::now() + RETRY_INTERVAL < deadline => {
                 sleep(RETRY_INTERVAL).await;
             }

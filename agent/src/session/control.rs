@@ -31,7 +31,7 @@ struct LeaderCandidates {
     next_index: usize,
     /// The route to the presumed leader, which is tried before the address list.
     leader_hint: Option<Route>,
-    /// The coordinator that can relay a stream to the current candidate, if one is known.
+    /// A coordinator that can relay the stream if the current candidate cannot be reached directly.
     relay_address: Option<String>,
     followed_hint_count: u32,
     /// How many tries in a row got no answer. Only tries of addresses that are thought to be
@@ -46,14 +46,14 @@ struct LeaderCandidates {
 type UnreachableAddresses = BTreeSet<String>;
 
 impl LeaderCandidates {
-    /// Advances to the next route to try; `None` if there is no hint and no address.
+    /// Advances to the next route to try; `None` if there is no preferred route and no address.
     fn next_route(
         &mut self,
         addresses: &[String],
         unreachable: &UnreachableAddresses,
     ) -> Option<Route> {
-        if let Some(hint) = self.leader_hint.take() {
-            return Some(hint);
+        if let Some(route) = self.leader_hint.take() {
+            return Some(route);
         }
         self.relay_address = None;
         let start_index = self.next_index;
@@ -64,10 +64,10 @@ impl LeaderCandidates {
         let first_reachable =
             addresses_in_turn().find(|(_, address)| !unreachable.contains(*address));
         if first_reachable.is_some() {
-            // Occasionally try an unreachable address too. A restored coordinator has a new id, so
-            // its address answers no renewals and counts as unreachable. Without these tries, the
-            // agent could keep calling the configured address of a removed coordinator, and never
-            // find the restored one.
+            // Occasionally try an unreachable address too. Lease renewals go to coordinators by id.
+            // A restored coordinator has a new id, so it answers none of them, and its address
+            // counts as unreachable. Without these tries, the agent could keep calling the
+            // configured address of a removed coordinator, and never find the restored one.
             let skipped_addresses: Vec<&String> =
                 addresses.iter().filter(|address| unreachable.contains(*address)).collect();
             if self.unanswered_try_count >= addresses.len() && !skipped_addresses.is_empty() {
@@ -252,9 +252,9 @@ pub(crate) async fn maintain_stream(
             }
             error => {
                 tracing::debug!(address, %error, "cannot open a control stream to the coordinator");
-                let is_unreachable =
+                let has_connection_failed =
                     matches!(error, StreamError::TimedOut | StreamError::Status(_));
-                if is_unreachable && candidates.fall_back_to_relay(route) {
+                if has_connection_failed && candidates.fall_back_to_relay(route) {
                     continue;
                 }
             }

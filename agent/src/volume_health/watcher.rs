@@ -1,8 +1,9 @@
 //! Periodically probes the mounted volumes.
 //!
 //! Each probe is a separate process, and a volume has at most one at a time. A hung probe is left
-//! running, since its result is the first sign that the server responds again. The module `server`
-//! interprets the results, and `report` formats them for the coordinators.
+//! running for up to `PROBE_KILL_TIMEOUT`, since its result is the first sign that the server
+//! responds again. The module `server` interprets the results, and `report` formats them for the
+//! coordinators.
 //!
 //! A volume is unmounted when its last job finishes. If its server was unresponsive then, the
 //! watcher probes it by mounting and releasing it, so that the node accepts jobs with that volume
@@ -57,8 +58,8 @@ const PROBE_KILL_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long an NFS server must be unresponsive before a killed job's mount is aborted (forcibly
 /// unmounted). A server that fails over recovers sooner, and still receives the last writes.
 const NFS_ABORT_DELAY: Duration = Duration::from_secs(300);
-/// The consumer name under which the watcher mounts a volume to probe it. It equals no assignment's
-/// tag.
+/// The consumer name under which the watcher mounts a volume to probe it. It cannot collide with an
+/// assignment's tag.
 const WATCHER_CONSUMER: &str = "watcher";
 
 /// The last mount request for a volume. It contains the volume's secret, so the agent keeps it only

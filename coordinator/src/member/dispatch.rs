@@ -53,7 +53,7 @@ fn reload_from_state(coordinator: &LocalCoordinator) {
 }
 
 /// Records the nodes and the network of each new allocation in the attempt history. Also marks each
-/// allocation whose job saves result files, so that its record is retained longer.
+/// allocation whose job saves results, so that its record is retained longer.
 fn record_new_allocations(coordinator: &LocalCoordinator, entry: &AppliedEntry) {
     let mut cached_state = None;
     for event in entry.commands.iter().flat_map(|(_, _, result)| &result.events) {

@@ -148,11 +148,12 @@ impl<'a> Round<'a> {
         // which the task needs no quota.
         let zero_usage = QuotaUsage::default();
         if self.has_preemption_victims(turn.class.preemption_profile(), &zero_usage) {
-            let awaiting_machines_count =
+            // Tasks that can wait for new machines do not preempt.
+            let tasks_awaiting_machines =
                 self.claim_future_machines(request, &options.allowed, startable_count);
             let try_preempt = |_: &u32| self.try_preempt(turn.job, request, &options.allowed);
             waiting_count -=
-                (awaiting_machines_count..startable_count).take_while(try_preempt).count() as u32;
+                (tasks_awaiting_machines..startable_count).take_while(try_preempt).count() as u32;
         }
         self.hold_or_claim_quota(turn.job, waiting_count, &turn.class, request, options)
     }
@@ -186,7 +187,8 @@ impl<'a> Round<'a> {
             (HoldOutcome::PartlyHeld | HoldOutcome::NeverFits | HoldOutcome::HeldUpToQuota, _) => {}
         }
         if request.failing_node_name.is_some() || !request.nodes_lacking_paths.is_empty() {
-            // Other jobs of the class may use the nodes that this job excludes.
+            // Other jobs of the class may use the nodes that this job excludes. With this wait
+            // reason, they still get their turns.
             WaitReason::NoFreeResources
         } else if outcome == HoldOutcome::NeverFits {
             WaitReason::NeverFits

@@ -54,13 +54,12 @@ pub enum RegistryCredentialSource {
     Cluster,
 }
 
-/// Whether a reference is resolved at the registry. The variants have the names of the values of
-/// `image.pull` in a job file.
+/// Whether a reference is resolved at the registry: `image.pull` in a job file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum PullPolicy {
-    /// Query the registry. If it is unreachable, use the digest that it returned last. Unlike
-    /// Docker's `missing`, this queries the registry even if the node has the image.
+    /// Query the registry, even if the node has the image. If the registry is unreachable, use the
+    /// digest that it returned last. A job file calls this `missing`.
     #[n(0)]
     Missing,
     /// Query the registry, and fail if it is unreachable.

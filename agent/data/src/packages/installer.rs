@@ -346,12 +346,12 @@ impl<'a> Installer<'a> {
         let mut command = Command::new(program);
         command.current_dir(&self.packages.working_directory).envs(&self.variables);
         // Installers reuse cached wheels regardless of how those were built, so each combination of
-        // build variables and visible packages gets its own cache directory.
+        // build variables and of packages that builds can import gets its own cache directory.
         let build_inputs = self.variables.iter().filter(|(name, _)| is_build_variable(name));
         let build_inputs = build_inputs.map(|(name, value)| format!("{name}={value}"));
-        let visible_packages =
+        let importable_packages =
             installed_packages.iter().filter(|_| self.builds_without_isolation()).cloned();
-        let build_inputs: Vec<String> = build_inputs.chain(visible_packages).collect();
+        let build_inputs: Vec<String> = build_inputs.chain(importable_packages).collect();
         let cache_suffix = if build_inputs.is_empty() {
             String::new()
         } else {
@@ -391,7 +391,7 @@ impl<'a> Installer<'a> {
     }
 
     /// Writes `lines` and the pinned versions to temporary files, and runs an install command that
-    /// may read them. Returns the command's output and an optional warning.
+    /// may read them. Returns the tail of the command's output, and an optional warning.
     fn run_install(
         &self,
         lines: &[String],
@@ -429,7 +429,7 @@ impl<'a> Installer<'a> {
         result
     }
 
-    /// Runs a command, and returns its output.
+    /// Runs a command, and returns the tail of its output.
     fn run(&self, command: Command, dirs: InstallDirs<'_>) -> Result<String, PackageFailure> {
         let ProcessOutput { status, output_tail: output } =
             process::run(command, dirs.cache_entry, &self.request.node)?;

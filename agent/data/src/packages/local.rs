@@ -19,8 +19,8 @@ pub(super) fn editable_metadata_files(path: &Path) -> Vec<PathBuf> {
     METADATA_FILES.iter().map(|name| path.join(name)).collect()
 }
 
-/// A fingerprint of a file or directory tree: paths, sizes and modification times. It is empty if
-/// the path does not exist.
+/// A fingerprint of a file, or of the source files in a directory tree: their paths, sizes and
+/// modification times. It is empty if the path does not exist.
 pub(super) fn fingerprint(root: &Path) -> String {
     let mut lines = Vec::new();
     let mut pending_paths = vec![root.to_path_buf()];

@@ -13,7 +13,7 @@
 //!     running                  describes its running client, including the credentials
 //! ```
 //!
-//! The submodules:
+//! The main submodules:
 //!
 //! - `kind` has the clients of each kind of volume, and their command lines.
 //! - `volume` is the helper program `yard mount-volume`, which mounts and unmounts volumes.
@@ -68,7 +68,7 @@ pub const BIND_LIST_FILE: &str = "volumes";
 /// The directory, below the job's scratch directory, for volumes without an absolute path.
 pub const JOB_MOUNT_ROOT_DIR: &str = "mounts";
 
-/// The placeholder consumer of a volume that has none. It equals no assignment's tag.
+/// The placeholder consumer of a volume that has none. It cannot collide with an assignment's tag.
 const NO_CONSUMER: &str = "nobody";
 
 /// The timeout of a mount.

@@ -12,7 +12,8 @@ pub struct JobSource {
     /// with white space is run by the shell. With `file`, it is only the arguments for that file's
     /// command.
     pub words: Vec<String>,
-    /// Overrides of the form `FIELD=VALUE`, for any field of the job file. They are applied last.
+    /// Overrides of the form `FIELD=VALUE`, for any field of the job file. They take precedence
+    /// over `fields`, `array` and `after`.
     pub set: Vec<String>,
     /// The indices of an array, such as `0-199%16`.
     pub array: Option<String>,
@@ -76,7 +77,7 @@ pub struct JobFields {
 }
 
 impl JobSource {
-    /// A job that runs a shell command line.
+    /// A job that runs a command line. A shell runs the line if it contains white space.
     pub fn command(line: impl Into<String>) -> JobSource {
         JobSource { words: vec![line.into()], ..JobSource::default() }
     }

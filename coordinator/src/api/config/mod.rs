@@ -24,7 +24,7 @@ use yard_proto::v1;
 use yard_proto::v1::holder_service_server::HolderService;
 
 // Each line has the form `rpc: Request => Response = handler`, where the handler is a method of
-// `Api`.
+// `Api`. The square brackets would list the service's stream types, but it has none.
 serve!(HolderService [] {
     list_queues: v1::ListQueuesRequest => v1::ListQueuesResponse = list_queues;
     get_queue: v1::GetQueueRequest => v1::GetQueueResponse = get_queue;

@@ -153,7 +153,8 @@ impl<'a> Forecaster<'a> {
             self.block_orders_for_later_jobs(job_id);
         }
         // Missing paths are specific to a job, so the next job of its class may fit. Otherwise that
-        // job gets a turn only if this one got all its holds.
+        // job gets a turn only if this one got all its holds, in which case the wait reason is
+        // `NoFreeResources`.
         let is_job_specific =
             request.recent_attempt_lacked_path || !request.nodes_lacking_paths.is_empty();
         Ok(is_job_specific || has_new_hold && wait_reason == WaitReason::NoFreeResources)

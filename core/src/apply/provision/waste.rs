@@ -6,9 +6,9 @@
 //! - It runs jobs for [`PROBATION_MS`].
 //! - It stays ready for that long as one of the pool's minimum machines.
 //!
-//! The end of a probation clears the pool's waste, unless the pool has early losses. Healthy
-//! machines that only wait, and old machines that work, do not clear it: they would hide a loop of
-//! failing orders.
+//! The end of a probation clears the pool's waste, unless the pool has early losses. Idle machines
+//! beyond the pool's minimum, and old machines that work, do not clear it: they would hide a loop
+//! of failing orders.
 //!
 //! The waste of a pool with early losses is cleared by a **survivor**: a machine that was ordered
 //! after the last of them, has done work, and lasts for [`PROBATION_MS`] or until the pool no
@@ -144,8 +144,9 @@ impl State {
         }
     }
 
-    /// Ends probations, and counts the time in which pools paid for machines and ran no job. The
-    /// limit on that time catches every kind of waste that no more specific rule covers.
+    /// Ends probations, looks for survivors, expires old waste, and counts the time in which pools
+    /// paid for machines and ran no job. The limit on that time catches every kind of waste that no
+    /// more specific rule covers.
     pub(super) fn review_waste(&mut self, context: &mut Context, elapsed_ms: u64) {
         let file_server_nodes: Vec<NodeId> =
             file_server_exports_by_node(self).into_keys().collect();

@@ -16,7 +16,7 @@ const UNKNOWN_VM: &str = "gpu-3f9k2m0c7tq1x";
 
 /// The example provider with two changes. It starts with two VMs that the cluster does not know:
 /// `UNKNOWN_VM`, and `database`, whose name lacks the format of machine names. And its deletions
-/// fail while the file `locked` exists.
+/// fail while the file `locked` exists. `EXAMPLE` is replaced by the example provider's directory.
 const FAKE_CLOUD_SCRIPT: &str = r#"
 import sys
 sys.path.insert(0, EXAMPLE)

@@ -52,7 +52,7 @@ fn observe_cordon(had_fault: bool, failed_job_count: u64) -> DetectedViolation {
     let mut cluster = TestCluster::new();
     let mut checkers = Checkers::with_leader();
     if had_fault {
-        // A fault justifies a cordon only until it is too old, which this one never is.
+        // Only a recent fault justifies a cordon, so record it at the checkers' current time.
         checkers.truth.record_local_fault(1, FAR_FUTURE_AT_US);
     }
     for job in 2..2 + failed_job_count {

@@ -1,7 +1,7 @@
 //! Explains a job for `yard why`: the scheduler's reasons, how the last attempt failed, and the
 //! status of the current attempt.
 //!
-//! The public API has its own names for some of these:
+//! The public API has its own names for some things that this module handles:
 //!
 //! - `progress`, `ProgressReport`: the status of the current attempt
 //! - `share`: an assignment
@@ -281,12 +281,12 @@ impl Api {
         let state = &view.state;
         let cause = status.cause.filter(|cause| !cause.is_success())?;
         let mut report = v1::FailureReport { cause: Some(cause.into()), ..Default::default() };
-        let ended_attempt = self
+        let history_entry = self
             .attempts
             .entries_of_job(id)
             .into_iter()
             .find(|(_, record)| record.end_of(task).is_some());
-        if let Some((_, record)) = &ended_attempt {
+        if let Some((_, record)) = &history_entry {
             report.attempt = record.attempt_of(task).map_or(0, |attempt| attempt.0);
             report.ended = record.end_of(task).map(|end| end.ended_at.to_proto());
             if let Some(root_failure) = record.root_failure_of(task) {
@@ -313,7 +313,7 @@ impl Api {
             | TaskPhase::Stopping(_) => report.set_next(v1::NextStep::Retry),
         }
         let root_failure =
-            ended_attempt.as_ref().and_then(|(_, record)| record.root_failure_of(task).copied());
+            history_entry.as_ref().and_then(|(_, record)| record.root_failure_of(task).copied());
         let attempt = report.attempt;
         let is_retried = report.next() == v1::NextStep::Retry;
         let failed_attempt = FailedAttempt {
