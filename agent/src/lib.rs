@@ -18,6 +18,7 @@
 //! - [`service`] starts and stops the daemon; [`join`] makes a machine a node.
 //! - `kill_all` kills the jobs of a node that leaves its cluster; [`count_live_shims`] counts the
 //!   running assignments.
+//! - [`simulated`]: fake agents, for testing real coordinators under the load of a large fleet.
 //! - `session` implements the protocol between a node and the coordinators.
 //! - `staging` fetches an assignment's code, image and inputs, and saves its outputs.
 //! - `pool_images` preloads and checks the images of the node's pool.
@@ -32,7 +33,6 @@
 //! - `file_server` serves directories of this node to other nodes (docs/adr/0043).
 //! - `cluster` holds the addresses of the coordinators and connects to them.
 //! - [`accounts`] creates the Unix accounts of jobs; `shutdown` detects a shutdown of the node.
-//! - [`simulated`]: fake agents, for testing real coordinators under the load of a large fleet.
 //! - `fatal`: the errors that stop the agent.
 //! - `limits`: the limits that this crate enforces.
 //!

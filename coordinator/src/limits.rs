@@ -50,7 +50,8 @@ pub const PUBLIC_REQUEST_BYTES_MAX: usize = JOB_FILE_BYTES_MAX + 64 * 1024;
 pub const MEMBER_FRAME_BYTES_MAX: usize = MEMBER_MESSAGE_BYTES_MAX + 64 * 1024;
 /// Bytes of the headers of one request.
 pub const HEADER_BYTES_MAX: u32 = 32 * 1024;
-/// Tries to forward a command and learn its outcome, while the leader changes.
+/// How many times a coordinator tries to forward a command and learn its outcome, while the leader
+/// changes.
 pub const FORWARD_TRIES_MAX: usize = 32;
 /// Streams to another coordinator that stay open between calls; further ones are closed.
 pub const IDLE_STREAMS_MAX: usize = 64;
@@ -104,8 +105,8 @@ pub const LIST_SCAN_MAX: usize = 100_000;
 /// Concurrent dry runs of the scheduler, for `yard why` and `submit --dry-run`; further ones are
 /// refused.
 pub const DRY_RUNS_MAX: usize = 2;
-/// Machines that a pool's status lists as stuck, because their deletion is blocked or calls for
-/// them fail; `yard machine ls` shows all.
+/// Machines that a pool's status lists as stuck: unsaved data blocks their deletion, or a provider
+/// call has failed and is being retried. `yard machine ls` shows all.
 pub const STUCK_MACHINES_MAX: usize = 20;
 /// Lines at the end of a failed rank's stderr that an explanation shows.
 pub const FAILURE_TAIL_LINES: u32 = 20;

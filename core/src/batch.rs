@@ -194,8 +194,8 @@ impl WorkQueue {
         self.workers.iter().map(|(_, worker)| worker.allocation).collect()
     }
 
-    /// Returns the work of a finished attempt to the queue. A merge counts only if the attempt
-    /// succeeded, since its node may still have had to upload the results.
+    /// Puts the uncompleted units of a finished attempt back into the queue. A merge counts only if
+    /// the attempt succeeded, since its node may still have had to upload the results.
     pub(crate) fn release_worker(&mut self, task: TaskIndex, has_succeeded: bool) {
         let Some(worker) = self.workers.remove(&task) else { return };
         self.is_merged |= worker.has_merged && has_succeeded;

@@ -149,8 +149,8 @@ fn a_job_runs_exactly_once_if_its_agent_is_killed_during_the_start() {
     }
 }
 
-/// The agent and the shim die when only the scratch directory has been prepared. The next shim
-/// re-creates that directory.
+/// Kills the agent and the shim, and then deletes the shim's files, as if both had died right after
+/// the scratch directory was created. The next shim re-creates that directory.
 #[test]
 fn an_interrupted_preparation_is_redone_in_a_clean_scratch_directory() {
     let data_dir = DataDirectory::new();

@@ -1,4 +1,5 @@
-//! Tests parameter files in the forms in which spreadsheets, scripts and people write them.
+//! Tests parameter files in the forms in which spreadsheets, scripts and people write them. Also
+//! tests that flags and job files accept numbers with an exponent.
 
 use yard_common::spec::{Draft, Features, JobSpec, Problem};
 

@@ -1,7 +1,8 @@
 //! Selects the queued tasks that each placed gang runs: a single task, or a chain.
 //!
-//! An *option* is a pool, zone and GPU model that a gang could use. A *slot* is the capacity to
-//! run one of a job's tasks.
+//! An *option* is a pool, zone and GPU model that a gang could use. A *slot* is the capacity to run
+//! one of a job's tasks. A *node kind* is a set of nodes that differ only in their labels and in
+//! their CPU, memory and disk amounts.
 
 use crate::chains;
 use crate::gpus::count_assignments_fitting_in;
@@ -35,23 +36,22 @@ impl Round<'_> {
         }
         let queued_count = job.tasks.counts().in_state(TaskState::Queued);
         let gang_count = gang_count as u32;
-        let chain_len = if queued_count <= gang_count
-            || !job.compiled.can_chain()
-            || decisions.new_shape_index.is_some()
-        {
-            1
-        } else {
-            // The number of the job's tasks that run, or could run, concurrently.
-            let slot_count = job
-                .allocation_count
-                .saturating_add(gang_count)
-                .saturating_add(decisions.free_slots_at_round_end);
-            chains::chain_len(
-                queued_count,
-                slot_count,
-                chains::chain_len_max(self.view, job, self.inputs),
-            )
-        };
+        let switches_task_shape = decisions.new_shape_index.is_some();
+        let chain_len =
+            if queued_count <= gang_count || !job.compiled.can_chain() || switches_task_shape {
+                1
+            } else {
+                // The number of the job's tasks that run, or could run, concurrently.
+                let slot_count = job
+                    .allocation_count
+                    .saturating_add(gang_count)
+                    .saturating_add(decisions.free_slots_at_round_end);
+                chains::chain_len(
+                    queued_count,
+                    slot_count,
+                    chains::chain_len_max(self.view, job, self.inputs),
+                )
+            };
         let chain_lens =
             decisions.placed_gangs.iter().map(|gang| if gang.may_chain { chain_len } else { 1 });
         chains::build_chains(job, chain_lens)
@@ -117,8 +117,8 @@ impl Round<'_> {
         }
         let node = &self.view.nodes[node_id];
         if request.allows_node(node) {
-            let remaining_after_gang = None;
-            self.availability(request, node_id, node, remaining_after_gang)
+            let resources_left_by_own_gang = None;
+            self.availability(request, node_id, node, resources_left_by_own_gang)
                 .count_fitting_assignments(option, FIRST_GROUP)
         } else {
             0

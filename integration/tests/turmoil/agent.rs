@@ -263,7 +263,7 @@ impl FakeAgent {
         });
     }
 
-    /// Applies a desired set, unless its fence is not newer than the current one.
+    /// Applies a desired set, if its fence is newer than the current one.
     fn apply_desired_set(&mut self, message: internal::DesiredSetUpdate) {
         for detail in message.details {
             self.gpu_uuids.insert((detail.allocation_id, detail.group_index), detail.gpu_uuids);

@@ -64,7 +64,7 @@ impl<R: Read> StreamReader<R> {
         &self.manifest
     }
 
-    /// The hash of the manifest, which identifies the tree.
+    /// The hash of the manifest, which identifies the file tree that the archive holds.
     #[must_use]
     pub fn manifest_hash(&self) -> Hash {
         self.manifest_hash

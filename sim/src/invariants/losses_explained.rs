@@ -85,10 +85,9 @@ impl Invariant for LossesExplained {
                 Event::AttemptEnded {
                     cause: ExitCause::PrepareFailed(PrepareStep::Mount), ..
                 } => {}
-                // When the leader takes an array's unstarted tasks back from a node below the
-                // feature level `TASK_DEADLINES`, the current task's preparation deadline is
-                // replaced by its time limit. The preparation may then time out without any fault
-                // of a machine.
+                // While the feature level is below `TASK_DEADLINES`, taking an array's unstarted
+                // tasks back from a node replaces the current task's preparation deadline by its
+                // time limit. The preparation may then time out without any fault of a machine.
                 Event::AttemptEnded {
                     job,
                     cause: ExitCause::PrepareFailed(PrepareStep::Barrier),

@@ -94,8 +94,8 @@ impl TreeEntry<'_> {
         }
     }
 
-    /// The fallback for `open_directory`, which compares mount ids. The first open uses `O_PATH`,
-    /// so it sends no request to a mounted file system.
+    /// Like `open_directory`, but without `openat2`: detects a mount point by comparing mount ids.
+    /// The first open uses `O_PATH`, so it sends no request to a mounted file system.
     fn open_directory_by_mount_id(self) -> Result<OwnedFd, Errno> {
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
         let handle = openat(self.parent, self.name, flags, Mode::empty())?;

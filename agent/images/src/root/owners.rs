@@ -124,7 +124,8 @@ pub(super) fn mount_image(
     Ok(tree)
 }
 
-/// Gives the job's user the home and working directories that appear to belong to `owner_uid`.
+/// Gives the job's user the home and working directories, and their ancestors, where they appear to
+/// belong to `owner_uid`.
 ///
 /// A job with uid 0 expects to access the files of both root and `USER`, but an ID map can give it
 /// the files of only one of these accounts. This function adds the most important directories of

@@ -73,8 +73,8 @@ pub(crate) struct Sandbox {
     /// Directories that are bind-mounted in that namespace, each as a pair of the path that the job
     /// sees and the path that the shim sees.
     pub(crate) temp_dir_mounts: Vec<(&'static str, PathBuf)>,
-    /// While the image is being mounted, the socket pair over which the shim receives its
-    /// namespace. The shim's end is first.
+    /// While a helper process mounts the image, the socket pair over which that process sends the
+    /// container's root directory and namespaces to the shim. The shim's end is first.
     pub(crate) image_handover_sockets: Option<[OwnedFd; 2]>,
     /// The mounted image; `None` if the job has none, or until it is mounted.
     pub(crate) container: Option<Container>,
@@ -286,8 +286,8 @@ impl Sandbox {
         has_wrappers.then(|| self.shim_dir.join(WRAPPERS_DIRECTORY))
     }
 
-    /// A directory in which the job finds a program named `yard`. Outside an image, that is a link
-    /// to the agent's executable.
+    /// A directory in which the job finds a program named `yard`. For a job without an image, that
+    /// program is a link to the agent's executable.
     pub(crate) fn yard_program_directory(&self) -> PathBuf {
         match self.launch.image {
             Some(_) => self.shim_dir.join(WRAPPERS_DIRECTORY),
@@ -354,7 +354,7 @@ impl Sandbox {
     /// The exit cause of an OOM kill, depending on whether the node or the job ran out of memory.
     pub(crate) fn oom_exit_cause(&self, oom_cause: OomCause) -> ExitCause {
         match oom_cause {
-            // Agents of feature level 0 cannot read `ExitCause::NodeOutOfMemory`.
+            // Versions that support only feature level 0 cannot read `ExitCause::NodeOutOfMemory`.
             OomCause::Node if self.shim_input.assignment.feature_level >= FeatureLevel(1) => {
                 ExitCause::NodeOutOfMemory
             }

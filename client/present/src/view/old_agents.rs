@@ -10,7 +10,8 @@ use yard_proto::v1;
 /// The maximum number of nodes that one finding lists by name.
 const NAMES_MAX: usize = 16;
 
-/// One finding for each agent version that is older than `coordinator_version`. Patch releases add
+/// One finding for each group of outdated agents that have the same version and lack the same
+/// capabilities. An agent is outdated if it is older than `coordinator_version`. Patch releases add
 /// no capabilities, so only the major and minor numbers are compared.
 #[must_use]
 pub fn findings(nodes: &[v1::Node], coordinator_version: &str) -> Vec<Finding> {
@@ -18,7 +19,7 @@ pub fn findings(nodes: &[v1::Node], coordinator_version: &str) -> Vec<Finding> {
         |version: &str| parse_version(version).map(|[major, minor, _]| (major, minor));
     let coordinator_release = major_minor(coordinator_version);
     // The key is an agent version, and the descriptions of the capabilities that those agents lack.
-    let mut node_names_by_version: BTreeMap<(&str, Vec<&str>), Vec<&str>> = BTreeMap::new();
+    let mut node_names_by_group: BTreeMap<(&str, Vec<&str>), Vec<&str>> = BTreeMap::new();
     for node in nodes {
         let agent_release = major_minor(&node.agent_version);
         if agent_release.is_none() || agent_release >= coordinator_release {
@@ -34,7 +35,7 @@ pub fn findings(nodes: &[v1::Node], coordinator_version: &str) -> Vec<Finding> {
         });
         let missing_capabilities =
             missing_capabilities.map(|capability| capability.description).collect();
-        node_names_by_version
+        node_names_by_group
             .entry((node.agent_version.as_str(), missing_capabilities))
             .or_default()
             .push(&node.name);
@@ -62,7 +63,7 @@ pub fn findings(nodes: &[v1::Node], coordinator_version: &str) -> Vec<Finding> {
         );
         finding(problem, fix)
     };
-    node_names_by_version.into_iter().map(to_finding).collect()
+    node_names_by_group.into_iter().map(to_finding).collect()
 }
 
 #[cfg(test)]
