@@ -283,8 +283,8 @@ impl Client {
     }
 
     /// Fetches the list of coordinators through `channel`, whose coordinator has just responded.
-    /// This cannot wait: later, all coordinators that this client knows might be unreachable.
-    /// Errors are ignored.
+    /// The fetch must not be postponed: later, all coordinators that this client knows might be
+    /// unreachable. Errors are ignored.
     async fn refresh_roster(&self, channel: Channel) {
         let mut client = ClusterServiceClient::new(channel);
         let status_call = client.status(StatusRequest { brief: true });

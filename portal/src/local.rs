@@ -31,7 +31,7 @@ const DEFAULT_PORT: u16 = 7180;
 /// requests. `url` is the URL that users open, if it is not the loopback address.
 ///
 /// # Errors
-/// If the port is in use.
+/// If the port is in use, unless neither `port` nor `url` is given: then any free port is used.
 pub async fn listen(
     cluster: &Cluster,
     port: Option<u16>,

@@ -28,7 +28,7 @@ pub enum ExecError {
     InvalidReply,
 }
 
-/// A connection to the exec socket of a shim.
+/// Reads the replies on a connection to the exec socket of a shim.
 #[derive(Debug)]
 pub struct ExecClient {
     stream: tokio::net::UnixStream,

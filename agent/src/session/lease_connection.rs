@@ -35,12 +35,13 @@ const RELAY_CHOICE_DELAY: Duration = Duration::from_millis(50);
 /// be dead, and all nodes would then load the other coordinators with relay requests.
 const RELAY_RETRY_DELAY_MS_MIN: u64 = 1_000;
 const RELAY_RETRY_DELAY_MS_MAX: u64 = 30_000;
-/// If a majority responds without a coordinator, relaying its renewals is optional. It then starts
-/// only after a random delay of half to all of this, which leaves the coordinator time to restart.
+/// If the other coordinators that respond are a majority, relaying the renewals to this one is
+/// optional. Relaying then starts only after a random delay of half to all of this time, so that
+/// the coordinator can restart first.
 const OPTIONAL_RELAY_DELAY_MS_MAX: u64 = 20_000;
-/// The number of consecutive failed calls between two tries of a seed address (see
-/// `MemberAddresses::seeds`). Trying seeds more often would disturb the other coordinators, since a
-/// seed may be another name for one of them.
+/// A seed address (see `MemberAddresses::seeds`) is tried whenever the number of failed calls
+/// reaches a multiple of this. Trying seeds more often would disturb the other coordinators, since
+/// a seed may be another name for one of them.
 const FAILURES_PER_SEED_TRY: usize = 4;
 
 /// The addresses at which a coordinator is tried.
@@ -50,7 +51,8 @@ pub(super) struct MemberAddresses {
     roster_address: String,
     /// The addresses from the agent's configuration that are not in the roster.
     seeds: Vec<String>,
-    /// Consecutive calls without a response.
+    /// The number of failed calls so far. A response does not reset it, so the address that
+    /// responded stays in use.
     failure_count: usize,
 }
 

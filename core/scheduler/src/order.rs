@@ -398,7 +398,8 @@ impl<'a> TurnOrder<'a> {
         }
     }
 
-    /// Gives the job of the last turn another turn.
+    /// Queues a turn for `turn.job`, in the lane or tier of the last turn. Does nothing after a
+    /// promoted turn.
     pub(crate) fn repeat_turn(&mut self, turn: Turn) {
         match (self.current_lane, turn.tier) {
             (Some(lane_index), _) => {

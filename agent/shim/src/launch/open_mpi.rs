@@ -34,8 +34,9 @@ pub(crate) struct PmixCompatibleOpenMpi {
 /// Finds the job's Open MPI and PMIx libraries. `program` is the job's executable, if that links
 /// Open MPI; its run path is then searched too.
 ///
-/// Returns `None` if the installation needs `mpirun`. Also returns `None` if the lookup reaches a
-/// directory on a volume, which only the job can see.
+/// Returns `None` if the installation needs `mpirun`, a library is missing, or the PMIx version is
+/// not supported. Also returns `None` if the lookup reaches a directory on a volume, which only the
+/// job can see.
 pub(super) fn find_pmix_compatible_open_mpi(
     program: Option<&Path>,
     context: PathLookupContext<'_>,

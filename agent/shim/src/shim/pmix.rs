@@ -1,6 +1,6 @@
 //! Supervises the PMIx server process for Open MPI ranks, see [`crate::pmix`]. The server starts
-//! before the ranks, and exits after them. If it exits early, the shim only warns: the ranks detect
-//! that themselves.
+//! before the ranks, and exits after them. If it exits while they run, the shim only warns: the
+//! ranks detect that themselves.
 
 use super::rank_server::{RankServer, ShimAction};
 use super::run::Shim;

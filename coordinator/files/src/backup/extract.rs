@@ -91,16 +91,16 @@ fn extract_copy(
     summary: &BundleSummary,
     destination: &Path,
 ) -> Result<(), Box<dyn Error>> {
-    // The bundle's first content is the file list.
-    let (list_content, list_offset) =
+    // The bundle's first entry is the file list.
+    let (list_content_id, list_offset) =
         *summary.content_offsets.first().ok_or("the copy has no file list")?;
     let archive_header =
-        Manifest::stream_prefix(&read_manifest_bytes(path, list_offset, list_content)?);
+        Manifest::stream_prefix(&read_manifest_bytes(path, list_offset, list_content_id)?);
     let mut file = fs::File::open(path)?;
-    file.seek(SeekFrom::Start(list_offset + list_content.len))?;
-    let file_contents = &summary.content_offsets[1..];
+    file.seek(SeekFrom::Start(list_offset + list_content_id.len))?;
+    let file_entries = &summary.content_offsets[1..];
     let data_len =
-        file_contents.iter().fold(0, |sum: u64, (content, _)| sum.saturating_add(content.len));
+        file_entries.iter().fold(0, |sum: u64, (content_id, _)| sum.saturating_add(content_id.len));
     unpack(
         archive_header.as_slice().chain(BufReader::new(file).take(data_len)),
         destination,

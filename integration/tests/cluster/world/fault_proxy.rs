@@ -213,7 +213,7 @@ async fn proxy_connection(
 ) {
     let connect_result =
         timeout(CONNECT_TIMEOUT, TcpStream::connect((Network::address(to), port))).await;
-    // The coordinator is unreachable, so close the client's connection.
+    // If the coordinator is unreachable, return, which closes the client's connection.
     let Ok(Ok(server)) = connect_result else { return };
     for stream in [&client, &server] {
         // Disable Nagle's algorithm, which would add delay. If a stream is already closed, the
@@ -348,8 +348,8 @@ async fn write_chunks(
         }
         writer.write_all(&bytes).await?;
     }
-    // The end of the stream was discarded, so send no FIN. The receiver only notices when the other
-    // direction ends too.
+    // The end of the stream was discarded, so send no FIN. The receiver notices nothing until the
+    // other direction ends too.
     writer.forget();
     Ok(())
 }
