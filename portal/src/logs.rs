@@ -144,7 +144,8 @@ pub(crate) struct Window {
     pub(crate) lines: VecDeque<Line>,
     /// Finds the search text, if the query has one.
     pub(crate) matcher: Option<AhoCorasick>,
-    /// Whether the log continues after this window. Once it is set, no more lines are added.
+    /// Whether the log may continue after this window: a line did not fit, or the read timed out.
+    /// Once it is set, no more lines are added.
     pub(crate) has_more: bool,
     /// Whether a full window drops its oldest lines to accept new ones. Otherwise a full window
     /// accepts no more lines.

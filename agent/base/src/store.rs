@@ -108,8 +108,9 @@ pub struct Store {
 }
 
 impl Store {
-    /// Opens the log when the agent starts. If there is none, creates it from `initial_state`. The
-    /// state is marked as *unconfirmed*: it may be stale until a leader has confirmed it.
+    /// Opens the log when the agent starts, or creates it from `initial_state` if there is none. In
+    /// both cases, the returned state is marked as *unconfirmed*: it may be stale until a leader
+    /// has confirmed it.
     ///
     /// # Errors
     /// If an I/O operation fails, or the file is damaged.
@@ -176,9 +177,9 @@ impl Store {
         self.file.sync_data().map_err(|source| io_error(&self.path, "flush", source))
     }
 
-    /// Writes changes atomically, without flushing. They survive a crash of this process, and are
-    /// durable after the next [`Store::persist`]. `new_state` is the state with the changes
-    /// applied.
+    /// Writes changes atomically, but may leave them unflushed. They survive a crash of this
+    /// process, and are durable after the next [`Store::persist`]. `new_state` is the state with
+    /// the changes applied.
     ///
     /// # Errors
     /// As for [`Store::persist`].
@@ -198,7 +199,7 @@ impl Store {
                 }
             }
         }
-        // The log has outgrown its reserve, or the disk is full.
+        // The log has reached its growth limit, or the disk is full.
         *self = Store::compact(&self.path, new_state)?;
         Ok(())
     }

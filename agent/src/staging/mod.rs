@@ -2,7 +2,7 @@
 //! after its last rank exits.
 //!
 //! Stages run in the agent, because they call coordinators, may take a long time, and outlive the
-//! shim. Work that is quick, or runs as the job's user, is instead a step of
+//! shim. Preparation that is quick, or runs as the job's user, is instead a step of
 //! `yard_agent_shim::prepare`. Those steps use the data that stages have fetched.
 //!
 //! To add a stage, add a file to this directory and an entry to [`STAGES`].

@@ -11,14 +11,14 @@ use yard_common::ExitCause;
 use yard_common::id::Generation;
 use yard_core::agent::DesiredPhase;
 
-/// A shell script that starts an agent with open files, ignored signals, an unusual umask and a
-/// raised priority.
+/// A shell script that starts an agent with state that ranks must not inherit: open files, ignored
+/// signals, an unusual umask, core limit and working directory, a variable, and a raised priority.
 const UNUSUAL_AGENT_SETUP_SCRIPT: &str = "\
     exec 7</etc/passwd 8</dev/null; trap '' INT HUP USR1; umask 077; \
     ulimit -c 4096; cd /usr; SECRET=x; export SECRET; exec nice -n -5 \"$@\"";
 
-/// A shell script that prints every attribute that a process inherits. Field 41 of
-/// `/proc/self/stat` is the scheduling policy.
+/// A shell script that prints the attributes that a process could inherit from the agent. Field 41
+/// of `/proc/self/stat` is the scheduling policy.
 const PRINT_INHERITED_STATE_SCRIPT: &str = "\
     at=/proc/self/fd; for f in $at/*; do n=${f##*/}; [ -e $at/$n ] && echo fd $n; \
     done; cat /proc/self/status; echo oom $(cat /proc/self/oom_score_adj); \

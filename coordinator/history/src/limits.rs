@@ -21,7 +21,7 @@ pub const HISTORY_BATCH_ENTRIES_MAX: usize = 2_000;
 pub const HISTORY_JOB_ATTEMPTS_BYTES_MAX: usize = 256 << 10;
 /// Ranges of consecutive tasks with the same result that the history keeps per job.
 pub const HISTORY_TASK_RANGES_MAX: usize = 100_000;
-/// Bytes of one job's metrics. Above this, the job's oldest series are downsampled further.
+/// Bytes of one job's metrics. Above this, the job's oldest recordings are downsampled further.
 pub const JOB_METRIC_BYTES_MAX: u64 = 256 << 20;
 /// The default quota for the metrics of all jobs of one user, in bytes.
 pub const DEFAULT_USER_METRIC_BYTES_MAX: u64 = 4 << 30;

@@ -107,7 +107,8 @@ impl State {
         }
     }
 
-    /// Whether the actor has `role` in the job's workspace. For the job's owner, `User` is enough.
+    /// Whether the actor has `role` in the job's workspace. The job's owner needs only
+    /// `Role::User`.
     fn may_manage_job(&self, actor: Actor, id: JobId, role: Role) -> bool {
         self.jobs.get(id).is_some_and(|job| {
             let required_role = if actor == Actor::User(job.owner) { Role::User } else { role };

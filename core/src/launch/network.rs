@@ -1,6 +1,6 @@
 //! Chooses the network of a gang: a subnet in which every node has an address, preferring RDMA and
-//! then speed. If there is none, because the nodes are connected by routers, the gang uses the
-//! addresses of their agents.
+//! then speed. If there is none, because the nodes are connected by routers, or if the best subnets
+//! tie, the gang uses the addresses of their agents.
 //!
 //! Agents report their interfaces as capabilities, so that no job has to name one. For example, the
 //! capability `network.10.0.0.0/24` has the details `10.0.0.1 eth0 25000 mlx5_0`: the address, the
@@ -159,8 +159,8 @@ pub struct Route {
 /// The network of a gang.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Network {
-    /// The subnet that all nodes share, such as `10.0.0.0/24`. `None` if there is none, or none is
-    /// needed.
+    /// The chosen subnet, which all nodes share, such as `10.0.0.0/24`. `None` if there is no such
+    /// subnet, the best ones tie, or none is needed.
     pub subnet: Option<Box<str>>,
     /// A route for each node, in the order of the gang.
     pub routes: Vec<Route>,

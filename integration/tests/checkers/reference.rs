@@ -72,23 +72,28 @@ impl ReferenceCluster {
         self.log.push(LogRecord { index: self.last_index, event });
     }
 
-    /// Answers a call. A write has a request id, `request`: it is deduplicated by that id, and
-    /// appended to the log.
-    fn handle_call(&mut self, rng: &mut SplitMix64, request: Option<u128>, call: Call) -> Answer {
-        let Some(request) = request else { return self.execute(call) };
-        let earlier_request = self.applied_requests.iter().find(|(id, ..)| *id == request);
+    /// Answers a call. Only a write has a request id: it is deduplicated by that id, and appended
+    /// to the log.
+    fn handle_call(
+        &mut self,
+        rng: &mut SplitMix64,
+        request_id: Option<u128>,
+        call: Call,
+    ) -> Answer {
+        let Some(request_id) = request_id else { return self.execute(call) };
+        let earlier_request = self.applied_requests.iter().find(|(id, ..)| *id == request_id);
         let answer = match earlier_request {
             Some((_, original_call, answer)) if *original_call == call => *answer,
             Some(_) => Answer::Refused(Refusal::RequestIdReused),
             None => {
                 let answer = self.execute(call);
                 if !matches!(answer, Answer::Refused(_)) {
-                    self.applied_requests.push((request, call, answer));
+                    self.applied_requests.push((request_id, call, answer));
                 }
                 answer
             }
         };
-        self.append_to_log(rng, LogEvent::Request { request, call, answer });
+        self.append_to_log(rng, LogEvent::Request { request: request_id, call, answer });
         answer
     }
 
@@ -213,12 +218,13 @@ pub(crate) fn generate_trace(seed: u64, step_count: u64, are_jobs_schedulable: b
         clients[client_index] =
             match std::mem::replace(&mut clients[client_index], ClientState::Idle) {
                 ClientState::Idle => {
-                    let (request, call) = choose_call(&mut rng, &cluster, &mut sent_requests);
-                    let pending = recorder.begin(client_numbers[client_index], request, call, step);
-                    ClientState::RequestInFlight { pending, request, call }
+                    let (request_id, call) = choose_call(&mut rng, &cluster, &mut sent_requests);
+                    let pending =
+                        recorder.begin(client_numbers[client_index], request_id, call, step);
+                    ClientState::RequestInFlight { pending, request: request_id, call }
                 }
-                ClientState::RequestInFlight { request, call, pending } => {
-                    let answer = cluster.handle_call(&mut rng, request, call);
+                ClientState::RequestInFlight { request: request_id, call, pending } => {
+                    let answer = cluster.handle_call(&mut rng, request_id, call);
                     cluster.revealed_index = cluster.last_index;
                     if rng.one_in(40) {
                         // The answer is lost, so the call stays pending forever. The client
@@ -250,8 +256,8 @@ fn choose_call(
     sent_requests: &mut Vec<(u128, Call)>,
 ) -> (Option<u128>, Call) {
     if !sent_requests.is_empty() && rng.one_in(10) {
-        let (request, call) = sent_requests[rng.below(sent_requests.len() as u64) as usize];
-        return (Some(request), call);
+        let (request_id, call) = sent_requests[rng.below(sent_requests.len() as u64) as usize];
+        return (Some(request_id), call);
     }
     let job = rng.below(cluster.jobs.len() as u64 + 1);
     let call = match rng.below(10) {
@@ -261,7 +267,7 @@ fn choose_call(
         5 => Call::Release(job),
         _ => return (None, Call::Show(job)),
     };
-    let request = sent_requests.len() as u128 + 1;
-    sent_requests.push((request, call));
-    (Some(request), call)
+    let request_id = sent_requests.len() as u128 + 1;
+    sent_requests.push((request_id, call));
+    (Some(request_id), call)
 }

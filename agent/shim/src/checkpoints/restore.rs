@@ -7,8 +7,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use yard_agent_base::helper::record::{self, CheckpointRecord};
 
-/// The checkpoint to resume from, if the storage has one that is at least as new as the last
-/// checkpoint in the cluster's state.
+/// The checkpoint to resume from, if one is found in the storage. While the last checkpoint in the
+/// cluster's state still exists, no older one is chosen.
 pub(super) fn choose_after_restore(input: &CheckpointFilesInput) -> Option<ResumeChoice> {
     let records_directory =
         record::records_directory(input.directory(), &input.attempt.to_string());

@@ -1,6 +1,6 @@
-//! Mounts the job's image. A helper builds a mount namespace from the layers. The directories that
-//! earlier prepare steps created are bind-mounted into it, at the same paths as on the node. From
-//! then on, the job's own programs start in that namespace.
+//! Mounts the job's image. The *mount helper* builds a mount namespace from the layers. The
+//! directories that earlier prepare steps created are bind-mounted into it, at the same paths as on
+//! the node. From then on, the job's own programs start in that namespace.
 
 use super::{Step, StepProgram, scratch, scripts};
 use crate::launch::{Container, Sandbox, c_string};
@@ -32,7 +32,7 @@ const ROOT_FS_REQUEST_FILE: &str = "image-order";
 /// The prefixes of the variables that hold the paths of the job's inputs and outputs.
 const PATH_VARIABLE_PREFIXES: [&str; 2] = ["YARD_INPUT_", "YARD_OUTPUT_"];
 
-/// Runs the helper that creates the namespace.
+/// Runs the mount helper, which creates the namespace.
 pub(super) struct MountImage;
 
 impl Step for MountImage {
@@ -42,8 +42,7 @@ impl Step for MountImage {
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         let Some(image) = sandbox.launch.image.clone() else { return Ok(()) };
-        // `HELPER_EXECUTABLE` is the job's substitute for `yard` inside the image, not the mount
-        // helper.
+        // Install the small program that substitutes for `yard` inside the image.
         scripts::write_executable(
             &sandbox.yard_program_path(),
             HELPER_EXECUTABLE,
@@ -86,7 +85,7 @@ impl Step for MountImage {
     }
 }
 
-/// Receives the namespace from the helper.
+/// Receives the namespace from the mount helper.
 pub(super) struct ReceiveImageNamespace;
 
 impl Step for ReceiveImageNamespace {
@@ -110,6 +109,7 @@ impl Step for ReceiveImageNamespace {
             &image,
         )
         .store_directory;
+        // The largest layer represents the whole image in the node's cache.
         let largest_layer = Path::new(&store_directory).join(&image.largest_layer_key);
         super::record_cache_locality(sandbox, locality_key, &largest_layer);
         sandbox.container = Some(Container { root, config: image.config });

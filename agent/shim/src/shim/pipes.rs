@@ -280,7 +280,7 @@ impl LogPipes {
         pipes_with_data_count > 0
     }
 
-    /// Copies all remaining data from the pipes to the logs.
+    /// Copies the remaining data from the pipes to the logs, in at most `DRAIN_READS_MAX` passes.
     pub(super) fn drain(&mut self) {
         for _ in 0..DRAIN_READS_MAX {
             if !self.copy_to_logs() {

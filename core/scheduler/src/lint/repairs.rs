@@ -1,6 +1,7 @@
-//! Checks that a plan places gangs in repair before all others, uses or holds their surviving
-//! nodes, and does not enlarge them beyond their target size. Also checks the nodes that a plan
-//! adds to running attempts: no waiting job may need them.
+//! Checks how a plan treats gangs that are being repaired: it must place them before all others,
+//! use or hold their surviving nodes, and not enlarge them beyond their target size. Also checks
+//! the nodes that a plan adds to running attempts, which must not take resources that are held for
+//! a waiting job.
 
 use super::{Linter, ViolationKind};
 use crate::repair::repair_precedence;
@@ -23,8 +24,9 @@ impl<'a> Linter<'a> {
         Some((task, self.view.repairs.get(&task)?))
     }
 
-    /// Checks all repairs in order of precedence, whether they are placed or still wait.
-    /// `placements` are those at the start of the plan that complete a repair.
+    /// Checks the repairs in order of precedence, whether they are placed or still wait. Skips
+    /// those whose queue starts no tasks. `placements` are the placements at the start of the plan
+    /// that complete a repair.
     pub(super) fn check_repairs(&mut self, placements: &[Placement], is_round_complete: bool) {
         let view = self.view;
         let mut repairs: Vec<_> = view.repairs.iter().collect();

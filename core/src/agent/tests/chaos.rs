@@ -150,7 +150,7 @@ fn apply_operation(world: &mut World, operation: Operation) {
             let Some(id) = pick_assignment(&desired_ids, target) else { return };
             world.edit_assignment(id, |assignment| {
                 assignment.phase = DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms };
-                // A third of the stops request a checkpoint first.
+                // About a third of the stops request a checkpoint first.
                 assignment.checkpoint_timeout_ms = (target % 3 == 0).then_some(2_000);
             });
         }

@@ -52,8 +52,8 @@ impl State {
     }
 
     /// Grants tasks a retry that does not count against their retry policy, if their machine was
-    /// scaled in or reclaimed. Returns whether it did. A provisionally free retry is recorded on
-    /// the machine.
+    /// scaled in or reclaimed. Returns whether it did. If a spot machine was lost for a reason that
+    /// is not known yet, the retry is provisionally free, and is recorded on that machine.
     pub(in crate::apply) fn try_grant_free_retry(
         &mut self,
         allocation: AllocationId,

@@ -36,9 +36,10 @@ fn check_repairs(state: &State, checker: &mut Checker) {
     }
 }
 
-/// Each allocation has at most as many spares as its job requests, on available nodes outside its
-/// gang. The nodes' lists of spares match the allocations. So does the index of *expandable*
-/// allocations, which may get more nodes because their jobs have spares or are elastic.
+/// An allocation that is not stopping has at most as many spares as its job requests. Spares are
+/// outside the allocation's gang, on nodes that exist and are not lost. Two indexes match the
+/// allocations: each node's list of spares, and the set of *expandable* allocations, which may get
+/// more nodes because their jobs have spares or are elastic.
 fn check_spares(state: &State, checker: &mut Checker) {
     let mut recomputed_expandable = BTreeSet::new();
     let mut recomputed_spares = Vec::new();
@@ -58,9 +59,9 @@ fn check_spares(state: &State, checker: &mut Checker) {
             format!("allocation {id} has the spares {spares:?}")
         });
         for spare in spares {
-            let is_available =
+            let exists_and_is_not_lost =
                 state.nodes.get(spare.node).is_some_and(|node| node.state != NodeState::Lost);
-            checker.require(Rule::NodeAccounting, is_available, || {
+            checker.require(Rule::NodeAccounting, exists_and_is_not_lost, || {
                 format!("spare {} of allocation {id} is missing or lost", spare.node)
             });
             recomputed_spares.push((spare.node, id));

@@ -1,7 +1,7 @@
 //! Requirements behave as they do in pip and uv: local projects, indexes, extras and builds.
 //!
 //! `base`, `more`, `lint` and `other` are the names of test packages, and `mylib` is the job's own
-//! project.
+//! project. The suffix `_as_root` marks a test that must be run as root.
 
 use super::uv_path;
 use crate::multi_host::hosts::{MultiHostCluster, USER_MACHINE};

@@ -1,8 +1,10 @@
-//! The data that coordinators store outside of the Raft log survives membership changes.
+//! The data that coordinators store outside of the Raft log survives membership changes and
+//! outages.
 //!
 //! In a coordinator's data directory, each kind of data has a *store* with its own subdirectory:
-//! `packs` for code bundles, `outputs` for output copies, and `copies` for log replicas. Messages
-//! for users call a sealing key an "encryption key".
+//! `packs` for code bundles, `outputs` for output copies, and `copies` for log replicas. Each job
+//! has its own secret: `default/s1`, `default/s2`, and so on. Messages for users call a sealing key
+//! an "encryption key".
 #![allow(clippy::unwrap_used)]
 
 mod fixture;

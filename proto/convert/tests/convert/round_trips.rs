@@ -1,4 +1,5 @@
-//! Tests that values are unchanged by a conversion to protobuf and back.
+//! Tests of the conversions to and from protobuf: valid values survive a round trip, and invalid
+//! messages are rejected.
 
 use proptest::prelude::*;
 use yard_common::cause::{Fault, LostReason, PrepareStep};

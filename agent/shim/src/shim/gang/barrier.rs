@@ -45,14 +45,16 @@ impl Barrier {
 }
 
 impl Shim {
-    /// Enters the barrier if the step at `next_step_index` has to wait for other nodes, and sends
-    /// them this node's [`GangOffer`]. Returns whether the shim has entered the barrier.
+    /// Enters the barrier and sends this node's [`GangOffer`] to the other nodes, unless the
+    /// assignment needs no barrier or has passed it. Returns whether the shim has entered it. After
+    /// the barrier, the preparation continues at `next_step_index`.
     pub(in crate::shim) fn enter_barrier_if_needed(&mut self, next_step_index: usize) -> bool {
         let (Some(gang), Some(sandbox)) = (&mut self.gang, &mut self.sandbox) else {
             return false;
         };
         // With `StartMode::FirstRank`, the job's program starts the other ranks itself, and may not
-        // use the other nodes at all. Only a preflight check needs the barrier then.
+        // use the other nodes at all. The barrier is then needed only for a preflight check, in
+        // which the nodes test their connections to each other.
         let is_needed =
             sandbox.launch.has_preflight_check || sandbox.launch.start_mode != StartMode::FirstRank;
         let has_passed_barrier = !sandbox.gang_offers.is_empty();
