@@ -52,7 +52,7 @@ pub struct ObjectFailure {
     pub object_name: String,
     /// Why the check failed.
     pub error: CheckError,
-    /// All calls on the object, formatted for the failure message.
+    /// The calls that were checked, or that conflict, formatted for the failure message.
     pub calls: Vec<String>,
 }
 
@@ -131,7 +131,8 @@ fn merge_retries(history: &History) -> Result<Vec<CallInterval<JobStep>>, Object
         let Operation { request_id: request, call, started_at, ended_at, outcome: _, client: _ } =
             *operation;
         let answer = operation.answer_and_index().map(|(answer, _)| answer);
-        // A request that has ended without an answer certainly had no effect, and is left out.
+        // A call ends without an answer only if it certainly had no effect (`Outcome::Failed`).
+        // Such a call is left out, unless it is a read.
         let had_no_effect = ended_at.is_some() && answer.is_none();
         let interval = CallInterval {
             step: JobStep { request, call, answer },

@@ -46,7 +46,8 @@ pub(crate) struct FileQuery {
 }
 
 impl FileQuery {
-    /// The location of the requested path. If the query names no node, finds the node that has it.
+    /// The location of the requested path. If the query names no node, finds the node that has the
+    /// files. A query without a path requests all outputs, and fails if they may be incomplete.
     async fn locate(&self, user: &AuthenticatedUser, job_id: u64) -> Result<v1::FilePlace> {
         let FileQuery { path, mut node, task, attempt, .. } = self.clone();
         let path = path.trim_matches('/').to_string();
@@ -237,7 +238,8 @@ pub(crate) async fn send_bytes(sender: &BodySender, bytes: impl Into<Bytes>) -> 
     sender.send(Ok(bytes.into())).await.map_err(|_| io::ErrorKind::BrokenPipe.into())
 }
 
-/// Sends a file from `offset` up to `size_bytes`, even if the file has grown beyond that size.
+/// Sends a file from `offset` up to `size_bytes`. If the file has grown beyond that size, the rest
+/// is left out.
 async fn send_file(
     mut file: FileStream,
     mut offset: u64,

@@ -142,7 +142,8 @@ impl RetryBudget {
         RetryBudget { backoff: Backoff::new(BACKOFF_MIN_MS, BACKOFF_MAX_MS) }
     }
 
-    /// Waits before the next try. Returns the failure if it is permanent, or no tries remain.
+    /// Waits before the next try. Returns the failure instead if no tries remain, or if it is
+    /// permanent: only a failure that is blamed on the source is worth a retry.
     pub(crate) async fn wait_or_fail(&mut self, failure: ImageFailure) -> Result<(), ImageFailure> {
         if failure.blame != Blame::Source || self.backoff.retry_count() + 1 >= TRIES_MAX {
             return Err(failure);

@@ -149,7 +149,8 @@ impl EventLoop {
         recorded_cgroups.as_ref().unwrap_or(&self.options.cgroups).cgroup_named(&assignment_tag(id))
     }
 
-    /// Kills the processes of an assignment that has no shim, and polls until all have exited.
+    /// Kills the processes of an assignment that has no shim. If some have not exited yet,
+    /// `poll_background_work` repeats the kill until all have.
     fn kill_orphans(&mut self, id: AssignmentId, recorded_state: RecordedState) {
         let shim_input = self.read_shim_input(id);
         let cgroup = self.assignment_cgroup(id, shim_input.as_ref());

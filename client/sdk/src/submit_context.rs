@@ -94,9 +94,10 @@ fn normalize_lexically(path: &Path) -> PathBuf {
     normalized
 }
 
-/// The Python environments that are in effect. `VIRTUAL_ENV` normally takes precedence over
-/// Conda's. It is dropped if the Conda environment precedes it in `path_variable`, the value of
-/// `PATH`, which means that Conda was activated later.
+/// The Python environments that are in effect. Those without an absolute path are dropped.
+/// `VIRTUAL_ENV` normally takes precedence over `CONDA_PREFIX`. But the virtual environment is
+/// dropped if the Conda environment precedes it in `path_variable`, the value of `PATH`: then Conda
+/// was activated later.
 fn effective_python_envs(
     mut environments: Vec<(&'static str, String)>,
     path_variable: &str,

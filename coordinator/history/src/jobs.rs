@@ -229,6 +229,8 @@ impl ReadTransaction<'_> {
 }
 
 /// Builds the SQL of a query from constant fragments, and appends the filters' values to `values`.
+/// That list must already have four values: the start and end of the range of job ids, and of the
+/// range of finish times.
 ///
 /// The query uses the database index of the first filter that has a single value. That is why
 /// `filters` begins with those that are usually most selective. Each index is ordered by job id

@@ -35,7 +35,7 @@ const FEATURES_OF_FIRST_AGENTS: [Feature; 14] = [
     Feature::GpuViews,
 ];
 
-/// A job file that uses `feature`; `None` if the feature needs no support from agents.
+/// A job file that uses `feature`; `None` if the feature works with agents of every version.
 fn job_file_using(feature: Feature) -> Option<String> {
     let needs_feature = |launch: &&Launch| Feature::of_launch(**launch) == Some(feature);
     if let Some(launch) = Launch::ALL.iter().find(needs_feature) {

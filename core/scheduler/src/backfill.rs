@@ -2,9 +2,11 @@
 //! they delay no task that has a hold.
 //!
 //! If a task waits for attempts without a time limit, its start time is unknown, so its hold
-//! applies immediately. The first task in line also gets an **extension**: a hold on additional
-//! nodes that run attempts without a time limit, and so might become free sooner. The longer the
-//! task waits, the more nodes the extension covers.
+//! applies immediately.
+//!
+//! The task that is first in line for a pool and GPU model also gets an **extension**, whether or
+//! not its start time is known: a hold on additional nodes that run attempts without a time limit,
+//! and so might become free sooner. The longer the task waits, the more nodes the extension covers.
 //!
 //! An *option* ([`PoolOption`]) is one choice of pool, GPU model and zone for a task. A task's
 //! *earliest fit* ([`EarliestFit`]) is when and where it could first start.
@@ -36,7 +38,8 @@ pub(crate) enum HoldOutcome {
     /// The remaining tasks get no hold, since they would exceed a quota once the tasks with holds
     /// have started.
     HeldUpToQuota,
-    /// The job would not start even if all other jobs finished, and gets no hold.
+    /// The job would not start even if all other jobs finished. It got no hold to wait for new
+    /// machines or for the end of a reservation either.
     NeverFits,
 }
 

@@ -1,9 +1,10 @@
 //! The scheduler: which waiting tasks start now, and where.
 //!
 //! [`plan`] is a pure function of a **view**: a read-only copy of the state. Its result takes
-//! effect only when the plan is committed, and apply checks each placement again. A job's **task
-//! shape** lists the groups of its gang, with their node counts and per-node resources. In this
-//! crate, an **assignment** is the resources that one group has, or would get, on one node.
+//! effect only when the plan is committed, and apply checks each placement again. A gang has one
+//! **group** of nodes for each role of its job. A job's **task shape** lists these groups, with
+//! their node counts and per-node resources. In this crate, an **assignment** is the resources that
+//! one group has, or would get, on one node.
 //!
 //! - **A round** (`round`) is one call of [`plan`]. It gives each job a **turn** (`turn`), a chance
 //!   to be placed, in order of precedence (`order`). Node selection (`select`) finds where a task

@@ -126,8 +126,9 @@ impl State {
         // pool's volumes without requesting them, so results are always saved in a pool that has
         // writable ones. In other pools, `None` leaves the decision to the job's spec.
         let saves_results_override = self.pools[pool].has_writable_volumes().then_some(true);
-        // An attempt that saves results must not end before they are saved, which the node confirms
-        // by reporting the assignment as reaped.
+        // Some attempts end only when their nodes report the assignments as reaped. With `strict`
+        // isolation, that report proves that the processes are gone. For an attempt that saves
+        // results, it confirms that they are saved.
         let ends_when_reaped = job.compiled.isolation.class == IsolationClass::Strict
             || saves_results_override.unwrap_or_else(|| job.compiled.saves_results());
         let first_rank_decides = job.compiled.success_rule == SuccessRule::FirstRank;

@@ -81,8 +81,8 @@ impl State {
         }
     }
 
-    /// Reserves the surviving nodes for a task whose attempt lost nodes or is being resized. The
-    /// task must already be in its next phase.
+    /// Reserves the surviving nodes for a task whose attempt lost nodes, to a failure or a planned
+    /// stop, or is being resized. The task must already be in its next phase.
     pub(super) fn begin_repair(
         &mut self,
         now_ms: u64,

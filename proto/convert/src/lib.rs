@@ -1,7 +1,7 @@
 //! Conversions between gRPC messages and the types of `yard-core`, for coordinators and agents.
 //!
 //! - [`ToProto`], [`FromProto`] and [`FromProtoEnum`] convert values that need no context.
-//! - The free functions take the [`State`](yard_core::state::State), to map between ids and names.
+//! - Most free functions take the [`State`](yard_core::state::State), to map between ids and names.
 //!   For example, [`pool_id`] and [`node_id`] resolve a name in a request to its id.
 //! - [`wire`] encodes core types as size-limited CBOR payloads of internal messages.
 //! - [`detail`] builds the description of an assignment that its agent receives.

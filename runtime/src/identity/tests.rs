@@ -36,14 +36,15 @@ fn the_issuer_chooses_the_contents_of_a_certificate() {
     let server_names = ["node7.example.org".to_string(), "10.0.0.7".into(), "::1".into()];
     let issued =
         authority.issue(key_with_csr.der(), NODE, &server_names, NOW_WALL_MS, 60_000).unwrap();
-    assert_eq!(issued.peer.principal, NODE);
-    assert_eq!(issued.peer.cluster, cluster_id(1));
-    assert_eq!(issued.peer.not_after_wall_ms, NOW_WALL_MS + 60_000);
-    assert!(issued.peer.not_before_wall_ms < NOW_WALL_MS, "the certificate is backdated");
-    assert_eq!(issued.peer.serial.len(), 16, "the serial number has 16 bytes");
+    let issued_info = &issued.peer;
+    assert_eq!(issued_info.principal, NODE);
+    assert_eq!(issued_info.cluster, cluster_id(1));
+    assert_eq!(issued_info.not_after_wall_ms, NOW_WALL_MS + 60_000);
+    assert!(issued_info.not_before_wall_ms < NOW_WALL_MS, "the certificate is backdated");
+    assert_eq!(issued_info.serial.len(), 16, "the serial number has 16 bytes");
     let identity =
         key_with_csr.into_identity(&issued.certificate, authority.trust().clone()).unwrap();
-    assert_eq!(*identity.certificate_info(), issued.peer);
+    assert_eq!(identity.certificate_info(), issued_info);
 }
 
 #[test]
@@ -57,14 +58,15 @@ fn a_csr_cannot_choose_its_names() {
     let csr = csr_params.serialize_request(&key).unwrap();
     let authority = new_authority();
     let issued = authority.issue(csr.der(), USER, &[], NOW_WALL_MS, 60_000).unwrap();
-    assert_eq!(issued.peer.principal, USER);
+    let issued_info = &issued.peer;
+    assert_eq!(issued_info.principal, USER);
     let certificate_text = String::from_utf8_lossy(&issued.certificate).into_owned();
     assert!(
         !certificate_text.contains("admin.example.org") && !certificate_text.contains("/member/")
     );
     let leaf = CertificateDer::from(issued.certificate);
     assert!(authority.trust().verify_client(&leaf, unix_time(NOW_WALL_MS)).is_ok());
-    // A user certificate is not valid for a server.
+    // A user certificate is not valid for a server. `NotIssued` also stands for such a wrong use.
     assert_eq!(
         authority.trust().verify_server(&leaf, unix_time(NOW_WALL_MS)),
         Err(PeerError::NotIssued)
@@ -253,7 +255,8 @@ fn extreme_clock_values_do_not_break_issuing() {
     let key_with_csr = KeyWithCsr::new().unwrap();
     for now_wall_ms in [0, u64::MAX] {
         let issued = authority.issue(key_with_csr.der(), NODE, &[], now_wall_ms, u64::MAX).unwrap();
-        assert!(issued.peer.not_after_wall_ms >= issued.peer.not_before_wall_ms);
+        let issued_info = issued.peer;
+        assert!(issued_info.not_after_wall_ms >= issued_info.not_before_wall_ms);
     }
 }
 
@@ -311,8 +314,9 @@ fn clusters_of_the_first_release_keep_their_identities() {
     let node_identity = Identity::load(&directory).unwrap();
     assert_eq!(node_identity.certificate_info().principal, NODE);
     let trust = released_authority.trust();
-    let peer = trust.verify_server(node_identity.certificate(), unix_time(NOW_WALL_MS)).unwrap();
-    assert_eq!(peer.principal, NODE);
+    let node_info =
+        trust.verify_server(node_identity.certificate(), unix_time(NOW_WALL_MS)).unwrap();
+    assert_eq!(node_info.principal, NODE);
     // The token that is derived for a request is the same as in the first release.
     let token = released_authority.derive_token(TokenKind::Join, b"ada.1");
     assert_eq!(token.reveal().as_str(), include_str!("released/token").trim_end());

@@ -27,7 +27,8 @@ pub struct OffsetMapping {
 }
 
 impl OffsetMapping {
-    /// Reads the sidecar of a stream; `None` if nothing has been exported yet.
+    /// Reads the sidecar of a stream. `None` if nothing has been exported yet, or if the sidecar is
+    /// unreadable or damaged.
     pub fn read(stream_path: &Path) -> Option<OffsetMapping> {
         let bytes = files::read(&sidecar_path(stream_path), LOG_EXPORT_SIDECAR_BYTES_MAX).ok()?;
         minicbor::decode(&bytes).ok()

@@ -48,8 +48,7 @@ struct EnvironmentRecord {
     /// The local projects that the installer selected.
     #[n(0)]
     projects: Vec<LocalProject>,
-    /// The requirements that these projects had when the environment was created, as the text of
-    /// `Overlay::installed_projects_fingerprint`.
+    /// A fingerprint of the requirements that these projects had when the environment was created.
     #[n(1)]
     requirements: String,
     #[n(2)]
@@ -85,21 +84,21 @@ impl EnvironmentBuilder<'_> {
                 .map_err(PackageFailure::io_error_at(cache))?;
             response.write_line(&cache_key).map_err(PackageFailure::io_error_at(cache))?;
             let entry_path = entry.path().to_path_buf();
-            let (record, job_requirements) = if entry.is_complete() {
+            let (record, job_fingerprint) = if entry.is_complete() {
                 entry.touch().map_err(PackageFailure::io_error_at(&entry_path))?;
                 // A key that was reported to the shim protects its entry from eviction. So unlock
                 // the entry, and other jobs need not wait for this job's build.
                 drop(entry);
                 let record = EnvironmentRecord::read(&entry_path)?;
-                let job_requirements =
+                let job_fingerprint =
                     self.fill_overlay(&mut state, &entry_path, &record.projects)?;
-                (record, job_requirements)
+                (record, job_fingerprint)
             } else {
                 let record = self.create_in_entry(&mut state, &entry)?;
-                let job_requirements = record.requirements.clone();
-                (record, job_requirements)
+                let job_fingerprint = record.requirements.clone();
+                (record, job_fingerprint)
             };
-            if job_requirements == record.requirements || try_count > NON_FINAL_KEYS_MAX {
+            if job_fingerprint == record.requirements || try_count > NON_FINAL_KEYS_MAX {
                 let mut warnings = [record.warnings, state.warnings].concat();
                 warnings.dedup();
                 return Ok(ReadyEnvironment {
@@ -112,7 +111,7 @@ impl EnvironmentBuilder<'_> {
             );
             let code_hash: &[u8] =
                 if try_count == NON_FINAL_KEYS_MAX { &self.request.code_hash } else { &[] };
-            cache_key = compute_key([cache_key.as_bytes(), job_requirements.as_bytes(), code_hash]);
+            cache_key = compute_key([cache_key.as_bytes(), job_fingerprint.as_bytes(), code_hash]);
         }
     }
 
@@ -180,7 +179,7 @@ impl EnvironmentBuilder<'_> {
     }
 
     /// Installs the local projects into the job's overlay, or restores a cached build of the same
-    /// code. Returns the projects' requirements.
+    /// code. Returns a fingerprint of the projects' requirements.
     fn fill_overlay(
         &self,
         state: &mut BuildState<'_>,
@@ -195,7 +194,7 @@ impl EnvironmentBuilder<'_> {
         if let Some(missing_project) =
             projects.iter().find(|project| !code_directory.join(&project.path).is_dir())
         {
-            // This text differs from the recorded requirements, so the caller tries the next key.
+            // This text differs from the recorded fingerprint, so the caller tries the next key.
             return Ok(format!("without {}", missing_project.path));
         }
         let version_variables = self.main_installer.encoded_version_variables();

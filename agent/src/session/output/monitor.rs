@@ -189,7 +189,8 @@ impl LogMonitor {
         scan.finished_attempts.push(attempt);
     }
 
-    /// The state of an assignment, loaded on first use; `None` if its shim's input cannot be read.
+    /// The state of an assignment; `None` if its shim's input cannot be read. The first call loads
+    /// the state, and records the retention period of the job's logs.
     fn get_or_load_assignment(&mut self, id: AssignmentId) -> Option<&mut AssignmentLogState> {
         if !self.assignments.contains_key(&id) {
             let path = self.paths.shim_dir(id).join(SHIM_INPUT_FILE);

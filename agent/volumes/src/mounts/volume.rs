@@ -1,11 +1,12 @@
-//! `yard mount-volume`, the helper process that mounts, probes, flushes or releases a volume. It
-//! reads its request from stdin, and writes errors to stderr. A volume's *client* is the program
-//! that mounts it, such as `s3fs`.
+//! `yard mount-volume`, the helper process that mounts, probes, flushes or releases a volume, or
+//! reloads its secret. It reads its request from stdin, and writes errors to stderr. A volume's
+//! *client* is the program that mounts it, such as `s3fs`.
 //!
-//! A helper that mounts or unmounts holds the volume's lock, which is released when it exits.
-//! Before a mounting helper takes that lock, it records its *consumer* (the assignment or temporary
-//! mount that uses the volume) as a file in `uses/`, so that no other helper removes the volume's
-//! directory meanwhile. Probes and flushes hold no lock, since they may hang.
+//! A helper that mounts, unmounts or reloads a secret holds the volume's lock, which is released
+//! when it exits. Before a mounting helper takes that lock, it records its *consumer* (the
+//! assignment or temporary mount that uses the volume) as a file in `uses/`, so that no other
+//! helper removes the volume's directory meanwhile. Probes and flushes hold no lock, since they may
+//! hang.
 
 use super::bind::MountFailure;
 use super::client_log::{self, CLIENT_LOG_FILE};

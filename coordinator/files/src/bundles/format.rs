@@ -1,10 +1,10 @@
 //! The file format of a bundle, which stores all files of one upload. The bytes of one uploaded
-//! file are called a *content*.
+//! file are called a *content*. The upload's file list counts as the first content.
 //!
 //! ```text
-//!   0     the time of last use, with a checksum; overwritten in place
+//!   0     the magic number and the time of last use, with a checksum; overwritten in place
 //!   32    a damage mark, if the bundle is an output copy that was found damaged
-//!   64    the data: the file list, then the contents that were uploaded with it
+//!   64    the data: the file list, then the other contents that were uploaded with it
 //!   ...   a CRC-32 of each 64 KiB of the data, so that any range can be verified
 //!   ...   the table of contents
 //!   ...   the trailer: the table's length and checksum, and the magic number
@@ -57,7 +57,8 @@ pub(super) struct TableOfContents {
     /// The hash and length of each content, in storage order. An upload's file list comes first.
     #[n(1)]
     pub(super) contents: Vec<ContentId>,
-    /// Identifies the output that the bundle is a copy of. `None` for job code.
+    /// Identifies the output or the evacuated logs that the bundle is a copy of. `None` for job
+    /// code.
     #[n(2)]
     pub(super) label: Option<CopyLabel>,
     /// Present if the bundle is an evacuated copy.

@@ -240,8 +240,9 @@ impl DownloadSources {
 }
 
 impl DownloadGuard {
-    /// Switches this redirected download to this coordinator, if the coordinator has had capacity
-    /// for another direct download for long enough. Returns whether it did.
+    /// Switches this redirected download to this coordinator, if it is the oldest one and the
+    /// coordinator has had capacity for another direct download for long enough. Returns whether it
+    /// did.
     pub fn try_take_over(&self) -> bool {
         let mut downloads = self.sources.lock();
         let now_ms = self.env.monotonic_ms();

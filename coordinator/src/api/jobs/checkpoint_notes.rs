@@ -107,9 +107,9 @@ fn no_checkpoint_note(
         "the job has not reported a checkpoint yet. If it never calls `yard report`, this \
          wait is useless: set checkpoint.format, or checkpoint.notice: 0s"
     } else if is_pending && checkpoint.mode == CheckpointMode::Published {
-        // An incarnation number above 1 is the Unix time of the restore, in seconds.
-        let restored_at_s = u64::from(state.incarnation.0);
-        if restored_at_s > 1 && job.submitted_at.wall_ms / 1_000 <= restored_at_s {
+        // The incarnation is 1 until a restore sets it to the current Unix time, in seconds.
+        let restored_at_s = Some(u64::from(state.incarnation.0)).filter(|number| *number > 1);
+        if restored_at_s.is_some_and(|at_s| job.submitted_at.wall_ms / 1_000 <= at_s) {
             "the cluster was restored from a backup that has no checkpoint of this task; the next \
              attempt resumes from the last report that is recorded in checkpoint.dir, if any"
         } else {
@@ -174,7 +174,7 @@ fn warning(field: &str, message: String, fix: &str) -> Warning {
     Warning { field: field.into(), message, fix: fix.into() }
 }
 
-/// The commands and arguments of all roles, joined with spaces.
+/// The job's command, the commands of its roles, and its `args`, joined with spaces.
 fn command_text(spec: &JobSpec) -> String {
     let commands = spec.command.iter().chain(spec.roles.iter().map(|role| &role.command));
     let words = commands.flat_map(|command| match command {
@@ -220,7 +220,7 @@ fn shared_directory_warning(
         return None;
     }
     let mut required_capabilities = compiled.shape.selector.required_capabilities.iter().flatten();
-    // A job requires the capability `CHECKPOINT_TASKS` if each task gets its own directory.
+    // A job whose tasks get their own directories requires a capability for that.
     let has_directory_per_task = checkpoint.mode == CheckpointMode::Published
         || required_capabilities.any(|name| **name == *capability::CHECKPOINT_TASKS);
     let mut words = command.split(|c: char| c.is_whitespace() || "=\"'".contains(c));
@@ -265,8 +265,8 @@ fn unused_resume_flag_warning(spec: &JobSpec, checkpoint: &Checkpoint) -> Option
 }
 
 fn unused_parameters_warning(spec: &JobSpec) -> Option<Warning> {
-    // `search.pass` is how a trial's parameters are passed to the program.
-    let passes_as_arguments = spec.search.as_ref()?.pass != Pass::Env;
+    let parameter_passing = &spec.search.as_ref()?.pass;
+    let passes_as_arguments = *parameter_passing != Pass::Env;
     let message = "the parameters may not reach the training program".into();
     (passes_as_arguments && may_drop_arguments(spec.command.as_ref()?))
         .then(|| warning("search.pass", message, PASS_ARGUMENTS_FIX))

@@ -151,7 +151,8 @@ pub(super) async fn copy_attempt(
     if let Some(content_summary) =
         content_summary.filter(|_| problems.is_empty() && session.evacuation.may_power_off)
     {
-        // The receipt records on the node that the coordinators have this version of the files.
+        // A node that may power itself off must know which data is still uncopied. So a receipt
+        // file records on the node that the coordinators have this version of the files.
         let paths = session.paths.clone();
         let save_receipt = run_blocking(move || {
             uncopied_data::save_receipt(&paths, attempt, &content_summary.version)
@@ -225,6 +226,7 @@ fn required_copies(
     let version = digest(&[&stream_sizes, &listing.encode_to_vec()]);
     let name = EVACUATED_LOGS_OUTPUT_NAME.into();
     let source = CopySource::Logs(logs);
+    // The prepare log does not count, since it is written before any rank runs.
     let is_empty =
         streams.iter().all(|stream| stream.size == 0 || stream.writer == WriterId::Prepare);
     let logs =
