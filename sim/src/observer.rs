@@ -81,8 +81,8 @@ impl World {
         let now_us = self.now_us;
         let cluster_size = self.members.iter().filter(|member| member.is_in_cluster).count();
         // The invariants need to know whether a majority has stayed up since the previous
-        // timestamp. A coordinator that restarted after the others counts as down until it has
-        // received the cluster time, since it could not pass that time on to a new leader.
+        // timestamp. A restarted coordinator counts as down until it has received the cluster time,
+        // since it could not pass that time on to a new leader.
         let knows_time = |member: &Member| {
             member.is_up && member.cluster_now_ms(now_us) + CLOCK_LAG_MS_MAX > cluster_ms
         };

@@ -386,7 +386,7 @@ impl World {
         };
         let leader_id = leadership.id;
         // The invariants check only the timestamps that the newest leader assigns. A deposed leader
-        // commits none of its own, and forwarded commands keep their old ones.
+        // cannot commit its new entries, and forwarded commands keep their old timestamps.
         let is_deposed = self
             .members
             .iter()

@@ -83,7 +83,6 @@ impl State {
         id: AssignmentId,
         report: &CheckpointReport,
     ) {
-        // A node's `leftovers` are its assignments of ended attempts that are not yet reaped.
         let unreaped_assignment = self.nodes[node].leftovers.get(&id);
         let unreaped_assignment = unreaped_assignment
             .filter(|unreaped_assignment| self.jobs.get(unreaped_assignment.job).is_some());

@@ -141,8 +141,9 @@ impl LeaseGrantor {
         }
     }
 
-    /// Loads the promises from disk. Call this before the first renewal is handled. A restore from
-    /// a backup starts a new incarnation of the cluster, in which old promises are void.
+    /// Loads the promises from disk. Call this before the first renewal is handled. Pass only
+    /// promises of the cluster's current incarnation: a restore from a backup starts a new one, in
+    /// which old promises are void.
     pub fn load_promises(&mut self, records: impl IntoIterator<Item = PromiseRecord>) {
         for record in records {
             let promise = &mut self.nodes.entry(record.node).or_default().promise;

@@ -100,8 +100,8 @@ impl Invariant for QueueHeadNotOvertaken {
         // The check is suspended in three cases, and restarts afterwards:
         // - A gang is being repaired. For some minutes, it takes precedence over the job.
         // - The job is exempt; see `is_exempt`.
-        // - A drain is planned. If the job would finish before the drain, its hold may be on that
-        //   node, which leaves the other nodes to later jobs.
+        // - A drain is planned. If the job would finish before the drain, its hold may be on the
+        //   node to be drained, which leaves the other nodes to later jobs.
         let mut drain_times_ms = state.nodes.iter().filter_map(|(_, node)| node.drain_at_ms());
         if !state.repairs.is_empty()
             || is_exempt(state, job)
@@ -187,9 +187,10 @@ fn is_exempt(state: &State, job: &Job) -> bool {
             .any(|(_, scope, _)| has_quota(*scope))
 }
 
-/// Two node counts for each combination of pool and GPU model: the nodes that are eligible for the
-/// job, and those of them that still have capacity for it. Only attempts without a time limit, and
-/// with an allocation id of at least `first_new_allocation`, reduce that capacity.
+/// Two node counts for each combination of pool and GPU model: the nodes that are in service and
+/// eligible for the job, and those of them that still have capacity for it. An attempt reduces that
+/// capacity only if it has no time limit, is not being stopped, and has an allocation id of at
+/// least `first_new_allocation`.
 fn count_nodes_by_pool_and_model(
     state: &State,
     job: &Job,
@@ -206,7 +207,7 @@ fn count_nodes_by_pool_and_model(
         models =
             if shape.is_exclusive { nodes().map(first_gpu_model).collect() } else { [None].into() };
     }
-    let is_new_without_time_limit = |id: &AllocationId| {
+    let is_blocking = |id: &AllocationId| {
         let allocated_job = &state.jobs[state.allocations[*id].job];
         *id >= first_new_allocation
             && allocated_job.compiled.time_limit_ms.is_none()
@@ -224,8 +225,7 @@ fn count_nodes_by_pool_and_model(
         };
         let has_capacity_left = |node: &&Node| {
             let mut free = FreeResources::when_empty(node);
-            let blocking_allocations =
-                node.allocations.iter().filter(|(id, ())| is_new_without_time_limit(id));
+            let blocking_allocations = node.allocations.iter().filter(|(id, ())| is_blocking(id));
             let assignments =
                 blocking_allocations.flat_map(|(id, ())| &state.allocations[*id].assignments);
             let is_this_node =

@@ -1,6 +1,7 @@
-//! Invariants of preemption: only eligible and necessary victims are preempted, each workspace
-//! keeps its guaranteed GPUs (its *guarantee*), and reserved nodes run no other workspace's jobs.
-//! GPUs are counted in *parts*, fixed fractions of a GPU.
+//! Invariants of preemption: only eligible and necessary victims are preempted, the freed GPUs are
+//! kept for the preempting job, each workspace keeps its guaranteed GPUs (its *guarantee*), and
+//! reserved nodes run no other workspace's jobs. GPUs are counted in *parts*, fixed fractions of a
+//! GPU.
 
 use super::oracle::{Round, task_gpu_parts};
 use super::require;
@@ -105,9 +106,10 @@ fn check_victims(round: &Round<'_>, preemption: &Preemption) -> Result<(), Viola
     Ok(())
 }
 
-/// Checks the round's first hold. If its job fits within its workspace's guarantee, the job must
-/// preempt when that lets it start; and a preemption must have no unnecessary victim. Later holds
-/// also depend on the round's earlier decisions, so only the first can be checked exactly.
+/// Checks the round's first hold. If its job fits within its workspace's guarantee, and could start
+/// by preempting jobs of workspaces without a guarantee, it must not just wait. If it preempts, it
+/// must have no unnecessary victim. Later holds also depend on the round's earlier decisions, so
+/// only the first can be checked exactly.
 fn check_first_hold(round: &Round<'_>) -> Result<(), Violation> {
     let first_hold =
         round.result.withheld.holds.first().filter(|hold| hold.earlier_placement_count == 0);

@@ -22,7 +22,8 @@ use yard_runtime::digest::Sha256;
 
 /// The search path for `unsquashfs`.
 const UNSQUASHFS_SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// How many links are followed within an archive. `docker save` stores a repeated layer as a link.
+/// How many times an archive is searched for one request: once for the member, and once more for
+/// each link that is followed. `docker save` stores a repeated layer as a link.
 const ARCHIVE_LINKS_MAX: usize = 4;
 /// The interval between keepalive messages.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(200);
@@ -223,7 +224,8 @@ fn send_archive_member(
     Err(read_error_converter(path)(io::ErrorKind::InvalidData.into()))
 }
 
-/// A reader that sends keepalives while unneeded archive members are skipped.
+/// Wraps the decompressed stream of an archive, and sends keepalives while it is read, since
+/// skipping unneeded members may take long.
 struct KeepaliveReader<R> {
     inner: R,
     writer: ResponseWriter,

@@ -57,6 +57,7 @@ pub(super) async fn list_experiment_jobs(
     let request = v1::ListJobsRequest {
         experiment: name.into(),
         workspace: workspace.into(),
+        // Include archived jobs.
         history: true,
         ..Default::default()
     };

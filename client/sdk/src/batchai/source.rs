@@ -86,7 +86,8 @@ impl<'a> Field<'a> {
         self.read_text().ok_or_else(|| format!("{} is required", self.path))
     }
 
-    /// Reads a number from `min` to 100,000, or returns `default` if the field is absent.
+    /// Reads a number from `min` to 100,000. Returns `default` if the field is absent, empty, a
+    /// list or an object.
     pub(super) fn read_count(&self, min: u32, default: u32) -> Result<u32, String> {
         let parse =
             |text: String| text.parse().ok().filter(|count| (min..=100_000).contains(count));

@@ -14,7 +14,8 @@ const IGNORE_FILE_BYTES_MAX: usize = JOB_FILE_BYTES_MAX;
 /// The ignore file that takes precedence over those of git.
 pub(super) const YARDIGNORE: &str = ".yardignore";
 
-/// Git's named character classes, which the glob library lacks, each with equivalent ranges.
+/// Git's named character classes, each with equivalent ranges, since the glob library has no named
+/// classes. `[:graph:]` and `[:punct:]` are not translated.
 const CHARACTER_CLASSES: [(&str, &str); 10] = [
     ("[:alnum:]", "a-zA-Z0-9"),
     ("[:alpha:]", "a-zA-Z"),
@@ -44,8 +45,8 @@ pub(super) struct Rule {
 pub(super) struct IgnoreFile {
     all_patterns: Gitignore,
     /// The patterns that apply inside an excluded directory; empty unless the file is a
-    /// `.yardignore`. A `!` line applies there only if it contains a `/`. Otherwise `!*.json` would
-    /// upload parts of every ignored virtual environment.
+    /// `.yardignore`. A `!` line applies there only if it has a `/` other than a trailing one.
+    /// Otherwise `!*.json` would upload parts of every ignored virtual environment.
     patterns_in_excluded_dirs: Gitignore,
     /// The ancestor directories of the paths that the `!` lines of a `.yardignore` name.
     parents_of_included_paths: Gitignore,
@@ -145,8 +146,8 @@ impl IgnoreFile {
         !self.parents_of_included_paths.matched(directory, is_dir).is_none()
     }
 
-    /// Whether this file, which must be a `.yardignore`, has `!` lines without a `/`, such as
-    /// `!*.json`.
+    /// Whether this file, which must be a `.yardignore`, has `!` lines with no `/` or only a
+    /// trailing one, such as `!*.json`.
     pub(super) fn has_includes_without_slash(&self) -> bool {
         self.all_patterns.num_whitelists() > self.patterns_in_excluded_dirs.num_whitelists()
     }

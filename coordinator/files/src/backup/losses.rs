@@ -30,7 +30,8 @@ pub enum DataKind {
 }
 
 impl DataKind {
-    /// The kind's stable name in JSON.
+    /// The kind's name in JSON. These names are released, so they cannot change to match the
+    /// variants.
     #[must_use]
     pub fn json_name(self) -> &'static str {
         match self {
@@ -43,6 +44,7 @@ impl DataKind {
         }
     }
 
+    /// The kind's name in messages for users.
     fn description(self) -> &'static str {
         match self {
             DataKind::Code => "code",

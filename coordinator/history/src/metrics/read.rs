@@ -161,10 +161,10 @@ impl ReadTransaction<'_> {
             sql,
             params![key.job, key.task, request.attempt, !request.names.is_empty()],
             |row| {
-                let latest_points = self.latest_points(row)?;
+                let recording_summary = self.latest_points(row)?;
                 let recording_id = row.get(1)?;
                 let attempt = row.get(2)?;
-                for (series_key, series) in latest_points.series {
+                for (series_key, series) in recording_summary.series {
                     let Some(&last_point) =
                         series.points.last().filter(|_| is_requested(request, &series_key))
                     else {
@@ -185,12 +185,12 @@ impl ReadTransaction<'_> {
                         ));
                     }
                 }
-                overview.total_steps = latest_points.total_steps.or(overview.total_steps);
+                overview.total_steps = recording_summary.total_steps.or(overview.total_steps);
                 if overview.warnings.len() < WARNINGS_MAX {
-                    overview.warnings.extend(latest_points.warnings);
+                    overview.warnings.extend(recording_summary.warnings);
                 }
-                if !latest_points.packages.is_empty() {
-                    overview.packages = latest_points.packages;
+                if !recording_summary.packages.is_empty() {
+                    overview.packages = recording_summary.packages;
                 }
                 Ok(())
             },

@@ -80,8 +80,8 @@ impl Api {
     }
 }
 
-/// Users see their own usage. A user with the cluster-wide role `Viewer` sees the usage of all
-/// users.
+/// Users see their own usage. A user with a cluster-wide role of at least `Viewer` sees the usage
+/// of all users.
 fn may_see_usage(view: &View, key: &UsageKey) -> bool {
     key.owner == view.user || view.has_cluster_role(Role::Viewer)
 }

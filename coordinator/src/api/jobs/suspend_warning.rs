@@ -7,8 +7,8 @@ use yard_common::spec::JobSpec;
 use yard_core::state::State;
 use yard_proto::v1::Warning;
 
-/// A warning if the job's checkpoints are on a VM's own disk. `None` if the job has no checkpoints,
-/// or if they outlive the VMs.
+/// A warning if the job's checkpoints are, or will be, on a VM's own disk. `None` if its job file
+/// has no `checkpoint` field, or if its checkpoints outlive the VMs.
 pub(super) fn local_checkpoint_warning(state: &State, id: JobId) -> Option<Warning> {
     let job = state.jobs.get(id)?;
     let spec = JobSpec::from_json(&job.spec).ok()?;

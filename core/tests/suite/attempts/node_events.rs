@@ -9,9 +9,6 @@ use yard_core::agent::{DesiredPhase, ReportKind};
 use yard_core::command::*;
 use yard_core::job::IsolationClass;
 
-/// The number of tasks that a start report covers.
-const ONE_TASK: u32 = 1;
-
 #[test]
 fn a_lost_node_keeps_its_resources_reserved_and_its_task_moves() {
     let mut cluster = TestCluster::new();
@@ -25,7 +22,7 @@ fn a_lost_node_keeps_its_resources_reserved_and_its_task_moves() {
     cluster.report_started(node_a, first_allocation, ONE_TASK);
     cluster.mark_lost(node_a);
     assert_eq!(cluster.state.jobs[job].tasks.get(0).unwrap().cause, Some(ExitCause::NodeLost));
-    // A leftover is an assignment of an ended attempt that keeps its resources until it is reaped.
+    // The assignment of the ended attempt keeps its resources until it is reaped.
     assert!(
         cluster.state.nodes[node_a].leftovers.iter().all(|(_, leftover)| leftover.may_still_run)
     );

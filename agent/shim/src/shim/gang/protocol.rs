@@ -2,9 +2,9 @@
 //! and run all-gather rounds. In a round, each node contributes some data, its *part*, and receives
 //! all parts.
 //!
-//! A node has its state in the tree, and a channel to each neighbour (its parent and its children).
-//! Neighbours exchange *frames*. A channel carries them as a byte stream, which it splits into
-//! *messages*. This module does no I/O.
+//! Each node keeps its routing and all-gather state (a [`Tree`]), and a channel to each neighbour
+//! (its parent and its children). Neighbours exchange *frames*. A channel carries them as a byte
+//! stream, which it splits into *messages*. This module does no I/O.
 
 use super::GangEvent;
 use super::channel::{Channel, ChannelError, ChannelMessage, encode_frame};
@@ -33,7 +33,7 @@ impl GangProtocol {
         GangProtocol { tree, channels, oversized_frame_bytes: None }
     }
 
-    /// Applies `change` to this node's state in the tree, and queues the frames that it produces.
+    /// Applies `change` to this node's [`Tree`], and queues the frames that it produces.
     pub(super) fn update_tree<T>(&mut self, change: impl FnOnce(&mut Tree) -> T) -> T {
         let result = change(&mut self.tree);
         for (recipients, frame) in self.tree.take_outgoing() {
