@@ -85,7 +85,7 @@ impl DataDir {
 /// The settings for creating a cluster.
 #[derive(Clone, Debug)]
 pub struct InitOptions {
-    /// The data directory of the first coordinator. It must not exist, or be empty.
+    /// The data directory of the first coordinator. It must be absent or empty.
     pub data_dir: PathBuf,
     /// The host and port at which clients, agents and other coordinators reach the coordinator.
     pub address: String,
@@ -93,8 +93,8 @@ pub struct InitOptions {
     pub admin_name: String,
     /// The administrator's Unix login on the nodes.
     pub admin_unix_login: Option<String>,
-    /// The version of this program. The cluster starts at the highest feature level that it
-    /// supports.
+    /// The version of this program. The cluster starts at the highest feature level that this
+    /// version supports.
     pub build: BuildInfo,
 }
 
@@ -282,8 +282,8 @@ pub(crate) fn host_of(address: &str) -> Option<String> {
     (!host.is_empty()).then(|| host.to_string())
 }
 
-/// The cluster, incarnation and id that the storage files of the coordinator with this certificate
-/// record as their owner. Returns `None` if the certificate is not a coordinator's.
+/// The owner that a coordinator's storage files record: its cluster, the incarnation and its id.
+/// Returns `None` if the certificate in `identity` is not a coordinator's.
 pub(crate) fn storage_identity_of(
     identity: &Identity,
     incarnation: Incarnation,

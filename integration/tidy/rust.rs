@@ -1,5 +1,5 @@
-//! Rules for Rust sources: no unfinished work, no test that skips itself silently, and no
-//! unjustified `unsafe`.
+//! Rules for Rust sources: no unfinished work, no test that skips itself silently or passes on any
+//! panic, no unjustified `unsafe`, and no file without a module doc.
 
 use crate::lexer::{SplitSource, split_source};
 use crate::repo::{self, File, Finding};
@@ -139,8 +139,8 @@ fn find_missing_unsafe_lint(file: &File) -> Vec<Finding> {
     vec![Finding::new(&file.path, 1, format!("{attribute} is missing"))]
 }
 
-/// Finds a source file that does not begin with a module doc. A `tests.rs` is exempt, because its
-/// parent's doc covers it.
+/// Finds a source file that does not begin with a module doc. A file whose name ends in `tests.rs`
+/// is exempt, because its parent's doc covers it.
 fn find_missing_module_doc(file: &File) -> Vec<Finding> {
     if file.text.starts_with("//! ") || file.name().ends_with("tests.rs") {
         return Vec::new();

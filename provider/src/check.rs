@@ -83,7 +83,7 @@ impl CheckReport {
         let fitting_vm_count = ((limit - used.unwrap_or(0.0)) / per_vm) as u32;
         let shape = &vm.offering.shape;
         let machines_max = pool_check.settings.machines_max;
-        let (message, reachable_machine_count) = match used {
+        let (message, possible_pool_size) = match used {
             Some(used) => (
                 format!(
                     "{name}: {used} of {limit} used, enough for {fitting_vm_count} more {shape}"
@@ -97,9 +97,9 @@ impl CheckReport {
                 fitting_vm_count,
             ),
         };
-        match reachable_machine_count {
+        match possible_pool_size {
             0 => self.add_failure("quota", format!("{message}; request an increase")),
-            _ if reachable_machine_count < machines_max => self
+            _ if possible_pool_size < machines_max => self
                 .add_warning("quota", format!("{message}; the pool's maximum is {machines_max}")),
             _ => self.add_pass("quota", message),
         }

@@ -366,20 +366,20 @@ impl Supervisor {
             self.server_process = ServerProcess::Adopted { pid, start_ticks };
             self.last_failure = None;
         }
-        let mut states = Vec::new();
+        let mut check_results = Vec::new();
         for export in &desired.exports {
-            states.push(self.check_export(export, pid.is_some()).await);
+            check_results.push(self.check_export(export, pid.is_some()).await);
         }
         if self.port > 0
-            && let Err(error) = self.apply_exports(desired, &states, pid).await
+            && let Err(error) = self.apply_exports(desired, &check_results, pid).await
         {
             self.record_failure(error.to_string());
         }
         let statuses: Vec<_> = desired
             .exports
             .iter()
-            .zip(&states)
-            .map(|(export, state)| self.export_status(export, state))
+            .zip(&check_results)
+            .map(|(export, check_result)| self.export_status(export, check_result))
             .collect();
         // `starts` is true while an export is still starting.
         let are_all_settled = statuses.iter().all(|status| !status.starts);
@@ -414,7 +414,7 @@ impl Supervisor {
     async fn apply_exports(
         &mut self,
         desired: &DesiredExports,
-        states: &[ExportState],
+        check_results: &[ExportState],
         pid: Option<i32>,
     ) -> std::io::Result<()> {
         let old_config = self.server.read_config();
@@ -431,9 +431,9 @@ impl Supervisor {
         let servable_exports: Vec<&Export> = desired
             .exports
             .iter()
-            .zip(states)
-            .filter(|(export, state)| {
-                !matches!(state, ExportState::Unservable(_)) || is_configured(export)
+            .zip(check_results)
+            .filter(|(export, check_result)| {
+                !matches!(check_result, ExportState::Unservable(_)) || is_configured(export)
             })
             .map(|(export, _)| export)
             .collect();
@@ -447,9 +447,9 @@ impl Supervisor {
         self.server.rotate_log_if_large();
         let now = Instant::now();
         // Retry rejected exports: another file system may have been mounted there.
-        let has_rejected_export = states
-            .iter()
-            .any(|state| matches!(state, ExportState::Pending(ProbeError::NoSuchExport)));
+        let has_rejected_export = check_results.iter().any(|check_result| {
+            matches!(check_result, ExportState::Pending(ProbeError::NoSuchExport))
+        });
         let is_reload_due =
             has_rejected_export && self.reloaded_at + REJECTED_EXPORT_RETRY_INTERVAL < now;
         match pid {
@@ -475,11 +475,11 @@ impl Supervisor {
         Ok(())
     }
 
-    fn export_status(&self, export: &Export, state: &ExportState) -> v1::ServedDirectory {
-        let is_starting = matches!(state, ExportState::Pending(_))
+    fn export_status(&self, export: &Export, check_result: &ExportState) -> v1::ServedDirectory {
+        let is_starting = matches!(check_result, ExportState::Pending(_))
             && self.last_failure.is_none()
             && self.changed_or_started_at.elapsed() < START_TIMEOUT;
-        let (problem, space) = match state {
+        let (problem, space) = match check_result {
             ExportState::Served(space)
                 if space.total_bytes > 0
                     && space.free_bytes < FREE_BYTES_MIN

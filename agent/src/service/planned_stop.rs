@@ -1,7 +1,7 @@
 //! Planned stops of the agent or its node, and the end of the maintenance window after a restart.
 //! During a *maintenance window*, the node is not marked `Lost`, and shims do not fence their
-//! ranks. A stopping agent saves a *pending return* marker, which makes the next agent end the
-//! window.
+//! ranks. A stopping agent saves a *pending return* marker, which makes the next agent announce its
+//! return, and end the window unless ranks depend on it.
 
 use super::{RunningAgent, ServiceError, TOKIO_TASK_STOP_TIMEOUT};
 use crate::cloud;
@@ -108,17 +108,18 @@ impl RunningAgent {
         }
     }
 
-    /// Requests a maintenance window, and passes its deadline to the shims if they have ranks.
+    /// Requests a maintenance window, and passes its deadline to the shims if any assignment is
+    /// active.
     async fn request_maintenance_window(&self) -> Result<(), ServiceError> {
         let (_, statuses) = self.driver.statuses().await?;
         let is_active = |state| match state {
             AssignmentState::Preparing | AssignmentState::Ready | AssignmentState::Running => true,
             AssignmentState::Exited | AssignmentState::Gone | AssignmentState::Reaped => false,
         };
-        let has_ranks = statuses.iter().any(|status| is_active(status.state));
+        let has_active_assignments = statuses.iter().any(|status| is_active(status.state));
         let requested_at_ms = boot_clock_ms();
-        // First record that the next agent must end the window, because the window may be granted
-        // even if the response is lost.
+        // First record that the next agent must announce its return, because the window may be
+        // granted even if the response is lost.
         self.session.node_files.save_pending_maintenance_return()?;
         let action = MaintenanceAction::OpenWindow { window_ms: self.maintenance_window_ms };
         if let Err(error) =
@@ -131,7 +132,7 @@ impl RunningAgent {
             );
             return Ok(());
         }
-        if has_ranks {
+        if has_active_assignments {
             let window_ends_at_ms =
                 maintenance_until_ms(requested_at_ms, self.maintenance_window_ms);
             let lease = *self.session.lease.borrow();

@@ -91,7 +91,7 @@ pub(crate) fn cleanup_failure_condition(failure: &CleanupFailure) -> v1::HealthC
 
 fn build_gpu_details(probed_gpu: &GpuDetails, probe_result: &ProbeResult) -> v1::GpuFacts {
     let reading = probe_result.scan.readings.iter().find(|reading| reading.uuid == probed_gpu.uuid);
-    let gpu_details = v1::GpuFacts {
+    let gpu_facts = v1::GpuFacts {
         uuid: probed_gpu.uuid.clone(),
         name: probed_gpu.name.clone(),
         pci_address: probed_gpu.pci_address.clone(),
@@ -121,12 +121,12 @@ fn build_gpu_details(probed_gpu: &GpuDetails, probe_result: &ProbeResult) -> v1:
         ..v1::GpuFacts::default()
     };
     match reading {
-        Some(reading) => add_reading(gpu_details, reading),
-        None => gpu_details,
+        Some(reading) => add_reading(gpu_facts, reading),
+        None => gpu_facts,
     }
 }
 
-fn add_reading(gpu_details: v1::GpuFacts, reading: &GpuReading) -> v1::GpuFacts {
+fn add_reading(gpu_facts: v1::GpuFacts, reading: &GpuReading) -> v1::GpuFacts {
     let link = reading.link.unwrap_or_default();
     v1::GpuFacts {
         memory_used_bytes: reading.used_memory_bytes,
@@ -137,6 +137,6 @@ fn add_reading(gpu_details: v1::GpuFacts, reading: &GpuReading) -> v1::GpuFacts 
         pcie_generation_max: link.generation_max,
         processes: u32::try_from(reading.processes.len()).unwrap_or(u32::MAX),
         foreign_pids: reading.foreign_processes.clone(),
-        ..gpu_details
+        ..gpu_facts
     }
 }

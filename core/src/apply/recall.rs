@@ -199,7 +199,7 @@ impl State {
     }
 
     /// Cancels a job's pending tasks, and recalls those that are placed but unstarted. The recalled
-    /// ones are cancelled once their nodes have returned them.
+    /// ones are pending again once their nodes have returned them, so the next call cancels them.
     pub(super) fn cancel_unstarted_tasks(&mut self, context: &mut Context, id: JobId) {
         let range = self.jobs[id].tasks.range();
         let is_pending = |phase: TaskPhase| phase.state().is_pending();
@@ -256,6 +256,8 @@ impl State {
         let Some(allocation) = self.allocations.get(id) else { return };
         let since_ms = allocation.current_task_since_ms.filter(|_| allocation.has_waiting_tasks());
         if since_ms.is_some_and(|since_ms| since_ms + CHAIN_DURATION_MS <= context.now_ms) {
+            // If the task is running, its time so far counts toward the job's average task
+            // duration.
             if allocation.started_task_count > allocation.ended_task_count {
                 let job = allocation.job;
                 let task_count = 1;

@@ -40,8 +40,8 @@ impl ArbiterTracker {
         self.acks.insert(arbiter, ack);
     }
 
-    /// Requests a promise to refuse `lease` from each arbiter of its node. `requests` lists the
-    /// leases by arbiter.
+    /// Requests from each arbiter of a node the promise not to vouch for that node's `lease`.
+    /// `requests` lists the leases by arbiter.
     pub(crate) fn add_promise_requests(
         state: &State,
         lease: NodeLease,
@@ -56,8 +56,8 @@ impl ArbiterTracker {
         }
     }
 
-    /// Whether so many of a node's arbiters have promised to refuse this lease that the remaining
-    /// ones are too few to vouch for the node, whichever arbiter set it uses.
+    /// Whether so many of a node's arbiters have promised not to vouch for this lease that the
+    /// remaining ones are too few to vouch for the node, whichever arbiter set it uses.
     pub(crate) fn is_outvoted(&self, state: &State, lease: NodeLease) -> bool {
         let (node, _) = lease;
         state.arbiter_sets.is_outvoted(node, |arbiter| {

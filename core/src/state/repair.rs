@@ -186,8 +186,9 @@ impl State {
             || self.expandable_allocations.iter().any(|(id, ())| can_use_more_nodes(id))
     }
 
-    /// Whether a node that would contribute `gpus` could join an allocation's gang, and is not in
-    /// it yet. A gang stays within one pool and one topology domain, and has GPUs of one model.
+    /// Whether a node that would contribute `gpus` could join an allocation's gang, and is not yet
+    /// a spare or in the gang's resizable group. A gang stays within one pool and one topology
+    /// domain, and has GPUs of one model.
     #[must_use]
     pub fn can_join_gang(&self, allocation: &Allocation, node_id: NodeId, gpus: &GpuGrant) -> bool {
         let compiled = &self.jobs[allocation.job].compiled;

@@ -261,8 +261,8 @@ impl<K: DenseId, T: Clone> Table<K, T> {
     }
 
     /// Calls `on_changed` with each id whose record may differ from that in `old_table`, an earlier
-    /// version of this table: the id of every record on a page that the two versions do not share.
-    /// Costs one pointer comparison per page.
+    /// version of this table: the id of every record in a leaf that the two versions do not share.
+    /// Skipping a shared page costs one pointer comparison.
     pub fn for_each_changed_id(&self, old_table: &Table<K, T>, mut on_changed: impl FnMut(K)) {
         let mut new_position = 0;
         let mut old_position = 0;

@@ -10,6 +10,7 @@ use yard_core::job::CompiledJob;
 use yard_core::limits::{IMAGE_PINS_MAX, IMAGES_PRELOADED_MAX};
 use yard_core::state::SecretName;
 
+/// Makes a job require the image capability, which is how the state recognizes a job with an image.
 fn with_image(mut compiled: CompiledJob) -> CompiledJob {
     compiled.shape.selector.required_capabilities = Some(vec![capability::IMAGE.into()]);
     compiled
@@ -136,6 +137,7 @@ fn registry_credentials_are_not_a_workspace_secret() {
     let put_credentials =
         AccessCommand::PutRegistryLogin { host: host.clone(), ciphertext: vec![1], version: 1 };
     cluster.apply_ok(admin, Command::Access(put_credentials));
+    // The credentials are stored as a secret of a pseudo-workspace, but cannot be removed as one.
     let workspace = SecretName::CLUSTER_WORKSPACE;
     let name = host.clone();
     cluster.apply_refused(admin, Command::Access(AccessCommand::DropSecret { workspace, name }));

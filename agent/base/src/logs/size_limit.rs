@@ -18,7 +18,8 @@ const BLOCK_BYTES: u64 = 4_096;
 /// An export offset that lets a hole cover any bytes, as if all had been exported.
 const ALL_EXPORTED: u64 = u64::MAX;
 
-/// Punches a hole in a file that exceeds its size limit. Returns whether it did.
+/// Punches a hole in a file that exceeds its size limit: `bytes_max`, but at least
+/// `LOG_LIMIT_BYTES_MIN`. Returns whether it did.
 ///
 /// # Errors
 /// If a file operation fails; `Unsupported` if the file system cannot punch holes. The file is then

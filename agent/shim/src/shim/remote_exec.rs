@@ -394,6 +394,8 @@ impl Shim {
             };
         match start_with_log_files(sandbox, &process, lease_expires_at_ms) {
             Ok(pid) => {
+                // The flag matters only where the task consists of remote commands: it ends after
+                // they do.
                 running_task.has_run_remote_command |=
                     running_task.task_launch.role == NodeRole::RunsRemoteCommands;
                 client.state = ClientState::Running(pid);

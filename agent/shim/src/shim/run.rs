@@ -55,6 +55,7 @@ pub(super) struct Shim {
     pub(super) sandbox: Option<Sandbox>,
     /// The prepare step whose program is about to start or is running, if any.
     pub(super) step_execution: Option<StepExecution>,
+    /// The programs that the job's launcher starts on the nodes of its gang, in place of `ssh`.
     pub(super) remote_exec: RemoteExec,
     /// The connections to the other nodes; `None` if this shim needs none.
     pub(super) gang: Option<GangNetwork>,
@@ -62,6 +63,7 @@ pub(super) struct Shim {
     pub(super) barrier: Option<Barrier>,
     /// The pipes that carry the ranks' stdout and stderr.
     pub(super) log_pipes: LogPipes,
+    /// The programs that users run with `yard exec`.
     pub(super) exec_sessions: ExecSessions,
     pub(super) running_task: Option<RunningTask>,
     /// The PMI or PMIx server of the last task, if it needs one. The server outlives the local
@@ -384,6 +386,7 @@ impl Shim {
             self.kill_timer.reset_stuck_report();
             self.step_execution.iter_mut().for_each(StepExecution::reset_slow_report);
             self.barrier.iter_mut().for_each(Barrier::reset_slow_report);
+            // The new agent dials the parent node in the gang's tree again.
             self.gang.iter_mut().for_each(GangNetwork::reset_parent_unreachable);
         }
         Ok(())

@@ -1,5 +1,6 @@
 //! The export worker for one directory and user. It works in *rounds*: each sends the new log data
-//! in pieces to a writer process, which runs as that user.
+//! in pieces to a writer process, which runs as that user. A stream's `writer`, in contrast, is the
+//! source of its log data, such as a rank.
 //!
 //! **Invariants:** the size of the destination file determines where a piece is written, so an
 //! interrupted writer and its successor write the same bytes at the same offsets. A marker line
@@ -150,9 +151,9 @@ impl ExportWorker {
                 && !attempts_with_more_data.contains(&pending.attempt)
                 && !failures.contains_key(&pending.attempt)
         };
-        let finished_exports: Vec<&PendingExport> =
+        let exports_to_finish: Vec<&PendingExport> =
             exports.iter().filter(is_fully_exported).collect();
-        for pending in finished_exports {
+        for pending in exports_to_finish {
             match self.finish_export(pending).await {
                 Ok(()) => completed_attempts.push(pending.attempt),
                 Err(error) => drop(failures.insert(pending.attempt, self.describe_error(&error))),

@@ -9,7 +9,8 @@ use yard_proto::v1;
 /// only counted.
 const NOTES_MAX: usize = 6;
 
-/// A note for each shape that a managed pool may order for a job.
+/// A note for each shape that a managed pool may order for a job, up to `NOTES_MAX` shapes. One
+/// more note counts the rest.
 pub fn notes(prices: &[v1::VmPrice]) -> Vec<String> {
     let mut prices: Vec<&v1::VmPrice> = prices.iter().collect();
     if prices.len() <= NOTES_MAX {

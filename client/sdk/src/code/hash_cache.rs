@@ -72,7 +72,8 @@ impl HashCache {
     }
 
     /// The content id (hash and length) of a file: from the cache if its fingerprint is unchanged,
-    /// and otherwise from `hash_file`. Also records the result for the next scan.
+    /// and otherwise from `hash_file`. Also records the result for the next scan, unless the file
+    /// changed too recently.
     pub(super) fn get_or_hash(
         &mut self,
         path: &[u8],

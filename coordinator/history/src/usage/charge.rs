@@ -16,12 +16,14 @@ use yard_proto::v1::UsageAmounts;
 
 const HOUR_MS: f64 = 3_600_000.0;
 
-/// The part of an allocation's time that was wasted because its tasks failed.
+/// The part of an allocation's time that was wasted because its tasks failed or were interrupted.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LostWork {
-    /// The fraction of the allocation's tasks that failed.
+    /// The fraction of the allocation's tasks that failed, were stopped by the cluster (as in a
+    /// preemption), or were retried.
     failed_fraction: f64,
-    /// The cluster time of the last checkpoint. Only the work after it is lost.
+    /// The cluster time of the latest checkpoint of the allocation's last task, or 0 if it has
+    /// none. Only the work after it is lost.
     checkpoint_at_ms: u64,
 }
 
@@ -30,22 +32,23 @@ impl LostWork {
     /// allocation was freed.
     #[must_use]
     pub fn of_allocation(allocation: &Allocation, job: &Job) -> LostWork {
-        let mut failed_count = 0u32;
+        let mut lost_count = 0u32;
         let mut task_count = 0u32;
         let mut checkpoint_at_ms = 0;
         // Tasks that were *recalled*, taken back from the chain before they started, do not count.
         for (task, attempt) in allocation.chain.slice(0, allocation.unrecalled_chain_len).tasks() {
             let Some(status) = job.tasks.get(task) else { continue };
             let fault = status.cause.map(|cause| cause.fault());
-            let has_failed = matches!(fault, Some(Fault::User | Fault::Infra | Fault::Reclaim));
+            let has_failed_or_was_stopped =
+                matches!(fault, Some(Fault::User | Fault::Infra | Fault::Reclaim));
             let was_retried = status.attempt > attempt;
-            failed_count += u32::from(has_failed || was_retried);
+            lost_count += u32::from(has_failed_or_was_stopped || was_retried);
             task_count += 1;
             checkpoint_at_ms =
                 job.checkpoint_of(task).map_or(0, |checkpoint| checkpoint.committed_at.cluster_ms);
         }
         LostWork {
-            failed_fraction: f64::from(failed_count) / f64::from(task_count.max(1)),
+            failed_fraction: f64::from(lost_count) / f64::from(task_count.max(1)),
             checkpoint_at_ms,
         }
     }

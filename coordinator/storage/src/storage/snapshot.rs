@@ -2,8 +2,8 @@
 //!
 //! The file consists of checksummed *frames*: a header with the snapshot's metadata, the chunks,
 //! and a trailer that marks the file as complete. A snapshot is written under a temporary name, and
-//! *committed* by renaming it, once it is durable and no newer one exists. So a crash cannot leave
-//! an incomplete file under a final name, and such a file counts as damaged. A file that is never
+//! *committed* by renaming it, once it is durable and no newer one exists. So an incomplete file
+//! under a final name cannot result from a crash, and counts as damaged. A file that is never
 //! renamed is removed when its last handle is dropped.
 
 use super::StorageError;

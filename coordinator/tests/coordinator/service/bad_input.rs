@@ -1,4 +1,5 @@
-//! Invalid, oversized and repeated requests: each gets a clear status, and does no harm.
+//! Invalid, oversized and repeated requests: each gets a clear status, and does no harm. Also tests
+//! the pagination of job lists.
 
 use crate::service::cluster::{TEST_TIMEOUT, TestCluster, request_id};
 use std::pin::Pin;

@@ -207,9 +207,9 @@ impl ForecastWorld {
     }
 }
 
-/// Treats a briefly unreachable node as up, and its leftovers (the assignments of finished
-/// attempts) as reaped, since both happen faster than a new machine boots. A leftover that is in
-/// doubt, because its node was marked `Lost`, keeps its resources.
+/// Treats a node as up and out of maintenance, and its leftovers (the assignments of finished
+/// attempts) as reaped, since all of that happens faster than a new machine boots. A leftover that
+/// is in doubt, because its node was marked `Lost`, keeps its resources.
 fn assume_recovered(node: &mut Node) {
     node.state = NodeState::Up;
     node.maintenance_until_ms = 0;

@@ -48,7 +48,8 @@ impl<'a> Round<'a> {
         Some(fit)
     }
 
-    /// The first moment from `moment` on at which no reservation keeps a task off a node.
+    /// The first moment from `moment` on at which no reservation keeps a task off a node. Returns
+    /// `moment` unchecked if it is now or unknown.
     fn first_unreserved_moment(
         &self,
         request: &PlacementRequest<'_>,
@@ -279,8 +280,8 @@ impl<'a> Round<'a> {
     }
 
     /// Chooses the resources to hold for an assignment, out of `available`. A hold with a known
-    /// start prefers the GPUs that are busy now, and leaves the free ones to other jobs. Any other
-    /// hold may start at any time, and so prefers the free ones.
+    /// start prefers the GPUs that are busy now or held for another task, and leaves the free ones
+    /// to other jobs. Any other hold may start at any time, and so prefers the free ones.
     pub(crate) fn choose_held_assignment(
         &self,
         option: &PoolOption<'_>,
@@ -291,14 +292,14 @@ impl<'a> Round<'a> {
     ) -> Option<HeldAssignment> {
         let node = &self.view.nodes[node_id];
         let demand = &option.demands[group_index];
-        let availability_now = NodeAvailability {
+        let availability_after_holds = NodeAvailability {
             node,
             free_override: self.ledger.available_until(node_id, u64::MAX),
         };
         let is_preferred = |device_index: usize| {
-            let is_busy_now =
-                availability_now.free_parts(device_index) < available.gpu_parts[device_index];
-            is_busy_now == has_known_start
+            let is_busy_or_held = availability_after_holds.free_parts(device_index)
+                < available.gpu_parts[device_index];
+            is_busy_or_held == has_known_start
         };
         let availability_at_start = NodeAvailability { node, free_override: Some(available) };
         let gpus = availability_at_start.choose_gpus_preferring(

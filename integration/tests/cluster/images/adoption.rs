@@ -53,6 +53,8 @@ fn killed_agent_loses_no_rank_in_an_image_and_leaks_nothing() {
         let gate = Gate::new(&cluster, &format!("short-{kill_index}"));
         let short_job = submit_gated_job(jobs, &reference, &gate);
         let rank = (kill_index % 2 == 0).then(|| gate.await_process_of_rank(0));
+        // An image reader is a helper process of the agent that pulls images. It must exit when the
+        // agent is killed.
         let is_image_reader = |child: &Process| child.command_line().contains("image-reader");
         let image_readers: Vec<_> =
             cluster.daemon("n1").children().into_iter().filter(is_image_reader).collect();

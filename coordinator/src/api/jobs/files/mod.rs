@@ -148,6 +148,7 @@ impl Api {
             }
             copy => copy.filter(|_| !follow),
         };
+        // Every agent can read a file, but an older one cannot follow it.
         if follow {
             target.check_agent_supports_files(&view.state)?;
         }
