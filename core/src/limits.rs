@@ -1,7 +1,7 @@
 //! The limits that only this crate enforces, and a re-export of the shared ones of `yard-common`.
 //!
-//! Where the comment of a `_MAX` constant only names some things, the constant is their maximum
-//! number.
+//! A comment such as "Revoked identities" on a `_MAX` constant means that the constant is the
+//! maximum number of those things.
 
 pub use yard_common::limits::*;
 

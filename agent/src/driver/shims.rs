@@ -30,8 +30,8 @@ pub(super) struct ShimHandle {
     pub(super) is_disconnected: bool,
     /// Whether the shim has died, or will never be started.
     pub(super) is_dead: bool,
-    // The fields from `start_task_count` to `permit`, and `durable_exit_count`, hold the commands
-    // so far, which are resent after a reconnect.
+    // The fields from here to `permit` store the commands that the shim was given, so that they can
+    // be resent after a reconnect.
     /// The number of tasks to start.
     start_task_count: Option<u32>,
     /// The length to which the chain has been truncated.
@@ -51,7 +51,8 @@ pub(super) struct ShimHandle {
     /// Whether all processes of the assignment have exited, so that the shim only waits to be
     /// released.
     is_reaped: bool,
-    /// The number of task exits that the agent has persisted, as last sent to the shim.
+    /// The number of task exits that the agent has persisted, as last sent to the shim. It is
+    /// resent after a reconnect too.
     pub(super) durable_exit_count: u32,
     /// A description of the processes that were killed but have not exited.
     pub(super) stuck_processes: Option<String>,
@@ -134,7 +135,9 @@ impl ShimHandle {
         ShimHandle::new(directory)
     }
 
-    /// Takes over the commands that a placeholder has buffered, and sends them.
+    /// Takes over the commands that a placeholder has buffered, and sends them. The time limit and
+    /// the checkpoint commands are left out, since the driver repeats those after each batch of
+    /// actions.
     pub(super) fn inherit_commands(&mut self, placeholder: Option<ShimHandle>) {
         let Some(placeholder) = placeholder else { return };
         // Tasks that were removed from the chain meanwhile have been returned to the scheduler, and

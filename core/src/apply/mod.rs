@@ -1,8 +1,9 @@
 //! `State::apply`: the only way that the state changes. One file per family of commands.
 //!
-//! A command is fully validated before anything changes, so a refused one leaves only its audit
-//! record. The consequences of a change (a job finishes, a task is unblocked, a timer fires) are
-//! processed within the same command, up to fixed limits.
+//! A command is fully validated before it changes anything, so a refused one has no effect of its
+//! own apart from its audit record. It may still advance the cluster's time, and so fire timers.
+//! The consequences of a change (a job finishes, a task is unblocked, a timer fires) are processed
+//! within the same command, up to fixed limits.
 
 mod access;
 mod attempt;

@@ -125,7 +125,7 @@ impl ArbiterTerms {
     /// A message that describes the first exceeded limit.
     pub fn check_limits(&self) -> Result<(), String> {
         let has_long_host = |address: &ArbiterAddress| address.host.len() > LABEL_BYTES_MAX;
-        // `ARBITERS_MAX` includes the node itself, so the list must be shorter than that.
+        // The node itself is a participant too, so its arbiters must be fewer than the limit.
         if self.arbiters.len() >= ARBITERS_MAX || self.arbiters.iter().any(has_long_host) {
             return Err(format!("more than {ARBITERS_MAX} arbiters, or too long an address"));
         }

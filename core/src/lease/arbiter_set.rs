@@ -93,14 +93,14 @@ impl ArbiterSets {
 }
 
 /// The arbiters of a node, excluding itself. In a small fleet they are all other nodes. In a large
-/// one they are evenly spaced in the sorted set. So nodes that joined together, such as those of
-/// one rack, are never the majority of a node's arbiters. Empty if the node is not in the set.
+/// one they are evenly spaced in the sorted set. So a small group of nodes that joined together,
+/// such as one rack, is never the majority of a node's arbiters. Empty if the node is not in the
+/// set.
 #[must_use]
 pub fn choose_arbiters(set: &[NodeId], node: NodeId) -> Vec<NodeId> {
     let Ok(position) = set.binary_search(&node) else { return Vec::new() };
-    // The count includes the node itself, at offset 0.
-    let count = set.len().min(ARBITERS_MAX);
-    let offsets = (1..count).map(|nth| nth * set.len() / count);
+    let participant_count = set.len().min(ARBITERS_MAX);
+    let offsets = (1..participant_count).map(|nth| nth * set.len() / participant_count);
     offsets.map(|offset| set[(position + offset) % set.len()]).collect()
 }
 

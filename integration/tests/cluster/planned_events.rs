@@ -96,7 +96,8 @@ fn jobs_are_suspended_requeued_and_moved_off_a_node() {
         &["why", &long_job.to_string()],
         &["PlannedDrain", "n1 is to be drained"],
     );
-    // Asserts that the planned drain has not restarted the job yet.
+    // The planned drain has not restarted the job yet: this call panics if the rank has started
+    // twice.
     gate.await_process_of_rank(0);
     drain(&["--evict", "--wait"]).run_ok().assert_stderr_has(&["n1: empty"]);
     gate.await_rank_starts(/* rank */ 0, /* count */ 2);
@@ -185,7 +186,7 @@ fn a_strict_job_survives_an_announced_freeze_longer_than_its_lease() {
     await_true("the lease has expired", || show_node()["silent_ms"].as_u64() > Some(5_000));
     agent.thaw();
     await_true("the node has recovered", || conditions_of_n1(&cluster).is_empty());
-    // Asserts that the job was not restarted.
+    // The job was not restarted: this call panics if the rank has started twice.
     gate.await_process_of_rank(0);
     gate.open_with_exit_code(0);
     assert_eq!(cluster.wait(job), 0);

@@ -1,7 +1,8 @@
 //! Delivers the notifications in the cluster's outbox, one at a time per webhook.
 //!
-//! A notification stays in the replicated state until the portal reports its delivery to the
-//! leader, so a restart can repeat a notification but cannot lose one.
+//! A notification stays in the replicated state until the portal reports to the leader that its
+//! delivery has succeeded or finally failed. So a restart can repeat a notification, but cannot
+//! lose one.
 
 pub(crate) mod payload;
 mod webhook;

@@ -317,9 +317,9 @@ impl World {
         };
         self.order_checker.check(&round)?;
         self.preemption_checker.check(&round)?;
-        // In a tenth of the rounds, also compare with a plan without the cache, and run the linter
-        // and the state's own check. A differing plan or a lint is reported as a violation of
-        // `queue_order`.
+        // In a tenth of the rounds, also check two invariants of the main simulation. `queue_order`
+        // requires that the plan equals one without the cache, and passes the linter. `state_check`
+        // requires that the state passes its own check.
         if self.rng.chance_permille(100) {
             let uncached_result = plan(
                 &mut Cache::default(),

@@ -32,9 +32,10 @@ impl Shim {
             (true, None) | (false, _) => 0,
         };
         let limit_ms = self.time_limit_ms?.saturating_add(TIME_LIMIT_MARGIN_MS);
+        let limit_at_ms = running_task.started_at_ms.saturating_add(limit_ms);
         // A stop that waits for a checkpoint may delay the signal beyond the limit.
-        let signal_at_ms = running_task.started_at_ms.saturating_add(limit_ms);
-        Some(signal_at_ms.max(self.stop_signal_at_ms.unwrap_or(0)).saturating_add(grace_ms))
+        let signal_at_ms = limit_at_ms.max(self.stop_signal_at_ms.unwrap_or(0));
+        Some(signal_at_ms.saturating_add(grace_ms))
     }
 
     /// Stops the running task if it has exceeded its time limit, or kills it after the grace

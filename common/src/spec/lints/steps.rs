@@ -420,8 +420,8 @@ fn first_program(pipeline: &Pipeline) -> Option<&str> {
     Some(&strip_command_prefixes(words).first()?.text)
 }
 
-/// Whether a command uses the exit status of the previous command, or exits with a failure in any
-/// case.
+/// Whether a command uses the exit status of the previous command, other than by printing it, or
+/// exits with a failure in any case.
 fn uses_previous_status(and_or_list: &AndOrList) -> bool {
     let Some(pipeline) = and_or_list.pipelines.first() else { return false };
     let Some(Statement::Simple(words) | Statement::Branches(words, _)) =

@@ -1,4 +1,5 @@
-//! Access to bundles (the files that store job code and output copies) for backups and restores.
+//! Access to bundles (the files that store job code and output copies) for recovery: lists damaged
+//! copies for replication, and reads a bundle's file directly for a restore.
 
 use super::format::{self, CopyLabel, EvacuationRetention};
 use super::{BundleError, BundleStore};

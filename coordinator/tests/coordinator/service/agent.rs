@@ -178,7 +178,6 @@ impl FakeAgent {
             inventory: self.inventory.to_payload().unwrap(),
             fence: self.fence.to_payload().unwrap(),
             held_lease_id: Some(self.lease_id.0),
-            // The number of report batches sent on this stream.
             sent_batch_count: 0,
             agent_version: "0.1.0".into(),
             setup: Some(known_setup.to_proto()),

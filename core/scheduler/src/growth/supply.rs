@@ -379,13 +379,12 @@ fn newest_node<'a>(
 }
 
 /// Whether the next machine of the same shape and image would fail this check too: the node lacks a
-/// label, a capability or a path, or has too few CPUs, or too little memory or disk, even when
-/// empty. A node that is excluded by name, or has lost a GPU, is no evidence about others.
+/// label, a capability, a path or a volume, or has too few CPUs, or too little memory or disk, even
+/// when empty. A node that is excluded by name, or has lost a GPU, is no evidence about others.
 fn affects_new_machines(failed_check: Unfit) -> bool {
-    let lacks_label_capability_or_path =
-        matches!(failed_check, Unfit::Label | Unfit::Incapable | Unfit::Lacks);
+    let lacks_requirement = matches!(failed_check, Unfit::Label | Unfit::Incapable | Unfit::Lacks);
     let is_too_small_when_empty = (Unfit::CpusEver..=Unfit::DiskEver).contains(&failed_check);
-    lacks_label_capability_or_path || is_too_small_when_empty
+    lacks_requirement || is_too_small_when_empty
 }
 
 /// Why a task shape does not fit `node`, which stands for the machine shape `shape_name`.

@@ -1,6 +1,6 @@
 //! Random cluster histories, written as scripts; `scenario/script.rs` describes their commands.
-//! Every plan is linted, and compared with a plan without the cache and with the explanations of
-//! waiting tasks.
+//! Every plan is linted, and compared with a plan without the cache. Some plans are also compared
+//! with the explanations of waiting tasks.
 //!
 //! A failure prints the script that leads to it, which can be saved as a scenario.
 

@@ -34,8 +34,8 @@ use yard_runtime::digest::Hash;
 use yard_runtime::shutdown::CancellationToken;
 
 /// How long a coordinator may take to accept a piece, or to respond to a probe. This must be less
-/// than 30 seconds: while one coordinator stalls, the other receives nothing, and it aborts an
-/// upload after 30 seconds without data.
+/// than 30 seconds: while one coordinator stalls, the other receives nothing, and a coordinator
+/// aborts an upload after 30 seconds without data.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// `yard pack` hashes all files before it prints anything. It is given `HASH_TIMEOUT_SECONDS_MIN`
 /// for that, plus one second per this many bytes.
