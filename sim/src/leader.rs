@@ -444,8 +444,9 @@ impl World {
         }
     }
 
-    /// Proposes a tick if one of the state's timers is due. Otherwise, schedules another call of
-    /// this function for when the next timer is due.
+    /// Proposes a tick if one of the state's timers is due, unless a tick is queued or a batch is
+    /// in flight. If no timer is due yet, schedules another call of this function for when the next
+    /// one is.
     fn tick_if_due(&mut self, member_index: usize) {
         let now_us = self.now_us;
         let member = &mut self.members[member_index];
@@ -674,7 +675,8 @@ impl World {
             .leadership_mut()
             .and_then(|leadership| leadership.sessions.get_mut(&machine_index));
         let session = session.filter(|session| session.stream_id == stream_id && is_leader);
-        // The reports of a new boot must not be committed before the reboot itself is.
+        // The reports of a new boot must not be committed before the reboot itself is. Once the
+        // session is confirmed, the reboot has been proposed ahead of them.
         let session = session
             .filter(|session| session.is_confirmed || Some(session.boot_id) == committed_boot_id);
         match session {

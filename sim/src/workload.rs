@@ -29,8 +29,8 @@ pub struct Workload {
     /// The probabilities that a job's isolation is `strict` or `tolerant`. Other jobs are `fenced`.
     strict_permille: u64,
     tolerant_permille: u64,
-    /// The shortest and the longest run time of any task. Each job draws its own maximum within
-    /// this range.
+    /// The shortest and the longest run time of the tasks of [`Workload::draw_submission`]. Each
+    /// job draws its own maximum within this range.
     run_time_range_ms: (u64, u64),
     array_len_max: u64,
 }
@@ -314,6 +314,7 @@ impl Workload {
             0..3 => {
                 NodeCommand::Drain { node, schedule: DrainSchedule { delay_ms, grace_ms, reason } }
             }
+            // `Undrain` would also lift a cordon, so a cordoned node gets a health check instead.
             3..9 if !is_cordoned => NodeCommand::Undrain(node),
             3..9 => NodeCommand::RequestHealthCheck(node),
             9 => NodeCommand::AgentReconnected(node),

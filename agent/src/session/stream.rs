@@ -692,6 +692,8 @@ async fn apply_desired_set(
         let save_result = tokio::task::spawn_blocking(move || node_files.save_lease(&file)).await;
         save_result.expect("writing a file does not panic").map_err(FatalError::from)?;
     }
+    // If this node has several assignments of one gang, their logs share a directory. A file then
+    // records the first rank of each assignment.
     let details_needing_first_rank_file = details
         .iter()
         .filter(|(_, assignment_details)| data::needs_first_rank_file(assignment_details));

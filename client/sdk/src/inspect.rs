@@ -318,8 +318,8 @@ async fn list_outputs(
 ) -> Result<v1::ListOutputsResponse, Error> {
     let has_outputs = spec.outputs.0.values().any(Output::is_stored);
     let has_temporary_workdir = spec.code.is_some() || spec.container_image().is_some();
-    // `full_request` lists the last attempt's outputs, and `warnings_request` the problems of all
-    // attempts.
+    // `full_request` lists the last attempt's outputs. `warnings_request` lists the undeclared
+    // files of all attempts, and those outputs of each task's last attempt that have a warning.
     let full_request = v1::ListOutputsRequest { job_id: job.id, ..Default::default() };
     let warnings_request =
         v1::ListOutputsRequest { job_id: job.id, warnings_only: true, ..Default::default() };

@@ -13,6 +13,7 @@ pub(super) enum Defect<'a> {
     UnknownFormat,
     UrlScheme(&'a str),
     DockerPullCommand(&'a str),
+    /// The whole reference is the word `none`.
     NamedNone,
     DockerDaemonTransport,
     EmbeddedCredentials,

@@ -31,9 +31,9 @@ pub(crate) enum QuorumOutcome {
 
 type PushLock = tokio::sync::Mutex<()>;
 
-/// One lock per destination and code owner, so that a user's code bundles are pushed one at a time.
-/// Those bundles may have files in common, and each push can then skip the files that the previous
-/// one has sent. Bundles of different users never share files.
+/// One lock per destination and code owner, so that a user's code is pushed one file tree at a
+/// time. Those trees may have files in common, and each push can then skip the files that the
+/// previous one has sent. Trees of different users never share files.
 #[derive(Default)]
 pub(super) struct PushLocks(Mutex<BTreeMap<(MemberId, PrincipalId), Weak<PushLock>>>);
 
@@ -132,8 +132,8 @@ async fn push_to_all(
     Ok(())
 }
 
-/// Sends a key or code to coordinator `to`, if it is stored locally. Returns whether `to` has it
-/// now.
+/// Sends a key or code to coordinator `to`, if this coordinator has the item. Returns whether `to`
+/// is now known to have it.
 pub(super) async fn push(
     coordinator: &LocalCoordinator,
     to: MemberId,
@@ -158,7 +158,7 @@ pub(super) async fn push(
     }
 }
 
-/// Whether coordinator `id` has all files of a code bundle. If so, the call also protects them from
+/// Whether coordinator `id` has all files of this code. If so, the call also protects them from
 /// eviction there for at least an hour.
 pub(super) async fn has_complete_code(
     coordinator: &LocalCoordinator,
@@ -174,8 +174,9 @@ pub(super) async fn has_complete_code(
     Ok(response.map_err(|error| ReplicationError::Peer(id, error))?.has_all_files)
 }
 
-/// A request for the positions of the files in `file_list` that a coordinator lacks. With an empty
-/// list, the response only says whether the coordinator has the whole bundle.
+/// A request for the contents (the data of files) that a coordinator lacks, as positions among
+/// those that `file_list` names. With an empty list, the response only says whether the coordinator
+/// has the whole tree.
 fn missing_files_request((owner, manifest_hash): TreeId, file_list: Bytes) -> MissingCodeRequest {
     MissingCodeRequest {
         owner_id: owner.0,

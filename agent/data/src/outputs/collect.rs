@@ -120,11 +120,11 @@ impl Collector {
         resolved_paths
             .sort_by_key(|resolved_path| Reverse(resolved_path.path.components().count()));
         for (position, resolved_path) in resolved_paths.iter().enumerate() {
-            let contains_output = |outer: &ResolvedPath<'_>| {
+            let encloses_this_output = |outer: &ResolvedPath<'_>| {
                 outer.base == resolved_path.base && resolved_path.path.starts_with(&outer.path)
             };
             let should_move = resolved_path.base.is_some()
-                && !resolved_paths[position + 1..].iter().any(contains_output);
+                && !resolved_paths[position + 1..].iter().any(encloses_this_output);
             let mode = if should_move { TransferMode::Move } else { TransferMode::Copy };
             if let Err(warning) = self.collect_output(resolved_path, mode) {
                 warnings.insert(resolved_path.output.name.clone(), warning);
@@ -159,9 +159,9 @@ impl Collector {
     /// a warning for the user.
     fn resolve_path<'a>(&self, output: &'a PathOutput) -> Result<Option<ResolvedPath<'a>>, String> {
         let declared_path = &output.declared_path;
-        // The outer error is an I/O error. The inner one is the target of a symlink that leaves the
-        // base directory.
-        let resolve_result = match &output.source {
+        // `Ok(Ok(..))` is the output's base directory, if any, and its path. `Ok(Err(..))` is the
+        // target of a symlink that leaves the base directory.
+        let location_or_outside_target = match &output.source {
             OutputSource::Volume => {
                 return Err(format!("{declared_path} is on a volume, so it is not collected"));
             }
@@ -182,7 +182,7 @@ impl Collector {
                 })
             }
         };
-        match resolve_result {
+        match location_or_outside_target {
             Ok(Ok((base, path))) => Ok(Some(ResolvedPath { output, base, path })),
             Ok(Err(canonical_path)) => {
                 let canonical_path = canonical_path.display();

@@ -145,6 +145,8 @@ pub(super) struct AssignmentResources {
     /// Listens for the job's processes, which report checkpoints or start commands on other nodes;
     /// `None` if the job does neither.
     pub(super) job_listener: Option<UnixListener>,
+    /// The *gang link*: the connections to the shims of the gang's other nodes; `None` if the job
+    /// does not need it.
     pub(super) gang: Option<GangNetwork>,
     pub(super) exec_listener: UnixListener,
     pub(super) metrics_listener: UnixListener,

@@ -156,7 +156,8 @@ impl AllocationRecord {
         self.first_global_rank(state, failure.node, failure.group_index)?.checked_add(local_rank)
     }
 
-    /// The global rank of an assignment's first rank. `None` if the job has left the state.
+    /// The global rank of an assignment's first rank. `None` if the job has left the state, or the
+    /// allocation has no such assignment.
     pub fn first_global_rank(&self, state: &State, node: NodeId, group_index: u8) -> Option<u32> {
         let task_shape = &state.jobs.get(self.job)?.compiled.shape;
         let mut first_global_rank = 0u32;
@@ -171,7 +172,8 @@ impl AllocationRecord {
         None
     }
 
-    /// Whether this attempt of a task ran on the allocation. Attempt number 0 matches any attempt.
+    /// Whether this attempt of a task was granted on the allocation. Attempt number 0 matches any
+    /// attempt.
     pub fn has_attempt(&self, task: TaskIndex, attempt: AttemptNumber) -> bool {
         let is_match = |link: &ChainLink| {
             link.tasks.contains(task) && (attempt.0 == 0 || link.attempt == attempt)

@@ -19,8 +19,9 @@ use crate::state::State;
 use yard_common::id::{JobId, MachineId, PoolId};
 
 impl State {
-    /// Records the failure of a machine that is about to be drained or deleted, if a gang was
-    /// waiting for it and it has never run a job.
+    /// Updates a gang's record before one of its machines is drained or deleted: counts a release
+    /// if the order is incomplete, and otherwise a failure if the removal is involuntary. Does
+    /// nothing unless the gang was waiting for the machine, and the machine has never run a job.
     pub(super) fn record_gang_failure(
         &mut self,
         context: &mut Context,
@@ -39,8 +40,9 @@ impl State {
         }
     }
 
-    /// Whether the gang that waits for this machine has other machines that are ready. If so, a
-    /// failure is the fault of this VM, and not of the pool's settings.
+    /// Whether the gang that waits for this machine has machines that have become ready. If so,
+    /// this machine's failure to become ready is its own fault, and not that of the pool's
+    /// settings.
     pub(super) fn has_ready_peers(&self, machine: &Machine) -> bool {
         let Some(job) = self.waiting_gang_job(machine) else { return false };
         self.machines_of(machine.pool).any(|(_, peer)| {
@@ -158,8 +160,9 @@ fn provider_failure_kind(reason: &RebootOrRemovalReason) -> Option<ProviderFailu
 }
 
 /// How many times a gang's machines are ordered again without a pause. After a provider's error,
-/// the failed offering is in back-off, so these retries try the pool's other offerings. The limit
-/// is the same as for the early losses that open the pool's circuit breaker.
+/// the failed offering is in back-off, so these retries try the pool's other offerings. After any
+/// other failure, there are none. The result is capped at the number of early losses that open the
+/// pool's circuit breaker.
 fn immediate_retries_max(
     settings: &ProvisioningSettings,
     failure_kind: Option<ProviderFailureKind>,

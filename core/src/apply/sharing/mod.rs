@@ -202,7 +202,7 @@ impl State {
     }
 
     /// A copy of the state in which jobs have switched shapes. Each choice is a job, and the index
-    /// of its new shape in its `any_of` list.
+    /// of its new shape among its alternatives.
     #[must_use]
     pub fn copy_with_switched_shapes(&self, choices: &[(JobId, u8)]) -> State {
         let mut copy = self.clone();
@@ -212,7 +212,8 @@ impl State {
         copy
     }
 
-    /// Switches a job to the shape at `shape_index` in its `any_of` list, if the job may switch.
+    /// Switches a job to its alternative at `shape_index`, if the job may switch. Index 0 is the
+    /// job's first choice, which the entries of `any_of` follow.
     pub(super) fn switch_shape(&mut self, id: JobId, shape_index: u8) {
         let job = self.jobs.get(id).filter(|_| self.may_switch_shape(id));
         let Some(compiled) = job.and_then(|job| job.compiled.with_alternative(shape_index)) else {

@@ -212,7 +212,7 @@ fn evacuated_copies_outlive_the_coordinator_that_received_them() {
     let job = run_in_pool(&cluster, &["--outputs", "model"], script, 0);
     await_empty_pool(&cluster);
     cluster.yard(&["dev", "--coordinators", "3", "--detach"]).run_ok();
-    await_true("the new coordinators have a copy", || {
+    await_true("a new coordinator has both copies", || {
         let copy_counts = ["coordinator-2", "coordinator-3"]
             .map(|coordinator| stored_copies(&cluster, coordinator, "pack").len());
         // The two copies are the job's output and its logs.

@@ -1,6 +1,6 @@
-//! Runs the command of a batch scoring job, called the *program* here. The program receives one
-//! line per batch on stdin, and replies with one line on stdout. It is restarted after a crash or a
-//! timeout.
+//! Runs the command of a batch scoring job, called the *program* here. The program receives each
+//! request, the items to score, as one line on stdin, and replies with one line on stdout. It is
+//! restarted after a crash or a timeout.
 
 use super::{error_context, excerpt, io_error, json, log, warn};
 use std::io::{self, BufRead, BufReader, Read, Write};

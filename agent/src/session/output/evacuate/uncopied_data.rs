@@ -1,8 +1,9 @@
 //! The data that a node would lose if it powered off while no coordinator is reachable
 //! (docs/adr/0085).
 //!
-//! Such a node can neither evacuate nor ask which copies exist. So it copies small outputs and logs
-//! while it is idle, and writes a **receipt** file for each attempt that was copied in full.
+//! Such a node can neither evacuate nor ask which copies exist. So it prepares while it still has a
+//! lease: when idle, it copies small outputs and logs, and writes a **receipt** file for each
+//! attempt that was copied in full.
 //!
 //! **Invariant:** a receipt holds a hash of the copied files' versions, so it covers no later
 //! change. A lost or damaged receipt only keeps the node powered on.

@@ -80,8 +80,9 @@ fn budget_warning(state: &State, queue: &Queue, submission: &JobSubmission) -> O
     pool_wait::submission_warning(&pool_waits_to_proto(state, &[wait]))
 }
 
-/// A warning if none of the job's shapes can get enough nodes, existing or ordered, or if an
-/// exhausted budget blocks the job. Does not run the scheduler.
+/// A warning if too few existing nodes fit each of the job's shapes, and no managed pool can
+/// provide nodes for its first shape. Also warns if an exhausted budget blocks the job. Does not
+/// run the scheduler.
 pub(super) fn capacity_warning(state: &State, submission: &JobSubmission) -> Option<Warning> {
     let queue = state.queues.get(submission.queue)?;
     if let Some(warning) = budget_warning(state, queue, submission) {
