@@ -37,7 +37,7 @@ pub(crate) struct PoolImagePreloader {
 /// One health condition for each failed check. The node accepts jobs despite these conditions.
 pub(crate) fn health_conditions(results: &[v1::PoolImageCheck]) -> Vec<v1::HealthCondition> {
     // An unusable image is reported like a missing path, whatever the cause.
-    let kind = ConditionKind::Missing;
+    let kind = ConditionKind::MissingPath;
     let to_condition = |result: &v1::PoolImageCheck| v1::HealthCondition {
         kind: v1::ConditionKind::from(kind).into(),
         // `bars` is the API's name for the kind of work that the condition blocks.

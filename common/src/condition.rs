@@ -6,13 +6,13 @@
 use minicbor::{Decode, Encode};
 use std::fmt;
 
-/// The kind of a health condition. The set is closed, and users see the variant names.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+/// The kind of a health condition. The set is closed. Users see [`ConditionKind::name`].
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(index_only)]
 pub enum ConditionKind {
     /// A GPU that was present after boot is no longer listed.
     #[n(0)]
-    GpuGone,
+    GpuMissing,
     /// The driver does not respond to queries about a GPU.
     #[n(1)]
     GpuUnresponsive,
@@ -22,22 +22,22 @@ pub enum ConditionKind {
     /// A GPU has uncorrectable memory errors. This alone blocks nothing: the XIDs that the driver
     /// reports determine whether the GPU may still be used.
     #[n(3)]
-    GpuMemory,
+    GpuMemoryErrors,
     /// A GPU needs a reset to remap faulty memory.
     #[n(4)]
     GpuResetDue,
     /// A process that belongs to no job uses a GPU.
     #[n(5)]
-    GpuForeign,
+    GpuForeignProcess,
     /// A GPU's memory is in use, but no process owns it.
     #[n(6)]
-    GpuDirty,
+    GpuMemoryLeaked,
     /// A GPU is throttled by heat or power, or has too few PCIe lanes.
     #[n(7)]
     GpuSlow,
     /// The GPU driver is broken or unresponsive.
     #[n(8)]
-    Driver,
+    DriverFailed,
     /// The disk with the jobs' files is nearly full.
     #[n(9)]
     DiskPressure,
@@ -46,7 +46,7 @@ pub enum ConditionKind {
     CheckFailed,
     /// The node's clock differs from the coordinator's.
     #[n(11)]
-    ClockOff,
+    ClockSkew,
     /// The pool's setup script is running on the node, has failed, or is not allowed.
     #[n(12)]
     Setup,
@@ -55,16 +55,16 @@ pub enum ConditionKind {
     NotMounted,
     /// A path that a job needed is missing on this node, but exists on others.
     #[n(14)]
-    Missing,
+    MissingPath,
     /// Leftover job files cannot be deleted. This condition is informational: the agent sends it in
     /// the node's status details, which do not go through Raft.
     #[n(15)]
-    Litter,
+    CleanupFailed,
     /// A volume is unresponsive or denies access on this node. This condition is informational,
-    /// like `Litter`: the scheduler already uses the node's capabilities to place the jobs that
-    /// need the volume elsewhere.
+    /// like `CleanupFailed`: the scheduler already uses the node's capabilities to place the jobs
+    /// that need the volume elsewhere.
     #[n(16)]
-    Volume,
+    VolumeUnavailable,
 }
 
 /// The new work that a condition blocks. In the public API, this type is named `Bars`, from the
@@ -82,46 +82,46 @@ pub enum BlockScope {
 impl ConditionKind {
     /// All kinds, in the order of their CBOR indexes.
     pub const ALL: [ConditionKind; 17] = [
-        ConditionKind::GpuGone,
+        ConditionKind::GpuMissing,
         ConditionKind::GpuUnresponsive,
         ConditionKind::GpuFault,
-        ConditionKind::GpuMemory,
+        ConditionKind::GpuMemoryErrors,
         ConditionKind::GpuResetDue,
-        ConditionKind::GpuForeign,
-        ConditionKind::GpuDirty,
+        ConditionKind::GpuForeignProcess,
+        ConditionKind::GpuMemoryLeaked,
         ConditionKind::GpuSlow,
-        ConditionKind::Driver,
+        ConditionKind::DriverFailed,
         ConditionKind::DiskPressure,
         ConditionKind::CheckFailed,
-        ConditionKind::ClockOff,
+        ConditionKind::ClockSkew,
         ConditionKind::Setup,
         ConditionKind::NotMounted,
-        ConditionKind::Missing,
-        ConditionKind::Litter,
-        ConditionKind::Volume,
+        ConditionKind::MissingPath,
+        ConditionKind::CleanupFailed,
+        ConditionKind::VolumeUnavailable,
     ];
 
-    /// The name that users see.
+    /// The name that users see. These names are released, and must not change.
     #[must_use]
     pub fn name(self) -> &'static str {
         match self {
-            ConditionKind::GpuGone => "GpuGone",
+            ConditionKind::GpuMissing => "GpuGone",
             ConditionKind::GpuUnresponsive => "GpuUnresponsive",
             ConditionKind::GpuFault => "GpuFault",
-            ConditionKind::GpuMemory => "GpuMemory",
+            ConditionKind::GpuMemoryErrors => "GpuMemory",
             ConditionKind::GpuResetDue => "GpuResetDue",
-            ConditionKind::GpuForeign => "GpuForeign",
-            ConditionKind::GpuDirty => "GpuDirty",
+            ConditionKind::GpuForeignProcess => "GpuForeign",
+            ConditionKind::GpuMemoryLeaked => "GpuDirty",
             ConditionKind::GpuSlow => "GpuSlow",
-            ConditionKind::Driver => "Driver",
+            ConditionKind::DriverFailed => "Driver",
             ConditionKind::DiskPressure => "DiskPressure",
             ConditionKind::CheckFailed => "CheckFailed",
-            ConditionKind::ClockOff => "ClockOff",
+            ConditionKind::ClockSkew => "ClockOff",
             ConditionKind::Setup => "Setup",
             ConditionKind::NotMounted => "NotMounted",
-            ConditionKind::Missing => "Missing",
-            ConditionKind::Litter => "Litter",
-            ConditionKind::Volume => "Volume",
+            ConditionKind::MissingPath => "Missing",
+            ConditionKind::CleanupFailed => "Litter",
+            ConditionKind::VolumeUnavailable => "Volume",
         }
     }
 
@@ -129,21 +129,21 @@ impl ConditionKind {
     #[must_use]
     pub fn block_scope(self) -> BlockScope {
         match self {
-            ConditionKind::GpuGone
+            ConditionKind::GpuMissing
             | ConditionKind::GpuUnresponsive
             | ConditionKind::GpuFault
-            | ConditionKind::GpuForeign
-            | ConditionKind::GpuDirty => BlockScope::Gpu,
-            ConditionKind::GpuMemory
+            | ConditionKind::GpuForeignProcess
+            | ConditionKind::GpuMemoryLeaked => BlockScope::Gpu,
+            ConditionKind::GpuMemoryErrors
             | ConditionKind::GpuResetDue
             | ConditionKind::GpuSlow
             // Without the driver, the node has no GPU to allocate, and CPU-only jobs can still run.
-            | ConditionKind::Driver
-            | ConditionKind::ClockOff
-            | ConditionKind::Litter
+            | ConditionKind::DriverFailed
+            | ConditionKind::ClockSkew
+            | ConditionKind::CleanupFailed
             // Path checks and capabilities already exclude the jobs that need the path or volume.
-            | ConditionKind::Missing
-            | ConditionKind::Volume => BlockScope::Nothing,
+            | ConditionKind::MissingPath
+            | ConditionKind::VolumeUnavailable => BlockScope::Nothing,
             ConditionKind::DiskPressure
             | ConditionKind::CheckFailed
             | ConditionKind::Setup
@@ -153,6 +153,13 @@ impl ConditionKind {
 }
 
 impl fmt::Display for ConditionKind {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.name())
+    }
+}
+
+/// Prints the released name, so that logs match the documentation.
+impl fmt::Debug for ConditionKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.name())
     }

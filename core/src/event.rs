@@ -22,7 +22,7 @@ pub enum Event {
     ObjectChanged(#[n(0)] Object),
     /// A job changed state. A new job starts with `Queued`.
     #[n(1)]
-    Job {
+    JobStateChanged {
         /// The job.
         #[n(0)]
         job: JobId,
@@ -32,7 +32,7 @@ pub enum Event {
     },
     /// Tasks changed state.
     #[n(2)]
-    Tasks {
+    TaskStateChanged {
         /// Their job.
         #[n(0)]
         job: JobId,
@@ -48,7 +48,7 @@ pub enum Event {
     },
     /// A placement was committed: new attempts of these tasks have received an allocation.
     #[n(3)]
-    Granted {
+    AllocationGranted {
         /// The allocation.
         #[n(0)]
         allocation: AllocationId,
@@ -87,7 +87,7 @@ pub enum Event {
     AllocationReleased(#[n(0)] AllocationId),
     /// A node changed state.
     #[n(6)]
-    Node {
+    NodeStateChanged {
         /// The node.
         #[n(0)]
         node: NodeId,

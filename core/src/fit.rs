@@ -21,9 +21,7 @@ use yard_common::state::NodeState;
 
 /// Why a node cannot take an assignment.
 ///
-/// The variants have the names of the released protobuf enum; the suffix `Ever` means "even when
-/// the node is empty". The permanent reasons must come first, since [`Unfit::is_permanent`]
-/// compares variants.
+/// The permanent reasons must come first, since [`Unfit::is_permanent`] compares variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Unfit {
     /// The node is in a pool that the job or its queue does not use.
@@ -31,34 +29,34 @@ pub enum Unfit {
     /// The job excludes the node by name.
     Excluded,
     /// The job lists the only nodes that it may use, and this one is not among them.
-    NotNamed,
+    NotInNodeList,
     /// The node lacks a required label or topology level, or has another value for the label.
     Label,
     /// The node is a spot machine and the job avoids those, or the reverse.
     Spot,
     /// The node's agent lacks a capability that the job needs.
-    Incapable,
+    MissingCapability,
     /// The node has no GPU of the requested model, memory or MIG profile.
     GpuKind,
     /// The node has too few CPUs, even when empty.
-    CpusEver,
+    CpuCapacity,
     /// The node has too little memory, even when empty.
-    MemoryEver,
+    MemoryCapacity,
     /// The node has too little disk, even when empty.
-    DiskEver,
+    DiskCapacity,
     /// The node has too few matching GPUs, even when empty.
-    GpusEver,
+    GpuCapacity,
     /// The node is unreachable, or was removed.
     NotUp,
     /// The node is cordoned.
     Cordoned,
     /// The node is unhealthy.
-    Unwell,
+    Unhealthy,
     /// The node has not completed the setup of its pool.
     Setup,
     /// The node lacks a directory or program that the job needs and other nodes have, or it cannot
     /// reach a volume of the job.
-    Lacks,
+    MissingPathOrVolume,
     /// The node's agent is down for maintenance.
     Maintenance,
     /// The node is being drained.
@@ -68,7 +66,7 @@ pub enum Unfit {
     /// The job needs whole nodes, and this one is in use.
     NotIdle,
     /// The node holds the maximum number of assignments.
-    Full,
+    AssignmentLimit,
     /// Too few CPUs are free.
     Cpus,
     /// Too little memory is free.
@@ -83,13 +81,13 @@ impl Unfit {
     /// Whether the node could never take the assignment, given its pool, hardware and labels.
     #[must_use]
     pub fn is_permanent(self) -> bool {
-        self <= Unfit::GpusEver
+        self <= Unfit::GpuCapacity
     }
 
     /// Whether the node matches the job's selectors, but is too small even when empty.
     #[must_use]
     pub fn is_too_small(self) -> bool {
-        (Unfit::CpusEver..=Unfit::GpusEver).contains(&self)
+        (Unfit::CpuCapacity..=Unfit::GpuCapacity).contains(&self)
     }
 }
 
@@ -169,7 +167,7 @@ pub fn check_selector(shape: &TaskShape, queue_pools: &[PoolId], node: &Node) ->
         return Err(Unfit::Excluded);
     }
     if !selector.only_nodes.is_empty() && !is_listed_in(&selector.only_nodes) {
-        return Err(Unfit::NotNamed);
+        return Err(Unfit::NotInNodeList);
     }
     let has_label = |label: &(String, String)| node.inventory.labels.binary_search(label).is_ok();
     let has_topology_level = selector
@@ -191,7 +189,7 @@ pub fn check_selector(shape: &TaskShape, queue_pools: &[PoolId], node: &Node) ->
     let lacks_only_volumes =
         missing_capabilities.all(|name| capability::is_volume_reachability(name));
     // `Lacks` reports an unreachable volume, which is temporary; `Incapable` is permanent.
-    Err(if lacks_only_volumes { Unfit::Lacks } else { Unfit::Incapable })
+    Err(if lacks_only_volumes { Unfit::MissingPathOrVolume } else { Unfit::MissingCapability })
 }
 
 /// The value of a label of a node.
@@ -216,13 +214,13 @@ pub fn check_fits_when_empty(
     let requested_amounts = &demand.amounts;
     let node_amounts = &node.inventory.amounts;
     if requested_amounts.cpu_milli > node_amounts.cpu_milli {
-        return Err(Unfit::CpusEver);
+        return Err(Unfit::CpuCapacity);
     }
     if requested_amounts.memory_bytes > node_amounts.memory_bytes {
-        return Err(Unfit::MemoryEver);
+        return Err(Unfit::MemoryCapacity);
     }
     if requested_amounts.disk_bytes > node_amounts.disk_bytes {
-        return Err(Unfit::DiskEver);
+        return Err(Unfit::DiskCapacity);
     }
     let requested_gpu_count = match demand.gpus.count {
         GpuQuantity::None => return Ok(()),
@@ -234,7 +232,7 @@ pub fn check_fits_when_empty(
     });
     match matching_gpus.count() {
         0 => Err(Unfit::GpuKind),
-        count if count < requested_gpu_count => Err(Unfit::GpusEver),
+        count if count < requested_gpu_count => Err(Unfit::GpuCapacity),
         _ => Ok(()),
     }
 }
@@ -255,7 +253,7 @@ pub fn check_accepts_work(
         return Err(Unfit::Cordoned);
     }
     if node.is_unhealthy {
-        return Err(Unfit::Unwell);
+        return Err(Unfit::Unhealthy);
     }
     if node.is_setup_incomplete {
         return Err(Unfit::Setup);
@@ -265,7 +263,7 @@ pub fn check_accepts_work(
     }
     // `leftovers` are assignments of ended attempts whose processes may not be reaped yet.
     if node.allocations.len() + node.leftovers.len() >= NODE_ASSIGNMENTS_MAX {
-        return Err(Unfit::Full);
+        return Err(Unfit::AssignmentLimit);
     }
     match node.drain_at_ms() {
         None => Ok(()),

@@ -221,7 +221,7 @@ impl World {
     /// machine.
     fn record_state_event(&mut self, member_index: usize, event: &Event) {
         match event {
-            Event::Granted { allocation, .. } => {
+            Event::AllocationGranted { allocation, .. } => {
                 if let Some(new_allocation) =
                     self.members[member_index].state.allocations.get(*allocation)
                 {
@@ -231,7 +231,9 @@ impl World {
                     }
                 }
             }
-            Event::Tasks { tasks, state: task_state, cause, .. } if task_state.is_terminal() => {
+            Event::TaskStateChanged { tasks, state: task_state, cause, .. }
+                if task_state.is_terminal() =>
+            {
                 self.stats.tasks_finished += u64::from(tasks.len);
                 if *cause == Some(ExitCause::DependencyFailed) {
                     self.record_coverage("dependency failed");
@@ -247,7 +249,9 @@ impl World {
             {
                 self.record_coverage("gang repaired");
             }
-            Event::Node { state: NodeState::Lost, .. } => self.record_coverage("node lost"),
+            Event::NodeStateChanged { state: NodeState::Lost, .. } => {
+                self.record_coverage("node lost")
+            }
             _ => {}
         }
     }

@@ -157,7 +157,7 @@ pub(crate) fn detect_capability(peer_port: &Result<u16, String>) -> Capability {
 pub(crate) fn health_conditions(
     statuses: &[v1::ServedDirectory],
 ) -> impl Iterator<Item = v1::HealthCondition> {
-    let kind = ConditionKind::Volume;
+    let kind = ConditionKind::VolumeUnavailable;
     let is_starting = |status: &v1::ServedDirectory| status.starts;
     let failed_exports =
         statuses.iter().filter(move |status| !status.problem.is_empty() && !is_starting(status));

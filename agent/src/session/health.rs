@@ -605,7 +605,7 @@ pub(crate) fn evaluate_health(
         .as_ref()
         .or(probe_result.scan.unlisted_gpu_messages.first())
     {
-        node_problems.push((ConditionKind::Driver, reason.clone()));
+        node_problems.push((ConditionKind::DriverFailed, reason.clone()));
     }
     let observation = HealthObservation {
         devices: &inventory.devices,

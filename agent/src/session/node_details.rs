@@ -77,8 +77,7 @@ pub(crate) fn build_node_details(host: &HostInfo, probe_result: &ProbeResult) ->
 
 /// The health condition for job files that could not be deleted.
 pub(crate) fn cleanup_failure_condition(failure: &CleanupFailure) -> v1::HealthCondition {
-    // `Litter` is the released name of the condition for leftover job files.
-    let kind = ConditionKind::Litter;
+    let kind = ConditionKind::CleanupFailed;
     v1::HealthCondition {
         kind: v1::ConditionKind::from(kind).into(),
         // The work that the condition blocks.

@@ -477,7 +477,7 @@ impl ControlStream<'_> {
         let reason = format!("the clock differs from the coordinator's by {skew}");
         health::set_health_problem(
             &self.shared.health_problems,
-            ConditionKind::ClockOff,
+            ConditionKind::ClockSkew,
             is_skewed.then_some(reason),
         );
     }

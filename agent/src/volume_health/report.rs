@@ -93,7 +93,7 @@ fn unavailable_reason(volume: &VolumeStatus) -> String {
 pub(crate) fn health_conditions(
     volumes: &[VolumeStatus],
 ) -> impl Iterator<Item = v1::HealthCondition> {
-    let kind = ConditionKind::Volume;
+    let kind = ConditionKind::VolumeUnavailable;
     let unhealthy_volumes = volumes.iter().filter(|volume| !volume.details.problem.is_empty());
     unhealthy_volumes.map(move |volume| v1::HealthCondition {
         kind: v1::ConditionKind::from(kind).into(),

@@ -57,7 +57,7 @@ fn reload_from_state(coordinator: &LocalCoordinator) {
 fn record_new_allocations(coordinator: &LocalCoordinator, entry: &AppliedEntry) {
     let mut cached_state = None;
     for event in entry.commands.iter().flat_map(|(_, _, result)| &result.events) {
-        let Event::Granted { allocation, job, .. } = event else { continue };
+        let Event::AllocationGranted { allocation, job, .. } = event else { continue };
         let state: &State = cached_state.get_or_insert_with(|| {
             let (_, state) = coordinator.raft.state();
             state
@@ -201,7 +201,7 @@ impl EntryEffects {
                 // When a machine is stopped or deleted, its node is marked `Lost` or is removed.
                 Command::Provision(_) => {
                     for event in &result.events {
-                        if let Event::Node { node, .. } = event {
+                        if let Event::NodeStateChanged { node, .. } = event {
                             self.nodes_with_changed_lease.insert(*node);
                             self.affects_exports = true;
                         }
@@ -219,7 +219,7 @@ impl EntryEffects {
         }
         for event in &result.events {
             match event {
-                Event::DesiredSetChanged { node, .. } | Event::Node { node, .. } => {
+                Event::DesiredSetChanged { node, .. } | Event::NodeStateChanged { node, .. } => {
                     self.nodes_to_wake.insert(*node);
                 }
                 // After a change of a pool, its nodes may have to run a new setup script.
@@ -232,9 +232,9 @@ impl EntryEffects {
                 }
                 Event::JobArchived(_) => self.removes_jobs = true,
                 Event::ObjectChanged(_)
-                | Event::Job { .. }
-                | Event::Tasks { .. }
-                | Event::Granted { .. }
+                | Event::JobStateChanged { .. }
+                | Event::TaskStateChanged { .. }
+                | Event::AllocationGranted { .. }
                 | Event::AttemptEnded { .. }
                 | Event::AllocationReleased(_)
                 | Event::CheckpointRecorded { .. }

@@ -267,7 +267,7 @@ fn detected_conditions(observation: &HealthObservation<'_>) -> BTreeMap<Conditio
         }
     }
     if let Some(reason) = observation.driver_error {
-        reasons_by_condition.insert((ConditionKind::Driver, None), reason.to_string());
+        reasons_by_condition.insert((ConditionKind::DriverFailed, None), reason.to_string());
     }
     for (kind, reason) in observation.node_problems {
         reasons_by_condition.insert((*kind, None), reason.clone());
@@ -309,27 +309,26 @@ fn is_sticky_after_restart(kind: ConditionKind) -> bool {
 fn debounce_delays_ms(kind: ConditionKind) -> (u64, u64) {
     match kind {
         // A job's process that is just starting or exiting may briefly appear to be foreign.
-        ConditionKind::GpuForeign => (2_000, 0),
+        ConditionKind::GpuForeignProcess => (2_000, 0),
         // The driver frees the memory of a process some time after it exits.
-        ConditionKind::GpuDirty => (8_000, 0),
+        ConditionKind::GpuMemoryLeaked => (8_000, 0),
         ConditionKind::GpuSlow => (60_000, 60_000),
         // A restarting driver may respond to one poll and fail the next.
-        ConditionKind::GpuUnresponsive | ConditionKind::GpuGone | ConditionKind::Driver => {
-            (0, 1_000)
-        }
-        // These change immediately. `Missing` means that the node lacks a path that a job needed,
-        // and `Litter` that leftover job files cannot be deleted.
+        ConditionKind::GpuUnresponsive
+        | ConditionKind::GpuMissing
+        | ConditionKind::DriverFailed => (0, 1_000),
+        // These change immediately.
         ConditionKind::GpuFault
-        | ConditionKind::GpuMemory
+        | ConditionKind::GpuMemoryErrors
         | ConditionKind::GpuResetDue
         | ConditionKind::DiskPressure
         | ConditionKind::CheckFailed
-        | ConditionKind::ClockOff
+        | ConditionKind::ClockSkew
         | ConditionKind::Setup
         | ConditionKind::NotMounted
-        | ConditionKind::Missing
-        | ConditionKind::Litter
-        | ConditionKind::Volume => (0, 0),
+        | ConditionKind::MissingPath
+        | ConditionKind::CleanupFailed
+        | ConditionKind::VolumeUnavailable => (0, 0),
     }
 }
 
@@ -341,7 +340,7 @@ fn device_conditions(
     let Some(reading) = reading else {
         return vec![match driver_error {
             Some(reason) => (ConditionKind::GpuUnresponsive, reason.to_string()),
-            None => (ConditionKind::GpuGone, "the driver no longer lists the GPU".to_string()),
+            None => (ConditionKind::GpuMissing, "the driver no longer lists the GPU".to_string()),
         }];
     };
     let failure = match &reading.response {
@@ -356,7 +355,7 @@ fn device_conditions(
     let mut conditions = Vec::new();
     if reading.uncorrected_error_count > 0 {
         let reason = format!("{} uncorrected memory errors", reading.uncorrected_error_count);
-        conditions.push((ConditionKind::GpuMemory, reason));
+        conditions.push((ConditionKind::GpuMemoryErrors, reason));
     }
     conditions.extend(recovery_conditions(reading));
     if let Some(pid) = reading.foreign_processes.first() {
@@ -365,12 +364,12 @@ fn device_conditions(
             count => format!(" and {} others", count - 1),
         };
         let reason = format!("in use outside any job by process {pid}{others_suffix}");
-        conditions.push((ConditionKind::GpuForeign, reason));
+        conditions.push((ConditionKind::GpuForeignProcess, reason));
     }
     if reading.is_dirty() {
         let reason =
             format!("{} MiB in use by no visible process", reading.used_memory_bytes >> 20);
-        conditions.push((ConditionKind::GpuDirty, reason));
+        conditions.push((ConditionKind::GpuMemoryLeaked, reason));
     }
     if let Some(link) = reading.degraded_link() {
         let reason = format!("the PCI link uses {} of {} lanes", link.width, link.width_max);

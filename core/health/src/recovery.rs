@@ -89,21 +89,21 @@ pub fn needs_reset(condition: &Condition, wall_ms: u64) -> bool {
     match condition.kind {
         ConditionKind::GpuResetDue => condition.since_wall_ms + RESET_DELAY_MS <= wall_ms,
         ConditionKind::GpuFault => !condition.persists_until_reboot,
-        ConditionKind::GpuGone
+        ConditionKind::GpuMissing
         | ConditionKind::GpuUnresponsive
-        | ConditionKind::GpuMemory
-        | ConditionKind::GpuForeign
-        | ConditionKind::GpuDirty
+        | ConditionKind::GpuMemoryErrors
+        | ConditionKind::GpuForeignProcess
+        | ConditionKind::GpuMemoryLeaked
         | ConditionKind::GpuSlow
-        | ConditionKind::Driver
+        | ConditionKind::DriverFailed
         | ConditionKind::DiskPressure
         | ConditionKind::CheckFailed
-        | ConditionKind::ClockOff
+        | ConditionKind::ClockSkew
         | ConditionKind::Setup
         | ConditionKind::NotMounted
-        | ConditionKind::Missing
-        | ConditionKind::Litter
-        | ConditionKind::Volume => false,
+        | ConditionKind::MissingPath
+        | ConditionKind::CleanupFailed
+        | ConditionKind::VolumeUnavailable => false,
     }
 }
 

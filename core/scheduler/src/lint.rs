@@ -299,7 +299,7 @@ impl<'a> Linter<'a> {
         let added_count = self.node_usage(node_id, node).new_allocation_count;
         let allocation_count = node.allocations.len() + node.leftovers.len() + added_count;
         if allocation_count >= yard_common::limits::NODE_ASSIGNMENTS_MAX {
-            return Err(Unfit::Full);
+            return Err(Unfit::AssignmentLimit);
         }
         fit::check_accepts_work(node, self.now_ms, job.compiled.time_limit_ms)
     }
@@ -367,14 +367,12 @@ impl<'a> Linter<'a> {
         } else {
             Ok(())
         };
-        // `Unfit::Lacks` means that the node lacks a directory, program or volume that the job
-        // needs.
         let lacks_path = self
             .view
             .nodes_lacking_paths(job)
             .iter()
             .any(|(node_id, _)| *node_id == assignment.node);
-        let path_result = if lacks_path { Err(Unfit::Lacks) } else { Ok(()) };
+        let path_result = if lacks_path { Err(Unfit::MissingPathOrVolume) } else { Ok(()) };
         let fit_result = self
             .view
             .check_node_allowed(shape, pools, node)

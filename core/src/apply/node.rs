@@ -179,7 +179,7 @@ impl State {
         if let Some(sizes) = &mut pool.node_sizes {
             NodeSize::add_node(sizes, &inventory.amounts, &inventory.devices);
         }
-        context.events.push(Event::Node { node: id, state: NodeState::Up });
+        context.events.push(Event::NodeStateChanged { node: id, state: NodeState::Up });
         if let Some(machine) = machine {
             self.link_machine(context, machine, id);
         }
@@ -302,7 +302,7 @@ impl State {
             return Err(Rejection::WrongState(Object::Node(id), detail::node_state(node.state)));
         }
         node.state = new_state;
-        context.events.push(Event::Node { node: id, state: new_state });
+        context.events.push(Event::NodeStateChanged { node: id, state: new_state });
         Ok(Reply::Done)
     }
 
@@ -546,7 +546,7 @@ impl State {
     pub(super) fn declare_dead(&mut self, context: &mut Context, id: NodeId) {
         if self.nodes[id].state != NodeState::Lost {
             self.nodes[id].state = NodeState::Lost;
-            context.events.push(Event::Node { node: id, state: NodeState::Lost });
+            context.events.push(Event::NodeStateChanged { node: id, state: NodeState::Lost });
             if self.feature_level >= feature::RECOVERY {
                 // Coordinators may have promised not to renew this lease, so the node could never
                 // return under it.
@@ -594,7 +594,7 @@ impl State {
         self.drop_tokens(context, |token| token.scope == TokenScope::RenewNodeCertificate(id));
         self.drop_holds_on_node(id);
         self.forget_path_results(context, id);
-        context.events.push(Event::Node { node: id, state: NodeState::Removed });
+        context.events.push(Event::NodeStateChanged { node: id, state: NodeState::Removed });
     }
 }
 

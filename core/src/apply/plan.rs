@@ -192,7 +192,7 @@ impl State {
         chain: &Chain,
     ) {
         for &ChainLink { tasks, attempt } in &chain.0 {
-            context.events.push(Event::Granted { allocation: id, job, tasks, attempt });
+            context.events.push(Event::AllocationGranted { allocation: id, job, tasks, attempt });
             // Update each subrange separately: tasks with the same next attempt number may differ
             // in their retry counts and last causes.
             let mut next_task = tasks.first;
@@ -269,10 +269,9 @@ impl State {
         let mut amounts = yard_common::Amounts::ZERO;
         for assignment in assignments {
             let sum = amounts.checked_add(&assignment.amounts);
-            // An overflowing sum is rejected with `CpusEver`, which means that a node has too few
-            // CPUs even when it is empty. The rejection shows "amounts" in place of the node's
-            // name.
-            amounts = sum.ok_or_else(|| unfit_rejection("amounts", Unfit::CpusEver))?;
+            // An overflow has no rejection of its own. The key is frozen, with "amounts" in place
+            // of a node's name.
+            amounts = sum.ok_or_else(|| unfit_rejection("amounts", Unfit::CpuCapacity))?;
         }
         let quota_usage = QuotaUsage {
             amounts,

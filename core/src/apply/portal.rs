@@ -95,7 +95,7 @@ impl State {
     /// The job that `event` shows to have started for the first time, if it has subscriptions. An
     /// exit also counts: a job is never `Running` if its start and its exit arrive in one report.
     fn newly_started_job(&self, event: &Event) -> Option<JobId> {
-        let (Event::Job { job, state: JobState::Running }
+        let (Event::JobStateChanged { job, state: JobState::Running }
         | Event::AttemptEnded {
             job, cause: ExitCause::Exited(_) | ExitCause::Signaled(_), ..
         }) = event
@@ -119,7 +119,7 @@ impl State {
             return matches!(state, TaskState::Queued | TaskState::Backoff)
                 .then_some((*job, NotificationTrigger::Retried));
         }
-        let Event::Job { job, state } = event else { return None };
+        let Event::JobStateChanged { job, state } = event else { return None };
         let trigger = match state {
             JobState::Succeeded => NotificationTrigger::Succeeded,
             JobState::Failed => NotificationTrigger::Failed,

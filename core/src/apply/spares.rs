@@ -119,14 +119,14 @@ impl State {
         let has_run_long_enough =
             allocation.granted_at_ms.saturating_add(sizing.regrow_after_ms) <= now_ms;
         // A node that accepts no new work would be missing from the next attempt. Its limit on
-        // assignments (`Unfit::Full`) is only temporary.
+        // assignments is only temporary.
         let stays_available = |assignment: &Assignment| {
             let availability = fit::check_accepts_work(
                 &self.nodes[assignment.node],
                 now_ms,
                 compiled.time_limit_ms,
             );
-            matches!(availability, Ok(()) | Err(Unfit::Full))
+            matches!(availability, Ok(()) | Err(Unfit::AssignmentLimit))
         };
         let may_grow =
             allocation.group_size(sizing.group_index) < size_max && allocation.stop_cause.is_none();
@@ -185,7 +185,9 @@ impl State {
             return;
         }
         let changed_nodes = context.events.iter().filter_map(|event| match event {
-            Event::ObjectChanged(Object::Node(node)) | Event::Node { node, .. } => Some(*node),
+            Event::ObjectChanged(Object::Node(node)) | Event::NodeStateChanged { node, .. } => {
+                Some(*node)
+            }
             _ => None,
         });
         for node in changed_nodes.collect::<Vec<NodeId>>() {
@@ -203,9 +205,8 @@ impl State {
         let node = &self.nodes[spare.node];
         let compiled = &self.jobs[self.allocations[id].job].compiled;
         let is_node_usable = match fit::check_accepts_work(node, now_ms, compiled.time_limit_ms) {
-            // Maintenance, the limit on assignments (`Full`) and the state `Suspect` are all
-            // temporary.
-            Ok(()) | Err(Unfit::Maintenance | Unfit::Full) => true,
+            // Maintenance, the limit on assignments and the state `Suspect` are all temporary.
+            Ok(()) | Err(Unfit::Maintenance | Unfit::AssignmentLimit) => true,
             Err(unfit) => unfit == Unfit::NotUp && node.state == NodeState::Suspect,
         };
         let is_gpu_healthy = |device_index| {

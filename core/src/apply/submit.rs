@@ -81,7 +81,7 @@ impl State {
             attempt_floor: None,
             quota_bytes,
         });
-        context.events.push(Event::Job { job: id, state: JobState::Queued });
+        context.events.push(Event::JobStateChanged { job: id, state: JobState::Queued });
         context.mark_job_for_update(id);
         self.register_blockers(context, id);
         Ok(Reply::Job(id))

@@ -35,7 +35,7 @@ impl State {
         let new_state = new_status.phase.state();
         job.update_trials_and_workers(tasks, new_state);
         if old_state != Some(new_state) {
-            context.events.push(Event::Tasks {
+            context.events.push(Event::TaskStateChanged {
                 job: id,
                 tasks,
                 state: new_state,
@@ -214,7 +214,7 @@ impl State {
                 "job {id}: {old_state} may not become {new_state}"
             );
             self.jobs[id].state = new_state;
-            context.events.push(Event::Job { job: id, state: new_state });
+            context.events.push(Event::JobStateChanged { job: id, state: new_state });
             if new_state.is_terminal() {
                 self.finish_job(context, id);
                 return;

@@ -169,30 +169,30 @@ impl State {
 }
 
 /// Converts the reason why an assignment does not fit a node into the cause of a rejection. The
-/// keys are frozen; the suffix `Ever` means "even when the node is empty".
+/// keys are frozen.
 pub(crate) fn from_unfit_reason(node_name: &str, reason: Unfit) -> Detail {
     let (key, message) = match reason {
         Unfit::Pool => ("Pool", "is in a pool that the job or its queue does not use"),
         Unfit::Excluded => ("Excluded", "is excluded by the job"),
-        Unfit::NotNamed => ("NotNamed", "is not in the job's node list"),
+        Unfit::NotInNodeList => ("NotNamed", "is not in the job's node list"),
         Unfit::Label => ("Label", "does not have the required labels"),
         Unfit::Spot => ("Spot", "does not match the job's spot setting"),
-        Unfit::Incapable => ("Incapable", "lacks a capability that the job needs"),
+        Unfit::MissingCapability => ("Incapable", "lacks a capability that the job needs"),
         Unfit::GpuKind => ("GpuKind", "does not have the requested GPU type"),
-        Unfit::CpusEver => ("CpusEver", "has too few CPUs"),
-        Unfit::MemoryEver => ("MemoryEver", "has too little memory"),
-        Unfit::DiskEver => ("DiskEver", "has too little disk space"),
-        Unfit::GpusEver => ("GpusEver", "has too few matching GPUs"),
+        Unfit::CpuCapacity => ("CpusEver", "has too few CPUs"),
+        Unfit::MemoryCapacity => ("MemoryEver", "has too little memory"),
+        Unfit::DiskCapacity => ("DiskEver", "has too little disk space"),
+        Unfit::GpuCapacity => ("GpusEver", "has too few matching GPUs"),
         Unfit::NotUp => ("NotUp", "is not Up"),
         Unfit::Cordoned => ("Cordoned", "is cordoned"),
-        Unfit::Unwell => ("Unwell", "is unhealthy"),
+        Unfit::Unhealthy => ("Unwell", "is unhealthy"),
         Unfit::Setup => ("Setup", "has not completed its pool's setup"),
-        Unfit::Lacks => ("Lacks", "lacks a path or volume that the job needs"),
+        Unfit::MissingPathOrVolume => ("Lacks", "lacks a path or volume that the job needs"),
         Unfit::Maintenance => ("Maintenance", "is in maintenance"),
         Unfit::Draining => ("Draining", "is draining"),
         Unfit::PlannedDrain => ("PlannedDrain", "will be drained before the job's time limit"),
         Unfit::NotIdle => ("NotIdle", "is not idle, and the job needs whole nodes"),
-        Unfit::Full => ("Full", "has the maximum number of assignments"),
+        Unfit::AssignmentLimit => ("Full", "has the maximum number of assignments"),
         Unfit::Cpus => ("Cpus", "has too few free CPUs"),
         Unfit::Memory => ("Memory", "has too little free memory"),
         Unfit::Disk => ("Disk", "has too little free disk space"),

@@ -75,7 +75,7 @@ fn sample_rejections() -> [(Rejection, ReleasedRejection); 6] {
             },
         ),
         (
-            Rejection::DoesNotFit(from_unfit_reason("n1", Unfit::Unwell)),
+            Rejection::DoesNotFit(from_unfit_reason("n1", Unfit::Unhealthy)),
             ReleasedRejection::DoesNotFit("node n1: Unwell".into()),
         ),
         (

@@ -184,7 +184,7 @@ fn invalid_conditions_are_rejected() {
     assert_rejected(duplicates);
     let on_missing_gpu = condition(ConditionKind::GpuSlow, Some(1));
     assert_rejected(vec![on_missing_gpu]);
-    let unsorted = vec![condition(ConditionKind::ClockOff, None), slow_gpu()];
+    let unsorted = vec![condition(ConditionKind::ClockSkew, None), slow_gpu()];
     assert_rejected(unsorted);
     let too_long_reason = "x".repeat(CONDITION_BYTES_MAX + 1);
     assert_rejected(vec![Condition { reason: too_long_reason, ..slow_gpu() }]);

@@ -389,7 +389,7 @@ impl Scenario {
         let stages = [SetupStage::Running, SetupStage::Failed, SetupStage::Done];
         let stage = stages[usize::from(variant_seed) % stages.len()];
         inventory.setup = Some(SetupReport { id: setup_id, stage, since_wall_ms: 1 });
-        let kinds = [ConditionKind::GpuFault, ConditionKind::CheckFailed, ConditionKind::ClockOff];
+        let kinds = [ConditionKind::GpuFault, ConditionKind::CheckFailed, ConditionKind::ClockSkew];
         let selected_kinds =
             kinds.into_iter().filter(|kind| variant_seed.is_multiple_of(2 + *kind as u8));
         let to_condition = |kind| Condition {

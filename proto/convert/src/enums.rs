@@ -12,23 +12,37 @@ use yard_core::provision::{BudgetLevel, BudgetPeriod, CapacityOrder, CapacityTyp
 use yard_proto::convert::ConvertError;
 use yard_proto::v1;
 
+/// The protobuf variant for `Variant`, or for `Variant = ProtobufVariant` if the names differ.
+macro_rules! proto_variant {
+    ($proto:ident, $variant:ident) => {
+        v1::$proto::$variant
+    };
+    ($proto:ident, $variant:ident = $proto_variant:ident) => {
+        v1::$proto::$proto_variant
+    };
+}
+
 /// Implements the conversions in both directions for each listed enum. The protobuf enum has the
 /// additional variant `Unspecified`.
 macro_rules! same_variants {
-    ($($name:ident = v1::$proto:ident { $($variant:ident),+ $(,)? })+) => {
+    ($($name:ident = v1::$proto:ident { $($variant:ident $(= $renamed:ident)?),+ $(,)? })+) => {
         $(
             impl ToProto for $name {
                 type Proto = v1::$proto;
 
                 fn to_proto(&self) -> v1::$proto {
-                    match self { $($name::$variant => v1::$proto::$variant,)+ }
+                    match self {
+                        $($name::$variant => proto_variant!($proto, $variant $(= $renamed)?),)+
+                    }
                 }
             }
 
             impl FromProtoEnum for $name {
                 fn from_number(field: &'static str, number: i32) -> Result<Self, ConvertError> {
                     match v1::$proto::try_from(number) {
-                        $(Ok(v1::$proto::$variant) => Ok($name::$variant),)+
+                        $(Ok(proto_variant!($proto, $variant $(= $renamed)?)) => {
+                            Ok($name::$variant)
+                        })+
                         Ok(v1::$proto::Unspecified) | Err(_) => {
                             Err(ConvertError::Unknown { field, found: number })
                         }
@@ -45,13 +59,12 @@ same_variants! {
     NoticeKind = v1::NoticeKind { Gone, Down, AtRisk, Freeze }
     IsolationClass = v1::IsolationClass { Strict, Fenced, Tolerant }
     Role = v1::Role { Viewer, User, Operator, Admin }
-    // Why a node cannot take a task. The suffix `Ever` means that the resource would not suffice
-    // even on the empty node. `Unwell`: the node is unhealthy. `Lacks`: a path or volume is
-    // missing. `Incapable`: a capability is missing.
     Unfit = v1::Unfit {
-        Pool, Excluded, NotNamed, Label, GpuKind, CpusEver, MemoryEver, DiskEver, GpusEver, NotUp,
-        Cordoned, Unwell, Maintenance, Draining, PlannedDrain, NotIdle, Full, Cpus, Memory, Disk,
-        Gpus, Setup, Lacks, Incapable, Spot,
+        Pool, Excluded, NotInNodeList = NotNamed, Label, GpuKind, CpuCapacity = CpusEver,
+        MemoryCapacity = MemoryEver, DiskCapacity = DiskEver, GpuCapacity = GpusEver, NotUp,
+        Cordoned, Unhealthy = Unwell, Maintenance, Draining, PlannedDrain, NotIdle,
+        AssignmentLimit = Full, Cpus, Memory, Disk, Gpus, Setup, MissingPathOrVolume = Lacks,
+        MissingCapability = Incapable, Spot,
     }
     BudgetPeriod = v1::BudgetPeriod { Day, Month }
     BudgetLevel = v1::BudgetLevel { Ok, Warning, Exhausted }

@@ -24,12 +24,12 @@ pub fn event_to_proto(state: &State, event: &Event) -> Vec<EventBody> {
     };
     let body = match event {
         Event::ObjectChanged(object) => EventBody::Changed(object_changed(state, *object)),
-        Event::Job { job, state: job_state } => job_state_changed(*job, *job_state),
-        Event::Tasks { job, tasks, state: task_state, cause } => {
+        Event::JobStateChanged { job, state: job_state } => job_state_changed(*job, *job_state),
+        Event::TaskStateChanged { job, tasks, state: task_state, cause } => {
             let to_body = |tasks| task_state_changed(*job, tasks, *task_state, *cause);
             return user_index_ranges(state, *job, *tasks).into_iter().map(to_body).collect();
         }
-        Event::Granted { allocation: allocation_id, job, tasks, attempt } => {
+        Event::AllocationGranted { allocation: allocation_id, job, tasks, attempt } => {
             let allocation = state.allocations.get(*allocation_id);
             let assignments = allocation.map_or(&[][..], |allocation| &allocation.assignments);
             let to_body = |tasks: TaskRange| {
@@ -61,14 +61,14 @@ pub fn event_to_proto(state: &State, event: &Event) -> Vec<EventBody> {
         Event::AllocationReleased(allocation) => {
             EventBody::Freed(v1::Freed { allocation_id: allocation.0 })
         }
-        Event::Node { node, state: node_state } => node_state_changed(state, *node, *node_state),
+        Event::NodeStateChanged { node, state: node_state } => {
+            node_state_changed(state, *node, *node_state)
+        }
         // These events are internal. API clients see lost assignments through the `AttemptEnded`
         // event.
         Event::DesiredSetChanged { .. }
         | Event::AssignmentsLost { .. }
-        | Event::SparesAllocated { .. } => {
-            return Vec::new();
-        }
+        | Event::SparesAllocated { .. } => return Vec::new(),
         Event::BudgetLevelChanged(change) => {
             EventBody::Budget(crate::budget_change_to_proto(state, change))
         }

@@ -146,8 +146,7 @@ pub fn node_summary_to_proto(
     for condition in scheduling_conditions(node, state.now_ms()) {
         message.push_conditions(condition);
     }
-    // `Missing` means that the node lacks a path that other nodes have.
-    if requirement_conditions.iter().any(|condition| condition.kind == ConditionKind::Missing) {
+    if requirement_conditions.iter().any(|condition| condition.kind == ConditionKind::MissingPath) {
         message.push_conditions(NodeCondition::Missing);
     }
     message
@@ -196,7 +195,7 @@ fn missing_requirement_conditions(state: &State, id: NodeId, node: &Node) -> Vec
     });
     let missing_paths = state.common_paths_missing_on(id).map(|(absent_path, since_wall_ms, _)| {
         let reason = format!("{absent_path}, and others have it");
-        new_condition(ConditionKind::Missing, since_wall_ms, reason)
+        new_condition(ConditionKind::MissingPath, since_wall_ms, reason)
     });
     let mut conditions: Vec<Condition> =
         missing_mounts.chain(missing_capabilities).chain(missing_paths).collect();

@@ -17,14 +17,26 @@ use yard_common::state::{AssignmentState, AttemptState, JobState, NodeState, Tas
 #[error("the value is not specified")]
 pub struct Unspecified;
 
+/// The protobuf variant for `Variant`, or for `Variant = ProtobufVariant` if the names differ.
+macro_rules! proto_variant {
+    ($proto:ident, $variant:ident) => {
+        v1::$proto::$variant
+    };
+    ($proto:ident, $variant:ident = $proto_variant:ident) => {
+        v1::$proto::$proto_variant
+    };
+}
+
 /// Implements both conversions for each `Enum = v1::ProtobufEnum { variants }`. The protobuf enum
 /// has the additional variant `Unspecified`.
 macro_rules! same_variants {
-    ($($name:ident = v1::$proto:ident { $($variant:ident),+ $(,)? })+) => {
+    ($($name:ident = v1::$proto:ident { $($variant:ident $(= $renamed:ident)?),+ $(,)? })+) => {
         $(
             impl From<$name> for v1::$proto {
                 fn from(value: $name) -> Self {
-                    match value { $($name::$variant => v1::$proto::$variant,)+ }
+                    match value {
+                        $($name::$variant => proto_variant!($proto, $variant $(= $renamed)?),)+
+                    }
                 }
             }
 
@@ -34,7 +46,7 @@ macro_rules! same_variants {
                 fn try_from(value: v1::$proto) -> Result<Self, Unspecified> {
                     match value {
                         v1::$proto::Unspecified => Err(Unspecified),
-                        $(v1::$proto::$variant => Ok($name::$variant),)+
+                        $(proto_variant!($proto, $variant $(= $renamed)?) => Ok($name::$variant),)+
                     }
                 }
             }
@@ -59,9 +71,10 @@ same_variants! {
         NodeCheck, LogDir, Login, ImageRefused, ImageCredentials, CodeLost, SecretKey,
     }
     ConditionKind = v1::ConditionKind {
-        GpuGone, GpuUnresponsive, GpuFault, GpuMemory, GpuResetDue, GpuForeign, GpuDirty, GpuSlow,
-        Driver, DiskPressure, CheckFailed, ClockOff, Setup, NotMounted, Missing, Litter,
-        Volume,
+        GpuMissing = GpuGone, GpuUnresponsive, GpuFault, GpuMemoryErrors = GpuMemory, GpuResetDue,
+        GpuForeignProcess = GpuForeign, GpuMemoryLeaked = GpuDirty, GpuSlow, DriverFailed = Driver,
+        DiskPressure, CheckFailed, ClockSkew = ClockOff, Setup, NotMounted, MissingPath = Missing,
+        CleanupFailed = Litter, VolumeUnavailable = Volume,
     }
     BlockScope = v1::Bars { Nothing, Gpu, Node }
     LostReason = v1::LostReason { Shim, Reboot, Record, Unknown, LeaseExpired }

@@ -50,7 +50,7 @@ impl Invariant for AttemptNumbersIncrease {
         };
         for event in events {
             match event {
-                Event::Granted { job, tasks, attempt, .. } => {
+                Event::AllocationGranted { job, tasks, attempt, .. } => {
                     for task in tasks.indices() {
                         let previous =
                             self.latest_attempts.insert((*job, task), (attempt.0, NOT_ENDED));

@@ -44,7 +44,7 @@ impl Invariant for CancelIsFinal {
                 for event in &step.result.events {
                     match event {
                         // The tasks were granted an allocation for a new attempt.
-                        Event::Granted { job, tasks, .. } => {
+                        Event::AllocationGranted { job, tasks, .. } => {
                             for task in tasks.indices() {
                                 if self.cancelled_tasks.contains(&(*job, task)) {
                                     return Err(format!(
@@ -54,7 +54,9 @@ impl Invariant for CancelIsFinal {
                             }
                         }
                         // The tasks changed to `state`.
-                        Event::Tasks { job, tasks, state, .. } if state.is_terminal() => {
+                        Event::TaskStateChanged { job, tasks, state, .. }
+                            if state.is_terminal() =>
+                        {
                             self.terminal_tasks.extend(tasks.indices().map(|task| (*job, task)));
                         }
                         _ => {}

@@ -24,7 +24,7 @@ impl Invariant for CheckpointsFenced {
         let Observation::CommandApplied(apply_step) = observation else { return Ok(()) };
         for event in &apply_step.result.events {
             match event {
-                Event::Granted { job, tasks, attempt, .. } => {
+                Event::AllocationGranted { job, tasks, attempt, .. } => {
                     self.current_attempts
                         .extend(tasks.indices().map(|task| ((*job, task), *attempt)));
                 }

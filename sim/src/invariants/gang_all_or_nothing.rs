@@ -54,7 +54,7 @@ impl Invariant for GangAllOrNothing {
         match observation {
             Observation::CommandApplied(step) => {
                 for event in &step.result.events {
-                    if let Event::Granted { allocation, .. }
+                    if let Event::AllocationGranted { allocation, .. }
                     | Event::AllocationReleased(allocation) = event
                     {
                         check_allocation(step.state, *allocation)?;

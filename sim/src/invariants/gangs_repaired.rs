@@ -96,7 +96,7 @@ impl GangsRepaired {
     fn observe_event(&mut self, step: &ApplyStep<'_>, event: &Event) -> Result<(), String> {
         let now_ms = step.state.now_ms();
         match event {
-            Event::Granted { allocation: id, .. } => {
+            Event::AllocationGranted { allocation: id, .. } => {
                 let Some(allocation) = step.state.allocations.get(*id) else { return Ok(()) };
                 if allocation.assignments.len() > 1 {
                     let surviving_assignments = allocation
@@ -116,7 +116,7 @@ impl GangsRepaired {
                     gang.has_lost_running_node |= !gang.exited_nodes.contains(node);
                 }
             }
-            Event::Tasks { job, tasks, state, .. } if *state != TaskState::Queued => {
+            Event::TaskStateChanged { job, tasks, state, .. } if *state != TaskState::Queued => {
                 self.pending_repairs
                     .retain(|task, _| task.job != *job || !tasks.contains(task.index));
             }

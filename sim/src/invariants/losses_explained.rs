@@ -78,7 +78,7 @@ impl Invariant for LossesExplained {
         let Observation::CommandApplied(step) = observation else { return Ok(()) };
         for event in &step.result.events {
             match event {
-                Event::Granted { allocation, .. } => {
+                Event::AllocationGranted { allocation, .. } => {
                     self.granted_at_us.insert(*allocation, truth.now_us);
                 }
                 // A failed mount is caused by the job's own storage, not by a machine.

@@ -49,7 +49,7 @@ impl Invariant for OneTerminalState {
 impl OneTerminalState {
     fn observe_event(&mut self, event: &Event) -> Result<(), String> {
         match event {
-            Event::Job { job, state } => {
+            Event::JobStateChanged { job, state } => {
                 if let Some(terminal_state) = self.terminal_jobs.get(job) {
                     return Err(format!("job {job} was {terminal_state} and became {state}"));
                 }
@@ -57,7 +57,7 @@ impl OneTerminalState {
                     self.terminal_jobs.insert(*job, *state);
                 }
             }
-            Event::Tasks { job, tasks, state, .. } => {
+            Event::TaskStateChanged { job, tasks, state, .. } => {
                 for task in tasks.indices() {
                     if let Some(terminal_state) = self.terminal_tasks.get(&(*job, task)) {
                         return Err(format!(
@@ -69,7 +69,7 @@ impl OneTerminalState {
                     }
                 }
             }
-            Event::Granted { job, tasks, .. } => {
+            Event::AllocationGranted { job, tasks, .. } => {
                 let finished_task =
                     tasks.indices().find(|task| self.terminal_tasks.contains_key(&(*job, *task)));
                 if let Some(task) = finished_task {

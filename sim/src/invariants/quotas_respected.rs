@@ -107,7 +107,7 @@ impl Invariant for QuotasRespected {
         let Observation::CommandApplied(step) = observation else { return Ok(()) };
         let state = step.state;
         for event in &step.result.events {
-            let Event::Granted { job: id, .. } = event else { continue };
+            let Event::AllocationGranted { job: id, .. } = event else { continue };
             let Some(job) = state.jobs.get(*id) else { continue };
             let running_count =
                 state.allocations.iter().filter(|(_, allocation)| allocation.job == *id).count()

@@ -23,7 +23,7 @@ impl Invariant for ReapedBeforeGranted {
     ) -> Result<(), String> {
         let Observation::CommandApplied(applied_command) = observation else { return Ok(()) };
         for event in &applied_command.result.events {
-            let Event::Granted { allocation, .. } = event else { continue };
+            let Event::AllocationGranted { allocation, .. } = event else { continue };
             let Some(new_allocation) = applied_command.state.allocations.get(*allocation) else {
                 continue;
             };

@@ -62,7 +62,7 @@ impl Invariant for RetriesWithinBudget {
                         );
                     }
                 }
-                Event::Tasks { job, tasks, state, .. } => {
+                Event::TaskStateChanged { job, tasks, state, .. } => {
                     for index in tasks.indices() {
                         self.check_task_state(step, TaskId { job: *job, index }, *state)?;
                     }

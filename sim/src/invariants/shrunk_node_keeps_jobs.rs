@@ -26,7 +26,7 @@ impl Invariant for ShrunkNodeKeepsJobs {
     fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
         let Observation::CommandApplied(step) = observation else { return Ok(()) };
         for event in &step.result.events {
-            if let Event::Granted { allocation, .. } = event {
+            if let Event::AllocationGranted { allocation, .. } = event {
                 check_capacity(step.state, *allocation)?;
             }
         }

@@ -44,8 +44,7 @@ impl Invariant for StartDatesRespected {
             *not_before_wall_ms > now_wall_ms.saturating_add(CLOCK_TOLERANCE_MS)
         });
         for event in &observed.result.events {
-            // `Granted` means that the job has received an allocation.
-            if let Event::Granted { job: id, .. } = event
+            if let Event::AllocationGranted { job: id, .. } = event
                 && let Some(not_before_wall_ms) = self.not_before_wall_ms_by_job.get(id)
             {
                 return Err(format!(

@@ -28,8 +28,7 @@ impl Invariant for TrialDecisionsFinal {
         let Observation::CommandApplied(step) = observation else { return Ok(()) };
         let search_job = |id: &JobId| step.state.jobs.get(*id).filter(|job| job.search.is_some());
         for event in &step.result.events {
-            // `Granted` means that a new attempt has got its allocation.
-            if let Event::Granted { job, tasks, .. } = event
+            if let Event::AllocationGranted { job, tasks, .. } = event
                 && let Some(trial) = search_job(job).map(|job| job.trial(tasks.first))
                 && trial
                     .is_none_or(|trial| usize::from(trial.rungs_passed) != trial.rung_scores.len())

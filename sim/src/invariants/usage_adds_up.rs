@@ -61,7 +61,7 @@ impl Invariant for UsageAddsUp {
                 }
                 for event in &step.result.events {
                     match event {
-                        Event::Granted { allocation, .. } => {
+                        Event::AllocationGranted { allocation, .. } => {
                             let new_allocation = step.state.allocations.get(*allocation);
                             let assignments = new_allocation
                                 .map_or(&[][..], |new_allocation| &new_allocation.assignments);

@@ -182,7 +182,9 @@ impl Invariant for WaitsRespected {
         };
         let state = step.state;
         for event in &step.result.events {
-            let Event::Granted { job: id, tasks, allocation, .. } = event else { continue };
+            let Event::AllocationGranted { job: id, tasks, allocation, .. } = event else {
+                continue;
+            };
             let Some(job) = state.jobs.get(*id) else { continue };
             if self.held_jobs.contains(id) || self.suspended_jobs.contains(id) {
                 return Err(format!("job {id} is held or suspended and got resources"));

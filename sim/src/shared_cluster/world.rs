@@ -318,8 +318,7 @@ impl World {
         self.order_checker.check(&round)?;
         self.preemption_checker.check(&round)?;
         // In a tenth of the rounds, also compare with a plan without the cache, and run the linter
-        // and the state's own check. A differing plan or a lint is reported as a violation of
-        // `queue_order`.
+        // and the state's own check.
         if self.rng.chance_permille(100) {
             let uncached_result = plan(
                 &mut Cache::default(),
@@ -328,12 +327,12 @@ impl World {
                 &scheduler_inputs,
                 WorkBudget::UNLIMITED,
             );
-            require(uncached_result == round_result, "queue_order", || {
+            require(uncached_result == round_result, "cache_equivalence", || {
                 format!("without the cache: {uncached_result:?}")
             })?;
             let lints = lint(state, now_ms, &scheduler_inputs, &round_result);
             let state_violations = state.check();
-            require(lints.is_empty(), "queue_order", || format!("{lints:?}"))?;
+            require(lints.is_empty(), "plan_lint", || format!("{lints:?}"))?;
             require(state_violations.is_empty(), "state_check", || {
                 format!("{state_violations:?}")
             })?;

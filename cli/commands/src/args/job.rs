@@ -226,8 +226,8 @@ pub struct ExecArgs {
     #[arg(long, short = 'T')]
     pub no_pty: bool,
     /// Internal: id of the process whose standard streams and signals to use
-    #[arg(long, hide = true)]
-    pub behind: Option<u32>,
+    #[arg(long = "behind", value_name = "BEHIND", hide = true)]
+    pub parent_pid: Option<u32>,
     /// Command to run. Runs without a shell, unless it is a single quoted argument that contains
     /// spaces [default: an interactive shell]
     #[arg(last = true, value_name = "CMD")]

@@ -48,9 +48,7 @@ const ATTACH_SCRIPT: &str = "f=\"$YARD_JOB_TEMP/.terminal-$YARD_ATTEMPT\"; \
 
 /// Runs `yard exec`: a program in the environment of a running rank.
 pub(crate) async fn exec(session: &Session, args: &ExecArgs) -> Result<u8, Failure> {
-    // The hidden flag `--behind` names the parent process, whose standard streams and signals this
-    // one uses.
-    if let Some(parent_pid) = args.behind {
+    if let Some(parent_pid) = args.parent_pid {
         exec_pipes::exit_with_parent(parent_pid);
     }
     let target = resolve_rank(session, &args.job, args.rank, args.attempt).await?;

@@ -22,8 +22,7 @@ use std::process::{Command, Stdio};
 /// Returns whether this process should start a child for the connection: it is not that child
 /// itself, it uses pipes, and it has a controlling terminal that could suspend it.
 pub(crate) fn needs_child_process(args: &ExecArgs) -> bool {
-    let parent_pid = args.behind;
-    let is_child = parent_pid.is_some();
+    let is_child = args.parent_pid.is_some();
     let is_parent_on_pipes = !is_child && !args.uses_pty();
     // Only Linux has the parent-death signal that terminates the child with its parent.
     cfg!(target_os = "linux") && is_parent_on_pipes && File::open("/dev/tty").is_ok()

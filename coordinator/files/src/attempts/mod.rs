@@ -400,7 +400,7 @@ impl HistoryTables {
 
     fn record_event(&mut self, event: &Event, stamp: Stamp) {
         match event {
-            Event::Granted { allocation, tasks, attempt, .. } => {
+            Event::AllocationGranted { allocation, tasks, attempt, .. } => {
                 if let Some(record) = self.records.get_mut(allocation) {
                     let link = ChainLink { tasks: *tasks, attempt: *attempt };
                     // After a restart, the log may replay an event that the journal already has.
@@ -426,10 +426,10 @@ impl HistoryTables {
             }
             Event::JobArchived(job) => self.remove_job(*job),
             Event::ObjectChanged(_)
-            | Event::Job { .. }
-            | Event::Tasks { .. }
+            | Event::JobStateChanged { .. }
+            | Event::TaskStateChanged { .. }
             | Event::AllocationReleased(_)
-            | Event::Node { .. }
+            | Event::NodeStateChanged { .. }
             | Event::DesiredSetChanged { .. }
             | Event::CheckpointRecorded { .. }
             | Event::StallChanged { .. }

@@ -52,7 +52,7 @@ fn allocate(history: &AttemptHistory, id: u64, attempt: u32) {
     let attempt = AttemptNumber(attempt);
     let rejection = Err(Rejection::DoesNotFit(Detail::from_key("full")));
     let reply = Reply::PlanApplied { placements: vec![rejection, Ok(allocation)] };
-    let granted_event = Event::Granted { allocation, job: JOB, tasks, attempt };
+    let granted_event = Event::AllocationGranted { allocation, job: JOB, tasks, attempt };
     apply(history, Command::Plan(plan), reply, vec![granted_event]);
 }
 

@@ -340,7 +340,7 @@ fn derive_records(host: &dyn HostCoordinator, entry: &AppliedEntry) -> Vec<Histo
         }
         for event in &outcome.events {
             records.extend(match event {
-                Event::Job { job, state } if state.is_terminal() => {
+                Event::JobStateChanged { job, state } if state.is_terminal() => {
                     host.job_record(state_after, *job)
                 }
                 Event::JobArchived(job) if *command == Command::Job(JobCommand::Remove(*job)) => {

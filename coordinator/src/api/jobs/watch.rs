@@ -260,9 +260,9 @@ impl Watch {
     fn job_of(&self, event: &Event) -> Option<JobId> {
         match event {
             Event::ObjectChanged(Object::Job(job)) | Event::JobArchived(job) => Some(*job),
-            Event::Job { job, .. }
-            | Event::Tasks { job, .. }
-            | Event::Granted { job, .. }
+            Event::JobStateChanged { job, .. }
+            | Event::TaskStateChanged { job, .. }
+            | Event::AllocationGranted { job, .. }
             | Event::AttemptEnded { job, .. }
             | Event::CheckpointRecorded { job, .. }
             | Event::StallChanged { job, .. } => Some(*job),
@@ -271,7 +271,7 @@ impl Watch {
             | Event::AssignmentsLost { allocation, .. }
             | Event::SparesAllocated { allocation, .. } => self.api.attempts.job_of(*allocation),
             Event::ObjectChanged(_)
-            | Event::Node { .. }
+            | Event::NodeStateChanged { .. }
             | Event::DesiredSetChanged { .. }
             | Event::BudgetLevelChanged(_) => None,
         }
@@ -303,15 +303,15 @@ fn kind_of(event: &Event) -> v1::EventKind {
         Event::ObjectChanged(_)
         | Event::DesiredSetChanged { .. }
         | Event::BudgetLevelChanged(_) => v1::EventKind::Objects,
-        Event::Job { .. } | Event::JobArchived(_) => v1::EventKind::Jobs,
-        Event::Tasks { .. } => v1::EventKind::Tasks,
+        Event::JobStateChanged { .. } | Event::JobArchived(_) => v1::EventKind::Jobs,
+        Event::TaskStateChanged { .. } => v1::EventKind::Tasks,
         Event::StallChanged { .. }
         | Event::CheckpointRecorded { .. }
         | Event::AssignmentsLost { .. }
         | Event::SparesAllocated { .. } => v1::EventKind::Attempts,
-        Event::Granted { .. } | Event::AttemptEnded { .. } | Event::AllocationReleased(_) => {
-            v1::EventKind::Attempts
-        }
-        Event::Node { .. } => v1::EventKind::Nodes,
+        Event::AllocationGranted { .. }
+        | Event::AttemptEnded { .. }
+        | Event::AllocationReleased(_) => v1::EventKind::Attempts,
+        Event::NodeStateChanged { .. } => v1::EventKind::Nodes,
     }
 }

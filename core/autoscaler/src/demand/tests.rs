@@ -381,10 +381,9 @@ fn a_job_that_does_not_fit_its_first_machine_orders_no_second() {
     let (reason, causes) = fixture.explain_wait(job);
     assert_eq!(reason, Some(PendingReason::Unsatisfiable));
     let [WaitCause::ShapeMismatch(mismatch)] = &causes[..] else { panic!("{causes:?}") };
-    // `MemoryEver`: even an empty machine has too little memory.
     assert_eq!(
         (mismatch.failed_check, mismatch.machine_amounts.memory_bytes),
-        (Unfit::MemoryEver, 16 * GIB)
+        (Unfit::MemoryCapacity, 16 * GIB)
     );
     // A job that fits the measured resources gets its whole gang.
     let fitting_job = fixture.cluster.submit(with_memory(gang_of(4, 1), 16));

@@ -40,10 +40,10 @@ pub(super) fn missing_capabilities(state: &State, job: &Job) -> Option<Constrain
     let mut entries: Vec<IncapableNodes> = Vec::new();
     for (id, node) in non_removed_nodes() {
         let failed_check = state.check_node_allowed(task_shape, pools, node).err();
-        // `Incapable` means that the node's agent lacks a capability. Reaching a volume is a
-        // capability too, but a node that lacks only such ones gets `Lacks`, since that is
-        // temporary.
-        let lacks_capability = matches!(failed_check, Some(Unfit::Incapable | Unfit::Lacks));
+        // Reaching a volume is a capability too, but a node that lacks only such ones gets
+        // `MissingPathOrVolume`, since that is temporary.
+        let lacks_capability =
+            matches!(failed_check, Some(Unfit::MissingCapability | Unfit::MissingPathOrVolume));
         if !lacks_capability || !is_large_enough(node) {
             continue;
         }

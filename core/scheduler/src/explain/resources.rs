@@ -61,7 +61,7 @@ impl DryRun<'_> {
         let lacks_required_path =
             nodes_lacking_paths.iter().any(|(id, _)| self.view.nodes[*id].name == node.name);
         if lacks_required_path {
-            return Err(Unfit::Lacks);
+            return Err(Unfit::MissingPathOrVolume);
         }
         fit::check_accepts_work(node, self.now_ms, self.job().compiled.time_limit_ms)?;
         let demand = self.demand(group, node.pool);

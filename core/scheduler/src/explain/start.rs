@@ -28,14 +28,14 @@ pub struct StartEstimate {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EstimateBasis {
     /// The resources are free now.
-    Free,
+    ResourcesFree,
     /// The task has a hold, and the jobs ahead have time limits.
     TimeLimits,
     /// The task waits for attempts that are being stopped.
     Preemption,
     /// The task has no hold yet: it waits behind other jobs, or for a reservation to end. The
     /// estimate ignores some of the jobs ahead.
-    Behind,
+    NoHoldYet,
     /// The task has a hold, and waits for these jobs without a time limit.
     NoTimeLimit(Vec<JobId>),
 }
@@ -68,7 +68,7 @@ impl DryRun<'_> {
         };
         if let Some(placement) = self.find_placement(round) {
             let nodes = placement.assignments.iter().map(|assignment| assignment.node).collect();
-            return build_estimate(Some(self.now_ms), EstimateBasis::Free, nodes);
+            return build_estimate(Some(self.now_ms), EstimateBasis::ResourcesFree, nodes);
         }
         let options = round.pool_options(request).allowed;
         let waits_for_resources = matches!(
@@ -86,14 +86,14 @@ impl DryRun<'_> {
             let earliest_at_ms =
                 self.estimate_start_after_reservations(round, request, &options)?;
             let known_at_ms = (earliest_at_ms < UNKNOWN_TIME_MS).then_some(earliest_at_ms);
-            return build_estimate(known_at_ms, EstimateBasis::Behind, Vec::new());
+            return build_estimate(known_at_ms, EstimateBasis::NoHoldYet, Vec::new());
         }
         let Some(hold) = self.find_task_hold(round) else {
             let fits =
                 options.iter().filter_map(|option| round.earliest_fit(job_id, request, option));
             let earliest_at_ms = fits.map(|fit| fit.start_moment.at_ms.max(self.now_ms)).min();
             let known_at_ms = earliest_at_ms.filter(|at_ms| *at_ms < UNKNOWN_TIME_MS);
-            return build_estimate(known_at_ms, EstimateBasis::Behind, Vec::new());
+            return build_estimate(known_at_ms, EstimateBasis::NoHoldYet, Vec::new());
         };
         let nodes = hold.nodes().collect();
         if hold.kind == HoldKind::Preemption {
@@ -156,7 +156,10 @@ impl DryRun<'_> {
     ) -> Option<StartEstimate> {
         let view = self.view;
         if !view.queues[self.job().queue].settings.policy().may_preempt
-            || matches!(current_estimate.basis, EstimateBasis::Free | EstimateBasis::Preemption)
+            || matches!(
+                current_estimate.basis,
+                EstimateBasis::ResourcesFree | EstimateBasis::Preemption
+            )
         {
             return None;
         }

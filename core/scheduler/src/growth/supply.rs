@@ -382,9 +382,12 @@ fn newest_node<'a>(
 /// label, a capability or a path, or has too few CPUs, or too little memory or disk, even when
 /// empty. A node that is excluded by name, or has lost a GPU, is no evidence about others.
 fn affects_new_machines(failed_check: Unfit) -> bool {
-    let lacks_label_capability_or_path =
-        matches!(failed_check, Unfit::Label | Unfit::Incapable | Unfit::Lacks);
-    let is_too_small_when_empty = (Unfit::CpusEver..=Unfit::DiskEver).contains(&failed_check);
+    let lacks_label_capability_or_path = matches!(
+        failed_check,
+        Unfit::Label | Unfit::MissingCapability | Unfit::MissingPathOrVolume
+    );
+    let is_too_small_when_empty =
+        (Unfit::CpuCapacity..=Unfit::DiskCapacity).contains(&failed_check);
     lacks_label_capability_or_path || is_too_small_when_empty
 }
 
@@ -411,7 +414,9 @@ fn find_mismatch(
     } else {
         let mut required_capabilities = selector.required_capabilities.iter().flatten();
         required_capabilities
-            .find(|name| failed_check == Unfit::Incapable && !inventory.has_capability(name))
+            .find(|name| {
+                failed_check == Unfit::MissingCapability && !inventory.has_capability(name)
+            })
             .cloned()
     };
     let disk_bytes =

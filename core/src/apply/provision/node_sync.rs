@@ -23,7 +23,7 @@ impl State {
         // Every change of a node's allocations produces a `DesiredSetChanged` event.
         let changed_machines = context.events.iter().filter_map(|event| {
             let (Event::ObjectChanged(Object::Node(node))
-            | Event::Node { node, .. }
+            | Event::NodeStateChanged { node, .. }
             | Event::DesiredSetChanged { node, .. }) = event
             else {
                 return None;

@@ -155,7 +155,7 @@ impl State {
     /// Runs `review_reservations` if this command changed a node.
     pub(in crate::apply) fn review_reservations_if_nodes_changed(&mut self, context: &mut Context) {
         let is_node_event = |event: &Event| {
-            matches!(event, Event::ObjectChanged(Object::Node(_)) | Event::Node { .. })
+            matches!(event, Event::ObjectChanged(Object::Node(_)) | Event::NodeStateChanged { .. })
         };
         if !self.sharing.reservations.is_empty() && context.events.iter().any(is_node_event) {
             self.review_reservations(context);

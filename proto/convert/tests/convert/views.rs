@@ -342,7 +342,7 @@ fn tasks_are_reported_by_user_index() {
     assert_eq!(ranges_of(&cluster.task_runs(id)), [(0, 1), (8, 3)]);
     let event_bodies = yard_convert::event_to_proto(
         &cluster.state,
-        &Event::Tasks {
+        &Event::TaskStateChanged {
             job: id,
             tasks: TaskRange { first: 0, len: 2 },
             state: yard_common::state::TaskState::Queued,

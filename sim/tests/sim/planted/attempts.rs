@@ -171,9 +171,9 @@ fn observe_retry_after_growth(failing_nodes: [u32; 2]) -> DetectedViolation {
         let allocation = AllocationId(number.into());
         let attempt = AttemptNumber(number);
         vec![
-            Event::Granted { allocation, job, tasks, attempt },
+            Event::AllocationGranted { allocation, job, tasks, attempt },
             Event::AttemptEnded { job, tasks, attempt, cause, allocation },
-            Event::Tasks { job, tasks, state: TaskState::Queued, cause: Some(cause) },
+            Event::TaskStateChanged { job, tasks, state: TaskState::Queued, cause: Some(cause) },
         ]
     };
     // The ground truth records each assignment as a GPU grant, here an empty one.

@@ -57,14 +57,18 @@ fn detects_job_without_a_request() -> DetectedViolation {
 }
 
 fn detects_job_leaving_a_terminal_state() -> DetectedViolation {
-    let job_event = |state| Event::Job { job: JobId(1), state };
+    let job_event = |state| Event::JobStateChanged { job: JobId(1), state };
     let events = vec![job_event(JobState::Failed), job_event(JobState::Running)];
     Checkers::with_leader().observe_events(events, &State::default())
 }
 
 fn detects_task_leaving_a_terminal_state() -> DetectedViolation {
-    let task_event =
-        |state| Event::Tasks { job: JobId(1), tasks: TaskRange::one(0), state, cause: None };
+    let task_event = |state| Event::TaskStateChanged {
+        job: JobId(1),
+        tasks: TaskRange::one(0),
+        state,
+        cause: None,
+    };
     let events = vec![task_event(TaskState::Cancelled), task_event(TaskState::Queued)];
     Checkers::with_leader().observe_events(events, &State::default())
 }

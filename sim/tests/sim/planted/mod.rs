@@ -178,7 +178,7 @@ fn tick_command() -> (LeaderId, Command) {
 fn granted_event_for_job(job: JobId, attempt: u32) -> Event {
     let allocation = AllocationId(1);
     let tasks = TaskRange::one(0);
-    Event::Granted { allocation, job, tasks, attempt: AttemptNumber(attempt) }
+    Event::AllocationGranted { allocation, job, tasks, attempt: AttemptNumber(attempt) }
 }
 
 /// The event that an attempt of job 1 was granted an allocation.
@@ -288,7 +288,8 @@ impl TestCluster {
     /// allocations.
     fn commit_plan(&mut self) -> Vec<Event> {
         let (_, events) = self.apply(Actor::Leader, Command::Plan(self.plan()));
-        let grants = events.into_iter().filter(|event| matches!(event, Event::Granted { .. }));
+        let grants =
+            events.into_iter().filter(|event| matches!(event, Event::AllocationGranted { .. }));
         let grants: Vec<Event> = grants.collect();
         assert!(!grants.is_empty(), "nothing started");
         grants

@@ -21,11 +21,10 @@ pub(super) fn start_estimate(
     is_visible: &dyn Fn(JobId) -> bool,
 ) -> v1::StartEstimate {
     let (basis, jobs_without_time_limit) = match &start.basis {
-        EstimateBasis::Free => (v1::StartBasis::Free, &[][..]),
+        EstimateBasis::ResourcesFree => (v1::StartBasis::Free, &[][..]),
         EstimateBasis::TimeLimits => (v1::StartBasis::TimeLimits, &[][..]),
         EstimateBasis::Preemption => (v1::StartBasis::Preemption, &[][..]),
-        // The task is queued behind other jobs.
-        EstimateBasis::Behind => (v1::StartBasis::Behind, &[][..]),
+        EstimateBasis::NoHoldYet => (v1::StartBasis::Behind, &[][..]),
         EstimateBasis::NoTimeLimit(jobs) => (v1::StartBasis::NoTimeLimit, &jobs[..]),
     };
     let to_victim = |allocation: &Allocation| {

@@ -112,7 +112,7 @@ fn shape_mismatch_to_proto(
     let missing_gpus = state.missing_gpus(pool, &mismatch.shape).filter(|missing| {
         let expected_parts = u64::from(missing.expected_count) * u64::from(GPU_PARTS);
         let has_wrong_or_too_few_gpus =
-            matches!(mismatch.failed_check, Unfit::GpuKind | Unfit::GpusEver);
+            matches!(mismatch.failed_check, Unfit::GpuKind | Unfit::GpuCapacity);
         has_wrong_or_too_few_gpus && mismatch.requested_gpu_parts <= expected_parts
     });
     v1::ShapeMisfit {

@@ -257,8 +257,8 @@ fn find_incapable_node(
     group: &Group,
 ) -> Option<IncapableNodes> {
     state.nodes.iter().find_map(|(id, node)| {
-        let is_incapable =
-            state.check_node_allowed(shape, &queue.settings.pools, node) == Err(Unfit::Incapable);
+        let is_incapable = state.check_node_allowed(shape, &queue.settings.pools, node)
+            == Err(Unfit::MissingCapability);
         let pool = state.pools.get(node.pool).filter(|_| is_incapable)?;
         fit::check_fits_when_empty(&Demand::for_group(shape, group, pool), None, node).ok()?;
         let mut required_capabilities = shape.selector.required_capabilities.iter().flatten();
