@@ -328,12 +328,12 @@ impl World {
                 &scheduler_inputs,
                 WorkBudget::UNLIMITED,
             );
-            require(uncached_result == round_result, "queue_order", || {
+            require(uncached_result == round_result, "cache_equivalence", || {
                 format!("without the cache: {uncached_result:?}")
             })?;
             let lints = lint(state, now_ms, &scheduler_inputs, &round_result);
             let state_violations = state.check();
-            require(lints.is_empty(), "queue_order", || format!("{lints:?}"))?;
+            require(lints.is_empty(), "plan_lint", || format!("{lints:?}"))?;
             require(state_violations.is_empty(), "state_check", || {
                 format!("{state_violations:?}")
             })?;
