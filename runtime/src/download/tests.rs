@@ -231,6 +231,16 @@ async fn a_file_named_like_a_partial_download_survives() {
 }
 
 #[tokio::test]
+async fn local_part_files_of_other_programs_are_kept() {
+    let destination = tempfile::tempdir().unwrap();
+    for name in ["a.part", "b.part"] {
+        fs::write(destination.path().join(name), "mine").unwrap();
+    }
+    locate_and_download(&fake_nodes(&["a=1 b=denied"]), "", destination.path()).await;
+    assert_eq!(describe_tree(destination.path()), "a.part=mine a=1 b.part=mine");
+}
+
+#[tokio::test]
 async fn a_download_larger_than_the_free_space_is_refused() {
     let destination = tempfile::tempdir().unwrap();
     let remote = fake_nodes(&["a=123"]);
