@@ -8,6 +8,7 @@ use super::scan::RemoteFile;
 use super::{
     DownloadError, DownloadOptions, LocatedEntry, RemoteDirectory, RemoteEntryKind, RemoteError,
 };
+use crate::digest::{Sha256, hex};
 use futures_util::StreamExt;
 use rustix::fs::OFlags;
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -15,8 +16,11 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-/// The suffix of a file's name until the file is complete.
-pub(super) const PARTIAL_SUFFIX: &str = ".part";
+/// The suffix of a file's name until the file is complete. A file with this suffix may be
+/// overwritten, so it differs from the `.part` that users and other programs use.
+pub(super) const PARTIAL_SUFFIX: &str = ".yard-part";
+/// The longest file name on common file systems.
+const FILE_NAME_BYTES_MAX: usize = 255;
 /// How many bytes at the end of a partial file are compared with the remote file before the
 /// download resumes.
 const COMPARED_TAIL_BYTES: u64 = 64 * 1024;
@@ -168,7 +172,7 @@ pub(super) async fn has_same_content<R: RemoteDirectory>(
     Ok(local_file.read(&mut [0]).map_err(local_error(local_path))? == 0)
 }
 
-/// Downloads a file to `local_path` plus `PARTIAL_SUFFIX`, and then renames it to `local_path`.
+/// Downloads a file to its partial file, and then renames it to `local_path`.
 /// Returns the file's size, and the offset at which the download resumed.
 async fn fetch_resumable<R: RemoteDirectory>(
     remote: &R,
@@ -176,9 +180,7 @@ async fn fetch_resumable<R: RemoteDirectory>(
     local_path: &Path,
     options: DownloadOptions,
 ) -> Result<(u64, u64), DownloadError<R::Error>> {
-    let mut partial_path = local_path.as_os_str().to_os_string();
-    partial_path.push(PARTIAL_SUFFIX);
-    let partial_path = PathBuf::from(partial_path);
+    let partial_path = partial_file_path(local_path);
     let mut partial_file = open_partial_file(&partial_path).map_err(local_error(&partial_path))?;
     let resume_offset = resumable_len(remote, file, &partial_file).await;
     partial_file
@@ -200,6 +202,20 @@ async fn fetch_resumable<R: RemoteDirectory>(
         .and_then(|()| fs::rename(&partial_path, local_path))
         .map_err(local_error(local_path))?;
     Ok((stored_len, resume_offset))
+}
+
+/// Appends `PARTIAL_SUFFIX` to a path. A file name that would become too long is replaced by its
+/// hash.
+fn partial_file_path(local_path: &Path) -> PathBuf {
+    let name = local_path.file_name().unwrap_or_default();
+    if name.len() + PARTIAL_SUFFIX.len() > FILE_NAME_BYTES_MAX {
+        let mut hasher = Sha256::default();
+        hasher.update(name.as_encoded_bytes());
+        return local_path.with_file_name(format!("{}{PARTIAL_SUFFIX}", hex(&hasher.finish())));
+    }
+    let mut partial_path = local_path.as_os_str().to_os_string();
+    partial_path.push(PARTIAL_SUFFIX);
+    PathBuf::from(partial_path)
 }
 
 fn open_partial_file(partial_path: &Path) -> io::Result<File> {

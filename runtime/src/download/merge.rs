@@ -113,8 +113,8 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
                 DownloadItem::Link { .. } => {}
             }
         }
-        // A job's file named `x.part` has the name that the download of `x` uses temporarily. So
-        // such files are written last, one at a time and in sorted order.
+        // A job's file named `x.yard-part` has the name that the download of `x` uses temporarily.
+        // So such files are written last, one at a time and in sorted order.
         let (files_with_partial_suffix, other_files): (Vec<_>, Vec<_>) =
             files.into_iter().partition(|(path, _)| path.ends_with(PARTIAL_SUFFIX));
         self.write_files(other_files, CONCURRENT_FILES_MAX).await?;

@@ -208,7 +208,7 @@ async fn symlinks_cannot_redirect_writes_outside_the_destination() {
     fs::create_dir_all(&destination).unwrap();
     fs::create_dir_all(&outside).unwrap();
     fs::write(outside.join("kept"), "kept").unwrap();
-    for (link, target) in [("d", ""), ("f", "kept"), ("g.part", "kept")] {
+    for (link, target) in [("d", ""), ("f", "kept"), ("g.yard-part", "kept")] {
         symlink(outside.join(target), destination.join(link)).unwrap();
     }
     let report = locate_and_download(
@@ -226,8 +226,9 @@ async fn symlinks_cannot_redirect_writes_outside_the_destination() {
 #[tokio::test]
 async fn a_file_named_like_a_partial_download_survives() {
     let destination = tempfile::tempdir().unwrap();
-    locate_and_download(&fake_nodes(&["w=1 w.part=2 w.part.part=3"]), "", destination.path()).await;
-    assert_eq!(describe_tree(destination.path()), "w.part.part=3 w.part=2 w=1");
+    let remote = fake_nodes(&["w=1 w.yard-part=2 w.yard-part.yard-part=3"]);
+    locate_and_download(&remote, "", destination.path()).await;
+    assert_eq!(describe_tree(destination.path()), "w.yard-part.yard-part=3 w.yard-part=2 w=1");
 }
 
 #[tokio::test]
@@ -238,6 +239,14 @@ async fn local_part_files_of_other_programs_are_kept() {
     }
     locate_and_download(&fake_nodes(&["a=1 b=denied"]), "", destination.path()).await;
     assert_eq!(describe_tree(destination.path()), "a.part=mine a=1 b.part=mine");
+}
+
+#[tokio::test]
+async fn a_file_with_the_longest_name_is_downloaded() {
+    let destination = tempfile::tempdir().unwrap();
+    let entry: &'static str = format!("{}=1", "a".repeat(255)).leak();
+    locate_and_download(&fake_nodes(&[entry]), "", destination.path()).await;
+    assert_eq!(describe_tree(destination.path()), entry);
 }
 
 #[tokio::test]

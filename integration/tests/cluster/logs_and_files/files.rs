@@ -43,7 +43,7 @@ fn files_are_listed_printed_and_downloaded_with_resumption() {
     assert_eq!(cluster.yard(&["files", "cat", &colon_syntax]).run_ok().stdout, "small\n");
     // An interrupted download resumes, unless the partial file has other content.
     let destination = cluster.home.work_dir().join("big");
-    let partial_file = cluster.home.work_dir().join("big.part");
+    let partial_file = cluster.home.work_dir().join("big.yard-part");
     for (partial_content, should_resume) in
         [(&big_content[..100_000], true), ("something else", false)]
     {
