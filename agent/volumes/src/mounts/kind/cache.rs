@@ -155,6 +155,20 @@ mod tests {
     use super::*;
 
     #[test]
+    fn an_unreadable_state_file_is_dirty_until_it_is_gone() {
+        let states_dir = tempfile::tempdir().unwrap();
+        let state_path = states_dir.path().join("a");
+        // Invalid UTF-8 makes the read fail even for root.
+        fs::write(&state_path, b"{\"Dirty\": true, \xff").unwrap();
+        assert!(is_dirty(&state_path));
+        assert!(!is_dirty(&state_path.join("b")), "a file has replaced its directory");
+        fs::remove_file(&state_path).unwrap();
+        assert!(!is_dirty(&state_path));
+        fs::create_dir(&state_path).unwrap();
+        assert!(!is_dirty(&state_path), "a directory has replaced the file");
+    }
+
+    #[test]
     fn finds_the_files_that_are_not_uploaded() {
         let states_dir = tempfile::tempdir().unwrap();
         let find_dirty_states = || {
