@@ -109,7 +109,7 @@ pub(in crate::mounts) fn upload_states_dir(volume_dir: &Path) -> PathBuf {
 }
 
 /// Waits until rclone has uploaded all files that are dirty now. The job has exited, so no further
-/// files become dirty.
+/// files become dirty. This runs in the mount helper, which is killed after `FLUSH_TIMEOUT`.
 pub(in crate::mounts) fn wait_for_uploads(volume: VolumeDirectory<'_>) {
     let Ok(cache_dir) = fs::read_link(volume.file_path(CACHE_LINK)) else { return };
     let mut dirty_state_paths = Vec::new();
@@ -144,8 +144,15 @@ fn is_unfinished_put_file(name: &str) -> bool {
 
 /// Whether rclone's state file marks its cached file as not uploaded yet.
 fn is_dirty(state_path: &Path) -> bool {
-    // A state file disappears only together with its cached file.
-    let Ok(text) = fs::read_to_string(state_path) else { return false };
+    let text = match fs::read_to_string(state_path).map_err(|error| error.kind()) {
+        Ok(text) => text,
+        // A state file disappears only together with its cached file.
+        Err(ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::IsADirectory) => {
+            return false;
+        }
+        // Any other error leaves the state unknown, so the upload may be pending.
+        Err(_) => return true,
+    };
     // rclone rewrites a state file in place. One that is incomplete at this moment counts as dirty.
     !text.split_whitespace().collect::<String>().contains("\"Dirty\":false")
 }
