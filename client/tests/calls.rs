@@ -6,12 +6,13 @@ use std::future::Future;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tonic::{Code, Request, Response, Status, async_trait};
-use yard_client::{Client, ClientError, Options, login};
+use yard_client::{Client, ClientError, Options, WatchItem, login};
 use yard_common::ErrorCode;
 use yard_common::id::{ClusterId, MemberId, PrincipalId};
 use yard_proto::convert::error::ErrorStatus;
+use yard_proto::v1::cluster_service_server::{ClusterService, ClusterServiceServer};
 use yard_proto::v1::user_service_server::{UserService, UserServiceServer};
 use yard_proto::v1::*;
 use yard_runtime::identity::{
@@ -53,8 +54,11 @@ struct Script {
     who_am_i_call_count: usize,
     /// The token secrets of the `Login` calls.
     login_secrets: Vec<Option<TokenSecret>>,
+    /// The items of each stream that the RPC `Events` returns, the last stream first.
+    event_streams: Vec<Vec<Result<WatchResponse, Status>>>,
 }
 
+#[derive(Clone)]
 struct FakeCoordinator {
     authority: Arc<Authority>,
     script: Arc<Mutex<Script>>,
@@ -139,6 +143,39 @@ impl UserService for FakeCoordinator {
     }
 }
 
+type ScriptedStream<T> = tokio_stream::Iter<std::vec::IntoIter<Result<T, Status>>>;
+type SnapshotStream = ScriptedStream<SnapshotPiece>;
+type BackupStream = ScriptedStream<BackupPiece>;
+
+#[async_trait]
+impl ClusterService for FakeCoordinator {
+    type EventsStream = ScriptedStream<WatchResponse>;
+    type SaveSnapshotStream = SnapshotStream;
+    type SaveBackupStream = BackupStream;
+
+    async fn events(
+        &self,
+        _request: Request<EventsRequest>,
+    ) -> Result<Response<Self::EventsStream>, Status> {
+        let items = self.script.lock().unwrap().event_streams.pop().unwrap();
+        Ok(Response::new(tokio_stream::iter(items)))
+    }
+
+    unimplemented_rpcs! {
+        status(StatusRequest) -> StatusResponse;
+        raise_feature_level(RaiseFeatureLevelRequest) -> Changed;
+        transfer_leader(TransferLeaderRequest) -> TransferLeaderResponse;
+        create_member_token(CreateMemberTokenRequest) -> CreateMemberTokenResponse;
+        add_member(AddMemberRequest) -> MembersResponse;
+        remove_member(RemoveMemberRequest) -> MembersResponse;
+        decommission_member(DecommissionMemberRequest) -> DecommissionMemberResponse;
+        replication_status(ReplicationStatusRequest) -> ReplicationStatusResponse;
+        usage(UsageRequest) -> UsageResponse;
+        save_snapshot(SaveSnapshotRequest) -> SnapshotStream;
+        save_backup(SaveBackupRequest) -> BackupStream;
+    }
+}
+
 /// Starts a fake coordinator that follows `script`, as one of the Tokio `tasks`. Returns its
 /// address and the shared script.
 async fn start_coordinator(
@@ -153,7 +190,9 @@ async fn start_coordinator(
     let address = incoming.local_addr().unwrap();
     let script = Arc::new(Mutex::new(script));
     let fake = FakeCoordinator { authority: authority.clone(), script: script.clone() };
-    let server = tonic::transport::Server::builder().add_service(UserServiceServer::new(fake));
+    let server = tonic::transport::Server::builder()
+        .add_service(UserServiceServer::new(fake.clone()))
+        .add_service(ClusterServiceServer::new(fake));
     tasks.spawn("member", async move {
         server.serve_with_incoming(incoming).await.unwrap();
     });
@@ -210,6 +249,29 @@ async fn mutating_call_is_retried_with_the_same_request_id() {
         "{request_ids:?}"
     );
     assert_ne!(request_ids[2], request_ids[3], "another request has another id");
+}
+
+#[tokio::test]
+async fn watch_waits_before_reopening_a_stream_that_keeps_closing() {
+    let authority = new_authority();
+    let mut tasks = new_tokio_tasks();
+    let progress_message = watch_response::What::Progress(Progress { applied_index: 7 });
+    let progress = WatchResponse { what: Some(progress_message) };
+    // The first stream fails. The second reports only its position, and closes.
+    let event_streams = vec![
+        vec![Ok(progress.clone())],
+        vec![Ok(progress)],
+        vec![Err(Status::unavailable("shutting down"))],
+    ];
+    let script = Script { event_streams, ..Script::default() };
+    let (address, _) = start_coordinator(&mut tasks, &authority, script).await;
+    let client = new_client(&authority, &[address], LONG_RETRY_TIMEOUT);
+    let mut watch = client.events(EventsRequest::default());
+    assert_eq!(watch.next().await.unwrap(), Some(WatchItem::Progress(7)));
+    let started_at = Instant::now();
+    assert_eq!(watch.next().await.unwrap(), Some(WatchItem::Progress(7)));
+    let delay = started_at.elapsed();
+    assert!(delay >= Duration::from_millis(500), "reopened after {delay:?}");
 }
 
 #[tokio::test]
