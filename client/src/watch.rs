@@ -1,8 +1,9 @@
 //! Watches events through a stream that resumes at its position after a failure.
 
 use crate::error::{RetryDecision, decide_retry};
+use crate::reopen::ReopenPacer;
 use crate::{Client, ClientError};
-use tonic::Streaming;
+use tonic::{Status, Streaming};
 use yard_proto::v1::cluster_service_client::ClusterServiceClient;
 use yard_proto::v1::job_service_client::JobServiceClient;
 use yard_proto::v1::watch_response::What as Payload;
@@ -38,28 +39,32 @@ pub struct Watch {
     resume_point: ResumePoint,
     stream: Option<Streaming<WatchResponse>>,
     has_ended: bool,
+    /// Whether the current stream has sent a progress message.
+    has_received_progress: bool,
+    reopen_pacer: ReopenPacer,
 }
 
 impl Watch {
     pub(crate) fn for_job_events(client: Client, request: WatchJobsRequest) -> Watch {
-        let resume_point = ResumePoint::new(request.from_index);
-        Watch {
-            client,
-            request: WatchRequest::Jobs(request),
-            resume_point,
-            stream: None,
-            has_ended: false,
-        }
+        let from_index = request.from_index;
+        Watch::new(client, WatchRequest::Jobs(request), from_index)
     }
 
     pub(crate) fn for_all_events(client: Client, request: EventsRequest) -> Watch {
-        let resume_point = ResumePoint::new(request.from_index);
+        let from_index = request.from_index;
+        Watch::new(client, WatchRequest::All(request), from_index)
+    }
+
+    fn new(client: Client, request: WatchRequest, from_index: u64) -> Watch {
+        let reopen_pacer = ReopenPacer::new(client.on_wait());
         Watch {
             client,
-            request: WatchRequest::All(request),
-            resume_point,
+            request,
+            resume_point: ResumePoint::new(from_index),
             stream: None,
             has_ended: false,
+            has_received_progress: false,
+            reopen_pacer,
         }
     }
 
@@ -71,27 +76,49 @@ impl Watch {
     pub async fn next(&mut self) -> Result<Option<WatchItem>, ClientError> {
         while !self.has_ended {
             if self.stream.is_none() {
+                self.reopen_pacer.wait().await;
                 self.stream = Some(self.open().await?);
             }
             let Some(stream) = &mut self.stream else { continue };
             match stream.message().await {
                 Ok(Some(WatchResponse { what: Some(payload) })) => {
                     if let Some(item) = self.resume_point.advance(payload) {
-                        self.has_ended = matches!(item, WatchItem::Compacted { .. });
+                        self.record_item(&item);
                         return Ok(Some(item));
                     }
                 }
                 // A message type that this version does not know.
                 Ok(Some(WatchResponse { what: None })) => {}
                 // The coordinator is shutting down, so resume at another one.
-                Ok(None) => self.stream = None,
+                Ok(None) => {
+                    self.record_failure(&Status::unavailable("the coordinator closed the watch"))
+                }
                 Err(status) if decide_retry(&status) == RetryDecision::Fail => {
                     return Err(status.into());
                 }
-                Err(_) => self.stream = None,
+                Err(status) => self.record_failure(&status),
             }
         }
         Ok(None)
+    }
+
+    fn record_item(&mut self, item: &WatchItem) {
+        match item {
+            // Even a coordinator that is shutting down sends one progress message, so the first one
+            // does not show that the stream works.
+            WatchItem::Progress(_) if !self.has_received_progress => {
+                self.has_received_progress = true;
+            }
+            WatchItem::Progress(_) | WatchItem::Event(_) => self.reopen_pacer.record_success(),
+            WatchItem::Compacted { .. } => self.has_ended = true,
+        }
+    }
+
+    /// Drops the stream, so that it is reopened: after a delay, if it keeps failing.
+    fn record_failure(&mut self, status: &Status) {
+        self.reopen_pacer.record_failure(status);
+        self.stream = None;
+        self.has_received_progress = false;
     }
 
     async fn open(&self) -> Result<Streaming<WatchResponse>, ClientError> {
