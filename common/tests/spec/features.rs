@@ -87,6 +87,24 @@ fn field_is_rejected_if_its_feature_is_missing() {
 }
 
 #[test]
+fn every_form_of_a_fractional_gpu_needs_its_feature() {
+    for (gpus, field) in [
+        ("'a100:0.5'", "resources.gpus"),
+        ("['a100:0.5']", "resources.gpus"),
+        ("{a100: 0.5}", "resources.gpus"),
+        ("{count: 0.5}", "resources.gpus.count"),
+    ] {
+        let text = format!("command: a\nresources: {{gpus: {gpus}}}");
+        let draft = Draft::read(text.as_bytes(), None);
+        let problems = draft.validate(&Features::all().without(Feature::GpuShares)).unwrap_err();
+        let codes_and_fields: Vec<_> =
+            problems.list().iter().map(|problem| (problem.code, problem.field.as_str())).collect();
+        assert_eq!(codes_and_fields, [(ErrorCode::NotInThisVersion, field)], "{gpus}");
+        assert!(draft.validate(&Features::all()).is_ok(), "{gpus}");
+    }
+}
+
+#[test]
 fn missing_feature_hides_other_problems_of_its_field() {
     for (text, field) in [
         ("code: ~/src", "code"),
