@@ -250,9 +250,9 @@ impl SpecValue for Gpus {
             (_, None) => Gpus::read_record(node, walk),
         }?;
         gpus.normalize_models();
-        // Mappings are skipped: in the long form, reading the field `count` has already checked the
-        // feature.
-        if matches!(gpus.count, GpuQuantity::Part(_)) && !matches!(node.value, Value::Map(_)) {
+        // In the long form, reading the field `count` has already checked the feature.
+        let is_long_form = matches!(node.value, Value::Map(_)) && short_form_items(node).is_none();
+        if matches!(gpus.count, GpuQuantity::Part(_)) && !is_long_form {
             walk.require_feature(Feature::GpuShares, &node.at);
         }
         Some(gpus)
