@@ -297,6 +297,23 @@ async fn events_can_be_watched_across_a_restart() {
 }
 
 #[tokio::test]
+async fn a_watch_of_only_unknown_event_kinds_gets_no_events() {
+    let cluster = TestCluster::start().await;
+    let mut admin = cluster.admin();
+    let job = admin.submit("name: a\nhold: true\ncommand: 'true'\n").await.unwrap();
+    admin.wait_for_job_state(&job, JobState::Queued).await;
+    let unknown_kind = 1_000;
+    let request = v1::EventsRequest { from_index: job.applied_index, kinds: vec![unknown_kind] };
+    let mut events = admin.cluster.events(request).await.unwrap().into_inner();
+    let first_item = events.message().await.unwrap().unwrap().what;
+    let Some(v1::watch_response::What::Progress(progress)) = first_item else {
+        panic!("{first_item:?}")
+    };
+    assert!(progress.applied_index >= job.applied_index, "{progress:?}");
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn agent_can_renew_only_its_own_current_lease() {
     let cluster = TestCluster::start().await;
     let agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
