@@ -105,9 +105,13 @@ impl Api {
     ) -> Result<ResponseStream<v1::WatchResponse>, Refusal> {
         let permit = self.acquire_watch_permit(caller)?;
         let view = self.view(caller, None).await?;
-        // Event kinds that this version does not know, from a newer client, are dropped from the
-        // list.
-        let kinds = request.kinds().collect();
+        // A kind that this version does not know, from a newer client, matches no event. Dropping
+        // it could leave an empty list, which selects all events.
+        let kinds = request
+            .kinds
+            .iter()
+            .map(|kind| v1::EventKind::try_from(*kind).unwrap_or(v1::EventKind::Unspecified))
+            .collect();
         let responses =
             self.start_watch(permit, &view, request.from_index, WatchFilter::Cluster(kinds));
         Ok(self.while_authorized(caller, None, responses))
