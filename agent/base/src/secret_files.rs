@@ -251,10 +251,8 @@ mod tests {
     fn secrets_are_stored_in_memory_and_removed_with_their_assignment() {
         let data_dir = tempfile::tempdir().unwrap();
         let id = AssignmentId { allocation: AllocationId(57), group_index: 0 };
-        // A node without an in-memory file system reports that, and gets no jobs with secrets.
-        let Some(secret_dir) = SecretDirectory::for_assignment(data_dir.path(), id) else {
-            return assert!(!is_supported());
-        };
+        assert!(is_supported(), "this test needs a writable in-memory file system");
+        let secret_dir = SecretDirectory::for_assignment(data_dir.path(), id).unwrap();
         let values = Secrets(vec![NamedSecret { name: "hub".into(), data: vec![0, 255] }]);
         secret_dir.write_values(&values).unwrap();
         secret_dir.write_values(&values).unwrap();

@@ -214,16 +214,15 @@ mod tests {
     #[test]
     fn a_new_ipc_namespace_inherits_the_limits_of_the_node_as_root() {
         const LIMIT_PATH: &str = "/proc/sys/fs/mqueue/msg_max";
-        let read_limit = || std::fs::read_to_string(LIMIT_PATH).unwrap_or_default();
+        let read_limit = || std::fs::read_to_string(LIMIT_PATH).unwrap();
         let node_limit = read_limit();
         let test_thread = std::thread::spawn(move || {
-            // Only root can create the namespace. For other users, the thread returns `None`.
-            unshare(CloneFlags::CLONE_NEWIPC).ok()?;
-            std::fs::write(LIMIT_PATH, "77").ok()?;
+            unshare(CloneFlags::CLONE_NEWIPC).expect("this test needs root");
+            std::fs::write(LIMIT_PATH, "77").expect("this test needs a writable /proc/sys");
             unshare_ipc().unwrap();
-            Some(read_limit())
+            read_limit()
         });
-        assert!(test_thread.join().unwrap().is_none_or(|limit| limit.trim() == "77"));
+        assert_eq!(test_thread.join().unwrap().trim(), "77");
         assert_eq!(read_limit(), node_limit);
     }
 

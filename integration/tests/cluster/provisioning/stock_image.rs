@@ -41,7 +41,7 @@ fn run_and_await_logs(cluster: &Cluster, pool: &str, expected: &str) {
 }
 
 #[test]
-fn a_fresh_node_gets_gpus_from_its_setup_and_creates_accounts() {
+fn a_fresh_node_gets_gpus_from_its_setup_and_creates_accounts_as_root() {
     require_root();
     let cluster = Cluster::start(1);
     // Jobs of other accounts must reach their scratch directories.

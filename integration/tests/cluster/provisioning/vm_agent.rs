@@ -109,7 +109,7 @@ fn await_unsaved_data(cluster: &Cluster, is_expected: impl Fn(&Value) -> bool) -
 }
 
 #[test]
-fn jobs_on_a_pool_vm_lose_groups_that_are_equivalent_to_root() {
+fn jobs_on_a_pool_vm_lose_groups_that_are_equivalent_to_root_as_root() {
     require_root();
     let passwd = "root:x:0:0::/root:/bin/sh\nann:x:4000:998::/:/bin/sh\n";
     let group = "root:x:0:ann\nvideo:x:44:ann\ndocker:x:998:\nlxd:x:997:\ncontainers:x:997:ann\n";
