@@ -36,7 +36,7 @@ impl UploadSender {
     /// Sends the next bytes, and blocks the thread while the queue is full. Returns false if the
     /// stream has closed; [`Upload::finish`] then returns the reason.
     #[must_use]
-    pub fn send(&self, data: Bytes) -> bool {
+    pub fn blocking_send(&self, data: Bytes) -> bool {
         self.0.blocking_send(to_request(upload_request::What::Data(data))).is_ok()
     }
 }

@@ -6,6 +6,7 @@
 //! The former names of other items are part of a module's path, so they stay in their modules.
 
 use crate::{Client, Roster, Upload, UploadSender};
+use bytes::Bytes;
 
 #[doc(hidden)]
 impl Client {
@@ -20,5 +21,13 @@ impl Upload {
     #[must_use]
     pub fn inputs(&self) -> UploadSender {
         self.sender()
+    }
+}
+
+#[doc(hidden)]
+impl UploadSender {
+    #[must_use]
+    pub fn send(&self, data: Bytes) -> bool {
+        self.blocking_send(data)
     }
 }

@@ -87,7 +87,7 @@ capabilities! {
     CHECKPOINT_RESUME "checkpoint.resume" "0.3.0" Always "checkpoint.format and resume_flag",
     /// A job gets per-task checkpoint directories only if it requires this capability. A job that
     /// was submitted below feature level 10 does not require it, and so keeps its single directory.
-    CHECKPOINT_TASKS "checkpoint.tasks" "0.3.0" Always "per-task checkpoint directories",
+    CHECKPOINT_DIR_PER_TASK "checkpoint.tasks" "0.3.0" Always "per-task checkpoint directories",
 
     /// This capability is informational: no job requires it.
     CHECKPOINT_RESTORE "checkpoint.restore" "0.5.0" Always

@@ -11,7 +11,7 @@ use std::fmt;
 use std::str::FromStr;
 
 /// The number of parts in one whole GPU.
-pub const GPU_PARTS: u16 = 10_000;
+pub const WHOLE_GPU_PARTS: u16 = 10_000;
 
 /// A GPU, or one MIG instance of one, as NVML reports it.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
@@ -105,7 +105,8 @@ pub enum GpuQuantity {
     /// Whole devices, at least 1.
     #[n(1)]
     Whole(#[n(0)] u16),
-    /// A fraction of one device. The value is its size in parts (see [`GPU_PARTS`]): 1 to 9,999.
+    /// A fraction of one device. The value is its size in parts (see [`WHOLE_GPU_PARTS`]): 1 to
+    /// 9,999.
     #[n(2)]
     Part(#[n(0)] u16),
     /// MIG instances: their profile, and their number, which is at least 1.
@@ -146,13 +147,14 @@ impl GpuRequest {
             && (self.models.is_empty() || self.models.contains(&device.model))
     }
 
-    /// The size of the request in parts (see [`GPU_PARTS`]). A MIG instance counts as a whole GPU.
+    /// The size of the request in parts (see [`WHOLE_GPU_PARTS`]). A MIG instance counts as a whole
+    /// GPU.
     #[must_use]
     pub fn parts(&self) -> u64 {
         match self.count {
             GpuQuantity::None => 0,
             GpuQuantity::Whole(count) | GpuQuantity::Mig(_, count) => {
-                u64::from(count) * u64::from(GPU_PARTS)
+                u64::from(count) * u64::from(WHOLE_GPU_PARTS)
             }
             GpuQuantity::Part(parts) => parts.into(),
         }
@@ -241,8 +243,8 @@ pub struct GpuGrant {
     /// The devices.
     #[n(0)]
     pub devices: DeviceSet,
-    /// The number of parts of each device that are granted: [`GPU_PARTS`], or fewer if the grant is
-    /// a fraction of a single device.
+    /// The number of parts of each device that are granted: [`WHOLE_GPU_PARTS`], or fewer if the
+    /// grant is a fraction of a single device.
     #[n(1)]
     pub parts: u16,
 }
@@ -254,7 +256,7 @@ impl GpuGrant {
     /// Whole devices.
     #[must_use]
     pub fn whole(devices: DeviceSet) -> GpuGrant {
-        GpuGrant { devices, parts: if devices.is_empty() { 0 } else { GPU_PARTS } }
+        GpuGrant { devices, parts: if devices.is_empty() { 0 } else { WHOLE_GPU_PARTS } }
     }
 
     /// A fraction of the device at `position`.
@@ -272,7 +274,7 @@ impl GpuGrant {
 
 // Former names, which released programs use.
 #[doc(hidden)]
-pub use self::GpuQuantity as GpuCount;
+pub use self::{GpuQuantity as GpuCount, WHOLE_GPU_PARTS as GPU_PARTS};
 
 #[cfg(test)]
 mod tests {

@@ -73,11 +73,11 @@ pub const NODE_FAILURE_WINDOW_MS: u64 = 10 * 60 * 1_000;
 pub const VOTERS_MAX: usize = 9;
 /// How long a job with `tolerant` isolation waits for a lost node to return, and how long that node
 /// keeps the job's ranks running after its last lease renewal: 6 hours.
-pub const TOLERANT_ISOLATION_GRACE_MS: u64 = 6 * 3_600 * 1_000;
+pub const TOLERANT_ISOLATION_TIMEOUT_MS: u64 = 6 * 3_600 * 1_000;
 /// The default lease duration of a node. A pool can set another.
 pub const LEASE_MS_DEFAULT: u64 = 3_000;
-/// Unacknowledged reports of one agent.
-pub const UNACKNOWLEDGED_REPORTS_MAX: u64 = 256;
+/// The reports that one agent has sent, and that await an acknowledgment.
+pub const REPORTS_IN_FLIGHT_MAX: u64 = 256;
 /// CPUs of one node, in thousandths.
 pub const NODE_CPU_MILLI_MAX: u64 = 4_096_000;
 /// Size of the memory of one node, and size of its disk: 16 PiB each.
@@ -285,7 +285,7 @@ pub const CODE_BYTES_MAX: u64 = 256 << 20;
 /// Files, directories and links in a code bundle.
 pub const CODE_FILES_MAX: usize = 50_000;
 /// Size of a code bundle's file list, with its paths and hashes.
-pub const CODE_LIST_BYTES_MAX: usize = 8 << 20;
+pub const CODE_MANIFEST_BYTES_MAX: usize = 8 << 20;
 /// Files, directories and links of one evacuated output. If an output has more, its VM is not
 /// deleted.
 pub const EVACUATED_FILES_MAX: usize = 250_000;
@@ -370,7 +370,7 @@ const _: () = assert!(CHAIN_TASKS_MAX <= ARRAY_TASKS_MAX);
 // The results of a whole chain must fit into one report.
 const _: () = assert!(REPORT_RANGES_MAX >= CHAIN_TASKS_MAX as usize, "a chain must fit one report");
 const _: () = assert!(VOTERS_MAX <= MEMBERS_MAX);
-const _: () = assert!(LEASE_MS_DEFAULT < TOLERANT_ISOLATION_GRACE_MS);
+const _: () = assert!(LEASE_MS_DEFAULT < TOLERANT_ISOLATION_TIMEOUT_MS);
 const _: () =
     assert!(LOG_REPLICA_MESSAGE_BYTES_MAX + LOG_READ_BYTES_MAX < INTERNAL_MESSAGE_BYTES_MAX);
 
@@ -398,7 +398,7 @@ const _: () = assert!(
 );
 const _: () = assert!(NODE_GPU_PARTS_FIT_U32, "the GPU parts of a node must fit 32 bits");
 const NODE_GPU_PARTS_FIT_U32: bool =
-    NODE_DEVICES_MAX * (crate::gpu::GPU_PARTS as usize) < u32::MAX as usize;
+    NODE_DEVICES_MAX * (crate::gpu::WHOLE_GPU_PARTS as usize) < u32::MAX as usize;
 
 // --- Searches and batch scoring -------------------------------------------------------------
 

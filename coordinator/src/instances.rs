@@ -28,7 +28,7 @@ pub(crate) struct Instances {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum CloseReason {
     /// The instance should reconnect to the current leader.
-    Redirect(String),
+    Reconnect(String),
     /// The instance cannot connect until an operator fixes the problem.
     Refuse(String),
 }
@@ -78,7 +78,7 @@ struct Entry {
 impl CloseReason {
     /// The reason to give when this coordinator is not the leader.
     pub(crate) fn not_leader() -> CloseReason {
-        CloseReason::Redirect("this coordinator is not the leader".into())
+        CloseReason::Reconnect("this coordinator is not the leader".into())
     }
 }
 
@@ -111,7 +111,7 @@ impl Instances {
         if entries.len() >= SERVICE_INSTANCES_MAX {
             // Redirect rather than refuse, since some entries may be dead streams that are about to
             // expire.
-            return Err(CloseReason::Redirect(format!(
+            return Err(CloseReason::Reconnect(format!(
                 "the service has reached its limit of {SERVICE_INSTANCES_MAX} instances; stop one"
             )));
         }
@@ -163,7 +163,7 @@ impl Instances {
                 tracing::warn!(host = &*entry.instance.host, "a service instance timed out");
                 let timeout_text = format_duration(HEARTBEAT_TIMEOUT.as_millis());
                 let reason = format!("no heartbeat was received for {timeout_text}");
-                let _ = entry.close_tx.send(CloseReason::Redirect(reason));
+                let _ = entry.close_tx.send(CloseReason::Reconnect(reason));
             }
         }
         registry.services.values().flatten().map(|entry| entry.heartbeat_deadline).min()
@@ -238,7 +238,7 @@ mod tests {
         assert_eq!(instances.oldest(SERVICE).unwrap().serial, frozen.serial);
         instances.remove_timed_out();
         assert_eq!(instances.oldest(SERVICE).unwrap().serial, standby.serial);
-        assert!(matches!(frozen.closed.try_recv(), Ok(CloseReason::Redirect(_))));
+        assert!(matches!(frozen.closed.try_recv(), Ok(CloseReason::Reconnect(_))));
         instances.set_accepting(false);
         assert!(standby.closed.await.is_err() && instances.oldest(SERVICE).is_none());
     }

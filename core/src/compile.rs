@@ -461,11 +461,11 @@ mod tests {
         assert_eq!(paths_of(""), "/share/a /x");
         assert_eq!(paths_of(r#","use_workdir":true"#), "/x");
         assert_eq!(paths_of(r#","use_workdir":true,"home":true"#), "/share/a /x");
-        // Jobs in images have required paths only from the feature level `OPERATIONS` on. `RESULTS`
-        // is a lower level.
+        // Jobs in images have required paths only from the feature level `RESTORE_AND_ACCESS` on.
+        // `RESULTS` is a lower level.
         assert!(
             job_with_image("")
-                .restricted_to_level(crate::feature::OPERATIONS)
+                .restricted_to_level(crate::feature::RESTORE_AND_ACCESS)
                 .required_paths
                 .is_some()
         );

@@ -14,7 +14,7 @@ use crate::mutant;
 use crate::provision::CapacityType;
 use crate::state::{Node, Pool, State};
 use yard_common::Amounts;
-use yard_common::gpu::{GPU_PARTS, GpuGrant, GpuQuantity, GpuRequest};
+use yard_common::gpu::{GpuGrant, GpuQuantity, GpuRequest, WHOLE_GPU_PARTS};
 use yard_common::id::PoolId;
 use yard_common::limits::NODE_ASSIGNMENTS_MAX;
 use yard_common::state::NodeState;
@@ -258,11 +258,12 @@ pub fn check_accepts_work(
     if node.is_setup_incomplete {
         return Err(Unfit::Setup);
     }
-    if node.is_in_maintenance(now_ms) {
+    if node.is_away_for_maintenance(now_ms) {
         return Err(Unfit::Maintenance);
     }
-    // `leftovers` are assignments of ended attempts whose processes may not be reaped yet.
-    if node.allocations.len() + node.leftovers.len() >= NODE_ASSIGNMENTS_MAX {
+    // `leftover_assignments` are assignments of ended attempts whose processes may not be reaped
+    // yet.
+    if node.allocations.len() + node.leftover_assignments.len() >= NODE_ASSIGNMENTS_MAX {
         return Err(Unfit::AssignmentLimit);
     }
     match node.drain_at_ms() {
@@ -307,7 +308,7 @@ impl FreeResources {
     /// The resources of a node when nothing runs on it.
     #[must_use]
     pub fn when_empty(node: &Node) -> FreeResources {
-        let grantable_parts = |device| if node.may_grant(device) { GPU_PARTS } else { 0 };
+        let grantable_parts = |device| if node.may_grant(device) { WHOLE_GPU_PARTS } else { 0 };
         let gpu_parts = node.inventory.devices.iter().map(grantable_parts).collect();
         FreeResources { amounts: node.inventory.amounts, gpu_parts, is_idle: true }
     }
@@ -385,7 +386,9 @@ fn check_grant(demand: &Demand<'_>, node: &Node, grant: &GpuGrant) -> Result<(),
     }
     let (count, parts) = match demand.gpus.count {
         GpuQuantity::None => (0, 0),
-        GpuQuantity::Whole(count) | GpuQuantity::Mig(_, count) => (u32::from(count), GPU_PARTS),
+        GpuQuantity::Whole(count) | GpuQuantity::Mig(_, count) => {
+            (u32::from(count), WHOLE_GPU_PARTS)
+        }
         GpuQuantity::Part(parts) => (1, parts),
     };
     if grant.devices.len() != count || grant.parts != parts {

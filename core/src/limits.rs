@@ -202,7 +202,7 @@ pub const FINISHED_TASK_CHECKPOINTS_MAX: usize = 16;
 
 /// The nodes that vote on whether one node keeps running while the cluster has no leader: the node
 /// itself and its arbiters. In a larger fleet, the arbiters are spread evenly over all nodes.
-pub const ARBITERS_MAX: usize = 15;
+pub const POLL_PARTICIPANTS_MAX: usize = 15;
 /// Promises that an arbiter keeps; the oldest are dropped first. The limit is generous: an arbiter
 /// serves about fifteen nodes, and a promise matters only until the ranks of its node have exited.
 pub const ARBITER_PROMISES_MAX: usize = 256;
@@ -342,7 +342,7 @@ pub const BUDGET_ALERTS_MAX: usize = 256;
 pub const UNCONFIRMED_SHAPE_RETENTION_MS: u64 = 24 * 3_600_000;
 /// How long the deletion of a drained machine waits for its node to stop being an arbiter of other
 /// nodes: 3 minutes.
-pub const ARBITER_SET_EXIT_TIMEOUT_MS: u64 = 3 * 60_000;
+pub const ARBITER_REMOVAL_TIMEOUT_MS: u64 = 3 * 60_000;
 
 // --- Searches --------------------------------------------------------------------------------
 

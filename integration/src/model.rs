@@ -36,7 +36,7 @@ pub enum LogEvent {
     /// The state machine applied a client's request.
     Request {
         /// The request id.
-        request: RequestNumber,
+        request_id: RequestNumber,
         /// The call.
         call: Call,
         /// The state machine's answer.
@@ -103,7 +103,7 @@ impl Model {
     /// If the model does not allow the event, or gives a different answer.
     pub fn apply(&mut self, event: &LogEvent) -> Result<(), String> {
         match event {
-            LogEvent::Request { request, call, answer } => {
+            LogEvent::Request { request_id: request, call, answer } => {
                 let expected = self.apply_request(*request, *call);
                 if expected != *answer {
                     return Err(format!(

@@ -157,7 +157,7 @@ fn check_log_against_model(log: &[LogRecord]) -> Result<(), ReplayError> {
 fn group_by_request(log: &[LogRecord]) -> BTreeMap<RequestNumber, Vec<LoggedRequest>> {
     let mut logged_requests: BTreeMap<RequestNumber, Vec<LoggedRequest>> = BTreeMap::new();
     for LogRecord { index, event } in log {
-        if let LogEvent::Request { request, call, answer } = event {
+        if let LogEvent::Request { request_id: request, call, answer } = event {
             let logged = LoggedRequest { index: *index, call: *call, answer: *answer };
             logged_requests.entry(*request).or_default().push(logged);
         }

@@ -19,7 +19,7 @@ const REQUEST_ID_BYTES: usize = 16;
 pub(crate) struct Submission {
     /// A job file, as YAML text or as a JSON object.
     #[schemars(example = &"command: hostname")]
-    pub(crate) spec: Spec,
+    pub(crate) spec: JobFile,
     /// Overrides the workspace of the job file.
     #[serde(default)]
     pub(crate) workspace: String,
@@ -33,7 +33,7 @@ pub(crate) struct Submission {
 #[derive(Deserialize, JsonSchema)]
 #[serde(untagged, expecting = "expected the job file as a string or an object")]
 #[schemars(rename = "Spec")]
-pub(crate) enum Spec {
+pub(crate) enum JobFile {
     Text(String),
     Fields(Map<String, Value>),
 }
@@ -42,8 +42,8 @@ pub(crate) enum Spec {
 pub(crate) async fn submit(user: &AuthenticatedUser, submission: Submission) -> Result<Outcome> {
     let Submission { spec: job_file, workspace, dry_run, request_id } = submission;
     let job_file_text = match job_file {
-        Spec::Text(text) => text,
-        Spec::Fields(fields) => Value::Object(fields).to_string(),
+        JobFile::Text(text) => text,
+        JobFile::Fields(fields) => Value::Object(fields).to_string(),
     };
     if let Some(code_directory) = &validate(&Draft::read(job_file_text.as_bytes(), None))?.code {
         return Err(invalid_job_error(vec![Problem {

@@ -170,7 +170,7 @@ fn sample_vms(pool_check: &PoolCheck) -> Vec<NewVm> {
             ..FirstBootInputs::default()
         },
         token: Zeroizing::default(),
-        user_data: Zeroizing::new("#cloud-config\n".into()),
+        first_boot_data: Zeroizing::new("#cloud-config\n".into()),
     });
     vms.collect()
 }

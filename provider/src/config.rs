@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn settings_without_an_effect_are_refused() {
+    fn missing_invalid_and_unused_settings_are_refused() {
         for (text, expected) in [
             ("", "add driver = one of local, command, qemu"),
             ("driver = 'ec2'", "there is no such driver"),

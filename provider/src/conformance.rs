@@ -128,7 +128,7 @@ impl ConformanceTest {
             token: Zeroizing::new(format!("yard-join-{0:032}.{0:064}.{0:064}", 1)),
             // Drivers return only the end of the console output, so cloud-init's `final_message`
             // prints the marker again at the end of the boot.
-            user_data: Zeroizing::new(format!(
+            first_boot_data: Zeroizing::new(format!(
                 "#cloud-config\nbootcmd: [echo {BOOT_MARKER}]\nfinal_message: {BOOT_MARKER}\n"
             )),
         };

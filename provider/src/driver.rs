@@ -42,7 +42,7 @@ pub struct NewVm {
     /// The VM's join token.
     pub token: Zeroizing<String>,
     /// The first-boot data in cloud-init's format, which contains the token.
-    pub user_data: Zeroizing<String>,
+    pub first_boot_data: Zeroizing<String>,
 }
 
 /// Creates, inspects and deletes the VMs of one cloud account or host.
@@ -119,11 +119,11 @@ pub trait DriverSettings: Debug + Send + Sync {
     }
 
     /// How long a new VM may stay invisible to the driver, and how often VMs are listed.
-    fn polling_settings(&self) -> reconcile::ReconcilerSettings {
+    fn polling_settings(&self) -> reconcile::PollingSettings {
         if self.runs_machines_on_this_host() {
-            reconcile::ReconcilerSettings { visibility_delay_ms: 0, list_interval_ms: 2_000 }
+            reconcile::PollingSettings { visibility_delay_ms: 0, list_interval_ms: 2_000 }
         } else {
-            reconcile::ReconcilerSettings { visibility_delay_ms: 60_000, list_interval_ms: 60_000 }
+            reconcile::PollingSettings { visibility_delay_ms: 60_000, list_interval_ms: 60_000 }
         }
     }
 }

@@ -417,7 +417,7 @@ impl World {
             let machine = &mut self.machines[machine_index];
             let Some(host) = &machine.agent else { return };
             match action {
-                Action::Persist(changes) => {
+                Action::WriteAndFlush(changes) => {
                     if !self.persist_changes(machine_index, changes) {
                         return;
                     }

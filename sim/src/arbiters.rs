@@ -56,7 +56,7 @@ impl World {
             .arbiter_poll
             .as_ref()
             .is_none_or(|poll| now_ms >= poll.sent_at_ms + poll_interval_ms);
-        let holds_lease = agent.lease_holder.may_start(now_ms);
+        let holds_lease = agent.lease_holder.has_valid_lease(now_ms);
         if holds_lease || !is_due {
             return;
         }
@@ -81,7 +81,7 @@ impl World {
     ) {
         let machine = &self.machines[arbiter_index];
         let (Some(agent), Some(terms)) = (&machine.agent, &machine.arbiter_terms) else { return };
-        let holds_lease = agent.lease_holder.may_start(machine.clock.boot_ms(self.now_us));
+        let holds_lease = agent.lease_holder.has_valid_lease(machine.clock.boot_ms(self.now_us));
         if terms.vouches_for(NodeId(asker_index as u32), query, holds_lease) {
             self.send(
                 Party::Machine(arbiter_index),

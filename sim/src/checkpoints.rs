@@ -18,9 +18,11 @@ impl World {
         let running_assignments: Vec<_> = records
             .filter(|record| record.state == AssignmentState::Running)
             .filter(|record| has_checkpoint_policy(record.assignment.job))
-            // `stop_signal_at_ms` is set only while a stop waits for the checkpoint that it
+            // `stop_signal_due_at_ms` is set only while a stop waits for the checkpoint that it
             // requested.
-            .map(|record| (record.id(), record.last_checkpoint, record.stop_signal_at_ms.is_some()))
+            .map(|record| {
+                (record.id(), record.last_checkpoint, record.stop_signal_due_at_ms.is_some())
+            })
             .collect();
         for (id, last_checkpoint, is_checkpoint_requested) in running_assignments {
             if is_checkpoint_requested {

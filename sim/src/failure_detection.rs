@@ -71,7 +71,7 @@ impl World {
             leader: querying_leader,
             member: member.id,
             heartbeat_ages_ms,
-            votes,
+            promise_responses: votes,
         };
         for write in writes {
             self.start_flush(member_index, write);

@@ -505,10 +505,12 @@ impl World {
         let (Some(new_index), None) = (unused_index, self.pending_member_change) else { return };
         let old_index = self.fault_rng.below(self.members.len() as u64) as usize;
         // A cluster that is still growing needs all of its unused coordinators.
-        if !self.members[old_index].is_in_cluster || self.enrolled_count() < GROWN_VOTER_COUNT {
+        if !self.members[old_index].is_in_cluster
+            || self.members_in_cluster_count() < GROWN_VOTER_COUNT
+        {
             return;
         }
-        self.enroll_member(new_index, Some(old_index));
+        self.add_member_to_cluster(new_index, Some(old_index));
     }
 
     /// Adds a coordinator to a cluster that is still below its target size, if growth is due and no
@@ -519,19 +521,19 @@ impl World {
             self.members.iter().position(|member| !member.is_in_cluster && member.start_count == 0);
         if let (Some(new_index), None) = (unused_index, self.pending_member_change)
             && is_due
-            && self.enrolled_count() < GROWN_VOTER_COUNT
+            && self.members_in_cluster_count() < GROWN_VOTER_COUNT
         {
-            self.enroll_member(new_index, None);
+            self.add_member_to_cluster(new_index, None);
         }
     }
 
-    fn enrolled_count(&self) -> usize {
+    fn members_in_cluster_count(&self) -> usize {
         self.members.iter().filter(|member| member.is_in_cluster).count()
     }
 
     /// Adds an unused coordinator to the cluster, and starts it. The leader makes it a voter once
     /// it has caught up.
-    fn enroll_member(&mut self, new_index: usize, replaced_index: Option<usize>) {
+    fn add_member_to_cluster(&mut self, new_index: usize, replaced_index: Option<usize>) {
         self.members[new_index].is_in_cluster = true;
         self.start_member(new_index);
         self.pending_member_change = Some((new_index, replaced_index));

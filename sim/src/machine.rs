@@ -256,9 +256,9 @@ impl World {
         let now_us = self.now_us;
         let machine = &mut self.machines[machine_index];
         machine.deadline_check_at_us = Micros::MAX;
-        // `strict_until_ms` is 0 until the machine's first lease.
+        // `expires_at_ms` is 0 until the machine's first lease.
         let Some(lease_deadlines) =
-            machine.lease_deadlines.filter(|lease_deadlines| lease_deadlines.strict_until_ms > 0)
+            machine.lease_deadlines.filter(|lease_deadlines| lease_deadlines.expires_at_ms > 0)
         else {
             return;
         };
@@ -289,7 +289,7 @@ impl World {
     pub fn schedule_deadline_check(&mut self, machine_index: usize) {
         let machine = &mut self.machines[machine_index];
         let Some(lease_deadlines) =
-            machine.lease_deadlines.filter(|lease_deadlines| lease_deadlines.strict_until_ms > 0)
+            machine.lease_deadlines.filter(|lease_deadlines| lease_deadlines.expires_at_ms > 0)
         else {
             return;
         };

@@ -39,9 +39,9 @@ enum SimCommand {
         mutant: Option<String>,
     },
     /// Runs managed pools against a fake cloud.
-    Pools(SeedRunArgs),
+    Pools(PoolsOrSharedArgs),
     /// Runs a shared cluster under random scheduling policies.
-    Shared(SeedRunArgs),
+    Shared(PoolsOrSharedArgs),
     /// Replays a job trace through the scheduler, and prints metrics as `name value unit`.
     ///
     /// Without --trace, it compares an autoscaling pool with a fixed pool of its peak size, for CSV
@@ -117,7 +117,7 @@ struct RunArgs {
 }
 
 #[derive(Debug, Args)]
-struct SeedRunArgs {
+struct PoolsOrSharedArgs {
     /// Number of seeds.
     #[arg(long, default_value_t = 1_000, conflicts_with = "seed")]
     seeds: u64,
@@ -230,7 +230,7 @@ fn run_seeded_simulation(
     subcommand: &str,
     run_seed: fn(u64, bool) -> pools::Outcome,
     required_points: &[&'static str],
-    args: &SeedRunArgs,
+    args: &PoolsOrSharedArgs,
 ) -> bool {
     if !activate_requested_mutant(args.mutant.as_deref()) {
         return false;
@@ -371,7 +371,7 @@ fn print_totals(totals: &Totals, elapsed_ms: u128) {
     println!("inputs_copied {} GiB", stats.inputs_copied_gib);
     println!("inputs_found {} GiB", stats.input_cache_hits_gib);
     println!("virtual_time {} hours", totals.virtual_duration_us / 3_600_000_000);
-    if let Some((commands_min, tasks_min, faults_min)) = totals.run_minimums {
+    if let Some((commands_min, tasks_min, faults_min)) = totals.min_commands_tasks_faults {
         println!("applied_commands_least {commands_min} commands");
         println!("tasks_ended_least {tasks_min} tasks");
         println!("faults_least {faults_min} faults");

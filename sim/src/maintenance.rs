@@ -43,7 +43,7 @@ impl World {
             machine.is_in_maintenance
                 && agent.is_connected()
                 && agent.pending_maintenance.is_none()
-                && (acts_like_old_agent || agent.lease_holder.may_start(now_ms))
+                && (acts_like_old_agent || agent.lease_holder.has_valid_lease(now_ms))
         };
         let Some(agent) = machine.agent.as_ref().filter(should_report) else { return };
         // The window can end now unless running ranks rely on the rest of it. If they do, the

@@ -110,7 +110,7 @@ pub enum ShimWork {
 #[derive(Debug)]
 pub enum PendingWrite {
     /// A Raft vote, and the reply to send once it is durable.
-    Vote { vote: LeaderId, reply: Option<(Party, Message)> },
+    Vote { voted_for: LeaderId, reply: Option<(Party, Message)> },
     /// The log entries up to and including `last_position`.
     Log { last_position: LogPosition },
     /// A lease promise. `promise_count` is the number of promises on the disk, including this one.
@@ -149,7 +149,7 @@ pub enum Message {
     /// A candidate requests a vote.
     VoteRequest { candidate: LeaderId, last_position: LogPosition },
     /// The response to a candidate, with the voter's latest vote.
-    VoteResponse { candidate: LeaderId, is_granted: bool, vote: LeaderId },
+    VoteResponse { candidate: LeaderId, is_granted: bool, voted_for: LeaderId },
     /// The log entries after `previous_position`. Also serves as Raft's heartbeat.
     AppendEntries {
         leader: LeaderId,
@@ -161,7 +161,7 @@ pub enum Message {
     InstallSnapshot { leader: LeaderId, snapshot: Rc<Snapshot>, commit_index: u64 },
     /// A follower's response, with its latest Raft vote. On success, its log is durable and matches
     /// the leader's up to `index`. Otherwise, `index` is the last one at which the logs may match.
-    AppendResponse { leader: LeaderId, is_success: bool, index: u64, vote: LeaderId },
+    AppendResponse { leader: LeaderId, is_success: bool, index: u64, voted_for: LeaderId },
     /// A node renews its lease.
     LeaseRenewal(Renewal),
     /// A coordinator acknowledges a renewal.
@@ -176,7 +176,7 @@ pub enum Message {
         leader: LeaderId,
         member: MemberId,
         heartbeat_ages_ms: Vec<(NodeId, u64)>,
-        votes: Vec<LeaseVote>,
+        promise_responses: Vec<LeaseVote>,
     },
     /// A client requests a command.
     ClientRequest { request: RequestId, actor: Actor, command: Rc<Command> },

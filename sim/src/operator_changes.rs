@@ -5,7 +5,7 @@ use yard_common::state::AttemptState;
 use yard_core::command::{
     Command, ConfigCommand, JobCommand, NodeCommand, QuotaLimits, QuotaScope,
 };
-use yard_core::state::{Allocation, QuotaKey, State};
+use yard_core::state::{Allocation, QuotaUsageKey, State};
 
 /// Whether a task of an allocation has started, or may have.
 ///
@@ -23,15 +23,20 @@ pub fn may_have_started(allocation: &Allocation) -> bool {
 }
 
 /// The keys of the usage totals in the quota table that fall under this quota scope.
-pub fn usage_keys_in_scope(state: &State, scope: QuotaScope) -> impl Iterator<Item = QuotaKey> {
+pub fn usage_keys_in_scope(
+    state: &State,
+    scope: QuotaScope,
+) -> impl Iterator<Item = QuotaUsageKey> {
     let keys = state.quota_table.totals().map(|(key, _)| *key);
     keys.filter(move |key| match (*key, scope) {
-        (QuotaKey::Queue(queue), QuotaScope::Queue(scope_id)) => queue == scope_id,
-        (QuotaKey::OwnerInQueue(queue, _), QuotaScope::EachOwnerInQueue(scope_id)) => {
+        (QuotaUsageKey::Queue(queue), QuotaScope::Queue(scope_id)) => queue == scope_id,
+        (QuotaUsageKey::OwnerInQueue(queue, _), QuotaScope::EachOwnerInQueue(scope_id)) => {
             queue == scope_id
         }
-        (QuotaKey::Owner(owner), QuotaScope::Owner(scope_id)) => owner == scope_id,
-        (QuotaKey::Workspace(workspace), QuotaScope::Workspace(scope_id)) => workspace == scope_id,
+        (QuotaUsageKey::Owner(owner), QuotaScope::Owner(scope_id)) => owner == scope_id,
+        (QuotaUsageKey::Workspace(workspace), QuotaScope::Workspace(scope_id)) => {
+            workspace == scope_id
+        }
         _ => false,
     })
 }

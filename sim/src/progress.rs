@@ -48,7 +48,7 @@ impl World {
                 objective,
                 gpu_time_max,
                 base_search: None,
-                memory_bytes: 0,
+                trial_state_bytes: 0,
             }));
             let group = &mut compiled.shape.groups[0];
             let node_count = self.rng.pick(&[1, 1, 1, 2]);

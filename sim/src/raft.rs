@@ -154,7 +154,7 @@ impl World {
         self.step_down(member_index);
         self.write_trace(|_| format!("member {member_index} campaigns as {vote}"));
         self.members[member_index].role = Role::Candidate(BTreeSet::new());
-        self.start_flush(member_index, PendingWrite::Vote { vote, reply: None });
+        self.start_flush(member_index, PendingWrite::Vote { voted_for: vote, reply: None });
     }
 
     /// Starts a flush of the member's disk. When the flush has finished, `on_disk_flushed` is
@@ -186,7 +186,7 @@ impl World {
         }
         let member = &mut self.members[member_index];
         match write {
-            PendingWrite::Vote { vote, reply } => {
+            PendingWrite::Vote { voted_for: vote, reply } => {
                 member.disk.durable.vote = member.disk.durable.vote.max(vote);
                 if member.disk.vote != vote {
                     return;
@@ -234,7 +234,8 @@ impl World {
         if let Some(leader_index) =
             known_leader.filter(|leader_index| self.members[*leader_index].id == vote.member)
         {
-            let response = Message::AppendResponse { leader: vote, is_success: true, index, vote };
+            let response =
+                Message::AppendResponse { leader: vote, is_success: true, index, voted_for: vote };
             self.send(Party::Member(member_index), Party::Member(leader_index), response);
         }
     }
@@ -277,7 +278,7 @@ impl World {
                 )
             });
             let response =
-                Message::VoteResponse { candidate, is_granted: false, vote: current_vote };
+                Message::VoteResponse { candidate, is_granted: false, voted_for: current_vote };
             return self.send(Party::Member(member_index), from, response);
         }
         member.disk.vote = candidate;
@@ -286,10 +287,10 @@ impl World {
             self.record_coverage("vote moved within a term");
         }
         self.step_down(member_index);
-        let response = Message::VoteResponse { candidate, is_granted: true, vote: candidate };
+        let response = Message::VoteResponse { candidate, is_granted: true, voted_for: candidate };
         self.start_flush(
             member_index,
-            PendingWrite::Vote { vote: candidate, reply: Some((from, response)) },
+            PendingWrite::Vote { voted_for: candidate, reply: Some((from, response)) },
         );
     }
 
@@ -479,7 +480,7 @@ impl World {
             self.step_down(member_index);
             self.members[member_index].role = Role::Follower;
             self.members[member_index].leader_match_index = 0;
-            self.start_flush(member_index, PendingWrite::Vote { vote: leader, reply: None });
+            self.start_flush(member_index, PendingWrite::Vote { voted_for: leader, reply: None });
         }
         let member = &mut self.members[member_index];
         member.leader_hint = leader_index;
@@ -498,8 +499,12 @@ impl World {
         entries: &[Rc<Entry>],
         leader_commit_index: u64,
     ) {
-        let refusal =
-            |vote, index| Message::AppendResponse { leader, is_success: false, index, vote };
+        let refusal = |vote, index| Message::AppendResponse {
+            leader,
+            is_success: false,
+            index,
+            voted_for: vote,
+        };
         if !self.try_follow_leader(member_index, leader) {
             let vote = self.members[member_index].disk.vote;
             return self.send(Party::Member(member_index), from, refusal(vote, 0));

@@ -82,7 +82,7 @@ pub struct Totals {
     pub virtual_duration_us: u64,
     /// The lowest numbers of applied commands, of finished tasks and of injected faults, among the
     /// runs without a violation.
-    pub run_minimums: Option<(u64, u64, u64)>,
+    pub min_commands_tasks_faults: Option<(u64, u64, u64)>,
     /// How many runs reached each coverage point.
     pub coverage: Coverage,
     /// The violated invariants, each with its seed.
@@ -105,7 +105,7 @@ impl Totals {
         self.virtual_duration_us += outcome.virtual_duration_us;
         if outcome.violation.is_none() {
             let (commands_min, tasks_min, faults_min) =
-                self.run_minimums.get_or_insert((u64::MAX, u64::MAX, u64::MAX));
+                self.min_commands_tasks_faults.get_or_insert((u64::MAX, u64::MAX, u64::MAX));
             *commands_min = stats.commands_applied.min(*commands_min);
             *tasks_min = stats.tasks_finished.min(*tasks_min);
             *faults_min = stats.faults_injected.min(*faults_min);

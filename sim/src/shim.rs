@@ -190,7 +190,7 @@ impl World {
         // The deadline of `strict` isolation is the expiry of the lease itself.
         let has_valid_lease = machine
             .lease_deadlines
-            .is_some_and(|lease_deadlines| now_ms < lease_deadlines.strict_until_ms);
+            .is_some_and(|lease_deadlines| now_ms < lease_deadlines.expires_at_ms);
         let Some(shim) = machine
             .shims
             .get_mut(&id)
@@ -412,7 +412,7 @@ impl World {
                     self.end_ranks_and_report(
                         machine_index,
                         id,
-                        ObservedExit { status, was_stopped: true, rank: None },
+                        ObservedExit { cause: status, was_stopped: true, rank: None },
                     );
                 }
                 self.end_ranks(machine_index, id, None);
@@ -459,7 +459,7 @@ impl World {
         self.end_ranks_and_report(
             machine_index,
             id,
-            ObservedExit { status, was_stopped, rank: None },
+            ObservedExit { cause: status, was_stopped, rank: None },
         );
         self.start_next_task(machine_index, id);
     }

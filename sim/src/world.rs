@@ -323,7 +323,7 @@ impl World {
             Message::VoteRequest { candidate, last_position } => {
                 self.on_vote_request(member_index, from, candidate, last_position)
             }
-            Message::VoteResponse { candidate, is_granted, vote } => {
+            Message::VoteResponse { candidate, is_granted, voted_for: vote } => {
                 let member = &mut self.members[member_index];
                 member.highest_seen_term = member.highest_seen_term.max(vote.term);
                 self.on_vote_response(member_index, sender_index, candidate, is_granted);
@@ -341,7 +341,7 @@ impl World {
             Message::InstallSnapshot { leader, snapshot, .. } => {
                 self.on_install_snapshot(member_index, leader, &snapshot)
             }
-            Message::AppendResponse { is_success, index, vote, leader } => {
+            Message::AppendResponse { is_success, index, voted_for: vote, leader } => {
                 let is_for_current_leader = self.members[member_index]
                     .leadership_mut()
                     .is_some_and(|leadership| leadership.id == leader);
@@ -353,7 +353,12 @@ impl World {
             Message::LivenessQuery { leader, promise_requests } => {
                 self.on_liveness_query(member_index, from, leader, &promise_requests)
             }
-            Message::LivenessResponse { leader, member, heartbeat_ages_ms, votes } => {
+            Message::LivenessResponse {
+                leader,
+                member,
+                heartbeat_ages_ms,
+                promise_responses: votes,
+            } => {
                 self.on_liveness_response(member_index, leader, member, heartbeat_ages_ms, &votes);
             }
             Message::ClientRequest { request, actor, command } => {

@@ -53,7 +53,7 @@ impl Account {
             return Ok(());
         }
         std::os::unix::fs::lchown(path, Some(self.uid), Some(self.gid))
-            .map_err(|source| PrepareError::CreatePath { path: path.into(), source })
+            .map_err(|source| PrepareError::FileAccess { path: path.into(), source })
     }
 
     /// For tests: the account `nobody` if this process is root, or else this process's own ids.

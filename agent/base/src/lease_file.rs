@@ -54,7 +54,7 @@ impl LeaseFile {
                 Err(_) => return None,
                 // The deadlines are 0 if the node has switched to a lease that is not granted yet.
                 Ok(()) if has_valid_checksum(&bytes) => {
-                    return self.decode(&bytes).filter(|lease| lease.strict_until_ms > 0);
+                    return self.decode(&bytes).filter(|lease| lease.expires_at_ms > 0);
                 }
                 Ok(()) => std::hint::spin_loop(),
             }
@@ -79,7 +79,7 @@ impl LeaseFile {
             (boot_id_bits >> 64) as u64,
             boot_id_bits as u64,
             lease.id.0,
-            lease.strict_until_ms,
+            lease.expires_at_ms,
             lease.fenced_until_ms,
             lease.tolerant_until_ms,
             lease.maintenance_until_ms,
@@ -105,7 +105,7 @@ impl LeaseFile {
             bytes[GRACE_OFFSET..GRACE_OFFSET + 4].try_into().map_or(0, u32::from_le_bytes);
         (boot_id_bits == self.boot_id.to_u128()).then(|| LeaseDeadlines {
             id: LeaseId(field(2)),
-            strict_until_ms: field(3),
+            expires_at_ms: field(3),
             fenced_until_ms: field(4),
             tolerant_until_ms: field(5),
             maintenance_until_ms: field(6),
@@ -121,14 +121,14 @@ fn has_valid_checksum(bytes: &[u8; FILE_BYTES]) -> bool {
 
 /// The lease's id, if its deadline for `strict` isolation has not passed.
 pub fn lease_id_if_unexpired(lease: &LeaseDeadlines) -> Option<LeaseId> {
-    (boot_clock_ms() < lease.strict_until_ms).then_some(lease.id)
+    (boot_clock_ms() < lease.expires_at_ms).then_some(lease.id)
 }
 
 /// The deadlines of a lease that the coordinators have not granted yet.
 pub fn ungranted_lease(id: LeaseId) -> LeaseDeadlines {
     LeaseDeadlines {
         id,
-        strict_until_ms: 0,
+        expires_at_ms: 0,
         fenced_until_ms: 0,
         tolerant_until_ms: 0,
         maintenance_until_ms: 0,
@@ -149,22 +149,21 @@ mod tests {
         assert_eq!(file.read(), None);
         let lease = LeaseDeadlines {
             id: LeaseId(2),
-            strict_until_ms: 3_000,
+            expires_at_ms: 3_000,
             fenced_until_ms: 60_000,
             tolerant_until_ms: 90_000,
             maintenance_until_ms: 0,
             grace_ms_max: 10_000,
         };
         file.merge_and_write(lease).unwrap();
-        let late_reply =
-            LeaseDeadlines { strict_until_ms: 2_000, fenced_until_ms: 61_000, ..lease };
+        let late_reply = LeaseDeadlines { expires_at_ms: 2_000, fenced_until_ms: 61_000, ..lease };
         file.merge_and_write(late_reply).unwrap();
         let reader = LeaseFile::open_or_create(&path, boot_id).unwrap();
         assert_eq!(reader.read(), Some(LeaseDeadlines { fenced_until_ms: 61_000, ..lease }));
         // A newer renewal may shorten the `fenced` deadline, because the fence time is shorter in a
         // cluster with several coordinators than in a cluster with one.
         let newer_renewal =
-            LeaseDeadlines { strict_until_ms: 3_500, fenced_until_ms: 60_500, ..lease };
+            LeaseDeadlines { expires_at_ms: 3_500, fenced_until_ms: 60_500, ..lease };
         file.merge_and_write(newer_renewal).unwrap();
         assert_eq!(reader.read(), Some(newer_renewal));
         let reader_after_reboot = LeaseFile::open_or_create(&path, BootId::from_u128(8)).unwrap();

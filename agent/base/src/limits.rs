@@ -15,7 +15,7 @@ pub(crate) const STATE_LOG_GROWTH_BYTES_MAX: u64 = 8 * 1024 * 1024;
 /// the agent's state log. It is enough for the changes of a few hundred assignments between
 /// compactions. Space is also reserved in the file `store.spare`, which replaces the log on a full
 /// disk.
-pub(crate) const STATE_LOG_RESERVE_BYTES: u64 = 256 * 1024;
+pub(crate) const STATE_LOG_RESERVE_MARGIN_BYTES: u64 = 256 * 1024;
 /// The minimum size that a directory entry counts as, since even an empty file uses disk space.
 pub(crate) const DISK_ENTRY_BYTES_MIN: u64 = 512;
 /// The directory depth up to which disk usage is measured. A deeper tree exceeds any quota.
@@ -37,10 +37,10 @@ pub(crate) const LOG_REMOVAL_BATCH_MAX: usize = 4_096;
 /// The smallest size limit of a rank's log file. A lower limit in a job is raised to this.
 pub(crate) const LOG_LIMIT_BYTES_MIN: u64 = 64 * 1024;
 /// The most timestamps recorded per log stream. Beyond that, the older ones are thinned out.
-pub(crate) const LOG_MARKS_MAX: usize = 4_096;
+pub(crate) const LOG_TIMESTAMPS_MAX: usize = 4_096;
 /// The most switches between an attempt's log streams that are recorded to preserve the order of
 /// writes (see `logs::write_order`). Beyond that, the older ones are thinned out.
-pub(crate) const LOG_TURNS_MAX: usize = 16_384;
+pub(crate) const LOG_STREAM_SWITCHES_MAX: usize = 16_384;
 
 // --- Results of jobs -------------------------------------------------------------------------
 

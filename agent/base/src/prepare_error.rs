@@ -104,9 +104,9 @@ pub enum PrepareError {
     /// The secrets cannot be passed to the job.
     #[error("cannot pass the secrets to the job: {0}")]
     PassSecrets(std::io::Error),
-    /// A directory or file of the attempt cannot be created.
+    /// A directory or file of the attempt cannot be created, opened or read.
     #[error("cannot create {path}: {source}")]
-    CreatePath {
+    FileAccess {
         /// The directory or file.
         path: PathBuf,
         /// The underlying OS error.
@@ -206,10 +206,10 @@ impl PrepareError {
             PrepareError::NoMountNamespace { .. } => PrepareStep::Mount,
             PrepareError::PassSecrets(_) => PrepareStep::Secret,
             PrepareError::ImageNotReady(_) => PrepareStep::Image,
-            PrepareError::CreatePath { source, .. } if is_disk_full(source) => PrepareStep::Disk,
+            PrepareError::FileAccess { source, .. } if is_disk_full(source) => PrepareStep::Disk,
             PrepareError::Cgroup(_)
             | PrepareError::NetworkRestrictions(_)
-            | PrepareError::CreatePath { .. } => PrepareStep::Limits,
+            | PrepareError::FileAccess { .. } => PrepareStep::Limits,
             PrepareError::UnreadableShimInput(_)
             | PrepareError::UnsupportedSpec(_)
             | PrepareError::AssignmentMismatch { .. }

@@ -18,7 +18,7 @@
 
 use crate::disk::STAT_BLOCK_BYTES;
 use crate::frames::{self, ChecksumChain, FileIntegrity};
-use crate::limits::{RECORD_BYTES_MAX, STATE_LOG_GROWTH_BYTES_MAX, STATE_LOG_RESERVE_BYTES};
+use crate::limits::{RECORD_BYTES_MAX, STATE_LOG_GROWTH_BYTES_MAX, STATE_LOG_RESERVE_MARGIN_BYTES};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 use std::fs::{File, OpenOptions};
@@ -42,7 +42,7 @@ const FINAL_FRAME: u16 = 3;
 const FRAME_SPLIT_BYTES: usize = RECORD_BYTES_MAX / 4;
 /// The growth after which a log without reserved space is compacted. Compaction tries to reserve
 /// space again.
-const LOW_SPACE_GROWTH_BYTES: u64 = STATE_LOG_RESERVE_BYTES / 16;
+const LOW_SPACE_GROWTH_BYTES: u64 = STATE_LOG_RESERVE_MARGIN_BYTES / 16;
 
 /// Why the store cannot be used. Every such error is fatal for the agent.
 #[derive(Debug, Error)]
@@ -261,7 +261,7 @@ fn encode_snapshot(state: &PersistentState) -> (Vec<u8>, ChecksumChain) {
     let mut bytes = header.to_vec();
     let mut base_state = PersistentState::new(state.boot, state.fence, state.last_sequence);
     base_state.lease = state.lease;
-    base_state.last_sequence_before_start = state.last_sequence_before_start;
+    base_state.unconfirmed_since_sequence = state.unconfirmed_since_sequence;
     // The queued reports (`outbox`) are replayed after the base state, so the base state's sequence
     // number must precede theirs.
     if let Some(first_report) = state.outbox.front() {
@@ -348,7 +348,7 @@ fn spare_path(path: &Path) -> PathBuf {
 /// The space to reserve for changes after a snapshot of `snapshot_bytes`: enough for the state to
 /// more than double, but at most `STATE_LOG_GROWTH_BYTES_MAX`.
 fn growth_reserve_bytes(snapshot_bytes: u64) -> u64 {
-    (snapshot_bytes + STATE_LOG_RESERVE_BYTES).min(STATE_LOG_GROWTH_BYTES_MAX)
+    (snapshot_bytes + STATE_LOG_RESERVE_MARGIN_BYTES).min(STATE_LOG_GROWTH_BYTES_MAX)
 }
 
 fn flush_parent_directory(path: &Path) -> Result<(), StoreError> {
@@ -589,7 +589,9 @@ mod tests {
         for generation in 1_000..2_000 {
             persist(&mut store, &mut state, &[fence_change(generation)]);
         }
-        assert!(std::fs::metadata(spare_path(&path)).unwrap().len() >= STATE_LOG_RESERVE_BYTES);
+        assert!(
+            std::fs::metadata(spare_path(&path)).unwrap().len() >= STATE_LOG_RESERVE_MARGIN_BYTES
+        );
         state.mark_unconfirmed();
         assert_eq!(load_state(&path), state);
     }
@@ -607,7 +609,7 @@ mod tests {
             persist(&mut store, &mut state, &changes);
         };
         // Unacknowledged reports accumulate, far beyond the reserve of a new log.
-        while std::fs::metadata(&path).unwrap().len() < 2 * STATE_LOG_RESERVE_BYTES {
+        while std::fs::metadata(&path).unwrap().len() < 2 * STATE_LOG_RESERVE_MARGIN_BYTES {
             persist_reports(100);
         }
         disk.fill();

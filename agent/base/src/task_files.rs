@@ -29,7 +29,7 @@ pub fn create_task_log_directory(
         let permissions_result = std::os::unix::fs::lchown(&directory, None, Some(account.gid))
             .and_then(|()| fs::set_permissions(&directory, fs::Permissions::from_mode(0o750)));
         permissions_result
-            .map_err(|source| PrepareError::CreatePath { path: directory.clone(), source })?;
+            .map_err(|source| PrepareError::FileAccess { path: directory.clone(), source })?;
     }
     Ok(TaskLogFiles { directory })
 }
@@ -97,7 +97,7 @@ pub fn open_for_appending_with_owner(path: &Path, (uid, gid): (u32, u32)) -> io:
 /// Creates a directory and its missing parents.
 pub fn create_directories(path: &Path, mode: u32) -> Result<(), PrepareError> {
     let create_result = fs::DirBuilder::new().recursive(true).mode(mode).create(path);
-    create_result.map_err(|source| PrepareError::CreatePath { path: path.into(), source })
+    create_result.map_err(|source| PrepareError::FileAccess { path: path.into(), source })
 }
 
 #[cfg(test)]

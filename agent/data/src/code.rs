@@ -17,7 +17,7 @@ use std::process::ExitCode;
 use yard_agent_base::account::resolve_account_argument;
 use yard_agent_sys::become_user;
 use yard_common::limits::{
-    CODE_BYTES_MAX, CODE_FILES_MAX, CODE_LIST_BYTES_MAX, EVACUATED_FILES_MAX,
+    CODE_BYTES_MAX, CODE_FILES_MAX, CODE_MANIFEST_BYTES_MAX, EVACUATED_FILES_MAX,
 };
 use yard_runtime::archive::{
     Entry, EntryKind, Manifest, ManifestError, build_manifest, hash_file, unpack, write_contents,
@@ -43,7 +43,7 @@ pub fn unpack_main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
 fn unpack_stdin_to(directory: &Path) -> Result<(), Box<dyn Error>> {
     // Bypasses the small buffer of `Stdin`.
     let stream = File::from(io::stdin().as_fd().try_clone_to_owned()?);
-    unpack(stream, directory, CODE_LIST_BYTES_MAX)?;
+    unpack(stream, directory, CODE_MANIFEST_BYTES_MAX)?;
     Ok(())
 }
 

@@ -9,7 +9,7 @@ pub(crate) const IMAGE_LAYERS_MAX: usize = 256;
 pub(crate) const IMAGE_DOCUMENT_BYTES_MAX: usize = 8 << 20;
 /// The size limit of the tar headers of one file in a layer, with long names and extended
 /// attributes.
-pub(crate) const IMAGE_HEADER_BYTES_MAX: u64 = 1 << 20;
+pub(crate) const LAYER_TAR_HEADER_BYTES_MAX: u64 = 1 << 20;
 /// How many image records a node keeps. A record stores the image that a reference, such as
 /// `ubuntu:24.04`, resolved to; see the `records` module.
 pub(crate) const IMAGE_RECORDS_MAX: usize = 512;

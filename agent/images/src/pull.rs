@@ -301,7 +301,7 @@ impl<'a> ImagePull<'a> {
         failure: &ImageFailure,
     ) -> Result<Option<Digest>, ImageFailure> {
         if (failure.blame, self.source.requester.pull_policy)
-            != (Blame::Source, PullPolicy::Missing)
+            != (Blame::Source, PullPolicy::PreferRegistry)
         {
             return Ok(None);
         }
@@ -786,7 +786,7 @@ mod tests {
         let program = directory.path().join("absent");
         let images =
             ImageManager::new(&paths, program, ImageSettings::default(), CgroupSupport::none());
-        let mut gang_pull = anonymous_pull(&images, "vision", PullPolicy::Missing);
+        let mut gang_pull = anonymous_pull(&images, "vision", PullPolicy::PreferRegistry);
         store_image_from_peer(&gang_pull.source);
         gang_pull.fetch(MANIFEST_DIGEST).await.unwrap();
         assert_eq!(

@@ -30,7 +30,7 @@ pub enum ExecError {
 
 /// Reads the replies on a connection to the exec socket of a shim.
 #[derive(Debug)]
-pub struct ExecClient {
+pub struct ExecReplyReader {
     stream: tokio::net::UnixStream,
 }
 
@@ -61,10 +61,10 @@ pub fn send_request(
     Ok(stream)
 }
 
-impl ExecClient {
+impl ExecReplyReader {
     /// Wraps a connection that [`send_request`] returned.
-    pub fn new(stream: UnixStream) -> Result<ExecClient, ExecError> {
-        Ok(ExecClient { stream: tokio::net::UnixStream::from_std(stream)? })
+    pub fn new(stream: UnixStream) -> Result<ExecReplyReader, ExecError> {
+        Ok(ExecReplyReader { stream: tokio::net::UnixStream::from_std(stream)? })
     }
 
     /// Receives the shim's next reply.

@@ -23,7 +23,7 @@ use yard_agent_base::paths::{Paths, assignment_tag};
 use yard_agent_base::process;
 use yard_agent_base::shim_dir::SHIM_INPUT_FILE;
 use yard_agent_sys::boot_clock_ms;
-use yard_common::gpu::GPU_PARTS;
+use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_core::agent::AssignmentId;
 use yard_core::stall::{ActivityCounters, IdleTimer, NoiseScale, StallReport, StallReporter};
@@ -478,7 +478,7 @@ fn read_assignment_info(paths: &Paths, id: AssignmentId) -> Option<AssignmentInf
         environment_marker: assignment_marker(&shim_input.settings, &assignment_tag(id)),
         rank_count: assignment.this_node().map_or(1, |node| node.rank_count),
         gpu_uuids: assignment.gpus.iter().map(|gpu| gpu.uuid.clone()).collect(),
-        has_exclusive_gpus: assignment.gpu_parts >= GPU_PARTS,
+        has_exclusive_gpus: assignment.gpu_parts >= WHOLE_GPU_PARTS,
         stall_threshold_ms: assignment
             .launch_spec()
             .ok()

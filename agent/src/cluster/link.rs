@@ -21,7 +21,7 @@ use yard_proto::internal::agent_service_client::AgentServiceClient;
 use yard_runtime::backoff::Backoff;
 use yard_runtime::identity::{Principal, PrincipalKind};
 use yard_runtime::tls::{
-    ClientTls, ConnectError, Connector, ExpectedServer, Tunnel, channel, channel_over, dial,
+    ClientTls, ConnectError, Connector, ExpectedServer, Tunnel, channel, channel_over, dial_tcp,
     endpoint,
 };
 
@@ -216,7 +216,7 @@ pub(crate) async fn wait_for_direct_route(route: &Route, tls: &Arc<ClientTls>) {
         sleep(DIRECT_PROBE_INTERVAL).await;
         let Ok(endpoint) = endpoint(&route.address) else { continue };
         let connector =
-            Connector::new(tls.clone(), ExpectedServer::Any(PrincipalKind::Member), dial);
+            Connector::new(tls.clone(), ExpectedServer::Any(PrincipalKind::Member), dial_tcp);
         if endpoint.connect_with_connector(connector).await.is_ok() {
             return;
         }

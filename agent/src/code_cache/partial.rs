@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::watch;
 use yard_agent_base::download::{DownloadProgress, SharedDownload};
-use yard_common::limits::CODE_LIST_BYTES_MAX;
+use yard_common::limits::CODE_MANIFEST_BYTES_MAX;
 use yard_proto::internal::ContentPiece;
 use yard_runtime::archive::StreamChecker;
 use yard_runtime::digest::Hash;
@@ -30,7 +30,7 @@ pub(crate) struct PartialBundle<'a> {
 }
 
 fn new_checker(bundle_hash: Hash) -> StreamChecker {
-    StreamChecker::new(bundle_hash, CODE_LIST_BYTES_MAX)
+    StreamChecker::new(bundle_hash, CODE_MANIFEST_BYTES_MAX)
 }
 
 /// Creates an empty file that only its owner can access.

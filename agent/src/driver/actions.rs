@@ -33,7 +33,7 @@ impl EventLoop {
     pub(super) fn execute_action(&mut self, action: Action) {
         match action {
             // Already handled by `persist_and_execute`.
-            Action::Persist(_) | Action::WriteUnflushed(_) | Action::ResetState(_) => {}
+            Action::WriteAndFlush(_) | Action::WriteUnflushed(_) | Action::ResetState(_) => {}
             Action::Prepare(id) => self.prepare_assignment(id),
             Action::Start { id, len } => self.with_live_shim(id, |shim| shim.send_start(len)),
             Action::Truncate { id, len } => self.truncate_chain(id, len),
@@ -226,15 +226,15 @@ impl EventLoop {
         match message {
             FromShim::State(state) => self.on_shim_state(id, state),
             FromShim::Prepared => {
-                self.set_preparing_step(id, None);
+                self.set_slow_prepare_step(id, None);
                 self.on_shim_event(id, ShimEvent::Prepared);
             }
             FromShim::PrepareFailed(cause) => {
-                self.set_preparing_step(id, None);
+                self.set_slow_prepare_step(id, None);
                 self.on_shim_event(id, ShimEvent::Failed(cause));
             }
             FromShim::SlowPrepareStep(step, started_wall_ms) => {
-                self.set_preparing_step(id, Some((step, started_wall_ms)));
+                self.set_slow_prepare_step(id, Some((step, started_wall_ms)));
             }
             FromShim::Started(started_task_count) => {
                 self.on_shim_event(id, ShimEvent::Started(started_task_count));
@@ -273,7 +273,7 @@ impl EventLoop {
 
     /// Records the name and the wall-clock start time of the slow prepare step in progress, or
     /// clears them.
-    pub(super) fn set_preparing_step(&mut self, id: AssignmentId, step: Option<(String, u64)>) {
+    pub(super) fn set_slow_prepare_step(&mut self, id: AssignmentId, step: Option<(String, u64)>) {
         if let Some(shim) = self.shims.get_mut(&id) {
             shim.slow_prepare_step = step;
         }
@@ -282,7 +282,7 @@ impl EventLoop {
     /// Replays a shim's full state as events, in the order in which they happened.
     fn on_shim_state(&mut self, id: AssignmentId, state: ShimState) {
         // If a slow step is still in progress, the shim reports it again after its state.
-        self.set_preparing_step(id, None);
+        self.set_slow_prepare_step(id, None);
         if state.is_prepared {
             self.on_shim_event(id, ShimEvent::Prepared);
         }

@@ -128,7 +128,7 @@ impl EventLoop {
                 shim.send_quota_exceeded();
                 // Also notify the automaton, since an unresponsive shim cannot report why its ranks
                 // were killed.
-                self.automaton_inputs.push_back(Input::DiskFull(id));
+                self.automaton_inputs.push_back(Input::DiskLimitExceeded(id));
             }
         }
     }

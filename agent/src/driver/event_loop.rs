@@ -251,7 +251,7 @@ impl EventLoop {
         let mut must_flush = false;
         for action in action_lists.into_iter().flatten() {
             match action {
-                Action::Persist(new_changes) => {
+                Action::WriteAndFlush(new_changes) => {
                     changes.extend(new_changes);
                     must_flush = true;
                 }
@@ -295,7 +295,7 @@ impl EventLoop {
         let persistent_state = self.automaton.persistent_state();
         for (id, record) in &persistent_state.records {
             let Some(shim) = self.shims.get_mut(id) else { continue };
-            if let Some((stop, signal_at_ms)) = record.stop.zip(record.stop_signal_at_ms) {
+            if let Some((stop, signal_at_ms)) = record.stop.zip(record.stop_signal_due_at_ms) {
                 shim.send_checkpoint_before_stop(stop.cause, signal_at_ms);
             }
             if let Some(number) = persistent_state.published_checkpoint(record) {
@@ -445,9 +445,9 @@ impl EventLoop {
         };
         // Shims reread the file only when the last deadline that they read expires. Notify them if
         // a deadline moved earlier, or if the old lease had already expired. A lease expires at
-        // `strict_until_ms`.
+        // `expires_at_ms`.
         let must_notify = old_lease.is_none_or(|old_lease| {
-            shortens_deadline(lease, old_lease) || old_lease.strict_until_ms <= sys::boot_clock_ms()
+            shortens_deadline(lease, old_lease) || old_lease.expires_at_ms <= sys::boot_clock_ms()
         });
         if must_notify {
             self.shims.values_mut().for_each(ShimHandle::send_lease_changed);

@@ -306,7 +306,7 @@ impl DriverHandle {
         &self,
         last_received: Sequence,
     ) -> Result<mpsc::Receiver<Report>, DriverError> {
-        let capacity = crate::limits::UNACKNOWLEDGED_REPORTS_MAX as usize;
+        let capacity = crate::limits::REPORTS_IN_FLIGHT_MAX as usize;
         let (report_tx, report_rx) = mpsc::channel(capacity);
         self.send(Request::Connected(last_received, report_tx)).await?;
         Ok(report_rx)

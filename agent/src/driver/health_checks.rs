@@ -18,7 +18,7 @@ use yard_agent_sys::{boot_clock_ms, wall_ms};
 use yard_common::ExitCause;
 use yard_common::cause::{Fault, PrepareStep};
 use yard_common::format_rounded_duration;
-use yard_common::gpu::GPU_PARTS;
+use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_core::agent::{
     AssignmentId, Input, ObservedExit, ScheduledStop, ShimEvent, ShimInstruction,
 };
@@ -85,8 +85,8 @@ impl EventLoop {
             return false;
         }
         let gpu_uuids = assignment.gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
-        // `GPU_PARTS` parts are a whole GPU.
-        let is_exclusive = assignment.gpu_parts >= GPU_PARTS;
+        // `WHOLE_GPU_PARTS` parts are a whole GPU.
+        let is_exclusive = assignment.gpu_parts >= WHOLE_GPU_PARTS;
         let request = PreflightRequest { id, gpu_uuids, is_exclusive };
         if check_options.queue.try_send(HealthCheckRequest::Preflight(request)).is_err() {
             tracing::warn!(
@@ -190,7 +190,7 @@ impl EventLoop {
     pub(super) fn log_shim_step_if_prepare_timed_out(&mut self, id: AssignmentId) {
         let step = self.shims.get(&id).and_then(|shim| shim.slow_prepare_step.clone());
         let Some(reason) = self.prepare_timeout_message(id, step) else { return };
-        self.set_preparing_step(id, None);
+        self.set_slow_prepare_step(id, None);
         let Some(shim_input) = self.read_shim_input(id) else { return };
         let Some((task, attempt)) = shim_input.chain.tasks().next() else { return };
         let log_directory = self.paths.attempt_logs(shim_input.assignment.job, task, attempt);
@@ -245,7 +245,7 @@ impl EventLoop {
 fn is_failure(exit: ObservedExit, stop: Option<ScheduledStop>) -> bool {
     let cause = match stop {
         Some(stop) if exit.was_stopped => stop.cause,
-        _ => exit.status,
+        _ => exit.cause,
     };
     match cause.fault() {
         // If another node of the gang failed, that node runs the check.
@@ -260,9 +260,10 @@ mod tests {
 
     #[test]
     fn a_task_that_was_stopped_on_request_has_not_failed() {
-        let unrequested_exit = |status| ObservedExit { status, was_stopped: false, rank: None };
+        let unrequested_exit =
+            |status| ObservedExit { cause: status, was_stopped: false, rank: None };
         let stopped_exit =
-            ObservedExit { status: ExitCause::Signaled(15), was_stopped: true, rank: None };
+            ObservedExit { cause: ExitCause::Signaled(15), was_stopped: true, rank: None };
         let stop = |cause| Some(ScheduledStop { cause, kill_at_ms: 0, is_from_desired_set: true });
         let failed_exit = unrequested_exit(ExitCause::Exited(1));
         assert!(is_failure(failed_exit, None));

@@ -8,7 +8,7 @@ use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
 use std::thread::Builder;
 use yard_agent_base::cgroup::Cgroup;
 use yard_agent_base::process::{self, MarkerSearchResult};
-use yard_agent_shim::shim::record::MainProcess;
+use yard_agent_shim::shim::record::MainProcessRecord;
 use yard_agent_sys as sys;
 use yard_common::limits::{KILL_POLL_INTERVAL_MS_MAX, STUCK_AFTER_KILL_MS};
 
@@ -22,7 +22,7 @@ pub(crate) struct Orphans {
     /// `None` if the assignment has a cgroup.
     marker_search: Option<MarkerSearch>,
     /// The processes that the shim started directly, according to its record.
-    main_processes: Vec<MainProcess>,
+    main_processes: Vec<MainProcessRecord>,
     /// The uid of the job's processes, unless it is unknown or root.
     job_uid: Option<u32>,
     /// When the killing began, by the boot clock.
@@ -69,7 +69,11 @@ impl MarkerSearch {
 }
 
 impl Orphans {
-    pub(crate) fn new(cgroup: Cgroup, marker: String, main_processes: Vec<MainProcess>) -> Orphans {
+    pub(crate) fn new(
+        cgroup: Cgroup,
+        marker: String,
+        main_processes: Vec<MainProcessRecord>,
+    ) -> Orphans {
         let first_kill_at_ms = sys::boot_clock_ms();
         let marker_search =
             (!cgroup.has_any_hierarchy()).then_some(MarkerSearch { marker, result_rx: None });
@@ -207,7 +211,8 @@ mod tests {
         let set_hanging = |is_hanging| process::simulate_hang(pid, is_hanging);
         set_hanging(true);
         let start_ticks = process::stat(pid).unwrap().start_ticks;
-        let exited_main_process = MainProcess { rank: Some(0), pid: i32::MAX, start_ticks };
+        let exited_main_process =
+            MainProcessRecord { local_rank: Some(0), pid: i32::MAX, start_ticks };
         let mut orphans = Orphans::new(
             CgroupSupport::none().cgroup_named("57-2"),
             marker,

@@ -131,7 +131,7 @@ impl EventLoop {
     /// step. Ignored once the fetch has finished.
     pub(super) fn on_slow_stage(&mut self, id: AssignmentId, stage: &str, started_wall_ms: u64) {
         if self.staging.fetching.contains(&id) {
-            self.set_preparing_step(id, Some((stage.into(), started_wall_ms)));
+            self.set_slow_prepare_step(id, Some((stage.into(), started_wall_ms)));
         }
     }
 
@@ -140,7 +140,7 @@ impl EventLoop {
         if !self.staging.fetching.remove(&id) {
             return;
         }
-        self.set_preparing_step(id, None);
+        self.set_slow_prepare_step(id, None);
         match result {
             Ok(()) => {
                 let shim_input = self.read_shim_input(id);

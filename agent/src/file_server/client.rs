@@ -57,7 +57,7 @@ pub(super) enum ProbeError {
     NoResponse,
     /// The server responds, but does not have the export, denies the request, or sends an invalid
     /// reply.
-    NoSuchExport,
+    NotServed,
 }
 
 /// A client of this node's NFS server, which reuses its connection.
@@ -83,7 +83,7 @@ impl NfsClient {
         for _ in 0..2 {
             let was_open = self.stream.is_some();
             match timeout(REPLY_TIMEOUT, self.request_disk_space(export_name)).await {
-                Ok(Ok(reply)) => return parse_reply(&reply).ok_or(ProbeError::NoSuchExport),
+                Ok(Ok(reply)) => return parse_reply(&reply).ok_or(ProbeError::NotServed),
                 Ok(Err(_)) if was_open => self.stream = None,
                 Ok(Err(_)) | Err(_) => break,
             }

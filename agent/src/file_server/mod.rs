@@ -230,7 +230,7 @@ impl ServerProcess {
 }
 
 /// The result of checking an export.
-enum ExportState {
+enum CheckResult {
     Served(DiskSpace),
     /// The directory is valid, but the server does not serve it yet.
     Pending(ProbeError),
@@ -389,13 +389,13 @@ impl Supervisor {
 
     /// Probes an export. Its directory is checked only if the server does not serve the export yet,
     /// so an active export is kept even if its directory is replaced.
-    async fn check_export(&mut self, export: &Export, is_server_running: bool) -> ExportState {
+    async fn check_export(&mut self, export: &Export, is_server_running: bool) -> CheckResult {
         if let Some(reason) = &self.port_error {
-            return ExportState::Unservable(reason.clone());
+            return CheckResult::Unservable(reason.clone());
         }
         let probe_error = if is_server_running {
             match self.client.probe_export(&export.name).await {
-                Ok(space) => return ExportState::Served(space),
+                Ok(space) => return CheckResult::Served(space),
                 Err(probe_error) => probe_error,
             }
         } else {
@@ -404,9 +404,9 @@ impl Supervisor {
         let directory = Path::new(&*export.directory);
         match directory::check_with_timeout(directory, &self.data_dir).await {
             // All nodes are on this machine, and use the directory without a server.
-            Ok(space) if self.port == 0 => ExportState::Served(space),
-            Ok(_) => ExportState::Pending(probe_error),
-            Err(reason) => ExportState::Unservable(reason),
+            Ok(space) if self.port == 0 => CheckResult::Served(space),
+            Ok(_) => CheckResult::Pending(probe_error),
+            Err(reason) => CheckResult::Unservable(reason),
         }
     }
 
@@ -414,7 +414,7 @@ impl Supervisor {
     async fn apply_exports(
         &mut self,
         desired: &DesiredExports,
-        check_results: &[ExportState],
+        check_results: &[CheckResult],
         pid: Option<i32>,
     ) -> std::io::Result<()> {
         let old_config = self.server.read_config();
@@ -433,7 +433,7 @@ impl Supervisor {
             .iter()
             .zip(check_results)
             .filter(|(export, check_result)| {
-                !matches!(check_result, ExportState::Unservable(_)) || is_configured(export)
+                !matches!(check_result, CheckResult::Unservable(_)) || is_configured(export)
             })
             .map(|(export, _)| export)
             .collect();
@@ -448,7 +448,7 @@ impl Supervisor {
         let now = Instant::now();
         // Retry rejected exports: another file system may have been mounted there.
         let has_rejected_export = check_results.iter().any(|check_result| {
-            matches!(check_result, ExportState::Pending(ProbeError::NoSuchExport))
+            matches!(check_result, CheckResult::Pending(ProbeError::NotServed))
         });
         let is_reload_due =
             has_rejected_export && self.reloaded_at + REJECTED_EXPORT_RETRY_INTERVAL < now;
@@ -475,26 +475,26 @@ impl Supervisor {
         Ok(())
     }
 
-    fn export_status(&self, export: &Export, check_result: &ExportState) -> v1::ServedDirectory {
-        let is_starting = matches!(check_result, ExportState::Pending(_))
+    fn export_status(&self, export: &Export, check_result: &CheckResult) -> v1::ServedDirectory {
+        let is_starting = matches!(check_result, CheckResult::Pending(_))
             && self.last_failure.is_none()
             && self.changed_or_started_at.elapsed() < START_TIMEOUT;
         let (problem, space) = match check_result {
-            ExportState::Served(space)
+            CheckResult::Served(space)
                 if space.total_bytes > 0
                     && space.free_bytes < FREE_BYTES_MIN
                     && !export.read_only =>
             {
                 ("its disk is full".to_string(), *space)
             }
-            ExportState::Served(space) => (String::new(), *space),
-            ExportState::Unservable(reason) => (reason.clone(), DiskSpace::default()),
-            ExportState::Pending(probe_error) => {
+            CheckResult::Served(space) => (String::new(), *space),
+            CheckResult::Unservable(reason) => (reason.clone(), DiskSpace::default()),
+            CheckResult::Pending(probe_error) => {
                 let reason = match (&self.last_failure, probe_error) {
                     (Some(reason), _) => reason.clone(),
                     _ if is_starting => "the export is starting".into(),
                     (None, ProbeError::NoResponse) => "the NFS server does not respond".into(),
-                    (None, ProbeError::NoSuchExport) => {
+                    (None, ProbeError::NotServed) => {
                         export_failure_reason(&self.server.read_log(), &export.directory)
                     }
                 };

@@ -24,7 +24,7 @@ use yard_proto::internal::peer_service_client::PeerServiceClient;
 use yard_proto::internal::{ContentPiece, ContentSource, FetchBlobRequest, FetchRequest};
 use yard_runtime::identity::Principal;
 use yard_runtime::shutdown::CancellationToken;
-use yard_runtime::tls::{ClientTls, ExpectedServer, channel_over, dial};
+use yard_runtime::tls::{ClientTls, ExpectedServer, channel_over, dial_tcp};
 
 /// How long the other node may take to accept the connection. It is short, because the content can
 /// be fetched elsewhere.
@@ -86,7 +86,7 @@ async fn open_stream<F: Future<Output = Result<Response<Streaming<ContentPiece>>
     let dial_and_set_flag = move |host, port| {
         let connected_flag = Arc::clone(&connected_flag);
         async move {
-            let socket = dial(host, port).await?;
+            let socket = dial_tcp(host, port).await?;
             connected_flag.store(true, Ordering::Relaxed);
             Ok(socket)
         }

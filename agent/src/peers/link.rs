@@ -95,9 +95,12 @@ pub(super) async fn maintain_link(links: &GangLinks, id: AssignmentId) {
                     tracing::debug!(assignment = %id, to = parent.name, "gang link established");
                     // First send the shim the node rank of its peer. The link closes when either
                     // side does, and the shims resend lost messages.
-                    if send_to_shim(&mut shim_socket, &ChannelMessage::Neighbour(parent.node_rank))
-                        .await
-                        .is_ok()
+                    if send_to_shim(
+                        &mut shim_socket,
+                        &ChannelMessage::PeerNodeRank(parent.node_rank),
+                    )
+                    .await
+                    .is_ok()
                     {
                         let _ = copy_bidirectional(&mut shim_socket, &mut tunnel).await;
                     }
@@ -118,7 +121,7 @@ pub(super) async fn maintain_link(links: &GangLinks, id: AssignmentId) {
                         "gang link not established yet"
                     );
                     let _ =
-                        send_to_shim(&mut shim_socket, &ChannelMessage::ParentUnreachable(reason))
+                        send_to_shim(&mut shim_socket, &ChannelMessage::ParentUnavailable(reason))
                             .await;
                 }
             }

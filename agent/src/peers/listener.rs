@@ -43,7 +43,7 @@ use yard_runtime::digest::Hash;
 use yard_runtime::identity::{CertificateInfo, Identity, Principal};
 use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::{
-    ClientPolicy, ConnectionInfo, Incoming, ServerTls, TcpConnections, TlsError, Tunnel,
+    ClientPolicy, ConnectionInfo, Incoming, IncomingTcp, ServerTls, TlsError, Tunnel,
 };
 
 /// The interval and the timeout of HTTP/2 keepalive pings.
@@ -52,7 +52,7 @@ const HTTP2_KEEPALIVE_PERIOD: Duration = Duration::from_secs(10);
 /// The listener for other agents. Its port is bound, but not served until [`PeerListener::run`].
 #[derive(Debug)]
 pub(crate) struct PeerListener {
-    incoming: Incoming<TcpConnections, TcpStream>,
+    incoming: Incoming<IncomingTcp, TcpStream>,
     tls: Arc<ServerTls>,
 }
 
@@ -288,7 +288,7 @@ impl PeerService for PeerServer {
         let unavailable_error = |error: io::Error| Status::unavailable(error.to_string());
         // The nodes of a gang form a tree. Tell the shim which of its children is at the other end
         // of the link.
-        send_to_shim(&mut shim_socket, &ChannelMessage::Neighbour(link_ends.caller_node_rank))
+        send_to_shim(&mut shim_socket, &ChannelMessage::PeerNodeRank(link_ends.caller_node_rank))
             .await
             .map_err(unavailable_error)?;
         let (outbound_tx, outbound_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);

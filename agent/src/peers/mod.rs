@@ -115,7 +115,7 @@ pub(crate) async fn connect_relayed_link(
     let shim_input = read_shim_input(&shim_dir).await?;
     let is_child = parent_node_rank(node_rank) == Some(shim_input.assignment.node_rank);
     let mut shim_socket = connect_to_gang_socket(&shim_dir).await.ok().filter(|_| is_child)?;
-    send_to_shim(&mut shim_socket, &ChannelMessage::Neighbour(node_rank)).await.ok()?;
+    send_to_shim(&mut shim_socket, &ChannelMessage::PeerNodeRank(node_rank)).await.ok()?;
     Some(shim_socket)
 }
 

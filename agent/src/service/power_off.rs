@@ -127,7 +127,7 @@ async fn monitor(session: &SessionState, options: &Options) {
     let mut last_decision = Decision::Wait;
     let mut update_and_measure_outage = || {
         let lease = *session.lease.borrow();
-        let expiry_at_ms = lease.strict_until_ms;
+        let expiry_at_ms = lease.expires_at_ms;
         let was_renewed = expiry_at_ms > latest_expiry_at_ms;
         if lease_id_if_unexpired(&lease).is_some() || was_renewed {
             observed_since = Instant::now();
@@ -176,10 +176,7 @@ async fn monitor(session: &SessionState, options: &Options) {
 fn stored_lease_expiry_at_ms(session: &SessionState) -> u64 {
     let lease_file = process::boot_id()
         .and_then(|boot_id| LeaseFile::open_or_create(&session.paths.lease_file(), boot_id));
-    lease_file
-        .ok()
-        .and_then(|lease_file| lease_file.read())
-        .map_or(0, |lease| lease.strict_until_ms)
+    lease_file.ok().and_then(|lease_file| lease_file.read()).map_or(0, |lease| lease.expires_at_ms)
 }
 
 async fn find_unsaved_work(session: &SessionState) -> UnsavedWork {

@@ -30,9 +30,9 @@ struct LeaderCandidates {
     /// The index in the address list at which the search for the next candidate starts.
     next_index: usize,
     /// The route to the presumed leader, which is tried before the address list.
-    leader_hint: Option<Route>,
+    preferred_route: Option<Route>,
     /// A coordinator that can relay the stream if the current candidate cannot be reached directly.
-    relay_address: Option<String>,
+    fallback_relay_address: Option<String>,
     followed_hint_count: u32,
     /// How many tries in a row got no answer. Only tries of addresses that are thought to be
     /// reachable count.
@@ -52,10 +52,10 @@ impl LeaderCandidates {
         addresses: &[String],
         unreachable: &UnreachableAddresses,
     ) -> Option<Route> {
-        if let Some(route) = self.leader_hint.take() {
+        if let Some(route) = self.preferred_route.take() {
             return Some(route);
         }
-        self.relay_address = None;
+        self.fallback_relay_address = None;
         let start_index = self.next_index;
         let addresses_in_turn = || {
             (start_index..start_index + addresses.len())
@@ -100,19 +100,19 @@ impl LeaderCandidates {
         }
         let is_reachable = !unreachable.contains(&address);
         let relay_address = hint_source.relay_address.unwrap_or(hint_source.address);
-        self.leader_hint =
+        self.preferred_route =
             Some(Route { address, relay_address: (!is_reachable).then(|| relay_address.clone()) });
-        self.relay_address = is_reachable.then_some(relay_address);
+        self.fallback_relay_address = is_reachable.then_some(relay_address);
         true
     }
 
     /// Makes the relayed route to the same address the next candidate, after `route` did not
     /// respond. Returns `false` if no relay is known.
     fn fall_back_to_relay(&mut self, route: Route) -> bool {
-        let relay_address = self.relay_address.take();
-        self.leader_hint =
+        let relay_address = self.fallback_relay_address.take();
+        self.preferred_route =
             relay_address.map(|address| Route { relay_address: Some(address), ..route });
-        self.leader_hint.is_some()
+        self.preferred_route.is_some()
     }
 
     /// Records that a leader accepted the stream. That leader is tried first on reconnection,
@@ -124,15 +124,15 @@ impl LeaderCandidates {
             self.next_index = index + usize::from(should_try_last);
         }
         if route.relay_address.is_some() && !should_try_last {
-            self.leader_hint = Some(route.clone());
+            self.preferred_route = Some(route.clone());
         }
     }
 
     /// Handles the recovery of the direct route to the leader: tries that route next, and keeps the
     /// relay as a fallback.
     fn on_directly_reachable(&mut self, route: Route) {
-        self.leader_hint = Some(Route::direct(route.address));
-        self.relay_address = route.relay_address;
+        self.preferred_route = Some(Route::direct(route.address));
+        self.fallback_relay_address = route.relay_address;
     }
 }
 

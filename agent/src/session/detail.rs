@@ -9,7 +9,7 @@ use yard_agent_base::cgroup::GrantedGpu;
 use yard_agent_shim::launch::{AssignmentDetails, DisplayIndexRange, GangNode, TaskParams};
 use yard_common::ExitCause;
 use yard_common::egress::Policy as EgressPolicy;
-use yard_common::gpu::GPU_PARTS;
+use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_common::id::{AllocationId, FeatureLevel, JobId, NodeId, TaskRange};
 use yard_common::limits::{
     ARRAY_TASKS_MAX, CHAIN_TASKS_MAX, GANG_NODES_MAX, LABEL_BYTES_MAX, NAME_BYTES_MAX,
@@ -69,7 +69,7 @@ pub(crate) fn to_assignment_details(
     inventory: &Inventory,
 ) -> Result<AssignmentDetails> {
     let group_index = parse_group_index(message.group_index)?;
-    check_limit("spec", message.spec.len(), SPEC_BYTES_MAX)?;
+    check_limit("spec", message.job_file_json.len(), SPEC_BYTES_MAX)?;
     check_limit("task_count", message.task_count as usize, ARRAY_TASKS_MAX as usize)?;
     check_limit("tasks", message.tasks.len(), CHAIN_TASKS_MAX as usize)?;
     let nodes = parse_gang_nodes(&message)?;
@@ -100,7 +100,9 @@ pub(crate) fn to_assignment_details(
         egress_policy_and_gang_addresses: message.egress.map(|egress| {
             (EgressPolicy { allow: egress.allow, deny: egress.deny }, egress.gang_addresses)
         }),
-        gpu_parts: u16::try_from(message.gpu_parts_each).unwrap_or(GPU_PARTS).min(GPU_PARTS),
+        gpu_parts: u16::try_from(message.gpu_parts_each)
+            .unwrap_or(WHOLE_GPU_PARTS)
+            .min(WHOLE_GPU_PARTS),
         job_name: check_name_length("job_name", message.job_name)?,
         workspace: check_name_length("workspace", message.workspace)?,
         experiment: Some(check_name_length("experiment", message.experiment)?)
@@ -109,7 +111,7 @@ pub(crate) fn to_assignment_details(
         login: Some(check_text_length("unix_login", message.unix_login)?)
             .filter(|login| !login.is_empty()),
         group_name: check_name_length("group_name", message.group_name)?,
-        job_file_json: message.spec,
+        job_file_json: message.job_file_json,
         launch,
         legacy_inherited_variables: Vec::new(),
         // The message does not set these directories.
@@ -302,7 +304,7 @@ mod tests {
             group_index: 1,
             job_id: 8,
             job_name: "j".into(),
-            spec: "{}".into(),
+            job_file_json: "{}".into(),
             node_rank: 1,
             gang: vec![gang_node(0, 2, 0), gang_node(1, 3, 2)],
             gpu_uuids: vec!["g2".into(), "g1".into()],
@@ -385,7 +387,7 @@ mod tests {
         type Corrupt = fn(&mut AssignmentDetailsMessage);
         let cases: [(Corrupt, &str); 12] = [
             (|message| message.group_index = 256, "group: 256 exceeds the limit of 255"),
-            (|message| message.spec = "x".repeat(SPEC_BYTES_MAX + 1), "spec: "),
+            (|message| message.job_file_json = "x".repeat(SPEC_BYTES_MAX + 1), "spec: "),
             (
                 |message| message.node_rank = 2,
                 "node_rank: 2 of 2 nodes is not a position in group 1",

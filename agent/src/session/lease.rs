@@ -302,7 +302,7 @@ impl LeaseRenewer {
     /// Begins a poll of the arbiters, if the node has no valid lease and a poll is due.
     fn poll_arbiters_if_due(&self, polls: &mut ArbiterPolls) {
         let now_ms = boot_clock_ms();
-        if self.holder.may_start(now_ms) {
+        if self.holder.has_valid_lease(now_ms) {
             *polls = ArbiterPolls::default();
             return;
         }

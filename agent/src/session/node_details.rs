@@ -70,7 +70,7 @@ pub(crate) fn build_node_details(host: &HostInfo, probe_result: &ProbeResult) ->
             .scan
             .details
             .iter()
-            .map(|probed_gpu| build_gpu_details(probed_gpu, probe_result))
+            .map(|probed_gpu| build_gpu_facts(probed_gpu, probe_result))
             .collect(),
     }
 }
@@ -88,7 +88,7 @@ pub(crate) fn cleanup_failure_condition(failure: &CleanupFailure) -> v1::HealthC
     }
 }
 
-fn build_gpu_details(probed_gpu: &GpuDetails, probe_result: &ProbeResult) -> v1::GpuFacts {
+fn build_gpu_facts(probed_gpu: &GpuDetails, probe_result: &ProbeResult) -> v1::GpuFacts {
     let reading = probe_result.scan.readings.iter().find(|reading| reading.uuid == probed_gpu.uuid);
     let gpu_facts = v1::GpuFacts {
         uuid: probed_gpu.uuid.clone(),

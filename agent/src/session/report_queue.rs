@@ -72,7 +72,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_the_successes_of_short_tasks_are_delayed() {
+    async fn exits_are_delayed_only_if_short_tasks_succeeded() {
         let (sender, receiver) = mpsc::channel(8);
         let mut queue = ReportQueue::new(receiver);
         let success = ExitCause::Exited(0);

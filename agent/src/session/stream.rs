@@ -43,7 +43,7 @@ use yard_core::agent::{AssignmentId, DesiredSet, Report};
 use yard_core::command::{Inventory, PathCheck};
 use yard_core::lease::ArbiterTerms;
 use yard_core::locality::CacheEntry;
-use yard_core::provision::Evacuation;
+use yard_core::provision::EvacuationResult;
 use yard_proto::convert::error::ErrorStatus;
 use yard_proto::internal::agent_message::Payload as Outbound;
 use yard_proto::internal::coordinator_message::Payload as Inbound;
@@ -211,7 +211,7 @@ struct Subscriptions {
     certificate_generation: watch::Receiver<u64>,
     node_details: watch::Receiver<v1::NodeFacts>,
     cache_contents: watch::Receiver<Vec<CacheEntry>>,
-    evacuation: watch::Receiver<Option<Evacuation>>,
+    evacuation: watch::Receiver<Option<EvacuationResult>>,
 }
 
 impl Subscriptions {

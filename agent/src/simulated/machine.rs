@@ -70,7 +70,7 @@ impl SimulatedShim {
     /// none is left. Returns the events that a real shim would report.
     fn advance(&mut self, should_stop: bool) -> Vec<ShimEvent> {
         let exits = vec![ObservedExit {
-            status: ExitCause::Exited(0),
+            cause: ExitCause::Exited(0),
             was_stopped: should_stop,
             rank: None,
         }];
@@ -232,7 +232,7 @@ impl SimulatedMachine {
             Action::Release(id) => drop(self.shims.remove(&id)),
             Action::Send(report) => self.unsent_reports.push(report),
             Action::SetTimer(at_ms) => self.tick_at_ms = Some(at_ms),
-            Action::Persist(_) | Action::WriteUnflushed(_) | Action::ResetState(_) => {}
+            Action::WriteAndFlush(_) | Action::WriteUnflushed(_) | Action::ResetState(_) => {}
         }
         None
     }

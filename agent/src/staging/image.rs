@@ -77,9 +77,9 @@ fn to_start_failure(
          `yard secret set` or `yard image login`, and the next attempt uses them; if other nodes \
          have a credential helper, this node needs it too"
     );
-    // Before the feature level `OPERATIONS`, agents cannot decode `ImageCredentials` in the
+    // Before the feature level `RESTORE_AND_ACCESS`, agents cannot decode `ImageCredentials` in the
     // attempt's record.
-    let is_step_supported = feature_level >= feature::OPERATIONS;
+    let is_step_supported = feature_level >= feature::RESTORE_AND_ACCESS;
     let step = if is_step_supported { PrepareStep::ImageCredentials } else { PrepareStep::Image };
     StartFailure { step, reason }
 }

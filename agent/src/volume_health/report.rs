@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unresponsive_volume_raises_a_condition_and_removes_a_capability() {
+    fn an_unresponsive_volume_raises_a_condition_and_adds_an_unavailable_capability() {
         let healthy = healthy_volume("nas:/a", 1);
         let unresponsive = unresponsive_volume("nas:/b", 1);
         assert_eq!(health_conditions(std::slice::from_ref(&healthy)).count(), 0);

@@ -148,7 +148,7 @@ pub(crate) fn lease_valid_for(duration_ms: u64) -> LeaseDeadlines {
     let expires_at_ms = yard_agent_sys::boot_clock_ms() + duration_ms;
     LeaseDeadlines {
         id: LeaseId(1),
-        strict_until_ms: expires_at_ms,
+        expires_at_ms,
         fenced_until_ms: expires_at_ms,
         tolerant_until_ms: expires_at_ms,
         maintenance_until_ms: 0,

@@ -155,7 +155,7 @@ async fn partitioned_ranks_get_the_stop_signal_before_they_are_killed() {
     // signal is due immediately.
     let now_ms = yard_agent_sys::boot_clock_ms();
     let expiring_lease = LeaseDeadlines {
-        strict_until_ms: now_ms,
+        expires_at_ms: now_ms,
         fenced_until_ms: now_ms + 25_000,
         grace_ms_max: 25_000,
         ..lease_valid_for(0)

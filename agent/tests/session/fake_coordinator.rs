@@ -62,7 +62,7 @@ pub(crate) enum Event {
     },
     ControlStreamClosed,
     DataResponse(Box<AgentDataMessage>),
-    CertificateRenewed,
+    CertificateIssued,
     LogReplicas(Vec<LogReplicaChunk>),
 }
 
@@ -480,7 +480,7 @@ impl AgentService for FakeCoordinator {
         self.shared.lock().unwrap().certificate_lifetime_ms =
             crate::session::cluster::LONG_CERTIFICATE_LIFETIME_MS;
         let certificate = self.issue_certificate(&request.into_inner().csr_der, node_id)?;
-        self.emit(Event::CertificateRenewed);
+        self.emit(Event::CertificateIssued);
         Ok(Response::new(certificate))
     }
 

@@ -59,7 +59,7 @@ async fn the_exporter_drops_privileges_when_the_agent_runs_as_root() {
          logs: {{dir: {}}}\n",
         export_dir.path().display()
     );
-    detail.spec = JobSpec::from_yaml(&yaml).unwrap().to_json();
+    detail.job_file_json = JobSpec::from_yaml(&yaml).unwrap().to_json();
     detail.unix_login = "nobody".into();
     let desired = desired_set(Generation(2), &[ALLOCATION]);
     cluster.send_to_agent(leader_id, desired_message(&desired, vec![detail])).await;

@@ -148,7 +148,7 @@ pub(crate) fn assignment_detail(allocation: u64, command: &str) -> AssignmentDet
         workspace: "default".into(),
         owner: "ann".into(),
         unix_login: user.name,
-        spec: spec.to_json(),
+        job_file_json: spec.to_json(),
         group_name: "main".into(),
         gang: vec![node],
         amounts: Some(v1::ResourceAmounts { cpu_milli: 1_000, ..Default::default() }),

@@ -69,7 +69,7 @@ fn run_agent(arguments: Vec<String>) -> ExitCode {
                 let fenced_until_ms = to_deadline(fenced_for_ms);
                 let lease = LeaseDeadlines {
                     id: LeaseId(1),
-                    strict_until_ms: expires_at_ms,
+                    expires_at_ms,
                     fenced_until_ms,
                     tolerant_until_ms: expires_at_ms,
                     maintenance_until_ms: 0,

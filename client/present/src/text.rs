@@ -8,7 +8,7 @@ use yard_proto::v1;
 /// Thousandths per CPU: the API counts CPUs in thousandths.
 const MILLI_PER_CPU: u64 = 1_000;
 /// Parts per GPU: the API counts GPUs in ten-thousandths, called parts.
-const PARTS_PER_GPU: u64 = yard_common::gpu::GPU_PARTS as u64;
+const PARTS_PER_GPU: u64 = yard_common::gpu::WHOLE_GPU_PARTS as u64;
 
 /// The placeholder for an absent value.
 pub const NONE: &str = "-";

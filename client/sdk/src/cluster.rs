@@ -15,7 +15,7 @@ use yard_proto::v1;
 use yard_runtime::identity::{Identity, KeyWithCsr};
 
 /// How often a connection checks whether its certificate needs renewal.
-const RENEWAL_INTERVAL: Duration = Duration::from_secs(600);
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
 /// Which cluster to connect to, and the callbacks that the SDK uses. The default uses the current
 /// context, and discards the SDK's messages to the user (see [`Notice`]).
@@ -127,7 +127,7 @@ impl Cluster {
         let mut renewal_task = JoinSet::new();
         renewal_task.spawn(async move {
             loop {
-                tokio::time::sleep(RENEWAL_INTERVAL).await;
+                tokio::time::sleep(RENEWAL_CHECK_INTERVAL).await;
                 // The error is ignored: the renewal is retried after the next interval, and an API
                 // call reports an expired certificate.
                 let _ = renewer.renew_if_due().await;

@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn only_final_states_and_lost_events_end_the_watch() {
+    fn final_states_and_lost_events_end_the_watch_but_progress_does_not() {
         let state_event = |state: v1::JobState| {
             let payload = EventPayload::Job(v1::JobMoved { job_id: 1, state: state.into() });
             WatchItem::Event(v1::Event { what: Some(payload), ..v1::Event::default() })

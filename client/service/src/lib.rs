@@ -27,7 +27,7 @@ use std::time::Duration;
 use tokio::sync::{broadcast, mpsc, watch};
 use tokio::time::{Instant, sleep};
 use yard_proto::instance::QUERIES_MAX;
-use yard_proto::internal::{InstanceMessage, InstanceQueryOrAnswer, instance_message};
+use yard_proto::internal::{InstanceQueryOrAnswer, MessageFromInstance, message_from_instance};
 use yard_runtime::backoff::Backoff;
 use yard_runtime::files::{self, DirectoryLock, FileError};
 use yard_runtime::identity::{IDENTITY_FILE, Identity};
@@ -108,7 +108,7 @@ impl From<FileError> for ServiceError {
 pub struct ActiveWork {
     /// The latest message from the leader, in a format that the service defines.
     pub payload: Bytes,
-    sender: mpsc::Sender<InstanceMessage>,
+    sender: mpsc::Sender<MessageFromInstance>,
 }
 
 impl ActiveWork {
@@ -121,7 +121,8 @@ impl ActiveWork {
 
     /// Sends a report to the leader. Reports arrive in order, but may be lost.
     pub fn report(&self, report: Bytes) {
-        let message = InstanceMessage { payload: Some(instance_message::Payload::Report(report)) };
+        let message =
+            MessageFromInstance { payload: Some(message_from_instance::Payload::Report(report)) };
         if let Err(mpsc::error::TrySendError::Full(_)) = self.sender.try_send(message) {
             tracing::warn!("report dropped: the leader does not keep up");
         }
@@ -134,7 +135,7 @@ pub struct Query {
     /// The content of the query, whose format depends on the service.
     pub payload: Bytes,
     id: u64,
-    sender: mpsc::Sender<InstanceMessage>,
+    sender: mpsc::Sender<MessageFromInstance>,
 }
 
 impl Query {
@@ -142,7 +143,7 @@ impl Query {
     pub fn answer(&self, payload: Bytes) {
         session::send_or_drop(
             &self.sender,
-            instance_message::Payload::Answer(InstanceQueryOrAnswer { id: self.id, payload }),
+            message_from_instance::Payload::Answer(InstanceQueryOrAnswer { id: self.id, payload }),
         );
     }
 }

@@ -16,7 +16,7 @@ use yard_common::limits::INTERNAL_FRAME_BYTES_MAX;
 use yard_proto::instance::{HEARTBEAT_INTERVAL, IDLE_TIMEOUT};
 use yard_proto::internal::instance_service_client::InstanceServiceClient;
 use yard_proto::internal::{
-    Heartbeat, InstanceHello, InstanceMessage, MessageToInstance, instance_message,
+    Heartbeat, InstanceHello, MessageFromInstance, MessageToInstance, message_from_instance,
     message_to_instance,
 };
 use yard_runtime::identity::PrincipalKind;
@@ -61,7 +61,7 @@ impl SessionContext<'_> {
         let (sender, receiver) = mpsc::channel(SEND_QUEUE_LEN_MAX);
         let incarnation = self.coordinators.borrow().incarnation();
         let hello = InstanceHello { payload: self.hello.clone(), incarnation };
-        send_or_drop(&sender, instance_message::Payload::Hello(hello));
+        send_or_drop(&sender, message_from_instance::Payload::Hello(hello));
         let inbound =
             match timeout(IDLE_TIMEOUT, client.attach(ReceiverStream::new(receiver))).await {
                 Ok(Ok(response)) => response.into_inner(),
@@ -78,7 +78,7 @@ impl SessionContext<'_> {
         &self,
         address: &str,
         mut inbound: Streaming<MessageToInstance>,
-        sender: &mpsc::Sender<InstanceMessage>,
+        sender: &mpsc::Sender<MessageFromInstance>,
         was_accepted: &mut bool,
     ) -> Result<Infallible, CloseReason> {
         use message_to_instance::Payload;
@@ -150,22 +150,22 @@ impl SessionContext<'_> {
     }
 }
 
-async fn send_heartbeats(sender: &mpsc::Sender<InstanceMessage>) -> Infallible {
+async fn send_heartbeats(sender: &mpsc::Sender<MessageFromInstance>) -> Infallible {
     let mut ticks = interval(HEARTBEAT_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        send_or_drop(sender, instance_message::Payload::Heartbeat(Heartbeat {}));
+        send_or_drop(sender, message_from_instance::Payload::Heartbeat(Heartbeat {}));
     }
 }
 
 pub(super) fn send_or_drop(
-    sender: &mpsc::Sender<InstanceMessage>,
-    payload: instance_message::Payload,
+    sender: &mpsc::Sender<MessageFromInstance>,
+    payload: message_from_instance::Payload,
 ) {
     // Ignore errors: if the queue is closed or stays full, the coordinator receives no heartbeats
     // and closes the stream.
-    let _ = sender.try_send(InstanceMessage { payload: Some(payload) });
+    let _ = sender.try_send(MessageFromInstance { payload: Some(payload) });
 }
 
 fn timeout_close_reason() -> CloseReason {

@@ -12,7 +12,7 @@ use super::problem::Issue;
 use super::scalar::{is_whole_node_keyword, parse_integer, without_exponent};
 use super::tree::{Key, Node, Value};
 use super::walk::{FieldOutline, JsonDetail, ReadMode, Scalar, SpecValue, Walk};
-use crate::gpu::{GPU_PARTS, GpuQuantity, MigProfile, model_name, model_words};
+use crate::gpu::{GpuQuantity, MigProfile, WHOLE_GPU_PARTS, model_name, model_words};
 use crate::limits::{GPU_MODELS_MAX, NODE_DEVICES_MAX};
 use crate::name::is_name;
 use crate::{Bytes, ErrorCode};
@@ -446,7 +446,7 @@ impl Scalar for GpuQuantity {
         let is_valid =
             (1..=4).contains(&digits.len()) && digits.bytes().all(|byte| byte.is_ascii_digit());
         let parts = format!("{digits:0<4}").parse::<u16>().ok();
-        match parts.filter(|parts| is_valid && (1..GPU_PARTS).contains(parts)) {
+        match parts.filter(|parts| is_valid && (1..WHOLE_GPU_PARTS).contains(parts)) {
             Some(parts) => Ok(GpuQuantity::Part(parts)),
             None => {
                 let message = "a fractional GPU must be from 0.0001 to 0.9999";

@@ -181,7 +181,7 @@ mod tests {
         assert_eq!(check_placeholders("x${YARD_RANK}", &nothing_declared), Ok(()));
         assert_eq!(check_placeholders("$HOME", &nothing_declared), Ok(()));
         let issue = check_placeholders("${YARD_RNAK}", &nothing_declared).unwrap_err();
-        assert_eq!(issue.nearest.as_deref(), Some("${YARD_RANK}"));
+        assert_eq!(issue.suggestion.as_deref(), Some("${YARD_RANK}"));
         for invalid in ["${HOME}", "${", "${}", "${YARD_PARAM_LR}", "a${YARD_RANK"] {
             assert_eq!(
                 check_placeholders(invalid, &nothing_declared).unwrap_err().code,

@@ -67,7 +67,7 @@ impl fmt::Display for Warning {
 pub(crate) struct Issue {
     pub(crate) code: ErrorCode,
     pub(crate) message: String,
-    pub(crate) nearest: Option<String>,
+    pub(crate) suggestion: Option<String>,
     pub(crate) fix: String,
 }
 
@@ -77,11 +77,11 @@ impl Issue {
         message: impl Into<String>,
         fix: impl Into<String>,
     ) -> Issue {
-        Issue { code, message: message.into(), nearest: None, fix: fix.into() }
+        Issue { code, message: message.into(), suggestion: None, fix: fix.into() }
     }
 
     pub(crate) fn with_suggestion(mut self, nearest: Option<String>) -> Issue {
-        self.nearest = nearest;
+        self.suggestion = nearest;
         self
     }
 }

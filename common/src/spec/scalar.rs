@@ -509,7 +509,7 @@ mod tests {
         for (text, nearest) in [("11", "10"), ("-99999999999999999999", "-10")] {
             let issue = parse_integer(text, -10, 10).unwrap_err();
             assert_eq!(issue.code, ErrorCode::OutOfRange);
-            assert_eq!(issue.nearest.as_deref(), Some(nearest));
+            assert_eq!(issue.suggestion.as_deref(), Some(nearest));
         }
         for text in ["", "-", "1.5", "four", "15e-1", "1e", "e1", "+1", "--1", "１"] {
             assert_eq!(parse_integer(text, -10, 10).unwrap_err().code, ErrorCode::WrongType);
@@ -551,7 +551,7 @@ mod tests {
         for (text, value) in [("true", true), ("True", true), ("yes", true), ("OFF", false)] {
             assert_eq!(bool::parse(text), Ok(value), "{text}");
         }
-        assert_eq!(bool::parse("treu").unwrap_err().nearest.as_deref(), Some("true"));
+        assert_eq!(bool::parse("treu").unwrap_err().suggestion.as_deref(), Some("true"));
         assert_eq!(bool::parse("1").unwrap_err().code, ErrorCode::WrongType);
     }
 }

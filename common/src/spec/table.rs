@@ -180,7 +180,7 @@ fn validate_columns(
         } else {
             ParamName::parse(text).err()
         };
-        if let Some(Issue { code, message, nearest, fix }) = name_issue {
+        if let Some(Issue { code, message, suggestion: nearest, fix }) = name_issue {
             let message =
                 format!("{} is not a valid parameter name: {message}", escaped_excerpt(text));
             let name_problem =

@@ -481,14 +481,17 @@ mod tests {
             assert_eq!(parse_error_code::<AbsPath>(invalid), Some(ErrorCode::BadPath), "{invalid}");
         }
         assert_eq!(parse_error_code::<RelPath>("/a"), Some(ErrorCode::BadPath));
-        assert_eq!(AbsPath::parse("./ckpt").unwrap_err().nearest.as_deref(), Some("/ckpt"));
+        assert_eq!(AbsPath::parse("./ckpt").unwrap_err().suggestion.as_deref(), Some("/ckpt"));
     }
 
     #[test]
     fn invalid_names_get_a_suggestion() {
-        assert_eq!(Name::parse("Llama_FT v2").unwrap_err().nearest.as_deref(), Some("llama-ft-v2"));
-        assert_eq!(Ident::parse("train-set").unwrap_err().nearest.as_deref(), Some("train_set"));
-        assert_eq!(NodeName::parse("GPU-1").unwrap_err().nearest.as_deref(), Some("gpu-1"));
+        assert_eq!(
+            Name::parse("Llama_FT v2").unwrap_err().suggestion.as_deref(),
+            Some("llama-ft-v2")
+        );
+        assert_eq!(Ident::parse("train-set").unwrap_err().suggestion.as_deref(), Some("train_set"));
+        assert_eq!(NodeName::parse("GPU-1").unwrap_err().suggestion.as_deref(), Some("gpu-1"));
         assert_eq!(Name::sanitized("---"), None);
     }
 

@@ -64,7 +64,7 @@ fn invalid_durations_get_a_specific_error_code() {
 }
 
 #[test]
-fn timestamps_are_parsed_exactly_or_rejected() {
+fn timestamps_are_parsed_or_rejected_with_a_specific_error_code() {
     for (text, wall_ms) in [
         ("1970-01-01T00:00:00Z", 0),
         ("2000-02-29T12:00:00Z", 951_825_600_000),

@@ -245,7 +245,7 @@ pub(crate) fn issue_to_problem(
     field: String,
     value: String,
 ) -> Problem {
-    let Issue { code, message, nearest, fix } = issue;
+    let Issue { code, message, suggestion: nearest, fix } = issue;
     Problem { code, at: location, field, value, message, nearest, fix }
 }
 

@@ -63,7 +63,7 @@ fn record_new_allocations(coordinator: &LocalCoordinator, entry: &AppliedEntry) 
             state
         });
         if state.jobs.get(*job).is_some_and(|job| job.compiled.saves_results()) {
-            coordinator.attempts.mark_saves_files(*allocation);
+            coordinator.attempts.mark_as_saving_results(*allocation);
         }
         coordinator.attempts.record_node_names(*allocation, state);
         coordinator.attempts.record_network(*allocation, state);
@@ -118,9 +118,9 @@ fn dispatch_entry(coordinator: &LocalCoordinator, entry: &AppliedEntry) {
     if effects.removes_jobs {
         coordinator.job_removed.notify_one();
     }
-    if effects.affects_exports || effects.affects_node_addresses {
+    if effects.affects_nfs_exports || effects.affects_node_addresses {
         let (_, state) = coordinator.raft.state();
-        let file_server_nodes = if effects.affects_exports {
+        let file_server_nodes = if effects.affects_nfs_exports {
             coordinator.sessions.file_servers.recompute(&state)
         } else {
             coordinator.sessions.file_servers.on_address_change()
@@ -170,7 +170,7 @@ struct EntryEffects {
     removes_jobs: bool,
     /// Whether the NFS exports of file servers may have changed, because the volumes or the set of
     /// nodes changed.
-    affects_exports: bool,
+    affects_nfs_exports: bool,
     /// Whether the address of a node may have changed.
     affects_node_addresses: bool,
 }
@@ -193,7 +193,7 @@ impl EntryEffects {
                 }
                 Command::Node(command) => {
                     self.nodes_with_changed_lease.extend(node_of(command, reply));
-                    self.affects_exports |=
+                    self.affects_nfs_exports |=
                         matches!(command, NodeCommand::Join { .. } | NodeCommand::Remove(_));
                     self.affects_node_addresses |=
                         matches!(command, NodeCommand::UpdateInventory { .. });
@@ -203,7 +203,7 @@ impl EntryEffects {
                     for event in &result.events {
                         if let Event::NodeStateChanged { node, .. } = event {
                             self.nodes_with_changed_lease.insert(*node);
-                            self.affects_exports = true;
+                            self.affects_nfs_exports = true;
                         }
                     }
                 }
@@ -226,7 +226,7 @@ impl EntryEffects {
                 Event::ObjectChanged(Object::Cluster | Object::ConfigEntry | Object::Pool(_)) => {
                     self.wakes_all_nodes = true;
                 }
-                Event::ObjectChanged(Object::Volume(_)) => self.affects_exports = true,
+                Event::ObjectChanged(Object::Volume(_)) => self.affects_nfs_exports = true,
                 Event::ObjectChanged(Object::Machine(id)) => {
                     self.changed_machines.insert(*id);
                 }

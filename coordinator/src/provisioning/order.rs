@@ -45,7 +45,7 @@ pub(crate) async fn build_order(
         let name =
             generate_machine_name(&state.pools[request.pool].name, this_coordinator.env.random());
         let token = join_token(authority, &name);
-        NewMachine { name, token_id: token.id, secret_sha256: token.secret.sha256() }
+        NewMachine { name, token_id: token.id, token_secret_sha256: token.secret.sha256() }
     };
     // List this coordinator, the leader, first. A new machine downloads the `yard` program from a
     // coordinator, and during an upgrade only this one may have the version with `program_sha256`.

@@ -67,12 +67,12 @@ pub(crate) fn encode_work(
     let authority = coordinator
         .authority
         .as_ref()
-        .ok_or_else(|| CloseReason::Redirect(no_keys_message.into()))?;
+        .ok_or_else(|| CloseReason::Reconnect(no_keys_message.into()))?;
     let join_token_for =
         |machine: &Machine| join_token(authority, &machine.name).reveal().as_str().into();
     build_intent_list(state, service, join_token_for).to_payload().map_err(|error| {
         tracing::error!(%error, "cannot send a provider its work");
-        CloseReason::Redirect(error.to_string())
+        CloseReason::Reconnect(error.to_string())
     })
 }
 
@@ -100,7 +100,7 @@ pub(crate) async fn commit_observations(
                 Err(error) => error.to_string(),
             };
         // Nothing is lost: on its next stream, the instance reports all observations again.
-        return Err(CloseReason::Redirect(format!(
+        return Err(CloseReason::Reconnect(format!(
             "observations were not committed: {failure_reason}"
         )));
     }

@@ -1,10 +1,10 @@
 //! Decides which copies to add, and which items are at risk. The input is a *survey*: a list of the
-//! stored items with the coordinators that have each, and a [`Site`] with the status of each
-//! coordinator. Every coordinator computes the same replication plan from the same survey, so they
-//! need no further agreement. An item is *required* if jobs cannot start without it.
+//! stored items with the coordinators that have each, and a [`CoordinatorStatus`] with the status
+//! of each coordinator. Every coordinator computes the same replication plan from the same survey,
+//! so they need no further agreement. An item is *required* if jobs cannot start without it.
 
 use super::item::{ItemKind, target_copy_count};
-use super::survey::{InventoryStatus, Site, Sites, SurveyedItem};
+use super::survey::{CoordinatorStatus, InventoryStatus, StatusByCoordinator, SurveyedItem};
 use std::collections::BTreeSet;
 use yard_common::id::{JobId, MemberId};
 use yard_core::agent::coordinators_by_log_replica_preference;
@@ -35,7 +35,7 @@ pub(super) enum ReplicationHealth {
 ///   candidate becomes a target too.
 pub(super) fn pull_targets(
     surveyed: &SurveyedItem,
-    sites: &Sites,
+    statuses: &StatusByCoordinator,
     leaving: Option<MemberId>,
 ) -> Vec<MemberId> {
     // An outdated log replica of a running attempt needs no repair: the node is still sending data
@@ -46,8 +46,9 @@ pub(super) fn pull_targets(
     if surveyed.holders.is_empty() || (is_being_written && !surveyed.outdated_holders.is_empty()) {
         return Vec::new();
     }
-    let is_staying =
-        |id: &MemberId| Some(*id) != leaving && sites.get(id).is_some_and(|site| !site.is_leaving);
+    let is_staying = |id: &MemberId| {
+        Some(*id) != leaving && statuses.get(id).is_some_and(|status| !status.is_leaving)
+    };
     let kind = surveyed.item.kind();
     let target_count = target_copy_count(kind, &surveyed.usage).unwrap_or(usize::MAX);
     let mut missing_count =
@@ -56,13 +57,13 @@ pub(super) fn pull_targets(
         return Vec::new();
     }
     let candidates =
-        sites.keys().copied().filter(|id| is_staying(id) && !surveyed.holders.contains(id));
+        statuses.keys().copied().filter(|id| is_staying(id) && !surveyed.holders.contains(id));
     let job = surveyed.usage.jobs.first().copied().unwrap_or(JobId(0));
     let mut targets = Vec::new();
     for id in coordinators_by_log_replica_preference(job, candidates) {
-        let Some(site) = sites.get(&id).filter(|_| missing_count > 0) else { break };
-        let (should_pull, counts_as_copy) = match site.inventory_status {
-            InventoryStatus::Listed => (true, !site.problems.contains_key(kind.name())),
+        let Some(status) = statuses.get(&id).filter(|_| missing_count > 0) else { break };
+        let (should_pull, counts_as_copy) = match status.inventory_status {
+            InventoryStatus::Listed => (true, !status.problems.contains_key(kind.name())),
             InventoryStatus::Legacy => (surveyed.usage.is_required, leaving.is_none()),
             InventoryStatus::Unreachable { is_overdue, .. } => {
                 (false, leaving.is_none() && !is_overdue)
@@ -80,19 +81,22 @@ pub(super) fn pull_targets(
 
 /// How well an item is replicated on the reachable coordinators. While its attempt is running, one
 /// copy is enough.
-pub(super) fn replication_health(surveyed: &SurveyedItem, sites: &Sites) -> ReplicationHealth {
+pub(super) fn replication_health(
+    surveyed: &SurveyedItem,
+    statuses: &StatusByCoordinator,
+) -> ReplicationHealth {
     if surveyed.holders.is_empty() {
-        let are_all_reachable = sites.values().all(Site::is_reachable);
+        let are_all_reachable = statuses.values().all(CoordinatorStatus::is_reachable);
         return if are_all_reachable {
             ReplicationHealth::Lost
         } else {
             ReplicationHealth::Unavailable
         };
     }
-    let is_staying = |id: &&MemberId| sites.get(*id).is_some_and(|site| !site.is_leaving);
+    let is_staying = |id: &&MemberId| statuses.get(*id).is_some_and(|status| !status.is_leaving);
     let target_count =
         target_copy_count(surveyed.item.kind(), &surveyed.usage).unwrap_or(usize::MAX);
-    let target_count = target_count.min(sites.keys().filter(is_staying).count());
+    let target_count = target_count.min(statuses.keys().filter(is_staying).count());
     if surveyed.usage.is_attempt_running
         || surveyed.holders.iter().filter(is_staying).count() >= target_count
     {
@@ -135,8 +139,8 @@ mod tests {
         ids.iter().copied().map(MemberId).collect()
     }
 
-    fn sites(member_ids: &[u64]) -> Sites {
-        ids(member_ids).into_iter().map(|id| (id, Site::default())).collect()
+    fn statuses(member_ids: &[u64]) -> StatusByCoordinator {
+        ids(member_ids).into_iter().map(|id| (id, CoordinatorStatus::default())).collect()
     }
 
     /// The code of a finished job, which needs two copies.
@@ -157,9 +161,9 @@ mod tests {
     const OVERDUE: bool = true;
     const WITHIN_GRACE: bool = false;
 
-    fn unreachable_site(is_overdue: bool) -> Site {
+    fn unreachable_status(is_overdue: bool) -> CoordinatorStatus {
         let inventory_status = InventoryStatus::Unreachable { reason: String::new(), is_overdue };
-        Site { inventory_status, ..Site::default() }
+        CoordinatorStatus { inventory_status, ..CoordinatorStatus::default() }
     }
 
     fn sorted(mut ids: Vec<MemberId>) -> Vec<MemberId> {
@@ -170,7 +174,7 @@ mod tests {
     #[test]
     fn one_repair_round_creates_exactly_the_missing_copies() {
         let member_ids = [1, 3, 4, 6, 7];
-        let sites = sites(&member_ids);
+        let statuses = statuses(&member_ids);
         for (job, holder_mask) in
             (0..8).flat_map(|job| (1..32u32).map(move |holder_mask| (job, holder_mask)))
         {
@@ -182,7 +186,7 @@ mod tests {
                 let mut code = surveyed_code(job, &holders);
                 let staying_holder_count =
                     code.holders.iter().filter(|id| Some(**id) != leaving).count();
-                let targets = pull_targets(&code, &sites, leaving);
+                let targets = pull_targets(&code, &statuses, leaving);
                 assert_eq!(
                     targets.len(),
                     2usize.saturating_sub(staying_holder_count),
@@ -192,85 +196,97 @@ mod tests {
                     targets.iter().all(|id| Some(*id) != leaving && !code.holders.contains(id))
                 );
                 code.holders.extend(targets);
-                assert_eq!(pull_targets(&code, &sites, leaving), []);
-                assert_eq!(replication_health(&code, &sites), ReplicationHealth::Replicated);
+                assert_eq!(pull_targets(&code, &statuses, leaving), []);
+                assert_eq!(replication_health(&code, &statuses), ReplicationHealth::Replicated);
             }
         }
     }
 
     #[test]
     fn required_items_go_to_every_reachable_coordinator() {
-        let mut sites = sites(&[1, 2, 3, 4, 5]);
-        sites.insert(MemberId(4), unreachable_site(WITHIN_GRACE));
-        sites.insert(
+        let mut statuses = statuses(&[1, 2, 3, 4, 5]);
+        statuses.insert(MemberId(4), unreachable_status(WITHIN_GRACE));
+        statuses.insert(
             MemberId(5),
-            Site { inventory_status: InventoryStatus::Legacy, ..Site::default() },
+            CoordinatorStatus {
+                inventory_status: InventoryStatus::Legacy,
+                ..CoordinatorStatus::default()
+            },
         );
-        assert_eq!(sorted(pull_targets(&surveyed_key(&[2]), &sites, None)), ids(&[1, 3, 5]));
-        assert_eq!(pull_targets(&surveyed_key(&[]), &sites, None), [], "there is no source");
+        assert_eq!(sorted(pull_targets(&surveyed_key(&[2]), &statuses, None)), ids(&[1, 3, 5]));
+        assert_eq!(pull_targets(&surveyed_key(&[]), &statuses, None), [], "there is no source");
     }
 
     #[test]
     fn a_restart_moves_no_data_but_a_long_outage_and_a_removal_do() {
         let code = surveyed_code(5, &[1]);
-        let mut sites = sites(&[1, 2, 3]);
-        let first_target = pull_targets(&code, &sites, None)[0];
+        let mut statuses = statuses(&[1, 2, 3]);
+        let first_target = pull_targets(&code, &statuses, None)[0];
         // Whichever of the coordinators 2 and 3 is not the first target.
         let second_target = if first_target == MemberId(2) { MemberId(3) } else { MemberId(2) };
-        for site in [
-            unreachable_site(WITHIN_GRACE),
-            Site { inventory_status: InventoryStatus::Legacy, ..Site::default() },
+        for status in [
+            unreachable_status(WITHIN_GRACE),
+            CoordinatorStatus {
+                inventory_status: InventoryStatus::Legacy,
+                ..CoordinatorStatus::default()
+            },
         ] {
-            sites.insert(first_target, site);
-            assert_eq!(pull_targets(&code, &sites, None), []);
-            assert_eq!(pull_targets(&code, &sites, Some(MemberId(1))), [second_target]);
+            statuses.insert(first_target, status);
+            assert_eq!(pull_targets(&code, &statuses, None), []);
+            assert_eq!(pull_targets(&code, &statuses, Some(MemberId(1))), [second_target]);
         }
-        sites.insert(first_target, unreachable_site(OVERDUE));
-        assert_eq!(pull_targets(&code, &sites, None), [second_target]);
+        statuses.insert(first_target, unreachable_status(OVERDUE));
+        assert_eq!(pull_targets(&code, &statuses, None), [second_target]);
     }
 
     #[test]
     fn next_coordinator_becomes_a_target_if_the_first_cannot_store() {
         let code = surveyed_code(5, &[1]);
-        let mut sites = sites(&[1, 2, 3]);
-        let first_target = pull_targets(&code, &sites, None)[0];
-        let site_with_full_store = |kind: &str| Site {
+        let mut statuses = statuses(&[1, 2, 3]);
+        let first_target = pull_targets(&code, &statuses, None)[0];
+        let status_with_full_store = |kind: &str| CoordinatorStatus {
             problems: [(kind.to_string(), "full".to_string())].into(),
-            ..Site::default()
+            ..CoordinatorStatus::default()
         };
-        sites.insert(first_target, site_with_full_store("logs"));
-        assert_eq!(pull_targets(&code, &sites, None), [first_target]);
-        sites.insert(first_target, site_with_full_store("code"));
-        assert_eq!(sorted(pull_targets(&code, &sites, None)), ids(&[2, 3]));
+        statuses.insert(first_target, status_with_full_store("logs"));
+        assert_eq!(pull_targets(&code, &statuses, None), [first_target]);
+        statuses.insert(first_target, status_with_full_store("code"));
+        assert_eq!(sorted(pull_targets(&code, &statuses, None)), ids(&[2, 3]));
     }
 
     #[test]
     fn health_counts_only_reachable_coordinators_that_stay() {
-        let mut sites = sites(&[1, 2, 3]);
+        let mut statuses = statuses(&[1, 2, 3]);
         assert_eq!(
-            replication_health(&surveyed_code(1, &[1]), &self::sites(&[1])),
+            replication_health(&surveyed_code(1, &[1]), &self::statuses(&[1])),
             ReplicationHealth::Replicated
         );
         assert_eq!(
-            replication_health(&surveyed_code(1, &[1]), &sites),
+            replication_health(&surveyed_code(1, &[1]), &statuses),
             ReplicationHealth::UnderReplicated
         );
         assert_eq!(
-            replication_health(&surveyed_key(&[1, 2]), &sites),
+            replication_health(&surveyed_key(&[1, 2]), &statuses),
             ReplicationHealth::UnderReplicated
         );
-        assert_eq!(replication_health(&surveyed_key(&[]), &sites), ReplicationHealth::Lost);
-        sites.insert(MemberId(3), Site { is_leaving: true, ..Site::default() });
+        assert_eq!(replication_health(&surveyed_key(&[]), &statuses), ReplicationHealth::Lost);
+        statuses.insert(
+            MemberId(3),
+            CoordinatorStatus { is_leaving: true, ..CoordinatorStatus::default() },
+        );
         assert_eq!(
-            replication_health(&surveyed_key(&[1, 2]), &sites),
+            replication_health(&surveyed_key(&[1, 2]), &statuses),
             ReplicationHealth::Replicated
         );
         assert_eq!(
-            replication_health(&surveyed_code(1, &[1, 3]), &sites),
+            replication_health(&surveyed_code(1, &[1, 3]), &statuses),
             ReplicationHealth::UnderReplicated
         );
-        sites.insert(MemberId(3), unreachable_site(WITHIN_GRACE));
-        assert_eq!(replication_health(&surveyed_key(&[]), &sites), ReplicationHealth::Unavailable);
+        statuses.insert(MemberId(3), unreachable_status(WITHIN_GRACE));
+        assert_eq!(
+            replication_health(&surveyed_key(&[]), &statuses),
+            ReplicationHealth::Unavailable
+        );
     }
 
     #[test]

@@ -1,12 +1,14 @@
 //! Summarizes a survey for `yard cluster status`. A survey is a table of which coordinator has
-//! which stored item: it has a row ([`SurveyedItem`]) for each item, and a [`Site`] with the status
-//! of each coordinator.
+//! which stored item: it has a row ([`SurveyedItem`]) for each item, and a [`CoordinatorStatus`]
+//! with the status of each coordinator.
 
 use super::inventory::HISTORY_PROBLEM_PREFIX;
 use super::item::ItemKind;
 use super::plan::{ReplicationHealth, replication_health};
 use super::repair::SURVEY_PAUSE_FACTOR;
-use super::survey::{InventoryStatus, Scope, Site, Survey, SurveyedItem, survey_with_timeout};
+use super::survey::{
+    CoordinatorStatus, InventoryStatus, Scope, Survey, SurveyedItem, survey_with_timeout,
+};
 use super::{ReplicationError, uncopied};
 use crate::env::run_blocking;
 use crate::limits::AFFECTED_NAMES_MAX;
@@ -83,7 +85,7 @@ fn summarize_survey(
     let members = survey
         .status_by_coordinator
         .iter()
-        .map(|(id, site)| coordinator_summary(survey, *id, site));
+        .map(|(id, status)| coordinator_summary(survey, *id, status));
     v1::ReplicationStatusResponse {
         kinds: ItemKind::ALL.map(summarize_kind).into(),
         members: members.collect(),
@@ -92,24 +94,28 @@ fn summarize_survey(
     }
 }
 
-fn coordinator_summary(survey: &Survey, id: MemberId, site: &Site) -> v1::MemberStorage {
+fn coordinator_summary(
+    survey: &Survey,
+    id: MemberId,
+    status: &CoordinatorStatus,
+) -> v1::MemberStorage {
     let is_missing = |row: &&SurveyedItem| {
         let is_required_and_available = row.usage.is_required && !row.holders.is_empty();
-        is_required_and_available && site.is_reachable() && !row.holders.contains(&id)
+        is_required_and_available && status.is_reachable() && !row.holders.contains(&id)
     };
     let missing_rows: Vec<&SurveyedItem> = survey.rows.iter().filter(is_missing).collect();
     let history_problems =
-        site.problems.iter().filter(|(kind, _)| kind.starts_with(HISTORY_PROBLEM_PREFIX));
+        status.problems.iter().filter(|(kind, _)| kind.starts_with(HISTORY_PROBLEM_PREFIX));
     v1::MemberStorage {
         member_id: id.0,
-        unreachable: match &site.inventory_status {
+        unreachable: match &status.inventory_status {
             InventoryStatus::Unreachable { reason, .. } => reason.clone(),
             InventoryStatus::Listed | InventoryStatus::Legacy => String::new(),
         },
         // A `Legacy` coordinator runs an old version, which can list only some kinds of items.
-        is_partly_listed: site.inventory_status == InventoryStatus::Legacy,
+        is_partly_listed: status.inventory_status == InventoryStatus::Legacy,
         lacks_required: Some(affected_data_of_rows(&missing_rows)),
-        problems: site.problems.values().cloned().collect(),
+        problems: status.problems.values().cloned().collect(),
         history_problems: history_problems.map(|(_, problem)| problem.clone()).collect(),
     }
 }

@@ -28,7 +28,7 @@ pub(crate) struct Survey {
     /// coordinator's store.
     pub(crate) excess_logs: Vec<SurveyedItem>,
     /// The status of each coordinator.
-    pub(super) status_by_coordinator: Sites,
+    pub(super) status_by_coordinator: StatusByCoordinator,
     /// The inventory of this coordinator, sorted by item.
     local_entries: Arc<Vec<InventoryEntry>>,
 }
@@ -53,11 +53,11 @@ pub(crate) struct SurveyedItem {
     pub(crate) damaged_holders: Vec<MemberId>,
 }
 
-pub(super) type Sites = BTreeMap<MemberId, Site>;
+pub(super) type StatusByCoordinator = BTreeMap<MemberId, CoordinatorStatus>;
 
 /// The status of a coordinator as a store of copies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Site {
+pub(super) struct CoordinatorStatus {
     pub(super) inventory_status: InventoryStatus,
     /// Whether the coordinator is being removed. Its copies can then be pulled, but do not count
     /// toward an item's target number of copies.
@@ -82,7 +82,7 @@ pub(super) enum InventoryStatus {
     },
 }
 
-impl Site {
+impl CoordinatorStatus {
     pub(super) fn is_reachable(&self) -> bool {
         !matches!(self.inventory_status, InventoryStatus::Unreachable { .. })
     }
@@ -249,13 +249,13 @@ impl SurveyCache {
         inventories: BTreeMap<MemberId, Result<Inventory, ReplicationError>>,
         scope: Scope,
         now_ms: u64,
-    ) -> (Sites, EntriesByCoordinator) {
+    ) -> (StatusByCoordinator, EntriesByCoordinator) {
         self.last_known_entries.retain(|id, _| inventories.contains_key(id));
         self.unreachable_since_ms.retain(|id, _| inventories.get(id).is_some_and(Result::is_err));
-        let mut statuses = Sites::new();
+        let mut statuses = StatusByCoordinator::new();
         let mut entries = EntriesByCoordinator::new();
         for (id, result) in inventories {
-            let mut status = Site::default();
+            let mut status = CoordinatorStatus::default();
             match result {
                 Ok(inventory) => {
                     status.problems = inventory.problems;
@@ -288,7 +288,7 @@ impl SurveyCache {
 fn build_rows(
     referenced_items: BTreeMap<Item, ItemUsage>,
     derive_usage: impl Fn(&Item) -> Option<ItemUsage>,
-    statuses: &Sites,
+    statuses: &StatusByCoordinator,
     entries: &EntriesByCoordinator,
     now_wall_ms: u64,
 ) -> Vec<SurveyedItem> {
@@ -297,7 +297,7 @@ fn build_rows(
     let mut rows: BTreeMap<Item, SurveyedItem> =
         referenced_items.into_iter().map(keyed_row).collect();
     for (id, entries) in entries {
-        let is_reachable = statuses.get(id).is_some_and(Site::is_reachable);
+        let is_reachable = statuses.get(id).is_some_and(CoordinatorStatus::is_reachable);
         for entry in entries.iter() {
             if !rows.contains_key(&entry.item) {
                 rows.extend(

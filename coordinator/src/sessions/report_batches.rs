@@ -3,7 +3,7 @@
 //! Only a few batches are in flight at a time. Reports that arrive meanwhile join the next batch,
 //! so that a node that runs many short tasks does not wait for one disk flush per task.
 
-use crate::limits::{REPORT_BATCHES_MAX, REPORT_RANGES_MAX, UNACKNOWLEDGED_REPORTS_MAX};
+use crate::limits::{REPORT_BATCHES_MAX, REPORT_RANGES_MAX, REPORTS_IN_FLIGHT_MAX};
 use crate::proposer::{ProposeError, RaftHandle};
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesOrdered;
@@ -24,9 +24,9 @@ pub(crate) enum BatchError {
     Rejected(Rejection),
     /// The proposal failed, or its outcome is unknown.
     #[error("reports were not committed: {0}")]
-    NotCommitted(ProposeError),
+    ProposalFailed(ProposeError),
     /// The agent exceeded the limit on unacknowledged reports.
-    #[error("more than {UNACKNOWLEDGED_REPORTS_MAX} unacknowledged reports")]
+    #[error("more than {REPORTS_IN_FLIGHT_MAX} unacknowledged reports")]
     TooManyUnacknowledged,
 }
 
@@ -56,7 +56,7 @@ impl ReportBatcher {
     pub(crate) async fn enqueue(&mut self, reports: Vec<Report>) -> Result<(), BatchError> {
         let in_flight_report_count: usize = self.in_flight_sizes.iter().sum();
         let unacknowledged_count = in_flight_report_count + self.queued.len() + reports.len();
-        if unacknowledged_count as u64 > UNACKNOWLEDGED_REPORTS_MAX {
+        if unacknowledged_count as u64 > REPORTS_IN_FLIGHT_MAX {
             return Err(BatchError::TooManyUnacknowledged);
         }
         self.queued.extend(reports);
@@ -81,7 +81,7 @@ impl ReportBatcher {
             Ok(Ok(Reply::ReportsApplied(sequence))) => Ok(Some(sequence)),
             Ok(Ok(_)) => Ok(None),
             Ok(Err(rejection)) => Err(BatchError::Rejected(rejection)),
-            Err(error) => Err(BatchError::NotCommitted(error)),
+            Err(error) => Err(BatchError::ProposalFailed(error)),
         };
         if result.is_ok() {
             self.propose_queued().await;

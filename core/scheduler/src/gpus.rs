@@ -1,7 +1,7 @@
 //! Whether an assignment fits a node, and which of the node's GPUs it gets.
 
 use yard_common::Amounts;
-use yard_common::gpu::{GPU_PARTS, GpuGrant, GpuQuantity};
+use yard_common::gpu::{GpuGrant, GpuQuantity, WHOLE_GPU_PARTS};
 use yard_core::fit::{Demand, FreeResources};
 use yard_core::state::Node;
 
@@ -51,14 +51,14 @@ impl NodeAvailability<'_> {
     ) -> Option<GpuGrant> {
         let grant = self.choose_gpus(demand, model)?;
         if demand.is_exclusive
-            || grant.parts != GPU_PARTS
+            || grant.parts != WHOLE_GPU_PARTS
             || grant.devices.positions().all(&is_preferred)
         {
             return Some(grant);
         }
         let free_devices = self
             .matching_devices(demand, model)
-            .filter(|device_index| self.free_parts(*device_index) == GPU_PARTS);
+            .filter(|device_index| self.free_parts(*device_index) == WHOLE_GPU_PARTS);
         let mut free_devices: Vec<usize> = free_devices.collect();
         free_devices.sort_by_key(|device_index| !is_preferred(*device_index));
         Some(GpuGrant::whole(free_devices.into_iter().take(grant.devices.len() as usize).collect()))
@@ -108,7 +108,7 @@ impl NodeAvailability<'_> {
             GpuQuantity::None => Some(GpuGrant::NONE),
             GpuQuantity::Whole(count) | GpuQuantity::Mig(_, count) => {
                 let free_devices = device_indexes
-                    .filter(|device_index| self.free_parts(*device_index) == GPU_PARTS);
+                    .filter(|device_index| self.free_parts(*device_index) == WHOLE_GPU_PARTS);
                 let grant = GpuGrant::whole(free_devices.take(count.into()).collect());
                 (grant.devices.len() == u32::from(count)).then_some(grant)
             }

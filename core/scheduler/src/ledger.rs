@@ -389,7 +389,7 @@ impl<'a> Ledger<'a> {
         self.entries.push(NodeEntry {
             free_resources: FreeResources::current(node),
             remaining_allocation_count: allocations_max
-                .saturating_sub(node.allocations.len() + node.leftovers.len()),
+                .saturating_sub(node.allocations.len() + node.leftover_assignments.len()),
             placement_releases: Vec::new(),
             holds: Vec::new(),
             available_by_hold_start: Vec::new(),

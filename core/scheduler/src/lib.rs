@@ -82,7 +82,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::JobId;
 use yard_core::command::Plan;
 use yard_core::locality::LocalityIndex;
-use yard_core::state::{QuotaKey, State};
+use yard_core::state::{QuotaUsageKey, State};
 
 #[cfg(test)]
 mod tests;
@@ -166,7 +166,7 @@ pub struct WithheldResources {
     pub holds: Vec<Hold>,
     /// For each quota, the waiting job that has claimed it. That job gets quota as it is freed, up
     /// to the amount that it requests.
-    pub quota_claims: BTreeMap<QuotaKey, JobId>,
+    pub quota_claims: BTreeMap<QuotaUsageKey, JobId>,
 }
 
 /// Decides which tasks start now, and where.

@@ -22,7 +22,7 @@ use yard_core::fit::{self, Demand, FreeResources, Unfit};
 use yard_core::job::TaskShape;
 use yard_core::retry::RetryCounts;
 use yard_core::state::{
-    Job, Node, QuotaExcess, QuotaKey, QuotaTable, QuotaUsage, State, TaskPhase,
+    Job, Node, QuotaExcess, QuotaTable, QuotaUsage, QuotaUsageKey, State, TaskPhase,
 };
 
 mod capacity;
@@ -74,7 +74,7 @@ pub enum ViolationKind {
     WrongHoldSize(usize),
     /// The job uses the given quota, although the given job, which has a higher precedence, is
     /// waiting for it.
-    TakesClaimedQuota(QuotaKey, JobId),
+    TakesClaimedQuota(QuotaUsageKey, JobId),
     /// The job holds nodes, but later jobs use the quota that it needs to start there.
     QuotaTakenByLaterJobs(QuotaExcess),
     /// The job waits although it would fit.
@@ -297,7 +297,8 @@ impl<'a> Linter<'a> {
         job: &Job,
     ) -> Result<(), Unfit> {
         let added_count = self.node_usage(node_id, node).new_allocation_count;
-        let allocation_count = node.allocations.len() + node.leftovers.len() + added_count;
+        let allocation_count =
+            node.allocations.len() + node.leftover_assignments.len() + added_count;
         if allocation_count >= yard_common::limits::NODE_ASSIGNMENTS_MAX {
             return Err(Unfit::AssignmentLimit);
         }

@@ -221,7 +221,7 @@ impl NodeIndex {
 /// Whether a node accepts tasks now, regardless of its free resources. This is
 /// [`Node::accepts_work`], and the node must also be below its limit of assignments.
 pub(crate) fn accepts_tasks(node: &Node, now_ms: u64) -> bool {
-    let unreaped_count = node.leftovers.len();
+    let unreaped_count = node.leftover_assignments.len();
     node.accepts_work(now_ms) && node.allocations.len() + unreaped_count < NODE_ASSIGNMENTS_MAX
 }
 

@@ -12,7 +12,7 @@ use yard_common::Amounts;
 use yard_common::id::JobId;
 use yard_core::mutant;
 use yard_core::sharing::{AccountKey, fair_share_cost};
-use yard_core::state::{QuotaKey, QuotaSubjects, QuotaUsage, State};
+use yard_core::state::{QuotaSubjects, QuotaUsage, QuotaUsageKey, State};
 
 /// Scales a workspace's usage before the integer division by its weight, to keep precision.
 const USAGE_SCALE: u64 = 1_024;
@@ -144,7 +144,7 @@ pub(crate) struct TurnOrder<'a> {
     /// The fair-share usage of workspaces and users, including this round's placements.
     fair_share_usage: BTreeMap<AccountKey, u64>,
     /// The usage of workspaces that have a guarantee, including this round's placements.
-    guarantee_usage: BTreeMap<QuotaKey, QuotaUsage>,
+    guarantee_usage: BTreeMap<QuotaUsageKey, QuotaUsage>,
     /// When aging next promotes a job, in cluster time.
     pub(crate) next_promotion_at_ms: Option<u64>,
 }
@@ -164,7 +164,7 @@ impl<'a> TurnOrder<'a> {
             fair_share_queues.map(|(_, queue)| queue.settings.priority).collect();
         // A workspace's entitlement consists of its guarantee and its fair-share weight.
         let guaranteed_keys =
-            state.sharing.entitlements.iter().map(|(id, _)| QuotaKey::Workspace(*id));
+            state.sharing.entitlements.iter().map(|(id, _)| QuotaUsageKey::Workspace(*id));
         let mut turn_order = TurnOrder {
             state,
             classes,
@@ -332,7 +332,7 @@ impl<'a> TurnOrder<'a> {
         // current usage plus the smallest possible amount.
         let amounts = Amounts { cpu_milli: 1, ..Amounts::ZERO };
         let smallest_usage = QuotaUsage { amounts, gpu_parts: 1, ..QuotaUsage::default() };
-        let usage = self.guarantee_usage.get(&QuotaKey::Workspace(key.workspace));
+        let usage = self.guarantee_usage.get(&QuotaUsageKey::Workspace(key.workspace));
         let is_guaranteed = usage.is_some_and(|usage| {
             entitlement.covers(&usage.plus_resources(&smallest_usage), key.uses_gpus)
         });
@@ -445,7 +445,8 @@ impl<'a> TurnOrder<'a> {
                 .entry(account)
                 .and_modify(|sum| *sum = sum.saturating_add(fair_share_cost(usage)));
         }
-        let workspace_usage = self.guarantee_usage.entry(QuotaKey::Workspace(subjects.workspace));
+        let workspace_usage =
+            self.guarantee_usage.entry(QuotaUsageKey::Workspace(subjects.workspace));
         workspace_usage.and_modify(|sum| *sum = sum.plus_resources(usage));
     }
 }

@@ -21,7 +21,7 @@ use yard_core::fit::{Demand, FreeResources};
 use yard_core::limits::PREEMPTIONS_MAX;
 use yard_core::mutant;
 use yard_core::sharing::{Preemption, PreemptionProfile};
-use yard_core::state::{QuotaKey, QuotaUsage, State};
+use yard_core::state::{QuotaUsage, QuotaUsageKey, State};
 
 /// The unit for fractions of a machine: a whole machine has this many parts. The number is
 /// divisible by every number up to 16, so that common fractions are exact.
@@ -40,7 +40,7 @@ pub(crate) struct VictimIndex {
 }
 
 impl VictimIndex {
-    pub(crate) fn is_empty(&self) -> bool {
+    pub(crate) fn has_no_preemptible_attempts(&self) -> bool {
         self.preemptible_by_profile.is_empty()
     }
 
@@ -294,7 +294,7 @@ impl Round<'_> {
             self.preemptions.stopping_usage.get(&profile.workspace).unwrap_or(&no_usage);
         let running_usage = self
             .quota_used
-            .usage(QuotaKey::Workspace(profile.workspace))
+            .usage(QuotaUsageKey::Workspace(profile.workspace))
             .minus_resources(stopping_usage);
         let usage_without_victims = own_workspace_victims
             .clone()
@@ -315,7 +315,7 @@ impl Round<'_> {
                 )
             })
             && waiting_profiles.filter(|other| other.workspace != profile.workspace).any(|other| {
-                let other_usage = view.quota_table.usage(QuotaKey::Workspace(other.workspace));
+                let other_usage = view.quota_table.usage(QuotaUsageKey::Workspace(other.workspace));
                 let may_reclaim =
                     view.sharing.entitlement(other.workspace).covers(&other_usage, other.uses_gpus);
                 view.may_preempt(other, may_reclaim, profile, &usage_after)
@@ -376,7 +376,7 @@ impl Round<'_> {
     ) -> PreemptionRights {
         let total_usage = self
             .quota_projected
-            .usage(QuotaKey::Workspace(profile.workspace))
+            .usage(QuotaUsageKey::Workspace(profile.workspace))
             .plus_resources(requested);
         let entitlement = self.view.sharing.entitlement(profile.workspace);
         let is_guaranteed = entitlement.covers(&total_usage, profile.uses_gpus)
@@ -423,7 +423,7 @@ impl Round<'_> {
             .copied()
             .unwrap_or_default();
         let workspace_usage =
-            self.view.quota_table.usage(QuotaKey::Workspace(victim_profile.workspace));
+            self.view.quota_table.usage(QuotaUsageKey::Workspace(victim_profile.workspace));
         let workspace_usage =
             workspace_usage.minus_resources(&stopping_usage).minus_resources(already_preempted);
         !(rights.exempts_own_workspace && victim_profile.workspace == rights.profile.workspace)

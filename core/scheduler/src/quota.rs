@@ -7,7 +7,7 @@ use crate::placement_request::{OverQuota, PlacementRequest};
 use crate::round::{Round, WaitReason};
 use yard_common::id::JobId;
 use yard_core::mutant;
-use yard_core::state::{QuotaKey, QuotaSubjects, QuotaUsage};
+use yard_core::state::{QuotaSubjects, QuotaUsage, QuotaUsageKey};
 
 impl Round<'_> {
     /// Whether any quota applies to a job.
@@ -45,7 +45,7 @@ impl Round<'_> {
     pub(crate) fn claim_quota(
         &mut self,
         job_id: JobId,
-        keys: Vec<QuotaKey>,
+        keys: Vec<QuotaUsageKey>,
         requested: &QuotaUsage,
     ) {
         for key in keys {

@@ -8,7 +8,7 @@
 //! A *turn* is a job's chance to be placed in a round. An *option* is a pool, zone and GPU model
 //! that a gang could use. A *shape* here is a task shape: the groups of a gang, with their node
 //! counts and per-node resources. A node is *reaping* until the processes of the last attempt have
-//! exited there; until then, their assignments are among the node's `leftovers`.
+//! exited there; until then, their assignments are among the node's `leftover_assignments`.
 
 use crate::hold::{Hold, HoldKind};
 use crate::order::Precedence;
@@ -284,7 +284,7 @@ impl Round<'_> {
                 |option: &&PoolOption<'_>| self.is_eligible(node_id, group_index, request, option);
             let Some(option) = options.iter().find(is_usable) else { continue };
             let fits_now = self.fits_now(request, option, group_index.into(), node_id);
-            let mut leftovers = view.nodes[node_id].leftovers.iter();
+            let mut leftovers = view.nodes[node_id].leftover_assignments.iter();
             let is_reaping = !fits_now
                 && leftovers
                     .any(|(assignment_id, _)| assignment_id.allocation == repair.allocation);

@@ -24,7 +24,7 @@ use yard_core::command::{NodeAddition, Placement, Plan};
 use yard_core::fit::Demand;
 use yard_core::provision::BudgetScope;
 use yard_core::sharing::{Backfill, PolicyDecisions};
-use yard_core::state::{QuotaExcess, QuotaKey, QuotaTable, QuotaUsage, State};
+use yard_core::state::{QuotaExcess, QuotaTable, QuotaUsage, QuotaUsageKey, State};
 
 /// Why a job's remaining queued tasks wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,7 +94,7 @@ pub(crate) struct Round<'a> {
     /// Quota that would be in use if every task with a hold had started.
     pub(crate) quota_projected: QuotaTable,
     /// The job that has claimed each quota.
-    pub(crate) quota_claims: BTreeMap<QuotaKey, JobId>,
+    pub(crate) quota_claims: BTreeMap<QuotaUsageKey, JobId>,
     pub(crate) placements: Vec<Placement>,
     pub(crate) node_additions: Vec<NodeAddition>,
     pub(crate) job_decisions: BTreeMap<JobId, JobDecisions>,
@@ -161,7 +161,7 @@ impl<'a> Round<'a> {
     /// Otherwise returns `Done` if all jobs were considered, and `Yielded` if the round stopped
     /// early.
     pub(crate) fn run_pending_job_turns(&mut self) -> TurnEnd {
-        let may_preempt = !self.cache.victim_index.is_empty();
+        let may_preempt = !self.cache.victim_index.has_no_preemptible_attempts();
         while let Some(turn) = self.turn_order.next_turn() {
             if self.must_stop() {
                 return TurnEnd::Yielded;

@@ -6,7 +6,7 @@ use crate::gpus::{NodeAvailability, count_assignments_fitting_in};
 use crate::node_index::{FreeResourcesKey, NodeIndex, NodeKind};
 use proptest::collection::btree_set;
 use proptest::prelude::*;
-use yard_common::gpu::{GPU_PARTS, GpuDevice, GpuGrant, GpuQuantity, GpuRequest};
+use yard_common::gpu::{GpuDevice, GpuGrant, GpuQuantity, GpuRequest, WHOLE_GPU_PARTS};
 use yard_common::id::*;
 use yard_common::state::{JobState, NodeState};
 use yard_common::{Amounts, Bytes};
@@ -73,7 +73,7 @@ fn node_with_gpus(models: &[&str], used_parts: &[u16]) -> Node {
         used_amounts: Amounts::ZERO,
         used_device_parts: Shared::from(used_parts.to_vec()),
         allocations: OrderedMap::default(),
-        leftovers: OrderedMap::default(),
+        leftover_assignments: OrderedMap::default(),
         drain: None,
         is_cordoned: false,
         maintenance_until_ms: 0,
@@ -112,7 +112,7 @@ fn whole_gpu_request_gets_unused_gpus_of_one_model() {
 
 #[test]
 fn gpu_fraction_uses_the_fullest_gpu_that_fits() {
-    let node = node_with_gpus(&["h100"; 4], &[0, 5_000, 9_000, GPU_PARTS]);
+    let node = node_with_gpus(&["h100"; 4], &[0, 5_000, 9_000, WHOLE_GPU_PARTS]);
     let choose_fraction = |parts| choose_gpus(&node, GpuQuantity::Part(parts), Some("h100"));
     assert_eq!(choose_fraction(1_000), Some(GpuGrant::fraction(2, 1_000)));
     assert_eq!(choose_fraction(1_001), Some(GpuGrant::fraction(1, 1_001)));

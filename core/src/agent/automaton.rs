@@ -10,7 +10,7 @@ use super::interface::{Action, Input, LeaseDeadlines, ShimEvent};
 use super::persistent_state::{PersistentState, StateChange};
 use super::record::{AssignmentRecord, ShimInstruction};
 use super::report::{Report, ReportKind};
-use crate::limits::{AGENT_REPORT_BACKLOG_MAX, UNACKNOWLEDGED_REPORTS_MAX};
+use crate::limits::{AGENT_REPORT_BACKLOG_MAX, REPORTS_IN_FLIGHT_MAX};
 use crate::mutant;
 use crate::stall::StallReport;
 use std::collections::BTreeSet;
@@ -68,7 +68,8 @@ impl AgentAutomaton {
         }
     }
 
-    /// The state that is on disk once the `Persist` or `WriteUnflushed` of the last step is done.
+    /// The state that is on disk once the `WriteAndFlush` or `WriteUnflushed` of the last step is
+    /// done.
     #[must_use]
     pub fn persistent_state(&self) -> &PersistentState {
         &self.persistent
@@ -95,16 +96,14 @@ impl AgentAutomaton {
             Input::Shim(id, event) => self.on_shim_event(id, &event, &mut effects),
             // The expiry is 0 until a coordinator first renews the lease. Such a lease is ignored,
             // so that it does not count as expired.
-            Input::Lease(lease) => {
-                self.lease = Some(lease).filter(|lease| lease.strict_until_ms > 0)
-            }
+            Input::Lease(lease) => self.lease = Some(lease).filter(|lease| lease.expires_at_ms > 0),
             Input::Connected(last_received) => self.on_connected(last_received, &mut effects),
             Input::Acknowledged(up_to) => self.on_acknowledged(up_to, &mut effects),
             Input::Tick => self.timer_at_ms = self.timer_at_ms.filter(|at_ms| *at_ms > self.now_ms),
             Input::GpuFault { id, xid, is_fatal } => {
                 self.on_gpu_fault(id, xid, is_fatal, &mut effects)
             }
-            Input::DiskFull(id) => self.on_disk_full(id, &mut effects),
+            Input::DiskLimitExceeded(id) => self.on_disk_limit_exceeded(id, &mut effects),
             Input::Checkpoint(id, report) => self.on_checkpoint(id, &report, &mut effects),
             Input::CheckpointProgress(id) => self.on_checkpoint_progress(id, &mut effects),
             Input::Progress(id, progress) => self.on_progress(id, progress, &mut effects),
@@ -121,7 +120,7 @@ impl AgentAutomaton {
         for id in ids {
             self.advance(id, &mut effects);
         }
-        self.drop_finished_records(&mut effects);
+        self.drop_obsolete_records(&mut effects);
         for id in std::mem::take(&mut effects.dirty_records) {
             effects.changes.push(match self.persistent.records.get(&id) {
                 Some(record) => StateChange::RecordUpdated(record.clone()),
@@ -136,8 +135,11 @@ impl AgentAutomaton {
         let mut actions = Vec::new();
         if !effects.changes.is_empty() {
             // A flush delays short jobs, so it is skipped for changes that can be recovered.
-            let write_action =
-                if effects.is_recoverable() { Action::WriteUnflushed } else { Action::Persist };
+            let write_action = if effects.is_recoverable() {
+                Action::WriteUnflushed
+            } else {
+                Action::WriteAndFlush
+            };
             actions.push(write_action(effects.changes));
         }
         actions.append(&mut effects.actions);
@@ -182,7 +184,7 @@ impl AgentAutomaton {
             (_, Some(stop)) => {
                 if now_ms >= stop.kill_at_ms {
                     effects.request_kill(record);
-                } else if record.stop_signal_at_ms.take_if(|at_ms| now_ms >= *at_ms).is_some() {
+                } else if record.stop_signal_due_at_ms.take_if(|at_ms| now_ms >= *at_ms).is_some() {
                     effects.instruct_shim(id, Action::SignalStop(id));
                 }
             }
@@ -216,7 +218,7 @@ impl AgentAutomaton {
 
     /// Drops the records of reaped assignments that have left the desired set. While the set lists
     /// an assignment, its record stays, so that it is not mistaken for a new one.
-    fn drop_finished_records(&mut self, effects: &mut Effects) {
+    fn drop_obsolete_records(&mut self, effects: &mut Effects) {
         self.persistent.records.retain(|id, record| {
             let is_obsolete = record.state == AssignmentState::Reaped && !record.is_desired;
             if is_obsolete {
@@ -241,7 +243,7 @@ impl AgentAutomaton {
     /// created.
     fn may_start(&self) -> bool {
         let is_valid = |lease: LeaseDeadlines| {
-            lease.id == self.persistent.lease && self.now_ms < lease.strict_until_ms
+            lease.id == self.persistent.lease && self.now_ms < lease.expires_at_ms
         };
         self.is_state_confirmed && self.lease.is_some_and(is_valid)
     }
@@ -333,7 +335,7 @@ impl AgentAutomaton {
 
     /// Kills an assignment that exceeds its disk limit. The input repeats for as long as the limit
     /// is exceeded.
-    fn on_disk_full(&mut self, id: AssignmentId, effects: &mut Effects) {
+    fn on_disk_limit_exceeded(&mut self, id: AssignmentId, effects: &mut Effects) {
         let now_ms = self.now_ms;
         let Some(record) = self.persistent.records.get_mut(&id) else { return };
         if record.has_unkilled_shim() {
@@ -387,7 +389,7 @@ impl AgentAutomaton {
 
     /// Handles a new control stream, whose leader has received reports up to `last_received`.
     fn on_connected(&mut self, last_received: Sequence, effects: &mut Effects) {
-        let is_unconfirmed_on_disk = self.persistent.last_sequence_before_start.is_some();
+        let is_unconfirmed_on_disk = self.persistent.unconfirmed_since_sequence.is_some();
         if is_unconfirmed_on_disk || last_received > self.last_acknowledged_sequence() {
             let checkpoints_to_resend = self.checkpoints_to_resend(last_received);
             effects.apply_change(&mut self.persistent, StateChange::Acknowledged(last_received));
@@ -430,9 +432,8 @@ impl AgentAutomaton {
         if !self.is_state_confirmed {
             return;
         }
-        let last_sendable_sequence = Sequence(
-            self.last_acknowledged_sequence().0.saturating_add(UNACKNOWLEDGED_REPORTS_MAX),
-        );
+        let last_sendable_sequence =
+            Sequence(self.last_acknowledged_sequence().0.saturating_add(REPORTS_IN_FLIGHT_MAX));
         let last_sent = self.last_sent_sequence;
         let unsent_reports =
             self.persistent.outbox.iter().skip_while(|report| report.sequence <= last_sent);
@@ -454,7 +455,7 @@ impl AgentAutomaton {
             stop_kill_at_ms
                 .into_iter()
                 .chain(lease_kill_at_ms)
-                .chain(record.stop_signal_at_ms)
+                .chain(record.stop_signal_due_at_ms)
                 .min()
         });
         let Some(next_deadline_at_ms) = deadlines_ms.min() else { return };

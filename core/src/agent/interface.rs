@@ -2,13 +2,14 @@
 //! inputs, actions and observed shims.
 //!
 //! The contract of the driver:
-//! 1. It performs the actions of a list in order. A `Persist` is on disk before any later action is
+//! 1. It performs the actions of a list in order. A `WriteAndFlush` is on disk before any later
+//! action is
 //!    performed. The driver may crash between any two actions; when it restarts, it calls
 //!    `AgentAutomaton::recover`.
 //! 2. Actions on shims are idempotent.
 //! 3. A shim durably records each task before it starts it, and each wait status before it reaps
 //!    the process. It starts the next task of its chain only before the lease expires
-//!    (`strict_until_ms`). At the deadline for the assignment's [`Isolation`], the shim itself
+//!    (`expires_at_ms`). At the deadline for the assignment's [`Isolation`], the shim itself
 //!    kills any ranks that still run.
 //! 4. The events of one shim arrive in the order in which they happened. Duplicates are allowed.
 //! 5. When the driver starts, it inspects the existing shims ([`ObservedShim`]). Before it inspects
@@ -56,7 +57,7 @@ pub enum Input {
     /// The job has reported progress in writing a checkpoint.
     CheckpointProgress(AssignmentId),
     /// The assignment exceeds its disk limit, and must be killed.
-    DiskFull(AssignmentId),
+    DiskLimitExceeded(AssignmentId),
     /// The ranks of an assignment have stalled or resumed.
     Stall {
         /// The assignment.
@@ -78,7 +79,7 @@ pub struct LeaseDeadlines {
     pub id: LeaseId,
     /// When the lease itself expires. From then on no task starts, and ranks with `strict`
     /// isolation must be dead.
-    pub strict_until_ms: u64,
+    pub expires_at_ms: u64,
     /// When the node kills its `fenced` ranks.
     pub fenced_until_ms: u64,
     /// When the node kills its `tolerant` ranks.
@@ -99,13 +100,13 @@ impl LeaseDeadlines {
     /// - An older renewal, which arrives out of order, never moves them earlier.
     #[must_use]
     pub fn merged_with(self, previous: LeaseDeadlines) -> LeaseDeadlines {
-        let is_newer = self.strict_until_ms >= previous.strict_until_ms;
+        let is_newer = self.expires_at_ms >= previous.expires_at_ms;
         let merge_kill_deadline = |new_at_ms: u64, previous_at_ms: u64| {
             if is_newer { new_at_ms } else { new_at_ms.max(previous_at_ms) }
         };
         LeaseDeadlines {
             id: self.id.max(previous.id),
-            strict_until_ms: self.strict_until_ms.max(previous.strict_until_ms),
+            expires_at_ms: self.expires_at_ms.max(previous.expires_at_ms),
             fenced_until_ms: merge_kill_deadline(self.fenced_until_ms, previous.fenced_until_ms),
             tolerant_until_ms: merge_kill_deadline(
                 self.tolerant_until_ms,
@@ -121,7 +122,7 @@ impl LeaseDeadlines {
     #[must_use]
     pub fn kill_at_ms(&self, isolation: Isolation, extra_lease_ms: u64) -> u64 {
         let base_deadline_ms = match isolation {
-            Isolation::Strict => self.strict_until_ms,
+            Isolation::Strict => self.expires_at_ms,
             Isolation::Fenced => self.fenced_until_ms,
             Isolation::Tolerant => self.tolerant_until_ms,
         };
@@ -139,7 +140,7 @@ impl LeaseDeadlines {
             Isolation::Fenced | Isolation::Tolerant => self.grace_ms_max,
         };
         let deadline_ms = self.kill_at_ms(isolation, extra_lease_ms);
-        deadline_ms.saturating_sub(grace_ms.min(grace_limit_ms)).max(self.strict_until_ms)
+        deadline_ms.saturating_sub(grace_ms.min(grace_limit_ms)).max(self.expires_at_ms)
     }
 }
 
@@ -177,7 +178,7 @@ pub enum ShimEvent {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ObservedExit {
     /// The wait status of the rank that caused the failure, or success if every rank succeeded.
-    pub status: ExitCause,
+    pub cause: ExitCause,
     /// Whether the task exited after the stop signal or the kill. Such a task gets the cause of the
     /// stop, even if it saved its work and exited with 0.
     pub was_stopped: bool,
@@ -190,9 +191,9 @@ pub struct ObservedExit {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Write these changes to disk atomically. Always the first action of its list.
-    Persist(Vec<StateChange>),
-    /// Like `Persist`, but without a flush. The changes survive an agent crash, and are flushed
-    /// with the next `Persist` at the latest; a power loss may discard them.
+    WriteAndFlush(Vec<StateChange>),
+    /// Like `WriteAndFlush`, but without a flush. The changes survive an agent crash, and are
+    /// flushed with the next `WriteAndFlush` at the latest; a power loss may discard them.
     WriteUnflushed(Vec<StateChange>),
     /// Create the shim, which then prepares the assignment.
     Prepare(AssignmentId),

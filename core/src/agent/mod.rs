@@ -4,7 +4,7 @@
 //! ```text
 //!   leader --DesiredSet--> +-----------+ --Prepare, Start, Truncate, SignalStop, Kill--> shims
 //!   leader <----Report---- | automaton | <--Prepared, Started, Exited, Reaped----------- shims
-//!   lease renewals ------> +-----------+ --Persist--> disk, before anything that follows from it
+//!   lease renewals ------> +-----------+ --WriteAndFlush--> disk, before what depends on it
 //! ```
 //!
 //! `Truncate` shortens a chain, so that its later tasks do not start on this node.

@@ -38,7 +38,7 @@ pub struct PersistentState {
     /// start may reuse the sequence numbers of reports that the leader already has.
     #[n(6)]
     #[cbor(default)]
-    pub last_sequence_before_start: Option<Sequence>,
+    pub unconfirmed_since_sequence: Option<Sequence>,
 }
 
 /// One change to the persistent state.
@@ -87,14 +87,14 @@ impl PersistentState {
             records: BTreeMap::new(),
             outbox: VecDeque::new(),
             last_sequence,
-            last_sequence_before_start: None,
+            unconfirmed_since_sequence: None,
         }
     }
 
     /// Marks the state as unconfirmed when an agent starts. The mark must be on disk before the
     /// agent creates any report.
     pub fn mark_unconfirmed(&mut self) {
-        self.last_sequence_before_start.get_or_insert(self.last_sequence);
+        self.unconfirmed_since_sequence.get_or_insert(self.last_sequence);
     }
 
     /// The sequence number of the next report.
@@ -105,7 +105,7 @@ impl PersistentState {
     /// Whether this state is stale: the leader has received reports, up to `last_received`, that
     /// the state lacks. That happens if the disk was rolled back, or has lost flushed writes.
     pub(super) fn is_stale(&self, last_received: Sequence) -> bool {
-        last_received > self.last_sequence_before_start.unwrap_or(self.last_sequence)
+        last_received > self.unconfirmed_since_sequence.unwrap_or(self.last_sequence)
             && !mutant!("rolled_back_disk_trusted")
     }
 
@@ -133,7 +133,7 @@ impl PersistentState {
                 self.outbox.push_back(report);
             }
             StateChange::Acknowledged(up_to) => {
-                self.last_sequence_before_start = None;
+                self.unconfirmed_since_sequence = None;
                 while self.outbox.front().is_some_and(|report| report.sequence <= up_to) {
                     self.outbox.pop_front();
                 }

@@ -127,15 +127,16 @@ fn update_record(
     }
     record.assignment = assignment;
     let DesiredPhase::Stop { cause, grace_ms } = record.assignment.phase else { return };
-    let is_signal_unsent = record.stop.is_none() || record.stop_signal_at_ms.is_some();
+    let is_signal_unsent = record.stop.is_none() || record.stop_signal_due_at_ms.is_some();
     let may_await_checkpoint = record.state == AssignmentState::Running && is_signal_unsent;
     match record.assignment.checkpoint_timeout_ms.filter(|_| may_await_checkpoint) {
         Some(timeout_ms) => {
             // Delay the stop signal, so that the job can save a checkpoint. A later set never
             // extends the delay.
-            let signal_at_ms =
-                now_ms.saturating_add(timeout_ms).min(record.stop_signal_at_ms.unwrap_or(u64::MAX));
-            record.stop_signal_at_ms = Some(signal_at_ms);
+            let signal_at_ms = now_ms
+                .saturating_add(timeout_ms)
+                .min(record.stop_signal_due_at_ms.unwrap_or(u64::MAX));
+            record.stop_signal_due_at_ms = Some(signal_at_ms);
             record.schedule_requested_stop(cause, signal_at_ms.saturating_add(grace_ms));
         }
         None => stop_with_grace(record, cause, grace_ms, now_ms, effects),
@@ -163,7 +164,7 @@ fn stop_with_grace(
         return;
     }
     let grace_ms = if record.instruction == ShimInstruction::Start { grace_ms } else { 0 };
-    let was_signal_delayed = record.stop_signal_at_ms.take().is_some();
+    let was_signal_delayed = record.stop_signal_due_at_ms.take().is_some();
     if (record.stop.is_none() || was_signal_delayed) && grace_ms > 0 {
         effects.instruct_shim(record.id(), Action::SignalStop(record.id()));
     }

@@ -96,7 +96,7 @@ pub struct AssignmentRecord {
     pub is_stalled: bool,
     /// When the stop signal is due, by the boot clock, while it is delayed for a checkpoint.
     #[n(11)]
-    pub stop_signal_at_ms: Option<u64>,
+    pub stop_signal_due_at_ms: Option<u64>,
     /// The last reported checkpoint: its number among the assignment's checkpoints, and the
     /// sequence number of the report that carried it.
     #[n(12)]
@@ -135,7 +135,7 @@ impl AssignmentRecord {
             is_kill_requested: false,
             gpu_fault_xid: None,
             is_stalled: false,
-            stop_signal_at_ms: None,
+            stop_signal_due_at_ms: None,
             last_checkpoint: None,
         }
     }
@@ -278,7 +278,7 @@ impl AssignmentRecord {
         // before the shim received the request.
         let is_kill_requested = self.is_kill_requested;
         let was_stopped = |exit: &ObservedExit| {
-            exit.was_stopped || is_kill_requested && exit.status == KILLED_BY_SIGKILL
+            exit.was_stopped || is_kill_requested && exit.cause == KILLED_BY_SIGKILL
         };
         self.is_stalled = false;
         // The fault belongs to the task that was running: the first of `new_exits`.
@@ -286,12 +286,12 @@ impl AssignmentRecord {
         let to_details = |exit: &ObservedExit| {
             let overriding_cause = match (stop_cause, gpu_fault_xid.take()) {
                 (Some(cause), _) if was_stopped(exit) => Some(cause),
-                (_, Some(xid)) if !exit.status.is_success() => Some(ExitCause::GpuFault(xid)),
+                (_, Some(xid)) if !exit.cause.is_success() => Some(ExitCause::GpuFault(xid)),
                 _ => None,
             };
             ExitDetails {
-                cause: overriding_cause.unwrap_or(exit.status),
-                overridden_status: overriding_cause.map(|_| exit.status),
+                cause: overriding_cause.unwrap_or(exit.cause),
+                overridden_status: overriding_cause.map(|_| exit.cause),
                 rank: exit.rank,
             }
         };

@@ -161,7 +161,7 @@ fn repeat_instructions(
             }
         }
         (ShimInstruction::Start, Some(stop)) => {
-            let is_delayed_for_checkpoint = record.stop_signal_at_ms.is_some();
+            let is_delayed_for_checkpoint = record.stop_signal_due_at_ms.is_some();
             if now_ms < stop.kill_at_ms && !is_delayed_for_checkpoint {
                 effects.actions.push(Action::SignalStop(id));
             }

@@ -135,7 +135,7 @@ fn feature_level_of_cause(cause: ExitCause) -> FeatureLevel {
         ExitCause::PrepareFailed(PrepareStep::ImageRefused) => feature::IMAGES,
         IMAGE_CREDENTIALS_EXPIRED
         | SECRET_KEY_LOST
-        | ExitCause::PrepareFailed(PrepareStep::CodeLost) => feature::OPERATIONS,
+        | ExitCause::PrepareFailed(PrepareStep::CodeLost) => feature::RESTORE_AND_ACCESS,
         _ => feature::INITIAL,
     }
 }

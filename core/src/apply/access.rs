@@ -15,7 +15,7 @@ use crate::command::{AccessCommand, Actor, Object, Rejection, Reply, Role, RoleG
 use crate::detail;
 use crate::feature;
 use crate::limits;
-use crate::state::{Principal, QuotaKey, Revocation, Secret, SecretName, State, Timer, Token};
+use crate::state::{Principal, QuotaUsageKey, Revocation, Secret, SecretName, State, Timer, Token};
 use crate::table::Shared;
 use yard_common::id::{FeatureLevel, JobId, PrincipalId, TokenId, WorkspaceId};
 use yard_common::image::registry_host;
@@ -226,7 +226,7 @@ impl State {
         self.principals[id] = new_user;
         context.emit_changed(Object::User(id));
         // Below this feature level, a user's jobs were not put on hold.
-        if self.feature_level >= feature::OPERATIONS {
+        if self.feature_level >= feature::RESTORE_AND_ACCESS {
             self.hold_unauthorized_jobs(context, id);
         }
         Ok(Reply::Done)
@@ -238,7 +238,7 @@ impl State {
         let user = &self.principals[owner];
         // Skip the scan if the user may submit to every workspace, or has no unfinished jobs.
         if user.has_role(Role::User, None)
-            || self.quota_table.usage(QuotaKey::Owner(owner)).job_count == 0
+            || self.quota_table.usage(QuotaUsageKey::Owner(owner)).job_count == 0
         {
             return;
         }

@@ -373,7 +373,7 @@ impl State {
             let job = allocation.job;
             let chain = allocation.chain.clone();
             let leftover = Leftover { amounts, gpus, may_still_run: is_in_doubt, job, chain };
-            node.leftovers.insert(assignment_id, leftover);
+            node.leftover_assignments.insert(assignment_id, leftover);
         }
         context.bump_generation(assignment.node, node);
     }
@@ -443,7 +443,7 @@ impl State {
             self.end_lost_assignments(context, allocation_id, id, AssignmentState::Reaped);
         }
         let node = &mut self.nodes[id];
-        let leftovers = std::mem::take(&mut node.leftovers);
+        let leftovers = std::mem::take(&mut node.leftover_assignments);
         for (_, leftover) in leftovers.iter() {
             node.release(&leftover.amounts, &leftover.gpus);
         }

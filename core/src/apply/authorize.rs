@@ -18,9 +18,9 @@ impl State {
         actor: Actor,
         required_actor: RequiredActor,
     ) -> Result<(), Rejection> {
-        // Revoking a token requires `TokenCreator`. Which actor that is depends on the token's
+        // Revoking a token requires `TokenRevoker`. Which actor that is depends on the token's
         // scope.
-        let required_actor = if let RequiredActor::TokenCreator(token) = required_actor {
+        let required_actor = if let RequiredActor::TokenRevoker(token) = required_actor {
             self.required_actor_for_revocation(token)
         } else {
             required_actor
@@ -59,7 +59,7 @@ impl State {
             }
             RequiredActor::OwnerOrOperator(job) => detail::needs_owner_or_operator(job),
             RequiredActor::OwnerOrAdmin(job) => detail::needs_owner_or_admin(job),
-            RequiredActor::TokenCreator(token) => {
+            RequiredActor::TokenRevoker(token) => {
                 self.describe_required_permission(self.required_actor_for_revocation(token))
             }
         }
@@ -101,7 +101,7 @@ impl State {
             }
             RequiredActor::OwnerOrOperator(id) => self.may_manage_job(actor, id, Role::Operator),
             RequiredActor::OwnerOrAdmin(id) => self.may_manage_job(actor, id, Role::Admin),
-            RequiredActor::TokenCreator(id) => {
+            RequiredActor::TokenRevoker(id) => {
                 self.has_permission(actor, self.required_actor_for_revocation(id))
             }
         }

@@ -83,7 +83,7 @@ impl State {
         id: AssignmentId,
         report: &CheckpointReport,
     ) {
-        let unreaped_assignment = self.nodes[node].leftovers.get(&id);
+        let unreaped_assignment = self.nodes[node].leftover_assignments.get(&id);
         let unreaped_assignment = unreaped_assignment
             .filter(|unreaped_assignment| self.jobs.get(unreaped_assignment.job).is_some());
         let ended_attempt = unreaped_assignment.and_then(|unreaped_assignment| {

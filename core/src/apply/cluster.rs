@@ -156,7 +156,7 @@ impl State {
             node.may_skip_reports = true;
             self.bump_generation(context, id);
         }
-        if self.feature_level >= feature::OPERATIONS {
+        if self.feature_level >= feature::RESTORE_AND_ACCESS {
             self.skip_attempt_numbers(backup_age_ms);
         }
         self.abandon_all_attempts(context);

@@ -101,7 +101,7 @@ impl State {
         let earlier_nodes = self.nodes.iter().filter(|(node_id, _)| *node_id < failing_node);
         let candidates = later_nodes.chain(earlier_nodes).filter(|(node_id, candidate)| {
             candidate.state == NodeState::Up
-                && !candidate.is_in_maintenance(context.now_ms)
+                && !candidate.is_away_for_maintenance(context.now_ms)
                 && !self.missing_paths[path_index].has_status(*node_id)
                 && self.job_allows_node(&self.jobs[job_id], *node_id)
         });

@@ -150,7 +150,7 @@ impl State {
             used_amounts: Amounts::ZERO,
             used_device_parts,
             allocations: OrderedMap::default(),
-            leftovers: OrderedMap::default(),
+            leftover_assignments: OrderedMap::default(),
             drain: None,
             is_cordoned: false,
             maintenance_until_ms: 0,
@@ -283,7 +283,7 @@ impl State {
         id: NodeId,
         lease: LeaseId,
     ) -> Result<(), Rejection> {
-        if self.node_with_lease(id, lease)?.is_in_maintenance(context.now_ms) {
+        if self.node_with_lease(id, lease)?.is_away_for_maintenance(context.now_ms) {
             let problem = detail::in_maintenance();
             return Err(Rejection::WrongState(Object::Node(id), problem));
         }
@@ -308,7 +308,7 @@ impl State {
 
     /// Marks a node `Lost`, after a majority of the coordinators has promised never to renew its
     /// lease. Its assignments are abandoned, except those of jobs with `tolerant` isolation: for
-    /// those, the node has `TOLERANT_ISOLATION_GRACE_MS` to return.
+    /// those, the node has `TOLERANT_ISOLATION_TIMEOUT_MS` to return.
     fn mark_lost(&mut self, context: &mut Context, loss: &MarkLost) -> Result<Reply, Rejection> {
         let id = loss.node;
         // Refuse until the maintenance window ends, even if the agent has reconnected: ranks that
@@ -335,7 +335,7 @@ impl State {
             if self.feature_level >= feature::RECOVERY {
                 self.cancel_tolerant_isolation_timers(id);
             }
-            let until_ms = context.now_plus_ms(limits::TOLERANT_ISOLATION_GRACE_MS);
+            let until_ms = context.now_plus_ms(limits::TOLERANT_ISOLATION_TIMEOUT_MS);
             self.timers.set(until_ms, Timer::TolerantIsolationLimit(id));
         }
         Ok(Reply::Done)
@@ -444,7 +444,7 @@ impl State {
         context: &mut Context,
         id: NodeId,
     ) -> Result<Reply, Rejection> {
-        if self.node(id)?.is_in_maintenance(context.now_ms) {
+        if self.node(id)?.is_away_for_maintenance(context.now_ms) {
             self.nodes[id].has_returned_from_maintenance = true;
             context.emit_changed(Object::Node(id));
         }
@@ -573,7 +573,7 @@ impl State {
             || node.state == NodeState::Lost;
         if !node.is_idle() {
             let occupant_count =
-                node.allocations.len() + node.leftovers.len() + node.spare_of().len();
+                node.allocations.len() + node.leftover_assignments.len() + node.spare_of().len();
             let problem = detail::node_busy(occupant_count);
             return Err(Rejection::InUse(Object::Node(id), problem));
         }

@@ -96,7 +96,7 @@ impl State {
     /// Frees the resources that an ended attempt still held on a node.
     fn reap_leftover(&mut self, context: &mut Context, node_id: NodeId, report: &Report) {
         let node = &mut self.nodes[node_id];
-        if let Some(leftover) = node.leftovers.remove(&report.assignment) {
+        if let Some(leftover) = node.leftover_assignments.remove(&report.assignment) {
             node.release(&leftover.amounts, &leftover.gpus);
             context.emit_changed(Object::Allocation(report.assignment.allocation));
             context.bump_generation(node_id, node);

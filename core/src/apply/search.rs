@@ -38,13 +38,13 @@ impl State {
             });
             let mismatch_rejection =
                 || Rejection::invalid("search.extends", detail::search_differs(id));
-            policy.memory_bytes = policy.memory_bytes.saturating_add(
-                compatible_base_policy.ok_or_else(mismatch_rejection)?.memory_bytes,
+            policy.trial_state_bytes = policy.trial_state_bytes.saturating_add(
+                compatible_base_policy.ok_or_else(mismatch_rejection)?.trial_state_bytes,
             );
             array.tasks.first = base_job.tasks.range().end();
         }
         check_range("search.samples", array.tasks.end(), 1, SEARCH_TRIALS_MAX)?;
-        check_range("search.params", policy.memory_bytes, 0, SEARCH_BYTES_MAX)
+        check_range("search.params", policy.trial_state_bytes, 0, SEARCH_BYTES_MAX)
     }
 
     /// The initial state of a job's search.

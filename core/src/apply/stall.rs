@@ -99,7 +99,7 @@ impl State {
         let can_report = |assignment: &Assignment| {
             let node = self.nodes.get(assignment.node);
             node.is_some_and(|node| {
-                node.state == NodeState::Up && !node.is_in_maintenance(context.now_ms)
+                node.state == NodeState::Up && !node.is_away_for_maintenance(context.now_ms)
             })
         };
         let mut unfinished_assignments =

@@ -17,7 +17,7 @@ use crate::state::{
     Experiment, Job, JobBlockers, QuotaSubjects, QuotaUsage, State, TaskPhase, Tasks, Timer,
 };
 use crate::table::Shared;
-use yard_common::gpu::{GPU_PARTS, GpuQuantity};
+use yard_common::gpu::{GpuQuantity, WHOLE_GPU_PARTS};
 use yard_common::id::{
     ExperimentId, FeatureLevel, JobId, PrincipalId, RequestId, TaskRange, WorkspaceId,
 };
@@ -157,7 +157,7 @@ impl State {
         context.mark_job_for_update(id);
         context.emit_changed(Object::Job(id));
         self.register_blockers(context, id);
-        if self.feature_level >= feature::OPERATIONS {
+        if self.feature_level >= feature::RESTORE_AND_ACCESS {
             // The replacement has cleared the job's `hold_reason`, so set it again if the job's
             // owner has lost access.
             self.hold_if_unauthorized(context, id);
@@ -521,7 +521,7 @@ fn check_group(level: FeatureLevel, group: &Group) -> Result<(), Rejection> {
         GpuQuantity::Whole(count) => check_range("resources.gpus", count.into(), 1, devices_max),
         GpuQuantity::Mig(_, count) => check_range("resources.mig", count.into(), 1, devices_max),
         GpuQuantity::Part(parts) => {
-            check_range("resources.gpus", parts.into(), 1, u64::from(GPU_PARTS) - 1)
+            check_range("resources.gpus", parts.into(), 1, u64::from(WHOLE_GPU_PARTS) - 1)
         }
     }
 }

@@ -40,7 +40,7 @@ impl State {
                 Timer::ArbiterRemovalTimeout(machine) => {
                     self.emit_changed_if_draining(context, machine)
                 }
-                Timer::ShapeMeasurement(pool) => {
+                Timer::ShapeMeasurementExpiry(pool) => {
                     let should_discard_all = false;
                     self.discard_measurements(context, pool, should_discard_all);
                 }
@@ -85,7 +85,7 @@ impl State {
             | Timer::Checkpoint(_)
             | Timer::Repair(_)
             | Timer::ArbiterRemovalTimeout(_)
-            | Timer::ShapeMeasurement(_)
+            | Timer::ShapeMeasurementExpiry(_)
             | Timer::ReservationReview
             | Timer::SpendingReview
             | Timer::MissingPaths => None,

@@ -22,7 +22,7 @@ impl State {
         volume_id: VolumeId,
     ) {
         // Coordinators from before this feature level leave the jobs unchanged.
-        if self.feature_level < feature::OPERATIONS {
+        if self.feature_level < feature::RESTORE_AND_ACCESS {
             return;
         }
         let volume_record = &self.volumes[volume_id];

@@ -20,8 +20,8 @@ pub enum AccessCommand {
         #[n(2)]
         grants: Vec<RoleGrant>,
     },
-    /// Replaces a user's roles and Unix login. From the feature level `OPERATIONS` on, this puts
-    /// the user's jobs on hold in workspaces to which the user can no longer submit.
+    /// Replaces a user's roles and Unix login. From the feature level `RESTORE_AND_ACCESS` on, this
+    /// puts the user's jobs on hold in workspaces to which the user can no longer submit.
     #[n(1)]
     SetUser {
         /// The user.
@@ -35,8 +35,8 @@ pub enum AccessCommand {
         grants: Vec<RoleGrant>,
     },
     /// Disables or enables a user. From the feature level `USER_QUOTAS` on, a disabled user's
-    /// certificates stay invalid even if the user is enabled again. From `OPERATIONS` on, disabling
-    /// puts the user's jobs on hold; running attempts continue.
+    /// certificates stay invalid even if the user is enabled again. From `RESTORE_AND_ACCESS` on,
+    /// disabling puts the user's jobs on hold; running attempts continue.
     #[n(2)]
     DisableUser {
         /// The user.

@@ -142,7 +142,7 @@ mod tests {
     #[test]
     fn a_capability_needs_the_feature_level_of_its_version() {
         let levels = [IMAGE, MASK_SECRETS, CHECKPOINT_RESTORE, "mount.nfs"].map(required_level);
-        assert_eq!(levels, [None, Some(feature::RESULTS), Some(feature::OPERATIONS), None]);
+        assert_eq!(levels, [None, Some(feature::RESULTS), Some(feature::RESTORE_AND_ACCESS), None]);
         let mut newer_capabilities = KNOWN_CAPABILITIES
             .iter()
             .filter(|known_capability| known_capability.since_version != "0.2.0");

@@ -4,7 +4,7 @@ use super::{Capability, MissingCapabilityReason, PathResult, SetupReport, capabi
 use crate::feature;
 use crate::lease::{LiftPromises, MarkLost};
 use crate::notice::NoticeReport;
-use crate::provision::Evacuation;
+use crate::provision::EvacuationResult;
 use minicbor::{Decode, Encode};
 use yard_common::Amounts;
 use yard_common::condition::{BlockScope, ConditionKind};
@@ -233,7 +233,7 @@ pub struct Inventory {
     /// The agent's answer to the last request to evacuate its outputs and logs.
     #[n(11)]
     #[cbor(default)]
-    pub evacuation: Option<Evacuation>,
+    pub evacuation: Option<EvacuationResult>,
 }
 
 impl Inventory {

@@ -47,7 +47,7 @@ pub(crate) enum RequiredActor {
     /// operator is not enough, because access to the ranks means acting as the job's owner.
     OwnerOrAdmin(JobId),
     /// An actor that may revoke this token; see [`RequiredActor::for_token_creation`].
-    TokenCreator(TokenId),
+    TokenRevoker(TokenId),
     /// This user, or the portal if the user is linked to an account of the identity provider.
     UserOrPortal(PrincipalId),
 }
@@ -230,7 +230,7 @@ fn access_preconditions(command: &AccessCommand) -> Preconditions {
             Preconditions::issued_by(RequiredActor::for_token_creation(*scope)).marked_as_new_work()
         }
         AccessCommand::DropToken(token) => {
-            Preconditions::issued_by(RequiredActor::TokenCreator(*token))
+            Preconditions::issued_by(RequiredActor::TokenRevoker(*token))
         }
         // Not new work: to free disk space, a user may first have to log in, or a coordinator to
         // join.
@@ -312,7 +312,7 @@ fn config_preconditions(command: &ConfigCommand) -> Preconditions {
 /// definition.
 fn required_level_of_volume(definition: &str) -> FeatureLevel {
     match Volume::read(definition) {
-        Ok(volume) if volume.has_tuning_options() => feature::OPERATIONS,
+        Ok(volume) if volume.has_tuning_options() => feature::RESTORE_AND_ACCESS,
         Ok(volume) if volume.public || volume.kind == VolumeKind::Node => feature::FILE_SERVERS,
         Ok(volume) if !volume.is_supported_before_level_6() => feature::POOL_VOLUMES,
         Ok(_) | Err(_) => feature::INITIAL,
@@ -483,7 +483,7 @@ impl CompiledJob {
     #[must_use]
     pub fn restricted_to_level(mut self, level: FeatureLevel) -> CompiledJob {
         let required_paths_level =
-            if self.has_image() { feature::OPERATIONS } else { feature::REQUIRED_PATHS };
+            if self.has_image() { feature::RESTORE_AND_ACCESS } else { feature::REQUIRED_PATHS };
         self.required_paths = self.required_paths.filter(|_| level >= required_paths_level);
         self.locality = self.locality.filter(|_| level >= feature::FILE_SERVERS);
         // A job that requires checkpoint support keeps its checkpoint policy, so that it is
@@ -500,7 +500,7 @@ impl CompiledJob {
         if level < feature::RESULTS {
             let is_supported = |name: &str| {
                 (level >= feature::POOL_VOLUMES || !capability::is_volume_reachability(name))
-                    && name != capability::CHECKPOINT_TASKS
+                    && name != capability::CHECKPOINT_DIR_PER_TASK
             };
             for shape in std::iter::once(&mut self.shape).chain(&mut self.other_shapes) {
                 let capabilities = shape.selector.required_capabilities.take();

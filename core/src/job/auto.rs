@@ -4,7 +4,7 @@
 use super::{Group, RequestedAmount};
 use minicbor::{Decode, Encode};
 use yard_common::Amounts;
-use yard_common::gpu::{GPU_PARTS, GpuDevice, GpuQuantity};
+use yard_common::gpu::{GpuDevice, GpuQuantity, WHOLE_GPU_PARTS};
 
 /// `auto` amounts exclude 1/16 of a node, as headroom for small jobs and the system. Without it, a
 /// running one-CPU job would block a job that requests all GPUs, and so all CPUs, of the node.
@@ -146,7 +146,7 @@ impl Group {
     /// The group's amounts on a node of this size.
     fn amounts_on(&self, size: &NodeSize) -> Amounts {
         let gpu_parts = self.gpus.parts();
-        let node_gpu_parts = u64::from(size.gpu_count) * u64::from(GPU_PARTS);
+        let node_gpu_parts = u64::from(size.gpu_count) * u64::from(WHOLE_GPU_PARTS);
         let without_headroom = |amount: u64| amount - amount / HEADROOM_DIVISOR;
         let cpu_milli = match self.effective_cpu_request() {
             RequestedAmount::Exactly(milli) => milli,
@@ -175,7 +175,7 @@ impl Group {
     #[must_use]
     pub fn legacy_auto_amounts(&self, smallest: &SmallestNode) -> Amounts {
         let gpu_parts = self.gpus.parts();
-        let node_gpu_parts = u64::from(smallest.gpu_count) * u64::from(GPU_PARTS);
+        let node_gpu_parts = u64::from(smallest.gpu_count) * u64::from(WHOLE_GPU_PARTS);
         let cpu_milli = match self.effective_cpu_request() {
             RequestedAmount::Exactly(milli) => milli,
             RequestedAmount::Auto => {

@@ -226,7 +226,7 @@ impl CompiledJob {
     /// jobs. It counts toward the owner's quota.
     #[must_use]
     pub fn search_memory_bytes(&self) -> u64 {
-        self.search.as_ref().map_or(0, |search| search.memory_bytes)
+        self.search.as_ref().map_or(0, |search| search.trial_state_bytes)
     }
 
     /// Whether its ranks run in an image.

@@ -54,7 +54,7 @@ pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>)
             spec.checkpoint.as_ref().is_some_and(Checkpoint::needs_resume_support),
             capability::CHECKPOINT_RESUME,
         ),
-        (has_task_directories(spec), capability::CHECKPOINT_TASKS),
+        (has_task_directories(spec), capability::CHECKPOINT_DIR_PER_TASK),
         (spec.checkpoint.as_ref().is_some_and(Checkpoint::needs_reports), capability::CHECKPOINT),
         (volumes.iter().any(MountSpec::has_tuning_options), capability::BUCKET_OPTIONS),
         (writes_to_server || !outputs.is_empty(), capability::SAVE),

@@ -61,7 +61,7 @@ pub enum PullPolicy {
     /// Query the registry, even if the node has the image. If the registry is unreachable, use the
     /// digest that it returned last. A job file calls this `missing`.
     #[n(0)]
-    Missing,
+    PreferRegistry,
     /// Query the registry, and fail if it is unreachable.
     #[n(1)]
     Always,
@@ -82,7 +82,7 @@ impl From<&Image> for ImageSpec {
             credential_source: secret_source
                 .or(image.docker_config.then_some(RegistryCredentialSource::DockerConfig)),
             pull_policy: match image.pull {
-                run::Pull::Missing => PullPolicy::Missing,
+                run::Pull::Missing => PullPolicy::PreferRegistry,
                 run::Pull::Always => PullPolicy::Always,
                 run::Pull::Never => PullPolicy::Never,
             },

@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn a_shell_line_is_passed_to_the_shell_unchanged() {
+    fn the_placeholders_and_args_of_a_shell_line_are_not_expanded() {
         assert_eq!(
             argv("command: echo ${YARD_RANK} '$x'"),
             ["/bin/bash", "-c", "echo ${YARD_RANK} '$x'"]

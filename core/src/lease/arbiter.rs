@@ -24,7 +24,7 @@
 //! whichever links and nodes have failed. No clocks are compared.
 
 use super::arbiter_set::{ArbiterSetId, choose_arbiters, wins_poll};
-use crate::limits::{ARBITER_PROMISES_MAX, ARBITERS_MAX, LABEL_BYTES_MAX};
+use crate::limits::{ARBITER_PROMISES_MAX, LABEL_BYTES_MAX, POLL_PARTICIPANTS_MAX};
 use crate::mutant;
 use crate::state::State;
 use minicbor::{Decode, Encode};
@@ -126,8 +126,10 @@ impl ArbiterTerms {
     pub fn check_limits(&self) -> Result<(), String> {
         let has_long_host = |address: &ArbiterAddress| address.host.len() > LABEL_BYTES_MAX;
         // The node itself is a participant too, so its arbiters must be fewer than the limit.
-        if self.arbiters.len() >= ARBITERS_MAX || self.arbiters.iter().any(has_long_host) {
-            return Err(format!("more than {ARBITERS_MAX} arbiters, or too long an address"));
+        if self.arbiters.len() >= POLL_PARTICIPANTS_MAX || self.arbiters.iter().any(has_long_host) {
+            return Err(format!(
+                "more than {POLL_PARTICIPANTS_MAX} arbiters, or too long an address"
+            ));
         }
         check_promise_count(&self.promises)
     }

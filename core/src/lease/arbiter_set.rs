@@ -10,7 +10,7 @@
 
 use crate::command::capability;
 use crate::feature;
-use crate::limits::ARBITERS_MAX;
+use crate::limits::POLL_PARTICIPANTS_MAX;
 use crate::provision::MachinePhase;
 use crate::state::{Node, State};
 use crate::table::Shared;
@@ -99,7 +99,7 @@ impl ArbiterSets {
 #[must_use]
 pub fn choose_arbiters(set: &[NodeId], node: NodeId) -> Vec<NodeId> {
     let Ok(position) = set.binary_search(&node) else { return Vec::new() };
-    let participant_count = set.len().min(ARBITERS_MAX);
+    let participant_count = set.len().min(POLL_PARTICIPANTS_MAX);
     let offsets = (1..participant_count).map(|nth| nth * set.len() / participant_count);
     offsets.map(|offset| set[(position + offset) % set.len()]).collect()
 }
@@ -176,7 +176,7 @@ mod tests {
     fn all_nodes_have_equally_many_arbiters_and_are_chosen_equally_often() {
         for len in (1..70).chain([1_000]) {
             let set = arbiter_set(len);
-            let expected = set.len().min(ARBITERS_MAX) - 1;
+            let expected = set.len().min(POLL_PARTICIPANTS_MAX) - 1;
             let mut times_chosen: BTreeMap<NodeId, usize> = BTreeMap::new();
             for node in &set {
                 let node_arbiters: BTreeSet<NodeId> =

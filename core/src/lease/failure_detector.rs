@@ -215,7 +215,7 @@ impl FailureDetector {
             } else {
                 self.unreachable_since_ms.remove(&id);
             }
-            let is_in_maintenance = node.is_in_maintenance(state.now_ms());
+            let is_in_maintenance = node.is_away_for_maintenance(state.now_ms());
             let monitored_for_ms = self.track_maintenance(id, is_in_maintenance, now_ms);
             let should_suspect = is_unreachable && monitored_for_ms > SUSPECT_AFTER_MS;
             let commands = &mut verdict.commands;

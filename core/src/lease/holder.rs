@@ -169,7 +169,7 @@ impl LeaseHolder {
         let deadline_ms = |kind| self.deadline_ms(kind).unwrap_or(0);
         LeaseDeadlines {
             id: self.lease,
-            strict_until_ms: deadline_ms(DeadlineKind::Strict),
+            expires_at_ms: deadline_ms(DeadlineKind::Strict),
             fenced_until_ms: deadline_ms(DeadlineKind::Fenced),
             tolerant_until_ms: deadline_ms(DeadlineKind::Tolerant),
             maintenance_until_ms: 0,
@@ -207,11 +207,11 @@ impl LeaseHolder {
         }
     }
 
-    /// Whether a rank may start now. Every kind of isolation needs a valid lease for that. A pause
-    /// of the caller between this check and the start is safe, since the shim checks the deadline
-    /// again before it lets the rank run.
+    /// Whether the lease is valid, which a rank needs to start under every kind of isolation. A
+    /// pause of the caller between this check and the start is safe, since the shim checks the
+    /// deadline again before it lets the rank run.
     #[must_use]
-    pub fn may_start(&self, now_ms: u64) -> bool {
+    pub fn has_valid_lease(&self, now_ms: u64) -> bool {
         matches!(self.state(now_ms), LeaseState::Held { .. })
     }
 

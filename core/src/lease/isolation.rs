@@ -3,7 +3,7 @@
 
 use super::times::{DRIFT_PPM, LEASE_MS_MIN};
 use crate::job::{CompiledJob, IsolationClass, IsolationPolicy};
-use crate::limits::{FENCE_MS_DEFAULT, SINGLE_VOTER_FENCE_MS, TOLERANT_ISOLATION_GRACE_MS};
+use crate::limits::{FENCE_MS_DEFAULT, SINGLE_VOTER_FENCE_MS, TOLERANT_ISOLATION_TIMEOUT_MS};
 use crate::state::{Node, State};
 use yard_common::id::{PoolId, QueueId};
 
@@ -68,7 +68,7 @@ impl State {
                 IsolationClass::Fenced => {
                     self.configured_fence_ms(pool, has_single_voter).max(fence_ms_min)
                 }
-                IsolationClass::Tolerant => TOLERANT_ISOLATION_GRACE_MS,
+                IsolationClass::Tolerant => TOLERANT_ISOLATION_TIMEOUT_MS,
             };
             class_survival_ms.saturating_add(compiled.isolation.lease_excess_ms(lease_ms))
         };

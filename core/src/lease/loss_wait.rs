@@ -48,7 +48,7 @@ impl State {
         }
         let now_ms = self.now_ms();
         let is_up_and_in_service =
-            |node: &Node| node.state == NodeState::Up && !node.is_in_maintenance(now_ms);
+            |node: &Node| node.state == NodeState::Up && !node.is_away_for_maintenance(now_ms);
         let is_reachable = |arbiter| self.nodes.get(arbiter).is_some_and(is_up_and_in_service);
         let eviction_rule = EvictionLimitRule::default();
         let node_count = self.nodes.len() as u64;

@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn majority_time_matches_the_oracle_for_all_small_cases() {
+    fn value_reached_by_majority_matches_the_oracle_for_all_small_cases() {
         let possible_times = [None, Some(10), Some(20), Some(30)];
         let voter_sets: [(&[u64], Option<&[u64]>); 7] = [
             (&[], None),

@@ -57,7 +57,7 @@ fn the_deadline_is_one_lease_after_the_latest_renewal_that_a_majority_acked() {
     let mut holder = holder_with_renewals(&[1_000, 1_500, 2_000]);
     assert_eq!(holder.state(2_100), LeaseState::Expired);
     assert!(holder.on_ack(&ack(1, 2_000, &three_voters), 2_100));
-    assert!(!holder.may_start(2_100), "one of three");
+    assert!(!holder.has_valid_lease(2_100), "one of three");
     assert!(holder.on_ack(&ack(2, 1_000, &three_voters), 2_100));
     assert_eq!(holder.state(2_100), LeaseState::Held { until_ms: 4_000 });
     assert!(holder.on_ack(&ack(3, 1_500, &three_voters), 2_100));
@@ -68,7 +68,7 @@ fn the_deadline_is_one_lease_after_the_latest_renewal_that_a_majority_acked() {
         Some(4_500),
         "a late ack shortens nothing"
     );
-    assert!(holder.may_start(4_499) && !holder.may_start(4_500));
+    assert!(holder.has_valid_lease(4_499) && !holder.has_valid_lease(4_500));
 }
 
 #[test]
@@ -114,9 +114,9 @@ fn majorities_do_not_mix_memberships() {
     holder.on_ack(&ack(1, 1_000, &old_membership), 1_500);
     holder.on_ack(&ack(2, 1_000, &joint), 1_500);
     holder.on_ack(&ack(4, 1_000, &new_membership), 1_500);
-    assert!(!holder.may_start(1_500));
+    assert!(!holder.has_valid_lease(1_500));
     holder.on_ack(&ack(3, 1_500, &joint), 1_500);
-    assert!(!holder.may_start(1_500), "two of the old voters, but only one of the new");
+    assert!(!holder.has_valid_lease(1_500), "two of the old voters, but only one of the new");
     holder.on_ack(&ack(5, 1_500, &joint), 1_500);
     assert_eq!(holder.deadline_ms(DeadlineKind::Strict), Some(4_000));
 }
@@ -126,7 +126,7 @@ fn a_different_membership_with_the_same_id_is_ignored() {
     let mut holder = holder_with_renewals(&[1_000]);
     holder.on_ack(&ack(1, 1_000, &membership(1, &[1, 2, 3])), 1_000);
     assert!(!holder.on_ack(&ack(2, 1_000, &membership(1, &[2])), 1_000));
-    assert!(!holder.may_start(1_000));
+    assert!(!holder.has_valid_lease(1_000));
 }
 
 #[test]

@@ -9,7 +9,7 @@
 use super::membership::Membership;
 use crate::limits::{
     DURATION_MS_MAX, FENCE_GRACE_MS_MAX, FENCE_MS_DEFAULT, SINGLE_VOTER_FENCE_MS,
-    TOLERANT_ISOLATION_GRACE_MS,
+    TOLERANT_ISOLATION_TIMEOUT_MS,
 };
 use thiserror::Error;
 use yard_common::format_duration;
@@ -158,7 +158,7 @@ impl LeaseTimes {
             kill_duration_ms,
             fence_ms: FENCE_MS_DEFAULT,
             single_voter_fence_ms: SINGLE_VOTER_FENCE_MS,
-            tolerant_self_kill_ms: TOLERANT_ISOLATION_GRACE_MS,
+            tolerant_self_kill_ms: TOLERANT_ISOLATION_TIMEOUT_MS,
         })
     }
 

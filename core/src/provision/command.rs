@@ -148,7 +148,7 @@ pub struct NewMachine {
     pub token_id: TokenId,
     /// SHA-256 of the secret part of its join token.
     #[n(2)]
-    pub secret_sha256: [u8; 32],
+    pub token_secret_sha256: [u8; 32],
 }
 
 /// A fact that a provider service has established. Where a variant concerns one machine, its first

@@ -98,7 +98,7 @@ pub struct Machine {
     pub last_retried_error: Option<ProviderError>,
     /// SHA-256 of the secret part of its join token.
     #[n(27)]
-    pub secret_sha256: [u8; 32],
+    pub token_secret_sha256: [u8; 32],
     /// How its last drain treats the jobs that run on it; `None` if it was never drained.
     #[n(28)]
     pub last_drain_policy: Option<DrainPolicy>,
@@ -332,7 +332,7 @@ impl RebootOrRemovalReason {
 /// The result that an agent reports for an evacuation, the copying of its outputs and logs to the
 /// coordinators.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Evacuation {
+pub struct EvacuationResult {
     /// The [`Machine::evacuation_number`] of the request.
     #[n(0)]
     pub number: u32,

@@ -40,7 +40,7 @@ pub use cost::{
 };
 pub use intent_list::build_intent_list;
 pub use machine::{
-    DrainPolicy, Evacuation, FirstBootInputs, Machine, MachinePhase, OrderId,
+    DrainPolicy, EvacuationResult, FirstBootInputs, Machine, MachinePhase, OrderId,
     RebootOrRemovalReason, UnsavedData,
 };
 pub use name::{generate_machine_name, is_generated_name, is_valid_machine_name};

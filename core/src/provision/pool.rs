@@ -48,7 +48,7 @@ pub struct ManagedPool {
     /// Set when an operator discards the shapes' measurements: the last machine that was ordered
     /// until then. Only later machines are measured.
     #[n(10)]
-    pub last_unmeasured_machine: Option<MachineId>,
+    pub measure_only_after_machine_id: Option<MachineId>,
 }
 
 impl ManagedPool {
@@ -85,7 +85,7 @@ impl ManagedPool {
     #[must_use]
     pub fn is_representative(&self, id: MachineId, machine: &Machine) -> bool {
         machine.first_boot_inputs.vm_image == self.settings.vm_image
-            && self.last_unmeasured_machine.is_none_or(|last_excluded| id > last_excluded)
+            && self.measure_only_after_machine_id.is_none_or(|last_excluded| id > last_excluded)
     }
 
     /// The backoff that keeps an offering from being ordered at `now_ms`, if any.

@@ -17,13 +17,13 @@ use crate::state::{Job, State, TaskPhase};
 use crate::table::OrderedMap;
 use minicbor::{Decode, Encode};
 use std::cmp::Reverse;
-use yard_common::gpu::GPU_PARTS;
+use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_common::id::{JobId, TaskIndex};
 use yard_common::spec::search::{self, Goal};
 
-/// One GPU-hour in the unit of all GPU times: parts of a GPU ([`GPU_PARTS`] per GPU) multiplied by
-/// milliseconds.
-pub const GPU_PART_MS_PER_GPU_HOUR: u64 = GPU_PARTS as u64 * 3_600_000;
+/// One GPU-hour in the unit of all GPU times: parts of a GPU ([`WHOLE_GPU_PARTS`] per GPU)
+/// multiplied by milliseconds.
+pub const GPU_PART_MS_PER_GPU_HOUR: u64 = WHOLE_GPU_PARTS as u64 * 3_600_000;
 
 /// The settings of a search, compiled from the job file for use in decisions.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -43,7 +43,7 @@ pub struct SearchPolicy {
     /// The memory that the trials occupy on each coordinator, which counts toward the owner's
     /// quota.
     #[n(4)]
-    pub memory_bytes: u64,
+    pub trial_state_bytes: u64,
 }
 
 /// The state of a search.
@@ -152,7 +152,7 @@ impl From<&search::Search> for SearchPolicy {
                 .max_gpu_hours
                 .map(|hours| (hours.get() * GPU_PART_MS_PER_GPU_HOUR as f64) as u64),
             base_search: spec.extends,
-            memory_bytes: spec.state_bytes(),
+            trial_state_bytes: spec.state_bytes(),
         }
     }
 }

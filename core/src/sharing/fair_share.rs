@@ -3,7 +3,7 @@
 use super::Sharing;
 use crate::state::{QuotaSubjects, QuotaUsage};
 use minicbor::{Decode, Encode};
-use yard_common::gpu::GPU_PARTS;
+use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_common::id::{PrincipalId, WorkspaceId};
 
 /// The [`fair_share_cost`] of one GPU, or of 16 CPUs.
@@ -23,7 +23,8 @@ pub type AccountKey = (WorkspaceId, Option<PrincipalId>);
 /// The fair-share cost of a set of resources.
 #[must_use]
 pub fn fair_share_cost(usage: &QuotaUsage) -> u64 {
-    let gpu_cost = usage.gpu_parts.saturating_mul(FAIR_SHARE_COST_PER_GPU / u64::from(GPU_PARTS));
+    let gpu_cost =
+        usage.gpu_parts.saturating_mul(FAIR_SHARE_COST_PER_GPU / u64::from(WHOLE_GPU_PARTS));
     let cpu_cost =
         usage.amounts.cpu_milli.saturating_mul(FAIR_SHARE_COST_PER_GPU / CPU_MILLI_PER_GPU);
     gpu_cost.saturating_add(cpu_cost)

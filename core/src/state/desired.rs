@@ -26,7 +26,9 @@ impl State {
             }));
         }
         assignments.extend(
-            node.leftovers.iter().map(|(id, leftover)| self.desired_leftover(*id, leftover)),
+            node.leftover_assignments
+                .iter()
+                .map(|(id, leftover)| self.desired_leftover(*id, leftover)),
         );
         Some(DesiredSet {
             fence,

@@ -91,7 +91,7 @@ pub struct Job {
     pub image_pins: Option<Box<ImagePins>>,
     /// Set by a restore: new attempts get numbers above this one, because the numbers up to it may
     /// have been used after the backup. Always `None` while the feature level is below
-    /// `feature::OPERATIONS`.
+    /// `feature::RESTORE_AND_ACCESS`.
     #[n(21)]
     pub attempt_floor: Option<AttemptNumber>,
     /// The job's trials, if it is a search.

@@ -1,14 +1,14 @@
 //! The index of machines, and queries about machines and managed pools.
 
 use super::{Assignment, Node, State};
-use crate::limits::{ARBITER_SET_EXIT_TIMEOUT_MS, MACHINES_MAX};
+use crate::limits::{ARBITER_REMOVAL_TIMEOUT_MS, MACHINES_MAX};
 use crate::notice::NoticeKind;
 use crate::provision::{
     CapacityType, GangFailures, Machine, MachinePhase, MachineTime, ManagedPool, MissingGpus,
 };
 use crate::table::OrderedMap;
 use minicbor::{Decode, Encode};
-use yard_common::gpu::GPU_PARTS;
+use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_common::id::{JobId, MachineId, PoolId, PrincipalId, TokenId};
 use yard_common::state::{NodeState, TaskState};
 
@@ -193,7 +193,7 @@ impl State {
             });
         let idle_since_ms = machine.phase_since_ms.max(machine.idle_since_ms.unwrap_or(0));
         let is_arbiter_wait_over = !self.arbiter_sets.includes(id)
-            || idle_since_ms + ARBITER_SET_EXIT_TIMEOUT_MS <= self.now_ms();
+            || idle_since_ms + ARBITER_REMOVAL_TIMEOUT_MS <= self.now_ms();
         machine.phase == MachinePhase::Draining
             && node.is_idle()
             && is_evacuated
@@ -214,7 +214,8 @@ impl State {
         let (id, machine) = self.machine_named(name)?;
         let may_join = machine.phase < MachinePhase::Deleting
             && machine.node.is_none_or(|node| !self.nodes[node].has_connected());
-        let secret_matches = super::access::are_hashes_equal(&machine.secret_sha256, secret_sha256);
+        let secret_matches =
+            super::access::are_hashes_equal(&machine.token_secret_sha256, secret_sha256);
         (may_join && machine.token_id == token && secret_matches).then_some(id)
     }
 }
@@ -224,7 +225,7 @@ impl Node {
     /// whichever is greater, and at least 1.
     #[must_use]
     pub fn permille_used_by(&self, assignment: &Assignment) -> u64 {
-        let node_gpu_parts = self.inventory.devices.len() as u64 * u64::from(GPU_PARTS);
+        let node_gpu_parts = self.inventory.devices.len() as u64 * u64::from(WHOLE_GPU_PARTS);
         let gpu_permille = 1_000 * assignment.gpus.total_parts() / node_gpu_parts.max(1);
         let cpu_permille =
             1_000 * assignment.amounts.cpu_milli / self.inventory.amounts.cpu_milli.max(1);

@@ -7,7 +7,7 @@ use crate::notice::NoticeKind;
 use crate::table::{OrderedMap, Shared};
 use minicbor::{Decode, Encode};
 use yard_common::Amounts;
-use yard_common::gpu::{DeviceSet, GPU_PARTS, GpuDevice, GpuGrant};
+use yard_common::gpu::{DeviceSet, GpuDevice, GpuGrant, WHOLE_GPU_PARTS};
 use yard_common::id::{
     AllocationId, BootId, Generation, JobId, LeaseId, MachineId, PoolId, Sequence,
 };
@@ -43,7 +43,7 @@ pub struct Node {
     #[n(7)]
     pub used_amounts: Amounts,
     /// For each GPU, the parts that are held by assignments, spares and leftovers. A whole GPU has
-    /// `GPU_PARTS` parts.
+    /// `WHOLE_GPU_PARTS` parts.
     #[n(8)]
     pub used_device_parts: Shared<Vec<u16>>,
     /// The allocations with an assignment on this node.
@@ -51,7 +51,7 @@ pub struct Node {
     pub allocations: OrderedMap<AllocationId, ()>,
     /// The assignments of ended attempts whose processes are not yet known to be reaped.
     #[n(10)]
-    pub leftovers: OrderedMap<AssignmentId, Leftover>,
+    pub leftover_assignments: OrderedMap<AssignmentId, Leftover>,
     /// The current or planned drain.
     #[n(11)]
     pub drain: Option<Drain>,
@@ -294,7 +294,7 @@ impl Node {
     pub fn free_parts(&self, position: usize) -> u16 {
         match self.inventory.devices.get(position) {
             Some(device) if self.may_grant(device) => {
-                GPU_PARTS.saturating_sub(self.used_device_parts[position])
+                WHOLE_GPU_PARTS.saturating_sub(self.used_device_parts[position])
             }
             Some(_) | None => 0,
         }
@@ -302,7 +302,7 @@ impl Node {
 
     /// Whether the agent is away for maintenance at `now_ms`.
     #[must_use]
-    pub fn is_in_maintenance(&self, now_ms: u64) -> bool {
+    pub fn is_away_for_maintenance(&self, now_ms: u64) -> bool {
         self.maintenance_until_ms > now_ms && !self.has_returned_from_maintenance
     }
 
@@ -313,14 +313,16 @@ impl Node {
             && !self.is_cordoned
             && !self.is_unhealthy
             && !self.is_setup_incomplete
-            && !self.is_in_maintenance(now_ms)
+            && !self.is_away_for_maintenance(now_ms)
             && self.drain_at_ms().is_none_or(|at_ms| at_ms > now_ms)
     }
 
     /// Whether the node has no allocations or leftovers, and is not a spare.
     #[must_use]
     pub fn is_idle(&self) -> bool {
-        self.allocations.is_empty() && self.leftovers.is_empty() && self.spare_of.is_none()
+        self.allocations.is_empty()
+            && self.leftover_assignments.is_empty()
+            && self.spare_of.is_none()
     }
 
     /// Marks resources as used.
@@ -345,7 +347,7 @@ impl Node {
         for position in gpus.devices.positions() {
             used_parts[position] += gpus.parts;
             assert!(
-                used_parts[position] <= GPU_PARTS,
+                used_parts[position] <= WHOLE_GPU_PARTS,
                 "GPU {position} of {} held twice",
                 self.name
             );

@@ -66,7 +66,7 @@ impl QuotaUsage {
 /// Identifies a set of jobs whose usage is totaled. Quotas are set on a [`QuotaScope`] instead,
 /// which may cover several totals: one for each owner in a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-pub enum QuotaKey {
+pub enum QuotaUsageKey {
     /// All jobs of a queue.
     #[n(0)]
     Queue(#[n(0)] QueueId),
@@ -96,18 +96,18 @@ impl QuotaSubjects {
     /// The totals that the job counts against. Each item is the key of a total, the scope of its
     /// quota, and the pending reason that users see if that quota blocks the job.
     #[must_use]
-    pub fn keys_scopes_and_reasons(&self) -> [(QuotaKey, QuotaScope, PendingReason); 4] {
+    pub fn keys_scopes_and_reasons(&self) -> [(QuotaUsageKey, QuotaScope, PendingReason); 4] {
         let QuotaSubjects { queue, workspace, owner } = *self;
         [
-            (QuotaKey::Queue(queue), QuotaScope::Queue(queue), PendingReason::QueueLimit),
+            (QuotaUsageKey::Queue(queue), QuotaScope::Queue(queue), PendingReason::QueueLimit),
             (
-                QuotaKey::OwnerInQueue(queue, owner),
+                QuotaUsageKey::OwnerInQueue(queue, owner),
                 QuotaScope::EachOwnerInQueue(queue),
                 PendingReason::OwnerLimit,
             ),
-            (QuotaKey::Owner(owner), QuotaScope::Owner(owner), PendingReason::OwnerLimit),
+            (QuotaUsageKey::Owner(owner), QuotaScope::Owner(owner), PendingReason::OwnerLimit),
             (
-                QuotaKey::Workspace(workspace),
+                QuotaUsageKey::Workspace(workspace),
                 QuotaScope::Workspace(workspace),
                 PendingReason::WorkspaceLimit,
             ),
@@ -119,7 +119,7 @@ impl QuotaSubjects {
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub struct QuotaTable {
     #[n(0)]
-    totals: OrderedMap<QuotaKey, QuotaUsage>,
+    totals: OrderedMap<QuotaUsageKey, QuotaUsage>,
     #[n(1)]
     quotas: OrderedMap<QuotaScope, QuotaLimits>,
 }
@@ -146,12 +146,12 @@ pub struct QuotaExcess {
 impl QuotaTable {
     /// The total usage for a key.
     #[must_use]
-    pub fn usage(&self, key: QuotaKey) -> QuotaUsage {
+    pub fn usage(&self, key: QuotaUsageKey) -> QuotaUsage {
         self.totals.get(&key).copied().unwrap_or_default()
     }
 
     /// All non-zero totals.
-    pub fn totals(&self) -> impl Iterator<Item = (&QuotaKey, &QuotaUsage)> {
+    pub fn totals(&self) -> impl Iterator<Item = (&QuotaUsageKey, &QuotaUsage)> {
         self.totals.iter()
     }
 
@@ -188,7 +188,7 @@ impl QuotaTable {
     /// [`QuotaSubjects::keys_scopes_and_reasons`].
     pub(crate) fn excess_of(
         &self,
-        (key, scope, reason): (QuotaKey, QuotaScope, PendingReason),
+        (key, scope, reason): (QuotaUsageKey, QuotaScope, PendingReason),
         requested: &QuotaUsage,
     ) -> Option<QuotaExcess> {
         let quota = self.quotas.get(&scope)?;
@@ -236,7 +236,7 @@ impl QuotaTable {
     ) -> Option<QuotaExcess> {
         let scope = QuotaScope::Owner(owner);
         let configured_quota = self.quotas.get(&scope).copied().unwrap_or_default();
-        let used = self.usage(QuotaKey::Owner(owner));
+        let used = self.usage(QuotaUsageKey::Owner(owner));
         let checks = [
             ("jobs", configured_quota.jobs, OWNER_JOBS_MAX, used.job_count, requested.job_count),
             (
@@ -274,7 +274,11 @@ impl QuotaTable {
     /// needs their quota too. Wider ones are omitted: their quota would not help a job that a
     /// narrower quota blocks.
     #[must_use]
-    pub fn keys_to_claim(&self, subjects: &QuotaSubjects, requested: &QuotaUsage) -> Vec<QuotaKey> {
+    pub fn keys_to_claim(
+        &self,
+        subjects: &QuotaSubjects,
+        requested: &QuotaUsage,
+    ) -> Vec<QuotaUsageKey> {
         let [queue, owner_in_queue, owner, workspace] = subjects.keys_scopes_and_reasons();
         let mut keys = Vec::new();
         for key_scope_and_reason @ (key, _, _) in [owner_in_queue, owner, workspace, queue] {
@@ -332,7 +336,7 @@ impl QuotaTable {
     ///
     /// # Panics
     /// If the total overflows.
-    pub fn add_to(&mut self, key: QuotaKey, added: &QuotaUsage) {
+    pub fn add_to(&mut self, key: QuotaUsageKey, added: &QuotaUsage) {
         let Some(total) = self.totals.get_mut(&key) else {
             self.totals.insert(key, *added);
             return;
@@ -375,7 +379,7 @@ mod tests {
         let mut table = QuotaTable::default();
         let usage =
             |jobs, job_bytes| QuotaUsage { job_count: jobs, job_bytes, ..QuotaUsage::default() };
-        table.add_to(QuotaKey::Owner(ann), &usage(OWNER_JOBS_MAX - 1, 0));
+        table.add_to(QuotaUsageKey::Owner(ann), &usage(OWNER_JOBS_MAX - 1, 0));
         assert_eq!(table.default_quota_excess(ann, &usage(1, OWNER_JOB_BYTES_MAX)), None);
         let excess = table.default_quota_excess(ann, &usage(2, 0)).unwrap();
         assert_eq!((excess.resource, excess.limit), ("jobs", OWNER_JOBS_MAX));

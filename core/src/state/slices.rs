@@ -111,7 +111,7 @@ const SCHEMAS: &[(FeatureLevel, u16)] = &[
     (feature::IMAGES, 40),
     (feature::RESULTS, 40),
     (feature::PROVISIONING, 45),
-    (feature::OPERATIONS, 45),
+    (feature::RESTORE_AND_ACCESS, 45),
     (feature::METRICS, 45),
     (feature::SEARCH, 45),
     (feature::PORTAL, 46),

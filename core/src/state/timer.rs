@@ -66,7 +66,7 @@ pub enum Timer {
     /// The resources that one machine of a pool has reported for its shape are discarded, because
     /// no second machine has confirmed them.
     #[n(16)]
-    ShapeMeasurement(#[n(0)] PoolId),
+    ShapeMeasurementExpiry(#[n(0)] PoolId),
     /// A reservation starts or expires, or the resources that were freed for a preempting job are
     /// no longer held for it.
     #[n(17)]

@@ -175,8 +175,12 @@ fn a_restore_invalidates_allocations_leases_and_tokens() {
     let node = &cluster.state.nodes[node_a];
     let first_lease_number = Incarnation(incarnation).first_number();
     assert!(node.lease > old_lease && node.lease.0 == first_lease_number);
-    // `leftovers` are the assignments of ended attempts that are not yet known to be reaped.
-    assert!(node.leftovers.iter().all(|(_, leftover)| leftover.may_still_run) && !node.is_idle());
+    // `leftover_assignments` are the assignments of ended attempts that are not yet known to be
+    // reaped.
+    assert!(
+        node.leftover_assignments.iter().all(|(_, leftover)| leftover.may_still_run)
+            && !node.is_idle()
+    );
     assert!(cluster.state.desired_set(node_a).unwrap().fence > old_fence);
     assert_eq!(node.state, NodeState::Up);
     let decoded = State::from_bytes(&cluster.state.to_bytes()).unwrap();
@@ -578,9 +582,9 @@ fn no_attempt_of_a_disabled_user_starts() {
 
 #[test]
 fn jobs_are_held_when_their_owner_can_no_longer_submit_them() {
-    // The level `OPERATIONS` added this rule, and `PROVISIONING` is the level before it.
+    // The level `RESTORE_AND_ACCESS` added this rule, and `PROVISIONING` is the level before it.
     for (level, states_after_demotion) in
-        [(feature::OPERATIONS, "0:Blocked"), (feature::PROVISIONING, "0:Queued")]
+        [(feature::RESTORE_AND_ACCESS, "0:Blocked"), (feature::PROVISIONING, "0:Queued")]
     {
         let mut cluster = TestCluster::at_level(level);
         let ben = cluster.add_user("ben", cluster_wide_grants(Role::User));

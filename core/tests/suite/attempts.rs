@@ -32,7 +32,11 @@ fn a_task_runs_and_succeeds() {
     assert_eq!(cluster.state.jobs[job].state, JobState::Running);
     cluster.report_exited(node, allocation, ExitCause::Exited(0));
     assert_eq!(cluster.state.jobs[job].state, JobState::Succeeded);
-    assert_eq!(cluster.state.nodes[node].leftovers.len(), 1, "the assignment is not reaped yet");
+    assert_eq!(
+        cluster.state.nodes[node].leftover_assignments.len(),
+        1,
+        "the assignment is not reaped yet"
+    );
     cluster.report_reaped(node, allocation);
     assert!(cluster.state.nodes[node].is_idle());
     assert!(cluster.state.desired_set(node).unwrap().assignments.is_empty());

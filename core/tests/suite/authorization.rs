@@ -406,7 +406,7 @@ fn job_commands(fixture: &Fixture, job: JobId) -> Vec<Command> {
     commands.into_iter().map(Command::Job).collect()
 }
 
-fn all_commands(fixture: &Fixture) -> Vec<Command> {
+fn sample_commands(fixture: &Fixture) -> Vec<Command> {
     let voters = BTreeSet::from([MemberId(1)]);
     let cluster_id = ClusterId::from_u128(1);
     let admin_name = "x".to_string();
@@ -444,10 +444,10 @@ fn all_commands(fixture: &Fixture) -> Vec<Command> {
 }
 
 #[test]
-fn every_command_is_allowed_for_exactly_the_listed_actors() {
+fn commands_are_allowed_for_exactly_the_listed_actors() {
     let mut fixture = new_fixture();
     let initial_state = fixture.cluster.state.clone();
-    for command in all_commands(&fixture) {
+    for command in sample_commands(&fixture) {
         for (key, actor) in fixture.actors.clone() {
             let reply = fixture.cluster.apply(actor, None, command.clone()).reply;
             // An actor that may not see the job gets `NotFound` in place of `NotAllowed`.
@@ -520,7 +520,7 @@ fn disabled_users_and_unknown_actors_are_rejected() {
     let set_disabled =
         |is_disabled| Command::Access(AccessCommand::DisableUser { user, is_disabled });
     fixture.cluster.apply_ok(fixture.cluster.admin_actor(), set_disabled(true));
-    for command in all_commands(&fixture) {
+    for command in sample_commands(&fixture) {
         let rejection = fixture.cluster.apply_refused(admin, command.clone());
         assert_eq!(rejection, Rejection::Revoked(Object::User(user)), "{command:?}");
     }

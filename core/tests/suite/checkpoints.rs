@@ -473,11 +473,11 @@ fn recording_the_fallback_checkpoint_and_the_node_requires_the_results_feature_l
 
 #[test]
 fn attempt_numbers_skip_ahead_at_a_restore() {
-    // From `feature::OPERATIONS` on, a restore skips 1,000 attempt numbers, plus one per second of
-    // backup age.
+    // From `feature::RESTORE_AND_ACCESS` on, a restore skips 1,000 attempt numbers, plus one per
+    // second of backup age.
     let earlier_level = feature::PROVISIONING;
     for (level, expected_attempts) in
-        [(earlier_level, [2, 1]), (feature::OPERATIONS, [1_062, 1_061])]
+        [(earlier_level, [2, 1]), (feature::RESTORE_AND_ACCESS, [1_062, 1_061])]
     {
         let RunningGang { mut cluster, job, .. } = RunningGang::in_cluster(
             TestCluster::at_level(level),

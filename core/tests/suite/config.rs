@@ -497,7 +497,7 @@ fn the_secret_of_a_pool_volume_cannot_be_removed() {
 /// A node derives the name of a volume's capability from the definition that a job receives, and
 /// the pool derives it from the stored definition. The two names must match.
 #[test]
-fn a_pool_volume_has_the_same_capability_name_in_all_workspaces() {
+fn jobs_of_all_workspaces_get_the_same_capability_name_for_a_pool_volume() {
     let mut cluster = TestCluster::new();
     let admin = cluster.admin_actor();
     let pool = cluster.pool;
@@ -635,11 +635,11 @@ fn changing_a_volume_updates_the_capabilities_that_unfinished_jobs_require() {
     const S3_VOLUME: &str = r#"{"kind":"s3","source":"sets"}"#;
     const S3_VOLUME_WITH_OPTIONS: &str =
         r#"{"kind":"s3","source":"sets","options":{"part_size":"64MiB"}}"#;
-    // The requirements of jobs are updated from the level `OPERATIONS` on. `PROVISIONING` is the
-    // level before it.
+    // The requirements of jobs are updated from the level `RESTORE_AND_ACCESS` on. `PROVISIONING`
+    // is the level before it.
     for (level, definition, expected_capabilities) in [
-        (feature::OPERATIONS, S3_VOLUME_WITH_OPTIONS, "buckets.options mount.nfs mount.s3"),
-        (feature::OPERATIONS, S3_VOLUME, "mount.nfs mount.s3"),
+        (feature::RESTORE_AND_ACCESS, S3_VOLUME_WITH_OPTIONS, "buckets.options mount.nfs mount.s3"),
+        (feature::RESTORE_AND_ACCESS, S3_VOLUME, "mount.nfs mount.s3"),
         (feature::PROVISIONING, S3_VOLUME, "mount.nfs"),
     ] {
         let mut cluster = TestCluster::at_level(level);
@@ -687,7 +687,7 @@ fn changing_a_volume_updates_the_capabilities_that_unfinished_jobs_require() {
             Placement { job: mounting_job, tasks: vec![TaskRange::one(1)], assignments };
         // The node has only `mount.nfs`, so it can take the task only if the job's requirements
         // have not changed.
-        assert_eq!(cluster.try_place(second_task).is_ok(), level < feature::OPERATIONS);
+        assert_eq!(cluster.try_place(second_task).is_ok(), level < feature::RESTORE_AND_ACCESS);
         cluster.run_to_end(node, allocation, ExitCause::Exited(0));
         assert_eq!(cluster.state.check(), []);
     }

@@ -11,7 +11,7 @@ use yard_core::feature;
 use yard_core::job::{CompiledJob, IsolationClass, IsolationPolicy};
 use yard_core::lease::{DetectorVerdict, FailureDetector};
 use yard_core::lease::{LeaseVote, Promise, RescheduleBlocker};
-use yard_core::limits::{FENCE_MS_MAX, FENCE_MS_MIN, TOLERANT_ISOLATION_GRACE_MS};
+use yard_core::limits::{FENCE_MS_MAX, FENCE_MS_MIN, TOLERANT_ISOLATION_TIMEOUT_MS};
 use yard_core::notice::{NoticeKind, NoticeReport};
 use yard_core::provision::{CapacityType, Observation, ProvisioningSettings};
 
@@ -305,9 +305,9 @@ fn the_grace_period_of_tolerant_jobs_restarts_at_each_loss() {
     cluster.mark_lost(node);
     assert_eq!(cluster.state.reschedule_blocker(node), Some(RescheduleBlocker::NodeReturn));
     cluster.mark_reachable(node);
-    cluster.advance_time(TOLERANT_ISOLATION_GRACE_MS - 1_000);
+    cluster.advance_time(TOLERANT_ISOLATION_TIMEOUT_MS - 1_000);
     cluster.mark_lost(node);
-    cluster.advance_time(TOLERANT_ISOLATION_GRACE_MS - 1);
+    cluster.advance_time(TOLERANT_ISOLATION_TIMEOUT_MS - 1);
     assert_eq!(cluster.task_states(JobId(0)), "0:Running");
     cluster.advance_time(1);
     assert_eq!(cluster.task_states(JobId(0)), "0:Queued");

@@ -4,7 +4,7 @@
 use crate::support::*;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
-use yard_common::gpu::{GPU_PARTS, GpuGrant, GpuQuantity};
+use yard_common::gpu::{GpuGrant, GpuQuantity, WHOLE_GPU_PARTS};
 use yard_common::id::{AllocationId, AttemptNumber, FeatureLevel, JobId, NodeId, TaskRange};
 use yard_common::state::TaskState;
 use yard_core::agent::{DesiredPhase, ReportKind};
@@ -296,8 +296,11 @@ fn a_gpu_quota_does_not_recall_tasks_without_gpus() {
     let node = cluster.join_node("a", 8, &["h100"; 2]);
     let mut gpu_job = single_task_job();
     gpu_job.shape.groups[0].gpus.count = GpuQuantity::Whole(1);
-    let gpu_grants =
-        [GpuGrant::NONE, GpuGrant::fraction(0, GPU_PARTS), GpuGrant::fraction(1, GPU_PARTS)];
+    let gpu_grants = [
+        GpuGrant::NONE,
+        GpuGrant::fraction(0, WHOLE_GPU_PARTS),
+        GpuGrant::fraction(1, WHOLE_GPU_PARTS),
+    ];
     let compiled_jobs = [single_task_job(), gpu_job.clone(), gpu_job];
     let mut allocations = Vec::new();
     for (compiled, gpus) in compiled_jobs.into_iter().zip(gpu_grants) {
@@ -306,7 +309,8 @@ fn a_gpu_quota_does_not_recall_tasks_without_gpus() {
         let placement = Placement { job, tasks: vec![TaskRange::one(0)], assignments };
         allocations.push(cluster.try_place(placement).unwrap());
     }
-    let one_gpu_quota = QuotaLimits { gpu_parts: Some(GPU_PARTS.into()), ..QuotaLimits::default() };
+    let one_gpu_quota =
+        QuotaLimits { gpu_parts: Some(WHOLE_GPU_PARTS.into()), ..QuotaLimits::default() };
     let owner = cluster.state.jobs[JobId(1)].owner;
     let set_quota = ConfigCommand::SetQuota(QuotaScope::Owner(owner), Some(one_gpu_quota));
     cluster.apply_ok(cluster.admin_actor(), Command::Config(set_quota));

@@ -82,7 +82,7 @@ fn a_timer_that_breaks_an_invariant_is_postponed_and_rejects_no_command() {
         yard_core::job::IsolationClass::Tolerant;
     cluster.mark_lost(node);
     cluster.state.jobs[JobId(0)].allocation_count = 0;
-    cluster.now_ms += yard_common::limits::TOLERANT_ISOLATION_GRACE_MS + 1;
+    cluster.now_ms += yard_common::limits::TOLERANT_ISOLATION_TIMEOUT_MS + 1;
     let mut state = cluster.state.clone();
     let hold_job_command = Command::Job(JobCommand::Hold { job: JobId(0), reason: String::new() });
     let (result, violation) =

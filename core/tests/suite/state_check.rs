@@ -141,7 +141,9 @@ fn job_and_node_corruptions() -> Vec<(Rule, Corruption)> {
         (Rule::Gang, |state| state.allocations[GANG_ALLOCATION].assignments[1].node = NODE_A),
         (Rule::NodeAccounting, |state| state.nodes[NODE_A].used_amounts = Amounts::ZERO),
         (Rule::NodeAccounting, |state| state.nodes[NODE_A].allocations = OrderedMap::default()),
-        (Rule::NodeAccounting, |state| state.nodes[NODE_A].leftovers = OrderedMap::default()),
+        (Rule::NodeAccounting, |state| {
+            state.nodes[NODE_A].leftover_assignments = OrderedMap::default()
+        }),
         (Rule::NodeAccounting, |state| drop(state.allocations.remove(GANG_ALLOCATION))),
         (Rule::Devices, |state| state.nodes[NODE_A].used_device_parts.make_mut()[0] = 0),
         (Rule::Devices, |state| state.nodes[NODE_A].used_device_parts.make_mut().push(0)),

@@ -10,7 +10,7 @@ use yard_core::limits::{
     DEPENDENCIES_MAX, FINISHED_JOBS_BYTES_MAX, FINISHED_JOBS_MAX, JOB_RECORD_BYTES,
     OWNER_JOB_BYTES_MAX, SPEC_BYTES_MAX,
 };
-use yard_core::state::QuotaKey;
+use yard_core::state::QuotaUsageKey;
 
 /// The bytes that count toward the quota for a job from [`TestCluster::submission`], whose spec is
 /// the 2 bytes `{}`.
@@ -145,7 +145,7 @@ fn replacing_a_job_counts_only_the_added_bytes() {
     assert!(replace(0, 200).is_ok(), "the job is already counted");
     assert_eq!(replace(1, 201).unwrap_err().code(), ErrorCode::LimitReached);
     assert!(replace(1, 50).is_ok());
-    let usage = cluster.state.quota_table.usage(QuotaKey::Queue(cluster.queue));
+    let usage = cluster.state.quota_table.usage(QuotaUsageKey::Queue(cluster.queue));
     assert_eq!((usage.job_count, usage.job_bytes), (1, JOB_RECORD_BYTES + 50));
 }
 
@@ -158,7 +158,7 @@ fn dependencies_count_toward_the_quota_of_the_waiting_user() {
     cluster.cancel(finished_job, None);
     let dependent = cluster.submit_as(bob, held_dependent_of(&[finished_job]));
     let used_bytes = |cluster: &TestCluster, user| {
-        cluster.state.quota_table.usage(QuotaKey::Owner(user_id(user))).job_bytes
+        cluster.state.quota_table.usage(QuotaUsageKey::Owner(user_id(user))).job_bytes
     };
     assert_eq!((used_bytes(&cluster, ann), used_bytes(&cluster, bob)), (0, 2 * SMALL_JOB_BYTES));
     // A finished job that another job depends on cannot be evicted from the state.
@@ -268,8 +268,9 @@ fn jobs_accepted_before_quotas_existed_stay_even_if_they_exceed_a_quota() {
             feature::USER_QUOTAS.0,
         ))),
     );
-    let owner_usage =
-        |cluster: &TestCluster| cluster.state.quota_table.usage(QuotaKey::Owner(cluster.admin));
+    let owner_usage = |cluster: &TestCluster| {
+        cluster.state.quota_table.usage(QuotaUsageKey::Owner(cluster.admin))
+    };
     // Jobs from before that level count toward the number of jobs, but not toward the bytes.
     assert_eq!((owner_usage(&cluster).job_count, owner_usage(&cluster).job_bytes), (3, 0));
     let tight_quota =

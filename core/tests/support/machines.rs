@@ -124,7 +124,7 @@ impl TestCluster {
             name: generate_machine_name(&self.state.pools[pool].name, machine_id),
             // The shift keeps these ids apart from the small token ids that tests choose.
             token_id: TokenId::from_u128(u128::from(machine_id) << 64),
-            secret_sha256: MACHINE_SECRET_SHA256,
+            token_secret_sha256: MACHINE_SECRET_SHA256,
         };
         Order {
             pool,
@@ -204,7 +204,7 @@ impl TestCluster {
     #[track_caller]
     pub fn report_evacuation(&mut self, id: MachineId, unsaved_data: Option<UnsavedData>) {
         let machine = &self.state.machines[id];
-        let evacuation = Evacuation { number: machine.evacuation_number, unsaved_data };
+        let evacuation = EvacuationResult { number: machine.evacuation_number, unsaved_data };
         self.update_inventory(machine.node.unwrap(), |inventory| {
             inventory.evacuation = Some(evacuation)
         });

@@ -45,7 +45,7 @@ pub(crate) struct Trace {
 /// The stage that a client's current call has reached.
 enum ClientState {
     Idle,
-    RequestInFlight { pending: PendingCall, request: Option<u128>, call: Call },
+    RequestInFlight { pending: PendingCall, request_id: Option<u128>, call: Call },
     AnswerInFlight { pending: PendingCall, outcome: Outcome },
 }
 
@@ -93,7 +93,7 @@ impl ReferenceCluster {
                 answer
             }
         };
-        self.append_to_log(rng, LogEvent::Request { request: request_id, call, answer });
+        self.append_to_log(rng, LogEvent::Request { request_id, call, answer });
         answer
     }
 
@@ -221,9 +221,9 @@ pub(crate) fn generate_trace(seed: u64, step_count: u64, are_jobs_schedulable: b
                     let (request_id, call) = choose_call(&mut rng, &cluster, &mut sent_requests);
                     let pending =
                         recorder.begin(client_numbers[client_index], request_id, call, step);
-                    ClientState::RequestInFlight { pending, request: request_id, call }
+                    ClientState::RequestInFlight { pending, request_id, call }
                 }
-                ClientState::RequestInFlight { request: request_id, call, pending } => {
+                ClientState::RequestInFlight { request_id, call, pending } => {
                     let answer = cluster.handle_call(&mut rng, request_id, call);
                     cluster.revealed_index = cluster.last_index;
                     if rng.one_in(40) {

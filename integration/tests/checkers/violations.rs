@@ -56,10 +56,7 @@ impl Scenario {
         call: Call,
         answer: Answer,
     ) -> &mut Scenario {
-        self.log.push(LogRecord {
-            index,
-            event: LogEvent::Request { request: request_id, call, answer },
-        });
+        self.log.push(LogRecord { index, event: LogEvent::Request { request_id, call, answer } });
         self
     }
 
@@ -385,7 +382,7 @@ const INJECTORS: [(&str, Injector); 4] = [
         let Some(position) = pick_operation(trace, rng, is_accepted_update) else { return false };
         let lost_request = trace.history.operations[position].request_id;
         trace.log.retain(|record| match &record.event {
-            LogEvent::Request { request, .. } => Some(*request) != lost_request,
+            LogEvent::Request { request_id: request, .. } => Some(*request) != lost_request,
             _ => true,
         });
         true
@@ -401,7 +398,10 @@ const INJECTORS: [(&str, Injector); 4] = [
         };
         let index = trace.log.last().unwrap().index;
         let answer = Answer::Job(9_999);
-        trace.log.push(LogRecord { index, event: LogEvent::Request { request, call, answer } });
+        trace.log.push(LogRecord {
+            index,
+            event: LogEvent::Request { request_id: request, call, answer },
+        });
         true
     }),
     ("a GPU that is allocated again before it is free", |trace, _| {

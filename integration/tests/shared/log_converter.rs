@@ -56,7 +56,7 @@ impl LogConverter {
         if let Some(answer) = answer_of(&apply_result.reply) {
             self.push_record(
                 index,
-                LogEvent::Request { request: request_id.to_u128(), call, answer },
+                LogEvent::Request { request_id: request_id.to_u128(), call, answer },
             );
         }
     }

@@ -8,7 +8,7 @@ use crate::html::{banner, with_inline_code};
 use crate::input::{self, Query};
 use crate::queries;
 use crate::sessions::new_secret;
-use crate::submit::{self, Spec, Submission};
+use crate::submit::{self, JobFile, Submission};
 use axum::response::Response;
 use bytes::Bytes;
 use maud::{Markup, html};
@@ -80,8 +80,11 @@ impl Form {
         let form_nonce = self.0.get("request");
         let request_id = form_nonce.map(|nonce| format!("{nonce} {workspace} {spec}"));
         let dry_run = self.input_value("action") == "check";
-        submit::submit(user, Submission { spec: Spec::Text(spec), workspace, dry_run, request_id })
-            .await
+        submit::submit(
+            user,
+            Submission { spec: JobFile::Text(spec), workspace, dry_run, request_id },
+        )
+        .await
     }
 
     fn convert_to_yaml(&mut self) -> Result<Outcome> {

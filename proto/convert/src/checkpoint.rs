@@ -51,7 +51,7 @@ pub(super) fn with_checkpoint_and_tracker(
     let mut required_capabilities =
         job.compiled.shape.selector.required_capabilities.iter().flatten();
     settings.has_task_directories =
-        required_capabilities.any(|name| **name == *capability::CHECKPOINT_TASKS);
+        required_capabilities.any(|name| **name == *capability::CHECKPOINT_DIR_PER_TASK);
     // The capability `CHECKPOINT_RESUME` includes the check that all nodes share the directory.
     let can_check_shared_storage = |assignment: &Assignment| {
         let node = state.nodes.get(assignment.node);

@@ -9,7 +9,7 @@ use yard_core::command::{PoolConfig, PoolMount, QueueConfig, QuotaLimits, QuotaS
 use yard_core::job::IsolationClass;
 use yard_core::sharing::{Backfill, QueuePolicy};
 use yard_core::state::{
-    Experiment, Pool, Queue, QuotaKey, QuotaUsage, State, Usage, UsageKey, Workspace,
+    Experiment, Pool, Queue, QuotaUsage, QuotaUsageKey, State, Usage, UsageKey, Workspace,
     pending_jobs_of,
 };
 use yard_proto::convert::ConvertError;
@@ -26,7 +26,7 @@ pub fn queue_to_proto(state: &State, id: QueueId, queue: &Queue) -> v1::Queue {
         settings: Some(queue_settings_to_proto(state, &queue.settings)),
         jobs: queue.job_count,
         jobs_pending: pending_jobs_of(&state.pending_jobs, id).count() as u64,
-        held: Some(state.quota_table.usage(QuotaKey::Queue(id)).to_proto()),
+        held: Some(state.quota_table.usage(QuotaUsageKey::Queue(id)).to_proto()),
         limit: state.quota_table.quota(QuotaScope::Queue(id)).map(ToProto::to_proto),
         limit_each_owner: state
             .quota_table
@@ -154,7 +154,7 @@ pub fn workspace_to_proto(state: &State, id: WorkspaceId, workspace: &Workspace)
         name: workspace.name.to_string(),
         jobs: workspace.job_count,
         holds: workspace.object_count,
-        held: Some(state.quota_table.usage(QuotaKey::Workspace(id)).to_proto()),
+        held: Some(state.quota_table.usage(QuotaUsageKey::Workspace(id)).to_proto()),
         limit: state.quota_table.quota(QuotaScope::Workspace(id)).map(ToProto::to_proto),
     }
 }
@@ -304,7 +304,7 @@ pub fn quota_scope_from_proto(
 #[must_use]
 pub fn usage_row_to_proto(state: &State, key: &UsageKey, usage: &Usage) -> v1::UsageRow {
     let to_whole_units = |sum: u128, unit: u128| u64::try_from(sum / unit).unwrap_or(u64::MAX);
-    let parts_per_gpu = u128::from(yard_common::gpu::GPU_PARTS);
+    let parts_per_gpu = u128::from(yard_common::gpu::WHOLE_GPU_PARTS);
     v1::UsageRow {
         day: key.day,
         owner: principal_name(state, key.owner),

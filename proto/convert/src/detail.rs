@@ -156,7 +156,7 @@ pub fn build_detail(
         })
         .and_then(|launch| launch.to_payload().ok())
         .unwrap_or_default(),
-        spec: parsed_spec.legacy_json.clone(),
+        job_file_json: parsed_spec.legacy_json.clone(),
         group_name: group_name(task_shape, assignment.group_index),
         node_rank: u32::try_from(node_rank).ok()?,
         gang: Vec::new(),

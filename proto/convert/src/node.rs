@@ -63,7 +63,7 @@ pub fn node_to_proto(
     message.reserved_for_job_ids = repairs.map(|(task, _)| task.job.0).collect();
     message.reserved_for_job_ids.dedup();
     message.leftovers = node
-        .leftovers
+        .leftover_assignments
         .iter()
         .map(|(assignment, leftover)| {
             leftover_to_proto(node, assignment.allocation, assignment.group_index, leftover)
@@ -119,7 +119,7 @@ pub fn node_summary_to_proto(
         notice: node.notice.as_deref().map(notice_to_proto),
         cordoned: node.is_cordoned,
         maintenance_until_cluster_ms: node
-            .is_in_maintenance(state.now_ms())
+            .is_away_for_maintenance(state.now_ms())
             .then_some(node.maintenance_until_ms),
         job_ids: job_ids_on_node(state, node),
         // The API calls the heartbeat age `silent_ms`.
@@ -239,7 +239,7 @@ fn scheduling_conditions(node: &Node, now_ms: u64) -> Vec<NodeCondition> {
     if node.is_unhealthy {
         conditions.push(NodeCondition::Unwell);
     }
-    if node.is_in_maintenance(now_ms) {
+    if node.is_away_for_maintenance(now_ms) {
         conditions.push(NodeCondition::Maintenance);
     }
     conditions

@@ -4,7 +4,7 @@ use crate::{FromProtoEnum, ToProto};
 use yard_common::id::PrincipalId;
 use yard_core::command::{QuotaScope, Role, RoleGrant};
 use yard_core::portal::RoleSource;
-use yard_core::state::{Principal, QuotaKey, State};
+use yard_core::state::{Principal, QuotaUsageKey, State};
 use yard_proto::convert::ConvertError;
 use yard_proto::v1;
 
@@ -28,7 +28,7 @@ pub fn user_to_proto(state: &State, id: PrincipalId, user: &Principal) -> v1::Us
         // has no account yet, or has one from another issuer.
         sso_needs_link: (user.sso.is_some() && user.sso_subject().is_none())
             || state.has_other_issuer(user),
-        held: Some(state.quota_table.usage(QuotaKey::Owner(id)).to_proto()),
+        held: Some(state.quota_table.usage(QuotaUsageKey::Owner(id)).to_proto()),
         limit: state.quota_table.quota(QuotaScope::Owner(id)).map(ToProto::to_proto),
     }
 }

@@ -5,8 +5,8 @@
 //! value, then the limits of the type itself. No input causes a panic.
 
 use crate::limits::{
-    LAUNCH_BYTES_MAX, LOCALITY_KEYS_MAX, NODES_MAX, PAYLOAD_BYTES_MAX, SMALL_PAYLOAD_BYTES_MAX,
-    UNACKNOWLEDGED_REPORTS_MAX,
+    LAUNCH_BYTES_MAX, LOCALITY_KEYS_MAX, NODES_MAX, PAYLOAD_BYTES_MAX, REPORTS_IN_FLIGHT_MAX,
+    SMALL_PAYLOAD_BYTES_MAX,
 };
 use bytes::Bytes;
 use minicbor::{Decode, Encode};
@@ -188,7 +188,7 @@ impl Payload for Vec<Report> {
         check_count(
             "reports",
             self.len(),
-            usize::try_from(UNACKNOWLEDGED_REPORTS_MAX).unwrap_or(usize::MAX),
+            usize::try_from(REPORTS_IN_FLIGHT_MAX).unwrap_or(usize::MAX),
         )
     }
 }

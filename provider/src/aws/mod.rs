@@ -72,7 +72,7 @@ impl DriverSettings for Settings {
         }
     }
 
-    fn polling_settings(&self) -> reconcile::ReconcilerSettings {
+    fn polling_settings(&self) -> reconcile::PollingSettings {
         self.polling
     }
 }

@@ -45,7 +45,7 @@ pub(super) fn run_instances_form(
         ("InstanceType", &vm.offering.shape),
         ("MinCount", "1"),
         ("MaxCount", "1"),
-        ("UserData", &data_encoding::BASE64.encode(vm.user_data.as_bytes())),
+        ("UserData", &data_encoding::BASE64.encode(vm.first_boot_data.as_bytes())),
         ("InstanceInitiatedShutdownBehavior", "terminate"),
         ("MetadataOptions.HttpTokens", "required"),
     ]);

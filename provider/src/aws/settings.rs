@@ -40,7 +40,7 @@ pub(super) struct Settings {
     pub(super) credentials: CredentialSource,
     /// How often the reconciler lists instances, and how long a new one may be missing from EC2's
     /// responses.
-    pub(super) polling: reconcile::ReconcilerSettings,
+    pub(super) polling: reconcile::PollingSettings,
     pub(super) vm_settings: PerPool<VmSettings>,
 }
 

@@ -84,7 +84,7 @@ impl DriverSettings for Settings {
         }
     }
 
-    fn polling_settings(&self) -> reconcile::ReconcilerSettings {
+    fn polling_settings(&self) -> reconcile::PollingSettings {
         self.polling
     }
 }

@@ -126,7 +126,7 @@ fn os_profile(vm: &NewVm, settings: &VmSettings) -> Result<Value, ProviderError>
         "adminUsername": "azureuser",
         // The first-boot data contains the join token, so send it as `customData`. Any process on
         // the VM could read Azure's alternative, `userData`, from the metadata service.
-        "customData": data_encoding::BASE64.encode(vm.user_data.as_bytes()),
+        "customData": data_encoding::BASE64.encode(vm.first_boot_data.as_bytes()),
         "linuxConfiguration": {
             "disablePasswordAuthentication": true,
             "ssh": {"publicKeys": [authorized_key]},

@@ -29,7 +29,7 @@ pub(super) struct Settings {
     pub(super) credentials: CredentialSource,
     pub(super) boot_log_domains: Vec<String>,
     /// How often the reconciler lists the VMs, and how long a new one may take to appear.
-    pub(super) polling: reconcile::ReconcilerSettings,
+    pub(super) polling: reconcile::PollingSettings,
     pub(super) vm_settings: PerPool<VmSettings>,
 }
 

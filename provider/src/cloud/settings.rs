@@ -279,13 +279,13 @@ impl<T: Clone + Default> PerPool<T> {
 pub(crate) fn read_polling_settings(
     section: &mut Section<'_>,
     default_visibility_delay_ms: u64,
-) -> reconcile::ReconcilerSettings {
+) -> reconcile::PollingSettings {
     section.describe_next_key("How long the cloud may take to show a new VM");
     let visibility_delay_ms =
         section.duration_ms("visibility_ms", default_visibility_delay_ms, 0..=3_600_000);
     section.describe_next_key("Time between two lists of the cluster's VMs");
     let list_interval_ms = section.duration_ms("list_interval_ms", 60_000, 100..=3_600_000);
-    reconcile::ReconcilerSettings { visibility_delay_ms, list_interval_ms }
+    reconcile::PollingSettings { visibility_delay_ms, list_interval_ms }
 }
 
 /// Reads the settings of one kind of credentials.

@@ -34,7 +34,7 @@ struct CommandDriver {
     /// The operator's name for the set of VMs that the program manages, such as "project/region".
     account: String,
     /// How often VMs are listed, and how long a new VM may take to become visible.
-    polling: reconcile::ReconcilerSettings,
+    polling: reconcile::PollingSettings,
 }
 
 /// Reads the table `[command]`.
@@ -70,7 +70,7 @@ pub fn read_settings(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings
     Some(Box::new(CommandDriver {
         program: Program { path: path?, arguments, directory: "/".into() },
         account: account?,
-        polling: reconcile::ReconcilerSettings { visibility_delay_ms, list_interval_ms },
+        polling: reconcile::PollingSettings { visibility_delay_ms, list_interval_ms },
     }))
 }
 
@@ -107,7 +107,7 @@ impl DriverSettings for CommandDriver {
         None
     }
 
-    fn polling_settings(&self) -> reconcile::ReconcilerSettings {
+    fn polling_settings(&self) -> reconcile::PollingSettings {
         self.polling
     }
 }

@@ -68,7 +68,7 @@ impl Request<'_> {
                     CapacityType::Spot => "spot",
                 });
                 request["image"] = json!(vm.first_boot_inputs.vm_image);
-                request["user_data"] = json!(vm.user_data.as_str());
+                request["user_data"] = json!(vm.first_boot_data.as_str());
                 request["servers"] = json!(vm.first_boot_inputs.coordinator_addresses);
                 request["token"] = json!(vm.token.as_str());
                 request

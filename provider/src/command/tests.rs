@@ -9,7 +9,7 @@ pub(crate) fn script_driver(script: &str) -> Arc<dyn Driver> {
     Arc::new(CommandDriver {
         program: Program { path: "/bin/sh".into(), arguments, directory: "/".into() },
         account: "test".into(),
-        polling: reconcile::ReconcilerSettings { visibility_delay_ms: 0, list_interval_ms: 1_000 },
+        polling: reconcile::PollingSettings { visibility_delay_ms: 0, list_interval_ms: 1_000 },
     })
 }
 

@@ -55,7 +55,7 @@ pub(super) fn create_vm_body(
         "name": vm.key.name,
         "machineType": format!("{zone_path}/machineTypes/{}", vm.offering.shape),
         "labels": common_settings.all_tags(vm),
-        "metadata": {"items": [{"key": "user-data", "value": *vm.user_data}]},
+        "metadata": {"items": [{"key": "user-data", "value": *vm.first_boot_data}]},
         "disks": [{"boot": true, "autoDelete": true, "initializeParams": disk}],
         "networkInterfaces": [{
             "subnetwork": settings.resource_path(&format!("{region_path}/subnetworks"), subnet),

@@ -22,7 +22,7 @@ pub(super) struct Settings {
     pub(super) default_zone: String,
     pub(super) credentials: CredentialSource,
     /// The timing with which the reconciler polls the API for VMs.
-    pub(super) polling: reconcile::ReconcilerSettings,
+    pub(super) polling: reconcile::PollingSettings,
     pub(super) vm_settings: PerPool<VmSettings>,
 }
 

@@ -141,7 +141,7 @@ impl Driver for QemuDriver {
             &format!("{SEED_DIRECTORY}/network-config"),
             network_config.to_string().as_bytes(),
         )?;
-        vm.write_file(&format!("{SEED_DIRECTORY}/user-data"), new_vm.user_data.as_bytes())?;
+        vm.write_file(&format!("{SEED_DIRECTORY}/user-data"), new_vm.first_boot_data.as_bytes())?;
         vm.write_file(
             COMMAND_FILE,
             qemu_command_line(name, shape, self.uses_kvm, &network).join("\n").as_bytes(),

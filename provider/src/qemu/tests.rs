@@ -32,7 +32,7 @@ fn new_vm_request(name: &str, shape: &str, image: Option<&str>) -> NewVm {
             ..FirstBootInputs::default()
         },
         token: String::new().into(),
-        user_data: String::new().into(),
+        first_boot_data: String::new().into(),
     }
 }
 

@@ -233,7 +233,7 @@ impl CallExecutor {
                     capacity_type: create.capacity_type,
                     first_boot_inputs: first_boot_inputs.clone(),
                     token: Zeroizing::new(token.to_string()),
-                    user_data: first_boot::user_data(
+                    first_boot_data: first_boot::user_data(
                         name,
                         token,
                         first_boot_inputs,

@@ -108,17 +108,17 @@ impl Default for ListenerLimits {
 /// The stream of connections that a TCP listener accepts, with keepalive and without Nagle's
 /// algorithm.
 #[derive(Debug)]
-pub struct TcpConnections {
+pub struct IncomingTcp {
     listener: TcpListener,
 }
 
-impl TcpConnections {
+impl IncomingTcp {
     /// Listens at an address.
     ///
     /// # Errors
     /// If the address is in use, or is not local.
-    pub async fn bind(address: SocketAddr) -> io::Result<TcpConnections> {
-        Ok(TcpConnections { listener: TcpListener::bind(address).await? })
+    pub async fn bind(address: SocketAddr) -> io::Result<IncomingTcp> {
+        Ok(IncomingTcp { listener: TcpListener::bind(address).await? })
     }
 
     /// The listening address, with the assigned port if port 0 was requested.
@@ -130,7 +130,7 @@ impl TcpConnections {
     }
 }
 
-impl Stream for TcpConnections {
+impl Stream for IncomingTcp {
     type Item = io::Result<(TcpStream, SocketAddr)>;
 
     fn poll_next(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -167,13 +167,13 @@ pub struct Incoming<S, IO> {
     accept_retry_timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl Incoming<TcpConnections, TcpStream> {
+impl Incoming<IncomingTcp, TcpStream> {
     /// Listens at an address, with the default limits.
     ///
     /// # Errors
     /// If the address is in use, or is not local.
     pub async fn bind(address: SocketAddr, tls: Arc<ServerTls>) -> io::Result<Self> {
-        Ok(Incoming::new(TcpConnections::bind(address).await?, tls, ListenerLimits::default()))
+        Ok(Incoming::new(IncomingTcp::bind(address).await?, tls, ListenerLimits::default()))
     }
 
     /// The listening address, with the assigned port if port 0 was requested.

@@ -3,7 +3,7 @@
 //! **Invariant.** A token's secret is sent only to a server that has presented the CAs that the
 //! token names. The connection is established and the server verified before any message is sent.
 
-use super::{ClientTls, ConnectError, Connector, ExpectedServer, dial, endpoint};
+use super::{ClientTls, ConnectError, Connector, ExpectedServer, dial_tcp, endpoint};
 use crate::identity::{Fingerprint, PrincipalKind};
 use std::error::Error;
 use std::io;
@@ -43,7 +43,8 @@ pub async fn connect_pinned(
 ) -> Result<(Channel, Arc<ClientTls>), BootstrapError> {
     let tls = ClientTls::pinned(fingerprint);
     // Connect eagerly, so that the handshake verifies the server before any message is sent.
-    let connector = Connector::new(tls.clone(), ExpectedServer::Any(PrincipalKind::Member), dial);
+    let connector =
+        Connector::new(tls.clone(), ExpectedServer::Any(PrincipalKind::Member), dial_tcp);
     let endpoint = endpoint(address).map_err(|error| BootstrapError::Unreachable {
         address: address.to_string(),
         reason: error.to_string(),

@@ -99,7 +99,7 @@ pub enum ConnectError {
 ///
 /// # Errors
 /// If the connection is refused, or is not established within a few seconds.
-pub async fn dial(host: String, port: u16) -> io::Result<TcpStream> {
+pub async fn dial_tcp(host: String, port: u16) -> io::Result<TcpStream> {
     let connect_future = TcpStream::connect((host.as_str(), port));
     let socket =
         timeout(DIAL_TIMEOUT, connect_future).await.map_err(|_| io::ErrorKind::TimedOut)??;
@@ -250,7 +250,7 @@ pub fn channel(
     tls: &Arc<ClientTls>,
     expected_server: ExpectedServer,
 ) -> Result<Channel, ConnectError> {
-    channel_over(address, tls, expected_server, dial)
+    channel_over(address, tls, expected_server, dial_tcp)
 }
 
 /// Like [`channel`], but `dial` opens the connections.

@@ -23,10 +23,12 @@ mod tests;
 mod tunnel;
 mod verify;
 
-pub use accept::{Incoming, ListenerLimits, TcpConnections};
+pub use accept::{Incoming, IncomingTcp, ListenerLimits};
 pub use bootstrap::{BootstrapError, connect_pinned};
 pub use config::{ClientPolicy, ClientTls, ServerTls, TlsError};
-pub use connect::{ConnectError, Connector, ExpectedServer, channel, channel_over, dial, endpoint};
+pub use connect::{
+    ConnectError, Connector, ExpectedServer, channel, channel_over, dial_tcp, endpoint,
+};
 pub use stream::{AcceptedConnection, ConnectionInfo};
 pub use tunnel::Tunnel;
 

@@ -43,10 +43,10 @@ fn identity_issued_at(
     key_with_csr.into_identity(&issued.certificate, authority.trust().clone()).unwrap()
 }
 
-type Listener = Incoming<TcpConnections, TcpStream>;
+type Listener = Incoming<IncomingTcp, TcpStream>;
 
 async fn listen(tls: &Arc<ServerTls>, limits: ListenerLimits) -> (Listener, SocketAddr) {
-    let tcp_listener = TcpConnections::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
+    let tcp_listener = IncomingTcp::bind("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let address = tcp_listener.local_addr().unwrap();
     (Incoming::new(tcp_listener, tls.clone(), limits), address)
 }
@@ -84,7 +84,7 @@ async fn connect(
     tls: &Arc<ClientTls>,
     expected_server: ExpectedServer,
 ) -> Result<ClientStream, ConnectError> {
-    let connector = Connector::new(tls.clone(), expected_server, dial);
+    let connector = Connector::new(tls.clone(), expected_server, dial_tcp);
     connector.connect("127.0.0.1", address.port()).await
 }
 

@@ -51,10 +51,10 @@ impl World {
             return Some(format!("allocation {id} is still held"));
         }
         for (id, node) in state.nodes.iter() {
-            if !node.leftovers.is_empty() {
+            if !node.leftover_assignments.is_empty() {
                 return Some(format!(
                     "node {id} still has unreaped assignments {:?}",
-                    node.leftovers
+                    node.leftover_assignments
                 ));
             }
             if node.state != NodeState::Up {

@@ -58,7 +58,7 @@ impl Invariant for CordonsExplained {
         if let Observation::RanksEnded(execution) = observation
             && let Some(exit) = execution.exit.filter(|exit| !exit.was_stopped)
         {
-            if exit.status.is_success() {
+            if exit.cause.is_success() {
                 self.successful_machines_by_job
                     .entry(execution.job)
                     .or_default()

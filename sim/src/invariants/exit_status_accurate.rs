@@ -34,7 +34,7 @@ impl Invariant for ExitStatusAccurate {
                     .executions_of(*job, task)
                     .filter(|execution| execution.attempt == *attempt);
                 let matches_cause = |execution: &&Execution| {
-                    execution.exit.is_some_and(|exit| exit.status == *cause)
+                    execution.exit.is_some_and(|exit| exit.cause == *cause)
                 };
                 let is_truthful = match cause {
                     ExitCause::Exited(0) => {

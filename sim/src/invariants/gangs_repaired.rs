@@ -6,7 +6,7 @@ use super::{ApplyStep, Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::ExitCause;
-use yard_common::gpu::GPU_PARTS;
+use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_common::id::{AllocationId, JobId, NodeId, TaskId, TaskRange};
 use yard_common::limits::REPAIR_RESERVATION_MS;
 use yard_common::state::TaskState;
@@ -200,7 +200,7 @@ fn check_survivors_are_reserved(
         };
         let own_demand = demand_of(task.job, *group_index);
         let mut free = FreeResources::current(node);
-        let parts_per_gpu = own_demand.gpus.parts().clamp(1, GPU_PARTS.into());
+        let parts_per_gpu = own_demand.gpus.parts().clamp(1, WHOLE_GPU_PARTS.into());
         let has_capacity = |free: &FreeResources| {
             // Free parts of different GPUs do not add up.
             let gpus = node.inventory.devices.iter().zip(free.gpu_parts.iter());

@@ -11,7 +11,7 @@
 //!   [`reaped_before_granted`], [`no_overlap_strict`], [`fenced_overlap_bounded`],
 //!   [`checkpoints_fenced`]
 //! - **P3**: a gang holds all of its resources or none, no resource is granted twice, and queue
-//!   order and limits are respected: [`gang_all_or_nothing`], [`gpu_exclusive`],
+//!   order and limits are respected: [`gang_all_or_nothing`], [`gpu_not_oversubscribed`],
 //!   [`shrunk_node_keeps_jobs`], [`quotas_respected`], [`waits_respected`], [`queue_order`],
 //!   [`queue_head_not_overtaken`], [`pending_reason_matches`], [`usage_adds_up`]
 //! - **P4**: an exit status comes from the kernel, and is never invented: [`exit_status_accurate`],
@@ -46,7 +46,7 @@ pub mod fenced_overlap_bounded;
 pub mod fences_increase;
 pub mod gang_all_or_nothing;
 pub mod gangs_repaired;
-pub mod gpu_exclusive;
+pub mod gpu_not_oversubscribed;
 pub mod leader_fenced;
 pub mod losses_explained;
 pub mod maintenance_not_penalized;
@@ -210,7 +210,7 @@ pub fn all_invariants() -> InvariantSet {
         Box::<queue_head_not_overtaken::QueueHeadNotOvertaken>::default(),
         Box::<gang_all_or_nothing::GangAllOrNothing>::default(),
         Box::<gangs_repaired::GangsRepaired>::default(),
-        Box::<gpu_exclusive::GpuExclusive>::default(),
+        Box::<gpu_not_oversubscribed::GpuNotOversubscribed>::default(),
         Box::<leader_fenced::LeaderFenced>::default(),
         Box::<maintenance_not_penalized::MaintenanceNotPenalized>::default(),
         Box::<cloud_notice_drains_node::CloudNoticeDrainsNode>::default(),

@@ -269,9 +269,8 @@ impl Oracle<'_> {
         let is_other_job_ahead =
             self.has_waiting_job_ahead(id) || self.state.repairs.len() > usize::from(is_repair);
         let is_plausible = match reason {
-            Reason::NodesInDoubt => {
-                nodes().any(|node| is_unreachable(node.state) || !node.leftovers.is_empty())
-            }
+            Reason::NodesInDoubt => nodes()
+                .any(|node| is_unreachable(node.state) || !node.leftover_assignments.is_empty()),
             Reason::PlannedDrain => {
                 let mut drain_times_ms = nodes().filter_map(|node| node.drain_at_ms());
                 drain_times_ms.any(|at_ms| at_ms > self.now_ms)

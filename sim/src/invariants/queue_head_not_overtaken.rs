@@ -7,7 +7,7 @@ use crate::ground_truth::GroundTruth;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use yard_common::Amounts;
-use yard_common::gpu::{GPU_PARTS, GpuQuantity};
+use yard_common::gpu::{GpuQuantity, WHOLE_GPU_PARTS};
 use yard_common::id::{AllocationId, JobId, NodeId, PoolId};
 use yard_common::state::{NodeState, TaskState};
 use yard_core::feature;
@@ -31,7 +31,7 @@ struct NodeStatus {
 
 impl NodeStatus {
     fn from_node(id: NodeId, node: &Node, now_ms: u64) -> NodeStatus {
-        let unreaped_assignments = &node.leftovers;
+        let unreaped_assignments = &node.leftover_assignments;
         NodeStatus {
             id,
             accepts_work_now: node.accepts_work(now_ms),
@@ -262,7 +262,7 @@ fn has_capacity(
     let has_enough_gpus = match demand.gpus.count {
         GpuQuantity::None => true,
         GpuQuantity::Whole(count) | GpuQuantity::Mig(_, count) => {
-            free_parts_by_gpu.iter().filter(|free_parts| **free_parts == GPU_PARTS).count()
+            free_parts_by_gpu.iter().filter(|free_parts| **free_parts == WHOLE_GPU_PARTS).count()
                 >= usize::from(count)
         }
         GpuQuantity::Part(needed_parts) => {

@@ -9,14 +9,18 @@ use crate::operator_changes::{may_have_started, usage_keys_in_scope};
 use yard_common::id::JobId;
 use yard_core::command::{Command, ConfigCommand, JobCommand, QuotaScope};
 use yard_core::event::Event;
-use yard_core::state::{Allocation, QuotaKey, QuotaUsage, State};
+use yard_core::state::{Allocation, QuotaUsage, QuotaUsageKey, State};
 
 /// Checks quotas and throttles after each command.
 #[derive(Debug, Default)]
 pub struct QuotasRespected;
 
 /// Adds up the tasks and GPUs of the allocations that count against `key` and match the filter.
-fn sum_usage(state: &State, key: QuotaKey, filter: impl Fn(&Allocation) -> bool) -> QuotaUsage {
+fn sum_usage(
+    state: &State,
+    key: QuotaUsageKey,
+    filter: impl Fn(&Allocation) -> bool,
+) -> QuotaUsage {
     let mut usage = QuotaUsage::default();
     for (_, allocation) in state.allocations.iter().filter(|(_, allocation)| filter(allocation)) {
         let Some(job) = state.jobs.get(allocation.job) else { continue };

@@ -4,7 +4,7 @@
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
-use yard_common::gpu::GPU_PARTS;
+use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_core::event::Event;
 
 /// Checks the rule above. Needs no data of its own.
@@ -42,9 +42,9 @@ impl Invariant for ReapedBeforeGranted {
                     let Some(grant) = grant else { continue };
                     let shares_a_gpu = grant.devices.intersects(assignment.gpus.devices);
                     // Attempts may share a GPU if their fractions fit into it. A whole GPU has
-                    // `GPU_PARTS` parts.
+                    // `WHOLE_GPU_PARTS` parts.
                     let combined_parts = u32::from(grant.parts) + u32::from(assignment.gpus.parts);
-                    if shares_a_gpu && combined_parts > u32::from(GPU_PARTS) {
+                    if shares_a_gpu && combined_parts > u32::from(WHOLE_GPU_PARTS) {
                         return Err(format!(
                             "allocation {allocation} got GPUs of machine {machine_index} on which \
                              processes of {other_assignment} exist"

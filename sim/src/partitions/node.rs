@@ -81,9 +81,9 @@ impl Node {
         let deadlines = self
             .deadlines
             .map_or(new_deadlines, |old_deadlines| new_deadlines.merged_with(old_deadlines));
-        // `strict_until_ms` is 0 until the node has its first lease.
-        self.deadlines = Some(deadlines)
-            .filter(|deadlines| deadlines.strict_until_ms > 0 && self.terms.is_some());
+        // `expires_at_ms` is 0 until the node has its first lease.
+        self.deadlines =
+            Some(deadlines).filter(|deadlines| deadlines.expires_at_ms > 0 && self.terms.is_some());
     }
 
     /// The ranks that have started, and are not dead at `now_us`.

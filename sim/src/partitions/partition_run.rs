@@ -275,7 +275,7 @@ impl PartitionRun<'_> {
         let Some(holder) = &mut node.lease_holder else { return };
         let renewal = holder.create_renewal(now_ms);
         let poll_interval_ms = holder.times().poll_interval_ms();
-        let held_lease = holder.may_start(now_ms).then(|| holder.lease());
+        let held_lease = holder.has_valid_lease(now_ms).then(|| holder.lease());
         let is_poll_due = node
             .arbiter_poll
             .as_ref()
@@ -355,7 +355,7 @@ impl PartitionRun<'_> {
             }
             (Message::ArbiterQuery { query, sent_at_ms }, Party::Machine(sender_index)) => {
                 let requester = NodeId(sender_index as u32);
-                let holds_lease = holder.may_start(now_ms);
+                let holds_lease = holder.has_valid_lease(now_ms);
                 let vouches =
                     |terms: &ArbiterTerms| terms.vouches_for(requester, query, holds_lease);
                 response = node

@@ -19,7 +19,7 @@ use yard_core::command::{
 };
 use yard_core::lease::MarkLost;
 use yard_core::notice::{NoticeKind, NoticeReport};
-use yard_core::provision::{Evacuation, MachinePhase, UnsavedData};
+use yard_core::provision::{EvacuationResult, MachinePhase, UnsavedData};
 
 /// The GPU model in the runs whose VMs have a GPU.
 pub(super) const GPU_MODEL: &str = "h100";
@@ -54,7 +54,7 @@ pub(super) struct Guest {
     /// The evacuation in progress: its sequence number, which identifies the drain that requested
     /// it, and its finish time.
     pending_evacuation: Option<(u32, u64)>,
-    finished_evacuation: Option<Evacuation>,
+    finished_evacuation: Option<EvacuationResult>,
 }
 
 impl Guest {
@@ -284,7 +284,7 @@ impl World {
             let are_disks_full = self.now_ms < self.disk_full_ends_at_ms;
             guest.has_unsaved_outputs &= are_disks_full;
             let unsaved = || UnsavedData { bytes: 1, jobs: Vec::new(), reason: "no space".into() };
-            guest.finished_evacuation = Some(Evacuation {
+            guest.finished_evacuation = Some(EvacuationResult {
                 number: evacuation_number,
                 unsaved_data: guest.has_unsaved_outputs.then(unsaved),
             });

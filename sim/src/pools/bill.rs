@@ -38,7 +38,7 @@ struct PoolWaste {
     /// The largest number of idle VMs at one time.
     idle_vms_peak: u64,
     /// Whether the cluster has raised an alarm for the pool since the pool last finished a task.
-    has_alarmed: bool,
+    was_alarm_raised: bool,
 }
 
 impl World {
@@ -57,7 +57,7 @@ impl World {
             let waste = &mut self.waste.pools[pool_index];
             waste.wasted_ms += idle_vm_count * elapsed_ms;
             waste.idle_vms_peak = waste.idle_vms_peak.max(idle_vm_count);
-            waste.has_alarmed |= has_alarm;
+            waste.was_alarm_raised |= has_alarm;
             // A *period* is the time that a pool may go without a job before its circuit breaker
             // opens.
             let waste_per_period_max_ms = waste.idle_vms_peak
@@ -65,12 +65,12 @@ impl World {
             // After an alarm, the pool may waste that much again after each pause of its circuit
             // breaker.
             let period_count =
-                if waste.has_alarmed { u64::from(BREAKER_PAUSES_MAX) + 1 } else { 1 };
+                if waste.was_alarm_raised { u64::from(BREAKER_PAUSES_MAX) + 1 } else { 1 };
             if waste.wasted_ms > period_count * waste_per_period_max_ms {
                 let message = format!(
                     "pool{pool_index} has spent {} machine-minutes without a job; alarm: {}",
                     waste.wasted_ms / MINUTE_MS,
-                    waste.has_alarmed
+                    waste.was_alarm_raised
                 );
                 self.record_violation("waste_bounded", message);
             }

@@ -161,7 +161,7 @@ impl World {
         let new_machine = |_| {
             let name = generate_machine_name(&self.state.pools[pool].name, self.rng.next_u64());
             let (token_id, secret_sha256) = join_token_of(&name);
-            NewMachine { name, token_id, secret_sha256 }
+            NewMachine { name, token_id, token_secret_sha256: secret_sha256 }
         };
         let machines = (0..count).map(new_machine).collect();
         // The address differs for each leader, to check that a repeated create call still has the

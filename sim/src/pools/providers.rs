@@ -5,7 +5,7 @@
 use super::cloud::{CloudKind, simulated_error};
 use super::scenario::{MINUTE_MS, SECOND_MS};
 use super::world::{Event, World};
-use yard_autoscaler::reconcile::{Action, Call, CallId, Reconciler, ReconcilerSettings, Reply};
+use yard_autoscaler::reconcile::{Action, Call, CallId, PollingSettings, Reconciler, Reply};
 use yard_core::command::{Actor, Command};
 use yard_core::provision::{
     IntentList, Observation, ProviderError, ProviderFailureKind, ProvisionCommand, ServiceInstance,
@@ -53,7 +53,7 @@ pub(super) enum ProviderEvent {
 
 impl ProviderInstance {
     pub(super) fn new(cloud_kind: CloudKind) -> ProviderInstance {
-        let settings = ReconcilerSettings {
+        let settings = PollingSettings {
             visibility_delay_ms: cloud_kind.visibility_delay_max_ms(),
             list_interval_ms: MINUTE_MS,
         };

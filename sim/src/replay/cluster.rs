@@ -15,7 +15,7 @@ use yard_core::command::{Actor, Command, Inventory, NodeCommand, Object, Reply};
 use yard_core::compile::{CompileContext, compile};
 use yard_core::job::{CompiledJob, TaskArray};
 use yard_core::provision::{
-    CapacityType, DrainPolicy, Evacuation, FirstBootInputs, MachineResources, NewMachine,
+    CapacityType, DrainPolicy, EvacuationResult, FirstBootInputs, MachineResources, NewMachine,
     Observation, Order, ProvisionCommand, ProvisioningSettings, ServiceInstance, ServiceKind,
     ShapeChoice, generate_machine_name,
 };
@@ -211,7 +211,7 @@ impl ReplayCluster {
             let machine = &self.instant_cluster.state.machines[machine];
             let node = machine.node.expect("only machines that have joined are drained");
             let evacuation =
-                Some(Evacuation { number: machine.evacuation_number, unsaved_data: None });
+                Some(EvacuationResult { number: machine.evacuation_number, unsaved_data: None });
             let inventory = Inventory {
                 evacuation,
                 ..(*self.instant_cluster.state.nodes[node].inventory).clone()
@@ -236,7 +236,7 @@ impl ReplayCluster {
         let new_machine = |id: u64| NewMachine {
             name: generate_machine_name(POOL_NAME, id),
             token_id: TokenId::from_u128(id.into()),
-            secret_sha256: SECRET_SHA256,
+            token_secret_sha256: SECRET_SHA256,
         };
         let machines = ids.clone().map(new_machine).collect();
         let order = Box::new(Order {

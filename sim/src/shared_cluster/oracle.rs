@@ -1,13 +1,13 @@
 //! The facts about a scheduling round that the invariants need. They are computed by counting GPUs,
 //! independently of the scheduler. A GPU part is the unit in which fractions of a GPU are counted.
 
-use yard_common::gpu::GPU_PARTS;
+use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_common::id::{AllocationId, JobId, NodeId, WorkspaceId};
 use yard_core::state::{Allocation, Job, State};
 use yard_scheduler::RoundResult;
 
 pub(super) const GPUS_PER_NODE: u64 = 4;
-pub(super) const PARTS_PER_GPU: u64 = GPU_PARTS as u64;
+pub(super) const PARTS_PER_GPU: u64 = WHOLE_GPU_PARTS as u64;
 
 /// One scheduling round: the state, and the scheduler's output for it.
 pub(super) struct Round<'a> {

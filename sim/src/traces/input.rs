@@ -2,14 +2,14 @@
 
 use super::table::{self, Row};
 use super::{Options, TimeLimitSource};
-use yard_common::gpu::{GPU_PARTS, GpuQuantity, GpuRequest};
+use yard_common::gpu::{GpuQuantity, GpuRequest, WHOLE_GPU_PARTS};
 use yard_common::limits::{DURATION_MS_MAX, GANG_NODES_MAX};
 use yard_common::{Amounts, Bytes};
 use yard_core::job::{Group, RequestedAmount};
 use yard_core::provision::MachineResources;
 
 const BYTES_PER_MIB: u32 = 1 << 20;
-pub(super) const PARTS_PER_GPU: u64 = GPU_PARTS as u64;
+pub(super) const PARTS_PER_GPU: u64 = WHOLE_GPU_PARTS as u64;
 
 /// One job of a trace.
 #[derive(Clone)]
@@ -70,7 +70,7 @@ pub(super) fn parse_job(
     cluster_nodes: &[MachineResources],
     time_limit_source: TimeLimitSource,
 ) -> Result<TraceJob, String> {
-    let gpu_parts = row.scaled_number("gpus_total", GPU_PARTS.into())?.unwrap_or(0);
+    let gpu_parts = row.scaled_number("gpus_total", WHOLE_GPU_PARTS.into())?.unwrap_or(0);
     let cpu_milli = match row.scaled_number("cpus", 1_000)? {
         None if gpu_parts == 0 => return Err("it has neither cpus nor gpus_total".into()),
         cpu_milli => cpu_milli.unwrap_or(0),

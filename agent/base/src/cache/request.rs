@@ -29,7 +29,7 @@ pub fn write_request(
     let mut options = OpenOptions::new();
     let file = options.read(true).write(true).create(true).truncate(true).mode(0o600).open(&path);
     let write_result = file.and_then(|mut file| file.write_all(&bytes).map(|()| file));
-    write_result.map_err(|source| PrepareError::CreatePath { path, source })
+    write_result.map_err(|source| PrepareError::FileAccess { path, source })
 }
 
 /// Reads this program's request from standard input. Also returns the writer for the response.

@@ -14,7 +14,7 @@ pub mod metrics;
 pub mod record;
 
 /// The executable of the standalone helper; empty if the build machine could not link it.
-pub const HELPER_EXECUTABLE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/helper"));
+pub const STANDALONE_HELPER_EXECUTABLE: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/helper"));
 
 #[cfg(test)]
 mod tests {

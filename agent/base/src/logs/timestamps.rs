@@ -2,11 +2,11 @@
 //! a sidecar file, so ranks are not slowed down.
 //!
 //! A *mark* gives the time by which the stream had reached a length. When there are more than
-//! `LOG_MARKS_MAX`, every other mark of the older half is dropped. So the last half hour of a busy
-//! stream is accurate to the second, and data that is weeks old is accurate to minutes.
+//! `LOG_TIMESTAMPS_MAX`, every other mark of the older half is dropped. So the last half hour of a
+//! busy stream is accurate to the second, and data that is weeks old is accurate to minutes.
 
 use super::{StreamKind, WriteOrder, WriterId};
-use crate::limits::LOG_MARKS_MAX;
+use crate::limits::LOG_TIMESTAMPS_MAX;
 use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -32,7 +32,7 @@ pub struct StreamTimestamps(Vec<Mark>);
 impl StreamTimestamps {
     /// Reads the sidecar of a stream; empty if it cannot be read.
     pub fn read(stream_path: &Path) -> StreamTimestamps {
-        let bytes = files::read(&sidecar_path(stream_path), 2 * LOG_MARKS_MAX * MARK_BYTES)
+        let bytes = files::read(&sidecar_path(stream_path), 2 * LOG_TIMESTAMPS_MAX * MARK_BYTES)
             .unwrap_or_default();
         let mut marks: Vec<Mark> = Vec::new();
         for record in bytes.chunks_exact(MARK_BYTES) {
@@ -89,10 +89,10 @@ impl StreamTimestamps {
         // Append if possible. Rewrite the file after an interrupted write, or if there are too many
         // marks.
         let is_intact = file.metadata()?.len() == ((self.0.len() - 1) * MARK_BYTES) as u64;
-        if is_intact && self.0.len() <= LOG_MARKS_MAX {
+        if is_intact && self.0.len() <= LOG_TIMESTAMPS_MAX {
             return file.write_all(&encode_marks(&[mark]));
         }
-        if self.0.len() > LOG_MARKS_MAX {
+        if self.0.len() > LOG_TIMESTAMPS_MAX {
             self.thin_out();
         }
         let temporary = sidecar_path(stream_path).with_extension("times-new");
@@ -188,15 +188,20 @@ mod tests {
     fn marks_are_limited_and_the_newest_are_kept() {
         let directory = tempfile::tempdir().unwrap();
         let stream_path = directory.path().join("0.out");
-        let count = 3 * LOG_MARKS_MAX as u64;
+        let count = 3 * LOG_TIMESTAMPS_MAX as u64;
         let mut timestamps = StreamTimestamps::default();
         for stream_len in 1..=count {
             timestamps.record_stream_len(&stream_path, stream_len, 1_000 * stream_len).unwrap();
-            assert!(timestamps.0.len() <= LOG_MARKS_MAX);
+            assert!(timestamps.0.len() <= LOG_TIMESTAMPS_MAX);
         }
         assert_eq!(StreamTimestamps::read(&stream_path), timestamps);
-        let newest_lens: Vec<u64> =
-            timestamps.0.iter().rev().take(LOG_MARKS_MAX / 4).map(|mark| mark.stream_len).collect();
+        let newest_lens: Vec<u64> = timestamps
+            .0
+            .iter()
+            .rev()
+            .take(LOG_TIMESTAMPS_MAX / 4)
+            .map(|mark| mark.stream_len)
+            .collect();
         let expected_lens = (0..newest_lens.len() as u64).map(|age_index| count - age_index);
         assert!(newest_lens.into_iter().eq(expected_lens), "none of the newest marks is dropped");
         assert!(

@@ -8,7 +8,7 @@
 
 use super::timestamps::Mark;
 use super::{StreamKind, WriterId, parse_stream_file_name};
-use crate::limits::LOG_TURNS_MAX;
+use crate::limits::LOG_STREAM_SWITCHES_MAX;
 use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -77,7 +77,8 @@ impl WriteOrder {
     /// Reads the turns in an attempt's directory; empty if they cannot be read.
     pub fn read(directory: &Path) -> WriteOrder {
         let path = directory.join(FILE_NAME);
-        let bytes = files::read(&path, 2 * LOG_TURNS_MAX * TURN_BYTES).unwrap_or_default();
+        let bytes =
+            files::read(&path, 2 * LOG_STREAM_SWITCHES_MAX * TURN_BYTES).unwrap_or_default();
         let (records, _) = bytes.as_chunks::<TURN_BYTES>();
         let mut turns: Vec<WriteTurn> = Vec::new();
         for turn in records.iter().map(WriteTurn::decode) {
@@ -113,7 +114,7 @@ impl WriteOrder {
         };
         let encode_turns =
             |turns: &[WriteTurn]| turns.iter().flat_map(WriteTurn::encode).collect::<Vec<u8>>();
-        if self.0.len() <= LOG_TURNS_MAX {
+        if self.0.len() <= LOG_STREAM_SWITCHES_MAX {
             return options().append(true).open(path)?.write_all(&encode_turns(new_turns));
         }
         // Drop every second turn of the older half.
@@ -201,13 +202,16 @@ mod tests {
         ];
         write_order.append(directory.path(), &first_turns).unwrap();
         assert_eq!(WriteOrder::read(directory.path()), WriteOrder(first_turns.into()));
-        for end_wall_ms in 10..10 + LOG_TURNS_MAX as u64 {
+        for end_wall_ms in 10..10 + LOG_STREAM_SWITCHES_MAX as u64 {
             let stream_len = end_wall_ms;
             write_order
                 .append(directory.path(), &[turn(RANK_STDOUT, stream_len, end_wall_ms)])
                 .unwrap();
         }
-        assert!(write_order.0.len() <= LOG_TURNS_MAX && write_order.0.len() > LOG_TURNS_MAX / 2);
+        assert!(
+            write_order.0.len() <= LOG_STREAM_SWITCHES_MAX
+                && write_order.0.len() > LOG_STREAM_SWITCHES_MAX / 2
+        );
         assert_eq!(WriteOrder::read(directory.path()), write_order);
     }
 

@@ -10,7 +10,7 @@
 
 use super::new_files::{Baseline, skipped_directories};
 use super::plan::{BaseDirectory, CollectionPlan, OutputSource, PathInBase, PathOutput};
-use super::transfer::{TransferMode, retarget_links, transfer};
+use super::transfer::{TransferMode, retarget_links_and_list_external, transfer};
 use nix::fcntl::{OFlag, open};
 use nix::sys::stat::Mode;
 use nix::unistd::fchdir;
@@ -165,10 +165,10 @@ impl Collector {
             OutputSource::Volume => {
                 return Err(format!("{declared_path} is on a volume, so it is not collected"));
             }
-            OutputSource::Permanent => {
+            OutputSource::UserDirectory => {
                 fs::canonicalize(&output.job_path).map(|canonical_path| Ok((None, canonical_path)))
             }
-            OutputSource::Temporary(path_in_base) => {
+            OutputSource::BaseDirectory(path_in_base) => {
                 self.change_directory(path_in_base.base).and_then(|base| {
                     let relative_path = Path::new(".").join(&path_in_base.path);
                     let canonical_path =
@@ -222,7 +222,7 @@ impl Collector {
             Some(_) | None => destination.clone(),
         };
         let transfer_result = transfer(&resolved_path.path, &target, mode);
-        let external_links = retarget_links(&destination, Path::new(job_path));
+        let external_links = retarget_links_and_list_external(&destination, Path::new(job_path));
         transfer_result.map_err(|cause| failure_message(&cause))?;
         if let [first_link, other_links @ ..] = &external_links[..] {
             let others_suffix = if other_links.is_empty() {
@@ -246,7 +246,7 @@ impl Collector {
     /// Removes the symlink that led to a collected output, so that the symlink is not collected as
     /// an undeclared file.
     fn remove_output_symlink(&self, output: &PathOutput, resolved_paths: &[ResolvedPath<'_>]) {
-        if let OutputSource::Temporary(PathInBase { base, path }) = &output.source
+        if let OutputSource::BaseDirectory(PathInBase { base, path }) = &output.source
             && resolved_paths.iter().any(|resolved_path| resolved_path.output.name == output.name)
             && self.change_directory(*base).is_ok()
             && Path::new(path).is_symlink()

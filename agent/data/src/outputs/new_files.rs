@@ -17,7 +17,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use yard_agent_base::shim_dir::CODE_BUNDLE_FILE;
 use yard_agent_base::tree::{TreeEntry, WalkEvent, stat_at, walk};
-use yard_common::limits::{CODE_LIST_BYTES_MAX, TRANSFER_DEPTH_MAX};
+use yard_common::limits::{CODE_MANIFEST_BYTES_MAX, TRANSFER_DEPTH_MAX};
 use yard_runtime::archive::{ContentId, EntryKind, StreamReader};
 use yard_runtime::digest::Sha256;
 
@@ -129,7 +129,7 @@ impl Baseline {
 
     fn uploaded_entries(&self) -> &HashMap<Vec<u8>, EntryKind> {
         self.uploaded_entries.get_or_init(|| {
-            let open_reader = |file| StreamReader::open(file, CODE_LIST_BYTES_MAX).ok();
+            let open_reader = |file| StreamReader::open(file, CODE_MANIFEST_BYTES_MAX).ok();
             let reader = self.code_bundle.as_ref().and_then(open_reader);
             let entries = reader.iter().flat_map(|reader| reader.manifest().entries());
             entries.map(|entry| (entry.path.clone(), entry.kind.clone())).collect()

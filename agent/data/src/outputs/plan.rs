@@ -68,11 +68,11 @@ pub struct PathOutput {
 pub enum OutputSource {
     /// In a directory that is deleted with the assignment: the files are moved.
     #[n(0)]
-    Temporary(#[n(0)] PathInBase),
+    BaseDirectory(#[n(0)] PathInBase),
     /// In one of the user's own directories, where the agent sees the same path as the job: the
     /// files are copied.
     #[n(1)]
-    Permanent,
+    UserDirectory,
     /// On a volume, which only the job's processes see.
     #[n(2)]
     Volume,
@@ -138,11 +138,11 @@ impl OutputSource {
     /// Where the file or directory at `relative_path` within this output is stored.
     pub fn join(&self, relative_path: &str) -> OutputSource {
         match self {
-            OutputSource::Temporary(PathInBase { base, path }) => {
+            OutputSource::BaseDirectory(PathInBase { base, path }) => {
                 let path = Path::new(path).join(relative_path).to_string_lossy().into_owned();
-                OutputSource::Temporary(PathInBase { base: *base, path })
+                OutputSource::BaseDirectory(PathInBase { base: *base, path })
             }
-            OutputSource::Permanent | OutputSource::Volume => self.clone(),
+            OutputSource::UserDirectory | OutputSource::Volume => self.clone(),
         }
     }
 }

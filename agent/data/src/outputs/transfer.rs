@@ -74,7 +74,7 @@ fn transfer_entry(
 /// `old_root` are replaced by relative ones.
 ///
 /// Returns the links that point outside the tree, as paths relative to `root`.
-pub(super) fn retarget_links(root: &Path, old_root: &Path) -> Vec<PathBuf> {
+pub(super) fn retarget_links_and_list_external(root: &Path, old_root: &Path) -> Vec<PathBuf> {
     let mut external_links = Vec::new();
     // Each directory to scan, with the relative path (`../..`) that leads from it back to `root`.
     let mut pending_directories = vec![(root.to_path_buf(), PathBuf::new())];
@@ -124,7 +124,10 @@ mod tests {
         transfer(&from, &to, TransferMode::Move).unwrap();
         symlink("../epoch-2", to.join("a/inside")).unwrap();
         symlink("../../cache", to.join("a/outside")).unwrap();
-        assert_eq!(retarget_links(&to, &from), [Path::new("a/outside"), Path::new("data")]);
+        assert_eq!(
+            retarget_links_and_list_external(&to, &from),
+            [Path::new("a/outside"), Path::new("data")]
+        );
         assert!(!from.join("epoch-2").exists() && to.join("a/earlier").exists());
         assert_eq!(fs::read_link(to.join("a/last")).unwrap(), Path::new("../epoch-2"));
         assert_eq!(fs::read_link(to.join("data")).unwrap(), Path::new("/data/set"));

@@ -50,7 +50,7 @@ struct EnvironmentRecord {
     projects: Vec<LocalProject>,
     /// A fingerprint of the requirements that these projects had when the environment was created.
     #[n(1)]
-    requirements: String,
+    requirements_fingerprint: String,
     #[n(2)]
     warnings: Vec<String>,
 }
@@ -81,11 +81,11 @@ impl EnvironmentBuilder<'_> {
             let on_wait =
                 || println!("waiting for another job that is creating the same environment");
             let entry = LockedEntry::lock(cache, &cache_key, on_wait)
-                .map_err(PackageFailure::io_error_at(cache))?;
-            response.write_line(&cache_key).map_err(PackageFailure::io_error_at(cache))?;
+                .map_err(PackageFailure::write_error_at(cache))?;
+            response.write_line(&cache_key).map_err(PackageFailure::write_error_at(cache))?;
             let entry_path = entry.path().to_path_buf();
             let (record, job_fingerprint) = if entry.is_complete() {
-                entry.touch().map_err(PackageFailure::io_error_at(&entry_path))?;
+                entry.touch().map_err(PackageFailure::write_error_at(&entry_path))?;
                 // A key that was reported to the shim protects its entry from eviction. So unlock
                 // the entry, and other jobs need not wait for this job's build.
                 drop(entry);
@@ -95,10 +95,11 @@ impl EnvironmentBuilder<'_> {
                 (record, job_fingerprint)
             } else {
                 let record = self.create_in_entry(&mut state, &entry)?;
-                let job_fingerprint = record.requirements.clone();
+                let job_fingerprint = record.requirements_fingerprint.clone();
                 (record, job_fingerprint)
             };
-            if job_fingerprint == record.requirements || try_count > NON_FINAL_KEYS_MAX {
+            if job_fingerprint == record.requirements_fingerprint || try_count > NON_FINAL_KEYS_MAX
+            {
                 let mut warnings = [record.warnings, state.warnings].concat();
                 warnings.dedup();
                 return Ok(ReadyEnvironment {
@@ -136,7 +137,7 @@ impl EnvironmentBuilder<'_> {
         state: &mut BuildState<'_>,
         entry: &LockedEntry,
     ) -> Result<EnvironmentRecord, PackageFailure> {
-        let to_write_failure = PackageFailure::io_error_at(entry.path());
+        let to_write_failure = PackageFailure::write_error_at(entry.path());
         entry.clear().map_err(&to_write_failure)?;
         let packages = self.main_installer.packages;
         state.snapshot.get_or_insert_with(|| CodeSnapshot::take(&packages.code_directory));
@@ -165,7 +166,8 @@ impl EnvironmentBuilder<'_> {
         let discovered_projects = discovered_projects
             .filter(|project| !copied_projects.contains(&Path::new(&project.path)));
         record.projects = overlay::merge_projects(&packages.projects, discovered_projects);
-        record.requirements = self.fill_overlay(state, entry.path(), &record.projects)?;
+        record.requirements_fingerprint =
+            self.fill_overlay(state, entry.path(), &record.projects)?;
         if !record.projects.is_empty() {
             self.main_installer.uninstall(dirs, &state.overlay.project_names())?;
             overlay::add_import_hook(&directory).map_err(&to_write_failure)?;
@@ -187,7 +189,7 @@ impl EnvironmentBuilder<'_> {
         projects: &[LocalProject],
     ) -> Result<String, PackageFailure> {
         let code_directory = &self.main_installer.packages.code_directory;
-        state.overlay.clear().map_err(PackageFailure::io_error_at(state.overlay.path()))?;
+        state.overlay.clear().map_err(PackageFailure::write_error_at(state.overlay.path()))?;
         if projects.is_empty() {
             return Ok(String::new());
         }
@@ -205,8 +207,8 @@ impl EnvironmentBuilder<'_> {
         ]);
         let on_wait = || println!("waiting for another job that is building the same code");
         let entry = LockedEntry::lock(state.cache, &cache_key, on_wait)
-            .map_err(PackageFailure::io_error_at(state.cache))?;
-        let to_write_failure = PackageFailure::io_error_at(entry.path());
+            .map_err(PackageFailure::write_error_at(state.cache))?;
+        let to_write_failure = PackageFailure::write_error_at(entry.path());
         if entry.is_complete() {
             CodeSnapshot::restore_build(entry.path(), code_directory)
                 .and_then(|()| entry.touch())
@@ -217,7 +219,7 @@ impl EnvironmentBuilder<'_> {
         let snapshot = state.snapshot.get_or_insert_with(|| CodeSnapshot::take(code_directory));
         let downloads = lock_downloads(state.cache)?;
         let dirs = InstallDirs { cache_entry: environment_entry, downloads: downloads.path() };
-        state.overlay.create().map_err(PackageFailure::io_error_at(state.overlay.path()))?;
+        state.overlay.create().map_err(PackageFailure::write_error_at(state.overlay.path()))?;
         state.warnings.extend(self.main_installer.install_projects(
             dirs,
             projects,
@@ -226,7 +228,7 @@ impl EnvironmentBuilder<'_> {
         state
             .overlay
             .write_pth_files_for_egg_links()
-            .map_err(PackageFailure::io_error_at(state.overlay.path()))?;
+            .map_err(PackageFailure::write_error_at(state.overlay.path()))?;
         if snapshot.save_build(state.overlay.path(), entry.path()).map_err(&to_write_failure)? {
             entry.mark_complete().map_err(&to_write_failure)?;
         }
@@ -251,8 +253,8 @@ impl EnvironmentRecord {
 /// Takes a shared lock on the cache entry with the downloads, and marks the entry as used.
 fn lock_downloads(cache: &Path) -> Result<LockedEntry, PackageFailure> {
     let downloads = LockedEntry::lock_shared(cache, DOWNLOADS_KEY)
-        .map_err(PackageFailure::io_error_at(cache))?;
-    downloads.touch().map_err(PackageFailure::io_error_at(cache))?;
+        .map_err(PackageFailure::write_error_at(cache))?;
+    downloads.touch().map_err(PackageFailure::write_error_at(cache))?;
     Ok(downloads)
 }
 

@@ -185,7 +185,7 @@ impl<'a> Installer<'a> {
                     .as_ref()
                     .map(|conda_file| conda_file.to_yaml_without_pip_list());
                 fs::write(&file, text.unwrap_or_default())
-                    .map_err(PackageFailure::io_error_at(&file))?;
+                    .map_err(PackageFailure::write_error_at(&file))?;
                 let mut command = self.base_command(conda, dirs, &[]);
                 command.args(["env", "create", "--file"]).arg(file).arg("--prefix");
                 command
@@ -398,10 +398,14 @@ impl<'a> Installer<'a> {
         dirs: InstallDirs<'_>,
         make_command: impl Fn() -> Command,
     ) -> Result<(String, Option<String>), PackageFailure> {
-        let files = [(REQUIREMENTS_FILE, lines), (CONSTRAINTS_FILE, &self.packages.pins[..])];
+        let files = [
+            (REQUIREMENTS_FILE, lines),
+            (CONSTRAINTS_FILE, &self.packages.version_constraints[..]),
+        ];
         let files = files.map(|(name, lines)| (self.packages.working_directory.join(name), lines));
         for (path, lines) in &files {
-            fs::write(path, lines.join("\n") + "\n").map_err(PackageFailure::io_error_at(path))?;
+            fs::write(path, lines.join("\n") + "\n")
+                .map_err(PackageFailure::write_error_at(path))?;
         }
         let run = |is_index_disabled: bool| {
             let mut command = make_command();
@@ -424,7 +428,7 @@ impl<'a> Installer<'a> {
             result => result.map(|output| (output, None)),
         };
         for (path, _) in &files {
-            fs::remove_file(path).map_err(PackageFailure::io_error_at(path))?;
+            fs::remove_file(path).map_err(PackageFailure::write_error_at(path))?;
         }
         result
     }

@@ -120,7 +120,7 @@ enum FailureCause {
 impl PackageFailure {
     /// Returns a function that converts an I/O error into a failure of the node, with the message
     /// "cannot write `path`".
-    fn io_error_at(path: &Path) -> impl Fn(io::Error) -> PackageFailure {
+    fn write_error_at(path: &Path) -> impl Fn(io::Error) -> PackageFailure {
         move |error| PackageFailure::node_error(format!("cannot write {}: {error}", path.display()))
     }
 
@@ -165,7 +165,7 @@ fn prepare_environment(
     // Installers record paths without symlinks, and `snapshot` must recognize them.
     let code_directory = Path::new(&request.code_directory);
     let code_directory =
-        code_directory.canonicalize().map_err(PackageFailure::io_error_at(code_directory))?;
+        code_directory.canonicalize().map_err(PackageFailure::write_error_at(code_directory))?;
     let to_string = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
     let inherited_variables =
         std::env::vars_os().map(|(name, value)| (to_string(name), to_string(value)));

@@ -154,7 +154,7 @@ impl Overlay {
                 fs::write(bin_directory.join("uv"), uv_wrapper_script(uv, environment, options))?;
                 fs::set_permissions(bin_directory.join("uv"), fs::Permissions::from_mode(0o755))
             };
-            write_wrapper().map_err(PackageFailure::io_error_at(&bin_directory))?;
+            write_wrapper().map_err(PackageFailure::write_error_at(&bin_directory))?;
         }
         if self.prefix.exists() {
             activation.path_entries.insert(0, bin_directory.display().to_string());

@@ -18,7 +18,7 @@ const GROUPS_KEY: [&str; 1] = ["dependency-groups"];
 /// The field of `[project]` that lists the extras.
 const EXTRAS_FIELD: &str = "optional-dependencies";
 /// The key paths of all settings that determine which dependencies are installed.
-const DEPENDENCY_KEYS: [&[&str]; 6] = [
+const FINGERPRINTED_KEYS: [&[&str]; 6] = [
     &NAME_KEY,
     &DEPENDENCIES_KEY,
     &["project", "requires-python"],
@@ -52,7 +52,7 @@ impl Pyproject {
     }
 
     /// Whether the file configures package sources or indexes for uv, which pip would ignore.
-    pub(super) fn has_uv_sources(&self) -> bool {
+    pub(super) fn has_uv_sources_or_indexes(&self) -> bool {
         let keys = ["sources", "index", "index-url", "extra-index-url"];
         keys.iter().any(|key| value_at(&self.document, &["tool", "uv", key]).is_some())
     }
@@ -264,7 +264,7 @@ pub(super) fn uv_source_paths(directory: &Path) -> Vec<PathBuf> {
 /// settings of another tool leave it unchanged.
 pub(super) fn dependency_fingerprint(directory: &Path) -> String {
     let pyproject = read_optional_toml(&directory.join(PYPROJECT_FILE));
-    let settings = DEPENDENCY_KEYS.map(|key_path| value_at(&pyproject, key_path));
+    let settings = FINGERPRINTED_KEYS.map(|key_path| value_at(&pyproject, key_path));
     let files = uv_source_paths(directory).into_iter().map(|path| directory.join(path));
     let file_hashes: Vec<String> =
         files.filter(|file| file.is_file()).map(|file| local::hash_file(&file)).collect();

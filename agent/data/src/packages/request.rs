@@ -30,7 +30,7 @@ pub(super) struct RequestedPackages {
     /// lock file.
     pub(super) requirement_lines: Vec<String>,
     /// The allowed versions of packages, as lines of a constraints file.
-    pub(super) pins: Vec<String>,
+    pub(super) version_constraints: Vec<String>,
     /// All inputs that determine what is installed, for the cache key.
     pub(super) cache_key_parts: Vec<String>,
     /// The Python projects in the job's code that the package file installs, as with `-e .`.
@@ -132,7 +132,7 @@ impl RequestedPackages {
 
     fn set_requirements(&mut self, requirements: Requirements) {
         self.cache_key_parts = requirements.cache_key_parts;
-        self.pins = requirements.version_constraints;
+        self.version_constraints = requirements.version_constraints;
         self.projects = requirements.projects;
         self.index_lines = requirements.index_lines;
         self.external_files = requirements.external_files;
@@ -165,13 +165,14 @@ impl RequestedPackages {
             }
             self.format = DependencyFormat::UvLock;
             self.uv_required_by = Some("uv.lock");
-            self.pins = lock.exact_version_constraints();
+            self.version_constraints = lock.exact_version_constraints();
             local_paths = lock.local_paths();
             self.cache_key_parts.push(text);
         } else {
             project.ensure_not_empty(options)?;
-            self.uv_required_by = project.has_uv_sources().then_some("[tool.uv] in pyproject.toml");
-            self.pins =
+            self.uv_required_by =
+                project.has_uv_sources_or_indexes().then_some("[tool.uv] in pyproject.toml");
+            self.version_constraints =
                 dependencies.iter().filter_map(|line| requirements::to_constraint(line)).collect();
             self.format = DependencyFormat::ProjectDependencies;
             self.requirement_lines = dependencies;
@@ -234,7 +235,7 @@ impl RequestedPackages {
         let inherited_lines: Vec<String> = inherited_lines.cloned().collect();
         self.requirement_lines = [&inherited_lines[..], lines].concat();
         self.index_lines.extend(inherited_lines);
-        self.pins.clone_from(&main_packages.pins);
+        self.version_constraints.clone_from(&main_packages.version_constraints);
         self.add_external_inputs();
         Ok(())
     }
@@ -288,7 +289,7 @@ pub(super) fn replace_file(path: &Path, text: &str) -> Result<(), PackageFailure
     let temporary_path = path.with_extension("yard");
     fs::write(&temporary_path, text)
         .and_then(|()| fs::rename(&temporary_path, path))
-        .map_err(PackageFailure::io_error_at(path))
+        .map_err(PackageFailure::write_error_at(path))
 }
 
 #[cfg(test)]

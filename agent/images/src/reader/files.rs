@@ -24,7 +24,7 @@ use yard_runtime::digest::Sha256;
 const UNSQUASHFS_SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// How many times an archive is searched for one request: once for the member, and once more for
 /// each link that is followed. `docker save` stores a repeated layer as a link.
-const ARCHIVE_LINKS_MAX: usize = 4;
+const ARCHIVE_SEARCHES_MAX: usize = 4;
 /// The interval between keepalive messages.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -204,11 +204,11 @@ fn send_archive_member(
     writer: &mut ResponseWriter,
 ) -> Result<(), ImageFailure> {
     let mut name = confine_path(name);
-    for _ in 0..ARCHIVE_LINKS_MAX {
+    for _ in 0..ARCHIVE_SEARCHES_MAX {
         let mut file = BufReader::new(open_regular_file(path)?);
         let link_target = if is_compressed(file.fill_buf().map_err(read_error_converter(path))?) {
             let stream = decompressing_reader(file).map_err(read_error_converter(path))?;
-            let stream = KeepaliveReader {
+            let stream = KeepaliveStream {
                 inner: stream,
                 writer: writer.try_clone()?,
                 last_keepalive_at: Instant::now(),
@@ -226,13 +226,13 @@ fn send_archive_member(
 
 /// Wraps the decompressed stream of an archive, and sends keepalives while it is read, since
 /// skipping unneeded members may take long.
-struct KeepaliveReader<R> {
+struct KeepaliveStream<R> {
     inner: R,
     writer: ResponseWriter,
     last_keepalive_at: Instant,
 }
 
-impl<R: Read> Read for KeepaliveReader<R> {
+impl<R: Read> Read for KeepaliveStream<R> {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.last_keepalive_at.elapsed() >= KEEPALIVE_INTERVAL {
             self.writer.send_keepalive().map_err(|_| io::ErrorKind::BrokenPipe)?;

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
-use yard_agent_base::helper::HELPER_EXECUTABLE;
+use yard_agent_base::helper::STANDALONE_HELPER_EXECUTABLE;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::tree::remove;
 use yard_common::limits::{IMAGE_NOTE_PREFIX, LABEL_BYTES_MAX};
@@ -77,7 +77,7 @@ pub fn probe_image_capabilities(data_directory: &Path, agent_executable: &Path) 
 }
 
 fn probe_node(data_directory: &Path, agent_executable: &Path) -> ProbeResult {
-    if HELPER_EXECUTABLE.is_empty() {
+    if STANDALONE_HELPER_EXECUTABLE.is_empty() {
         let error = Some(NO_HELPER_REASON.to_string());
         return ProbeResult {
             probed_at: Instant::now(),

@@ -17,7 +17,7 @@ pub(crate) use patch::{create_patches, patch_keys};
 pub(crate) use stack::LayerStack;
 
 use crate::ImageFailure;
-use crate::limits::IMAGE_HEADER_BYTES_MAX;
+use crate::limits::LAYER_TAR_HEADER_BYTES_MAX;
 use gaps::LayerGaps;
 use rustix::fs::{
     AtFlags, FileType, Gid, Mode, OFlags, ResolveFlags, Timespec, Timestamps, Uid, XattrFlags,
@@ -149,7 +149,7 @@ pub(crate) fn unpack(archive: impl Read, destination: &Path) -> Result<(), Image
         bytes_since_disk_check: 0,
         buffer: vec![0; BUFFER_BYTES],
     };
-    let read_limit = Cell::new(IMAGE_HEADER_BYTES_MAX);
+    let read_limit = Cell::new(LAYER_TAR_HEADER_BYTES_MAX);
     let mut archive =
         tar::Archive::new(LimitedReader { inner: archive, remaining_bytes: &read_limit });
     for entry in archive.entries().map_err(corrupt_layer)? {
@@ -168,7 +168,7 @@ pub(crate) fn unpack(archive: impl Read, destination: &Path) -> Result<(), Image
             )));
         }
         io::copy(&mut entry, &mut io::sink()).map_err(corrupt_layer)?;
-        read_limit.set(IMAGE_HEADER_BYTES_MAX);
+        read_limit.set(LAYER_TAR_HEADER_BYTES_MAX);
     }
     Ok(unpacker.finish()?)
 }

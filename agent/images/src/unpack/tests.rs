@@ -194,7 +194,7 @@ fn names_and_links_cannot_escape_the_layer() {
 
 #[test]
 fn an_overlong_name_is_rejected() {
-    let name = "a".repeat(2 * IMAGE_HEADER_BYTES_MAX as usize);
+    let name = "a".repeat(2 * LAYER_TAR_HEADER_BYTES_MAX as usize);
     let (_, _, unpack_result) = unpack_entries(&[(EntryType::Regular, &name, "")]);
     assert!(unpack_result.unwrap_err().message.contains("too long"));
 }

@@ -82,8 +82,8 @@ impl Sandbox {
             file => file.and_then(|file| io::read_to_string(file.take(RESUME_RESULT_BYTES_MAX))),
         };
         let result = result.and_then(|text| Ok(serde_json::from_str::<ResumeChoice>(&text)?));
-        // There is no separate error for a failed read, so `CreatePath` is used.
-        let choice = result.map_err(|source| PrepareError::CreatePath { path, source })?;
+        // There is no separate error for a failed read, so `FileAccess` is used.
+        let choice = result.map_err(|source| PrepareError::FileAccess { path, source })?;
         checkpoint.last_checkpoint = choice.resume_from;
         checkpoint.previous_checkpoint = choice.previous_checkpoint;
         let notes = choice.notes.iter().map(|note| format!("{CHECKPOINT_NOTE_PREFIX}{note}"));
@@ -137,7 +137,7 @@ impl Sandbox {
         let file =
             options.read(true).write(true).create(true).truncate(true).mode(0o600).open(&path);
         let file = file.and_then(|mut file| file.write_all(&bytes).map(|()| file));
-        let stdin = Some(file.map_err(|source| PrepareError::CreatePath { path, source })?);
+        let stdin = Some(file.map_err(|source| PrepareError::FileAccess { path, source })?);
         // The watcher needs these variables to report checkpoints, which it does in the same way as
         // `yard report`.
         let variables = vec![

@@ -78,7 +78,7 @@ impl Sandbox {
                     .open(&path)?
                     .write_all(&bytes)
             });
-        write_result.map_err(|source| PrepareError::CreatePath { path, source })
+        write_result.map_err(|source| PrepareError::FileAccess { path, source })
     }
 
     /// Describes the process that runs `yard read-metrics SUBCOMMAND`; `None` if this node runs no
@@ -93,7 +93,7 @@ impl Sandbox {
         let path = self.shim_dir.join(READER_CONFIG_FILE);
         let config_file = File::options().read(true).write(true).open(&path);
         Ok(Some(Process {
-            stdin: Some(config_file.map_err(|source| PrepareError::CreatePath { path, source })?),
+            stdin: Some(config_file.map_err(|source| PrepareError::FileAccess { path, source })?),
             variables: vec![c_string(&super::assignment_marker(
                 &self.shim_input.settings,
                 &assignment_tag(self.shim_input.id),

@@ -135,7 +135,7 @@ impl Sandbox {
             &self.account,
         )?;
         if let Some(export) = self.log_export(task, attempt) {
-            export.save(&files.directory).map_err(|source| PrepareError::CreatePath {
+            export.save(&files.directory).map_err(|source| PrepareError::FileAccess {
                 path: files.directory.clone(),
                 source,
             })?;

@@ -55,7 +55,7 @@ fn write_hostfile(
     let path = sandbox.shim_dir.join(file_name);
     let lines: String = sandbox.shim_input.assignment.nodes.iter().map(format_line).collect();
     let write_result = fs::write(&path, lines);
-    write_result.map_err(|source| PrepareError::CreatePath { path: path.clone(), source })?;
+    write_result.map_err(|source| PrepareError::FileAccess { path: path.clone(), source })?;
     variables.iter().for_each(|variable| sandbox.set_variable(variable, path.display()));
     Ok(())
 }

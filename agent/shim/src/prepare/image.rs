@@ -9,7 +9,7 @@ use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
-use yard_agent_base::helper::HELPER_EXECUTABLE;
+use yard_agent_base::helper::STANDALONE_HELPER_EXECUTABLE;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::python_package;
@@ -45,17 +45,17 @@ impl Step for MountImage {
         // Install the small program that substitutes for `yard` inside the image.
         scripts::write_executable(
             &sandbox.yard_program_path(),
-            HELPER_EXECUTABLE,
+            STANDALONE_HELPER_EXECUTABLE,
             0o500,
             &sandbox.account,
         )?;
         let path = sandbox.yard_program_directory();
         python_package::install(&path)
-            .map_err(|source| PrepareError::CreatePath { path, source })?;
+            .map_err(|source| PrepareError::FileAccess { path, source })?;
         let request = build_root_fs_request(sandbox, &image, read_staged_image(sandbox)?)?;
         let bytes = minicbor::to_vec(request).expect("writing to memory does not fail");
         let path = sandbox.shim_dir.join(ROOT_FS_REQUEST_FILE);
-        fs::write(&path, bytes).map_err(|source| PrepareError::CreatePath { path, source })?;
+        fs::write(&path, bytes).map_err(|source| PrepareError::FileAccess { path, source })?;
         let (shim_socket, helper_socket) =
             UnixDatagram::pair().map_err(PrepareError::ImageNotReady)?;
         shim_socket.set_nonblocking(true).map_err(PrepareError::ImageNotReady)?;

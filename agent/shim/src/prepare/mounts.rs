@@ -39,7 +39,7 @@ impl Step for MountVolumes {
         }
         let path = sandbox.shim_dir.join(BIND_LIST_FILE);
         let bind_list_file =
-            File::open(&path).map_err(|source| PrepareError::CreatePath { path, source })?;
+            File::open(&path).map_err(|source| PrepareError::FileAccess { path, source })?;
         Ok(Some(StepProgram {
             process: sandbox.root_helper_process("bind-volumes", bind_list_file)?,
             name: "the volume mount helper",

@@ -98,7 +98,7 @@ impl Step for CheckNetwork {
         let table_path = sandbox.shim_dir.join("network");
         let endpoints: Vec<NodeEndpoint> = nodes_with_ports.map(to_endpoint).collect();
         fs::write(&table_path, format_node_table(&endpoints))
-            .map_err(|source| PrepareError::CreatePath { path: table_path.clone(), source })?;
+            .map_err(|source| PrepareError::FileAccess { path: table_path.clone(), source })?;
         Ok(Some(StepProgram {
             process: sandbox.network_check_process(&table_path)?,
             name: "the network check",

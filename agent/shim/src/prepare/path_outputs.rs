@@ -48,7 +48,7 @@ impl Step for WriteCollectionPlan {
             return Ok(());
         }
         let write_result = build_collection_plan(sandbox)?.write(&sandbox.shim_dir);
-        write_result.map_err(|source| PrepareError::CreatePath {
+        write_result.map_err(|source| PrepareError::FileAccess {
             path: sandbox.shim_dir.join(COLLECTION_PLAN_FILE),
             source,
         })
@@ -82,8 +82,8 @@ fn build_collection_plan(sandbox: &Sandbox) -> Result<CollectionPlan, PrepareErr
     let scanned_directory = code::code_directory(sandbox)
         .map_or(workdir_source, |directory| locate_directory(sandbox, &directory));
     let undeclared_files_root = match scanned_directory {
-        OutputSource::Temporary(path) => Some(path),
-        OutputSource::Permanent | OutputSource::Volume => None,
+        OutputSource::BaseDirectory(path) => Some(path),
+        OutputSource::UserDirectory | OutputSource::Volume => None,
     };
     // Undeclared files are stored as one more output, whose name must differ from the declared
     // ones.
@@ -109,10 +109,10 @@ fn absolute_job_path(sandbox: &Sandbox, relative_path: &str) -> PathBuf {
 }
 
 /// Determines where the agent will find one of the job's directories when it collects outputs. A
-/// `Temporary` directory is deleted with the assignment, and a `Permanent` one outlives it.
+/// `BaseDirectory` directory is deleted with the assignment, and a `UserDirectory` one outlives it.
 fn locate_directory(sandbox: &Sandbox, directory: &Path) -> OutputSource {
     let temporary_source = |base, path: &Path| {
-        OutputSource::Temporary(PathInBase { base, path: path.to_string_lossy().into_owned() })
+        OutputSource::BaseDirectory(PathInBase { base, path: path.to_string_lossy().into_owned() })
     };
     if sandbox.is_on_volume(directory) {
         return OutputSource::Volume;
@@ -120,14 +120,14 @@ fn locate_directory(sandbox: &Sandbox, directory: &Path) -> OutputSource {
     if let Ok(relative_path) = directory.strip_prefix(&sandbox.scratch_dir) {
         return temporary_source(BaseDirectory::Scratch, relative_path);
     }
-    let Some(container) = &sandbox.container else { return OutputSource::Permanent };
+    let Some(container) = &sandbox.container else { return OutputSource::UserDirectory };
     match path_in_image(&container.root.directory, directory) {
         Some(relative_path) => temporary_source(BaseDirectory::WritableLayer, &relative_path),
         // A container's `/tmp` is mounted from the scratch directory.
         None if directory == Path::new("/tmp") => {
             temporary_source(BaseDirectory::Scratch, Path::new("tmp"))
         }
-        None => OutputSource::Permanent,
+        None => OutputSource::UserDirectory,
     }
 }
 

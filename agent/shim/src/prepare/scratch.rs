@@ -72,13 +72,13 @@ fn create_scratch_directory(path: &Path) -> Result<(), PrepareError> {
     create_new_directory(&tmp_path)?;
     // Some programs expect the mode of /tmp. The parent directory keeps other users out.
     let result = fs::set_permissions(&tmp_path, fs::Permissions::from_mode(0o1777));
-    result.map_err(|source| PrepareError::CreatePath { path: tmp_path, source })
+    result.map_err(|source| PrepareError::FileAccess { path: tmp_path, source })
 }
 
 /// Creates a directory that must not exist yet. Retries if the parent disappears: the agent removes
 /// an empty parent when another task of the job finishes.
 fn create_new_directory(path: &Path) -> Result<(), PrepareError> {
-    let path_error = |source| PrepareError::CreatePath { path: path.into(), source };
+    let path_error = |source| PrepareError::FileAccess { path: path.into(), source };
     let mut last_result = Ok(());
     for _ in 0..CREATE_TRIES_MAX {
         let parent_result =
@@ -125,7 +125,7 @@ mod tests {
         fs::create_dir_all(&path).unwrap();
         fs::DirBuilder::new().mode(0o700).create(&link_target).unwrap();
         symlink(&link_target, path.join("tmp")).unwrap();
-        assert!(matches!(create_scratch_directory(&path), Err(PrepareError::CreatePath { .. })));
+        assert!(matches!(create_scratch_directory(&path), Err(PrepareError::FileAccess { .. })));
         assert_eq!(link_target.metadata().unwrap().mode() & 0o7777, 0o700);
     }
 

@@ -37,6 +37,6 @@ pub(super) fn write_executable(
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(true).mode(mode);
     let write_result = options.open(path).and_then(|mut file| file.write_all(bytes.as_ref()));
-    write_result.map_err(|source| PrepareError::CreatePath { path: path.into(), source })?;
+    write_result.map_err(|source| PrepareError::FileAccess { path: path.into(), source })?;
     account.chown(path)
 }

@@ -47,7 +47,7 @@ impl Step for CreateSharedTemp {
         let (uid, gid) = sandbox.owner_ids();
         let path = sandbox.shim_dir.join(UNDO_FILE);
         let write_result = fs::write(&path, format!("{uid} {gid} {directory}"));
-        write_result.map_err(|source| PrepareError::CreatePath { path, source })
+        write_result.map_err(|source| PrepareError::FileAccess { path, source })
     }
 
     fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {

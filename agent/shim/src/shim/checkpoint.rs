@@ -77,7 +77,7 @@ impl Shim {
     fn next_timed_request(&self) -> Option<(u64, Trigger)> {
         let (sandbox, running_task) = self.sandbox.as_ref().zip(self.running_task.as_ref())?;
         let checkpoint = sandbox.launch.checkpoint.as_ref()?;
-        if self.stop_signal_at_ms.is_some() || self.journal.is_stopping() || self.is_killing {
+        if self.stop_signal_due_at_ms.is_some() || self.journal.is_stopping() || self.is_killing {
             return None;
         }
         let limit_ms = self.time_limit_ms.or(sandbox.shim_input.assignment.time_limit_ms);
@@ -117,14 +117,14 @@ impl Shim {
         }
     }
 
-    /// Requests a checkpoint before a stop, whose signal follows at `stop_signal_at_ms` at the
+    /// Requests a checkpoint before a stop, whose signal follows at `stop_signal_due_at_ms` at the
     /// latest. Repeated calls only update that time.
     pub(super) fn request_checkpoint_before_stop(
         &mut self,
         cause: ExitCause,
         stop_signal_at_ms: u64,
     ) {
-        if self.stop_signal_at_ms.replace(stop_signal_at_ms).is_none() {
+        if self.stop_signal_due_at_ms.replace(stop_signal_at_ms).is_none() {
             self.request_checkpoint_or_log(stop_reason(cause));
         }
     }

@@ -52,7 +52,7 @@ mod tests {
         let mut events = EventBatch::default();
         assert_eq!(events.take_messages().count(), 0);
         let exit_with_code = |code: u8| TaskExit {
-            status: ExitCause::Exited(code.into()),
+            cause: ExitCause::Exited(code.into()),
             was_stopped: false,
             rank: None,
         };

@@ -255,12 +255,11 @@ impl Shim {
             term,
         );
         let process = process.map_err(|error| error.to_string())?;
-        // `strict_until_ms` is the expiry of the lease itself, whatever the job's isolation.
         let lease_expires_at_ms = self
             .lease_file
             .as_ref()
             .and_then(LeaseFile::read)
-            .map_or(0, |lease| lease.strict_until_ms);
+            .map_or(0, |lease| lease.expires_at_ms);
         let unix_session_kind =
             if program.is_on_terminal { SessionKind::Terminal } else { SessionKind::Session };
         let [stdin, stdout, stderr] = &stdio_fds;

@@ -136,7 +136,7 @@ pub struct ShimState {
 pub struct TaskExit {
     /// The exit code or signal, or another cause of the exit.
     #[n(0)]
-    pub status: ExitCause,
+    pub cause: ExitCause,
     /// Whether the task exited after the stop signal or the kill.
     #[n(1)]
     pub was_stopped: bool,
@@ -147,13 +147,13 @@ pub struct TaskExit {
 
 impl From<ObservedExit> for TaskExit {
     fn from(exit: ObservedExit) -> TaskExit {
-        TaskExit { status: exit.status, was_stopped: exit.was_stopped, rank: exit.rank }
+        TaskExit { cause: exit.cause, was_stopped: exit.was_stopped, rank: exit.rank }
     }
 }
 
 impl From<TaskExit> for ObservedExit {
     fn from(exit: TaskExit) -> ObservedExit {
-        ObservedExit { status: exit.status, was_stopped: exit.was_stopped, rank: exit.rank }
+        ObservedExit { cause: exit.cause, was_stopped: exit.was_stopped, rank: exit.rank }
     }
 }
 

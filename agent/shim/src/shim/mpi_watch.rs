@@ -87,12 +87,11 @@ impl Shim {
         if have_all_ranks_connected || running_task.failure.is_some() {
             return;
         }
-        // `strict_until_ms` is the expiry of the lease itself, after which nothing may start.
         let lease_expires_at_ms = self
             .lease_file
             .as_ref()
             .and_then(LeaseFile::read)
-            .map_or(0, |lease| lease.strict_until_ms);
+            .map_or(0, |lease| lease.expires_at_ms);
         // The ranks keep running even if the watcher cannot start.
         let process = running_task.task_launch.mpi_watch_process().ok().flatten();
         let pid = process

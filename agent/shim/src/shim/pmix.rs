@@ -309,12 +309,12 @@ impl Shim {
     /// Starts the server for the first task early, before the agent sends the command to start that
     /// task. An error is ignored here, and reported when the task starts.
     pub(super) fn prestart_pmix_server(&mut self) {
-        // `strict_until_ms` is when the node's lease expires. No process may start after that.
+        // No process may start after the node's lease has expired.
         let lease_expires_at_ms = self
             .lease_file
             .as_ref()
             .and_then(LeaseFile::read)
-            .map_or(0, |lease| lease.strict_until_ms);
+            .map_or(0, |lease| lease.expires_at_ms);
         if !self.journal.is_stopping() && sys::boot_clock_ms() < lease_expires_at_ms {
             let first_position = 0;
             let _ = self.ensure_pmix_server(first_position, lease_expires_at_ms);

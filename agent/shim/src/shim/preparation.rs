@@ -224,7 +224,7 @@ impl Shim {
         let lease = self.lease_file.as_ref().and_then(LeaseFile::read);
         // A process may start only before the lease expires, which is the deadline of `strict`
         // isolation.
-        let lease_expires_at_ms = lease.map_or(0, |lease| lease.strict_until_ms);
+        let lease_expires_at_ms = lease.map_or(0, |lease| lease.expires_at_ms);
         let (Some(sandbox), Some(execution)) = (&mut self.sandbox, &mut self.step_execution) else {
             return Ok(());
         };

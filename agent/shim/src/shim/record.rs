@@ -70,7 +70,7 @@ pub enum Entry {
         position: u32,
         /// The task's main processes.
         #[n(1)]
-        processes: Vec<MainProcess>,
+        processes: Vec<MainProcessRecord>,
     },
     /// A main process has exited.
     #[n(8)]
@@ -80,10 +80,10 @@ pub enum Entry {
         position: u32,
         /// The process's local rank; `None` for a launcher.
         #[n(1)]
-        rank: Option<u32>,
+        local_rank: Option<u32>,
         /// The process's exit status.
         #[n(2)]
-        status: ExitCause,
+        cause: ExitCause,
         /// When the exit was observed, by the boot clock.
         #[n(3)]
         exited_at_ms: u64,
@@ -96,13 +96,13 @@ pub enum Entry {
         position: u32,
         /// The cause of the first failure, or success.
         #[n(1)]
-        status: ExitCause,
+        cause: ExitCause,
         /// Whether a stop or a kill had been requested.
         #[n(2)]
         was_stopped: bool,
         /// The local rank that failed first.
         #[n(3)]
-        failed_rank: Option<u32>,
+        failed_local_rank: Option<u32>,
     },
     /// The chain is truncated to this many tasks: no later task will start.
     #[n(10)]
@@ -123,10 +123,10 @@ pub enum Entry {
 
 /// A process that the shim itself starts for a task: a rank or a launcher.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct MainProcess {
+pub struct MainProcessRecord {
     /// Its local rank; `None` for a launcher.
     #[n(0)]
-    pub rank: Option<u32>,
+    pub local_rank: Option<u32>,
     /// Its process id.
     #[n(1)]
     pub pid: i32,
@@ -279,7 +279,7 @@ pub struct RecordedState {
     /// Whether all processes of the assignment have been reaped.
     pub is_reaped: bool,
     /// Main processes of the last task that started.
-    pub main_processes: Vec<MainProcess>,
+    pub main_processes: Vec<MainProcessRecord>,
     /// Whether a part of the file cannot be read.
     pub is_damaged: bool,
 }
@@ -303,10 +303,15 @@ impl RecordedState {
                 self.started_count = self.started_count.max(position + 1);
                 self.main_processes.clone_from(processes);
             }
-            Entry::TaskExited { position, status, was_stopped, failed_rank } => {
+            Entry::TaskExited {
+                position,
+                cause: status,
+                was_stopped,
+                failed_local_rank: failed_rank,
+            } => {
                 if *position as usize == self.exits.len() {
                     let exit = ObservedExit {
-                        status: *status,
+                        cause: *status,
                         was_stopped: *was_stopped,
                         rank: *failed_rank,
                     };
@@ -418,11 +423,11 @@ mod tests {
     fn sample_entries() -> Vec<Entry> {
         let task_exited = |position| Entry::TaskExited {
             position,
-            status: ExitCause::Exited(position as i32),
+            cause: ExitCause::Exited(position as i32),
             was_stopped: false,
-            failed_rank: None,
+            failed_local_rank: None,
         };
-        let process = MainProcess { rank: Some(0), pid: 77, start_ticks: 5 };
+        let process = MainProcessRecord { local_rank: Some(0), pid: 77, start_ticks: 5 };
         vec![
             Entry::Created { id: ASSIGNMENT, job: JobId(1), boot_id: boot_id(1), created_at_ms: 0 },
             Entry::Prepared,
@@ -431,8 +436,8 @@ mod tests {
             Entry::Started { position: 0, processes: vec![process] },
             Entry::RankExited {
                 position: 0,
-                rank: Some(0),
-                status: ExitCause::Exited(0),
+                local_rank: Some(0),
+                cause: ExitCause::Exited(0),
                 exited_at_ms: 9,
             },
             task_exited(0),

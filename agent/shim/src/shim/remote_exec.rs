@@ -383,7 +383,7 @@ impl Shim {
             return Ok(());
         };
         let lease = self.lease_file.as_ref().and_then(LeaseFile::read);
-        let lease_expires_at_ms = lease.map_or(0, |lease| lease.strict_until_ms);
+        let lease_expires_at_ms = lease.map_or(0, |lease| lease.expires_at_ms);
         let process =
             match running_task.task_launch.remote_command_process(sandbox, &request.arguments) {
                 Ok(process) => process,

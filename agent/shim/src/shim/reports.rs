@@ -322,7 +322,7 @@ impl Shim {
             number,
             uri,
             step,
-            is_for_planned_stop: self.stop_signal_at_ms.is_some(),
+            is_for_planned_stop: self.stop_signal_due_at_ms.is_some(),
         };
         save_checkpoint_report(&sandbox.shim_dir, &accepted_checkpoint);
         sandbox.checkpoint_requester().iter().for_each(|requester| requester.remove_request());
@@ -339,7 +339,7 @@ impl Shim {
 
     fn next_progress_send_at_ms(&self) -> Option<u64> {
         let notice_ms = self.sandbox.as_ref()?.launch.checkpoint.as_ref()?.time_limit_lead_ms;
-        let is_stop_waiting = self.stop_signal_at_ms.is_some() && !self.journal.is_stopping();
+        let is_stop_waiting = self.stop_signal_due_at_ms.is_some() && !self.journal.is_stopping();
         // Progress is not part of the state that is sent to a new agent, so it stays unsent until
         // an agent is connected.
         self.journal.agent_connection.as_ref()?;

@@ -82,7 +82,7 @@ pub(super) struct Shim {
     pub(super) time_limit_ms: Option<u64>,
     /// The latest time for the stop signal, while a stop waits for the checkpoint that it
     /// requested.
-    pub(super) stop_signal_at_ms: Option<u64>,
+    pub(super) stop_signal_due_at_ms: Option<u64>,
     pub(super) checkpoint_reports: CheckpointReports,
     pub(super) metrics: MetricsCollector,
     /// The task's results so far, if it is a trial of a search.
@@ -132,7 +132,7 @@ impl Shim {
             fencing_deadlines: FencingDeadlines::default(),
             shutdown_detector: ShutdownDetector::default(),
             time_limit_ms: None,
-            stop_signal_at_ms: None,
+            stop_signal_due_at_ms: None,
             checkpoint_reports: CheckpointReports::default(),
             metrics: MetricsCollector::default(),
             trial: Trial::default(),
@@ -241,7 +241,7 @@ impl Shim {
     pub(super) fn check_record_is_written(&self) -> Result<(), PrepareError> {
         let disk_full_error = || io::ErrorKind::StorageFull.into();
         if self.journal.has_unwritten_entries() {
-            Err(PrepareError::CreatePath { path: RECORD_FILE.into(), source: disk_full_error() })
+            Err(PrepareError::FileAccess { path: RECORD_FILE.into(), source: disk_full_error() })
         } else {
             Ok(())
         }

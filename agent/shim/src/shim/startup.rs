@@ -193,7 +193,7 @@ fn create_resources(
     let input = &sandbox.shim_input;
     let mut job_listener = None;
     if let Some(path) = sandbox.job_socket_path() {
-        let path_error = |source| PrepareError::CreatePath { path: path.clone(), source };
+        let path_error = |source| PrepareError::FileAccess { path: path.clone(), source };
         let name = path.file_name().and_then(|name| name.to_str()).unwrap_or("job.sock");
         job_listener = Some(listen(directory_fd, directory, name).map_err(path_error)?);
         sandbox.account.chown(&path)?;
@@ -201,11 +201,11 @@ fn create_resources(
     let needs_gang_link = input.assignment.needs_gang_link(input.settings.gang_dir.is_some());
     let gang = needs_gang_link.then(|| join_gang(input, directory_fd, directory)).transpose()?;
     let path_error =
-        |source| PrepareError::CreatePath { path: directory.join(EXEC_SOCKET), source };
+        |source| PrepareError::FileAccess { path: directory.join(EXEC_SOCKET), source };
     let exec_listener = listen(directory_fd, directory, EXEC_SOCKET).map_err(path_error)?;
     let listen_for_job = |name| {
         let path = directory.join(name);
-        let path_error = |source| PrepareError::CreatePath { path: path.clone(), source };
+        let path_error = |source| PrepareError::FileAccess { path: path.clone(), source };
         let listener = listen(directory_fd, directory, name).map_err(path_error)?;
         sandbox.account.chown(&path).map(|()| listener)
     };
@@ -237,7 +237,7 @@ fn join_gang(
         None => listen(directory_fd, directory, GANG_SOCKET),
     };
     let path_error =
-        |source| PrepareError::CreatePath { path: directory.join(GANG_SOCKET), source };
+        |source| PrepareError::FileAccess { path: directory.join(GANG_SOCKET), source };
     // A gang has at most 10,000 nodes, so the cast is safe.
     let node_rank_and_count = (assignment.node_rank, assignment.nodes.len() as u32);
     Ok(GangNetwork::new(node_rank_and_count, Some(listener.map_err(path_error)?), local_gang))

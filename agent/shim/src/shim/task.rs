@@ -13,7 +13,7 @@ use super::pipes::LogPipes;
 use super::pmi::PmiService;
 use super::rank_exit_pipes::RankExitPipes;
 use super::rank_server::RankServer;
-use super::record::{Entry, KillReason, MainProcess};
+use super::record::{Entry, KillReason, MainProcessRecord};
 use super::run::Shim;
 use super::signals::{CheckpointSignal, GracefulStop};
 use crate::launch::{CheckpointRequester, NodeRole, Process, Sandbox, TaskLaunch};
@@ -94,7 +94,7 @@ pub(super) struct RunningTask {
 #[derive(Debug)]
 pub(super) struct MainProcessState {
     /// Its local rank; `None` for a launcher.
-    pub(super) rank: Option<u32>,
+    pub(super) local_rank: Option<u32>,
     pub(super) pid: i32,
     /// Its exit status; `None` while it runs.
     pub(super) status: Option<WaitStatus>,
@@ -216,7 +216,7 @@ impl Shim {
     /// has to wait.
     fn start_next_task_or_wait(&mut self) -> Result<bool, ShimError> {
         let lease = self.lease_file.as_ref().and_then(LeaseFile::read);
-        let lease_expires_at_ms = lease.map_or(0, |lease| lease.strict_until_ms);
+        let lease_expires_at_ms = lease.map_or(0, |lease| lease.expires_at_ms);
         if sys::boot_clock_ms() >= lease_expires_at_ms {
             self.is_waiting_for_lease = true;
             return Ok(true);
@@ -300,10 +300,10 @@ impl Shim {
         main_process.status = Some(status);
         let position = running_task.position;
         let pid = main_process.pid;
-        let local_rank = main_process.rank;
+        let local_rank = main_process.local_rank;
         let cause = exit_cause_of(status);
         let exited_at_ms = sys::boot_clock_ms();
-        let entry = Entry::RankExited { position, rank: local_rank, status: cause, exited_at_ms };
+        let entry = Entry::RankExited { position, local_rank, cause, exited_at_ms };
         self.journal.write(&entry)?;
         self.zombies.push((position, pid));
         if !cause.is_success() {
@@ -347,7 +347,7 @@ impl Shim {
         self.report_trial();
         // Remember a stop, because a task that then saves its state and exits with 0 has not
         // finished its work.
-        let was_stopped = self.journal.is_stopping() || self.stop_signal_at_ms.is_some();
+        let was_stopped = self.journal.is_stopping() || self.stop_signal_due_at_ms.is_some();
         if let Some(sandbox) = &self.sandbox {
             if !was_stopped {
                 running_task.warn_of_early_success(sandbox);
@@ -442,11 +442,11 @@ impl Shim {
     ) -> Result<(), ShimError> {
         self.journal.write(&Entry::TaskExited {
             position,
-            status: cause,
+            cause,
             was_stopped,
-            failed_rank: failed_local_rank,
+            failed_local_rank,
         })?;
-        let exit = super::message::TaskExit { status: cause, was_stopped, rank: failed_local_rank };
+        let exit = super::message::TaskExit { cause, was_stopped, rank: failed_local_rank };
         self.journal.unsent_events.record_exit(position, exit);
         Ok(())
     }
@@ -507,7 +507,7 @@ fn start_all_processes(
             });
         match start_result {
             Ok(pid) => running_task.main_processes.push(MainProcessState {
-                rank: process.local_rank,
+                local_rank: process.local_rank,
                 pid,
                 status: None,
             }),
@@ -655,7 +655,7 @@ pub(super) fn start_with_stdio(
         directory: process.workdir.as_deref().unwrap_or(directory),
         stdio,
         extra_fd,
-        cpu_share: process.cpu_binding.as_ref(),
+        cpu_binding: process.cpu_binding.as_ref(),
         session_kind,
         cgroup: sandbox.cgroup_handle.as_ref(),
         mount_namespace,
@@ -665,7 +665,7 @@ pub(super) fn start_with_stdio(
         limits: &sandbox.process_limits,
         umask: sandbox.umask(),
         identity,
-        is_privileged: keeps_root_capabilities,
+        keeps_root_capabilities,
         deadline_at_ms: lease_expires_at_ms,
     })
 }
@@ -720,9 +720,9 @@ pub(super) fn step_name(step: StartStep) -> &'static str {
 }
 
 /// Identifies the task's main processes for the journal.
-fn main_process_records(running_task: &RunningTask) -> Vec<MainProcess> {
-    let records = running_task.main_processes.iter().map(|main_process| MainProcess {
-        rank: main_process.rank,
+fn main_process_records(running_task: &RunningTask) -> Vec<MainProcessRecord> {
+    let records = running_task.main_processes.iter().map(|main_process| MainProcessRecord {
+        local_rank: main_process.local_rank,
         pid: main_process.pid,
         start_ticks: process::stat(main_process.pid).map_or(0, |stat| stat.start_ticks),
     });

@@ -34,7 +34,7 @@ impl Shim {
         let limit_ms = self.time_limit_ms?.saturating_add(TIME_LIMIT_MARGIN_MS);
         let limit_at_ms = running_task.started_at_ms.saturating_add(limit_ms);
         // A stop that waits for a checkpoint may delay the signal beyond the limit.
-        let signal_at_ms = limit_at_ms.max(self.stop_signal_at_ms.unwrap_or(0));
+        let signal_at_ms = limit_at_ms.max(self.stop_signal_due_at_ms.unwrap_or(0));
         Some(signal_at_ms.saturating_add(grace_ms))
     }
 

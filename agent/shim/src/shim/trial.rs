@@ -57,7 +57,7 @@ impl Shim {
     pub(super) fn trial_decision_deadline_at_ms(&self) -> Option<u64> {
         // The permit says how many rungs the coordinators have promoted the trial past.
         let Some(Permit::Rungs(passed_rung_count)) = self.permit else { return None };
-        let is_stopping = self.journal.is_stopping() || self.stop_signal_at_ms.is_some();
+        let is_stopping = self.journal.is_stopping() || self.stop_signal_due_at_ms.is_some();
         let is_awaiting_decision =
             self.trial.report.rung_scores.len() > passed_rung_count.into() && !is_stopping;
         Some(self.trial.decision_deadline_at_ms)

@@ -4,7 +4,7 @@ use super::attempt_ref::AttemptRef;
 use super::{DataError, ReplySender, ServeError, run_blocking};
 use crate::session::SessionState;
 use std::sync::Arc;
-use yard_agent_shim::exec_client::{self, ExecClient, ExecError};
+use yard_agent_shim::exec_client::{self, ExecError, ExecReplyReader};
 use yard_agent_shim::shim::message::{ExecReply, ExecRequest};
 use yard_common::limits::ASSIGNMENTS_PER_REQUEST_MAX;
 use yard_proto::convert;
@@ -50,7 +50,7 @@ async fn request_checkpoint(
             Err(error) => Err(error.into()),
         });
     let Some(stream) = send_future.await.map_err(|error| error.message)? else { return Ok(0) };
-    let reply = async { ExecClient::new(stream)?.receive().await }.await;
+    let reply = async { ExecReplyReader::new(stream)?.receive().await }.await;
     match reply.map_err(|error| DataError::from(error).message)? {
         ExecReply::CheckpointRequested(rank_count) => Ok(rank_count),
         ExecReply::Refused(problem) => Err(problem),

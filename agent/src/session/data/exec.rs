@@ -15,7 +15,7 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 use tokio::io::unix::AsyncFd;
 use tonic::Streaming;
-use yard_agent_shim::exec_client::{self, ExecClient, ExecError};
+use yard_agent_shim::exec_client::{self, ExecError, ExecReplyReader};
 use yard_agent_shim::shim::message::{ExecProgram, ExecReply, ExecRequest};
 use yard_agent_sys as sys;
 use yard_common::limits::{EXEC_CHUNK_BYTES_MAX, TERMINAL_SIZE_MAX};
@@ -83,7 +83,7 @@ pub(super) async fn handle_request(
         Ok((agent_fds, shim_socket))
     });
     let (agent_fds, shim_socket) = send_to_shim.await?;
-    let mut shim = ExecClient::new(shim_socket).map_err(DataError::from)?;
+    let mut shim = ExecReplyReader::new(shim_socket).map_err(DataError::from)?;
     match shim.receive().await.map_err(DataError::from)? {
         ExecReply::Started => {}
         ExecReply::Refused(problem) => return Err(DataError::not_found(problem).into()),
@@ -107,7 +107,7 @@ async fn send_reply(replies: &ReplySender, output: Output) -> Result<(), Disconn
 /// Relays input and output. Returns the exit code once all output has been queued.
 async fn relay_stdio(
     stdio: AsyncStdio,
-    shim: &mut ExecClient,
+    shim: &mut ExecReplyReader,
     replies: &ReplySender,
     inputs: &mut Streaming<CoordinatorDataMessage>,
 ) -> Result<i32, ServeError> {

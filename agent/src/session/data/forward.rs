@@ -17,7 +17,7 @@ use tokio::net::tcp::OwnedReadHalf;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 use yard_agent_base::listening_ports;
-use yard_agent_shim::exec_client::{self, ExecClient, ExecError};
+use yard_agent_shim::exec_client::{self, ExecError, ExecReplyReader};
 use yard_agent_shim::shim::message::{ExecReply, ExecRequest};
 use yard_common::limits::EXEC_CHUNK_BYTES_MAX;
 use yard_proto::internal::agent_data_message::Payload as Reply;
@@ -91,7 +91,7 @@ async fn wait_for_listener(
             Ok(exec_client::send_request(&shim_dir, &ExecRequest::ListProcesses, &[])?)
         })
         .await?;
-        let mut shim = ExecClient::new(shim_connection).map_err(DataError::from)?;
+        let mut shim = ExecReplyReader::new(shim_connection).map_err(DataError::from)?;
         let ExecReply::ProcessIds(pids) = shim.receive().await.map_err(DataError::from)? else {
             return Err(DataError::from(ExecError::InvalidReply).into());
         };

@@ -96,7 +96,7 @@ unsafe fn set_up_and_exec(args: &ChildArgs) -> (StartStep, i32) {
         if !inherit_descriptor(args.extra_fd) {
             return (StartStep::DescriptorSetup, errno());
         }
-        if let Some((share_index, share_count)) = args.cpu_share {
+        if let Some((share_index, share_count)) = args.cpu_binding {
             bind_cpus(share_index as usize, share_count as usize, &args.cpu_groups);
         }
         // Check the deadline here rather than in the parent, since the node may have been paused
@@ -147,7 +147,7 @@ unsafe fn switch_identity(args: &ChildArgs) -> bool {
     // SAFETY: the only pointer is to the group list, which `args` keeps valid.
     unsafe {
         let (Some(user_namespace), Some((_, _, groups))) = (args.user_namespace, identity) else {
-            return become_user(identity, args.is_privileged);
+            return become_user(identity, args.keeps_root_capabilities);
         };
         // The user becomes root in the namespace, but keeps no capabilities.
         let is_privileged = false;

@@ -75,7 +75,7 @@ pub struct Program<'a> {
     /// An extra descriptor that the program inherits as [`EXTRA_FD`].
     pub extra_fd: Option<BorrowedFd<'a>>,
     /// The subset of CPUs to bind to; `None` means all allowed CPUs.
-    pub cpu_share: Option<&'a CpuShare>,
+    pub cpu_binding: Option<&'a CpuShare>,
     /// The process group, session and terminal.
     pub session_kind: SessionKind,
     /// The cgroup to start in.
@@ -92,7 +92,7 @@ pub struct Program<'a> {
     /// The identity to switch to; `None` keeps the parent's.
     pub identity: Option<&'a UnixIdentity>,
     /// Whether the process keeps root's capabilities. Otherwise it has none, and cannot gain any.
-    pub is_privileged: bool,
+    pub keeps_root_capabilities: bool,
     /// The latest time at which the program may start, in milliseconds of the boot clock.
     pub deadline_at_ms: u64,
 }
@@ -136,7 +136,7 @@ pub(crate) struct ChildArgs {
     pub(crate) stdio: [RawFd; 3],
     pub(crate) extra_fd: Option<RawFd>,
     /// The index of the process's [`CpuShare`], and the number of shares.
-    pub(crate) cpu_share: Option<(u32, u32)>,
+    pub(crate) cpu_binding: Option<(u32, u32)>,
     /// The groups of CPUs, such as NUMA nodes; see [`CpuShare`].
     pub(crate) cpu_groups: Vec<libc::cpu_set_t>,
     pub(crate) session_kind: SessionKind,
@@ -149,7 +149,7 @@ pub(crate) struct ChildArgs {
     pub(crate) umask: libc::mode_t,
     /// The UID, the GID and the supplementary groups.
     pub(crate) identity: Option<(u32, u32, Vec<libc::gid_t>)>,
-    pub(crate) is_privileged: bool,
+    pub(crate) keeps_root_capabilities: bool,
     pub(crate) deadline_at_ms: u64,
     pub(crate) parent_pid: libc::pid_t,
     /// The signals that the parent ignores, and that the child must reset.
@@ -175,9 +175,9 @@ pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
         directory: program.directory.as_ptr(),
         stdio: program.stdio.map(|fd| fd.as_raw_fd()),
         extra_fd: program.extra_fd.map(|fd| fd.as_raw_fd()),
-        cpu_share: program.cpu_share.map(|share| (share.index, share.share_count)),
+        cpu_binding: program.cpu_binding.map(|share| (share.index, share.share_count)),
         cpu_groups: program
-            .cpu_share
+            .cpu_binding
             .iter()
             .flat_map(|share| &share.cpu_groups)
             .map(|group| to_cpu_set(group))
@@ -191,7 +191,7 @@ pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
         identity: program
             .identity
             .map(|identity| (identity.uid, identity.gid, identity.groups.clone())),
-        is_privileged: program.is_privileged,
+        keeps_root_capabilities: program.keeps_root_capabilities,
         deadline_at_ms: program.deadline_at_ms,
         parent_pid: nix::unistd::getpid().as_raw(),
         ignored_signals: ignored_signals(),

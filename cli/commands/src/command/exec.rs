@@ -35,7 +35,7 @@ const JOB_END_TIMEOUT: Duration = Duration::from_secs(30);
 /// If the session is killed, the FIFO closes, and the script exits with 129 (SIGHUP). A session
 /// that attaches creates the marker file `$f.on`. The script also exits if no session attaches
 /// within 5 minutes, for example because the terminal was closed.
-const PLACEHOLDER_SCRIPT: &str = "f=\"$YARD_JOB_TEMP/.terminal-$YARD_ATTEMPT\"; \
+const KEEPALIVE_SCRIPT: &str = "f=\"$YARD_JOB_TEMP/.terminal-$YARD_ATTEMPT\"; \
     mkfifo -m 600 \"$f\" || exit 1; \
     (sleep 300; [ -e \"$f.on\" ] || : > \"$f\") & \
     read -r code < \"$f\" || code=129; exit \"$code\"";
@@ -237,7 +237,7 @@ pub(crate) async fn run_on_terminal(
         let hint = "omit --pty: `yard run` streams the logs without it";
         return Err(Failure::usage("--pty needs a terminal", hint));
     }
-    let (prepared, user_command) = prepare_placeholder_job(global, args).await?;
+    let (prepared, user_command) = prepare_keepalive_job(global, args).await?;
     let session = Session::open(global).await?;
     let response = yard_sdk::submit::send(&session, &prepared, args.strict).await?;
     let job_id = response.job_id;
@@ -281,11 +281,11 @@ async fn wait_for_job_end(session: &Session, job_id: u64) -> Result<u8, Failure>
 }
 
 /// Returns the job that runs the keepalive script, and the user's command to run on the terminal.
-async fn prepare_placeholder_job(
+async fn prepare_keepalive_job(
     global: &GlobalArgs,
     args: &JobSourceArgs,
 ) -> Result<(PreparedJob, Vec<String>), Failure> {
-    let keepalive_command = ["/bin/sh", "-c", PLACEHOLDER_SCRIPT];
+    let keepalive_command = ["/bin/sh", "-c", KEEPALIVE_SCRIPT];
     let mut keepalive_args = args.clone();
     let field_overrides = &args.set;
     let command = &args.command[..];

@@ -14,8 +14,8 @@ use yard_proto::v1::{self, JobState};
 const ACTIVE_STATES: [JobState; 3] = [JobState::Preparing, JobState::Running, JobState::Stopping];
 
 /// Holds the unfinished jobs in workspaces where `grants` no longer let `owner` submit jobs, and
-/// prints how to cancel them. Only clusters below feature level 12 (`OPERATIONS`) need these holds:
-/// in later ones, the coordinators have already held the jobs.
+/// prints how to cancel them. Only clusters below feature level 12 (`RESTORE_AND_ACCESS`) need
+/// these holds: in later ones, the coordinators have already held the jobs.
 pub(super) async fn hold_unauthorized_jobs(
     session: &Session,
     owner: &str,

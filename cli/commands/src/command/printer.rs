@@ -213,7 +213,7 @@ impl LogPrinter {
             StreamFormat::Exact { .. } | StreamFormat::Text(_) => {}
         });
         self.print_message(&format!(
-            "note: {missing_bytes} bytes of rank {rank} is missing: {reason}"
+            "note: {missing_bytes} bytes of rank {rank} are missing: {reason}"
         ));
     }
 

@@ -5,7 +5,7 @@ use crate::args::QuotaArgs;
 use crate::failure::Failure;
 use crate::session::Session;
 use yard_common::Bytes;
-use yard_common::gpu::GPU_PARTS;
+use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_proto::v1::limit_scope::What as QuotaScope;
 use yard_proto::v1::{self, HolderLimit as Quota};
 
@@ -46,8 +46,9 @@ fn apply_quota_flags(current: Quota, args: &QuotaArgs) -> Result<Quota, Failure>
         Ok(Bytes(size_bytes)) => Ok(size_bytes),
         Err(error) => Err(error.to_string()),
     };
-    // Quotas count fractions of a GPU; one whole GPU has `GPU_PARTS` of them.
-    let parse_gpu_parts = |text: &str| Ok(parse_count(text)?.saturating_mul(GPU_PARTS.into()));
+    // Quotas count fractions of a GPU; one whole GPU has `WHOLE_GPU_PARTS` of them.
+    let parse_gpu_parts =
+        |text: &str| Ok(parse_count(text)?.saturating_mul(WHOLE_GPU_PARTS.into()));
     Ok(Quota {
         jobs: apply_limit_flag("--jobs-max", args.jobs_max.as_deref(), current.jobs, parse_count)?,
         job_bytes: {
@@ -109,7 +110,7 @@ mod tests {
         };
         let quota = apply_quota_flags(current, &args).unwrap();
         assert_eq!((quota.jobs, quota.job_bytes, quota.tasks), (None, Some(1 << 30), Some(7)));
-        assert_eq!(quota.gpu_parts, Some(8 * u64::from(GPU_PARTS)));
+        assert_eq!(quota.gpu_parts, Some(8 * u64::from(WHOLE_GPU_PARTS)));
         let invalid_args = QuotaArgs { jobs_max: flag_value("many"), ..QuotaArgs::default() };
         assert_eq!(apply_quota_flags(current, &invalid_args).unwrap_err().exit_code, exit::USAGE);
     }

@@ -352,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn waiting_ends_only_if_every_offering_is_rejected() {
+    fn waiting_fails_if_the_size_changes_or_every_offering_is_rejected() {
         let backoff = |zone: &str, kind: v1::ProviderErrorKind| v1::OfferingBackoff {
             shape: "big".into(),
             zone: zone.into(),

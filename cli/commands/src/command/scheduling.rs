@@ -5,7 +5,7 @@ use crate::args::{FairShareCommand, QueueArgs, ReservationCommand, ReserveArgs, 
 use crate::failure::Failure;
 use crate::output::print_message;
 use crate::session::Session;
-use yard_common::gpu::GPU_PARTS;
+use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_present::view::scheduling as view;
 use yard_proto::v1;
 
@@ -63,7 +63,7 @@ pub(super) async fn fair_share(
         let request = v1::SetShareRequest {
             workspace: workspace.clone(),
             weight: *weight,
-            guaranteed_gpu_parts: gpus.map(|gpus| u64::from(gpus) * u64::from(GPU_PARTS)),
+            guaranteed_gpu_parts: gpus.map(|gpus| u64::from(gpus) * u64::from(WHOLE_GPU_PARTS)),
             guaranteed_cpu_milli: cpus.map(|cpus| u64::from(cpus) * 1_000),
             ..Default::default()
         };

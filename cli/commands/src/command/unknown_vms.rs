@@ -107,7 +107,7 @@ pub(super) fn print_findings(findings: &[Finding]) {
 ///
 /// # Errors
 /// If a call fails, or the VM is foreign: its name shows that the cluster did not create it.
-pub(super) async fn find_and_await_report(
+pub(super) async fn find_and_wait_until_reported(
     session: &Session,
     name: &str,
 ) -> Result<Option<UnknownVm>, Failure> {

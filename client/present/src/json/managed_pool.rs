@@ -96,7 +96,7 @@ impl From<&v1::ManagedPool> for ManagedPool {
             unknown_vms: pool.unknown_vms.clone(),
             time: pool.time.as_ref().map(MachineTime::from),
             hourly_micros: pool.hourly_micros,
-            keep_at_most_ms: view::managed_pool::keep_limit_ms(&settings),
+            keep_at_most_ms: view::managed_pool::unsaved_data_timeout_ms(&settings),
             waste: pool.into(),
             budgets: convert_all(&pool.budgets),
         }

@@ -9,7 +9,7 @@ use crate::text;
 use crate::view;
 use schemars::JsonSchema;
 use serde::Serialize;
-use yard_common::gpu::GPU_PARTS;
+use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_proto::v1;
 
 /// The divisor for amounts that the API gives in thousandths.
@@ -318,7 +318,7 @@ impl From<&v1::FairShare> for FairShare {
             workspace: share.workspace.clone(),
             user: none_if_empty(&share.user),
             weight: share.user.is_empty().then_some(share.weight),
-            guaranteed_gpus: share.guaranteed_gpu_parts as f64 / f64::from(GPU_PARTS),
+            guaranteed_gpus: share.guaranteed_gpu_parts as f64 / f64::from(WHOLE_GPU_PARTS),
             guaranteed_cpus: share.guaranteed_cpu_milli as f64 / MILLI_PER_UNIT,
             running: share.running_milli as f64 / MILLI_PER_UNIT,
             average: share.average_milli as f64 / MILLI_PER_UNIT,

@@ -12,7 +12,7 @@
 //! - `GroupNumbers`: the request and the node counts of one role of a gang.
 
 use crate::text;
-use yard_common::gpu::GPU_PARTS;
+use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_proto::v1;
 use yard_proto::v1::constraint::What as Kind;
 
@@ -361,7 +361,7 @@ fn describe_group(group: &v1::GroupNumbers) -> String {
         let mut parts =
             vec![format_cpus(most_free.cpu_milli), format_memory(most_free.memory_bytes)];
         parts.extend((most_free.disk_bytes > 0).then(|| format_disk(most_free.disk_bytes)));
-        let free_gpu_parts = u64::from(group.most_free_gpus) * u64::from(GPU_PARTS);
+        let free_gpu_parts = u64::from(group.most_free_gpus) * u64::from(WHOLE_GPU_PARTS);
         parts.extend((group.gpu_parts > 0).then(|| format_gpus(free_gpu_parts)));
         // `most_free` is the maximum over the nodes that could ever run the group. If there are
         // none, it is the maximum over the nodes that match except for their size.
@@ -430,7 +430,7 @@ pub(super) fn format_gpus(gpu_parts: u64) -> String {
     format!(
         "{} {}",
         text::gpus(gpu_parts),
-        if gpu_parts == u64::from(GPU_PARTS) { "GPU" } else { "GPUs" }
+        if gpu_parts == u64::from(WHOLE_GPU_PARTS) { "GPU" } else { "GPUs" }
     )
 }
 

@@ -159,7 +159,7 @@ pub fn describe(pool_name: &str, pool: &v1::ManagedPool) -> String {
         ("accounts", accounts.unwrap_or_default().into()),
         ("boot timeout", text::duration(settings.boot_timeout_ms)),
         ("size", describe_size(settings)),
-        ("keep at most", keep_limit_ms(settings).map(text::duration).unwrap_or_default()),
+        ("keep at most", unsaved_data_timeout_ms(settings).map(text::duration).unwrap_or_default()),
         ("target", pool.target.map(|target| target.to_string()).unwrap_or_default()),
         ("machines", describe_machines(pool)),
         ("running jobs", running_jobs_policy.unwrap_or_default()),
@@ -180,7 +180,7 @@ pub fn describe(pool_name: &str, pool: &v1::ManagedPool) -> String {
 
 /// The longest time for which a machine is kept because it has the only copy of some data; `None`
 /// if there is no limit.
-pub(crate) fn keep_limit_ms(settings: &v1::Provisioning) -> Option<u64> {
+pub(crate) fn unsaved_data_timeout_ms(settings: &v1::Provisioning) -> Option<u64> {
     settings.keep_limit?.for_ms
 }
 

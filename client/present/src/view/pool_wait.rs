@@ -17,7 +17,7 @@ use super::constraint::{
 };
 use super::{budget, pool_waste};
 use crate::text;
-use yard_common::gpu::GPU_PARTS;
+use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_proto::v1;
 use yard_proto::v1::PoolWaitKind as Kind;
 
@@ -226,7 +226,7 @@ fn compare_request_with_shape(misfit: &v1::ShapeMisfit) -> String {
         format!("it needs {requested} per node, and a VM {verb} {offered}")
     };
     let requested_gpus = format_gpus(misfit.requested_gpu_parts);
-    let offered_gpus = format_gpus(u64::from(misfit.gpus) * u64::from(GPU_PARTS));
+    let offered_gpus = format_gpus(u64::from(misfit.gpus) * u64::from(WHOLE_GPU_PARTS));
     match misfit.why() {
         // The suffix `Ever` means that even an empty VM has too little.
         v1::Unfit::CpusEver => {

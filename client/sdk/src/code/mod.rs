@@ -124,7 +124,7 @@ struct ChunkWriter(UploadSender);
 impl Write for ChunkWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let bytes = &bytes[..bytes.len().min(CHUNK_BYTES_MAX)];
-        if self.0.send(bytes.to_vec().into()) {
+        if self.0.blocking_send(bytes.to_vec().into()) {
             Ok(bytes.len())
         } else {
             Err(io::ErrorKind::BrokenPipe.into())

@@ -12,7 +12,7 @@ use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Component, Path, PathBuf};
 use std::time::Duration;
-use yard_common::limits::{CODE_BYTES_MAX, CODE_FILES_MAX, CODE_LIST_BYTES_MAX};
+use yard_common::limits::{CODE_BYTES_MAX, CODE_FILES_MAX, CODE_MANIFEST_BYTES_MAX};
 use yard_present::text;
 use yard_proto::v1::CodeRef;
 use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest, hash_file};
@@ -101,7 +101,7 @@ pub(crate) fn build_bundle(
     }
     let manifest = Manifest::new(entries).map_err(|error| Error::local(&error, ""))?;
     let manifest_bytes = manifest.to_bytes();
-    if manifest_bytes.len() > CODE_LIST_BYTES_MAX {
+    if manifest_bytes.len() > CODE_MANIFEST_BYTES_MAX {
         let message = format!("code: the file names in {} are too long", root.display());
         return Err(Error::invalid(message, format!("exclude some files in {YARDIGNORE}")));
     }

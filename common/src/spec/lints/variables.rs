@@ -4,7 +4,7 @@
 //! as outputs.
 
 use super::shell::{self, Token};
-use super::steps::{only_prints_or_configures, strip_command_prefixes};
+use super::steps::{is_builtin_or_utility, strip_command_prefixes};
 use crate::spec::interpreter;
 use crate::spec::job::JobFields;
 use crate::spec::nearest::closest_match;
@@ -83,8 +83,8 @@ fn lint_single_quotes(words: &[Token]) -> Option<LintWarning> {
         }) && !word.text.contains(char::is_whitespace)
     };
     let texts: Vec<&str> = words.iter().map(|word| word.text.as_str()).collect();
-    let is_exempt = only_prints_or_configures(&program.text)
-        || !interpreter::find_inline_code(&texts).is_empty();
+    let is_exempt =
+        is_builtin_or_utility(&program.text) || !interpreter::find_inline_code(&texts).is_empty();
     let word = arguments.iter().find(is_quoted_variable).filter(|_| !is_exempt)?;
     let message =
         format!("the shell does not expand {} in single quotes", escaped_excerpt(&word.raw));

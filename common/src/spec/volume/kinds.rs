@@ -94,7 +94,7 @@ impl VolumeKind {
 
     /// Whether every feature level supports this kind. The other kinds need the feature level
     /// `POOL_VOLUMES`.
-    pub(super) const fn is_original_kind(self) -> bool {
+    pub(super) const fn is_supported_at_all_levels(self) -> bool {
         use VolumeKind::{Local, Nfs, S3, Smb, Ssh, Tmpfs};
         matches!(self, Local | Nfs | S3 | Smb | Ssh | Tmpfs)
     }

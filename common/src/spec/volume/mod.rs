@@ -173,7 +173,7 @@ impl Volume {
             VolumeKind::Nfs => !has_port,
             // These versions reject an underscore in the SSH user name.
             VolumeKind::Ssh => !source.split('@').next().unwrap_or_default().contains('_'),
-            kind => kind.is_original_kind(),
+            kind => kind.is_supported_at_all_levels(),
         }
     }
 

@@ -162,7 +162,7 @@ impl AttemptHistory {
     }
 
     /// Marks an allocation whose job saves files, so that its record is retained longer.
-    pub fn mark_saves_files(&self, id: AllocationId) {
+    pub fn mark_as_saving_results(&self, id: AllocationId) {
         let mut tables = self.lock();
         if let Some(record) = tables.records.get(&id).filter(|record| !record.saves_files).cloned()
         {

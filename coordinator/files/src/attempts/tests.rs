@@ -242,7 +242,7 @@ fn records_with_saved_files_are_evicted_last() {
     let entry =
         |id: u64| (AllocationId(id), AllocationRecord { job: JobId(id), ..record_with_nodes(1) });
     history.load_entries(vec![entry(1), entry(2)]);
-    history.mark_saves_files(AllocationId(1));
+    history.mark_as_saving_results(AllocationId(1));
     history.load_entries((3..=ATTEMPT_RECORDS_MAX as u64 + 1).map(entry).collect());
     let is_known = |id| history.job_of(AllocationId(id)).is_some();
     assert_eq!([1, 2, 3].map(is_known), [true, false, true]);

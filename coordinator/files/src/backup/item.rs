@@ -101,7 +101,7 @@ pub(super) struct BundleHeader {
 
 /// The replica of one log stream, as it is stored in a backup.
 #[derive(Clone, Debug, Encode, Decode)]
-pub(super) struct LogReplicaPart {
+pub(super) struct BackedUpLogReplica {
     /// The stream's id, as text.
     #[n(0)]
     pub(super) stream: String,

@@ -3,7 +3,7 @@
 
 use super::database::{self, DatabasePage, DatabaseSink};
 use super::frame::PartKind;
-use super::item::{BackupSummary, BundleHeader, ContentVerifier, ItemKey, LogReplicaPart};
+use super::item::{BackedUpLogReplica, BackupSummary, BundleHeader, ContentVerifier, ItemKey};
 use crate::bundles::{BundleError, BundleStore, CopyLabel, Upload};
 use crate::limits::BACKUP_MANIFEST_BYTES_MAX;
 use crate::log_replicas::{LogReplicas, Replica, ReplicaPiece, StreamId};
@@ -107,7 +107,7 @@ impl ItemReceiver {
         {
             self.begin_bundle(header);
         } else if kind == PartKind::Log
-            && let Ok(LogReplicaPart { stream, pieces, end }) = minicbor::decode(&body)
+            && let Ok(BackedUpLogReplica { stream, pieces, end }) = minicbor::decode(&body)
             && let Ok(stream) = stream.parse::<StreamId>()
         {
             let pieces =

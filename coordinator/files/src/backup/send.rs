@@ -5,7 +5,7 @@
 //! contents of its files.
 
 use super::frame::{FORMAT_CURRENT, PartKind, Writer};
-use super::item::{BackupSummary, BundleHeader, ContentVerifier, ItemKey, LogReplicaPart};
+use super::item::{BackedUpLogReplica, BackupSummary, BundleHeader, ContentVerifier, ItemKey};
 use crate::bundles::EvacuationRetention;
 use crate::limits::{
     BACKUP_MANIFEST_BYTES_MAX, BUNDLE_READ_BYTES_MAX, LOG_REPLICA_HEAD_BYTES,
@@ -249,7 +249,7 @@ impl<'a> ItemWriter<'a> {
             pieces.into_iter().map(|(offset, data)| (offset, data.to_vec().into())).collect();
         writer.write_marked_part(
             PartKind::Log,
-            &LogReplicaPart { stream: stream.into(), pieces, end },
+            &BackedUpLogReplica { stream: stream.into(), pieces, end },
         )?;
         Ok(None)
     }

@@ -9,7 +9,7 @@ use super::format::ByteRange;
 use super::index::Index;
 use super::reader::{ContentReader, StreamLayout};
 use super::{BundleError, BundleStore, TreeId};
-use crate::limits::CODE_LIST_BYTES_MAX;
+use crate::limits::CODE_MANIFEST_BYTES_MAX;
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -176,11 +176,11 @@ impl BundleStore {
         for _ in 0..READ_TRIES_MAX {
             let location = self.with_index(|index, _| {
                 let (bundle, range) = index.find_by_hash(owner, list_hash)?;
-                (range.len <= CODE_LIST_BYTES_MAX as u64).then(|| (Arc::clone(bundle), range))
+                (range.len <= CODE_MANIFEST_BYTES_MAX as u64).then(|| (Arc::clone(bundle), range))
             })?;
             let Some((bundle, range)) = location else { break };
             if let Some(file_list) =
-                self.discard_if_damaged(&bundle, bundle.read_file_list(list_hash, range))?
+                self.value_or_handle_damage(&bundle, bundle.read_file_list(list_hash, range))?
             {
                 let contents =
                     Manifest::from_bytes(&file_list).ok().map(|manifest| manifest.contents());
@@ -206,7 +206,7 @@ impl BundleStore {
 
     /// Returns the value of a successful read. If the read found damage, discards the damaged data
     /// and returns `None`. Also returns `None` if the bundle was removed in the meantime. Blocks.
-    pub(super) fn discard_if_damaged<T>(
+    pub(super) fn value_or_handle_damage<T>(
         &self,
         bundle: &BundleFile,
         read_result: Result<T, ReadFault>,
@@ -274,7 +274,7 @@ impl BundleStore {
                     }
                     VerifyMode::VerifyAll => bundle.verify(ranges),
                 };
-                is_intact &= self.discard_if_damaged(bundle, result)?.is_some();
+                is_intact &= self.value_or_handle_damage(bundle, result)?.is_some();
             }
             if is_intact {
                 break;

@@ -215,7 +215,7 @@ impl BundleStore {
             })?;
             let Some(file) = file else { return Ok(false) };
             // For a copy, "discarding" only marks it as damaged.
-            Ok(store.discard_if_damaged(&file, super::scrub::verify_bundle(&file))?.is_some())
+            Ok(store.value_or_handle_damage(&file, super::scrub::verify_bundle(&file))?.is_some())
         })
         .await
     }
@@ -371,7 +371,7 @@ impl BundleStore {
         bundle_file: &BundleFile,
         file_list_id: ContentId,
     ) -> io::Result<Option<Bytes>> {
-        self.discard_if_damaged(
+        self.value_or_handle_damage(
             bundle_file,
             bundle_file.read_file_list(
                 file_list_id.sha256,

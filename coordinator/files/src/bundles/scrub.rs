@@ -68,7 +68,7 @@ impl BundleStore {
             let is_complete = scan.verify_next(STEP_BYTES)?;
             Ok((!is_complete).then_some(scan))
         });
-        Ok(self.discard_if_damaged(&bundle, step_result)?.flatten())
+        Ok(self.value_or_handle_damage(&bundle, step_result)?.flatten())
     }
 }
 

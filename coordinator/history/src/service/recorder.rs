@@ -35,7 +35,7 @@ use yard_proto::internal::history_record::Payload as RecordPayload;
 const BATCH_WINDOW: Duration = Duration::from_millis(250);
 /// How long the recorder waits for a new entry before it goes on without one, and so also the delay
 /// before a retry.
-const STEP_INTERVAL_MAX: Duration = Duration::from_secs(2);
+const IDLE_STEP_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a query of the history waits for the recorder to catch up.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The number of jobs that one step of `backfill_job_records` compares with the database.
@@ -125,7 +125,7 @@ pub(super) async fn run(
             continue;
         }
         let collect_entries = async {
-            let _ = timeout(STEP_INTERVAL_MAX, applied_index_rx.changed()).await;
+            let _ = timeout(IDLE_STEP_INTERVAL, applied_index_rx.changed()).await;
             sleep(BATCH_WINDOW).await;
         };
         tokio::select! {
@@ -169,7 +169,7 @@ async fn read_checkpoint_with_retries(history: &History) -> LogIndex {
                 publish_outcome(history, Some(&format!("cannot read the job history: {error}")))
             }
         }
-        let _ = timeout(STEP_INTERVAL_MAX, history.flush_requested.notified()).await;
+        let _ = timeout(IDLE_STEP_INTERVAL, history.flush_requested.notified()).await;
     }
 }
 

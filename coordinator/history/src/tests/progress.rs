@@ -21,7 +21,7 @@ fn gaps(database: &Database) -> Vec<(u64, u64)> {
 }
 
 #[test]
-fn a_checkpoint_applies_only_to_the_log_of_its_incarnation() {
+fn last_processed_index_applies_only_to_the_log_of_its_incarnation() {
     let database = database_with(LOCAL_DATABASE_ID, &[]);
     let last_processed_in = |incarnation| {
         database.read(|db| db.last_processed_index(Incarnation(incarnation))).unwrap().0
@@ -53,7 +53,7 @@ fn gap_survives_a_restart_and_shrinks_only_by_ranges_that_a_peer_recorded() {
 }
 
 #[test]
-fn lagging_checkpoint_of_an_earlier_version_is_not_a_gap() {
+fn lagging_index_of_an_earlier_version_is_not_a_gap() {
     let upgraded_db = database_with(LOCAL_DATABASE_ID, &[]);
     // This row marks the last processed index as written by an earlier version, which let it lag by
     // up to 256 entries. So gaps of at most that length are ignored until the index is set again.

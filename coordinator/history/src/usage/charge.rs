@@ -6,7 +6,7 @@ use crate::jobs::workspace_scope;
 use std::collections::BTreeMap;
 use std::ops::Range;
 use yard_common::cause::Fault;
-use yard_common::gpu::{GPU_PARTS, GpuGrant};
+use yard_common::gpu::{GpuGrant, WHOLE_GPU_PARTS};
 use yard_common::id::{AllocationId, JobId, NodeId};
 use yard_core::command::Stamp;
 use yard_core::state::{Allocation, Job, Node, State};
@@ -21,7 +21,7 @@ const HOUR_MS: f64 = 3_600_000.0;
 pub struct LostWork {
     /// The fraction of the allocation's tasks that failed, were stopped by the cluster (as in a
     /// preemption), or were retried.
-    failed_fraction: f64,
+    lost_fraction: f64,
     /// The cluster time of the latest checkpoint of the allocation's last task, or 0 if it has
     /// none. Only the work after it is lost.
     checkpoint_at_ms: u64,
@@ -48,7 +48,7 @@ impl LostWork {
                 job.checkpoint_of(task).map_or(0, |checkpoint| checkpoint.committed_at.cluster_ms);
         }
         LostWork {
-            failed_fraction: f64::from(lost_count) / f64::from(task_count.max(1)),
+            lost_fraction: f64::from(lost_count) / f64::from(task_count.max(1)),
             checkpoint_at_ms,
         }
     }
@@ -101,7 +101,7 @@ pub fn allocation_record(
             .zip(resources.gpus.devices.positions().next())
             .and_then(|(node, device_index)| node.inventory.devices.get(device_index));
         let cpu_count = resources.cpu_milli as f64 / 1e3;
-        let gpu_count = resources.gpus.total_parts() as f64 / f64::from(GPU_PARTS);
+        let gpu_count = resources.gpus.total_parts() as f64 / f64::from(WHOLE_GPU_PARTS);
         let model =
             device.map_or(if gpu_count > 0.0 { "unknown" } else { "" }, |device| &device.model);
         let price_per_hour = node.and_then(|node| hourly_price(state, node, cpu_count, gpu_count));
@@ -111,7 +111,7 @@ pub fn allocation_record(
             };
             let hours = hours_since(period.start);
             let lost_hours =
-                hours_since(to_wall_ms(lost_work.checkpoint_at_ms)) * lost_work.failed_fraction;
+                hours_since(to_wall_ms(lost_work.checkpoint_at_ms)) * lost_work.lost_fraction;
             let sum = sums.entry((day, pool_name(state, node), model)).or_default();
             sum.gpu_hours += gpu_count * hours;
             sum.cpu_hours += cpu_count * hours;

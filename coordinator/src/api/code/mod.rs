@@ -25,7 +25,7 @@ use tokio::time::{sleep, timeout};
 use tonic::{Code, Request, Response, Status, Streaming};
 use yard_common::ErrorCode;
 use yard_common::id::{JobId, NodeId, PrincipalId};
-use yard_common::limits::{CODE_BYTES_MAX, CODE_FILES_MAX, CODE_LIST_BYTES_MAX};
+use yard_common::limits::{CODE_BYTES_MAX, CODE_FILES_MAX, CODE_MANIFEST_BYTES_MAX};
 use yard_core::job::CodeRef;
 use yard_core::state::State;
 use yard_proto::internal::{self, ContentPiece, ContentSource, put_bundle_request};
@@ -129,8 +129,9 @@ impl Api {
         loop {
             match next_upload_message(requests).await?.and_then(|request| request.what) {
                 Some(upload_request::What::List(piece)) => {
-                    if bytes.len() + piece.len() > CODE_LIST_BYTES_MAX {
-                        let problem = format!("the file list exceeds {CODE_LIST_BYTES_MAX} bytes");
+                    if bytes.len() + piece.len() > CODE_MANIFEST_BYTES_MAX {
+                        let problem =
+                            format!("the file list exceeds {CODE_MANIFEST_BYTES_MAX} bytes");
                         return Err(Refusal::invalid("list", &problem));
                     }
                     bytes.extend_from_slice(&piece);

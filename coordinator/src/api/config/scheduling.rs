@@ -6,7 +6,7 @@ use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::limits::{FAIR_SHARE_USERS_MAX, LABEL_BYTES_MAX};
 use std::collections::BTreeSet;
-use yard_common::gpu::GPU_PARTS;
+use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_common::id::PoolId;
 use yard_common::spec::text::LabelKey;
 use yard_core::command::{Command, ConfigCommand, QueueConfig, Role};
@@ -303,7 +303,7 @@ fn entitlement_warnings(state: &State) -> Vec<String> {
                 .into(),
         ),
         (
-            guaranteed_gpu_parts > cluster_gpus * u64::from(GPU_PARTS),
+            guaranteed_gpu_parts > cluster_gpus * u64::from(WHOLE_GPU_PARTS),
             format!(
                 "{} GPUs are guaranteed, but the cluster has {cluster_gpus}",
                 text::gpus(guaranteed_gpu_parts)

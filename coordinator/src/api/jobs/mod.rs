@@ -3,7 +3,7 @@
 //! A task has two numbers. Its *user index* is the array index that users see. Its *position* among
 //! the job's tasks is counted without gaps; the state uses it, and its type is `TaskIndex`.
 
-mod checkpoint_notes;
+mod checkpoint_advice;
 mod explain;
 pub(super) mod files;
 mod logs;

@@ -17,7 +17,7 @@ use yard_core::command::{Command, TokenScope};
 use yard_core::provision::{ProvisionCommand, Service, ServiceInstance, ServiceKind};
 use yard_core::state::State;
 use yard_proto::internal::instance_service_server::InstanceService;
-use yard_proto::internal::{InstanceMessage, MessageToInstance};
+use yard_proto::internal::{MessageFromInstance, MessageToInstance};
 use yard_proto::v1::service_service_server::ServiceService;
 use yard_proto::{convert, v1};
 use yard_runtime::identity::TokenKind;
@@ -33,7 +33,7 @@ serve!(ServiceService [] {
 });
 
 serve!(InstanceService [AttachStream = MessageToInstance] {
-    attach: Streaming<InstanceMessage> => AttachStream = attach_instance;
+    attach: Streaming<MessageFromInstance> => AttachStream = attach_instance;
 });
 
 impl Api {

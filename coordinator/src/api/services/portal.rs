@@ -152,7 +152,7 @@ pub(super) async fn commit_report(
         }
         Err(error) => error.to_string(),
     };
-    Err(CloseReason::Redirect(format!("a report was not committed: {reason}")))
+    Err(CloseReason::Reconnect(format!("a report was not committed: {reason}")))
 }
 
 /// Refuses a job that names a webhook which its workspace does not have.

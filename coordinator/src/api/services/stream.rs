@@ -25,11 +25,11 @@ use tonic::Streaming;
 use yard_common::id::{LogIndex, PrincipalId};
 use yard_core::provision::ServiceKind;
 use yard_proto::instance::{IDLE_TIMEOUT as INSTANCE_TIMEOUT, QUERIES_MAX};
-use yard_proto::internal::instance_message::Payload as InboundMessage;
+use yard_proto::internal::message_from_instance::Payload as InboundMessage;
 use yard_proto::internal::message_to_instance::Payload as Reply;
 use yard_proto::internal::{
-    Heartbeat, InstanceMessage, InstanceQueryOrAnswer, InstanceRedirect, InstanceRefusal,
-    InstanceStandby, InstanceWelcome, MessageToInstance,
+    Heartbeat, InstanceQueryOrAnswer, InstanceRedirect, InstanceRefusal, InstanceStandby,
+    InstanceWelcome, MessageFromInstance, MessageToInstance,
 };
 
 /// The pause after computing the work, as a multiple of the time that the computation took. With
@@ -50,7 +50,7 @@ struct Session {
     /// Is cancelled when the instance becomes active. The cancellation is only a signal, and aborts
     /// nothing.
     activation_signal: CancellationToken,
-    inbound: Streaming<InstanceMessage>,
+    inbound: Streaming<MessageFromInstance>,
     applied_index: watch::Receiver<LogIndex>,
     /// The last work that was sent; `None` if the instance has not been active yet.
     last_work: Option<Bytes>,
@@ -71,7 +71,7 @@ impl Api {
     pub(super) async fn attach_instance(
         &self,
         caller: &ApiCaller,
-        inbound: Streaming<InstanceMessage>,
+        inbound: Streaming<MessageFromInstance>,
     ) -> Result<ResponseStream<MessageToInstance>, Refusal> {
         let api = self.clone();
         let caller = caller.clone();
@@ -95,7 +95,7 @@ impl Api {
     /// The last reply of a stream, which gives the instance the reason for the closing.
     fn closing_reply(&self, service: PrincipalId, close_reason: CloseReason) -> Reply {
         match close_reason {
-            CloseReason::Redirect(reason) => {
+            CloseReason::Reconnect(reason) => {
                 tracing::debug!(%service, reason, "the stream of a service instance closed");
                 let leader = self.leader().filter(|leader| *leader != self.id);
                 let leader = leader.and_then(|leader| self.address_of(leader));
@@ -119,16 +119,16 @@ impl Session {
         api: Api,
         caller: ApiCaller,
         service: PrincipalId,
-        mut inbound: Streaming<InstanceMessage>,
+        mut inbound: Streaming<MessageFromInstance>,
     ) -> Result<OpenedSession, CloseReason> {
         let first_message = timeout(INSTANCE_TIMEOUT, inbound.message()).await;
-        let Ok(Ok(Some(InstanceMessage { payload: Some(InboundMessage::Hello(hello)) }))) =
+        let Ok(Ok(Some(MessageFromInstance { payload: Some(InboundMessage::Hello(hello)) }))) =
             first_message
         else {
-            return Err(CloseReason::Redirect("the stream did not begin with a hello".into()));
+            return Err(CloseReason::Reconnect("the stream did not begin with a hello".into()));
         };
         if hello.incarnation > api.incarnation.0 {
-            return Err(CloseReason::Redirect(format!(
+            return Err(CloseReason::Reconnect(format!(
                 "this coordinator belongs to incarnation {} of the cluster, which has since been \
                  restored from a backup",
                 api.incarnation
@@ -192,7 +192,7 @@ impl Session {
             let outcome = tokio::select! {
                 biased;
                 () = stop.cancelled() => {
-                    Err(CloseReason::Redirect("this coordinator is stopping".into()))
+                    Err(CloseReason::Reconnect("this coordinator is stopping".into()))
                 }
                 close_reason = &mut close_rx => {
                     Err(close_reason.unwrap_or_else(|_| CloseReason::not_leader()))
@@ -234,7 +234,7 @@ impl Session {
                 message = self.inbound.message() => match message {
                     Ok(Some(message)) => self.on_message(message).await?,
                     Ok(None) | Err(_) => {
-                        return Err(CloseReason::Redirect("the instance closed the stream".into()));
+                        return Err(CloseReason::Reconnect("the instance closed the stream".into()));
                     }
                 },
             };
@@ -256,7 +256,10 @@ impl Session {
         Ok(Some(Reply::Query(InstanceQueryOrAnswer { id: self.last_query_id, payload })))
     }
 
-    async fn on_message(&mut self, message: InstanceMessage) -> Result<Option<Reply>, CloseReason> {
+    async fn on_message(
+        &mut self,
+        message: MessageFromInstance,
+    ) -> Result<Option<Reply>, CloseReason> {
         self.api.service_instances.record_heartbeat(self.service, self.instance_serial);
         self.check_caller()?;
         match message.payload {
@@ -308,7 +311,9 @@ impl Session {
     fn check_caller(&self) -> Result<(), CloseReason> {
         if !self.caller.peer().is_ok_and(|peer| peer.is_unexpired(self.api.env.wall_ms())) {
             // The instance has probably renewed its certificate since it connected.
-            return Err(CloseReason::Redirect("the certificate of this stream has expired".into()));
+            return Err(CloseReason::Reconnect(
+                "the certificate of this stream has expired".into(),
+            ));
         }
         self.caller.reauthorize(&self.api).map_err(|_| revoked_close_reason())
     }

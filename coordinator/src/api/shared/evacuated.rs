@@ -133,7 +133,7 @@ fn retention_from_header(
             &format!("exceeds {OUTPUT_LISTING_BYTES_MAX} bytes"),
         ));
     }
-    let until_wall_ms = header.until_wall_ms.max(now_wall_ms.saturating_add(header.remaining_ms));
+    let until_wall_ms = header.expires_wall_ms.max(now_wall_ms.saturating_add(header.remaining_ms));
     Ok(EvacuationRetention {
         expires_wall_ms: until_wall_ms.min(now_wall_ms + FINISHED_JOB_RETENTION_MS),
         version,
@@ -171,8 +171,12 @@ mod tests {
         let now_wall_ms = 5_000;
         let expiry = |until_wall_ms, remaining_ms| {
             let version = vec![0; 32].into();
-            let header =
-                EvacuatedCopyHeader { until_wall_ms, remaining_ms, version, ..Default::default() };
+            let header = EvacuatedCopyHeader {
+                expires_wall_ms: until_wall_ms,
+                remaining_ms,
+                version,
+                ..Default::default()
+            };
             retention_from_header(&header, now_wall_ms)
                 .ok()
                 .map(|retention| retention.expires_wall_ms)

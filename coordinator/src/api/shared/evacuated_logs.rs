@@ -7,7 +7,7 @@
 //! - the *gaps*: ranges that the node dropped, and that the stream's file omits;
 //! - the *marks*: the stream's size at known times.
 
-use super::log_replicas::{last_lines_offset, may_be_evacuated};
+use super::log_replicas::{last_lines_offset, may_have_evacuated_copies};
 use super::refusal::Refusal;
 use super::stored_files::{StoredTreeReader, output_request};
 use crate::api::Api;
@@ -51,7 +51,7 @@ impl EvacuatedLogs {
     ) -> Option<EvacuatedLogs> {
         let assignment = log_request.assignment.filter(|_| {
             let (_, state) = api.raft.state();
-            may_be_evacuated(&state, node)
+            may_have_evacuated_copies(&state, node)
         })?;
         let mut reader = StoredTreeReader::new(
             api,

@@ -182,7 +182,7 @@ pub(crate) fn is_removed(state: &State, node: NodeId) -> bool {
 
 /// Whether the coordinators may have evacuated copies of a node's files: the node is in a managed
 /// pool, or is no longer in the state.
-pub(crate) fn may_be_evacuated(state: &State, node: NodeId) -> bool {
+pub(crate) fn may_have_evacuated_copies(state: &State, node: NodeId) -> bool {
     state.nodes.get(node).is_none_or(|node| node.machine.is_some())
 }
 

@@ -6,13 +6,13 @@
 //! An agent can upload only under the labels of attempts that ran on its own node, so an earlier
 //! attempt cannot overwrite the files of a later one.
 
-use super::log_replicas::{is_removed, may_be_evacuated, ranks_on_node};
+use super::log_replicas::{is_removed, may_have_evacuated_copies, ranks_on_node};
 use super::read::View;
 use super::refusal::Refusal;
 use crate::api::Api;
 use crate::bundles::{CopyLabel, FileList};
 use crate::env::run_blocking;
-use crate::limits::{CODE_LIST_BYTES_MAX, EVACUATED_LIST_BYTES_MAX, NAME_BYTES_MAX};
+use crate::limits::{CODE_MANIFEST_BYTES_MAX, EVACUATED_LIST_BYTES_MAX, NAME_BYTES_MAX};
 use crate::sessions::ResponseStream;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;
@@ -60,7 +60,7 @@ impl StoredPath {
     ) -> Option<StoredPath> {
         let (name, relative_path) = match location.root() {
             v1::FileRoot::Output => split_output_path(&location.path),
-            v1::FileRoot::Logs if may_be_evacuated(&view.state, node) => {
+            v1::FileRoot::Logs if may_have_evacuated_copies(&view.state, node) => {
                 (EVACUATED_LOGS_OUTPUT_NAME, location.path.trim_matches('/'))
             }
             _ => return None,
@@ -142,7 +142,7 @@ impl Api {
         let (_, state) = self.raft.state();
         // The file list of an output copy has the same size limit as that of a code bundle.
         let (manifest_bytes, initial_data) =
-            read_file_list(&mut messages, CODE_LIST_BYTES_MAX).await?;
+            read_file_list(&mut messages, CODE_MANIFEST_BYTES_MAX).await?;
         let contents = self.parse_manifest(manifest_bytes.clone()).await?.contents();
         // To make space, the upload may evict copies of outputs that are still available on their
         // nodes.

@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite};
-use yard_runtime::tls::{self, TcpConnections};
+use yard_runtime::tls::{self, IncomingTcp};
 
 /// A bidirectional byte stream.
 pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -28,7 +28,7 @@ pub trait Listener: Stream<Item = io::Result<(Socket, SocketAddr)>> + Send + Unp
 }
 
 /// Accepts TCP connections.
-struct TcpAcceptor(TcpConnections);
+struct TcpAcceptor(IncomingTcp);
 
 impl Stream for TcpAcceptor {
     type Item = io::Result<(Socket, SocketAddr)>;
@@ -50,7 +50,7 @@ impl Listener for TcpAcceptor {
 /// Listens for TCP connections.
 pub(super) fn listen(address: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
     let bind = async move {
-        let acceptor = TcpAcceptor(TcpConnections::bind(address).await?);
+        let acceptor = TcpAcceptor(IncomingTcp::bind(address).await?);
         Ok(Box::new(acceptor) as Box<dyn Listener>)
     };
     bind.boxed()
@@ -58,5 +58,5 @@ pub(super) fn listen(address: SocketAddr) -> BoxFuture<'static, io::Result<Box<d
 
 /// Opens a connection over TCP.
 pub(super) fn dial(host: String, port: u16) -> BoxFuture<'static, io::Result<Socket>> {
-    async move { Ok(Box::new(tls::dial(host, port).await?) as Socket) }.boxed()
+    async move { Ok(Box::new(tls::dial_tcp(host, port).await?) as Socket) }.boxed()
 }

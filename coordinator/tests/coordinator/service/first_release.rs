@@ -109,12 +109,12 @@ async fn first_release_agent_receives_only_jobs_that_it_can_run() {
     let [assignment] = &desired_set.assignments[..] else { panic!("{desired_set:?}") };
     assert_eq!(assignment.job.0, supported_job.job_id);
     assert!(
-        assignment_details[0].spec.contains("echo hi"),
+        assignment_details[0].job_file_json.contains("echo hi"),
         "the agent needs the job file: {assignment_details:?}"
     );
     assert!(
-        !assignment_details[0].spec.contains("train_v2")
-            && !assignment_details[0].spec.contains("healthy")
+        !assignment_details[0].job_file_json.contains("train_v2")
+            && !assignment_details[0].job_file_json.contains("healthy")
     );
     let reports = agent.reports_of_complete_run(assignment, ExitCause::Exited(0));
     stream.send_reports(&reports).await;

@@ -45,7 +45,11 @@ async fn submitted_job_reaches_the_agent_and_succeeds() {
     );
     let launch = LaunchSpec::from_payload(&assignment_detail.launch_spec).unwrap();
     assert_eq!((launch.workdir.as_deref(), &*launch.env[0].value), (Some("/srv"), "0.1"));
-    assert!(assignment_detail.spec.contains("\"workdir\":\"/srv\""), "{}", assignment_detail.spec);
+    assert!(
+        assignment_detail.job_file_json.contains("\"workdir\":\"/srv\""),
+        "{}",
+        assignment_detail.job_file_json
+    );
 
     let reports = agent.reports_of_complete_run(assignment, ExitCause::Exited(0));
     stream.send_reports(&reports).await;
@@ -253,7 +257,7 @@ async fn delayed_hello_from_an_earlier_boot_stops_no_attempt() {
 }
 
 #[tokio::test]
-async fn control_stream_is_closed_on_a_skipped_report_batch_or_a_newer_stream() {
+async fn a_skipped_report_batch_or_a_newer_stream_closes_the_control_stream() {
     let cluster = TestCluster::start().await;
     let agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;

@@ -72,7 +72,7 @@ impl PoolRound<'_> {
                 let is_finishing_jobs =
                     !node.allocations.is_empty() && !node.accepts_work(self.now_ms);
                 is_finishing_jobs
-                    || (node.is_in_maintenance(self.now_ms)
+                    || (node.is_away_for_maintenance(self.now_ms)
                         && !self.is_due_or_schedule_round(node.maintenance_until_ms))
             });
             if should_defer_repair {

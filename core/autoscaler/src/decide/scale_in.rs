@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use yard_core::mutant;
 use yard_core::notice::NoticeKind;
 use yard_core::provision::{
-    DrainPolicy, Evacuation, Machine, MachinePhase, Payer, RebootOrRemovalReason,
+    DrainPolicy, EvacuationResult, Machine, MachinePhase, Payer, RebootOrRemovalReason,
 };
 use yard_core::state::Node;
 
@@ -121,7 +121,7 @@ impl PoolRound<'_> {
             let machine = pool_machine.machine;
             // An operator who drained a node or put it into maintenance is working on it.
             let is_in_service =
-                |node: &Node| node.drain.is_none() && !node.is_in_maintenance(self.now_ms);
+                |node: &Node| node.drain.is_none() && !node.is_away_for_maintenance(self.now_ms);
             machine.phase == MachinePhase::Joined
                 && machine.idle_since_ms.is_some()
                 && !pool_machine.is_unreachable()
@@ -229,7 +229,7 @@ impl PoolRound<'_> {
 }
 
 /// The agent's evacuation report for the current drain.
-fn current_evacuation(pool_machine: PoolMachine<'_>) -> Option<&Evacuation> {
+fn current_evacuation(pool_machine: PoolMachine<'_>) -> Option<&EvacuationResult> {
     let report = pool_machine.node?.inventory.evacuation.as_ref()?;
     (report.number == pool_machine.machine.evacuation_number).then_some(report)
 }

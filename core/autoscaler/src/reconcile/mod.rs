@@ -41,7 +41,7 @@ const LISTS_BEFORE_GET_WITHOUT_ZONE: u32 = 3;
 
 /// The timing properties of a provider's driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ReconcilerSettings {
+pub struct PollingSettings {
     /// How long after its creation `get` may still answer `NotFound` for a VM, in milliseconds; 0
     /// for a driver that is strongly consistent. A value that is too low lets a running node be
     /// declared dead. A higher one only delays the confirmation that a young VM is gone.
@@ -66,7 +66,7 @@ pub struct Step {
 /// Makes the VMs of a provider match the cluster's intents.
 #[derive(Clone, Debug)]
 pub struct Reconciler {
-    settings: ReconcilerSettings,
+    settings: PollingSettings,
     /// The id of the cluster that sent the current intent list. `None` while disconnected.
     cluster: Option<ClusterId>,
     /// The tracked VMs, by name.
@@ -118,7 +118,7 @@ struct RunningCall {
 impl Reconciler {
     /// A reconciler that has no intent list yet.
     #[must_use]
-    pub fn new(settings: ReconcilerSettings) -> Reconciler {
+    pub fn new(settings: PollingSettings) -> Reconciler {
         Reconciler {
             settings,
             cluster: None,

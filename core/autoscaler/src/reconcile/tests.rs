@@ -20,7 +20,7 @@ struct Harness {
 impl Harness {
     fn new(visibility_delay_ms: u64, intent_list: IntentList) -> Harness {
         let mut reconciler =
-            Reconciler::new(ReconcilerSettings { visibility_delay_ms, list_interval_ms: 60_000 });
+            Reconciler::new(PollingSettings { visibility_delay_ms, list_interval_ms: 60_000 });
         reconciler.set_intents(intent_list, 0);
         Harness { reconciler, now_ms: 0, calls: Vec::new(), observations: Vec::new() }
     }

@@ -99,7 +99,7 @@ fn cluster_with_policies() -> TestCluster {
             cluster.admin_actor(),
             Command::Config(ConfigCommand::AddWorkspace(format!("w{number}"))),
         );
-        let gpu_parts = 1_500 * u64::from(yard_common::gpu::GPU_PARTS);
+        let gpu_parts = 1_500 * u64::from(yard_common::gpu::WHOLE_GPU_PARTS);
         let entitlement = Entitlement { weight: 1 + number % 3, gpu_parts, cpu_milli: 0 };
         cluster.apply_ok(
             cluster.admin_actor(),

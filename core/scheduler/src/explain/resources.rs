@@ -15,7 +15,7 @@ use crate::round::WaitReason;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::Amounts;
-use yard_common::gpu::{GPU_PARTS, GpuQuantity};
+use yard_common::gpu::{GpuQuantity, WHOLE_GPU_PARTS};
 use yard_common::id::{JobId, NodeId, PoolId};
 use yard_common::state::NodeState;
 use yard_core::fit::{self, Demand, FreeResources, Unfit};
@@ -184,7 +184,7 @@ impl DryRun<'_> {
             disk_bytes: most_free.disk_bytes.max(free.amounts.disk_bytes),
         });
         let free_gpus = node.grantable_devices().filter(|(device_index, device)| {
-            group.gpus.accepts(device) && free.gpu_parts[*device_index] == GPU_PARTS
+            group.gpus.accepts(device) && free.gpu_parts[*device_index] == WHOLE_GPU_PARTS
         });
         counts.max_free_gpu_count = counts.max_free_gpu_count.max(free_gpus.count() as u32);
     }
@@ -242,7 +242,7 @@ impl DryRun<'_> {
         for (_, node) in self.eligible_nodes() {
             unreachable_count +=
                 u32::from(matches!(node.state, NodeState::Suspect | NodeState::Lost));
-            let has_unreaped_processes = !node.leftovers.is_empty();
+            let has_unreaped_processes = !node.leftover_assignments.is_empty();
             unreaped_count += u32::from(has_unreaped_processes);
         }
         (unreachable_count + unreaped_count > 0)

@@ -25,13 +25,16 @@ pub(super) fn with_nodes_recovered(view: &State) -> State {
         if is_unreachable {
             copy.nodes[id].state = NodeState::Up;
         }
-        let leftovers: Vec<_> =
-            view.nodes[id].leftovers.iter().map(|(_, leftover)| leftover.clone()).collect();
+        let leftovers: Vec<_> = view.nodes[id]
+            .leftover_assignments
+            .iter()
+            .map(|(_, leftover)| leftover.clone())
+            .collect();
         for leftover in &leftovers {
             copy.nodes[id].release(&leftover.amounts, &leftover.gpus);
         }
         if !leftovers.is_empty() {
-            copy.nodes[id].leftovers = OrderedMap::default();
+            copy.nodes[id].leftover_assignments = OrderedMap::default();
         }
     }
     copy
@@ -109,7 +112,7 @@ pub(super) fn could_ever_start(dry_run: &DryRun<'_>) -> bool {
         node.used_amounts = Amounts::ZERO;
         node.used_device_parts = Shared::from(vec![0; original_node.inventory.devices.len()]);
         node.allocations = OrderedMap::default();
-        node.leftovers = OrderedMap::default();
+        node.leftover_assignments = OrderedMap::default();
         node.spare_of = None;
     }
     emptied_view.repairs = OrderedMap::default();

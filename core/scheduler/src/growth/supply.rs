@@ -42,7 +42,7 @@ const BUILT_IN_CAPABILITIES: &[&str] = &[
     capability::FILES,
     capability::CHECKPOINT,
     capability::CHECKPOINT_RESUME,
-    capability::CHECKPOINT_TASKS,
+    capability::CHECKPOINT_DIR_PER_TASK,
     capability::FENCING,
 ];
 
@@ -301,7 +301,7 @@ pub(crate) fn expected_node(
         last_report_sequence: Sequence(0),
         used_amounts: Amounts::ZERO,
         allocations: OrderedMap::default(),
-        leftovers: OrderedMap::default(),
+        leftover_assignments: OrderedMap::default(),
         drain: None,
         is_cordoned: false,
         maintenance_until_ms: 0,

@@ -74,8 +74,10 @@ impl ForecastWorld {
         };
         for (id, node) in view.nodes.iter() {
             let is_briefly_unavailable =
-                node.state == NodeState::Suspect || node.is_in_maintenance(now_ms);
-            if is_briefly_unavailable || node.state == NodeState::Up && !node.leftovers.is_empty() {
+                node.state == NodeState::Suspect || node.is_away_for_maintenance(now_ms);
+            if is_briefly_unavailable
+                || node.state == NodeState::Up && !node.leftover_assignments.is_empty()
+            {
                 assume_recovered(&mut world.state.nodes[id]);
             }
         }
@@ -213,7 +215,7 @@ impl ForecastWorld {
 fn assume_recovered(node: &mut Node) {
     node.state = NodeState::Up;
     node.maintenance_until_ms = 0;
-    let leftovers = std::mem::take(&mut node.leftovers);
+    let leftovers = std::mem::take(&mut node.leftover_assignments);
     let mut leftovers_in_doubt = OrderedMap::default();
     for (id, leftover) in leftovers.iter() {
         if leftover.may_still_run {
@@ -222,7 +224,7 @@ fn assume_recovered(node: &mut Node) {
             node.release(&leftover.amounts, &leftover.gpus);
         }
     }
-    node.leftovers = leftovers_in_doubt;
+    node.leftover_assignments = leftovers_in_doubt;
 }
 
 /// Whether a machine that has joined is still starting, rebooting or running its pool's setup.
@@ -273,7 +275,7 @@ fn placeholder_machine(
         evacuation_number: 0,
         unsaved_data: None,
         last_retried_error: None,
-        secret_sha256: [0; 32],
+        token_secret_sha256: [0; 32],
         last_drain_policy: None,
         is_initial: false,
         tasks_with_free_retry: Vec::new(),

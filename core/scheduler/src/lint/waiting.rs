@@ -13,13 +13,13 @@ use crate::node_index::is_schedulable;
 use crate::placement_request::FIRST_GROUP;
 use crate::zones::{Zone, needs_one_zone, zone_of};
 use std::collections::BTreeSet;
-use yard_common::gpu::{GPU_PARTS, GpuGrant, GpuQuantity};
+use yard_common::gpu::{GpuGrant, GpuQuantity, WHOLE_GPU_PARTS};
 use yard_common::id::{JobId, NodeId, PoolId};
 use yard_common::state::TaskState;
 use yard_core::command::Placement;
 use yard_core::fit::{self, Demand};
 use yard_core::job::TaskShape;
-use yard_core::state::{Job, Node, QuotaKey, QuotaUsage, State};
+use yard_core::state::{Job, Node, QuotaUsage, QuotaUsageKey, State};
 
 /// A set of nodes that one gang could use together: a pool, zone, GPU model and topology domain.
 pub(super) struct PlacementDomain<'a> {
@@ -40,7 +40,7 @@ impl<'a> Linter<'a> {
             shape.groups.iter().map(|group| group.nodes_min as usize).sum();
         let quota_keys = State::quota_subjects(job).keys_scopes_and_reasons();
         let claiming_job_of =
-            |(key, _, _): &(QuotaKey, _, _)| self.withheld.quota_claims.get(key).copied();
+            |(key, _, _): &(QuotaUsageKey, _, _)| self.withheld.quota_claims.get(key).copied();
         let is_ahead = |claimant| {
             self.has_precedence_over(claimant, job_id)
                 || self.view.repairs_of(claimant).next().is_some()
@@ -300,7 +300,7 @@ impl<'a> Linter<'a> {
         let has_gpus = match demand.gpus.count {
             GpuQuantity::None => true,
             GpuQuantity::Whole(count) | GpuQuantity::Mig(_, count) => {
-                free_parts.filter(|free_parts| *free_parts == GPU_PARTS).count()
+                free_parts.filter(|free_parts| *free_parts == WHOLE_GPU_PARTS).count()
                     >= usize::from(count)
             }
             GpuQuantity::Part(requested_parts) => free_parts
@@ -338,7 +338,7 @@ impl<'a> Linter<'a> {
             let node = &self.view.nodes[*node_id];
             let sum = usage.amounts.checked_add(&node.inventory.amounts);
             usage.amounts = sum.expect("amounts of a cluster can be added up");
-            usage.gpu_parts += node.grantable_devices().count() as u64 * u64::from(GPU_PARTS);
+            usage.gpu_parts += node.grantable_devices().count() as u64 * u64::from(WHOLE_GPU_PARTS);
         }
         usage
     }

@@ -9,7 +9,7 @@ use crate::limits::PACKING_CANDIDATES_MAX;
 use crate::placement_request::PlacementRequest;
 use crate::round::Round;
 use yard_common::Amounts;
-use yard_common::gpu::{GPU_PARTS, GpuGrant};
+use yard_common::gpu::{GpuGrant, WHOLE_GPU_PARTS};
 use yard_common::id::NodeId;
 use yard_core::fit::Demand;
 
@@ -23,7 +23,7 @@ pub(super) struct NodeFit {
 }
 
 /// The difference in stranded GPU parts that is ignored as a rounding error: 1% of a GPU.
-const TOLERANCE_GPU_PARTS: u64 = GPU_PARTS as u64 / 100;
+const TOLERANCE_GPU_PARTS: u64 = WHOLE_GPU_PARTS as u64 / 100;
 
 /// Whether `stranded_parts` is less than `other_parts` by more than a rounding error.
 pub(super) fn strands_less(stranded_parts: u64, other_parts: u64) -> bool {
@@ -77,7 +77,7 @@ impl Round<'_> {
         let node = &self.view.nodes[node_id];
         // A node kind is a set of similar nodes, which all have the same GPUs.
         let total_gpu_parts =
-            self.ledger.node_kinds[node_kind_index].gpus.len() as u64 * u64::from(GPU_PARTS);
+            self.ledger.node_kinds[node_kind_index].gpus.len() as u64 * u64::from(WHOLE_GPU_PARTS);
         // The GPU parts that a free amount of CPUs or memory can serve: if half of it is free, half
         // of the node's GPU parts.
         let proportional_gpu_parts = |free_amount: u64, total_amount: u64| {

@@ -236,7 +236,7 @@ fn capabilities_are_rejected_below_their_feature_level() {
 }
 
 #[test]
-fn data_capabilities_are_rejected_below_their_feature_level() {
+fn capabilities_of_the_job_data_level_are_rejected_below_it() {
     // `CAPABILITIES` is the last feature level before `JOB_DATA`.
     let mut cluster = TestCluster::at_level(feature::CAPABILITIES);
     for name in ["secrets", "inputs", "packages", "code", "save", "mount.nfs"] {

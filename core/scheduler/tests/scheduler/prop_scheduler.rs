@@ -220,7 +220,8 @@ fn repair_command(step: Step, state: &State) -> Option<String> {
             .map(|(allocation_id, _)| format!("checkpoint {allocation_id}")),
         53 => {
             let nodes = state.nodes.iter().map(|(_, node)| node).filter(is_up);
-            let stuck_nodes: Vec<_> = nodes.filter(|node| !node.leftovers.is_empty()).collect();
+            let stuck_nodes: Vec<_> =
+                nodes.filter(|node| !node.leftover_assignments.is_empty()).collect();
             Some(format!("reap {}", pick(&stuck_nodes, choice)?.name))
         }
         _ => Some(format!("wait {}s", 1 + choice % 15)),
@@ -450,7 +451,7 @@ impl ReasonOracle<'_> {
             PendingReason::Unsatisfiable => !(has_one_group && has_enough_nodes),
             _ if has_one_group && !has_enough_nodes => false,
             PendingReason::NodesInDoubt => {
-                nodes().any(|node| is_unreachable(node) || !node.leftovers.is_empty())
+                nodes().any(|node| is_unreachable(node) || !node.leftover_assignments.is_empty())
             }
             PendingReason::PlannedDrain => nodes().any(|node| {
                 node.drain.as_ref().is_some_and(|drain| drain.starts_at_ms > self.now_ms)

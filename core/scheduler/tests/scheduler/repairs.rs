@@ -10,7 +10,7 @@ use yard_core::command::*;
 use yard_core::feature;
 use yard_core::job::{CompiledJob, GangSizing};
 use yard_core::limits::{REPAIR_GRACE_MS, REPAIRS_MAX};
-use yard_core::state::{QuotaKey, TaskPhase};
+use yard_core::state::{QuotaUsageKey, TaskPhase};
 use yard_scheduler::{Cache, RoundResult, SchedulerInputs, ViolationKind, WorkBudget, lint, plan};
 
 const FIRST_TASK: TaskRange = TaskRange { first: 0, len: 1 };
@@ -195,7 +195,7 @@ fn a_spare_has_no_assignment_and_is_billed_until_it_is_lost() {
     let (mut cluster, [.., c, _, _], job, allocation_id) =
         start_on_three_nodes(TestCluster::new(), job_with_spare());
     let used_cpu_milli = |cluster: &TestCluster| {
-        cluster.state.quota_table.usage(QuotaKey::Owner(cluster.admin)).amounts.cpu_milli
+        cluster.state.quota_table.usage(QuotaUsageKey::Owner(cluster.admin)).amounts.cpu_milli
     };
     assert!(cluster.state.desired_set(c).expect("the node has joined").assignments.is_empty());
     assert_eq!(used_cpu_milli(&cluster), 12_000);

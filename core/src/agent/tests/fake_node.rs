@@ -106,7 +106,7 @@ impl FakeNode {
                     "{id} released while it runs"
                 );
             }
-            Action::Persist(_)
+            Action::WriteAndFlush(_)
             | Action::WriteUnflushed(_)
             | Action::Send(_)
             | Action::SetTimer(_)
@@ -162,7 +162,7 @@ impl FakeNode {
                 if !shim.is_dead && !shim.has_received_kill && shim.has_running_ranks =>
             {
                 let was_stopped = shim.has_received_stop;
-                self.record_exit(id, ObservedExit { status: cause, was_stopped, rank: None });
+                self.record_exit(id, ObservedExit { cause, was_stopped, rank: None });
             }
             ShimStep::Die if !shim.is_dead => {
                 shim.is_dead = true;
@@ -175,10 +175,7 @@ impl FakeNode {
                     shim.has_running_ranks = false;
                 } else if shim.has_running_ranks {
                     let cause = ExitCause::Signaled(SIGKILL);
-                    self.record_exit(
-                        id,
-                        ObservedExit { status: cause, was_stopped: true, rank: None },
-                    );
+                    self.record_exit(id, ObservedExit { cause, was_stopped: true, rank: None });
                 }
                 self.shims.entry(id).or_default().is_dead = true;
                 self.events.push_back((id, ShimEvent::Reaped));

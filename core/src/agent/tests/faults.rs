@@ -65,7 +65,7 @@ fn a_gpu_fault_does_not_override_a_success() {
 
 /// The exit that a shim reports if the agent kills the ranks before the shim learns of the stop.
 const KILLED_EXIT: ObservedExit =
-    ObservedExit { status: ExitCause::Signaled(9), was_stopped: false, rank: None };
+    ObservedExit { cause: ExitCause::Signaled(9), was_stopped: false, rank: None };
 
 /// The cause and the overridden status of the first exit in each `Exited` report of the agent's
 /// outbox. The outbox is the queue of unacknowledged reports.
@@ -83,7 +83,7 @@ fn ranks_killed_by_the_agent_exit_with_the_stop_cause() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
     let stop = DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: 0 };
     update_desired(&mut world, FIRST_ASSIGNMENT, |assignment| assignment.phase = stop);
-    let expected_exits = [(ExitCause::Preempted, Some(KILLED_EXIT.status))];
+    let expected_exits = [(ExitCause::Preempted, Some(KILLED_EXIT.cause))];
     let mut agent = world.agent.clone().unwrap();
     let exit_event = ShimEvent::Exited { first_position: 0, exits: vec![KILLED_EXIT] };
     let _ = agent.step(Input::Shim(FIRST_ASSIGNMENT, exit_event), world.now_ms);
@@ -112,12 +112,12 @@ fn ranks_killed_by_the_agent_exit_with_the_stop_cause() {
 #[test]
 fn a_full_disk_overrides_the_exit_status_that_the_shim_reports() {
     let mut world = world_with_running_task(Isolation::Fenced, 1);
-    world.step(Input::DiskFull(FIRST_ASSIGNMENT));
+    world.step(Input::DiskLimitExceeded(FIRST_ASSIGNMENT));
     assert!(world.node.shims[&FIRST_ASSIGNMENT].has_received_kill, "the kill is immediate");
     let mut agent = world.agent.clone().unwrap();
     let exit_event = ShimEvent::Exited { first_position: 0, exits: vec![KILLED_EXIT] };
     let _ = agent.step(Input::Shim(FIRST_ASSIGNMENT, exit_event), world.now_ms);
-    assert_eq!(exits_in_outbox(&agent), [(ExitCause::DiskFull, Some(KILLED_EXIT.status))]);
+    assert_eq!(exits_in_outbox(&agent), [(ExitCause::DiskFull, Some(KILLED_EXIT.cause))]);
     // The cause is the same if the shim dies without reporting an exit.
     step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::Die);
     step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::FinishKill);

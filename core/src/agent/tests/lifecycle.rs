@@ -53,7 +53,7 @@ fn a_single_node_task_is_prepared_and_started_in_one_step() {
     assert!(matches!(
         &actions[..],
         [
-            Action::Persist(_),
+            Action::WriteAndFlush(_),
             Action::Prepare(FIRST_ASSIGNMENT),
             Action::Start { id: FIRST_ASSIGNMENT, len: 1 },
             Action::SetTimer(FENCE_TIME_MS),
@@ -281,7 +281,7 @@ fn a_new_lease_that_was_never_renewed_kills_nothing() {
     world.deliver_latest_set();
     world.step(Input::Lease(LeaseDeadlines {
         id: LeaseId(2),
-        strict_until_ms: 0,
+        expires_at_ms: 0,
         fenced_until_ms: 0,
         tolerant_until_ms: 0,
         maintenance_until_ms: 0,

@@ -8,7 +8,7 @@ use super::fake_node::{FakeShim, ShimStep};
 use super::helpers::*;
 use super::world::{LEASE_MS, World};
 use crate::agent::*;
-use crate::limits::{AGENT_REPORT_BACKLOG_MAX, UNACKNOWLEDGED_REPORTS_MAX};
+use crate::limits::{AGENT_REPORT_BACKLOG_MAX, REPORTS_IN_FLIGHT_MAX};
 use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, Incarnation, Sequence};
 
@@ -271,15 +271,15 @@ fn reports_in_flight_and_the_outbox_are_limited() {
         world.disk.apply(StateChange::ReportQueued(report));
     }
     restart_and_reconnect(&mut world);
-    assert_eq!(world.reports_in_flight.len() as u64, UNACKNOWLEDGED_REPORTS_MAX);
+    assert_eq!(world.reports_in_flight.len() as u64, REPORTS_IN_FLIGHT_MAX);
     world.add_assignment(DesiredPhase::Run, Isolation::Fenced, 1);
     world.deliver_latest_set();
     assert!(
         !world.node.shims.contains_key(&SECOND_ASSIGNMENT),
         "nothing new while the outbox is full"
     );
-    world.step(Input::Acknowledged(Sequence(UNACKNOWLEDGED_REPORTS_MAX)));
-    assert_eq!(world.reports_in_flight.len() as u64, 2 * UNACKNOWLEDGED_REPORTS_MAX);
+    world.step(Input::Acknowledged(Sequence(REPORTS_IN_FLIGHT_MAX)));
+    assert_eq!(world.reports_in_flight.len() as u64, 2 * REPORTS_IN_FLIGHT_MAX);
     assert!(world.node.shims.contains_key(&SECOND_ASSIGNMENT));
 }
 

@@ -303,7 +303,7 @@ impl World {
     pub(super) fn renew_lease(&mut self) {
         let lease = LeaseDeadlines {
             id: self.lease_id,
-            strict_until_ms: self.now_ms + LEASE_MS,
+            expires_at_ms: self.now_ms + LEASE_MS,
             fenced_until_ms: self.now_ms + FENCE_TIME_MS,
             tolerant_until_ms: self.now_ms + TOLERANT_DEADLINE_DELAY_MS,
             maintenance_until_ms: 0,
@@ -315,7 +315,7 @@ impl World {
             self.step(Input::Lease(lease));
             // The order matters: the agent first enforces the old deadline in `step`, and only then
             // do the shims get the new deadline.
-            self.node.start_deadline_ms = lease.strict_until_ms;
+            self.node.start_deadline_ms = lease.expires_at_ms;
         }
     }
 
@@ -400,7 +400,7 @@ impl World {
                 None => {}
             }
             match action {
-                Action::Persist(changes) => {
+                Action::WriteAndFlush(changes) => {
                     assert_eq!(index, 0, "the write must be the first action");
                     assert!(!changes.is_empty());
                     for change in changes {
@@ -504,7 +504,7 @@ impl World {
                 );
                 let lease = self.lease.expect("nothing starts without a lease");
                 assert_eq!(lease.id, self.disk.lease, "{id} must start under the lease of its set");
-                assert!(self.now_ms < lease.strict_until_ms, "{id} starts after the deadline");
+                assert!(self.now_ms < lease.expires_at_ms, "{id} starts after the deadline");
             }
             Action::SignalStop(id) => {
                 assert!(self.disk.records[id].stop.is_some(), "{id} stopped before the write");
@@ -514,7 +514,7 @@ impl World {
             }
             Action::Truncate { .. }
             | Action::Kill(_)
-            | Action::Persist(_)
+            | Action::WriteAndFlush(_)
             | Action::WriteUnflushed(_)
             | Action::Send(_)
             | Action::SetTimer(_)
@@ -603,13 +603,13 @@ fn check_exit(node: &FakeNode, id: AssignmentId, position: u32, exit: &Exit) {
     }
     match recorded_exit {
         Some(observed_exit) if matches!(exit.cause, ExitCause::GpuFault(_)) => {
-            assert_eq!(exit.overridden_status, Some(observed_exit.status), "{id}: {exit:?}");
+            assert_eq!(exit.overridden_status, Some(observed_exit.cause), "{id}: {exit:?}");
         }
         Some(observed_exit) if !observed_exit.was_stopped => {
-            assert_eq!(exit.cause, observed_exit.status, "{id}")
+            assert_eq!(exit.cause, observed_exit.cause, "{id}")
         }
         Some(observed_exit) => {
-            assert_eq!(exit.overridden_status, Some(observed_exit.status), "{id}: {exit:?}")
+            assert_eq!(exit.overridden_status, Some(observed_exit.cause), "{id}: {exit:?}")
         }
         None => {
             let is_invented = matches!(exit.cause, ExitCause::Exited(_) | ExitCause::Signaled(_));

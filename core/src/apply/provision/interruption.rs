@@ -100,7 +100,7 @@ impl State {
     /// Resolves the provisionally free retries of a lost machine. With `should_charge`, the machine
     /// was not reclaimed, and each of those tasks is charged a retry. Otherwise the retries stay
     /// free.
-    pub(super) fn charge_or_waive_free_retries(
+    pub(super) fn settle_provisional_retries(
         &mut self,
         context: &mut Context,
         id: MachineId,

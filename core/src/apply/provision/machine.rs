@@ -8,7 +8,7 @@ use crate::apply::Context;
 use crate::command::{Actor, DrainSchedule, Object, Rejection, Reply};
 use crate::detail::{self, Detail};
 use crate::feature;
-use crate::limits::ARBITER_SET_EXIT_TIMEOUT_MS;
+use crate::limits::ARBITER_REMOVAL_TIMEOUT_MS;
 use crate::provision::{DrainPolicy, Machine, MachinePhase, RebootOrRemovalReason};
 use crate::state::{State, Timer};
 use yard_common::id::{MachineId, NodeId};
@@ -46,7 +46,7 @@ impl State {
             machine.evacuation_number = machine.evacuation_number.saturating_add(1);
             // The machine is deleted only after it has left the arbiter set, or after this timeout.
             self.timers.set(
-                context.now_plus_ms(ARBITER_SET_EXIT_TIMEOUT_MS),
+                context.now_plus_ms(ARBITER_REMOVAL_TIMEOUT_MS),
                 Timer::ArbiterRemovalTimeout(id),
             );
         }
@@ -133,7 +133,7 @@ impl State {
         if !was_draining {
             self.record_machine_departure(context, id, &reason);
         }
-        self.charge_or_waive_free_retries(context, id, reason.is_machine_fault());
+        self.settle_provisional_retries(context, id, reason.is_machine_fault());
         let machine = self.enter_phase(context, id, MachinePhase::Deleting);
         machine.reason = Some(reason);
         machine.unsaved_data = None;

@@ -6,7 +6,7 @@ use crate::command::Object;
 use crate::event::Event;
 use crate::feature;
 use crate::limits::{
-    ARBITER_SET_EXIT_TIMEOUT_MS, DELETED_MACHINE_RETENTION_MS, DELETED_MACHINES_MAX,
+    ARBITER_REMOVAL_TIMEOUT_MS, DELETED_MACHINE_RETENTION_MS, DELETED_MACHINES_MAX,
     REMOVALS_PER_APPLY_MAX, UNCONFIRMED_SHAPE_RETENTION_MS,
 };
 use crate::provision::{MachinePhase, MachineResources, MeasuredMachine, ShapeInfo};
@@ -55,7 +55,7 @@ impl State {
             // The node is reachable, so the cloud has not reclaimed it. If it was lost earlier, the
             // attempts that were lost with it now count against their tasks' retry limits.
             let should_charge = true;
-            self.charge_or_waive_free_retries(context, id, should_charge);
+            self.settle_provisional_retries(context, id, should_charge);
         }
         let machine = &self.machines[id];
         let node = &self.nodes[node];
@@ -128,7 +128,7 @@ impl State {
         if is_idle && machine.phase == MachinePhase::Draining {
             // Limit how long the deletion waits for the node to be removed from the arbiters.
             self.timers.set(
-                context.now_plus_ms(ARBITER_SET_EXIT_TIMEOUT_MS),
+                context.now_plus_ms(ARBITER_REMOVAL_TIMEOUT_MS),
                 Timer::ArbiterRemovalTimeout(id),
             );
         }
@@ -192,7 +192,7 @@ impl State {
             return;
         }
         if let Some((_, until_ms)) = unconfirmed_measurement {
-            self.timers.set(until_ms, Timer::ShapeMeasurement(pool_id));
+            self.timers.set(until_ms, Timer::ShapeMeasurementExpiry(pool_id));
         }
         self.managed_pools[pool_id].shape_infos[shape_index] = new_info;
         // Recomputing the pool's node sizes visits every node of the pool, and this line is reached

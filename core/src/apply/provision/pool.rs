@@ -78,7 +78,8 @@ impl State {
             deleted_machine_totals: old_pool
                 .map_or(MachineTime::default(), |old_pool| old_pool.deleted_machine_totals),
             waste: (self.feature_level >= feature::BUDGETS).then(Waste::default),
-            last_unmeasured_machine: old_pool.and_then(|old_pool| old_pool.last_unmeasured_machine),
+            measure_only_after_machine_id: old_pool
+                .and_then(|old_pool| old_pool.measure_only_after_machine_id),
         };
         self.managed_pools.insert(id, pool);
         self.drop_tokens(context, |token| token.scope == TokenScope::JoinPool(id));
@@ -91,7 +92,8 @@ impl State {
     /// from a VM image that has since been fixed.
     pub(super) fn reset_measurements(&mut self, context: &mut Context, pool_name: &str) {
         let id = self.pools.find(pool_name).expect("the pool was just configured");
-        self.managed_pools[id].last_unmeasured_machine = Some(MachineId(self.last_machine_id));
+        self.managed_pools[id].measure_only_after_machine_id =
+            Some(MachineId(self.last_machine_id));
         let should_discard_all = true;
         self.discard_measurements(context, id, should_discard_all);
     }
@@ -247,7 +249,7 @@ fn new_machine(
             ..order.first_boot_inputs.clone()
         },
         token_id: ordered_machine.token_id,
-        secret_sha256: ordered_machine.secret_sha256,
+        token_secret_sha256: ordered_machine.token_secret_sha256,
         phase: MachinePhase::Requested,
         phase_since_ms: now_ms,
         reason: None,

@@ -193,7 +193,7 @@ impl State {
             let is_drained_by_operator = machine.is_active() && node.drain.is_some();
             (machine.unsaved_data.is_some() && node.state == NodeState::Up)
                 || is_drained_by_operator
-                || node.is_in_maintenance(now_ms)
+                || node.is_away_for_maintenance(now_ms)
                 || file_servers.contains(&id)
                 || self.reservations_of(id).next().is_some()
         };

@@ -9,7 +9,7 @@ use crate::fit::Demand;
 use crate::limits::{PREEMPTION_HOLD_MS, PREEMPTIONS_MAX};
 use crate::mutant;
 use crate::sharing::{Preemption, PreemptionRecord, Preemptor};
-use crate::state::{QuotaKey, QuotaUsage, State, Timer};
+use crate::state::{QuotaUsage, QuotaUsageKey, State, Timer};
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, JobId};
 use yard_common::state::TaskState;
@@ -50,7 +50,7 @@ impl State {
         let task_shape = &job.compiled.shape;
         let job_profile = job.preemption_profile();
         // The total usage of the job's workspace once the task has started.
-        let mut workspace_total = self.quota_table.usage(QuotaKey::Workspace(job.workspace));
+        let mut workspace_total = self.quota_table.usage(QuotaUsageKey::Workspace(job.workspace));
         for assignment in &preemption.assignments {
             let Some(node) = self.nodes.get(assignment.node) else { return false };
             let group_index = usize::from(assignment.group_index);
@@ -70,7 +70,7 @@ impl State {
             let Some(victim) = self.allocations.get(*id) else { return false };
             let victim_profile = self.jobs[victim.job].preemption_profile();
             let victim_workspace_total =
-                self.quota_table.usage(QuotaKey::Workspace(victim_profile.workspace));
+                self.quota_table.usage(QuotaUsageKey::Workspace(victim_profile.workspace));
             self.preemptible_at_ms(victim)
                 .is_some_and(|preemptible_at_ms| preemptible_at_ms <= now_ms)
                 && self.may_preempt(

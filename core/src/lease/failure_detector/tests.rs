@@ -359,7 +359,7 @@ impl LeaseSimulation {
             self.detector.record_reply(id, &heartbeat_ages_ms, &votes, now_ms);
         }
         let is_node_reachable = self.is_link_up.contains(&true);
-        let holds_lease = self.holder.may_start(now_ms) && is_node_reachable;
+        let holds_lease = self.holder.has_valid_lease(now_ms) && is_node_reachable;
         let lease_report = holds_lease.then(|| (self.holder.lease(), now_ms));
         let commands =
             self.detector.evaluate(&self.cluster.state, |_| lease_report, now_ms).commands;
@@ -389,7 +389,7 @@ fn a_node_keeps_its_lease_if_it_reaches_a_majority_and_is_otherwise_lost_once() 
                 "{:?}",
                 simulation.is_link_up
             );
-            assert!(simulation.holder.may_start(simulation.now_ms));
+            assert!(simulation.holder.has_valid_lease(simulation.now_ms));
         } else {
             // The two commands mark the node `Suspect`, and then `Lost`.
             assert_eq!(
@@ -405,7 +405,7 @@ fn a_node_keeps_its_lease_if_it_reaches_a_majority_and_is_otherwise_lost_once() 
             NodeState::Up,
             "after {link_mask:03b}"
         );
-        assert!(simulation.holder.may_start(simulation.now_ms));
+        assert!(simulation.holder.has_valid_lease(simulation.now_ms));
         assert_eq!(simulation.run_for(10_000), []);
     }
 }
@@ -441,7 +441,7 @@ fn promises_to_an_earlier_leader_are_lifted_once_the_node_is_reachable() {
     let lift_promises =
         NodeCommand::LiftLeasePromises(LiftPromises { node: NODE, lease: FIRST_LEASE });
     assert_eq!(simulation.run_for(5_000), [lift_promises]);
-    assert!(simulation.holder.may_start(simulation.now_ms));
+    assert!(simulation.holder.has_valid_lease(simulation.now_ms));
 }
 
 #[test]
@@ -459,11 +459,11 @@ fn the_last_reply_of_a_dead_coordinator_does_not_keep_a_node_up() {
         // becomes suspect.
         let suspect = NodeCommand::MarkSuspect { node: NODE, lease: FIRST_LEASE };
         assert_eq!(simulation.run_for(12_000), [suspect]);
-        assert!(!simulation.holder.may_start(simulation.now_ms));
+        assert!(!simulation.holder.has_valid_lease(simulation.now_ms));
         simulation.is_running[2] = true;
         let reachable_again = NodeCommand::MarkReachable { node: NODE, lease: FIRST_LEASE };
         assert_eq!(simulation.run_for(10_000), [reachable_again], "the lease is unchanged");
-        assert!(simulation.holder.may_start(simulation.now_ms));
+        assert!(simulation.holder.has_valid_lease(simulation.now_ms));
     }
 }
 

@@ -2,7 +2,7 @@
 //! quota usage, and the reference counts of interned task shapes.
 
 use super::{Checker, Rule};
-use crate::state::{Allocation, QuotaKey, QuotaUsage, State, TaskPhase};
+use crate::state::{Allocation, QuotaUsage, QuotaUsageKey, State, TaskPhase};
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{AllocationId, AttemptNumber, JobId, TaskIndex, TaskShapeId};
 use yard_common::state::{AttemptState, TaskState};
@@ -183,14 +183,14 @@ fn check_gang(state: &State, id: AllocationId, allocation: &Allocation, checker:
 
 /// The quota usage of queues, workspaces and owners matches their jobs and allocations.
 fn check_quota_usage(state: &State, checker: &mut Checker) {
-    let mut recomputed: BTreeMap<QuotaKey, QuotaUsage> = BTreeMap::new();
+    let mut recomputed: BTreeMap<QuotaUsageKey, QuotaUsage> = BTreeMap::new();
     let mut add_usage = |job: JobId, usage: QuotaUsage| {
         let Some(job) = state.jobs.get(job) else { return };
         for key in [
-            QuotaKey::Queue(job.queue),
-            QuotaKey::Workspace(job.workspace),
-            QuotaKey::Owner(job.owner),
-            QuotaKey::OwnerInQueue(job.queue, job.owner),
+            QuotaUsageKey::Queue(job.queue),
+            QuotaUsageKey::Workspace(job.workspace),
+            QuotaUsageKey::Owner(job.owner),
+            QuotaUsageKey::OwnerInQueue(job.queue, job.owner),
         ] {
             let total = recomputed.entry(key).or_default();
             total.amounts = total.amounts.checked_add(&usage.amounts).unwrap_or(total.amounts);

@@ -127,7 +127,7 @@ fn check_services_and_pools(state: &State, checker: &mut Checker) {
         for (_, expires_at_ms) in
             pool.shape_infos.iter().filter_map(|shape_info| shape_info.unconfirmed_measurement)
         {
-            let has_timer = state.timers.contains(expires_at_ms, Timer::ShapeMeasurement(id));
+            let has_timer = state.timers.contains(expires_at_ms, Timer::ShapeMeasurementExpiry(id));
             checker.require(Rule::Timers, has_timer, || {
                 format!("pool {id}: a measurement has no expiry timer")
             });

@@ -6,7 +6,7 @@ use crate::job::{NodeSize, SmallestNode};
 use crate::state::{Node, State};
 use std::collections::BTreeSet;
 use yard_common::Amounts;
-use yard_common::gpu::{GPU_PARTS, GpuGrant};
+use yard_common::gpu::{GpuGrant, WHOLE_GPU_PARTS};
 use yard_common::id::{AllocationId, NodeId};
 use yard_common::state::NodeState;
 
@@ -48,7 +48,7 @@ fn check_allocations_and_flags(state: &State, id: NodeId, node: &Node, checker: 
         &stored,
         &recomputed,
     );
-    for (assignment_id, _) in node.leftovers.iter() {
+    for (assignment_id, _) in node.leftover_assignments.iter() {
         let allocation_exists = state.allocations.contains(assignment_id.allocation);
         checker.require(Rule::NodeAccounting, !allocation_exists, || {
             format!("node {id}: allocation {} has a leftover, but exists", assignment_id.allocation)
@@ -80,7 +80,8 @@ fn check_used_resources(state: &State, id: NodeId, node: &Node, checker: &mut Ch
     let assignments = assignments
         .filter(|assignment| assignment.node == id)
         .map(|assignment| (assignment.amounts, assignment.gpus));
-    let leftovers = node.leftovers.iter().map(|(_, leftover)| (leftover.amounts, leftover.gpus));
+    let leftovers =
+        node.leftover_assignments.iter().map(|(_, leftover)| (leftover.amounts, leftover.gpus));
     let spares = state.allocations.iter().flat_map(|(_, allocation)| allocation.spares());
     let spares = spares.filter(|spare| spare.node == id).map(|spare| (spare.amounts, spare.gpus));
     let held_resources: Vec<(Amounts, GpuGrant)> =
@@ -120,7 +121,7 @@ fn check_used_resources(state: &State, id: NodeId, node: &Node, checker: &mut Ch
         &parts_by_device,
     );
     let parts_max = parts_by_device.iter().max().copied().unwrap_or(0);
-    checker.require(Rule::Devices, parts_max <= u32::from(GPU_PARTS), || {
+    checker.require(Rule::Devices, parts_max <= u32::from(WHOLE_GPU_PARTS), || {
         format!("node {id}: {parts_max} parts of a device are held")
     });
 }

@@ -145,7 +145,7 @@ fn has_backoff_timer(
         | Timer::Checkpoint(_)
         | Timer::Repair(_)
         | Timer::ArbiterRemovalTimeout(_)
-        | Timer::ShapeMeasurement(_)
+        | Timer::ShapeMeasurementExpiry(_)
         | Timer::ReservationReview
         | Timer::SpendingReview
         | Timer::MissingPaths => false,

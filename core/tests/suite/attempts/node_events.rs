@@ -24,7 +24,10 @@ fn a_lost_node_keeps_its_resources_reserved_and_its_task_moves() {
     assert_eq!(cluster.state.jobs[job].tasks.get(0).unwrap().cause, Some(ExitCause::NodeLost));
     // The assignment of the ended attempt keeps its resources until it is reaped.
     assert!(
-        cluster.state.nodes[node_a].leftovers.iter().all(|(_, leftover)| leftover.may_still_run)
+        cluster.state.nodes[node_a]
+            .leftover_assignments
+            .iter()
+            .all(|(_, leftover)| leftover.may_still_run)
     );
     cluster.advance_time(60_000);
     let second_allocation = cluster.try_place(placement(node_b)).unwrap();

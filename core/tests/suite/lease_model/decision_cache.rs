@@ -20,13 +20,13 @@ type HolderKey = ([[u8; MEMBERSHIPS_MAX]; MEMBER_COUNT], u8, u8);
 #[derive(Default)]
 pub(crate) struct DecisionCache {
     renewal_results: BTreeMap<RenewalKey, Option<u8>>,
-    promise_replies: BTreeMap<PromiseKey, PromiseReply>,
+    promise_replies: BTreeMap<PromiseKey, ModelPromiseReply>,
     holder_statuses: BTreeMap<HolderKey, HolderStatus>,
 }
 
 /// A member's reply when the leader requests a promise.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum PromiseReply {
+pub(crate) enum ModelPromiseReply {
     /// The promise is on disk, under the membership with this index.
     Promised(u8),
     /// The member must first write the promise to disk.
@@ -71,7 +71,7 @@ impl DecisionCache {
         member_state: &MemberState,
         log: &[Entry],
         lease: u64,
-    ) -> PromiseReply {
+    ) -> ModelPromiseReply {
         let key_state = without_sent_messages(member_state);
         let appended_log = &log[..usize::from(member_state.appended_len)];
         let key = (key_state, appended_log.to_vec(), lease);

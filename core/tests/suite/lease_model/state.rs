@@ -4,7 +4,7 @@
 //! lease, and a [`World`] has the parameters of one exploration. The leader *lifts* the members'
 //! promises by giving a live node its next lease, which those promises do not cover.
 
-use super::decision_cache::{DecisionCache, PromiseReply};
+use super::decision_cache::{DecisionCache, ModelPromiseReply};
 use super::world::{
     AckDelivery, AppliedLog, Entry, MEMBER_COUNT, MEMBERSHIPS_MAX, MemberState, Weakening, World,
 };
@@ -359,13 +359,13 @@ impl ModelState {
                 &self.log,
                 committed_state.lease.0,
             ) {
-                PromiseReply::Promised(membership_index) => {
+                ModelPromiseReply::Promised(membership_index) => {
                     let state = self.with_member_changed(member, |member_state| {
                         member_state.delivered_promise_bits |= promise_bit(membership_index)
                     });
                     successors.push((Transition::RequestPromise { member }, state));
                 }
-                PromiseReply::MustPersist
+                ModelPromiseReply::MustPersist
                     if world.has_weakening(Weakening::RenewalDespitePromise) =>
                 {
                     let state = self.with_member_changed(member, |member_state| {
@@ -373,7 +373,7 @@ impl ModelState {
                     });
                     successors.push((Transition::RequestPromise { member }, state));
                 }
-                PromiseReply::MustPersist => {
+                ModelPromiseReply::MustPersist => {
                     let state = self.with_member_changed(member, |member_state| {
                         member_state.promised_lease = committed_state.lease.0 as u8;
                         member_state.pending_promise_membership_index =
@@ -381,7 +381,7 @@ impl ModelState {
                     });
                     successors.push((Transition::RequestPromise { member }, state));
                 }
-                PromiseReply::Refused => {}
+                ModelPromiseReply::Refused => {}
             }
         }
         successors.extend(

@@ -8,7 +8,7 @@
 //!
 //! A *member* is a coordinator, as in Raft. The *holder* is the node that holds the lease.
 
-use super::decision_cache::PromiseReply;
+use super::decision_cache::ModelPromiseReply;
 use std::collections::BTreeSet;
 use yard_common::id::{LeaseId, LogIndex, MemberId, NodeId};
 use yard_core::lease::{
@@ -339,16 +339,16 @@ impl World {
         member_state: &MemberState,
         log: &[Entry],
         lease: LeaseId,
-    ) -> PromiseReply {
+    ) -> ModelPromiseReply {
         let (mut grantor, _) = self.build_grantor(member_state, log);
         match grantor.on_promise_request(NODE, lease, self.member_clock_ms(0)) {
             PromiseResponse::Promised(promise) => {
-                PromiseReply::Promised(self.membership_index_of(&promise))
+                ModelPromiseReply::Promised(self.membership_index_of(&promise))
             }
-            PromiseResponse::MustPersist(_) => PromiseReply::MustPersist,
+            PromiseResponse::MustPersist(_) => ModelPromiseReply::MustPersist,
             PromiseResponse::Persisting
             | PromiseResponse::Waiting { .. }
-            | PromiseResponse::OtherLease { .. } => PromiseReply::Refused,
+            | PromiseResponse::OtherLease { .. } => ModelPromiseReply::Refused,
         }
     }
 
@@ -451,7 +451,7 @@ impl World {
 
     /// Whether the holder's lease is valid now, so that it may start ranks.
     pub(crate) fn is_lease_held(&self, holder: &LeaseHolder) -> bool {
-        holder.may_start(self.holder_clock_ms(0))
+        holder.has_valid_lease(self.holder_clock_ms(0))
     }
 
     /// Whether all processes under the lease are dead: the deadline and the kill time have passed.

@@ -102,7 +102,7 @@ pub(crate) fn provisioning_command(
 /// number of GPUs.
 fn arbitrary_inventory(machine: &Machine, first_seed: u8, second_seed: u8) -> Inventory {
     let evacuation = (first_seed > 64)
-        .then_some(Evacuation { number: machine.evacuation_number, unsaved_data: None });
+        .then_some(EvacuationResult { number: machine.evacuation_number, unsaved_data: None });
     let boot_id = BootId::from_u128(u128::from(second_seed / 128) + 1);
     let gpu_count = usize::from(second_seed % 4);
     Inventory { boot_id, evacuation, ..machine_inventory(&machine.name, gpu_count) }

@@ -182,7 +182,7 @@ fn a_drained_machine_leaves_the_arbiter_set_before_it_is_deleted() {
         rotate_arbiters(&mut cloud.cluster);
         assert!(!cloud.cluster.state.may_delete(cloud.machine(id)));
         if should_time_out {
-            cloud.cluster.advance_time(ARBITER_SET_EXIT_TIMEOUT_MS);
+            cloud.cluster.advance_time(ARBITER_REMOVAL_TIMEOUT_MS);
         } else {
             rotate_arbiters(&mut cloud.cluster);
         }

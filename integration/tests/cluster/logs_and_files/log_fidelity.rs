@@ -115,7 +115,7 @@ fn truncation_does_not_splice_lines_and_a_closed_pipe_is_no_error() {
     assert!(truncation_marker.exists(), "the log must be truncated");
     let job_id = job.to_string();
     let logs = cluster.yard(&["logs", &job_id]).run_ok();
-    logs.assert_stderr_has(&["bytes of rank 0 is missing"]);
+    logs.assert_stderr_has(&["bytes of rank 0 are missing"]);
     // Every complete line has 7 digits. Only the two lines at the edges of the gap may be shorter.
     let partial_line_count = logs.stdout.lines().filter(|line| line.len() != 7).count();
     assert!(

@@ -26,7 +26,7 @@ fn oversized_log_keeps_its_head_and_tail() {
     let full_log: String = (1..=3_000_000).map(|line| format!("{line}\n")).collect();
     assert_eq!(metadata().len(), full_log.len() as u64, "offsets must be preserved");
     let logs = cluster.yard(&["logs", &job.to_string()]).run_ok();
-    logs.assert_stderr_has(&["bytes of rank 0 is missing", "logs.max_per_rank"]);
+    logs.assert_stderr_has(&["bytes of rank 0 are missing", "logs.max_per_rank"]);
     let retained_bytes = logs.stdout.len();
     assert!(
         retained_bytes as u64 <= LOG_BYTES_MAX + 1 && retained_bytes as u64 > LOG_BYTES_MAX / 4,

@@ -81,7 +81,7 @@ fn head_and_tail_of_a_log_survive_the_loss_of_its_node() {
         .expect("the directory can be renamed");
     gate.await_rank_starts(rank, 2);
     let logs = cluster.yard(&["logs", &job.to_string(), "--attempt", "1"]).run_ok();
-    logs.assert_stderr_has(&["the node is unreachable", "bytes of rank 0 is missing"]);
+    logs.assert_stderr_has(&["the node is unreachable", "bytes of rank 0 are missing"]);
     assert_eq!(logs.stderr.matches("may be incomplete").count(), 1, "{}", logs.stderr);
     let complete_logs = cluster.yard(&["logs", &finished_job.to_string()]).run_ok();
     assert_eq!((complete_logs.stdout.as_str(), complete_logs.stderr.as_str()), ("done\n", ""));

@@ -113,7 +113,7 @@ fn an_experiment_lists_every_task_with_its_parameters() {
 }
 
 #[test]
-fn values_without_a_rank_or_ahead_of_the_latest_attempt_cause_warnings() {
+fn results_warn_of_values_without_a_rank_or_from_a_step_that_the_retry_has_not_reached() {
     let cluster = Cluster::start(1);
     let program = r#"s.sendall(b'{"a": 1, "_time_ms": 1798000000000.5}')"#;
     fs::write(cluster.home.work_dir().join("a.py"), [CONNECT_TO_METRICS_SOCKET, program].concat())

@@ -13,10 +13,10 @@ use std::fs;
 use std::path::Path;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
-use yard_proto::internal::instance_message::Payload as InstancePayload;
 use yard_proto::internal::instance_service_client::InstanceServiceClient;
+use yard_proto::internal::message_from_instance::Payload as InstancePayload;
 use yard_proto::internal::message_to_instance::Payload as Reply;
-use yard_proto::internal::{InstanceHello, InstanceMessage};
+use yard_proto::internal::{InstanceHello, MessageFromInstance};
 use yard_proto::v1;
 use yard_proto::v1::cluster_service_client::ClusterServiceClient;
 use yard_proto::v1::job_service_client::JobServiceClient;
@@ -168,7 +168,7 @@ fn connect_as(server: &str, identity: &Identity) -> Channel {
 async fn attach_from_later_incarnation(channel: Channel) -> Result<Option<Reply>, Status> {
     let hello = InstanceHello { incarnation: 2, ..InstanceHello::default() };
     let requests =
-        tokio_stream::once(InstanceMessage { payload: Some(InstancePayload::Hello(hello)) });
+        tokio_stream::once(MessageFromInstance { payload: Some(InstancePayload::Hello(hello)) });
     let mut replies = InstanceServiceClient::new(channel).attach(requests).await?.into_inner();
     Ok(replies.message().await?.and_then(|reply| reply.payload))
 }

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use prost::Message;
 use yard_common::id::*;
-use yard_common::limits::{NODES_MAX, SMALL_PAYLOAD_BYTES_MAX, UNACKNOWLEDGED_REPORTS_MAX};
+use yard_common::limits::{NODES_MAX, REPORTS_IN_FLIGHT_MAX, SMALL_PAYLOAD_BYTES_MAX};
 use yard_common::{Amounts, ExitCause};
 use yard_convert::wire::{
     ForwardedCommand, ForwardedCommandReply, LeaseSweep, LeaseSweepReply, Payload, PayloadError,
@@ -115,11 +115,11 @@ fn every_payload_round_trips() {
 }
 
 #[test]
-fn payloads_that_violate_a_limit_are_rejected() {
+fn payloads_that_exceed_a_limit_or_repeat_an_id_are_rejected() {
     let oversized_bytes = vec![0; SMALL_PAYLOAD_BYTES_MAX + 1];
     let error = Renewal::from_payload(&oversized_bytes).unwrap_err();
     assert_eq!(error.to_string(), "renewal: 262145 bytes, at most 262144 are allowed");
-    let reports: Vec<Report> = (1..=UNACKNOWLEDGED_REPORTS_MAX + 1).map(ready_report).collect();
+    let reports: Vec<Report> = (1..=REPORTS_IN_FLIGHT_MAX + 1).map(ready_report).collect();
     let bytes = reports.to_payload().unwrap();
     let error = Vec::<Report>::from_payload(&bytes).unwrap_err();
     assert_eq!(error.to_string(), "reports: 257 reports, at most 256 are allowed");

@@ -7,7 +7,7 @@
 //! - If only one task of an array fits at a time, the scheduler places half of the queued tasks as
 //!   one chain.
 
-use yard_common::gpu::{GPU_PARTS, GpuDevice};
+use yard_common::gpu::{GpuDevice, WHOLE_GPU_PARTS};
 use yard_common::id::*;
 use yard_common::spec::JobSpec;
 use yard_common::{Amounts, Bytes, ExitCause};
@@ -188,7 +188,7 @@ fn job_attempt_and_node_messages_follow_a_gang_from_queue_to_placement() {
     let job = cluster.job_message(id);
     assert_eq!((&*job.name, &*job.owner, &*job.workspace), ("llama-ft", "ada", "default"));
     assert_eq!((&*job.queue, &*job.experiment, &*job.pool), ("default", "digits", ""));
-    let four_gpus = 4 * u64::from(GPU_PARTS);
+    let four_gpus = 4 * u64::from(WHOLE_GPU_PARTS);
     assert_eq!((job.state(), job.nodes, job.gpu_parts), (v1::JobState::Queued, 2, four_gpus));
     assert_eq!(job.counts.unwrap().queued, 1);
     assert_eq!(job.time_limit_ms, Some(7_200_000));
@@ -244,12 +244,12 @@ fn an_assignment_detail_has_its_job_launch_spec_gpus_and_gang() {
     let command_of =
         |text: &str| yard_common::spec::JobSpec::from_json(text).unwrap().command.clone();
     assert_eq!(
-        command_of(&detail.spec),
+        command_of(&detail.job_file_json),
         command_of(&cluster.state.jobs[id].spec),
         "older agents read the spec"
     );
     assert!(detail.gpu_uuids.iter().all(|uuid| uuid.starts_with("GPU-n2-")));
-    assert_eq!((detail.gpu_uuids.len(), detail.gpu_parts_each), (2, GPU_PARTS.into()));
+    assert_eq!((detail.gpu_uuids.len(), detail.gpu_parts_each), (2, WHOLE_GPU_PARTS.into()));
     let gang: Vec<_> = detail
         .gang
         .iter()
@@ -313,7 +313,7 @@ fn details_that_do_not_fit_with_the_desired_set_are_sent_first() {
     let node = cluster.join_node("n1", 0);
     let desired_set = cluster.state.desired_set(node).unwrap();
     let detail = internal::AssignmentDetailsMessage {
-        spec: "x".repeat(3 << 20),
+        job_file_json: "x".repeat(3 << 20),
         ..internal::AssignmentDetailsMessage::default()
     };
     let messages =
@@ -445,8 +445,8 @@ fn an_array_task_gets_the_row_of_its_user_index() {
         }));
         // In a detail's spec, the text `"rows"` replaces the array's table of parameters, so that
         // not every assignment receives the whole table.
-        assert!(detail.spec.contains(r#""each":"rows""#), "{}", detail.spec);
-        let spec = yard_common::spec::JobSpec::from_json(&detail.spec).unwrap();
+        assert!(detail.job_file_json.contains(r#""each":"rows""#), "{}", detail.job_file_json);
+        let spec = yard_common::spec::JobSpec::from_json(&detail.job_file_json).unwrap();
         assert_eq!(spec.task_count(), Some(2));
     }
     assert_eq!(sent_tasks, [(0, 1, "b".to_string())], "the chain has half of the tasks");

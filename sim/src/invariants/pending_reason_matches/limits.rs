@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use yard_common::id::{JobId, PoolId};
 use yard_common::{Amounts, PendingReason};
 use yard_core::job::TaskShape;
-use yard_core::state::{Job, QuotaKey, QuotaUsage, State};
+use yard_core::state::{Job, QuotaUsage, QuotaUsageKey, State};
 
 /// Whether usage is measured before or after the placements of the plan.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -34,7 +34,7 @@ impl Oracle<'_> {
         self.state.pools[pool].per_node_amounts(&shape.groups[group_index])
     }
 
-    fn counts_against(&self, id: JobId, key: QuotaKey) -> bool {
+    fn counts_against(&self, id: JobId, key: QuotaUsageKey) -> bool {
         let job = self.state.jobs.get(id);
         job.is_some_and(|job| {
             State::quota_subjects(job)
@@ -45,7 +45,7 @@ impl Oracle<'_> {
     }
 
     /// The resources that count against a quota key.
-    fn usage_of(&self, key: QuotaKey, measured_at: MeasuredAt) -> QuotaUsage {
+    fn usage_of(&self, key: QuotaUsageKey, measured_at: MeasuredAt) -> QuotaUsage {
         let mut usage = QuotaUsage::default();
         for (_, allocation) in self
             .state

@@ -6,7 +6,7 @@
 use super::Oracle;
 use std::collections::BTreeSet;
 use yard_common::Amounts;
-use yard_common::gpu::{GPU_PARTS, GpuGrant, GpuQuantity};
+use yard_common::gpu::{GpuGrant, GpuQuantity, WHOLE_GPU_PARTS};
 use yard_common::id::{JobId, NodeId, PoolId};
 use yard_common::limits::NODE_ASSIGNMENTS_MAX;
 use yard_common::state::NodeState;
@@ -40,7 +40,8 @@ struct PlacementDomain<'a> {
 /// The free resources of a node.
 struct NodeCapacity {
     amounts: Amounts,
-    /// The free parts of each GPU, by its position in the inventory. A whole GPU has `GPU_PARTS`.
+    /// The free parts of each GPU, by its position in the inventory. A whole GPU has
+    /// `WHOLE_GPU_PARTS`.
     gpu_parts: Vec<u16>,
     /// The number of allocations, spares, leftovers and placements on the node.
     occupant_count: usize,
@@ -79,7 +80,7 @@ impl<'a> Oracle<'a> {
     }
 
     fn free_capacity(&self, id: NodeId, node: &Node, assumption: Assumption) -> NodeCapacity {
-        let whole_gpus = vec![GPU_PARTS; node.inventory.devices.len()];
+        let whole_gpus = vec![WHOLE_GPU_PARTS; node.inventory.devices.len()];
         let mut free = NodeCapacity {
             amounts: node.inventory.amounts,
             gpu_parts: whole_gpus,
@@ -100,7 +101,7 @@ impl<'a> Oracle<'a> {
             free.occupant_count += 1;
         }
         if assumption != Assumption::NoNodesInDoubt {
-            for (_, leftover) in node.leftovers.iter() {
+            for (_, leftover) in node.leftover_assignments.iter() {
                 free.subtract(&leftover.amounts, &leftover.gpus);
                 free.occupant_count += 1;
             }
@@ -161,7 +162,8 @@ impl<'a> Oracle<'a> {
             .filter(|(_, device)| domain.gpu_model.is_none_or(|model| model == device.model))
             .map(|(position, _)| free.gpu_parts[position])
             .collect();
-        let whole_gpu_count = free_parts_by_gpu.iter().filter(|parts| **parts == GPU_PARTS).count();
+        let whole_gpu_count =
+            free_parts_by_gpu.iter().filter(|parts| **parts == WHOLE_GPU_PARTS).count();
         let has_enough_gpus = match group.gpus.count {
             GpuQuantity::None => true,
             GpuQuantity::Whole(count) | GpuQuantity::Mig(_, count) => {

@@ -98,7 +98,7 @@ fn observe_successful_exit(mut checkers: Checkers) -> DetectedViolation {
         job_truth.compiled.success_rule = yard_core::job::SuccessRule::FirstRank;
     }
     assert_eq!(observe_start(&mut checkers, new_execution(0, 1, 1)), None);
-    let exit = ObservedExit { status: ExitCause::Exited(0), was_stopped: false, rank: None };
+    let exit = ObservedExit { cause: ExitCause::Exited(0), was_stopped: false, rank: None };
     checkers.truth.record_end(0, new_execution(0, 1, 1).assignment, Some(exit));
     let events = vec![granted_event(1), attempt_ended_event(1, ExitCause::Exited(0))];
     checkers.observe_events(events, &State::default())

@@ -65,7 +65,7 @@ fn observe_cordon(had_fault: bool, failed_job_count: u64) -> DetectedViolation {
             let assignment_id = execution.assignment;
             assert_eq!(observe_start(&mut checkers, execution), None);
             let exit = ObservedExit {
-                status: ExitCause::Exited(exit_code),
+                cause: ExitCause::Exited(exit_code),
                 was_stopped: false,
                 rank: None,
             };

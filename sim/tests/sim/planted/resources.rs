@@ -18,7 +18,7 @@ planted! {
     "queue_head_not_overtaken": detects_first_gang_being_overtaken,
     "gang_all_or_nothing": detects_gang_with_a_missing_assignment,
     "gang_all_or_nothing": detects_node_holding_a_released_allocation,
-    "gpu_exclusive": detects_oversubscribed_gpu,
+    "gpu_not_oversubscribed": detects_oversubscribed_gpu,
     "shrunk_node_keeps_jobs": detects_grant_of_more_disk_than_the_node_has,
     "shrunk_node_keeps_jobs": detects_assignment_lost_without_a_reboot,
     "quotas_respected": detects_grant_beyond_a_quota,
@@ -90,7 +90,8 @@ fn accepts_overtaking_after_a_node_gains_disk_or_reaps_a_lost_assignment() {
         chain: Default::default(),
     };
     assert_eq!(
-        observe_overtaken_gang(NodeId(1), |node| _ = node.leftovers.insert(id, leftover)),
+        observe_overtaken_gang(NodeId(1), |node| _ =
+            node.leftover_assignments.insert(id, leftover)),
         None
     );
 }

@@ -2,7 +2,7 @@
 //! pattern, or a manifest: a file with one item per line.
 
 use super::glob::{GlobScan, WILDCARDS};
-use super::{error_context, excerpt, io_error, json, warn};
+use super::{error_context, excerpt, io_error, json, report_warning};
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read};
 use std::path::Path;
@@ -54,7 +54,7 @@ pub(super) fn read_items(
             "batch.items: skipped {} hidden entries, special files or symlinks to directories",
             glob.skipped_count
         );
-        warn(&warning);
+        report_warning(&warning);
     }
     Ok(())
 }

@@ -43,7 +43,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let outcome = parse_settings(&mut arguments)
         .and_then(|settings| run_worker(&settings, arguments.collect()));
     let Err(error) = outcome else { return ExitCode::SUCCESS };
-    log(format_args!("error: {error}"));
+    log_to_stderr(format_args!("error: {error}"));
     ExitCode::FAILURE
 }
 
@@ -89,7 +89,7 @@ fn run_worker(settings: &Settings, command: Vec<String>) -> io::Result<()> {
                 && successful_results.any(|result| json::has_non_finite(result))
             {
                 has_warned_of_nan_or_infinity = true;
-                warn(
+                report_warning(
                     "batch: some results contain NaN or Infinity, which strict JSON parsers reject",
                 );
             }
@@ -111,17 +111,17 @@ fn parse_shim_value<T: FromStr>(text: Option<String>) -> io::Result<T> {
     text.and_then(|text| text.parse().ok()).ok_or_else(|| io_error("invalid message from the shim"))
 }
 
-fn log(text: impl Display) {
+fn log_to_stderr(text: impl Display) {
     let _ = io::stderr().write_all(format!("yard: batch: {text}\n").as_bytes());
 }
 
 /// Adds a warning to the task's metrics, from which `yard run` and `yard show` print it.
-fn warn(text: &str) {
+fn report_warning(text: &str) {
     let socket = std::env::var_os("YARD_METRICS_SOCKET").unwrap_or_default();
     let line = format!("{{\"_warning\":{}}}\n", json::quote(text));
     if connect(Path::new(&socket)).and_then(|mut stream| stream.write_all(line.as_bytes())).is_err()
     {
-        log(text);
+        log_to_stderr(text);
     }
 }
 

@@ -2,7 +2,7 @@
 //! request, the items to score, as one line on stdin, and replies with one line on stdout. It is
 //! restarted after a crash or a timeout.
 
-use super::{error_context, excerpt, io_error, json, log, warn};
+use super::{error_context, excerpt, io_error, json, log_to_stderr, report_warning};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::process::CommandExt;
 use std::process::{Child, ChildStdout, Command, Stdio};
@@ -86,7 +86,7 @@ impl Program {
                     if sent_at.elapsed() >= FIRST_REPLY_HINT_DELAY
                         && std::mem::take(&mut needs_hint)
                     {
-                        warn(&format!(
+                        report_warning(&format!(
                             "batch: no first reply after 30 s; if none comes, {FORMAT_HINT}"
                         ));
                     }
@@ -130,7 +130,7 @@ impl Program {
         process.request_tx = None;
         while matches!(process.child.try_wait(), Ok(None)) {
             if started_at.elapsed() >= EXIT_TIMEOUT {
-                return log(
+                return log_to_stderr(
                     "killing the program, which has not exited 30 s after the end of its input",
                 );
             }

@@ -5,7 +5,7 @@
 //! failed.
 
 use super::program::Reply;
-use super::{excerpt, io_error, log};
+use super::{excerpt, io_error, log_to_stderr};
 use std::io;
 
 /// An item with its result, or with the reason for its failure. Each string is JSON.
@@ -56,11 +56,15 @@ impl<F: FnMut(&[String]) -> io::Result<Reply>> Scorer<F> {
             }
             (Err(reason), [item]) => {
                 self.check_program_works(&reason, sample_items)?;
-                log(format_args!("item {} failed: {}", excerpt(item), excerpt(&reason)));
+                log_to_stderr(format_args!("item {} failed: {}", excerpt(item), excerpt(&reason)));
                 Ok(vec![ItemOutcome { item: item.clone(), result: Err(reason) }])
             }
             (Err(reason), _) => {
-                log(format_args!("retrying {} items in halves: {}", items.len(), excerpt(&reason)));
+                log_to_stderr(format_args!(
+                    "retrying {} items in halves: {}",
+                    items.len(),
+                    excerpt(&reason)
+                ));
                 let (first_half, second_half) = items.split_at(items.len() / 2);
                 let mut outcomes = self.score(first_half, sample_items)?;
                 outcomes.extend(self.score(second_half, sample_items)?);

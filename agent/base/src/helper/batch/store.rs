@@ -14,7 +14,7 @@
 //! storage.
 
 use super::scorer::ItemOutcome;
-use super::{error_context, io_error, items, json, log};
+use super::{error_context, io_error, items, json, log_to_stderr};
 use std::fs::{self, File};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, BufRead, BufReader, BufWriter, Seek, SeekFrom, Write};
@@ -185,7 +185,7 @@ impl BatchStore {
         let _ = fs::remove_file(index_path);
         let _ = fs::remove_dir_all(&self.job_dir)
             .map_err(error_context("delete", &self.job_dir))
-            .map_err(log);
+            .map_err(log_to_stderr);
         Ok(failed_count)
     }
 
@@ -206,7 +206,9 @@ impl BatchStore {
         if let Some(bytes) = self.retry_until_visible(|| fs::read(&path)).ok().filter(is_complete) {
             return Ok(bytes);
         }
-        log(format_args!("scoring batch {batch} again: its results are missing or incomplete"));
+        log_to_stderr(format_args!(
+            "scoring batch {batch} again: its results are missing or incomplete"
+        ));
         score_batch(batch)?;
         fs::read(&path).map_err(error_context("read", &path))
     }

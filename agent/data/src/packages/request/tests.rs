@@ -121,7 +121,7 @@ fn preinstall_inherits_the_pins_and_indexes_of_the_package_file() {
     let torch_preinstall = read_preinstall("torch").unwrap();
     assert_eq!(torch_preinstall.requirement_lines, ["-i https://a", "torch"]);
     assert_eq!(
-        (torch_preinstall.pins, torch_preinstall.replaces_index),
+        (torch_preinstall.version_constraints, torch_preinstall.replaces_index),
         (vec!["torch==2.6".into()], true)
     );
     assert_eq!(read_preinstall("-i https://b").unwrap().requirement_lines, ["-i https://b"]);
@@ -199,7 +199,7 @@ fn a_lock_file_that_lacks_a_dependency_is_refused() {
     let packages =
         read_with_dependencies("'Ruamel.YAML[jinja2] >=1', 'pywin32; sys_platform == \"win32\"'")
             .unwrap();
-    assert_eq!(packages.pins, ["ruamel-yaml==1"]);
+    assert_eq!(packages.version_constraints, ["ruamel-yaml==1"]);
     let message = "uv.lock is out of date with pyproject.toml: it has no six; run: uv lock";
     assert_eq!(
         read_with_dependencies("'ruamel_yaml', 'six>=1'").unwrap_err(),

@@ -25,12 +25,12 @@ pub enum ChannelMessage {
     /// it, after it has authenticated the peer. If all nodes run on one host, the connecting shim
     /// sends it itself.
     #[n(0)]
-    Neighbour(#[n(0)] u32),
+    PeerNodeRank(#[n(0)] u32),
     /// Sent by this node's agent as the only message of a connection, if it cannot connect to the
     /// parent shim. The text says why the parent's agent is unreachable. It is `None` if that agent
     /// is reachable, but its shim has not started yet.
     #[n(1)]
-    ParentUnreachable(#[n(0)] Option<String>),
+    ParentUnavailable(#[n(0)] Option<String>),
     /// Sent by each shim at the start of a connection: the number of bytes that it has received on
     /// the channel so far.
     #[n(2)]
@@ -85,7 +85,7 @@ pub(super) struct Channel {
     /// The number of bytes received from the peer, over all connections.
     received_bytes: u64,
     /// The number of received bytes that were acknowledged to the peer.
-    acknowledged_bytes: u64,
+    received_bytes_acknowledged: u64,
     /// The received bytes that have not been returned as frames yet.
     receive_buffer: Vec<u8>,
 }
@@ -106,14 +106,14 @@ impl Channel {
     /// Starts a new connection, and returns its first message.
     pub(super) fn begin_connection(&mut self) -> ChannelMessage {
         self.send_offset = None;
-        self.acknowledged_bytes = self.received_bytes;
+        self.received_bytes_acknowledged = self.received_bytes;
         ChannelMessage::Resume(self.received_bytes)
     }
 
     /// Returns the next message to send, if any, and counts it as sent.
     pub(super) fn take_outgoing(&mut self) -> Option<ChannelMessage> {
-        if self.received_bytes - self.acknowledged_bytes >= ACKNOWLEDGE_STEP_BYTES {
-            self.acknowledged_bytes = self.received_bytes;
+        if self.received_bytes - self.received_bytes_acknowledged >= ACKNOWLEDGE_STEP_BYTES {
+            self.received_bytes_acknowledged = self.received_bytes;
             return Some(ChannelMessage::Acknowledge(self.received_bytes));
         }
         let offset = self.send_offset.filter(|send_offset| *send_offset < self.end_offset)?;
@@ -164,7 +164,7 @@ impl Channel {
                     self.receive_buffer.extend_from_slice(new_bytes);
                 }
             }
-            ChannelMessage::Neighbour(_) | ChannelMessage::ParentUnreachable(_) => {
+            ChannelMessage::PeerNodeRank(_) | ChannelMessage::ParentUnavailable(_) => {
                 return Err(ChannelError::UnexpectedMessage);
             }
         }
@@ -287,7 +287,7 @@ mod tests {
         let gap_error = error_of(&mut channel, ChannelMessage::Data { offset: 1, bytes: vec![0] });
         assert_eq!(gap_error, ChannelError::Gap { received_offset: 1, expected_offset: 0 });
         assert_eq!(
-            error_of(&mut channel, ChannelMessage::Neighbour(1)),
+            error_of(&mut channel, ChannelMessage::PeerNodeRank(1)),
             ChannelError::UnexpectedMessage
         );
         let oversized_header =

@@ -212,7 +212,7 @@ impl GangNetwork {
         let dial_result = local_gang.connect(parent).and_then(|stream| {
             let mut connection = FramedConnection::with_receive_limit(stream, MESSAGE_BYTES_MAX)?;
             connection
-                .send(&ChannelMessage::Neighbour(self.own_node_rank))
+                .send(&ChannelMessage::PeerNodeRank(self.own_node_rank))
                 .map_err(std::io::Error::other)?;
             Ok(connection)
         });
@@ -252,11 +252,11 @@ impl GangNetwork {
             let mut messages = messages.into_iter();
             match messages.next() {
                 None => self.unidentified_connections.push(connection),
-                Some(ChannelMessage::Neighbour(node_rank)) => {
+                Some(ChannelMessage::PeerNodeRank(node_rank)) => {
                     self.resume_channel(node_rank, connection);
                     self.handle_neighbour_messages(node_rank, messages.collect());
                 }
-                Some(ChannelMessage::ParentUnreachable(reason)) => {
+                Some(ChannelMessage::ParentUnavailable(reason)) => {
                     let first_failed_at_ms = self
                         .parent_unreachable
                         .take()
@@ -366,7 +366,7 @@ mod tests {
         let mut network = GangNetwork::new((1, 2), None, None);
         let mut agent_connection = FramedConnection::new(agent_socket).unwrap();
         agent_connection
-            .send(&ChannelMessage::ParentUnreachable(Some("connection refused".into())))
+            .send(&ChannelMessage::ParentUnavailable(Some("connection refused".into())))
             .unwrap();
         network.unidentified_connections.push(FramedConnection::new(shim_socket).unwrap());
         network.poll_peers();

@@ -37,7 +37,7 @@ use tokio::time::{Instant, sleep, timeout};
 use unsaved::{EvacuationProblem, UNKNOWN_SIZE, summarize};
 use upload::Uploader;
 use yard_agent_base::paths::{Paths, parse_assignment_tag};
-use yard_core::provision::Evacuation;
+use yard_core::provision::EvacuationResult;
 use yard_proto::internal::{Evacuate, NeededCheckpoint};
 use yard_proto::v1;
 use yard_runtime::backoff::Backoff;
@@ -45,8 +45,8 @@ use yard_runtime::backoff::Backoff;
 /// The number of attempts that are copied concurrently.
 const CONCURRENT_ATTEMPTS_MAX: usize = 4;
 /// The shortest and the longest delay between two rounds of copies.
-const RETRY_DELAY_MS_MIN: u64 = 1_000;
-const RETRY_DELAY_MS_MAX: u64 = 10_000;
+const ROUND_DELAY_MS_MIN: u64 = 1_000;
+const ROUND_DELAY_MS_MAX: u64 = 10_000;
 /// The number of rounds that must fail before a possibly temporary problem is reported to the
 /// leader.
 const FAILED_ROUNDS_BEFORE_REPORT: u32 = 3;
@@ -60,13 +60,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// node is drained.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// The delay before a failed early copy is retried.
-const COPY_RETRY_DELAY: Duration = Duration::from_secs(5 * 60);
+const EARLY_COPY_RETRY_DELAY: Duration = Duration::from_secs(5 * 60);
 
 /// The leader's request, and the answer that the control stream reports.
 #[derive(Debug, Default)]
 pub(crate) struct EvacuationState {
     request: watch::Sender<Evacuate>,
-    pub(in crate::session) answer_to_leader: watch::Sender<Option<Evacuation>>,
+    pub(in crate::session) answer_to_leader: watch::Sender<Option<EvacuationResult>>,
     /// Whether the node may power itself off when it cannot reach the coordinators. Such a node
     /// copies small outputs and logs while it is idle.
     may_power_off: bool,
@@ -129,7 +129,7 @@ async fn evacuate(
     attempts_with_lost_metrics: &mut BTreeSet<TaskAttempt>,
 ) -> Infallible {
     let started_at = Instant::now();
-    let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
+    let mut backoff = Backoff::new(ROUND_DELAY_MS_MIN, ROUND_DELAY_MS_MAX);
     let mut remaining_attempts = None;
     let mut round_count = 0u32;
     loop {
@@ -167,7 +167,7 @@ async fn evacuate(
         let is_temporary = |problem: &EvacuationProblem| problem.is_temporary;
         if round_count >= FAILED_ROUNDS_BEFORE_REPORT || !problems.iter().any(is_temporary) {
             let answer =
-                Evacuation { number: evacuation_number, unsaved_data: summarize(&problems) };
+                EvacuationResult { number: evacuation_number, unsaved_data: summarize(&problems) };
             if replace_if_changed(&session.evacuation.answer_to_leader, Some(answer.clone())) {
                 let elapsed_ms = started_at.elapsed().as_millis();
                 match answer.unsaved_data {
@@ -254,7 +254,7 @@ async fn copy_large_outputs_early(
             && let Some(problem) = attempt::copy_attempt(session, &uploader, attempt).await.first()
         {
             tracing::warn!(job = %attempt.job, why = problem.reason, "cannot copy a large output");
-            retry_at = Some(Instant::now() + COPY_RETRY_DELAY);
+            retry_at = Some(Instant::now() + EARLY_COPY_RETRY_DELAY);
         }
         retry_times.insert(attempt, retry_at);
     }

@@ -9,7 +9,9 @@
 //! change. A lost or damaged receipt only keeps the node powered on.
 
 use super::upload::Uploader;
-use super::{COPY_RETRY_DELAY, TaskAttempt, attempt, list_attempts, local_data, run_blocking};
+use super::{
+    EARLY_COPY_RETRY_DELAY, TaskAttempt, attempt, list_attempts, local_data, run_blocking,
+};
 use crate::limits::CODE_BYTES_MAX;
 use crate::session::SessionState;
 use std::collections::{BTreeMap, BTreeSet};
@@ -104,7 +106,7 @@ pub(super) async fn copy_while_idle(
                 why = problem.reason,
                 "cannot copy a job's results"
             );
-            retry_at = Some(Instant::now() + COPY_RETRY_DELAY);
+            retry_at = Some(Instant::now() + EARLY_COPY_RETRY_DELAY);
         }
         retry_times.insert(attempt_id, retry_at);
     }

@@ -264,7 +264,7 @@ fn build_header_message(
     purpose: PutPurpose,
 ) -> PutOutputRequest {
     let evacuated = EvacuatedCopyHeader {
-        until_wall_ms: item.expires_at_wall_ms,
+        expires_wall_ms: item.expires_at_wall_ms,
         remaining_ms: item.expires_at_wall_ms.saturating_sub(wall_ms()),
         version: item.version.to_vec().into(),
         size_bytes: item.size_bytes,

@@ -10,14 +10,14 @@ use crate::mounts::client_record::ClientRecord;
 use crate::mounts::volume::VolumeDirectory;
 
 /// How the agent mounts volumes of the kind `azure-blob`.
-pub(super) static DRIVER: MountableKind = MountableKind {
+pub(super) static MOUNTABLE_KIND: MountableKind = MountableKind {
     name: "azure-blob",
     needs_mount_per_user: true,
     clients: &[
         MountClient {
             program: BLOBFUSE_PROGRAM,
             package: "blobfuse2",
-            dependency_alternatives: &[],
+            needs_one_of_files: &[],
             supports_writes: true,
             stays_in_foreground: true,
             build_invocation: blobfuse_invocation,

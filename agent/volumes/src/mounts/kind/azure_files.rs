@@ -8,13 +8,13 @@ use crate::mounts::MountRequest;
 use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static DRIVER: MountableKind = MountableKind {
+pub(super) static MOUNTABLE_KIND: MountableKind = MountableKind {
     name: "azure-files",
     needs_mount_per_user: true,
     clients: &[MountClient {
         program: "mount.cifs",
         package: "cifs-utils",
-        dependency_alternatives: &[],
+        needs_one_of_files: &[],
         supports_writes: true,
         stays_in_foreground: false,
         build_invocation: azure_files_invocation,

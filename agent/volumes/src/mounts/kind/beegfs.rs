@@ -5,14 +5,14 @@ use crate::mounts::MountRequest;
 use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static DRIVER: MountableKind = MountableKind {
+pub(super) static MOUNTABLE_KIND: MountableKind = MountableKind {
     name: "beegfs",
     needs_mount_per_user: false,
     clients: &[MountClient {
         program: "mount",
         package: "beegfs-client",
         // The client counts as installed only if this file exists.
-        dependency_alternatives: &[DEFAULT_CONFIG_PATH],
+        needs_one_of_files: &[DEFAULT_CONFIG_PATH],
         supports_writes: true,
         stays_in_foreground: false,
         build_invocation: beegfs_invocation,

@@ -8,13 +8,13 @@ use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 
 /// How the agent mounts volumes of the kind `cephfs`.
-pub(super) static DRIVER: MountableKind = MountableKind {
+pub(super) static MOUNTABLE_KIND: MountableKind = MountableKind {
     name: "cephfs",
     needs_mount_per_user: false,
     clients: &[MountClient {
         program: "mount.ceph",
         package: "ceph-common",
-        dependency_alternatives: &[],
+        needs_one_of_files: &[],
         supports_writes: true,
         stays_in_foreground: false,
         build_invocation: cephfs_invocation,

@@ -8,7 +8,7 @@ use crate::mounts::MountRequest;
 use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static DRIVER: MountableKind = MountableKind {
+pub(super) static MOUNTABLE_KIND: MountableKind = MountableKind {
     name: "custom",
     // Each Unix user gets a separate mount.
     needs_mount_per_user: true,
@@ -17,7 +17,7 @@ pub(super) static DRIVER: MountableKind = MountableKind {
         program: "",
         package: "",
         // No other program or file is required.
-        dependency_alternatives: &[],
+        needs_one_of_files: &[],
         supports_writes: true,
         stays_in_foreground: true,
         build_invocation: custom_invocation,

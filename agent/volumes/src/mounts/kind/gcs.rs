@@ -9,14 +9,14 @@ use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 use serde_json::{Map, Value};
 
-pub(super) static DRIVER: MountableKind = MountableKind {
+pub(super) static MOUNTABLE_KIND: MountableKind = MountableKind {
     name: "gcs",
     needs_mount_per_user: true,
     clients: &[
         MountClient {
             program: "gcsfuse",
             package: "gcsfuse",
-            dependency_alternatives: rclone::FUSE_HELPERS,
+            needs_one_of_files: rclone::FUSE_HELPERS,
             supports_writes: true,
             stays_in_foreground: true,
             build_invocation: gcsfuse_invocation,

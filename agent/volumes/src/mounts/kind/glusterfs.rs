@@ -5,13 +5,13 @@ use crate::mounts::MountRequest;
 use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static DRIVER: MountableKind = MountableKind {
+pub(super) static MOUNTABLE_KIND: MountableKind = MountableKind {
     name: "glusterfs",
     needs_mount_per_user: false,
     clients: &[MountClient {
         program: "mount.glusterfs",
         package: "glusterfs-client",
-        dependency_alternatives: &[],
+        needs_one_of_files: &[],
         supports_writes: true,
         stays_in_foreground: false,
         build_invocation: glusterfs_invocation,

@@ -5,13 +5,13 @@ use crate::mounts::MountRequest;
 use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 
-pub(super) static DRIVER: MountableKind = MountableKind {
+pub(super) static MOUNTABLE_KIND: MountableKind = MountableKind {
     name: "lustre",
     needs_mount_per_user: false,
     clients: &[MountClient {
         program: "mount.lustre",
         package: "lustre-client",
-        dependency_alternatives: &[],
+        needs_one_of_files: &[],
         supports_writes: true,
         stays_in_foreground: false,
         build_invocation: lustre_invocation,

@@ -71,7 +71,7 @@ struct MountClient {
     /// The package that provides the program.
     package: &'static str,
     /// Programs or files of which the client needs at least one, if any are listed.
-    dependency_alternatives: &'static [&'static str],
+    needs_one_of_files: &'static [&'static str],
     /// Whether the client supports all write operations that are documented for its kind. If not,
     /// it is used only for read-only mounts.
     supports_writes: bool,
@@ -121,19 +121,19 @@ pub(super) struct PreparedClient {
 
 /// All kinds of volumes, sorted by name.
 pub static VOLUME_KINDS: &[&MountableKind] = &[
-    &azure_blob::DRIVER,
-    &azure_files::DRIVER,
-    &beegfs::DRIVER,
-    &cephfs::DRIVER,
-    &custom::DRIVER,
-    &gcs::DRIVER,
-    &glusterfs::DRIVER,
+    &azure_blob::MOUNTABLE_KIND,
+    &azure_files::MOUNTABLE_KIND,
+    &beegfs::MOUNTABLE_KIND,
+    &cephfs::MOUNTABLE_KIND,
+    &custom::MOUNTABLE_KIND,
+    &gcs::MOUNTABLE_KIND,
+    &glusterfs::MOUNTABLE_KIND,
     &MountableKind { name: "local", needs_mount_per_user: false, clients: &[] },
-    &lustre::DRIVER,
-    &nfs::DRIVER,
-    &s3::DRIVER,
-    &smb::DRIVER,
-    &ssh::DRIVER,
+    &lustre::MOUNTABLE_KIND,
+    &nfs::MOUNTABLE_KIND,
+    &s3::MOUNTABLE_KIND,
+    &smb::MOUNTABLE_KIND,
+    &ssh::MOUNTABLE_KIND,
     &MountableKind { name: "tmpfs", needs_mount_per_user: false, clients: &[] },
 ];
 
@@ -188,8 +188,8 @@ impl MountClient {
         let find_file = |program: &str| {
             candidate_paths(program, SEARCH_PATH).into_iter().find(|path| Path::new(path).is_file())
         };
-        let has_dependencies = self.dependency_alternatives.is_empty()
-            || self.dependency_alternatives.iter().any(|candidate| find_file(candidate).is_some());
+        let has_dependencies = self.needs_one_of_files.is_empty()
+            || self.needs_one_of_files.iter().any(|candidate| find_file(candidate).is_some());
         find_file(self.program).filter(|_| has_dependencies)
     }
 }

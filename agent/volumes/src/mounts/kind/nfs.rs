@@ -5,14 +5,13 @@ use crate::mounts::MountRequest;
 use crate::mounts::bind::MountFailure;
 use crate::mounts::volume::VolumeDirectory;
 
-/// The driver for volumes of the kind `nfs`.
-pub(super) static DRIVER: MountableKind = MountableKind {
+pub(super) static MOUNTABLE_KIND: MountableKind = MountableKind {
     name: "nfs",
     needs_mount_per_user: false,
     clients: &[MountClient {
         program: "mount.nfs",
         package: "nfs-common",
-        dependency_alternatives: &[],
+        needs_one_of_files: &[],
         supports_writes: true,
         stays_in_foreground: false,
         build_invocation: nfs_invocation,

@@ -67,7 +67,7 @@ pub(super) const fn mount_client(
     MountClient {
         program: PROGRAM,
         package: "rclone and fuse3",
-        dependency_alternatives: FUSE_HELPERS,
+        needs_one_of_files: FUSE_HELPERS,
         supports_writes: true,
         stays_in_foreground: true,
         build_invocation,

@@ -14,7 +14,7 @@ use crate::mounts::volume::VolumeDirectory;
 use serde_json::Value;
 use yard_common::spec::volume::bucket;
 
-pub(super) static DRIVER: MountableKind = MountableKind {
+pub(super) static MOUNTABLE_KIND: MountableKind = MountableKind {
     name: "s3",
     needs_mount_per_user: true,
     // Some error patterns omit their first letter, so that they match whether or not it is
@@ -23,7 +23,7 @@ pub(super) static DRIVER: MountableKind = MountableKind {
         MountClient {
             program: MOUNT_S3_PROGRAM,
             package: "mount-s3",
-            dependency_alternatives: &[],
+            needs_one_of_files: &[],
             // `mount-s3` can neither modify nor rename existing files.
             supports_writes: false,
             stays_in_foreground: true,
@@ -41,7 +41,7 @@ pub(super) static DRIVER: MountableKind = MountableKind {
         MountClient {
             program: "s3fs",
             package: "s3fs",
-            dependency_alternatives: &[],
+            needs_one_of_files: &[],
             supports_writes: true,
             // In the background, s3fs would not report a wrong key.
             stays_in_foreground: true,

@@ -31,7 +31,7 @@ fn group_description_has_request_node_counts_and_free_resources() {
          CPUs, 8GiB memory are free on any one node"
     );
     group_numbers.ever = 2;
-    group_numbers.gpu_parts = 8 * u64::from(GPU_PARTS);
+    group_numbers.gpu_parts = 8 * u64::from(WHOLE_GPU_PARTS);
     group_numbers.most_free_gpus = 3;
     assert!(
         describe_group(&group_numbers)
@@ -63,7 +63,7 @@ fn minimal_default_amounts_are_omitted() {
         name: "main".into(),
         wanted: 1,
         amounts: Some(amounts(1, 0)),
-        gpu_parts: 8 * u64::from(GPU_PARTS),
+        gpu_parts: 8 * u64::from(WHOLE_GPU_PARTS),
         lacks_gpus: true,
         ..v1::GroupNumbers::default()
     };

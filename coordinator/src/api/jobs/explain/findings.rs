@@ -43,7 +43,7 @@ impl Api {
             // returns the findings file instead.
             let is_prepare_log = true;
             let lines = self
-                .read_stderr_tail(
+                .read_log_tail(
                     attempt_key,
                     allocation,
                     assignment,

@@ -1,7 +1,7 @@
 //! Converts the scheduler's explanation of why a task waits to its protobuf message.
 
 use super::pool_waits::pool_waits_to_proto;
-use yard_common::gpu::{GPU_PARTS, GpuQuantity};
+use yard_common::gpu::{GpuQuantity, WHOLE_GPU_PARTS};
 use yard_common::id::{JobId, NodeId};
 use yard_convert::{
     TaskIndices, ToProto, mig_profile, node_name, queue_name, quota_scope_to_proto, task_checkpoint,
@@ -289,7 +289,7 @@ pub(crate) fn group_node_counts_to_proto(group: &GroupNodeCounts) -> v1::GroupNu
             GpuQuantity::None => 0,
             GpuQuantity::Part(parts) => parts.into(),
             GpuQuantity::Whole(count) | GpuQuantity::Mig(_, count) => {
-                u64::from(count) * u64::from(GPU_PARTS)
+                u64::from(count) * u64::from(WHOLE_GPU_PARTS)
             }
         },
         mig_profile: mig_profile(group.gpus),

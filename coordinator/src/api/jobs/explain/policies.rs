@@ -7,7 +7,7 @@ use yard_common::id::{JobId, TaskIndex};
 use yard_convert::TaskIndices;
 use yard_core::job::TaskShape;
 use yard_core::sharing::{PreemptionProfile, Preemptor};
-use yard_core::state::{Allocation, Job, QuotaKey, QuotaUsage, State, TaskStatus};
+use yard_core::state::{Allocation, Job, QuotaUsage, QuotaUsageKey, State, TaskStatus};
 use yard_present::text;
 use yard_present::view::remark;
 use yard_proto::v1;
@@ -158,7 +158,7 @@ pub(super) fn policy_remarks(
 fn preemption_obstacles(state: &State, job: &Job, now_ms: u64) -> Option<String> {
     let waiting_profile = job.preemption_profile();
     let queue = &state.queues[job.queue];
-    let usage_of = |workspace| state.quota_table.usage(QuotaKey::Workspace(workspace));
+    let usage_of = |workspace| state.quota_table.usage(QuotaUsageKey::Workspace(workspace));
     let is_within_guarantee = |profile: PreemptionProfile, usage: &QuotaUsage| {
         state.sharing.entitlement(profile.workspace).covers(usage, profile.uses_gpus)
     };

@@ -4,7 +4,7 @@
 //! `machines` holds a count whose meaning depends on the kind of wait, and a `ShapeMisfit` is a
 //! [`ShapeMismatch`].
 
-use yard_common::gpu::GPU_PARTS;
+use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_common::id::PoolId;
 use yard_convert::ToProto;
 use yard_core::fit::Unfit;
@@ -110,7 +110,7 @@ fn shape_mismatch_to_proto(
         .map(|(_, advice)| advice);
     // Mention GPUs that the shape's VMs lack only if the job would fit with them.
     let missing_gpus = state.missing_gpus(pool, &mismatch.shape).filter(|missing| {
-        let expected_parts = u64::from(missing.expected_count) * u64::from(GPU_PARTS);
+        let expected_parts = u64::from(missing.expected_count) * u64::from(WHOLE_GPU_PARTS);
         let has_wrong_or_too_few_gpus =
             matches!(mismatch.failed_check, Unfit::GpuKind | Unfit::GpuCapacity);
         has_wrong_or_too_few_gpus && mismatch.requested_gpu_parts <= expected_parts

@@ -78,13 +78,7 @@ impl Api {
         let local_rank = 0;
         let is_prepare_log = false;
         let logs = assignments.iter().map(|assignment| {
-            self.read_stderr_tail(
-                attempt_key,
-                allocation_id,
-                *assignment,
-                local_rank,
-                is_prepare_log,
-            )
+            self.read_log_tail(attempt_key, allocation_id, *assignment, local_rank, is_prepare_log)
         });
         let logs = join_all(logs).await;
         for ((node, _), log) in assignments.iter().zip(logs) {

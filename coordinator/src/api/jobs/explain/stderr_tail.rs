@@ -42,7 +42,7 @@ impl Api {
             return Bytes::new();
         };
         let node_and_group = (failure.node, failure.group_index);
-        self.read_stderr_tail(
+        self.read_log_tail(
             (job, task, attempt),
             allocation,
             node_and_group,
@@ -68,7 +68,7 @@ impl Api {
         let local_rank = 0;
         let is_prepare_log = false;
         let tail = self
-            .read_stderr_tail(attempt_key, allocation, node_and_group, local_rank, is_prepare_log)
+            .read_log_tail(attempt_key, allocation, node_and_group, local_rank, is_prepare_log)
             .await;
         let text = String::from_utf8_lossy(&tail);
         let messages = text.lines().rev().map_while(|line| line.strip_prefix("yard: "));
@@ -79,7 +79,7 @@ impl Api {
 
     /// The last lines of a rank's stderr. With `is_prepare_log`, reads the prepare log instead,
     /// which the node wrote before the ranks started.
-    pub(crate) async fn read_stderr_tail(
+    pub(crate) async fn read_log_tail(
         &self,
         (job, task, attempt): (JobId, TaskIndex, AttemptNumber),
         allocation: AllocationId,
@@ -106,11 +106,7 @@ impl Api {
         let read_tail = async {
             if is_lost_or_removed(self, node) {
                 tail = self
-                    .read_stderr_tail_from_copies(
-                        (job, task, attempt),
-                        (node, group_index),
-                        &request,
-                    )
+                    .read_log_tail_from_copies((job, task, attempt), (node, group_index), &request)
                     .await?;
                 return Some(());
             }
@@ -139,7 +135,7 @@ impl Api {
 
     /// The last lines of a rank's stderr from the coordinators: from evacuated logs, or else from a
     /// replica.
-    async fn read_stderr_tail_from_copies(
+    async fn read_log_tail_from_copies(
         &self,
         (job, task, attempt): (JobId, TaskIndex, AttemptNumber),
         node_and_group: (NodeId, u8),

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use yard_common::id::NodeId;
-use yard_common::limits::{REPORTED_STUCK_ASSIGNMENTS_MAX, TOLERANT_ISOLATION_GRACE_MS};
+use yard_common::limits::{REPORTED_STUCK_ASSIGNMENTS_MAX, TOLERANT_ISOLATION_TIMEOUT_MS};
 use yard_common::spec::time::DurationMs;
 use yard_core::lease::RescheduleBlocker;
 use yard_core::state::{State, TaskStatus};
@@ -90,7 +90,7 @@ fn describe_blocker(
         RescheduleBlocker::NodeReturn => {
             let text = format!(
                 "the job is tolerant, and waits for at most {}",
-                format_duration(TOLERANT_ISOLATION_GRACE_MS)
+                format_duration(TOLERANT_ISOLATION_TIMEOUT_MS)
             );
             (v1::LossWait::Tolerance, text)
         }

@@ -5,7 +5,7 @@ use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::jobs::task_position;
 use crate::api::shared::attempt_location::{AttemptLocation, agent_error, unexpected_reply};
-use crate::api::shared::log_replicas::{is_lost_or_removed, is_removed, may_be_evacuated};
+use crate::api::shared::log_replicas::{is_lost_or_removed, is_removed, may_have_evacuated_copies};
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::stored_files::output_request;
@@ -169,7 +169,7 @@ impl Api {
         sizes_request: OutputSizesRequest,
     ) -> v1::ListOutputsResponse {
         let (_, state) = self.raft.state();
-        let is_managed_or_removed = may_be_evacuated(&state, node);
+        let is_managed_or_removed = may_have_evacuated_copies(&state, node);
         if !is_lost_or_removed(self, node) {
             let mut rows =
                 rows_from_listing(node_name, self.fetch_output_listing(node, sizes_request).await);

@@ -634,7 +634,7 @@ fn submit_response(
     ));
     warnings.extend(vm_paths::ephemeral_path_warnings(state, submission, &parsed.spec));
     let has_image = submission.compiled.has_image();
-    warnings.extend(super::checkpoint_notes::image_workdir_warning(
+    warnings.extend(super::checkpoint_advice::image_workdir_warning(
         &parsed.spec,
         has_image,
         parsed.has_explicit_workdir,
@@ -746,7 +746,7 @@ fn spec_warnings(state: &State, submission: &JobSubmission, spec: &JobSpec) -> V
     }
     warnings.extend(crate::api::volumes::checkpoint_warnings(state, submission.workspace, spec));
     warnings.extend(secret_in_env_warning(spec));
-    warnings.extend(super::checkpoint_notes::submission_warnings(spec, &submission.compiled));
+    warnings.extend(super::checkpoint_advice::submission_warnings(spec, &submission.compiled));
     let shapes =
         std::iter::once(&submission.compiled.shape).chain(&submission.compiled.other_shapes);
     let mut groups = shapes.flat_map(|shape| &shape.groups);

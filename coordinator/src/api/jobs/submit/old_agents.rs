@@ -21,7 +21,7 @@ pub(super) fn avoid_old_agents_if_possible(
     let has_old_agent = |node: &Node| {
         node.inventory.has_capability(IMAGE) && !node.inventory.has_capability(IMAGE_USER)
     };
-    let can_restrict = compiled.has_image() && state.feature_level >= feature::OPERATIONS;
+    let can_restrict = compiled.has_image() && state.feature_level >= feature::RESTORE_AND_ACCESS;
     if !can_restrict || !state.nodes.iter().any(|(_, node)| has_old_agent(node)) {
         return compiled;
     }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 use yard_common::Bytes;
-use yard_common::gpu::{GPU_PARTS, GpuQuantity, GpuRequest};
+use yard_common::gpu::{GpuQuantity, GpuRequest, WHOLE_GPU_PARTS};
 use yard_common::id::TaskRange;
 use yard_common::spec::time::DurationMs;
 
@@ -83,7 +83,7 @@ pub(crate) fn parse_gpu_request(text: &str) -> GpuRequest {
     let count = match count.split_once('.') {
         Some((_, fraction)) => {
             let digits: u16 = fraction.parse().expect("a fraction");
-            GpuQuantity::Part(digits * (GPU_PARTS / 10u16.pow(fraction.len() as u32)))
+            GpuQuantity::Part(digits * (WHOLE_GPU_PARTS / 10u16.pow(fraction.len() as u32)))
         }
         None => match count.parse().expect("a count") {
             0 => GpuQuantity::None,

@@ -1,6 +1,6 @@
 //! Formats explanations for scenario files, with raw ids, cluster times and enum names.
 
-use yard_common::gpu::{GPU_PARTS, GpuQuantity};
+use yard_common::gpu::{GpuQuantity, WHOLE_GPU_PARTS};
 use yard_common::id::NodeId;
 use yard_common::{Amounts, Bytes, Cpus};
 use yard_core::command::QuotaScope;
@@ -189,7 +189,7 @@ fn format_node_count(node_count: u32) -> String {
 
 /// Ten-thousandths of a GPU as a number of GPUs.
 fn format_gpu_parts(parts: u64) -> String {
-    let parts_per_gpu = u64::from(GPU_PARTS);
+    let parts_per_gpu = u64::from(WHOLE_GPU_PARTS);
     let fraction = format!("{:04}", parts % parts_per_gpu);
     match fraction.trim_end_matches('0') {
         "" => (parts / parts_per_gpu).to_string(),

@@ -45,7 +45,7 @@ use super::show;
 use crate::support::{self, TestCluster};
 use yard_common::ExitCause;
 use yard_common::amount::{Amounts, Bytes};
-use yard_common::gpu::{GPU_PARTS, GpuDevice};
+use yard_common::gpu::{GpuDevice, WHOLE_GPU_PARTS};
 use yard_common::id::*;
 use yard_common::state::NodeState;
 use yard_core::agent::{AssignmentId, ChainLink, Exit, Report, ReportKind};
@@ -187,7 +187,7 @@ impl ScriptRunner {
             |key: &str| args.get(key).map(|text| text.parse::<u64>().expect("a number"));
         let quota = QuotaLimits {
             amounts: Amounts { cpu_milli: args.number_or("cpus", 0) * 1000, ..Amounts::ZERO },
-            gpu_parts: parse_count("gpus").map(|gpus| gpus * u64::from(GPU_PARTS)),
+            gpu_parts: parse_count("gpus").map(|gpus| gpus * u64::from(WHOLE_GPU_PARTS)),
             tasks: parse_count("tasks"),
             jobs: None,
             job_bytes: None,

@@ -50,7 +50,7 @@ impl ScriptRunner {
         }
         let workspace = cluster.state.workspaces.find(name).expect(name);
         let weight = args.number_or("weight", 1) as u32;
-        let gpu_parts = args.number_or("gpus", 0) * u64::from(yard_common::gpu::GPU_PARTS);
+        let gpu_parts = args.number_or("gpus", 0) * u64::from(yard_common::gpu::WHOLE_GPU_PARTS);
         let sharing_command = match script_command {
             "workspace" => SharingCommand::SetEntitlement(
                 workspace,

@@ -1,6 +1,6 @@
 //! Formats plans, jobs, nodes and events as the commands of a scheduler scenario print them.
 
-use yard_common::gpu::{GPU_PARTS, GpuGrant};
+use yard_common::gpu::{GpuGrant, WHOLE_GPU_PARTS};
 use yard_common::id::{AllocationId, NodeId};
 use yard_core::command::{Placement, Rejection};
 use yard_core::event::Event;
@@ -13,7 +13,7 @@ fn format_gpus(gpus: &GpuGrant) -> String {
     }
     let device_indexes: Vec<_> = gpus.devices.positions().map(|index| index.to_string()).collect();
     match gpus.parts {
-        GPU_PARTS => format!("[gpu {}]", device_indexes.join(" ")),
+        WHOLE_GPU_PARTS => format!("[gpu {}]", device_indexes.join(" ")),
         parts => format!("[{parts} parts of gpu {}]", device_indexes.join(" ")),
     }
 }

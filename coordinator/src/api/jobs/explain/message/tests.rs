@@ -106,7 +106,7 @@ fn unsatisfiable_job_is_explained_with_node_counts_and_queue_name() {
     let [group] = &groups.unwrap()[..] else { panic!("{message:?}") };
     // The group needs one node, the cluster has one, and none could ever run the group.
     assert_eq!((group.wanted, group.nodes, group.ever), (1, 1, 0));
-    assert_eq!(group.gpu_parts, 8 * u64::from(GPU_PARTS));
+    assert_eq!(group.gpu_parts, 8 * u64::from(WHOLE_GPU_PARTS));
     // `GpusEver`: the node has too few GPUs even when it is empty.
     assert_eq!(group.unfit[0].why(), v1::Unfit::GpusEver);
     assert!(message.constraints.iter().all(|constraint| !constraint.text.is_empty()));

@@ -5,15 +5,15 @@
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use std::collections::BTreeMap;
-use yard_common::gpu::GPU_PARTS;
+use yard_common::gpu::WHOLE_GPU_PARTS;
 
 /// Checks the rule above. Needs no data of its own.
 #[derive(Debug, Default)]
-pub struct GpuExclusive;
+pub struct GpuNotOversubscribed;
 
-impl Invariant for GpuExclusive {
+impl Invariant for GpuNotOversubscribed {
     fn name(&self) -> &'static str {
-        "gpu_exclusive"
+        "gpu_not_oversubscribed"
     }
 
     fn observe(
@@ -35,7 +35,7 @@ impl Invariant for GpuExclusive {
                     for position in grant.devices.positions() {
                         let used_parts = used_parts_by_gpu.entry(position).or_insert(0);
                         *used_parts += grant.parts;
-                        if *used_parts > GPU_PARTS {
+                        if *used_parts > WHOLE_GPU_PARTS {
                             let machine_index = execution.machine_index;
                             return Err(format!(
                                 "GPU {position} of machine {machine_index} uses {used_parts} parts"
@@ -58,7 +58,8 @@ impl Invariant for GpuExclusive {
                         });
                     // Leftovers are assignments of ended attempts whose processes are not reaped
                     // yet.
-                    let leftover_grants = node.leftovers.iter().map(|(_, leftover)| leftover.gpus);
+                    let leftover_grants =
+                        node.leftover_assignments.iter().map(|(_, leftover)| leftover.gpus);
                     let spare_grants = state.spares_on(id).map(|(_, spare)| spare.gpus);
                     for grant in
                         allocation_grants.flatten().chain(leftover_grants).chain(spare_grants)
@@ -68,7 +69,7 @@ impl Invariant for GpuExclusive {
                         }
                     }
                     let used_parts_max = used_parts_by_gpu.iter().copied().max().unwrap_or(0);
-                    if used_parts_max > u32::from(GPU_PARTS) {
+                    if used_parts_max > u32::from(WHOLE_GPU_PARTS) {
                         return Err(format!(
                             "{used_parts_max} parts of a GPU of node {id} are held"
                         ));

@@ -5,7 +5,7 @@
 //! each attempt has its own, and reports its complete checkpoints.
 
 use crate::api::Api;
-use crate::api::shared::log_replicas::{is_lost_or_removed, may_be_evacuated};
+use crate::api::shared::log_replicas::{is_lost_or_removed, may_have_evacuated_copies};
 use std::path::Path;
 use yard_common::id::{JobId, TaskIndex};
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
@@ -53,20 +53,14 @@ impl Api {
         let mut notes = Vec::new();
         let first_assignment =
             current_assignment.or_else(find_ended_assignment).filter(|(_, (node, _))| {
-                !is_lost_or_removed(self, *node) || may_be_evacuated(state, *node)
+                !is_lost_or_removed(self, *node) || may_have_evacuated_copies(state, *node)
             });
         if let Some((allocation, node_and_group)) = first_assignment {
             let attempt_key = (id, task, status.attempt);
             let local_rank = 0;
             let is_prepare_log = true;
             let log = self
-                .read_stderr_tail(
-                    attempt_key,
-                    allocation,
-                    node_and_group,
-                    local_rank,
-                    is_prepare_log,
-                )
+                .read_log_tail(attempt_key, allocation, node_and_group, local_rank, is_prepare_log)
                 .await;
             // The job's `prepare` command writes to the same log, and might print a secret.
             let log = self.mask_secrets(state, job, &log).await;
@@ -222,7 +216,7 @@ fn shared_directory_warning(
     let mut required_capabilities = compiled.shape.selector.required_capabilities.iter().flatten();
     // A job whose tasks get their own directories requires a capability for that.
     let has_directory_per_task = checkpoint.mode == CheckpointMode::Published
-        || required_capabilities.any(|name| **name == *capability::CHECKPOINT_TASKS);
+        || required_capabilities.any(|name| **name == *capability::CHECKPOINT_DIR_PER_TASK);
     let mut words = command.split(|c: char| c.is_whitespace() || "=\"'".contains(c));
     let fix = if words.any(|word| word.trim_end_matches('/') == dir.trim_end_matches('/')) {
         "write $YARD_CHECKPOINT_DIR in the command instead of the path"
