@@ -45,7 +45,8 @@ levels! {
     9 IMAGES "0.2.0" "Container images and registry credentials.",
     10 RESULTS "0.3.0" "Stricter rules for success; fields that protect outputs and checkpoints.",
     11 PROVISIONING "0.4.0" "Managed pools, provider services, and spot machines.",
-    12 RESTORE_AND_ACCESS "0.5.0" "Checkpoints and attempt numbers that survive a restore; access control.",
+    12 RESTORE_AND_ACCESS "0.5.0"
+        "Checkpoints and attempt numbers that survive a restore; access control.",
     13 METRICS "0.6.0" "Jobs with metric sources or an external tracker.",
     14 SEARCH "0.7.0" "Hyperparameter searches and batch scoring.",
     15 PORTAL "0.8.0" "The portal and single sign-on; network restrictions; on-demand fallback.",

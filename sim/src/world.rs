@@ -18,7 +18,7 @@ use crate::scenario::{FAULTS_MIN, Scenario};
 use crate::workload::Workload;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use yard_common::id::{JobId, MemberId, RequestId};
+use yard_common::id::{JobId, LeaderId, MemberId, RequestId};
 use yard_core::command::{Actor, Command};
 use yard_core::lease::Renewal;
 
@@ -324,8 +324,7 @@ impl World {
                 self.on_vote_request(member_index, from, candidate, last_position)
             }
             Message::VoteResponse { candidate, is_granted, voted_for: vote } => {
-                let member = &mut self.members[member_index];
-                member.highest_seen_term = member.highest_seen_term.max(vote.term);
+                self.record_seen_term(member_index, vote);
                 self.on_vote_response(member_index, sender_index, candidate, is_granted);
             }
             Message::AppendEntries { leader, previous_position, entries, commit_index } => {
@@ -342,10 +341,7 @@ impl World {
                 self.on_install_snapshot(member_index, leader, &snapshot)
             }
             Message::AppendResponse { is_success, index, voted_for: vote, leader } => {
-                let is_for_current_leader = self.members[member_index]
-                    .leadership_mut()
-                    .is_some_and(|leadership| leadership.id == leader);
-                if is_for_current_leader || vote > leader {
+                if self.is_leading_as(member_index, leader) || vote > leader {
                     self.on_append_response(member_index, sender_index, is_success, index, vote);
                 }
             }
@@ -391,6 +387,16 @@ impl World {
             | Message::Vouch { .. }
             | Message::ReportsCommitted { .. } => {}
         }
+    }
+
+    fn is_leading_as(&mut self, member_index: usize, leader: LeaderId) -> bool {
+        let leadership = self.members[member_index].leadership_mut();
+        leadership.is_some_and(|leadership| leadership.id == leader)
+    }
+
+    fn record_seen_term(&mut self, member_index: usize, vote: LeaderId) {
+        let member = &mut self.members[member_index];
+        member.highest_seen_term = member.highest_seen_term.max(vote.term);
     }
 
     /// Passes the sender's cluster time to a coordinator, if the sender is a coordinator too: every

@@ -1,6 +1,6 @@
 //! Decides which copies to add, and which items are at risk. The input is a *survey*: a list of the
-//! stored items with the coordinators that have each, and a [`CoordinatorStatus`] with the status
-//! of each coordinator. Every coordinator computes the same replication plan from the same survey,
+//! stored items with the coordinators that have each, and a [`CoordinatorStatus`]
+//! for each coordinator. Every coordinator computes the same replication plan from the same survey,
 //! so they need no further agreement. An item is *required* if jobs cannot start without it.
 
 use super::item::{ItemKind, target_copy_count};

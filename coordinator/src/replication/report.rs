@@ -1,6 +1,6 @@
 //! Summarizes a survey for `yard cluster status`. A survey is a table of which coordinator has
 //! which stored item: it has a row ([`SurveyedItem`]) for each item, and a [`CoordinatorStatus`]
-//! with the status of each coordinator.
+//! for each coordinator.
 
 use super::inventory::HISTORY_PROBLEM_PREFIX;
 use super::item::ItemKind;

@@ -82,7 +82,6 @@ impl Sandbox {
             file => file.and_then(|file| io::read_to_string(file.take(RESUME_RESULT_BYTES_MAX))),
         };
         let result = result.and_then(|text| Ok(serde_json::from_str::<ResumeChoice>(&text)?));
-        // There is no separate error for a failed read, so `FileAccess` is used.
         let choice = result.map_err(|source| PrepareError::FileAccess { path, source })?;
         checkpoint.last_checkpoint = choice.resume_from;
         checkpoint.previous_checkpoint = choice.previous_checkpoint;
