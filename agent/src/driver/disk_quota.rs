@@ -93,9 +93,9 @@ impl QuotaMonitor {
 
     /// Stops monitoring an assignment.
     pub(super) fn unwatch(&self, id: AssignmentId) {
-        let mut state = self.shared.lock_state();
-        state.watched_assignments.remove(&id);
-        state.over_quota_ids.retain(|other_id| *other_id != id);
+        let mut monitor = self.shared.lock_state();
+        monitor.watched_assignments.remove(&id);
+        monitor.over_quota_ids.retain(|other_id| *other_id != id);
     }
 
     /// A descriptor that becomes readable when an assignment has exceeded its quota.
@@ -113,14 +113,14 @@ impl QuotaMonitor {
 
 impl Drop for QuotaMonitor {
     fn drop(&mut self) {
-        let mut state = self.shared.lock_state();
-        state.is_stopping = true;
+        let mut monitor = self.shared.lock_state();
+        monitor.is_stopping = true;
         self.shared.state_changed.notify_all();
         let wait_result =
             self.shared
                 .state_changed
-                .wait_timeout_while(state, SHUTDOWN_TIMEOUT, |state| state.is_measuring);
-        let is_hung = wait_result.map_or(true, |(state, _)| state.is_measuring);
+                .wait_timeout_while(monitor, SHUTDOWN_TIMEOUT, |monitor| monitor.is_measuring);
+        let is_hung = wait_result.map_or(true, |(monitor, _)| monitor.is_measuring);
         // A hung disk must not block shutdown: the thread then exits with the process.
         if let Some(thread) = self.thread.take().filter(|_| !is_hung) {
             let _ = thread.join();
@@ -133,12 +133,12 @@ fn run_measurements(shared: &SharedMonitorState, wake_tx: &UnixStream) {
         let started_at = Instant::now();
         let should_continue = check_quota_unless_stopping(shared, id, &quota, wake_tx);
         let duration = started_at.elapsed();
-        let mut state = shared.lock_state();
-        let interval = measurement_interval(duration, state.watched_assignments.len());
-        if let Some(watched) = state.watched_assignments.get_mut(&id) {
+        let mut monitor = shared.lock_state();
+        let interval = measurement_interval(duration, monitor.watched_assignments.len());
+        if let Some(watched) = monitor.watched_assignments.get_mut(&id) {
             watched.due_at = Instant::now() + interval;
         }
-        drop(state);
+        drop(monitor);
         if !should_continue {
             return;
         }
@@ -154,20 +154,20 @@ fn measurement_interval(duration: Duration, watched_count: usize) -> Duration {
 
 /// Waits for the next measurement that is due. Returns `None` at shutdown.
 fn wait_until_due(shared: &SharedMonitorState) -> Option<(AssignmentId, DiskQuota)> {
-    let mut state = shared.lock_state();
+    let mut monitor = shared.lock_state();
     loop {
-        if state.is_stopping {
+        if monitor.is_stopping {
             return None;
         }
-        let next_due = state.watched_assignments.iter().min_by_key(|(_, watched)| watched.due_at);
+        let next_due = monitor.watched_assignments.iter().min_by_key(|(_, watched)| watched.due_at);
         let wait_time =
             next_due.map(|(_, watched)| watched.due_at.saturating_duration_since(Instant::now()));
         if let (Some((id, watched)), Some(Duration::ZERO)) = (next_due, wait_time) {
             return Some((*id, watched.quota.clone()));
         }
         let wait_time = wait_time.unwrap_or(Duration::MAX);
-        let wait_result = shared.state_changed.wait_timeout(state, wait_time);
-        (state, _) = wait_result.unwrap_or_else(PoisonError::into_inner);
+        let wait_result = shared.state_changed.wait_timeout(monitor, wait_time);
+        (monitor, _) = wait_result.unwrap_or_else(PoisonError::into_inner);
     }
 }
 
@@ -180,11 +180,11 @@ fn check_quota_unless_stopping(
     mut wake_tx: &UnixStream,
 ) -> bool {
     {
-        let mut state = shared.lock_state();
-        if state.is_stopping {
+        let mut monitor = shared.lock_state();
+        if monitor.is_stopping {
             return false;
         }
-        state.is_measuring = true;
+        monitor.is_measuring = true;
     }
     let mut remaining_bytes = quota.bytes_max;
     let is_over_quota = quota.directories.iter().any(|directory| {
@@ -193,19 +193,19 @@ fn check_quota_unless_stopping(
         remaining_bytes = remaining_bytes.saturating_sub(used_bytes);
         is_exceeded
     });
-    let mut state = shared.lock_state();
-    state.is_measuring = false;
+    let mut monitor = shared.lock_state();
+    monitor.is_measuring = false;
     shared.state_changed.notify_all();
     // The assignment may have been released during the measurement.
     if is_over_quota
-        && state.watched_assignments.contains_key(&id)
-        && !state.over_quota_ids.contains(&id)
+        && monitor.watched_assignments.contains_key(&id)
+        && !monitor.over_quota_ids.contains(&id)
     {
-        state.over_quota_ids.push(id);
+        monitor.over_quota_ids.push(id);
         // A full socket buffer means that a wakeup is already pending.
         let _ = wake_tx.write(&[1]);
     }
-    !state.is_stopping
+    !monitor.is_stopping
 }
 
 #[cfg(test)]

@@ -12,8 +12,7 @@ fn main() -> Result<(), Error> {
             print!("{}", String::from_utf8_lossy(&chunk.data));
         }
         job.wait_for_success().await?;
-        let local_directory = "model";
-        job.download("model", local_directory).await?;
+        job.download("model", "model").await?;
         Ok(())
     })
 }

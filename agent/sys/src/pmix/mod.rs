@@ -137,13 +137,11 @@ impl PmixLibraryServer {
         let mut node_map = ptr::null_mut();
         let mut rank_map = ptr::null_mut();
         // SAFETY: the input is a valid C string, and the library allocates the map.
-        let node_map_status =
-            unsafe { (library.encode_node_map)(node_list.as_ptr(), &mut node_map) };
+        let status = unsafe { (library.encode_node_map)(node_list.as_ptr(), &mut node_map) };
+        check_status("PMIx_generate_regex", status)?;
         // SAFETY: as above.
-        let rank_map_status =
-            unsafe { (library.encode_rank_map)(rank_list.as_ptr(), &mut rank_map) };
-        check_status("PMIx_generate_regex", node_map_status)?;
-        check_status("PMIx_generate_ppn", rank_map_status)?;
+        let status = unsafe { (library.encode_rank_map)(rank_list.as_ptr(), &mut rank_map) };
+        check_status("PMIx_generate_ppn", status)?;
         let world_size = namespace.nodes.iter().map(|(_, rank_count)| *rank_count).sum();
         let directory = to_c_string(&namespace.ranks_directory());
         let job_attributes = library.build_attributes(&[

@@ -559,7 +559,7 @@ fn no_machine_is_ordered_if_a_node_is_about_to_be_free() {
     assert_eq!(fixture.requested_machine_count(), 1);
     fixture.cluster.report_exited(node, allocation, ExitCause::Exited(0));
     // The attempt has ended, but still holds its resources until its processes are reaped.
-    assert!(!fixture.cluster.state.nodes[node].leftovers.is_empty());
+    assert!(!fixture.cluster.state.nodes[node].leftover_assignments.is_empty());
     assert_eq!(fixture.requested_machine_count(), 0);
 }
 

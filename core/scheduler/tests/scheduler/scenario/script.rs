@@ -445,7 +445,7 @@ impl ScriptRunner {
 
     fn reap(&mut self, name: &str) {
         let node = self.node_id(name);
-        let leftovers = self.cluster.state.nodes[node].leftovers.clone();
+        let leftovers = self.cluster.state.nodes[node].leftover_assignments.clone();
         for (assignment_id, _) in leftovers.iter() {
             self.send_report(node, *assignment_id, ReportKind::Reaped);
         }
