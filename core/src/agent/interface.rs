@@ -3,8 +3,7 @@
 //!
 //! The contract of the driver:
 //! 1. It performs the actions of a list in order. A `WriteAndFlush` is on disk before any later
-//! action is
-//!    performed. The driver may crash between any two actions; when it restarts, it calls
+//!    action is performed. The driver may crash between any two actions; when it restarts, it calls
 //!    `AgentAutomaton::recover`.
 //! 2. Actions on shims are idempotent.
 //! 3. A shim durably records each task before it starts it, and each wait status before it reaps
