@@ -39,6 +39,32 @@ fn followed_lines_arrive_exactly_once_while_agents_and_leaders_are_killed() {
 }
 
 #[test]
+fn following_resumes_after_a_graceful_restart_of_the_coordinator() {
+    let cluster = Cluster::start(1);
+    let gate = Gate::new(&cluster, "restarted");
+    let wait_then_print = gate.script().replace("exit $(cat", "echo after; exit $(cat");
+    let script = format!("echo before; {wait_then_print}");
+    let job = cluster.submit(&["--", "bash", "-c", &script]).to_string();
+    let stdout_file = cluster.home.path("followed");
+    let redirect_stdout = format!("exec \"$@\" > {}", stdout_file.display());
+    let log_follower = cluster
+        .yard(&["logs", &job, "-f"])
+        .wrapped_in(&["sh", "-c", &redirect_stdout, "sh"])
+        .spawn();
+    let followed_text = || std::fs::read_to_string(&stdout_file).unwrap_or_default();
+    await_true("the first line arrives", || followed_text() == "before\n");
+
+    let coordinator = cluster.daemon("coordinator");
+    coordinator.terminate();
+    coordinator.await_exit();
+    cluster.start_stopped_daemons();
+    gate.open_with_exit_code(0);
+
+    let result = log_follower.wait();
+    assert_eq!((result.exit_code, followed_text().as_str()), (0, "before\nafter\n"), "{result}");
+}
+
+#[test]
 fn the_next_attempt_is_announced_and_followed() {
     let cluster = Cluster::start(1);
     // The first attempt fails, and the second waits until the test opens this gate.

@@ -15,6 +15,7 @@ use futures_util::stream;
 use merge::merge_by_time;
 use node_logs::{NodeLogs, wait_for_any_node};
 use std::collections::{BTreeMap, BTreeSet};
+use tokio_util::sync::CancellationToken;
 use yard_common::id::AttemptNumber;
 use yard_proto::internal::{LogSource, ReadLogsRequest};
 use yard_proto::v1::{self, LogsResponse, logs_response};
@@ -56,12 +57,24 @@ impl Api {
         let header = LogsResponse { what: Some(logs_response::What::Head(header)) };
         let merged_logs =
             merge_by_time(readers.into_iter().map(NodeLogs::into_stream).collect(), request.follow);
-        let stop = self.stop.clone();
-        let shutdown = async move { stop.cancelled().await };
-        let body = merged_logs.take_until(Box::pin(shutdown));
+        let body = fail_at_shutdown(merged_logs, self.stop.clone());
         let logs = Box::pin(stream::iter([Ok(header)]).chain(body));
         Ok(self.while_authorized(caller, Some(id), logs))
     }
+}
+
+/// Ends `logs` with an error that clients retry when this coordinator stops. They would take an end
+/// without an error for the end of the logs.
+fn fail_at_shutdown(
+    logs: ResponseStream<LogsResponse>,
+    stop: CancellationToken,
+) -> ResponseStream<LogsResponse> {
+    let until_shutdown = logs.take_until(stop.clone().cancelled_owned());
+    let error_if_stopping = stream::once(async move {
+        stop.is_cancelled()
+            .then(|| Err(Refusal::unavailable("this coordinator is stopping").into()))
+    });
+    Box::pin(until_shutdown.chain(error_if_stopping.filter_map(std::future::ready)))
 }
 
 /// Builds the agent request for each assignment that has a selected rank.
