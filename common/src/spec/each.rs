@@ -1,7 +1,7 @@
 //! `array.each`: the parameters of an array's tasks, with one row per task.
 //!
-//! A [`Node`] here is a value in the job file's YAML tree. A [`Walk`] tracks the field that is
-//! being read, and records each [`Issue`] as a problem of that field.
+//! A [`Node`] here is a value in the job file's YAML tree. A `Walk` tracks the field that is
+//! being read, and records each `Issue` as a problem of that field.
 
 use super::json::Json;
 use super::problem::Issue;

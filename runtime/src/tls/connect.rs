@@ -108,7 +108,7 @@ pub async fn dial_tcp(host: String, port: u16) -> io::Result<TcpStream> {
 }
 
 /// Opens verified connections, for tonic's `Endpoint::connect_with_connector`. `D` is the function
-/// that opens a socket: [`dial`] for TCP, or its equivalent on a simulated network.
+/// that opens a socket: [`dial_tcp`] for TCP, or its equivalent on a simulated network.
 #[derive(Clone, Debug)]
 pub struct Connector<D> {
     tls: Arc<ClientTls>,
