@@ -32,8 +32,9 @@ const PUBLIC_FILES: [&str; 21] = [
     "yard/v1/volumes.proto",
 ];
 /// The files of the internal protocol among agents, coordinators and services.
-const INTERNAL_FILES: [&str; 9] = [
+const INTERNAL_FILES: [&str; 10] = [
     "yard/internal/v1/agent.proto",
+    "yard/internal/v1/checkpoints.proto",
     "yard/internal/v1/copies.proto",
     "yard/internal/v1/history.proto",
     "yard/internal/v1/images.proto",

@@ -41,6 +41,7 @@
 #![forbid(unsafe_code)]
 
 pub mod accounts;
+mod checkpoints;
 pub mod cloud;
 mod cluster;
 mod code_cache;

@@ -187,3 +187,7 @@ pub const USAGE_POINTS_UNSENT_MAX: usize = 64;
 /// Rounds of resource usage samples that wait while an upload is in progress. Further ones are
 /// dropped.
 pub const SAMPLE_ROUNDS_MAX: usize = 32;
+
+/// Parts of checkpoints that other nodes download from this one concurrently. Further nodes use
+/// another copy, or try again.
+pub const PEER_CHECKPOINT_DOWNLOADS_MAX: usize = 16;

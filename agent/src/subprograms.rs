@@ -23,6 +23,7 @@ pub fn run_subprogram(name: &OsStr, args: impl Iterator<Item = OsString>) -> Opt
     let args = args.map(|arg| arg.to_string_lossy().into_owned());
     Some(match name.to_str()? {
         "bind-volumes" => mounts::bind_main(),
+        "checkpoint-archive" => checkpoints::managed::main(args),
         "checkpoint-files" => checkpoints::main(args),
         "collect-outputs" => outputs::collect_main(args),
         "copy-inputs" => inputs::copy_main(),

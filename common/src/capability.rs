@@ -103,6 +103,8 @@ capabilities! {
     SEARCH "search" "0.7.0" Always "hyperparameter searches",
     BATCH "batch" "0.7.0" Always "batch scoring",
     EGRESS "egress" "0.8.0" Probed "network restrictions",
+    /// The agent also holds replicas of other nodes' checkpoints.
+    MANAGED_CHECKPOINTS "checkpoint.managed" "0.13.0" Always "checkpoints without checkpoint.dir",
 }
 
 /// The major, minor and patch number of a version such as `0.5.0` or `0.5.0-rc1`.

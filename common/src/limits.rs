@@ -289,6 +289,8 @@ pub const CODE_MANIFEST_BYTES_MAX: usize = 8 << 20;
 /// Files, directories and links of one evacuated output. If an output has more, its VM is not
 /// deleted.
 pub const EVACUATED_FILES_MAX: usize = 250_000;
+/// Size of the file list of one evacuated copy. A longer list is refused.
+pub const EVACUATED_LIST_BYTES_MAX: usize = 48 << 20;
 
 // --- Fencing --------------------------------------------------------------------------------
 

@@ -42,6 +42,7 @@ mod address_changes;
 mod api;
 pub mod backup;
 mod certificate;
+mod checkpoint_copies;
 mod config;
 mod counters;
 mod data_dir;

@@ -54,6 +54,7 @@ levels! {
     17 TASK_DEADLINES "0.10.0" "Taking back queued array tasks keeps the current task's deadline.",
     18 BUDGETS "0.11.0" "Budgets, limits on wasted machine time, and users that are linked to \
         single sign-on accounts by issuer and subject.",
+    19 MANAGED_STORAGE "0.13.0" "Checkpoints and batch scoring results without shared storage.",
 }
 
 /// The highest feature level that this version supports.

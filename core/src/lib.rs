@@ -47,6 +47,7 @@
 pub mod agent;
 mod apply;
 pub mod batch;
+pub mod checkpoints;
 pub mod clock;
 pub mod command;
 pub mod compile;

@@ -197,6 +197,10 @@ pub const CANCEL_RECORDS_MAX: usize = 8;
 /// While a job has more checkpoint records than this, a task's record is removed when the task
 /// finishes.
 pub const FINISHED_TASK_CHECKPOINTS_MAX: usize = 16;
+/// Managed checkpoints of one task that are kept in durable storage. The oldest is dropped first.
+pub const DURABLE_CHECKPOINTS_MAX: usize = 3;
+/// Tasks of one job with managed checkpoints. Beyond this, a task loses them when it finishes.
+pub const JOB_CHECKPOINTED_TASKS_MAX: usize = 10_000;
 
 // --- Fencing ---------------------------------------------------------------------------------
 

@@ -13,6 +13,7 @@
 //!   metrics/       metrics that no coordinator has stored yet, see `metric_spool`
 //!   bin/           a link named `yard`, for the `PATH` of jobs
 //!   trees/         downloaded code bundles
+//!   checkpoints/   the archives of managed checkpoints
 //!   cache/         packages and copies of inputs, see `cache`
 //!   locality/      the locality keys of the cache entries
 //!   images/        resolved image references and the list to preload, see `yard_agent_images`
@@ -126,6 +127,12 @@ impl Paths {
     #[must_use]
     pub fn code_bundles(&self) -> PathBuf {
         self.root.join("trees")
+    }
+
+    /// The directory of the archives of managed checkpoints.
+    #[must_use]
+    pub fn checkpoint_archives(&self) -> PathBuf {
+        self.root.join("checkpoints")
     }
 
     /// The cache of data for later jobs.

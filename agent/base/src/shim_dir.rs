@@ -51,6 +51,15 @@ pub const JOB_INPUTS_DIR: &str = "job-inputs";
 /// log of the prepare steps.
 pub const JOB_INPUT_NOTES_FILE: &str = "job-input-notes";
 
+/// The directory to which a job with managed checkpoints saves. The job's user owns it.
+pub const MANAGED_CHECKPOINT_DIR: &str = "checkpoint-dir";
+
+/// Records when the files in [`MANAGED_CHECKPOINT_DIR`] were last captured.
+pub const LAST_CAPTURE_FILE: &str = "last-capture";
+
+/// The checkpoint that the attempt resumes from, with notes for the user.
+pub const RESUME_CHOICE_FILE: &str = "resume";
+
 /// Writes a line to the shim's log. Unlike `eprintln!`, does not panic if the disk is full.
 pub fn log(text: std::fmt::Arguments<'_>) {
     let _ = writeln!(std::io::stderr(), "{text}");

@@ -17,6 +17,7 @@ use tokio::sync::mpsc::error::TrySendError;
 use yard_agent_base::task_files::open_for_appending;
 use yard_agent_shim::launch::{AssignmentDetails, ShimInput};
 use yard_common::cause::{Fault, PrepareStep};
+use yard_common::limits::CHECKPOINT_WAIT_MS_MAX;
 use yard_core::agent::{AssignmentId, DesiredPhase, Input, ShimEvent};
 
 /// The timeout for saving, in milliseconds. Data that is not saved in time is reported as lost.
@@ -176,7 +177,7 @@ impl EventLoop {
         }
         let is_stopped =
             self.persistent_state().records.get(&id).is_some_and(|record| record.stop.is_some());
-        let save_timeout_ms = if is_stopped { SAVE_TIMEOUT_AFTER_STOP_MS } else { SAVE_TIMEOUT_MS };
+        let save_timeout_ms = self.save_timeout_ms(id, is_stopped);
         let is_queued =
             self.send_stage_request(StageRequest::Save { id, timeout_ms: save_timeout_ms });
         if is_queued {
@@ -190,6 +191,22 @@ impl EventLoop {
         is_queued
     }
 
+    /// The timeout for saving an assignment's data. Copying a large checkpoint may take longer than
+    /// other data is given.
+    fn save_timeout_ms(&self, id: AssignmentId, is_stopped: bool) -> u64 {
+        let shim_input = self.read_shim_input(id);
+        let launch = shim_input.and_then(|shim_input| shim_input.assignment.launch);
+        let copy_timeout_ms = launch
+            .and_then(|launch| launch.managed_checkpoints())
+            .map(|managed| managed.copy_timeout_ms.min(CHECKPOINT_WAIT_MS_MAX));
+        match (copy_timeout_ms, is_stopped) {
+            (None, true) => SAVE_TIMEOUT_AFTER_STOP_MS,
+            (None, false) => SAVE_TIMEOUT_MS,
+            (Some(copy_timeout_ms), true) => copy_timeout_ms.max(SAVE_TIMEOUT_AFTER_STOP_MS),
+            (Some(_), false) => CHECKPOINT_WAIT_MS_MAX,
+        }
+    }
+
     /// Shortens the timeout of pending saves if the stop was requested by a user, or if the cluster
     /// takes the resources back, as in a preemption or a drain.
     pub(super) fn shorten_save_timeouts(&mut self) {
@@ -199,18 +216,14 @@ impl EventLoop {
             let Some(DesiredPhase::Stop { cause, .. }) = phase else { return false };
             matches!(cause.fault(), Fault::Request | Fault::Reclaim)
         };
-        let long_saves = self
-            .staging
-            .saving
-            .iter()
-            .filter(|(_, timeout_ms)| **timeout_ms > SAVE_TIMEOUT_AFTER_STOP_MS);
-        let urgent_ids: Vec<_> = long_saves.map(|(id, _)| *id).filter(is_urgent).collect();
+        let urgent_ids: Vec<_> = self.staging.saving.keys().copied().filter(is_urgent).collect();
         for id in urgent_ids {
-            if self.send_stage_request(StageRequest::Save {
-                id,
-                timeout_ms: SAVE_TIMEOUT_AFTER_STOP_MS,
-            }) {
-                self.staging.saving.insert(id, SAVE_TIMEOUT_AFTER_STOP_MS);
+            let is_stopped = true;
+            let timeout_ms = self.save_timeout_ms(id, is_stopped);
+            let is_shorter =
+                self.staging.saving.get(&id).is_some_and(|old_ms| timeout_ms < *old_ms);
+            if is_shorter && self.send_stage_request(StageRequest::Save { id, timeout_ms }) {
+                self.staging.saving.insert(id, timeout_ms);
             }
         }
     }

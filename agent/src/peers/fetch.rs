@@ -16,12 +16,14 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::transport::Channel;
-use tonic::{Response, Status, Streaming};
+use tonic::{Code, Response, Status, Streaming};
 use yard_agent_base::download::{DownloadProgress, SharedDownload};
 use yard_common::id::NodeId;
 use yard_common::limits::LOG_READ_BYTES_MAX;
 use yard_proto::internal::peer_service_client::PeerServiceClient;
-use yard_proto::internal::{ContentPiece, ContentSource, FetchBlobRequest, FetchRequest};
+use yard_proto::internal::{
+    ContentPiece, ContentSource, FetchBlobRequest, FetchRequest, ReadCheckpointPartRequest,
+};
 use yard_runtime::identity::Principal;
 use yard_runtime::shutdown::CancellationToken;
 use yard_runtime::tls::{ClientTls, ExpectedServer, channel_over, dial_tcp};
@@ -45,8 +47,11 @@ pub(crate) enum FetchError {
     /// No connection could be opened, perhaps because of a firewall.
     #[error("the node is unreachable")]
     Unreachable,
-    /// The call failed for any other reason: for example, the node is busy, lacks the content,
-    /// denies access or does not respond.
+    /// The node does not have the content.
+    #[error("{0}")]
+    NotFound(String),
+    /// The call failed for any other reason: for example, the node is busy, denies access or
+    /// does not respond.
     #[error("{0}")]
     CallFailed(String),
 }
@@ -71,6 +76,18 @@ pub(crate) async fn fetch_blob(
     request: FetchBlobRequest,
 ) -> Result<Streaming<ContentPiece>, FetchError> {
     open_stream(tls, source, |mut client| async move { client.fetch_blob(request).await }).await
+}
+
+/// Fetches a part of a managed checkpoint from a node that holds it.
+pub(crate) async fn fetch_checkpoint_part(
+    tls: &Arc<ClientTls>,
+    source: &ContentSource,
+    request: ReadCheckpointPartRequest,
+) -> Result<Streaming<ContentPiece>, FetchError> {
+    let call = |mut client: PeerServiceClient<Channel>| async move {
+        client.fetch_checkpoint_part(request).await
+    };
+    open_stream(tls, source, call).await
 }
 
 async fn open_stream<F: Future<Output = Result<Response<Streaming<ContentPiece>>, Status>>>(
@@ -102,7 +119,10 @@ async fn open_stream<F: Future<Output = Result<Response<Streaming<ContentPiece>>
     };
     let response =
         response.map_err(|_| FetchError::CallFailed("the node does not respond".into()))?;
-    Ok(response.map_err(|status| FetchError::CallFailed(describe_status(&status)))?.into_inner())
+    response.map(Response::into_inner).map_err(|status| match status.code() {
+        Code::NotFound => FetchError::NotFound(status.message().into()),
+        _ => FetchError::CallFailed(describe_status(&status)),
+    })
 }
 
 /// Sends content to another node.

@@ -7,7 +7,9 @@ use super::{
     Arbiter, SHIM_POLL_INTERVAL, SHIM_START_TIMEOUT, connect_to_starting_shim, read_shim_input,
     send_to_shim,
 };
+use crate::checkpoints::NodeCheckpoints;
 use crate::code_cache::CodeCache;
+use crate::limits::PEER_CHECKPOINT_DOWNLOADS_MAX;
 use crate::limits::{
     CONCURRENT_IMAGE_LAYERS_MAX, PEER_DOWNLOADS_MAX, STREAM_QUEUE_LEN_MAX,
     STREAMS_PER_CONNECTION_MAX,
@@ -35,6 +37,7 @@ use yard_convert::GangLinkEnds;
 use yard_convert::wire::Payload;
 use yard_core::agent::AssignmentId;
 use yard_core::lease::VouchQuery;
+use yard_proto::internal::ReadCheckpointPartRequest;
 use yard_proto::internal::peer_service_server::{PeerService, PeerServiceServer};
 use yard_proto::internal::{
     ContentPiece, FetchBlobRequest, FetchRequest, TunnelChunk, VouchRequest, VouchResponse,
@@ -54,6 +57,13 @@ const HTTP2_KEEPALIVE_PERIOD: Duration = Duration::from_secs(10);
 pub(crate) struct PeerListener {
     incoming: Incoming<IncomingTcp, TcpStream>,
     tls: Arc<ServerTls>,
+}
+
+/// The stores from which other nodes download.
+pub(crate) struct ServedContent {
+    pub(crate) code_cache: Arc<CodeCache>,
+    pub(crate) images: Arc<ImageManager>,
+    pub(crate) checkpoints: Arc<NodeCheckpoints>,
 }
 
 /// Why the agent cannot listen.
@@ -88,13 +98,13 @@ impl PeerListener {
     pub(crate) async fn run(
         self,
         paths: Paths,
-        code_cache: Arc<CodeCache>,
-        images: Arc<ImageManager>,
+        content: ServedContent,
         arbiter: Arbiter,
         (identity_dir, certificate_generation): (PathBuf, watch::Receiver<u64>),
         stop: CancellationToken,
     ) {
         let PeerListener { incoming, tls } = self;
+        let ServedContent { code_cache, images, checkpoints } = content;
         let code_download_permits = Arc::new(Semaphore::new(PEER_DOWNLOADS_MAX));
         let blob_download_permits =
             Arc::new(Semaphore::new(PEER_DOWNLOADS_MAX * CONCURRENT_IMAGE_LAYERS_MAX));
@@ -102,6 +112,8 @@ impl PeerListener {
             paths,
             code_cache,
             images,
+            checkpoints,
+            checkpoint_download_permits: Arc::new(Semaphore::new(PEER_CHECKPOINT_DOWNLOADS_MAX)),
             arbiter,
             code_download_permits,
             blob_download_permits,
@@ -143,12 +155,15 @@ async fn reload_certificates(
 }
 
 /// The gRPC service: accepts *gang links*, the connections between the shims of a gang, serves code
-/// bundles and image blobs, and answers as an arbiter.
+/// bundles, image blobs and checkpoints, and answers as an arbiter.
 struct PeerServer {
     paths: Paths,
     code_cache: Arc<CodeCache>,
     images: Arc<ImageManager>,
+    checkpoints: Arc<NodeCheckpoints>,
     arbiter: Arbiter,
+    /// Limits the concurrent downloads of checkpoints from this node.
+    checkpoint_download_permits: Arc<Semaphore>,
     /// Limits the concurrent downloads of code bundles from this node.
     code_download_permits: Arc<Semaphore>,
     /// Limits the concurrent downloads of image blobs from this node. Each other node downloads
@@ -216,6 +231,8 @@ impl PeerService for PeerServer {
     type LinkStream = Pin<Box<dyn Stream<Item = Result<TunnelChunk, Status>> + Send>>;
     type FetchStream = ReceiverStream<Result<ContentPiece, Status>>;
     type FetchBlobStream = Self::FetchStream;
+    type FetchCheckpointPartStream =
+        Pin<Box<dyn Stream<Item = Result<ContentPiece, Status>> + Send>>;
 
     async fn fetch(
         &self,
@@ -263,6 +280,20 @@ impl PeerService for PeerServer {
             blob_request
                 .into_stream(acquire_permit(&self.blob_download_permits)?, self.stop.clone()),
         ))
+    }
+
+    async fn fetch_checkpoint_part(
+        &self,
+        request: Request<ReadCheckpointPartRequest>,
+    ) -> Result<Response<Self::FetchCheckpointPartStream>, Status> {
+        authenticate_request(&request)?;
+        let permit = acquire_permit(&self.checkpoint_download_permits)?;
+        let pieces = self.checkpoints.store.stream(request.get_ref())?;
+        let hold_permit = move |piece| {
+            let _permit = &permit;
+            piece
+        };
+        Ok(Response::new(Box::pin(pieces.map(hold_permit))))
     }
 
     async fn vouch(

@@ -23,8 +23,8 @@ mod listener;
 mod tests;
 
 pub(crate) use arbiters::{Arbiter, poll_arbiters};
-pub(crate) use fetch::{FetchError, fetch_blob, fetch_code};
-pub(crate) use listener::PeerListener;
+pub(crate) use fetch::{FetchError, fetch_blob, fetch_checkpoint_part, fetch_code};
+pub(crate) use listener::{PeerListener, ServedContent};
 
 use crate::cluster::roster::Roster;
 use std::collections::BTreeSet;

@@ -238,8 +238,7 @@ async fn start_nodes(
         let code_cache = Arc::new(CodeCache::new(&paths));
         tokio::spawn(listener.run(
             paths.clone(),
-            code_cache,
-            image_manager(&paths),
+            served_content(&paths, code_cache),
             unconfigured_arbiter(&paths),
             certificate_source,
             stop.clone(),
@@ -315,8 +314,7 @@ async fn start_content_server(
     let certificate_source = ("/nowhere".into(), watch::Sender::new(0).subscribe());
     tokio::spawn(listener.run(
         paths.clone(),
-        code_cache,
-        image_manager(&paths),
+        served_content(&paths, code_cache),
         unconfigured_arbiter(&paths),
         certificate_source,
         stop.clone(),
@@ -390,4 +388,9 @@ async fn serving_content_requires_a_node_certificate_the_serving_name_and_a_down
 
 fn image_manager(paths: &Paths) -> Arc<ImageManager> {
     ImageManager::new(paths, "yard".into(), images::ImageSettings::default(), CgroupSupport::none())
+}
+
+fn served_content(paths: &Paths, code_cache: Arc<CodeCache>) -> super::ServedContent {
+    let checkpoints = crate::checkpoints::NodeCheckpoints::new(paths);
+    super::ServedContent { code_cache, images: image_manager(paths), checkpoints }
 }

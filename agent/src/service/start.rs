@@ -5,6 +5,7 @@ use super::{
     power_off, samples,
 };
 use crate::accounts::AccountCreator;
+use crate::checkpoints::{self, NodeCheckpoints};
 use crate::cluster::Cluster;
 use crate::cluster::link::LeaderRelay;
 use crate::cluster::roster::RosterStore;
@@ -15,6 +16,7 @@ use crate::file_server::{self, FileServer};
 use crate::health::custom_check::CustomCheck;
 use crate::health::xids::XidStream;
 use crate::limits::SAMPLE_ROUNDS_MAX;
+use crate::peers::ServedContent;
 use crate::peers::{Arbiter, GangLinks, PeerListener};
 use crate::pool_images::PoolImagePreloader;
 use crate::session::certificate::CertificateRenewer;
@@ -139,6 +141,7 @@ impl AgentDaemon {
             node_name: startup.identity_file.name.clone(),
             cluster,
             driver: startup.driver.clone(),
+            checkpoints: NodeCheckpoints::new(&paths),
             paths,
             agent_executable: options.yard_executable.clone(),
             usage_sampler: UsageSampler::default(),
@@ -189,6 +192,7 @@ impl AgentDaemon {
         startup.spawn_fallible("control stream", control::run(session.clone(), stop.clone()));
         startup.spawn_fallible("health", monitor.run(stop.clone()));
         startup.spawn_fallible("output", output::run(session.clone(), stop.clone()));
+        startup.tasks.spawn("checkpoints", checkpoints::run(session.clone(), stop.clone()));
         startup.tasks.spawn("disk space", disk_space::run(session.clone(), stop.clone()));
         startup.spawn_cache_tasks(&session, status_channels.pool_images);
         let (samples_tx, samples_rx) = mpsc::channel(SAMPLE_ROUNDS_MAX);
@@ -524,8 +528,11 @@ impl Startup {
         if let Some(Ok(listener)) = self.listener.take() {
             let server = listener.run(
                 session.paths.clone(),
-                code_cache,
-                session.images.clone(),
+                ServedContent {
+                    code_cache,
+                    images: session.images.clone(),
+                    checkpoints: session.checkpoints.clone(),
+                },
                 session.arbiter.clone(),
                 (
                     self.node_files.directory().to_path_buf(),
@@ -557,6 +564,7 @@ impl Startup {
             cluster: session.cluster.clone(),
             driver: session.driver.clone(),
             code_cache,
+            checkpoints: session.checkpoints.clone(),
             accounts: session.accounts.clone(),
             dropped_groups: session.temporary_mounts.account_policy.dropped_groups.clone(),
             images: session.images.clone(),

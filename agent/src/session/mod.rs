@@ -40,6 +40,7 @@ pub(crate) use data::TemporaryMounts;
 pub(crate) use data::file_access_main;
 
 use crate::accounts::AccountCreator;
+use crate::checkpoints::NodeCheckpoints;
 use crate::cluster::{Cluster, link};
 use crate::file_server::FileServer;
 use crate::peers::Arbiter;
@@ -111,6 +112,8 @@ pub(crate) struct SessionState {
     pub(crate) assignment_delays: watch::Sender<AssignmentDelays>,
     /// The logs that cannot be written to their jobs' `logs.dir` now (`LateOutput` in the API).
     pub(crate) log_export_problems: watch::Sender<Vec<v1::LateOutput>>,
+    /// The node's work for managed checkpoints, and their archives.
+    pub(crate) checkpoints: Arc<NodeCheckpoints>,
     /// The leader's request to copy outputs and logs to the coordinators, and the node's answer.
     pub(crate) evacuation: output::EvacuationState,
     /// The finished attempts whose logs must be replicated again, because the coordinators have

@@ -40,6 +40,7 @@ use yard_common::id::{FeatureLevel, Incarnation, MemberId, Sequence};
 use yard_convert::wire::{Payload, PayloadError};
 use yard_convert::{ToProto, file_server_from_proto, setup_from_proto};
 use yard_core::agent::{AssignmentId, DesiredSet, Report};
+use yard_core::checkpoints::NodeWork;
 use yard_core::command::{Inventory, PathCheck};
 use yard_core::lease::ArbiterTerms;
 use yard_core::locality::CacheEntry;
@@ -381,6 +382,7 @@ impl ControlStream<'_> {
             | Inbound::Setup(_)
             | Inbound::PreloadImages(_)
             | Inbound::Evacuate(_)
+            | Inbound::CheckpointWork(_)
             | Inbound::FileServer(_)
             | Inbound::ArbiterTerms(_)
                 if welcomed_at.is_none() =>
@@ -393,6 +395,12 @@ impl ControlStream<'_> {
             }
             Inbound::DataCall(call) => self.data_requests.spawn_handler(call),
             Inbound::Evacuate(request) => self.shared.evacuation.set_request(request),
+            Inbound::CheckpointWork(work) => {
+                self.shared
+                    .checkpoints
+                    .work
+                    .send_replace(Some(NodeWork::from_payload(&work.payload)?));
+            }
             Inbound::Setup(setup) => {
                 self.feature_level = self.feature_level.max(FeatureLevel(setup.feature_level));
                 self.on_setup(setup)?;

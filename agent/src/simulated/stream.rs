@@ -182,6 +182,7 @@ impl SimulatedStreamHandler<'_> {
             | Inbound::Setup(_)
             | Inbound::PreloadImages(_)
             | Inbound::Evacuate(_)
+            | Inbound::CheckpointWork(_)
             | Inbound::FileServer(_) => {}
         }
         Ok(())

@@ -7,6 +7,7 @@
 //!
 //! To add a stage, add a file to this directory and an entry to [`STAGES`].
 
+mod checkpoint;
 mod code;
 mod collect;
 mod copy_queue;
@@ -22,6 +23,7 @@ pub(crate) use copy_queue::requeue_output;
 pub(crate) use run::run;
 
 use crate::accounts::AccountCreator;
+use crate::checkpoints::NodeCheckpoints;
 use crate::cluster::Cluster;
 use crate::code_cache::CodeCache;
 use crate::driver::{self, StartFailure};
@@ -41,9 +43,11 @@ use yard_core::launch::LaunchSpec;
 /// Secrets are fetched before volumes, which need them. Volumes come before the image, code and
 /// inputs, which may be read from them. Of those three, the image is first, since other nodes wait
 /// for its layers. When saving, outputs are collected first and copied last, since copying may wait
-/// for a coordinator until the deadline.
+/// for a coordinator until the deadline. Waiting for a checkpoint's copy comes late for that reason
+/// too.
 pub(crate) static STAGES: &[&dyn Stage] = &[
     &outputs::OutputCopyStage,
+    &checkpoint::CheckpointStage,
     &secrets::SecretsStage,
     &mounts::MountsStage,
     &image::ImageStage,
@@ -76,6 +80,7 @@ pub(crate) struct StageContext {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) driver: Arc<driver::DriverHandle>,
     pub(crate) code_cache: Arc<CodeCache>,
+    pub(crate) checkpoints: Arc<NodeCheckpoints>,
     /// `None` if this node creates no accounts.
     pub(crate) accounts: Option<Arc<AccountCreator>>,
     /// The supplementary groups that are removed from the processes of jobs.

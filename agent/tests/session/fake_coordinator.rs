@@ -15,6 +15,7 @@ use yard_core::agent::Report;
 use yard_core::lease::{Membership, MembershipId, Renewal, RenewalAck};
 use yard_proto::convert;
 use yard_proto::convert::error::ErrorStatus;
+use yard_proto::internal;
 use yard_proto::internal::agent_message::Payload as FromAgent;
 use yard_proto::internal::agent_service_server::AgentService;
 use yard_proto::internal::coordinator_data_message::Payload as DataRequest;
@@ -490,6 +491,29 @@ impl AgentService for FakeCoordinator {
     ) -> Result<Response<SecretsResponse>, Status> {
         authenticate_node(&request)?;
         Ok(Response::new(SecretsResponse::default()))
+    }
+
+    type ReadCheckpointPartStream = Self::FetchTreeStream;
+
+    async fn report_checkpoint_event(
+        &self,
+        _: Request<internal::ReportCheckpointEventRequest>,
+    ) -> Result<Response<internal::ReportCheckpointEventResponse>, Status> {
+        Err(Status::unimplemented("the fake coordinator has no checkpoints"))
+    }
+
+    async fn get_resume_plan(
+        &self,
+        _: Request<internal::GetResumePlanRequest>,
+    ) -> Result<Response<internal::GetResumePlanResponse>, Status> {
+        Err(Status::unimplemented("the fake coordinator has no checkpoints"))
+    }
+
+    async fn read_checkpoint_part(
+        &self,
+        _: Request<internal::ReadCheckpointPartRequest>,
+    ) -> Result<Response<Self::ReadCheckpointPartStream>, Status> {
+        Err(Status::unimplemented("the fake coordinator has no checkpoints"))
     }
 
     async fn pin_image(

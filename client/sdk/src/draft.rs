@@ -268,11 +268,12 @@ impl UncheckedJob {
             &["workdir", "checkpoint.dir", "logs.dir", "batch.output"]
         };
         for field in path_fields {
-            // Leave paths that begin with `~` or `$`, and Windows paths, to the validation, which
-            // reports the invalid ones.
+            // Leave paths that begin with `~` or `$`, Windows paths and URLs to the validation,
+            // which reports the invalid ones.
             let is_relative = |path: &&str| {
                 let is_windows = path.starts_with('\\') || path.get(1..2) == Some(":");
-                !path.is_empty() && !path.starts_with(['/', '~', '$']) && !is_windows
+                let is_url = path.contains("://");
+                !path.is_empty() && !path.starts_with(['/', '~', '$']) && !is_windows && !is_url
             };
             if let Some(path) = self.draft.text(field).filter(is_relative) {
                 let absolute_path = context.absolute_path(path)?;

@@ -216,8 +216,9 @@ keyword_enum! {
 record! {
     /// Where checkpoints are stored, and how they are requested.
     pub struct Checkpoint reads "dir" check check_checkpoint {
-        /// Checkpoint directory, on storage that all nodes share.
-        dir: AbsPath,
+        /// Checkpoint directory, on storage that all nodes share. The default is a directory on
+        /// each node's own disk, which the cluster copies; it needs `format` or `mode: published`.
+        dir: AbsPath = AbsPath::constant(Checkpoint::MANAGED_DIR),
         /// With `simple`, all attempts share `dir`. With `published`, each attempt has its own
         /// subdirectory.
         mode: CheckpointMode = CheckpointMode::Simple,
@@ -244,6 +245,9 @@ record! {
 }
 
 impl Checkpoint {
+    /// The default `dir`: the path at which a job with managed checkpoints sees its node's own
+    /// checkpoint directory.
+    pub const MANAGED_DIR: &str = "/run/yard-checkpoint";
     const MAX_GRACE_DEFAULT: DurationMs = DurationMs::minutes(10);
     const NOTICE_DEFAULT: DurationMs = DurationMs::seconds(120);
 
@@ -260,6 +264,12 @@ impl Checkpoint {
         } else {
             self.notice.ms()
         }
+    }
+
+    /// Whether the cluster manages the checkpoints, because the job names no directory for them.
+    #[must_use]
+    pub fn is_managed(&self) -> bool {
+        self.dir.as_str() == Checkpoint::MANAGED_DIR
     }
 
     /// Whether `format`, `resume_flag` or `per_task` is set. Agents and coordinators that predate
@@ -280,6 +290,9 @@ impl Checkpoint {
 
 fn check_checkpoint(checkpoint: &Checkpoint, map: &MapView<'_>, walk: &mut Walk<'_>) {
     check_not_zero("every", checkpoint.every, map, walk);
+    if checkpoint.is_managed() {
+        check_managed_checkpoint(checkpoint, map, walk);
+    }
     let incompatible_with_published = [
         ("format", checkpoint.format.is_some(), "the program would not find its checkpoints"),
         ("per_task", checkpoint.per_task == Some(false), "tasks cannot share one"),
@@ -291,6 +304,22 @@ fn check_checkpoint(checkpoint: &Checkpoint, map: &MapView<'_>, walk: &mut Walk<
             format!("mode: published gives each attempt its own directory, so {consequence}");
         let issue = Issue::new(ErrorCode::Conflict, message, "remove checkpoint.mode");
         walk.within(key, |walk| walk.reject(node, issue));
+    }
+}
+
+fn check_managed_checkpoint(checkpoint: &Checkpoint, map: &MapView<'_>, walk: &mut Walk<'_>) {
+    if checkpoint.format.is_none() && checkpoint.mode != CheckpointMode::Published {
+        let message = "without dir, the cluster copies each checkpoint, and must know when one is \
+                       complete";
+        let fix = "set format to huggingface, lightning or a pattern such as step-*.pt; or set \
+                   mode: published and call `yard report`; or set dir to shared storage";
+        walk.report(map.location, String::new(), Issue::new(ErrorCode::Conflict, message, fix));
+    }
+    if let Some(node) = map.get("per_task").filter(|_| checkpoint.per_task == Some(false)) {
+        let message = "without dir, each task has its own checkpoints";
+        let fix = "remove per_task, or set dir to shared storage";
+        let issue = Issue::new(ErrorCode::Conflict, message, fix);
+        walk.within("per_task", |walk| walk.reject(node, issue));
     }
 }
 

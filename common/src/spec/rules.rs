@@ -381,7 +381,10 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
             | "YARD_CHECKPOINT_REQUEST"
                 if job.checkpoint.is_none() && self.is_field_valid("checkpoint") =>
             {
-                unset_issue("the job has no checkpoints", "add checkpoint: { dir: /path }")
+                unset_issue(
+                    "the job has no checkpoints",
+                    "add checkpoint: {format: FORMAT}, or {mode: published}",
+                )
             }
             "YARD_MOUNT_ROOT" | "YARD_JOB_MOUNT_ROOT" => {
                 self.walk.missing_feature_issue(Feature::Mounts)
@@ -459,7 +462,7 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
         }
         let pauses_trials = search.early_stop.as_ref().is_some_and(|early_stop| early_stop.pause);
         if pauses_trials && job.checkpoint.is_none() && self.is_field_valid("checkpoint") {
-            let fix = "add checkpoint: {dir: /shared/path, mode: published}, or remove pause";
+            let fix = "add checkpoint: {mode: published}, or remove pause";
             self.report_conflict("search", "a paused trial needs a checkpoint to resume from", fix);
         }
         let mut all_resources =

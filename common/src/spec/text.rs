@@ -115,6 +115,13 @@ checked_text! {
     Name Interface: "a network interface such as ib0", check_interface;
 }
 
+impl AbsPath {
+    /// A path that is known to be valid, for the default of a field.
+    pub(crate) fn constant(path: &'static str) -> AbsPath {
+        AbsPath(path.into())
+    }
+}
+
 impl Name {
     /// `default`, the name of the queue and of the workspace that a new cluster has.
     pub(crate) fn default_name() -> Name {
@@ -387,6 +394,11 @@ fn check_absolute_path(text: &str) -> Result<(), Issue> {
     check_path_without_dot_dot(text)?;
     if text.starts_with('/') {
         return Ok(());
+    }
+    if text.contains("://") {
+        let fix = "mount the bucket as a volume, and write a path on that volume. If you omit \
+                   checkpoint.dir or batch.output, the cluster stores those files itself";
+        return Err(bad_path_issue("this is a URL, not a path", fix));
     }
     let suggestion = format!("/{}", text.trim_start_matches("./"));
     Err(bad_path_issue("the path must be absolute", "start it with /")

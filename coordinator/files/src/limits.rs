@@ -94,8 +94,6 @@ pub const BACKUP_MANIFEST_BYTES_MAX: usize = EVACUATED_LIST_BYTES_MAX;
 pub const EVACUATED_COPIES_MAX: usize = 200_000;
 /// Disk space that evacuated copies leave free, so that code can still be uploaded.
 pub const EVACUATED_FREE_BYTES_MIN: u64 = 2 * BUNDLES_FREE_BYTES_MIN;
-/// Size of the file list of one evacuated copy. A longer list is refused.
-pub const EVACUATED_LIST_BYTES_MAX: usize = 48 << 20;
 /// Bytes in one page when a coordinator lists its evacuated copies for another coordinator.
 pub const EVACUATED_PAGE_BYTES: usize = 1 << 20;
 /// Number of evacuation uploads that write to the disk concurrently. Further uploads wait.

@@ -115,7 +115,7 @@ fn dispatch_entry(coordinator: &LocalCoordinator, entry: &AppliedEntry) {
         }
     }
     coordinator.recent_events.push(entry_events);
-    if effects.removes_jobs {
+    if effects.removes_jobs || effects.may_drop_checkpoints {
         coordinator.job_removed.notify_one();
     }
     if effects.affects_nfs_exports || effects.affects_node_addresses {
@@ -168,6 +168,8 @@ struct EntryEffects {
     wakes_all_nodes: bool,
     /// Whether a job was removed from the state.
     removes_jobs: bool,
+    /// Whether the copies of older managed checkpoints may have become obsolete.
+    may_drop_checkpoints: bool,
     /// Whether the NFS exports of file servers may have changed, because the volumes or the set of
     /// nodes changed.
     affects_nfs_exports: bool,
@@ -193,6 +195,8 @@ impl EntryEffects {
                 }
                 Command::Node(command) => {
                     self.nodes_with_changed_lease.extend(node_of(command, reply));
+                    self.may_drop_checkpoints |=
+                        matches!(command, NodeCommand::ReportCheckpointEvent { .. });
                     self.affects_nfs_exports |=
                         matches!(command, NodeCommand::Join { .. } | NodeCommand::Remove(_));
                     self.affects_node_addresses |=
@@ -271,6 +275,6 @@ fn node_of(command: &NodeCommand, reply: &Reply) -> Option<NodeId> {
         NodeCommand::MarkLost(lost) => Some(lost.node),
         NodeCommand::LiftLeasePromises(lift) => Some(lift.node),
         // This command changes a job, not a node.
-        NodeCommand::PinImage { .. } => None,
+        NodeCommand::PinImage { .. } | NodeCommand::ReportCheckpointEvent { .. } => None,
     }
 }

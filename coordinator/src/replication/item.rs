@@ -2,6 +2,7 @@
 
 use super::survey::Scope;
 use crate::bundles::{CopyLabel, TreeId};
+use crate::checkpoint_copies;
 use crate::env::run_blocking;
 use crate::limits::REPLICATION_COPIES;
 use crate::log_replicas::StreamId;
@@ -160,6 +161,7 @@ pub(super) fn derive_usage(state: &State, item: &Item) -> Option<ItemUsage> {
             // started.
             (*job, *id >= state.allocations.next_id() || state.allocations.get(*id).is_some())
         }
+        Item::Output(label) if checkpoint_copies::is_dropped(state, label) => return None,
         Item::Output(label) => (label.job, is_running(state, label.job, label.task, label.attempt)),
         Item::Log(stream) => {
             (stream.job, is_running(state, stream.job, stream.task, stream.attempt))

@@ -6,6 +6,7 @@
 //! backpressure: no input is processed while an outgoing message is waiting to be sent.
 
 use super::arbiters::SentTerms;
+use super::checkpoint_work::SentCheckpointWork;
 use super::evacuation::SentEvacuation;
 use super::report_batches::ReportBatcher;
 use super::{ResponseStream, StreamHandle};
@@ -35,6 +36,7 @@ use yard_core::launch;
 use yard_core::lease::{ArbiterTermsAck, MembershipId};
 use yard_core::locality::CacheEntry;
 use yard_core::state::{Node, State};
+use yard_proto::internal::CheckpointWork;
 use yard_proto::internal::agent_message::Payload as AgentPayload;
 use yard_proto::internal::coordinator_message::Payload as CoordinatorPayload;
 use yard_proto::internal::{
@@ -91,6 +93,7 @@ pub(crate) fn serve_control_stream(
         file_server: FileServerSync::default(),
         sent_arbiter_terms: None,
         sent_evacuation: SentEvacuation::default(),
+        sent_checkpoint_work: SentCheckpointWork::default(),
         batches_received: 0,
         is_closed: false,
     };
@@ -181,6 +184,7 @@ struct ControlStream {
     /// The arbiter terms that were sent last; `None` if the agent does not support arbiters.
     sent_arbiter_terms: Option<SentTerms>,
     sent_evacuation: SentEvacuation,
+    sent_checkpoint_work: SentCheckpointWork,
     report_batcher: ReportBatcher,
     batches_received: u64,
     last_received_at: Instant,
@@ -323,6 +327,7 @@ impl ControlStream {
                 self.on_hello_or_ping(ping.held_lease_id, ping.sent_batch_count, fence)?;
                 let (_, state) = self.coordinator.raft.state();
                 self.enqueue(CoordinatorPayload::Pong(Pong { lease_ms: self.lease_ms(&state) }));
+                self.send_checkpoint_work(&state)?;
                 self.send_evacuation(&state);
                 self.send_arbiter_terms(&state)
             }
@@ -611,6 +616,17 @@ impl ControlStream {
         Ok(())
     }
 
+    /// Sends the node's work for managed checkpoints, if it has changed.
+    fn send_checkpoint_work(&mut self, state: &State) -> Result<(), CloseReason> {
+        if self.agent_boot_id.is_some()
+            && let Some(work) = self.sent_checkpoint_work.next_work_to_send(state, self.node)
+        {
+            let payload = work.to_payload().map_err(|error| error.to_string())?;
+            self.enqueue(CoordinatorPayload::CheckpointWork(CheckpointWork { payload }));
+        }
+        Ok(())
+    }
+
     /// Sends the evacuation request of a managed machine, if it has changed.
     fn send_evacuation(&mut self, state: &State) {
         if let Some(request) = self
@@ -627,6 +643,8 @@ impl ControlStream {
         // Send the arbiter terms first: a node that was lost must not run jobs under an obsolete
         // arbiter set.
         self.send_arbiter_terms(&state)?;
+        // The node must know of its checkpoints before it evacuates, or runs an assignment.
+        self.send_checkpoint_work(&state)?;
         // Update the evacuation request before sending any new job, since a new job makes the
         // result of an earlier evacuation obsolete.
         self.send_evacuation(&state);

@@ -6,6 +6,7 @@
 //! stream is random, and is valid once, for one node, and for a short time.
 
 mod arbiters;
+mod checkpoint_work;
 mod control;
 mod details;
 mod evacuation;

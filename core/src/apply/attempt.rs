@@ -535,6 +535,7 @@ impl State {
 
     /// Ends an allocation if the ranks of all its assignments have exited or been lost.
     pub(super) fn end_allocation_if_over(&mut self, context: &mut Context, id: AllocationId) {
+        self.review_checkpoints_of(context, id);
         if self.allocations[id].is_over() {
             self.end_allocation(context, id);
         }

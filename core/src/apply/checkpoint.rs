@@ -32,6 +32,16 @@ impl State {
         }
         // Remember that this attempt reports checkpoints, so that a stop can wait for one.
         self.allocations[id].checkpoint_report_marker = Some(true);
+        if let Some((task, _)) = self.managed_task_of(id) {
+            // An empty location stands for the checkpoint that the attempt resumed from. A stop
+            // need not wait for the copies: the attempt ends only after them.
+            if !report.uri.is_empty() {
+                self.update_checkpoints(context, task, |record, state| {
+                    record.on_report(state, node, &report.uri, report.step);
+                });
+            }
+            return self.on_new_checkpoint(context, id, report);
+        }
         // Ignore an older step of the same attempt: reports from two nodes of a gang may arrive out
         // of order. A new attempt may begin at any step.
         let last_checkpoint = self.jobs[job_id].checkpoint_of(task);

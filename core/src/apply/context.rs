@@ -2,7 +2,7 @@
 
 use crate::command::{Actor, Envelope, Object};
 use crate::event::Event;
-use yard_common::id::{JobId, LeaderId, LogIndex, RequestId, TaskRange};
+use yard_common::id::{JobId, LeaderId, LogIndex, RequestId, TaskId, TaskRange};
 use yard_common::limits::DURATION_MS_MAX;
 
 /// The context of one command while it is applied.
@@ -27,6 +27,9 @@ pub(crate) struct Context {
     /// Tasks that reached a terminal state. At the end of the command, the tasks with the same
     /// indexes in dependent arrays (`after.each`) are re-evaluated.
     pub(crate) finished_tasks: Vec<(JobId, TaskRange)>,
+    /// Tasks with managed checkpoints whose assignments changed. Their checkpoints are advanced at
+    /// the end of the command.
+    pub(crate) checkpoint_tasks: Vec<TaskId>,
 }
 
 impl Context {
@@ -42,6 +45,7 @@ impl Context {
             events: Vec::new(),
             jobs_to_update: Vec::new(),
             finished_tasks: Vec::new(),
+            checkpoint_tasks: Vec::new(),
         }
     }
 

@@ -15,6 +15,7 @@ mod context;
 mod health;
 mod image;
 mod job;
+mod managed_checkpoint;
 mod member;
 mod missing_path;
 mod node;
@@ -222,6 +223,7 @@ impl State {
         self.fire_timers(context);
         self.release_unusable_spares(context);
         self.sync_machines(context);
+        self.advance_affected_checkpoints(context);
         self.review_reservations_if_nodes_changed(context);
         self.review_preemptions(context);
         self.queue_notifications(context);

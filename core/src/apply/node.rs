@@ -59,6 +59,9 @@ impl State {
             NodeCommand::PinImage { node, allocation, digest } => {
                 self.pin_image(context, *node, *allocation, *digest)
             }
+            NodeCommand::ReportCheckpointEvent { node, event } => {
+                Ok(self.on_checkpoint_event(context, *node, event))
+            }
             NodeCommand::AgentReconnected(node) => self.mark_agent_reconnected(context, *node),
             NodeCommand::Drain { node, schedule } => self.drain_node(context, *node, schedule),
             NodeCommand::Undrain(node) => self.undrain_node(context, *node),

@@ -10,7 +10,7 @@ use yard_common::state::AssignmentState;
 
 impl Allocation {
     /// Why the attempt as a whole ends, as far as is known.
-    pub(super) fn final_cause(&self, level: FeatureLevel) -> ExitCause {
+    pub(crate) fn final_cause(&self, level: FeatureLevel) -> ExitCause {
         let has_succeeded = if self.first_rank_decides_outcome {
             self.assignments.first().is_some_and(Assignment::has_succeeded)
         } else {

@@ -179,6 +179,7 @@ impl State {
             repair_outcome: validated_placement.repair_outcome,
         });
         self.init_spares(context, id, &validated_placement.spares);
+        self.begin_managed_attempt(context, id);
         self.start_chain_task_timer(context.now_ms, id);
         self.bump_gang_generations(context, id);
         Ok(id)

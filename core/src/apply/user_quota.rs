@@ -229,6 +229,7 @@ impl State {
         self.leave_experiment(context, job.experiment);
         self.task_shapes.release(job.task_shape_id);
         self.forget_notifications(id);
+        self.forget_checkpoints(context, id);
         context.events.push(crate::event::Event::JobArchived(id));
     }
 }

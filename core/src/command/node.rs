@@ -1,6 +1,7 @@
 //! Commands about the lifecycle of a node.
 
 use super::{Capability, MissingCapabilityReason, PathResult, SetupReport, capability};
+use crate::checkpoints::CheckpointEvent;
 use crate::feature;
 use crate::lease::{LiftPromises, MarkLost};
 use crate::notice::NoticeReport;
@@ -169,6 +170,16 @@ pub enum NodeCommand {
         /// The digest to which the job's image reference resolved.
         #[n(2)]
         digest: Digest,
+    },
+    /// Reports an event of managed checkpoints.
+    #[n(18)]
+    ReportCheckpointEvent {
+        /// The node.
+        #[n(0)]
+        node: NodeId,
+        /// The event.
+        #[n(1)]
+        event: CheckpointEvent,
     },
 }
 

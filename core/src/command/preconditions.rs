@@ -363,6 +363,10 @@ fn node_preconditions(command: &NodeCommand) -> Preconditions {
             Preconditions::issued_by(RequiredActor::AgentOrOperator(*node))
                 .with_required_level(feature::RECOVERY)
         }
+        NodeCommand::ReportCheckpointEvent { node, .. } => {
+            Preconditions::issued_by(RequiredActor::Agent(*node))
+                .with_required_level(feature::MANAGED_STORAGE)
+        }
         NodeCommand::PinImage { node, .. } => Preconditions::issued_by(RequiredActor::Agent(*node))
             .with_required_level(feature::IMAGES),
         NodeCommand::MarkSuspect { .. }

@@ -216,6 +216,14 @@ impl CompiledJob {
         required_capabilities.any(|name| **name == *capability::SAVE)
     }
 
+    /// Whether the cluster copies its checkpoints from the nodes' own disks.
+    #[must_use]
+    pub fn has_managed_checkpoints(&self) -> bool {
+        let mut required_capabilities = self.shape.selector.required_capabilities.iter().flatten();
+        self.checkpoint.is_some()
+            && required_capabilities.any(|name| **name == *capability::MANAGED_CHECKPOINTS)
+    }
+
     /// Whether its tasks report progress to the leader: they are trials or batch workers.
     #[must_use]
     pub fn reports_progress(&self) -> bool {

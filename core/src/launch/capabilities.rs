@@ -28,6 +28,7 @@ pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>)
         matches!(reference, Some(Reference::File(file)) if file.format == Format::Squashfs);
     let is_workdir_output = |output: &Output| matches!(output, Output::Workdir(_));
     let outputs = &spec.outputs.0;
+    let has_managed_checkpoints = spec.checkpoint.as_ref().is_some_and(Checkpoint::is_managed);
     // Each rule has a condition, and the capability that it requires.
     let rules = [
         (image.is_some(), capability::IMAGE),
@@ -57,7 +58,8 @@ pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>)
         (has_task_directories(spec), capability::CHECKPOINT_DIR_PER_TASK),
         (spec.checkpoint.as_ref().is_some_and(Checkpoint::needs_reports), capability::CHECKPOINT),
         (volumes.iter().any(MountSpec::has_tuning_options), capability::BUCKET_OPTIONS),
-        (writes_to_server || !outputs.is_empty(), capability::SAVE),
+        (has_managed_checkpoints, capability::MANAGED_CHECKPOINTS),
+        (writes_to_server || !outputs.is_empty() || has_managed_checkpoints, capability::SAVE),
         (outputs.values().any(is_workdir_output), capability::PATH_OUTPUTS),
     ];
     let field_capabilities =

@@ -3,8 +3,9 @@
 use super::data::{self, DataSources};
 use super::program::compile_command;
 use super::spec::{
-    CheckpointSettings, GpuVisibility, LaunchSpec, LimitValue, LogSettings, PrepareCommand,
-    Program, RendezvousPort, ResourceLimits, StartMode, StopSettings, Variable,
+    CheckpointSettings, GpuVisibility, LaunchSpec, LimitValue, LogSettings,
+    ManagedCheckpointSettings, PrepareCommand, Program, RendezvousPort, ResourceLimits, StartMode,
+    StopSettings, Variable,
 };
 use super::{
     Gang, LauncherSettings, Network, Tracker, find_launcher, search_and_batch, shared_temp,
@@ -200,6 +201,9 @@ fn compile_checkpoint_settings(checkpoint: &policy::Checkpoint) -> CheckpointSet
         is_published_mode: checkpoint.mode == policy::CheckpointMode::Published,
         format: checkpoint.format.as_ref().map(|format| format.to_string().into()),
         resume_flag: checkpoint.resume_flag.as_ref().map(|flag| flag.as_str().into()),
+        managed: checkpoint
+            .is_managed()
+            .then_some(ManagedCheckpointSettings { copy_timeout_ms: checkpoint.max_grace.ms() }),
         // The caller fills these in from the replicated state.
         are_reports_accepted: false,
         last_checkpoint: None,

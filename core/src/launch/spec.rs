@@ -131,6 +131,14 @@ pub struct LaunchSpec {
     pub worker: Option<Box<super::WorkerSpec>>,
 }
 
+impl LaunchSpec {
+    /// The settings of the job's checkpoints, if the cluster manages them.
+    #[must_use]
+    pub fn managed_checkpoints(&self) -> Option<ManagedCheckpointSettings> {
+        self.checkpoint.as_ref()?.managed
+    }
+}
+
 /// A script that shadows a program: it runs the next program of the same name on `PATH`, with
 /// additional arguments.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -440,6 +448,18 @@ pub struct CheckpointSettings {
     #[n(13)]
     #[cbor(default)]
     pub is_after_restore: bool,
+    /// Present if the cluster manages the checkpoints. `dir` is then only the path at which the
+    /// job sees a directory on its node's own disk.
+    #[n(14)]
+    pub managed: Option<ManagedCheckpointSettings>,
+}
+
+/// The settings of managed checkpoints.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ManagedCheckpointSettings {
+    /// How long a stopped attempt waits for the copy of its last checkpoint, in milliseconds.
+    #[n(0)]
+    pub copy_timeout_ms: u64,
 }
 
 /// How the ranks' logs, their stdout and stderr, are stored.

@@ -58,6 +58,7 @@ pub use task_duration::AverageTaskDuration;
 pub use timer::{Timer, Timers};
 pub use usage::{BilledResources, ResourceTime, Usage, UsageKey, UsageTable};
 
+use crate::checkpoints::CheckpointCatalog;
 use crate::command::{SchedulerHold, Stamp};
 use crate::encoding::encode_to_vec;
 use crate::feature;
@@ -250,6 +251,10 @@ pub struct State {
     #[n(49)]
     #[cbor(default)]
     pub spending: Spending,
+    /// The managed checkpoints of all tasks.
+    #[n(50)]
+    #[cbor(default)]
+    pub checkpoints: CheckpointCatalog,
 }
 
 impl Default for State {
@@ -305,6 +310,7 @@ impl Default for State {
             outbox: Outbox::default(),
             sharing: Sharing::default(),
             spending: Spending::default(),
+            checkpoints: CheckpointCatalog::default(),
         }
     }
 }

@@ -94,6 +94,7 @@ fields! {
     outbox => "outbox",
     sharing => "sharing",
     spending => "spending",
+    checkpoints => "checkpoints",
 }
 
 /// For each schema, the feature level that introduced it and the number of fields that it hashes.
@@ -118,6 +119,7 @@ const SCHEMAS: &[(FeatureLevel, u16)] = &[
     (feature::SHARING, 47),
     (feature::TASK_DEADLINES, 47),
     (feature::BUDGETS, 48),
+    (feature::MANAGED_STORAGE, 49),
 ];
 
 /// How the state is hashed at a feature level.

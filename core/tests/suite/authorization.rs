@@ -271,7 +271,9 @@ fn provision_commands() -> Vec<Command> {
 fn allowed_node_actors(command: &NodeCommand) -> &'static [ActorKey] {
     match command {
         NodeCommand::Join { .. } => &[TOKEN_BEARER],
-        NodeCommand::UpdateInventory { .. } | NodeCommand::PinImage { .. } => &[NODE_AGENT],
+        NodeCommand::UpdateInventory { .. }
+        | NodeCommand::PinImage { .. }
+        | NodeCommand::ReportCheckpointEvent { .. } => &[NODE_AGENT],
         NodeCommand::SetMaintenance { .. }
         | NodeCommand::ShuttingDown { .. }
         | NodeCommand::SetNotice { .. }

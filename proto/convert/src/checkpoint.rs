@@ -48,6 +48,10 @@ pub(super) fn with_checkpoint_and_tracker(
     }
     let Some(settings) = &mut launch.checkpoint else { return launch };
     settings.are_reports_accepted = job.compiled.checkpoint.is_some();
+    // The nodes ask for a managed checkpoint when they prepare, and share no directory.
+    if settings.managed.is_some() {
+        return launch;
+    }
     let mut required_capabilities =
         job.compiled.shape.selector.required_capabilities.iter().flatten();
     settings.has_task_directories =

@@ -113,7 +113,7 @@ pub fn report(report: Report<'_>) -> Result<(), ReportError> {
             message:
                 "--checkpoint and --progress work only inside a rank of a job with checkpoints"
                     .into(),
-            hint: "call it in the command of a job that has checkpoint: { dir: /path }",
+            hint: "call it in the command of a job that has checkpoint: {mode: published}",
         });
     };
     let uri =

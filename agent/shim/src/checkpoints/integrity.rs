@@ -126,18 +126,18 @@ impl PicklePrefix {
         self.is_whole && occurrence_offsets(&self.bytes, key.as_bytes()).next().is_none()
     }
 
+    /// The first string that is stored under this key.
+    pub(super) fn find_string(&self, key: &str) -> Option<String> {
+        self.values_of(key).find_map(|value_bytes| {
+            let (len_bytes, rest) = value_bytes.strip_prefix(b"X")?.split_first_chunk()?;
+            String::from_utf8(rest.get(..u32::from_le_bytes(*len_bytes) as usize)?.to_vec()).ok()
+        })
+    }
+
     /// The first integer that is stored under this key. Opcodes are named as in Python's
     /// `pickletools`.
     pub(super) fn find_integer(&self, key: &str) -> Option<u64> {
-        // The opcode `X` is BINUNICODE, which is followed by the string's length and its bytes.
-        let encoded_key = [b"X", &(key.len() as u32).to_le_bytes()[..], key.as_bytes()].concat();
-        occurrence_offsets(&self.bytes, &encoded_key).find_map(|offset| {
-            let value_bytes = match &self.bytes[offset + encoded_key.len()..] {
-                // Skip a BINPUT (`q`) or LONG_BINPUT (`r`), which stores the key in pickle's memo
-                // table.
-                [b'q', _, rest @ ..] | [b'r', _, _, _, _, rest @ ..] => rest,
-                rest => rest,
-            };
+        self.values_of(key).find_map(|value_bytes| {
             // The opcodes BININT1 (`K`), BININT2 (`M`) and BININT (`J`).
             match *value_bytes {
                 [b'K', byte0, ..] => Some(byte0.into()),
@@ -147,6 +147,18 @@ impl PicklePrefix {
                 }
                 _ => None,
             }
+        })
+    }
+
+    /// For each occurrence of a key, the bytes that start with its value.
+    fn values_of(&self, key: &str) -> impl Iterator<Item = &[u8]> {
+        // The opcode `X` is BINUNICODE, which is followed by the string's length and its bytes.
+        let encoded_key = [b"X", &(key.len() as u32).to_le_bytes()[..], key.as_bytes()].concat();
+        let offsets: Vec<usize> = occurrence_offsets(&self.bytes, &encoded_key).collect();
+        offsets.into_iter().map(move |offset| match &self.bytes[offset + encoded_key.len()..] {
+            // Skip a BINPUT (`q`) or LONG_BINPUT (`r`), which stores the key in pickle's memo table.
+            [b'q', _, rest @ ..] | [b'r', _, _, _, _, rest @ ..] => rest,
+            rest => rest,
         })
     }
 }

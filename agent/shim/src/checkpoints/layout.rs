@@ -27,6 +27,15 @@ pub(super) struct Candidate {
     pub(super) path: PathBuf,
 }
 
+/// Whose files a checkpoint directory has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Visibility {
+    /// Those of all ranks of the attempt.
+    AllNodes,
+    /// Only those of this node's ranks, while the attempt has other nodes too.
+    ThisNode,
+}
+
 /// A checkpoint that training can resume from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct CompleteCheckpoint {
@@ -69,7 +78,7 @@ pub(super) fn scan(format: &CheckpointFormat, directory: &Path) -> io::Result<Sc
         if is_older_than_best && scan.complete_checkpoints.len() > 1 {
             break;
         }
-        match examine_candidate(format, &candidate) {
+        match examine_candidate(format, &candidate, Visibility::AllNodes) {
             Ok(checkpoint) => scan.complete_checkpoints.extend(checkpoint),
             Err(_) if is_older_than_best => {}
             Err(defect) => scan.incomplete_checkpoints.push((candidate.path, defect)),
@@ -167,13 +176,14 @@ pub(super) fn list_files(checkpoint: &Path) -> io::Result<Vec<PathBuf>> {
 pub(super) fn examine_candidate(
     format: &CheckpointFormat,
     candidate: &Candidate,
+    visibility: Visibility,
 ) -> Result<Option<CompleteCheckpoint>, String> {
     let path = &candidate.path;
     if path.metadata().is_ok_and(|metadata| metadata.is_file() && metadata.len() == 0) {
         return Err(format!("{} is truncated", file_name(path)));
     }
     match format {
-        CheckpointFormat::HuggingFace => check_trainer_files(path)?,
+        CheckpointFormat::HuggingFace => check_trainer_files(path, visibility)?,
         CheckpointFormat::Pattern(pattern) => {
             if let Some(marker) = pattern.marker() {
                 require_file(path, marker)?;
@@ -204,20 +214,60 @@ fn require_file(checkpoint: &Path, file: &str) -> Result<(), String> {
     if checkpoint.join(file).exists() { Ok(()) } else { Err(format!("{file} is missing")) }
 }
 
+/// The step in the name of a Lightning checkpoint, as in `epoch=1-step=20.ckpt`.
+pub(super) fn step_in_name(path: &Path) -> Option<u64> {
+    let (_, rest) = file_name(path).split_once("step=")?;
+    rest.split(|character: char| !character.is_ascii_digit()).next()?.parse().ok()
+}
+
+/// Whether a checkpoint is a directory that lacks the files of rank 0, which alone deletes it.
+pub(super) fn has_only_shards(format: &CheckpointFormat, checkpoint: &Path) -> bool {
+    let first_rank_files: &[&str] = match format {
+        CheckpointFormat::HuggingFace => &["trainer_state.json"],
+        CheckpointFormat::Lightning => &["latest", "meta.pt"],
+        CheckpointFormat::Pattern(_) => return false,
+    };
+    checkpoint.is_dir() && !first_rank_files.iter().any(|name| checkpoint.join(name).exists())
+}
+
+/// Whether a name is that of the file that each rank of the Trainer writes last.
+pub(super) fn is_rank_file(name: &str) -> bool {
+    name.starts_with("rng_state_")
+}
+
+/// How many of those files a checkpoint of the Trainer needs, if `node_count` nodes saved it.
+///
+/// It needs one per rank of the run that saved it. This attempt's world size may differ: the job
+/// may have been resized, and a launcher may start any number of workers.
+pub(super) fn required_rank_file_count(checkpoint: &Path, node_count: usize) -> u64 {
+    let entries = fs::read_dir(checkpoint).into_iter().flatten().flatten();
+    let names: Vec<String> =
+        entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).collect();
+    let is_training_state = |name: &String| {
+        ["rng_state", "optimizer", "scheduler", "global_step"]
+            .iter()
+            .any(|part| name.contains(part))
+    };
+    // With `save_only_model`, there is no training state. A single rank writes `rng_state.pth`.
+    if !names.iter().any(is_training_state) || names.iter().any(|name| name == "rng_state.pth") {
+        return 0;
+    }
+    let training_arguments = PicklePrefix::read(&checkpoint.join("training_args.bin")).ok();
+    let world_size = training_arguments.and_then(|pickle| pickle.find_integer("num_processes"));
+    let local_count = names.iter().filter(|name| is_rank_file(name)).count();
+    world_size.unwrap_or((local_count * node_count) as u64).max(2)
+}
+
 /// The `global_step` of a Lightning checkpoint; `None` if the checkpoint has no optimizer state.
 fn lightning_step(path: &Path) -> Result<Option<u64>, String> {
-    let step_in_name = || {
-        let (_, rest) = file_name(path).split_once("step=")?;
-        rest.split(|character: char| !character.is_ascii_digit()).next()?.parse().ok()
-    };
     if path.is_dir() {
         let pickle = PicklePrefix::read(&path.join("meta.pt")).ok();
         let stored_step = pickle.and_then(|pickle| pickle.find_integer("global_step"));
-        return Ok(Some(stored_step.or_else(step_in_name).unwrap_or(0)));
+        return Ok(Some(stored_step.or_else(|| step_in_name(path)).unwrap_or(0)));
     }
     let pickle =
         PicklePrefix::read(path).map_err(|error| format!("cannot read the checkpoint: {error}"))?;
-    let step = pickle.find_integer("global_step").or_else(step_in_name);
+    let step = pickle.find_integer("global_step").or_else(|| step_in_name(path));
     let step = step.ok_or("global_step is missing")?;
     Ok((!pickle.lacks_key("optimizer_states")).then_some(step))
 }
@@ -228,7 +278,7 @@ fn lightning_step(path: &Path) -> Result<Option<u64>, String> {
 /// `trainer_state.json` does not prove that the checkpoint is complete. Every rank writes its own
 /// shards and then its RNG state, with no barrier afterwards. And a volume that uploads files in
 /// the background may store them in any order.
-fn check_trainer_files(checkpoint: &Path) -> Result<(), String> {
+fn check_trainer_files(checkpoint: &Path, visibility: Visibility) -> Result<(), String> {
     require_file(checkpoint, "trainer_state.json")?;
     let entries =
         fs::read_dir(checkpoint).map_err(|error| format!("cannot list the directory: {error}"));
@@ -267,16 +317,12 @@ fn check_trainer_files(checkpoint: &Path) -> Result<(), String> {
         require_file(checkpoint, "scheduler.pt")?;
         has_name_containing("optimizer").then_some(()).ok_or("optimizer.pt is missing")?;
     }
-    if has_name_containing("rng_state.pth") {
+    // The cluster counts the files of all nodes instead.
+    if visibility == Visibility::ThisNode {
         return Ok(());
     }
-    // Expect one RNG file per rank of the run that saved the checkpoint. This attempt's world size
-    // may differ: the job may have been resized, and a launcher may start any number of workers.
-    let training_arguments = PicklePrefix::read(&checkpoint.join("training_args.bin")).ok();
-    let world_size = training_arguments.and_then(|pickle| pickle.find_integer("num_processes"));
-    let rng_file_count = names.iter().filter(|name| name.starts_with("rng_state_")).count() as u64;
-    // A single rank would have written `rng_state.pth`, so there are at least two.
-    let rank_count = world_size.unwrap_or(rng_file_count).max(2);
+    let node_count = 1;
+    let rank_count = required_rank_file_count(checkpoint, node_count);
     (0..rank_count).try_for_each(|rank| require_file(checkpoint, &format!("rng_state_{rank}.pth")))
 }
 

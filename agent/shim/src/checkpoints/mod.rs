@@ -12,11 +12,14 @@
 //! - `sharing` checks that all nodes see the same directory, with a marker file for each node.
 //! - `layout` checks the files that make up a checkpoint, and `integrity` checks each file.
 //!
+//! `managed` is a second program, for checkpoints that the cluster copies.
+//!
 //! **Invariants:** the program runs as the job's user, so neither root nor the shim touches storage
 //! that the job controls, or that may hang. It deletes only its own marker files.
 
 mod integrity;
 mod layout;
+pub mod managed;
 mod restore;
 mod resume;
 mod sharing;
@@ -91,6 +94,10 @@ pub(crate) struct CheckpointFilesInput {
     #[n(14)]
     #[cbor(default)]
     pub(crate) allocation_id: u64,
+    /// Whether the cluster manages the checkpoints, so that each node sees only its own files.
+    #[n(15)]
+    #[cbor(default)]
+    pub(crate) is_managed: bool,
 }
 
 /// The result of the `resume` subcommand.
@@ -113,6 +120,14 @@ impl CheckpointFilesInput {
 
     fn parse_format(&self) -> Option<CheckpointFormat> {
         self.format.as_ref()?.parse().ok()
+    }
+
+    fn visibility(&self) -> layout::Visibility {
+        if self.is_managed && self.node_names.len() > 1 {
+            layout::Visibility::ThisNode
+        } else {
+            layout::Visibility::AllNodes
+        }
     }
 
     fn node_name(&self) -> &str {

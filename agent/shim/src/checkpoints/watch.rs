@@ -1,4 +1,5 @@
-//! The checkpoint watcher, which runs next to the ranks of the first node. It checks once that all
+//! The checkpoint watcher, which runs next to the ranks of the first node, or of every node if the
+//! cluster manages the checkpoints. It checks once that all
 //! nodes share the checkpoint directory and chose the same checkpoint to resume from. It then
 //! reports each new complete checkpoint as `yard report` would.
 
@@ -87,7 +88,7 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
             poll(&mut [PollFd::new(finish_signal_fd.as_fd(), PollFlags::POLLIN)], timeout);
         is_final_scan = ready_count == Ok(1);
     }
-    if is_final_scan && watcher.last_reported_step.is_none() {
+    if is_final_scan && watcher.last_reported_step.is_none() && input.node_index == 0 {
         let directory = &input.directory;
         let format = &watcher.format;
         print_note(&format!("{directory} has no complete checkpoint in {format} format"));
@@ -130,7 +131,8 @@ impl Watcher<'_> {
             candidates.into_iter().filter(|candidate| candidate.step.is_none_or(is_new))
         {
             if !self.intact_candidates.contains(&candidate) {
-                let Ok(complete_checkpoint) = layout::examine_candidate(&self.format, &candidate)
+                let Ok(complete_checkpoint) =
+                    layout::examine_candidate(&self.format, &candidate, self.input.visibility())
                 else {
                     continue;
                 };
@@ -146,9 +148,13 @@ impl Watcher<'_> {
     fn flush_and_report(&mut self, checkpoint: &CompleteCheckpoint) {
         // Flush the files, the checkpoint and its parent directory: frameworks do not call fsync,
         // and a reported checkpoint must survive a power failure.
-        let files = layout::list_files(&checkpoint.path).unwrap_or_default();
-        for path in files.iter().map(|file| &**file).chain(checkpoint.path.ancestors().take(2)) {
-            let _ = integrity::open_nonblocking(path).and_then(|file| file.sync_all());
+        // A managed one does through its copies.
+        if !self.input.is_managed {
+            let files = layout::list_files(&checkpoint.path).unwrap_or_default();
+            for path in files.iter().map(|file| &**file).chain(checkpoint.path.ancestors().take(2))
+            {
+                let _ = integrity::open_nonblocking(path).and_then(|file| file.sync_all());
+            }
         }
         let path = checkpoint.path.to_string_lossy();
         let report = Report {

@@ -4,6 +4,7 @@
 
 use super::Sandbox;
 use super::task::{Process, c_string};
+use crate::checkpoints::managed::Directories;
 use crate::checkpoints::{CheckpointFilesInput, ResumeChoice};
 use nix::fcntl::{OFlag, open, openat};
 use nix::sys::stat::Mode;
@@ -12,20 +13,19 @@ use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::OpenOptionsExt;
-use std::path::{Path, PathBuf};
+use std::path::{Component, Path, PathBuf};
 use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::shim_dir::RESUME_CHOICE_FILE;
 use yard_common::id::{AttemptNumber, TaskIndex};
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
 use yard_core::launch::CheckpointSettings;
 
 /// The checkpoint request file, in the assignment's scratch directory.
 const REQUEST_FILE: &str = "checkpoint-request";
-/// The subcommand of `yard checkpoint-files` that chooses a checkpoint.
-const RESUME_SUBCOMMAND: &str = "resume";
-/// The file in the shim's directory that holds the input of `RESUME_SUBCOMMAND`, which overwrites
-/// it with the result. Each subcommand's input file is named after the subcommand.
-const RESUME_FILE: &str = RESUME_SUBCOMMAND;
-/// How many bytes of the result in `RESUME_FILE` are read.
+/// The subcommand of `yard checkpoint-files` that chooses a checkpoint. Each subcommand's input
+/// file is named after the subcommand, and this one overwrites its file with the result.
+const RESUME_SUBCOMMAND: &str = RESUME_CHOICE_FILE;
+/// How many bytes of the result in `RESUME_CHOICE_FILE` are read.
 const RESUME_RESULT_BYTES_MAX: u64 = 64 * 1024;
 
 /// The path of the request file, which the job polls.
@@ -44,6 +44,9 @@ impl Sandbox {
         attempt: AttemptNumber,
     ) -> PathBuf {
         let root = Path::new(&*settings.dir);
+        if settings.managed.is_some() {
+            return Directories::below(root, settings, attempt).save;
+        }
         self.attempt_checkpoint_directory(task, attempt).unwrap_or_else(|| {
             if !settings.has_task_directories {
                 root.into()
@@ -57,6 +60,53 @@ impl Sandbox {
         })
     }
 
+    /// Returns the location under which the cluster records a reported checkpoint. If only this
+    /// node's disk may have the checkpoint, also records its path as a result of the attempt.
+    pub(crate) fn register_checkpoint(
+        &self,
+        settings: &CheckpointSettings,
+        task: Option<(TaskIndex, AttemptNumber)>,
+        (uri, step): (Box<str>, u64),
+    ) -> Result<Box<str>, String> {
+        if settings.managed.is_some() {
+            return self.managed_checkpoint_location(settings, (&uri, step));
+        }
+        if let Some((task, attempt)) = task {
+            self.record_result_path(task, attempt, Path::new(&*uri));
+        }
+        Ok(uri)
+    }
+
+    /// Converts the path of a reported checkpoint to its location in the report: its path relative
+    /// to `$YARD_CHECKPOINT_DIR`, or an empty one for the checkpoint that the attempt resumed from.
+    fn managed_checkpoint_location(
+        &self,
+        settings: &CheckpointSettings,
+        (uri, step): (&str, u64),
+    ) -> Result<Box<str>, String> {
+        let (task, attempt) = self.first_task().map_err(|error| error.to_string())?;
+        // In `simple` mode, the job may overwrite the file that it resumed from.
+        let is_inherited =
+            settings.last_checkpoint.as_ref().is_some_and(|(last_uri, last_step)| {
+                **last_uri == *uri && (settings.is_published_mode || *last_step == step)
+            });
+        if is_inherited {
+            return Ok("".into());
+        }
+        let directory = self.checkpoint_directory(settings, task, attempt);
+        let relative_path = Path::new(uri).strip_prefix(&directory).ok();
+        let is_inside = |path: &&Path| path.components().all(|part| part != Component::ParentDir);
+        match relative_path.filter(is_inside).and_then(Path::to_str) {
+            Some("") => Ok(".".into()),
+            Some(path) => Ok(path.into()),
+            None => Err(format!(
+                "--checkpoint {uri} is not in $YARD_CHECKPOINT_DIR ({}), so the cluster would not \
+                 copy it; save it there, or set checkpoint.dir to shared storage",
+                directory.display()
+            )),
+        }
+    }
+
     /// The program that chooses the checkpoint to resume from, and checks the checkpoint directory;
     /// `None` if the attempt needs neither.
     pub(crate) fn resume_chooser_process(&self) -> Result<Option<Process>, PrepareError> {
@@ -67,16 +117,19 @@ impl Sandbox {
                 || settings.should_check_dir_is_shared
                 || settings.are_reports_accepted && (attempt > 1 || settings.is_after_restore)
         };
+        // The agent has already restored a managed checkpoint, and written the result.
         let checkpoint = self.launch.checkpoint.as_ref().filter(is_needed);
         checkpoint
+            .filter(|settings| settings.managed.is_none())
             .map(|settings| self.checkpoint_files_process(settings, RESUME_SUBCOMMAND))
             .transpose()
     }
 
     /// Applies the result of the process from `resume_chooser_process`, if it ran.
     pub(crate) fn apply_resume_choice(&mut self) -> Result<(), PrepareError> {
+        let (_, attempt) = self.first_task()?;
         let Some(checkpoint) = &mut self.launch.checkpoint else { return Ok(()) };
-        let path = self.shim_dir.join(RESUME_FILE);
+        let path = self.shim_dir.join(RESUME_CHOICE_FILE);
         let result = match File::open(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
             file => file.and_then(|file| io::read_to_string(file.take(RESUME_RESULT_BYTES_MAX))),
@@ -84,6 +137,13 @@ impl Sandbox {
         let result = result.and_then(|text| Ok(serde_json::from_str::<ResumeChoice>(&text)?));
         let choice = result.map_err(|source| PrepareError::FileAccess { path, source })?;
         checkpoint.last_checkpoint = choice.resume_from;
+        if checkpoint.managed.is_some() {
+            let directory =
+                Directories::below(Path::new(&*checkpoint.dir), checkpoint, attempt).restore;
+            for (path, _) in checkpoint.last_checkpoint.iter_mut() {
+                *path = directory.join(&**path).components().as_path().to_string_lossy().into();
+            }
+        }
         checkpoint.previous_checkpoint = choice.previous_checkpoint;
         let notes = choice.notes.iter().map(|note| format!("{CHECKPOINT_NOTE_PREFIX}{note}"));
         self.notes.extend(notes.clone());
@@ -95,7 +155,9 @@ impl Sandbox {
     pub(crate) fn checkpoint_watcher_process(&self) -> Result<Option<Process>, PrepareError> {
         let is_first_node = self.shim_input.assignment.node_rank == 0;
         let is_needed = |settings: &&CheckpointSettings| {
-            is_first_node && (settings.format.is_some() || settings.should_check_dir_is_shared)
+            // A node sees only its own managed checkpoints, and any rank may write the last file.
+            (is_first_node || settings.managed.is_some())
+                && (settings.format.is_some() || settings.should_check_dir_is_shared)
         };
         let checkpoint = self.launch.checkpoint.as_ref().filter(is_needed);
         checkpoint.map(|settings| self.checkpoint_files_process(settings, "watch")).transpose()
@@ -129,6 +191,7 @@ impl Sandbox {
             is_after_restore: checkpoint_settings.is_after_restore,
             display_task_id: format!("{}.{}", assignment.job, assignment.display_index(task)),
             allocation_id: self.shim_input.id.allocation.0,
+            is_managed: checkpoint_settings.managed.is_some(),
         };
         let bytes = minicbor::to_vec(&program_input).expect("writing to memory does not fail");
         let path = self.shim_dir.join(subcommand);

@@ -42,6 +42,7 @@ impl Sandbox {
     pub(super) fn record_result_paths(&self, task: TaskIndex, attempt: AttemptNumber) {
         let checkpoint_directories = self.launch.checkpoint.iter();
         let checkpoint_directories = checkpoint_directories
+            .filter(|checkpoint| checkpoint.managed.is_none())
             .map(|checkpoint| self.checkpoint_directory(checkpoint, task, attempt));
         let output_directories = self
             .launch

@@ -330,7 +330,9 @@ impl Sandbox {
         task: TaskIndex,
         attempt: AttemptNumber,
     ) -> Option<PathBuf> {
-        let checkpoint = self.launch.checkpoint.as_ref().filter(|spec| spec.is_published_mode)?;
+        let checkpoint = self.launch.checkpoint.as_ref();
+        let checkpoint =
+            checkpoint.filter(|spec| spec.is_published_mode && spec.managed.is_none())?;
         Some(Path::new(&*checkpoint.dir).join(self.attempt_subdirectory(task, attempt)))
     }
 

@@ -2,6 +2,7 @@
 //! see their contents, which are deleted with the attempt.
 
 use super::{Step, scratch};
+use crate::checkpoints::managed::Directories;
 use crate::launch::Sandbox;
 use nix::fcntl::{OFlag, open};
 use nix::mount::{MsFlags, mount};
@@ -12,6 +13,7 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::log;
+use yard_common::spec::policy::Checkpoint;
 
 /// The node's world-writable temporary directories. The first is the job's `TMPDIR`.
 const TEMP_DIRECTORIES: [&str; 2] = ["/tmp", "/var/tmp"];
@@ -36,6 +38,15 @@ const IPC_SYSCTLS: [&str; 12] = [
     "fs/mqueue/queues_max",
 ];
 
+/// The directories of the node that are mounted at other paths in the job's namespace.
+#[derive(Default)]
+struct PrivateMounts {
+    /// Mounted over the temporary directories; with `None`, the job shares the node's.
+    tmp: Option<PathBuf>,
+    /// The directory for managed checkpoints.
+    checkpoint_dir: Option<PathBuf>,
+}
+
 pub(super) struct CreateNamespaces;
 
 impl Step for CreateNamespaces {
@@ -58,8 +69,20 @@ impl Step for CreateNamespaces {
         let private_tmp = (is_isolated && !needs_node_temp_directories(sandbox))
             .then(|| scratch::tmp_directory(&sandbox.scratch_dir));
         let has_mounts = !sandbox.launch.mounts.is_empty() && geteuid().is_root();
-        if private_tmp.is_some() || has_mounts {
-            set_up_mounts(sandbox, private_tmp);
+        // Every node and attempt sees its managed checkpoints at one path, since frameworks store
+        // that path and send it to other ranks. Without a namespace, the job gets the node's path.
+        let has_managed_checkpoints = sandbox.launch.managed_checkpoints().is_some();
+        let checkpoint_dir =
+            has_managed_checkpoints.then(|| Directories::root_on_node(&sandbox.shim_dir));
+        let mounts = PrivateMounts { tmp: private_tmp, checkpoint_dir };
+        let needs_namespace =
+            mounts.tmp.is_some() || has_mounts || has_managed_checkpoints && geteuid().is_root();
+        let has_namespace = needs_namespace && set_up_mounts(sandbox, &mounts);
+        if let Some((settings, path)) =
+            sandbox.launch.checkpoint.as_mut().zip(mounts.checkpoint_dir)
+            && !has_namespace
+        {
+            settings.dir = path.to_string_lossy().into();
         }
         scratch::chown_to_job_user(&sandbox.scratch_dir, &sandbox.account)
     }
@@ -75,12 +98,11 @@ fn needs_node_temp_directories(sandbox: &Sandbox) -> bool {
     needed_paths.into_iter().any(|path| is_in_node_temp_directory(Path::new(path)))
 }
 
-/// Creates the job's mount namespace. `private_tmp` is mounted over the temporary directories; with
-/// `None`, the job shares the node's.
-fn set_up_mounts(sandbox: &mut Sandbox, private_tmp: Option<PathBuf>) {
-    match create_mount_namespace(private_tmp.as_deref()) {
+/// Creates the job's mount namespace, and returns whether that succeeded.
+fn set_up_mounts(sandbox: &mut Sandbox, mounts: &PrivateMounts) -> bool {
+    match create_mount_namespace(mounts) {
         Ok(mount_namespace) => {
-            if let Some(private_tmp) = private_tmp {
+            if let Some(private_tmp) = &mounts.tmp {
                 // `temp_dir_mounts` lets the shim translate the job's paths. If the shim stayed
                 // inside the namespace (`None`), no translation is needed.
                 if mount_namespace.is_some() {
@@ -92,8 +114,12 @@ fn set_up_mounts(sandbox: &mut Sandbox, private_tmp: Option<PathBuf>) {
                 sandbox.set_variable("TMPDIR", default_temp_directory);
             }
             sandbox.mount_namespace = mount_namespace;
+            true
         }
-        Err(errno) => log(format_args!("shim: cannot create a private /tmp for the job: {errno}")),
+        Err(errno) => {
+            log(format_args!("shim: cannot create a private /tmp for the job: {errno}"));
+            false
+        }
     }
 }
 
@@ -126,17 +152,16 @@ fn is_in_node_temp_directory(path: &Path) -> bool {
 /// paths which the shim opens as root resolve to the node's files, never the job's. Returns `None`
 /// if the shim cannot return to its original namespace: it then stays in the new one, with all its
 /// children.
-fn create_mount_namespace(private_tmp: Option<&Path>) -> nix::Result<Option<OwnedFd>> {
+fn create_mount_namespace(mounts: &PrivateMounts) -> nix::Result<Option<OwnedFd>> {
     let original_namespace = open_mount_namespace()?;
     let working_directory = open_directory(".")?;
     let can_return_to_original = try_reenter_namespace(&original_namespace)?;
     fchdir(&working_directory)?;
     unshare(CloneFlags::CLONE_NEWNS)?;
     if !can_return_to_original {
-        return mount_private_directories(private_tmp).map(|()| None);
+        return mount_private_directories(mounts).map(|()| None);
     }
-    let job_namespace =
-        mount_private_directories(private_tmp).and_then(|()| open_mount_namespace());
+    let job_namespace = mount_private_directories(mounts).and_then(|()| open_mount_namespace());
     setns(&original_namespace, CloneFlags::CLONE_NEWNS)?;
     fchdir(&working_directory)?;
     job_namespace.map(Some)
@@ -148,7 +173,7 @@ pub fn can_create_job_mount_namespace() -> bool {
     let probe = || {
         // `setns` fails in a thread that shares its root directory with other threads.
         unshare(CloneFlags::CLONE_FS)?;
-        create_mount_namespace(None)
+        create_mount_namespace(&PrivateMounts::default())
     };
     let probe_result = std::thread::spawn(probe).join();
     matches!(probe_result, Ok(Ok(Some(_))))
@@ -181,11 +206,16 @@ fn open_directory(path: &str) -> nix::Result<OwnedFd> {
 }
 
 /// Mounts the job's private directories in the current mount namespace.
-fn mount_private_directories(private_tmp: Option<&Path>) -> nix::Result<()> {
+fn mount_private_directories(mounts: &PrivateMounts) -> nix::Result<()> {
     const NONE: Option<&str> = None;
     // Later mounts on the node propagate into this namespace, but not the other way.
     mount(NONE, "/", NONE, MsFlags::MS_SLAVE | MsFlags::MS_REC, NONE)?;
-    let Some(private_tmp) = private_tmp else { return Ok(()) };
+    if let Some(checkpoint_dir) = &mounts.checkpoint_dir {
+        // The empty mount point stays on the node. If it cannot be created, the mount fails.
+        let _ = std::fs::create_dir(Checkpoint::MANAGED_DIR);
+        mount(Some(checkpoint_dir), Checkpoint::MANAGED_DIR, NONE, MsFlags::MS_BIND, NONE)?;
+    }
+    let Some(private_tmp) = mounts.tmp.as_deref() else { return Ok(()) };
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     // The pages of a tmpfs are charged to the cgroup that writes them, so the job's memory limit
     // applies.

@@ -156,7 +156,7 @@ impl Shim {
         }
         let requester = sandbox
             .checkpoint_requester()
-            .ok_or("the job has no checkpoints configured: add checkpoint: { dir: /path }")?;
+            .ok_or("the job has no checkpoints configured: add checkpoint: {mode: published}")?;
         if self.journal.is_stopping() || self.is_killing {
             return Err("the attempt is being stopped on this node".into());
         }

@@ -272,7 +272,7 @@ impl Shim {
         };
         let Some(checkpoint_settings) = sandbox.launch.checkpoint.as_ref() else {
             return Err(
-                "the job has no checkpoints configured: add checkpoint: { dir: /path }".into()
+                "the job has no checkpoints configured: add checkpoint: {mode: published}".into()
             );
         };
         if !checkpoint_settings.are_reports_accepted {
@@ -314,9 +314,7 @@ impl Shim {
                 "{max} reports are already pending on this node; report from one rank only"
             ));
         }
-        if let Some((task, attempt)) = task {
-            sandbox.record_result_path(task, attempt, std::path::Path::new(&*uri));
-        }
+        let uri = sandbox.register_checkpoint(checkpoint_settings, task, (uri, step))?;
         let number = last_reported.map_or(0, |last_reported| last_reported.number) + 1;
         let accepted_checkpoint = CheckpointReport {
             number,

@@ -13,7 +13,9 @@ mod lost_logs;
 mod monitor;
 mod replicate;
 
-pub(crate) use evacuate::{EvacuationState, describe_uncopied_data};
+pub(crate) use evacuate::{
+    EvacuationState, UploadFailure, describe_uncopied_data, upload_checkpoint_part,
+};
 pub(crate) use lost_logs::LostLogs;
 
 use super::SessionState;

@@ -76,13 +76,13 @@ impl Index {
     }
 
     /// The output copies of the same attempt and node as `first_label`, starting at that label.
-    /// Excludes evacuated logs.
+    /// Excludes evacuated logs and checkpoints.
     fn outputs_of(&self, first_label: &CopyLabel) -> impl Iterator<Item = (&Bundle, &CopyInfo)> {
         let assignment_of = |label: &CopyLabel| (label.job, label.task, label.attempt, label.node);
         let assignment = assignment_of(first_label);
         self.copies_from(Bound::Included(first_label.clone()))
             .take_while(move |(_, copy)| assignment_of(&copy.label) == assignment)
-            .filter(|(_, copy)| copy.label.name != yard_proto::EVACUATED_LOGS_OUTPUT_NAME)
+            .filter(|(_, copy)| copy.label.is_output())
     }
 }
 
@@ -332,6 +332,32 @@ impl BundleStore {
     pub async fn set_serving_nodes(&self, nodes: BTreeSet<NodeId>) -> Result<(), BundleError> {
         self.on_blocking_thread(move |store| {
             Ok(store.with_index(|index, _| index.serving_nodes = nodes)?)
+        })
+        .await
+    }
+
+    /// The labels of all parts of managed checkpoints, including damaged copies.
+    pub async fn checkpoint_labels(&self) -> Result<Vec<CopyLabel>, BundleError> {
+        self.on_blocking_thread(|store| {
+            Ok(store.with_index(|index, _| {
+                let labels = index.copies_by_label.keys();
+                labels.filter(|label| label.checkpoint_part().is_some()).cloned().collect()
+            })?)
+        })
+        .await
+    }
+
+    /// Removes the copies with these labels.
+    pub async fn remove_copies(&self, labels: Vec<CopyLabel>) -> Result<(), BundleError> {
+        self.on_blocking_thread(move |store| {
+            for label in &labels {
+                store.with_index(|index, _| {
+                    if let Some(number) = index.copies_by_label.get(label).copied() {
+                        index.remove_bundle(number);
+                    }
+                })?;
+            }
+            Ok(())
         })
         .await
     }

@@ -22,7 +22,9 @@ use crate::limits::{BUNDLE_UNFLUSHED_BYTES_MAX, EVACUATED_FILES_MAX, OUTPUT_LIST
 use minicbor::{Decode, Encode};
 use std::io;
 use std::sync::Arc;
+use yard_common::id::TaskId;
 use yard_common::id::{AttemptNumber, JobId, NodeId, PrincipalId, TaskIndex};
+use yard_core::checkpoints::PartId;
 use yard_runtime::archive::ContentId;
 use yard_runtime::digest::{Hash, Sha256};
 
@@ -97,7 +99,8 @@ pub struct CopyLabel {
     /// The node that wrote the files.
     #[n(3)]
     pub node: NodeId,
-    /// The name of the output, or `EVACUATED_LOGS_OUTPUT_NAME` for logs.
+    /// The name of the output, `EVACUATED_LOGS_OUTPUT_NAME` for logs, or the name of a part of a
+    /// managed checkpoint.
     #[n(4)]
     pub name: String,
 }
@@ -121,6 +124,27 @@ pub struct EvacuatedCopy {
 pub(super) struct ByteRange {
     pub(super) offset: u64,
     pub(super) len: u64,
+}
+
+impl CopyLabel {
+    /// The label under which a part of a managed checkpoint is stored. `origin` wrote the part.
+    #[must_use]
+    pub fn of_checkpoint_part(id: PartId, origin: NodeId) -> CopyLabel {
+        let TaskId { job, index: task } = id.task;
+        CopyLabel { job, task, attempt: id.attempt, node: origin, name: id.copy_name() }
+    }
+
+    /// The part of a managed checkpoint that the copy holds; `None` for any other copy.
+    #[must_use]
+    pub fn checkpoint_part(&self) -> Option<PartId> {
+        PartId::from_copy_name(TaskId { job: self.job, index: self.task }, self.attempt, &self.name)
+    }
+
+    /// Whether the copy holds an output, and not logs or a checkpoint.
+    #[must_use]
+    pub fn is_output(&self) -> bool {
+        self.name != yard_proto::EVACUATED_LOGS_OUTPUT_NAME && self.checkpoint_part().is_none()
+    }
 }
 
 impl TableOfContents {

@@ -311,7 +311,8 @@ fn describe_node_command(state: &State, command: &NodeCommand) -> Option<AuditRe
         | NodeCommand::MarkLost(_)
         | NodeCommand::MarkReachable { .. }
         | NodeCommand::LiftLeasePromises(_)
-        | NodeCommand::PinImage { .. } => return None,
+        | NodeCommand::PinImage { .. }
+        | NodeCommand::ReportCheckpointEvent { .. } => return None,
     })
 }
 

@@ -1,6 +1,7 @@
 //! The gRPC service for agents: joining, renewal of leases and certificates, streams, and transfers
 //! of code, logs, metrics and files.
 
+mod checkpoints;
 mod input_files;
 
 use crate::api::Api;
@@ -34,6 +35,7 @@ impl AgentService for Api {
     type DataStream = crate::sessions::ResponseStream<internal::CoordinatorDataMessage>;
     type RelayStream = crate::sessions::ResponseStream<internal::TunnelChunk>;
     type FetchTreeStream = crate::sessions::ResponseStream<internal::ContentPiece>;
+    type ReadCheckpointPartStream = crate::sessions::ResponseStream<internal::ContentPiece>;
     type ReadInputStream = crate::sessions::ResponseStream<v1::ReadFileResponse>;
     type ReachStream = crate::sessions::ResponseStream<internal::TunnelChunk>;
 
@@ -106,6 +108,31 @@ impl AgentService for Api {
     ) -> Result<Response<internal::PinImageResponse>, Status> {
         let node = ApiCaller::from_request(&request).node()?;
         Ok(Response::new(self.pin_attempt_image(node, &request.into_inner()).await?))
+    }
+
+    async fn report_checkpoint_event(
+        &self,
+        request: Request<internal::ReportCheckpointEventRequest>,
+    ) -> Result<Response<internal::ReportCheckpointEventResponse>, Status> {
+        let node = ApiCaller::from_request(&request).node()?;
+        self.commit_checkpoint_event(node, request.get_ref()).await?;
+        Ok(Response::new(internal::ReportCheckpointEventResponse {}))
+    }
+
+    async fn get_resume_plan(
+        &self,
+        request: Request<internal::GetResumePlanRequest>,
+    ) -> Result<Response<internal::GetResumePlanResponse>, Status> {
+        let node = ApiCaller::from_request(&request).node()?;
+        Ok(Response::new(self.resume_plan_for(node, request.get_ref()).await?))
+    }
+
+    async fn read_checkpoint_part(
+        &self,
+        request: Request<internal::ReadCheckpointPartRequest>,
+    ) -> Result<Response<Self::ReadCheckpointPartStream>, Status> {
+        ApiCaller::from_request(&request).node()?;
+        Ok(Response::new(self.stream_checkpoint_part(request.into_inner()).await?))
     }
 
     async fn registry_login(

@@ -1,4 +1,5 @@
-//! Receives the outputs and logs of a machine that is about to be deleted (docs/adr/0064).
+//! Receives the outputs and logs of a machine that is about to be deleted (docs/adr/0064), and the
+//! parts of managed checkpoints.
 //!
 //! **Invariant.** A response says `is_stored` only if the copy is complete, verified and flushed.
 
@@ -6,6 +7,7 @@ use super::refusal::Refusal;
 use super::stored_files::{next_data, read_file_list};
 use crate::api::Api;
 use crate::bundles::{BundleError, CopyLabel, EvacuationQuota, EvacuationRetention};
+use crate::checkpoint_copies;
 use crate::env::run_blocking;
 use crate::limits::{
     EVACUATED_FILES_MAX, EVACUATED_LIST_BYTES_MAX, FINISHED_JOB_RETENTION_MS,
@@ -14,10 +16,19 @@ use crate::limits::{
 use prost::Message;
 use std::io;
 use tonic::{Code, Streaming};
+use yard_common::id::{LogIndex, NodeId, PrincipalId};
+use yard_core::checkpoints::PartId;
 use yard_core::command::Role;
 use yard_core::state::State;
 use yard_proto::internal::{EvacuatedCopyHeader, PutOutputRequest, PutOutputResponse};
 use yard_runtime::archive::Manifest;
+
+/// How an accepted copy is stored.
+struct Admission {
+    owner: PrincipalId,
+    label: CopyLabel,
+    retention: EvacuationRetention,
+}
 
 impl Api {
     /// Stores an evacuated copy. `label` identifies the copy, and `header` has its version, size
@@ -34,34 +45,22 @@ impl Api {
         if !self.catch_up.is_done() {
             return Err(Refusal::unavailable("it is still starting"));
         }
-        let (_, state) = self.raft.state();
-        if state.nodes.get(label.node).is_none_or(|node| node.machine.is_none()) {
-            return Err(Refusal::without_error_code(
-                Code::PermissionDenied,
-                "the node is not in a managed pool",
-            ));
-        }
-        // If the job was removed, reply `is_job_removed`, so that the node drops its files. Do not
-        // do so for an allocation from before the last restore: the restore may have lost its job,
-        // although the job was never removed.
-        let first_id_since_restore = state.incarnation.first_number();
-        let is_current_incarnation = allocation_id >= first_id_since_restore;
-        if is_current_incarnation
-            && label.job < state.jobs.next_id()
-            && state.jobs.get(label.job).is_none()
-        {
+        let admission = match label.checkpoint_part() {
+            Some(id) => Some(self.admit_checkpoint_part(label.node, id, &header).await?),
+            None => self.admit_evacuated_copy(label, allocation_id, &header)?,
+        };
+        let Some(Admission { owner, label, retention }) = admission else {
             return Ok(PutOutputResponse { is_stored: false, is_job_removed: true });
-        }
+        };
         // One user must not fill all the space for evacuated copies, or the machines with other
         // users' data could not be deleted.
+        let (_, state) = self.raft.state();
         let user_quota = if has_several_submitters(&state) {
             EvacuationQuota::Half
         } else {
             EvacuationQuota::All
         };
         drop(state);
-        let owner = self.validate_label_and_get_owner(&label)?;
-        let retention = retention_from_header(&header, self.env.wall_ms())?;
         if header.is_probe {
             let probe_result = self
                 .output_copies
@@ -79,6 +78,12 @@ impl Api {
         }
         let (file_list_bytes, initial_data) =
             read_file_list(&mut messages, EVACUATED_LIST_BYTES_MAX).await?;
+        // The version of a checkpoint's part is the hash of its file list.
+        if label.checkpoint_part().is_some()
+            && Manifest::hash_of(&file_list_bytes) != retention.version
+        {
+            return Err(storage_refusal(BundleError::Damaged(retention.version)));
+        }
         // The file list is an encoded `Manifest`.
         let manifest_bytes = file_list_bytes.clone();
         let parse = move || Manifest::from_bytes(&manifest_bytes).map_err(io::Error::other);
@@ -102,6 +107,62 @@ impl Api {
         }
         upload.finish().await.map_err(storage_refusal)?;
         Ok(PutOutputResponse { is_stored: true, is_job_removed: false })
+    }
+
+    /// Admits an output or the logs of a managed machine. Returns `None` if the job was removed.
+    fn admit_evacuated_copy(
+        &self,
+        label: CopyLabel,
+        allocation_id: u64,
+        header: &EvacuatedCopyHeader,
+    ) -> Result<Option<Admission>, Refusal> {
+        let (_, state) = self.raft.state();
+        if state.nodes.get(label.node).is_none_or(|node| node.machine.is_none()) {
+            return Err(Refusal::without_error_code(
+                Code::PermissionDenied,
+                "the node is not in a managed pool",
+            ));
+        }
+        // An allocation from before the last restore is an exception: the restore may have lost its
+        // job, although the job was never removed.
+        let is_current_incarnation = allocation_id >= state.incarnation.first_number();
+        let is_job_absent = label.job < state.jobs.next_id() && !state.jobs.contains(label.job);
+        if is_current_incarnation && is_job_absent {
+            return Ok(None);
+        }
+        let owner = self.validate_label_and_get_owner(&label)?;
+        let retention = retention_from_header(header, self.env.wall_ms())?;
+        Ok(Some(Admission { owner, label, retention }))
+    }
+
+    /// Admits a part of a managed checkpoint from a node that holds it. The part is stored under
+    /// the label of the node that wrote it, and is kept until its checkpoint is dropped.
+    async fn admit_checkpoint_part(
+        &self,
+        uploader: NodeId,
+        id: PartId,
+        header: &EvacuatedCopyHeader,
+    ) -> Result<Admission, Refusal> {
+        let state = self.fresh_state(LogIndex(0)).await?;
+        let part = state.checkpoints.part(id).filter(|part| part.holders.contains(&uploader));
+        let (part, archive) =
+            part.and_then(|part| Some((part, part.archive?))).ok_or_else(|| {
+                let message = "the node does not hold this checkpoint, or it is no longer needed";
+                Refusal::without_error_code(Code::FailedPrecondition, message)
+            })?;
+        if header.is_probe {
+            // Older checkpoints may have been dropped in order to make space for this one.
+            checkpoint_copies::delete_dropped(self).await;
+        }
+        Ok(Admission {
+            owner: state.jobs[id.task.job].owner,
+            label: CopyLabel::of_checkpoint_part(id, part.origin),
+            retention: EvacuationRetention {
+                expires_wall_ms: u64::MAX,
+                version: archive.hash.0,
+                output_listing: Vec::new(),
+            },
+        })
     }
 }
 

@@ -2,6 +2,7 @@
 //! (docs/adr/0064).
 //!
 //! - `attempt`: finds the attempts on this node, and the copies that each of them needs
+//! - `checkpoint`: uploads the parts of managed checkpoints
 //! - `log_archive`: the logs of an attempt as an archive
 //! - `upload`: stores one archive on two coordinators
 //! - `unsaved`: summarizes for the leader all data that the evacuation has not saved
@@ -15,6 +16,7 @@
 //! on the node's own records of earlier copies: the coordinators report which copies they have.
 
 mod attempt;
+mod checkpoint;
 mod local_data;
 mod log_archive;
 mod metrics;
@@ -22,6 +24,7 @@ mod uncopied_data;
 mod unsaved;
 mod upload;
 
+pub(crate) use checkpoint::{UploadFailure, upload_checkpoint_part};
 pub(crate) use uncopied_data::describe_uncopied_data;
 
 use super::monitor::TaskAttempt;
@@ -138,6 +141,7 @@ async fn evacuate(
         let mut problems = round_result.unwrap_or_else(|reason| {
             vec![EvacuationProblem::temporary(None, UNKNOWN_SIZE, reason)]
         });
+        problems.extend(checkpoint::wait_for_uploads(session).await);
         problems.extend(local_data::find_problems(session, checkpoints).await);
         let paths = session.paths.clone();
         let unsent_metrics =

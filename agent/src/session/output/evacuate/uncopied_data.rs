@@ -29,6 +29,16 @@ pub(crate) async fn describe_uncopied_data(session: &SessionState) -> Option<Str
     if session.file_server.may_store_volume_data(&session.paths) {
         return Some("the volumes that it serves".into());
     }
+    if let Some(part) = session.checkpoints.undurable_part() {
+        return Some(format!("a checkpoint of job {}", part.id.task.job));
+    }
+    // An agent that has restarted does not know which of its archives are durable.
+    if session.checkpoints.work.borrow().is_none()
+        && attempt::list_names(&session.paths.checkpoint_archives())
+            .is_ok_and(|names| !names.is_empty())
+    {
+        return Some("copies of checkpoints".into());
+    }
     let paths = session.paths.clone();
     let description = run_blocking(move || describe_uncopied_files(&paths)).await;
     description.unwrap_or_else(|error| Some(format!("files that cannot be listed: {error}")))

@@ -7,6 +7,7 @@ use crate::cluster::link;
 use crate::limits::{LOG_READ_BYTES_MAX, REPLICA_COUNT};
 use crate::session::SessionState;
 use bytes::{Bytes, BytesMut};
+use futures_util::StreamExt;
 use futures_util::future::join_all;
 use std::collections::BTreeMap;
 use std::io::{self, Write};
@@ -28,7 +29,7 @@ use yard_core::agent::coordinators_by_log_replica_preference;
 use yard_proto::internal::put_output_request::Payload;
 use yard_proto::internal::{
     AssignmentRef, EvacuatedCopyHeader, OutputHeader, OutputListing, PutOutputRequest,
-    PutOutputResponse,
+    PutOutputResponse, ReadCheckpointPartRequest,
 };
 use yard_runtime::digest::Hash;
 use yard_runtime::shutdown::CancellationToken;
@@ -71,6 +72,8 @@ pub(super) enum CopySource {
         path: PathBuf,
     },
     Logs(AttemptLogs),
+    /// An archive that already exists: the part of a checkpoint with this hash.
+    CheckpointArchive(Hash),
 }
 
 /// Uploads copies during one *round*, a single pass of the evacuation over all attempts. Caches the
@@ -365,6 +368,18 @@ async fn stream_archive(
             );
             archive_directory(&session.agent_executable, &account, path, read_timeout, piece_tx)
                 .await
+        }
+        CopySource::CheckpointArchive(hash) => {
+            let request = ReadCheckpointPartRequest {
+                manifest_hash: hash.to_vec().into(),
+                ..ReadCheckpointPartRequest::default()
+            };
+            let to_io_error = |status: Status| io::Error::other(status.message().to_string());
+            let mut pieces = session.checkpoints.store.stream(&request).map_err(to_io_error)?;
+            while let Some(piece) = pieces.next().await
+                && piece_tx.send(piece.map_err(to_io_error)?.data).await.is_ok()
+            {}
+            Ok(())
         }
         CopySource::Logs(logs) => {
             let logs = logs.clone();

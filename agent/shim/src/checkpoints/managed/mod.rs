@@ -1,0 +1,209 @@
+//! The program `yard checkpoint-archive`, which moves the files of managed checkpoints into
+//! archives and back (docs/adr/0088). The agent runs it, and it switches to the job's user.
+//!
+//! - `select` decides which files of the checkpoint directory belong to a checkpoint.
+//! - `capture` writes them to an archive.
+//! - `unpack` restores the archives of all parts into one directory.
+//!
+//! The request is one line of JSON on standard input, and the response one on standard output. The
+//! archive of a capture is written to standard error, which is a file. The archive to unpack
+//! follows the request on standard input.
+
+mod capture;
+mod names;
+mod select;
+#[cfg(test)]
+mod tests;
+mod unpack;
+
+use super::ResumeChoice;
+use serde::{Deserialize, Serialize};
+use std::fs::File;
+use std::io::{self, BufRead, BufReader};
+use std::os::fd::AsFd;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::time::SystemTime;
+use yard_agent_base::account::resolve_account_argument;
+use yard_agent_base::shim_dir::{MANAGED_CHECKPOINT_DIR, RESUME_CHOICE_FILE};
+use yard_agent_sys::become_user;
+use yard_common::id::AttemptNumber;
+use yard_core::launch::CheckpointSettings;
+use yard_runtime::digest::Hash;
+
+/// The size of the buffer for standard input, through which whole archives pass.
+const INPUT_BUFFER_BYTES: usize = 256 * 1024;
+
+/// The directories of an attempt with managed checkpoints.
+///
+/// In `simple` mode, the job saves to the root, and its checkpoint is restored there. In
+/// `published` mode, it saves to an empty directory, so each has its own subdirectory.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Directories {
+    /// `$YARD_CHECKPOINT_DIR`.
+    pub save: PathBuf,
+    /// The directory into which the checkpoint to resume from is restored.
+    pub restore: PathBuf,
+}
+
+/// One task of the program.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum Request {
+    /// Writes the archive of a part. The response is a [`CaptureOutcome`].
+    Capture(CaptureInput),
+    /// Checks for files that are no checkpoint, and that changed after a time. The response is a
+    /// boolean.
+    FindNewFiles(Scope, SystemTime),
+    /// Unpacks one part, whose manifest has this hash, into a directory. The response is an
+    /// [`UnpackOutcome`].
+    Unpack(PathBuf, Hash),
+    /// Prepares the restored checkpoint of a scope for the job. The response is the path to resume
+    /// from, relative to the directory.
+    FinishRestore(Scope),
+}
+
+/// A checkpoint directory, and one checkpoint in it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Scope {
+    /// The directory, at its path on the node.
+    pub directory: PathBuf,
+    /// The path at which the job may see the directory.
+    pub job_directory: PathBuf,
+    /// The job's `checkpoint.format`.
+    pub format: Option<Box<str>>,
+    /// The checkpoint's relative path and its step; `None` for only the other files.
+    pub checkpoint: Option<(PathBuf, u64)>,
+}
+
+/// The input of a capture.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct CaptureInput {
+    /// The files to capture.
+    pub scope: Scope,
+    /// Whether this node has reported the checkpoint, and so must have files of it.
+    pub is_reporter: bool,
+    /// The number of nodes of the attempt.
+    pub node_count: usize,
+    /// When the checkpoint was reported.
+    pub reported_at: SystemTime,
+    /// The fingerprint of an earlier capture of this part, which need not be repeated.
+    pub known_fingerprint: Option<Hash>,
+}
+
+/// The result of a capture.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum CaptureOutcome {
+    /// The archive is written.
+    Captured(CapturedArchive),
+    /// The checkpoint's files still have `known_fingerprint`.
+    Unchanged,
+    /// A file is still being written. The text says which.
+    NotReady(String),
+    /// The job has deleted or overwritten the checkpoint.
+    Superseded,
+}
+
+/// Describes a written archive.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CapturedArchive {
+    /// The hash of its manifest.
+    pub manifest_hash: Hash,
+    /// Changes with the names, sizes and times of the checkpoint's own files.
+    pub fingerprint: Hash,
+    /// The number of its files, directories and links.
+    pub entry_count: u32,
+    /// See `yard_core::checkpoints::Archive`.
+    pub rank_file_count: u32,
+    /// See `yard_core::checkpoints::Archive`.
+    pub required_rank_file_count: u32,
+}
+
+/// The result of unpacking a part.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum UnpackOutcome {
+    /// All files are restored.
+    Unpacked {
+        /// A file that an earlier part has too, with another size.
+        conflict: Option<PathBuf>,
+    },
+    /// The stream ended early.
+    Interrupted,
+    /// The archive does not match its hashes.
+    Damaged,
+}
+
+impl Directories {
+    /// The directories below `root`, which is the assignment's checkpoint directory.
+    #[must_use]
+    pub fn below(
+        root: &Path,
+        settings: &CheckpointSettings,
+        attempt: AttemptNumber,
+    ) -> Directories {
+        if settings.is_published_mode {
+            Directories {
+                save: root.join(format!("attempt-{attempt}")),
+                restore: root.join("resume"),
+            }
+        } else {
+            Directories { save: root.into(), restore: root.into() }
+        }
+    }
+
+    /// The assignment's checkpoint directory on the node.
+    #[must_use]
+    pub fn root_on_node(shim_dir: &Path) -> PathBuf {
+        shim_dir.join(MANAGED_CHECKPOINT_DIR)
+    }
+}
+
+/// Records for the shim which checkpoint was restored: its path, relative to
+/// [`Directories::restore`], and its step. The shim prints the notes for the user.
+///
+/// # Errors
+/// If the file cannot be written.
+pub fn write_resume_choice(
+    shim_dir: &Path,
+    resume_from: Option<(Box<str>, u64)>,
+    notes: Vec<String>,
+) -> io::Result<()> {
+    let choice = ResumeChoice { resume_from, previous_checkpoint: None, notes };
+    std::fs::write(shim_dir.join(RESUME_CHOICE_FILE), serde_json::to_vec(&choice)?)
+}
+
+/// Runs the program. Its one argument is the account, as `encode_account_argument` writes it. The
+/// response is a `Result`, whose error is a message for the user.
+#[must_use]
+pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
+    let response = run(&arguments.next().unwrap_or_default()).map_err(|error| error.to_string());
+    match serde_json::to_writer(io::stdout(), &response) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(_) => ExitCode::FAILURE,
+    }
+}
+
+fn run(account_argument: &str) -> io::Result<serde_json::Value> {
+    if let Some(identity) = resolve_account_argument(account_argument).map_err(io::Error::other)? {
+        become_user(&identity)?;
+    }
+    let stdin = File::from(io::stdin().as_fd().try_clone_to_owned()?);
+    let mut input = BufReader::with_capacity(INPUT_BUFFER_BYTES, stdin);
+    let mut line = String::new();
+    input.read_line(&mut line)?;
+    Ok(match serde_json::from_str(&line)? {
+        Request::Capture(capture_input) => {
+            let archive = File::from(io::stderr().as_fd().try_clone_to_owned()?);
+            serde_json::to_value(capture::capture(&capture_input, &archive)?)?
+        }
+        Request::FindNewFiles(scope, since) => select::has_new_files(&scope, since)?.into(),
+        Request::Unpack(directory, manifest_hash) => {
+            serde_json::to_value(unpack::unpack_part(input, manifest_hash, &directory)?)?
+        }
+        Request::FinishRestore(scope) => serde_json::to_value(unpack::finish_restore(&scope)?)?,
+    })
+}
+
+/// Adds a path to the message of an error, and keeps its kind.
+fn error_at(path: &Path) -> impl FnOnce(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+}

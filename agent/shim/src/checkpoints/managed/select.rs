@@ -1,0 +1,244 @@
+//! Selects the files that this node contributes to a checkpoint.
+//!
+//! A part has the checkpoint's **own** files, and its **companions**: all other files of the
+//! directory, except those of other checkpoints. Programs keep files such as `latest`, a final
+//! model or their best checkpoint next to the newest one, and expect them after a restart.
+
+use super::names::{self, Relation};
+use super::{Scope, error_at};
+use crate::checkpoints::integrity::{self, PicklePrefix};
+use crate::checkpoints::layout::{self, file_name};
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, Metadata};
+use std::io::{self, ErrorKind, Read};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Component, Path, PathBuf};
+use std::time::{Duration, SystemTime};
+use yard_common::limits::EVACUATED_FILES_MAX;
+use yard_common::spec::policy::CheckpointFormat;
+
+/// How many bytes of `trainer_state.json` are searched. The best checkpoint is among its first keys.
+const TRAINER_STATE_BYTES_MAX: u64 = 64 * 1024;
+
+/// The files, directories and links of a part, by their paths relative to the directory.
+#[derive(Debug, Default)]
+pub(super) struct Selection {
+    pub(super) entries: BTreeMap<PathBuf, SelectedEntry>,
+    /// Whether the directory has files of a later checkpoint.
+    pub(super) has_later_checkpoint: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct SelectedEntry {
+    pub(super) metadata: Metadata,
+    /// Whether the entry is one of the checkpoint's own, and not a companion.
+    pub(super) is_own: bool,
+}
+
+/// The paths at which the selection changes. Each applies to everything below it.
+#[derive(Debug, Default)]
+struct Roots {
+    own: BTreeSet<PathBuf>,
+    excluded: BTreeSet<PathBuf>,
+    has_later_checkpoint: bool,
+}
+
+impl Scope {
+    pub(super) fn parse_format(&self) -> Option<CheckpointFormat> {
+        self.format.as_ref()?.parse().ok()
+    }
+
+    /// Makes the target of the symlink at `link` relative if it is inside the directory, so that
+    /// the link also works in a download.
+    pub(super) fn portable_link_target(&self, link: &Path, target: PathBuf) -> PathBuf {
+        let Some(relative_target) = self.to_relative(&target) else { return target };
+        let path_to_directory: PathBuf = link.components().skip(1).map(|_| "..").collect();
+        Path::new(".").join(path_to_directory).join(relative_target)
+    }
+
+    /// Converts a path that the job has written to one that is relative to the directory.
+    fn to_relative(&self, path: &Path) -> Option<PathBuf> {
+        let relative =
+            path.strip_prefix(&self.job_directory).or(path.strip_prefix(&self.directory));
+        relative.ok().map(Path::to_path_buf)
+    }
+}
+
+impl Selection {
+    /// The checkpoint's own entries.
+    pub(super) fn own_entries(&self) -> impl Iterator<Item = (&PathBuf, &Metadata)> {
+        let own_entries = self.entries.iter().filter(|(_, entry)| entry.is_own);
+        own_entries.map(|(path, entry)| (path, &entry.metadata))
+    }
+}
+
+/// Lists the part of this node.
+pub(super) fn select(scope: &Scope) -> io::Result<Selection> {
+    let roots = find_roots(scope)?;
+    let mut selection =
+        Selection { entries: BTreeMap::new(), has_later_checkpoint: roots.has_later_checkpoint };
+    let mut pending_directories = vec![(PathBuf::new(), roots.own.contains(Path::new("")))];
+    while let Some((directory, is_directory_own)) = pending_directories.pop() {
+        for name in list_names(&scope.directory.join(&directory))? {
+            let path = directory.join(&name);
+            let is_own = is_directory_own || roots.own.contains(&path);
+            let leads_to_own = roots.own.iter().any(|own_root| own_root.starts_with(&path));
+            let is_skipped = roots.excluded.contains(&path) || is_temporary(file_name(&path));
+            if file_name(&path).starts_with(".yard-") || is_skipped && !is_own && !leads_to_own {
+                continue;
+            }
+            let metadata = match scope.directory.join(&path).symlink_metadata() {
+                Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                metadata => metadata.map_err(error_at(&path))?,
+            };
+            if metadata.is_dir() {
+                pending_directories.push((path.clone(), is_own));
+            } else if !metadata.is_file() && !metadata.is_symlink() {
+                continue;
+            }
+            if selection.entries.len() >= EVACUATED_FILES_MAX {
+                let message = format!("the directory has more than {EVACUATED_FILES_MAX} files");
+                return Err(io::Error::other(message));
+            }
+            selection.entries.insert(path, SelectedEntry { metadata, is_own });
+        }
+    }
+    Ok(selection)
+}
+
+/// Whether a file that is no checkpoint was created or changed after `since`.
+pub(super) fn has_new_files(scope: &Scope, since: SystemTime) -> io::Result<bool> {
+    let selection = select(scope)?;
+    let mut companions = selection.entries.values().filter(|entry| !entry.is_own);
+    Ok(companions.any(|entry| !entry.metadata.is_dir() && changed_at(&entry.metadata) > since))
+}
+
+/// When a file was last written, renamed or linked. Unlike its `mtime`, a program cannot set this.
+pub(super) fn changed_at(metadata: &Metadata) -> SystemTime {
+    let seconds = u64::try_from(metadata.ctime()).unwrap_or(0);
+    let nanoseconds = u32::try_from(metadata.ctime_nsec()).unwrap_or(0);
+    SystemTime::UNIX_EPOCH + Duration::new(seconds, nanoseconds)
+}
+
+fn find_roots(scope: &Scope) -> io::Result<Roots> {
+    let mut roots = Roots::default();
+    let format = scope.parse_format();
+    if let Some(format) = &format {
+        let step = scope.checkpoint.as_ref().map(|(_, step)| *step);
+        for candidate in layout::list_candidates(format, &scope.directory)? {
+            roots.has_later_checkpoint |= candidate.step > step;
+            roots.excluded.extend(scope.to_relative(&candidate.path));
+        }
+    }
+    let Some((reported_path, step)) = &scope.checkpoint else { return Ok(roots) };
+    let path = normalize(reported_path);
+    roots.own.extend(link_target(scope, &path)?);
+    add_numbered_entries(&mut roots, scope, &path, *step)?;
+    if let Some(best_path) = format.and_then(|format| best_checkpoint(scope, &format, &path)) {
+        roots.excluded.remove(&best_path);
+    }
+    roots.own.insert(path);
+    Ok(roots)
+}
+
+/// Classifies the entries next to the first component of `path` that has a number, as `step-5` in
+/// `run/step-5/model.pt`. A format may have found its checkpoints already, but not their shards.
+fn add_numbered_entries(
+    roots: &mut Roots,
+    scope: &Scope,
+    path: &Path,
+    step: u64,
+) -> io::Result<()> {
+    let has_number = |path: &&Path| file_name(path).contains(|c: char| c.is_ascii_digit());
+    let has_step = |path: &&Path| {
+        let mut numbers = file_name(path).split(|c: char| !c.is_ascii_digit());
+        numbers.any(|digits| digits.parse() == Ok(step))
+    };
+    let numbered_path = match scope.parse_format() {
+        // Lightning's directories are numbered by version, and its checkpoints are all candidates.
+        Some(CheckpointFormat::Lightning) => None,
+        Some(_) | None => {
+            path.ancestors().filter(has_step).last().or(path.ancestors().find(has_number))
+        }
+    };
+    let Some(numbered_path) = numbered_path else { return Ok(()) };
+    let parent = numbered_path.parent().unwrap_or(Path::new(""));
+    let names = list_names(&scope.directory.join(parent))?;
+    let names: Vec<&str> = names.iter().filter_map(|name| name.to_str()).collect();
+    for (name, relation) in names.iter().zip(names::relate(&names, file_name(numbered_path), step))
+    {
+        match relation {
+            Relation::Same if !is_temporary(name) => drop(roots.own.insert(parent.join(name))),
+            Relation::Earlier | Relation::Later => drop(roots.excluded.insert(parent.join(name))),
+            Relation::Same | Relation::Unrelated => {}
+        }
+        roots.has_later_checkpoint |= relation == Relation::Later;
+    }
+    Ok(())
+}
+
+/// The file that a reported symlink points to, such as Lightning's `last.ckpt` with
+/// `save_last="link"`. `None` if `path` is no symlink.
+fn link_target(scope: &Scope, path: &Path) -> io::Result<Option<PathBuf>> {
+    let Ok(target) = fs::read_link(scope.directory.join(path)) else { return Ok(None) };
+    let relative_target = if target.is_absolute() {
+        scope.to_relative(&target)
+    } else {
+        Some(path.with_file_name(&target))
+    };
+    let is_inside = |target: &PathBuf| target.components().all(|part| part != Component::ParentDir);
+    let outside_error = || {
+        io::Error::other(format!(
+            "{} is a symlink to {}; report the file itself, and save it in $YARD_CHECKPOINT_DIR",
+            path.display(),
+            target.display()
+        ))
+    };
+    relative_target
+        .filter(is_inside)
+        .map(|target| Some(normalize(&target)))
+        .ok_or_else(outside_error)
+}
+
+/// The checkpoint with the best metric so far, which both frameworks can load when training ends.
+fn best_checkpoint(scope: &Scope, format: &CheckpointFormat, path: &Path) -> Option<PathBuf> {
+    let checkpoint = scope.directory.join(path);
+    let best_path = match format {
+        CheckpointFormat::HuggingFace => {
+            let file = integrity::open_nonblocking(&checkpoint.join("trainer_state.json")).ok()?;
+            let mut bytes = Vec::new();
+            file.take(TRAINER_STATE_BYTES_MAX).read_to_end(&mut bytes).ok()?;
+            let text = String::from_utf8_lossy(&bytes);
+            let (_, value) = text.split_once("\"best_model_checkpoint\": \"")?;
+            value.split('"').next()?.to_string()
+        }
+        CheckpointFormat::Lightning => {
+            let pickle_path =
+                if checkpoint.is_dir() { checkpoint.join("meta.pt") } else { checkpoint };
+            PicklePrefix::read(&pickle_path).ok()?.find_string("best_model_path")?
+        }
+        CheckpointFormat::Pattern(_) => return None,
+    };
+    // The recorded path may be from another node, but both frameworks use one directory.
+    Some(path.with_file_name(Path::new(&best_path).file_name()?))
+}
+
+/// Whether a name is that of a file which a program renames once it is written.
+fn is_temporary(name: &str) -> bool {
+    name.starts_with("tmp-checkpoint-") || [".tmp", ".part"].iter().any(|end| name.ends_with(end))
+}
+
+/// Removes the `.` components of a relative path.
+fn normalize(path: &Path) -> PathBuf {
+    path.components().filter(|component| *component != Component::CurDir).collect()
+}
+
+/// The names in a directory. A directory that the job has deleted has none.
+fn list_names(directory: &Path) -> io::Result<Vec<std::ffi::OsString>> {
+    match fs::read_dir(directory) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(Vec::new()),
+        entries => {
+            entries.map_err(error_at(directory))?.map(|entry| Ok(entry?.file_name())).collect()
+        }
+    }
+}

@@ -1,0 +1,1 @@
+//! Tests of capture and restore, on real directories.

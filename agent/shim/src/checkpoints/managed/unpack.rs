@@ -1,0 +1,126 @@
+//! Restores a checkpoint: unpacks its parts, one after another, into one directory.
+//!
+//! A file that exists is kept. So the first part that has a path wins, and unpacking a part again
+//! completes an interrupted restore.
+
+use super::{Scope, UnpackOutcome, error_at};
+use crate::checkpoints::layout::LAST_CKPT;
+use std::collections::HashMap;
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use yard_common::limits::EVACUATED_LIST_BYTES_MAX;
+use yard_common::spec::policy::CheckpointFormat;
+use yard_runtime::archive::{ArchiveError, ContentId, Entry, EntryKind, StreamReader};
+use yard_runtime::digest::Hash;
+
+/// The name under which a file is written until its hash is verified.
+const PARTIAL_FILE: &str = ".yard-partial";
+
+/// Unpacks one part.
+pub(super) fn unpack_part(
+    stream: impl Read,
+    manifest_hash: Hash,
+    directory: &Path,
+) -> io::Result<UnpackOutcome> {
+    let result = unpack_entries(stream, manifest_hash, directory);
+    let _ = fs::remove_file(directory.join(PARTIAL_FILE));
+    match result {
+        Ok(conflict) => Ok(UnpackOutcome::Unpacked { conflict }),
+        Err(ArchiveError::Stream(error)) if error.kind() == ErrorKind::UnexpectedEof => {
+            Ok(UnpackOutcome::Interrupted)
+        }
+        Err(ArchiveError::Stream(error)) => Err(error),
+        Err(ArchiveError::File(path, error)) => Err(error_at(&path)(error)),
+        Err(_) => Ok(UnpackOutcome::Damaged),
+    }
+}
+
+/// Returns the path to resume from. Lightning scripts load `last.ckpt` by name, so a checkpoint
+/// that was reported before that file was written gets one.
+pub(super) fn finish_restore(scope: &Scope) -> io::Result<PathBuf> {
+    let path = scope.checkpoint.as_ref().map(|(path, _)| path.clone()).unwrap_or_default();
+    let checkpoint = scope.directory.join(&path);
+    let last_ckpt = checkpoint.with_file_name(LAST_CKPT);
+    if scope.parse_format() != Some(CheckpointFormat::Lightning) || last_ckpt.exists() {
+        return Ok(path);
+    }
+    // Copy rather than link: Lightning may overwrite `last.ckpt` in place.
+    copy_tree(&checkpoint, &last_ckpt).map_err(error_at(&last_ckpt))?;
+    Ok(path.with_file_name(LAST_CKPT))
+}
+
+/// Returns a file that exists already, with another size.
+fn unpack_entries(
+    stream: impl Read,
+    manifest_hash: Hash,
+    directory: &Path,
+) -> Result<Option<PathBuf>, ArchiveError> {
+    let mut reader = StreamReader::open(stream, EVACUATED_LIST_BYTES_MAX)?;
+    if reader.manifest_hash() != manifest_hash {
+        return Err(ArchiveError::Damaged(manifest_hash));
+    }
+    let manifest = reader.manifest().clone();
+    let path_of = |entry: &Entry| directory.join(OsStr::from_bytes(&entry.path));
+    let file_error = |path: &Path, error| ArchiveError::File(path.into(), error);
+    fs::create_dir_all(directory).map_err(|error| file_error(directory, error))?;
+    let mut conflict = None;
+    let mut missing_files: HashMap<ContentId, Vec<(PathBuf, bool)>> = HashMap::new();
+    for entry in manifest.entries() {
+        let path = path_of(entry);
+        match (&entry.kind, path.symlink_metadata()) {
+            (EntryKind::File { content, .. }, Ok(existing)) if existing.len() != content.len => {
+                conflict = conflict.or(Some(OsStr::from_bytes(&entry.path).into()));
+            }
+            (_, Ok(_)) => {}
+            (EntryKind::File { content, executable }, Err(_)) => {
+                missing_files.entry(*content).or_default().push((path, *executable));
+            }
+            (EntryKind::Directory, Err(_)) => {
+                fs::create_dir(&path).map_err(|error| file_error(&path, error))?;
+            }
+            (EntryKind::Link(target), Err(_)) => {
+                symlink(OsStr::from_bytes(target), &path)
+                    .map_err(|error| file_error(&path, error))?;
+            }
+        }
+    }
+    let partial_path = directory.join(PARTIAL_FILE);
+    for content in manifest.contents() {
+        let paths = missing_files.remove(&content).unwrap_or_default();
+        let Some((first_path, _)) = paths.first() else {
+            reader.copy_next_content(&mut io::sink())?;
+            continue;
+        };
+        let mut file =
+            File::create(&partial_path).map_err(|error| file_error(first_path, error))?;
+        reader.copy_next_content(&mut file)?;
+        for (index, (path, is_executable)) in paths.iter().enumerate() {
+            let publish = || {
+                if index > 0 {
+                    fs::copy(first_path, &partial_path)?;
+                }
+                let mode = if *is_executable { 0o755 } else { 0o644 };
+                fs::set_permissions(&partial_path, fs::Permissions::from_mode(mode))?;
+                fs::rename(&partial_path, path)
+            };
+            publish().map_err(|error| file_error(path, error))?;
+        }
+    }
+    Ok(conflict)
+}
+
+fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
+    if !from.is_dir() {
+        return fs::copy(from, to).map(drop);
+    }
+    fs::create_dir(to)?;
+    for entry in fs::read_dir(from)? {
+        let name = entry?.file_name();
+        copy_tree(&from.join(&name), &to.join(&name))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,174 @@
+//! Copies the archives of checkpoints: from other nodes to this one, and from here to durable
+//! storage.
+
+use super::{CheckpointDirectory, PartReader, SourceError, report_part_event, to_cause};
+use crate::session::SessionState;
+use crate::session::output::{UploadFailure, upload_checkpoint_part};
+use bytes::Bytes;
+use std::io::{self, Write};
+use std::sync::Arc;
+use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+use yard_common::limits::EVACUATED_LIST_BYTES_MAX;
+use yard_core::checkpoints::{ArchiveDuty, ArchiveWork, PartEvent, PartLocation};
+use yard_runtime::archive::StreamChecker;
+use yard_runtime::backoff::Backoff;
+
+/// The shortest and the longest delay between two tries.
+const RETRY_DELAY_MS_MIN: u64 = 250;
+const RETRY_DELAY_MS_MAX: u64 = 30_000;
+/// How many uploads must fail before a cause that may be temporary is reported. A restart of a
+/// coordinator must not raise a warning.
+const FAILED_UPLOADS_BEFORE_REPORT: u32 = 5;
+/// How many received pieces may wait for the thread that verifies and writes them.
+const QUEUED_PIECES_MAX: usize = 8;
+
+/// Performs one duty for an archive.
+pub(super) async fn run(session: Arc<SessionState>, work: ArchiveWork) {
+    let location = &work.location;
+    match work.duty {
+        ArchiveDuty::Keep => report_if_missing(&session, location).await,
+        ArchiveDuty::Upload => upload(&session, location).await,
+        ArchiveDuty::Replicate => {
+            let event = match fetch(&session, location).await {
+                Ok(()) => PartEvent::Replicated,
+                Err(error) => {
+                    tracing::warn!(task = %location.id.task, %error, "cannot replicate a checkpoint");
+                    PartEvent::ReplicationFailed
+                }
+            };
+            report_part_event(&session.cluster, location.id, event).await;
+        }
+        ArchiveDuty::Prefetch => prefetch(&session, location).await,
+    }
+}
+
+/// Reports an archive that this node should have, as after a restore of the cluster.
+async fn report_if_missing(session: &SessionState, location: &PartLocation) {
+    let result = session.checkpoints.store.open(&location.hash.0);
+    if result.is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+        let mut reader = PartReader::new(&session.cluster, &session.checkpoints, location);
+        reader.skip_source(SourceError::Lost("it has no copy".into())).await;
+    }
+}
+
+async fn prefetch(session: &SessionState, location: &PartLocation) {
+    // A spare fetches one part at a time, since a large gang has hundreds.
+    let _permit = session.checkpoints.prefetch_permits.acquire().await;
+    let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
+    while let Some(location) = session.checkpoints.location_of(location.id)
+        && session.checkpoints.store.open(&location.hash.0).is_err()
+        && let Err(error) = fetch(session, &location).await
+    {
+        tracing::warn!(task = %location.id.task, %error, "cannot prefetch a checkpoint");
+        sleep(backoff.next_delay(rand::random())).await;
+    }
+}
+
+/// Stores a verified and flushed copy of an archive on this node.
+async fn fetch(session: &SessionState, location: &PartLocation) -> io::Result<()> {
+    let store = &session.checkpoints.store;
+    let hash = location.hash.0;
+    let mut reader = PartReader::new(&session.cluster, &session.checkpoints, location);
+    loop {
+        reader.check_has_source().map_err(io::Error::other)?;
+        let archive = store.create(location.size_bytes)?;
+        let file = archive.file.try_clone()?;
+        match verify(&mut reader, location, file).await? {
+            Ok(()) => return store.add_replica(archive, hash).await,
+            Err(error) => reader.skip_source(error).await,
+        }
+    }
+}
+
+/// Reads the archive from the reader's current source, verifies it, and writes it to `output`. The
+/// outer error is that of the output.
+async fn verify(
+    reader: &mut PartReader<'_>,
+    location: &PartLocation,
+    mut output: impl Write + Send + 'static,
+) -> io::Result<Result<(), SourceError>> {
+    let mut checker = StreamChecker::new(location.hash.0, EVACUATED_LIST_BYTES_MAX);
+    let (piece_tx, mut piece_rx) = mpsc::channel::<Bytes>(QUEUED_PIECES_MAX);
+    let writer = spawn_blocking(move || -> io::Result<bool> {
+        while let Some(piece) = piece_rx.blocking_recv() {
+            if checker.update(&piece).is_err() {
+                return Ok(false);
+            }
+            output.write_all(&piece)?;
+        }
+        Ok(checker.is_complete())
+    });
+    loop {
+        match reader.next_piece().await {
+            Ok(Some(piece)) if piece_tx.send(piece.clone()).await.is_ok() => {}
+            Ok(_) => break,
+            Err(error) => return Ok(Err(error)),
+        }
+    }
+    drop(piece_tx);
+    let is_intact = writer.await??;
+    Ok(if is_intact { Ok(()) } else { Err(SourceError::Lost("its copy is damaged".into())) })
+}
+
+/// Uploads an archive, and retries until it is stored or found damaged.
+async fn upload(session: &SessionState, location: &PartLocation) {
+    let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
+    let mut has_warned = false;
+    for failure_count in 1.. {
+        let UploadFailure { is_full, cause } = match upload_checkpoint_part(session, location).await
+        {
+            Ok(storage) => {
+                return report_part_event(
+                    &session.cluster,
+                    location.id,
+                    PartEvent::Uploaded(storage),
+                )
+                .await;
+            }
+            Err(failure) => failure,
+        };
+        tracing::warn!(task = %location.id.task, cause, "cannot upload a checkpoint");
+        // A coordinator refuses a damaged archive, so check once whether that is the cause.
+        if failure_count == 2 && !is_full && !is_own_copy_intact(session, location).await {
+            return;
+        }
+        if is_full || failure_count >= FAILED_UPLOADS_BEFORE_REPORT {
+            let event = PartEvent::UploadFailed { is_full, cause: to_cause(&cause) };
+            report_part_event(&session.cluster, location.id, event).await;
+        }
+        // The first reports of a full quota may only make the cluster drop older checkpoints.
+        if failure_count >= FAILED_UPLOADS_BEFORE_REPORT
+            && !std::mem::replace(&mut has_warned, true)
+        {
+            warn_in_logs(session, location, &cause);
+        }
+        sleep(backoff.next_delay(rand::random())).await;
+    }
+}
+
+/// Verifies this node's copy, and reports it if it is damaged.
+async fn is_own_copy_intact(session: &SessionState, location: &PartLocation) -> bool {
+    let mut reader = PartReader::new(&session.cluster, &session.checkpoints, location);
+    let Ok(Err(error @ SourceError::Lost(_))) = verify(&mut reader, location, io::sink()).await
+    else {
+        return true;
+    };
+    reader.skip_source(error).await;
+    false
+}
+
+/// Warns in the logs of the task's attempt, if that runs on this node.
+fn warn_in_logs(session: &SessionState, location: &PartLocation, cause: &str) {
+    let work = session.checkpoints.work.borrow();
+    let assignments = work.iter().flat_map(|work| &work.assignments);
+    let subject = location.step.map_or("the last files".to_string(), |step| format!("step {step}"));
+    for assignment in assignments.filter(|assignment| assignment.task == location.id.task) {
+        let directory =
+            CheckpointDirectory::of(&session.paths, assignment.id, &session.agent_executable);
+        if let Ok(directory) = directory {
+            directory.warn(&format!("cannot upload {subject} to durable storage: {cause}"));
+        }
+    }
+}

@@ -1,0 +1,173 @@
+//! The directory to which an assignment saves managed checkpoints. The job owns it, so the agent
+//! accesses it only through `yard checkpoint-archive`, which runs as the job's user.
+
+use serde::de::DeserializeOwned;
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Write};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::SystemTime;
+use tokio::io::AsyncWriteExt;
+use tokio::process::{Child, Command};
+use yard_agent_base::account::{self, AccountPolicyRef, encode_account_argument};
+use yard_agent_base::paths::Paths;
+use yard_agent_base::shim_dir::{LAST_CAPTURE_FILE, SHIM_INPUT_FILE};
+use yard_agent_base::task_files::open_for_appending;
+use yard_agent_shim::checkpoints::managed::{Directories, Request, Scope};
+use yard_agent_shim::launch::ShimInput;
+use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
+use yard_core::agent::AssignmentId;
+
+/// The checkpoint directory of one assignment.
+pub(crate) struct CheckpointDirectory {
+    shim_input: ShimInput,
+    shim_dir: PathBuf,
+    log_dir: PathBuf,
+    agent_executable: PathBuf,
+    format: Option<Box<str>>,
+    /// The directories at their paths on the node.
+    pub(crate) on_node: Directories,
+    /// The same directories as the job sees them, if it has a mount namespace.
+    in_job: Directories,
+}
+
+/// A running `yard checkpoint-archive`. It is killed when this is dropped.
+pub(crate) struct ArchiveProcess(pub(crate) Child);
+
+impl CheckpointDirectory {
+    /// Finds the directory of an assignment. Fails if the assignment is gone.
+    pub(crate) fn of(paths: &Paths, id: AssignmentId, agent_executable: &Path) -> io::Result<Self> {
+        let shim_dir = paths.shim_dir(id);
+        let bytes = fs::read(shim_dir.join(SHIM_INPUT_FILE))?;
+        let shim_input = ShimInput::from_bytes(&bytes).map_err(io::Error::other)?;
+        let launch = shim_input.assignment.launch.as_ref();
+        let settings = launch.and_then(|launch| launch.checkpoint.as_ref());
+        let (settings, (task, attempt)) = settings
+            .zip(shim_input.chain.tasks().next())
+            .ok_or_else(|| io::Error::other("the assignment has no checkpoints"))?;
+        Ok(CheckpointDirectory {
+            log_dir: paths.attempt_logs(shim_input.assignment.job, task, attempt),
+            agent_executable: agent_executable.into(),
+            format: settings.format.clone(),
+            on_node: Directories::below(&Directories::root_on_node(&shim_dir), settings, attempt),
+            in_job: Directories::below(Path::new(&*settings.dir), settings, attempt),
+            shim_dir,
+            shim_input,
+        })
+    }
+
+    /// Creates the directory for the job's user, unless an earlier agent did.
+    pub(crate) fn create(&self) -> io::Result<()> {
+        let settings = &self.shim_input.settings;
+        // The shim checks the account only later, so check it before a process switches to it.
+        let policy = AccountPolicyRef {
+            node: &settings.node_name,
+            allows_agent_account: settings.runs_jobs_as_agent,
+            root_logins: &settings.root_logins,
+            dropped_groups: &settings.dropped_groups,
+        };
+        let login = self.shim_input.assignment.login.as_deref();
+        let account = account::resolve_with_policy_ref(login, &policy).map_err(io::Error::other)?;
+        let root = Directories::root_on_node(&self.shim_dir);
+        DirBuilder::new().recursive(true).mode(0o700).create(&root)?;
+        account.chown(&root).map_err(io::Error::other)
+    }
+
+    /// The number of nodes of the attempt.
+    pub(crate) fn node_count(&self) -> usize {
+        self.shim_input.assignment.nodes.len()
+    }
+
+    /// The directory to which the job saves, with one of its checkpoints.
+    pub(crate) fn save_scope(&self, checkpoint: Option<(&str, u64)>) -> Scope {
+        self.scope(&self.on_node.save, &self.in_job.save, checkpoint)
+    }
+
+    /// The directory with the restored checkpoint.
+    pub(crate) fn restore_scope(&self, checkpoint: (&str, u64)) -> Scope {
+        self.scope(&self.on_node.restore, &self.in_job.restore, Some(checkpoint))
+    }
+
+    /// Records that all files from before `time` are in an archive. `checkpoint` is the one that
+    /// was captured or restored with them.
+    pub(crate) fn record_capture(&self, time: SystemTime, checkpoint: Option<(&str, u64)>) {
+        let record = serde_json::to_vec(&(time, checkpoint)).unwrap_or_default();
+        // Without the record, the files are captured once more when the ranks exit.
+        let _ = fs::write(self.shim_dir.join(LAST_CAPTURE_FILE), record);
+    }
+
+    /// Whether the directory has files that no capture has included, other than checkpoints.
+    pub(crate) async fn has_new_files(&self) -> bool {
+        let bytes = fs::read(self.shim_dir.join(LAST_CAPTURE_FILE)).unwrap_or_default();
+        let record: Option<(SystemTime, Option<(String, u64)>)> =
+            serde_json::from_slice(&bytes).ok();
+        let (since, checkpoint) = record.unwrap_or((SystemTime::UNIX_EPOCH, None));
+        let scope = self.save_scope(checkpoint.as_ref().map(|(path, step)| (&**path, *step)));
+        // If the check fails, so will the capture, which reports the cause.
+        self.run(&Request::FindNewFiles(scope, since), None).await.unwrap_or(true)
+    }
+
+    /// Runs the program for a request, and returns its response. A capture writes to `archive`.
+    pub(crate) async fn run<T: DeserializeOwned>(
+        &self,
+        request: &Request,
+        archive: Option<&File>,
+    ) -> io::Result<T> {
+        self.start(request, archive).await?.response().await
+    }
+
+    /// Starts the program, and sends it a request.
+    pub(crate) async fn start(
+        &self,
+        request: &Request,
+        archive: Option<&File>,
+    ) -> io::Result<ArchiveProcess> {
+        let settings = &self.shim_input.settings;
+        let login = self.shim_input.assignment.login.as_deref();
+        let login = login.filter(|_| !settings.runs_jobs_as_agent).unwrap_or_default();
+        let mut command = Command::new(&self.agent_executable);
+        command
+            .arg("checkpoint-archive")
+            .arg(encode_account_argument(login, &settings.dropped_groups));
+        command.current_dir("/").env_clear().kill_on_drop(true);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        command
+            .stderr(archive.map(File::try_clone).transpose()?.map_or(Stdio::null(), Stdio::from));
+        let mut child = command.spawn()?;
+        let mut line = serde_json::to_vec(request)?;
+        line.push(b'\n');
+        child.stdin.as_mut().expect("its stdin is piped").write_all(&line).await?;
+        Ok(ArchiveProcess(child))
+    }
+
+    /// Writes a warning to the stderr of the node's first rank, where users look for it.
+    pub(crate) fn warn(&self, message: &str) {
+        // Without hole punching, a rank's log has segments, which allow only one writer.
+        let rank_log = self.log_dir.join("0.err");
+        let can_append = !self.shim_input.settings.lacks_hole_punching && rank_log.exists();
+        let path = if can_append { rank_log } else { self.log_dir.join("prepare.err") };
+        let line = format!("yard: {CHECKPOINT_NOTE_PREFIX}warning: {message}\n");
+        let _ = open_for_appending(&path).and_then(|mut file| file.write_all(line.as_bytes()));
+    }
+
+    fn scope(&self, on_node: &Path, in_job: &Path, checkpoint: Option<(&str, u64)>) -> Scope {
+        Scope {
+            directory: on_node.into(),
+            job_directory: in_job.into(),
+            format: self.format.clone(),
+            checkpoint: checkpoint.map(|(path, step)| (path.into(), step)),
+        }
+    }
+}
+
+impl ArchiveProcess {
+    /// Closes the program's input, and waits for its response.
+    pub(crate) async fn response<T: DeserializeOwned>(self) -> io::Result<T> {
+        let output = self.0.wait_with_output().await?;
+        let response: Result<T, String> = serde_json::from_slice(&output.stdout).map_err(|_| {
+            io::Error::other(format!("yard checkpoint-archive failed ({})", output.status))
+        })?;
+        response.map_err(io::Error::other)
+    }
+}

@@ -1,0 +1,217 @@
+//! Reads the archive of a part from wherever it is: this node, another node, or a coordinator.
+
+use super::{NodeCheckpoints, report_part_event, to_cause};
+use crate::cluster::{Cluster, link};
+use crate::peers::{self, FetchError};
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::BoxStream;
+use std::collections::VecDeque;
+use std::time::Duration;
+use tokio::time::timeout;
+use tonic::{Code, Status};
+use yard_common::id::MemberId;
+use yard_convert::wire::Payload;
+use yard_core::checkpoints::{Holder, PartEvent, PartLocation};
+use yard_proto::internal::{ContentPiece, ContentSource, ReadCheckpointPartRequest};
+
+/// How long a source may take to respond, or to send the next piece.
+const PIECE_TIMEOUT: Duration = Duration::from_secs(20);
+/// How often a stream that has delivered data is opened again after an interruption.
+const REOPEN_COUNT_MAX: u32 = 5;
+
+/// One place that should have the archive.
+#[derive(Clone, Debug)]
+enum Source {
+    ThisNode,
+    Peer(Holder),
+    Coordinator(MemberId, String),
+}
+
+/// Why a source did not deliver the archive.
+#[derive(Debug)]
+pub(crate) enum SourceError {
+    /// The source has no intact copy.
+    Lost(String),
+    /// The source may deliver the archive later.
+    Unavailable(String),
+}
+
+/// Reads one archive. It tries each source in turn, and reports the copies that are lost.
+///
+/// Each source is read from the start, so that damage can be attributed to it.
+pub(crate) struct PartReader<'a> {
+    cluster: &'a Cluster,
+    checkpoints: &'a NodeCheckpoints,
+    location: &'a PartLocation,
+    /// The current source first.
+    sources: VecDeque<Source>,
+    pieces: Option<BoxStream<'static, Result<ContentPiece, Status>>>,
+    offset: u64,
+    reopen_count: u32,
+    /// The number of coordinators that may still have the durable copy.
+    coordinator_count: usize,
+    /// Why each earlier source failed.
+    failures: Vec<String>,
+}
+
+impl<'a> PartReader<'a> {
+    /// A reader that tries this node's own copy, then other nodes, then durable storage.
+    pub(crate) fn new(
+        cluster: &'a Cluster,
+        checkpoints: &'a NodeCheckpoints,
+        location: &'a PartLocation,
+    ) -> PartReader<'a> {
+        let is_this_node = |holder: &Holder| *holder.name == cluster.node_name;
+        let mut sources = VecDeque::new();
+        if checkpoints.store.open(&location.hash.0).is_ok()
+            || location.holders.iter().any(is_this_node)
+        {
+            sources.push_back(Source::ThisNode);
+        }
+        // Replicas come first: unlike an origin, their nodes are rarely busy with a capture.
+        let peers = location.holders.iter().rev().filter(|holder| !is_this_node(holder));
+        sources.extend(peers.filter(|holder| holder.port != 0).cloned().map(Source::Peer));
+        let mut coordinators = cluster.roster_store.subscribe().borrow().members.clone();
+        coordinators.retain(|_| location.is_durable);
+        let coordinator_count = coordinators.len();
+        // The nodes of a gang spread over the coordinators.
+        coordinators.rotate_left(rand::random_range(0..coordinator_count.max(1)));
+        sources
+            .extend(coordinators.into_iter().map(|(id, address)| Source::Coordinator(id, address)));
+        PartReader {
+            cluster,
+            checkpoints,
+            location,
+            sources,
+            pieces: None,
+            offset: 0,
+            reopen_count: 0,
+            coordinator_count,
+            failures: Vec::new(),
+        }
+    }
+
+    /// Whether a source is left. If none is, returns why each one failed.
+    pub(crate) fn check_has_source(&self) -> Result<(), String> {
+        match self.sources.front() {
+            Some(_) => Ok(()),
+            None if self.failures.is_empty() => Err("no copy is reachable".into()),
+            None => Err(self.failures.join("; ")),
+        }
+    }
+
+    /// The next piece from the current source; `None` at the end of the archive.
+    pub(crate) async fn next_piece(&mut self) -> Result<Option<Bytes>, SourceError> {
+        while self.offset < self.location.size_bytes {
+            let piece = timeout(PIECE_TIMEOUT, self.receive()).await;
+            match piece.unwrap_or_else(|_| Err(Status::deadline_exceeded("it does not respond"))) {
+                Ok(data) => {
+                    self.offset += data.len() as u64;
+                    return Ok(Some(data));
+                }
+                Err(status) if status.code() == Code::NotFound => {
+                    return Err(SourceError::Lost(status.message().into()));
+                }
+                Err(_) if self.offset > 0 && self.reopen_count < REOPEN_COUNT_MAX => {
+                    self.reopen_count += 1;
+                    self.pieces = None;
+                }
+                Err(status) => return Err(SourceError::Unavailable(status.message().into())),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Abandons the current source, so that the next piece is the first one of the next source.
+    pub(crate) async fn skip_source(&mut self, error: SourceError) {
+        self.pieces = None;
+        self.offset = 0;
+        self.reopen_count = 0;
+        let Some(source) = self.sources.pop_front() else { return };
+        let (SourceError::Lost(cause) | SourceError::Unavailable(cause)) = &error;
+        let cause = match &source {
+            Source::ThisNode => format!("node {}: {cause}", self.cluster.node_name),
+            Source::Peer(holder) => format!("node {}: {cause}", holder.name),
+            Source::Coordinator(id, _) => format!("coordinator {id}: {cause}"),
+        };
+        tracing::warn!(task = %self.location.id.task, cause, "cannot read a copy of a checkpoint");
+        if matches!(error, SourceError::Lost(_)) {
+            self.report_loss(&source, &cause).await;
+        }
+        self.failures.push(cause);
+    }
+
+    async fn report_loss(&mut self, source: &Source, cause: &str) {
+        let holder = match source {
+            Source::ThisNode => {
+                self.checkpoints.store.discard(&self.location.hash.0);
+                let mut holders = self.location.holders.iter();
+                let Some(holder) = holders.find(|holder| *holder.name == self.cluster.node_name)
+                else {
+                    return;
+                };
+                Some(holder.node)
+            }
+            Source::Peer(holder) => Some(holder.node),
+            Source::Coordinator(..) => {
+                self.coordinator_count -= 1;
+                if self.coordinator_count > 0 {
+                    return;
+                }
+                None
+            }
+        };
+        let event = PartEvent::CopyLost { holder, cause: to_cause(cause) };
+        report_part_event(self.cluster, self.location.id, event).await;
+    }
+
+    async fn receive(&mut self) -> Result<Bytes, Status> {
+        let pieces = match self.pieces.take() {
+            Some(pieces) => pieces,
+            None => {
+                open(self.cluster, self.checkpoints, self.request(), self.sources.front()).await?
+            }
+        };
+        let piece = self.pieces.insert(pieces).next().await;
+        Ok(piece.ok_or_else(|| Status::not_found("its copy is truncated"))??.data)
+    }
+
+    fn request(&self) -> ReadCheckpointPartRequest {
+        ReadCheckpointPartRequest {
+            part: self.location.id.to_payload().expect("an id is small"),
+            manifest_hash: self.location.hash.0.to_vec().into(),
+            offset: self.offset,
+        }
+    }
+}
+
+async fn open(
+    cluster: &Cluster,
+    checkpoints: &NodeCheckpoints,
+    request: ReadCheckpointPartRequest,
+    source: Option<&Source>,
+) -> Result<BoxStream<'static, Result<ContentPiece, Status>>, Status> {
+    match source.ok_or_else(|| Status::unavailable("no copy is reachable"))? {
+        Source::ThisNode => checkpoints.store.stream(&request),
+        Source::Peer(holder) => {
+            let peer = ContentSource {
+                node_id: holder.node.0,
+                address: holder.address.clone(),
+                port: holder.port.into(),
+                ..ContentSource::default()
+            };
+            match peers::fetch_checkpoint_part(&cluster.tls, &peer, request).await {
+                Ok(pieces) => Ok(pieces.boxed()),
+                Err(FetchError::NotFound(cause)) => Err(Status::not_found(cause)),
+                Err(error) => Err(Status::unavailable(error.to_string())),
+            }
+        }
+        Source::Coordinator(id, address) => {
+            let relay = cluster.relay_address_for(address);
+            let client = link::client_for_member(relay.as_deref(), *id, address, &cluster.tls);
+            let mut client = client.map_err(|error| Status::unavailable(error.to_string()))?;
+            Ok(client.read_checkpoint_part(request).await?.into_inner().boxed())
+        }
+    }
+}

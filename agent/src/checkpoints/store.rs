@@ -1,0 +1,182 @@
+//! The archives of checkpoints on this node's disk. Each is a file that is named after the hash of
+//! its manifest, and that only the agent can read.
+//!
+//! **Invariant.** A file gets its final name only when it is completely written. The node's own
+//! captures are not flushed, and every reader verifies the hashes.
+
+use futures_util::StreamExt;
+use futures_util::stream::BoxStream;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs::{self, DirBuilder, File};
+use std::io::{self, Read, Seek, SeekFrom};
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::path::PathBuf;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
+use yard_agent_base::disk;
+use yard_common::limits::DISK_RESERVE_PERCENT;
+use yard_core::checkpoints::PartId;
+use yard_proto::internal::{ContentPiece, ReadCheckpointPartRequest};
+use yard_runtime::digest::{Hash, hex};
+
+/// The size of the pieces in which archives are read.
+const PIECE_BYTES: usize = yard_common::limits::LOG_READ_BYTES_MAX;
+/// How many pieces are read before their receiver asks for them.
+const READ_AHEAD_PIECES: usize = 8;
+
+/// The directory of archives.
+#[derive(Debug)]
+pub(crate) struct ArchiveStore {
+    directory: PathBuf,
+    /// Starts the names of the files that this process is writing. Those of other processes are
+    /// leftovers.
+    temporary_prefix: String,
+    /// The latest capture of each part. The work lists an archive only once its capture is
+    /// committed.
+    captured_hashes: Mutex<BTreeMap<PartId, Hash>>,
+}
+
+/// An archive that is being written. If it is dropped, its file is deleted.
+pub(super) struct NewArchive {
+    pub(super) file: File,
+    path: PathBuf,
+}
+
+impl ArchiveStore {
+    pub(super) fn new(directory: PathBuf) -> ArchiveStore {
+        let temporary_prefix = format!("new-{:016x}-", rand::random::<u64>());
+        ArchiveStore { directory, temporary_prefix, captured_hashes: Mutex::default() }
+    }
+
+    /// Opens an archive.
+    pub(crate) fn open(&self, hash: &Hash) -> io::Result<File> {
+        File::open(self.directory.join(hex(hash)))
+    }
+
+    /// Streams the archive that a request names. `NotFound` means that this node has none.
+    pub(crate) fn stream(
+        &self,
+        request: &ReadCheckpointPartRequest,
+    ) -> Result<BoxStream<'static, Result<ContentPiece, Status>>, Status> {
+        let hash = Hash::try_from(&*request.manifest_hash)
+            .map_err(|_| Status::invalid_argument("a hash must be 32 bytes long"))?;
+        let mut file = self.open(&hash).map_err(read_error)?;
+        file.seek(SeekFrom::Start(request.offset)).map_err(read_error)?;
+        let (piece_tx, piece_rx) = mpsc::channel(READ_AHEAD_PIECES);
+        spawn_blocking(move || {
+            loop {
+                let mut data = Vec::with_capacity(PIECE_BYTES);
+                let piece = match (&file).take(PIECE_BYTES as u64).read_to_end(&mut data) {
+                    Ok(0) => return,
+                    Ok(_) => Ok(ContentPiece { data: data.into(), ..ContentPiece::default() }),
+                    Err(error) => Err(read_error(error)),
+                };
+                let is_error = piece.is_err();
+                if piece_tx.blocking_send(piece).is_err() || is_error {
+                    return;
+                }
+            }
+        });
+        Ok(ReceiverStream::new(piece_rx).boxed())
+    }
+
+    /// Creates the file for an archive. Fails unless the disk has space for `size_bytes`.
+    pub(super) fn create(&self, size_bytes: u64) -> io::Result<NewArchive> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
+        if size_bytes > disk::free_bytes_above_reserve(&self.directory, DISK_RESERVE_PERCENT) {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        let name = format!("{}{:016x}", self.temporary_prefix, rand::random::<u64>());
+        let path = self.directory.join(name);
+        let file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
+        Ok(NewArchive { file, path })
+    }
+
+    /// Adds an archive that this node has captured.
+    pub(super) fn add_capture(
+        &self,
+        part: PartId,
+        archive: NewArchive,
+        hash: Hash,
+    ) -> io::Result<()> {
+        self.lock_captured_hashes().insert(part, hash);
+        // A job may save identical files twice. The existing archive may be a flushed replica.
+        match fs::hard_link(&archive.path, self.directory.join(hex(&hash))) {
+            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
+            result => result,
+        }
+    }
+
+    /// Adds a verified archive from another node, and flushes it.
+    pub(super) async fn add_replica(&self, archive: NewArchive, hash: Hash) -> io::Result<()> {
+        let directory = self.directory.clone();
+        let flush_and_rename = move || {
+            archive.file.sync_all()?;
+            fs::rename(&archive.path, directory.join(hex(&hash)))?;
+            File::open(&directory)?.sync_all()
+        };
+        spawn_blocking(flush_and_rename).await?
+    }
+
+    /// Deletes an archive that was found damaged.
+    pub(crate) fn discard(&self, hash: &Hash) {
+        let _ = fs::remove_file(self.directory.join(hex(hash)));
+    }
+
+    /// Deletes all archives but those with `needed_hashes`, and the captures of `captured_parts`.
+    pub(super) async fn delete_unneeded(
+        &self,
+        mut needed_hashes: BTreeSet<Hash>,
+        captured_parts: &BTreeSet<PartId>,
+    ) {
+        // List the files first, so that a capture that finishes meanwhile is either not listed, or
+        // is among `captured_hashes`.
+        let directory = self.directory.clone();
+        let list_names = move || -> io::Result<Vec<String>> {
+            let entries = fs::read_dir(directory)?.flatten();
+            Ok(entries.filter_map(|entry| entry.file_name().into_string().ok()).collect())
+        };
+        let Ok(Ok(names)) = spawn_blocking(list_names).await else { return };
+        {
+            let mut captured_hashes = self.lock_captured_hashes();
+            captured_hashes.retain(|part, _| captured_parts.contains(part));
+            needed_hashes.extend(captured_hashes.values());
+        }
+        let needed_names: BTreeSet<String> = needed_hashes.iter().map(hex).collect();
+        for name in names {
+            if !needed_names.contains(&name) && !name.starts_with(&self.temporary_prefix) {
+                delete_in_background(&self.directory.join(name));
+            }
+        }
+    }
+
+    fn lock_captured_hashes(&self) -> MutexGuard<'_, BTreeMap<PartId, Hash>> {
+        self.captured_hashes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for NewArchive {
+    fn drop(&mut self) {
+        let _ = fs::remove_file(&self.path);
+    }
+}
+
+fn read_error(error: io::Error) -> Status {
+    if error.kind() == io::ErrorKind::NotFound {
+        Status::not_found("it has no copy")
+    } else {
+        Status::unavailable(format!("cannot read its copy: {error}"))
+    }
+}
+
+/// Removes a file's name now, and frees its blocks on another thread, which can take seconds.
+fn delete_in_background(path: &std::path::Path) {
+    let last_reference = File::open(path);
+    if let Err(error) = fs::remove_file(path) {
+        tracing::warn!(path = %path.display(), %error, "cannot delete a checkpoint's archive");
+    }
+    spawn_blocking(move || drop(last_reference));
+}

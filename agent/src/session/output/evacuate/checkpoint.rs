@@ -1,0 +1,62 @@
+//! Uploads the parts of managed checkpoints to durable storage, which stores them like evacuated
+//! outputs. A machine is not deleted while it holds a part that has no durable copy.
+
+use super::TaskAttempt;
+use super::unsaved::EvacuationProblem;
+use super::upload::{CopyItem, CopySource, Uploader};
+use crate::session::SessionState;
+use std::time::Duration;
+use tokio::time::timeout;
+use yard_core::checkpoints::{DurableStorage, NodeWork, PartLocation};
+
+/// How long one round of an evacuation waits for the uploads of checkpoints.
+const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+
+/// Why a part was not uploaded.
+pub(crate) struct UploadFailure {
+    /// Whether the storage or the owner's quota is full.
+    pub(crate) is_full: bool,
+    pub(crate) cause: String,
+}
+
+/// Uploads this node's copy of a part, and returns where it is stored.
+pub(crate) async fn upload_checkpoint_part(
+    session: &SessionState,
+    location: &PartLocation,
+) -> Result<DurableStorage, UploadFailure> {
+    let id = location.id;
+    let attempt = TaskAttempt { job: id.task.job, task: id.task.index, number: id.attempt };
+    let item = CopyItem {
+        name: id.copy_name(),
+        source: CopySource::CheckpointArchive(location.hash.0),
+        size_bytes: location.size_bytes,
+        // The coordinators keep a part for as long as its checkpoint is needed.
+        expires_at_wall_ms: 0,
+        version: location.hash.0,
+        allocation_id: 0,
+        is_empty: false,
+    };
+    match Uploader::new(session).store(attempt, &item, None).await {
+        Ok(()) => Ok(DurableStorage::Coordinators),
+        Err(problem) => {
+            Err(UploadFailure { is_full: !problem.is_temporary, cause: problem.reason })
+        }
+    }
+}
+
+/// Waits for the uploads of the parts that this node holds, unless they fail. Returns a problem if
+/// a part has no durable copy.
+pub(super) async fn wait_for_uploads(session: &SessionState) -> Option<EvacuationProblem> {
+    let is_settled = |work: &Option<NodeWork>| {
+        let mut archives = work.iter().flat_map(|work| &work.archives);
+        archives.all(|archive| !archive.blocks_deletion || archive.has_failed_upload)
+    };
+    let _ =
+        timeout(UPLOAD_TIMEOUT, session.checkpoints.work.subscribe().wait_for(is_settled)).await;
+    let part = session.checkpoints.undurable_part()?;
+    let job = part.id.task.job;
+    let reason = format!(
+        "a checkpoint of job {job} has no durable copy yet; `yard show {job}` gives the cause"
+    );
+    Some(EvacuationProblem::permanent(Some(job), part.size_bytes, reason))
+}

@@ -1,0 +1,255 @@
+//! The stage for managed checkpoints (docs/adr/0088). Before an attempt, it restores the checkpoint
+//! that the cluster has chosen. After the attempt, it waits until the last one is copied.
+//!
+//! **Invariant.** Ranks start with all parts of that checkpoint, or not at all.
+
+use super::{Stage, StageContext, StageFuture, StagedAssignment};
+use crate::checkpoints::{self, CheckpointDirectory, PartReader, SourceError};
+use crate::cluster::link;
+use crate::driver::StartFailure;
+use std::io;
+use std::path::PathBuf;
+use std::time::{Duration, SystemTime};
+use tokio::io::AsyncWriteExt;
+use tokio::time::{Instant, sleep, timeout};
+use yard_agent_shim::checkpoints::managed::{Request, UnpackOutcome, write_resume_choice};
+use yard_common::cause::PrepareStep;
+use yard_convert::wire::Payload;
+use yard_core::checkpoints::{
+    CheckpointEvent, NodeWork, PartLocation, ResumePlan, ResumePoint, SaveStatus,
+};
+use yard_core::launch::LaunchSpec;
+use yard_proto::internal::GetResumePlanRequest;
+
+/// How long a part is retried while none of its copies can be read.
+const RESTORE_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The delay between two tries.
+const RESTORE_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// How long a node whose ranks have exited waits for those of the other nodes. After that, it is
+/// taken to have no part in later checkpoints.
+const GANG_EXIT_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+
+pub(super) struct CheckpointStage;
+
+/// The progress of a restore.
+#[derive(Default)]
+struct Restore {
+    /// The positions of the parts that are unpacked.
+    unpacked_positions: Vec<u32>,
+    /// A file of which two parts have different versions.
+    conflict: Option<PathBuf>,
+}
+
+/// Why a restore has stopped.
+enum RestoreError {
+    /// No copy of a part can be read now.
+    Unreadable(String),
+    /// This node cannot write the files.
+    Local(io::Error),
+}
+
+impl Stage for CheckpointStage {
+    fn name(&self) -> &'static str {
+        "checkpoint"
+    }
+
+    fn applies_to(&self, launch: &LaunchSpec) -> bool {
+        launch.managed_checkpoints().is_some()
+    }
+
+    fn fetch<'a>(
+        &'a self,
+        staged: &'a StagedAssignment,
+    ) -> StageFuture<'a, Result<(), StartFailure>> {
+        Box::pin(async move {
+            let account_failure = |error: io::Error| StartFailure {
+                step: PrepareStep::Account,
+                reason: error.to_string(),
+            };
+            let directory = directory_of(staged).map_err(|error| transient_failure(&error))?;
+            directory.create().map_err(account_failure)?;
+            restore(staged, &directory).await.map_err(|error| transient_failure(&error))
+        })
+    }
+
+    fn save<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, Vec<String>> {
+        Box::pin(async move {
+            let context = &staged.context;
+            let assignment = staged.shim_input.id;
+            let has_new_files = match directory_of(staged) {
+                Ok(directory) => directory.has_new_files().await,
+                Err(_) => false,
+            };
+            let event = CheckpointEvent::RanksExited { assignment, has_new_files };
+            checkpoints::report(&context.cluster, event).await;
+
+            // The work lists an assignment until its attempt has ended.
+            let status_in = |work: &Option<NodeWork>| {
+                let mut assignments = work.as_ref()?.assignments.iter();
+                let listed = assignments.find(|listed| listed.id == assignment);
+                Some(listed.map_or(SaveStatus::Done, |listed| listed.save_status))
+            };
+            let mut work_rx = context.checkpoints.work.subscribe();
+            let has_gang_exited = |work: &Option<NodeWork>| {
+                status_in(work).is_some_and(|status| status != SaveStatus::Running)
+            };
+            if timeout(GANG_EXIT_TIMEOUT, work_rx.wait_for(has_gang_exited)).await.is_ok() {
+                let _ = work_rx.wait_for(|work| status_in(work) == Some(SaveStatus::Done)).await;
+            }
+            Vec::new()
+        })
+    }
+
+    fn on_save_timeout(&self, staged: &StagedAssignment) {
+        if let Ok(directory) = directory_of(staged) {
+            directory.warn(
+                "the attempt ended before its last checkpoint was copied; `yard show` prints the \
+                 step that is safe. To allow more time, raise checkpoint.max_grace",
+            );
+        }
+    }
+}
+
+fn directory_of(staged: &StagedAssignment) -> io::Result<CheckpointDirectory> {
+    let context = &staged.context;
+    CheckpointDirectory::of(&context.paths, staged.shim_input.id, &context.agent_executable)
+}
+
+/// A failure that another attempt may avoid. Failures of the step `Mount` are not the job's fault.
+fn transient_failure(error: &io::Error) -> StartFailure {
+    StartFailure { step: PrepareStep::Mount, reason: error.to_string() }
+}
+
+/// Restores the attempt's checkpoint, if it has one, and records the result for the shim.
+async fn restore(staged: &StagedAssignment, directory: &CheckpointDirectory) -> io::Result<()> {
+    let mut progress = Restore::default();
+    let mut deadline = Instant::now() + RESTORE_RETRY_TIMEOUT;
+    let mut last_cause = "its nodes are lost".to_string();
+    let plan = loop {
+        // Ask again for each try, since copies appear and disappear.
+        let plan = request_plan(staged).await?;
+        if plan.is_unavailable || Instant::now() > deadline {
+            return Err(io::Error::other(format!("cannot restore the checkpoint: {last_cause}")));
+        }
+        let Some(point) = &plan.checkpoint else { break plan };
+        let unpacked_count = progress.unpacked_positions.len();
+        match unpack_parts(staged, directory, point, &mut progress).await {
+            Ok(()) => break plan,
+            Err(RestoreError::Unreadable(cause)) => {
+                last_cause = format!("step {}: {cause}", point.step)
+            }
+            Err(RestoreError::Local(error)) => {
+                let message =
+                    format!("cannot restore the checkpoint of step {}: {error}", point.step);
+                return Err(io::Error::other(message));
+            }
+        }
+        if progress.unpacked_positions.len() > unpacked_count {
+            deadline = Instant::now() + RESTORE_RETRY_TIMEOUT;
+        }
+        sleep(RESTORE_RETRY_DELAY).await;
+    };
+    let checkpoint = plan.checkpoint.as_ref().map(|point| (&*point.path, point.step));
+    let mut resume_from = None;
+    if let Some((path, step)) = checkpoint {
+        let request = Request::FinishRestore(directory.restore_scope((path, step)));
+        resume_from = Some((directory.run(&request, None).await?, step));
+    }
+    directory.record_capture(SystemTime::now(), checkpoint);
+    let mut notes = Vec::new();
+    if staged.shim_input.assignment.node_rank == 0 {
+        let attempt = staged.shim_input.chain.tasks().next().map_or(1, |(_, attempt)| attempt.0);
+        notes = resume_notes(attempt, &plan, progress.conflict);
+    }
+    write_resume_choice(&staged.shim_dir, resume_from, notes)
+}
+
+async fn request_plan(staged: &StagedAssignment) -> io::Result<ResumePlan> {
+    let request = GetResumePlanRequest { allocation_id: staged.shim_input.id.allocation.0 };
+    let call = |mut client: link::Client| async move { client.get_resume_plan(request).await };
+    let response = link::call_on_control_connection(&staged.context.cluster, call).await;
+    ResumePlan::from_payload(&response.map_err(io::Error::other)?.plan).map_err(io::Error::other)
+}
+
+/// Unpacks the parts that are not unpacked yet.
+async fn unpack_parts(
+    staged: &StagedAssignment,
+    directory: &CheckpointDirectory,
+    point: &ResumePoint,
+    progress: &mut Restore,
+) -> Result<(), RestoreError> {
+    // Where parts have the same path, the first one wins: that of this node's position, and then
+    // that of the first node. The others start at the next position, which spreads the load.
+    let own_position = staged.shim_input.assignment.node_rank;
+    let mut parts: Vec<&PartLocation> = point.parts.iter().collect();
+    parts.retain(|part| !progress.unpacked_positions.contains(&part.id.position));
+    parts.sort_by_key(|part| {
+        let position = part.id.position;
+        (position != own_position, position != 0, position.wrapping_sub(own_position))
+    });
+    for part in parts {
+        let conflict = unpack_part(&staged.context, directory, part).await?;
+        progress.conflict = progress.conflict.take().or(conflict);
+        progress.unpacked_positions.push(part.id.position);
+    }
+    Ok(())
+}
+
+/// Unpacks a part from the first source that has an intact copy. Returns a conflicting file.
+async fn unpack_part(
+    context: &StageContext,
+    directory: &CheckpointDirectory,
+    part: &PartLocation,
+) -> Result<Option<PathBuf>, RestoreError> {
+    let mut reader = PartReader::new(&context.cluster, &context.checkpoints, part);
+    let request = Request::Unpack(directory.on_node.restore.clone(), part.hash.0);
+    loop {
+        reader.check_has_source().map_err(RestoreError::Unreadable)?;
+        let mut process = directory.start(&request, None).await.map_err(RestoreError::Local)?;
+        let mut stdin = process.0.stdin.take().expect("its stdin is piped");
+        let source_error = loop {
+            match reader.next_piece().await {
+                Ok(Some(piece)) if stdin.write_all(&piece).await.is_ok() => {}
+                // If the program has stopped reading, its response gives the cause.
+                Ok(_) => break None,
+                Err(error) => break Some(error),
+            }
+        };
+        drop(stdin);
+        let error = match process.response().await.map_err(RestoreError::Local)? {
+            UnpackOutcome::Unpacked { conflict } => return Ok(conflict),
+            UnpackOutcome::Interrupted => source_error,
+            UnpackOutcome::Damaged => None,
+        };
+        reader.skip_source(error.unwrap_or(SourceError::Lost("its copy is damaged".into()))).await;
+    }
+}
+
+/// The notes for the user on where an attempt starts.
+fn resume_notes(attempt: u32, plan: &ResumePlan, conflict: Option<PathBuf>) -> Vec<String> {
+    let start = match &plan.checkpoint {
+        Some(point) => {
+            format!("attempt {attempt} resumes from {} (step {})", point.path, point.step)
+        }
+        None => format!("attempt {attempt} starts from the beginning"),
+    };
+    let start_note = match plan.unavailable_step {
+        Some(step) => {
+            Some(format!("warning: {start}, because no copy of step {step} is reachable"))
+        }
+        None if plan.checkpoint.is_some() => Some(start),
+        None if attempt > 1 => Some(format!(
+            "warning: {start}, because no earlier attempt completed a checkpoint in \
+             $YARD_CHECKPOINT_DIR that could be copied"
+        )),
+        None => None,
+    };
+    let conflict_note = conflict.map(|path| {
+        format!(
+            "several nodes saved different versions of {}; each node has the version that its \
+             position in the gang saved, or else that of the first node",
+            path.display()
+        )
+    });
+    start_note.into_iter().chain(conflict_note).collect()
+}

@@ -1,0 +1,83 @@
+//! Serves the agents' calls for managed checkpoints (docs/adr/0088).
+
+use crate::api::Api;
+use crate::api::shared::refusal::Refusal;
+use crate::bundles::CopyLabel;
+use crate::sessions::ResponseStream;
+use futures_util::stream;
+use std::sync::Arc;
+use tonic::{Code, Status};
+use yard_common::id::{AllocationId, LogIndex, NodeId};
+use yard_convert::wire::Payload;
+use yard_core::checkpoints::{CheckpointEvent, PartId};
+use yard_core::command::{Actor, Command, NodeCommand};
+use yard_proto::internal::{
+    ContentPiece, GetResumePlanRequest, GetResumePlanResponse, ReadCheckpointPartRequest,
+    ReportCheckpointEventRequest,
+};
+
+impl Api {
+    /// Commits a node's event.
+    pub(crate) async fn commit_checkpoint_event(
+        &self,
+        node: NodeId,
+        request: &ReportCheckpointEventRequest,
+    ) -> Result<(), Refusal> {
+        let event = CheckpointEvent::from_payload(&request.event)?;
+        let command = Command::Node(NodeCommand::ReportCheckpointEvent { node, event });
+        self.write(Actor::Node(node), &self.random_request_id(), command).await?;
+        Ok(())
+    }
+
+    /// Returns the checkpoint that an attempt on the caller's node resumes from.
+    pub(crate) async fn resume_plan_for(
+        &self,
+        node: NodeId,
+        request: &GetResumePlanRequest,
+    ) -> Result<GetResumePlanResponse, Refusal> {
+        // An outdated state could name a copy that the caller has just reported as lost.
+        let state = self.fresh_state(LogIndex(0)).await?;
+        let allocation = AllocationId(request.allocation_id);
+        let is_assigned =
+            state.nodes.get(node).is_some_and(|node| node.allocations.contains(&allocation));
+        let plan = state.resume_plan(allocation).filter(|_| is_assigned);
+        let plan = plan.ok_or_else(|| Refusal::not_found("assignment", allocation))?;
+        Ok(GetResumePlanResponse { plan: plan.to_payload()? })
+    }
+
+    /// Streams this coordinator's copy of a part. `NotFound` means that it has no intact one.
+    pub(crate) async fn stream_checkpoint_part(
+        &self,
+        request: ReadCheckpointPartRequest,
+    ) -> Result<ResponseStream<ContentPiece>, Refusal> {
+        let id = PartId::from_payload(&request.part)?;
+        let state = self.fresh_state(LogIndex(0)).await?;
+        let no_copy_error = || Refusal::without_error_code(Code::NotFound, "it has no copy");
+        let part = state.checkpoints.part(id).ok_or_else(no_copy_error)?;
+        let copy =
+            self.output_copies.open_copy(CopyLabel::of_checkpoint_part(id, part.origin)).await?;
+        let (_, reader) = copy
+            .filter(|(manifest_hash, _)| *manifest_hash == *request.manifest_hash)
+            .ok_or_else(no_copy_error)?;
+        let env = Arc::clone(&self.env);
+        let read_piece = move |offset: u64| {
+            let reader = Arc::clone(&reader);
+            let env = Arc::clone(&env);
+            async move {
+                let data = reader.read_piece(&*env, offset).await.map_err(read_error)?;
+                let next_offset = offset + data.len() as u64;
+                let piece = ContentPiece { data, size_bytes: reader.len(), source: None };
+                Ok((next_offset > offset).then_some((piece, next_offset)))
+            }
+        };
+        Ok(Box::pin(stream::try_unfold(request.offset, read_piece)))
+    }
+}
+
+fn read_error(error: std::io::Error) -> Status {
+    if error.kind() == std::io::ErrorKind::InvalidData {
+        Status::not_found("its copy is damaged")
+    } else {
+        Status::unavailable(format!("cannot read its copy: {error}"))
+    }
+}

@@ -1,0 +1,249 @@
+//! Keeps the catalog of managed checkpoints in step with the rest of the state (docs/adr/0088).
+//!
+//! The decisions are in [`crate::checkpoints`]. This file stores their results, maintains the index
+//! by node, and notifies the nodes whose work has changed.
+
+use super::Context;
+use crate::checkpoints::{CheckpointEvent, SaveStatus, TaskCheckpoints};
+use crate::command::{Object, Reply};
+use crate::event::Event;
+use crate::limits::JOB_CHECKPOINTED_TASKS_MAX;
+use crate::state::{Checkpoint, State};
+use std::collections::BTreeSet;
+use yard_common::id::{AllocationId, JobId, NodeId, TaskId, TaskRange};
+
+impl State {
+    /// Starts tracking a new allocation, if its job has managed checkpoints.
+    pub(super) fn begin_managed_attempt(&mut self, context: &mut Context, id: AllocationId) {
+        let allocation = &self.allocations[id];
+        let job = allocation.job;
+        let first_task = allocation.chain.tasks().next();
+        if let Some((index, attempt)) = first_task
+            && self.jobs[job].compiled.has_managed_checkpoints()
+        {
+            self.update_checkpoints(context, TaskId { job, index }, |record, state| {
+                record.begin_attempt(state, id, attempt);
+            });
+        }
+    }
+
+    /// Handles a node's event about managed checkpoints. An outdated event is not an error.
+    pub(super) fn on_checkpoint_event(
+        &mut self,
+        context: &mut Context,
+        node: NodeId,
+        event: &CheckpointEvent,
+    ) -> Reply {
+        match event {
+            CheckpointEvent::Part(id, event) if self.may_read_checkpoints(node, id.task) => {
+                self.update_checkpoints(context, id.task, |record, _| {
+                    record.on_part_event(node, *id, event);
+                });
+            }
+            CheckpointEvent::Part(..) => {}
+            CheckpointEvent::RanksExited { assignment, has_new_files } => {
+                let Some((task, _)) = self.managed_task_of(assignment.allocation) else {
+                    return Reply::Done;
+                };
+                let allocation = &self.allocations[assignment.allocation];
+                let position = allocation.assignment_index(node, assignment.group_index);
+                self.update_checkpoints(context, task, |record, _| {
+                    if let Some((attempt, position)) = record.attempt.as_mut().zip(position)
+                        && attempt.exited_positions.insert(position as u32)
+                    {
+                        attempt.has_new_files |= has_new_files;
+                    }
+                });
+            }
+        }
+        Reply::Done
+    }
+
+    /// Advances the checkpoints of the tasks whose attempt or nodes this command has changed.
+    pub(super) fn advance_affected_checkpoints(&mut self, context: &mut Context) {
+        if self.checkpoints.tasks.is_empty() {
+            return;
+        }
+        let mut tasks = BTreeSet::from_iter(std::mem::take(&mut context.checkpoint_tasks));
+        let mut tasks_with_changed_node = BTreeSet::new();
+        for event in &context.events {
+            if let Event::NodeStateChanged { node, .. } = event {
+                tasks_with_changed_node.extend(self.checkpoints.tasks_of_node(*node));
+            } else if let Event::TaskStateChanged { job, tasks: range, .. } = event {
+                let first = TaskId { job: *job, index: range.first };
+                let end = TaskId { job: *job, index: range.end() };
+                tasks.extend(self.checkpoints.tasks.range(first..end).map(|(task, _)| *task));
+            }
+        }
+        for task in tasks.union(&tasks_with_changed_node) {
+            let Some(record) = self.checkpoints.tasks.get(task) else { continue };
+            // The work of a node can change although the record does not, since it also depends on
+            // the states of other nodes and assignments.
+            let may_work_change = tasks_with_changed_node.contains(task)
+                || record.save_status(self) != Some(SaveStatus::Running);
+            let affected_nodes = if may_work_change { record.nodes() } else { BTreeSet::new() };
+            self.update_checkpoints(context, *task, |_, _| {});
+            affected_nodes.into_iter().for_each(|node| self.bump_generation(context, node));
+        }
+    }
+
+    /// Marks an allocation's task for [`State::advance_affected_checkpoints`], after one of its
+    /// assignments has exited or was lost.
+    pub(super) fn review_checkpoints_of(&self, context: &mut Context, allocation: AllocationId) {
+        context.checkpoint_tasks.extend(self.managed_task_of(allocation).map(|(task, _)| task));
+    }
+
+    /// Forgets the checkpoints of a job that leaves the state. Nodes and coordinators then delete
+    /// their copies.
+    pub(super) fn forget_checkpoints(&mut self, context: &mut Context, job: JobId) {
+        let tasks: Vec<TaskId> =
+            self.checkpoints.tasks_of_job(job).map(|(task, _)| *task).collect();
+        for task in tasks {
+            self.store_task_checkpoints(context, task, None);
+        }
+    }
+
+    /// Changes a task's record, makes the transitions that follow, and stores the result.
+    pub(super) fn update_checkpoints(
+        &mut self,
+        context: &mut Context,
+        task: TaskId,
+        change: impl FnOnce(&mut TaskCheckpoints, &State),
+    ) {
+        let mut record = self.checkpoints.tasks.get(&task).cloned().unwrap_or_default();
+        let old_safe_number = record.newest_safe().map(|checkpoint| checkpoint.number);
+        change(&mut record, self);
+        record.advance(self, task);
+        if record.newest_safe().map(|checkpoint| checkpoint.number) != old_safe_number {
+            self.publish_safe_checkpoint(context, task, &record);
+        }
+        let has_content = !record.checkpoints.is_empty() || record.warning.is_some();
+        let is_kept = !self.is_task_finished(task)
+            || has_content
+                && self
+                    .checkpoints
+                    .tasks_of_job(task.job)
+                    .nth(JOB_CHECKPOINTED_TASKS_MAX)
+                    .is_none();
+        self.store_task_checkpoints(context, task, is_kept.then_some(record));
+    }
+
+    fn is_task_finished(&self, task: TaskId) -> bool {
+        let status = self.jobs.get(task.job).and_then(|job| job.tasks.get(task.index));
+        status.is_none_or(|status| status.phase.state().is_terminal())
+    }
+
+    /// Whether a node runs a task, holds one of its parts, or is one of its spares.
+    fn may_read_checkpoints(&self, node: NodeId, task: TaskId) -> bool {
+        let mut spare_allocations = self.spares_on(node).map(|(allocation, _)| allocation);
+        self.checkpoints.by_node.contains(&(node, task))
+            || spare_allocations.any(|allocation| {
+                self.managed_task_of(allocation).is_some_and(|(other_task, _)| other_task == task)
+            })
+    }
+
+    /// Makes the newest safe checkpoint the task's last checkpoint, which clients show.
+    fn publish_safe_checkpoint(
+        &mut self,
+        context: &mut Context,
+        task: TaskId,
+        record: &TaskCheckpoints,
+    ) {
+        let committed_at = self.clock;
+        let last_checkpoints = self.jobs[task.job].checkpoints.get_or_insert_default();
+        last_checkpoints.remove(&task.index);
+        let Some(checkpoint) = record.newest_safe() else { return };
+        let Some(report) = &checkpoint.report else { return };
+        let attempt = checkpoint.attempt;
+        let step = report.step;
+        let node = Some(report.reporter);
+        let uri = report.path.clone();
+        last_checkpoints.insert(
+            task.index,
+            Checkpoint { uri, step, attempt, committed_at, node, fallback: None },
+        );
+        if self.is_task_finished(task) {
+            self.prune_checkpoints(task.job, TaskRange::one(task.index));
+        }
+        if let Some(current) = record.attempt.as_ref().filter(|current| current.number == attempt) {
+            let job = task.job;
+            context.events.push(Event::CheckpointRecorded { job, task: task.index, attempt, step });
+            self.record_work_done(context, current.allocation);
+        }
+    }
+
+    /// Replaces or removes a task's record, and updates the index by node.
+    fn store_task_checkpoints(
+        &mut self,
+        context: &mut Context,
+        task: TaskId,
+        record: Option<TaskCheckpoints>,
+    ) {
+        if self.checkpoints.tasks.get(&task) == record.as_ref() {
+            return;
+        }
+        let old_record = self.checkpoints.tasks.remove(&task).unwrap_or_default();
+        let no_record = TaskCheckpoints::default();
+        let new_record = record.as_ref().unwrap_or(&no_record);
+        let old_nodes = old_record.nodes();
+        let new_nodes = new_record.nodes();
+        for node in old_nodes.difference(&new_nodes) {
+            self.checkpoints.by_node.remove(&(*node, task));
+        }
+        for node in new_nodes.difference(&old_nodes) {
+            self.checkpoints.by_node.insert((*node, task), ());
+        }
+        // In a large gang, most events concern one part. They must not notify every node.
+        let affected_nodes = if self.summarize(&old_record) == self.summarize(new_record) {
+            nodes_of_changed_parts(&old_record, new_record)
+        } else {
+            context.emit_changed(Object::Job(task.job));
+            let attempt = new_record.attempt.as_ref();
+            let allocation = attempt.and_then(|attempt| self.allocations.get(attempt.allocation));
+            let spares = allocation.into_iter().flat_map(|allocation| allocation.spares());
+            old_nodes.into_iter().chain(new_nodes).chain(spares.map(|spare| spare.node)).collect()
+        };
+        affected_nodes.into_iter().for_each(|node| self.bump_generation(context, node));
+        if let Some(record) = record {
+            self.checkpoints.tasks.insert(task, record);
+        }
+    }
+
+    fn summarize(&self, record: &TaskCheckpoints) -> Summary {
+        let checkpoints = record.checkpoints.iter().map(|checkpoint| {
+            let flags = [
+                checkpoint.is_complete,
+                checkpoint.is_safe,
+                checkpoint.is_durable(),
+                checkpoint.has_failed_upload,
+            ];
+            (checkpoint.number, flags)
+        });
+        Summary {
+            checkpoints: checkpoints.collect(),
+            uploading_number: record.uploading_number,
+            allocation: record.attempt.as_ref().map(|attempt| attempt.allocation),
+            save_status: record.save_status(self),
+        }
+    }
+}
+
+/// The properties of a task's record on which the work of all its nodes depends.
+#[derive(PartialEq, Eq)]
+struct Summary {
+    /// The number of each checkpoint, with the states that it has reached.
+    checkpoints: Vec<(u64, [bool; 4])>,
+    uploading_number: Option<u64>,
+    allocation: Option<AllocationId>,
+    save_status: Option<SaveStatus>,
+}
+
+/// The nodes of the parts that differ between two records with the same checkpoints.
+fn nodes_of_changed_parts(old: &TaskCheckpoints, new: &TaskCheckpoints) -> BTreeSet<NodeId> {
+    let checkpoint_pairs = old.checkpoints.iter().zip(&new.checkpoints);
+    checkpoint_pairs
+        .flat_map(|(old, new)| old.parts.iter().zip(&new.parts))
+        .filter(|(old_part, new_part)| old_part != new_part)
+        .flat_map(|(old_part, new_part)| old_part.nodes().chain(new_part.nodes()))
+        .collect()
+}

@@ -1,0 +1,171 @@
+//! The events that nodes report about managed checkpoints, and their effect on a task's record.
+//!
+//! Events may arrive late or twice. One that no longer matches the record is ignored.
+
+use super::{
+    Archive, CheckpointProblem, CheckpointWarning, DurableStorage, ManagedCheckpoint, PartId,
+    TaskCheckpoints,
+};
+use crate::agent::AssignmentId;
+use crate::limits::REASON_BYTES_MAX;
+use minicbor::{Decode, Encode};
+use yard_common::id::NodeId;
+
+/// How many checkpoints in a row a job may replace before their capture, without a warning.
+const SUPERSEDED_COUNT_BEFORE_WARNING: u32 = 3;
+
+/// A node's report about managed checkpoints.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum CheckpointEvent {
+    /// An event of one part.
+    #[n(0)]
+    Part(#[n(0)] PartId, #[n(1)] PartEvent),
+    /// All processes of an assignment have exited, so its files no longer change.
+    #[n(1)]
+    RanksExited {
+        /// The assignment.
+        #[n(0)]
+        assignment: AssignmentId,
+        /// Whether its checkpoint directory has files that no capture has included.
+        #[n(1)]
+        has_new_files: bool,
+    },
+}
+
+/// What happened to a part. Each text is the cause, for users.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum PartEvent {
+    /// The origin has written the archive. While the checkpoint is incomplete, it may write another.
+    #[n(0)]
+    Captured(#[n(0)] Archive),
+    /// The job has deleted or overwritten the files before the origin could capture them.
+    #[n(1)]
+    Superseded,
+    /// The origin cannot write the archive.
+    #[n(2)]
+    CaptureFailed(#[n(0)] Box<str>),
+    /// The replica is verified and flushed on the reporting node.
+    #[n(3)]
+    Replicated,
+    /// The reporting node cannot fetch or store the replica.
+    #[n(4)]
+    ReplicationFailed,
+    /// The durable copy is stored.
+    #[n(5)]
+    Uploaded(#[n(0)] DurableStorage),
+    /// The durable copy cannot be stored now. The node keeps trying.
+    #[n(6)]
+    UploadFailed {
+        /// Whether the storage or the owner's quota is full.
+        #[n(0)]
+        is_full: bool,
+        /// The cause.
+        #[n(1)]
+        cause: Box<str>,
+    },
+    /// A copy is missing or damaged.
+    #[n(7)]
+    CopyLost {
+        /// The node that should have the copy; `None` for the durable copy.
+        #[n(0)]
+        holder: Option<NodeId>,
+        /// The cause.
+        #[n(1)]
+        cause: Box<str>,
+    },
+}
+
+impl TaskCheckpoints {
+    /// Records an event that `node` has reported about a part.
+    pub(crate) fn on_part_event(&mut self, node: NodeId, id: PartId, event: &PartEvent) {
+        let is_addressed = |checkpoint: &ManagedCheckpoint| {
+            (checkpoint.attempt, checkpoint.number) == (id.attempt, id.number)
+        };
+        let Some(index) = self.checkpoints.iter().position(is_addressed) else { return };
+        let checkpoint = &mut self.checkpoints[index];
+        let Some(part) = checkpoint.parts.get_mut(id.position as usize) else { return };
+        let is_capturing = !checkpoint.is_complete && part.origin == node;
+        let is_replicating = part.replica_target == Some(node);
+        let is_uploading = part.holders.contains(&node) && part.durable.is_none();
+        match event {
+            PartEvent::Captured(archive) if is_capturing => {
+                part.archive = Some(*archive);
+                part.holders = if part.has_files() { vec![node] } else { Vec::new() };
+            }
+            PartEvent::Superseded if is_capturing => self.on_superseded(index),
+            PartEvent::CaptureFailed(cause) if is_capturing => {
+                self.warn(index, CheckpointProblem::CaptureFailed(truncated(cause)));
+                self.checkpoints.remove(index);
+            }
+            PartEvent::Replicated if is_replicating => {
+                part.replica_target = None;
+                part.holders.push(node);
+            }
+            PartEvent::ReplicationFailed if is_replicating => {
+                part.replica_target = None;
+                part.skips_replica = true;
+            }
+            PartEvent::Uploaded(storage) if is_uploading => {
+                part.durable = Some(*storage);
+                checkpoint.has_failed_upload &= !checkpoint.is_durable();
+            }
+            PartEvent::UploadFailed { is_full, cause } if is_uploading => {
+                self.on_upload_failed(index, *is_full, cause);
+            }
+            PartEvent::CopyLost { holder, cause } if checkpoint.is_complete => {
+                let old_part = part.clone();
+                match holder {
+                    Some(holder) => part.holders.retain(|other_holder| other_holder != holder),
+                    None => part.durable = None,
+                }
+                if *part != old_part {
+                    self.warn(index, CheckpointProblem::CopyLost(truncated(cause)));
+                }
+            }
+            PartEvent::Captured(_)
+            | PartEvent::Superseded
+            | PartEvent::CaptureFailed(_)
+            | PartEvent::Replicated
+            | PartEvent::ReplicationFailed
+            | PartEvent::Uploaded(_)
+            | PartEvent::UploadFailed { .. }
+            | PartEvent::CopyLost { .. } => {}
+        }
+    }
+
+    /// Sets the task's warning, about the checkpoint at `index`.
+    pub(super) fn warn(&mut self, index: usize, problem: CheckpointProblem) {
+        let checkpoint = &self.checkpoints[index];
+        let number = checkpoint.number;
+        self.warning = Some(CheckpointWarning { number, step: checkpoint.step(), problem });
+    }
+
+    fn on_superseded(&mut self, index: usize) {
+        self.superseded_count = self.superseded_count.saturating_add(1);
+        if self.superseded_count >= SUPERSEDED_COUNT_BEFORE_WARNING {
+            self.warn(index, CheckpointProblem::KeepsBeingReplaced);
+        }
+        let checkpoint = self.checkpoints.remove(index);
+        // A job may delete its checkpoints before it exits. Its other files must still be saved.
+        if let Some(attempt) = &mut self.attempt
+            && checkpoint.is_after_exit
+            && checkpoint.report.is_some()
+        {
+            attempt.latest_report = None;
+            attempt.has_new_files = true;
+        }
+    }
+
+    /// Frees space by dropping an older durable checkpoint, or else warns.
+    fn on_upload_failed(&mut self, index: usize, is_full: bool, cause: &str) {
+        if is_full && self.drop_oldest_surplus_checkpoint() {
+            return;
+        }
+        self.checkpoints[index].has_failed_upload = true;
+        self.warn(index, CheckpointProblem::UploadFailed(truncated(cause)));
+    }
+}
+
+fn truncated(text: &str) -> Box<str> {
+    text[..text.floor_char_boundary(REASON_BYTES_MAX)].into()
+}

@@ -1,0 +1,283 @@
+//! Moves a task's managed checkpoints from state to state, and chooses the one to resume from.
+
+use super::{
+    Archive, CheckpointProblem, CurrentAttempt, ManagedCheckpoint, Part, ReportedCheckpoint,
+    TaskCheckpoints, replica,
+};
+use crate::state::{Allocation, Assignment, State};
+use std::collections::BTreeSet;
+use yard_common::id::{AllocationId, AttemptNumber, NodeId, TaskId};
+use yard_common::state::AssignmentState;
+
+impl TaskCheckpoints {
+    /// Starts tracking a new attempt, and chooses the checkpoint that all its nodes resume from.
+    pub(crate) fn begin_attempt(&mut self, state: &State, id: AllocationId, number: AttemptNumber) {
+        self.checkpoints.retain(|checkpoint| checkpoint.is_complete);
+        let chosen = self.best_available(state);
+        let resume_number = chosen.map(|checkpoint| checkpoint.number);
+        let resume_step = chosen.and_then(ManagedCheckpoint::step);
+        let mut unavailable_step = self.lost_step;
+        for checkpoint in &mut self.checkpoints {
+            let is_newer = checkpoint.was_bypassed || Some(checkpoint.number) > resume_number;
+            if checkpoint.is_safe && is_newer && checkpoint.step() > resume_step {
+                checkpoint.was_bypassed = true;
+                unavailable_step = unavailable_step.max(checkpoint.step());
+            }
+        }
+        let assignments = &state.allocations[id].assignments;
+        self.attempt = Some(CurrentAttempt {
+            allocation: id,
+            number,
+            nodes: assignments.iter().map(|assignment| assignment.node).collect(),
+            resume_number,
+            unavailable_step: unavailable_step.filter(|step| Some(*step) > resume_step),
+            latest_report: None,
+            is_capture_due: false,
+            exited_positions: BTreeSet::new(),
+            has_new_files: false,
+        });
+    }
+
+    /// The checkpoint that an attempt would resume from now: the newest one that can be read, or a
+    /// bypassed one of a later step whose nodes have returned.
+    #[must_use]
+    pub fn best_available(&self, state: &State) -> Option<&ManagedCheckpoint> {
+        let available = || {
+            let checkpoints = self.checkpoints.iter();
+            checkpoints
+                .filter(|checkpoint| checkpoint.is_resumable() && checkpoint.is_available(state))
+        };
+        let newest = available().next()?;
+        let bypassed = available()
+            .filter(|checkpoint| checkpoint.was_bypassed && checkpoint.step() > newest.step());
+        Some(bypassed.max_by_key(|checkpoint| checkpoint.step()).unwrap_or(newest))
+    }
+
+    /// Records that the job has reported a checkpoint. It replaces one that still awaits capture.
+    pub(crate) fn on_report(&mut self, state: &State, reporter: NodeId, path: &str, step: u64) {
+        let Some(attempt) = &mut self.attempt else { return };
+        // Several nodes may report the same checkpoint, and their reports may arrive in any order.
+        let is_outdated = attempt.latest_report.as_ref().is_some_and(|latest| {
+            latest.step > step || latest.step == step && latest.reporter != reporter
+        });
+        if is_outdated {
+            return;
+        }
+        let assignments = (0..).zip(&state.allocations[attempt.allocation].assignments);
+        let finished_assignments = assignments.filter(|(_, assignment)| {
+            assignment.state == AssignmentState::Reaped
+                && assignment.exit_cause.is_some_and(|cause| cause.is_success())
+        });
+        attempt.latest_report = Some(ReportedCheckpoint {
+            path: path.into(),
+            step,
+            reporter,
+            wall_ms: state.clock.wall_ms,
+            absent_positions: finished_assignments.map(|(position, _)| position).collect(),
+        });
+        attempt.is_capture_due = true;
+    }
+
+    /// Makes all transitions that the record and the state of the cluster allow.
+    pub(crate) fn advance(&mut self, state: &State, task: TaskId) {
+        self.attempt.take_if(|attempt| state.allocations.get(attempt.allocation).is_none());
+        self.finish_capture(state);
+        self.drop_lost_checkpoints(state);
+        self.mark_safe_checkpoints(state);
+        self.start_capture(state);
+        self.choose_replica_targets(state);
+        self.choose_upload(state);
+        self.apply_retention(state, task);
+    }
+
+    /// Whether the newest checkpoint is being captured, or getting its second copy.
+    pub(super) fn is_copy_in_progress(&self, state: &State) -> bool {
+        self.checkpoints.first().is_some_and(|newest| {
+            !newest.is_complete
+                || !newest.is_safe && !newest.has_failed_upload && newest.is_available(state)
+        })
+    }
+
+    /// Marks the incomplete checkpoint as complete, or drops it if it can never be.
+    fn finish_capture(&mut self, state: &State) {
+        let Some(checkpoint) = self.checkpoints.first_mut().filter(|newest| !newest.is_complete)
+        else {
+            return;
+        };
+        let is_captured = checkpoint.parts.iter().all(|part| part.archive.is_some());
+        if is_captured && has_all_rank_files(checkpoint) {
+            checkpoint.is_complete = true;
+            self.superseded_count = 0;
+            return;
+        }
+        let Some(attempt) = &mut self.attempt else {
+            self.checkpoints.remove(0);
+            return;
+        };
+        let allocation = &state.allocations[attempt.allocation];
+        let mut parts = checkpoint.parts.iter().zip(&allocation.assignments);
+        let is_origin_gone =
+            parts.any(|(part, assignment)| part.archive.is_none() && has_no_files(assignment));
+        let have_ranks_exited = attempt.have_ranks_exited(allocation);
+        if is_captured && have_ranks_exited {
+            if checkpoint.is_after_exit {
+                self.warn(0, CheckpointProblem::RankFilesMissing);
+            } else {
+                // A rank may have written its files after its node's capture.
+                attempt.is_capture_due = true;
+            }
+            self.checkpoints.remove(0);
+        } else if is_origin_gone || is_captured && attempt.is_capture_due {
+            self.checkpoints.remove(0);
+        }
+    }
+
+    /// Forgets holders that were removed from the cluster, and checkpoints that lack a part.
+    fn drop_lost_checkpoints(&mut self, state: &State) {
+        for part in self.checkpoints.iter_mut().flat_map(|checkpoint| &mut checkpoint.parts) {
+            part.holders.retain(|holder| state.nodes.get(*holder).is_some());
+        }
+        let is_lost = |checkpoint: &ManagedCheckpoint| {
+            let mut parts = checkpoint.parts_with_files();
+            parts.any(|part| part.holders.is_empty() && part.durable.is_none())
+        };
+        while let Some(index) = self.checkpoints.iter().rposition(is_lost) {
+            let has_safe_successor = self.checkpoints[..index].iter().any(|newer| newer.is_safe);
+            if !has_safe_successor {
+                self.warn(index, CheckpointProblem::Lost);
+            }
+            let checkpoint = self.checkpoints.remove(index);
+            if checkpoint.is_safe && !has_safe_successor {
+                self.lost_step = self.lost_step.max(checkpoint.step());
+            }
+        }
+    }
+
+    fn mark_safe_checkpoints(&mut self, state: &State) {
+        let has_second_copy =
+            |part: &Part| part.durable.is_some() || part.reachable_holders(state).count() > 1;
+        for checkpoint in &mut self.checkpoints {
+            let has_become_safe = checkpoint.is_complete
+                && !checkpoint.is_safe
+                && checkpoint.parts_with_files().all(has_second_copy);
+            if has_become_safe {
+                checkpoint.is_safe = true;
+                self.lost_step = None;
+            }
+            let is_resolved = |warning: &mut super::CheckpointWarning| {
+                let is_about_lost_copy = matches!(warning.problem, CheckpointProblem::CopyLost(_));
+                // A lost copy is still worth showing once its checkpoint is durable again.
+                checkpoint.is_durable()
+                    && checkpoint.number >= warning.number + u64::from(is_about_lost_copy)
+            };
+            self.warning.take_if(is_resolved);
+        }
+    }
+
+    /// Starts the capture of the latest report. Reports that arrive during a copy are skipped,
+    /// except for the last one.
+    fn start_capture(&mut self, state: &State) {
+        let is_copy_in_progress = self.is_copy_in_progress(state);
+        let Some(attempt) = &mut self.attempt else { return };
+        let allocation = &state.allocations[attempt.allocation];
+        let is_after_exit = attempt.have_ranks_exited(allocation);
+        if is_after_exit && std::mem::take(&mut attempt.has_new_files) {
+            attempt.is_capture_due |= allocation.final_cause(state.feature_level).is_success();
+        }
+        if is_copy_in_progress || !std::mem::take(&mut attempt.is_capture_due) {
+            return;
+        }
+        let mut parts = Vec::new();
+        for (position, assignment) in (0..).zip(&allocation.assignments) {
+            let is_absent = match &attempt.latest_report {
+                Some(report) => report.absent_positions.contains(&position),
+                None => has_no_files(assignment),
+            };
+            if has_no_files(assignment) && !is_absent {
+                return;
+            }
+            parts.push(Part {
+                origin: assignment.node,
+                archive: is_absent.then_some(Archive::EMPTY),
+                holders: Vec::new(),
+                replica_target: None,
+                skips_replica: false,
+                durable: None,
+            });
+        }
+        if parts.iter().all(|part| part.archive.is_some()) {
+            return;
+        }
+        self.last_number += 1;
+        let checkpoint = ManagedCheckpoint {
+            number: self.last_number,
+            attempt: attempt.number,
+            report: attempt.latest_report.clone(),
+            parts,
+            is_complete: false,
+            is_safe: false,
+            has_failed_upload: false,
+            was_bypassed: false,
+            is_after_exit,
+        };
+        self.checkpoints.insert(0, checkpoint);
+    }
+
+    /// Gives each part that lacks a second copy a node for its replica.
+    fn choose_replica_targets(&mut self, state: &State) {
+        let allocation =
+            self.attempt.as_ref().map(|attempt| &state.allocations[attempt.allocation]);
+        for checkpoint in &mut self.checkpoints {
+            let needs_replicas = checkpoint.is_complete && !checkpoint.is_safe;
+            for (position, part) in checkpoint.parts.iter_mut().enumerate() {
+                let needs_replica = needs_replicas
+                    && !part.skips_replica
+                    && part.durable.is_none()
+                    && part.reachable_holders(state).count() == 1;
+                if !needs_replica {
+                    part.replica_target = None;
+                } else if !part.replica_target.is_some_and(|node| replica::can_hold(state, node)) {
+                    part.replica_target = replica::choose_target(state, allocation, position, part);
+                    part.skips_replica = part.replica_target.is_none();
+                }
+            }
+        }
+    }
+
+    /// Chooses the safe checkpoint to upload. An upload that works is finished first, so that
+    /// frequent checkpoints cannot keep all of them from becoming durable.
+    fn choose_upload(&mut self, state: &State) {
+        let can_upload = |checkpoint: &&ManagedCheckpoint| {
+            checkpoint.is_safe && !checkpoint.is_durable() && checkpoint.is_available(state)
+        };
+        let current = self.uploading_number.and_then(|number| self.checkpoint(number));
+        let current = current.filter(can_upload).filter(|current| !current.has_failed_upload);
+        let newest_durable = self.checkpoints.iter().find(|checkpoint| checkpoint.is_durable());
+        let newest_durable_number = newest_durable.map(|checkpoint| checkpoint.number);
+        let next = self.checkpoints.iter().filter(can_upload).find(|checkpoint| {
+            checkpoint.was_bypassed || Some(checkpoint.number) > newest_durable_number
+        });
+        self.uploading_number = current.or(next).map(|checkpoint| checkpoint.number);
+    }
+}
+
+impl CurrentAttempt {
+    /// Whether no node can report another checkpoint, or change its files.
+    pub(super) fn have_ranks_exited(&self, allocation: &Allocation) -> bool {
+        (0..).zip(&allocation.assignments).all(|(position, assignment)| {
+            has_no_files(assignment)
+                || assignment.is_over() && self.exited_positions.contains(&position)
+        })
+    }
+}
+
+/// Whether an assignment's checkpoint directory is deleted or unreachable.
+fn has_no_files(assignment: &Assignment) -> bool {
+    matches!(assignment.state, AssignmentState::Gone | AssignmentState::Reaped)
+}
+
+fn has_all_rank_files(checkpoint: &ManagedCheckpoint) -> bool {
+    let archives = || checkpoint.parts.iter().filter_map(|part| part.archive);
+    let count: u64 = archives().map(|archive| u64::from(archive.rank_file_count)).sum();
+    archives().all(|archive| count >= u64::from(archive.required_rank_file_count))
+}

@@ -1,0 +1,81 @@
+//! Chooses the node that holds the replica of a part.
+//!
+//! A replica stays in its origin's pool, since a firewall may separate pools. The cost of a choice
+//! does not depend on the size of the cluster: only a sample of the nodes is considered.
+
+use super::Part;
+use crate::command::capability;
+use crate::state::{Allocation, Node, State};
+use yard_common::id::NodeId;
+
+/// How many nodes of the gang are considered.
+const GANG_CANDIDATE_COUNT: usize = 16;
+/// At how many evenly spaced ids the other nodes are sampled. Racks tend to have consecutive ids.
+const SAMPLE_POINT_COUNT: u64 = 16;
+/// How many nodes are considered at each of those ids.
+const NODES_PER_SAMPLE_POINT: usize = 4;
+
+/// Whether a node can take a replica, and is not about to leave the cluster.
+pub(super) fn can_hold(state: &State, id: NodeId) -> bool {
+    state.nodes.get(id).is_some_and(|node| {
+        node.accepts_work(state.now_ms())
+            && node.notice.is_none()
+            && node.inventory.has_capability(capability::MANAGED_CHECKPOINTS)
+    })
+}
+
+/// Chooses a node in another zone if there is one, or else in another rack. Among equals, a spare
+/// is best, since it may need the part anyway; then a node of the gang, so that no other job is
+/// disturbed. Returns `None` if no node can fetch the part.
+pub(super) fn choose_target(
+    state: &State,
+    allocation: Option<&Allocation>,
+    position: usize,
+    part: &Part,
+) -> Option<NodeId> {
+    let source_id = part.reachable_holders(state).next()?;
+    let source = &state.nodes[source_id];
+    source.inventory.peer_port().filter(|port| *port != 0)?;
+    let spare = allocation.and_then(|allocation| allocation.spares().get(position));
+    let assignments = allocation.map_or(&[][..], |allocation| &allocation.assignments);
+    // Each part starts at the next position, so that the replicas spread over the gang.
+    let following_assignments = assignments.iter().cycle().skip(position + 1);
+    let gang_nodes =
+        following_assignments.take(GANG_CANDIDATE_COUNT).map(|assignment| assignment.node);
+    spare
+        .map(|spare| spare.node)
+        .into_iter()
+        .chain(gang_nodes)
+        .chain(sample_nodes(state, source_id))
+        .filter(|id| !part.holders.contains(id) && can_hold(state, *id))
+        .filter(|id| state.nodes[*id].pool == source.pool)
+        .min_by_key(|id| {
+            let candidate = &state.nodes[*id];
+            let is_same_zone = zone_of(state, candidate) == zone_of(state, source);
+            let is_same_rack = label_of(candidate, "rack") == label_of(source, "rack");
+            (is_same_zone, is_same_rack)
+        })
+}
+
+/// A sample of all nodes, which starts after `source`.
+fn sample_nodes(state: &State, source: NodeId) -> impl Iterator<Item = NodeId> {
+    let nodes = state.nodes.records();
+    // A pool that scales leaves a long range of unused ids before its first node.
+    let first_id = nodes.iter().next().map_or(0, |(id, _)| u64::from(id.0));
+    let id_count = (u64::from(nodes.next_id().0) - first_id).max(1);
+    (0..SAMPLE_POINT_COUNT).flat_map(move |point| {
+        let offset = u64::from(source.0) + 1 - first_id + point * id_count / SAMPLE_POINT_COUNT;
+        let start = NodeId(u32::try_from(first_id + offset % id_count).unwrap_or(0));
+        nodes.iter_from(start).take(NODES_PER_SAMPLE_POINT).map(|(id, _)| id)
+    })
+}
+
+fn zone_of<'a>(state: &'a State, node: &'a Node) -> Option<&'a str> {
+    let machine_zone = state.machine_of(node).and_then(|machine| machine.offering.zone.as_deref());
+    machine_zone.or_else(|| label_of(node, "zone"))
+}
+
+fn label_of<'a>(node: &'a Node, name: &str) -> Option<&'a str> {
+    let label = node.inventory.labels.iter().find(|(key, _)| key == name);
+    label.map(|(_, value)| value.as_str())
+}

@@ -1,0 +1,64 @@
+//! Decides which of a task's managed checkpoints are kept, and which of them stay on nodes.
+
+use super::{ManagedCheckpoint, TaskCheckpoints};
+use crate::limits::DURABLE_CHECKPOINTS_MAX;
+use crate::state::{State, TaskPhase};
+use std::collections::BTreeSet;
+use yard_common::id::TaskId;
+
+impl TaskCheckpoints {
+    /// Drops the checkpoints that are no longer needed, and the nodes' copies of durable ones that
+    /// no attempt will resume from.
+    pub(super) fn apply_retention(&mut self, state: &State, task: TaskId) {
+        let status = state.jobs.get(task.job).and_then(|job| job.tasks.get(task.index));
+        let phase = status.map(|status| status.phase);
+        let durable_count_max =
+            if phase == Some(TaskPhase::Succeeded) { 1 } else { DURABLE_CHECKPOINTS_MAX };
+        let mut kept_numbers = self.needed_numbers();
+        let durable = self.checkpoints.iter().filter(|checkpoint| checkpoint.is_durable());
+        kept_numbers.extend(durable.take(durable_count_max).map(|checkpoint| checkpoint.number));
+        self.checkpoints.retain(|checkpoint| kept_numbers.contains(&checkpoint.number));
+
+        let may_resume = phase.is_some_and(|phase| !phase.state().is_terminal());
+        let local_number = self.newest_safe().filter(|_| may_resume).map(|newest| newest.number);
+        for checkpoint in &mut self.checkpoints {
+            if checkpoint.is_durable() && Some(checkpoint.number) != local_number {
+                checkpoint.parts.iter_mut().for_each(|part| part.holders.clear());
+            }
+        }
+    }
+
+    /// Drops the oldest durable checkpoint that is not needed, and returns whether there was one.
+    /// The newest durable one always stays.
+    pub(super) fn drop_oldest_surplus_checkpoint(&mut self) -> bool {
+        let needed_numbers = self.needed_numbers();
+        let durable = self.checkpoints.iter().filter(|checkpoint| checkpoint.is_durable());
+        let older_numbers = durable.skip(1).map(|checkpoint| checkpoint.number);
+        let Some(number) = older_numbers.filter(|number| !needed_numbers.contains(number)).last()
+        else {
+            return false;
+        };
+        self.checkpoints.retain(|checkpoint| checkpoint.number != number);
+        true
+    }
+
+    /// The numbers of the checkpoints that must be kept, whether or not they are durable.
+    fn needed_numbers(&self) -> BTreeSet<u64> {
+        let newest_safe = self.newest_safe();
+        let safe_step = newest_safe.and_then(ManagedCheckpoint::step);
+        // The nodes of a bypassed checkpoint may return before the job reaches its step again.
+        let bypassed = self
+            .checkpoints
+            .iter()
+            .filter(|checkpoint| checkpoint.was_bypassed && checkpoint.step() > safe_step)
+            .max_by_key(|checkpoint| checkpoint.step());
+        let newest_resumable = self.checkpoints.iter().find(|checkpoint| checkpoint.is_resumable());
+        let needed = [self.checkpoints.first(), newest_resumable, newest_safe, bypassed];
+        // Nodes read the resume point only before their ranks start, and so before any report.
+        let starting_attempt =
+            self.attempt.as_ref().filter(|attempt| attempt.latest_report.is_none());
+        let resume_number = starting_attempt.and_then(|attempt| attempt.resume_number);
+        let numbers = needed.into_iter().flatten().map(|checkpoint| checkpoint.number);
+        numbers.chain(self.uploading_number).chain(resume_number).collect()
+    }
+}

@@ -1,0 +1,362 @@
+//! Derives from the catalog what a node must do, and where an attempt finds its checkpoint.
+//!
+//! Like a desired set, a node's work is a complete list that replaces the previous one. A node
+//! deletes every archive that the list does not name.
+
+use super::{ManagedCheckpoint, Part, PartId, ReportedCheckpoint, TaskCheckpoints};
+use crate::agent::AssignmentId;
+use crate::state::{Allocation, State};
+use minicbor::{Decode, Encode};
+use yard_common::cause::ExitCause;
+use yard_common::id::{AllocationId, NodeId, TaskId};
+use yard_common::image::Digest;
+
+/// Everything that one node must do for managed checkpoints.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct NodeWork {
+    /// The parts to capture.
+    #[n(0)]
+    pub captures: Vec<CaptureRequest>,
+    /// The archives to keep, fetch or upload.
+    #[n(1)]
+    pub archives: Vec<ArchiveWork>,
+    /// The node's assignments with managed checkpoints, unless their attempt has ended.
+    #[n(2)]
+    pub assignments: Vec<ManagedAssignment>,
+}
+
+/// An assignment with managed checkpoints.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ManagedAssignment {
+    /// The assignment.
+    #[n(0)]
+    pub id: AssignmentId,
+    /// Its task.
+    #[n(1)]
+    pub task: TaskId,
+    /// What its attempt still waits for.
+    #[n(2)]
+    pub save_status: SaveStatus,
+}
+
+/// A request to capture a part. It stays in the list until the checkpoint is complete.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct CaptureRequest {
+    /// The part.
+    #[n(0)]
+    pub part: PartId,
+    /// The assignment whose checkpoint directory has the files.
+    #[n(1)]
+    pub assignment: AssignmentId,
+    /// The job's report; `None` to capture only the files that are no checkpoint.
+    #[n(2)]
+    pub report: Option<ReportedCheckpoint>,
+    /// Whether this node has reported the checkpoint, and so must have files of it.
+    #[n(3)]
+    pub is_reporter: bool,
+    /// Whether all ranks have exited, so that an unfinished file stays unfinished.
+    #[n(4)]
+    pub have_ranks_exited: bool,
+}
+
+/// An archive that a node needs.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ArchiveWork {
+    /// The part, and its other copies.
+    #[n(0)]
+    pub location: PartLocation,
+    /// Why the node needs it.
+    #[n(1)]
+    pub duty: ArchiveDuty,
+    /// Whether the machine must not be deleted, because the part has no durable copy yet.
+    #[n(2)]
+    pub blocks_deletion: bool,
+    /// Whether the last upload of a part of its checkpoint failed.
+    #[n(3)]
+    pub has_failed_upload: bool,
+}
+
+/// What a node does with an archive.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[cbor(index_only)]
+pub enum ArchiveDuty {
+    /// Keep it, and serve it to other nodes.
+    #[n(0)]
+    Keep,
+    /// Keep it, and upload it to durable storage.
+    #[n(1)]
+    Upload,
+    /// Fetch it as a replica.
+    #[n(2)]
+    Replicate,
+    /// Fetch it as a spare, without becoming a holder.
+    #[n(3)]
+    Prefetch,
+}
+
+/// Where the copies of a part are.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct PartLocation {
+    /// The part.
+    #[n(0)]
+    pub id: PartId,
+    /// The node that wrote it, which is part of the durable copy's label.
+    #[n(1)]
+    pub origin: NodeId,
+    /// The hash of its archive's manifest.
+    #[n(2)]
+    pub hash: Digest,
+    /// The size of its archive.
+    #[n(3)]
+    pub size_bytes: u64,
+    /// The reachable nodes that have it.
+    #[n(4)]
+    pub holders: Vec<Holder>,
+    /// Whether durable storage has it.
+    #[n(5)]
+    pub is_durable: bool,
+    /// The step of its checkpoint, for messages.
+    #[n(6)]
+    pub step: Option<u64>,
+}
+
+/// A node that has an archive.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Holder {
+    /// The node.
+    #[n(0)]
+    pub node: NodeId,
+    /// Its name, for messages.
+    #[n(1)]
+    pub name: Box<str>,
+    /// The host name or address of its agent.
+    #[n(2)]
+    pub address: String,
+    /// The port of its agent; 0 if it does not listen.
+    #[n(3)]
+    pub port: u16,
+}
+
+/// Whether an assignment whose ranks have exited may delete its checkpoint directory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum SaveStatus {
+    /// Some ranks of the attempt may still report a checkpoint.
+    #[n(0)]
+    Running,
+    /// The last checkpoint is being copied.
+    #[n(1)]
+    Copying,
+    /// Nothing is left to wait for.
+    #[n(2)]
+    Done,
+}
+
+/// Where an attempt starts.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct ResumePlan {
+    /// The checkpoint to resume from; `None` to start from the beginning.
+    #[n(0)]
+    pub checkpoint: Option<ResumePoint>,
+    /// The step of a newer checkpoint that was safe, but has no reachable copy.
+    #[n(1)]
+    pub unavailable_step: Option<u64>,
+    /// Whether the chosen checkpoint has become unreadable since the attempt was placed. The
+    /// attempt then fails, because other nodes may have restored it already.
+    #[n(2)]
+    pub is_unavailable: bool,
+}
+
+/// A checkpoint to resume from.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ResumePoint {
+    /// Its path, relative to the checkpoint directory.
+    #[n(0)]
+    pub path: Box<str>,
+    /// Its step.
+    #[n(1)]
+    pub step: u64,
+    /// Its parts that have files, by position.
+    #[n(2)]
+    pub parts: Vec<PartLocation>,
+}
+
+impl State {
+    /// What a node must do for managed checkpoints.
+    #[must_use]
+    pub fn checkpoint_work(&self, node: NodeId) -> NodeWork {
+        let mut work = NodeWork::default();
+        for task in self.checkpoints.tasks_of_node(node) {
+            let Some(record) = self.checkpoints.tasks.get(&task) else { continue };
+            self.add_assignment_work(&mut work, node, task, record);
+            for checkpoint in &record.checkpoints {
+                for (id, part) in checkpoint.identified_parts(task) {
+                    work.archives.extend(self.archive_work(node, record, checkpoint, id, part));
+                }
+            }
+        }
+        let spare_of = self.nodes.get(node).and_then(|node| node.spare_of.as_ref());
+        for allocation in spare_of.into_iter().flatten() {
+            let Some((task, record)) = self.managed_task_of(*allocation) else { continue };
+            let point = record.newest_safe().and_then(|newest| self.resume_point(task, newest));
+            work.archives.extend(point.into_iter().flat_map(|point| point.parts).map(|location| {
+                ArchiveWork {
+                    location,
+                    duty: ArchiveDuty::Prefetch,
+                    blocks_deletion: false,
+                    has_failed_upload: false,
+                }
+            }));
+        }
+        work
+    }
+
+    /// Where an allocation's attempt starts; `None` unless it has managed checkpoints.
+    #[must_use]
+    pub fn resume_plan(&self, allocation: AllocationId) -> Option<ResumePlan> {
+        let (task, record) = self.managed_task_of(allocation)?;
+        let attempt = record.attempt.as_ref()?;
+        let chosen = attempt.resume_number.and_then(|number| record.checkpoint(number));
+        let available = chosen.filter(|checkpoint| checkpoint.is_available(self));
+        Some(ResumePlan {
+            checkpoint: available.and_then(|checkpoint| self.resume_point(task, checkpoint)),
+            unavailable_step: attempt.unavailable_step,
+            is_unavailable: attempt.resume_number.is_some() && available.is_none(),
+        })
+    }
+
+    /// The task that an allocation runs, with its record, if it has managed checkpoints.
+    #[must_use]
+    pub fn managed_task_of(&self, id: AllocationId) -> Option<(TaskId, &TaskCheckpoints)> {
+        let allocation = self.allocations.get(id).filter(|_| !self.checkpoints.tasks.is_empty())?;
+        // Tasks with checkpoints never run in chains, so the first task is the only one.
+        let (index, _) = allocation.chain.tasks().next()?;
+        let task = TaskId { job: allocation.job, index };
+        Some((task, self.checkpoints.tasks.get(&task)?))
+    }
+
+    /// Adds the work for the assignments that a task's current attempt has on a node.
+    fn add_assignment_work(
+        &self,
+        work: &mut NodeWork,
+        node: NodeId,
+        task: TaskId,
+        record: &TaskCheckpoints,
+    ) {
+        let Some(attempt) = &record.attempt else { return };
+        let allocation = &self.allocations[attempt.allocation];
+        let incomplete = record.checkpoints.first().filter(|newest| !newest.is_complete);
+        for (position, assignment) in (0..).zip(&allocation.assignments) {
+            if assignment.node != node {
+                continue;
+            }
+            let assignment_id = Allocation::assignment_id(attempt.allocation, assignment);
+            let save_status = record.save_status(self).unwrap_or(SaveStatus::Done);
+            work.assignments.push(ManagedAssignment { id: assignment_id, task, save_status });
+            let Some(checkpoint) = incomplete else { continue };
+            let report = checkpoint.report.as_ref();
+            if report.is_some_and(|report| report.absent_positions.contains(&position)) {
+                continue;
+            }
+            // Of two assignments on the reporting node, either may have the files.
+            let is_alone =
+                attempt.nodes.iter().filter(|other_node| **other_node == node).count() == 1;
+            work.captures.push(CaptureRequest {
+                part: PartId { task, attempt: attempt.number, number: checkpoint.number, position },
+                assignment: assignment_id,
+                report: report.cloned(),
+                is_reporter: is_alone && report.is_some_and(|report| report.reporter == node),
+                have_ranks_exited: attempt.have_ranks_exited(allocation),
+            });
+        }
+    }
+
+    fn archive_work(
+        &self,
+        node: NodeId,
+        record: &TaskCheckpoints,
+        checkpoint: &ManagedCheckpoint,
+        id: PartId,
+        part: &Part,
+    ) -> Option<ArchiveWork> {
+        if !part.nodes().any(|other_node| other_node == node) {
+            return None;
+        }
+        // The replica's node uploads, which spares the origin's network, and survives its loss.
+        let is_uploader = part.reachable_holders(self).last() == Some(node);
+        let lacks_durable_copy = checkpoint.is_complete && part.durable.is_none();
+        let is_upload_due = record.uploading_number == Some(checkpoint.number)
+            || !checkpoint.is_safe && part.skips_replica;
+        let duty = if part.replica_target == Some(node) {
+            ArchiveDuty::Replicate
+        } else if lacks_durable_copy && is_upload_due && is_uploader {
+            ArchiveDuty::Upload
+        } else {
+            ArchiveDuty::Keep
+        };
+        // While uploads fail, one machine per part is kept, and not two.
+        let blocks_deletion = lacks_durable_copy && (is_uploader || !checkpoint.has_failed_upload);
+        Some(ArchiveWork {
+            location: self.part_location(id, part)?,
+            duty,
+            blocks_deletion,
+            has_failed_upload: checkpoint.has_failed_upload,
+        })
+    }
+
+    fn resume_point(&self, task: TaskId, checkpoint: &ManagedCheckpoint) -> Option<ResumePoint> {
+        let report = checkpoint.report.as_ref()?;
+        let parts = checkpoint.identified_parts(task);
+        Some(ResumePoint {
+            path: report.path.clone(),
+            step: report.step,
+            parts: parts.filter_map(|(id, part)| self.part_location(id, part)).collect(),
+        })
+    }
+
+    /// Where the copies of a part are; `None` if it has no files.
+    #[must_use]
+    pub fn part_location(&self, id: PartId, part: &Part) -> Option<PartLocation> {
+        let archive = part.archive.filter(|_| part.has_files())?;
+        let checkpoint = self.checkpoints.tasks.get(&id.task)?.checkpoint(id.number);
+        let holders = part.reachable_holders(self).map(|holder| {
+            let node = &self.nodes[holder];
+            Holder {
+                node: holder,
+                name: node.name.clone(),
+                address: node.inventory.address.clone(),
+                port: node.inventory.peer_port().unwrap_or(0),
+            }
+        });
+        Some(PartLocation {
+            id,
+            origin: part.origin,
+            hash: archive.hash,
+            size_bytes: archive.size_bytes,
+            holders: holders.collect(),
+            is_durable: part.durable.is_some(),
+            step: checkpoint.and_then(ManagedCheckpoint::step),
+        })
+    }
+}
+
+impl TaskCheckpoints {
+    /// What the current attempt still waits for; `None` if there is no such attempt.
+    #[must_use]
+    pub fn save_status(&self, state: &State) -> Option<SaveStatus> {
+        let attempt = self.attempt.as_ref()?;
+        let allocation = state.allocations.get(attempt.allocation)?;
+        let own_newest = self.checkpoints.first().filter(|newest| newest.attempt == attempt.number);
+        // A cancel frees the resources once the files are captured. The copies continue without
+        // the attempt.
+        let is_cancelled = allocation.stop_cause == Some(ExitCause::Cancelled);
+        let is_awaited = own_newest.is_some_and(|newest| !is_cancelled || !newest.is_complete);
+        Some(if !attempt.have_ranks_exited(allocation) {
+            SaveStatus::Running
+        } else if attempt.is_capture_due || is_awaited && self.is_copy_in_progress(state) {
+            SaveStatus::Copying
+        } else {
+            SaveStatus::Done
+        })
+    }
+}
