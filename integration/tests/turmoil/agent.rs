@@ -221,6 +221,7 @@ impl FakeAgent {
                         | CoordinatorMessageKind::Evacuate(_)
                         | CoordinatorMessageKind::Members(_)
                         | CoordinatorMessageKind::Pong(_)
+                        | CoordinatorMessageKind::CheckpointWork(_)
                         | CoordinatorMessageKind::Setup(_) => (),
                     }
                 }
