@@ -21,6 +21,7 @@
 //! - [`simulated`]: fake agents, for testing real coordinators under the load of a large fleet.
 //! - `session` implements the protocol between a node and the coordinators.
 //! - `staging` fetches an assignment's code, image and inputs, and saves its outputs.
+//! - `bucket` writes and reads the chunks of archives in the cluster's bucket (docs/adr/0089).
 //! - `pool_images` preloads and checks the images of the node's pool.
 //! - `node_images` connects the image store to the coordinators and to other nodes.
 //! - `peers` connects the shims of a gang across nodes (docs/adr/0035), and passes code and image
@@ -41,6 +42,7 @@
 #![forbid(unsafe_code)]
 
 pub mod accounts;
+mod bucket;
 mod checkpoints;
 pub mod cloud;
 mod cluster;

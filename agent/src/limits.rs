@@ -191,3 +191,6 @@ pub const SAMPLE_ROUNDS_MAX: usize = 32;
 /// Parts of checkpoints that other nodes download from this one concurrently. Further nodes use
 /// another copy, or try again.
 pub const PEER_CHECKPOINT_DOWNLOADS_MAX: usize = 16;
+/// Chunks of 16 MiB that a node uploads to the cluster's bucket concurrently, and that the download
+/// of one checkpoint part requests ahead.
+pub const BUCKET_CONCURRENT_CHUNKS_MAX: usize = 4;

@@ -1,11 +1,11 @@
 //! The coordinator's configuration file, with local settings such as addresses and paths.
 //! Cluster-wide settings are in the replicated state instead.
 
-use crate::HistoryOptions;
 use crate::limits::EVACUATED_BYTES_DEFAULT;
 use crate::proposer::{DEFAULT_ROUND_TRIP_MS, DiskOptions};
 use crate::sealing_keys::default_keys_dir;
 use crate::service::Options;
+use crate::{BucketSettings, HistoryOptions};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use yard_core::lease::{LEASE_MS_MAX, LEASE_MS_MIN, LeaseTimes};
@@ -89,6 +89,7 @@ impl Options {
             Options { evacuated_bytes_max: evacuated_mib << 20, ..Options::new(data_dir, listen) };
         Some(Options {
             history: history_options(root),
+            bucket: root.section("bucket", BucketSettings::from_section),
             keys_dir,
             user,
             longest_lease,

@@ -16,6 +16,7 @@
 //! | `leader` | the work of the leader: scheduler, autoscaler, time, failure detection, services |
 //! | `log_replicas`, `bundles` | log replicas, job code and output copies, outside the Raft log |
 //! | `replication` | keeps enough copies of everything that is stored outside the Raft log |
+//! | `bucket` | checks the cluster's bucket, deletes its garbage, and protects it for backups |
 //! | `sessions` | the control streams of agents, and requests to agents |
 //! | `instances` | the connected instances of services, such as providers |
 //! | `provisioning` | machine orders, messages of providers, and downloads of the `yard` binary |
@@ -41,6 +42,7 @@
 mod address_changes;
 mod api;
 pub mod backup;
+mod bucket;
 mod certificate;
 mod checkpoint_copies;
 mod config;
@@ -92,4 +94,5 @@ pub use service::{
 pub use version::{BuildInfo, CommandCodec, Commands};
 pub use volumes::InlineMountRule;
 pub use yard_coordinator_consensus::{proposer, raft};
+pub use yard_coordinator_files::bucket::BucketSettings;
 pub use yard_coordinator_storage::{env, storage};

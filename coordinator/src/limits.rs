@@ -208,3 +208,10 @@ const _: () =
     assert!(2 * PUBLIC_REQUEST_BYTES_MAX + WAITING_CALL_OVERHEAD_BYTES < USER_BUFFERED_BYTES_MAX);
 const _: () = assert!(USER_CALLS_MAX < QUEUED_PROPOSALS_MAX / 8, "a user leaves room for others");
 const _: () = assert!(UNAUTHENTICATED_REQUEST_BYTES_MAX < PUBLIC_REQUEST_BYTES_MAX);
+
+// --- The cluster's bucket --------------------------------------------------------------------
+
+/// The smallest copy that is stored in the bucket. Smaller ones stay on the coordinators.
+pub const BUCKET_COPY_BYTES_MIN: u64 = 1 << 20;
+/// Objects that seem missing or damaged, and that one garbage collection checks again.
+pub const BUCKET_DAMAGE_CHECKS_MAX: usize = 64;

@@ -73,6 +73,11 @@ pub const RELAY_TO_HEADER: &str = "yard-relay-to";
 /// The output name under which an agent evacuates the logs of an attempt. No real output can have
 /// this name.
 pub const EVACUATED_LOGS_OUTPUT_NAME: &str = ".logs";
+/// The size of the chunks in which the cluster's bucket stores an archive. It is part of the stored
+/// format.
+pub const BUCKET_CHUNK_BYTES: u64 = 4 * BUCKET_BLOCK_BYTES;
+/// The bytes of such an archive that share a checksum.
+pub const BUCKET_BLOCK_BYTES: u64 = 4 << 20;
 
 /// The name of the file, among the evacuated logs, that holds the [`internal::EvacuatedLogIndex`].
 pub const EVACUATED_LOG_INDEX_FILE: &str = "index";

@@ -6,6 +6,7 @@
 //! - `directory`: an assignment's checkpoint directory, and the program that reads and writes it.
 //! - `capture`: writes a part from that directory to an archive.
 //! - `source`: reads an archive from this node, another node or durable storage.
+//! - `download`: reads an archive straight from the cluster's bucket.
 //! - `copy`: fetches replicas, and uploads durable copies.
 //!
 //! `staging::checkpoint` restores a checkpoint before an attempt, and delays the attempt's end
@@ -17,6 +18,7 @@
 mod capture;
 mod copy;
 mod directory;
+mod download;
 mod source;
 mod store;
 

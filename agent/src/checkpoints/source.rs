@@ -1,5 +1,7 @@
-//! Reads the archive of a part from wherever it is: this node, another node, or a coordinator.
+//! Reads the archive of a part from wherever it is: this node, another node, the bucket, or a
+//! coordinator.
 
+use super::download::stream_from_bucket;
 use super::{NodeCheckpoints, report_part_event, to_cause};
 use crate::cluster::{Cluster, link};
 use crate::peers::{self, FetchError};
@@ -25,6 +27,8 @@ const REOPEN_COUNT_MAX: u32 = 5;
 enum Source {
     ThisNode,
     Peer(Holder),
+    /// The cluster's bucket, in which the archive has this size.
+    Bucket(u64),
     Coordinator(MemberId, String),
 }
 
@@ -72,6 +76,7 @@ impl<'a> PartReader<'a> {
         // Replicas come first: unlike an origin, their nodes are rarely busy with a capture.
         let peers = location.holders.iter().rev().filter(|holder| !is_this_node(holder));
         sources.extend(peers.filter(|holder| holder.port != 0).cloned().map(Source::Peer));
+        sources.extend(location.is_in_bucket.then_some(Source::Bucket(location.size_bytes)));
         let mut coordinators = cluster.roster_store.subscribe().borrow().members.clone();
         coordinators.retain(|_| location.is_durable);
         let coordinator_count = coordinators.len();
@@ -133,6 +138,7 @@ impl<'a> PartReader<'a> {
         let cause = match &source {
             Source::ThisNode => format!("node {}: {cause}", self.cluster.node_name),
             Source::Peer(holder) => format!("node {}: {cause}", holder.name),
+            Source::Bucket(_) => format!("the bucket: {cause}"),
             Source::Coordinator(id, _) => format!("coordinator {id}: {cause}"),
         };
         tracing::warn!(task = %self.location.id.task, cause, "cannot read a copy of a checkpoint");
@@ -154,6 +160,8 @@ impl<'a> PartReader<'a> {
                 Some(holder.node)
             }
             Source::Peer(holder) => Some(holder.node),
+            // The coordinators read the same object next, and determine whether it is lost.
+            Source::Bucket(_) => return,
             Source::Coordinator(..) => {
                 self.coordinator_count -= 1;
                 if self.coordinator_count > 0 {
@@ -207,6 +215,7 @@ async fn open(
                 Err(error) => Err(Status::unavailable(error.to_string())),
             }
         }
+        Source::Bucket(size_bytes) => Ok(stream_from_bucket(cluster, request, *size_bytes)),
         Source::Coordinator(id, address) => {
             let relay = cluster.relay_address_for(address);
             let client = link::client_for_member(relay.as_deref(), *id, address, &cluster.tls);

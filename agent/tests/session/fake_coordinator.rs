@@ -516,6 +516,13 @@ impl AgentService for FakeCoordinator {
         Err(Status::unimplemented("the fake coordinator has no checkpoints"))
     }
 
+    async fn presign_checkpoint_chunk(
+        &self,
+        _: Request<internal::ReadCheckpointPartRequest>,
+    ) -> Result<Response<internal::PresignCheckpointChunkResponse>, Status> {
+        Err(Status::unimplemented("the fake coordinator has no bucket"))
+    }
+
     async fn pin_image(
         &self,
         _: Request<PinImageRequest>,

@@ -105,3 +105,14 @@ pub const OUTPUT_LISTING_BYTES_MAX: usize = 256 << 10;
 /// files in bundles. An entry is for one *tree*: a file list with the contents that it names. The
 /// oldest entry is dropped first.
 pub const CACHED_TREES_MAX: usize = 8;
+
+// --- The cluster's bucket --------------------------------------------------------------------
+
+/// Blocks of objects that a coordinator caches for its readers. Each has 4 MiB.
+pub const BUCKET_CACHED_BLOCKS_MAX: usize = 16;
+/// Bytes of the description of a failed request. The rest is cut off.
+pub const BUCKET_ERROR_BYTES_MAX: usize = 300;
+/// Backups whose objects are protected from deletion. The oldest ones lose their protection first.
+pub const BUCKET_PINS_MAX: usize = 1_000;
+/// How long after a restore the objects from before it are kept, even if no stub refers to them.
+pub const BUCKET_RESTORE_GRACE_MS: u64 = 30 * 24 * 3_600 * 1_000;

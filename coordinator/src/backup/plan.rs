@@ -106,7 +106,8 @@ pub(crate) async fn plan_backup(
         plan.summary.omitted.add(DataKind::Other, &reason, []);
     }
     if scope.includes_copies {
-        add_copies(&mut plan, coordinator, state, &survey).await?
+        add_copies(&mut plan, coordinator, state, &survey).await?;
+        crate::bucket::pin_for_backup(coordinator, &plan.outputs_and_logs, &mut plan.summary).await;
     } else {
         record_omitted_copies(&mut plan.summary, state, &survey.rows)
     }

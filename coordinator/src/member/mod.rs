@@ -21,6 +21,7 @@ use self::read_index::ReadIndexHandle;
 use self::recent_events::RecentEvents;
 use self::user_limits::UserLimits;
 use crate::attempts::AttemptHistory;
+use crate::bucket::BucketHealth;
 use crate::bundles::BundleStore;
 use crate::certificate::CertificateManager;
 use crate::counters::Counters;
@@ -107,6 +108,8 @@ pub(crate) struct LocalCoordinator {
     pub(crate) code_bundles: BundleStore,
     /// Copies of the outputs of jobs.
     pub(crate) output_copies: BundleStore,
+    /// This coordinator's problems with the cluster's bucket.
+    pub(crate) bucket_health: BucketHealth,
     /// Keeps enough copies of keys, code, outputs, logs and attempt records on the coordinators.
     pub(crate) replication: Replication,
     /// Notified whenever a job is removed from the state.

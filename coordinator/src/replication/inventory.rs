@@ -55,6 +55,8 @@ pub(super) struct InventoryEntry {
 
 /// Prefixes the keys of [`Inventory::problems`] that concern the history database.
 pub(super) const HISTORY_PROBLEM_PREFIX: &str = "history";
+/// The key of a coordinator's problem with the cluster's bucket.
+pub(super) const BUCKET_PROBLEM_KEY: &str = "bucket";
 
 /// All copies that one coordinator stores.
 #[derive(Default)]
@@ -311,9 +313,11 @@ async fn list_local(
     let history_problems = history_problems
         .enumerate()
         .map(|(position, message)| (format!("{HISTORY_PROBLEM_PREFIX}.{position}"), message));
+    let bucket_problem = crate::bucket::problem(coordinator).await;
+    let bucket_problem = bucket_problem.map(|message| (BUCKET_PROBLEM_KEY.to_string(), message));
     Ok(Inventory {
         entries,
-        problems: problems.chain(history_problems).collect(),
+        problems: problems.chain(history_problems).chain(bucket_problem).collect(),
         is_legacy: false,
     })
 }

@@ -52,7 +52,7 @@ pub(crate) use quorum::{QuorumOutcome, replicate_code, replicate_key};
 pub(crate) use removal::{DrainOutcome, DrainStatus};
 pub(crate) use repair::{run, serve_repair};
 pub(crate) use report::{replication_status, summarize_affected_jobs};
-pub(crate) use source::{Chunk, RetentionCache, read_chunk};
+pub(crate) use source::{Chunk, RetentionCache, fetch_evacuated_page, read_chunk};
 pub(crate) use survey::{Survey, SurveyedItem, survey};
 pub(crate) use uncopied::{uncopied_on_node, uncopied_outputs};
 

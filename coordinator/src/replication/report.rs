@@ -2,7 +2,7 @@
 //! which stored item: it has a row ([`SurveyedItem`]) for each item, and a [`CoordinatorStatus`]
 //! for each coordinator.
 
-use super::inventory::HISTORY_PROBLEM_PREFIX;
+use super::inventory::{BUCKET_PROBLEM_KEY, HISTORY_PROBLEM_PREFIX};
 use super::item::ItemKind;
 use super::plan::{ReplicationHealth, replication_health};
 use super::repair::SURVEY_PAUSE_FACTOR;
@@ -106,6 +106,8 @@ fn coordinator_summary(
     let missing_rows: Vec<&SurveyedItem> = survey.rows.iter().filter(is_missing).collect();
     let history_problems =
         status.problems.iter().filter(|(kind, _)| kind.starts_with(HISTORY_PROBLEM_PREFIX));
+    let mut problems = status.problems.clone();
+    let bucket_problem = problems.remove(BUCKET_PROBLEM_KEY).unwrap_or_default();
     v1::MemberStorage {
         member_id: id.0,
         unreachable: match &status.inventory_status {
@@ -115,7 +117,8 @@ fn coordinator_summary(
         // A `Legacy` coordinator runs an old version, which can list only some kinds of items.
         is_partly_listed: status.inventory_status == InventoryStatus::Legacy,
         lacks_required: Some(affected_data_of_rows(&missing_rows)),
-        problems: status.problems.values().cloned().collect(),
+        problems: problems.into_values().collect(),
+        bucket_problem,
         history_problems: history_problems.map(|(_, problem)| problem.clone()).collect(),
     }
 }

@@ -69,6 +69,7 @@ pub(crate) async fn read_chunk(
             request.attempt = label.attempt.0;
             request.node_id = label.node.0;
             request.name.clone_from(&label.name);
+            request.reads_stub = true;
         }
         Item::Log(stream_id) => {
             let request = ReadLogReplicaRequest {
@@ -118,7 +119,7 @@ async fn read_local_chunk(
             .open_tree((*owner, *manifest_hash))
             .await?
             .map(|reader| (*manifest_hash, Arc::new(reader))),
-        Item::Output(label) => local.output_copies.open_copy(label.clone()).await?,
+        Item::Output(label) => local.output_copies.open_bundle_of_copy(label.clone()).await?,
         Item::Log(stream) => {
             let piece = local.log_replicas.read(*stream, offset).await;
             let is_found = piece.is_some();
@@ -287,7 +288,7 @@ impl RetentionCache {
 
 /// Fetches the page of a coordinator's evacuated copies that follows `after_label`. An empty page
 /// marks the end.
-pub(super) async fn fetch_evacuated_page(
+pub(crate) async fn fetch_evacuated_page(
     local: &LocalCoordinator,
     from: MemberId,
     after_label: Option<CopyLabel>,

@@ -41,6 +41,7 @@ use tonic_health::server::HealthReporter;
 use yard_common::ErrorCode;
 use yard_common::id::LeaderId;
 use yard_common::spec::Features;
+use yard_coordinator_files::bucket::{Bucket, BucketSettings};
 use yard_core::command::{Actor, ClusterCommand, Command};
 use yard_core::lease::LeaseTimes;
 use yard_proto::PUBLIC_DESCRIPTORS;
@@ -84,6 +85,8 @@ pub struct Options {
     pub disk: DiskOptions,
     /// The disk space that the outputs and logs of deleted machines may take, in bytes.
     pub evacuated_bytes_max: u64,
+    /// The cluster's bucket, if it has one.
+    pub bucket: Option<BucketSettings>,
     /// The settings of the history database.
     pub history: HistoryOptions,
     /// The longest lease that a pool may give its nodes; the same on all coordinators.
@@ -108,6 +111,7 @@ impl Options {
             inline_mounts: Vec::new(),
             disk: DiskOptions::DEFAULT,
             evacuated_bytes_max: crate::limits::EVACUATED_BYTES_DEFAULT,
+            bucket: None,
             history: HistoryOptions::default(),
             longest_lease: LeaseTimes::DEFAULT,
             round_trip_ms: proposer::DEFAULT_ROUND_TRIP_MS,
@@ -349,6 +353,7 @@ fn spawn_background_tasks(
     tasks.spawn("replication", crate::replication::run(Arc::clone(coordinator), stop()));
     tasks.spawn("copies", removed_jobs::run(Arc::clone(coordinator), data_dir, stop()));
     tasks.spawn("scrub", scrub_stored_files(Arc::clone(coordinator), stop()));
+    tasks.spawn("bucket", crate::bucket::run(Arc::clone(coordinator), stop()));
     tasks.spawn("moves", address_propagation::run(Arc::clone(coordinator), stop()));
 }
 
@@ -411,6 +416,8 @@ impl Service {
             Arc::new(Peers::new(Arc::clone(&client_tls), Arc::clone(&env), incarnation, timeouts));
         let (log_replicas, code_bundles, output_copies) =
             open_stores(&dir, &env, options.evacuated_bytes_max);
+        let cluster = identity.certificate_info().cluster;
+        let bucket = options.bucket.map(|bucket| Bucket::new(bucket, cluster, Arc::clone(&env)));
         let (journal, attempts) = load_attempts_and_addresses(&dir, &env, &peers);
         let build = options.build;
         let raft_options = proposer::Options {
@@ -479,7 +486,8 @@ impl Service {
             log_replicas,
             sealing_keys: SealingKeys::load(options.keys_dir),
             code_bundles,
-            output_copies,
+            output_copies: output_copies.with_bucket(bucket),
+            bucket_health: Default::default(),
             replication: Default::default(),
             job_removed: Default::default(),
             peers,

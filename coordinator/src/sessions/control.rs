@@ -629,9 +629,10 @@ impl ControlStream {
 
     /// Sends the evacuation request of a managed machine, if it has changed.
     fn send_evacuation(&mut self, state: &State) {
+        let has_bucket = self.coordinator.output_copies.bucket().is_ok();
         if let Some(request) = self
             .agent_boot_id
-            .and_then(|_| self.sent_evacuation.next_request_to_send(state, self.node))
+            .and_then(|_| self.sent_evacuation.next_request_to_send(state, self.node, has_bucket))
         {
             self.enqueue(CoordinatorPayload::Evacuate(request));
         }

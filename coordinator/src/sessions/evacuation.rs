@@ -4,6 +4,8 @@ use crate::limits::NEEDED_CHECKPOINTS_MAX;
 use std::time::Duration;
 use tokio::time::Instant;
 use yard_common::id::NodeId;
+use yard_core::command::capability;
+use yard_core::feature;
 use yard_core::provision::{CapacityType, Machine, MachinePhase};
 use yard_core::state::{State, TaskPhase};
 use yard_proto::internal::{Evacuate, NeededCheckpoint};
@@ -17,20 +19,31 @@ pub(super) struct SentEvacuation(Option<(Evacuate, Instant)>);
 
 impl SentEvacuation {
     /// Returns the current request, and records it as sent. `None` if the agent already has it, or
-    /// if the node is not a managed machine.
+    /// if the node has nothing to copy: it is not a managed machine, and cannot use a bucket.
     pub(super) fn next_request_to_send(
         &mut self,
         state: &State,
         node_id: NodeId,
+        has_bucket: bool,
     ) -> Option<Evacuate> {
         let node = state.nodes.get(node_id)?;
-        let machine = state.machine_of(node)?;
+        // The version that has added managed checkpoints has also added uploads to a bucket.
+        let has_bucket = has_bucket
+            && state.feature_level >= feature::MANAGED_STORAGE
+            && node.inventory.has_capability(capability::MANAGED_CHECKPOINTS);
+        let Some(machine) = state.machine_of(node) else {
+            let request = Evacuate { has_bucket, ..Evacuate::default() };
+            let previous = self.0.replace((request.clone(), Instant::now()));
+            let had_bucket = previous.is_some_and(|(sent_request, _)| sent_request.has_bucket);
+            return (has_bucket != had_bucket).then_some(request);
+        };
         let has_unsaved_data = machine.unsaved_data.is_some();
         // The number identifies the evacuation. `None` means that none is due now.
         let evacuation_number = must_evacuate(machine.phase, has_unsaved_data, node.is_idle())
             .then_some(machine.evacuation_number);
         if let Some((sent_request, computed_at)) = &self.0
             && sent_request.evacuation_number == evacuation_number
+            && sent_request.has_bucket == has_bucket
             && (sent_request.checkpoints.is_empty() || computed_at.elapsed() < RESCAN_INTERVAL)
         {
             return None;
@@ -39,7 +52,12 @@ impl SentEvacuation {
             .map(|_| needed_checkpoints(state, node_id, machine))
             .unwrap_or_default();
         let is_spot = machine.capacity_type == CapacityType::Spot;
-        let request = Evacuate { evacuation_number, copy_after_each_attempt: is_spot, checkpoints };
+        let request = Evacuate {
+            evacuation_number,
+            copy_after_each_attempt: is_spot,
+            checkpoints,
+            has_bucket,
+        };
         let previous = self.0.replace((request.clone(), Instant::now()));
         previous.is_none_or(|(sent_request, _)| sent_request != request).then_some(request)
     }

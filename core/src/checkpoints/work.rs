@@ -118,6 +118,9 @@ pub struct PartLocation {
     /// The step of its checkpoint, for messages.
     #[n(6)]
     pub step: Option<u64>,
+    /// Whether its durable copy is in the cluster's bucket.
+    #[n(15)]
+    pub is_in_bucket: bool,
 }
 
 /// A node that has an archive.
@@ -335,6 +338,7 @@ impl State {
             size_bytes: archive.size_bytes,
             holders: holders.collect(),
             is_durable: part.durable.is_some(),
+            is_in_bucket: part.durable == Some(super::DurableStorage::Bucket),
             step: checkpoint.and_then(ManagedCheckpoint::step),
         })
     }

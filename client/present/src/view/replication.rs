@@ -76,6 +76,11 @@ pub fn findings(status: &v1::ReplicationStatusResponse) -> Vec<Finding> {
             let fix = "see \"The history database\" in docs/operating/usage.md";
             finding(sanitize(&format!("coordinator {id}: {problem}")), fix)
         }));
+        if !storage.bucket_problem.is_empty() {
+            let problem = format!("coordinator {id}: {}", storage.bucket_problem);
+            let fix = "see \"Troubleshooting\" in docs/operating/bucket.md";
+            findings.push(finding(sanitize(&problem), fix));
+        }
         findings.extend(replication_problems(storage).map(|problem| {
             let problem = format!("coordinator {id} cannot replicate data: {problem}");
             finding(sanitize(&problem), "check its disk and its log; it retries automatically")
@@ -140,6 +145,9 @@ pub(super) fn status_lines(
         }
         for problem in &storage.history_problems {
             lines.push(format!("warning: coordinator {id}: {problem}"));
+        }
+        if !storage.bucket_problem.is_empty() {
+            lines.push(format!("warning: coordinator {id}: {}", storage.bucket_problem));
         }
         for problem in replication_problems(storage) {
             lines.push(format!("warning: coordinator {id} cannot replicate data: {problem}"));

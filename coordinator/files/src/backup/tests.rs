@@ -58,7 +58,12 @@ fn log_stream(job: u64) -> StreamId {
 }
 
 fn evacuation_retention() -> EvacuationRetention {
-    EvacuationRetention { expires_wall_ms: u64::MAX, version: [1; 32], output_listing: Vec::new() }
+    EvacuationRetention {
+        expires_wall_ms: u64::MAX,
+        version: [1; 32],
+        output_listing: Vec::new(),
+        object: None,
+    }
 }
 
 /// Two coordinators that have the same four items. Items 0 and 1 are code bundles that share a

@@ -11,6 +11,7 @@ use super::format::{ByteRange, DATA_OFFSET};
 use super::index::{Bundle, CopyInfo, Index};
 use super::reader::{ContentReader, StreamLayout};
 use super::space::{EvacuationQuota, SpaceUsage};
+use super::stub::{MANIFEST_FILE, read_stub_file};
 use super::{BundleError, BundleStore, CopyLabel, EvacuatedCopy, EvacuationRetention};
 use crate::limits::{BUNDLE_RETENTION_MS, EVACUATED_PAGE_BYTES, OUTPUT_ROWS_MAX};
 use bytes::Bytes;
@@ -55,7 +56,7 @@ pub struct StoredCopy {
 }
 
 impl Index {
-    fn find_copy(&self, label: &CopyLabel) -> Option<(&Bundle, &CopyInfo)> {
+    pub(super) fn find_copy(&self, label: &CopyLabel) -> Option<(&Bundle, &CopyInfo)> {
         let bundle = self.bundles.get(self.copies_by_label.get(label)?)?;
         Some((bundle, bundle.copy.as_ref()?))
     }
@@ -87,78 +88,67 @@ impl Index {
 }
 
 impl BundleStore {
-    /// Opens an output copy, and returns the hash of its file list and a reader. Returns `None` if
-    /// there is no copy.
-    pub async fn open_copy(
+    /// Like [`BundleStore::open_copy`], but reads a stub itself, as replication and backups do.
+    pub async fn open_bundle_of_copy(
         &self,
         label: CopyLabel,
     ) -> Result<Option<(Hash, Arc<ContentReader>)>, BundleError> {
-        self.on_blocking_thread(move |store| {
-            let lookup = store.with_index(|index, _| {
-                let (bundle, copy) = index.find_copy(&label)?;
-                let layout_key = (bundle.owner, copy.file_list.sha256);
-                let cached_layout = index.cached_layout(layout_key, Some(bundle.file.number));
-                Some((Arc::clone(&bundle.file), layout_key, copy.file_list, cached_layout))
-            })?;
-            let Some((bundle_file, layout_key, file_list_id, cached_layout)) = lookup else {
-                return Ok(None);
-            };
-            // The layout maps the offsets of the copy's byte stream to ranges of the bundle's file.
-            let layout = match cached_layout {
-                Some(layout) => layout,
-                None => {
-                    let Some(list_bytes) =
-                        store.read_file_list_of_copy(&bundle_file, file_list_id)?
-                    else {
-                        return Ok(None);
-                    };
-                    let mut layout = StreamLayout::new(Manifest::stream_prefix(&list_bytes));
-                    let contents_offset = DATA_OFFSET + file_list_id.len;
-                    layout.push(
-                        &bundle_file,
-                        ByteRange {
-                            offset: contents_offset,
-                            len: bundle_file.data_end_offset - contents_offset,
-                        },
-                    );
-                    let layout = Arc::new(layout);
-                    store.with_index(|index, _| {
-                        index.cache_layout(layout_key, [bundle_file.number].into(), &layout)
-                    })?;
-                    layout
-                }
-            };
-            Ok(Some((
-                file_list_id.sha256,
-                Arc::new(ContentReader { store: store.clone(), layout }),
-            )))
-        })
-        .await
+        self.on_blocking_thread(move |store| store.open_bundle_of_copy_blocking(&label)).await
     }
 
-    /// Returns whether this version of an evacuated copy is already stored. If it is not, also
-    /// removes expired copies, and fails unless a copy of `copy_bytes` would fit.
-    pub async fn check_evacuated_upload(
+    pub(super) fn open_bundle_of_copy_blocking(
+        &self,
+        label: &CopyLabel,
+    ) -> Result<Option<(Hash, Arc<ContentReader>)>, BundleError> {
+        let lookup = self.with_index(|index, _| {
+            let (bundle, copy) = index.find_copy(label)?;
+            let layout_key = (bundle.owner, copy.file_list.sha256);
+            let cached_layout = index.cached_layout(layout_key, Some(bundle.file.number));
+            Some((Arc::clone(&bundle.file), layout_key, copy.file_list, cached_layout))
+        })?;
+        let Some((bundle_file, layout_key, file_list_id, cached_layout)) = lookup else {
+            return Ok(None);
+        };
+        // The layout maps the offsets of the copy's byte stream to ranges of the bundle's file.
+        let layout = match cached_layout {
+            Some(layout) => layout,
+            None => {
+                let Some(list_bytes) = self.read_file_list_of_copy(&bundle_file, file_list_id)?
+                else {
+                    return Ok(None);
+                };
+                let mut layout = StreamLayout::new(Manifest::stream_prefix(&list_bytes));
+                let contents_offset = DATA_OFFSET + file_list_id.len;
+                layout.push(
+                    &bundle_file,
+                    ByteRange {
+                        offset: contents_offset,
+                        len: bundle_file.data_end_offset - contents_offset,
+                    },
+                );
+                let layout = Arc::new(layout);
+                self.with_index(|index, _| {
+                    index.cache_layout(layout_key, [bundle_file.number].into(), &layout)
+                })?;
+                layout
+            }
+        };
+        Ok(Some((file_list_id.sha256, Arc::new(ContentReader { store: self.clone(), layout }))))
+    }
+
+    /// Removes expired copies, and fails unless an evacuated copy of `copy_bytes` would then fit.
+    pub async fn check_evacuated_fits(
         &self,
         owner: PrincipalId,
-        (label, version): (CopyLabel, Hash),
         copy_bytes: u64,
         quota: EvacuationQuota,
-    ) -> Result<bool, BundleError> {
+    ) -> Result<(), BundleError> {
         self.on_blocking_thread(move |store| {
             store.with_index(|index, directory| {
-                let retention = index
-                    .find_intact_copy(&label)
-                    .and_then(|(bundle, _)| bundle.evacuation_retention());
-                if retention.is_some_and(|retention| retention.version == version) {
-                    return Ok(true);
-                }
                 index.remove_expired(store.env.wall_ms());
                 let required_usage =
                     SpaceUsage { bundle_count: 1, content_count: 1, bytes: copy_bytes };
-                index
-                    .check_evacuated_fits(&**directory, owner, required_usage, quota)
-                    .map(|()| false)
+                index.check_evacuated_fits(&**directory, owner, required_usage, quota)
             })?
         })
         .await
@@ -292,15 +282,25 @@ impl BundleStore {
                     .outputs_of(&label)
                     .filter(|(_, copy)| !copy.is_damaged)
                     .map(|(bundle, copy)| {
-                        (bundle.file.clone(), copy.file_list, inventory_entry(bundle, copy))
+                        let is_stub = copy.bucket_object().is_some();
+                        (
+                            bundle.file.clone(),
+                            copy.file_list,
+                            is_stub,
+                            inventory_entry(bundle, copy),
+                        )
                     })
                     .collect()
             })?;
             let mut copies = Vec::new();
-            for (file, file_list_id, stored_copy) in intact_copies {
-                let Some(list_bytes) = store.read_file_list_of_copy(&file, file_list_id)? else {
-                    continue;
+            for (file, file_list_id, is_stub, stored_copy) in intact_copies {
+                let list_bytes = if is_stub {
+                    let manifest = read_stub_file(&file, file_list_id, MANIFEST_FILE);
+                    store.value_or_handle_damage(&file, manifest)?
+                } else {
+                    store.read_file_list_of_copy(&file, file_list_id)?
                 };
+                let Some(list_bytes) = list_bytes else { continue };
                 let Ok(manifest) = Manifest::from_bytes(&list_bytes) else { continue };
                 let files =
                     manifest.entries().iter().filter(|entry| entry.kind != EntryKind::Directory);

@@ -17,6 +17,7 @@
 //! use are not flushed, so a crash may lose the latest one.
 
 use super::BundleError;
+use crate::bucket::BucketObject;
 use crate::env::{DirectoryHandle, File};
 use crate::limits::{BUNDLE_UNFLUSHED_BYTES_MAX, EVACUATED_FILES_MAX, OUTPUT_LISTING_BYTES_MAX};
 use minicbor::{Decode, Encode};
@@ -81,6 +82,9 @@ pub struct EvacuationRetention {
     /// `OutputSizes`. Empty for an output.
     #[cbor(n(2), with = "minicbor::bytes")]
     pub output_listing: Vec<u8>,
+    /// Present if the bundle is only a stub, and the copy's data is in the cluster's bucket.
+    #[n(3)]
+    pub object: Option<BucketObject>,
 }
 
 /// Identifies a copy. It covers one attempt on one node, and holds either one output or the

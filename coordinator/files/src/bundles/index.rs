@@ -12,6 +12,7 @@ use super::format::{
 use super::reader::StreamLayout;
 use super::space::{EvacuationQuota, SpaceUsage};
 use super::{BundleError, StoreSettings, TreeId, damage_record};
+use crate::bucket::BucketObject;
 use crate::env::{DirectoryHandle, Env};
 use crate::limits::{CACHED_TREES_MAX, FINISHED_JOB_RETENTION_MS};
 use std::cmp::Reverse;
@@ -124,6 +125,13 @@ pub(super) struct Index {
 impl Bundle {
     pub(super) fn evacuation_retention(&self) -> Option<&EvacuationRetention> {
         self.copy.as_ref()?.retention.as_ref()
+    }
+}
+
+impl CopyInfo {
+    /// The object with the copy's data, if the bundle is a stub.
+    pub(super) fn bucket_object(&self) -> Option<&BucketObject> {
+        self.retention.as_ref()?.object.as_ref()
     }
 }
 

@@ -33,10 +33,12 @@ mod reclaim;
 pub(crate) mod scrub;
 mod sources;
 mod space;
+mod stub;
 #[cfg(test)]
 mod tests;
 mod upload;
 
+use crate::bucket::Bucket;
 use crate::env::{DirectoryHandle, Env, run_blocking};
 use crate::limits::{
     BUNDLE_EVICTION_GRACE_MS, BUNDLED_FILES_MAX, BUNDLED_FILES_PER_OWNER_MAX, BUNDLES_BYTES_MAX,
@@ -55,6 +57,7 @@ pub use space::{EvacuationQuota, Limit, Shortage};
 use std::io;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+pub use stub::StubFiles;
 use thiserror::Error;
 use tokio::sync::{Notify, Semaphore};
 pub use upload::Upload;
@@ -152,6 +155,8 @@ pub struct BundleStore {
     /// Held while bundles are rewritten, so that each is rewritten only once.
     rewrite_lock: Arc<Mutex<()>>,
     damage_signal: Arc<Notify>,
+    /// Holds the data of the copies that are stubs.
+    bucket: Option<Arc<Bucket>>,
     /// The parsed file lists of the trees that clients read recently, including trees that another
     /// coordinator stores.
     pub file_list_cache: FileListCache,
@@ -173,6 +178,7 @@ impl BundleStore {
             evacuation_write_permits: Arc::new(Semaphore::new(EVACUATED_WRITERS_MAX)),
             rewrite_lock: Arc::default(),
             damage_signal: Arc::default(),
+            bucket: None,
             file_list_cache: FileListCache::default(),
             download_sources: DownloadSources::default(),
         }

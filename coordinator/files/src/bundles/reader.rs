@@ -3,6 +3,7 @@
 use super::BundleStore;
 use super::bundle_file::BundleFile;
 use super::format::ByteRange;
+use super::stub::RemoteData;
 use crate::env::{Env, run_blocking};
 use crate::limits::BUNDLE_READ_BYTES_MAX;
 use bytes::Bytes;
@@ -16,10 +17,11 @@ pub struct ContentReader {
 }
 
 /// Maps a stream to storage. The stream is a prefix in memory, such as an archive header, followed
-/// by ranges of bundles.
+/// by ranges of bundles, or by data in the bucket.
 pub(super) struct StreamLayout {
     prefix: Bytes,
     parts: Vec<StreamPart>,
+    remote: Option<RemoteData>,
     len: u64,
 }
 
@@ -33,7 +35,17 @@ struct StreamPart {
 
 impl StreamLayout {
     pub(super) fn new(prefix: Vec<u8>) -> StreamLayout {
-        StreamLayout { len: prefix.len() as u64, prefix: prefix.into(), parts: Vec::new() }
+        StreamLayout {
+            len: prefix.len() as u64,
+            prefix: prefix.into(),
+            parts: Vec::new(),
+            remote: None,
+        }
+    }
+
+    /// The layout of a stream of `len` bytes that is in the bucket.
+    pub(super) fn remote(prefix: Vec<u8>, len: u64, data: RemoteData) -> StreamLayout {
+        StreamLayout { len, remote: Some(data), ..StreamLayout::new(prefix) }
     }
 
     /// Appends a range of a bundle to the stream.
@@ -77,11 +89,14 @@ impl ContentReader {
         if let Some(bytes) = self.read_from_memory(offset) {
             return Ok(bytes);
         }
+        if let Some(remote) = &self.layout.remote {
+            return remote.read_piece(&self.store, offset).await;
+        }
         let reader = Arc::clone(self);
         run_blocking(env, move || reader.read_piece_blocking(offset)).await
     }
 
-    /// Like [`ContentReader::read_piece`], but blocks.
+    /// Like [`ContentReader::read_piece`], but blocks, and cannot read from the bucket.
     pub fn read_piece_blocking(&self, offset: u64) -> io::Result<Bytes> {
         if let Some(bytes) = self.read_from_memory(offset) {
             return Ok(bytes);

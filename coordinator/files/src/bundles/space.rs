@@ -73,6 +73,15 @@ pub enum Shortage {
     EvacuatedFiles,
     /// The owner's evacuated copies would exceed one user's quota.
     EvacuatedOwnerQuota(Limit),
+    /// The objects in the cluster's bucket would exceed a limit.
+    Bucket {
+        /// Bytes in use.
+        used_bytes: u64,
+        /// The limit, in bytes.
+        bytes_max: u64,
+        /// Whether the limit is one user's quota, rather than that of all users together.
+        is_owner_quota: bool,
+    },
 }
 
 /// The bundles to remove or compact in order to free space, by bundle number.
@@ -480,6 +489,14 @@ impl fmt::Display for Shortage {
             Shortage::EvacuatedOwnerQuota(limit @ (Limit::Bundles(_) | Limit::Files(_))) => {
                 write!(f, "the job's owner would exceed one user's share of {limit}")
             }
+            Shortage::Bucket { used_bytes, bytes_max, is_owner_quota } => write!(
+                f,
+                "the copy would exceed {}bucket.size_mib in coordinator.toml ({} of {} MiB are in \
+                 use)",
+                if is_owner_quota { "one user's half of " } else { "" },
+                used_bytes >> 20,
+                bytes_max >> 20
+            ),
         }
     }
 }

@@ -282,6 +282,7 @@ async fn store_copy(
         expires_wall_ms,
         version,
         output_listing: Vec::new(),
+        object: None,
     });
     let mut upload = match retention {
         Some(retention) => {
@@ -325,14 +326,8 @@ async fn evacuated_copy_is_kept_until_it_expires_and_excess_copies_are_refused()
     tokio::time::advance(Duration::from_millis(BUNDLE_RETENTION_MS + 1)).await;
     store.collect_garbage(BTreeSet::new()).await.unwrap();
     for store in [&store, &open_output_store(&disk, 0)] {
-        let copy_bytes = 1;
-        let is_already_stored = store.check_evacuated_upload(
-            OWNER,
-            (copy_label(1), content_of("a").sha256),
-            copy_bytes,
-            EvacuationQuota::All,
-        );
-        assert!(is_already_stored.await.unwrap());
+        let (_, retention, _) = store.describe_copy(copy_label(1)).await.unwrap().unwrap();
+        assert_eq!(retention.unwrap().version, content_of("a").sha256);
         assert_eq!(
             store.list_output_copies(copy_label(1)).await.unwrap()[0].expires_wall_ms,
             expires_wall_ms
@@ -342,13 +337,8 @@ async fn evacuated_copy_is_kept_until_it_expires_and_excess_copies_are_refused()
     store_copy(&store, 2, "b", Some(u64::MAX)).await.unwrap();
     assert_eq!(jobs_with_copies(&store).await, [2]);
     store.remove_copies_of_jobs(|job| job == JobId(2)).await.unwrap();
-    let is_already_stored = store.check_evacuated_upload(
-        OWNER,
-        (copy_label(5), content_of("e").sha256),
-        evacuated_bytes_max,
-        EvacuationQuota::All,
-    );
-    assert!(!is_already_stored.await.unwrap(), "the space is free again");
+    let fit_result = store.check_evacuated_fits(OWNER, evacuated_bytes_max, EvacuationQuota::All);
+    assert!(fit_result.await.is_ok(), "the space is free again");
 }
 
 #[tokio::test]

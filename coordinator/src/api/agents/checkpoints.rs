@@ -45,6 +45,26 @@ impl Api {
         Ok(GetResumePlanResponse { plan: plan.to_payload()? })
     }
 
+    /// Presigns the download of the chunk at the request's offset. `NotFound` means that this
+    /// coordinator has no stub of the part.
+    pub(crate) async fn checkpoint_chunk_url(
+        &self,
+        request: &ReadCheckpointPartRequest,
+    ) -> Result<String, Refusal> {
+        let id = PartId::from_payload(&request.part)?;
+        let (_, state) = self.raft.state();
+        let no_stub_error = || Refusal::without_error_code(Code::NotFound, "it has no stub");
+        let part = state.checkpoints.part(id).ok_or_else(no_stub_error)?;
+        let label = CopyLabel::of_checkpoint_part(id, part.origin);
+        let copy = self.output_copies.describe_copy(label).await?;
+        let object = copy
+            .and_then(|(_, retention, _)| retention?.object)
+            .filter(|object| object.manifest_hash == *request.manifest_hash)
+            .ok_or_else(no_stub_error)?;
+        let chunk_index = request.offset / yard_proto::BUCKET_CHUNK_BYTES;
+        Ok(self.output_copies.bucket()?.download_url(&object.name, chunk_index).await?)
+    }
+
     /// Streams this coordinator's copy of a part. `NotFound` means that it has no intact one.
     pub(crate) async fn stream_checkpoint_part(
         &self,

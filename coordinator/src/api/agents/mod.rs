@@ -135,6 +135,15 @@ impl AgentService for Api {
         Ok(Response::new(self.stream_checkpoint_part(request.into_inner()).await?))
     }
 
+    async fn presign_checkpoint_chunk(
+        &self,
+        request: Request<internal::ReadCheckpointPartRequest>,
+    ) -> Result<Response<internal::PresignCheckpointChunkResponse>, Status> {
+        ApiCaller::from_request(&request).node()?;
+        let url = self.checkpoint_chunk_url(&request.into_inner()).await?;
+        Ok(Response::new(internal::PresignCheckpointChunkResponse { url }))
+    }
+
     async fn registry_login(
         &self,
         request: Request<internal::RegistryLoginRequest>,

@@ -54,6 +54,7 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.internal.v1.AgentService/ReportCheckpointEvent", Agent),
     ("/yard.internal.v1.AgentService/GetResumePlan", Agent),
     ("/yard.internal.v1.AgentService/ReadCheckpointPart", Agent),
+    ("/yard.internal.v1.AgentService/PresignCheckpointChunk", Agent),
     ("/yard.internal.v1.AgentService/PinImage", Agent),
     ("/yard.internal.v1.AgentService/PutMetrics", Agent),
     ("/yard.internal.v1.AgentService/PutOutput", Agent),

@@ -13,6 +13,7 @@ use crate::limits::{
     EVACUATED_FILES_MAX, EVACUATED_LIST_BYTES_MAX, FINISHED_JOB_RETENTION_MS,
     OUTPUT_LISTING_BYTES_MAX,
 };
+use bytes::Bytes;
 use prost::Message;
 use std::io;
 use tonic::{Code, Streaming};
@@ -24,10 +25,10 @@ use yard_proto::internal::{EvacuatedCopyHeader, PutOutputRequest, PutOutputRespo
 use yard_runtime::archive::Manifest;
 
 /// How an accepted copy is stored.
-struct Admission {
-    owner: PrincipalId,
-    label: CopyLabel,
-    retention: EvacuationRetention,
+pub(super) struct Admission {
+    pub(super) owner: PrincipalId,
+    pub(super) label: CopyLabel,
+    pub(super) retention: EvacuationRetention,
 }
 
 impl Api {
@@ -49,8 +50,8 @@ impl Api {
             Some(id) => Some(self.admit_checkpoint_part(label.node, id, &header).await?),
             None => self.admit_evacuated_copy(label, allocation_id, &header)?,
         };
-        let Some(Admission { owner, label, retention }) = admission else {
-            return Ok(PutOutputResponse { is_stored: false, is_job_removed: true });
+        let Some(admission) = admission else {
+            return Ok(PutOutputResponse { is_job_removed: true, ..Default::default() });
         };
         // One user must not fill all the space for evacuated copies, or the machines with other
         // users' data could not be deleted.
@@ -62,37 +63,28 @@ impl Api {
         };
         drop(state);
         if header.is_probe {
-            let probe_result = self
-                .output_copies
-                .check_evacuated_upload(
-                    owner,
-                    (label, retention.version),
-                    header.size_bytes,
-                    user_quota,
-                )
-                .await;
-            return Ok(PutOutputResponse {
-                is_stored: probe_result.map_err(storage_refusal)?,
-                is_job_removed: false,
-            });
+            return match &header.bucket_upload {
+                Some(upload) => self.presign_chunk_upload(&admission, upload).await,
+                None => self.answer_probe(admission, &header, user_quota).await,
+            };
         }
         let (file_list_bytes, initial_data) =
             read_file_list(&mut messages, EVACUATED_LIST_BYTES_MAX).await?;
         // The version of a checkpoint's part is the hash of its file list.
-        if label.checkpoint_part().is_some()
-            && Manifest::hash_of(&file_list_bytes) != retention.version
+        let version = admission.retention.version;
+        if admission.label.checkpoint_part().is_some()
+            && Manifest::hash_of(&file_list_bytes) != version
         {
-            return Err(storage_refusal(BundleError::Damaged(retention.version)));
+            return Err(storage_refusal(BundleError::Damaged(version)));
         }
-        // The file list is an encoded `Manifest`.
-        let manifest_bytes = file_list_bytes.clone();
-        let parse = move || Manifest::from_bytes(&manifest_bytes).map_err(io::Error::other);
-        let manifest = run_blocking(&*self.env, parse).await;
-        let manifest = manifest.map_err(|error| Refusal::invalid("list", &error.to_string()))?;
-        if manifest.entries().len() > EVACUATED_FILES_MAX {
-            let problem = format!("it has more than {EVACUATED_FILES_MAX} files");
-            return Err(Refusal::invalid("list", &problem));
+        if let Some(upload) = &header.bucket_upload {
+            let received_data = (file_list_bytes, initial_data);
+            return self
+                .receive_stub((admission, user_quota), upload, received_data, messages)
+                .await;
         }
+        let Admission { owner, label, retention } = admission;
+        let manifest = parse_evacuated_manifest(self, file_list_bytes.clone()).await?;
         let upload_start = self.output_copies.begin_evacuated(
             owner,
             file_list_bytes,
@@ -106,10 +98,11 @@ impl Api {
             upload.write(data).await.map_err(storage_refusal)?;
         }
         upload.finish().await.map_err(storage_refusal)?;
-        Ok(PutOutputResponse { is_stored: true, is_job_removed: false })
+        Ok(PutOutputResponse { is_stored: true, ..Default::default() })
     }
 
-    /// Admits an output or the logs of a managed machine. Returns `None` if the job was removed.
+    /// Admits an output or the logs of a managed machine, or of any node if the cluster has a
+    /// bucket. Returns `None` if the job was removed.
     fn admit_evacuated_copy(
         &self,
         label: CopyLabel,
@@ -117,7 +110,8 @@ impl Api {
         header: &EvacuatedCopyHeader,
     ) -> Result<Option<Admission>, Refusal> {
         let (_, state) = self.raft.state();
-        if state.nodes.get(label.node).is_none_or(|node| node.machine.is_none()) {
+        let has_bucket = self.output_copies.bucket().is_ok();
+        if state.nodes.get(label.node).is_none_or(|node| node.machine.is_none() && !has_bucket) {
             return Err(Refusal::without_error_code(
                 Code::PermissionDenied,
                 "the node is not in a managed pool",
@@ -150,7 +144,7 @@ impl Api {
                 let message = "the node does not hold this checkpoint, or it is no longer needed";
                 Refusal::without_error_code(Code::FailedPrecondition, message)
             })?;
-        if header.is_probe {
+        if header.is_probe && header.bucket_upload.is_none() {
             // Older checkpoints may have been dropped in order to make space for this one.
             checkpoint_copies::delete_dropped(self).await;
         }
@@ -161,9 +155,22 @@ impl Api {
                 expires_wall_ms: u64::MAX,
                 version: archive.hash.0,
                 output_listing: Vec::new(),
+                object: None,
             },
         })
     }
+}
+
+/// Parses the file list of an evacuated copy, and checks its size.
+pub(super) async fn parse_evacuated_manifest(api: &Api, bytes: Bytes) -> Result<Manifest, Refusal> {
+    let parse = move || Manifest::from_bytes(&bytes).map_err(io::Error::other);
+    let manifest = run_blocking(&*api.env, parse).await;
+    let manifest = manifest.map_err(|error| Refusal::invalid("list", &error.to_string()))?;
+    if manifest.entries().len() > EVACUATED_FILES_MAX {
+        let problem = format!("it has more than {EVACUATED_FILES_MAX} files");
+        return Err(Refusal::invalid("list", &problem));
+    }
+    Ok(manifest)
 }
 
 /// Whether more than one user can submit jobs. Services, viewers and disabled users cannot.
@@ -199,12 +206,13 @@ fn retention_from_header(
         expires_wall_ms: until_wall_ms.min(now_wall_ms + FINISHED_JOB_RETENTION_MS),
         version,
         output_listing,
+        object: None,
     })
 }
 
 /// Converts a storage error. The agent shows the message to operators, prefixed with the
 /// coordinator's id.
-fn storage_refusal(error: BundleError) -> Refusal {
+pub(super) fn storage_refusal(error: BundleError) -> Refusal {
     match error {
         BundleError::Full(shortage) => {
             Refusal::without_error_code(Code::ResourceExhausted, shortage.to_string())

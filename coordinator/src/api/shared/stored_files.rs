@@ -216,6 +216,9 @@ impl Api {
                     .await;
                 reader.unwrap_or_default().map(|reader| (manifest_hash, Arc::new(reader)))
             }
+            None if request.reads_stub => {
+                self.output_copies.open_bundle_of_copy(label).await.unwrap_or_default()
+            }
             None => self.output_copies.open_copy(label).await.unwrap_or_default(),
         };
         let Some((manifest_hash, reader)) = hash_and_reader else {

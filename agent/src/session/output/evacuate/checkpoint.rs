@@ -36,12 +36,9 @@ pub(crate) async fn upload_checkpoint_part(
         allocation_id: 0,
         is_empty: false,
     };
-    match Uploader::new(session).store(attempt, &item, None).await {
-        Ok(()) => Ok(DurableStorage::Coordinators),
-        Err(problem) => {
-            Err(UploadFailure { is_full: !problem.is_temporary, cause: problem.reason })
-        }
-    }
+    let result = Uploader::new(session).store(attempt, &item, None).await;
+    result
+        .map_err(|problem| UploadFailure { is_full: !problem.is_temporary, cause: problem.reason })
 }
 
 /// Waits for the uploads of the parts that this node holds, unless they fail. Returns a problem if

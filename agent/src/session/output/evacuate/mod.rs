@@ -5,6 +5,7 @@
 //! - `checkpoint`: uploads the parts of managed checkpoints
 //! - `log_archive`: the logs of an attempt as an archive
 //! - `upload`: stores one archive on two coordinators
+//! - `bucket_upload`: uploads the data of a large archive to the cluster's bucket
 //! - `unsaved`: summarizes for the leader all data that the evacuation has not saved
 //! - `local_data`: finds data on the node's own disks that evacuation cannot copy at all
 //! - `metrics`: finds metrics that no coordinator has stored
@@ -16,6 +17,7 @@
 //! on the node's own records of earlier copies: the coordinators report which copies they have.
 
 mod attempt;
+mod bucket_upload;
 mod checkpoint;
 mod local_data;
 mod log_archive;
@@ -73,6 +75,7 @@ pub(crate) struct EvacuationState {
     /// Whether the node may power itself off when it cannot reach the coordinators. Such a node
     /// copies small outputs and logs while it is idle.
     may_power_off: bool,
+    chunk_permits: bucket_upload::ChunkPermits,
 }
 
 impl EvacuationState {
@@ -106,8 +109,11 @@ pub(super) async fn run(session: &SessionState) -> Infallible {
                 _ = requests.changed() => {}
                 never = evacuation => match never {},
             }
-        } else if request.copy_after_each_attempt || session.evacuation.may_power_off {
-            if request.copy_after_each_attempt {
+        } else if request.copy_after_each_attempt
+            || request.has_bucket
+            || session.evacuation.may_power_off
+        {
+            if request.copy_after_each_attempt || request.has_bucket {
                 copy_large_outputs_early(session, &mut large_output_retry_times, &requests).await;
             }
             if session.evacuation.may_power_off {

@@ -1,6 +1,8 @@
 //! Stores one archive on two coordinators. The archive is streamed to both while it is being
-//! created, so it takes no space on the node.
+//! created, so it takes no space on the node. If they choose the cluster's bucket, the archive is
+//! streamed there instead, and they receive only its stub.
 
+use super::bucket_upload::{UploadedObject, upload_to_bucket};
 use super::unsaved::{EvacuationProblem, UNKNOWN_SIZE};
 use super::{TaskAttempt, log_archive, run_blocking};
 use crate::cluster::link;
@@ -26,6 +28,7 @@ use yard_agent_base::logs::AttemptLogs;
 use yard_agent_sys::wall_ms;
 use yard_common::id::MemberId;
 use yard_core::agent::coordinators_by_log_replica_preference;
+use yard_core::checkpoints::DurableStorage;
 use yard_proto::internal::put_output_request::Payload;
 use yard_proto::internal::{
     AssignmentRef, EvacuatedCopyHeader, OutputHeader, OutputListing, PutOutputRequest,
@@ -95,6 +98,8 @@ struct ResponseTally {
     not_found_count: usize,
     /// Whether a coordinator reported that the job was removed.
     is_job_removed: bool,
+    /// Whether a coordinator reported that it stores the copy's data in the bucket.
+    is_in_bucket: bool,
     first_problem: Option<EvacuationProblem>,
 }
 
@@ -108,6 +113,10 @@ impl ResponseTally {
         } else {
             required_replica_count.saturating_sub(self.stored_count)
         }
+    }
+
+    fn storage(&self) -> DurableStorage {
+        if self.is_in_bucket { DurableStorage::Bucket } else { DurableStorage::Coordinators }
     }
 
     /// Whether no coordinator has a record of the attempt, as after a restore.
@@ -124,7 +133,8 @@ impl ResponseTally {
     ) -> bool {
         // The problems name no job (`None`) and no size, since neither is known here.
         let problem = match response {
-            Ok(PutOutputResponse { is_stored, is_job_removed }) => {
+            Ok(PutOutputResponse { is_stored, is_job_removed, uses_bucket, .. }) => {
+                self.is_in_bucket |= is_stored && uses_bucket;
                 self.stored_count += usize::from(is_stored);
                 self.is_job_removed |= is_job_removed;
                 return !is_stored && !is_job_removed;
@@ -165,7 +175,7 @@ impl<'a> Uploader<'a> {
         attempt: TaskAttempt,
         item: &CopyItem,
         listing: Option<OutputListing>,
-    ) -> Result<(), EvacuationProblem> {
+    ) -> Result<DurableStorage, EvacuationProblem> {
         let members = self.session.cluster.roster_store.subscribe().borrow().members.clone();
         let preferred_ids =
             coordinators_by_log_replica_preference(attempt.job, members.iter().map(|(id, _)| *id));
@@ -174,27 +184,31 @@ impl<'a> Uploader<'a> {
             .filter_map(|id| members.iter().find(|(member_id, _)| member_id == id));
         let mut tally =
             ResponseTally { coordinator_count: members.len(), ..ResponseTally::default() };
+        let header_for = |listing, purpose| build_header_message(attempt, item, listing, purpose);
+        // A coordinator that has chosen the bucket, and the object once it is uploaded.
+        let mut bucket_coordinator = None;
+        let mut object = None;
         loop {
             let mut targets = Vec::new();
             while targets.len() < tally.missing_replica_count() {
                 let Some((id, address)) = candidates.next() else { break };
                 let client = self.get_or_connect(*id, address);
-                let response = probe(
-                    client.clone(),
-                    build_header_message(attempt, item, None, PutPurpose::Probe),
-                )
-                .await;
-                if let Err(status) = &response
-                    && is_unreachable(status)
-                {
-                    self.lock_clients().insert(*id, Err(status.clone()));
+                let response = probe(client.clone(), header_for(None, PutPurpose::Probe)).await;
+                match &response {
+                    Ok(response) if response.uses_bucket => {
+                        bucket_coordinator = client.clone().ok()
+                    }
+                    Err(status) if is_unreachable(status) => {
+                        self.lock_clients().insert(*id, Err(status.clone()));
+                    }
+                    Ok(_) | Err(_) => {}
                 }
                 if tally.record_response(*id, response) {
                     targets.extend(client.map(|client| (*id, client)));
                 }
             }
             if tally.missing_replica_count() == 0 || (tally.is_attempt_unknown() && item.is_empty) {
-                return Ok(());
+                return Ok(tally.storage());
             }
             if tally.is_attempt_unknown() {
                 let reason = format!(
@@ -214,22 +228,58 @@ impl<'a> Uploader<'a> {
                 };
                 return Err(tally.first_problem.unwrap_or_else(no_coordinator_problem));
             }
-            let (piece_tx, piece_rx) = mpsc::channel(QUEUED_PIECES_MAX);
-            let (archive_result, responses) = tokio::join!(
-                stream_archive(self.session, item, piece_tx),
-                send_to_all(
-                    targets,
-                    build_header_message(attempt, item, listing.clone(), PutPurpose::Upload),
-                    piece_rx
-                )
-            );
-            archive_result.map_err(|error| {
-                EvacuationProblem::temporary(None, UNKNOWN_SIZE, error.to_string())
-            })?;
-            for (id, response) in responses {
+            if let Some(coordinator) = bucket_coordinator.take().filter(|_| object.is_none()) {
+                let probe_message = header_for(None, PutPurpose::Probe);
+                object = Some(self.upload_object(item, coordinator, probe_message).await?);
+            }
+            let header_message = header_for(listing.clone(), PutPurpose::Upload);
+            for (id, response) in self.send(item, object.as_ref(), targets, header_message).await? {
                 tally.record_response(id, response);
             }
         }
+    }
+
+    /// Uploads the archive of an item to the bucket, with URLs from `coordinator`.
+    async fn upload_object(
+        &self,
+        item: &CopyItem,
+        coordinator: link::Client,
+        probe_message: PutOutputRequest,
+    ) -> Result<UploadedObject, EvacuationProblem> {
+        let (piece_tx, piece_rx) = mpsc::channel(QUEUED_PIECES_MAX);
+        let permits = &self.session.evacuation.chunk_permits;
+        let (archive_result, upload_result) = tokio::join!(
+            stream_archive(self.session, item, piece_tx),
+            upload_to_bucket(permits, coordinator, probe_message, piece_rx)
+        );
+        archive_result.map_err(archive_problem).and(upload_result)
+    }
+
+    /// Sends the archive of an item to coordinators, or only its stub if it is in the bucket.
+    async fn send(
+        &self,
+        item: &CopyItem,
+        object: Option<&UploadedObject>,
+        targets: Vec<(MemberId, link::Client)>,
+        mut header_message: PutOutputRequest,
+    ) -> Result<Vec<(MemberId, Result<PutOutputResponse, Status>)>, EvacuationProblem> {
+        let (piece_tx, piece_rx) = mpsc::channel(QUEUED_PIECES_MAX);
+        if let Some(object) = object {
+            header_message = object.stub_header(header_message);
+        }
+        let produce_pieces = async move {
+            let Some(object) = object else {
+                return stream_archive(self.session, item, piece_tx).await;
+            };
+            for piece in object.stub_data.chunks(PIECE_BYTES_MAX) {
+                // If all uploads have failed, their responses give the cause.
+                let _ = piece_tx.send(object.stub_data.slice_ref(piece)).await;
+            }
+            Ok(())
+        };
+        let (archive_result, responses) =
+            tokio::join!(produce_pieces, send_to_all(targets, header_message, piece_rx));
+        archive_result.map(|()| responses).map_err(archive_problem)
     }
 
     fn lock_clients(&self) -> MutexGuard<'_, BTreeMap<MemberId, Result<link::Client, Status>>> {
@@ -245,6 +295,10 @@ impl<'a> Uploader<'a> {
         };
         self.lock_clients().entry(id).or_insert_with(connect).clone()
     }
+}
+
+fn archive_problem(error: io::Error) -> EvacuationProblem {
+    EvacuationProblem::temporary(None, UNKNOWN_SIZE, error.to_string())
 }
 
 fn is_unreachable(status: &Status) -> bool {
@@ -273,6 +327,8 @@ fn build_header_message(
         size_bytes: item.size_bytes,
         is_probe: purpose == PutPurpose::Probe,
         listing,
+        supports_bucket: true,
+        bucket_upload: None,
     };
     let assignment = Some(AssignmentRef {
         allocation_id: item.allocation_id,
@@ -291,7 +347,7 @@ fn timeout_status() -> Status {
 
 /// Asks a coordinator whether it already has the copy and, if not, whether it has space for it. No
 /// file is read for this.
-async fn probe(
+pub(super) async fn probe(
     client: Result<link::Client, Status>,
     header_message: PutOutputRequest,
 ) -> Result<PutOutputResponse, Status> {
@@ -459,7 +515,7 @@ mod tests {
                 "down" => Err(Status::unavailable("refused")),
                 "full" => Err(Status::resource_exhausted("quota")),
                 "not found" => Err(Status::not_found("attempt")),
-                _ => Ok(PutOutputResponse { is_stored, is_job_removed }),
+                _ => Ok(PutOutputResponse { is_stored, is_job_removed, ..Default::default() }),
             };
             tally.record_response(MemberId(id), response);
         }

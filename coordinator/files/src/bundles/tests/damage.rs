@@ -198,6 +198,7 @@ async fn damaged_evacuated_copy_counts_as_missing_but_its_intact_files_are_reada
         expires_wall_ms: u64::MAX,
         version: [7; 32],
         output_listing: Vec::new(),
+        object: None,
     };
     let manifest_bytes = manifest.to_bytes().into();
     let contents = manifest.contents();
@@ -220,12 +221,7 @@ async fn damaged_evacuated_copy_counts_as_missing_but_its_intact_files_are_reada
             jobs_with_copies(store).await.is_empty()
                 && store.list_evacuated(None).await.unwrap().is_empty()
         );
-        assert!(
-            !store
-                .check_evacuated_upload(OWNER, (copy_label(JOB), [7; 32]), 1, EvacuationQuota::All)
-                .await
-                .unwrap()
-        );
+        assert!(store.describe_copy(copy_label(JOB)).await.unwrap().is_none());
         assert_eq!(store.output_names(copy_label(JOB)).await.unwrap(), ["model"]);
         let (_, reader) = store.open_copy(copy_label(JOB)).await.unwrap().unwrap();
         let first_file_offset = reader.len() - (first_text.len() + large_file_text.len()) as u64;

@@ -209,8 +209,12 @@ async fn one_user_takes_at_most_half_of_the_space_for_evacuated_copies() {
     let evacuate = async |owner: PrincipalId, job: u64, quota: EvacuationQuota| {
         let file_list = manifest_of(&["empty"]).to_bytes().into();
         let contents = vec![content_of("empty")];
-        let retention =
-            EvacuationRetention { expires_wall_ms: u64::MAX, version, output_listing: Vec::new() };
+        let retention = EvacuationRetention {
+            expires_wall_ms: u64::MAX,
+            version,
+            output_listing: Vec::new(),
+            object: None,
+        };
         store
             .begin_evacuated(owner, file_list, contents, (copy_label(job), retention), quota)
             .await?
@@ -221,10 +225,7 @@ async fn one_user_takes_at_most_half_of_the_space_for_evacuated_copies() {
     let error = evacuate(OWNER, 2, EvacuationQuota::Half).await.unwrap_err();
     assert!(error.to_string().contains("half of evacuated_mib"), "{error}");
     let copy_bytes = 400;
-    store
-        .check_evacuated_upload(OWNER, (copy_label(2), version), copy_bytes, EvacuationQuota::Half)
-        .await
-        .unwrap_err();
+    store.check_evacuated_fits(OWNER, copy_bytes, EvacuationQuota::Half).await.unwrap_err();
     evacuate(OTHER_USER, 3, EvacuationQuota::Half).await.unwrap();
     evacuate(OWNER, 2, EvacuationQuota::All).await.unwrap();
 }

@@ -1,0 +1,113 @@
+//! Writes and reads chunks in the cluster's bucket, through URLs that a coordinator has presigned
+//! (docs/adr/0089).
+//!
+//! **Invariant.** No error and no log line contains such a URL.
+
+use bytes::Bytes;
+use reqwest::{Client, RequestBuilder, Response, Url};
+use std::time::Duration;
+use tokio::sync::OnceCell;
+use tokio::task::spawn_blocking;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the transfer of one chunk may take.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(3 * 60);
+
+/// The connections of one transfer.
+#[derive(Default)]
+pub(crate) struct BucketClient(OnceCell<Client>);
+
+impl BucketClient {
+    /// Writes a chunk.
+    pub(crate) async fn put(&self, url: &str, data: Bytes) -> Result<(), String> {
+        let (client, url) = self.client_for(url).await?;
+        // Azure requires this header, and the other services ignore it.
+        let request = client.put(url.clone()).header("x-ms-blob-type", "BlockBlob").body(data);
+        send(request, &url).await.map(drop)
+    }
+
+    /// Reads a chunk from `offset` on, and passes its pieces to `consume` until that returns false.
+    pub(crate) async fn get(
+        &self,
+        url: &str,
+        offset: u64,
+        mut consume: impl FnMut(Bytes) -> bool,
+    ) -> Result<(), String> {
+        let (client, url) = self.client_for(url).await?;
+        let request = client.get(url.clone()).header("range", format!("bytes={offset}-"));
+        let mut response = send(request, &url).await?;
+        while let Some(piece) = response.chunk().await.map_err(|error| describe(error, &url))?
+            && consume(piece)
+        {}
+        Ok(())
+    }
+
+    async fn client_for(&self, url: &str) -> Result<(&Client, Url), String> {
+        let url = Url::parse(url).map_err(|_| "the coordinator sent no valid URL of the bucket")?;
+        let is_encrypted = url.scheme() == "https";
+        // Building a client reads the system's certificates.
+        let build = || async {
+            let result = spawn_blocking(move || build_client(is_encrypted)).await;
+            result.map_err(|error| error.to_string())?
+        };
+        Ok((self.0.get_or_try_init(build).await?, url))
+    }
+}
+
+fn build_client(is_encrypted: bool) -> Result<Client, String> {
+    // An error only means that rustls already has a default `CryptoProvider`.
+    let _ = rustls::crypto::ring::default_provider().install_default();
+    let mut builder = Client::builder().redirect(reqwest::redirect::Policy::none());
+    // A proxy could read unencrypted data and URLs.
+    if !is_encrypted {
+        builder = builder.no_proxy();
+    }
+    let client = builder.connect_timeout(CONNECT_TIMEOUT).timeout(CHUNK_TIMEOUT).build();
+    client.map_err(|error| {
+        format!("cannot set up TLS for the bucket: {error}; install ca-certificates")
+    })
+}
+
+async fn send(request: RequestBuilder, url: &Url) -> Result<Response, String> {
+    let mut response = request.send().await.map_err(|error| describe(error, url))?;
+    let status = response.status();
+    if status.is_success() {
+        return Ok(response);
+    }
+    // The rest of the body can repeat the signature.
+    let body = response.chunk().await.ok().flatten().unwrap_or_default();
+    let code = error_code(&String::from_utf8_lossy(&body)).map(|code| format!(" ({code})"));
+    Err(format!(
+        "the bucket at {} responds with {status}{}",
+        url.authority(),
+        code.unwrap_or_default()
+    ))
+}
+
+/// The code in the XML body of an error response, such as `AccessDenied`.
+fn error_code(body: &str) -> Option<&str> {
+    let (code, _) = body.split_once("<Code>")?.1.split_once("</Code>")?;
+    code.bytes().all(|byte| byte.is_ascii_alphanumeric()).then_some(code)
+}
+
+fn describe(error: reqwest::Error, url: &Url) -> String {
+    let error = error.without_url();
+    let mut cause: &dyn std::error::Error = &error;
+    while let Some(source) = cause.source() {
+        cause = source;
+    }
+    format!("cannot reach the bucket at {}: {cause}", url.authority())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_code_of_an_error_response_is_reported() {
+        let body = "<Error><Code>AccessDenied</Code><SignatureProvided>1a</SignatureProvided>";
+        assert_eq!(error_code(body), Some("AccessDenied"));
+        assert_eq!(error_code("<Code>/key?sig=1a</Code>"), None);
+        assert_eq!(error_code("Bad gateway"), None);
+    }
+}

@@ -1,0 +1,230 @@
+//! Uploads an archive straight to the cluster's bucket, several chunks at a time (docs/adr/0089).
+//!
+//! **Invariant.** No coordinator sees the data, so the node verifies it against the manifest. An
+//! upload succeeds only if the whole archive was intact.
+
+use super::run_blocking;
+use super::unsaved::{EvacuationProblem, UNKNOWN_SIZE};
+use super::upload::probe;
+use crate::bucket::BucketClient;
+use crate::cluster::link;
+use crate::limits::{BUCKET_CONCURRENT_CHUNKS_MAX, EVACUATED_LIST_BYTES_MAX};
+use bytes::Bytes;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Semaphore, mpsc};
+use tokio::task::{JoinError, JoinSet};
+use tokio::time::sleep;
+use tonic::Code;
+use yard_proto::internal::put_output_request::Payload;
+use yard_proto::internal::{BucketUpload, PutOutputRequest};
+use yard_proto::{BUCKET_BLOCK_BYTES, BUCKET_CHUNK_BYTES};
+use yard_runtime::archive::{ArchiveError, Manifest, StreamChecker, manifest_byte_range};
+
+/// The delay before each further try of a chunk.
+const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(1)];
+const CHANGED_FILE_CAUSE: &str = "the archive is incomplete, or a file changed during the upload";
+
+/// Limits the chunks that all uploads of a node hold in memory.
+#[derive(Debug)]
+pub(super) struct ChunkPermits(Arc<Semaphore>);
+
+/// An archive that is complete in the bucket.
+#[derive(Clone)]
+pub(super) struct UploadedObject {
+    upload_id: Bytes,
+    /// The start of the archive up to the end of its manifest, followed by the checksums.
+    pub(super) stub_data: Bytes,
+}
+
+/// The data that the uploads of one archive's chunks share.
+struct Upload {
+    id: Bytes,
+    coordinator: link::Client,
+    probe_message: PutOutputRequest,
+    bucket: BucketClient,
+}
+
+/// Verifies an archive, and collects the data of its stub.
+#[derive(Default)]
+struct StubBuilder {
+    prefix: Vec<u8>,
+    /// `None` until the manifest is complete.
+    checker: Option<StreamChecker>,
+    checksums: Vec<u8>,
+}
+
+impl Default for ChunkPermits {
+    fn default() -> ChunkPermits {
+        ChunkPermits(Arc::new(Semaphore::new(BUCKET_CONCURRENT_CHUNKS_MAX)))
+    }
+}
+
+impl UploadedObject {
+    /// Turns the header message of a copy into that of this object's stub.
+    pub(super) fn stub_header(&self, header_message: PutOutputRequest) -> PutOutputRequest {
+        with_upload(header_message, BucketUpload { id: self.upload_id.clone(), chunk_index: 0 })
+    }
+}
+
+/// Uploads the archive that arrives in `pieces`. `coordinator` presigns the URLs for the copy that
+/// `probe_message` describes.
+pub(super) async fn upload_to_bucket(
+    permits: &ChunkPermits,
+    coordinator: link::Client,
+    probe_message: PutOutputRequest,
+    mut pieces: mpsc::Receiver<Bytes>,
+) -> Result<UploadedObject, EvacuationProblem> {
+    let id = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
+    let bucket = BucketClient::default();
+    let upload = Arc::new(Upload { id: id.clone(), coordinator, probe_message, bucket });
+    let mut builder = StubBuilder::default();
+    let mut chunk_uploads = JoinSet::new();
+    let mut piece = Bytes::new();
+    for chunk_index in 0.. {
+        // Hold no permit while the files are hashed, which precedes the first piece.
+        if !refill(&mut piece, &mut pieces).await {
+            break;
+        }
+        let permit = Arc::clone(&permits.0).acquire_owned().await.expect("it is never closed");
+        while let Some(result) = chunk_uploads.try_join_next() {
+            flatten(result)?;
+        }
+        let mut chunk = Vec::with_capacity(BUCKET_CHUNK_BYTES as usize);
+        while chunk.len() < BUCKET_CHUNK_BYTES as usize && refill(&mut piece, &mut pieces).await {
+            let len = piece.len().min(BUCKET_CHUNK_BYTES as usize - chunk.len());
+            chunk.extend_from_slice(&piece.split_to(len));
+        }
+        let chunk = Bytes::from(chunk);
+        let data = chunk.clone();
+        let verify = move || builder.add_chunk(&data).map(|()| builder).map_err(io::Error::other);
+        builder = run_blocking(verify).await.map_err(|_| temporary(CHANGED_FILE_CAUSE))?;
+        let upload = Arc::clone(&upload);
+        chunk_uploads.spawn(async move {
+            let _permit = permit;
+            upload.put_chunk_with_retries(chunk_index, chunk).await
+        });
+    }
+    let stub_data = builder.finish().ok_or_else(|| temporary(CHANGED_FILE_CAUSE))?;
+    while let Some(result) = chunk_uploads.join_next().await {
+        flatten(result)?;
+    }
+    Ok(UploadedObject { upload_id: id, stub_data })
+}
+
+impl Upload {
+    async fn put_chunk_with_retries(
+        &self,
+        index: u64,
+        data: Bytes,
+    ) -> Result<(), EvacuationProblem> {
+        for delay in RETRY_DELAYS {
+            match self.put_chunk(index, data.clone()).await {
+                Err(problem) if problem.is_temporary => sleep(delay).await,
+                result => return result,
+            }
+        }
+        self.put_chunk(index, data).await
+    }
+
+    async fn put_chunk(&self, chunk_index: u64, data: Bytes) -> Result<(), EvacuationProblem> {
+        let upload = BucketUpload { id: self.id.clone(), chunk_index };
+        let message = with_upload(self.probe_message.clone(), upload);
+        let response = probe(Ok(self.coordinator.clone()), message).await.map_err(|status| {
+            let problem =
+                temporary(&format!("cannot get a URL of the bucket: {}", status.message()));
+            EvacuationProblem { is_temporary: status.code() != Code::ResourceExhausted, ..problem }
+        })?;
+        if response.is_job_removed {
+            return Err(temporary("the job was removed during the upload"));
+        }
+        self.bucket.put(&response.chunk_url, data).await.map_err(|cause| temporary(&cause))
+    }
+}
+
+impl StubBuilder {
+    /// Adds the next chunk. Only the last one may be short.
+    fn add_chunk(&mut self, chunk: &[u8]) -> Result<(), ArchiveError> {
+        for block in chunk.chunks(BUCKET_BLOCK_BYTES as usize) {
+            self.checksums.extend(crc32fast::hash(block).to_le_bytes());
+            match &mut self.checker {
+                Some(checker) => checker.update(block)?,
+                None => self.extend_prefix(block)?,
+            }
+        }
+        Ok(())
+    }
+
+    fn extend_prefix(&mut self, block: &[u8]) -> Result<(), ArchiveError> {
+        self.prefix.extend_from_slice(block);
+        let range = manifest_byte_range(&self.prefix, EVACUATED_LIST_BYTES_MAX)?;
+        if let Some(range) = range.filter(|range| range.end <= self.prefix.len()) {
+            let manifest_hash = Manifest::hash_of(&self.prefix[range.clone()]);
+            let checker = StreamChecker::new(manifest_hash, EVACUATED_LIST_BYTES_MAX);
+            self.checker.insert(checker).update(&self.prefix)?;
+            self.prefix.truncate(range.end);
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the archive is truncated.
+    fn finish(self) -> Option<Bytes> {
+        self.checker?.is_complete().then(|| [self.prefix, self.checksums].concat().into())
+    }
+}
+
+/// Replaces an empty piece by the next one. Returns false at the end of the archive.
+async fn refill(piece: &mut Bytes, pieces: &mut mpsc::Receiver<Bytes>) -> bool {
+    while piece.is_empty() {
+        let Some(next_piece) = pieces.recv().await else { return false };
+        *piece = next_piece;
+    }
+    true
+}
+
+fn with_upload(mut message: PutOutputRequest, upload: BucketUpload) -> PutOutputRequest {
+    if let Some(Payload::Header(header)) = &mut message.payload
+        && let Some(evacuated) = &mut header.evacuated
+    {
+        evacuated.bucket_upload = Some(upload);
+    }
+    message
+}
+
+fn flatten(
+    result: Result<Result<(), EvacuationProblem>, JoinError>,
+) -> Result<(), EvacuationProblem> {
+    result.map_err(|error| temporary(&error.to_string()))?
+}
+
+fn temporary(reason: &str) -> EvacuationProblem {
+    EvacuationProblem::temporary(None, UNKNOWN_SIZE, reason.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use yard_runtime::archive::{ContentId, Entry, EntryKind};
+    use yard_runtime::digest::Sha256;
+
+    #[test]
+    fn only_an_intact_archive_gets_a_stub() {
+        let mut hasher = Sha256::default();
+        hasher.update(b"weights");
+        let content = ContentId { sha256: hasher.finish(), len: 7 };
+        let entry =
+            Entry { path: "a".into(), kind: EntryKind::File { content, executable: false } };
+        let prefix = Manifest::stream_prefix(&Manifest::new(vec![entry]).unwrap().to_bytes());
+        let stub_for = |data: &[u8]| {
+            let mut builder = StubBuilder::default();
+            builder.add_chunk(&[&prefix[..], data].concat()).ok()?;
+            builder.finish()
+        };
+        let checksum = crc32fast::hash(&[&prefix[..], b"weights"].concat()).to_le_bytes();
+        assert_eq!(stub_for(b"weights").unwrap(), [&prefix[..], &checksum].concat());
+        for data in ["weight", "heights", "weights!"] {
+            assert_eq!(stub_for(data.as_bytes()), None, "{data}");
+        }
+    }
+}

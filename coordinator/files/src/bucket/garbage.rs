@@ -1,0 +1,161 @@
+//! Deletes the objects that neither a stub nor a recent backup refers to.
+//!
+//! A collection lists the objects, then the stubs, then the pins. That order makes it safe:
+//!
+//! - An object that gets its stub later has a recent chunk, or [`Bucket::verify_upload`] refuses it.
+//! - A backup writes its pin before it reads a stub. So if the stub is gone, the pin is visible.
+
+use super::{Bucket, BucketError, modified_wall_ms};
+use crate::limits::{BUCKET_PINS_MAX, BUCKET_RESTORE_GRACE_MS};
+use futures_util::{StreamExt, TryStreamExt, stream};
+use object_store::path::Path;
+use object_store::{ObjectMeta, ObjectStoreExt};
+use std::cmp::{Ordering, Reverse};
+use std::collections::{BTreeMap, BTreeSet};
+use yard_common::id::Incarnation;
+
+const DAY_MS: u64 = 24 * 3_600 * 1_000;
+
+/// The objects in the bucket at one time.
+pub struct Listing {
+    listed_wall_ms: u64,
+    summaries_by_name: BTreeMap<String, ObjectSummary>,
+}
+
+#[derive(Default)]
+struct ObjectSummary {
+    /// When its newest chunk was written.
+    modified_wall_ms: u64,
+    size_bytes: u64,
+    has_damage_mark: bool,
+}
+
+/// Decides which unreferenced objects are deleted.
+#[derive(Clone, Copy)]
+pub(super) struct DeletionRule {
+    pub(super) incarnation: Incarnation,
+    /// The time since this incarnation first used the bucket.
+    pub(super) incarnation_age_ms: u64,
+    pub(super) delete_after_ms: u64,
+}
+
+impl DeletionRule {
+    pub(super) fn permits(self, name: &str, age_ms: u64) -> bool {
+        let number = name.strip_prefix('i').and_then(|rest| rest.split_once('-')?.0.parse().ok());
+        let is_deletable = match number.map(|number| Incarnation(number).cmp(&self.incarnation)) {
+            Some(Ordering::Equal) => true,
+            // The operator may yet restore a newer backup, or recover the old data directories.
+            Some(Ordering::Less) => self.incarnation_age_ms >= BUCKET_RESTORE_GRACE_MS,
+            // This coordinator was replaced by a restore, or the cluster did not write the entry.
+            Some(Ordering::Greater) | None => false,
+        };
+        is_deletable && age_ms >= self.delete_after_ms
+    }
+}
+
+impl Listing {
+    /// Whether the listing shows an object of this size, without a damage mark.
+    #[must_use]
+    pub fn has_intact(&self, name: &str, size_bytes: u64) -> bool {
+        let summary = self.summaries_by_name.get(name);
+        summary.is_some_and(|summary| summary.size_bytes == size_bytes && !summary.has_damage_mark)
+    }
+}
+
+impl Bucket {
+    /// Lists all objects.
+    pub async fn list_objects(&self) -> Result<Listing, BucketError> {
+        let listed_wall_ms = self.env.wall_ms();
+        let directory = self.path("objects");
+        let mut summaries_by_name = BTreeMap::<String, ObjectSummary>::new();
+        let mut entries = self.client().await?.list(Some(&directory));
+        while let Some(entry) = entries.next().await {
+            let entry = entry.map_err(|error| self.request_error(&error))?;
+            let name = entry.location.prefix_match(&directory).and_then(|mut parts| parts.next());
+            let Some(name) = name else { continue };
+            let summary = summaries_by_name.entry(name.as_ref().into()).or_default();
+            summary.modified_wall_ms = summary.modified_wall_ms.max(modified_wall_ms(&entry));
+            summary.size_bytes = summary.size_bytes.saturating_add(entry.size);
+            summary.has_damage_mark |= entry.location.filename() == Some("damaged");
+        }
+        Ok(Listing { listed_wall_ms, summaries_by_name })
+    }
+
+    /// Deletes the garbage among the listed objects, and returns how many it has deleted.
+    /// `is_referenced` must cover the stubs of all coordinators, as read after the listing.
+    pub async fn delete_garbage(
+        &self,
+        listing: &Listing,
+        incarnation: Incarnation,
+        is_referenced: impl Fn(&str) -> bool,
+    ) -> Result<usize, BucketError> {
+        let rule = DeletionRule {
+            incarnation,
+            incarnation_age_ms: self.incarnation_age_ms(incarnation).await?,
+            delete_after_ms: self.settings.delete_after_ms,
+        };
+        let mut garbage = BTreeSet::new();
+        for (name, summary) in &listing.summaries_by_name {
+            let age_ms = listing.listed_wall_ms.saturating_sub(summary.modified_wall_ms);
+            if !is_referenced(name) && rule.permits(name, age_ms) {
+                garbage.insert(name.as_str());
+            }
+        }
+        for pin in self.delete_expired_pins().await? {
+            if garbage.is_empty() {
+                break;
+            }
+            for name in String::from_utf8_lossy(&self.get(&pin.location).await?).lines() {
+                garbage.remove(name);
+            }
+        }
+        for name in &garbage {
+            self.delete(self.list(&self.object_path(name)).await?).await?;
+        }
+        Ok(garbage.len())
+    }
+
+    /// Protects the objects with these names for `backup_days`.
+    pub async fn pin(&self, names: &[&str]) -> Result<(), BucketError> {
+        let path = self.path(&format!("backups/{}-{:016x}", self.env.wall_ms(), self.env.random()));
+        self.put(&path, names.join("\n").into_bytes()).await
+    }
+
+    /// Returns the remaining pins.
+    async fn delete_expired_pins(&self) -> Result<Vec<ObjectMeta>, BucketError> {
+        let mut pins = self.list(&self.path("backups")).await?;
+        pins.sort_by_key(|pin| Reverse(pin.last_modified));
+        let cutoff_wall_ms = self.env.wall_ms().saturating_sub(self.settings.backup_days * DAY_MS);
+        let unexpired_count = pins.partition_point(|pin| modified_wall_ms(pin) > cutoff_wall_ms);
+        self.delete(pins.split_off(unexpired_count.min(BUCKET_PINS_MAX))).await?;
+        Ok(pins)
+    }
+
+    async fn incarnation_age_ms(&self, incarnation: Incarnation) -> Result<u64, BucketError> {
+        let path = self.path(&format!("incarnations/{}", incarnation.0));
+        match self.client().await?.head(&path).await {
+            Ok(entry) => Ok(self.env.wall_ms().saturating_sub(modified_wall_ms(&entry))),
+            Err(object_store::Error::NotFound { .. }) => self.put(&path, vec![]).await.map(|()| 0),
+            Err(error) => Err(self.request_error(&error)),
+        }
+    }
+
+    async fn get(&self, path: &Path) -> Result<bytes::Bytes, BucketError> {
+        let client = self.client().await?;
+        let data = async { client.get(path).await?.bytes().await }.await;
+        data.map_err(|error| self.request_error(&error))
+    }
+
+    async fn delete(&self, entries: Vec<ObjectMeta>) -> Result<(), BucketError> {
+        let paths: Vec<_> = entries.into_iter().map(|entry| Ok(entry.location)).collect();
+        let deletions = self.client().await?.delete_stream(stream::iter(paths).boxed());
+        let result: object_store::Result<Vec<Path>> = deletions.try_collect().await;
+        result.map(drop).map_err(|error| self.request_error(&error))
+    }
+}
+
+/// The longest interval between two consecutive times.
+pub(super) fn longest_gap_ms(mut times_ms: Vec<u64>) -> u64 {
+    times_ms.sort_unstable();
+    times_ms.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(0)
+}

@@ -1,0 +1,224 @@
+//! The cluster's bucket, which holds the data of large evacuated copies (docs/adr/0089).
+//!
+//! The archive stream of one copy is an *object*, which is stored in *chunks* of equal size. Nodes
+//! write and read the chunks through presigned URLs. The coordinators store a *stub* for each
+//! object: a small bundle that describes it.
+//!
+//! ```text
+//!   PREFIX/CLUSTER/objects/NAME/00000000, ...   the chunks of an object
+//!   PREFIX/CLUSTER/objects/NAME/damaged         marks an object in which a read has found damage
+//!   PREFIX/CLUSTER/backups/ID                   a pin: the names of the objects that a backup needs
+//!   PREFIX/CLUSTER/incarnations/NUMBER          dates the first use of the bucket after a restore
+//!   PREFIX/CLUSTER/checks/COORDINATOR           written to check a coordinator's access
+//! ```
+//!
+//! **Invariants.** Each upload has its own object, so a stored object never changes. Data is
+//! verified before it is returned. No error and no log line contains a presigned URL.
+
+mod client;
+mod garbage;
+mod read;
+mod settings;
+#[cfg(test)]
+mod tests;
+
+use crate::env::{Env, run_blocking};
+use crate::limits::BUCKET_ERROR_BYTES_MAX;
+use client::Client;
+use futures_util::TryStreamExt;
+pub use garbage::Listing;
+use http::Method;
+use minicbor::{Decode, Encode};
+use object_store::path::Path;
+use object_store::{ObjectMeta, ObjectStoreExt, PutPayload};
+pub use settings::{BucketEndpoint, BucketSettings, BucketUrl};
+use std::fmt::Display;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use thiserror::Error;
+use yard_common::id::{ClusterId, Incarnation, JobId, MemberId, WorkspaceId};
+use yard_proto::BUCKET_CHUNK_BYTES;
+use yard_runtime::digest::{Hash, hex};
+
+/// How long a presigned URL is valid. Nodes request a new one for each try of each chunk.
+const URL_LIFETIME: Duration = Duration::from_secs(15 * 60);
+
+/// The object that holds the archive stream of a copy.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct BucketObject {
+    /// See [`object_name`].
+    #[n(0)]
+    pub name: String,
+    /// The length of the archive stream.
+    #[n(1)]
+    pub size_bytes: u64,
+    /// The hash of the archive's manifest.
+    #[cbor(n(2), with = "minicbor::bytes")]
+    pub manifest_hash: Hash,
+}
+
+/// Why an operation on the bucket failed.
+#[derive(Clone, Debug, PartialEq, Eq, Error)]
+pub enum BucketError {
+    /// The bucket is unreachable or refuses the request. The operation may succeed later.
+    #[error("cannot use the bucket {url}: {cause}")]
+    Unusable {
+        /// The configured URL.
+        url: String,
+        /// The cause.
+        cause: String,
+    },
+    /// A copy is in a bucket, but the coordinator has none.
+    #[error("cannot use the bucket: the coordinator's configuration has no `bucket.url`")]
+    NotConfigured,
+    /// The bucket responds, but the object with this name is incomplete or has wrong data.
+    #[error("the object {0} is missing or damaged in the bucket")]
+    Damaged(String),
+    /// An upload was idle for so long that its chunks may be deleted as garbage.
+    #[error("the upload to the bucket has stalled for over half of `bucket.delete_after`")]
+    Stalled,
+}
+
+/// One coordinator's access to the bucket.
+pub struct Bucket {
+    /// The settings from the configuration file.
+    pub settings: BucketSettings,
+    env: Arc<dyn Env>,
+    /// The directory of this cluster.
+    root: Path,
+    /// Created on first use, so that a coordinator starts even if its credentials are unusable.
+    client: Mutex<Option<Arc<dyn Client>>>,
+    block_cache: read::BlockCache,
+}
+
+/// The name of an object. `upload_hash` must be unique to one upload of one copy.
+#[must_use]
+pub fn object_name(
+    incarnation: Incarnation,
+    workspace: WorkspaceId,
+    job: JobId,
+    upload_hash: &Hash,
+) -> String {
+    format!("i{}-w{}-j{}-{:.32}", incarnation.0, workspace.0, job.0, hex(upload_hash))
+}
+
+impl Bucket {
+    /// Creates the access to a cluster's part of the bucket, without contacting it.
+    pub fn new(settings: BucketSettings, cluster: ClusterId, env: Arc<dyn Env>) -> Bucket {
+        let root = Path::from(format!("{}/{cluster}", settings.url.prefix));
+        Bucket { settings, env, root, client: Mutex::default(), block_cache: Default::default() }
+    }
+
+    /// Checks that this coordinator can write to the bucket. After a failure, the credentials file
+    /// is read again, so a key can be replaced without a restart.
+    pub async fn check_access(&self, coordinator: MemberId) -> Result<(), BucketError> {
+        let result = self.put(&self.path(&format!("checks/{}", coordinator.0)), Vec::new()).await;
+        if result.is_err() {
+            *lock(&self.client) = None;
+        }
+        result
+    }
+
+    /// A URL with which its holder can write one chunk of an object.
+    pub async fn upload_url(&self, name: &str, chunk_index: u64) -> Result<String, BucketError> {
+        self.presign(Method::PUT, &self.chunk_path(name, chunk_index)).await
+    }
+
+    /// A URL with which its holder can read one chunk of an object.
+    pub async fn download_url(&self, name: &str, chunk_index: u64) -> Result<String, BucketError> {
+        self.presign(Method::GET, &self.chunk_path(name, chunk_index)).await
+    }
+
+    /// Whether all chunks of an object exist, and no read has found it damaged.
+    pub async fn is_intact(&self, object: &BucketObject) -> Result<bool, BucketError> {
+        Ok(self.is_complete(object, &self.list(&self.object_path(&object.name)).await?))
+    }
+
+    /// Checks that a new object is complete, and that no garbage collection can have selected it.
+    pub async fn verify_upload(&self, object: &BucketObject) -> Result<(), BucketError> {
+        let chunks = self.list(&self.object_path(&object.name)).await?;
+        if !self.is_complete(object, &chunks) {
+            return Err(BucketError::Damaged(object.name.clone()));
+        }
+        let times = chunks.iter().map(modified_wall_ms).chain([self.env.wall_ms()]);
+        if garbage::longest_gap_ms(times.collect()) > self.settings.delete_after_ms / 2 {
+            return Err(BucketError::Stalled);
+        }
+        Ok(())
+    }
+
+    /// Whether `entries`, which are sorted, are exactly the chunks of an object.
+    fn is_complete(&self, object: &BucketObject, entries: &[ObjectMeta]) -> bool {
+        let is_expected_chunk = |(index, entry): (u64, &ObjectMeta)| {
+            let remaining_bytes = object.size_bytes - index * BUCKET_CHUNK_BYTES;
+            entry.location == self.chunk_path(&object.name, index)
+                && entry.size == remaining_bytes.min(BUCKET_CHUNK_BYTES)
+        };
+        entries.len() as u64 == object.size_bytes.div_ceil(BUCKET_CHUNK_BYTES)
+            && (0..).zip(entries).all(is_expected_chunk)
+    }
+
+    fn path(&self, relative_path: &str) -> Path {
+        self.root.parts().chain(relative_path.split('/').map(Into::into)).collect()
+    }
+
+    fn object_path(&self, name: &str) -> Path {
+        self.path(&format!("objects/{name}"))
+    }
+
+    fn chunk_path(&self, name: &str, chunk_index: u64) -> Path {
+        self.path(&format!("objects/{name}/{chunk_index:08}"))
+    }
+
+    async fn client(&self) -> Result<Arc<dyn Client>, BucketError> {
+        if let Some(client) = lock(&self.client).clone() {
+            return Ok(client);
+        }
+        let settings = self.settings.clone();
+        let client = run_blocking(&*self.env, move || client::build(&settings)).await;
+        let client = client.map_err(|error| self.unusable(error))?;
+        *lock(&self.client) = Some(Arc::clone(&client));
+        Ok(client)
+    }
+
+    async fn presign(&self, method: Method, path: &Path) -> Result<String, BucketError> {
+        let url = self.client().await?.signed_url(method, path, URL_LIFETIME).await;
+        Ok(url.map_err(|error| self.request_error(&error))?.into())
+    }
+
+    async fn put(&self, path: &Path, data: Vec<u8>) -> Result<(), BucketError> {
+        let result = self.client().await?.put(path, PutPayload::from(data)).await;
+        result.map(drop).map_err(|error| self.request_error(&error))
+    }
+
+    /// The entries below a directory, sorted by path.
+    async fn list(&self, directory: &Path) -> Result<Vec<ObjectMeta>, BucketError> {
+        let entries = self.client().await?.list(Some(directory)).try_collect().await;
+        let mut entries: Vec<ObjectMeta> = entries.map_err(|error| self.request_error(&error))?;
+        entries.sort_by(|a, b| a.location.cmp(&b.location));
+        Ok(entries)
+    }
+
+    /// Describes a failed request by its innermost cause: the outer ones only repeat the request.
+    fn request_error(&self, error: &object_store::Error) -> BucketError {
+        let mut cause: &dyn std::error::Error = error;
+        while let Some(source) = cause.source() {
+            cause = source;
+        }
+        self.unusable(cause)
+    }
+
+    fn unusable(&self, cause: impl Display) -> BucketError {
+        let mut cause = cause.to_string().replace('\n', " ");
+        cause.truncate(cause.floor_char_boundary(BUCKET_ERROR_BYTES_MAX));
+        BucketError::Unusable { url: self.settings.url.to_string(), cause }
+    }
+}
+
+fn modified_wall_ms(entry: &ObjectMeta) -> u64 {
+    u64::try_from(entry.last_modified.timestamp_millis()).unwrap_or(0)
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,64 @@
+//! Tests of the decisions and settings. `integration/tests/cluster/bucket.rs` uses real servers.
+
+use super::garbage::{DeletionRule, longest_gap_ms};
+use super::*;
+use crate::limits::BUCKET_RESTORE_GRACE_MS;
+use yard_runtime::config::{self, ConfigError};
+
+fn parse(text: &str) -> Result<Option<BucketSettings>, ConfigError> {
+    config::parse(text, "c.toml", |section| Some(BucketSettings::from_section(section)))
+}
+
+#[test]
+fn only_old_objects_of_this_incarnation_are_deleted_after_a_restore() {
+    let name = |number| object_name(Incarnation(number), WorkspaceId(1), JobId(7), &[3; 32]);
+    let rule =
+        DeletionRule { incarnation: Incarnation(2), incarnation_age_ms: 0, delete_after_ms: 100 };
+    assert!(rule.permits(&name(2), 100));
+    assert!(!rule.permits(&name(2), 99), "its upload may be in progress");
+    assert!(!rule.permits(&name(1), u64::MAX));
+    let later_rule = DeletionRule { incarnation_age_ms: BUCKET_RESTORE_GRACE_MS, ..rule };
+    assert!(later_rule.permits(&name(1), 100));
+    assert!(!later_rule.permits(&name(3), u64::MAX));
+    assert!(!later_rule.permits("images-of-someone-else", u64::MAX));
+}
+
+#[test]
+fn gaps_are_measured_between_consecutive_times() {
+    assert_eq!(longest_gap_ms(vec![50, 0, 10, 55]), 40);
+    assert_eq!(longest_gap_ms(vec![7]), 0);
+}
+
+#[test]
+fn urls_name_a_service_a_bucket_and_a_prefix() {
+    for text in ["s3://b", "az://container/a/b", "gs://my.bucket/yard"] {
+        assert_eq!(format!("{text}/").parse::<BucketUrl>().unwrap().to_string(), text);
+    }
+    for text in ["", "b/prefix", "https://b", "s3://", "s3:///a", "s3://b/../a", "s3://k:s@b"] {
+        assert!(text.parse::<BucketUrl>().is_err(), "{text}");
+    }
+}
+
+#[test]
+fn a_bucket_needs_credentials_and_an_encrypted_endpoint() {
+    assert_eq!(parse("").unwrap(), None);
+    let error = parse("url = 's3://b'").unwrap_err().to_string();
+    assert!(error.contains("credentials_file"), "{error}");
+    let text = "url = 's3://b'\ncredentials_file = '/k'\nendpoint = 'http://127.0.0.1:1/'\n";
+    let error = parse(text).unwrap_err().to_string();
+    assert!(error.contains("without encryption"), "{error}");
+    let settings = parse(&format!("{text}allow_http = true")).unwrap().unwrap();
+    assert_eq!(settings.endpoint.unwrap().0, "http://127.0.0.1:1");
+}
+
+#[test]
+fn an_invalid_credentials_file_is_named_but_not_quoted() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("key");
+    yard_runtime::files::write_durably(&file, b"\"sesame\"", 0o600).unwrap();
+    for scheme in ["s3", "az", "gs"] {
+        let text = format!("url = '{scheme}://b'\ncredentials_file = '{}'", file.display());
+        let error = client::build(&parse(&text).unwrap().unwrap()).unwrap_err().to_string();
+        assert!(error.contains("/key must contain") && !error.contains("sesame"), "{error}");
+    }
+}

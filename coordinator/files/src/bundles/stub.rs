@@ -1,0 +1,224 @@
+//! Stubs: the evacuated copies whose data is in the cluster's bucket (docs/adr/0089).
+//!
+//! A stub is an ordinary archive, so it is replicated, verified, backed up and deleted like any
+//! other copy. Its files are the manifest of the real archive, the checksums of that archive's
+//! blocks, and a note for `yard coordinator extract`. Its retention record names the object.
+
+use super::bundle_file::{BundleFile, ReadFault};
+use super::format::{ByteRange, DATA_OFFSET};
+use super::reader::{ContentReader, StreamLayout};
+use super::space::{EvacuationQuota, Shortage};
+use super::{BundleError, BundleStore, CopyLabel, EvacuationRetention, FileList};
+use crate::bucket::{Bucket, BucketError, BucketObject};
+use bytes::Bytes;
+use std::collections::BTreeMap;
+use std::io;
+use std::ops::Bound;
+use std::sync::Arc;
+use yard_common::id::PrincipalId;
+use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest};
+use yard_runtime::digest::{Hash, Sha256};
+
+pub(super) const MANIFEST_FILE: &str = "manifest";
+const CHECKSUMS_FILE: &str = "checksums";
+const NOTE_FILE: &str = "IN-THE-BUCKET.txt";
+
+/// The part of a stream that is read from the bucket.
+pub(super) struct RemoteData {
+    object: BucketObject,
+    checksums: Bytes,
+}
+
+/// The files of a new stub.
+pub struct StubFiles {
+    /// The encoded manifest of the archive in the bucket.
+    pub manifest: Bytes,
+    /// The little-endian CRC-32 of each block of that archive.
+    pub checksums: Bytes,
+}
+
+impl BundleStore {
+    /// Returns this store with the bucket that its stubs refer to.
+    #[must_use]
+    pub fn with_bucket(self, bucket: Option<Bucket>) -> BundleStore {
+        BundleStore { bucket: bucket.map(Arc::new), ..self }
+    }
+
+    /// The cluster's bucket.
+    pub fn bucket(&self) -> Result<&Bucket, BucketError> {
+        self.bucket.as_deref().ok_or(BucketError::NotConfigured)
+    }
+
+    /// Opens an output copy, and returns the hash of its file list and a reader. Returns `None` if
+    /// there is no copy. For a stub, both are those of the archive in the bucket.
+    pub async fn open_copy(
+        &self,
+        label: CopyLabel,
+    ) -> Result<Option<(Hash, Arc<ContentReader>)>, BundleError> {
+        self.on_blocking_thread(move |store| {
+            let stub = store.with_index(|index, _| {
+                let (bundle, copy) = index.find_copy(&label)?;
+                let object = copy.bucket_object()?.clone();
+                let layout_key = (bundle.owner, object.manifest_hash);
+                let cached_layout = index.cached_layout(layout_key, Some(bundle.file.number));
+                Some((Arc::clone(&bundle.file), copy.file_list, object, layout_key, cached_layout))
+            })?;
+            let Some((file, file_list_id, object, layout_key, cached_layout)) = stub else {
+                return store.open_bundle_of_copy_blocking(&label);
+            };
+            let manifest_hash = object.manifest_hash;
+            let layout = match cached_layout {
+                Some(layout) => layout,
+                None => {
+                    let layout = read_layout(&file, file_list_id, object);
+                    let Some(layout) = store.value_or_handle_damage(&file, layout)? else {
+                        return Ok(None);
+                    };
+                    store.with_index(|index, _| {
+                        index.cache_layout(layout_key, [file.number].into(), &layout)
+                    })?;
+                    layout
+                }
+            };
+            Ok(Some((manifest_hash, Arc::new(ContentReader { store: store.clone(), layout }))))
+        })
+        .await
+    }
+
+    /// Stores a stub for the object that `retention` names.
+    pub async fn store_stub(
+        &self,
+        owner: PrincipalId,
+        files: StubFiles,
+        (label, retention): (CopyLabel, EvacuationRetention),
+        quota: EvacuationQuota,
+    ) -> Result<(), BundleError> {
+        let object = retention.object.as_ref().expect("a stub has an object");
+        let note = format!(
+            "This copy's files are in the cluster's bucket, as the object {}.\n\
+             Restore the cluster with its bucket settings to read them.\n",
+            object.name
+        );
+        let files = [
+            (MANIFEST_FILE, files.manifest),
+            (CHECKSUMS_FILE, files.checksums),
+            (NOTE_FILE, note.into()),
+        ];
+        let (manifest, data_by_hash) = self.on_blocking_thread(|_| build_archive(files)).await?;
+        let file_list = manifest.to_bytes().into();
+        let contents = manifest.contents();
+        let mut upload =
+            self.begin_evacuated(owner, file_list, contents, (label, retention), quota).await?;
+        for content in manifest.contents() {
+            upload.write(data_by_hash[&content.sha256].clone()).await?;
+        }
+        upload.finish().await
+    }
+
+    /// Fails unless an object of `size_bytes` fits into the limit `bytes_max`, and into its owner's
+    /// quota. The object replaces any earlier one with the same label.
+    pub async fn check_object_fits(
+        &self,
+        (owner, label): (PrincipalId, CopyLabel),
+        size_bytes: u64,
+        bytes_max: u64,
+        quota: EvacuationQuota,
+    ) -> Result<(), BundleError> {
+        let bytes_by_owner = self.object_bytes_by_owner(Some(label)).await?;
+        let owner_bytes = bytes_by_owner.get(&owner).copied().unwrap_or(0);
+        let total_bytes = bytes_by_owner.into_values().fold(0, u64::saturating_add);
+        let limits = [
+            Some((total_bytes, bytes_max, false)),
+            (quota == EvacuationQuota::Half).then_some((owner_bytes, bytes_max / 2, true)),
+        ];
+        for (used_bytes, bytes_max, is_owner_quota) in limits.into_iter().flatten() {
+            if used_bytes.saturating_add(size_bytes) > bytes_max {
+                let shortage = Shortage::Bucket { used_bytes, bytes_max, is_owner_quota };
+                return Err(BundleError::Full(shortage));
+            }
+        }
+        Ok(())
+    }
+
+    /// Whether any copy is a stub.
+    pub async fn has_stubs(&self) -> Result<bool, BundleError> {
+        Ok(!self.object_bytes_by_owner(None).await?.is_empty())
+    }
+
+    async fn object_bytes_by_owner(
+        &self,
+        excluded_label: Option<CopyLabel>,
+    ) -> Result<BTreeMap<PrincipalId, u64>, BundleError> {
+        self.on_blocking_thread(move |store| {
+            Ok(store.with_index(|index, _| {
+                index.remove_expired(store.env.wall_ms());
+                let mut bytes_by_owner = BTreeMap::<PrincipalId, u64>::new();
+                for (bundle, copy) in index.copies_from(Bound::Unbounded) {
+                    if let Some(object) = copy.bucket_object()
+                        && excluded_label.as_ref() != Some(&copy.label)
+                    {
+                        let bytes = bytes_by_owner.entry(bundle.owner).or_default();
+                        *bytes = bytes.saturating_add(object.size_bytes);
+                    }
+                }
+                bytes_by_owner
+            })?)
+        })
+        .await
+    }
+}
+
+impl RemoteData {
+    /// Reads the next bytes at `offset`. The error wraps a [`BucketError`].
+    pub(super) async fn read_piece(&self, store: &BundleStore, offset: u64) -> io::Result<Bytes> {
+        let bucket = store.bucket().map_err(io::Error::other)?;
+        bucket.read_piece(&self.object, &self.checksums, offset).await.map_err(|error| {
+            tracing::warn!(%error, "cannot read a copy from the bucket");
+            let is_damaged = matches!(error, BucketError::Damaged(_));
+            let kind = if is_damaged { io::ErrorKind::InvalidData } else { io::ErrorKind::Other };
+            io::Error::new(kind, error)
+        })
+    }
+}
+
+/// Reads one file of a stub, whose own file list is `file_list_id`.
+pub(super) fn read_stub_file(
+    file: &BundleFile,
+    file_list_id: ContentId,
+    name: &str,
+) -> Result<Bytes, ReadFault> {
+    let list_range = ByteRange { offset: DATA_OFFSET, len: file_list_id.len };
+    let list = file.read_file_list(file_list_id.sha256, list_range)?;
+    let range = FileList::parse(&list, DATA_OFFSET + file_list_id.len)
+        .and_then(|list| list.byte_range(name))
+        .ok_or_else(|| ReadFault::Damaged(format!("the stub has no file {name}")))?;
+    file.read(ByteRange { offset: range.start, len: range.end - range.start })
+}
+
+fn read_layout(
+    file: &BundleFile,
+    file_list_id: ContentId,
+    object: BucketObject,
+) -> Result<Arc<StreamLayout>, ReadFault> {
+    let prefix = Manifest::stream_prefix(&read_stub_file(file, file_list_id, MANIFEST_FILE)?);
+    let checksums = read_stub_file(file, file_list_id, CHECKSUMS_FILE)?;
+    let len = object.size_bytes;
+    Ok(Arc::new(StreamLayout::remote(prefix, len, RemoteData { object, checksums })))
+}
+
+/// The manifest of an archive with these files, and their data.
+fn build_archive(
+    files: [(&str, Bytes); 3],
+) -> Result<(Manifest, BTreeMap<Hash, Bytes>), BundleError> {
+    let mut entries = Vec::new();
+    let mut data_by_hash = BTreeMap::new();
+    for (name, data) in files {
+        let mut hasher = Sha256::default();
+        hasher.update(&data);
+        let content = ContentId { sha256: hasher.finish(), len: data.len() as u64 };
+        let kind = EntryKind::File { content, executable: false };
+        entries.push(Entry { path: name.into(), kind });
+        data_by_hash.insert(content.sha256, data);
+    }
+    Ok((Manifest::new(entries).map_err(io::Error::other)?, data_by_hash))
+}

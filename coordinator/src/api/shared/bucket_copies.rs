@@ -1,0 +1,154 @@
+//! Lets nodes upload evacuated copies straight to the cluster's bucket (docs/adr/0089). A node
+//! probes, requests a URL for each chunk, and finally sends the files of the stub.
+//!
+//! **Invariant.** The name of an object is derived from the label that the node was admitted for,
+//! so a node can neither write nor claim the object of another copy.
+
+use super::evacuated::{Admission, parse_evacuated_manifest, storage_refusal};
+use super::refusal::Refusal;
+use super::stored_files::next_data;
+use crate::api::Api;
+use crate::bundles::{EvacuationQuota, EvacuationRetention, StubFiles};
+use crate::limits::BUCKET_COPY_BYTES_MIN;
+use bytes::{Bytes, BytesMut};
+use tonic::{Code, Streaming};
+use yard_coordinator_files::bucket::{Bucket, BucketError, BucketObject, object_name};
+use yard_core::feature;
+use yard_proto::internal::{
+    BucketUpload, EvacuatedCopyHeader, PutOutputRequest, PutOutputResponse,
+};
+use yard_proto::{BUCKET_BLOCK_BYTES, BUCKET_CHUNK_BYTES};
+use yard_runtime::archive::Manifest;
+use yard_runtime::digest::Sha256;
+
+impl Api {
+    /// Reports whether a copy is already stored and, if not, where it must go. Fails if there is no
+    /// space for it.
+    pub(super) async fn answer_probe(
+        &self,
+        Admission { owner, label, retention }: Admission,
+        header: &EvacuatedCopyHeader,
+        quota: EvacuationQuota,
+    ) -> Result<PutOutputResponse, Refusal> {
+        let store = &self.output_copies;
+        let stored_copy = store.describe_copy(label.clone()).await.map_err(storage_refusal)?;
+        let stored_retention = stored_copy.and_then(|(_, retention, _)| retention);
+        if let Some(stored) = stored_retention.filter(|stored| stored.version == retention.version)
+        {
+            let is_intact = match &stored.object {
+                Some(object) => store.bucket()?.is_intact(object).await?,
+                None => true,
+            };
+            if is_intact {
+                let uses_bucket = stored.object.is_some();
+                return Ok(PutOutputResponse {
+                    is_stored: true,
+                    uses_bucket,
+                    ..Default::default()
+                });
+            }
+        }
+        let is_eligible = header.supports_bucket && header.size_bytes >= BUCKET_COPY_BYTES_MIN;
+        let mut local_bytes = header.size_bytes;
+        let bucket = self.writable_bucket().ok().filter(|_| is_eligible);
+        if let Some(bucket) = bucket {
+            let copy = (owner, label.clone());
+            let bytes_max = bucket.settings.bytes_max;
+            let result = store.check_object_fits(copy, header.size_bytes, bytes_max, quota).await;
+            result.map_err(storage_refusal)?;
+            local_bytes = 0;
+        }
+        store.check_evacuated_fits(owner, local_bytes, quota).await.map_err(storage_refusal)?;
+        Ok(PutOutputResponse { uses_bucket: bucket.is_some(), ..Default::default() })
+    }
+
+    /// Presigns the upload of one chunk.
+    pub(super) async fn presign_chunk_upload(
+        &self,
+        admission: &Admission,
+        upload: &BucketUpload,
+    ) -> Result<PutOutputResponse, Refusal> {
+        let bucket = self.writable_bucket()?;
+        if upload.chunk_index > bucket.settings.bytes_max / BUCKET_CHUNK_BYTES {
+            let message = "the copy is larger than `bucket.size_mib`";
+            return Err(Refusal::without_error_code(Code::ResourceExhausted, message));
+        }
+        let name = self.name_of_object(admission, upload)?;
+        let chunk_url = bucket.upload_url(&name, upload.chunk_index).await?;
+        Ok(PutOutputResponse { uses_bucket: true, chunk_url, ..Default::default() })
+    }
+
+    /// Stores the stub of an uploaded object. `initial_data` and `messages` have the checksums.
+    pub(super) async fn receive_stub(
+        &self,
+        (admission, quota): (Admission, EvacuationQuota),
+        upload: &BucketUpload,
+        (manifest_bytes, initial_data): (Bytes, Bytes),
+        mut messages: Streaming<PutOutputRequest>,
+    ) -> Result<PutOutputResponse, Refusal> {
+        let bucket = self.writable_bucket()?;
+        let manifest = parse_evacuated_manifest(self, manifest_bytes.clone()).await?;
+        let prefix_bytes = Manifest::stream_prefix(&manifest_bytes).len() as u64;
+        let content_lens = manifest.contents().into_iter().map(|content| content.len);
+        let object = BucketObject {
+            name: self.name_of_object(&admission, upload)?,
+            size_bytes: content_lens.fold(prefix_bytes, u64::saturating_add),
+            manifest_hash: Manifest::hash_of(&manifest_bytes),
+        };
+        let Admission { owner, label, retention } = admission;
+        let store = &self.output_copies;
+        let copy = (owner, label.clone());
+        let bytes_max = bucket.settings.bytes_max;
+        let fit_result = store.check_object_fits(copy, object.size_bytes, bytes_max, quota).await;
+        fit_result.map_err(storage_refusal)?;
+        // This also limits the checksums, to those of data that really exists.
+        bucket.verify_upload(&object).await?;
+        let checksums_len =
+            object.size_bytes.div_ceil(BUCKET_BLOCK_BYTES) as usize * size_of::<u32>();
+        let mut checksums = BytesMut::from(initial_data);
+        while checksums.len() <= checksums_len
+            && let Some(data) = next_data(&mut messages).await?
+        {
+            checksums.extend_from_slice(&data);
+        }
+        if checksums.len() != checksums_len {
+            return Err(Refusal::invalid("data", "must have one checksum for each block"));
+        }
+        let files = StubFiles { manifest: manifest_bytes, checksums: checksums.freeze() };
+        let retention = EvacuationRetention { object: Some(object), ..retention };
+        store.store_stub(owner, files, (label, retention), quota).await.map_err(storage_refusal)?;
+        Ok(PutOutputResponse { is_stored: true, uses_bucket: true, ..Default::default() })
+    }
+
+    /// The bucket, if all coordinators run a version that understands stubs.
+    fn writable_bucket(&self) -> Result<&Bucket, Refusal> {
+        let (_, state) = self.raft.state();
+        if state.feature_level < feature::MANAGED_STORAGE {
+            return Err(Refusal::unavailable(
+                "cannot use the bucket until the upgrade is complete",
+            ));
+        }
+        Ok(self.output_copies.bucket()?)
+    }
+
+    fn name_of_object(
+        &self,
+        admission: &Admission,
+        upload: &BucketUpload,
+    ) -> Result<String, Refusal> {
+        let label = &admission.label;
+        let (_, state) = self.raft.state();
+        let job = state.jobs.get(label.job).ok_or_else(|| Refusal::not_found("job", label.job))?;
+        let mut hasher = Sha256::default();
+        hasher.update(&minicbor::to_vec(label).expect("writing to a vector cannot fail"));
+        hasher.update(&upload.id);
+        Ok(object_name(self.incarnation, job.workspace, label.job, &hasher.finish()))
+    }
+}
+
+impl From<BucketError> for Refusal {
+    fn from(error: BucketError) -> Refusal {
+        // With `Unavailable`, an agent would take the coordinator itself for unreachable.
+        Refusal::without_error_code(Code::FailedPrecondition, error.to_string())
+    }
+}

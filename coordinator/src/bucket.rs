@@ -1,0 +1,179 @@
+//! Maintains the cluster's bucket (docs/adr/0089). Every coordinator checks its own access, and the
+//! leader deletes garbage.
+//!
+//! **Invariant.** No object is deleted unless every coordinator has listed its stubs.
+
+use crate::limits::BUCKET_DAMAGE_CHECKS_MAX;
+use crate::member::LocalCoordinator;
+use crate::replication::fetch_evacuated_page;
+use futures_util::future::join;
+use std::collections::{BTreeMap, BTreeSet};
+use std::error::Error;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
+use yard_common::id::JobId;
+use yard_coordinator_files::backup::{BackupSummary, DataKind, PlannedItem, format_job_list};
+use yard_coordinator_files::bucket::{Bucket, BucketError, BucketObject};
+
+/// The longest time between two checks of a coordinator's access.
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// The longest time between two garbage collections.
+const COLLECTION_INTERVAL_MAX: Duration = Duration::from_secs(30 * 60);
+
+type CollectionError = Box<dyn Error + Send + Sync>;
+
+/// The results of this coordinator's last access check and last garbage collection.
+#[derive(Default)]
+pub(crate) struct BucketHealth {
+    access_problem: watch::Sender<Option<String>>,
+    collection_problem: watch::Sender<Option<String>>,
+}
+
+/// The objects that stubs refer to, by name, each with its job.
+type ReferencedObjects = BTreeMap<String, (BucketObject, JobId)>;
+
+/// Maintains the bucket, if there is one, until `stop` is cancelled.
+pub(crate) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationToken) {
+    let Ok(bucket) = coordinator.output_copies.bucket() else { return stop.cancelled().await };
+    let health = &coordinator.bucket_health;
+    let interval = Duration::from_millis(bucket.settings.delete_after_ms / 2);
+    let check_loop = async {
+        loop {
+            let result = bucket.check_access(coordinator.id).await;
+            record_problem(&health.access_problem, result.err().map(|error| error.to_string()));
+            bucket.clear_cache();
+            sleep(interval.min(CHECK_INTERVAL_MAX)).await;
+        }
+    };
+    let collection_loop = async {
+        loop {
+            sleep(interval.min(COLLECTION_INTERVAL_MAX)).await;
+            let mut problem = None;
+            if coordinator.is_leader() {
+                problem = collect_garbage(&coordinator, bucket).await.unwrap_or_else(|error| {
+                    Some(format!("cannot delete old objects from the bucket: {error}"))
+                });
+            }
+            record_problem(&health.collection_problem, problem);
+        }
+    };
+    tokio::select! {
+        () = stop.cancelled() => {}
+        ((), ()) = join(check_loop, collection_loop) => {}
+    }
+}
+
+/// This coordinator's most important problem with the bucket, for `yard doctor`.
+pub(crate) async fn problem(coordinator: &LocalCoordinator) -> Option<String> {
+    if let Err(error) = coordinator.output_copies.bucket() {
+        let has_stubs = coordinator.output_copies.has_stubs().await.unwrap_or(false);
+        return has_stubs.then(|| error.to_string());
+    }
+    let BucketHealth { access_problem, collection_problem } = &coordinator.bucket_health;
+    [access_problem, collection_problem].into_iter().find_map(|problem| problem.borrow().clone())
+}
+
+/// Protects the objects that a backup's stubs refer to, and records in its summary that it does not
+/// contain them. Must be called before the stubs are read.
+pub(crate) async fn pin_for_backup(
+    coordinator: &LocalCoordinator,
+    items: &[PlannedItem],
+    summary: &mut BackupSummary,
+) {
+    let mut names = Vec::new();
+    let mut jobs = Vec::new();
+    for item in items {
+        if let Some(object) = item.retention.as_ref().and_then(|record| record.object.as_ref()) {
+            names.push(object.name.as_str());
+            jobs.extend(&item.jobs);
+        }
+    }
+    if names.is_empty() {
+        return;
+    }
+    let pin = async {
+        let bucket = coordinator.output_copies.bucket()?;
+        bucket.pin(&names).await?;
+        Ok::<_, BucketError>(&bucket.settings)
+    };
+    let cause = match pin.await {
+        Ok(settings) => format!(
+            "their data is in the bucket {}, which keeps it for this backup for {} days",
+            settings.url, settings.backup_days
+        ),
+        Err(error) => format!(
+            "their data is in the bucket, and is not protected from deletion for this backup: \
+             {error}"
+        ),
+    };
+    summary.omitted.add(DataKind::Other, &cause, jobs);
+}
+
+fn record_problem(slot: &watch::Sender<Option<String>>, problem: Option<String>) {
+    if slot.send_replace(problem.clone()) != problem {
+        match problem {
+            Some(problem) => tracing::warn!(problem, "the bucket has a problem"),
+            None => tracing::info!("a problem with the bucket has ended"),
+        }
+    }
+}
+
+/// Deletes garbage. Returns a problem if objects that are still needed are missing or damaged.
+async fn collect_garbage(
+    coordinator: &LocalCoordinator,
+    bucket: &Bucket,
+) -> Result<Option<String>, CollectionError> {
+    let listing = bucket.list_objects().await?;
+    let referenced = list_referenced_objects(coordinator).await?;
+    let is_referenced = |name: &str| referenced.contains_key(name);
+    let count = bucket.delete_garbage(&listing, coordinator.incarnation, is_referenced).await?;
+    if count > 0 {
+        tracing::info!(count, "deleted old objects from the bucket");
+    }
+    let mut suspects: Vec<_> = referenced.into_values().collect();
+    suspects.retain(|(object, _)| !listing.has_intact(&object.name, object.size_bytes));
+    suspects.truncate(BUCKET_DAMAGE_CHECKS_MAX);
+    let mut affected_jobs = BTreeSet::new();
+    for (object, job) in suspects {
+        // The upload may have finished after the listing.
+        if !bucket.is_intact(&object).await? {
+            affected_jobs.insert(job);
+        }
+    }
+    Ok((!affected_jobs.is_empty()).then(|| {
+        let jobs = format_job_list(&affected_jobs);
+        format!("data of {jobs} is missing or damaged in the bucket {}", bucket.settings.url)
+    }))
+}
+
+async fn list_referenced_objects(
+    coordinator: &LocalCoordinator,
+) -> Result<ReferencedObjects, CollectionError> {
+    // A deposed leader may not know all coordinators.
+    if !coordinator.wait_until_applied(coordinator.read_index.fetch().await?).await {
+        return Err("the coordinator is stopping".into());
+    }
+    let membership_index = coordinator.raft.membership_index();
+    let mut objects = ReferencedObjects::new();
+    for id in coordinator.raft.peers().into_keys() {
+        let mut cursor = None;
+        loop {
+            let page = fetch_evacuated_page(coordinator, id, cursor).await?;
+            let Some(last_copy) = page.last() else { break };
+            cursor = Some(last_copy.label.clone());
+            for copy in page {
+                if let Some(object) = copy.retention.object {
+                    objects.insert(object.name.clone(), (object, copy.label.job));
+                }
+            }
+        }
+    }
+    // A stub could have moved to a coordinator that was listed earlier, or not at all.
+    if coordinator.raft.membership_index() != membership_index {
+        return Err("the set of coordinators has changed".into());
+    }
+    Ok(objects)
+}
