@@ -21,13 +21,13 @@ use std::path::PathBuf;
 
 /// Creates a pool of the provider `local`, whose machines are processes on this host. The pool's
 /// lease is long, so that no node is marked `Lost` on a busy host.
-fn create_local_pool(cluster: &Cluster, name: &str, flags: &[&str]) {
+pub(crate) fn create_local_pool(cluster: &Cluster, name: &str, flags: &[&str]) {
     let provider_flags = ["--provider", "local", "--shape", "1cpu-512mb", "--lease", "1m"];
     cluster.yard(&[&["pool", "create", name], &provider_flags[..], flags].concat()).run_ok();
 }
 
 /// Returns a pool's machines that are not deleted, as `yard machine ls` lists them.
-fn machines(cluster: &Cluster, pool: &str) -> Vec<Value> {
+pub(crate) fn machines(cluster: &Cluster, pool: &str) -> Vec<Value> {
     let listing = cluster.json(&["machine", "ls", "--pool", pool]);
     listing["items"].as_array().cloned().unwrap_or_default()
 }

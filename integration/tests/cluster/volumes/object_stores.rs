@@ -4,6 +4,7 @@ use super::{
     await_volume_cleanup, files_written_by_rank, run_job_with_failing_mount, run_workload,
 };
 use crate::multi_host::hosts::{MultiHostCluster, USER_MACHINE};
+use crate::world::bucket::{AZURITE_ACCOUNT_KEY, S3_IDENTITIES};
 use crate::world::network::Network;
 use crate::world::{await_true, installed_path};
 use std::fs;
@@ -90,10 +91,6 @@ fn create_volume(hosts: &MultiHostCluster, name: &str, args: &[&str]) {
     let args = [&["mount", "create", name], args].concat();
     hosts.yard(&args).run_ok();
 }
-
-/// The only identity that the S3 server accepts, with its access key.
-const S3_IDENTITIES: &str = r#"{"identities": [{"name": "yard", "actions": ["Admin"],
-  "credentials": [{"accessKey": "AKIAX", "secretKey": "y/z+1="}]}]}"#;
 
 /// Starts two hosts and a SeaweedFS server. Creates the volume `data` on it, and three volumes that
 /// are misconfigured.
@@ -197,10 +194,6 @@ fn two_nodes_read_and_write_s3_through_s3fs() {
     );
     await_volume_cleanup(&hosts, 2, &["s3fs", "rclone"]);
 }
-
-/// The publicly documented key of Azurite's development account.
-const AZURITE_ACCOUNT_KEY: &str =
-    "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw==";
 
 #[test]
 #[ignore = "slow: needs Azurite"]

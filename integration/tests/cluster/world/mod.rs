@@ -1,6 +1,7 @@
 //! Test fixtures. The main ones are [`Home`], a temporary home directory with its own configuration
 //! and data, and [`Cluster`], a cluster in such a home. Both are removed when the test ends.
 
+pub(crate) mod bucket;
 pub(crate) mod cleanup_guard;
 pub(crate) mod clients;
 pub(crate) mod fault_proxy;

@@ -1,0 +1,281 @@
+//! The cluster's bucket, with a real S3 server and with Azurite.
+#![allow(clippy::unwrap_used)]
+
+use crate::provisioning::{create_local_pool, machines};
+use crate::world::bucket::{BucketKind, BucketServer};
+use crate::world::{COORDINATOR, Cluster, await_some, await_true};
+use std::fs;
+
+/// Saves 39 MB, which are three chunks, as step 7. A later attempt verifies them.
+const TRAINING_JOB_YAML: &str = r#"
+resources: {cpus: 0.1, memory: 128MiB}
+checkpoint: {mode: published, notice: 0s}
+command: |
+  if [ -n "$YARD_RESUME_FROM" ]; then
+    seq 5000000 | cmp - $YARD_RESUME_FROM && echo "resumed $YARD_RESUME_STEP"; exit
+  fi
+  [ $YARD_ATTEMPT = 1 ] || exit 0
+  seq 5000000 > $YARD_CHECKPOINT_DIR/weights
+  yard report --checkpoint weights --step 7
+  exec sleep 1000
+"#;
+/// Hard links make the output exceed 256 MiB, although its archive has only 6.9 MB.
+const LARGE_OUTPUT_SCRIPT: &str =
+    "cd $YARD_OUTPUT_MODEL; seq 1000000 > weights; for n in $(seq 40); do ln weights $n; done";
+const SHORT_GRACE: &str = "bucket.delete_after = \"10s\"\n";
+
+/// A cluster with one node, and a bucket.
+struct Fixture {
+    cluster: Cluster,
+    server: BucketServer,
+    coordinators: &'static [&'static str],
+}
+
+impl Fixture {
+    fn start(kind: BucketKind, settings: &str) -> Fixture {
+        Fixture::start_with(&[COORDINATOR], kind, settings)
+    }
+
+    fn start_with(coordinators: &'static [&str], kind: BucketKind, settings: &str) -> Fixture {
+        let count_flag = format!("--coordinators={}", coordinators.len());
+        let cluster = Cluster::start_with_flags(1, &[&count_flag]);
+        let server = BucketServer::start(kind, &cluster.home.path("bucket"), "127.0.0.1");
+        for coordinator in coordinators {
+            let file = cluster.dev_path(&format!("{coordinator}.toml"));
+            let old_settings = fs::read_to_string(&file).unwrap();
+            fs::write(file, server.coordinator_settings() + settings + &old_settings).unwrap();
+            cluster.kill(coordinator);
+        }
+        cluster.start_stopped_daemons();
+        Fixture { cluster, server, coordinators }
+    }
+
+    fn stdout(&self, args: &[&str]) -> String {
+        self.cluster.yard(args).run().stdout
+    }
+
+    fn await_stdout(&self, args: &[&str], parts: &[&str]) {
+        await_true(&format!("yard {args:?} prints {parts:?}"), || {
+            let stdout = self.stdout(args);
+            parts.iter().all(|part| stdout.contains(part))
+        });
+    }
+
+    fn submit_training_job(&self) -> String {
+        fs::write(self.cluster.home.work_dir().join("job.yaml"), TRAINING_JOB_YAML).unwrap();
+        self.cluster.submit(&["job.yaml"]).to_string()
+    }
+
+    /// Suspends a job once its checkpoint is safe, which with one node means durable. Then erases
+    /// the node's own copy.
+    fn suspend_and_erase_node(&self, job: &str) {
+        let show = || self.cluster.json(&["show", job]);
+        await_true("step 7 is safe", || show()["checkpoint"]["step"] == 7);
+        self.cluster.yard(&["suspend", job]).run_ok();
+        await_true("the job has stopped", || show()["state"] == "Queued");
+        let archives: Vec<_> =
+            fs::read_dir(self.cluster.dev_path("n1/checkpoints")).unwrap().collect();
+        assert_eq!(archives.len(), 1);
+        archives.into_iter().for_each(|archive| fs::remove_file(archive.unwrap().path()).unwrap());
+    }
+
+    fn resume(&self, job: &str) -> crate::world::yard::CommandResult {
+        self.cluster.yard(&["resume", job]).run_ok();
+        self.cluster.yard(&["wait", job]).run_ok();
+        self.cluster.yard(&["logs", job]).run_ok()
+    }
+
+    /// Runs a job with a large output, and waits until the coordinators know its copy.
+    fn run_job_with_large_output(&self) -> String {
+        let job =
+            self.cluster.submit(&["--outputs=model", "--", "bash", "-ec", LARGE_OUTPUT_SCRIPT]);
+        assert_eq!(self.cluster.wait(job), 0);
+        let job = job.to_string();
+        await_true("the output is copied", || {
+            let copies = &self.cluster.json(&["show", &job])["outputs"][0]["copies"];
+            copies.as_u64() == Some(self.coordinators.len().min(2) as u64)
+        });
+        job
+    }
+
+    fn assert_output_is_readable(&self, job: &str) {
+        let result = self.cluster.yard(&["files", "cat", &format!("{job}:model/weights")]).run_ok();
+        let expected_text: String = (1..=1_000_000).map(|number| format!("{number}\n")).collect();
+        assert!(result.stdout == expected_text, "{} bytes", result.stdout.len());
+    }
+
+    fn remove_node(&self) {
+        self.cluster.kill("n1");
+        self.await_stdout(&["node", "ls"], &["Lost"]);
+    }
+
+    fn chunks_of(&self, job: &str) -> Vec<String> {
+        let mut paths = self.server.chunk_paths();
+        paths.retain(|path| path.contains(&format!("-j{job}-")));
+        paths
+    }
+
+    fn log_of(&self, daemon: &str) -> String {
+        fs::read_to_string(self.cluster.dev_path(&format!("{daemon}.log"))).unwrap()
+    }
+
+    fn assert_coordinators_have_only_stubs(&self) {
+        for coordinator in self.coordinators {
+            let files = fs::read_dir(self.cluster.dev_path(coordinator).join("outputs"));
+            let files = files.into_iter().flatten().flatten();
+            let bytes: u64 = files.filter_map(|file| Some(file.metadata().ok()?.len())).sum();
+            assert!(bytes < 100_000, "{coordinator} stores {bytes} bytes");
+        }
+    }
+}
+
+fn check_checkpoint_resumes_and_is_deleted(kind: BucketKind) {
+    let fixture = Fixture::start(kind, SHORT_GRACE);
+    let job = fixture.submit_training_job();
+    fixture.suspend_and_erase_node(&job);
+    assert_eq!(fixture.chunks_of(&job).len(), 3);
+    fixture.assert_coordinators_have_only_stubs();
+    fixture.resume(&job).assert_stdout_has(&["resumed 7"]);
+    let logs = fixture.log_of("n1") + &fixture.log_of(COORDINATOR);
+    assert!(!logs.contains("the bucket: "), "the node needs no coordinator to read it: {logs}");
+    assert!(!logs.contains("Signature=") && !logs.contains("sig="), "{logs}");
+
+    // A download passes through the coordinator.
+    let download = fixture.cluster.yard(&["files", "cat", &format!("{job}:checkpoint/weights")]);
+    let text = download.run_ok().stdout;
+    assert!(text.lines().map(|line| line.parse::<u32>().unwrap()).eq(1..=5_000_000));
+
+    fixture.cluster.yard(&["rm", &job]).run_ok();
+    await_true("the garbage is deleted", || fixture.server.chunk_paths().is_empty());
+}
+
+#[test]
+#[ignore = "slow: needs an S3 server"]
+fn a_checkpoint_resumes_from_s3_and_is_deleted_with_its_job() {
+    check_checkpoint_resumes_and_is_deleted(BucketKind::S3);
+}
+
+#[test]
+#[ignore = "slow: needs Azurite"]
+fn a_checkpoint_resumes_from_azure_and_is_deleted_with_its_job() {
+    check_checkpoint_resumes_and_is_deleted(BucketKind::Azure);
+}
+
+#[test]
+#[ignore = "slow: needs an S3 server"]
+fn an_unreachable_bucket_is_reported_and_loses_nothing() {
+    let mut fixture = Fixture::start(BucketKind::S3, SHORT_GRACE);
+    fixture.server.stop();
+    let job = fixture.submit_training_job();
+    fixture.await_stdout(&["show", &job], &["step 7", "cannot reach the bucket at 127.0.0.1"]);
+    fixture.await_stdout(&["doctor"], &["cannot use the bucket s3://sets/yard"]);
+    fixture.server.restart();
+    fixture.suspend_and_erase_node(&job);
+
+    // With a wrong key, the checkpoint is unavailable, but must not count as lost.
+    let credentials = fs::read(fixture.server.credentials_file()).unwrap();
+    fs::write(fixture.server.credentials_file(), "AKIAX:wrong").unwrap();
+    fixture.cluster.kill(COORDINATOR);
+    fixture.cluster.start_stopped_daemons();
+    fixture.cluster.yard(&["resume", &job]).run_ok();
+    await_true("the restore fails", || fixture.log_of("n1").contains("cannot use the bucket"));
+    fs::write(fixture.server.credentials_file(), credentials).unwrap();
+    fixture.cluster.yard(&["wait", &job]).run_ok();
+    fixture.cluster.yard(&["logs", &job]).run_ok().assert_stdout_has(&["resumed 7"]);
+    await_true("the problem has ended", || !fixture.stdout(&["doctor"]).contains("use the bucket"));
+}
+
+#[test]
+#[ignore = "slow: needs an S3 server"]
+fn a_damaged_object_is_reported_and_never_restored() {
+    let fixture = Fixture::start(BucketKind::S3, SHORT_GRACE);
+    let job = fixture.submit_training_job();
+    fixture.suspend_and_erase_node(&job);
+    fixture.server.corrupt(&fixture.chunks_of(&job)[1]);
+    let download = fixture.cluster.yard(&["files", "cat", &format!("{job}:checkpoint/weights")]);
+    assert_ne!(download.run().exit_code, 0);
+    fixture.await_stdout(&["doctor"], &[&format!("job {job} is missing or damaged in the bucket")]);
+    fixture.resume(&job).assert_stderr_has(&["starts from the beginning", "step 7"]);
+}
+
+#[test]
+#[ignore = "slow: needs Azurite"]
+fn evacuated_results_are_read_from_the_bucket_within_its_limit() {
+    let mut fixture = Fixture::start(BucketKind::Azure, "bucket.size_mib = 20\n");
+    let cluster = &fixture.cluster;
+    create_local_pool(cluster, "p", &["--max", "1", "--idle", "1s"]);
+    let run = |script: &str| {
+        let job = cluster.submit(&["--pool=p", "--outputs=model", "--", "bash", "-ec", script]);
+        assert_eq!(cluster.wait(job), 0);
+        job.to_string()
+    };
+    let job = run("seq 1000000 | tee $YARD_OUTPUT_MODEL/weights");
+    await_true("the pool is empty", || machines(cluster, "p").is_empty());
+    assert_eq!(fixture.chunks_of(&job).len(), 2, "the output and the logs");
+    fixture.assert_coordinators_have_only_stubs();
+    fixture.assert_output_is_readable(&job);
+    assert_eq!(fixture.stdout(&["logs", &job, "--raw"]).lines().count(), 1_000_000);
+
+    run("seq 2000000 > $YARD_OUTPUT_MODEL/weights");
+    fixture.await_stdout(&["pool", "show", "p"], &["is kept", "bucket.size_mib"]);
+
+    fixture.server.stop();
+    let download = fixture.cluster.yard(&["files", "get", &format!("{job}:model"), "model"]);
+    let result = download.run();
+    assert!(result.exit_code != 0 && result.stderr.contains("cannot use the bucket"), "{result}");
+}
+
+#[test]
+#[ignore = "slow: needs an S3 server"]
+fn no_object_is_deleted_while_a_coordinator_is_down() {
+    let coordinators = &[COORDINATOR, "coordinator-2", "coordinator-3"];
+    let fixture = Fixture::start_with(coordinators, BucketKind::S3, SHORT_GRACE);
+    let kept_job = fixture.run_job_with_large_output();
+    let removed_job = fixture.run_job_with_large_output();
+    fixture.cluster.kill("coordinator-3");
+    fixture.cluster.yard(&["rm", &removed_job]).run_ok();
+    fixture.await_stdout(&["doctor"], &["cannot delete old objects from the bucket"]);
+    assert_eq!(fixture.chunks_of(&removed_job).len(), 1);
+    fixture.cluster.start_stopped_daemons();
+    await_true("the garbage is deleted", || fixture.chunks_of(&removed_job).is_empty());
+
+    // A coordinator that loses its stubs fetches them again, and not the data.
+    let has_copies = |name: &&&str| {
+        let files = fs::read_dir(fixture.cluster.dev_path(name).join("outputs"));
+        files.is_ok_and(|mut files| files.next().is_some())
+    };
+    let holder = await_some("a coordinator has copies", || coordinators.iter().find(has_copies));
+    fixture.cluster.kill(holder);
+    fs::remove_dir_all(fixture.cluster.dev_path(holder).join("outputs")).unwrap();
+    fixture.cluster.start_stopped_daemons();
+    fixture.await_stdout(&["cluster", "status"], &["fully replicated"]);
+    fixture.assert_coordinators_have_only_stubs();
+    fixture.remove_node();
+    fixture.assert_output_is_readable(&kept_job);
+}
+
+#[test]
+#[ignore = "slow: needs an S3 server"]
+fn a_backup_keeps_the_objects_of_a_job_that_is_removed_later() {
+    let fixture = Fixture::start(BucketKind::S3, SHORT_GRACE);
+    let cluster = &fixture.cluster;
+    let saved_job = fixture.run_job_with_large_output();
+    let backup = cluster.home.path("backup").display().to_string();
+    let result = cluster.yard(&["cluster", "snapshot", "save", &backup]).run_ok();
+    result.assert_stderr_has(&["s3://sets/yard, which keeps it for this backup for 7 days"]);
+    assert!(fs::metadata(&backup).unwrap().len() < 1_000_000);
+    let later_job = fixture.run_job_with_large_output();
+    cluster.yard(&["rm", &saved_job]).run_ok();
+    cluster.yard(&["rm", &later_job]).run_ok();
+    await_true("the garbage is deleted", || fixture.chunks_of(&later_job).is_empty());
+
+    cluster.kill(COORDINATOR);
+    fs::rename(cluster.dev_path(COORDINATOR), cluster.dev_path("former")).unwrap();
+    let data_dir = cluster.dev_path(COORDINATOR).display().to_string();
+    let address = cluster.port.address();
+    let flags = ["--folder", &data_dir, "--address", &address, "--yes"];
+    cluster.yard(&[&["coordinator", "restore", &backup], &flags[..]].concat()).run_ok();
+    cluster.start_stopped_daemons();
+    fixture.remove_node();
+    fixture.assert_output_is_readable(&saved_job);
+}
