@@ -1,0 +1,231 @@
+"""Measures managed checkpoints: copies, restores, the daemons' memory, and the cost to training.
+
+usage: checkpoint.py YARD
+
+A coordinator and its agents run on loopback, and share one disk. $YARD_CHECKPOINT_MIB sets the
+size of the checkpoint; the default is 2,048.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from checkpoint_job import BASELINE_SECONDS, write_checkpoint
+from dev_cluster import figure
+from tar_over_tls import seconds_to_copy
+
+TIMEOUT_SECONDS = 900
+POLL_SECONDS = 0.1
+# Memory is also measured for a checkpoint that is this many times smaller.
+SIZE_RATIO = 8
+
+
+@dataclass
+class CopyTimes:
+    """When a checkpoint reached each state, in seconds since 1970."""
+
+    reported: float
+    safe: float
+    durable: float
+
+
+def wait_until(description: str, condition: Callable[[], object]) -> float:
+    """Returns the time at which the condition was first seen to hold."""
+    deadline = time.monotonic() + TIMEOUT_SECONDS
+    while not condition():
+        if time.monotonic() > deadline:
+            sys.exit(f"timed out waiting until {description}")
+        time.sleep(POLL_SECONDS)
+    return time.time()
+
+
+def free_address() -> str:
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        return f"127.0.0.1:{listener.getsockname()[1]}"
+
+
+class Cluster:
+    """A coordinator, and agents that listen for each other, which those of `yard dev` do not."""
+
+    def __init__(self, program: str, home: Path, cleanup: ExitStack) -> None:
+        self.program = program
+        self.home = home
+        self.cleanup = cleanup
+        self.address = free_address()
+        self.daemons: dict[str, subprocess.Popen[bytes]] = {}
+        self.environment = {"PATH": os.environ["PATH"], "HOME": str(home)}
+
+    def run(self, *arguments: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
+        return subprocess.run(
+            [self.program, *arguments],
+            env=self.environment,
+            cwd=self.home,
+            input=stdin,
+            capture_output=True,
+            text=True,
+            timeout=TIMEOUT_SECONDS,
+            check=False,
+        )
+
+    def yard(self, *arguments: str, stdin: str = "") -> str:
+        result = self.run(*arguments, stdin=stdin)
+        if result.returncode != 0:
+            sys.exit(f"yard {' '.join(arguments)} failed:\n{result.stderr}")
+        return result.stdout.strip()
+
+    def show(self, *arguments: str) -> Any:
+        return json.loads(self.yard(*arguments, "-o", "json"))
+
+    def start_daemon(self, kind: str, name: str) -> None:
+        with (self.home / f"{name}.log").open("w") as log:
+            command = [self.program, kind, "run", f"--config={self.home}/{name}.toml"]
+            daemon = subprocess.Popen(command, env=self.environment, stdout=log, stderr=log)
+        self.cleanup.enter_context(daemon)
+        self.cleanup.callback(daemon.kill)
+        self.daemons[name] = daemon
+
+    def start_coordinator(self) -> None:
+        config = self.home / "coordinator.toml"
+        config.write_text(
+            f'folder = "{self.home}/coordinator"\nlisten = "{self.address}"\n'
+            "longest_lease_ms = 60000\n"
+        )
+        self.yard("coordinator", "init", self.address, f"--config={config}", "--name=bench")
+        self.start_daemon("coordinator", "coordinator")
+        wait_until("the coordinator leads", lambda: self.run("cluster", "status").returncode == 0)
+        self.yard("pool", "set", "default", "--lease=1m")
+
+    def add_node(self, name: str) -> None:
+        config = self.home / f"{name}.toml"
+        config.write_text(
+            f'directory = "{self.home}/{name}"\naddress = "127.0.0.1"\n'
+            f'listen = "{free_address()}"\ncgroup = "none"\njobs_as_agent = true\n'
+            "gpus = false\ncpus_bound = false\n"
+        )
+        join = ("agent", "join", self.address, "-", f"--name={name}", f"--config={config}")
+        self.yard(*join, stdin=self.yard("node", "invite"))
+        self.start_daemon("agent", name)
+        wait_until(f"{name} is up", lambda: self.show("node", "show", name)["capabilities"])
+
+    def peak_memory_mib(self, name: str) -> float:
+        status = Path(f"/proc/{self.daemons[name].pid}/status").read_text()
+        return int(status.split("VmHWM:")[1].split()[0]) / 1024
+
+
+@contextmanager
+def training_job(program: str, size_mib: int, activity: str) -> Iterator[Cluster]:
+    """Runs `checkpoint_job.py` on the node `origin`, in a new cluster with the node `replica`."""
+    with ExitStack() as cleanup:
+        home = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="yard-bench-")))
+        cluster = Cluster(program, home, cleanup)
+        cluster.start_coordinator()
+        cluster.add_node("origin")
+        cluster.add_node("replica")
+        cluster.yard("node", "drain", "replica")
+        (home / "code").mkdir()
+        shutil.copy(Path(__file__).with_name("checkpoint_job.py"), home / "code")
+        command = (sys.executable, "-u", "checkpoint_job.py", str(size_mib), activity)
+        cluster.yard("submit", "--code=code", "--set=checkpoint={mode: published}", "--", *command)
+        # Ranks outlive their agent, so the job must stop first.
+        cleanup.callback(cluster.run, "wait", "last")
+        cleanup.callback(cluster.run, "cancel", "last")
+        wait_until("the job runs", lambda: cluster.show("show", "last")["state"] == "Running")
+        cluster.yard("node", "undrain", "replica")
+        yield cluster
+
+
+def event_times(cluster: Cluster, event: str) -> list[float]:
+    """The times that the job's current attempt has printed for an event."""
+    logs = cluster.run("logs", "last").stdout
+    return [float(text) for text in re.findall(rf"^{event} ([\d.]+)$", logs, re.MULTILINE)]
+
+
+def await_copies(cluster: Cluster) -> CopyTimes:
+    def has_step(field: str) -> bool:
+        checkpoints = cluster.show("show", "last").get("managed_checkpoints") or {}
+        if checkpoints.get("warning"):
+            sys.exit(f"the checkpoint has a warning: {checkpoints['warning']}")
+        return bool(checkpoints.get(field))
+
+    safe = wait_until("the checkpoint is safe", lambda: has_step("safe_step"))
+    durable = wait_until("the checkpoint is durable", lambda: has_step("durable_step"))
+    if not list(cluster.home.glob("replica/checkpoints/*")):
+        sys.exit("the checkpoint was not copied to the other node")
+    return CopyTimes(event_times(cluster, "reported")[0], safe, durable)
+
+
+def seconds_to_restore(cluster: Cluster, drained_nodes: list[str]) -> float:
+    """The time from `yard resume` to the program's start, on a node that is not drained."""
+    cluster.yard("suspend", "last")
+    wait_until("the job stops", lambda: cluster.show("show", "last")["state"] == "Suspended")
+    for node in drained_nodes:
+        cluster.yard("node", "drain", node)
+    os.sync()
+    start = time.time()
+    cluster.yard("resume", "last")
+    wait_until("the job resumes", lambda: max(event_times(cluster, "resumed"), default=0) > start)
+    return max(event_times(cluster, "resumed")) - start
+
+
+def seconds_for_tar(size_mib: int) -> float:
+    with tempfile.TemporaryDirectory(prefix="yard-bench-") as directory:
+        source = Path(directory, "source")
+        write_checkpoint(source, size_mib)
+        return seconds_to_copy(source, Path(directory, "destination"), flush=True)
+
+
+def measure_copies(program: str, size_mib: int) -> None:
+    prefix = f"checkpoint_{size_mib}mib"
+    tar_seconds = seconds_for_tar(size_mib)
+    figure(f"{prefix}_tar_over_tls", tar_seconds, "s")
+    with training_job(program, size_mib, "idle") as cluster:
+        times = await_copies(cluster)
+        figure(f"{prefix}_until_safe", times.safe - times.reported, "s")
+        figure(f"{prefix}_until_safe_vs_tar", (times.safe - times.reported) / tar_seconds, "x")
+        figure(f"{prefix}_until_durable", times.durable - times.reported, "s")
+        figure(f"{prefix}_restore_on_same_node", seconds_to_restore(cluster, ["replica"]), "s")
+        cluster.add_node("newcomer")
+        figure(f"{prefix}_restore_on_new_node", seconds_to_restore(cluster, ["origin"]), "s")
+        for name in cluster.daemons:
+            figure(f"{prefix}_peak_memory_{name}", cluster.peak_memory_mib(name), "MiB")
+
+
+def measure_slowdown(program: str, size_mib: int) -> None:
+    with training_job(program, size_mib, "busy") as cluster:
+        times = await_copies(cluster)
+        wait_until("the logs arrive", lambda: event_times(cluster, "step")[-1] > times.durable)
+        step_times = event_times(cluster, "step")
+
+    def steps_per_second(start: float, end: float) -> float:
+        return sum(start <= step_time < end for step_time in step_times) / (end - start)
+
+    baseline = steps_per_second(times.reported - BASELINE_SECONDS, times.reported)
+    for state, end in (("safe", times.safe), ("durable", times.durable)):
+        slowdown = 1 - steps_per_second(times.reported, end) / baseline
+        figure(f"training_slowdown_until_{state}", 100 * slowdown, "%")
+        figure(f"training_time_lost_until_{state}", slowdown * (end - times.reported), "s")
+
+
+def main() -> None:
+    (program,) = sys.argv[1:]
+    size_mib = int(os.environ.get("YARD_CHECKPOINT_MIB", "2048"))
+    measure_copies(program, size_mib // SIZE_RATIO)
+    measure_copies(program, size_mib)
+    measure_slowdown(program, size_mib)
+
+
+if __name__ == "__main__":
+    main()
