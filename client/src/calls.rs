@@ -8,7 +8,9 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::{Request, Status, Streaming};
 use yard_proto::convert;
 use yard_proto::unary::{self, UnaryRequest};
-use yard_proto::v1::{self, cluster_service_client, image_service_client, node_service_client};
+use yard_proto::v1::{
+    self, cluster_service_client, file_service_client, image_service_client, node_service_client,
+};
 
 /// The size limit of a response. The largest one is a page of jobs with their details.
 const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -376,6 +378,38 @@ impl Client {
             let mut client = image_service_client::ImageServiceClient::new(channel);
             let request = request.clone();
             async move { client.pull(request).await }
+        };
+        self.call_with_retries(open).await
+    }
+
+    /// Streams the recursive listing of a directory. The stream does not resume if it breaks.
+    ///
+    /// # Errors
+    /// See [`ClientError`]. Coordinators before version 0.13.0 do not have this call.
+    pub async fn list_tree(
+        &self,
+        request: v1::ListTreeRequest,
+    ) -> Result<Streaming<v1::ListTreeResponse>, ClientError> {
+        let open = |channel| {
+            let mut client = file_service_client::FileServiceClient::new(channel);
+            let request = request.clone();
+            async move { client.list_tree(request).await }
+        };
+        self.call_with_retries(open).await
+    }
+
+    /// Streams many small files. If the stream breaks, call again for the remaining files.
+    ///
+    /// # Errors
+    /// See [`ClientError`]. Coordinators before version 0.13.0 do not have this call.
+    pub async fn read_files(
+        &self,
+        request: v1::ReadFilesRequest,
+    ) -> Result<Streaming<v1::ReadFilesResponse>, ClientError> {
+        let open = |channel| {
+            let mut client = file_service_client::FileServiceClient::new(channel);
+            let request = request.clone();
+            async move { client.read_files(request).await }
         };
         self.call_with_retries(open).await
     }

@@ -103,6 +103,8 @@ capabilities! {
     SEARCH "search" "0.7.0" Always "hyperparameter searches",
     BATCH "batch" "0.7.0" Always "batch scoring",
     EGRESS "egress" "0.8.0" Probed "network restrictions",
+    /// This capability is informational: without it, each file costs the coordinator a request.
+    FILE_BATCHES "files.batches" "0.13.0" Always "fast downloads of many small files",
     /// The agent also holds replicas of other nodes' checkpoints.
     MANAGED_CHECKPOINTS "checkpoint.managed" "0.13.0" Always "checkpoints without checkpoint.dir",
 }

@@ -18,6 +18,7 @@
 mod compatibility;
 pub mod convert;
 mod descriptor;
+pub mod file_batches;
 mod former_names;
 pub mod instance;
 mod limits;

@@ -122,6 +122,7 @@ impl PeerListener {
         let server = Server::builder()
             .http2_keepalive_interval(Some(HTTP2_KEEPALIVE_PERIOD))
             .http2_keepalive_timeout(Some(HTTP2_KEEPALIVE_PERIOD))
+            .max_frame_size(crate::limits::HTTP2_FRAME_BYTES_MAX)
             .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
             .add_service(PeerServiceServer::new(service))
             .serve_with_incoming_shutdown(incoming, stop.clone().cancelled_owned());

@@ -11,9 +11,14 @@ use std::cell::{Cell, RefCell};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Response, Status, Streaming};
-use yard_proto::internal::{InputLocation, InputSources, ListInputRequest, ReadInputRequest};
+use yard_proto::internal::{
+    InputLocation, InputSources, ListInputRequest, ReadInputFilesRequest, ReadInputRequest,
+};
 use yard_proto::v1;
-use yard_runtime::download::{ListingPage, RemoteDirectory, RemoteEntryKind, RemoteError};
+use yard_runtime::download::{
+    FileContent, FileContents, FileRequest, ListingPage, RemoteDirectory, RemoteEntryKind,
+    RemoteError,
+};
 
 /// How long a call is retried while it returns no data.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -80,6 +85,20 @@ impl<'a> FailoverClient<'a> {
         }
     }
 
+    /// Opens a stream, and returns its messages until it ends or breaks. The download then requests
+    /// the rest, and reports the error of that request.
+    async fn stream_until_error<T: 'static>(
+        &self,
+        open: impl AsyncFn(link::Client) -> Result<Response<Streaming<T>>, Status>,
+    ) -> Result<LocalBoxStream<'static, T>, CallError> {
+        let messages = self.call_with_retries(Instant::now() + RETRY_TIMEOUT, open).await?;
+        let next_message = |mut messages: Streaming<T>| async move {
+            let message = with_timeout(messages.message()).await.ok()??;
+            Some((message, messages))
+        };
+        Ok(stream::unfold(messages, next_message).boxed_local())
+    }
+
     /// Drops the connection and waits, so that the retry goes to the next coordinator. Fails if the
     /// error is permanent or the deadline has passed.
     async fn prepare_retry(&self, status: &Status, deadline: Instant) -> Result<(), CallError> {
@@ -119,8 +138,12 @@ async fn with_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Resul
 
 /// Whether every coordinator would give the same answer, now and later.
 fn is_permanent(code: Code) -> bool {
-    use Code::{InvalidArgument, NotFound, PermissionDenied, ResourceExhausted};
-    matches!(code, NotFound | PermissionDenied | InvalidArgument | ResourceExhausted)
+    use Code::{InvalidArgument, NotFound, PermissionDenied, ResourceExhausted, Unimplemented};
+    // An older coordinator lacks only the calls for batches, which the download can do without.
+    matches!(
+        code,
+        NotFound | PermissionDenied | InvalidArgument | ResourceExhausted | Unimplemented
+    )
 }
 
 impl TaskOutput<'_> {
@@ -201,6 +224,49 @@ impl RemoteDirectory for TaskOutput<'_> {
         };
         stream::try_unfold(FileStream { request, pieces: None }, read_piece).boxed_local()
     }
+
+    async fn list_tree(
+        &self,
+        node_index: usize,
+        path: &str,
+    ) -> Result<LocalBoxStream<'_, (String, ListingPage)>, CallError> {
+        let location = self.location_of(node_index, path);
+        let open = async |mut client: link::Client| client.list_input_tree(location.clone()).await;
+        let responses = self.client.stream_until_error(open).await?;
+        let pages = responses.flat_map(|response| stream::iter(response.pages)).map(|page| {
+            let entries = page.entries.into_iter().map(name_and_kind).collect();
+            (page.path, ListingPage { entries, more: !page.is_last })
+        });
+        Ok(pages.boxed_local())
+    }
+
+    async fn read_files(
+        &self,
+        node_index: usize,
+        files: Vec<FileRequest>,
+    ) -> Result<FileContents<'_>, CallError> {
+        let location = Some(self.location_of(node_index, ""));
+        let files = files.into_iter().map(requested_file).collect();
+        let request = ReadInputFilesRequest { location, files };
+        let open = async |mut client: link::Client| client.read_input_files(request.clone()).await;
+        let responses = self.client.stream_until_error(open).await?;
+        let contents = responses.map(|response| response.files.into_iter().map(content).collect());
+        Ok(contents.boxed_local())
+    }
+}
+
+fn requested_file(file: FileRequest) -> v1::RequestedFile {
+    let known_sha256 = file.known_sha256.map_or_else(Bytes::new, Bytes::from_owner);
+    v1::RequestedFile { path: file.path, known_sha256 }
+}
+
+fn content(file: v1::FileResult) -> (usize, FileContent) {
+    let content = match file.outcome() {
+        v1::FileOutcome::Read => FileContent::Data(file.data),
+        v1::FileOutcome::Unchanged => FileContent::Unchanged,
+        v1::FileOutcome::Omitted | v1::FileOutcome::Unspecified => FileContent::Omitted,
+    };
+    (file.index as usize, content)
 }
 
 fn name_and_kind(entry: v1::FileEntry) -> (String, RemoteEntryKind) {

@@ -277,6 +277,24 @@ impl AgentService for FakeCoordinator {
         Err(Status::unimplemented("an older coordinator"))
     }
 
+    type ListInputTreeStream = ResponseStream<yard_proto::v1::ListTreeResponse>;
+
+    async fn list_input_tree(
+        &self,
+        _: Request<yard_proto::internal::InputLocation>,
+    ) -> Result<Response<Self::ListInputTreeStream>, Status> {
+        Err(Status::unimplemented("an older coordinator"))
+    }
+
+    type ReadInputFilesStream = ResponseStream<yard_proto::v1::ReadFilesResponse>;
+
+    async fn read_input_files(
+        &self,
+        _: Request<yard_proto::internal::ReadInputFilesRequest>,
+    ) -> Result<Response<Self::ReadInputFilesStream>, Status> {
+        Err(Status::unimplemented("an older coordinator"))
+    }
+
     type FetchTreeStream = ResponseStream<ContentPiece>;
 
     async fn fetch_tree(

@@ -18,6 +18,7 @@
 
 pub mod args;
 mod command;
+mod download_progress;
 mod error_pages;
 pub mod failure;
 pub mod input;

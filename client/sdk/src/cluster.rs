@@ -12,6 +12,7 @@ use tokio::task::JoinSet;
 use yard_client::{Client, ClientError};
 use yard_present::view::access;
 use yard_proto::v1;
+use yard_runtime::download::DownloadProgress;
 use yard_runtime::identity::{Identity, KeyWithCsr};
 
 /// How often a connection checks whether its certificate needs renewal.
@@ -65,6 +66,7 @@ pub struct Cluster {
     /// The client, with a method for each call of the API.
     pub client: Client,
     pub(crate) options: ConnectOptions,
+    pub(crate) on_download_progress: fn(&DownloadProgress),
     /// The directory in which the list of coordinators is cached. It is set even if the addresses
     /// were overridden: one such connection then repairs a context whose own addresses have all
     /// become obsolete.
@@ -136,6 +138,7 @@ impl Cluster {
         Ok(Cluster {
             client,
             options,
+            on_download_progress: |_| {},
             coordinator_cache_dir,
             _renewal_task: Arc::new(renewal_task),
         })
@@ -144,7 +147,20 @@ impl Cluster {
     /// A connection through a client whose certificate the caller manages.
     #[must_use]
     pub fn with_client(client: Client, options: ConnectOptions) -> Cluster {
-        Cluster { client, options, coordinator_cache_dir: None, _renewal_task: Arc::default() }
+        Cluster {
+            client,
+            options,
+            on_download_progress: |_| {},
+            coordinator_cache_dir: None,
+            _renewal_task: Arc::default(),
+        }
+    }
+
+    /// Sets a callback that receives the progress of each download, up to five times per second.
+    #[must_use]
+    pub fn on_download_progress(mut self, callback: fn(&DownloadProgress)) -> Cluster {
+        self.on_download_progress = callback;
+        self
     }
 
     /// The workspace with the given name, or else the user's default: `default` if the user can

@@ -39,6 +39,7 @@ use yard_proto::internal::instance_service_server::InstanceServiceServer;
 use yard_proto::internal::member_service_server::MemberServiceServer;
 use yard_proto::v1::cluster_service_server::ClusterServiceServer;
 use yard_proto::v1::code_service_server::CodeServiceServer;
+use yard_proto::v1::file_service_server::FileServiceServer;
 use yard_proto::v1::history_service_server::HistoryServiceServer;
 use yard_proto::v1::holder_service_server::HolderServiceServer;
 use yard_proto::v1::image_service_server::ImageServiceServer;
@@ -82,6 +83,7 @@ pub(crate) fn routes(coordinator: &Arc<LocalCoordinator>) -> Routes {
     let mut routes = Routes::builder();
     routes
         .add_service(public_service!(JobServiceServer))
+        .add_service(public_service!(FileServiceServer))
         .add_service(public_service!(InteractiveServiceServer))
         .add_service(public_service!(NodeServiceServer))
         .add_service(public_service!(MachineServiceServer))

@@ -650,6 +650,7 @@ fn build_router(
         .http2_keepalive_interval(Some(KEEPALIVE_PERIOD))
         .http2_keepalive_timeout(Some(KEEPALIVE_PERIOD))
         .http2_max_header_list_size(HEADER_BYTES_MAX)
+        .max_frame_size(crate::limits::HTTP2_FRAME_BYTES_MAX)
         .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
         .add_routes(api::routes(coordinator))
         .add_service(health)

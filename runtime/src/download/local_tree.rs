@@ -1,14 +1,16 @@
 //! Writes downloaded files to the local disk.
 //!
 //! **Invariants.** No symlink below the local directory is followed: if a symlink exists where a
-//! file or directory is to be written, it is replaced. A file gets its final name only when it is
-//! complete, and an interrupted download resumes.
+//! file or directory is to be written, it is replaced. An existing file is replaced only by a
+//! complete one, and an interrupted download resumes. A new file gets its final name only when all
+//! of its data has arrived; see [`LocalTree::write_file`].
 
+use super::progress::ProgressMeter;
 use super::scan::RemoteFile;
 use super::{
     DownloadError, DownloadOptions, LocatedEntry, RemoteDirectory, RemoteEntryKind, RemoteError,
 };
-use crate::digest::{Sha256, hex};
+use crate::digest::{Hash, Sha256, hex};
 use futures_util::StreamExt;
 use rustix::fs::OFlags;
 use std::fs::{self, File, OpenOptions, Permissions};
@@ -24,6 +26,11 @@ const FILE_NAME_BYTES_MAX: usize = 255;
 /// How many bytes at the end of a partial file are compared with the remote file before the
 /// download resumes.
 const COMPARED_TAIL_BYTES: u64 = 64 * 1024;
+/// Up to this many small files are flushed one by one. For more, flushing the whole file system is
+/// faster, although that also waits for the writes of other programs.
+const SEPARATELY_FLUSHED_FILES_MAX: usize = 64;
+/// The largest read while a local file is hashed.
+const HASH_BUFFER_BYTES_MAX: usize = 256 * 1024;
 
 /// Downloads one file from the first node that has it. Returns the file's size, and the number of
 /// its bytes that an earlier, interrupted download had already stored.
@@ -36,14 +43,13 @@ pub async fn download_file<R: RemoteDirectory>(
     local_path: &Path,
     options: DownloadOptions,
 ) -> Result<(u64, u64), DownloadError<R::Error>> {
-    if let RemoteEntryKind::File { len, .. } = file.kind {
-        check_space(len, options)?;
-    }
+    let len = if let RemoteEntryKind::File { len, .. } = file.kind { len } else { 0 };
+    check_space(len, options)?;
     let is_executable = matches!(file.kind, RemoteEntryKind::File { executable: Some(true), .. });
-    // `fetch_resumable` reads to the end of the file and ignores `len`, so 0 is a placeholder.
     let remote_file =
-        RemoteFile { node: file.nodes[0], path: file.path.clone(), len: 0, is_executable };
-    fetch_resumable(remote, &remote_file, local_path, options).await
+        RemoteFile { node: file.nodes[0], path: file.path.clone(), len, is_executable };
+    let meter = ProgressMeter::start(remote, 1, len);
+    fetch_resumable(remote, &remote_file, local_path, options, &meter).await
 }
 
 /// Fails if `needed_bytes` exceeds the free disk space in `options`.
@@ -64,9 +70,11 @@ pub(super) fn check_space<E>(
 
 /// The local directory that a download is written to. The paths that its methods take are relative
 /// to `root`.
+#[derive(Clone)]
 pub(super) struct LocalTree {
     root: PathBuf,
     options: DownloadOptions,
+    was_empty: bool,
 }
 
 impl LocalTree {
@@ -74,11 +82,20 @@ impl LocalTree {
         root: &Path,
         options: DownloadOptions,
     ) -> Result<LocalTree, DownloadError<E>> {
-        let local_tree = LocalTree { root: root.into(), options };
+        let was_empty = match fs::read_dir(root) {
+            Ok(mut entries) => entries.next().is_none(),
+            Err(error) => error.kind() == io::ErrorKind::NotFound,
+        };
+        let local_tree = LocalTree { root: root.into(), options, was_empty };
         fs::create_dir_all(root)
             .and_then(|()| local_tree.make_readable_if_job_input(root))
             .map_err(local_error(root))?;
         Ok(local_tree)
+    }
+
+    /// Whether the directory was empty or absent before this download.
+    pub(super) fn was_empty(&self) -> bool {
+        self.was_empty
     }
 
     pub(super) fn local_path(&self, path: &str) -> PathBuf {
@@ -106,10 +123,79 @@ impl LocalTree {
         remote: &R,
         file: &RemoteFile,
         path: &str,
+        meter: &ProgressMeter<'_, R>,
     ) -> Result<u64, DownloadError<R::Error>> {
-        fetch_resumable(remote, file, &self.local_path(path), self.options)
+        fetch_resumable(remote, file, &self.local_path(path), self.options, meter)
             .await
             .map(|(len, _)| len)
+    }
+
+    /// Writes a file whose data has arrived, without flushing it.
+    ///
+    /// In a directory that was empty, the file is created under its final name, which saves a
+    /// rename. If the process is killed before the write, the file stays empty until the download
+    /// is repeated.
+    pub(super) fn write_file(
+        &self,
+        path: &str,
+        data: &[u8],
+        is_executable: bool,
+    ) -> io::Result<()> {
+        let write = |mut file: File, file_path: &Path| {
+            let mut result = file.write_all(data);
+            if is_executable || self.options.is_job_input {
+                result = result.and_then(|()| set_mode(&file, is_executable, self.options));
+            }
+            result.inspect_err(|_| drop(fs::remove_file(file_path)))
+        };
+        let local_path = self.local_path(path);
+        if self.was_empty {
+            match File::create_new(&local_path) {
+                // Two names are the same file on a file system that ignores case.
+                Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
+                file => return write(file?, &local_path),
+            }
+        }
+        let partial_path = partial_file_path(&local_path);
+        remove_if_exists(&partial_path)?;
+        write(File::create_new(&partial_path)?, &partial_path)?;
+        fs::rename(&partial_path, &local_path)
+    }
+
+    /// Flushes files that [`LocalTree::write_file`] wrote, unless they are a job's input.
+    pub(super) fn flush_files(&self, paths: &[String]) -> io::Result<()> {
+        if self.options.is_job_input {
+            Ok(())
+        } else if paths.len() > SEPARATELY_FLUSHED_FILES_MAX {
+            Ok(rustix::fs::syncfs(File::open(&self.root)?)?)
+        } else {
+            paths.iter().try_for_each(|path| File::open(self.local_path(path))?.sync_all())
+        }
+    }
+
+    /// The hash of the local file at `path`, if that is a regular file with the size and the mode
+    /// that a download of `remote_file` would give it.
+    pub(super) fn hash_if_similar(&self, path: &str, remote_file: &RemoteFile) -> Option<Hash> {
+        let local_path = self.local_path(path);
+        let metadata = local_path.symlink_metadata().ok()?;
+        let mode = metadata.permissions().mode();
+        let is_similar = metadata.is_file()
+            && metadata.len() == remote_file.len
+            && (mode & 0o100 != 0) == remote_file.is_executable
+            && (!self.options.is_job_input || mode & 0o644 == 0o644);
+        if !is_similar {
+            return None;
+        }
+        let mut file = File::open(&local_path).ok()?;
+        let len = usize::try_from(remote_file.len).unwrap_or(usize::MAX);
+        let mut buffer = vec![0; len.clamp(1, HASH_BUFFER_BYTES_MAX)];
+        let mut hasher = Sha256::default();
+        loop {
+            match file.read(&mut buffer).ok()? {
+                0 => return Some(hasher.finish()),
+                read_bytes => hasher.update(&buffer[..read_bytes]),
+            }
+        }
     }
 
     /// Creates a symlink, replacing any file or symlink at `path`.
@@ -179,6 +265,7 @@ async fn fetch_resumable<R: RemoteDirectory>(
     file: &RemoteFile,
     local_path: &Path,
     options: DownloadOptions,
+    meter: &ProgressMeter<'_, R>,
 ) -> Result<(u64, u64), DownloadError<R::Error>> {
     let partial_path = partial_file_path(local_path);
     let mut partial_file = open_partial_file(&partial_path).map_err(local_error(&partial_path))?;
@@ -189,6 +276,7 @@ async fn fetch_resumable<R: RemoteDirectory>(
         .map_err(local_error(&partial_path))?;
     let mut chunks = remote.read(file.node, &file.path, resume_offset);
     let mut stored_len = resume_offset;
+    meter.add_kept(0, resume_offset);
     while let Some(chunk) = chunks.next().await {
         if chunk.is_err() && stored_len == 0 {
             // There is nothing to resume.
@@ -197,10 +285,13 @@ async fn fetch_resumable<R: RemoteDirectory>(
         let chunk = chunk.map_err(DownloadError::Remote)?;
         partial_file.write_all(&chunk).map_err(local_error(&partial_path))?;
         stored_len += chunk.len() as u64;
+        meter.add_received(0, chunk.len() as u64);
     }
-    set_mode_and_flush(&partial_file, file.is_executable, options)
+    set_mode(&partial_file, file.is_executable, options)
+        .and_then(|()| if options.is_job_input { Ok(()) } else { partial_file.sync_all() })
         .and_then(|()| fs::rename(&partial_path, local_path))
         .map_err(local_error(local_path))?;
+    meter.add_received(1, 0);
     Ok((stored_len, resume_offset))
 }
 
@@ -225,12 +316,8 @@ fn open_partial_file(partial_path: &Path) -> io::Result<File> {
     options.custom_flags(OFlags::NOFOLLOW.bits().cast_signed()).open(partial_path)
 }
 
-/// Sets the mode of a complete file, and flushes the file unless it is a job's input.
-fn set_mode_and_flush(
-    file: &File,
-    is_executable: bool,
-    options: DownloadOptions,
-) -> io::Result<()> {
+/// Sets the mode of a complete file.
+fn set_mode(file: &File, is_executable: bool, options: DownloadOptions) -> io::Result<()> {
     let current_mode = file.metadata()?.permissions().mode() & 0o777;
     let base_mode = if options.is_job_input { 0o644 } else { current_mode & 0o666 };
     // Set the execute bit wherever the read bit is set, so that the umask applies.
@@ -240,7 +327,7 @@ fn set_mode_and_flush(
     if mode != current_mode && (is_executable || options.is_job_input) {
         file.set_permissions(Permissions::from_mode(mode))?;
     }
-    if options.is_job_input { Ok(()) } else { file.sync_all() }
+    Ok(())
 }
 
 /// How many bytes of a partial file can be kept: all of them if its end matches the remote file,

@@ -4,9 +4,13 @@
 //! path, which is called a collision here, each version is also stored as `NODE/PATH`, so that none
 //! is lost.
 
+use super::batches::{
+    BatchResults, Comparisons, PlannedFile, compare_in_batches, download_in_batches, run_blocking,
+};
 use super::links::safe_target;
 use super::local_tree::{LocalTree, PARTIAL_SUFFIX, check_space, has_same_content};
-use super::scan::{DownloadItem, RemoteFile, node_suffix, scan};
+use super::progress::ProgressMeter;
+use super::scan::{DownloadItem, node_suffix, scan};
 use super::{
     DownloadError, DownloadOptions, DownloadReport, LocatedEntry, RemoteDirectory, RemoteError,
     join_relative, split_parent,
@@ -14,7 +18,7 @@ use super::{
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use yard_common::limits::TRANSFER_FILES_MAX;
+use yard_common::limits::{BATCHED_FILE_BYTES_MAX, TRANSFER_FILES_MAX};
 
 /// The most files that are transferred concurrently. It is low because a node serves only a limited
 /// number of concurrent calls for one user.
@@ -25,7 +29,8 @@ const CONCURRENT_FILES_MAX: usize = 4;
 type VersionsByPath = BTreeMap<String, Vec<(usize, DownloadItem)>>;
 
 /// Downloads `directory`, a remote path with the nodes that have it, into `local_directory`, which
-/// is created if necessary. Existing files with the same names are replaced.
+/// is created if necessary. Existing files with the same names are replaced, unless they already
+/// have the right content.
 ///
 /// # Errors
 /// If a node stops answering, the directory is too large, or the local disk cannot be written.
@@ -53,15 +58,28 @@ pub async fn download<R: RemoteDirectory>(
     let total_bytes = merged_tree.values().map(file_len).fold(0, u64::saturating_add);
     check_space(total_bytes, options)?;
     let local_tree = LocalTree::create(local_directory, options)?;
-    let mut writer = TreeWriter { remote, local_tree, report, downloaded_paths: BTreeSet::new() };
+    let mut writer = TreeWriter {
+        remote,
+        local_tree,
+        report,
+        downloaded_paths: BTreeSet::new(),
+        kept_file_count: 0,
+    };
     writer.write_items(&merged_tree).await?;
+    let comparisons = writer.compare_small_versions(&versions).await?;
     let mut colliding_paths = Vec::new();
     for (path, path_versions) in &versions {
-        if !merged_tree.contains_key(path) || writer.versions_differ(path, path_versions).await? {
+        if !merged_tree.contains_key(path)
+            || writer.versions_differ(path, path_versions, &comparisons).await?
+        {
             colliding_paths.push(path);
         }
     }
     writer.write_collisions(&versions, &merged_tree, &colliding_paths).await?;
+    if writer.kept_file_count > 0 {
+        let note = format!("files that were already downloaded: {}", writer.kept_file_count);
+        writer.report.notes.push(note);
+    }
     Ok(writer.report)
 }
 
@@ -97,6 +115,8 @@ struct TreeWriter<'a, R> {
     report: DownloadReport,
     /// The paths of the files that were downloaded.
     downloaded_paths: BTreeSet<String>,
+    /// How many of those files an earlier download had stored.
+    kept_file_count: usize,
 }
 
 impl<R: RemoteDirectory> TreeWriter<'_, R> {
@@ -109,16 +129,13 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
         for (path, item) in items {
             match item {
                 DownloadItem::Directory => self.local_tree.create_directory(path)?,
-                DownloadItem::File(file) => files.push((path, file)),
+                DownloadItem::File(file) => {
+                    files.push(PlannedFile { local_path: path.clone(), remote: file.clone() })
+                }
                 DownloadItem::Link { .. } => {}
             }
         }
-        // A job's file named `x.yard-part` has the name that the download of `x` uses temporarily.
-        // So such files are written last, one at a time and in sorted order.
-        let (files_with_partial_suffix, other_files): (Vec<_>, Vec<_>) =
-            files.into_iter().partition(|(path, _)| path.ends_with(PARTIAL_SUFFIX));
-        self.write_files(other_files, CONCURRENT_FILES_MAX).await?;
-        self.write_files(files_with_partial_suffix, 1).await?;
+        self.write_files(files).await?;
         for (path, item) in items {
             if let DownloadItem::Link { resolved_path, target } = item {
                 self.local_tree.create_symlink(path, &safe_target(path, resolved_path, target))?;
@@ -128,28 +145,54 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
         Ok(())
     }
 
+    /// Downloads small files in batches, and then the others with a call each.
     async fn write_files(
         &mut self,
-        files: Vec<(&String, &RemoteFile)>,
+        files: Vec<PlannedFile>,
+    ) -> Result<(), DownloadError<R::Error>> {
+        let total_bytes = files.iter().map(|file| file.remote.len).fold(0, u64::saturating_add);
+        let meter = ProgressMeter::start(self.remote, files.len() as u64, total_bytes);
+        // A job's file named `x.yard-part` has the name that the download of `x` uses temporarily.
+        // So such files are written last, one at a time and in sorted order.
+        let (files_with_partial_suffix, other_files): (Vec<_>, Vec<_>) =
+            files.into_iter().partition(|file| file.local_path.ends_with(PARTIAL_SUFFIX));
+        let BatchResults { written, kept, remaining } =
+            download_in_batches(self.remote, &self.local_tree, other_files, &meter).await?;
+        self.kept_file_count += kept.len();
+        // An interrupted download may not have flushed the files that are kept.
+        let mut unflushed_paths = Vec::new();
+        for (path, len) in written.into_iter().chain(kept) {
+            unflushed_paths.push(path.clone());
+            self.record_file(path, len);
+        }
+        self.write_files_separately(remaining, CONCURRENT_FILES_MAX, &meter).await?;
+        self.write_files_separately(files_with_partial_suffix, 1, &meter).await?;
+        let local_tree = self.local_tree.clone();
+        let flush_result = run_blocking(move || local_tree.flush_files(&unflushed_paths)).await;
+        flush_result.map_err(|error| DownloadError::Local(self.local_tree.local_path(""), error))
+    }
+
+    async fn write_files_separately(
+        &mut self,
+        files: Vec<PlannedFile>,
         concurrency: usize,
+        meter: &ProgressMeter<'_, R>,
     ) -> Result<(), DownloadError<R::Error>> {
         let remote = self.remote;
-        let local_tree = &self.local_tree;
+        let local_tree = &self.local_tree.clone();
         let mut results = stream::iter(files)
-            .map(|(path, file)| async move {
-                (path, file, local_tree.fetch_file(remote, file, path).await)
+            .map(|file| async move {
+                let result =
+                    local_tree.fetch_file(remote, &file.remote, &file.local_path, meter).await;
+                (file, result)
             })
             .buffer_unordered(concurrency);
-        while let Some((path, file, result)) = results.next().await {
+        while let Some((file, result)) = results.next().await {
             match result {
-                Ok(len) => {
-                    self.report.files += 1;
-                    self.report.bytes = self.report.bytes.saturating_add(len);
-                    self.downloaded_paths.insert(path.clone());
-                }
+                Ok(len) => self.record_file(file.local_path, len),
                 Err(DownloadError::Remote(error)) if !error.is_unreachable() => {
-                    let node_suffix = node_suffix(remote, file.node);
-                    let message = format!("{path}{node_suffix}: {}", error.cause());
+                    let node_suffix = node_suffix(remote, file.remote.node);
+                    let message = format!("{}{node_suffix}: {}", file.local_path, error.cause());
                     self.report.missing.push(message);
                 }
                 Err(error) => return Err(error),
@@ -158,14 +201,47 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
         Ok(())
     }
 
+    fn record_file(&mut self, path: String, len: u64) {
+        self.report.files += 1;
+        self.report.bytes = self.report.bytes.saturating_add(len);
+        self.downloaded_paths.insert(path);
+    }
+
+    /// Compares the later versions of small files with the downloaded ones, in batches.
+    async fn compare_small_versions(
+        &self,
+        versions: &VersionsByPath,
+    ) -> Result<Comparisons, DownloadError<R::Error>> {
+        let mut candidates = Vec::new();
+        for (path, path_versions) in versions {
+            let [(_, DownloadItem::File(first_file)), later_versions @ ..] = &path_versions[..]
+            else {
+                continue;
+            };
+            for (node, item) in later_versions {
+                // Reading a large file stops at its first difference, which hashing cannot do.
+                if let DownloadItem::File(file) = item
+                    && file.node == *node
+                    && file.len == first_file.len
+                    && file.len <= BATCHED_FILE_BYTES_MAX as u64
+                    && self.downloaded_paths.contains(path)
+                {
+                    candidates.push(PlannedFile { local_path: path.clone(), remote: file.clone() });
+                }
+            }
+        }
+        compare_in_batches(self.remote, &self.local_tree, candidates).await
+    }
+
     /// Whether the versions of a path differ. Must be called after the first version was written.
     async fn versions_differ(
         &self,
         path: &str,
         path_versions: &[(usize, DownloadItem)],
+        comparisons: &Comparisons,
     ) -> Result<bool, DownloadError<R::Error>> {
         let (_, first_version) = &path_versions[0];
-        for (_, other_version) in &path_versions[1..] {
+        for (node, other_version) in &path_versions[1..] {
             let is_equal = match (first_version, other_version) {
                 (DownloadItem::Directory, DownloadItem::Directory) => true,
                 (
@@ -177,7 +253,10 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
                     first_file.len == other_file.len
                         && first_file.is_executable == other_file.is_executable
                         && self.downloaded_paths.contains(path)
-                        && has_same_content(self.remote, other_file, &local_path).await?
+                        && match comparisons.get(&(*node, path.to_string())) {
+                            Some(is_equal) => *is_equal,
+                            None => has_same_content(self.remote, other_file, &local_path).await?,
+                        }
                 }
                 _ => false,
             };

@@ -4,21 +4,25 @@
 //! - `locate` finds a path on the nodes, and follows symlinks that stay inside the root.
 //! - `scan` lists the directory of each node, and `links` decides which symlinks are kept.
 //! - `merge` decides where each entry is stored, and `local_tree` writes to the local disk.
+//! - `batches` transfers many small files per call, and `progress` measures the transfer.
 //!
 //! **Invariants.** Names and link targets come from a job, so they are not trusted: nothing is
 //! written outside the local directory, and no symlink that is created leads out of it. Every entry
 //! that is not downloaded is named in the [`DownloadReport`].
 
+mod batches;
 mod links;
 mod local_tree;
 mod locate;
 mod merge;
+mod progress;
 mod scan;
 
 pub use links::make_target_relative;
 pub use local_tree::download_file;
 pub use locate::{LocatedEntry, locate};
 pub use merge::download;
+pub use progress::DownloadProgress;
 
 // Former names, which released programs use.
 #[doc(hidden)]
@@ -27,8 +31,10 @@ pub use self::{
     RemoteDirectory as Remote, RemoteEntryKind as Kind,
 };
 
+use crate::digest::Hash;
 use bytes::Bytes;
-use futures_util::stream::LocalBoxStream;
+use futures_util::StreamExt;
+use futures_util::stream::{self, LocalBoxStream};
 use std::io;
 use std::path::PathBuf;
 
@@ -58,6 +64,58 @@ pub trait RemoteDirectory {
         path: &str,
         offset: u64,
     ) -> LocalBoxStream<'_, Result<Bytes, Self::Error>>;
+
+    /// Lists the directory `path` and those below it in one call. Each item is the path of a
+    /// directory, relative to `path`, and the next page of its listing.
+    ///
+    /// The stream may omit directories, or end early; by default it is empty. A download then uses
+    /// [`RemoteDirectory::list`] for the rest.
+    fn list_tree(
+        &self,
+        _node: usize,
+        _path: &str,
+    ) -> impl Future<Output = Result<LocalBoxStream<'_, (String, ListingPage)>, Self::Error>> {
+        async { Ok(stream::empty().boxed_local()) }
+    }
+
+    /// Reads many files in one call. Each item has the results for some of them, by their positions
+    /// in `files`.
+    ///
+    /// The stream may end early; by default it is empty. A download then calls again for the rest,
+    /// and uses [`RemoteDirectory::read`] once a call returns nothing.
+    fn read_files(
+        &self,
+        _node: usize,
+        _files: Vec<FileRequest>,
+    ) -> impl Future<Output = Result<FileContents<'_>, Self::Error>> {
+        async { Ok(stream::empty().boxed_local()) }
+    }
+
+    /// Receives the progress of a download from this directory, up to five times per second.
+    fn report_progress(&self, _progress: &DownloadProgress) {}
+}
+
+/// A file that [`RemoteDirectory::read_files`] is to read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FileRequest {
+    /// The path, relative to the root.
+    pub path: String,
+    /// The hash of the local file, if that may be current.
+    pub known_sha256: Option<Hash>,
+}
+
+/// The response of [`RemoteDirectory::read_files`].
+pub type FileContents<'a> = LocalBoxStream<'a, Vec<(usize, FileContent)>>;
+
+/// The result for one [`FileRequest`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum FileContent {
+    /// The whole file.
+    Data(Bytes),
+    /// The file has the hash in the request.
+    Unchanged,
+    /// The file is too large for this call, or cannot be read.
+    Omitted,
 }
 
 /// The error of a failed call to a node.

@@ -3,8 +3,10 @@
 use super::links::resolve_target;
 use super::locate::{PAGE_ENTRIES_MAX, TARGET_UNKNOWN_MESSAGE, locate};
 use super::{
-    DownloadError, DownloadReport, RemoteDirectory, RemoteEntryKind, RemoteError, join_relative,
+    DownloadError, DownloadReport, ListingPage, RemoteDirectory, RemoteEntryKind, RemoteError,
+    join_relative,
 };
+use futures_util::StreamExt;
 use std::collections::BTreeMap;
 use yard_common::limits::{TRANSFER_DEPTH_MAX, TRANSFER_FILES_MAX};
 
@@ -58,7 +60,7 @@ pub(super) async fn scan<R: RemoteDirectory>(
     let mut items = BTreeMap::new();
     for (path, kind) in &entries {
         let full_path = join_relative(base_directory, path);
-        let display_path = format!("{path}{}", node_suffix(remote, node));
+        let display_path = || format!("{path}{}", node_suffix(remote, node));
         let item_result = match kind {
             RemoteEntryKind::Directory => Ok(DownloadItem::Directory),
             RemoteEntryKind::File { len, executable } => {
@@ -70,7 +72,7 @@ pub(super) async fn scan<R: RemoteDirectory>(
             RemoteEntryKind::Special => {
                 report
                     .notes
-                    .push(format!("{display_path} is skipped: it is a socket, pipe or device"));
+                    .push(format!("{} is skipped: it is a socket, pipe or device", display_path()));
                 continue;
             }
             RemoteEntryKind::Link(target) if target.is_empty() => {
@@ -82,14 +84,14 @@ pub(super) async fn scan<R: RemoteDirectory>(
                 }
                 None => {
                     let reason = format!("it is a symlink that points outside, to {target}");
-                    report.notes.push(format!("{display_path} is skipped: {reason}"));
+                    report.notes.push(format!("{} is skipped: {reason}", display_path()));
                     continue;
                 }
             },
         };
         match item_result {
             Ok(item) => drop(items.insert(path.clone(), item)),
-            Err(reason) => report.missing.push(format!("{display_path}: {reason}")),
+            Err(reason) => report.missing.push(format!("{}: {reason}", display_path())),
         }
     }
     Ok(items)
@@ -158,15 +160,18 @@ async fn list_recursively<R: RemoteDirectory>(
     base_directory: &str,
     report: &mut DownloadReport,
 ) -> Result<BTreeMap<String, RemoteEntryKind>, DownloadError<R::Error>> {
+    let mut listings = list_in_one_call(remote, node, base_directory).await?;
     let mut entries = BTreeMap::new();
     // For each page to request: its directory, the name to start after, and the directory's depth.
     let mut pending_pages = vec![(String::new(), String::new(), 0)];
     let node_suffix = node_suffix(remote, node);
     while let Some((directory, start_after, depth)) = pending_pages.pop() {
-        let page = match remote
-            .list(node, &join_relative(base_directory, &directory), &start_after, PAGE_ENTRIES_MAX)
-            .await
-        {
+        let full_path = join_relative(base_directory, &directory);
+        let page = match listings.remove(&directory) {
+            Some(listing) => Ok(listing),
+            None => remote.list(node, &full_path, &start_after, PAGE_ENTRIES_MAX).await,
+        };
+        let page = match page {
             Ok(page) => page,
             Err(error) if error.is_unreachable() => return Err(DownloadError::Remote(error)),
             Err(error) => {
@@ -202,6 +207,33 @@ async fn list_recursively<R: RemoteDirectory>(
         }
     }
     Ok(entries)
+}
+
+/// Returns the listings that one recursive call yields, by their relative paths. Directories may be
+/// missing, and a listing may have only the first entries.
+async fn list_in_one_call<R: RemoteDirectory>(
+    remote: &R,
+    node: usize,
+    base_directory: &str,
+) -> Result<BTreeMap<String, ListingPage>, DownloadError<R::Error>> {
+    let mut listings: BTreeMap<String, ListingPage> = BTreeMap::new();
+    let mut pages = match remote.list_tree(node, base_directory).await {
+        Ok(pages) => pages,
+        Err(error) if error.is_unreachable() => return Err(DownloadError::Remote(error)),
+        Err(_) => return Ok(listings),
+    };
+    let mut entry_count = 0;
+    while entry_count.max(listings.len()) <= TRANSFER_FILES_MAX
+        && let Some((directory, page)) = pages.next().await
+    {
+        entry_count += page.entries.len();
+        let listing = listings.entry(directory).or_default();
+        listing.entries.extend(page.entries);
+        listing.more = page.more;
+    }
+    // An incomplete listing continues after its last name, so it needs one.
+    listings.retain(|_, listing| !listing.more || !listing.entries.is_empty());
+    Ok(listings)
 }
 
 /// Whether a name is a single component of a path.

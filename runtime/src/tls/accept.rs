@@ -251,17 +251,18 @@ async fn perform_handshake<IO: AsyncRead + AsyncWrite + Unpin>(
     limits: ListenerLimits,
 ) -> Option<AcceptedConnection<IO>> {
     let handshake_timeout = Duration::from_millis(limits.handshake_timeout_ms);
-    let stream = match timeout(handshake_timeout, acceptor.accept(socket)).await {
-        Ok(Ok(stream)) => stream,
-        Ok(Err(error)) => {
-            debug!(%address, %error, "TLS handshake failed");
-            return None;
-        }
-        Err(_) => {
-            debug!(%address, "TLS handshake timed out");
-            return None;
-        }
-    };
+    let stream =
+        match timeout(handshake_timeout, acceptor.accept(super::ReadAhead::new(socket))).await {
+            Ok(Ok(stream)) => stream,
+            Ok(Err(error)) => {
+                debug!(%address, %error, "TLS handshake failed");
+                return None;
+            }
+            Err(_) => {
+                debug!(%address, "TLS handshake timed out");
+                return None;
+            }
+        };
     let (_, connection) = stream.get_ref();
     // HTTP/1.1 has no pings that detect a dead peer. So only clients without a certificate may use
     // it, since their connections have a time limit.

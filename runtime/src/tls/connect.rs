@@ -1,9 +1,9 @@
 //! Outgoing connections. The peer's identity is checked before any application data is sent.
 
 use super::accept::set_socket_options;
-use super::{ALPN_HTTP2, ClientTls};
+use super::{ALPN_HTTP2, ClientTls, ReadAhead};
 use crate::identity::{CertificateInfo, Principal, PrincipalKind};
-use crate::limits::HANDSHAKE_TIMEOUT_MS;
+use crate::limits::{HANDSHAKE_TIMEOUT_MS, HTTP2_FRAME_BYTES_MAX};
 use http::Uri;
 use hyper_util::rt::TokioIo;
 use rustls::pki_types::ServerName;
@@ -136,6 +136,16 @@ where
         host: &str,
         port: u16,
     ) -> impl Future<Output = Result<TlsStream<IO>, ConnectError>> + Send + use<D, F, IO> {
+        self.connect_through(host, port, std::convert::identity)
+    }
+
+    /// Like [`Connector::connect`], with TLS on top of the result of `wrap_socket`.
+    fn connect_through<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+        &self,
+        host: &str,
+        port: u16,
+        wrap_socket: fn(IO) -> S,
+    ) -> impl Future<Output = Result<TlsStream<S>, ConnectError>> + Send + use<D, F, IO, S> {
         // Load the configuration for each connection, to use the newest certificate.
         let connector = TlsConnector::from(self.tls.config());
         let expected = self.expected_server;
@@ -149,7 +159,7 @@ where
                 return Err(ConnectError::Address(address));
             };
             let socket = match dial_future.await {
-                Ok(socket) => socket,
+                Ok(socket) => wrap_socket(socket),
                 Err(error) => return Err(ConnectError::Dial(address, error)),
             };
             let handshake_timeout = Duration::from_millis(HANDSHAKE_TIMEOUT_MS);
@@ -204,7 +214,7 @@ where
     F: Future<Output = io::Result<IO>> + Send + 'static,
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    type Response = TokioIo<TlsStream<IO>>;
+    type Response = TokioIo<TlsStream<ReadAhead<IO>>>;
     type Error = ConnectError;
     type Future = Pin<Box<dyn Future<Output = Result<Self::Response, ConnectError>> + Send>>;
 
@@ -216,7 +226,7 @@ where
         let (Some(host), Some(port)) = (uri.host(), uri.port_u16()) else {
             return Box::pin(std::future::ready(Err(ConnectError::Address(uri.to_string()))));
         };
-        let connect_future = self.connect(host, port);
+        let connect_future = self.connect_through(host, port, ReadAhead::new);
         Box::pin(async move { connect_future.await.map(TokioIo::new) })
     }
 }
@@ -238,6 +248,7 @@ pub fn endpoint(address: &str) -> Result<Endpoint, ConnectError> {
         .http2_keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_TIMEOUT)
         .keep_alive_while_idle(true)
+        .max_frame_size(HTTP2_FRAME_BYTES_MAX)
         .http2_max_header_list_size(HEADERS_BYTES_MAX))
 }
 

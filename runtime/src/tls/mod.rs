@@ -17,6 +17,7 @@ mod bootstrap;
 mod config;
 mod connect;
 mod connection_limits;
+mod read_ahead;
 mod stream;
 #[cfg(test)]
 mod tests;
@@ -29,6 +30,7 @@ pub use config::{ClientPolicy, ClientTls, ServerTls, TlsError};
 pub use connect::{
     ConnectError, Connector, ExpectedServer, channel, channel_over, dial_tcp, endpoint,
 };
+pub use read_ahead::ReadAhead;
 pub use stream::{AcceptedConnection, ConnectionInfo};
 pub use tunnel::Tunnel;
 

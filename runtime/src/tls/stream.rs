@@ -1,5 +1,6 @@
 //! An accepted connection, and the identity of its client.
 
+use super::ReadAhead;
 use super::connection_limits::ConnectionPermit;
 use crate::identity::CertificateInfo;
 use std::io;
@@ -42,7 +43,7 @@ impl ConnectionInfo {
 /// A connection after its handshake.
 #[derive(Debug)]
 pub struct AcceptedConnection<IO> {
-    tls_stream: TlsStream<IO>,
+    tls_stream: TlsStream<ReadAhead<IO>>,
     info: ConnectionInfo,
     /// The timer that closes the connection, if the client has presented no certificate.
     expiry_timer: Option<Pin<Box<Sleep>>>,
@@ -52,7 +53,7 @@ pub struct AcceptedConnection<IO> {
 
 impl<IO> AcceptedConnection<IO> {
     pub(super) fn new(
-        tls_stream: TlsStream<IO>,
+        tls_stream: TlsStream<ReadAhead<IO>>,
         info: ConnectionInfo,
         expiry_timer: Option<Pin<Box<Sleep>>>,
         permit: ConnectionPermit,

@@ -7,6 +7,7 @@
 //! upload resumes.
 
 use super::DataError;
+use super::file_batches::Tree;
 use super::files::{FileReader, list_entries};
 use super::safe_open::{EntryCreator, SafeRoot};
 use bytes::Bytes;
@@ -28,7 +29,7 @@ use yard_proto::internal::agent_data_message::Payload as Reply;
 use yard_proto::internal::{AgentDataMessage, FileData};
 use yard_proto::v1::write_files_request::What as UploadMessage;
 use yard_proto::v1::write_files_response::What as UploadReply;
-use yard_proto::v1::{FileBegin, FileStored, WriteFilesRequest, WriteFilesResponse};
+use yard_proto::v1::{FileBegin, FileStored, RequestedFile, WriteFilesRequest, WriteFilesResponse};
 use yard_runtime::digest::{Hash, Sha256, hex};
 
 /// How often a followed file is checked for new data.
@@ -98,6 +99,15 @@ pub(super) enum Operation {
     /// Writes files into this directory. Their contents arrive on stdin, after the request.
     #[n(2)]
     Write(#[n(0)] String),
+    /// Reads files below a directory or, if there are none, lists that directory recursively.
+    #[n(3)]
+    Batch {
+        #[n(0)]
+        path: String,
+        /// The path of each file, and the hash of the client's copy, which may be empty.
+        #[n(1)]
+        files: Vec<(String, Vec<u8>)>,
+    },
 }
 
 /// The entry point of `yard file-access`.
@@ -191,6 +201,13 @@ impl FileRequest {
             }
             Operation::Read { path, offset, len, should_follow } => {
                 send_file(FileReader::open(base_dir, path, offset)?, len, should_follow, output)
+            }
+            Operation::Batch { path, files } => {
+                let files = files
+                    .into_iter()
+                    .map(|(path, hash)| RequestedFile { path, known_sha256: hash.into() });
+                let mut replies = Tree::on_volume(base_dir, path).serve(files.collect())?;
+                Ok(replies.try_for_each(|reply| send_reply(output, reply))?)
             }
             Operation::Write(path) => {
                 UploadWriter { base_dir, destination_dir: path, is_volume, current_upload: None }

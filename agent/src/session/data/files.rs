@@ -37,20 +37,17 @@ const PAGE_LINK_BYTES_MAX: usize = 256 * 1024;
 
 /// Resolves a requested root and path. Returns the base directory, who creates the entries in it
 /// (the agent or the job), and the path relative to the base directory.
-fn resolve_root(
+pub(super) fn resolve_root(
     attempt_ref: &AttemptRef,
     root: FileRoot,
     path: &str,
 ) -> Result<(PathBuf, EntryCreator, String), DataError> {
-    let first_component = Path::new(path).components().find(|part| *part != Component::CurDir);
     match root {
         // The log directory contains the outputs directory. The job controls the entries there, so
         // they need the checks of `FileRoot::Output`.
-        FileRoot::Logs if first_component.is_some_and(|part| part.as_os_str() == OUTPUTS_DIR) => {
-            Err(DataError::not_allowed(
-                "outputs cannot be read through the log directory; use the output's name",
-            ))
-        }
+        FileRoot::Logs if is_in_outputs_directory(path) => Err(DataError::not_allowed(
+            "outputs cannot be read through the log directory; use the output's name",
+        )),
         FileRoot::Logs => Ok((attempt_ref.logs_dir(), EntryCreator::Agent, path.into())),
         FileRoot::Temp => Ok((attempt_ref.scratch_dir(), EntryCreator::Job, path.into())),
         // Each output is a directory of the job's user. Its parent, the outputs directory, belongs
@@ -80,6 +77,12 @@ fn resolve_root(
              directory",
         )),
     }
+}
+
+/// Whether a path that is relative to the log directory leads into the outputs directory.
+pub(super) fn is_in_outputs_directory(path: &str) -> bool {
+    let first_component = Path::new(path).components().find(|part| *part != Component::CurDir);
+    first_component.is_some_and(|part| part.as_os_str() == OUTPUTS_DIR)
 }
 
 /// Lists a directory, sorted by name.
@@ -135,8 +138,7 @@ pub(super) fn list_entries(
             )));
         }
         let raw_name = entry.map_err(list_error)?.file_name();
-        let escape_name = || raw_name.as_encoded_bytes().escape_ascii().to_string();
-        let name = raw_name.to_str().map_or_else(escape_name, String::from);
+        let name = escaped_name(&raw_name);
         if name.as_str() > after_name {
             raw_names.insert(name, raw_name);
             if raw_names.len() > count_max + 1 {
@@ -162,7 +164,17 @@ pub(super) fn list_entries(
     Ok(list)
 }
 
-fn describe_entry(directory: &File, name: String, raw_name: &OsStr) -> Option<FileEntry> {
+/// A file name, escaped if it is not UTF-8.
+pub(super) fn escaped_name(raw_name: &OsStr) -> String {
+    let escape = || raw_name.as_encoded_bytes().escape_ascii().to_string();
+    raw_name.to_str().map_or_else(escape, String::from)
+}
+
+pub(super) fn describe_entry(
+    directory: &File,
+    name: String,
+    raw_name: &OsStr,
+) -> Option<FileEntry> {
     let stat = stat_at(directory.as_fd(), raw_name, StatxFlags::BASIC_STATS).ok()?;
     let kind = match FileType::from_raw_mode(stat.stx_mode.into()) {
         FileType::RegularFile => FileKind::File,

@@ -9,6 +9,7 @@ mod attempt_ref;
 mod checkpoint;
 mod exec;
 mod file_access;
+mod file_batches;
 mod file_server_exports;
 mod files;
 mod flow_control;
@@ -348,6 +349,9 @@ async fn dispatch_without_input(
         Request::Log(request) => logs::handle_request(session, request, replies).await,
         Request::ListDirectory(request) => files::handle_list(session, request, replies).await,
         Request::File(request) => files::handle_read(session, request, replies).await,
+        Request::FileBatch(request) => {
+            file_batches::handle_request(session, request, replies).await
+        }
         Request::Samples(request) => samples::handle_request(session, request, replies).await,
         Request::Checkpoint(request) => checkpoint::handle_request(session, request, replies).await,
         Request::SetupLog(request) => setup::handle_request(session, request, replies).await,

@@ -6,6 +6,7 @@ mod remote;
 
 pub use location::{CODE_DIRECTORY_NAME, FileLocation, FileScope};
 pub use remote::{RemoteFiles, TaskFiles, is_directory};
+pub use yard_runtime::download::DownloadProgress;
 
 // Former names, which released programs use.
 #[doc(hidden)]

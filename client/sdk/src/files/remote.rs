@@ -3,13 +3,13 @@
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind, format_error_chain};
 use bytes::Bytes;
-use futures_util::StreamExt;
 use futures_util::stream::{self, LocalBoxStream};
+use futures_util::{Stream, StreamExt};
 use yard_present::text;
 use yard_proto::v1;
 use yard_runtime::download::{
-    DownloadError, ListingPage, LocatedEntry, RemoteDirectory, RemoteEntryKind, RemoteError,
-    join_relative, locate,
+    DownloadError, DownloadProgress, FileContent, FileContents, FileRequest, ListingPage,
+    LocatedEntry, RemoteDirectory, RemoteEntryKind, RemoteError, join_relative, locate,
 };
 
 /// The entries of an attempt's log directory that hold its outputs and the node's record of them.
@@ -108,6 +108,15 @@ impl<'a> RemoteFiles<'a> {
         v1::FilePlace { node, path, ..self.root_location.clone() }
     }
 
+    /// Converts a page of the listing of the directory `path`.
+    fn listing_page(&self, path: &str, mut entries: Vec<v1::FileEntry>, more: bool) -> ListingPage {
+        if self.root_location.root() == v1::FileRoot::Logs && path.is_empty() {
+            // Hide the outputs here: users address them by their own names, not below `logs`.
+            entries.retain(|entry| !OUTPUT_ENTRIES_IN_LOG_DIRECTORY.contains(&entry.name.as_str()));
+        }
+        ListingPage { entries: entries.into_iter().map(name_and_kind).collect(), more }
+    }
+
     /// Sends the user a note if other nodes have a file at the same path, or could not be checked
     /// for one.
     pub fn note_other_versions(&self, file: &LocatedEntry) {
@@ -149,19 +158,9 @@ impl RemoteDirectory for RemoteFiles<'_> {
         });
         let request =
             v1::ListFilesRequest { place: Some(self.location_on_node(node_index, path)), page };
-        let mut response = self.cluster.client.list_files(request).await?;
-        let root_kind = self.root_location.root();
-        if root_kind == v1::FileRoot::Logs && path.is_empty() {
-            // Hide the outputs here: users address them by their own names, not below `logs`.
-            response
-                .entries
-                .retain(|entry| !OUTPUT_ENTRIES_IN_LOG_DIRECTORY.contains(&entry.name.as_str()));
-        }
+        let response = self.cluster.client.list_files(request).await?;
         let has_more = response.page.is_some_and(|page| !page.next_key.is_empty());
-        Ok(ListingPage {
-            entries: response.entries.into_iter().map(name_and_kind).collect(),
-            more: has_more,
-        })
+        Ok(self.listing_page(path, response.entries, has_more))
     }
 
     fn read(
@@ -177,6 +176,59 @@ impl RemoteDirectory for RemoteFiles<'_> {
         };
         stream::try_unfold(self.cluster.client.read_file(request), next_chunk).boxed_local()
     }
+
+    async fn list_tree(
+        &self,
+        node_index: usize,
+        path: &str,
+    ) -> Result<LocalBoxStream<'_, (String, ListingPage)>, Error> {
+        let request = v1::ListTreeRequest { place: Some(self.location_on_node(node_index, path)) };
+        let responses = until_error(self.cluster.client.list_tree(request).await?);
+        let base_path = path.to_string();
+        let pages = responses.flat_map(|response| stream::iter(response.pages)).map(move |page| {
+            let full_path = join_relative(&base_path, &page.path);
+            (page.path, self.listing_page(&full_path, page.entries, !page.is_last))
+        });
+        Ok(pages.boxed_local())
+    }
+
+    async fn read_files(
+        &self,
+        node_index: usize,
+        files: Vec<FileRequest>,
+    ) -> Result<FileContents<'_>, Error> {
+        let place = Some(self.location_on_node(node_index, ""));
+        let files = files.into_iter().map(requested_file).collect();
+        let responses =
+            self.cluster.client.read_files(v1::ReadFilesRequest { place, files }).await?;
+        let contents = until_error(responses)
+            .map(|response| response.files.into_iter().map(content).collect());
+        Ok(contents.boxed_local())
+    }
+
+    fn report_progress(&self, progress: &DownloadProgress) {
+        (self.cluster.on_download_progress)(progress);
+    }
+}
+
+/// The messages of a stream until it ends or breaks. The download then requests the rest, and
+/// reports the error of that request.
+fn until_error<T, E>(messages: impl Stream<Item = Result<T, E>>) -> impl Stream<Item = T> {
+    messages.scan((), |(), message| std::future::ready(message.ok()))
+}
+
+fn requested_file(file: FileRequest) -> v1::RequestedFile {
+    let known_sha256 = file.known_sha256.map_or_else(Bytes::new, Bytes::from_owner);
+    v1::RequestedFile { path: file.path, known_sha256 }
+}
+
+fn content(file: v1::FileResult) -> (usize, FileContent) {
+    let content = match file.outcome() {
+        v1::FileOutcome::Read => FileContent::Data(file.data),
+        v1::FileOutcome::Unchanged => FileContent::Unchanged,
+        v1::FileOutcome::Omitted | v1::FileOutcome::Unspecified => FileContent::Omitted,
+    };
+    (file.index as usize, content)
 }
 
 fn name_and_kind(entry: v1::FileEntry) -> (String, RemoteEntryKind) {

@@ -1,6 +1,6 @@
 //! A cache of parsed file lists. A file list describes a stored *tree* of files, such as an output
-//! copy. A download reads each file with a separate call, and would otherwise transfer and parse
-//! the list again for every file.
+//! copy. A download makes many calls, and would otherwise transfer and parse the list again for
+//! each of them.
 
 use crate::limits::CACHED_TREES_MAX;
 use std::collections::{BTreeMap, VecDeque};
@@ -36,12 +36,17 @@ impl FileList {
     /// The byte range of a file's data in the stream. Returns `None` unless `path` is a regular
     /// file.
     pub fn byte_range(&self, path: &str) -> Option<Range<u64>> {
+        self.hash_and_byte_range(path).map(|(_, range)| range)
+    }
+
+    /// Like [`FileList::byte_range`], with the SHA-256 of the data.
+    pub fn hash_and_byte_range(&self, path: &str) -> Option<(Hash, Range<u64>)> {
         let entries = self.manifest.entries();
         let entry_index =
             entries.binary_search_by(|entry| entry.path[..].cmp(path.as_bytes())).ok()?;
         let EntryKind::File { content, .. } = entries[entry_index].kind else { return None };
         let start = *self.offsets_by_hash.get(&content.sha256)?;
-        Some(start..start + content.len)
+        Some((content.sha256, start..start + content.len))
     }
 }
 

@@ -93,7 +93,7 @@ impl Api {
 
     /// Authorizes access to an input. Returns the state as the consumer's owner sees it, and the
     /// requested location within the producer's output.
-    fn resolve_input(
+    pub(super) fn resolve_input(
         &self,
         node: NodeId,
         request: &InputLocation,

@@ -37,6 +37,8 @@ impl AgentService for Api {
     type FetchTreeStream = crate::sessions::ResponseStream<internal::ContentPiece>;
     type ReadCheckpointPartStream = crate::sessions::ResponseStream<internal::ContentPiece>;
     type ReadInputStream = crate::sessions::ResponseStream<v1::ReadFileResponse>;
+    type ListInputTreeStream = crate::sessions::ResponseStream<v1::ListTreeResponse>;
+    type ReadInputFilesStream = crate::sessions::ResponseStream<v1::ReadFilesResponse>;
     type ReachStream = crate::sessions::ResponseStream<internal::TunnelChunk>;
 
     async fn join(
@@ -191,6 +193,25 @@ impl AgentService for Api {
     ) -> Result<Response<Self::ReadInputStream>, Status> {
         let node = ApiCaller::from_request(&request).node()?;
         Ok(Response::new(self.read_input_file(node, request.into_inner()).await?))
+    }
+
+    async fn list_input_tree(
+        &self,
+        request: Request<internal::InputLocation>,
+    ) -> Result<Response<Self::ListInputTreeStream>, Status> {
+        let node = ApiCaller::from_request(&request).node()?;
+        let (view, location) = self.resolve_input(node, request.get_ref())?;
+        Ok(Response::new(self.list_tree_at(&view, &location).await?))
+    }
+
+    async fn read_input_files(
+        &self,
+        request: Request<internal::ReadInputFilesRequest>,
+    ) -> Result<Response<Self::ReadInputFilesStream>, Status> {
+        let node = ApiCaller::from_request(&request).node()?;
+        let internal::ReadInputFilesRequest { location, files } = request.into_inner();
+        let (view, location) = self.resolve_input(node, &location.unwrap_or_default())?;
+        Ok(Response::new(self.read_files_at(&view, &location, files).await?))
     }
 
     async fn put_output(

@@ -33,15 +33,15 @@ use yard_proto::internal::{
     ReadOutputResponse, put_output_request::Payload,
 };
 use yard_proto::v1::{self, FileEntry, FileKind};
-use yard_runtime::archive::{EntryKind, Manifest, manifest_byte_range};
+use yard_runtime::archive::{Entry, EntryKind, Manifest, manifest_byte_range};
 use yard_runtime::digest::Hash;
 
 /// A path in a directory tree that coordinators store: an output, evacuated logs or a code bundle.
 pub(crate) struct StoredPath {
     /// The request that reads the tree. This message type serves outputs, logs and code alike.
-    request: ReadOutputRequest,
+    pub(super) request: ReadOutputRequest,
     /// Relative to the root of the tree.
-    path: String,
+    pub(super) path: String,
     /// The error message if no coordinator has the tree.
     missing_message: String,
     /// Whether the node that wrote the tree was removed from the cluster. If so, and there is no
@@ -258,7 +258,7 @@ impl Api {
 
     /// The error for a path that has no copy. The node uploads a listing of its outputs when it
     /// evacuates. That listing may show that the output had no files, so that nothing was lost.
-    async fn no_copy_error(&self, stored_path: &StoredPath) -> Refusal {
+    pub(super) async fn no_copy_error(&self, stored_path: &StoredPath) -> Refusal {
         let name = stored_path.request.name.as_str();
         if name.is_empty() || name == EVACUATED_LOGS_OUTPUT_NAME {
             return stored_path.missing_error();
@@ -481,37 +481,39 @@ fn directory_entries(manifest: &Manifest, directory: &str) -> Option<Vec<FileEnt
         Path::new(OsStr::from_bytes(bytes))
     }
     let directory = Path::new(directory);
-    let is_requested_directory = |entry: &yard_runtime::archive::Entry| {
-        entry.kind == EntryKind::Directory && as_path(&entry.path) == directory
-    };
+    let is_requested_directory =
+        |entry: &Entry| entry.kind == EntryKind::Directory && as_path(&entry.path) == directory;
     if !directory.as_os_str().is_empty() && !manifest.entries().iter().any(is_requested_directory) {
         return None;
     }
-    let children = manifest.entries().iter().filter_map(|entry| {
-        let path = as_path(&entry.path);
-        let raw_name = path.file_name().filter(|_| path.parent() == Some(directory))?;
-        let escaped = || raw_name.as_bytes().escape_ascii().to_string();
-        let name = raw_name.to_str().map_or_else(escaped, String::from);
-        let mut child =
-            FileEntry { name, not_utf8: raw_name.to_str().is_none(), ..FileEntry::default() };
-        match &entry.kind {
-            EntryKind::Directory => child.set_kind(FileKind::Directory),
-            EntryKind::File { content, executable } => {
-                child.set_kind(FileKind::File);
-                child.size_bytes = content.len;
-                child.executable = Some(*executable);
-            }
-            EntryKind::Link(target) => {
-                child.set_kind(FileKind::Link);
-                child.link_target = String::from_utf8(target.clone()).unwrap_or_default();
-                child.not_utf8 |= child.link_target.is_empty();
-            }
-        }
-        Some(child)
-    });
-    let mut children: Vec<FileEntry> = children.collect();
+    let is_child = |entry: &&Entry| as_path(&entry.path).parent() == Some(directory);
+    let mut children: Vec<FileEntry> =
+        manifest.entries().iter().filter(is_child).map(describe_stored_entry).collect();
     children.sort_by(|a, b| a.name.cmp(&b.name));
     Some(children)
+}
+
+/// An entry of a manifest as an entry of its directory's listing.
+pub(super) fn describe_stored_entry(entry: &Entry) -> FileEntry {
+    let raw_name = Path::new(OsStr::from_bytes(&entry.path)).file_name().unwrap_or_default();
+    let escaped = || raw_name.as_bytes().escape_ascii().to_string();
+    let name = raw_name.to_str().map_or_else(escaped, String::from);
+    let mut child =
+        FileEntry { name, not_utf8: raw_name.to_str().is_none(), ..FileEntry::default() };
+    match &entry.kind {
+        EntryKind::Directory => child.set_kind(FileKind::Directory),
+        EntryKind::File { content, executable } => {
+            child.set_kind(FileKind::File);
+            child.size_bytes = content.len;
+            child.executable = Some(*executable);
+        }
+        EntryKind::Link(target) => {
+            child.set_kind(FileKind::Link);
+            child.link_target = String::from_utf8(target.clone()).unwrap_or_default();
+            child.not_utf8 |= child.link_target.is_empty();
+        }
+    }
+    child
 }
 
 /// Reads the file list at the start of an upload. Returns it, and the data that was received after
@@ -561,7 +563,7 @@ async fn next_message(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use yard_runtime::archive::{ContentId, Entry};
+    use yard_runtime::archive::ContentId;
 
     #[test]
     fn file_list_resolves_directories_and_file_ranges() {

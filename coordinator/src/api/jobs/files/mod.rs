@@ -1,6 +1,8 @@
 //! Lists and reads the files of attempts and volumes: from a node's agent, or else from the
 //! coordinators' copies. A *location* ([`v1::FilePlace`]) is a path in an attempt or on a volume.
 
+mod batches;
+mod one_by_one;
 mod output_list;
 mod targets;
 mod uploads;

@@ -72,6 +72,16 @@ impl FileTarget {
         Err(Refusal::new(Code::FailedPrecondition, ErrorCode::NotInThisVersion, message))
     }
 
+    /// Whether the agents of all nodes that a request may be sent to have a capability.
+    pub(crate) fn all_agents_have(&self, state: &State, capability_name: &str) -> bool {
+        self.nodes.iter().take(NODE_TRIES_MAX).all(|node| {
+            state
+                .nodes
+                .get(*node)
+                .is_some_and(|node| node.inventory.has_capability(capability_name))
+        })
+    }
+
     /// The job, if the files belong to an attempt.
     pub(crate) fn job(&self) -> Option<JobId> {
         match self.location {

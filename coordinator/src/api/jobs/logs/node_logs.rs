@@ -394,6 +394,8 @@ impl NodeLogs {
             | AgentPayload::FileWritten(_)
             | AgentPayload::OutputRemoved(_)
             | AgentPayload::OutputSizes(_)
+            | AgentPayload::FileTree(_)
+            | AgentPayload::FileBatch(_)
             | AgentPayload::Uncopied(_)
             | AgentPayload::Exports(_)
             | AgentPayload::Images(_)

@@ -148,6 +148,8 @@ fn file_cases(target: &Target) -> Vec<Case> {
         let directory = Some(v1::write_files_request::What::Directory(place.clone()));
         [
             case!(Hidden "JobService/ListFiles" ListFilesRequest { place: Some(place.clone()) }),
+            case!(Hidden "FileService/ListTree" ListTreeRequest { place: Some(place.clone()) }),
+            case!(Hidden "FileService/ReadFiles" ReadFilesRequest { place: Some(place.clone()) }),
             case!(Hidden "JobService/ReadFile" ReadFileRequest { place: Some(place) }),
             case!(Hidden "JobService/WriteFiles" WriteFilesRequest { what: directory }),
         ]

@@ -1,0 +1,28 @@
+//! The progress line of a download.
+
+use std::io::{self, IsTerminal, Write};
+use yard_present::text;
+use yard_sdk::files::DownloadProgress;
+
+/// The control sequence that erases the rest of the terminal's line.
+const ERASE_LINE: &str = "\x1b[K";
+
+/// Rewrites the progress line if standard error is a terminal. The last report erases the line.
+pub(crate) fn show_download_progress(progress: &DownloadProgress) {
+    let mut stderr = io::stderr().lock();
+    if stderr.is_terminal() {
+        let line = if progress.is_last { String::new() } else { progress_line(progress) };
+        // The cursor returns to the start of the line, so that a message overwrites the line. A
+        // closed terminal must not fail the download.
+        let _ = write!(stderr, "{ERASE_LINE}{line}\r");
+    }
+}
+
+fn progress_line(progress: &DownloadProgress) -> String {
+    let files = format!("{} of {}", progress.files, text::count(progress.total_files, "file"));
+    let bytes = match progress.total_bytes {
+        0 => text::bytes(progress.bytes),
+        total_bytes => format!("{} of {}", text::bytes(progress.bytes), text::bytes(total_bytes)),
+    };
+    format!("downloading: {files}, {bytes}, {}/s", text::bytes(progress.bytes_per_second))
+}

@@ -1,0 +1,206 @@
+//! `FileService`: lists a tree, or reads many files, in one call. The source is the one that the
+//! calls for single paths would choose. If it cannot serve batches, as with an older agent, the
+//! coordinator makes those calls itself: see `one_by_one`.
+
+use super::targets::FileTarget;
+use super::{FILE_MESSAGE_TIMEOUT, StoredCopy, is_job_code, one_by_one, response_stream};
+use crate::api::Api;
+use crate::api::auth::ApiCaller;
+use crate::api::shared::read::View;
+use crate::api::shared::refusal::Refusal;
+use crate::api::shared::serve::serve;
+use crate::api::shared::stored_files::StoredPath;
+use crate::sessions::ResponseStream;
+use futures_util::{StreamExt, stream};
+use tonic::Code;
+use yard_common::id::JobId;
+use yard_common::limits::{FILE_BATCH_LEN_MAX, FILE_PATH_BYTES_MAX};
+use yard_core::command::capability;
+use yard_proto::internal::agent_data_message::Payload as AgentPayload;
+use yard_proto::internal::{FileBatchRequest, ListDirectoryRequest, coordinator_data_message};
+use yard_proto::v1;
+use yard_proto::v1::file_service_server::FileService;
+
+serve!(FileService [
+    ListTreeStream = v1::ListTreeResponse,
+    ReadFilesStream = v1::ReadFilesResponse
+] {
+    list_tree: v1::ListTreeRequest => ListTreeStream = list_job_tree;
+    read_files: v1::ReadFilesRequest => ReadFilesStream = read_job_files;
+});
+
+/// Where a batch is read.
+enum Source {
+    Stored(StoredPath),
+    /// A node, and the copy to use if the node is unreachable or no longer has the directory.
+    Node(Box<FileTarget>, Option<StoredPath>),
+    OneByOne,
+}
+
+impl Api {
+    async fn list_job_tree(
+        &self,
+        caller: &ApiCaller,
+        request: v1::ListTreeRequest,
+    ) -> Result<ResponseStream<v1::ListTreeResponse>, Refusal> {
+        let view = self.view(caller, None).await?;
+        let location = request.place.unwrap_or_default();
+        let job = location.volume.is_empty().then_some(JobId(location.job_id));
+        let pages = self.list_tree_at(&view, &location).await?;
+        Ok(self.while_role_held(caller, job, view.role_for_files(&location)?, pages))
+    }
+
+    async fn read_job_files(
+        &self,
+        caller: &ApiCaller,
+        request: v1::ReadFilesRequest,
+    ) -> Result<ResponseStream<v1::ReadFilesResponse>, Refusal> {
+        let view = self.view(caller, None).await?;
+        let location = request.place.unwrap_or_default();
+        let job = location.volume.is_empty().then_some(JobId(location.job_id));
+        let files = self.read_files_at(&view, &location, request.files).await?;
+        Ok(self.while_role_held(caller, job, view.role_for_files(&location)?, files))
+    }
+
+    /// Lists a directory recursively on behalf of the view's user.
+    pub(crate) async fn list_tree_at(
+        &self,
+        view: &View,
+        location: &v1::FilePlace,
+    ) -> Result<ResponseStream<v1::ListTreeResponse>, Refusal> {
+        let (target, copy) = match self.choose_batch_source(view, location).await? {
+            Source::Stored(path) => return self.list_stored_tree(&path).await,
+            Source::OneByOne => return one_by_one::list_tree(self, view, location).await,
+            Source::Node(target, copy) => (target, copy),
+        };
+        let extract = |message| match message {
+            AgentPayload::FileTree(response) => Some(response),
+            _ => None,
+        };
+        let mut from_node = self.request_batch(view, &target, location, Vec::new(), extract).await;
+        if let Some(copy) = copy
+            && lacks_directory(&mut from_node).await
+            && let Ok(from_copy) = self.list_stored_tree(&copy).await
+        {
+            return Ok(from_copy);
+        }
+        from_node
+    }
+
+    /// Reads files below a directory on behalf of the view's user.
+    pub(crate) async fn read_files_at(
+        &self,
+        view: &View,
+        location: &v1::FilePlace,
+        files: Vec<v1::RequestedFile>,
+    ) -> Result<ResponseStream<v1::ReadFilesResponse>, Refusal> {
+        validate_requested_files(&files)?;
+        let (target, copy) = match self.choose_batch_source(view, location).await? {
+            // An agent would take a request without files for a listing.
+            _ if files.is_empty() => return Ok(Box::pin(stream::empty())),
+            Source::Stored(path) => return self.read_stored_files(&path, &files).await,
+            Source::OneByOne => return Ok(one_by_one::read_files(self, view, location, files)),
+            Source::Node(target, copy) => (target, copy),
+        };
+        let extract = |message| match message {
+            AgentPayload::FileBatch(response) => Some(response),
+            _ => None,
+        };
+        let mut from_node =
+            self.request_batch(view, &target, location, files.clone(), extract).await;
+        if let Some(copy) = copy
+            && lacks_directory(&mut from_node).await
+            && let Ok(from_copy) = self.read_stored_files(&copy, &files).await
+        {
+            return Ok(from_copy);
+        }
+        from_node
+    }
+
+    /// Authorizes access to `location`, and chooses where to read it.
+    async fn choose_batch_source(
+        &self,
+        view: &View,
+        location: &v1::FilePlace,
+    ) -> Result<Source, Refusal> {
+        if is_job_code(location) {
+            return Ok(Source::Stored(StoredPath::in_code_bundle(view, location)?));
+        }
+        let target = self.resolve_file_target(view, location).await?;
+        let spans_outputs = location.volume.is_empty()
+            && location.root() == v1::FileRoot::Output
+            && location.path.trim_matches('/').is_empty();
+        Ok(match self.stored_copy_for(view, &target, location) {
+            _ if spans_outputs => Source::OneByOne,
+            Some(StoredCopy { path, is_node_gone: true }) => Source::Stored(path),
+            copy if target.all_agents_have(&view.state, capability::FILE_BATCHES) => {
+                Source::Node(Box::new(target), copy.map(|copy| copy.path))
+            }
+            Some(_) | None => Source::OneByOne,
+        })
+    }
+
+    async fn request_batch<T: Send + 'static>(
+        &self,
+        view: &View,
+        target: &FileTarget,
+        location: &v1::FilePlace,
+        files: Vec<v1::RequestedFile>,
+        extract: fn(AgentPayload) -> Option<T>,
+    ) -> Result<ResponseStream<T>, Refusal> {
+        let (assignment, volume) = target.request_fields();
+        let directory = ListDirectoryRequest {
+            assignment,
+            volume,
+            root: location.root,
+            path: location.path.clone(),
+            ..ListDirectoryRequest::default()
+        };
+        let request = FileBatchRequest { directory: Some(directory), files };
+        let request = coordinator_data_message::Payload::FileBatch(request);
+        let agent_stream = self.send_file_request(view, target, request).await?;
+        Ok(response_stream(agent_stream, Some(FILE_MESSAGE_TIMEOUT), extract))
+    }
+}
+
+/// Whether a node is unreachable, or no longer has the directory. Waits for the first message, and
+/// leaves it in the stream.
+async fn lacks_directory<T: Send + 'static>(
+    from_node: &mut Result<ResponseStream<T>, Refusal>,
+) -> bool {
+    let Ok(messages) = from_node else { return true };
+    let first_message = messages.next().await;
+    let is_missing = matches!(
+        &first_message,
+        Some(Err(status)) if matches!(status.code(), Code::NotFound | Code::Unavailable)
+    );
+    // A stream must not be polled after its end.
+    let rest = std::mem::replace(messages, Box::pin(stream::empty()));
+    if first_message.is_some() {
+        *messages = Box::pin(stream::iter(first_message).chain(rest));
+    }
+    is_missing
+}
+
+fn validate_requested_files(files: &[v1::RequestedFile]) -> Result<(), Refusal> {
+    if files.len() > FILE_BATCH_LEN_MAX {
+        let problem = format!(
+            "the request has {} files; split it into requests of at most {FILE_BATCH_LEN_MAX}",
+            files.len()
+        );
+        return Err(Refusal::invalid("files", &problem));
+    }
+    for (index, file) in files.iter().enumerate() {
+        if file.path.len() > FILE_PATH_BYTES_MAX {
+            let len = file.path.len();
+            let problem = format!("the path has {len} bytes; the limit is {FILE_PATH_BYTES_MAX}");
+            return Err(Refusal::invalid(&format!("files[{index}].path"), &problem));
+        }
+        if !matches!(file.known_sha256.len(), 0 | 32) {
+            let problem =
+                format!("the hash has {} bytes; send 32, or none", file.known_sha256.len());
+            return Err(Refusal::invalid(&format!("files[{index}].known_sha256"), &problem));
+        }
+    }
+    Ok(())
+}

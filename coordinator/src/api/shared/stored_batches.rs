@@ -1,0 +1,162 @@
+//! Answers the calls of `FileService` from a tree that coordinators store. The tree's file list is
+//! read once per call, and its data in one forward pass.
+
+use super::refusal::Refusal;
+use super::stored_files::{StoredPath, StoredTreeReader, describe_stored_entry};
+use crate::api::Api;
+use crate::bundles::FileList;
+use crate::sessions::ResponseStream;
+use bytes::{Bytes, BytesMut};
+use futures_util::stream;
+use std::collections::BTreeMap;
+use std::ops::Range;
+use std::sync::Arc;
+use yard_common::limits::{BATCHED_FILE_BYTES_MAX, TRANSFER_DEPTH_MAX, TRANSFER_FILES_MAX};
+use yard_proto::file_batches::{MessageItems, directory_pages};
+use yard_proto::v1::{FileResult, ListTreeResponse, ReadFilesResponse, RequestedFile};
+use yard_runtime::archive::{EntryKind, Manifest};
+use yard_runtime::download::join_relative;
+
+impl Api {
+    /// Lists a stored directory recursively.
+    pub(crate) async fn list_stored_tree(
+        &self,
+        stored_path: &StoredPath,
+    ) -> Result<ResponseStream<ListTreeResponse>, Refusal> {
+        let (_, list) = self.open_stored_tree(stored_path).await?;
+        let directories = entry_indexes_by_directory(&list.manifest, &stored_path.path)
+            .ok_or_else(|| Refusal::not_found("directory", &stored_path.path))?;
+        let mut pages = directories.into_iter().flat_map(move |(path, indexes)| {
+            let list = Arc::clone(&list);
+            let describe =
+                move |index: usize| describe_stored_entry(&list.manifest.entries()[index]);
+            directory_pages(path, indexes.into_iter().map(describe))
+        });
+        let messages = std::iter::from_fn(move || {
+            let mut message = MessageItems::default();
+            while !message.is_full()
+                && let Some(page) = pages.next()
+            {
+                message.push(page);
+            }
+            (!message.items.is_empty()).then_some(Ok(ListTreeResponse { pages: message.items }))
+        });
+        Ok(Box::pin(stream::iter(messages)))
+    }
+
+    /// Reads files below a stored directory, in the order in which their data is stored.
+    pub(crate) async fn read_stored_files(
+        &self,
+        stored_path: &StoredPath,
+        files: &[RequestedFile],
+    ) -> Result<ResponseStream<ReadFilesResponse>, Refusal> {
+        let (reader, list) = self.open_stored_tree(stored_path).await?;
+        let mut results_without_data = Vec::new();
+        let mut ranges = Vec::new();
+        for (index, file) in (0..).zip(files) {
+            match list.hash_and_byte_range(&join_relative(&stored_path.path, &file.path)) {
+                Some((hash, _)) if hash[..] == file.known_sha256[..] => {
+                    results_without_data.push(FileResult::unchanged(index));
+                }
+                Some((_, range)) if range.end - range.start <= BATCHED_FILE_BYTES_MAX as u64 => {
+                    ranges.push((index, range));
+                }
+                Some(_) | None => results_without_data.push(FileResult::omitted(index)),
+            }
+        }
+        ranges.sort_unstable_by_key(|(_, range)| (range.start, range.end));
+        let reader = ForwardReader { reader, offset: 0, buffered: Bytes::new() };
+        let state = (reader, ranges.into_iter(), results_without_data);
+        Ok(Box::pin(stream::unfold(state, |(mut reader, mut ranges, mut files)| async move {
+            let mut message = MessageItems::default();
+            while !message.is_full()
+                && let Some((index, range)) = ranges.next()
+            {
+                let Some(data) = reader.read(range).await else {
+                    // The failed read may have taken long, so send the message now.
+                    message.push(FileResult::omitted(index));
+                    break;
+                };
+                message.push(FileResult::read(index, data));
+            }
+            files.extend(message.items);
+            if files.is_empty() {
+                return None;
+            }
+            Some((Ok(ReadFilesResponse { files }), (reader, ranges, Vec::new())))
+        })))
+    }
+
+    async fn open_stored_tree(
+        &self,
+        stored_path: &StoredPath,
+    ) -> Result<(StoredTreeReader, Arc<FileList>), Refusal> {
+        let mut reader = StoredTreeReader::new(self, stored_path.request.clone());
+        match reader.file_list().await {
+            Some(list) => Ok((reader, list)),
+            None => Err(self.no_copy_error(stored_path).await),
+        }
+    }
+}
+
+/// Reads ranges of a tree's byte stream. If they are sorted, it reads each chunk only once.
+struct ForwardReader {
+    reader: StoredTreeReader,
+    /// The position of `buffered` in the stream.
+    offset: u64,
+    /// The data from the start of the last range on. Files with equal content share that range.
+    buffered: Bytes,
+}
+
+impl ForwardReader {
+    /// Returns `None` if part of the range is unavailable.
+    async fn read(&mut self, range: Range<u64>) -> Option<Bytes> {
+        let len = usize::try_from(range.end - range.start).ok()?;
+        let skipped_bytes = usize::try_from(range.start.checked_sub(self.offset)?).ok()?;
+        self.buffered = self.buffered.slice(skipped_bytes.min(self.buffered.len())..);
+        self.offset = range.start;
+        if self.buffered.len() < len {
+            let mut data = BytesMut::from(&self.buffered[..]);
+            while data.len() < len {
+                let chunk = self.reader.read_chunk(self.offset + data.len() as u64).await.data;
+                if chunk.is_empty() {
+                    return None;
+                }
+                data.extend_from_slice(&chunk);
+            }
+            self.buffered = data.freeze();
+        }
+        Some(self.buffered.slice(..len))
+    }
+}
+
+/// For `directory` and each directory below it, by its relative path, the positions of its entries
+/// in the manifest. Returns `None` if there is no such directory.
+fn entry_indexes_by_directory(
+    manifest: &Manifest,
+    directory: &str,
+) -> Option<BTreeMap<String, Vec<usize>>> {
+    let prefix = if directory.is_empty() { String::new() } else { format!("{directory}/") };
+    let mut exists = directory.is_empty();
+    let mut directories = BTreeMap::from([(String::new(), Vec::new())]);
+    let mut entry_count = 0;
+    // A directory sorts before its entries.
+    for (index, entry) in manifest.entries().iter().enumerate() {
+        let is_directory = entry.kind == EntryKind::Directory;
+        exists |= is_directory && entry.path[..] == *directory.as_bytes();
+        let Some(path) = entry.path.strip_prefix(prefix.as_bytes()) else { continue };
+        let parent = &path[..path.iter().rposition(|byte| *byte == b'/').unwrap_or(0)];
+        let siblings = str::from_utf8(parent).ok().and_then(|parent| directories.get_mut(parent));
+        let Some(siblings) = siblings else { continue };
+        siblings.push(index);
+        entry_count += 1;
+        if is_directory
+            && entry_count <= TRANSFER_FILES_MAX
+            && let Ok(path) = str::from_utf8(path)
+            && path.split('/').count() <= TRANSFER_DEPTH_MAX
+        {
+            directories.insert(path.to_string(), Vec::new());
+        }
+    }
+    exists.then_some(directories)
+}

@@ -1,0 +1,248 @@
+//! Transfers and compares many files of one node per call.
+//!
+//! **Invariants.** A batch only saves calls: each file that it does not settle is left to the
+//! caller, which reads it with a call of its own, and so learns why it failed. A local file is kept
+//! only if the remote file has the same SHA-256.
+
+use super::local_tree::LocalTree;
+use super::progress::ProgressMeter;
+use super::scan::RemoteFile;
+use super::{DownloadError, FileContent, FileRequest, RemoteDirectory, RemoteError};
+use crate::digest::Hash;
+use bytes::Bytes;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use std::collections::BTreeMap;
+use yard_common::limits::{BATCHED_FILE_BYTES_MAX, FILE_BATCH_LEN_MAX};
+
+/// The most batches that are transferred concurrently. Creating files takes most of the time, and
+/// each batch does that on its own thread.
+const CONCURRENT_BATCHES_MAX: usize = 4;
+/// The limit on the paths of one batch, so that the request fits in a message.
+const BATCH_PATH_BYTES_MAX: usize = 256 * 1024;
+/// The data that is hashed between two chances to cancel the download, unless one file is larger.
+const HASH_STEP_BYTES: u64 = 64 << 20;
+
+/// A remote file, and its path in the local tree.
+#[derive(Clone, Debug)]
+pub(super) struct PlannedFile {
+    pub(super) local_path: String,
+    pub(super) remote: RemoteFile,
+}
+
+/// By node and local path, whether the remote file equals the local file.
+pub(super) type Comparisons = BTreeMap<(usize, String), bool>;
+
+/// The results of the batches of a download.
+#[derive(Default)]
+pub(super) struct BatchResults {
+    /// The local path and the size of each file that was written.
+    pub(super) written: Vec<(String, u64)>,
+    /// The same for the files that already had the right content.
+    pub(super) kept: Vec<(String, u64)>,
+    /// The files that need a call of their own.
+    pub(super) remaining: Vec<PlannedFile>,
+}
+
+/// Downloads the small files among `files`, and finds those of any size that need no download.
+pub(super) async fn download_in_batches<R: RemoteDirectory>(
+    remote: &R,
+    local_tree: &LocalTree,
+    files: Vec<PlannedFile>,
+    meter: &ProgressMeter<'_, R>,
+) -> Result<BatchResults, DownloadError<R::Error>> {
+    let mut batches = stream::iter(split_into_batches(files))
+        .map(|files| download_batch(remote, local_tree, files, meter))
+        .buffer_unordered(CONCURRENT_BATCHES_MAX);
+    let mut results = BatchResults::default();
+    while let Some(batch_results) = batches.try_next().await? {
+        results.written.extend(batch_results.written);
+        results.kept.extend(batch_results.kept);
+        results.remaining.extend(batch_results.remaining);
+    }
+    results.remaining.sort_by(|left, right| left.local_path.cmp(&right.local_path));
+    Ok(results)
+}
+
+/// Compares remote files with their local files. The result omits those that it cannot compare.
+pub(super) async fn compare_in_batches<R: RemoteDirectory>(
+    remote: &R,
+    local_tree: &LocalTree,
+    files: Vec<PlannedFile>,
+) -> Result<Comparisons, DownloadError<R::Error>> {
+    let mut comparisons = Comparisons::new();
+    for files in split_into_batches(files) {
+        let mut requests = with_local_hashes(local_tree, files).await;
+        requests.retain(|(_, hash)| hash.is_some());
+        let record = async |answers: Vec<(PlannedFile, FileContent)>| {
+            for (file, content) in answers {
+                let is_equal = match content {
+                    FileContent::Unchanged => true,
+                    FileContent::Data(_) => false,
+                    FileContent::Omitted => continue,
+                };
+                comparisons.insert((file.remote.node, file.local_path), is_equal);
+            }
+            Ok(())
+        };
+        read_batch(remote, requests, record).await?;
+    }
+    Ok(comparisons)
+}
+
+/// Groups files into batches, each of one node, and keeps their order.
+fn split_into_batches(mut files: Vec<PlannedFile>) -> Vec<Vec<PlannedFile>> {
+    files.sort_by_key(|file| file.remote.node);
+    let mut batches: Vec<Vec<PlannedFile>> = Vec::new();
+    let mut path_bytes = 0;
+    for file in files {
+        path_bytes += file.remote.path.len();
+        match batches.last_mut() {
+            Some(batch)
+                if batch[0].remote.node == file.remote.node
+                    && batch.len() < FILE_BATCH_LEN_MAX
+                    && path_bytes <= BATCH_PATH_BYTES_MAX =>
+            {
+                batch.push(file);
+            }
+            _ => {
+                path_bytes = file.remote.path.len();
+                batches.push(vec![file]);
+            }
+        }
+    }
+    batches
+}
+
+async fn download_batch<R: RemoteDirectory>(
+    remote: &R,
+    local_tree: &LocalTree,
+    files: Vec<PlannedFile>,
+    meter: &ProgressMeter<'_, R>,
+) -> Result<BatchResults, DownloadError<R::Error>> {
+    let requests = if local_tree.was_empty() {
+        files.into_iter().map(|file| (file, None)).collect()
+    } else {
+        with_local_hashes(local_tree, files).await
+    };
+    let (requests, large_files): (Vec<_>, Vec<_>) =
+        requests.into_iter().partition(|(file, hash)| {
+            hash.is_some() || file.remote.len <= BATCHED_FILE_BYTES_MAX as u64
+        });
+    let mut results = BatchResults::default();
+    results.remaining.extend(large_files.into_iter().map(|(file, _)| file));
+    let store = async |answers: Vec<(PlannedFile, FileContent)>| {
+        let mut received_files = Vec::new();
+        for (file, content) in answers {
+            match content {
+                FileContent::Data(data) => received_files.push((file, data)),
+                FileContent::Unchanged => {
+                    meter.add_kept(1, file.remote.len);
+                    results.kept.push((file.local_path, file.remote.len));
+                }
+                FileContent::Omitted => results.remaining.push(file),
+            }
+        }
+        let written = write_files(local_tree, received_files).await?;
+        meter.add_received(written.len() as u64, written.iter().map(|(_, len)| len).sum());
+        results.written.extend(written);
+        Ok(())
+    };
+    let unanswered_files = read_batch(remote, requests, store).await?;
+    results.remaining.extend(unanswered_files);
+    Ok(results)
+}
+
+/// A file to request, with the hash of its local file if that may be current.
+type FileWithHash = (PlannedFile, Option<Hash>);
+
+/// Requests files of one node, and passes the answers of each message to `handle_answers`. Resumes
+/// an interrupted call, until a call answers nothing. Returns the files without an answer.
+async fn read_batch<R: RemoteDirectory>(
+    remote: &R,
+    mut files: Vec<FileWithHash>,
+    mut handle_answers: impl AsyncFnMut(
+        Vec<(PlannedFile, FileContent)>,
+    ) -> Result<(), DownloadError<R::Error>>,
+) -> Result<Vec<PlannedFile>, DownloadError<R::Error>> {
+    while let Some((first_file, _)) = files.first() {
+        let to_request = |(file, known_sha256): &FileWithHash| FileRequest {
+            path: file.remote.path.clone(),
+            known_sha256: *known_sha256,
+        };
+        let requests = files.iter().map(to_request).collect();
+        let mut messages = match remote.read_files(first_file.remote.node, requests).await {
+            Ok(messages) => messages,
+            Err(error) if error.is_unreachable() => return Err(DownloadError::Remote(error)),
+            Err(_) => break,
+        };
+        let requested_count = files.len();
+        let mut unanswered: BTreeMap<usize, FileWithHash> = files.into_iter().enumerate().collect();
+        while let Some(message) = messages.next().await {
+            let answers = message.into_iter().filter_map(|(index, content)| {
+                let (file, hash) = unanswered.remove(&index)?;
+                let is_valid = hash.is_some() || content != FileContent::Unchanged;
+                Some((file, if is_valid { content } else { FileContent::Omitted }))
+            });
+            handle_answers(answers.collect()).await?;
+        }
+        files = unanswered.into_values().collect();
+        if files.len() == requested_count {
+            break;
+        }
+    }
+    Ok(files.into_iter().map(|(file, _)| file).collect())
+}
+
+async fn with_local_hashes(local_tree: &LocalTree, files: Vec<PlannedFile>) -> Vec<FileWithHash> {
+    let mut files = files.into_iter();
+    let mut hashed_files = Vec::new();
+    // A blocking task cannot be cancelled, so each one hashes only a limited amount of data.
+    while files.len() > 0 {
+        let local_tree = local_tree.clone();
+        let hash_some_files = move || {
+            let mut hashed_bytes = 0;
+            while hashed_bytes < HASH_STEP_BYTES
+                && let Some(file) = files.next()
+            {
+                hashed_bytes = file.remote.len.saturating_add(hashed_bytes);
+                let hash = local_tree.hash_if_similar(&file.local_path, &file.remote);
+                hashed_files.push((file, hash));
+            }
+            (files, hashed_files)
+        };
+        (files, hashed_files) = run_blocking(hash_some_files).await;
+    }
+    hashed_files
+}
+
+/// Writes complete files, and returns the local path and the size of each.
+async fn write_files<E>(
+    local_tree: &LocalTree,
+    files: Vec<(PlannedFile, Bytes)>,
+) -> Result<Vec<(String, u64)>, DownloadError<E>> {
+    let local_tree = local_tree.clone();
+    let write_all = move || {
+        let write = |(file, data): (PlannedFile, Bytes)| match local_tree.write_file(
+            &file.local_path,
+            &data,
+            file.remote.is_executable,
+        ) {
+            Ok(()) => Ok((file.local_path, data.len() as u64)),
+            Err(error) => Err((local_tree.local_path(&file.local_path), error)),
+        };
+        files.into_iter().map(write).collect::<Result<Vec<_>, _>>()
+    };
+    run_blocking(write_all).await.map_err(|(path, error)| DownloadError::Local(path, error))
+}
+
+/// Runs disk work on another thread, so that the connection keeps receiving.
+pub(super) async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> T {
+    match tokio::task::spawn_blocking(work).await.map_err(tokio::task::JoinError::try_into_panic) {
+        Ok(result) => result,
+        Err(Ok(panic)) => std::panic::resume_unwind(panic),
+        // The runtime is shutting down, and drops this future too.
+        Err(Err(_)) => std::future::pending().await,
+    }
+}
