@@ -28,6 +28,7 @@ const FILE_NAME_BYTES_MAX: usize = 255;
 const COMPARED_TAIL_BYTES: u64 = 64 * 1024;
 /// Up to this many small files are flushed one by one. For more, flushing the whole file system is
 /// faster, although that also waits for the writes of other programs.
+#[cfg(target_os = "linux")]
 const SEPARATELY_FLUSHED_FILES_MAX: usize = 64;
 /// The largest read while a local file is hashed.
 const HASH_BUFFER_BYTES_MAX: usize = 256 * 1024;
@@ -165,12 +166,13 @@ impl LocalTree {
     /// Flushes files that [`LocalTree::write_file`] wrote, unless they are a job's input.
     pub(super) fn flush_files(&self, paths: &[String]) -> io::Result<()> {
         if self.options.is_job_input {
-            Ok(())
-        } else if paths.len() > SEPARATELY_FLUSHED_FILES_MAX {
-            Ok(rustix::fs::syncfs(File::open(&self.root)?)?)
-        } else {
-            paths.iter().try_for_each(|path| File::open(self.local_path(path))?.sync_all())
+            return Ok(());
         }
+        #[cfg(target_os = "linux")]
+        if paths.len() > SEPARATELY_FLUSHED_FILES_MAX {
+            return Ok(rustix::fs::syncfs(File::open(&self.root)?)?);
+        }
+        paths.iter().try_for_each(|path| File::open(self.local_path(path))?.sync_all())
     }
 
     /// The hash of the local file at `path`, if that is a regular file with the size and the mode

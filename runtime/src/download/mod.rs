@@ -223,4 +223,6 @@ fn split_parent(path: &str) -> (&str, &str) {
 }
 
 #[cfg(test)]
+mod batch_tests;
+#[cfg(test)]
 mod tests;

@@ -1,7 +1,6 @@
 //! Tests of downloads to a real disk. The nodes are fakes, each described by a line of text.
 
 use super::*;
-use futures_util::{StreamExt, stream};
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::Path;
@@ -9,13 +8,13 @@ use std::path::Path;
 /// Fake nodes, whose entries are written as `dir/`, `file=content`, `executable*=content` or
 /// `link>target`. A node whose only entry is `gone` does not answer, and a file with the content
 /// `denied` cannot be read.
-struct FakeNodes {
+pub(super) struct FakeNodes {
     names: Vec<String>,
     entries_by_node: Vec<Vec<&'static str>>,
 }
 
 #[derive(Debug)]
-struct FakeError(&'static str);
+pub(super) struct FakeError(&'static str);
 
 impl RemoteError for FakeError {
     fn is_not_found(&self) -> bool {
@@ -32,7 +31,7 @@ impl RemoteError for FakeError {
 }
 
 /// Creates one node for each line of space-separated entries. The nodes are named `n1`, `n2`, ...
-fn fake_nodes(lines: &[&'static str]) -> FakeNodes {
+pub(super) fn fake_nodes(lines: &[&'static str]) -> FakeNodes {
     let names = (1..=lines.len()).map(|number| format!("n{number}")).collect();
     FakeNodes {
         names,
@@ -114,7 +113,7 @@ async fn locate_and_download(remote: &FakeNodes, path: &str, destination: &Path)
 }
 
 /// Lists the files and links below a directory, in the notation of [`FakeNodes`].
-fn describe_tree(root: &Path) -> String {
+pub(super) fn describe_tree(root: &Path) -> String {
     let mut entries = Vec::new();
     let mut pending_paths = vec![root.to_path_buf()];
     while let Some(entry_path) = pending_paths.pop() {

@@ -7,6 +7,7 @@ mod log_export;
 mod log_fidelity;
 mod log_limits;
 mod log_replicas;
+mod many_files;
 
 use crate::world::{Cluster, await_true};
 use std::path::PathBuf;
