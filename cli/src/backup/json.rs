@@ -41,6 +41,8 @@ pub(super) struct Backup {
     code_uploads: u64,
     /// The number of copies of outputs.
     output_copies: u64,
+    /// The number of parts of managed checkpoints.
+    checkpoint_parts: u64,
     /// The number of copies of logs.
     log_copies: u64,
     /// The data that should be included, but is not.
@@ -89,6 +91,7 @@ impl Backup {
             secrets: report.secret_count,
             code_uploads: report.code_count,
             output_copies: report.output_count,
+            checkpoint_parts: report.checkpoint_count,
             log_copies: report.log_count,
             missing: absent_data_list(&report.missing),
             omitted: absent_data_list(&report.omitted),

@@ -57,15 +57,19 @@ pub(crate) fn verified_backup_item(header: &BackupHeader, report: &Report) -> It
     Item::new("Backup", id, value, format_fields(&rows))
 }
 
-/// Formats the numbers of code uploads, output copies and log copies.
+/// Formats the numbers of code uploads, output copies, log copies and checkpoint parts.
 pub(crate) fn stored_item_counts(report: &Report) -> String {
     let count_copies = |count: u64, kind: &str| match count {
         1 => format!("1 {kind} copy"),
         _ => format!("{count} {kind} copies"),
     };
     let code_uploads = text::count(report.code_count, "code upload");
+    let checkpoint_parts = match report.checkpoint_count {
+        0 => String::new(),
+        count => format!(", {}", text::count(count, "checkpoint part")),
+    };
     format!(
-        "{code_uploads}, {}, {}",
+        "{code_uploads}, {}, {}{checkpoint_parts}",
         count_copies(report.output_count, "output"),
         count_copies(report.log_count, "log")
     )

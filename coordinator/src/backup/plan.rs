@@ -255,7 +255,9 @@ async fn add_copies(
             }
         }
         let owner = job.owner;
-        let is_required = is_only_on_coordinators(row, state);
+        // An unfinished job may replace a checkpoint during the backup.
+        let is_replaceable = key.data_kind() == DataKind::Checkpoints && !job.state.is_terminal();
+        let is_required = is_only_on_coordinators(row, state) && !is_replaceable;
         plan.outputs_and_logs.push(PlannedItem {
             key,
             owner,
@@ -270,9 +272,11 @@ async fn add_copies(
         plan.summary.omitted.add(DataKind::Logs, reason, row.usage.jobs.iter().copied());
     }
     // Put the items that have no other copy first, and then those of the latest jobs, in case a
-    // restore runs out of space.
-    plan.outputs_and_logs
-        .sort_by_key(|item| (!item.is_required, std::cmp::Reverse(item.key.job())));
+    // restore runs out of space. Checkpoints precede them all, before their jobs replace them.
+    plan.outputs_and_logs.sort_by_key(|item| {
+        let is_checkpoint = item.key.data_kind() == DataKind::Checkpoints;
+        (!is_checkpoint, !item.is_required, std::cmp::Reverse(item.key.job()))
+    });
     let unreachable_ids: Vec<String> =
         plan.unreachable_coordinators.iter().map(MemberId::to_string).collect();
     match &unreachable_ids[..] {

@@ -28,12 +28,19 @@ pub(crate) enum ItemKind {
     Attempt,
     Code,
     Output,
+    Checkpoint,
     Log,
 }
 
 impl ItemKind {
-    pub(crate) const ALL: [ItemKind; 5] =
-        [ItemKind::Key, ItemKind::Attempt, ItemKind::Code, ItemKind::Output, ItemKind::Log];
+    pub(crate) const ALL: [ItemKind; 6] = [
+        ItemKind::Key,
+        ItemKind::Attempt,
+        ItemKind::Code,
+        ItemKind::Output,
+        ItemKind::Checkpoint,
+        ItemKind::Log,
+    ];
 
     /// The kind's stable name in the API.
     pub(crate) fn name(self) -> &'static str {
@@ -42,6 +49,7 @@ impl ItemKind {
             ItemKind::Attempt => "attempts",
             ItemKind::Code => "code",
             ItemKind::Output => "outputs",
+            ItemKind::Checkpoint => "checkpoints",
             ItemKind::Log => "logs",
         }
     }
@@ -53,6 +61,7 @@ impl ItemKind {
             ItemKind::Attempt => "attempt record",
             ItemKind::Code => "code bundle",
             ItemKind::Output => "output",
+            ItemKind::Checkpoint => "checkpoint part",
             ItemKind::Log => "log stream",
         }
     }
@@ -70,7 +79,7 @@ pub(crate) enum Item {
     /// A user's uploaded code, by the hash of its file list.
     #[n(2)]
     Code(#[n(0)] PrincipalId, #[cbor(n(1), with = "minicbor::bytes")] Hash),
-    /// The copy of an output, or of the evacuated logs of an attempt.
+    /// The copy of an output, of a part of a checkpoint, or of the evacuated logs of an attempt.
     #[n(3)]
     Output(#[n(0)] CopyLabel),
     /// The replica of a rank's stdout or stderr.
@@ -84,6 +93,7 @@ impl Item {
             Item::Key(_) => ItemKind::Key,
             Item::Attempt(..) => ItemKind::Attempt,
             Item::Code(..) => ItemKind::Code,
+            Item::Output(label) if label.checkpoint_part().is_some() => ItemKind::Checkpoint,
             Item::Output(_) => ItemKind::Output,
             Item::Log(_) => ItemKind::Log,
         }
@@ -113,7 +123,9 @@ pub(super) fn target_copy_count(kind: ItemKind, usage: &ItemUsage) -> Option<usi
     match kind {
         ItemKind::Key | ItemKind::Attempt => None,
         ItemKind::Code if usage.is_required => None,
-        ItemKind::Code | ItemKind::Output | ItemKind::Log => Some(REPLICATION_COPIES),
+        ItemKind::Code | ItemKind::Output | ItemKind::Checkpoint | ItemKind::Log => {
+            Some(REPLICATION_COPIES)
+        }
     }
 }
 

@@ -11,6 +11,7 @@ use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::{error::Error, fs};
 use yard_common::id::JobId;
+use yard_core::checkpoints::PartId;
 use yard_runtime::archive::{Manifest, unpack};
 
 /// The outcome of an extraction.
@@ -27,7 +28,8 @@ impl ScannedDirectory {
     /// must be empty. Does blocking I/O.
     ///
     /// Below `JOB/TASK.ATTEMPT/`, the paths are `node-ID/outputs/NAME/`, `node-ID/logs/` for
-    /// evacuated logs, and `RANK.out` and `RANK.err` for log replicas.
+    /// evacuated logs, `checkpoint-NUMBER/part-POSITION/` for managed checkpoints, and `RANK.out`
+    /// and `RANK.err` for log replicas.
     pub fn extract(
         &self,
         target_dir: &Path,
@@ -74,7 +76,11 @@ impl ScannedDirectory {
 
 /// The path of a copy, relative to the target directory. An agent chose the label's name, so the
 /// name is sanitized to keep the path inside that directory.
-fn relative_path_of(CopyLabel { job, task, attempt, node, name }: &CopyLabel) -> PathBuf {
+fn relative_path_of(label: &CopyLabel) -> PathBuf {
+    let CopyLabel { job, task, attempt, node, name } = label;
+    if let Some(PartId { number, position, .. }) = label.checkpoint_part() {
+        return format!("{job}/{task}.{attempt}/checkpoint-{number}/part-{position}").into();
+    }
     let name = match name.as_str() {
         yard_proto::EVACUATED_LOGS_OUTPUT_NAME => "logs".into(),
         "" | "." | ".." => format!("outputs/_{name}"),

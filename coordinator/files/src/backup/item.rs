@@ -17,7 +17,7 @@ pub enum ItemKey {
     /// A code bundle, by its owner and the hash of its file list.
     #[n(0)]
     Code(#[n(0)] PrincipalId, #[cbor(n(1), with = "minicbor::bytes")] Hash),
-    /// The copy of an output, or of evacuated logs.
+    /// The copy of an output, of a part of a checkpoint, or of evacuated logs.
     #[n(1)]
     Copy(#[n(0)] CopyLabel),
     /// A log replica, by its job and the name of its stream.
@@ -31,9 +31,8 @@ impl ItemKey {
     pub fn data_kind(&self) -> DataKind {
         match self {
             ItemKey::Code(..) => DataKind::Code,
-            ItemKey::Copy(label) if label.name != yard_proto::EVACUATED_LOGS_OUTPUT_NAME => {
-                DataKind::Outputs
-            }
+            ItemKey::Copy(label) if label.is_output() => DataKind::Outputs,
+            ItemKey::Copy(label) if label.checkpoint_part().is_some() => DataKind::Checkpoints,
             ItemKey::Copy(_) | ItemKey::Log(..) => DataKind::Logs,
         }
     }

@@ -1,6 +1,6 @@
 //! Data that a backup or a restore lacks, with the jobs that are affected.
 
-use minicbor::{Decode, Encode};
+use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use yard_common::id::JobId;
@@ -27,6 +27,9 @@ pub enum DataKind {
     /// Any other data: files that cannot be identified, and records of the history database.
     #[n(5)]
     Other,
+    /// The parts of managed checkpoints. A backup stores their losses as [`DataKind::Other`].
+    #[n(6)]
+    Checkpoints,
 }
 
 impl DataKind {
@@ -41,6 +44,7 @@ impl DataKind {
             DataKind::AttemptHistory => "attempt_history",
             DataKind::SealingKeys => "secret_keys",
             DataKind::Other => "unknown",
+            DataKind::Checkpoints => "checkpoints",
         }
     }
 
@@ -53,14 +57,20 @@ impl DataKind {
             DataKind::AttemptHistory => "attempt history",
             DataKind::SealingKeys => "encryption keys of secrets",
             DataKind::Other => "stored files",
+            DataKind::Checkpoints => "checkpoints",
         }
     }
 }
 
 /// Losses, grouped by their kind and cause.
-#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-#[cbor(transparent)]
-pub struct Losses(#[n(0)] BTreeMap<(DataKind, String), BTreeSet<JobId>>);
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Losses(JobsByKindAndCause);
+
+type JobsByKindAndCause = BTreeMap<(DataKind, String), BTreeSet<JobId>>;
+
+/// Marks a stored cause as that of lost checkpoints. Earlier versions do not know that kind, and
+/// would take a summary that has it for damaged.
+const CHECKPOINT_CAUSE_PREFIX: &str = "checkpoints: ";
 
 /// One group of losses. Displays as `code of jobs 3-5, 9: CAUSE`.
 #[derive(Clone, Copy, Debug)]
@@ -71,6 +81,38 @@ pub struct Loss<'a> {
     pub cause: &'a str,
     /// The affected jobs. Empty if they are not known.
     pub jobs: &'a BTreeSet<JobId>,
+}
+
+impl<C> Encode<C> for Losses {
+    fn encode<W: encode::Write>(
+        &self,
+        encoder: &mut Encoder<W>,
+        context: &mut C,
+    ) -> Result<(), encode::Error<W::Error>> {
+        let mut stored = Losses::default();
+        for Loss { kind, cause, jobs } in self.iter() {
+            let jobs = jobs.iter().copied();
+            if kind == DataKind::Checkpoints {
+                stored.add(DataKind::Other, &format!("{CHECKPOINT_CAUSE_PREFIX}{cause}"), jobs);
+            } else {
+                stored.add(kind, cause, jobs);
+            }
+        }
+        stored.0.encode(encoder, context)
+    }
+}
+
+impl<'b, C> Decode<'b, C> for Losses {
+    fn decode(decoder: &mut Decoder<'b>, context: &mut C) -> Result<Losses, decode::Error> {
+        let mut losses = Losses::default();
+        for ((kind, cause), jobs) in JobsByKindAndCause::decode(decoder, context)? {
+            match cause.strip_prefix(CHECKPOINT_CAUSE_PREFIX) {
+                Some(cause) => losses.add(DataKind::Checkpoints, cause, jobs),
+                None => losses.add(kind, &cause, jobs),
+            }
+        }
+        Ok(losses)
+    }
 }
 
 impl Losses {

@@ -20,6 +20,8 @@ pub struct Report {
     pub code_count: u64,
     /// The number of output copies.
     pub output_count: u64,
+    /// The number of parts of managed checkpoints.
+    pub checkpoint_count: u64,
     /// The number of log replicas and evacuated logs.
     pub log_count: u64,
     /// The number of secrets in the state.
@@ -109,6 +111,7 @@ impl Report {
             format: read_result.format,
             code_count: count_items(DataKind::Code),
             output_count: count_items(DataKind::Outputs),
+            checkpoint_count: count_items(DataKind::Checkpoints),
             log_count: count_items(DataKind::Logs),
             secret_count: state.map_or(0, |state| state.secrets.iter().count() as u64),
             first_damage_offset: read_result.first_damage_offset,
@@ -165,7 +168,7 @@ impl Report {
             *is_fully_recovered.entry((key.data_kind(), job)).or_insert(true) &=
                 outcomes.intact_items.contains(key);
         }
-        for kind in [DataKind::Outputs, DataKind::Logs] {
+        for kind in [DataKind::Outputs, DataKind::Checkpoints, DataKind::Logs] {
             self.missing
                 .remove_recovered(kind, |job| is_fully_recovered.get(&(kind, job)) == Some(&true));
         }

@@ -6,6 +6,7 @@
 
 use super::frame::{FORMAT_CURRENT, PartKind, Writer};
 use super::item::{BackedUpLogReplica, BackupSummary, BundleHeader, ContentVerifier, ItemKey};
+use super::losses::DataKind;
 use crate::bundles::EvacuationRetention;
 use crate::limits::{
     BACKUP_MANIFEST_BYTES_MAX, BUNDLE_READ_BYTES_MAX, LOG_REPLICA_HEAD_BYTES,
@@ -113,7 +114,9 @@ impl<'a> ItemWriter<'a> {
         let kind = item.key.data_kind();
         let jobs = item.jobs.iter().copied();
         if !item.is_required && failures.iter().all(|(_, error)| *error == FetchError::Absent) {
-            self.summary.omitted.add(kind, "evicted or found damaged during the backup", jobs);
+            let event = if kind == DataKind::Checkpoints { "replaced" } else { "evicted" };
+            let cause = format!("{event} or found damaged during the backup");
+            self.summary.omitted.add(kind, &cause, jobs);
         } else {
             self.summary.unreadable.add(kind, &describe_failures(&failures), jobs);
             self.summary.unreadable_items.insert(item.key.clone());
