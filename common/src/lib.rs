@@ -29,6 +29,7 @@
 pub mod amount;
 pub mod capability;
 pub mod cause;
+pub mod checkpoint_name;
 pub mod code;
 pub mod condition;
 pub mod decode;

@@ -192,6 +192,12 @@ pub const METRIC_BATCH_BYTES_MAX: usize = 4 << 20;
 pub const METRIC_JOBS_MAX: usize = 1_000;
 /// Labels in one filter for jobs.
 pub const FILTER_LABELS_MAX: usize = 64;
+/// Files, directories and links in all parts of a managed checkpoint. A larger one cannot be listed
+/// or downloaded.
+pub const CHECKPOINT_ENTRIES_MAX: u64 = 500_000;
+/// Managed checkpoints whose file lists are cached for downloads. The least recently used one is
+/// dropped first.
+pub const CACHED_CHECKPOINT_TREES_MAX: usize = 4;
 
 const _: () = assert!(SPEC_BYTES_MAX < COMMAND_BYTES_MAX);
 const _: () = assert!(COMMAND_BYTES_MAX as u64 <= QUEUED_PROPOSALS_KIB_MAX as u64 * 1024);

@@ -48,6 +48,11 @@ enum RestoreError {
     Local(io::Error),
 }
 
+/// Why the job that `checkpoint.from` names provides no checkpoint.
+#[derive(Debug, thiserror::Error)]
+#[error("checkpoint.from: {0}")]
+struct SourceProblem(String);
+
 impl Stage for CheckpointStage {
     fn name(&self) -> &'static str {
         "checkpoint"
@@ -68,7 +73,7 @@ impl Stage for CheckpointStage {
             };
             let directory = directory_of(staged).map_err(|error| transient_failure(&error))?;
             directory.create().map_err(account_failure)?;
-            restore(staged, &directory).await.map_err(|error| transient_failure(&error))
+            restore(staged, &directory).await.map_err(|error| restore_failure(&error))
         })
     }
 
@@ -120,6 +125,15 @@ fn transient_failure(error: &io::Error) -> StartFailure {
     StartFailure { step: PrepareStep::Mount, reason: error.to_string() }
 }
 
+/// Only a [`SourceProblem`] is the job's fault, which failures of the step `Setup` are.
+fn restore_failure(error: &io::Error) -> StartFailure {
+    if error.get_ref().is_some_and(|cause| cause.is::<SourceProblem>()) {
+        StartFailure { step: PrepareStep::Setup, reason: error.to_string() }
+    } else {
+        transient_failure(error)
+    }
+}
+
 /// Restores the attempt's checkpoint, if it has one, and records the result for the shim.
 async fn restore(staged: &StagedAssignment, directory: &CheckpointDirectory) -> io::Result<()> {
     let mut progress = Restore::default();
@@ -128,6 +142,9 @@ async fn restore(staged: &StagedAssignment, directory: &CheckpointDirectory) -> 
     let plan = loop {
         // Ask again for each try, since copies appear and disappear.
         let plan = request_plan(staged).await?;
+        if let Some(problem) = plan.source_problem {
+            return Err(io::Error::other(SourceProblem(problem)));
+        }
         if plan.is_unavailable || Instant::now() > deadline {
             return Err(io::Error::other(format!("cannot restore the checkpoint: {last_cause}")));
         }
@@ -227,9 +244,13 @@ async fn unpack_part(
 
 /// The notes for the user on where an attempt starts.
 fn resume_notes(attempt: u32, plan: &ResumePlan, conflict: Option<PathBuf>) -> Vec<String> {
+    let of_source = plan.source.as_ref().map(|source| format!(" of {source}")).unwrap_or_default();
     let start = match &plan.checkpoint {
         Some(point) => {
-            format!("attempt {attempt} resumes from {} (step {})", point.path, point.step)
+            format!(
+                "attempt {attempt} resumes from {} (step {}){of_source}",
+                point.path, point.step
+            )
         }
         None => format!("attempt {attempt} starts from the beginning"),
     };
@@ -238,6 +259,9 @@ fn resume_notes(attempt: u32, plan: &ResumePlan, conflict: Option<PathBuf>) -> V
             Some(format!("warning: {start}, because no copy of step {step} is reachable"))
         }
         None if plan.checkpoint.is_some() => Some(start),
+        None if plan.source.is_some() => {
+            Some(format!("warning: {start}, because there is no checkpoint{of_source}"))
+        }
         None if attempt > 1 => Some(format!(
             "warning: {start}, because no earlier attempt completed a checkpoint in \
              $YARD_CHECKPOINT_DIR that could be copied"

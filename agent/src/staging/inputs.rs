@@ -21,7 +21,7 @@ use yard_common::id::JobId;
 use yard_common::limits::DISK_RESERVE_PERCENT;
 use yard_common::spec::producer::split_output_and_path;
 use yard_core::launch::{InputSpec, LaunchSpec};
-use yard_proto::internal::InputLocation;
+use yard_proto::internal::{InputLocation, InputSources};
 use yard_runtime::download::{
     DownloadError, DownloadOptions, DownloadReport, RemoteEntryKind, RemoteError, download,
     download_file, locate,
@@ -186,11 +186,14 @@ impl OutputPath<'_> {
                     puts_single_file_in_directory,
                 )
                 .await?;
+            total_report.notes.extend(sources.notes);
         }
         for task in sources.tasks {
             let location = InputLocation { task: Some(task), ..location.clone() };
             let task_download = async {
-                let nodes = self.client.describe_input(&location).await?.nodes;
+                let InputSources { nodes, notes, .. } =
+                    self.client.describe_input(&location).await?;
+                total_report.notes.extend(notes.iter().map(|note| format!("task {task}: {note}")));
                 let task_dir = destination.join(task.to_string());
                 let puts_single_file_in_directory = true;
                 self.download_task(

@@ -14,6 +14,7 @@ use super::declare::{keyword_enum, record};
 use super::json::Json;
 use super::json_schema::Schema;
 use super::problem::Issue;
+use super::producer::Producer;
 use super::scalar::parse_integer;
 use super::text::{AbsPath, Name, Word};
 use super::time::DurationMs;
@@ -241,6 +242,9 @@ record! {
         /// Whether each task of an array or sweep gets `dir/task-I` in `simple` mode. Defaults to
         /// true if the cluster supports it.
         per_task: Option<bool> = None,
+        /// Job whose newest checkpoint a task starts from until it has its own, such as `812`,
+        /// `sweep[3]` or `tune:best`. Both jobs must omit `dir`.
+        from: Option<Producer> = None,
     }
 }
 
@@ -292,6 +296,11 @@ fn check_checkpoint(checkpoint: &Checkpoint, map: &MapView<'_>, walk: &mut Walk<
     check_not_zero("every", checkpoint.every, map, walk);
     if checkpoint.is_managed() {
         check_managed_checkpoint(checkpoint, map, walk);
+    } else if let Some(node) = map.get("from").filter(|_| checkpoint.from.is_some()) {
+        let message = "from restores a checkpoint to each node's own disk, but this job sets dir";
+        let fix = "remove dir; or read the checkpoint as an input: inputs: {start: JOB:checkpoint}";
+        let issue = Issue::new(ErrorCode::Conflict, message, fix);
+        walk.within("from", |walk| walk.reject(node, issue));
     }
     let incompatible_with_published = [
         ("format", checkpoint.format.is_some(), "the program would not find its checkpoints"),

@@ -7,6 +7,7 @@ use super::storage::Input;
 use super::text::Ident;
 use super::walk::{MapView, Scalar, Walk};
 use crate::ErrorCode;
+use crate::checkpoint_name::CheckpointName;
 use crate::id::JobId;
 use crate::name::is_name;
 use std::fmt;
@@ -112,7 +113,8 @@ impl Input {
                 .and_then(|(job, path)| Some((Producer::parse_reference(job)?, path)))?,
         };
         let (output_name, _) = split_output_and_path(path);
-        let is_valid_output_name = Ident::parse(output_name).is_ok();
+        let is_valid_output_name =
+            Ident::parse(output_name).is_ok() || CheckpointName::parse(output_name).is_some();
         is_valid_output_name.then_some((producer, path))
     }
 }
@@ -174,6 +176,7 @@ mod tests {
         for (input, expected) in [
             ("'train:model'", "train model"),
             ("'812[3]:run/best.pt'", "812[3] run/best.pt"),
+            ("'train:checkpoint@40/a'", "train checkpoint@40/a"),
             ("'@1:model'", "last model"),
             ("{job: 812, path: model}", "812 model"),
         ] {

@@ -114,6 +114,7 @@ fn schema_text_is_a_valid_job_and_lists_subfields() {
                 "format",
                 "resume_flag",
                 "per_task",
+                "from",
             ][..],
         ),
         ("array", &["indices", "max_running", "max_failures", "each"]),

@@ -27,6 +27,8 @@ mod spending;
 mod users;
 mod volumes;
 
+pub(crate) use jobs::files::checkpoint::CheckpointTreeCache;
+
 pub(crate) use auth::AuthLayer;
 
 use crate::limits::{INTERNAL_FRAME_BYTES_MAX, MEMBER_FRAME_BYTES_MAX, PUBLIC_REQUEST_BYTES_MAX};

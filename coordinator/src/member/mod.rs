@@ -20,6 +20,7 @@ use self::leases::LeaseService;
 use self::read_index::ReadIndexHandle;
 use self::recent_events::RecentEvents;
 use self::user_limits::UserLimits;
+use crate::api::CheckpointTreeCache;
 use crate::attempts::AttemptHistory;
 use crate::bundles::BundleStore;
 use crate::certificate::CertificateManager;
@@ -109,6 +110,8 @@ pub(crate) struct LocalCoordinator {
     pub(crate) output_copies: BundleStore,
     /// Keeps enough copies of keys, code, outputs, logs and attempt records on the coordinators.
     pub(crate) replication: Replication,
+    /// The file lists of the managed checkpoints that were last downloaded.
+    pub(crate) checkpoint_trees: CheckpointTreeCache,
     /// Notified whenever a job is removed from the state.
     pub(crate) job_removed: Notify,
     /// Connections to the other coordinators.

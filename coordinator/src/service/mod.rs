@@ -481,6 +481,7 @@ impl Service {
             code_bundles,
             output_copies,
             replication: Default::default(),
+            checkpoint_trees: Default::default(),
             job_removed: Default::default(),
             peers,
             authority,

@@ -41,6 +41,15 @@ impl State {
                 });
             }
             CheckpointEvent::Part(..) => {}
+            CheckpointEvent::SourceChosen { allocation, number } => {
+                let Some((task, _)) = self.managed_task_of(*allocation) else { return Reply::Done };
+                self.update_checkpoints(context, task, |record, _| {
+                    let attempt = record.attempt.as_mut();
+                    if let Some(attempt) = attempt.filter(|attempt| attempt.nodes.contains(&node)) {
+                        attempt.source_number.get_or_insert(*number);
+                    }
+                });
+            }
             CheckpointEvent::RanksExited { assignment, has_new_files } => {
                 let Some((task, _)) = self.managed_task_of(assignment.allocation) else {
                     return Reply::Done;

@@ -9,7 +9,7 @@ use super::{
 use crate::agent::AssignmentId;
 use crate::limits::REASON_BYTES_MAX;
 use minicbor::{Decode, Encode};
-use yard_common::id::NodeId;
+use yard_common::id::{AllocationId, NodeId};
 
 /// How many checkpoints in a row a job may replace before their capture, without a warning.
 const SUPERSEDED_COUNT_BEFORE_WARNING: u32 = 3;
@@ -29,6 +29,17 @@ pub enum CheckpointEvent {
         /// Whether its checkpoint directory has files that no capture has included.
         #[n(1)]
         has_new_files: bool,
+    },
+    /// An attempt starts from a checkpoint of the job that `checkpoint.from` names. Only the first
+    /// such event of an attempt counts.
+    #[n(2)]
+    SourceChosen {
+        /// The attempt's allocation.
+        #[n(0)]
+        allocation: AllocationId,
+        /// The number of the checkpoint.
+        #[n(1)]
+        number: u64,
     },
 }
 

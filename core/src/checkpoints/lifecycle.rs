@@ -35,6 +35,7 @@ impl TaskCheckpoints {
             is_capture_due: false,
             exited_positions: BTreeSet::new(),
             has_new_files: false,
+            source_number: None,
         });
     }
 

@@ -104,6 +104,9 @@ pub struct CurrentAttempt {
     /// Whether one of those nodes has files that no capture has included, such as a final model.
     #[n(8)]
     pub has_new_files: bool,
+    /// The number of the checkpoint that it starts from, among those of `checkpoint.from`.
+    #[n(9)]
+    pub source_number: Option<u64>,
 }
 
 /// A checkpoint as the job has reported it.

@@ -8,7 +8,7 @@ use crate::agent::AssignmentId;
 use crate::state::{Allocation, State};
 use minicbor::{Decode, Encode};
 use yard_common::cause::ExitCause;
-use yard_common::id::{AllocationId, NodeId, TaskId};
+use yard_common::id::{AllocationId, JobId, NodeId, TaskId};
 use yard_common::image::Digest;
 
 /// Everything that one node must do for managed checkpoints.
@@ -165,6 +165,13 @@ pub struct ResumePlan {
     /// attempt then fails, because other nodes may have restored it already.
     #[n(2)]
     pub is_unavailable: bool,
+    /// The task that `checkpoint.from` names, such as `job 5[3]`, if the attempt has no checkpoint
+    /// of its own.
+    #[n(3)]
+    pub source: Option<String>,
+    /// Why `checkpoint.from` provides no checkpoint. The attempt then fails by the job's fault.
+    #[n(4)]
+    pub source_problem: Option<String>,
 }
 
 /// A checkpoint to resume from.
@@ -222,7 +229,15 @@ impl State {
             checkpoint: available.and_then(|checkpoint| self.resume_point(task, checkpoint)),
             unavailable_step: attempt.unavailable_step,
             is_unavailable: attempt.resume_number.is_some() && available.is_none(),
+            ..ResumePlan::default()
         })
+    }
+
+    /// Whether any task of a job has a managed checkpoint to resume from.
+    #[must_use]
+    pub fn has_resumable_checkpoint(&self, job: JobId) -> bool {
+        let mut records = self.checkpoints.tasks_of_job(job);
+        records.any(|(_, record)| record.checkpoints.iter().any(ManagedCheckpoint::is_resumable))
     }
 
     /// The task that an allocation runs, with its record, if it has managed checkpoints.
@@ -304,7 +319,13 @@ impl State {
         })
     }
 
-    fn resume_point(&self, task: TaskId, checkpoint: &ManagedCheckpoint) -> Option<ResumePoint> {
+    /// Where the parts of a checkpoint are; `None` if nothing can resume from it.
+    #[must_use]
+    pub fn resume_point(
+        &self,
+        task: TaskId,
+        checkpoint: &ManagedCheckpoint,
+    ) -> Option<ResumePoint> {
         let report = checkpoint.report.as_ref()?;
         let parts = checkpoint.identified_parts(task);
         Some(ResumePoint {

@@ -7,6 +7,7 @@
 
 mod attempt_ref;
 mod checkpoint;
+mod checkpoint_archive;
 mod exec;
 mod file_access;
 mod file_server_exports;
@@ -350,6 +351,9 @@ async fn dispatch_without_input(
         Request::File(request) => files::handle_read(session, request, replies).await,
         Request::Samples(request) => samples::handle_request(session, request, replies).await,
         Request::Checkpoint(request) => checkpoint::handle_request(session, request, replies).await,
+        Request::CheckpointArchive(request) => {
+            checkpoint_archive::handle_request(session, request, replies).await
+        }
         Request::SetupLog(request) => setup::handle_request(session, request, replies).await,
         Request::RemoveOutput(request) => {
             retained_output::handle_remove(session, request, replies).await

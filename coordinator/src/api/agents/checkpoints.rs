@@ -41,7 +41,10 @@ impl Api {
         let is_assigned =
             state.nodes.get(node).is_some_and(|node| node.allocations.contains(&allocation));
         let plan = state.resume_plan(allocation).filter(|_| is_assigned);
-        let plan = plan.ok_or_else(|| Refusal::not_found("assignment", allocation))?;
+        let mut plan = plan.ok_or_else(|| Refusal::not_found("assignment", allocation))?;
+        if plan.checkpoint.is_none() && !plan.is_unavailable {
+            plan = self.resume_from_source(state, (node, allocation), plan).await?;
+        }
         Ok(GetResumePlanResponse { plan: plan.to_payload()? })
     }
 

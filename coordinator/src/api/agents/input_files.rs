@@ -6,15 +6,18 @@
 //! with the current permissions of the consumer's owner, and only within that output.
 
 use crate::api::Api;
+use crate::api::jobs::files::checkpoint::checkpoint_name_in;
 use crate::api::jobs::task_position;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::sessions::ResponseStream;
 use tonic::Code;
+use yard_common::checkpoint_name::CheckpointName;
 use yard_common::id::{AttemptNumber, JobId, NodeId};
 use yard_common::spec::JobSpec;
 use yard_common::spec::producer::split_output_and_path;
 use yard_convert::TaskIndices;
+use yard_core::state::State;
 use yard_proto::internal::{InputLocation, InputSources, ListInputRequest, ReadInputRequest};
 use yard_proto::v1;
 use yard_runtime::download::join_relative;
@@ -22,7 +25,7 @@ use yard_runtime::download::join_relative;
 impl Api {
     /// Lists the tasks that produced an input. If there is only one such task, or the request
     /// selects one, lists that task's nodes instead.
-    pub(crate) fn list_input_sources(
+    pub(crate) async fn list_input_sources(
         &self,
         node: NodeId,
         request: &InputLocation,
@@ -33,7 +36,11 @@ impl Api {
         if file_location.task.is_none() && all_tasks.len > 1 {
             let ranges = TaskIndices::for_job(&job.compiled).to_user_ranges(all_tasks);
             let tasks = ranges.iter().flat_map(|range| range.first..range.end()).collect();
-            return Ok(InputSources { tasks, nodes: Vec::new() });
+            return Ok(InputSources { tasks, ..InputSources::default() });
+        }
+        if let Some(checkpoint) = self.checkpoint_files_at(&view, &file_location).await? {
+            let nodes = vec![checkpoint.pinned_name.to_string()];
+            return Ok(InputSources { tasks: Vec::new(), nodes, notes: checkpoint.notes() });
         }
         let default_task_index = 0;
         let position = task_position(job, file_location.task, default_task_index)?;
@@ -54,7 +61,7 @@ impl Api {
                 nodes.push(name);
             }
         }
-        Ok(InputSources { tasks: Vec::new(), nodes })
+        Ok(InputSources { nodes, ..InputSources::default() })
     }
 
     pub(crate) async fn list_input_files(
@@ -126,10 +133,14 @@ impl Api {
         });
         let (producer, task, output) = producer_output
             .ok_or_else(|| Refusal::not_found("job or best trial for the input", &request.input))?;
+        let (output, node_name) = match pinned_name(&state, producer, output, &request.node) {
+            Some(pinned_name) => (pinned_name, ""),
+            None => (output, request.node.as_str()),
+        };
         let file_location = v1::FilePlace {
             job_id: producer.0,
             task: task.or(request.task),
-            node: request.node.clone(),
+            node: node_name.into(),
             root: v1::FileRoot::Output.into(),
             path: join_relative(output, &request.path),
             ..v1::FilePlace::default()
@@ -137,4 +148,18 @@ impl Api {
         let owner = job.owner;
         Ok((self.view_from_state(state, owner), file_location))
     }
+}
+
+/// The pinned name of a checkpoint, if an agent sends one instead of a node's name, and the input
+/// `output` may refer to that checkpoint.
+fn pinned_name<'a>(
+    state: &State,
+    producer: JobId,
+    output: &str,
+    node_name: &'a str,
+) -> Option<&'a str> {
+    let pinned = CheckpointName::parse(node_name)?;
+    let declared = checkpoint_name_in(state.jobs.get(producer)?, output)?;
+    let is_match = declared.step.is_none_or(|step| Some(step) == pinned.step);
+    is_match.then_some(node_name)
 }

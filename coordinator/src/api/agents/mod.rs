@@ -1,6 +1,7 @@
 //! The gRPC service for agents: joining, renewal of leases and certificates, streams, and transfers
 //! of code, logs, metrics and files.
 
+mod checkpoint_source;
 mod checkpoints;
 mod input_files;
 
@@ -174,7 +175,7 @@ impl AgentService for Api {
         request: Request<internal::InputLocation>,
     ) -> Result<Response<internal::InputSources>, Status> {
         let node = ApiCaller::from_request(&request).node()?;
-        Ok(Response::new(self.list_input_sources(node, &request.into_inner())?))
+        Ok(Response::new(self.list_input_sources(node, &request.into_inner()).await?))
     }
 
     async fn list_input(

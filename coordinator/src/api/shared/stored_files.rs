@@ -354,7 +354,7 @@ impl Api {
 
 /// Reads one stored tree from whichever coordinator has it. A tree is stored as one byte stream:
 /// the list of its files, followed by their contents.
-pub(super) struct StoredTreeReader {
+pub(crate) struct StoredTreeReader {
     api: Api,
     request: ReadOutputRequest,
     /// The coordinator that served the last chunk. It is tried first, so that reads do not query
@@ -366,7 +366,7 @@ pub(super) struct StoredTreeReader {
 }
 
 impl StoredTreeReader {
-    pub(super) fn new(api: &Api, request: ReadOutputRequest) -> StoredTreeReader {
+    pub(crate) fn new(api: &Api, request: ReadOutputRequest) -> StoredTreeReader {
         StoredTreeReader {
             api: api.clone(),
             request,
@@ -376,7 +376,7 @@ impl StoredTreeReader {
     }
 
     /// The chunk at `offset`. Its data is empty if no coordinator has it.
-    pub(super) async fn read_chunk(&mut self, offset: u64) -> ReadOutputResponse {
+    pub(crate) async fn read_chunk(&mut self, offset: u64) -> ReadOutputResponse {
         let request = ReadOutputRequest { offset, ..self.request.clone() };
         let expected_hash = self.manifest_hash.clone();
         let is_usable = |response: &ReadOutputResponse| {
@@ -476,7 +476,7 @@ fn split_output_path(path: &str) -> (&str, &str) {
 
 /// The entries of a directory in a manifest (a tree's file list), sorted by name. Returns `None` if
 /// there is no such directory.
-fn directory_entries(manifest: &Manifest, directory: &str) -> Option<Vec<FileEntry>> {
+pub(crate) fn directory_entries(manifest: &Manifest, directory: &str) -> Option<Vec<FileEntry>> {
     fn as_path(bytes: &[u8]) -> &Path {
         Path::new(OsStr::from_bytes(bytes))
     }

@@ -1,6 +1,7 @@
 //! Lists and reads the files of attempts and volumes: from a node's agent, or else from the
 //! coordinators' copies. A *location* ([`v1::FilePlace`]) is a path in an attempt or on a volume.
 
+pub(crate) mod checkpoint;
 mod output_list;
 mod targets;
 mod uploads;
@@ -71,6 +72,9 @@ impl Api {
         location: v1::FilePlace,
         page: Option<v1::Page>,
     ) -> Result<v1::ListFilesResponse, Refusal> {
+        if let Some(checkpoint) = self.checkpoint_files_at(view, &location).await? {
+            return checkpoint.list(view, page.as_ref());
+        }
         let after_name = page::after_key(page.as_ref());
         let rows_max = page::rows_max(page.as_ref());
         let to_page = |entries| page_of(entries, after_name, rows_max);
@@ -104,7 +108,8 @@ impl Api {
         let mut entries = file_list.entries;
         entries.truncate(PAGE_ROWS_MAX);
         let next_key = entries.last().filter(|_| file_list.has_more).map(|last| last.name.clone());
-        Ok(v1::ListFilesResponse { entries, page: Some(view.page_info(next_key)) })
+        let page = Some(view.page_info(next_key));
+        Ok(v1::ListFilesResponse { entries, page, ..v1::ListFilesResponse::default() })
     }
 
     async fn list_on_node(
@@ -136,6 +141,9 @@ impl Api {
     ) -> Result<ResponseStream<v1::ReadFileResponse>, Refusal> {
         let v1::ReadFileRequest { offset, len, follow, .. } = request;
         let location = request.place.unwrap_or_default();
+        if let Some(checkpoint) = self.checkpoint_files_at(view, &location).await? {
+            return checkpoint.read(offset, len);
+        }
         if is_job_code(&location) {
             return self
                 .read_stored_file(&StoredPath::in_code_bundle(view, &location)?, offset, len)

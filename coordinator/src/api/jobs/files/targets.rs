@@ -21,7 +21,7 @@ use yard_core::command::{Role, capability};
 use yard_core::launch::{
     MountSpec, resolve_mount_on_node, serving_node_and_directory, workspace_volume,
 };
-use yard_core::state::{SecretName, State};
+use yard_core::state::{Job, SecretName, State};
 use yard_proto::internal::{
     AssignmentRef, CoordinatorDataMessage, TemporaryMountRequest, coordinator_data_message,
 };
@@ -90,6 +90,16 @@ impl FileTarget {
 }
 
 impl View {
+    /// Refuses a user who may not access a job's files.
+    pub(super) fn check_may_access_files(&self, job: &Job) -> Result<(), Refusal> {
+        if self.has_role_for_job(job, Role::Operator) {
+            return Ok(());
+        }
+        let message =
+            "only the owner of the job, or an operator of its workspace, may access its files";
+        Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message))
+    }
+
     /// The role that the user needs to access the files at `place`, and the workspace in which it
     /// is needed.
     pub(super) fn role_for_files(
@@ -127,11 +137,7 @@ impl Api {
         }
         self.check_not_archived(view, place.job_id).await?;
         let (id, job) = view.job(place.job_id)?;
-        if !view.has_role_for_job(job, Role::Operator) {
-            let message = "only the owner of the job, or an operator of its workspace, may \
-                           access its files";
-            return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
-        }
+        view.check_may_access_files(job)?;
         // Older clients send only `task_index`. It is used if `task` is absent.
         let task = task_position(job, place.task, place.task_index)?;
         let attempt_location =

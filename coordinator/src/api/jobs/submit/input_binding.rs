@@ -1,22 +1,25 @@
 //! Binds inputs such as `train:model`, the output `model` of the job `train`, at submission:
 //! resolves the name of that job, the *producer*, to its id, adds a dependency on it, and rejects
-//! inputs that could never be provided.
+//! inputs that could never be provided. The job that `checkpoint.from` names is bound in the same
+//! way.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
+use crate::api::jobs::files::checkpoint::{checkpoint_name_in, describe_task};
 use crate::api::jobs::task_position;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::limits::INPUT_TASKS_MAX;
 use tonic::Code;
 use yard_common::ErrorCode;
-use yard_common::id::{JobId, WorkspaceId};
+use yard_common::id::{JobId, TaskId, WorkspaceId};
 use yard_common::spec::policy::After;
 use yard_common::spec::producer::{Producer, ProducerJob, split_output_and_path};
 use yard_common::spec::storage::Input;
 use yard_common::spec::text::AnyPath;
 use yard_common::spec::{JobFields, JobSpec};
 use yard_common::state::JobState;
+use yard_core::checkpoints::ManagedCheckpoint;
 use yard_core::command::{Actor, Reply, Role};
 use yard_core::job::CodeRef;
 use yard_core::state::{Job, RequestOutcome};
@@ -32,7 +35,7 @@ pub(crate) enum SubmissionKind<'a> {
 }
 
 impl Api {
-    /// The spec with its inputs bound, or `None` if no input refers to a job.
+    /// The spec with its inputs bound, or `None` if nothing in it refers to a job.
     pub(crate) async fn bind_inputs(
         &self,
         caller: &ApiCaller,
@@ -45,7 +48,8 @@ impl Api {
             let (first_component, _) = split_output_and_path(path);
             input.job.is_some() || (first_component.contains(':') && !is_mounted)
         };
-        if !spec.inputs.values().any(may_refer_to_job) {
+        let has_source = spec.checkpoint.as_ref().is_some_and(|settings| settings.from.is_some());
+        if !has_source && !spec.inputs.values().any(may_refer_to_job) {
             return Ok(None);
         }
         // Use a fresh view: in a stale one, a name could resolve to an older job.
@@ -84,6 +88,13 @@ impl Api {
                 };
                 binder.bind(input, &mut fields.after)?;
             }
+        }
+        if let Some(source) = fields.checkpoint.as_mut().and_then(|settings| settings.from.as_mut())
+        {
+            let field = "checkpoint.from".into();
+            let binder = InputBinder { view: &view, workspace, submitted_job_id, field };
+            let is_array = spec.array.is_some() || spec.sweep.is_some();
+            binder.bind_checkpoint_source(source, is_array, &mut fields.after)?;
         }
         JobSpec::from_fields(&fields).map(Some).map_err(|problems| Refusal::from(&problems))
     }
@@ -153,11 +164,7 @@ impl InputBinder<'_> {
         {
             self.check_not_partial_rerun(id, job)?;
         }
-        if producer.is_best && job.search.is_none() {
-            return Err(self.invalid_input_error(&format!(
-                "job {id} is not a search; name a task, as in {id}[0]"
-            )));
-        }
+        self.check_access_and_task(id, job, &producer)?;
         let (output_name, _) = split_output_and_path(path);
         self.check_output(id, job, producer.task, output_name)?;
         if dependencies.each.contains(&id) {
@@ -165,7 +172,11 @@ impl InputBinder<'_> {
             return Err(self.invalid_input_error(&format!("{problem}; move it to after.ok")));
         }
         let accepts_failure = dependencies.any.contains(&id) || dependencies.failed.contains(&id);
-        if !accepts_failure && job.state.is_terminal() && job.state != JobState::Succeeded {
+        let has_failed = job.state.is_terminal() && job.state != JobState::Succeeded;
+        // Unlike an output, a checkpoint is complete even if its job has failed.
+        if has_failed && !accepts_failure && checkpoint_name_in(job, output_name).is_some() {
+            dependencies.any.push(id);
+        } else if has_failed && !accepts_failure {
             return Err(self.invalid_input_error(&format!(
                 "job {id} did not succeed; to use its output anyway, add after: {{any: [{id}]}}"
             )));
@@ -178,6 +189,62 @@ impl InputBinder<'_> {
         input.path = path;
         input.job = Some(Producer { job: ProducerJob::Id(id), ..producer });
         Ok(())
+    }
+
+    /// Replaces the job reference in `checkpoint.from` with an id, and adds that job to the
+    /// dependencies. `is_array` says whether the submitted job is an array or a sweep.
+    fn bind_checkpoint_source(
+        &self,
+        source: &mut Producer,
+        is_array: bool,
+        dependencies: &mut After,
+    ) -> Result<(), Refusal> {
+        let (id, job) = self.find_producer(source)?;
+        self.check_access_and_task(id, job, source)?;
+        if !job.compiled.has_managed_checkpoints() {
+            return Err(self.invalid_input_error(&format!(
+                "the cluster stores no checkpoints of job {id}; it does so only for a job that has \
+                 checkpoint without dir"
+            )));
+        }
+        let names_one_task = source.task.is_some() || source.is_best || job.tasks.range().len == 1;
+        if !names_one_task && (!is_array || job.search.is_some()) {
+            let best = if job.search.is_some() { format!(" or {id}:best") } else { String::new() };
+            let problem = format!("job {id} has several tasks; name one, as in {id}[0]{best}");
+            return Err(self.invalid_input_error(&problem));
+        }
+        // A job that exists already may have its own checkpoints, and the best trial may have run
+        // in an earlier search.
+        if job.state.is_terminal() && self.submitted_job_id.is_none() && !source.is_best {
+            self.check_has_checkpoint(id, job, source.task)?;
+        }
+        if !dependencies.jobs().any(|other_id| other_id == id) {
+            dependencies.any.push(id);
+        }
+        source.job = ProducerJob::Id(id);
+        Ok(())
+    }
+
+    /// Checks that a finished job, or its task with this index, has a checkpoint to resume from.
+    fn check_has_checkpoint(&self, id: JobId, job: &Job, task: Option<u32>) -> Result<(), Refusal> {
+        let state = &self.view.state;
+        let (has_checkpoint, name) = match task {
+            Some(user_index) => {
+                let task = TaskId { job: id, index: task_position(job, task, user_index)? };
+                let has_checkpoint = state.checkpoints.tasks.get(&task).is_some_and(|record| {
+                    record.checkpoints.iter().any(ManagedCheckpoint::is_resumable)
+                });
+                (has_checkpoint, describe_task(state, task))
+            }
+            None => (state.has_resumable_checkpoint(id), format!("job {id}")),
+        };
+        if has_checkpoint {
+            return Ok(());
+        }
+        // `yard retry` recognizes this case by `NotFound`.
+        let message =
+            format!("{}: {name} has no checkpoint; `yard show {id}` has details", self.field);
+        Err(Refusal::new(Code::NotFound, ErrorCode::NotFound, message))
     }
 
     /// Resolves the producing job. A name means the owner's newest job with that name, or else the
@@ -237,16 +304,20 @@ impl InputBinder<'_> {
         }
     }
 
-    /// Checks that the submitted job's owner may read the output `name` of the producer `job`, that
-    /// the producer has `task` (or, without one, not too many tasks), and that the cluster stores
-    /// that output.
-    fn check_output(
+    /// Checks that the submitted job's owner may read the files of the producer `job`, and that it
+    /// has the task that `producer` names.
+    fn check_access_and_task(
         &self,
         id: JobId,
         job: &Job,
-        task: Option<u32>,
-        name: &str,
+        producer: &Producer,
     ) -> Result<(), Refusal> {
+        if producer.is_best && job.search.is_none() {
+            return Err(self.invalid_input_error(&format!(
+                "job {id} is not a search; name a task, as in {id}[0]"
+            )));
+        }
+        let task = producer.task;
         if !self.view.has_role_for_job(job, Role::Operator) {
             let message = format!(
                 "{}: only the owner of job {id} and operators may read its outputs",
@@ -260,11 +331,26 @@ impl InputBinder<'_> {
         {
             return Err(self.invalid_input_error(&format!("job {id} has no task {task}")));
         }
+        Ok(())
+    }
+
+    /// Checks that the cluster stores the output `name` of the producer `job`, and that an input
+    /// without a `task` does not cover too many tasks.
+    fn check_output(
+        &self,
+        id: JobId,
+        job: &Job,
+        task: Option<u32>,
+        name: &str,
+    ) -> Result<(), Refusal> {
         if task.is_none() && job.tasks.range().len > INPUT_TASKS_MAX {
             let problem = format!("job {id} has more than {INPUT_TASKS_MAX} tasks");
             return Err(
                 self.invalid_input_error(&format!("{problem}; name one, as in {id}[0]:{name}"))
             );
+        }
+        if checkpoint_name_in(job, name).is_some() {
+            return Ok(());
         }
         let spec = JobSpec::from_json(&job.spec).map_err(|problems| Refusal::from(&problems))?;
         match spec.outputs.0.iter().find(|(output_name, _)| output_name.as_str() == name) {

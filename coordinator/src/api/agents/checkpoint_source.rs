@@ -1,0 +1,137 @@
+//! Lets an attempt without a checkpoint of its own start from that of another job, the *source*
+//! that `checkpoint.from` names.
+//!
+//! **Invariant.** All nodes of an attempt restore the same checkpoint. The first node's request
+//! commits the choice, because the source's checkpoints may become readable or unreadable later.
+
+use crate::api::Api;
+use crate::api::jobs::files::checkpoint::describe_task;
+use crate::api::jobs::task_position;
+use crate::api::shared::refusal::Refusal;
+use std::sync::Arc;
+use yard_common::id::{AllocationId, LogIndex, NodeId, TaskId};
+use yard_common::spec::JobSpec;
+use yard_common::spec::producer::Producer;
+use yard_convert::TaskIndices;
+use yard_core::checkpoints::{CheckpointEvent, ResumePlan, TaskCheckpoints};
+use yard_core::command::{Actor, Command, NodeCommand, Role};
+use yard_core::state::{Job, State};
+
+/// The task whose checkpoint an attempt starts from.
+struct SourceTask {
+    id: TaskId,
+    /// Whether it was chosen for having the same index in another array. Some tasks of an array
+    /// may have failed before their first checkpoint.
+    is_matched_by_index: bool,
+}
+
+impl Api {
+    /// Completes the plan of an attempt that has no checkpoint of its own. The plan is unchanged if
+    /// the job has no `checkpoint.from`.
+    pub(super) async fn resume_from_source(
+        &self,
+        mut state: Arc<State>,
+        (node, allocation): (NodeId, AllocationId),
+        plan: ResumePlan,
+    ) -> Result<ResumePlan, Refusal> {
+        let Some((task, _)) = state.managed_task_of(allocation) else { return Ok(plan) };
+        let spec = JobSpec::from_json(&state.jobs[task.job].spec);
+        let spec = spec.map_err(|problems| Refusal::from(&problems))?;
+        let Some(producer) = spec.checkpoint.as_ref().and_then(|settings| settings.from.as_ref())
+        else {
+            return Ok(plan);
+        };
+        let source = match self.find_source_task(&state, task, producer) {
+            Ok(source) => source,
+            Err(problem) => return Ok(ResumePlan { source_problem: Some(problem), ..plan }),
+        };
+        let best = state.checkpoints.tasks.get(&source.id);
+        let best_number = best.and_then(|record| Some(record.best_available(&state)?.number));
+        if let Some(number) = best_number.filter(|_| chosen_number(&state, allocation).is_none()) {
+            let event = CheckpointEvent::SourceChosen { allocation, number };
+            let command = Command::Node(NodeCommand::ReportCheckpointEvent { node, event });
+            self.write(Actor::Node(node), &self.random_request_id(), command).await?;
+            state = self.fresh_state(LogIndex(0)).await?;
+        }
+        Ok(plan_from_source(&state, &source, chosen_number(&state, allocation), plan))
+    }
+
+    /// Finds the source of a task, with the current permissions of the task's owner. The error is a
+    /// message for that user.
+    fn find_source_task(
+        &self,
+        state: &Arc<State>,
+        task: TaskId,
+        producer: &Producer,
+    ) -> Result<SourceTask, String> {
+        let job = &state.jobs[task.job];
+        let view = self.view_from_state(Arc::clone(state), job.owner);
+        let readable_job = |id| -> Result<&Job, String> {
+            let removed = || format!("job {id} was removed, together with its checkpoints");
+            let source_job = state.jobs.get(id).ok_or_else(removed)?;
+            if !view.has_role_for_job(source_job, Role::Operator) {
+                return Err(format!("only the owner of job {id} and operators may read its files"));
+            }
+            Ok(source_job)
+        };
+        let id = producer.id().ok_or_else(|| format!("there is no job {producer}"))?;
+        let source_job = readable_job(id)?;
+        if producer.is_best {
+            let no_result = || format!("no trial of job {id} has a result");
+            let (index, trial) = source_job.best_trial().ok_or_else(no_result)?;
+            // The search may have inherited the trial from an earlier one.
+            readable_job(trial.job)?;
+            return Ok(SourceTask {
+                id: TaskId { job: trial.job, index },
+                is_matched_by_index: false,
+            });
+        }
+        let is_matched_by_index = producer.task.is_none() && source_job.tasks.range().len > 1;
+        let own_index = TaskIndices::for_job(&job.compiled).to_user_index(task.index);
+        let user_index = producer.task.or(is_matched_by_index.then_some(own_index));
+        let index = task_position(source_job, user_index, 0)
+            .map_err(|_| format!("job {id} has no task {}", user_index.unwrap_or(0)))?;
+        Ok(SourceTask { id: TaskId { job: id, index }, is_matched_by_index })
+    }
+}
+
+/// The number of the source's checkpoint that an attempt starts from, once it is chosen.
+fn chosen_number(state: &State, allocation: AllocationId) -> Option<u64> {
+    let (_, record) = state.managed_task_of(allocation)?;
+    record.attempt.as_ref()?.source_number
+}
+
+fn plan_from_source(
+    state: &State,
+    source: &SourceTask,
+    chosen_number: Option<u64>,
+    plan: ResumePlan,
+) -> ResumePlan {
+    let name = describe_task(state, source.id);
+    let no_record = TaskCheckpoints::default();
+    let record = state.checkpoints.tasks.get(&source.id).unwrap_or(&no_record);
+    let resumable = || record.checkpoints.iter().filter(|checkpoint| checkpoint.is_resumable());
+    if chosen_number.is_none() && resumable().next().is_none() {
+        if source.is_matched_by_index && state.has_resumable_checkpoint(source.id.job) {
+            let unavailable_step = plan.unavailable_step.max(record.lost_step);
+            return ResumePlan { source: Some(name), unavailable_step, ..plan };
+        }
+        let problem =
+            format!("{name} has no checkpoint; `yard show {}` has details", source.id.job);
+        return ResumePlan { source_problem: Some(problem), ..plan };
+    }
+    let chosen = chosen_number.and_then(|number| record.checkpoint(number));
+    let chosen = chosen.filter(|checkpoint| checkpoint.is_available(state));
+    let point = chosen.and_then(|checkpoint| state.resume_point(source.id, checkpoint));
+    let unreadable = resumable().filter(|checkpoint| !checkpoint.is_available(state));
+    let unreadable_step = unreadable.filter_map(|checkpoint| checkpoint.step()).max();
+    let source_step = point.as_ref().map(|point| point.step);
+    let newer_step = unreadable_step.max(record.lost_step).filter(|step| Some(*step) > source_step);
+    ResumePlan {
+        is_unavailable: point.is_none(),
+        checkpoint: point,
+        unavailable_step: plan.unavailable_step.or(newer_step),
+        source: Some(name),
+        source_problem: None,
+    }
+}

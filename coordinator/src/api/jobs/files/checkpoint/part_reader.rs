@@ -1,0 +1,226 @@
+//! Reads a range of the archive of a checkpoint's part, from durable storage or from a node.
+//!
+//! Each source verifies data before it sends it: a stored copy by its checksums, and a node by the
+//! hash of the file. So a read can continue with the next source where the previous one failed.
+
+use super::tree::{ArchivedFile, PartManifest};
+use crate::api::Api;
+use crate::api::jobs::files::{AGENT_MESSAGE_TIMEOUT, response_stream};
+use crate::api::shared::refusal::Refusal;
+use crate::api::shared::stored_files::{StoredTreeReader, output_request};
+use crate::limits::{EVACUATED_LIST_BYTES_MAX, LOG_READ_BYTES_MAX};
+use crate::sessions::{ResponseStream, call_agent, call_agent_for_small_response};
+use bytes::{Bytes, BytesMut};
+use futures_util::StreamExt;
+use std::collections::VecDeque;
+use std::ops::Range;
+use tonic::{Code, Status};
+use yard_common::ErrorCode;
+use yard_common::id::{NodeId, PrincipalId};
+use yard_core::checkpoints::{Holder, PartLocation};
+use yard_proto::internal::agent_data_message::Payload as AgentPayload;
+use yard_proto::internal::coordinator_data_message::Payload as Request;
+use yard_proto::internal::{AssignmentRef, ReadCheckpointArchiveRequest};
+use yard_runtime::archive::{Manifest, manifest_byte_range};
+
+/// How much of an archive is read first. That covers the manifest of most parts.
+const FIRST_READ_BYTES: u64 = 64 << 10;
+
+/// Reads one range, from the first source that can deliver it.
+pub(super) struct PartReader {
+    api: Api,
+    user: PrincipalId,
+    part: PartLocation,
+    /// The bytes that remain to be read.
+    range: Range<u64>,
+    /// The file that contains the range; `None` for the manifest.
+    file: Option<ArchivedFile>,
+    /// The current source first.
+    sources: VecDeque<Source>,
+    stored_copy: StoredTreeReader,
+    /// The response of the current source, if that is a node.
+    node_pieces: Option<ResponseStream<Bytes>>,
+    /// Why each earlier source failed.
+    failures: Vec<String>,
+    /// Whether one of those sources may deliver the data later.
+    has_transient_failure: bool,
+}
+
+#[derive(Clone)]
+enum Source {
+    DurableStorage,
+    Node(Holder),
+}
+
+/// Reads the manifest of a part, and verifies its hash.
+pub(super) async fn read_manifest(
+    api: Api,
+    user: PrincipalId,
+    part: PartLocation,
+) -> Result<PartManifest, Refusal> {
+    let mut reader = PartReader::new(api, user, part, 0..0, None);
+    loop {
+        if let Some(manifest) = reader.read_manifest_once().await? {
+            return Ok(manifest);
+        }
+        reader.skip_source(&Status::not_found("its copy is damaged"));
+    }
+}
+
+impl PartReader {
+    pub(super) fn new(
+        api: Api,
+        user: PrincipalId,
+        part: PartLocation,
+        range: Range<u64>,
+        file: Option<ArchivedFile>,
+    ) -> PartReader {
+        // Replicas come first, since the origin's node may be training.
+        let mut sources: VecDeque<_> =
+            part.holders.iter().rev().cloned().map(Source::Node).collect();
+        // A part may become durable during the read, and its holders then delete their copies.
+        sources.insert(if part.is_durable { 0 } else { sources.len() }, Source::DurableStorage);
+        let id = part.id;
+        let assignment = AssignmentRef {
+            job_id: id.task.job.0,
+            task_index: id.task.index,
+            attempt: id.attempt.0,
+            ..AssignmentRef::default()
+        };
+        let request = output_request(part.origin, &assignment, &id.copy_name());
+        PartReader {
+            stored_copy: StoredTreeReader::new(&api, request),
+            api,
+            user,
+            part,
+            range,
+            file,
+            sources,
+            node_pieces: None,
+            failures: Vec::new(),
+            has_transient_failure: false,
+        }
+    }
+
+    /// The next piece; `None` at the end of the range. A piece is empty while a node is verifying.
+    pub(super) async fn next_piece(&mut self) -> Result<Option<Bytes>, Refusal> {
+        while !self.range.is_empty() {
+            let piece = match self.sources.front().cloned() {
+                Some(Source::DurableStorage) => self.read_stored_copy().await,
+                Some(Source::Node(holder)) => self.read_on_node(holder.node).await,
+                None => return Err(self.no_source_error()),
+            };
+            match piece {
+                Ok(mut data) => {
+                    let remaining_bytes = self.range.end - self.range.start;
+                    data.truncate(usize::try_from(remaining_bytes).unwrap_or(usize::MAX));
+                    self.range.start += data.len() as u64;
+                    return Ok(Some(data));
+                }
+                Err(status) => self.skip_source(&status),
+            }
+        }
+        Ok(None)
+    }
+
+    /// Reads the manifest from the start. Returns `None` if it is damaged.
+    async fn read_manifest_once(&mut self) -> Result<Option<PartManifest>, Refusal> {
+        let mut prefix = BytesMut::new();
+        self.extend_prefix(&mut prefix, FIRST_READ_BYTES).await?;
+        let Ok(Some(range)) = manifest_byte_range(&prefix, EVACUATED_LIST_BYTES_MAX) else {
+            return Ok(None);
+        };
+        let data_offset = range.end as u64;
+        self.extend_prefix(&mut prefix, data_offset).await?;
+        let bytes = prefix.get(range).filter(|bytes| Manifest::hash_of(bytes) == self.part.hash.0);
+        Ok(bytes.map(|bytes| PartManifest { bytes: Bytes::copy_from_slice(bytes), data_offset }))
+    }
+
+    /// Reads on until `prefix` has the first `len` bytes of the archive, or all of it.
+    async fn extend_prefix(&mut self, prefix: &mut BytesMut, len: u64) -> Result<(), Refusal> {
+        self.range = prefix.len() as u64..len.min(self.part.size_bytes);
+        self.node_pieces = None;
+        while let Some(piece) = self.next_piece().await? {
+            prefix.extend_from_slice(&piece);
+        }
+        Ok(())
+    }
+
+    async fn read_stored_copy(&mut self) -> Result<Bytes, Status> {
+        let chunk = self.stored_copy.read_chunk(self.range.start).await;
+        if chunk.data.is_empty() || *chunk.manifest_hash != self.part.hash.0 {
+            return Err(Status::not_found("no intact copy is reachable"));
+        }
+        Ok(chunk.data)
+    }
+
+    async fn read_on_node(&mut self, node: NodeId) -> Result<Bytes, Status> {
+        let pieces = match self.node_pieces.take() {
+            Some(pieces) => pieces,
+            None => open_on_node(&self.api, node, self.user, self.node_request()).await?,
+        };
+        let piece = self.node_pieces.insert(pieces).next().await;
+        piece.unwrap_or_else(|| Err(Status::unavailable("its response ended early")))
+    }
+
+    fn node_request(&self) -> ReadCheckpointArchiveRequest {
+        let mut request = ReadCheckpointArchiveRequest {
+            manifest_hash: self.part.hash.0.to_vec().into(),
+            start: self.range.start,
+            end: self.range.end,
+            ..ReadCheckpointArchiveRequest::default()
+        };
+        if let Some(file) = self.file {
+            request.file_hash = file.content.sha256.to_vec().into();
+            request.file_start = file.offset;
+            request.file_end = file.offset + file.content.len;
+        }
+        request
+    }
+
+    fn skip_source(&mut self, status: &Status) {
+        self.node_pieces = None;
+        let source_name = match self.sources.pop_front() {
+            Some(Source::Node(holder)) => format!("node {}", holder.name),
+            Some(Source::DurableStorage) if self.part.is_durable => "durable storage".into(),
+            Some(Source::DurableStorage) | None => return,
+        };
+        self.has_transient_failure |=
+            matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded);
+        self.failures.push(format!("{source_name}: {}", status.message()));
+    }
+
+    fn no_source_error(&self) -> Refusal {
+        let (_, state) = self.api.raft.state();
+        let is_dropped = state.checkpoints.part(self.part.id).is_none();
+        let cause =
+            if is_dropped { "it is no longer kept".into() } else { self.failures.join("; ") };
+        let step = self.part.step.map(|step| format!(" of step {step}")).unwrap_or_default();
+        let message = format!("cannot read the checkpoint{step}: {cause}");
+        if self.has_transient_failure && !is_dropped {
+            Refusal::unavailable(message)
+        } else {
+            Refusal::new(Code::NotFound, ErrorCode::NotFound, message)
+        }
+    }
+}
+
+async fn open_on_node(
+    api: &Api,
+    node: NodeId,
+    user: PrincipalId,
+    request: ReadCheckpointArchiveRequest,
+) -> Result<ResponseStream<Bytes>, Refusal> {
+    let is_one_piece = request.end - request.start <= LOG_READ_BYTES_MAX as u64;
+    let request = Request::CheckpointArchive(request);
+    let agent_stream = if is_one_piece {
+        call_agent_for_small_response(api, node, Some(user), request).await?
+    } else {
+        call_agent(api, node, Some(user), request).await?
+    };
+    let extract_data = |message| match message {
+        AgentPayload::File(file) => Some(file.data),
+        _ => None,
+    };
+    Ok(response_stream(agent_stream, Some(AGENT_MESSAGE_TIMEOUT), extract_data))
+}

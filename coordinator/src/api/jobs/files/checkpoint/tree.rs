@@ -1,0 +1,148 @@
+//! Merges the file lists of a checkpoint's parts into one directory tree, and caches the result.
+
+use crate::limits::CACHED_CHECKPOINT_TREES_MAX;
+use bytes::Bytes;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::sync::{Arc, Mutex, PoisonError};
+use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest, ManifestError};
+use yard_runtime::digest::Hash;
+
+/// The files of a checkpoint. If several parts have a path, the first part provides it.
+pub(super) struct CheckpointTree {
+    /// The hash of each part's manifest. They identify the tree.
+    part_hashes: Vec<Hash>,
+    /// The entries of all parts.
+    pub(super) manifest: Manifest,
+    files_by_hash: BTreeMap<Hash, ArchivedFile>,
+    /// The paths of which a later part has another version.
+    conflicts: BTreeSet<Vec<u8>>,
+}
+
+/// The location of a file's data.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct ArchivedFile {
+    /// The index of the part, among those that were merged.
+    pub(super) part_index: usize,
+    /// The offset in that part's archive.
+    pub(super) offset: u64,
+    pub(super) content: ContentId,
+}
+
+/// The encoded manifest of a part.
+pub(super) struct PartManifest {
+    pub(super) bytes: Bytes,
+    /// The offset in the archive at which the data of the files starts.
+    pub(super) data_offset: u64,
+}
+
+/// The most recently used trees. A download makes many calls, which all need the same tree.
+#[derive(Default)]
+pub(crate) struct CheckpointTreeCache(Mutex<VecDeque<Arc<CheckpointTree>>>);
+
+impl CheckpointTree {
+    pub(super) fn merge(
+        part_hashes: Vec<Hash>,
+        parts: &[PartManifest],
+    ) -> Result<CheckpointTree, ManifestError> {
+        let mut kinds_by_path: BTreeMap<Vec<u8>, EntryKind> = BTreeMap::new();
+        let mut files_by_hash = BTreeMap::new();
+        let mut conflicts = BTreeSet::new();
+        for (part_index, part) in parts.iter().enumerate() {
+            let manifest = Manifest::from_bytes(&part.bytes)?;
+            let mut offset = part.data_offset;
+            for content in manifest.contents() {
+                let file = ArchivedFile { part_index, offset, content };
+                files_by_hash.entry(content.sha256).or_insert(file);
+                let overflow_error = || ManifestError::Form("its files are too large".into());
+                offset = offset.checked_add(content.len).ok_or_else(overflow_error)?;
+            }
+            for Entry { path, kind } in manifest.entries() {
+                // An earlier part may have a file where this one has a directory.
+                let parent = path.iter().rposition(|byte| *byte == b'/').map(|end| &path[..end]);
+                let is_directory =
+                    |path: &[u8]| kinds_by_path.get(path) == Some(&EntryKind::Directory);
+                if parent.is_none_or(is_directory)
+                    && *kinds_by_path.entry(path.clone()).or_insert_with(|| kind.clone()) != *kind
+                {
+                    conflicts.insert(path.clone());
+                }
+            }
+        }
+        let entries = kinds_by_path.into_iter().map(|(path, kind)| Entry { path, kind });
+        let manifest = Manifest::new(entries.collect())?;
+        Ok(CheckpointTree { part_hashes, manifest, files_by_hash, conflicts })
+    }
+
+    /// The location of a file; `None` unless `path` is a regular file.
+    pub(super) fn file(&self, path: &str) -> Option<ArchivedFile> {
+        let entries = self.manifest.entries();
+        let index = entries.binary_search_by(|entry| entry.path[..].cmp(path.as_bytes())).ok()?;
+        let EntryKind::File { content, .. } = entries[index].kind else { return None };
+        self.files_by_hash.get(&content.sha256).copied()
+    }
+
+    /// A note for the user if the parts have different versions of a file.
+    pub(super) fn conflict_note(&self) -> Option<String> {
+        let path = String::from_utf8_lossy(self.conflicts.first()?);
+        let paths = match self.conflicts.len() - 1 {
+            0 => path.into_owned(),
+            other_count => format!("{path} and {other_count} more"),
+        };
+        Some(format!(
+            "several nodes saved different versions of {paths}; this is that of the lowest rank"
+        ))
+    }
+}
+
+impl CheckpointTreeCache {
+    pub(super) fn get(&self, part_hashes: &[Hash]) -> Option<Arc<CheckpointTree>> {
+        let mut trees = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let index = trees.iter().position(|tree| tree.part_hashes == part_hashes)?;
+        let tree = trees.remove(index)?;
+        trees.push_front(Arc::clone(&tree));
+        Some(tree)
+    }
+
+    pub(super) fn insert(&self, tree: CheckpointTree) -> Arc<CheckpointTree> {
+        let tree = Arc::new(tree);
+        let mut trees = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        trees.retain(|cached_tree| cached_tree.part_hashes != tree.part_hashes);
+        trees.push_front(Arc::clone(&tree));
+        trees.truncate(CACHED_CHECKPOINT_TREES_MAX);
+        tree
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn file(path: &str, len: u8) -> Entry {
+        let content = ContentId { sha256: [len; 32], len: len.into() };
+        Entry { path: path.into(), kind: EntryKind::File { content, executable: false } }
+    }
+
+    fn directory(path: &str) -> Entry {
+        Entry { path: path.into(), kind: EntryKind::Directory }
+    }
+
+    #[test]
+    fn first_part_provides_a_path_that_several_parts_have() {
+        let parts = [
+            vec![directory("a"), file("a/0", 1), file("b", 2), file("c", 3)],
+            vec![directory("a"), file("a/0", 4), file("a/1", 5), directory("b"), file("b/x", 6)],
+            vec![file("c", 3)],
+        ];
+        let parts = parts.map(|entries| PartManifest {
+            bytes: Manifest::new(entries).unwrap().to_bytes().into(),
+            data_offset: 100,
+        });
+        let tree = CheckpointTree::merge(Vec::new(), &parts).unwrap();
+        let location = |path| tree.file(path).map(|file| (file.part_index, file.offset));
+        assert_eq!(
+            ["a/0", "a/1", "b", "b/x", "c", "a"].map(location),
+            [Some((0, 100)), Some((1, 104)), Some((0, 101)), None, Some((0, 103)), None]
+        );
+        assert!(tree.conflict_note().unwrap().contains("versions of a/0 and 1 more;"));
+    }
+}
