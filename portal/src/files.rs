@@ -17,8 +17,10 @@ use std::collections::BTreeSet;
 use std::io;
 use tokio::sync::mpsc;
 use yard_client::{Client, FileStream};
+use yard_common::spec::producer::split_output_and_path;
 use yard_proto::v1;
 use yard_runtime::download::join_relative;
+use yard_sdk::files::checkpoint;
 
 const PAGE_SIZE: u32 = 500;
 /// The most pages of a directory listing that are read to find a symlink. If the symlink is on a
@@ -52,21 +54,32 @@ impl FileQuery {
         let FileQuery { path, mut node, task, attempt, .. } = self.clone();
         let path = path.trim_matches('/').to_string();
         crate::queries::require_task_if_array(user, job_id, task).await?;
+        let (output_name, path_in_output) = split_output_and_path(&path);
+        if checkpoint::is_checkpoint(user, job_id, output_name).await? {
+            // All calls of a download must read the same checkpoint.
+            let root = self.output_place(job_id, &node, output_name);
+            let pinned_name = checkpoint::describe(user, root).await?.pinned_name;
+            return Ok(self.output_place(job_id, "", &join_relative(&pinned_name, path_in_output)));
+        }
         if node.is_empty() || path.is_empty() {
             let request = v1::ListOutputsRequest { job_id, task, attempt, warnings_only: false };
-            let output_name = path.split('/').next().unwrap_or_default();
             node =
                 single_node_with_files(&user.client.outputs(request).await?, output_name, &node)?;
         }
-        Ok(v1::FilePlace {
+        Ok(self.output_place(job_id, &node, &path))
+    }
+
+    /// The location of a path among the outputs of the requested task and attempt.
+    pub(crate) fn output_place(&self, job_id: u64, node: &str, path: &str) -> v1::FilePlace {
+        v1::FilePlace {
             job_id,
-            task,
-            attempt,
-            node,
-            path,
+            task: self.task,
+            attempt: self.attempt,
+            node: node.into(),
+            path: path.into(),
             root: v1::FileRoot::Output.into(),
             ..Default::default()
-        })
+        }
     }
 }
 
@@ -140,12 +153,8 @@ pub(crate) async fn download(
 ) -> Result<Response> {
     let location = query.locate(&user, job_id).await?;
     let client = user.client.clone();
-    let name = location
-        .path
-        .rsplit('/')
-        .find(|segment| !segment.is_empty())
-        .unwrap_or("outputs")
-        .to_string();
+    let name =
+        query.path.rsplit('/').find(|segment| !segment.is_empty()).unwrap_or("outputs").to_string();
     let list_error = match client.list_files(list_request(location.clone(), String::new())).await {
         Ok(_) => {
             return Ok(attachment_response(&format!("{name}.tar"), |sender| {

@@ -115,11 +115,60 @@ pub async fn retry(
         ));
     }
     for (spec, range_chunk) in specs?.into_iter().zip(range_chunks) {
-        let code = response.code.clone();
-        let submission = submit_retry(cluster, spec, code, new_bundle.as_ref(), &job, range_chunk);
-        on_submitted(submission.await?);
+        let submit = async |spec: String| {
+            let code = response.code.clone();
+            submit_retry(cluster, spec, code, new_bundle.as_ref(), &job, range_chunk).await
+        };
+        on_submitted(submit_from_checkpoint(cluster, &job, spec, submit).await?);
     }
     Ok(())
+}
+
+/// Submits `spec` with `submit`. If the original job did not succeed and has a managed checkpoint,
+/// the new job continues from it. Sends the user a note either way.
+async fn submit_from_checkpoint(
+    cluster: &Cluster,
+    original_job: &v1::Job,
+    spec: String,
+    submit: impl AsyncFn(String) -> Result<SubmittedRetry, Error>,
+) -> Result<SubmittedRetry, Error> {
+    let job_id = original_job.id;
+    let has_managed_checkpoints = JobSpec::from_json(&spec).is_ok_and(|parsed_spec| {
+        parsed_spec.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.is_managed())
+    });
+    if !has_managed_checkpoints || original_job.state() == v1::JobState::Succeeded {
+        return submit(spec).await;
+    }
+    let mut fields: Value = serde_json::from_str(&spec).unwrap_or_default();
+    if fields.get("search").is_some() {
+        cluster.emit_note(format!(
+            "the new trials do not continue from the checkpoints of job {job_id}; to continue one \
+             trial, submit a job with --set 'checkpoint.from={job_id}[TRIAL]'"
+        ));
+        return submit(spec).await;
+    }
+    let earlier_source = fields["checkpoint"]["from"].take();
+    fields["checkpoint"]["from"] = job_id.to_string().into();
+    let problem = if original_job.archived {
+        "is archived, and has no checkpoint"
+    } else {
+        match submit(fields.to_string()).await {
+            Err(error) if error.kind == ErrorKind::NotFound => "has no checkpoint",
+            result => {
+                let note = format!(
+                    "the new job continues from the newest checkpoint of job {job_id}; to start \
+                     from the beginning, submit the job file again"
+                );
+                return result.inspect(|_| cluster.emit_note(note));
+            }
+        }
+    };
+    let start = match earlier_source.as_str() {
+        Some(source) => format!("that of job {source}"),
+        None => "the beginning".into(),
+    };
+    let warning = format!("job {job_id} {problem}, so the new job starts from {start}");
+    submit(spec).await.inspect(|_| cluster.warn(warning))
 }
 
 /// Fails if the job has not finished yet.

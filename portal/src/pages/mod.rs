@@ -1,6 +1,7 @@
 //! The web pages and their routes. Three modules render only parts of pages: `job_frame` (a job's
 //! title and tabs), `runs` (leaderboards and curves) and `timeline` (a task's attempts).
 
+mod checkpoint_card;
 mod compare;
 mod experiments;
 mod job;

@@ -1,5 +1,6 @@
 //! `/jobs/ID/outputs`: a job's outputs on each node, and the files in them.
 
+use super::checkpoint_card;
 use super::job_frame::{JobFrame, job_url};
 use crate::app::AuthenticatedUser;
 use crate::error::Result;
@@ -24,7 +25,9 @@ pub(super) async fn page(
 ) -> Result<Response> {
     let frame = JobFrame::load_with_default_task(&viewer, job_id, &mut query.task).await?;
     add_output_warnings(&viewer, &frame).await;
+    let mut checkpoint = None;
     let content = if query.path.is_empty() {
+        checkpoint = Some(checkpoint_card::render(&viewer, &frame, &query).await);
         render_outputs(&viewer, &frame, &query).await
     } else {
         render_directory(&viewer, job_id, &query).await
@@ -36,6 +39,7 @@ pub(super) async fn page(
                 (filter_fields) button { "Show" }
             }
         }
+        @if let Some(checkpoint) = checkpoint { (checkpoint) }
         (content.unwrap_or_else(|error| html::empty_state(&error.message_with_fix())))
     };
     Ok(frame.wrap_in_page(&viewer, "/outputs", body).respond(&viewer))
@@ -63,12 +67,12 @@ pub(super) async fn add_output_warnings(
 }
 
 /// The relative URLs that browse and download one path in an output.
-struct OutputUrls {
-    browse: String,
-    download: String,
+pub(super) struct OutputUrls {
+    pub(super) browse: String,
+    pub(super) download: String,
 }
 
-fn output_urls(job_id: u64, query: &FileQuery, node: &str, path: &str) -> OutputUrls {
+pub(super) fn output_urls(job_id: u64, query: &FileQuery, node: &str, path: &str) -> OutputUrls {
     let attempt = if query.attempt == 0 { String::new() } else { query.attempt.to_string() };
     let url_with_suffix = |suffix| {
         with_query(

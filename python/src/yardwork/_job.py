@@ -64,7 +64,10 @@ class Task:
         return f"{self}:{path}"
 
     def download(self, path: str, to: str | os.PathLike[str] | None = None) -> Path:
-        """Downloads an output, or a path in it, by default to its name. Returns where it is."""
+        """Downloads an output, or a path in it, by default to its name. Returns where it is.
+
+        The output `checkpoint` is the newest checkpoint of a job without `checkpoint.dir`.
+        """
         from pathlib import Path
 
         target = Path(to or Path(path).name)

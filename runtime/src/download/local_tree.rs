@@ -206,7 +206,8 @@ async fn fetch_resumable<R: RemoteDirectory>(
 
 /// Appends `PARTIAL_SUFFIX` to a path. A file name that would become too long is replaced by its
 /// hash.
-fn partial_file_path(local_path: &Path) -> PathBuf {
+#[must_use]
+pub fn partial_file_path(local_path: &Path) -> PathBuf {
     let name = local_path.file_name().unwrap_or_default();
     if name.len() + PARTIAL_SUFFIX.len() > FILE_NAME_BYTES_MAX {
         let mut hasher = Sha256::default();

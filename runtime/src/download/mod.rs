@@ -16,7 +16,7 @@ mod merge;
 mod scan;
 
 pub use links::make_target_relative;
-pub use local_tree::download_file;
+pub use local_tree::{download_file, partial_file_path};
 pub use locate::{LocatedEntry, locate};
 pub use merge::download;
 

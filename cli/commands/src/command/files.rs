@@ -7,9 +7,12 @@ use crate::output::print_message;
 use crate::output_writer::{OutputWriter, StdStream};
 use crate::session::{Session, fetch_all_pages, note_stream_wait};
 use std::collections::BTreeMap;
+use yard_common::checkpoint_name::CheckpointName;
+use yard_common::spec::JobSpec;
 use yard_present::{text, view};
 use yard_proto::v1;
 use yard_runtime::download::{RemoteDirectory, RemoteEntryKind};
+use yard_sdk::files::checkpoint::names_checkpoint;
 use yard_sdk::files::{FileLocation, RemoteFiles, TaskFiles};
 use yard_sdk::pages::Rows;
 use yard_sdk::select::resolve_one;
@@ -58,7 +61,7 @@ async fn ls(session: &Session, args: &FilesLsArgs) -> Result<u8, Failure> {
 }
 
 /// Lists the top-level directories of a job: `logs`, `scratch`, the outputs of its first selected
-/// task, and `code` if it has uploaded code.
+/// task, `code` if it has uploaded code, and `checkpoint` if it has managed checkpoints.
 async fn ls_top_level(session: &Session, job: &str, args: &FilesLsArgs) -> Result<u8, Failure> {
     // Every task that has run has the path `logs`, so resolving it yields the task's nodes.
     let logs_path = FileLocation::Job { job: job.into(), path: "logs".into() };
@@ -79,8 +82,12 @@ async fn ls_top_level(session: &Session, job: &str, args: &FilesLsArgs) -> Resul
         }
     }
     let job_id = resolve_one(session, job).await?.job;
-    if session.client.job(v1::GetJobRequest { job_id }).await?.code.is_some() {
-        let name = yard_sdk::files::CODE_DIRECTORY_NAME.to_string();
+    let details = session.client.job(v1::GetJobRequest { job_id }).await?;
+    let has_checkpoints = JobSpec::from_json(&details.spec)
+        .is_ok_and(|spec| names_checkpoint(&spec, CheckpointName::NEWEST));
+    let code_name = details.code.is_some().then_some(yard_sdk::files::CODE_DIRECTORY_NAME);
+    for name in code_name.into_iter().chain(has_checkpoints.then_some(CheckpointName::NEWEST)) {
+        let name = name.to_string();
         let kind = v1::FileKind::Directory.into();
         directories.entry(name.clone()).or_insert(v1::FileEntry {
             name,

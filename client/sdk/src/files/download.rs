@@ -1,6 +1,7 @@
 //! Downloads files from all nodes of all selected tasks. The result lists every file that could not
 //! be downloaded.
 
+use super::checkpoint::download_consistently;
 use super::location::{FileLocation, FileScope, stored_outputs};
 use super::remote::{RemoteFiles, TaskFiles};
 use crate::cluster::Cluster;
@@ -179,6 +180,23 @@ async fn download_tasks(
 
 /// Downloads one file or directory, and reports the result as a [`Notice`].
 async fn download_path(
+    cluster: &Cluster,
+    files: &RemoteFiles<'_>,
+    located: &LocatedEntry,
+    target: &Path,
+    layout: LocalLayout,
+) -> Result<Summary, Error> {
+    let download = async |located: &LocatedEntry| {
+        download_entry(cluster, files, located, target, layout).await
+    };
+    if files.is_checkpoint() {
+        download_consistently(files, located.clone(), target, download).await
+    } else {
+        download(located).await
+    }
+}
+
+async fn download_entry(
     cluster: &Cluster,
     files: &RemoteFiles<'_>,
     located: &LocatedEntry,

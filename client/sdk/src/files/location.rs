@@ -4,11 +4,13 @@
 //! The text before the colon is a job selector, or `mount` for a volume. So in the form with a
 //! colon, a job that is named `mount` must be selected by its id.
 
+use super::checkpoint::is_checkpoint;
 use super::remote::{RemoteFiles, TaskFiles};
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind};
 use crate::select::{SelectedJob, resolve_one};
 use crate::tasks;
+use yard_common::checkpoint_name::CheckpointName;
 use yard_common::name::is_name;
 use yard_common::spec::JobSpec;
 use yard_common::spec::producer::split_job_and_path;
@@ -39,7 +41,8 @@ pub enum FileLocation {
     Job {
         /// The job's selector, such as `812` or `last`.
         job: String,
-        /// A path that begins with the name of an output, `code`, `logs` or `scratch`.
+        /// A path that begins with the name of an output, `checkpoint`, `code`, `logs` or
+        /// `scratch`.
         path: String,
     },
     /// Files on a volume.
@@ -177,10 +180,12 @@ impl FileLocation {
         // Files are *undeclared* if the job wrote them outside its declared outputs. That applies
         // only below the output root, never to logs and scratch files.
         let mut is_declared = true;
+        let mut names_checkpoint = false;
         if location.root() == v1::FileRoot::Output {
             let (name, relative_path) =
                 location.path.split_once('/').unwrap_or((&location.path, ""));
-            is_declared = declares_output(cluster, job_id, name).await?;
+            names_checkpoint = is_checkpoint(cluster, job_id, name).await?;
+            is_declared = names_checkpoint || declares_output(cluster, job_id, name).await?;
             if name == CODE_DIRECTORY_NAME && !is_declared {
                 let root = v1::FileRoot::Code.into();
                 let path = relative_path.into();
@@ -195,7 +200,13 @@ impl FileLocation {
             select_all_by_default,
         )
         .await?;
-        Ok(if is_declared {
+        Ok(if names_checkpoint {
+            let as_checkpoint = |task: TaskFiles<'a>| TaskFiles {
+                files: task.files.map(|files| files.into_checkpoint(scope.attempt)),
+                ..task
+            };
+            task_files.into_iter().map(as_checkpoint).collect()
+        } else if is_declared {
             task_files
         } else {
             keep_tasks_with_undeclared_files(task_files).await
@@ -276,7 +287,7 @@ async fn selected_task_files<'a>(
 
 /// Fetches the spec of a job. Returns `None` if the spec has fields that this client version does
 /// not know.
-async fn fetch_spec(cluster: &Cluster, job_id: u64) -> Result<Option<JobSpec>, Error> {
+pub(super) async fn fetch_spec(cluster: &Cluster, job_id: u64) -> Result<Option<JobSpec>, Error> {
     let response = cluster.client.job(v1::GetJobRequest { job_id }).await?;
     Ok(JobSpec::from_json(&response.spec).ok())
 }
@@ -326,6 +337,7 @@ fn split_root(path: &str) -> Result<(v1::FileRoot, &str), Error> {
         // Any other valid name is taken for the name of an output. That includes `code`, which
         // `files_by_task` distinguishes once it has the job's spec.
         name if name.parse::<Ident>().is_ok() => Ok((v1::FileRoot::Output, path)),
+        name if CheckpointName::parse(name).is_some() => Ok((v1::FileRoot::Output, path)),
         _ => {
             let message = format!("{path:?} is not in one of the job's directories");
             let fix = "begin it with the name of an output, or with code/, logs/ or scratch/";

@@ -1,10 +1,13 @@
 //! A directory of one task on all its nodes, or a volume, as the source of a download.
 
+use super::checkpoint::{self, CHECKPOINT_TRIES_MAX};
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind, format_error_chain};
 use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::stream::{self, LocalBoxStream};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use yard_common::checkpoint_name::CheckpointName;
 use yard_present::text;
 use yard_proto::v1;
 use yard_runtime::download::{
@@ -37,6 +40,8 @@ pub struct RemoteFiles<'a> {
     nodes: Vec<String>,
     /// The path that the user requested, relative to the root.
     path: String,
+    /// For a managed checkpoint: the name of the root in calls. [`RemoteFiles::locate`] pins it.
+    checkpoint_name: Option<Mutex<String>>,
 }
 
 impl<'a> RemoteFiles<'a> {
@@ -55,6 +60,57 @@ impl<'a> RemoteFiles<'a> {
             root_location: v1::FilePlace { path: root_path, ..location },
             nodes,
             path,
+            checkpoint_name: None,
+        }
+    }
+
+    /// Treats the root as a managed checkpoint, which belongs to no node. Unless `attempt` is given,
+    /// any attempt may have saved it.
+    pub(super) fn into_checkpoint(mut self, attempt: Option<u32>) -> Self {
+        self.root_location.attempt = attempt.unwrap_or(0);
+        self.nodes = vec![self.root_location.node.clone()];
+        self.checkpoint_name = Some(Mutex::new(self.root_location.path.clone()));
+        self
+    }
+
+    /// Whether the root is a managed checkpoint.
+    pub(super) fn is_checkpoint(&self) -> bool {
+        self.checkpoint_name.is_some()
+    }
+
+    /// Whether the user's name for the checkpoint now refers to another one than the pinned name,
+    /// which can no longer be read.
+    pub(super) async fn is_checkpoint_replaced(&self) -> bool {
+        let pinned = checkpoint::describe(self.cluster, self.location_on_node(0, "")).await;
+        pinned.is_err_and(|error| error.is_not_found())
+            && checkpoint::describe(self.cluster, self.root_location.clone()).await.is_ok()
+    }
+
+    fn lock_checkpoint_name(&self) -> Option<MutexGuard<'_, String>> {
+        Some(self.checkpoint_name.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Pins the checkpoint that the user's name refers to now, and finds the requested path in it.
+    async fn locate_in_checkpoint(&self) -> Result<LocatedEntry, Error> {
+        let mut try_count = 1;
+        loop {
+            let root = checkpoint::describe(self.cluster, self.root_location.clone()).await?;
+            let step = CheckpointName::parse(&root.pinned_name).and_then(|name| name.step);
+            if let Some(mut name) = self.lock_checkpoint_name() {
+                *name = root.pinned_name;
+            }
+            let result = locate(self, &self.path).await;
+            if result.is_ok()
+                || try_count == CHECKPOINT_TRIES_MAX
+                || !self.is_checkpoint_replaced().await
+            {
+                let step_note = step.map(|step| format!("reading the checkpoint of step {step}"));
+                for note in step_note.iter().chain(&root.notes) {
+                    self.cluster.emit_note(text::sanitize(note));
+                }
+                return Ok(result?);
+            }
+            try_count += 1;
         }
     }
 
@@ -86,6 +142,9 @@ impl<'a> RemoteFiles<'a> {
     /// # Errors
     /// If no node has the path, or none answers.
     pub async fn locate(&self) -> Result<LocatedEntry, Error> {
+        if self.is_checkpoint() {
+            return self.locate_in_checkpoint().await;
+        }
         if self.root_location.volume.is_empty() {
             return Ok(locate(self, &self.path).await?);
         }
@@ -104,7 +163,9 @@ impl<'a> RemoteFiles<'a> {
     /// The API's location of `path`, which is relative to the root, on the node with this index.
     pub fn location_on_node(&self, node_index: usize, path: &str) -> v1::FilePlace {
         let node = self.nodes[node_index].clone();
-        let path = join_relative(&self.root_location.path, path);
+        let checkpoint_name = self.lock_checkpoint_name();
+        let path =
+            join_relative(checkpoint_name.as_deref().unwrap_or(&self.root_location.path), path);
         v1::FilePlace { node, path, ..self.root_location.clone() }
     }
 
