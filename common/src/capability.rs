@@ -105,6 +105,8 @@ capabilities! {
     EGRESS "egress" "0.8.0" Probed "network restrictions",
     /// The agent also holds replicas of other nodes' checkpoints.
     MANAGED_CHECKPOINTS "checkpoint.managed" "0.13.0" Always "checkpoints without checkpoint.dir",
+    MANAGED_BATCH "batch.managed" "0.13.0" Always
+        "batch scoring without batch.output, or with items from an input",
 }
 
 /// The major, minor and patch number of a version such as `0.5.0` or `0.5.0-rc1`.

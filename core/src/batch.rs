@@ -1,5 +1,6 @@
 //! The work queue of a batch scoring job (docs/adr/0074). It holds only counts and batch numbers:
-//! the items and results themselves are in the job's output directory.
+//! the items and results themselves are in the job's output directory, or in copies on the
+//! coordinators (docs/adr/0090).
 //!
 //! **Invariant:** every unfinished unit of work is either waiting or held by exactly one worker.
 
@@ -11,6 +12,33 @@ use yard_common::id::{AllocationId, TaskIndex};
 /// The interval between samples of the number of finished items. The rate is measured over one to
 /// two intervals.
 const RATE_SAMPLE_INTERVAL_MS: u64 = 30_000;
+
+/// The start of the name of each [`BatchCopy`]. No output has such a name.
+const COPY_NAME_PREFIX: &str = ".batch-";
+/// The end of the name of an item list's copy.
+const ITEM_LIST_COPY_SUFFIX: &str = "items";
+
+/// Identifies intermediate data that the coordinators store for a job without `batch.output`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BatchCopy {
+    /// The allocation that wrote the item list.
+    pub list_allocation_id: AllocationId,
+    /// The batch whose results the copy holds; `None` for the item list itself.
+    pub batch: Option<u32>,
+}
+
+impl BatchCopy {
+    /// Parses `.batch-LIST-items` or `.batch-LIST-BATCH`. Each copy has only one valid name.
+    #[must_use]
+    pub fn from_name(name: &str) -> Option<BatchCopy> {
+        let (list, suffix) = name.strip_prefix(COPY_NAME_PREFIX)?.split_once('-')?;
+        let batch: Option<u32> = suffix.parse().ok();
+        let list_allocation_id = AllocationId(list.parse().ok()?);
+        let valid_suffix = batch.map_or(ITEM_LIST_COPY_SUFFIX.into(), |batch| batch.to_string());
+        let is_valid = list == list_allocation_id.0.to_string() && suffix == valid_suffix;
+        is_valid.then_some(BatchCopy { list_allocation_id, batch })
+    }
+}
 
 /// A unit of work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
@@ -40,6 +68,10 @@ pub struct WorkReport {
     /// reports the number for the whole job instead.
     #[n(2)]
     pub failed_item_count: u32,
+    /// Set with `listed_item_count` if the cluster stores the results: the number of items per
+    /// stored batch. It is a multiple of `batch.size` that limits the number of copies.
+    #[n(3)]
+    pub stored_batch_size: Option<u32>,
 }
 
 /// The work that is granted to one attempt.
@@ -92,6 +124,17 @@ pub struct WorkQueue {
     /// Two earlier samples of `(sampled_at_ms, finished_item_count)`, the older one first.
     #[n(9)]
     rate_samples: [(u64, u32); 2],
+    /// Present once the items are listed, if the cluster stores the results.
+    #[n(10)]
+    managed_results: Option<ManagedResults>,
+}
+
+/// The state of results that the cluster stores.
+#[derive(Clone, Copy, Debug, Default, Encode, Decode)]
+struct ManagedResults {
+    /// The task that has merged them into its output `results`.
+    #[n(0)]
+    task: Option<TaskIndex>,
 }
 
 /// An attempt that has requested work.
@@ -125,6 +168,28 @@ impl WorkQueue {
     pub fn recent_count_and_duration_ms(&self, now_ms: u64) -> (u32, u64) {
         let [(sampled_at_ms, count_at_sample), _] = self.rate_samples;
         (self.finished_item_count - count_at_sample, now_ms.saturating_sub(sampled_at_ms))
+    }
+
+    /// Whether the items are listed, and the cluster stores the results.
+    #[must_use]
+    pub fn has_managed_results(&self) -> bool {
+        self.managed_results.is_some()
+    }
+
+    /// The task whose output `results` has the merged results; `None` if there is none yet, or the
+    /// job has a `batch.output`.
+    #[must_use]
+    pub fn results_task(&self) -> Option<TaskIndex> {
+        self.managed_results?.task
+    }
+
+    /// Whether a task may store or read a copy: the task is a worker, and the copy is its item list
+    /// or a batch of that list which has been granted.
+    #[must_use]
+    pub fn may_use_copy(&self, task: TaskIndex, copy: BatchCopy) -> bool {
+        let list_allocation_id = self.grant_for(task).map(|grant| grant.list_allocation_id);
+        list_allocation_id == Some(copy.list_allocation_id)
+            && copy.batch.is_none_or(|batch| batch < self.next_batch)
     }
 
     /// The work that is granted to a task; `None` until the task has requested work.
@@ -169,6 +234,10 @@ impl WorkQueue {
                         self.list_allocation_id = Some(allocation);
                         self.item_count = report.listed_item_count;
                         self.rate_samples = [(now_ms, 0); 2];
+                        if let Some(stored_batch_size) = report.stored_batch_size {
+                            self.batch_size = stored_batch_size.max(1);
+                            self.managed_results = Some(ManagedResults::default());
+                        }
                     }
                     WorkUnit::Score(batch) => self.finished_item_count += self.batch_len(batch),
                     WorkUnit::Merge => {
@@ -199,6 +268,12 @@ impl WorkQueue {
     pub(crate) fn release_worker(&mut self, task: TaskIndex, has_succeeded: bool) {
         let Some(worker) = self.workers.remove(&task) else { return };
         self.is_merged |= worker.has_merged && has_succeeded;
+        if worker.has_merged
+            && has_succeeded
+            && let Some(managed_results) = &mut self.managed_results
+        {
+            managed_results.task = Some(task);
+        }
         if worker.has_merged && !has_succeeded {
             self.waiting_units.push(WorkUnit::Merge);
         }
@@ -265,5 +340,45 @@ impl WorkQueue {
 
     fn batch_len(&self, batch: u32) -> u32 {
         self.batch_size.min(self.item_count - batch * self.batch_size)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_worker_may_use_only_the_granted_copies_of_its_list() {
+        let task = 3;
+        let allocation = AllocationId(7);
+        let mut queue = WorkQueue::new(10);
+        queue.record_report(task, allocation, WorkReport::default(), 0);
+        queue.dispatch(|_| true);
+        let list_report = WorkReport {
+            completed_unit_count: 1,
+            listed_item_count: 100,
+            failed_item_count: 0,
+            stored_batch_size: Some(20),
+        };
+        queue.record_report(task, allocation, list_report, 0);
+        queue.dispatch(|_| true);
+        queue.record_report(
+            task,
+            allocation,
+            WorkReport { completed_unit_count: 2, ..list_report },
+            0,
+        );
+        assert_eq!(queue.finished_item_count, 20);
+        assert!(queue.is_consistent());
+
+        let may_use = |task, name| {
+            BatchCopy::from_name(name).is_some_and(|copy| queue.may_use_copy(task, copy))
+        };
+        assert!(may_use(task, ".batch-7-items") && may_use(task, ".batch-7-1"));
+        assert!(!may_use(task + 1, ".batch-7-1"));
+        for name in [".batch-7-2", ".batch-8-1", ".batch-07-1", ".batch-7-+1", ".batch-7-x", "7-1"]
+        {
+            assert!(!may_use(task, name), "{name}");
+        }
     }
 }

@@ -128,7 +128,7 @@ impl World {
                     Progress::Work(WorkReport {
                         completed_unit_count,
                         listed_item_count: 20,
-                        failed_item_count: 0,
+                        ..WorkReport::default()
                     })
                 }
                 // Without a permit, there is no completed work to report.

@@ -415,6 +415,7 @@ impl Draft {
         if problems.is_empty() {
             let mut fields = fields.expect("`read_record` reports a problem if it fails");
             fields.name = fields.name.take().or_else(|| Some(self.default_name(&fields)));
+            super::batch::declare_results_output(&mut fields);
             let spec = JobSpec { fields };
             let size_bytes = spec.to_json().len();
             if size_bytes <= SPEC_BYTES_MAX {

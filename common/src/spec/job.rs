@@ -182,4 +182,10 @@ impl JobFields {
             || self.search.is_some()
             || self.batch.is_some()
     }
+
+    /// Whether this is a batch scoring job whose results the cluster stores.
+    #[must_use]
+    pub fn has_managed_batch(&self) -> bool {
+        self.batch.as_ref().is_some_and(|batch| batch.is_managed())
+    }
 }

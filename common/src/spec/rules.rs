@@ -4,6 +4,7 @@
 //! become invalid in its stored form, which omits default values. A rule also never reports a
 //! problem that is only a consequence of another field's problem.
 
+use super::batch;
 use super::feature::Feature;
 use super::gang::{Nodes, Resources};
 use super::interpreter;
@@ -498,6 +499,16 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
                 "each worker of a batch scoring job is one task with one rank",
                 fix,
             );
+        }
+        if let Some(issue) = batch::results_output_issue(job) {
+            self.report("outputs", issue);
+        }
+        // Earlier versions accepted any variable, and their stored jobs must remain readable.
+        let can_check_variable = !self.walk.is_stored_job
+            && self.is_field_valid("inputs")
+            && self.is_field_valid("code");
+        if let Some(issue) = batch::items_variable_issue(job).filter(|_| can_check_variable) {
+            self.report("batch", issue);
         }
     }
 

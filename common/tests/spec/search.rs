@@ -49,6 +49,9 @@ fn each_mistake_causes_one_problem_with_its_fix() {
         (job_with_search("a: [1], max_gpu_hours: 5"), "resources.gpus"),
         (job_with_search("a: [1]") + "array: 0-3", "keep one"),
         ("command: a\nnodes: 4\nbatch: {items: /a, output: /b}".into(), "batch.workers"),
+        ("command: a\nbatch: {items: a}\noutputs: [Results]".into(), "rename this output"),
+        ("command: a\nbatch: {items: $YARD_INPUT_DATA/a}".into(), "add that input"),
+        ("command: a\nbatch: {items: '${YARD_CODE_DIR}'}".into(), "add code"),
     ] {
         let problems = JobSpec::from_yaml(&yaml).unwrap_err();
         assert!(
@@ -56,4 +59,15 @@ fn each_mistake_causes_one_problem_with_its_fix() {
             "{yaml}: {problems:?}"
         );
     }
+}
+
+#[test]
+fn a_batch_without_output_has_the_output_results() {
+    let output_names = |yaml: &str| -> Vec<String> {
+        let spec = JobSpec::from_yaml(yaml).unwrap();
+        assert_eq!(JobSpec::from_json(&spec.to_json()).unwrap(), spec);
+        spec.outputs.0.keys().map(ToString::to_string).collect()
+    };
+    assert_eq!(output_names("command: a\nbatch: {items: a}\noutputs: [b]"), ["b", "results"]);
+    assert!(output_names("command: a\nbatch: {items: a, output: /b}").is_empty());
 }

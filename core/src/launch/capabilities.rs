@@ -29,6 +29,8 @@ pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>)
     let is_workdir_output = |output: &Output| matches!(output, Output::Workdir(_));
     let outputs = &spec.outputs.0;
     let has_managed_checkpoints = spec.checkpoint.as_ref().is_some_and(Checkpoint::is_managed);
+    let has_items_variable =
+        spec.batch.as_ref().is_some_and(|batch| batch.split_items_variable().is_some());
     // Each rule has a condition, and the capability that it requires.
     let rules = [
         (image.is_some(), capability::IMAGE),
@@ -49,6 +51,7 @@ pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>)
         (spec.metrics.is_some() || spec.tracker.is_some(), capability::METRICS),
         (spec.search.is_some(), capability::SEARCH),
         (spec.batch.is_some(), capability::BATCH),
+        (spec.has_managed_batch() || has_items_variable, capability::MANAGED_BATCH),
         (!spec.inputs.is_empty(), capability::INPUTS),
         (spec.inputs.values().any(|input| input.job.is_some()), capability::JOB_INPUTS),
         (

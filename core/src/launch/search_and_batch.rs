@@ -22,10 +22,11 @@ pub struct TrialSpec {
 /// The settings of a batch worker, as the job file describes them.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct WorkerSpec {
-    /// The source of the items: a directory, a glob pattern or a manifest.
+    /// The source of the items: a directory, a glob pattern or a manifest. It may begin with
+    /// `${NAME}`, the variable of an input or of the code.
     #[n(0)]
     pub items: String,
-    /// The shared directory for the results.
+    /// The shared directory for the results, or [`Batch::MANAGED_OUTPUT`].
     #[n(1)]
     pub output_dir: String,
     /// The number of items per batch.
@@ -39,6 +40,20 @@ pub struct WorkerSpec {
     pub timeout_ms: u64,
 }
 
+impl WorkerSpec {
+    /// The shared directory for the results; `None` if the cluster stores them.
+    #[must_use]
+    pub fn shared_dir(&self) -> Option<&str> {
+        Some(self.output_dir.as_str()).filter(|directory| *directory != Batch::MANAGED_OUTPUT)
+    }
+
+    /// Whether the cluster stores the results.
+    #[must_use]
+    pub fn is_managed(&self) -> bool {
+        self.shared_dir().is_none()
+    }
+}
+
 pub(super) fn trial_spec(spec: &JobSpec) -> Option<Box<TrialSpec>> {
     let objective = SearchPolicy::from(spec.search.as_ref()?).objective;
     Some(Box::new(TrialSpec {
@@ -48,8 +63,12 @@ pub(super) fn trial_spec(spec: &JobSpec) -> Option<Box<TrialSpec>> {
 }
 
 pub(super) fn worker_spec(batch: &Batch) -> Box<WorkerSpec> {
+    let items = match batch.split_items_variable() {
+        Some((variable, rest)) => format!("${{{variable}}}{rest}"),
+        None => batch.items.to_string(),
+    };
     Box::new(WorkerSpec {
-        items: batch.items.to_string(),
+        items,
         output_dir: batch.output.to_string(),
         batch_size: batch.size.get(),
         retries_per_item: batch.retries.get(),

@@ -225,6 +225,12 @@ impl Job {
         }
     }
 
+    /// The task whose output `results` has the merged results of a batch scoring job.
+    #[must_use]
+    pub fn batch_results_task(&self) -> Option<TaskIndex> {
+        self.work_queue.as_ref()?.results_task()
+    }
+
     /// The final state of a search or a batch scoring job. Such a job can succeed even if some of
     /// its tasks do not.
     fn final_state_of_search_or_scoring(&self) -> JobState {

@@ -60,5 +60,9 @@ pub fn batch_status(job: &Job, now_ms: u64) -> Option<v1::BatchStatus> {
         failed: work_queue.failed_item_count,
         items_per_second: f64::from(recent_item_count) * 1_000.0 / elapsed_ms.max(1) as f64,
         merged: work_queue.is_merged,
+        // The index of a worker equals its position.
+        results_task: work_queue.results_task(),
+        // The state alone does not show this.
+        results_deleted: false,
     })
 }
