@@ -41,6 +41,7 @@
 mod address_changes;
 mod api;
 pub mod backup;
+mod batch_copies;
 mod certificate;
 mod checkpoint_copies;
 mod config;

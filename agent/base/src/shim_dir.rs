@@ -25,6 +25,11 @@ pub const GANG_SOCKET: &str = "gang.sock";
 pub const METRICS_SOCKET: &str = "metrics";
 /// The socket on which a batch worker receives its work.
 pub const WORK_SOCKET: &str = "work.sock";
+/// The socket on which the agent stores and fetches the data of a batch worker.
+pub const BATCH_STORAGE_SOCKET: &str = "batch.sock";
+/// The directory with the files that a batch worker asks the agent to store. The job's user owns
+/// it.
+pub const BATCH_OUTBOX_DIR: &str = "batch-outbox";
 
 /// The file that is locked for as long as the shim runs.
 pub const LOCK_FILE: &str = "lock";

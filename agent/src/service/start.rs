@@ -553,7 +553,7 @@ impl Startup {
 
     fn spawn_staging(
         &mut self,
-        session: &SessionState,
+        session: &Arc<SessionState>,
         code_cache: Arc<CodeCache>,
         stage_rx: mpsc::Receiver<StageRequest>,
     ) {
@@ -570,6 +570,7 @@ impl Startup {
             images: session.images.clone(),
             volumes: session.volume_mounter.clone(),
             file_server: session.file_server.clone(),
+            batch_servers: staging::BatchServers::adopt(session.clone()),
         });
         self.tasks.spawn("stages", staging::run(context, stage_rx, self.tasks.stop_token()));
     }

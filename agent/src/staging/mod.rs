@@ -7,6 +7,7 @@
 //!
 //! To add a stage, add a file to this directory and an entry to [`STAGES`].
 
+mod batch;
 mod checkpoint;
 mod code;
 mod collect;
@@ -19,6 +20,7 @@ mod outputs;
 mod run;
 mod secrets;
 
+pub(crate) use batch::BatchServers;
 pub(crate) use copy_queue::requeue_output;
 pub(crate) use run::run;
 
@@ -53,6 +55,7 @@ pub(crate) static STAGES: &[&dyn Stage] = &[
     &image::ImageStage,
     &code::CodeStage,
     &inputs::InputsStage,
+    &batch::BatchStage,
     &collect::CollectStage,
 ];
 
@@ -88,6 +91,7 @@ pub(crate) struct StageContext {
     pub(crate) images: Arc<ImageManager>,
     pub(crate) volumes: Arc<VolumeMounter>,
     pub(crate) file_server: Arc<FileServer>,
+    pub(crate) batch_servers: BatchServers,
 }
 
 /// The assignment that a stage works on.

@@ -270,6 +270,15 @@ impl AgentService for FakeCoordinator {
         Err(Status::unimplemented("an older coordinator"))
     }
 
+    type ReadBatchCopyStream = ResponseStream<yard_proto::v1::ReadFileResponse>;
+
+    async fn read_batch_copy(
+        &self,
+        _: Request<internal::ReadBatchCopyRequest>,
+    ) -> Result<Response<Self::ReadBatchCopyStream>, Status> {
+        Err(Status::unimplemented("the fake coordinator has no batch scoring jobs"))
+    }
+
     async fn read_input(
         &self,
         _: Request<yard_proto::internal::ReadInputRequest>,

@@ -6,6 +6,7 @@
 
 use super::LocalCoordinator;
 use super::recent_events::EntryEvents;
+use crate::batch_copies;
 use crate::proposer::{Subscription, SubscriptionError};
 use crate::raft::{AppliedEntry, Update};
 use std::collections::BTreeSet;
@@ -116,6 +117,9 @@ fn dispatch_entry(coordinator: &LocalCoordinator, entry: &AppliedEntry) {
     }
     coordinator.recent_events.push(entry_events);
     if effects.removes_jobs || effects.may_drop_checkpoints {
+        coordinator.job_removed.notify_one();
+    }
+    if batch_copies::has_finished_batch_job(coordinator, entry) {
         coordinator.job_removed.notify_one();
     }
     if effects.affects_nfs_exports || effects.affects_node_addresses {

@@ -1,12 +1,12 @@
 //! Deletes the output copies and log replicas of jobs that were removed, and the copies of
-//! checkpoints that were dropped.
+//! checkpoints and batches that are no longer needed.
 //!
 //! **Invariant.** Jobs that were submitted after a backup are *lost* when it is restored. Like
 //! removed jobs they are absent from the state, but they do not count as removed. The coordinators
 //! may have the only copies of their outputs and logs, so those stay until they expire.
 
 use super::LocalCoordinator;
-use crate::checkpoint_copies;
+use crate::{batch_copies, checkpoint_copies};
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -99,6 +99,7 @@ pub(crate) async fn run(
             }
             sleep(SCAN_INTERVAL_MIN).await;
             checkpoint_copies::delete_dropped(&coordinator).await;
+            batch_copies::delete_obsolete(&coordinator).await;
             // If a job was removed during the scan, `Notify` has stored the notification, and this
             // wait ends immediately.
             let _ = timeout(SCAN_INTERVAL_MAX, coordinator.job_removed.notified()).await;

@@ -1,6 +1,7 @@
 //! The kinds of stored items, how the state uses each item, and how many copies each needs.
 
 use super::survey::Scope;
+use crate::batch_copies;
 use crate::bundles::{CopyLabel, TreeId};
 use crate::checkpoint_copies;
 use crate::env::run_blocking;
@@ -162,6 +163,7 @@ pub(super) fn derive_usage(state: &State, item: &Item) -> Option<ItemUsage> {
             (*job, *id >= state.allocations.next_id() || state.allocations.get(*id).is_some())
         }
         Item::Output(label) if checkpoint_copies::is_dropped(state, label) => return None,
+        Item::Output(label) if batch_copies::is_obsolete(state, label) => return None,
         Item::Output(label) => (label.job, is_running(state, label.job, label.task, label.attempt)),
         Item::Log(stream) => {
             (stream.job, is_running(state, stream.job, stream.task, stream.attempt))

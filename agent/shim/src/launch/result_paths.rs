@@ -52,7 +52,8 @@ impl Sandbox {
         let output_directories =
             output_directories.filter_map(|output| self.output_directory(output).ok());
         let batch_worker = self.launch.worker.iter();
-        let score_directories = batch_worker.map(|worker| PathBuf::from(&worker.output_dir));
+        let score_directories =
+            batch_worker.filter_map(|worker| worker.shared_dir()).map(PathBuf::from);
         for path in checkpoint_directories.chain(output_directories).chain(score_directories) {
             self.record_result_path(task, attempt, &path);
         }

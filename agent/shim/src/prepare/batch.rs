@@ -17,7 +17,7 @@ impl Step for CreateBatchOutputDirectory {
         if sandbox.launch.image.is_none() {
             return Ok(None);
         }
-        let Some(worker) = &sandbox.launch.worker else { return Ok(None) };
-        mkdir_program(sandbox, self.name(), &worker.output_dir).map(Some)
+        let directory = sandbox.launch.worker.as_ref().and_then(|worker| worker.shared_dir());
+        directory.map(|directory| mkdir_program(sandbox, self.name(), directory)).transpose()
     }
 }

@@ -191,7 +191,9 @@ fn paths_to_bind_mount(sandbox: &Sandbox, image: &ImageSpec) -> Result<Vec<PathB
         .filter(|variable| *variable.name == *SHARED_TEMP_VARIABLE);
     paths.extend(shared_temp_variables.map(|variable| PathBuf::from(&*variable.value)));
     paths.extend(launch_spec.checkpoint.as_ref().map(|checkpoint| PathBuf::from(&*checkpoint.dir)));
-    paths.extend(launch_spec.worker.as_ref().map(|worker| PathBuf::from(&worker.output_dir)));
+    paths.extend(
+        launch_spec.worker.as_ref().and_then(|worker| worker.shared_dir()).map(PathBuf::from),
+    );
     if launch_spec.secrets.iter().any(|secret| !secret.is_value_in_variable) {
         paths.extend(
             SecretDirectory::for_assignment(

@@ -30,8 +30,8 @@ impl WorkSocket {
     }
 
     /// Reads the worker's report. Only the first report for each unit is returned, so that a job
-    /// cannot flood the Raft log.
-    fn receive_report(&mut self) -> Option<WorkReport> {
+    /// cannot flood the Raft log. `is_managed` means that the cluster stores the job's results.
+    fn receive_report(&mut self, is_managed: bool) -> Option<WorkReport> {
         if let Some(Ok((stream, _))) = self.listener.as_ref().map(UnixListener::accept) {
             self.listener = None;
             self.stream = stream.set_nonblocking(true).ok().map(|()| stream);
@@ -45,11 +45,13 @@ impl WorkSocket {
                 return None;
             }
         };
-        let (listed_count, failed_count) = line.split_once(' ')?;
+        let mut numbers = line.split(' ').map(|number| number.parse().ok());
         let report = WorkReport {
             completed_unit_count: self.sent_unit_count,
-            listed_item_count: listed_count.parse().ok()?,
-            failed_item_count: failed_count.parse().ok()?,
+            listed_item_count: numbers.next()??,
+            failed_item_count: numbers.next()??,
+            // Other jobs may run below the feature level that introduced this field.
+            stored_batch_size: numbers.next().flatten().filter(|size| is_managed && *size > 0),
         };
         let was_waiting = std::mem::replace(&mut self.is_worker_waiting, true);
         (!was_waiting).then_some(report)
@@ -88,7 +90,9 @@ impl Shim {
     /// Passes the worker's report to the agent, and the next granted unit to the worker.
     /// Disconnects the worker during a stop.
     pub(super) fn serve_batch_worker(&mut self) {
-        if let Some(report) = self.work_socket.receive_report() {
+        let worker = self.sandbox.as_ref().and_then(|sandbox| sandbox.launch.worker.as_ref());
+        let is_managed = worker.is_some_and(|worker| worker.is_managed());
+        if let Some(report) = self.work_socket.receive_report(is_managed) {
             self.report_progress(Progress::Work(report));
         }
         if self.journal.is_stopping() {

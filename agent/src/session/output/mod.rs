@@ -13,6 +13,7 @@ mod lost_logs;
 mod monitor;
 mod replicate;
 
+pub(crate) use evacuate::{BatchUpload, BatchUploader};
 pub(crate) use evacuate::{
     EvacuationState, UploadFailure, describe_uncopied_data, upload_checkpoint_part,
 };

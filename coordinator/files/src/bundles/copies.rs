@@ -338,10 +338,17 @@ impl BundleStore {
 
     /// The labels of all parts of managed checkpoints, including damaged copies.
     pub async fn checkpoint_labels(&self) -> Result<Vec<CopyLabel>, BundleError> {
-        self.on_blocking_thread(|store| {
+        self.labels_matching(|label| label.checkpoint_part().is_some()).await
+    }
+
+    /// The labels that a predicate accepts, including those of damaged copies.
+    pub async fn labels_matching(
+        &self,
+        predicate: fn(&CopyLabel) -> bool,
+    ) -> Result<Vec<CopyLabel>, BundleError> {
+        self.on_blocking_thread(move |store| {
             Ok(store.with_index(|index, _| {
-                let labels = index.copies_by_label.keys();
-                labels.filter(|label| label.checkpoint_part().is_some()).cloned().collect()
+                index.copies_by_label.keys().filter(|label| predicate(label)).cloned().collect()
             })?)
         })
         .await

@@ -24,6 +24,7 @@ use std::io;
 use std::sync::Arc;
 use yard_common::id::TaskId;
 use yard_common::id::{AttemptNumber, JobId, NodeId, PrincipalId, TaskIndex};
+use yard_core::batch::BatchCopy;
 use yard_core::checkpoints::PartId;
 use yard_runtime::archive::ContentId;
 use yard_runtime::digest::{Hash, Sha256};
@@ -140,10 +141,25 @@ impl CopyLabel {
         PartId::from_copy_name(TaskId { job: self.job, index: self.task }, self.attempt, &self.name)
     }
 
-    /// Whether the copy holds an output, and not logs or a checkpoint.
+    /// The label of intermediate data of a batch scoring job. It names no task, attempt or node, so
+    /// that any worker finds the copy, whichever worker stored it.
+    #[must_use]
+    pub fn of_batch_copy(job: JobId, name: String) -> CopyLabel {
+        CopyLabel { job, task: 0, attempt: AttemptNumber(0), node: NodeId(0), name }
+    }
+
+    /// Whether the copy holds the item list or a finished batch of a batch scoring job.
+    #[must_use]
+    pub fn is_batch_copy(&self) -> bool {
+        BatchCopy::from_name(&self.name).is_some()
+    }
+
+    /// Whether the copy holds an output, and not logs, a checkpoint or a batch.
     #[must_use]
     pub fn is_output(&self) -> bool {
-        self.name != yard_proto::EVACUATED_LOGS_OUTPUT_NAME && self.checkpoint_part().is_none()
+        self.name != yard_proto::EVACUATED_LOGS_OUTPUT_NAME
+            && self.checkpoint_part().is_none()
+            && !self.is_batch_copy()
     }
 }
 

@@ -13,8 +13,10 @@ use crate::sessions::ResponseStream;
 use tonic::Code;
 use yard_common::id::{AttemptNumber, JobId, NodeId};
 use yard_common::spec::JobSpec;
+use yard_common::spec::batch::Batch;
 use yard_common::spec::producer::split_output_and_path;
 use yard_convert::TaskIndices;
+use yard_core::state::Job;
 use yard_proto::internal::{InputLocation, InputSources, ListInputRequest, ReadInputRequest};
 use yard_proto::v1;
 use yard_runtime::download::join_relative;
@@ -118,7 +120,10 @@ impl Api {
             let producer = input.job.as_ref()?;
             let (output, _) = split_output_and_path(input.path.as_str());
             if !producer.is_best {
-                return Some((producer.id()?, producer.task, output));
+                // Only one worker of a batch scoring job has its results.
+                let results_task = state.jobs.get(producer.id()?).and_then(Job::batch_results_task);
+                let default_task = results_task.filter(|_| output == Batch::RESULTS_OUTPUT);
+                return Some((producer.id()?, producer.task.or(default_task), output));
             }
             // The producer is a search, and the input is the output of its best trial.
             let (task, best_trial) = state.jobs.get(producer.id()?)?.best_trial()?;

@@ -37,6 +37,7 @@ impl AgentService for Api {
     type FetchTreeStream = crate::sessions::ResponseStream<internal::ContentPiece>;
     type ReadCheckpointPartStream = crate::sessions::ResponseStream<internal::ContentPiece>;
     type ReadInputStream = crate::sessions::ResponseStream<v1::ReadFileResponse>;
+    type ReadBatchCopyStream = crate::sessions::ResponseStream<v1::ReadFileResponse>;
     type ReachStream = crate::sessions::ResponseStream<internal::TunnelChunk>;
 
     async fn join(
@@ -133,6 +134,14 @@ impl AgentService for Api {
     ) -> Result<Response<Self::ReadCheckpointPartStream>, Status> {
         ApiCaller::from_request(&request).node()?;
         Ok(Response::new(self.stream_checkpoint_part(request.into_inner()).await?))
+    }
+
+    async fn read_batch_copy(
+        &self,
+        request: Request<internal::ReadBatchCopyRequest>,
+    ) -> Result<Response<Self::ReadBatchCopyStream>, Status> {
+        let node = ApiCaller::from_request(&request).node()?;
+        Ok(Response::new(self.read_batch_file(node, request.into_inner()).await?))
     }
 
     async fn registry_login(

@@ -58,6 +58,7 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.internal.v1.AgentService/PutMetrics", Agent),
     ("/yard.internal.v1.AgentService/PutOutput", Agent),
     ("/yard.internal.v1.AgentService/Reach", Agent),
+    ("/yard.internal.v1.AgentService/ReadBatchCopy", Agent),
     ("/yard.internal.v1.AgentService/ReadInput", Agent),
     ("/yard.internal.v1.AgentService/RegistryLogin", Agent),
     ("/yard.internal.v1.AgentService/Relay", Agent),

@@ -3,6 +3,7 @@
 //! A task has two numbers. Its *user index* is the array index that users see. Its *position* among
 //! the job's tasks is counted without gaps; the state uses it, and its type is `TaskIndex`.
 
+mod batch_results;
 mod checkpoint_advice;
 mod explain;
 pub(super) mod files;
@@ -87,7 +88,7 @@ impl Api {
             code: job.compiled.code.as_deref().map(code_ref_to_proto),
             leaving: drains::describe_for_allocations(&view, allocations_of(job)),
             search: yard_convert::search_status(&view.state, job, view.now_ms()),
-            batch: yard_convert::batch_status(job, view.now_ms()),
+            batch: self.batch_status(&view, id, job),
         })
     }
 

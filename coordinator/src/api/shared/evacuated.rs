@@ -1,8 +1,9 @@
-//! Receives the outputs and logs of a machine that is about to be deleted (docs/adr/0064), and the
-//! parts of managed checkpoints.
+//! Receives the outputs and logs of a machine that is about to be deleted (docs/adr/0064), the
+//! parts of managed checkpoints, and the data of batch scoring jobs.
 //!
 //! **Invariant.** A response says `is_stored` only if the copy is complete, verified and flushed.
 
+use super::batch_copies::is_batch_results;
 use super::refusal::Refusal;
 use super::stored_files::{next_data, read_file_list};
 use crate::api::Api;
@@ -16,7 +17,7 @@ use crate::limits::{
 use prost::Message;
 use std::io;
 use tonic::{Code, Streaming};
-use yard_common::id::{LogIndex, NodeId, PrincipalId};
+use yard_common::id::{LogIndex, NodeId, PrincipalId, TaskId};
 use yard_core::checkpoints::PartId;
 use yard_core::command::Role;
 use yard_core::state::State;
@@ -47,6 +48,7 @@ impl Api {
         }
         let admission = match label.checkpoint_part() {
             Some(id) => Some(self.admit_checkpoint_part(label.node, id, &header).await?),
+            None if label.is_batch_copy() => Some(self.admit_batch_copy(label, &header).await?),
             None => self.admit_evacuated_copy(label, allocation_id, &header)?,
         };
         let Some(Admission { owner, label, retention }) = admission else {
@@ -109,7 +111,25 @@ impl Api {
         Ok(PutOutputResponse { is_stored: true, is_job_removed: false })
     }
 
-    /// Admits an output or the logs of a managed machine. Returns `None` if the job was removed.
+    /// Admits the item list or a finished batch of a batch scoring job. It is kept until the job
+    /// has finished.
+    async fn admit_batch_copy(
+        &self,
+        label: CopyLabel,
+        header: &EvacuatedCopyHeader,
+    ) -> Result<Admission, Refusal> {
+        let worker = TaskId { job: label.job, index: label.task };
+        let owner = self.authorize_batch_copy(label.node, worker, &label.name).await?;
+        let retention = retention_from_header(header, self.env.wall_ms())?;
+        Ok(Admission {
+            owner,
+            label: CopyLabel::of_batch_copy(label.job, label.name),
+            retention: EvacuationRetention { expires_wall_ms: u64::MAX, ..retention },
+        })
+    }
+
+    /// Admits an output or the logs of a managed machine, or the merged results of a batch scoring
+    /// job from any node. Returns `None` if the job was removed.
     fn admit_evacuated_copy(
         &self,
         label: CopyLabel,
@@ -117,7 +137,8 @@ impl Api {
         header: &EvacuatedCopyHeader,
     ) -> Result<Option<Admission>, Refusal> {
         let (_, state) = self.raft.state();
-        if state.nodes.get(label.node).is_none_or(|node| node.machine.is_none()) {
+        let is_machine = state.nodes.get(label.node).is_some_and(|node| node.machine.is_some());
+        if !is_machine && !is_batch_results(&state, &label) {
             return Err(Refusal::without_error_code(
                 Code::PermissionDenied,
                 "the node is not in a managed pool",

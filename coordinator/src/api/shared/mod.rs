@@ -2,6 +2,7 @@
 //! descriptions of drains, and the logs and files that coordinators store.
 
 pub(super) mod attempt_location;
+mod batch_copies;
 pub(super) mod certificates;
 pub(super) mod drains;
 mod evacuated;

@@ -116,6 +116,22 @@ impl StoredPath {
         })
     }
 
+    /// A path in the copy with this label.
+    pub(super) fn in_copy(label: &CopyLabel, path: String) -> StoredPath {
+        let assignment = AssignmentRef {
+            job_id: label.job.0,
+            task_index: label.task,
+            attempt: label.attempt.0,
+            ..AssignmentRef::default()
+        };
+        StoredPath {
+            request: output_request(label.node, &assignment, &label.name),
+            path,
+            missing_message: "no coordinator that is up has a copy".into(),
+            is_node_removed: false,
+        }
+    }
+
     fn missing_error(&self) -> Refusal {
         Refusal::new(Code::NotFound, ErrorCode::NotFound, self.missing_message.clone())
     }

@@ -238,8 +238,8 @@ fn persistent_paths<'a>(
     let checkpoint = spec.checkpoint.as_ref();
     let checkpoint =
         checkpoint.map(|settings| ("checkpoint.dir".to_string(), settings.dir.as_str()));
-    let batch_results =
-        spec.batch.iter().map(|batch| ("batch.output".into(), batch.output.as_str()));
+    let batch_results = spec.batch.iter().filter(|batch| !batch.is_managed());
+    let batch_results = batch_results.map(|batch| ("batch.output".into(), batch.output.as_str()));
     let paths = outputs.chain(checkpoint).chain(batch_results).filter_map(|(field, path)| {
         // Of nested mounts, the innermost one contains the path.
         let containing_mounts = spec.mounts.iter().filter(|mount| mount.covers(path));

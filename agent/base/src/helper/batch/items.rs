@@ -2,6 +2,7 @@
 //! pattern, or a manifest: a file with one item per line.
 
 use super::glob::{GlobScan, WILDCARDS};
+use super::variables::PathVariables;
 use super::{error_context, excerpt, io_error, json, report_warning};
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read};
@@ -12,12 +13,15 @@ const ITEM_BYTES_MAX: u64 = 1 << 20;
 /// A callback that receives each item as JSON text.
 type ItemSink<'a> = dyn FnMut(&str) -> io::Result<()> + 'a;
 
-/// Passes each item of `source` to `on_item`. Files in the job's own `output_dir` are not items.
+/// Passes each item of `batch.items` to `on_item`. Files in the job's own `output_dir` are not
+/// items.
 pub(super) fn read_items(
-    source: &str,
+    portable_source: &str,
     output_dir: &Path,
     on_item: &mut ItemSink<'_>,
 ) -> io::Result<()> {
+    let variables = PathVariables::from_environment();
+    let source = &*variables.expand_source(portable_source)?;
     let (base_dir, mut pattern) = match (fs::metadata(source), source.find(WILDCARDS)) {
         (Ok(metadata), _) if !metadata.is_dir() => {
             return read_manifest(Path::new(source), on_item);
@@ -32,14 +36,16 @@ pub(super) fn read_items(
         (Err(cause), None) => {
             return Err(io_error(format!(
                 "cannot read batch.items, {source}: {cause}; use an absolute path on a volume or \
-                 share, or a path in the job's code"
+                 share, a path in the job's code, or $YARD_INPUT_<ID>/PATH"
             )));
         }
     };
     if pattern.last() == Some(&"**") {
         pattern.push("*");
     }
-    let on_match = &mut |path: &Path| on_item(&json::quote(&path.to_string_lossy()));
+    let on_match = &mut |path: &Path| {
+        on_item(&variables.item_for_file(portable_source, &path.to_string_lossy()))
+    };
     let mut glob = GlobScan {
         components: pattern,
         excluded_dir: fs::canonicalize(output_dir)?,

@@ -4,28 +4,40 @@
 //!
 //! It runs as the job's user and in the job's image, so it uses only the standard library.
 
+mod agent_client;
 mod glob;
 mod items;
 mod json;
+mod managed;
 mod program;
 mod scorer;
 mod store;
 #[cfg(test)]
 mod tests;
+mod variables;
 
 use super::call::connect;
+use agent_client::AgentClient;
+use managed::{ManagedPaths, ManagedStore, ScoreFn};
 use program::Program;
 use scorer::Scorer;
 use std::fmt::Display;
 use std::io::{self, BufRead, BufReader, Write};
+use std::iter::Peekable;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::str::FromStr;
 use std::time::Duration;
 use store::BatchStore;
+use variables::PathVariables;
+
+/// The first argument if the cluster stores the results. The fields of `ManagedPaths` follow it.
+pub const MANAGED_FLAG: &str = "--managed";
 
 /// The arguments that the shim passes, in this order. The command follows them.
 struct Settings {
+    /// Present if the cluster stores the results. `output_dir` is then private to this worker.
+    managed_paths: Option<ManagedPaths>,
     shim_socket: PathBuf,
     job_id: u64,
     /// The job's `batch.items`: a directory, a glob pattern or a manifest.
@@ -39,7 +51,8 @@ struct Settings {
 }
 
 /// Runs the worker with the arguments that follow `run-batches`.
-pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
+pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
+    let mut arguments = arguments.peekable();
     let outcome = parse_settings(&mut arguments)
         .and_then(|settings| run_worker(&settings, arguments.collect()));
     let Err(error) = outcome else { return ExitCode::SUCCESS };
@@ -47,8 +60,17 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn parse_settings(arguments: &mut impl Iterator<Item = String>) -> io::Result<Settings> {
+fn parse_settings(arguments: &mut Peekable<impl Iterator<Item = String>>) -> io::Result<Settings> {
+    let mut managed_paths = None;
+    if arguments.next_if(|argument| argument == MANAGED_FLAG).is_some() {
+        managed_paths = Some(ManagedPaths {
+            agent_socket: parse_shim_value(arguments.next())?,
+            outbox: parse_shim_value(arguments.next())?,
+            results_dir: parse_shim_value(arguments.next())?,
+        });
+    }
     Ok(Settings {
+        managed_paths,
         shim_socket: parse_shim_value(arguments.next())?,
         job_id: parse_shim_value(arguments.next())?,
         items_source: parse_shim_value(arguments.next())?,
@@ -59,9 +81,17 @@ fn parse_settings(arguments: &mut impl Iterator<Item = String>) -> io::Result<Se
     })
 }
 
+/// The totals that the worker reports to its shim.
+#[derive(Default)]
+struct Totals {
+    listed_count: u32,
+    failed_count: u32,
+}
+
 /// The worker's main loop. In each iteration, the worker and the shim exchange one line each:
 ///
-/// - The worker sends the number of listed items, and the number of failed items.
+/// - The worker sends the number of listed items, and the number of failed items. If the cluster
+///   stores the results, it adds the number of items per stored batch, or 0 if it has listed none.
 /// - The shim replies with the id of the item list, and the next unit of work: `list` (list the
 ///   items), the number of a batch to score, `merge` (merge the results of all batches), or `exit`,
 ///   which ends the loop.
@@ -70,19 +100,24 @@ fn run_worker(settings: &Settings, command: Vec<String>) -> io::Result<()> {
     let mut shim_lines = BufReader::new(&shim).lines();
     // Start the program first, so that it loads its model while the items are listed.
     let mut program = Program::start(command, settings.reply_timeout)?;
-    let mut scorer = Scorer::new(settings.item_retries, |items: &[String]| program.score(items));
-    let mut listed_count = 0;
-    let mut failed_count = 0;
+    let variables = PathVariables::from_environment();
+    let mut scorer = Scorer::new(settings.item_retries, |items: &[String]| {
+        program.score(&Vec::from_iter(items.iter().map(|item| variables.expand_item(item))))
+    });
+    let mut totals = Totals::default();
     let mut has_warned_of_nan_or_infinity = false;
     loop {
-        let send_result = (&shim).write_all(format!("{listed_count} {failed_count}\n").as_bytes());
+        let send_result = (&shim).write_all(report_line(settings, &totals).as_bytes());
         // The line is empty if the connection to the shim has failed.
         let line = send_result.ok().and_then(|()| shim_lines.next()?.ok()).unwrap_or_default();
         let (list_id, unit) =
             line.split_once(' ').ok_or_else(|| io_error("the worker is being stopped"))?;
+        if unit == "exit" {
+            break;
+        }
         let store =
             BatchStore::new(&settings.output_dir, settings.job_id, list_id, settings.batch_size);
-        let mut score_batch = |batch| {
+        let mut score_batch = |batch: u32| -> io::Result<_> {
             let outcomes = scorer.score(&store.batch_items(batch)?, &|| store.sample_items())?;
             let mut successful_results = outcomes.iter().flat_map(|outcome| &outcome.result);
             if !has_warned_of_nan_or_infinity
@@ -93,16 +128,64 @@ fn run_worker(settings: &Settings, command: Vec<String>) -> io::Result<()> {
                     "batch: some results contain NaN or Infinity, which strict JSON parsers reject",
                 );
             }
-            store.save_batch(batch, &outcomes)
+            Ok(outcomes)
         };
-        match unit {
-            "exit" => break,
-            "list" => listed_count = store.write_item_list(&settings.items_source)?,
-            "merge" => failed_count = store.merge(&mut score_batch)?,
-            batch => failed_count += score_batch(parse_shim_value(Some(batch.into()))?)?,
+        let source = &settings.items_source;
+        match &settings.managed_paths {
+            Some(paths) => {
+                let socket = paths.agent_socket.clone();
+                let agent = AgentClient { socket, timeout: settings.reply_timeout };
+                let store = ManagedStore { agent, paths, local_store: &store, list_id };
+                run_managed_unit(unit, source, &store, &mut score_batch, &mut totals)?;
+            }
+            None => run_shared_unit(unit, source, &store, &mut score_batch, &mut totals)?,
         }
     }
     program.finish();
+    Ok(())
+}
+
+fn report_line(settings: &Settings, Totals { listed_count, failed_count }: &Totals) -> String {
+    if settings.managed_paths.is_none() {
+        return format!("{listed_count} {failed_count}\n");
+    }
+    let stored_batch_size = managed::stored_batch_size(*listed_count, settings.batch_size);
+    format!("{listed_count} {failed_count} {stored_batch_size}\n")
+}
+
+/// Does one unit of work for a job whose workers share `batch.output`.
+fn run_shared_unit(
+    unit: &str,
+    source: &str,
+    store: &BatchStore,
+    score_batch: &mut ScoreFn<'_>,
+    totals: &mut Totals,
+) -> io::Result<()> {
+    let mut score_and_save = |batch| store.save_batch(batch, &score_batch(batch)?);
+    match unit {
+        "list" => totals.listed_count = store.write_item_list(source)?,
+        "merge" => totals.failed_count = store.merge(&mut score_and_save)?,
+        batch => totals.failed_count += score_and_save(parse_shim_value(Some(batch.into()))?)?,
+    }
+    Ok(())
+}
+
+/// Does one unit of work for a job whose results the cluster stores.
+fn run_managed_unit(
+    unit: &str,
+    source: &str,
+    store: &ManagedStore<'_>,
+    score_batch: &mut ScoreFn<'_>,
+    totals: &mut Totals,
+) -> io::Result<()> {
+    match unit {
+        "list" => totals.listed_count = store.write_item_list(source)?,
+        "merge" => totals.failed_count = store.merge(score_batch)?,
+        batch => {
+            totals.failed_count +=
+                store.score(parse_shim_value(Some(batch.into()))?, score_batch)?;
+        }
+    }
     Ok(())
 }
 

@@ -40,8 +40,8 @@ pub(super) struct BatchStore {
     /// The job's hidden directory, `.yard-JOB`.
     job_dir: PathBuf,
     /// The directory of the job's item list.
-    list_dir: PathBuf,
-    batch_size: u32,
+    pub(super) list_dir: PathBuf,
+    pub(super) batch_size: u32,
     /// The deadline for files from other nodes to appear.
     pub(super) visibility_deadline: Instant,
 }
@@ -97,8 +97,11 @@ impl BatchStore {
             })
         })?;
         if item_count == 0 {
-            let hint =
-                if source.contains('{') { "patterns cannot have braces" } else { "check the path" };
+            let hint = if source.replace("${", "").contains('{') {
+                "patterns cannot have braces"
+            } else {
+                "check the path"
+            };
             return Err(io_error(format!("batch.items, {source}, has no items; {hint}")));
         }
         index_entries[0] = item_count.into();
@@ -136,13 +139,8 @@ impl BatchStore {
 
     /// Stores the outcomes of a batch. Returns the number of failed items.
     pub(super) fn save_batch(&self, batch: u32, outcomes: &[ItemOutcome]) -> io::Result<u32> {
-        self.write_atomically(&self.batch_path(batch), |file| {
-            outcomes.iter().try_for_each(|ItemOutcome { item, result }| match result {
-                Ok(result) => writeln!(file, "{{\"item\":{item},\"result\":{result}}}"),
-                Err(reason) => writeln!(file, "{FAILED_LINE_PREFIX}{reason},\"item\":{item}}}"),
-            })
-        })?;
-        Ok(outcomes.iter().filter(|outcome| outcome.result.is_err()).count() as u32)
+        self.write_atomically(&self.batch_path(batch), |file| write_outcomes(file, outcomes))?;
+        Ok(count_failures(outcomes))
     }
 
     /// Merges the batches into `results.jsonl` and `failed.jsonl`, and deletes the job's hidden
@@ -169,15 +167,7 @@ impl BatchStore {
         }
         let mut failed_count = 0;
         self.write_atomically(&self.results_path.with_file_name("failed.jsonl"), |file| {
-            for line in BufReader::new(File::open(&self.results_path)?).lines() {
-                let line = line?;
-                if line.starts_with(FAILED_LINE_PREFIX)
-                    && let Some([_error, item]) = json::parse_top_level_parts(&line).as_deref()
-                {
-                    writeln!(file, "{}", item.value)?;
-                    failed_count += 1;
-                }
-            }
+            failed_count = write_failed_items(&self.results_path, file)?;
             Ok(())
         })?;
         // Errors are ignored, since some FUSE file systems cannot flush a directory.
@@ -237,7 +227,7 @@ impl BatchStore {
         self.batch_size.min(item_count.saturating_sub(batch * self.batch_size)) as usize
     }
 
-    fn read_item_count(&self) -> io::Result<u32> {
+    pub(super) fn read_item_count(&self) -> io::Result<u32> {
         self.read_index_entry(0).map(|count| count as u32)
     }
 
@@ -299,4 +289,31 @@ impl BatchStore {
             if cause.raw_os_error().is_some() { error_context("write", path)(cause) } else { cause }
         })
     }
+}
+
+/// Writes the result line of each item.
+pub(super) fn write_outcomes(file: &mut impl Write, outcomes: &[ItemOutcome]) -> io::Result<()> {
+    outcomes.iter().try_for_each(|ItemOutcome { item, result }| match result {
+        Ok(result) => writeln!(file, "{{\"item\":{item},\"result\":{result}}}"),
+        Err(reason) => writeln!(file, "{FAILED_LINE_PREFIX}{reason},\"item\":{item}}}"),
+    })
+}
+
+pub(super) fn count_failures(outcomes: &[ItemOutcome]) -> u32 {
+    outcomes.iter().filter(|outcome| outcome.result.is_err()).count() as u32
+}
+
+/// Writes the items that have failed according to a file of result lines. Returns their number.
+pub(super) fn write_failed_items(results_path: &Path, file: &mut impl Write) -> io::Result<u32> {
+    let mut failed_count = 0;
+    for line in BufReader::new(File::open(results_path)?).lines() {
+        let line = line?;
+        if line.starts_with(FAILED_LINE_PREFIX)
+            && let Some([_error, item]) = json::parse_top_level_parts(&line).as_deref()
+        {
+            writeln!(file, "{}", item.value)?;
+            failed_count += 1;
+        }
+    }
+    Ok(failed_count)
 }

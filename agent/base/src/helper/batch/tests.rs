@@ -191,3 +191,36 @@ fn a_merge_scores_lost_batches_again_and_can_be_repeated() {
         other_job_store.merge(&mut |batch| score(&other_job_store, batch)).unwrap_err();
     assert!(merge_error.to_string().contains("already exists"));
 }
+
+#[test]
+fn stored_batches_cover_each_batch_once_and_are_limited() {
+    for (item_count, batch_size, expected_count) in
+        [(1_u32, 100, 1), (1_000_000, 100, 10_000), (1_000_001, 100, 5_001), (9_999_999, 11, 9_991)]
+    {
+        let stored_count =
+            item_count.div_ceil(super::managed::stored_batch_size(item_count, batch_size));
+        assert_eq!(stored_count, expected_count);
+        let batches = (0..stored_count).flat_map(|stored_batch| {
+            super::managed::batches_of(stored_batch, item_count, batch_size)
+        });
+        assert!(batches.eq(0..item_count.div_ceil(batch_size)));
+    }
+}
+
+#[test]
+fn items_below_an_input_get_the_path_of_each_node() {
+    let variables_with_input = |path: &str| {
+        let environment = [("YARD_INPUT_DATA", path), ("YARD_INPUT_ABSENT", ""), ("HOME", "/h")];
+        PathVariables::new(environment.into_iter().map(|(name, value)| (name.into(), value.into())))
+    };
+    let listing_node = variables_with_input("/a/");
+    let source = "${YARD_INPUT_DATA}/*.jpg";
+    assert_eq!(listing_node.expand_source(source).unwrap(), "/a/*.jpg");
+    let item = listing_node.item_for_file(source, "/a/1.jpg");
+    assert_eq!(item, r#""${YARD_INPUT_DATA}/1.jpg""#);
+    assert_eq!(variables_with_input("/b\"c").expand_item(&item), r#""/b\"c/1.jpg""#);
+    assert_eq!(listing_node.item_for_file("/a", "/a/1.jpg"), r#""/a/1.jpg""#);
+    assert_eq!(listing_node.expand_item(r#""${HOME}/a""#), r#""${HOME}/a""#);
+    let error = listing_node.expand_source("${YARD_INPUT_ABSENT}/a").unwrap_err();
+    assert!(error.to_string().contains("no such input"));
+}

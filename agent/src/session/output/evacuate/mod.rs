@@ -2,6 +2,7 @@
 //! (docs/adr/0064).
 //!
 //! - `attempt`: finds the attempts on this node, and the copies that each of them needs
+//! - `batch`: uploads the data of batch workers
 //! - `checkpoint`: uploads the parts of managed checkpoints
 //! - `log_archive`: the logs of an attempt as an archive
 //! - `upload`: stores one archive on two coordinators
@@ -16,6 +17,7 @@
 //! on the node's own records of earlier copies: the coordinators report which copies they have.
 
 mod attempt;
+mod batch;
 mod checkpoint;
 mod local_data;
 mod log_archive;
@@ -24,6 +26,7 @@ mod uncopied_data;
 mod unsaved;
 mod upload;
 
+pub(crate) use batch::{BatchUpload, BatchUploader};
 pub(crate) use checkpoint::{UploadFailure, upload_checkpoint_part};
 pub(crate) use uncopied_data::describe_uncopied_data;
 

@@ -183,7 +183,8 @@ impl Api {
         remarks.extend(notification_warnings.into_iter().map(remark::warning));
         let is_search_or_batch = job.compiled.reports_progress();
         if is_search_or_batch {
-            let details = super::job_details(&view.state, id, job);
+            let batch = self.batch_status(view, id, job);
+            let details = v1::GetJobResponse { batch, ..super::job_details(&view.state, id, job) };
             let search_status = details.search.as_ref();
             let decision = search_status.and_then(|status| search::explain_decision(status, task));
             remarks.extend(decision.map(remark::note));

@@ -3,7 +3,7 @@
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::jobs::task_position;
+use crate::api::jobs::{batch_results, task_position};
 use crate::api::shared::attempt_location::{AttemptLocation, agent_error, unexpected_reply};
 use crate::api::shared::log_replicas::{is_lost_or_removed, is_removed, may_have_evacuated_copies};
 use crate::api::shared::read::View;
@@ -46,7 +46,7 @@ impl Api {
         let mut response = if request.warnings_only {
             self.list_output_warnings(&view, id, job).await
         } else {
-            let default_task_index = 0;
+            let default_task_index = job.batch_results_task().unwrap_or(0);
             let task = task_position(job, request.task, default_task_index)?;
             let location =
                 self.locate_attempt(&view, id, job, task, AttemptNumber(request.attempt))?;
@@ -149,6 +149,7 @@ impl Api {
             row.name.is_empty()
                 || is_last_attempt && (!row.note.is_empty() || is_empty_everywhere())
         });
+        batch_results::drop_rows_of_other_workers(job, &mut response.outputs);
         // A trial that was stopped early is not expected to have saved anything.
         response.outputs.retain(|row| {
             row.name.is_empty()

@@ -133,7 +133,9 @@ impl Api {
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
         }
         // Older clients send only `task_index`. It is used if `task` is absent.
-        let task = task_position(job, place.task, place.task_index)?;
+        let is_default_output = place.root() == v1::FileRoot::Output && place.task_index == 0;
+        let results_task = job.batch_results_task().filter(|_| is_default_output);
+        let task = task_position(job, place.task.or(results_task), place.task_index)?;
         let attempt_location =
             self.locate_attempt(view, id, job, task, AttemptNumber(place.attempt))?;
         let assignment_location = assignment_on_node(view, &attempt_location, &place.node)?;

@@ -2,10 +2,11 @@
 //! deleted with those VMs.
 
 use std::path::Path;
-use yard_common::id::PoolId;
+use yard_common::id::{PoolId, QueueId};
 use yard_common::spec::JobSpec;
 use yard_common::spec::storage::Output;
 use yard_core::command::JobSubmission;
+use yard_core::job::CompiledJob;
 use yard_core::provision::ManagedPool;
 use yard_core::state::{Pool, State};
 use yard_proto::v1::Warning;
@@ -33,7 +34,7 @@ pub(super) fn missing_workdir_warning(
     if is_provided {
         return None;
     }
-    let pool = pool_with_path_on_vm_disk(state, submission, workdir)?;
+    let pool = pool_with_path_on_vm_disk(state, submission.queue, &submission.compiled, workdir)?;
     let message = format!(
         "the working directory {workdir} will not exist on the VMs of pool {}, and the job would \
          fail there",
@@ -58,20 +59,25 @@ pub(super) fn ephemeral_path_warnings(
     let log_paths = spec.logs.dir.iter().map(|dir| ("logs.dir".to_string(), dir.as_str()));
     let checkpoint_paths =
         spec.checkpoint.iter().map(|checkpoint| ("checkpoint.dir".into(), checkpoint.dir.as_str()));
-    let batch_outputs =
-        spec.batch.iter().map(|batch| ("batch.output".into(), batch.output.as_str()));
+    let batch_outputs = spec.batch.iter().filter(|batch| !batch.is_managed());
+    let batch_outputs = batch_outputs.map(|batch| ("batch.output".into(), batch.output.as_str()));
     let warning_for_path = |(field, path): (String, &str)| {
         if !path.starts_with('/') || spec.mounts.iter().any(|mount| mount.covers(path)) {
             return None;
         }
-        let pool = &pool_with_path_on_vm_disk(state, submission, path)?.name;
+        let pool =
+            &pool_with_path_on_vm_disk(state, submission.queue, &submission.compiled, path)?.name;
         let message = format!(
             "{path} is not on a volume, so files written there are deleted with the VMs of pool \
              {pool}"
         );
+        let first_choice = match field.as_str() {
+            "batch.output" => "omit batch.output, so that the cluster stores the results; or ",
+            _ => "",
+        };
         let fix = format!(
-            "mount a volume there; if the VMs mount shared storage themselves, an operator can \
-             declare it: yard pool set {pool} --needs PATH"
+            "{first_choice}mount a volume there; if the VMs mount shared storage themselves, \
+             an operator can declare it: yard pool set {pool} --needs PATH"
         );
         Some(Warning { field, message, fix })
     };
@@ -84,15 +90,15 @@ pub(super) fn ephemeral_path_warnings(
 }
 
 /// A managed pool in which the job may run, and in which `path` is on each VM's own disk.
-fn pool_with_path_on_vm_disk<'a>(
+pub(crate) fn pool_with_path_on_vm_disk<'a>(
     state: &'a State,
-    submission: &JobSubmission,
+    queue: QueueId,
+    compiled: &CompiledJob,
     path: &str,
 ) -> Option<&'a Pool> {
-    let queue_pools = &state.queues.get(submission.queue)?.settings.pools;
+    let queue_pools = &state.queues.get(queue)?.settings.pools;
     state.managed_pools.iter().find_map(|(pool_id, _)| {
-        let mut task_shapes =
-            std::iter::once(&submission.compiled.shape).chain(&submission.compiled.other_shapes);
+        let mut task_shapes = std::iter::once(&compiled.shape).chain(&compiled.other_shapes);
         let may_run = (queue_pools.is_empty() || queue_pools.contains(pool_id))
             && task_shapes
                 .any(|task_shape| task_shape.pool.is_none_or(|job_pool| job_pool == *pool_id));

@@ -1,0 +1,167 @@
+//! The data of a job without `batch.output`, which the coordinators store (docs/adr/0090).
+//!
+//! The worker has its own copy of the item list, in a local [`BatchStore`]. The unit of work is a
+//! *stored batch*: one batch, or several consecutive ones if the job has very many.
+//!
+//! **Invariant:** a unit of work is reported as complete only after its data is stored.
+
+use super::agent_client::AgentClient;
+use super::scorer::ItemOutcome;
+use super::store::{BatchStore, count_failures, write_failed_items, write_outcomes};
+use super::{error_context, log_to_stderr};
+use std::fs::{self, File};
+use std::io::{self, BufWriter};
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+
+/// Limits the copies that one job keeps on a coordinator.
+const STORED_BATCHES_MAX: u32 = 10_000;
+/// The files of the item list. The last one shows that a download is complete.
+const LIST_FILES: [&str; 2] = ["items", "index"];
+/// The only file in the copy of a stored batch.
+const BATCH_FILE: &str = "results";
+/// The name of the job's output.
+const RESULTS_OUTPUT: &str = "results";
+
+/// Scores the batch with this number.
+pub(super) type ScoreFn<'a> = dyn FnMut(u32) -> io::Result<Vec<ItemOutcome>> + 'a;
+
+/// The paths through which the worker exchanges data with the agent.
+pub(super) struct ManagedPaths {
+    pub(super) agent_socket: PathBuf,
+    /// The directory whose files the agent stores as a copy.
+    pub(super) outbox: PathBuf,
+    /// The directory of the attempt's output `results`.
+    pub(super) results_dir: PathBuf,
+}
+
+pub(super) struct ManagedStore<'a> {
+    pub(super) agent: AgentClient,
+    pub(super) paths: &'a ManagedPaths,
+    pub(super) local_store: &'a BatchStore,
+    pub(super) list_id: &'a str,
+}
+
+/// The number of items per stored batch, which is a multiple of `batch_size`.
+pub(super) fn stored_batch_size(item_count: u32, batch_size: u32) -> u32 {
+    item_count.div_ceil(batch_size).div_ceil(STORED_BATCHES_MAX) * batch_size
+}
+
+/// The batches that a stored batch consists of.
+pub(super) fn batches_of(stored_batch: u32, item_count: u32, batch_size: u32) -> Range<u32> {
+    let batch_count = stored_batch_size(item_count, batch_size) / batch_size;
+    let first_batch = stored_batch * batch_count;
+    first_batch..(first_batch + batch_count).min(item_count.div_ceil(batch_size))
+}
+
+impl ManagedStore<'_> {
+    /// Lists the items of `source`, and stores the list. Returns the number of items.
+    pub(super) fn write_item_list(&self, source: &str) -> io::Result<u32> {
+        let item_count = self.local_store.write_item_list(source)?;
+        let mut size_bytes = 0;
+        for name in LIST_FILES {
+            let path = self.paths.outbox.join(name);
+            let copy_result = fs::copy(self.local_store.list_dir.join(name), &path);
+            size_bytes += copy_result.map_err(error_context("write", &path))?;
+        }
+        self.agent.put(&self.copy_name("items"), size_bytes, "the list of items")?;
+        LIST_FILES.iter().try_for_each(|name| fs::remove_file(self.paths.outbox.join(name)))?;
+        Ok(item_count)
+    }
+
+    /// Scores a stored batch, and stores its results. Returns the number of failed items.
+    pub(super) fn score(
+        &self,
+        stored_batch: u32,
+        score_batch: &mut ScoreFn<'_>,
+    ) -> io::Result<u32> {
+        let item_count = self.fetch_item_list()?;
+        let path = self.paths.outbox.join(BATCH_FILE);
+        let failed_count = self.score_to_file(stored_batch, item_count, &path, score_batch)?;
+        let size_bytes = fs::metadata(&path)?.len();
+        self.agent.put(&self.copy_name(stored_batch), size_bytes, "a finished batch")?;
+        Ok(failed_count)
+    }
+
+    /// Merges the stored batches into the output `results`, and stores that. A batch that no
+    /// coordinator has is scored again. Returns the number of failed items.
+    pub(super) fn merge(&self, score_batch: &mut ScoreFn<'_>) -> io::Result<u32> {
+        let item_count = self.fetch_item_list()?;
+        let stored_batch_count =
+            item_count.div_ceil(stored_batch_size(item_count, self.local_store.batch_size));
+        let batch_path = self.local_store.list_dir.join(BATCH_FILE);
+        // An interrupted merge must not leave a `results.jsonl` that lacks items.
+        let partial_path = self.paths.results_dir.join("results.partial");
+        let mut partial_file =
+            File::create(&partial_path).map_err(error_context("write", &partial_path))?;
+        for stored_batch in 0..stored_batch_count {
+            if !self.agent.get_batch_file(&self.copy_name(stored_batch), BATCH_FILE, &batch_path)? {
+                log_to_stderr(format_args!(
+                    "scoring batch {stored_batch} again: no coordinator has its results"
+                ));
+                self.score_to_file(stored_batch, item_count, &batch_path, score_batch)?;
+            }
+            io::copy(&mut File::open(&batch_path)?, &mut partial_file)
+                .map_err(error_context("write", &partial_path))?;
+        }
+        let failed_path = self.paths.results_dir.join("failed.jsonl");
+        let failed_count =
+            write_file(&failed_path, |file| write_failed_items(&partial_path, file))?;
+        let size_bytes = partial_file.metadata()?.len() + fs::metadata(&failed_path)?.len();
+        fs::rename(&partial_path, self.paths.results_dir.join("results.jsonl"))?;
+        self.agent.put(RESULTS_OUTPUT, size_bytes, "the merged results")?;
+        Ok(failed_count)
+    }
+
+    /// Downloads the item list, unless this worker has it. Returns the number of items.
+    fn fetch_item_list(&self) -> io::Result<u32> {
+        let list_dir = &self.local_store.list_dir;
+        if !LIST_FILES.iter().all(|name| list_dir.join(name).exists()) {
+            fs::create_dir_all(list_dir).map_err(error_context("create", list_dir))?;
+            for name in LIST_FILES {
+                self.agent.get_list_file(&self.copy_name("items"), name, &list_dir.join(name))?;
+            }
+        }
+        self.local_store.read_item_count()
+    }
+
+    /// Writes the result lines of a stored batch to `path`. Returns the number of failed items.
+    fn score_to_file(
+        &self,
+        stored_batch: u32,
+        item_count: u32,
+        path: &Path,
+        score_batch: &mut ScoreFn<'_>,
+    ) -> io::Result<u32> {
+        write_file(path, |file| {
+            let mut failed_count = 0;
+            for batch in batches_of(stored_batch, item_count, self.local_store.batch_size) {
+                let outcomes = score_batch(batch)?;
+                write_outcomes(file, &outcomes)?;
+                failed_count += count_failures(&outcomes);
+            }
+            Ok(failed_count)
+        })
+    }
+
+    /// The name of a copy, as `yard_core::batch::BatchCopy` parses it.
+    fn copy_name(&self, suffix: impl std::fmt::Display) -> String {
+        format!(".batch-{}-{suffix}", self.list_id)
+    }
+}
+
+fn write_file<T>(
+    path: &Path,
+    fill: impl FnOnce(&mut BufWriter<File>) -> io::Result<T>,
+) -> io::Result<T> {
+    let write = || -> io::Result<T> {
+        let mut file = BufWriter::new(File::create(path)?);
+        let value = fill(&mut file)?;
+        file.into_inner()?;
+        Ok(value)
+    };
+    // Errors from `fill` that are not OS errors already have a complete message.
+    write().map_err(|cause| {
+        if cause.raw_os_error().is_some() { error_context("write", path)(cause) } else { cause }
+    })
+}
