@@ -51,6 +51,13 @@ impl FileQuery {
     async fn locate(&self, user: &AuthenticatedUser, job_id: u64) -> Result<v1::FilePlace> {
         let FileQuery { path, mut node, task, attempt, .. } = self.clone();
         let path = path.trim_matches('/').to_string();
+        let task = match task {
+            None => user.client.job(v1::GetJobRequest { job_id }).await?.batch.and_then(
+                // Only one worker of a batch scoring job has its results.
+                |status| status.results_task,
+            ),
+            Some(_) => task,
+        };
         crate::queries::require_task_if_array(user, job_id, task).await?;
         if node.is_empty() || path.is_empty() {
             let request = v1::ListOutputsRequest { job_id, task, attempt, warnings_only: false };

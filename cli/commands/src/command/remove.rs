@@ -41,7 +41,8 @@ impl JobToRemove {
             }
         }
         external_paths.extend(spec.logs.dir.as_ref().map(|dir| dir.to_string()));
-        external_paths.extend(spec.batch.as_ref().map(|batch| batch.output.to_string()));
+        let batch_with_directory = spec.batch.as_ref().filter(|batch| !batch.is_managed());
+        external_paths.extend(batch_with_directory.map(|batch| batch.output.to_string()));
         let writable_mounts = spec.mounts.iter().filter(|mount| !mount.read_only);
         external_paths.extend(writable_mounts.map(|mount| mount.path.to_string()));
         external_paths.sort();

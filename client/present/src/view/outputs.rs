@@ -10,6 +10,7 @@ use crate::view::state::has_ended;
 use serde_json::Value;
 use yard_common::limits::{CODE_BYTES_MAX, CODE_FILES_MAX};
 use yard_common::spec::JobSpec;
+use yard_common::spec::batch::Batch;
 use yard_common::spec::storage::Output;
 use yard_proto::v1;
 
@@ -24,6 +25,10 @@ pub fn render(
     let mut text = String::new();
     for (name, output) in &spec.outputs.0 {
         let name = name.as_str();
+        // The section `batch` describes these results.
+        if spec.has_managed_batch() && name == Batch::RESULTS_OUTPUT {
+            continue;
+        }
         let mut lines = match output {
             Output::Path(path) => vec![format!("{path}, the path set in the job")],
             Output::Under { under, suffix } => {

@@ -1,6 +1,7 @@
 //! The status of a search or a batch scoring job as a whole, for `yard run`, `yard show` and
 //! `yard why`.
 
+use super::batch_results::ResultsLocation;
 use super::metrics::format_number;
 use super::search;
 use crate::text;
@@ -21,6 +22,7 @@ pub fn summary(response: &GetJobResponse) -> Option<String> {
         failed: failed_count,
         items_per_second,
         merged: is_merged,
+        ..
     } = response.batch?;
     if item_count == 0 {
         return Some("the items have not been listed".into());
@@ -43,7 +45,7 @@ pub fn summary(response: &GetJobResponse) -> Option<String> {
 pub fn result_line(response: &GetJobResponse) -> Option<String> {
     let merged_status = response.batch.filter(|status| status.merged);
     let results_line =
-        merged_status.map(|_| format!("results: {}", batch_output_path(response, "results.jsonl")));
+        merged_status.map(|_| format!("results: {}", ResultsLocation::of(response).results()));
     results_line.or_else(|| search::best_line(response.search.as_ref()?))
 }
 
@@ -58,11 +60,9 @@ pub fn warnings(response: &GetJobResponse) -> Vec<String> {
         return trial_warnings.chain(failure_limit_warning(response)).collect();
     };
     let failed_worker_count = job.counts.map_or(0, |counts| counts.failed);
-    let failure_location = if batch.merged {
-        batch_output_path(response, "failed.jsonl")
-    } else {
-        "the workers' logs".into()
-    };
+    let location = ResultsLocation::of(response);
+    let failure_location = location.file("failed.jsonl").filter(|_| batch.merged);
+    let failure_location = failure_location.unwrap_or_else(|| "the workers' logs".into());
     let possible_warnings = [
         (batch.failed > 0).then(|| {
             format!("{} failed; see {failure_location}", text::count(batch.failed.into(), "item"))
@@ -74,12 +74,8 @@ pub fn warnings(response: &GetJobResponse) -> Vec<String> {
                 job.id
             )
         }),
-        (job.ended.is_some() && !batch.merged && batch.done > 0).then(|| {
-            format!(
-                "the results were not merged; finished batches are in {}",
-                batch_output_path(response, &format!(".yard-{}", job.id))
-            )
-        }),
+        (job.ended.is_some() && !batch.merged && batch.done > 0)
+            .then(|| format!("the results were not merged; {}", location.finished_batches(job.id))),
     ];
     possible_warnings.into_iter().flatten().collect()
 }
@@ -113,13 +109,6 @@ pub(crate) fn remaining_ms(response: &GetJobResponse) -> Option<u64> {
     let seconds = f64::from(batch.items - batch.done) / batch.items_per_second;
     let is_running = response.job.as_ref()?.allocations > 0;
     is_running.then_some((seconds * 1_000.0) as u64)
-}
-
-/// The path of the file `name` in the output directory of a batch scoring job.
-fn batch_output_path(response: &GetJobResponse, name: &str) -> String {
-    let batch_spec = JobSpec::from_json(&response.spec).ok().and_then(|spec| spec.batch.clone());
-    let Some(batch_spec) = batch_spec else { return name.into() };
-    format!("{}/{name}", batch_spec.output.as_str().trim_end_matches('/'))
 }
 
 // Former names, which released programs use.

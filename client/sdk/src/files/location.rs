@@ -4,6 +4,7 @@
 //! The text before the colon is a job selector, or `mount` for a volume. So in the form with a
 //! colon, a job that is named `mount` must be selected by its id.
 
+use super::batch_results::select_results_task;
 use super::remote::{RemoteFiles, TaskFiles};
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind};
@@ -187,6 +188,7 @@ impl FileLocation {
                 return single_task_files(v1::FilePlace { root, path, ..location.clone() });
             }
         }
+        let selected_job = select_results_task(cluster, selected_job, &location).await?;
         let task_files = selected_task_files(
             cluster,
             &selected_job,

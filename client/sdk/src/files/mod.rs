@@ -1,5 +1,6 @@
 //! Locates and downloads the files of jobs and volumes.
 
+mod batch_results;
 pub mod download;
 mod location;
 mod remote;
