@@ -17,6 +17,7 @@ mod agent_restart;
 mod api_example;
 mod array;
 mod batch;
+mod batch_managed;
 #[path = "../shared/calls.rs"]
 mod calls;
 #[path = "../checkers/mod.rs"]

@@ -205,4 +205,10 @@ fn a_batch_worker_runs_in_an_image() {
     jobs.await_success(&jobs.submit(&format!("image: '{reference}'\n{batch_fields}"), script));
     let results = std::fs::read_to_string(work_dir.join("out/results.jsonl")).unwrap();
     assert_eq!(results, "{\"item\":\"a\",\"result\":7}\n");
+
+    let fields = format!("image: '{reference}'\ncode: .\nbatch: {{items: in.txt}}");
+    let job = jobs.submit(&fields, script);
+    jobs.await_success(&job);
+    let location = format!("{job}:results/results.jsonl");
+    assert_eq!(cluster.yard(&["files", "cat", &location]).run_ok().stdout, results);
 }

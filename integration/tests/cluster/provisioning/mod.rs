@@ -1,5 +1,6 @@
 //! Managed pools: services, providers and their machines.
 
+mod batch;
 mod budgets;
 mod crashes;
 mod demand;
