@@ -204,6 +204,28 @@ fn a_spot_machine_copies_a_large_output_right_after_the_job() {
 }
 
 #[test]
+fn a_spot_machine_copies_long_logs_and_undeclared_files_but_not_a_tiny_attempt() {
+    let cluster = Cluster::start(1);
+    create_local_pool(&cluster, "p", &["--max", "1", "--idle", "1h", "--spot"]);
+    fs::write(cluster.home.work_dir().join("README"), "code").expect("a file can be written");
+    let tiny_job = run_in_pool(&cluster, &["--code", "."], "echo tiny", 0);
+    // The log has 4.8 MB, which is more than a log replica holds.
+    let log_job = run_in_pool(&cluster, &[], "seq 700000", 0);
+    let notes_job = run_in_pool(&cluster, &["--code", "."], "echo notes > notes.txt", 0);
+    // The copies are the logs of the last two jobs, and the undeclared files. They are made in the
+    // order of the jobs, so a copy of the first job would displace the last one.
+    await_true("both jobs are copied", || stored_copies(&cluster, COORDINATOR, "pack").len() >= 3);
+    local_agent(&cluster, &await_machines(&cluster, "p", 1, "Idle")[0]).kill();
+    await_empty_pool(&cluster);
+    assert_eq!(stored_copies(&cluster, COORDINATOR, "pack").len(), 3);
+    assert_eq!(cluster.yard(&["logs", &tiny_job]).run_ok().stdout, "tiny\n");
+    let logs = cluster.yard(&["logs", &log_job, "--raw"]).run_ok();
+    assert!(logs.stdout == seq_output(700_000), "{}", logs.stderr);
+    let notes = cluster.yard(&["files", "cat", &format!("{notes_job}:workdir/notes.txt")]).run_ok();
+    assert_eq!(notes.stdout, "notes\n");
+}
+
+#[test]
 #[ignore = "slow: needs three coordinators"]
 fn evacuated_copies_outlive_the_coordinator_that_received_them() {
     let cluster = Cluster::start(1);

@@ -4,7 +4,7 @@
 use super::unsaved::EvacuationProblem;
 use super::upload::{CopyItem, CopySource, Uploader};
 use super::{TaskAttempt, run_blocking, uncopied_data};
-use crate::limits::{CODE_BYTES_MAX, CODE_FILES_MAX, OUTPUT_NOTE_BYTES_MAX, TRANSFER_DEPTH_MAX};
+use crate::limits::{OUTPUT_NOTE_BYTES_MAX, TRANSFER_DEPTH_MAX};
 use crate::session::SessionState;
 use crate::session::data::list_outputs;
 use nix::unistd::{Uid, User};
@@ -84,24 +84,6 @@ pub(super) fn list_names(directory: &Path) -> io::Result<Vec<String>> {
         entries => entries?,
     };
     entries.map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned())).collect()
-}
-
-/// Whether an attempt has an output that is too large for `crate::staging` to copy when the attempt
-/// finishes. That module stores each copy as a bundle, with the same size limits as a job's code.
-/// Returns `None` if the attempt may still be running.
-pub(super) fn has_large_output(paths: &Paths, attempt: TaskAttempt) -> Option<bool> {
-    let Some(record) = OutputRecord::read(&attempt.directory(paths)) else {
-        let has_assignment =
-            yard_agent_base::logs::Retention::new(paths).has_assignment(attempt.job);
-        return (!has_assignment).then_some(false);
-    };
-    let outputs_dir = paths.outputs(attempt.job, attempt.task, attempt.number);
-    let mut sizes =
-        record.outputs.iter().map(|output| directory_size(&outputs_dir.join(&output.name)));
-    let is_shim_gone = !paths.shim_dir(record.assignment).exists();
-    is_shim_gone.then(|| {
-        sizes.any(|size| size.bytes > CODE_BYTES_MAX || size.file_count as usize > CODE_FILES_MAX)
-    })
 }
 
 /// Copies the files of an attempt, and returns the problems that left data unsaved.

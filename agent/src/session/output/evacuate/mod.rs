@@ -3,6 +3,7 @@
 //!
 //! - `attempt`: finds the attempts on this node, and the copies that each of them needs
 //! - `checkpoint`: uploads the parts of managed checkpoints
+//! - `early_copy`: on a spot VM, copies finished attempts without waiting for an evacuation
 //! - `log_archive`: the logs of an attempt as an archive
 //! - `upload`: stores one archive on two coordinators
 //! - `unsaved`: summarizes for the leader all data that the evacuation has not saved
@@ -17,6 +18,7 @@
 
 mod attempt;
 mod checkpoint;
+mod early_copy;
 mod local_data;
 mod log_archive;
 mod metrics;
@@ -89,9 +91,9 @@ impl EvacuationState {
 /// Serves evacuation requests until the future is dropped.
 pub(super) async fn run(session: &SessionState) -> Infallible {
     let mut requests = session.evacuation.request.subscribe();
-    // When to retry the early copy of each attempt that was checked for large outputs; `None` means
-    // that no retry is needed.
-    let mut large_output_retry_times: BTreeMap<TaskAttempt, Option<Instant>> = BTreeMap::new();
+    // When to retry the early copy of each finished attempt that was checked; `None` means that no
+    // retry is needed.
+    let mut early_copy_retry_times: BTreeMap<TaskAttempt, Option<Instant>> = BTreeMap::new();
     // The same schedule for the copies that an idle node makes.
     let mut idle_copy_retry_times = BTreeMap::new();
     let mut attempts_with_lost_metrics = BTreeSet::new();
@@ -108,7 +110,8 @@ pub(super) async fn run(session: &SessionState) -> Infallible {
             }
         } else if request.copy_after_each_attempt || session.evacuation.may_power_off {
             if request.copy_after_each_attempt {
-                copy_large_outputs_early(session, &mut large_output_retry_times, &requests).await;
+                early_copy::copy_finished_attempts(session, &mut early_copy_retry_times, &requests)
+                    .await;
             }
             if session.evacuation.may_power_off {
                 uncopied_data::copy_while_idle(session, &mut idle_copy_retry_times, &requests)
@@ -228,40 +231,6 @@ async fn copy_remaining(
     results.sort_by_key(|(attempt, _)| *attempt);
     *remaining_attempts = Some(results.iter().map(|(attempt, _)| *attempt).collect());
     Ok(results.into_iter().flat_map(|(_, problems)| problems).collect())
-}
-
-/// Copies the finished attempts that have large outputs. A new request takes effect after the
-/// current attempt, so that a drain does not restart a long upload.
-async fn copy_large_outputs_early(
-    session: &SessionState,
-    retry_times: &mut BTreeMap<TaskAttempt, Option<Instant>>,
-    requests: &watch::Receiver<Evacuate>,
-) {
-    let Ok(mut attempts) = list_attempts(&session.paths).await else { return };
-    retry_times.retain(|attempt, _| attempts.binary_search(attempt).is_ok());
-    let is_due =
-        |retry_at: &Option<Instant>| retry_at.is_some_and(|due_at| due_at <= Instant::now());
-    attempts.retain(|attempt| retry_times.get(attempt).is_none_or(is_due));
-    let paths = session.paths.clone();
-    let classify_attempts = move || {
-        let classify_attempt =
-            |candidate| Some((candidate, attempt::has_large_output(&paths, candidate)?));
-        attempts.into_iter().filter_map(classify_attempt).collect::<Vec<_>>()
-    };
-    let uploader = Uploader::new(session);
-    for (attempt, is_large) in spawn_blocking(classify_attempts).await.unwrap_or_default() {
-        if requests.has_changed().unwrap_or(true) {
-            return;
-        }
-        let mut retry_at = None;
-        if is_large
-            && let Some(problem) = attempt::copy_attempt(session, &uploader, attempt).await.first()
-        {
-            tracing::warn!(job = %attempt.job, why = problem.reason, "cannot copy a large output");
-            retry_at = Some(Instant::now() + EARLY_COPY_RETRY_DELAY);
-        }
-        retry_times.insert(attempt, retry_at);
-    }
 }
 
 async fn list_attempts(paths: &Paths) -> Result<Vec<TaskAttempt>, String> {

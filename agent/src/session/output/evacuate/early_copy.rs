@@ -1,0 +1,115 @@
+//! Early copies: a spot VM may disappear without notice, so it copies each finished attempt that
+//! has data of which the coordinators have no copy.
+//!
+//! Small outputs and short logs are copied on every node. An attempt that has nothing else is
+//! skipped, so that an array of tiny tasks is not copied twice.
+
+use super::upload::Uploader;
+use super::{EARLY_COPY_RETRY_DELAY, TaskAttempt, attempt, run_blocking};
+use crate::limits::{CODE_BYTES_MAX, CODE_FILES_MAX, LOG_REPLICA_HEAD_BYTES};
+use crate::session::SessionState;
+use std::collections::{BTreeMap, BTreeSet};
+use std::{fs, io};
+use tokio::sync::watch;
+use tokio::time::Instant;
+use yard_agent_base::logs::{AttemptLogs, WriterId};
+use yard_agent_base::output_record::OutputRecord;
+use yard_agent_base::output_size::directory_size;
+use yard_agent_base::paths::{Paths, parse_assignment_tag};
+use yard_agent_base::shim_dir::SHIM_INPUT_FILE;
+use yard_agent_shim::launch::ShimInput;
+use yard_proto::internal::Evacuate;
+
+/// Copies the finished attempts that need an early copy. `retry_times` has the time of the next try
+/// for each attempt that was already checked; `None` means that no retry is needed. A new request
+/// takes effect after the current attempt, so that a drain does not restart a long upload.
+pub(super) async fn copy_finished_attempts(
+    session: &SessionState,
+    retry_times: &mut BTreeMap<TaskAttempt, Option<Instant>>,
+    requests: &watch::Receiver<Evacuate>,
+) {
+    let Ok(mut attempts) = super::list_attempts(&session.paths).await else { return };
+    retry_times.retain(|attempt, _| attempts.binary_search(attempt).is_ok());
+    let is_due =
+        |retry_at: &Option<Instant>| retry_at.is_some_and(|due_at| due_at <= Instant::now());
+    attempts.retain(|attempt| retry_times.get(attempt).is_none_or(is_due));
+    if attempts.is_empty() {
+        return;
+    }
+    let paths = session.paths.clone();
+    let classify_attempts = move || {
+        // List these after the attempts: an assignment exists before its attempts have logs.
+        let unreleased_attempts = list_unreleased_attempts(&paths)?;
+        attempts.retain(|attempt| !unreleased_attempts.contains(attempt));
+        let classify = |attempt| (attempt, needs_early_copy(&paths, attempt));
+        Ok(attempts.into_iter().map(classify).collect::<Vec<_>>())
+    };
+    let uploader = Uploader::new(session);
+    for (attempt, needs_copy) in run_blocking(classify_attempts).await.unwrap_or_default() {
+        if requests.has_changed().unwrap_or(true) {
+            return;
+        }
+        let mut retry_at = None;
+        if needs_copy
+            && let Some(problem) = attempt::copy_attempt(session, &uploader, attempt).await.first()
+        {
+            tracing::warn!(job = %attempt.job, why = problem.reason, "cannot copy a job's results");
+            retry_at = Some(Instant::now() + EARLY_COPY_RETRY_DELAY);
+        }
+        retry_times.insert(attempt, retry_at);
+    }
+}
+
+/// The attempts of the node's assignments. Their files may still change.
+fn list_unreleased_attempts(paths: &Paths) -> io::Result<BTreeSet<TaskAttempt>> {
+    let mut attempts = BTreeSet::new();
+    let names = attempt::list_names(&paths.shim_dirs_root())?;
+    for id in names.iter().filter_map(|name| parse_assignment_tag(name)) {
+        // Without a complete input, the assignment has not started yet, or was just released.
+        let bytes = match fs::read(paths.shim_dir(id).join(SHIM_INPUT_FILE)) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            bytes => bytes?,
+        };
+        let Ok(ShimInput { assignment, chain, .. }) = ShimInput::from_bytes(&bytes) else {
+            continue;
+        };
+        let job = assignment.job;
+        attempts.extend(chain.tasks().map(|(task, number)| TaskAttempt { job, task, number }));
+    }
+    Ok(attempts)
+}
+
+fn needs_early_copy(paths: &Paths, attempt: TaskAttempt) -> bool {
+    may_exceed_log_replicas(paths, attempt) || has_uncopied_files(paths, attempt)
+}
+
+/// Whether the log replicas may lack part of an attempt's logs. They have nothing of a launcher's
+/// logs, and drop data after the head of a stream that grows quickly. The prepare log does not
+/// count, since most attempts have one.
+fn may_exceed_log_replicas(paths: &Paths, attempt: TaskAttempt) -> bool {
+    let logs = AttemptLogs::new(paths, attempt.job, attempt.task, attempt.number);
+    // If the logs cannot be listed, the copy reports the cause.
+    let Ok(streams) = logs.streams() else { return true };
+    let mut rank_bytes = 0u64;
+    for stream in streams {
+        match stream.writer {
+            WriterId::Rank(_) => rank_bytes = rank_bytes.saturating_add(stream.size),
+            WriterId::Launcher if stream.size > 0 => return true,
+            WriterId::Launcher | WriterId::Prepare => {}
+        }
+    }
+    rank_bytes > LOG_REPLICA_HEAD_BYTES
+}
+
+/// Whether an attempt has undeclared files, or an output that is too large for `crate::staging` to
+/// copy when the attempt finishes. That module stores each copy as a bundle, with the same size
+/// limits as a job's code.
+fn has_uncopied_files(paths: &Paths, attempt: TaskAttempt) -> bool {
+    let Some(record) = OutputRecord::read(&attempt.directory(paths)) else { return false };
+    let outputs_dir = paths.outputs(attempt.job, attempt.task, attempt.number);
+    let size_of = |name: &str| directory_size(&outputs_dir.join(name));
+    let mut output_sizes = record.outputs.iter().map(|output| size_of(&output.name));
+    record.undeclared_files.as_ref().is_some_and(|files| size_of(&files.name).file_count > 0)
+        || output_sizes
+            .any(|size| size.bytes > CODE_BYTES_MAX || size.file_count as usize > CODE_FILES_MAX)
+}
