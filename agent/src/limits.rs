@@ -191,3 +191,10 @@ pub const SAMPLE_ROUNDS_MAX: usize = 32;
 /// Parts of checkpoints that other nodes download from this one concurrently. Further nodes use
 /// another copy, or try again.
 pub const PEER_CHECKPOINT_DOWNLOADS_MAX: usize = 16;
+
+/// How many times a spare tries to prefetch a job's data. After that, it fetches the data when it
+/// takes over.
+pub const PREFETCH_TRIES_MAX: u32 = 5;
+/// Bytes of a failed package prefetch's messages that are kept for the agent's log. Earlier ones
+/// are dropped.
+pub const PREFETCH_MESSAGE_BYTES_MAX: usize = 2_048;

@@ -42,6 +42,7 @@ pub fn run_subprogram(name: &OsStr, args: impl Iterator<Item = OsString>) -> Opt
         // Prints the archive of a directory.
         "pack" => code::pack_main(args),
         "pmix-server" => pmix::main(args),
+        "prefetch-packages" => shim::prefetch_packages_main(args),
         "python-packages" => packages::python_packages_main(),
         "read-metrics" => metric_reader::main(args),
         "run-batches" => helper::batch::main(args),

@@ -105,6 +105,8 @@ capabilities! {
     EGRESS "egress" "0.8.0" Probed "network restrictions",
     /// The agent also holds replicas of other nodes' checkpoints.
     MANAGED_CHECKPOINTS "checkpoint.managed" "0.13.0" Always "checkpoints without checkpoint.dir",
+    /// No job requires this capability: any other spare fetches the data when it takes over.
+    SPARE_PREFETCH "spare.prefetch" "0.13.0" Always "prefetching on spare nodes",
 }
 
 /// The major, minor and patch number of a version such as `0.5.0` or `0.5.0-rc1`.

@@ -74,6 +74,13 @@ impl Paths {
         self.shim_dirs_root().join(assignment_tag(id))
     }
 
+    /// The directory in which a spare prefetches the data of an assignment that it may have to run.
+    /// It is among the shims' directories, so the cache entries that it lists are not evicted.
+    #[must_use]
+    pub fn spare_dir(&self, id: AssignmentId) -> PathBuf {
+        self.shim_dirs_root().join(spare_tag(id))
+    }
+
     /// The parent of the scratch directories of all jobs.
     #[must_use]
     pub fn scratch_root(&self) -> PathBuf {
@@ -200,6 +207,7 @@ impl Paths {
 
 /// The name of the subdirectory for outputs in an attempt's log directory.
 pub const OUTPUTS_DIR: &str = "outputs";
+const SPARE_TAG_PREFIX: &str = "spare-";
 
 /// An assignment's tag, `ALLOCATION-GROUP`, such as `57-0`: the id of its allocation, and the index
 /// of its node group (a job can request several groups of nodes, with different resources). The tag
@@ -218,6 +226,20 @@ pub fn parse_assignment_tag(tag: &str) -> Option<AssignmentId> {
         group_index: group.parse().ok()?,
     };
     (assignment_tag(id) == tag).then_some(id)
+}
+
+/// The name of the directory and the cgroup of a spare's prefetch, such as `spare-57-0`. It is no
+/// assignment's tag, because an agent that finds processes of an unknown assignment resets its
+/// state.
+#[must_use]
+pub fn spare_tag(id: AssignmentId) -> String {
+    format!("{SPARE_TAG_PREFIX}{}", assignment_tag(id))
+}
+
+/// Parses a name that [`spare_tag`] produced.
+#[must_use]
+pub fn parse_spare_tag(tag: &str) -> Option<AssignmentId> {
+    parse_assignment_tag(tag.strip_prefix(SPARE_TAG_PREFIX)?)
 }
 
 #[cfg(test)]

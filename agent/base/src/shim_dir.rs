@@ -60,6 +60,9 @@ pub const LAST_CAPTURE_FILE: &str = "last-capture";
 /// The checkpoint that the attempt resumes from, with notes for the user.
 pub const RESUME_CHOICE_FILE: &str = "resume";
 
+/// In the directory of a spare's prefetch, the job's scratch directory.
+pub const SPARE_SCRATCH_DIR: &str = "scratch";
+
 /// Writes a line to the shim's log. Unlike `eprintln!`, does not panic if the disk is full.
 pub fn log(text: std::fmt::Arguments<'_>) {
     let _ = writeln!(std::io::stderr(), "{text}");

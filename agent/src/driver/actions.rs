@@ -447,7 +447,8 @@ impl EventLoop {
     }
 }
 
-fn write_shim_input(directory: &Path, shim_input: &ShimInput) -> std::io::Result<()> {
+/// Creates a shim's directory with its input file.
+pub(crate) fn write_shim_input(directory: &Path, shim_input: &ShimInput) -> std::io::Result<()> {
     let bytes = shim_input.to_bytes();
     if bytes.len() > ASSIGNMENT_DETAIL_BYTES_MAX {
         let message = format!(

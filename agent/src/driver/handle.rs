@@ -195,6 +195,8 @@ pub struct DriverHandle {
     thread: Option<JoinHandle<()>>,
     result_rx: Option<oneshot::Receiver<Result<(), DriverError>>>,
     recovered_state: RecoveredState,
+    /// The settings that the node's shims receive.
+    pub(crate) node_settings: NodeSettings,
     cleanup_failure_rx: watch::Receiver<Option<CleanupFailure>>,
 }
 
@@ -223,7 +225,7 @@ impl Driver {
             Err(error) => drop(ready_tx.send(Err(error))),
             Ok(event_loop) => {
                 let recovered_state = event_loop.recovered_state();
-                if ready_tx.send(Ok(recovered_state)).is_ok() {
+                if ready_tx.send(Ok((recovered_state, event_loop.settings.clone()))).is_ok() {
                     drop(result_tx.send(event_loop.run()));
                 }
             }
@@ -232,13 +234,15 @@ impl Driver {
         let thread = builder
             .spawn(run)
             .map_err(|source| DriverError::Io { step: "start the event loop thread", source })?;
-        let recovered_state = ready_rx.await.map_err(|_| DriverError::Stopped)??;
+        let (recovered_state, node_settings) =
+            ready_rx.await.map_err(|_| DriverError::Stopped)??;
         Ok(DriverHandle {
             request_tx,
             wake_tx,
             thread: Some(thread),
             result_rx: Some(result_rx),
             recovered_state,
+            node_settings,
             cleanup_failure_rx,
         })
     }

@@ -29,6 +29,7 @@ mod standby;
 mod trash;
 mod unresponsive_shims;
 
+pub(crate) use actions::write_shim_input;
 pub use handle::{
     AssignmentStatus, Driver, DriverError, DriverHandle, DriverOptions, ReleasedAssignment,
 };

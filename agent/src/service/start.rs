@@ -168,6 +168,7 @@ impl AgentDaemon {
             log_export_problems: status_channels.log_export_problems,
             evacuation: output::EvacuationState::new(options.power_off.is_enabled()),
             lost_logs: output::LostLogs::default(),
+            spare_assignments: watch::Sender::default(),
             requested_check_number: requested_check_number_tx,
             path_checks: watch::Sender::new(None),
             volume_mounter: Arc::new(VolumeMounter::new(
@@ -571,6 +572,9 @@ impl Startup {
             volumes: session.volume_mounter.clone(),
             file_server: session.file_server.clone(),
         });
+        let spare_rx = session.spare_assignments.subscribe();
+        let prefetch = staging::prefetch::run(context.clone(), spare_rx, self.tasks.stop_token());
+        self.tasks.spawn("prefetch", prefetch);
         self.tasks.spawn("stages", staging::run(context, stage_rx, self.tasks.stop_token()));
     }
 

@@ -4,6 +4,9 @@
 //!
 //! A *group* is a set of a gang's nodes with the same command and resources.
 
+use super::SessionState;
+use crate::accounts::default_login;
+use crate::limits::NODE_ASSIGNMENTS_MAX;
 use thiserror::Error;
 use yard_agent_base::cgroup::GrantedGpu;
 use yard_agent_shim::launch::{AssignmentDetails, DisplayIndexRange, GangNode, TaskParams};
@@ -21,7 +24,7 @@ use yard_core::command::Inventory;
 use yard_core::launch::LaunchSpec;
 use yard_proto::convert::ConvertError;
 use yard_proto::internal as wire;
-use yard_proto::internal::{AssignmentDetailsMessage, ChainTaskRange};
+use yard_proto::internal::{AssignmentDetailsMessage, ChainTaskRange, SpareAssignments};
 
 /// Why assignment details are rejected.
 #[derive(Clone, Debug, PartialEq, Eq, Error)]
@@ -54,6 +57,37 @@ pub(crate) enum DetailsError {
 }
 
 type Result<T> = std::result::Result<T, DetailsError>;
+
+/// Decodes the details of an assignment. Invalid ones are logged, and yield `None`.
+pub(super) fn decode(
+    session: &SessionState,
+    message: AssignmentDetailsMessage,
+    feature_level: FeatureLevel,
+) -> Option<(AssignmentId, AssignmentDetails)> {
+    let allocation = message.allocation_id;
+    let decode_result = assignment_id(&message)
+        .and_then(|id| Ok((id, to_assignment_details(message, &session.inventory.borrow())?)));
+    let (id, mut details) = decode_result
+        .inspect_err(
+            |error| tracing::error!(allocation, %error, "rejected invalid assignment details"),
+        )
+        .ok()?;
+    if session.accounts.is_some() && details.login.is_none() {
+        details.login = Some(default_login(&details.owner));
+    }
+    Some((id, AssignmentDetails { feature_level, ..details }))
+}
+
+/// Replaces the assignments whose data this node prefetches as a spare.
+pub(super) fn accept_spare_assignments(
+    session: &SessionState,
+    list: SpareAssignments,
+    feature_level: FeatureLevel,
+) {
+    let messages = list.details.into_iter().take(NODE_ASSIGNMENTS_MAX);
+    let assignments = messages.filter_map(|message| decode(session, message, feature_level));
+    session.spare_assignments.send_replace(assignments.collect());
+}
 
 /// The id of the assignment that a message describes.
 pub(crate) fn assignment_id(message: &AssignmentDetailsMessage) -> Result<AssignmentId> {

@@ -45,6 +45,7 @@ use crate::cluster::{Cluster, link};
 use crate::file_server::FileServer;
 use crate::peers::Arbiter;
 use crate::setup::SetupTarget;
+use crate::staging::prefetch::SpareAssignmentMap;
 use crate::volume_health::VolumeMounter;
 use crate::{cloud, driver};
 use std::path::PathBuf;
@@ -114,6 +115,8 @@ pub(crate) struct SessionState {
     pub(crate) log_export_problems: watch::Sender<Vec<v1::LateOutput>>,
     /// The node's work for managed checkpoints, and their archives.
     pub(crate) checkpoints: Arc<NodeCheckpoints>,
+    /// The assignments whose data the node prefetches as a spare.
+    pub(crate) spare_assignments: watch::Sender<SpareAssignmentMap>,
     /// The leader's request to copy outputs and logs to the coordinators, and the node's answer.
     pub(crate) evacuation: output::EvacuationState,
     /// The finished attempts whose logs must be replicated again, because the coordinators have

@@ -8,7 +8,6 @@
 use super::data::{self, DataRequests};
 use super::report_queue::ReportQueue;
 use super::{SessionState, detail, health};
-use crate::accounts::default_login;
 use crate::cluster::Cluster;
 use crate::cluster::link::{self, LeaderRelay, Route};
 use crate::driver::DriverError;
@@ -383,6 +382,7 @@ impl ControlStream<'_> {
             | Inbound::PreloadImages(_)
             | Inbound::Evacuate(_)
             | Inbound::CheckpointWork(_)
+            | Inbound::SpareAssignments(_)
             | Inbound::FileServer(_)
             | Inbound::ArbiterTerms(_)
                 if welcomed_at.is_none() =>
@@ -395,6 +395,9 @@ impl ControlStream<'_> {
             }
             Inbound::DataCall(call) => self.data_requests.spawn_handler(call),
             Inbound::Evacuate(request) => self.shared.evacuation.set_request(request),
+            Inbound::SpareAssignments(list) => {
+                detail::accept_spare_assignments(self.shared, list, self.feature_level)
+            }
             Inbound::CheckpointWork(work) => {
                 self.shared
                     .checkpoints
@@ -567,23 +570,7 @@ impl ControlStream<'_> {
         {
             return Err(StreamError::TooManyBufferedDetails(self.buffered_details_bytes));
         }
-        let inventory = self.shared.inventory.borrow();
-        let allocation = message.allocation_id;
-        let decode_result = detail::assignment_id(&message)
-            .and_then(|id| Ok((id, detail::to_assignment_details(message, &inventory)?)));
-        drop(inventory);
-        match decode_result {
-            Ok((id, mut details)) => {
-                if self.shared.accounts.is_some() && details.login.is_none() {
-                    details.login = Some(default_login(&details.owner));
-                }
-                self.buffered_details
-                    .insert(id, AssignmentDetails { feature_level: self.feature_level, ..details });
-            }
-            Err(error) => {
-                tracing::error!(allocation, %error, "rejected invalid assignment details")
-            }
-        }
+        self.buffered_details.extend(detail::decode(self.shared, message, self.feature_level));
         Ok(())
     }
 

@@ -183,6 +183,7 @@ impl SimulatedStreamHandler<'_> {
             | Inbound::PreloadImages(_)
             | Inbound::Evacuate(_)
             | Inbound::CheckpointWork(_)
+            | Inbound::SpareAssignments(_)
             | Inbound::FileServer(_) => {}
         }
         Ok(())

@@ -16,6 +16,7 @@ mod input_source;
 mod inputs;
 mod mounts;
 mod outputs;
+pub(crate) mod prefetch;
 mod run;
 mod secrets;
 

@@ -126,12 +126,7 @@ impl StageRunner {
 /// assignment.
 async fn fetch(context: &Arc<StageContext>, id: AssignmentId) -> Result<(), StartFailure> {
     let staged = load_assignment(context, id)?;
-    // Create the account first, because stages make it the owner of files.
-    if let (Some(accounts), Some(login)) = (&context.accounts, &staged.shim_input.assignment.login)
-    {
-        let account_failure = |reason| StartFailure { step: PrepareStep::Account, reason };
-        accounts.ensure_account(login).await.map_err(account_failure)?;
-    }
+    ensure_account(&staged).await?;
     for stage in stages_of(&staged.launch) {
         let started_wall_ms = sys::wall_ms();
         let mut stage_fetch = stage.fetch(&staged);
@@ -142,6 +137,17 @@ async fn fetch(context: &Arc<StageContext>, id: AssignmentId) -> Result<(), Star
                 stage_fetch.await?;
             }
         }
+    }
+    Ok(())
+}
+
+/// Creates the account of the job's user, if this node creates accounts. That must precede the
+/// stages, which make the account the owner of files.
+pub(super) async fn ensure_account(staged: &StagedAssignment) -> Result<(), StartFailure> {
+    let login = staged.shim_input.assignment.login.as_ref();
+    if let Some((accounts, login)) = staged.context.accounts.as_ref().zip(login) {
+        let account_failure = |reason| StartFailure { step: PrepareStep::Account, reason };
+        accounts.ensure_account(login).await.map_err(account_failure)?;
     }
     Ok(())
 }

@@ -9,6 +9,7 @@ use super::arbiters::SentTerms;
 use super::checkpoint_work::SentCheckpointWork;
 use super::evacuation::SentEvacuation;
 use super::report_batches::ReportBatcher;
+use super::spares::SentSpareAssignments;
 use super::{ResponseStream, StreamHandle};
 use crate::limits::{CONTROL_STREAM_IDLE_TIMEOUT_MS, NODE_DETAILS_BYTES_MAX};
 use crate::member::LocalCoordinator;
@@ -94,6 +95,7 @@ pub(crate) fn serve_control_stream(
         sent_arbiter_terms: None,
         sent_evacuation: SentEvacuation::default(),
         sent_checkpoint_work: SentCheckpointWork::default(),
+        sent_spare_assignments: SentSpareAssignments::default(),
         batches_received: 0,
         is_closed: false,
     };
@@ -185,6 +187,7 @@ struct ControlStream {
     sent_arbiter_terms: Option<SentTerms>,
     sent_evacuation: SentEvacuation,
     sent_checkpoint_work: SentCheckpointWork,
+    sent_spare_assignments: SentSpareAssignments,
     report_batcher: ReportBatcher,
     batches_received: u64,
     last_received_at: Instant,
@@ -328,6 +331,7 @@ impl ControlStream {
                 let (_, state) = self.coordinator.raft.state();
                 self.enqueue(CoordinatorPayload::Pong(Pong { lease_ms: self.lease_ms(&state) }));
                 self.send_checkpoint_work(&state)?;
+                self.send_spare_assignments(&state);
                 self.send_evacuation(&state);
                 self.send_arbiter_terms(&state)
             }
@@ -627,6 +631,15 @@ impl ControlStream {
         Ok(())
     }
 
+    /// Sends the assignments that the node would run as a spare, if they have changed.
+    fn send_spare_assignments(&mut self, state: &State) {
+        if self.agent_boot_id.is_some()
+            && let Some(list) = self.sent_spare_assignments.next_list_to_send(state, self.node)
+        {
+            self.enqueue(CoordinatorPayload::SpareAssignments(list));
+        }
+    }
+
     /// Sends the evacuation request of a managed machine, if it has changed.
     fn send_evacuation(&mut self, state: &State) {
         if let Some(request) = self
@@ -645,6 +658,8 @@ impl ControlStream {
         self.send_arbiter_terms(&state)?;
         // The node must know of its checkpoints before it evacuates, or runs an assignment.
         self.send_checkpoint_work(&state)?;
+        // A spare stops prefetching before its resources go to a new assignment.
+        self.send_spare_assignments(&state);
         // Update the evacuation request before sending any new job, since a new job makes the
         // result of an earlier evacuation obsolete.
         self.send_evacuation(&state);

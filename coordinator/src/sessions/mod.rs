@@ -14,6 +14,7 @@ mod file_servers;
 mod gang_relay;
 mod relay;
 mod report_batches;
+mod spares;
 mod ticket;
 
 pub(crate) use control::serve_control_stream;

@@ -9,13 +9,14 @@ use super::Context;
 use crate::command::{NodeAddition, Object, Rejection};
 use crate::detail;
 use crate::event::Event;
+use crate::feature;
 use crate::fit::{self, Unfit};
 use crate::job::CompiledJob;
 use crate::limits::GROWTH_AFTER_CHECKPOINT_WINDOW_MS;
 use crate::mutant;
 use crate::state::{Assignment, BilledResources, QuotaUsage, Repair, Spare, State, UsageKey};
 use yard_common::ExitCause;
-use yard_common::id::{AllocationId, NodeId};
+use yard_common::id::{AllocationId, JobId, NodeId};
 use yard_common::state::NodeState;
 
 /// Removes the spares from a placement's assignments, and returns them. The spares are the last
@@ -156,8 +157,19 @@ impl State {
             self.charge_resources(&quota_subjects, &quota_usage_of(&spare));
             self.allocations[id].spares.get_or_insert_default().push(spare);
             context.emit_changed(Object::Node(node));
+            self.notify_spare(context, job_id, node);
         }
         context.emit_changed(Object::Job(job_id));
+    }
+
+    /// Notifies a node that has become a job's spare, or is no longer one, if that changes the data
+    /// that it must prefetch (docs/adr/0091).
+    fn notify_spare(&mut self, context: &mut Context, job_id: JobId, node: NodeId) {
+        let compiled = &self.jobs[job_id].compiled;
+        let prefetches = compiled.has_data_to_prefetch() || compiled.has_managed_checkpoints();
+        if prefetches && self.feature_level >= feature::MANAGED_STORAGE {
+            self.bump_generation(context, node);
+        }
     }
 
     /// Releases the spares of an allocation that is about to end, and removes the allocation from
@@ -244,6 +256,7 @@ impl State {
         self.stop_charging_resources(&quota_subjects, &quota_usage);
         context.emit_changed(Object::Node(spare.node));
         context.emit_changed(Object::Job(job_id));
+        self.notify_spare(context, job_id, spare.node);
     }
 }
 

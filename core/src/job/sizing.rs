@@ -31,6 +31,12 @@ impl CompiledJob {
         self.sizing.unwrap_or_default()
     }
 
+    /// Whether its spares fetch code, packages or an image before they are needed.
+    #[must_use]
+    pub fn has_data_to_prefetch(&self) -> bool {
+        self.code.is_some() || self.has_image()
+    }
+
     /// The number of spare nodes in a group.
     #[must_use]
     pub fn spare_count_of(&self, group_index: usize) -> u32 {

@@ -2,6 +2,7 @@
 //! it.
 
 mod projects;
+mod spares;
 
 use crate::exit_code;
 use crate::multi_host::hosts::MultiHostCluster;

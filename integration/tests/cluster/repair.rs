@@ -69,6 +69,31 @@ fn switch_off(cluster: &Cluster, node: &str, rank: Process) {
     rank.kill();
 }
 
+/// Simulates a power failure of a node, and confirms it, so that the cluster does not wait for the
+/// node's lease to expire.
+pub(crate) fn lose_node(cluster: &Cluster, node: &str, rank: Process) {
+    switch_off(cluster, node, rank);
+    await_true("the node has missed heartbeats", || {
+        cluster.yard(&["node", "confirm-dead", node, "--yes"]).run().exit_code == 0
+    });
+}
+
+/// Waits until a job's first attempt has a spare other than `former_spare`. Returns the names of
+/// its first node and of that spare.
+pub(crate) fn await_spare(cluster: &Cluster, job: u64, former_spare: &str) -> (String, String) {
+    await_some("the attempt has a spare", || {
+        let attempt = await_attempt(cluster, &job.to_string(), 1);
+        let spare = attempt["spares"][0].as_str().filter(|spare| *spare != former_spare)?;
+        Some((node_names(&attempt).remove(0), spare.to_string()))
+    })
+}
+
+/// How many lines of an agent's log contain `text`.
+pub(crate) fn count_log_lines(cluster: &Cluster, node: &str, text: &str) -> usize {
+    let log = fs::read_to_string(cluster.dev_path(&format!("{node}.log")));
+    log.expect("the agent has a log").lines().filter(|line| line.contains(text)).count()
+}
+
 #[test]
 fn gang_that_loses_two_of_four_nodes_restarts_on_the_survivors_a_spare_and_a_free_node() {
     let cluster = Cluster::start_with_short_lease(6);

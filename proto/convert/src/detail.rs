@@ -7,7 +7,7 @@ use crate::wire::{Payload, PayloadError};
 use bytes::Bytes;
 use prost::Message;
 use yard_common::ExitCause;
-use yard_common::id::{JobId, NodeId, TaskRange, WorkspaceId};
+use yard_common::id::{AllocationId, JobId, NodeId, TaskRange, WorkspaceId};
 use yard_common::image::Reference;
 use yard_common::limits::{INTERNAL_MESSAGE_BYTES_MAX, PAYLOAD_BYTES_MAX};
 use yard_common::spec::JobSpec;
@@ -19,7 +19,8 @@ use yard_core::launch::{
 };
 use yard_core::state::{Allocation, Assignment, Job, SecretName, State};
 use yard_proto::internal::{
-    AssignmentDetailsMessage, ChainTaskRange, DesiredSetUpdate, GangNode, PackedGang, TaskParameter,
+    AssignmentDetailsMessage, ChainTaskRange, DesiredSetUpdate, GangNode, PackedGang,
+    SpareAssignments, TaskParameter,
 };
 
 /// The maximum total size of the details in one message. It leaves space for the largest desired
@@ -105,6 +106,56 @@ pub fn build_detail(
     layout: &GangLayout,
 ) -> Option<AssignmentDetailsMessage> {
     let allocation = state.allocations.get(id.allocation)?;
+    build_detail_in(state, allocation, node, id, parsed_spec, layout)
+}
+
+/// Builds the details from which `node` prefetches data as a spare of `allocations`. Omits those
+/// that do not fit into one message.
+#[must_use]
+pub fn spare_assignments_message(
+    state: &State,
+    node: NodeId,
+    allocations: &[AllocationId],
+) -> SpareAssignments {
+    let mut total_bytes = 0;
+    let details = allocations.iter().filter_map(|id| build_spare_detail(state, node, *id));
+    let details = details.take_while(|detail| {
+        total_bytes += detail.encoded_len();
+        total_bytes <= DETAILS_BYTES_MAX
+    });
+    SpareAssignments { details: details.collect() }
+}
+
+/// Builds the detail of the assignment that a spare would run. Its gang has only that node, since
+/// the spare's position in the next attempt is unknown.
+fn build_spare_detail(
+    state: &State,
+    node: NodeId,
+    allocation_id: AllocationId,
+) -> Option<AssignmentDetailsMessage> {
+    let allocation = state.allocations.get(allocation_id)?;
+    let job = state.jobs.get(allocation.job)?;
+    let spare = allocation.spares().iter().find(|spare| spare.node == node)?;
+    let group_index = job.compiled.sizing().group_index;
+    let mut assignments = allocation.assignments.iter();
+    let replaced = assignments.find(|assignment| assignment.group_index == group_index)?;
+    let assignment = Assignment { node, amounts: spare.amounts, gpus: spare.gpus, ..*replaced };
+    let allocation = Allocation { assignments: vec![assignment], ..allocation.clone() };
+    let parsed_spec = ParsedSpec::parse(job);
+    let layout = GangLayout::new(state, &allocation, &parsed_spec);
+    let id = AssignmentId { allocation: allocation_id, group_index };
+    build_detail_in(state, &allocation, node, id, &parsed_spec, &layout)
+}
+
+/// Like [`build_detail`], for an allocation that need not be in the state.
+fn build_detail_in(
+    state: &State,
+    allocation: &Allocation,
+    node: NodeId,
+    id: AssignmentId,
+    parsed_spec: &ParsedSpec,
+    layout: &GangLayout,
+) -> Option<AssignmentDetailsMessage> {
     let job = state.jobs.get(allocation.job)?;
     let task_shape: &TaskShape = state.task_shapes.try_get(allocation.task_shape_id)?;
     let node_rank = allocation.assignment_index(node, id.group_index)?;

@@ -15,8 +15,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use yard_agent_base::account::{self, Account};
 use yard_agent_base::cgroup::{Cgroup, OomCause};
-use yard_agent_base::paths::{Paths, assignment_tag};
+use yard_agent_base::paths::{Paths, assignment_tag, spare_tag};
 use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::shim_dir::SPARE_SCRATCH_DIR;
 use yard_agent_sys as sys;
 use yard_agent_sys::{CgroupHandle, ProcessLimit};
 use yard_common::ExitCause;
@@ -63,6 +64,8 @@ pub(crate) struct Sandbox {
     pub(crate) notes: Vec<String>,
     /// The notes about checkpoints. They are also in `notes`.
     pub(crate) checkpoint_notes: Vec<String>,
+    /// The name of `cgroup`.
+    pub(crate) cgroup_name: String,
     /// The cgroup of the job's processes.
     pub(crate) cgroup: Cgroup,
     /// The descriptors with which a process enters that cgroup.
@@ -96,6 +99,9 @@ pub(crate) struct Sandbox {
     preflight_port: Option<ReservedPort>,
     /// When the sandbox was created, in milliseconds on the boot clock.
     created_at_ms: u64,
+    /// Whether a spare only prefetches packages in the sandbox, so that the attempt has no logs on
+    /// this node.
+    is_for_spare: bool,
 }
 
 impl Sandbox {
@@ -137,6 +143,7 @@ impl Sandbox {
             process_limits: Vec::new(),
             notes,
             checkpoint_notes: Vec::new(),
+            cgroup_name: assignment_tag(*id),
             cgroup: settings.cgroups().cgroup_named(&assignment_tag(*id)),
             cgroup_handle: None,
             mount_namespace: None,
@@ -151,8 +158,22 @@ impl Sandbox {
             preflight_port: None,
             masker: None,
             created_at_ms: sys::boot_clock_ms(),
+            is_for_spare: false,
             launch,
             shim_input: input,
+        })
+    }
+
+    /// Creates the empty sandbox in which a spare installs packages. All its files are in
+    /// `spare_dir`.
+    pub(crate) fn for_spare(input: ShimInput, spare_dir: &Path) -> Result<Sandbox, PrepareError> {
+        let cgroup_name = spare_tag(input.id);
+        Ok(Sandbox {
+            scratch_dir: spare_dir.join(SPARE_SCRATCH_DIR),
+            cgroup: input.settings.cgroups().cgroup_named(&cgroup_name),
+            cgroup_name,
+            is_for_spare: true,
+            ..Sandbox::new(input, spare_dir)?
         })
     }
 
@@ -387,6 +408,9 @@ impl Sandbox {
 
     /// The directory of an attempt's logs.
     pub(crate) fn log_directory(&self, task: TaskIndex, attempt: AttemptNumber) -> PathBuf {
+        if self.is_for_spare {
+            return self.shim_dir.join("logs");
+        }
         let paths = Paths::new(&self.shim_input.settings.data_directory);
         paths.attempt_logs(self.shim_input.assignment.job, task, attempt)
     }

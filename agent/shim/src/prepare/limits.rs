@@ -7,7 +7,6 @@ use crate::limits::ASSIGNMENT_PIDS_MIN;
 use nix::libc;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use yard_agent_base::cgroup::{Cgroup, CgroupLimits, CpuLimit};
-use yard_agent_base::paths::assignment_tag;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::CPUS_FILE;
 use yard_agent_sys::ProcessLimit;
@@ -35,7 +34,7 @@ impl Step for ApplyLimits {
 }
 
 fn create_assignment_cgroup(sandbox: &Sandbox) -> Result<Cgroup, PrepareError> {
-    let ShimInput { id, assignment, settings, .. } = &sandbox.shim_input;
+    let ShimInput { assignment, settings, .. } = &sandbox.shim_input;
     let amounts = &assignment.amounts;
     let cpu_list = std::fs::read_to_string(sandbox.shim_dir.join(CPUS_FILE)).ok();
     let limits = CgroupLimits {
@@ -52,7 +51,7 @@ fn create_assignment_cgroup(sandbox: &Sandbox) -> Result<Cgroup, PrepareError> {
             None => CpuLimit::Unlimited,
         },
     };
-    let cgroup = settings.cgroups().create_cgroup(&assignment_tag(*id), &limits)?;
+    let cgroup = settings.cgroups().create_cgroup(&sandbox.cgroup_name, &limits)?;
     // For a worker of a batch scoring job, the OOM killer must kill single processes, not the whole
     // cgroup.
     if sandbox.launch.worker.is_some() {

@@ -87,6 +87,17 @@ pub(crate) const PREPARE_STEPS: &[&dyn Step] = &[
     &path_outputs::WriteCollectionPlan,
 ];
 
+/// The steps by which a spare fills its cache of Python packages, in the same order.
+pub(crate) const PACKAGE_PREFETCH_STEPS: &[&dyn Step] = &[
+    &limits::ApplyLimits,
+    &scratch::CreateScratch,
+    &namespaces::CreateNamespaces,
+    &code::UnpackCode,
+    &secrets::PassSecrets,
+    &packages::InstallPackages,
+    &packages::ActivateEnvironment,
+];
+
 /// One step in preparing a node for an assignment.
 pub(crate) trait Step: Sync {
     /// The name in status messages, such as "preparing: mounts, 4 s".

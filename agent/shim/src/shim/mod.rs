@@ -45,6 +45,7 @@ mod node_shutdown;
 mod pipes;
 mod pmi;
 mod pmix;
+mod prefetch;
 mod preparation;
 mod rank_exit_pipes;
 mod rank_server;
@@ -64,6 +65,7 @@ mod work;
 mod write_order;
 
 pub use mpi_watch::main as mpi_watch_main;
+pub use prefetch::main as prefetch_packages_main;
 pub use saved_report::{read_checkpoint, read_progress};
 pub use standby::assign_standby;
 

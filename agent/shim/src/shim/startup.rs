@@ -153,7 +153,7 @@ pub(super) struct AssignmentResources {
     pub(super) work_listener: Option<UnixListener>,
 }
 
-fn read_input(directory: &Path) -> Result<ShimInput, PrepareError> {
+pub(super) fn read_input(directory: &Path) -> Result<ShimInput, PrepareError> {
     let bytes = std::fs::read(directory.join(SHIM_INPUT_FILE))
         .map_err(|error| PrepareError::UnreadableShimInput(error.to_string()))?;
     // The file holds the assignment details and more, so it may be twice as large as their limit.

@@ -488,9 +488,11 @@ fn requesting_node(
 /// The tree of a job, if the job has code and an allocation on `node`.
 fn assigned_job_tree(state: &State, node: NodeId, job_id: JobId) -> Option<TreeId> {
     let job = state.jobs.get(job_id)?;
-    let mut allocations = state.nodes.get(node)?.allocations.iter();
-    let is_assigned = allocations.any(|(allocation_id, ())| {
-        state.allocations.get(*allocation_id).is_some_and(|allocation| allocation.job == job_id)
+    let allocations = state.nodes.get(node)?.allocations.iter().map(|(id, ())| *id);
+    // A spare prefetches the code.
+    let mut allocations = allocations.chain(state.spares_on(node).map(|(id, _)| id));
+    let is_assigned = allocations.any(|allocation_id| {
+        state.allocations.get(allocation_id).is_some_and(|allocation| allocation.job == job_id)
     });
     let code = job.compiled.code.as_ref().filter(|_| is_assigned)?;
     Some((job.owner, code.manifest_sha256))

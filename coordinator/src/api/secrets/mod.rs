@@ -141,7 +141,10 @@ impl Api {
         let allocation = state.allocations.get(AllocationId(request.allocation_id));
         let group_index = u8::try_from(request.group_index).ok();
         let allocation = allocation.filter(|allocation| {
-            group_index.is_some_and(|index| allocation.assignment_index(node, index).is_some())
+            // A spare needs secrets to prefetch a private image or private packages.
+            allocation.spares().iter().any(|spare| spare.node == node)
+                || group_index
+                    .is_some_and(|index| allocation.assignment_index(node, index).is_some())
         });
         let job = allocation.and_then(|allocation| state.jobs.get(allocation.job));
         let job = job.ok_or_else(|| Refusal::not_found("assignment", request.allocation_id))?;

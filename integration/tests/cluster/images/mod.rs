@@ -8,6 +8,7 @@ mod environment;
 mod nodes;
 mod operator;
 mod pull;
+mod spares;
 mod tokens;
 
 use crate::world::registry::Registry;
