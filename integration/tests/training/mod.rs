@@ -1,18 +1,22 @@
 //! Runs the Hugging Face and Lightning examples on two hosts, and powers one host off during
-//! training. The final weights must equal those of an undisturbed run.
+//! training. The final weights must equal those of an undisturbed run. Here the hosts share a
+//! checkpoint directory; in [`erased_hosts`] they share none.
 //!
 //! These tests need PyTorch and take minutes, so only `scripts/test --all` runs them.
 //!
 //! | variable | meaning |
 //! |---|---|
 //! | `YARD_TRAINING` | the Python environment; `target/training` by default |
-//! | `YARD_TRIALS` | power-loss runs per example, half of them during a save; 10 by default |
+//! | `YARD_TRIALS` | power-loss runs per example with a shared directory; 10 by default |
 //! | `YARD_SEED` | chooses which host is powered off, and when |
+
+mod erased_hosts;
 
 use crate::multi_host::hosts::MultiHostCluster;
 use crate::seeded_rng::SeededRng;
 use crate::world::installed_path;
 use serde_json::Value;
+use std::ffi::OsStr;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -94,33 +98,55 @@ fn wait_until(description: &str, poll_interval_ms: u64, mut condition: impl FnMu
     }
 }
 
-/// Runs the example once undisturbed and several times with a power loss, and compares the final
-/// weights.
-fn compare_disturbed_runs(example: &Example) {
+/// The random numbers of one test. Prints the seed that repeats them.
+fn seeded_rng(name: &str) -> SeededRng {
     let unix_seconds = || SystemTime::UNIX_EPOCH.elapsed().expect("the clock is set").as_secs();
     let seed = env_number("YARD_SEED").unwrap_or_else(unix_seconds);
-    eprintln!("{}: YARD_SEED={seed}", example.name);
-    let mut rng = SeededRng::new(seed, example.name);
-    let mut hosts = MultiHostCluster::start_with_short_lease(2);
-    // Build the library that blocks a rank in the middle of a save.
+    eprintln!("{name}: YARD_SEED={seed}");
+    SeededRng::new(seed, name)
+}
+
+/// Builds `stall.so` in the cluster's home: the library that blocks a rank in the middle of a save.
+fn build_stall_library(hosts: &MultiHostCluster) {
     let mut compiler = Command::new("cc");
     compiler.args(["-shared", "-fPIC", "-o"]).arg(hosts.home.path("stall.so"));
     assert!(
         compiler.arg(path_in_crate("tests/training/stall.c")).status().expect("cc runs").success()
     );
+}
+
+/// The settings with which an example uses the prepared Python environment, and no network.
+fn pytorch_settings() -> [String; 5] {
+    [
+        "python=null".into(),
+        format!("env.PATH={}:/usr/bin:/bin", python_bin_dir().display()),
+        // Lightning writes checkpoints to `TMPDIR`, and then moves them. Across file systems, as
+        // with NFS, that move is a copy instead of an atomic rename.
+        "env.TMPDIR=/dev/shm".into(),
+        "env.HF_HUB_OFFLINE=1".into(),
+        "env.HF_HUB_DISABLE_TELEMETRY=1".into(),
+    ]
+}
+
+/// Loads the downloaded models of an example, and checks that all have the weights of the first.
+fn assert_same_weights(example_name: &str, downloads: &[impl AsRef<OsStr>]) {
+    let mut command = Command::new(python_bin_dir().join("python3"));
+    command.env("HF_HUB_OFFLINE", "1").arg("-B").arg(path_in_crate("tests/training/compare.py"));
+    assert!(command.arg(example_name).args(downloads).status().expect("Python runs").success());
+}
+
+/// Runs the example once undisturbed and several times with a power loss, and compares the final
+/// weights.
+fn compare_disturbed_runs(example: &Example) {
+    let mut rng = seeded_rng(example.name);
+    let mut hosts = MultiHostCluster::start_with_short_lease(2);
+    build_stall_library(&hosts);
     let undisturbed_run = TrainingRun::submit(&hosts, example, "undisturbed", &[]);
     let mut downloads = vec![undisturbed_run.await_success_and_download(&hosts)];
     for run_number in 0..env_number("YARD_TRIALS").unwrap_or(10) {
         downloads.push(run_with_power_loss(&mut hosts, example, run_number, &mut rng));
     }
-    let mut compare_command = Command::new(python_bin_dir().join("python3"));
-    compare_command
-        .env("HF_HUB_OFFLINE", "1")
-        .arg("-B")
-        .arg(path_in_crate("tests/training/compare.py"));
-    assert!(
-        compare_command.arg(example.name).args(downloads).status().expect("Python runs").success()
-    );
+    assert_same_weights(example.name, &downloads);
 }
 
 /// Powers a host off during one run: inside a save if `run_number` is even, and shortly after the
@@ -150,11 +176,17 @@ fn run_with_power_loss(
     // `stall.so` blocks the rank that writes `stalled_file`, and writes that rank's node name to
     // `stall_flag_file`.
     if let Some(stalled_file) = &stalled_file {
+        let rule_file = hosts.home.path(&format!("{name}.rule"));
+        let rule = format!(
+            "{}\n{}\n{}\n",
+            checkpoint_dir.join(stalled_file).display(),
+            checkpoint_dir.join(&checkpoint).display(),
+            stall_flag_file.display()
+        );
+        fs::write(&rule_file, rule).expect("a file can be written");
         settings.extend([
             format!("env.LD_PRELOAD={}", hosts.home.path("stall.so").display()),
-            format!("env.STALL_IN={}", checkpoint_dir.join(stalled_file).display()),
-            format!("env.STALL_AFTER={}", checkpoint_dir.join(&checkpoint).display()),
-            format!("env.STALL_FLAG={}", stall_flag_file.display()),
+            format!("env.STALL_RULE={}", rule_file.display()),
         ]);
     }
     let run = TrainingRun::submit(hosts, example, &name, &settings);
@@ -226,18 +258,9 @@ impl TrainingRun {
         settings: &[String],
     ) -> TrainingRun {
         let checkpoint_dir = hosts.home.path(name).display().to_string();
-        let common_settings = [
-            format!("checkpoint.dir={checkpoint_dir}"),
-            // Install no packages: the job uses the prepared Python environment.
-            "python=null".into(),
-            format!("env.PATH={}:/usr/bin:/bin", python_bin_dir().display()),
-            // Lightning writes checkpoints to `TMPDIR`, and then moves them. Across file systems,
-            // as with NFS, that move is a copy instead of an atomic rename.
-            "env.TMPDIR=/dev/shm".into(),
-            "env.HF_HUB_OFFLINE=1".into(),
-            "env.HF_HUB_DISABLE_TELEMETRY=1".into(),
-            "retry.backoff=0s..0s".into(),
-        ];
+        let mut common_settings = pytorch_settings().to_vec();
+        common_settings
+            .extend([format!("checkpoint.dir={checkpoint_dir}"), "retry.backoff=0s..0s".into()]);
         let job_file = path_in_crate(&format!("../examples/{}/job.yaml", example.name));
         let job_file = job_file.display().to_string();
         let set_flags =

@@ -45,6 +45,13 @@ printf '127.0.0.1 localhost\n%s %s\n' "$1" "$0" >/dev/shm/names &&
   mount --bind /dev/shm/names /etc/hosts && shift || exit 1
 while :; do "$@"; sleep 0.1; done
 "#;
+/// Runs before [`INIT_SCRIPT`] on a host with a private disk. It hides all of the cluster's home
+/// but the host's own disk and configuration, and links `disk` to the former.
+const PRIVATE_DISK_SCRIPT: &str = r#"
+cd "$HOME" && mount -t tmpfs -o mode=700 tmpfs "$HOME" && mkdir "$HOME/$0" &&
+  mount --no-canonicalize --bind "$0" "$HOME/$0" && cp "$0.toml" "$HOME" &&
+  ln -s "$0" "$HOME/disk" && cd / && ! [ -e "$HOME/m1" ] || exit 1
+"#;
 /// A wrapper script that runs its arguments, and appends their stderr to the file `$0`.
 const APPEND_LOG_SCRIPT: &str = r#"exec "$@" 2>>"$0""#;
 /// The number of lines of each log that a failed test prints.
@@ -56,6 +63,9 @@ pub(crate) struct MultiHostCluster {
     host_processes: Vec<Option<RunningCommand>>,
     /// The process of each coordinator, or `None` while it is not running.
     coordinator_processes: Vec<Option<RunningCommand>>,
+    /// How often each host's disk has been erased.
+    erase_counts: Vec<u32>,
+    has_private_disks: bool,
     pub(crate) home: Home,
     pub(crate) network: Network,
 }
@@ -94,11 +104,36 @@ impl MultiHostCluster {
         MultiHostCluster::start_cluster(coordinator_count, "", host_count, agent_settings)
     }
 
+    /// Starts hosts that see neither each other's directories, nor those of the coordinator or the
+    /// user. The lease is long enough for a busy machine, and short enough to wait for.
+    pub(crate) fn start_with_private_disks(host_count: u8) -> MultiHostCluster {
+        let mut cluster =
+            MultiHostCluster::start_without_hosts(1, "longest_lease_ms = 8000\n", host_count);
+        cluster.yard(&["pool", "set", "default", "--lease", "8s"]).run_ok();
+        cluster.has_private_disks = true;
+        cluster.start_hosts("");
+        cluster
+    }
+
     fn start_cluster(
         coordinator_count: u8,
         coordinator_settings: &str,
         host_count: u8,
         agent_settings: &str,
+    ) -> MultiHostCluster {
+        let mut cluster = MultiHostCluster::start_without_hosts(
+            coordinator_count,
+            coordinator_settings,
+            host_count,
+        );
+        cluster.start_hosts(agent_settings);
+        cluster
+    }
+
+    fn start_without_hosts(
+        coordinator_count: u8,
+        coordinator_settings: &str,
+        host_count: u8,
     ) -> MultiHostCluster {
         let first_coordinator_and_user_count = 2;
         let other_coordinator_count = coordinator_count - 1;
@@ -111,6 +146,8 @@ impl MultiHostCluster {
         let mut cluster = MultiHostCluster {
             host_processes: empty_slots(host_count),
             coordinator_processes: empty_slots(coordinator_count),
+            erase_counts: vec![0; usize::from(host_count)],
+            has_private_disks: false,
             home,
             network,
         };
@@ -118,20 +155,23 @@ impl MultiHostCluster {
             cluster.add_coordinator(coordinator, coordinator_settings);
         }
         cluster.await_coordinators();
-        for host in cluster.host_numbers() {
-            cluster.join_host(host, agent_settings);
+        cluster
+    }
+
+    fn start_hosts(&mut self, agent_settings: &str) {
+        for host in self.host_numbers() {
+            self.join_host(host, agent_settings);
         }
-        for host in cluster.host_numbers() {
+        for host in self.host_numbers() {
             // A node is `Up` as soon as it joins, but the join runs outside the host's mount
             // namespace: it reports the real kernel's boot id, and no capabilities. A job that is
             // placed before the agent reports the host's own boot id would be lost, so wait for the
             // capabilities.
             await_true(&format!("the agent of n{host} has connected"), || {
-                let node = cluster.node_details(host);
+                let node = self.node_details(host);
                 node["state"] == "Up" && node["capabilities"].get(0).is_some()
             });
         }
-        cluster
     }
 
     pub(crate) fn host_numbers(&self) -> RangeInclusive<u8> {
@@ -257,13 +297,14 @@ impl MultiHostCluster {
         let wrapper = self.network.exec_prefix(machine);
         let wrapper = wrapper.each_ref().map(String::as_str);
         let token = self.yard(&["node", "invite"]).run_ok().stdout;
+        let node_name = self.node_name(host);
         let join_args = [
             "agent",
             "join",
             &self.coordinator_address(1),
             "-",
             "--name",
-            &name,
+            &node_name,
             "--config",
             &config_file,
         ];
@@ -279,7 +320,9 @@ impl MultiHostCluster {
         let wrapper = wrapper.each_ref().map(String::as_str);
         let namespace_flags = ["--uts", "--ipc", "--mount", "--pid", "--fork", "--kill-child"];
         let address = Network::address(machine);
-        let init_args = ["--mount-proc", "sh", "-c", INIT_SCRIPT, &name, &address];
+        let disk_script = if self.has_private_disks { PRIVATE_DISK_SCRIPT } else { "" };
+        let init_script = [disk_script, INIT_SCRIPT].concat();
+        let init_args = ["--mount-proc", "sh", "-c", &init_script, &name, &address];
         // `ip netns exec` mounts a new /sys without cgroups, so a host with cgroups uses `nsenter`.
         let netns_flag = format!("--net=/run/netns/{}", self.network.namespace(machine));
         let has_cgroup = fs::read_to_string(&config_file)
@@ -296,6 +339,24 @@ impl MultiHostCluster {
         FIRST_HOST_MACHINE + host - 1
     }
 
+    /// The name of a host's current node. It changes when the host's disk is erased.
+    pub(crate) fn node_name(&self, host: u8) -> String {
+        match self.erase_counts[usize::from(host) - 1] {
+            0 => format!("n{host}"),
+            erase_count => format!("n{host}-{erase_count}"),
+        }
+    }
+
+    /// The directory that is a host's disk. The agent's data directory is `agent` in it.
+    pub(crate) fn disk(&self, host: u8) -> PathBuf {
+        self.home.path(&format!("n{host}"))
+    }
+
+    /// The path at which each host with a private disk sees its own.
+    pub(crate) fn own_disk_path(&self) -> PathBuf {
+        self.home.path("disk")
+    }
+
     /// Whether the cluster lists the host's node as `Up`.
     pub(crate) fn is_up(&self, host: u8) -> bool {
         self.node_details(host)["state"] == "Up"
@@ -303,7 +364,7 @@ impl MultiHostCluster {
 
     /// Returns the JSON of `yard node show` for a host, or null if the command fails.
     fn node_details(&self, host: u8) -> Value {
-        let result = self.yard(&["node", "show", &format!("n{host}"), "-o", "json"]).run();
+        let result = self.yard(&["node", "show", &self.node_name(host), "-o", "json"]).run();
         if result.exit_code == 0 { result.json() } else { Value::Null }
     }
 
@@ -351,6 +412,20 @@ impl MultiHostCluster {
     pub(crate) fn switch_host_on(&mut self, host: u8) {
         self.network.recreate_machine(self.host_machine(host));
         self.boot_host(host);
+    }
+
+    /// Erases the disk of a host that is off.
+    pub(crate) fn erase_disk(&mut self, host: u8) {
+        // The killed processes may still be exiting.
+        await_true("the disk is erased", || fs::remove_dir_all(self.disk(host)).is_ok());
+        create_private_dir(&self.disk(host));
+        self.erase_counts[usize::from(host) - 1] += 1;
+    }
+
+    /// Switches a host on after [`MultiHostCluster::erase_disk`]. It joins as a new node.
+    pub(crate) fn switch_erased_host_on(&mut self, host: u8) {
+        self.network.recreate_machine(self.host_machine(host));
+        self.join_host(host, "");
     }
 
     /// Freezes a machine, as a hypervisor does: its processes stop and its kernel answers no

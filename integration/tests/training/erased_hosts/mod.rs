@@ -1,0 +1,79 @@
+//! Trains with managed checkpoints on two hosts that share no directory. During one run, hosts are
+//! repeatedly powered off and erased, and join again as new nodes.
+//!
+//! The final weights must equal those of an undisturbed run, and no attempt may resume below a step
+//! that was shown as safe, unless all copies of that step were erased.
+//!
+//! `program` describes the scripts, and `run` controls one job and its hosts.
+
+mod program;
+mod run;
+
+use super::{SeededRng, seeded_rng};
+use crate::multi_host::hosts::MultiHostCluster;
+use program::Program;
+use run::{Moment, Run};
+
+/// Ten power-offs of one host, and one of all hosts.
+const ALL_MOMENTS: [Moment; 11] = [
+    Moment::DuringSave,
+    Moment::DuringSave,
+    Moment::DuringSave,
+    Moment::DuringCopy,
+    Moment::DuringCopy,
+    Moment::DuringUpload,
+    Moment::Random,
+    Moment::Random,
+    Moment::Random,
+    Moment::Random,
+    Moment::RandomOnAllHosts,
+];
+
+#[test]
+#[ignore = "slow: needs PyTorch 2 and transformers"]
+fn huggingface_survives_erased_hosts() {
+    compare_with_undisturbed_run(start_hosts(), &program::HUGGINGFACE, &ALL_MOMENTS);
+}
+
+#[test]
+#[ignore = "slow: needs PyTorch 2 and Lightning"]
+fn lightning_survives_erased_hosts() {
+    compare_with_undisturbed_run(start_hosts(), &program::LIGHTNING, &ALL_MOMENTS);
+}
+
+#[test]
+#[ignore = "slow: waits for eleven leases to expire"]
+fn reported_shards_survive_erased_hosts() {
+    compare_with_undisturbed_run(start_hosts(), &program::REPORTED_SHARDS, &ALL_MOMENTS);
+}
+
+#[test]
+#[ignore = "slow: waits for eleven leases to expire"]
+fn shards_with_a_marker_survive_erased_hosts() {
+    compare_with_undisturbed_run(start_hosts(), &program::MARKED_SHARDS, &ALL_MOMENTS);
+}
+
+fn start_hosts() -> MultiHostCluster {
+    MultiHostCluster::start_with_private_disks(2)
+}
+
+/// Runs a program once undisturbed, and once with a power-off at each moment, in a random order.
+fn compare_with_undisturbed_run(mut hosts: MultiHostCluster, program: &Program, moments: &[Moment]) {
+    let mut rng = seeded_rng(program.name);
+    let save_count = run::SAVES_PER_POWER_OFF_MAX * moments.len() as u64 + 3;
+    super::build_stall_library(&hosts);
+    let expected = Run::submit(&mut hosts, program, save_count, None).finish();
+    let first_stalled_save = Some(2);
+    let mut run = Run::submit(&mut hosts, program, save_count, first_stalled_save);
+    for moment in shuffled(moments, &mut rng) {
+        run.power_off(moment, &mut rng);
+    }
+    let actual = run.finish();
+    (program.assert_same_weights)(&expected, &actual);
+}
+
+fn shuffled(moments: &[Moment], rng: &mut SeededRng) -> Vec<Moment> {
+    let mut moments = moments.to_vec();
+    moments.sort_by_cached_key(|_| rng.next_u64());
+    moments
+}

@@ -1,0 +1,341 @@
+//! One job, and the power-offs of its hosts.
+//!
+//! `stall.c` stalls the job in a chosen save, so that a tiny training lasts for all power-offs on a
+//! machine of any speed. Each power-off starts from such a stall, and moves it to a later save.
+
+use super::program::Program;
+use crate::multi_host::hosts::MultiHostCluster;
+use crate::seeded_rng::SeededRng;
+use crate::training::{path_in_crate, pytorch_settings, wait_until};
+use serde_json::Value;
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::PathBuf;
+use std::time::Duration;
+use yard_common::spec::policy::Checkpoint;
+
+/// By how many saves one power-off moves the stall.
+pub(super) const SAVES_PER_POWER_OFF_MAX: u64 = 4;
+/// A random moment is at most this long after the job continues. That covers a few saves, and the
+/// scan, capture, copy and upload that follow.
+const RANDOM_DELAY_MS_MAX: u64 = 2_000;
+/// The size of a file that each rank puts next to its checkpoints, so that a copy over a slow link
+/// takes eight seconds.
+const BALLAST_BYTES: u64 = 2 << 20;
+const SLOW_LINK_MBIT_PER_S: u32 = 2;
+const FAST_LINK_MBIT_PER_S: u32 = 10_000;
+const POLL_INTERVAL_MS: u64 = 200;
+
+/// Files on each host's disk. The job appends the step from which it resumes to the first, and the
+/// first file that it saves to the second.
+const RESUME_STEPS_FILE: &str = "resume-steps";
+const FIRST_WRITES_FILE: &str = "first-writes";
+const STALL_RULE_FILE: &str = "stall-rule";
+
+/// When a host is powered off.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Moment {
+    /// While it has written half of a checkpoint's file.
+    DuringSave,
+    /// While a part is being copied from or to it.
+    DuringCopy,
+    /// While the safe checkpoint is not durable, so that only the other host's copies remain.
+    DuringUpload,
+    Random,
+    RandomOnAllHosts,
+}
+
+/// The steps that `yard show` prints; 0 stands for none.
+#[derive(Clone, Copy, Debug, Default)]
+struct ShownSteps {
+    copying: u64,
+    safe: u64,
+    durable: u64,
+}
+
+pub(super) struct Run<'a> {
+    hosts: &'a mut MultiHostCluster,
+    program: &'a Program,
+    job_id: String,
+    /// The save in which the job stalls.
+    stalled_save: u64,
+    /// The number of stall rules so far. Each has its own flag file.
+    rule_count: u32,
+    /// The last step that was shown as safe, and the hosts that have not been erased since.
+    safe_step: u64,
+    safe_step_holders: Vec<u8>,
+    /// The lowest step from which the current attempt may resume.
+    required_step: u64,
+}
+
+impl<'a> Run<'a> {
+    pub(super) fn submit(
+        hosts: &'a mut MultiHostCluster,
+        program: &'a Program,
+        save_count: u64,
+        stalled_save: Option<u64>,
+    ) -> Run<'a> {
+        let mut run = Run {
+            hosts,
+            program,
+            job_id: String::new(),
+            stalled_save: 0,
+            rule_count: 0,
+            safe_step: 0,
+            safe_step_holders: Vec::new(),
+            required_step: 0,
+        };
+        run.prepare_disks();
+        if let Some(save) = stalled_save {
+            run.stall_in(save, "{}");
+        }
+        let disk = run.hosts.own_disk_path().display().to_string();
+        let script = format!(
+            "echo $YARD_RESUME_STEP >>{disk}/{RESUME_STEPS_FILE}; \
+             head -c {BALLAST_BYTES} /dev/urandom >$YARD_CHECKPOINT_DIR/ballast; \
+             LD_PRELOAD={disk}/stall.so exec {}",
+            (program.command)(save_count)
+        );
+        let mut settings = vec![
+            format!("command={}", Value::from(script)),
+            format!("env.STALL_RULE={disk}/{STALL_RULE_FILE}"),
+            format!("env.STALL_FIRST_WRITES={disk}/{FIRST_WRITES_FILE}"),
+            "retry.backoff=0s..0s".into(),
+            // A stalled rank does not react to the stop signal.
+            "stop.grace=1s".into(),
+        ];
+        settings.extend(program.settings.iter().map(ToString::to_string));
+        if program.needs_pytorch {
+            settings.extend(pytorch_settings());
+        }
+        let job_file = path_in_crate(program.job_file).display().to_string();
+        let set_flags = settings.iter().flat_map(|setting| ["--set", setting]);
+        let args: Vec<&str> =
+            ["submit", &job_file, "--cpus", "0.5"].into_iter().chain(set_flags).collect();
+        run.job_id = run.hosts.yard(&args).run_ok().stdout.trim().into();
+        run
+    }
+
+    /// Powers off and erases hosts at a moment, and has them join as new nodes.
+    pub(super) fn power_off(&mut self, moment: Moment, rng: &mut SeededRng) {
+        self.await_stall();
+        let resume_step = self.check_resume_step();
+        let random_host = rng.in_range(1, 3) as u8;
+        let mut victims = vec![random_host];
+        match moment {
+            Moment::DuringSave => {
+                let file = rng.choose(self.program.files_to_interrupt).expect("it has files");
+                self.stall_in(self.stalled_save + 1, file);
+                victims = vec![self.await_stall()];
+                std::thread::sleep(Duration::from_millis(rng.in_range(0, RANDOM_DELAY_MS_MAX)));
+            }
+            Moment::DuringCopy => self.await_partial_copy(),
+            Moment::DuringUpload => {
+                let step = self.save_over_slow_links();
+                self.await_steps("the checkpoint is safe", |steps| steps.safe == step);
+            }
+            Moment::Random | Moment::RandomOnAllHosts => {
+                if moment == Moment::RandomOnAllHosts {
+                    self.await_steps("a checkpoint is durable", |steps| steps.durable > 0);
+                    victims = self.hosts.host_numbers().collect();
+                }
+                self.stall_in(self.stalled_save + SAVES_PER_POWER_OFF_MAX - 1, "{}");
+                std::thread::sleep(Duration::from_millis(rng.in_range(0, RANDOM_DELAY_MS_MAX)));
+            }
+        }
+        let steps = self.shown_steps();
+        victims.iter().for_each(|host| self.hosts.switch_host_off(*host));
+        // A stalled save proves its moment. For the others, the job's status must.
+        match moment {
+            Moment::DuringCopy => assert!(steps.copying > steps.safe, "too late: {steps:?}"),
+            Moment::DuringUpload => assert!(steps.safe > steps.durable, "too late: {steps:?}"),
+            Moment::DuringSave | Moment::Random | Moment::RandomOnAllHosts => {}
+        }
+        self.update_required_step(steps, resume_step, &victims);
+        eprintln!(
+            "{}: resumed at step {resume_step}; hosts {victims:?} off {moment:?} at {steps:?}",
+            self.program.name
+        );
+        self.replace_hosts(&victims, rng);
+    }
+
+    /// Lets the job finish, and returns the directory of its downloaded weights.
+    pub(super) fn finish(mut self) -> PathBuf {
+        self.stall_in(u64::from(u32::MAX), "{}");
+        wait_until("the job has succeeded", 1_000, || self.details()["state"] == "Succeeded");
+        self.check_resume_step();
+        let source = format!("{}:{}", self.job_id, self.program.result_name);
+        let destination = format!("download-{}", self.job_id);
+        self.hosts.yard(&["files", "get", &source, &destination]).run_ok();
+        self.hosts.home.work_dir().join(destination)
+    }
+
+    /// The JSON of `yard show`. Panics if the job has failed.
+    fn details(&self) -> Value {
+        let details = self.hosts.yard(&["show", &self.job_id, "-o", "json"]).run_ok().json();
+        assert!(details["state"] != "Failed", "{}", self.diagnosis());
+        details
+    }
+
+    fn diagnosis(&self) -> String {
+        let commands = [&["show"][..], &["why"], &["show", "--attempts"], &["logs", "--rank=all"]];
+        let run = |command: &[&str]| self.hosts.yard(&[command, &[&self.job_id]].concat()).run();
+        commands.map(|command| run(command).to_string()).join("\n")
+    }
+
+    fn shown_steps(&self) -> ShownSteps {
+        let details = self.details();
+        let step = |field: &str| details["managed_checkpoints"][field].as_u64().unwrap_or(0);
+        ShownSteps {
+            copying: step("copying_step"),
+            safe: step("safe_step"),
+            durable: step("durable_step"),
+        }
+    }
+
+    fn await_steps(&self, description: &str, condition: impl Fn(ShownSteps) -> bool) {
+        wait_until(description, POLL_INTERVAL_MS, || condition(self.shown_steps()));
+    }
+
+    /// Installs the stall library on all hosts, and deletes the records of earlier attempts.
+    fn prepare_disks(&self) {
+        for disk in self.hosts.host_numbers().map(|host| self.hosts.disk(host)) {
+            if !disk.join("stall.so").exists() {
+                fs::copy(self.hosts.home.path("stall.so"), disk.join("stall.so"))
+                    .expect("a file can be copied");
+            }
+            for record in [RESUME_STEPS_FILE, FIRST_WRITES_FILE] {
+                fs::write(disk.join(record), "").expect("a file can be written");
+            }
+        }
+    }
+
+    /// Lets the job continue until it writes `file` in a save.
+    fn stall_in(&mut self, save: u64, file: &str) {
+        self.stalled_save = save;
+        self.rule_count += 1;
+        let checkpoint = (self.program.checkpoint_name)(save);
+        // Every save writes a file such as `last.ckpt`, so wait for this save's first file.
+        let required_name = if file.contains("{}") { "" } else { &checkpoint };
+        let rule = format!(
+            "{}\n{}/{required_name}\n{}\n",
+            file.replace("{}", &checkpoint),
+            Checkpoint::MANAGED_DIR,
+            self.hosts.own_disk_path().join(self.stall_flag_name()).display()
+        );
+        // A released rank cannot reach the new stall before all hosts have the rule, because it
+        // needs the other rank for the next step.
+        for disk in self.hosts.host_numbers().map(|host| self.hosts.disk(host)) {
+            fs::write(disk.join("new-rule"), &rule).expect("a file can be written");
+            fs::rename(disk.join("new-rule"), disk.join(STALL_RULE_FILE))
+                .expect("a file can be renamed");
+        }
+    }
+
+    fn stall_flag_name(&self) -> String {
+        format!("stalled-{}", self.rule_count)
+    }
+
+    /// Waits until a rank has written half of the stalled file, and returns its host.
+    fn await_stall(&self) -> u8 {
+        let is_stalled = |host: &u8| self.hosts.disk(*host).join(self.stall_flag_name()).exists();
+        let mut poll_count = 0_u32;
+        wait_until("the job stalls in a save", 20, || {
+            poll_count += 1;
+            if poll_count.is_multiple_of(100) {
+                assert!(self.details()["state"] != "Succeeded", "{}", self.diagnosis());
+            }
+            self.hosts.host_numbers().any(|host| is_stalled(&host))
+        });
+        self.hosts.host_numbers().find(is_stalled).expect("a flag file is never deleted")
+    }
+
+    /// Checks where the current attempt has started, and returns that step.
+    fn check_resume_step(&self) -> u64 {
+        let read_records = |name: &str| -> String {
+            let files = self.hosts.host_numbers().map(|host| self.hosts.disk(host).join(name));
+            files.map(|file| fs::read_to_string(file).expect("the record exists")).collect()
+        };
+        let records = read_records(RESUME_STEPS_FILE);
+        let steps: Vec<u64> = records.lines().map(|line| line.parse().expect("a step")).collect();
+        let step = steps[0];
+        assert_eq!(steps, [step; 2], "each rank must start once: {}", self.diagnosis());
+        let required_step = self.required_step;
+        assert!(step >= required_step, "step {required_step} was lost: {}", self.diagnosis());
+        // A program that ignored its checkpoint would reach the same weights.
+        let next_checkpoint = (self.program.checkpoint_name)(step / self.program.steps_per_save + 1);
+        let first_writes = read_records(FIRST_WRITES_FILE);
+        assert!(first_writes.contains(&next_checkpoint), "after step {step}: {first_writes}");
+        step
+    }
+
+    /// Waits until all earlier checkpoints are durable, slows the links down, and lets the job
+    /// finish the stalled save. Returns the step of that save.
+    fn save_over_slow_links(&mut self) -> u64 {
+        let step = self.stalled_save * self.program.steps_per_save;
+        let previous_step = step - self.program.steps_per_save;
+        self.await_steps("the previous save is durable", |steps| steps.durable == previous_step);
+        for host in self.hosts.host_numbers() {
+            self.hosts.network.limit_bandwidth(self.hosts.host_machine(host), SLOW_LINK_MBIT_PER_S);
+        }
+        self.stall_in(self.stalled_save + 1, "{}");
+        step
+    }
+
+    /// Lets the job save, and waits until a host has received less than half of the other's part.
+    fn await_partial_copy(&mut self) {
+        let step = self.save_over_slow_links();
+        self.await_steps("the copy starts", |steps| steps.copying == step);
+        // A capture writes a temporary file too, but not for as long as a slow copy does.
+        let mut earlier_files = BTreeSet::new();
+        wait_until("a copy is partly written", 500, || {
+            let files = self.partial_archives();
+            let is_copying = !files.is_disjoint(&earlier_files);
+            earlier_files = files;
+            assert!(is_copying || self.shown_steps().safe < step, "the copy was missed");
+            is_copying
+        });
+    }
+
+    fn partial_archives(&self) -> BTreeSet<PathBuf> {
+        let disks = self.hosts.host_numbers().map(|host| self.hosts.disk(host));
+        let listings = disks.filter_map(|disk| fs::read_dir(disk.join("agent/checkpoints")).ok());
+        let is_partial = |entry: &fs::DirEntry| {
+            entry.metadata().is_ok_and(|metadata| (1..BALLAST_BYTES / 2).contains(&metadata.len()))
+        };
+        listings.flatten().flatten().filter(is_partial).map(|entry| entry.path()).collect()
+    }
+
+    /// Records the step that must survive a power-off. With two hosts, each has all parts of a
+    /// checkpoint when it becomes safe. A host that joins later may have none.
+    fn update_required_step(&mut self, steps: ShownSteps, resume_step: u64, victims: &[u8]) {
+        if steps.safe > resume_step && steps.safe != self.safe_step {
+            self.safe_step = steps.safe;
+            self.safe_step_holders = self.hosts.host_numbers().collect();
+        }
+        self.safe_step_holders.retain(|host| !victims.contains(host));
+        let surviving_step = if self.safe_step_holders.is_empty() { 0 } else { self.safe_step };
+        self.required_step = surviving_step.max(steps.durable);
+    }
+
+    fn replace_hosts(&mut self, victims: &[u8], rng: &mut SeededRng) {
+        for host in victims {
+            wait_until("the host is lost", POLL_INTERVAL_MS, || !self.hosts.is_up(*host));
+            // An operator may remove the lost node, or leave it in the list.
+            if rng.in_range(0, 2) == 0 {
+                self.hosts.yard(&["node", "rm", &self.hosts.node_name(*host), "--yes"]).run_ok();
+            }
+            self.hosts.erase_disk(*host);
+        }
+        self.prepare_disks();
+        self.stall_in(self.stalled_save + 1, "{}");
+        for host in self.hosts.host_numbers() {
+            if victims.contains(&host) {
+                self.hosts.switch_erased_host_on(host);
+            } else {
+                let machine = self.hosts.host_machine(host);
+                self.hosts.network.limit_bandwidth(machine, FAST_LINK_MBIT_PER_S);
+            }
+        }
+    }
+}
