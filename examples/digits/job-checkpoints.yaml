@@ -7,7 +7,6 @@ ranks_per_node: 1
 resources: {cpus: 1, memory: 1GiB}
 launch: mpi
 checkpoint:
-  dir: /share/digits      # all machines must see it
-  mode: published         # each attempt writes to a directory of its own
+  mode: published         # the program reports each checkpoint, and the cluster copies it
   every: 2s               # a real training would say 30m
 command: /usr/bin/python3 -m mpi4py train.py --out "$YARD_OUTPUT_MODEL"

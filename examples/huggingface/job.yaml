@@ -8,9 +8,7 @@ resources: {cpus: 1, memory: 2GiB}
 launch: torch
 # Only for CPUs: accelerate 1.13 names the device cpu:0, to which PyTorch cannot load a checkpoint.
 env: {ACCELERATE_TORCH_DEVICE: cpu}
-checkpoint:
-  dir: /share/huggingface   # on storage that all nodes share
-  format: huggingface
+checkpoint: {format: huggingface}
 outputs:
   model: {path: model}
 command: >-

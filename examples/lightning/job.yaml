@@ -6,9 +6,7 @@ nodes: 2
 ranks_per_node: 1
 resources: {cpus: 1, memory: 2GiB}
 launch: torch
-checkpoint:
-  dir: /share/lightning   # on storage that all nodes share
-  format: lightning
+checkpoint: {format: lightning}
 outputs:
   model: {path: model}
 command: python3 train.py --output_dir "$YARD_CHECKPOINT_DIR" --num_nodes "$YARD_NUM_NODES"

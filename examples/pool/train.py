@@ -1,21 +1,21 @@
 """Data-parallel training on two nodes, with Python's standard library only.
 
 A small neural network learns whether a point lies inside a ring. Each rank computes the gradient
-of its own samples, and both apply the sum. Rank 0 saves checkpoints to an HTTP object store.
+of its own samples, and both apply the sum. Rank 0 saves checkpoints, and both ranks resume
+from the newest one. The job uses `launch: torch` only for its rendezvous address.
+
 All arithmetic is exactly rounded, so every run on any machine yields the same model.
 """
 
+import argparse
 import json
 import os
 import random
 import socket
 import struct
-import subprocess
 import time
-from http.client import HTTPConnection
 from math import fsum
 from pathlib import Path
-from urllib.parse import urlsplit
 
 RANKS, STEPS, BATCH, HIDDEN = 2, 400, 16, 12
 CHECKPOINT_EVERY = 50
@@ -68,14 +68,13 @@ def accuracy(w: Weights, count: int) -> float:
     return sum(label * forward(w, x, y)[1] > 0 for x, y, label in samples(-(10**6), count)) / count
 
 
-def request(method: str, url: str, value: object = None) -> bytes:
-    parts = urlsplit(url)
-    connection = HTTPConnection(parts.netloc, timeout=60)
-    connection.request(method, parts.path, json.dumps(value) if value else None)
-    response = connection.getresponse()
-    if response.status != 200:
-        raise OSError(f"{method} {url}: {response.status} {response.reason}")
-    return response.read()
+def load(directory: Path) -> tuple[int, Weights]:
+    """The step and the weights of the newest checkpoint, or the initial ones."""
+    steps = [int(path.stem.removeprefix("step-")) for path in directory.glob("step-*.json")]
+    if not steps:
+        return 0, initial()
+    print(f"resuming from step {max(steps)}", flush=True)
+    return max(steps), json.loads((directory / f"step-{max(steps)}.json").read_text())
 
 
 def connect(rank: int) -> socket.socket:
@@ -101,32 +100,12 @@ def exchange(peer: socket.socket, own: Weights) -> Weights:
         raise
 
 
-def announce(store: str, rank: int) -> None:
-    """For the demonstration's measurements: how long ago the agent and this rank started."""
-    agent = None
-    for process in Path("/proc").glob("[0-9]*"):
-        try:
-            if b"\0agent\0run\0" in (process / "cmdline").read_bytes():
-                ticks = int((process / "stat").read_text().rpartition(") ")[2].split()[19])
-                agent = min(agent or ticks, ticks)
-        except OSError:
-            continue
-    now = time.clock_gettime(time.CLOCK_BOOTTIME)
-    facts = {
-        "node": os.environ["YARD_NODE_NAME"],
-        "user": f"{os.environ['USER']} (UID {os.getuid()})",
-        "agent_age": now - (agent or 0) / os.sysconf("SC_CLK_TCK"),
-        "rank_age": now - float(os.environ["STARTED"]),
-        "step": int(os.environ["YARD_RESUME_STEP"]),
-    }
-    request("PUT", f"{store}/started/{os.environ['YARD_ATTEMPT']}/{rank}", facts)
-
-
 def main() -> None:
-    rank, store = int(os.environ["RANK"]), os.environ["STORE"]
-    announce(store, rank)
-    resume, first = os.environ["YARD_RESUME_FROM"], int(os.environ["YARD_RESUME_STEP"])
-    w: Weights = json.loads(request("GET", resume)) if resume else initial()
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--checkpoints", type=Path, required=True, help="checkpoint directory")
+    directory = parser.parse_args().checkpoints
+    rank = int(os.environ["RANK"])
+    first, w = load(directory)
     peer = connect(rank)
     peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     for step in range(first, STEPS):
@@ -135,10 +114,8 @@ def main() -> None:
         w = update(w, step, own, exchange(peer, own))
         done = step + 1
         if rank == 0 and done % CHECKPOINT_EVERY == 0:
-            url = f"{store}/checkpoints/{os.environ['YARD_ATTEMPT']}/{done}"
-            request("PUT", url, w)
-            subprocess.run(["yard", "report", "--checkpoint", url, "--step", str(done)], check=True)
-            print(f"step {done}: accuracy {accuracy(w, 100):.0%}")
+            (directory / f"step-{done}.json").write_text(json.dumps(w))
+            print(f"step {done}: accuracy {accuracy(w, 100):.0%}", flush=True)
         time.sleep(max(0.0, began + STEP_SECONDS - time.monotonic()))
     if rank == 0:
         Path("model.json").write_text(json.dumps(w))

@@ -18,12 +18,11 @@ from threading import Thread
 from typing import NamedTuple
 
 from chart import Chart
-from cluster import FOLDER, PATIENCE, Cluster, Failure, last_words
+from cluster import PATIENCE, Cluster, Failure, last_words
 from screen import Line, Screen
 
 JOB = [
     "examples/digits/job-checkpoints.yaml",
-    *("--set", f"checkpoint.dir={FOLDER}/share"),
     # The hosts share a few cores, which a rank that waits must leave to the others.
     *("--env", "OMPI_MCA_mpi_yield_when_idle=1"),
 ]

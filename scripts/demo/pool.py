@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import runpy
 import signal
 import subprocess
@@ -13,16 +14,13 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any, TypeVar
 
 T = TypeVar("T")
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples/pool"
 COORDINATOR = "127.0.0.1:7100"
-STORE_PORT = 9000
-# The address under which a VM reaches this namespace's loopback.
-HYPERVISOR = "10.0.2.2"
+START_TIMES = Path(__file__).with_name("start_times.py")
 KILL_AFTER_STEP = 100
 # In seconds. An emulated VM on a busy machine boots for minutes.
 BOOT_TIMEOUT, TIMEOUT = 900, 300
@@ -31,26 +29,6 @@ BEGAN = time.monotonic()
 
 class Failure(Exception):
     """A step or a check failed."""
-
-
-class Store(BaseHTTPRequestHandler):
-    """An object store in memory, which outlives any VM. It records when each object arrived."""
-
-    objects: dict[str, tuple[float, bytes]] = {}
-
-    def do_PUT(self) -> None:
-        arrived = time.monotonic()
-        self.objects[self.path] = (arrived, self.rfile.read(int(self.headers["Content-Length"])))
-        self.send_response(200)
-        self.end_headers()
-
-    def do_GET(self) -> None:
-        self.send_response(200 if self.path in self.objects else 404)
-        self.end_headers()
-        self.wfile.write(self.objects.get(self.path, (0, b""))[1])
-
-    def log_message(self, format: str, *args: Any) -> None:
-        pass
 
 
 def say(text: str) -> None:
@@ -126,37 +104,41 @@ class Demo:
         config.write_text(settings + "longest_lease_ms = 20000\n")
         self.yard("coordinator", "init", COORDINATOR, "--config", str(config), "--name", "dev")
         self.yard("dev", "--nodes", "1", "--detach")
-        pool = "pool create vms --provider qemu --shape 1cpu-768mb --min 0 --max 2 --idle 10s"
+        pool = "pool create vms --provider qemu --shape 1cpu-768mb --spot --max 2 --idle 10s"
         pool += f" --create-accounts --lease 20s --boot-timeout {BOOT_TIMEOUT}s"
         self.yard(*pool.split(), "--vm-image", image, show=True)
         check(not self.vms(), "the pool is not empty")
 
     def attempt(self, number: int) -> list[dict[str, Any]]:
         """Waits for both ranks, and converts their times to this host's clock."""
-        keys = [f"/started/{number}/{rank}" for rank in range(2)]
-        what = f"attempt {number} starts"
-        self.wait(what, BOOT_TIMEOUT, lambda: all(key in Store.objects for key in keys))
+
+        def is_running() -> bool:
+            status = self.status()
+            return status["state"] == "Running" and status["attempt"] == number
+
+        self.wait(f"attempt {number} starts", BOOT_TIMEOUT, is_running)
         ranks = []
-        for index, key in enumerate(keys):
-            arrived, body = Store.objects[key]
-            rank = json.loads(body)
+        for index in range(2):
+            probe = ("python3", "-c", START_TIMES.read_text())
+            rank = json.loads(self.yard("exec", self.job, "--rank", str(index), "--", *probe))
+            arrived = time.monotonic()
             rank["agent"], rank["rank"] = arrived - rank["agent_age"], arrived - rank["rank_age"]
             ranks.append(rank)
-            where = f"on {rank['node']} as {rank['user']}, from step {rank['step']}"
-            say(f"attempt {number}: rank {index} runs {where}")
+            say(f"attempt {number}: rank {index} runs on {rank['node']} as {rank['user']}")
         return ranks
 
-    def kill(self, name: str) -> float:
-        """Kills a VM once the job has checkpoints, and returns the time."""
+    def kill(self, name: str) -> tuple[float, int]:
+        """Kills a VM once a checkpoint is safe. Returns the time, and that checkpoint's step."""
 
-        def step() -> int:
-            return int((self.status()["checkpoint"] or {}).get("step", 0))
+        def safe_step() -> int | None:
+            step = (self.status().get("managed_checkpoints") or {}).get("safe_step") or 0
+            return step if step >= KILL_AFTER_STEP else None
 
-        self.wait("the job reports checkpoints", TIMEOUT, lambda: step() >= KILL_AFTER_STEP)
+        step = self.wait("a checkpoint is safe", TIMEOUT, safe_step)
         killed = time.monotonic()
         os.kill(int((self.vms()[name] / "process").read_text().split()[0]), signal.SIGKILL)
-        say(f"killed the QEMU process of {name}")
-        return killed
+        say(f"killed the QEMU process of {name}, which saved the checkpoints; step {step} is safe")
+        return killed, step
 
     def check_model(self) -> None:
         target = self.home / "model"
@@ -172,9 +154,7 @@ class Demo:
         self.start(image)
         threading.Thread(target=self.watch_vms, daemon=True).start()
         submitted = time.monotonic()
-        store = f"STORE=http://{HYPERVISOR}:{STORE_PORT}"
-        words = ("submit", "job.yaml", "--pool", "vms", "--code", ".", "--env", store)
-        self.job = self.yard(*words, show=True).strip()
+        self.job = self.yard("submit", "job.yaml", "--pool", "vms", show=True).strip()
         self.wait("two VMs are created", TIMEOUT, lambda: len(self.created) >= 2)
         ordered = max(self.created.values()) - submitted
         self.yard("why", self.job, show=True)
@@ -182,11 +162,10 @@ class Demo:
         first = self.attempt(1)
         victim, survivor = first[0]["node"], first[1]["node"]
         kvm = "\nkvm\n" in (self.vms()[victim] / "command").read_text()
-        killed = self.kill(victim)
+        killed, safe_step = self.kill(victim)
         second = self.attempt(2)
         nodes = {rank["node"] for rank in second}
         check(survivor in nodes and victim not in nodes, f"attempt 2 runs on {nodes}")
-        check(second[0]["step"] >= KILL_AFTER_STEP, "attempt 2 did not resume from a checkpoint")
         check(len({rank["user"] for rank in first + second}) == 1, "the nodes' accounts differ")
         self.yard("wait", self.job, show=True)
 
@@ -194,7 +173,10 @@ class Demo:
         check(len(self.created) == 3, f"the pool created {len(self.created)} VMs instead of 3")
         check(not qemu_processes(), "a QEMU process is still running")
         say("the pool has deleted its VMs; logs and outputs remain")
-        check("step 400" in self.yard("logs", self.job, show=True), "the logs are incomplete")
+        logs = self.yard("logs", self.job, "--rank", "all", show=True)
+        check("step 400" in logs, "the logs are incomplete")
+        steps = [int(step) for step in re.findall(r"resuming from step (\d+)", logs)]
+        check(len(steps) == 2 and min(steps) >= safe_step, f"attempt 2 resumed from {steps}")
         self.check_model()
         self.yard("pool", "show", "vms", show=True)
 
@@ -248,8 +230,6 @@ def main() -> int:
         print("error: this network has routes; run scripts/demo-pool", file=sys.stderr)
         return 1
     signal.signal(signal.SIGTERM, signal.default_int_handler)
-    store = ThreadingHTTPServer(("127.0.0.1", STORE_PORT), Store)
-    threading.Thread(target=store.serve_forever, daemon=True).start()
     with tempfile.TemporaryDirectory(prefix="yard-demo-") as home:
         demo = Demo(program, Path(home))
         try:

@@ -60,6 +60,14 @@ fn example_job_files_are_valid() {
 }
 
 #[test]
+fn the_readme_shows_the_whole_job_file_of_the_pool_demonstration() {
+    let read = |path| fs::read_to_string(repository_root().join(path)).expect("a file can be read");
+    let job_file = read("examples/pool/job.yaml");
+    assert!(job_file.lines().count() <= 10, "{job_file}");
+    assert!(yaml_blocks(&read("README.md")).iter().any(|(_, block)| *block == job_file));
+}
+
+#[test]
 fn every_job_file_in_the_documentation_is_valid() {
     let home = Home::new();
     let mut failures = Vec::new();

@@ -10,9 +10,12 @@ mod program;
 mod run;
 
 use super::{SeededRng, seeded_rng};
-use crate::multi_host::hosts::MultiHostCluster;
+use crate::multi_host::hosts::{MultiHostCluster, USER_MACHINE};
+use crate::world::bucket::{BucketKind, BucketServer};
+use crate::world::network::Network;
 use program::Program;
 use run::{Moment, Run};
+use std::fs;
 
 /// Ten power-offs of one host, and one of all hosts.
 const ALL_MOMENTS: [Moment; 11] = [
@@ -32,25 +35,53 @@ const ALL_MOMENTS: [Moment; 11] = [
 #[test]
 #[ignore = "slow: needs PyTorch 2 and transformers"]
 fn huggingface_survives_erased_hosts() {
-    compare_with_undisturbed_run(start_hosts(), &program::HUGGINGFACE, &ALL_MOMENTS);
+    compare_with_undisturbed_run(&mut start_hosts(), &program::HUGGINGFACE, &ALL_MOMENTS);
 }
 
 #[test]
 #[ignore = "slow: needs PyTorch 2 and Lightning"]
 fn lightning_survives_erased_hosts() {
-    compare_with_undisturbed_run(start_hosts(), &program::LIGHTNING, &ALL_MOMENTS);
+    compare_with_undisturbed_run(&mut start_hosts(), &program::LIGHTNING, &ALL_MOMENTS);
 }
 
 #[test]
 #[ignore = "slow: waits for eleven leases to expire"]
 fn reported_shards_survive_erased_hosts() {
-    compare_with_undisturbed_run(start_hosts(), &program::REPORTED_SHARDS, &ALL_MOMENTS);
+    compare_with_undisturbed_run(&mut start_hosts(), &program::REPORTED_SHARDS, &ALL_MOMENTS);
 }
 
 #[test]
 #[ignore = "slow: waits for eleven leases to expire"]
 fn shards_with_a_marker_survive_erased_hosts() {
-    compare_with_undisturbed_run(start_hosts(), &program::MARKED_SHARDS, &ALL_MOMENTS);
+    compare_with_undisturbed_run(&mut start_hosts(), &program::MARKED_SHARDS, &ALL_MOMENTS);
+}
+
+#[test]
+#[ignore = "slow: needs an S3 server"]
+fn shards_survive_erased_hosts_with_an_s3_bucket() {
+    compare_with_bucket(BucketKind::S3, &program::REPORTED_SHARDS);
+}
+
+#[test]
+#[ignore = "slow: needs Azurite"]
+fn shards_survive_erased_hosts_with_an_azure_container() {
+    compare_with_bucket(BucketKind::Azure, &program::MARKED_SHARDS);
+}
+
+/// Runs a few power-offs in a cluster whose durable storage is a bucket.
+fn compare_with_bucket(kind: BucketKind, program: &Program) {
+    let mut hosts = start_hosts();
+    let server =
+        BucketServer::start(kind, &hosts.home.path("bucket"), &Network::address(USER_MACHINE));
+    let config_file = hosts.home.path("m1.toml");
+    let config = fs::read_to_string(&config_file).expect("the coordinator has a configuration");
+    fs::write(config_file, config + &server.coordinator_settings()).expect("it can be written");
+    hosts.kill_coordinator(1);
+    hosts.start_coordinator(1);
+    hosts.await_coordinators();
+    let moments = [Moment::DuringCopy, Moment::DuringUpload, Moment::RandomOnAllHosts];
+    compare_with_undisturbed_run(&mut hosts, program, &moments);
+    assert!(!server.chunk_paths().is_empty(), "no checkpoint was stored in the bucket");
 }
 
 fn start_hosts() -> MultiHostCluster {
@@ -58,13 +89,17 @@ fn start_hosts() -> MultiHostCluster {
 }
 
 /// Runs a program once undisturbed, and once with a power-off at each moment, in a random order.
-fn compare_with_undisturbed_run(mut hosts: MultiHostCluster, program: &Program, moments: &[Moment]) {
+fn compare_with_undisturbed_run(
+    hosts: &mut MultiHostCluster,
+    program: &Program,
+    moments: &[Moment],
+) {
     let mut rng = seeded_rng(program.name);
     let save_count = run::SAVES_PER_POWER_OFF_MAX * moments.len() as u64 + 3;
-    super::build_stall_library(&hosts);
-    let expected = Run::submit(&mut hosts, program, save_count, None).finish();
+    super::build_stall_library(hosts);
+    let expected = Run::submit(hosts, program, save_count, None).finish();
     let first_stalled_save = Some(2);
-    let mut run = Run::submit(&mut hosts, program, save_count, first_stalled_save);
+    let mut run = Run::submit(hosts, program, save_count, first_stalled_save);
     for moment in shuffled(moments, &mut rng) {
         run.power_off(moment, &mut rng);
     }

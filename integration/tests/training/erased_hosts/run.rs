@@ -263,7 +263,8 @@ impl<'a> Run<'a> {
         let required_step = self.required_step;
         assert!(step >= required_step, "step {required_step} was lost: {}", self.diagnosis());
         // A program that ignored its checkpoint would reach the same weights.
-        let next_checkpoint = (self.program.checkpoint_name)(step / self.program.steps_per_save + 1);
+        let next_checkpoint =
+            (self.program.checkpoint_name)(step / self.program.steps_per_save + 1);
         let first_writes = read_records(FIRST_WRITES_FILE);
         assert!(first_writes.contains(&next_checkpoint), "after step {step}: {first_writes}");
         step
