@@ -114,7 +114,7 @@ class Demo:
 
         def is_running() -> bool:
             status = self.status()
-            return status["state"] == "Running" and status["attempt"] == number
+            return bool(status["state"] == "Running" and status["attempt"] == number)
 
         self.wait(f"attempt {number} starts", BOOT_TIMEOUT, is_running)
         ranks = []
