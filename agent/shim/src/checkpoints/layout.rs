@@ -126,7 +126,7 @@ pub(super) fn list_candidates(
 /// Visits the entries of a directory breadth first, and enters the subdirectories for which `visit`
 /// returns true. The top level is always listed in full, even beyond `CHECKPOINT_ENTRIES_MAX`
 /// entries.
-fn walk(directory: &Path, mut visit: impl FnMut(&Path) -> bool) -> io::Result<()> {
+pub(super) fn walk(directory: &Path, mut visit: impl FnMut(&Path) -> bool) -> io::Result<()> {
     let mut queue = VecDeque::from([(directory.to_path_buf(), 0)]);
     let mut entry_count = 0;
     while let Some((directory, depth)) = queue.pop_front() {

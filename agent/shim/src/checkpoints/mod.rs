@@ -10,6 +10,7 @@
 //!
 //! - `restore` finds the checkpoints that a restored cluster has no record of.
 //! - `sharing` checks that all nodes see the same directory, with a marker file for each node.
+//! - `cross_node_reads` recognizes programs that need a shared directory, but have none.
 //! - `layout` checks the files that make up a checkpoint, and `integrity` checks each file.
 //!
 //! `managed` is a second program, for checkpoints that the cluster copies.
@@ -17,6 +18,7 @@
 //! **Invariants:** the program runs as the job's user, so neither root nor the shim touches storage
 //! that the job controls, or that may hang. It deletes only its own marker files.
 
+mod cross_node_reads;
 mod integrity;
 mod layout;
 pub mod managed;

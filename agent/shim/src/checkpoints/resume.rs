@@ -102,7 +102,8 @@ fn cannot_resume_failure(input: &CheckpointFilesInput, problem: &str) -> ResumeF
     let fix = if input.reporting_node.as_deref() == Some(input.node_name()) {
         "Restore it from a backup, or submit the job again to start from the beginning"
     } else {
-        "Put checkpoint.dir on storage that all nodes share, and submit the job again"
+        "Omit checkpoint.dir, so that the cluster copies the checkpoints, or put it on storage \
+         that all nodes share; then submit the job again"
     };
     ResumeFailure { reason: format!("cannot resume: {problem}. {fix}"), is_job_fault: true }
 }

@@ -3,6 +3,7 @@
 //! nodes share the checkpoint directory and chose the same checkpoint to resume from. It then
 //! reports each new complete checkpoint as `yard report` would.
 
+use super::cross_node_reads::{self, CrossNodeReadDetector};
 use super::layout::{self, Candidate, CompleteCheckpoint};
 use super::sharing::{self, SharingProblem};
 use super::{CheckpointFilesInput, integrity};
@@ -37,33 +38,21 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
     let _ = SigSet::all().thread_block();
     let shim_pid = getppid();
     let format = input.parse_format();
-    let root = &input.configured_directory;
-    let node = input.node_name();
-    // Each node has written a marker file to the directory, so all markers must be visible here.
-    match sharing::check_markers(input) {
-        Some(SharingProblem::NotShared(other_nodes)) => {
-            print_warning(&format!(
-                "{root} is not shared: node {node} does not see a file written there by \
-                 {other_nodes}. The job cannot resume after a node fails. Put checkpoint.dir on \
-                 storage that all nodes share"
-            ));
-            // A job without `checkpoint.format` only gets the warning, for compatibility: earlier
-            // releases let such jobs run on unshared directories.
-            if format.is_some() {
-                return EXIT_JOB_ERROR.into();
-            }
-        }
-        Some(SharingProblem::DifferentStep(other_nodes)) => {
-            print_warning(&format!(
-                "{other_nodes} and node {node} disagree on the latest checkpoint in {root}"
-            ));
-            return EXIT_NODES_DISAGREE.into();
-        }
-        None => {}
+    if let Some(exit_code) = check_directory_is_shared(input) {
+        return exit_code.into();
     }
-    let Some(format) = format else { return ExitCode::SUCCESS };
     let Ok(finish_signal_fd) = SignalFd::new(&FINISH_SIGNAL.into()) else {
         return ExitCode::FAILURE;
+    };
+    let mut detector = CrossNodeReadDetector::new(input);
+    let Some(format) = format else {
+        // The job reports its checkpoints itself.
+        let mut is_final_scan = false;
+        while detector.is_active() && !is_final_scan && getppid() == shim_pid {
+            is_final_scan = wait_for_signal(&finish_signal_fd, cross_node_reads::SCAN_INTERVAL);
+            warn_of_cross_node_reads(&mut detector, is_final_scan);
+        }
+        return ExitCode::SUCCESS;
     };
     let mut watcher =
         Watcher { input, format, last_reported_step: None, intact_candidates: BTreeSet::new() };
@@ -79,21 +68,59 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
         if let Some(new_checkpoint) = &new_checkpoint {
             watcher.flush_and_report(new_checkpoint);
         }
+        warn_of_cross_node_reads(&mut detector, is_final_scan);
         if is_final_scan {
             break;
         }
         let pause = pause.max(Duration::from_millis(CHECKPOINT_INTERVAL_MS_MIN));
-        let timeout = PollTimeout::try_from(pause).unwrap_or(PollTimeout::MAX);
-        let ready_count =
-            poll(&mut [PollFd::new(finish_signal_fd.as_fd(), PollFlags::POLLIN)], timeout);
-        is_final_scan = ready_count == Ok(1);
+        is_final_scan = wait_for_signal(&finish_signal_fd, pause);
     }
-    if is_final_scan && watcher.last_reported_step.is_none() && input.node_index == 0 {
+    // A node that sees only its own files cannot know whether another one has found a checkpoint.
+    let sees_all_files = input.visibility() == layout::Visibility::AllNodes;
+    if is_final_scan && watcher.last_reported_step.is_none() && sees_all_files {
         let directory = &input.directory;
         let format = &watcher.format;
         print_note(&format!("{directory} has no complete checkpoint in {format} format"));
     }
     ExitCode::SUCCESS
+}
+
+/// Checks the marker file that each node has written to the directory. Returns an exit code if the
+/// attempt must fail.
+fn check_directory_is_shared(input: &CheckpointFilesInput) -> Option<u8> {
+    let root = &input.configured_directory;
+    let node = input.node_name();
+    match sharing::check_markers(input)? {
+        SharingProblem::NotShared(other_nodes) => {
+            print_warning(&format!(
+                "{root} is not shared: node {node} does not see a file written there by \
+                 {other_nodes}. The job cannot resume, so a node failure or a reclaim fails it. \
+                 Omit checkpoint.dir, so that the cluster copies the checkpoints, or put it on \
+                 storage that all nodes share"
+            ));
+            // A job without `checkpoint.format` only gets the warning, for compatibility: earlier
+            // releases let such jobs run on unshared directories.
+            input.format.is_some().then_some(EXIT_JOB_ERROR)
+        }
+        SharingProblem::DifferentStep(other_nodes) => {
+            print_warning(&format!(
+                "{other_nodes} and node {node} disagree on the latest checkpoint in {root}"
+            ));
+            Some(EXIT_NODES_DISAGREE)
+        }
+    }
+}
+
+/// Waits for at most `timeout`, and returns whether the signal is pending.
+fn wait_for_signal(signal_fd: &SignalFd, timeout: Duration) -> bool {
+    let timeout = PollTimeout::try_from(timeout).unwrap_or(PollTimeout::MAX);
+    poll(&mut [PollFd::new(signal_fd.as_fd(), PollFlags::POLLIN)], timeout) == Ok(1)
+}
+
+fn warn_of_cross_node_reads(detector: &mut CrossNodeReadDetector<'_>, is_final_scan: bool) {
+    if let Some(warning) = detector.poll(is_final_scan) {
+        print_warning(&format!("warning: {warning}"));
+    }
 }
 
 /// Prints a note to standard output, which is the log of the prepare steps. `yard why` quotes from

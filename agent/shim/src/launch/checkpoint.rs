@@ -156,8 +156,12 @@ impl Sandbox {
         let is_first_node = self.shim_input.assignment.node_rank == 0;
         let is_needed = |settings: &&CheckpointSettings| {
             // A node sees only its own managed checkpoints, and any rank may write the last file.
-            (is_first_node || settings.managed.is_some())
-                && (settings.format.is_some() || settings.should_check_dir_is_shared)
+            let scans_for_checkpoints =
+                settings.format.is_some() && (is_first_node || settings.managed.is_some());
+            let is_managed_gang =
+                settings.managed.is_some() && self.shim_input.assignment.nodes.len() > 1;
+            scans_for_checkpoints
+                || is_first_node && (settings.should_check_dir_is_shared || is_managed_gang)
         };
         let checkpoint = self.launch.checkpoint.as_ref().filter(is_needed);
         checkpoint.map(|settings| self.checkpoint_files_process(settings, "watch")).transpose()

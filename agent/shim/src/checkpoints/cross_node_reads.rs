@@ -1,0 +1,159 @@
+//! Recognizes the files of programs whose ranks read what other nodes wrote. Such a program needs
+//! a shared directory, and managed checkpoints give each node its own.
+
+use super::layout::{self, file_name};
+use super::{CheckpointFilesInput, integrity};
+use std::io::Read;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+/// The time between two scans of the directory.
+pub(super) const SCAN_INTERVAL: Duration = Duration::from_secs(2);
+/// Parts of the names that Orbax and its storage library, TensorStore, create.
+const ORBAX_NAME_PARTS: [&str; 4] =
+    [".orbax-checkpoint-tmp", "_CHECKPOINT_METADATA", "ocdbt.process_", "manifest.ocdbt"];
+/// How many bytes are read of the Trainer's arguments, and of its state.
+const TRAINER_FILE_BYTES_MAX: u64 = 64 << 10;
+
+/// Scans a checkpoint directory from time to time, until it has found such files.
+pub(super) struct CrossNodeReadDetector<'a> {
+    directory: &'a Path,
+    /// `None` if no further scan is needed.
+    next_scan_at: Option<Instant>,
+}
+
+impl<'a> CrossNodeReadDetector<'a> {
+    /// A detector that is active only on the first of several nodes, with managed checkpoints.
+    pub(super) fn new(input: &'a CheckpointFilesInput) -> Self {
+        let is_active = input.is_managed && input.node_names.len() > 1 && input.node_index == 0;
+        Self { directory: input.directory(), next_scan_at: is_active.then(Instant::now) }
+    }
+
+    pub(super) fn is_active(&self) -> bool {
+        self.next_scan_at.is_some()
+    }
+
+    /// Scans the directory if a scan is due. Returns a warning at most once.
+    pub(super) fn poll(&mut self, is_final_scan: bool) -> Option<String> {
+        if self.next_scan_at? > Instant::now() && !is_final_scan {
+            return None;
+        }
+        let mut warning = None;
+        // A directory that cannot be listed has no checkpoint to warn about.
+        let _ = layout::walk(self.directory, |path| {
+            if warning.is_none() {
+                warning = warning_for(path);
+            }
+            warning.is_none()
+        });
+        self.next_scan_at = warning.is_none().then(|| Instant::now() + SCAN_INTERVAL);
+        warning
+    }
+}
+
+fn warning_for(path: &Path) -> Option<String> {
+    let name = file_name(path);
+    if ORBAX_NAME_PARTS.iter().any(|part| name.contains(part)) {
+        return Some(format!(
+            "{} was written by Orbax or TensorStore, whose ranks read each other's files while \
+             they save, but without checkpoint.dir each node sees only its own. Set \
+             checkpoint.dir to storage that all nodes share",
+            path.display()
+        ));
+    }
+    (name == "training_args.bin" && loads_best_model_of_one_node(path)).then(|| {
+        "with load_best_model_at_end, every node reads the best checkpoint after training, but \
+         without checkpoint.dir only the first node has it. Also set save_on_each_node, or set \
+         checkpoint.dir to storage that all nodes share"
+            .into()
+    })
+}
+
+/// Whether a Hugging Face Trainer has recorded a best checkpoint, which all its nodes will load.
+fn loads_best_model_of_one_node(arguments_path: &Path) -> bool {
+    let arguments = read_start(arguments_path);
+    is_true_in_pickle(&arguments, b"load_best_model_at_end")
+        && !is_true_in_pickle(&arguments, b"save_on_each_node")
+        && String::from_utf8_lossy(&read_start(
+            &arguments_path.with_file_name("trainer_state.json"),
+        ))
+        .contains(r#""best_model_checkpoint": ""#)
+}
+
+/// The first bytes of a file; empty if it cannot be read.
+fn read_start(path: &Path) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    let _ = integrity::open_nonblocking(path)
+        .and_then(|file| file.take(TRAINER_FILE_BYTES_MAX).read_to_end(&mut bytes));
+    bytes
+}
+
+/// Whether a pickled dictionary has the value `True` for a key.
+fn is_true_in_pickle(pickle: &[u8], key: &[u8]) -> bool {
+    const BINPUT: u8 = b'q';
+    const LONG_BINPUT: u8 = b'r';
+    const MEMOIZE: u8 = 0x94;
+    const NEWTRUE: u8 = 0x88;
+    let key_offset = pickle.windows(key.len()).position(|window| window == key);
+    // An opcode that memoizes the key precedes the value.
+    key_offset.is_some_and(|offset| {
+        matches!(
+            pickle[offset + key.len()..],
+            [BINPUT, _, NEWTRUE, ..]
+                | [LONG_BINPUT, _, _, _, _, NEWTRUE, ..]
+                | [MEMOIZE, NEWTRUE, ..]
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::fs;
+
+    fn detect(node_count: usize, files: &[(&str, &[u8])]) -> Option<String> {
+        let directory = tempfile::tempdir().unwrap();
+        for (name, bytes) in files {
+            let path = directory.path().join(name);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            fs::write(path, bytes).unwrap();
+        }
+        let input = CheckpointFilesInput {
+            directory: directory.path().display().to_string(),
+            node_names: vec!["n".into(); node_count],
+            is_managed: true,
+            ..CheckpointFilesInput::default()
+        };
+        let mut detector = CrossNodeReadDetector::new(&input);
+        let is_final_scan = true;
+        let warning = detector.poll(is_final_scan);
+        assert_eq!(detector.poll(is_final_scan), None, "a warning is given once");
+        warning
+    }
+
+    #[test]
+    fn orbax_files_get_a_warning_only_with_several_nodes() {
+        let files: [(&str, &[u8]); 1] = [("7/state/ocdbt.process_0/d", b"")];
+        assert!(detect(2, &files).unwrap().contains("7/state/ocdbt.process_0 was written by"));
+        assert_eq!(detect(1, &files), None);
+        assert_eq!(detect(2, &[("step-7/rank-0.pt", b"")]), None);
+    }
+
+    #[test]
+    fn a_best_checkpoint_gets_a_warning_only_if_other_nodes_would_load_it() {
+        let has_warning = |arguments: &[u8], best: &str| {
+            let state = format!("{{\n  \"best_model_checkpoint\": {best}\n}}");
+            let files = [
+                ("checkpoint-7/training_args.bin", arguments),
+                ("checkpoint-7/trainer_state.json", state.as_bytes()),
+            ];
+            detect(2, &files).is_some()
+        };
+        let loads_best = b"save_on_each_nodeq\x07\x89load_best_model_at_endq\x08\x88";
+        assert!(has_warning(loads_best, "\"checkpoint-7\""));
+        assert!(!has_warning(loads_best, "null"));
+        assert!(!has_warning(b"load_best_model_at_endq\x88\x89", "\"checkpoint-7\""));
+        let saves_on_each = b"save_on_each_node\x94\x88load_best_model_at_end\x94\x88";
+        assert!(!has_warning(saves_on_each, "\"checkpoint-7\""));
+    }
+}
