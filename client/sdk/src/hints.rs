@@ -39,7 +39,9 @@ struct FailedJob<'a> {
     spec: &'a JobSpec,
     /// The local record of the job's code upload, if it was made from this machine.
     upload: Option<&'a UploadRecord>,
-    /// The last lines of standard error, in reverse order.
+    /// The end of standard error.
+    error_text: &'a str,
+    /// The last lines of `error_text`, in reverse order.
     error_lines: Vec<&'a str>,
     /// The program that the node could not find when it started the job.
     missing_program: Option<&'a str>,
@@ -133,12 +135,16 @@ impl<'a> FailedJob<'a> {
         FailedJob {
             spec,
             upload,
+            error_text,
             error_lines: error_text.lines().rev().take(ERROR_LINES_MAX).collect(),
             missing_program: None,
         }
     }
 
     fn find_hint(&self) -> Option<Hint> {
+        if let Some(hint) = self.unshared_checkpoint_hint() {
+            return Some(hint);
+        }
         let stderr_hint = self.error_lines.iter().find_map(|line| {
             interactive_input_hint(line)
                 .or_else(|| self.missing_module_hint(line))
@@ -146,6 +152,29 @@ impl<'a> FailedJob<'a> {
                 .or_else(|| self.missing_file_hint(line))
         });
         stderr_hint.or_else(|| self.start_failure_hint(self.missing_program?))
+    }
+
+    /// The hint for a rank that misses a file of a managed checkpoint, which another node may have.
+    /// All lines are examined, because launchers print a long summary after a rank's error.
+    fn unshared_checkpoint_hint(&self) -> Option<Hint> {
+        let checkpoint = self.spec.checkpoint.as_ref()?;
+        let is_gang = self.spec.nodes.max() > 1 || self.spec.roles.len() > 1;
+        let reports_missing_file = |line: &str| {
+            let line = line.to_lowercase();
+            line.contains(checkpoint.dir.as_str())
+                && MISSING_FILE_PHRASES.iter().any(|phrase| line.contains(phrase))
+        };
+        let applies =
+            is_gang && checkpoint.is_managed() && self.error_text.lines().any(reports_missing_file);
+        applies.then(|| Hint {
+            cause:
+                "a path in $YARD_CHECKPOINT_DIR is missing. Without checkpoint.dir, a node does \
+                    not see what other nodes write there during the attempt"
+                    .into(),
+            fix: "create directories on every node; if ranks read each other's files, set \
+                  checkpoint.dir to storage that all nodes share"
+                .into(),
+        })
     }
 
     /// The hint for a program that the node could not find when it started the job.

@@ -144,7 +144,10 @@ pub async fn warnings(cluster: &Cluster, job_id: u64, spec: &JobSpec) -> Vec<Str
         && !is_gang
         && !is_search_or_batch
         && !uses_gpus
-        && spec.checkpoint.as_ref().is_none_or(|checkpoint| checkpoint.signal.is_none())
+        && spec
+            .checkpoint
+            .as_ref()
+            .is_none_or(|checkpoint| checkpoint.signal.is_none() && !checkpoint.is_managed())
     {
         return Vec::new();
     }

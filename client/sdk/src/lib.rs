@@ -19,6 +19,7 @@
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
 pub mod batchai;
+mod checkpoint_advice;
 mod cluster;
 pub mod code;
 pub mod context;

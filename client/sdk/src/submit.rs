@@ -249,6 +249,7 @@ pub fn report_warnings(
         prepared.warnings.iter().chain(bundle.into_iter().flat_map(|bundle| &bundle.warnings));
     let all_warnings = local_warnings
         .cloned()
+        .chain(crate::checkpoint_advice::warnings(prepared, bundle))
         .chain(coordinator_warnings.iter().map(view::submission::format_warning));
     let warnings: Vec<String> = all_warnings.collect();
     let count = warnings.len();

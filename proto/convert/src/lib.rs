@@ -17,6 +17,7 @@
 #![forbid(unsafe_code)]
 
 mod checkpoint;
+mod checkpoint_status;
 mod config;
 mod egress;
 mod enums;
@@ -45,6 +46,9 @@ mod limits;
 pub mod wire;
 
 pub use checkpoint::task_checkpoint;
+pub use checkpoint_status::{
+    job_checkpoint_status, jobs_with_checkpoint_only_on, task_checkpoint_status,
+};
 pub use config::{
     experiment_to_proto, pool_config_from_proto, pool_to_proto, queue_config_from_proto,
     queue_name, queue_settings_to_proto, queue_to_proto, quota_scope_from_proto,

@@ -1,6 +1,6 @@
 //! `yard node drain` and `yard node undrain`.
 
-use super::nodes::describe_unreplicated_files;
+use super::nodes::sole_copy_warnings;
 use super::{file_servers, local_time};
 use crate::args::DrainArgs;
 use crate::failure::{Failure, exit};
@@ -74,11 +74,10 @@ pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Fai
     }
     // Check last, so that the warning includes the files of the jobs that `--wait` waited for.
     for node in args.nodes.iter().filter(|_| args.gpu.is_none()) {
-        if let Some(unreplicated_files) = describe_unreplicated_files(session, node).await {
-            print_message(&format!(
-                "warning: {unreplicated_files}. Before you remove the node, download them with \
-                 `yard files get` or `yard logs`"
-            ));
+        let advice =
+            "Before you remove the node, download them with `yard files get` or `yard logs`";
+        for warning in sole_copy_warnings(session, node, advice).await {
+            print_message(&format!("warning: {warning}"));
         }
     }
     Ok(())

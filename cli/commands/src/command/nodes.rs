@@ -61,11 +61,11 @@ pub(crate) async fn node(session: &Session, command: &NodeCommand) -> Result<u8,
 
 async fn remove(session: &Session, node: &str, skip_confirmation: bool) -> Result<(), Failure> {
     let served_volumes = file_servers::volumes_served_by(session, node).await;
-    if let Some(summary) = describe_unreplicated_files(session, node).await {
-        print_message(&format!(
-            "warning: {summary}. The cluster cannot read them once the node is removed; they stay \
-             in logs/JOB/ in the agent's data directory"
-        ));
+    let advice = "The cluster cannot read them once the node is removed; they stay in logs/JOB/ in \
+                  the agent's data directory";
+    let warnings = sole_copy_warnings(session, node, advice).await;
+    if !warnings.is_empty() {
+        warnings.iter().for_each(|warning| print_message(&format!("warning: {warning}")));
         // Ask only on a terminal, so that existing scripts can still remove nodes without `--yes`.
         let is_interactive = io::stdin().is_terminal() && io::stderr().is_terminal();
         confirm(&format!("Remove {node}?"), skip_confirmation || !is_interactive)?;
@@ -83,17 +83,21 @@ async fn remove(session: &Session, node: &str, skip_confirmation: bool) -> Resul
     Ok(())
 }
 
-/// Describes the outputs and logs whose only copy is on this node. Returns `None` if there are
-/// none, or if the check fails.
-pub(super) async fn describe_unreplicated_files(session: &Session, node: &str) -> Option<String> {
+/// The warnings about the outputs, logs and checkpoints whose only copy is on this node; empty if
+/// the check fails. `advice` follows the warning about outputs and logs.
+pub(super) async fn sole_copy_warnings(session: &Session, node: &str, advice: &str) -> Vec<String> {
     let request = v1::ReplicationStatusRequest { node: node.into() };
     match session.client.replication_status(request).await {
-        Ok(status) => view::replication::sole_copy_warning(node, &status),
+        Ok(status) => {
+            let files = view::replication::sole_copy_warning(node, &status);
+            let checkpoints = view::replication::sole_checkpoint_copy_warning(node, &status);
+            files.map(|files| format!("{files}. {advice}")).into_iter().chain(checkpoints).collect()
+        }
         // The node does not exist, the coordinator is too old, or the user lacks permission.
-        Err(ClientError::Refused(_) | ClientError::Denied(_)) => None,
+        Err(ClientError::Refused(_) | ClientError::Denied(_)) => Vec::new(),
         Err(error) => {
             print_message(&format!("warning: cannot check which files only {node} has: {error}"));
-            None
+            Vec::new()
         }
     }
 }

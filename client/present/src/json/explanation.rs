@@ -6,7 +6,8 @@
 //! scheduler's plan. A field "for people" holds human-readable text.
 
 use super::{
-    Cause, Checkpoint, LateOutput, Mount, PreparingStep, Stamp, StuckProcesses, convert_all,
+    Cause, Checkpoint, LateOutput, ManagedCheckpoints, Mount, PreparingStep, Stamp, StuckProcesses,
+    convert_all,
 };
 use crate::text;
 use crate::view;
@@ -35,6 +36,9 @@ pub struct Explanation {
     pub progress: Option<ProgressReport>,
     /// The last checkpoint.
     pub checkpoint: Option<Checkpoint>,
+    /// Only for a job with managed checkpoints.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub managed_checkpoints: Option<ManagedCheckpoints>,
     /// When and where a waiting task is expected to start.
     pub start: Option<StartEstimate>,
     /// Notes and warnings for people.
@@ -56,6 +60,7 @@ impl From<&v1::ExplainResponse> for Explanation {
             failure: explanation.failure.as_ref().map(FailureReport::from),
             progress: explanation.progress.as_ref().map(ProgressReport::from),
             checkpoint: explanation.checkpoint.as_ref().map(Checkpoint::from),
+            managed_checkpoints: explanation.managed_checkpoints.as_ref().map(Into::into),
             start: explanation.start.as_ref().map(StartEstimate::from),
             remarks: explanation.remarks.clone(),
         }

@@ -4,7 +4,10 @@
 //! The JSON keys `files`, `copies` and `items` hold counts, not lists. They are released, and
 //! cannot be renamed.
 
-use super::{Attempt, Job, LatestMetrics, SearchSummary, Stamp, convert_all, none_if_empty};
+use super::{
+    Attempt, Job, LatestMetrics, ManagedCheckpoints, SearchSummary, Stamp, convert_all,
+    none_if_empty,
+};
 use crate::view;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -36,6 +39,9 @@ pub struct JobDetails {
     pub timeline: Vec<TimelineEntry>,
     /// The latest attempts, oldest first.
     pub attempts: Vec<Attempt>,
+    /// Only for a job with managed checkpoints.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub managed_checkpoints: Option<ManagedCheckpoints>,
     /// Only for a hyperparameter search.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub search: Option<SearchSummary>,
@@ -68,6 +74,7 @@ impl JobDetails {
             undeclared_files: convert_all(&output_list.undeclared),
             timeline: view::timeline::json_entries(&job, attempts),
             attempts: convert_all(view::timeline::shown_attempts(attempts)),
+            managed_checkpoints: response.managed_checkpoints.as_ref().map(Into::into),
             search: response.search.as_ref().map(SearchSummary::from),
             batch: BatchProgress::from_response(response),
             utilization: None,

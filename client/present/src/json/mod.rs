@@ -7,6 +7,7 @@
 //! clock.
 
 mod access;
+mod checkpoint_status;
 mod cluster;
 mod common;
 mod explanation;
@@ -23,6 +24,7 @@ mod queue;
 mod volume;
 
 pub use access::*;
+pub use checkpoint_status::*;
 pub use cluster::*;
 pub use common::*;
 pub use explanation::*;

@@ -114,6 +114,10 @@ fn build_blocks(response: &v1::ExplainResponse) -> Vec<Block> {
         let description = super::checkpoint::describe(checkpoint, should_show_task, &now);
         blocks.push(Block::Statement(format!("last checkpoint: {description}")));
     }
+    if let Some(status) = explanation.managed_checkpoints.as_ref().filter(|_| job.attempt > 0) {
+        blocks.push(Block::Statement("managed checkpoints:".into()));
+        blocks.extend(super::checkpoint_status::lines(status).into_iter().map(Block::Detail));
+    }
     if let Some(failure) = &explanation.failure {
         push_failure(&mut blocks, failure, now, &task_label(&job, &explanation));
     }

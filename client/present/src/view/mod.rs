@@ -17,6 +17,7 @@ pub mod admin;
 pub mod budget;
 pub mod chart;
 mod checkpoint;
+pub mod checkpoint_status;
 pub mod cluster;
 pub mod constraint;
 pub mod cost;

@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use yard_common::limits::{OUTPUT_ROWS_MAX, UNDECLARED_OUTPUT_NAMES_MAX};
 use yard_common::spec::JobSpec;
+use yard_common::spec::policy::Checkpoint;
 use yard_common::spec::storage::Output;
 use yard_proto::v1;
 
@@ -184,10 +185,16 @@ fn describe_attempt_files(job: &v1::Job, spec: &JobSpec, rows: &[&v1::JobOutput]
     };
     let nodes = abbreviated_list(rows.iter().map(location).collect(), BELOW_ROW_LIMIT);
     let (written_files, largest_name) = summarize_files(rows);
-    let fix = misplaced_checkpoints_fix(spec, rows).unwrap_or_else(|| {
+    let mut fix = misplaced_checkpoints_fix(spec, rows).unwrap_or_else(|| {
         let path = Value::from(largest_name);
         format!("to keep such files, declare them: outputs: {{results: {{path: {path}}}}}")
     });
+    if job.checkpoint.is_none() && spec.checkpoint.as_ref().is_some_and(Checkpoint::is_managed) {
+        fix.push_str(
+            "\n  if these are checkpoints, no attempt resumes from them: save them to \
+             $YARD_CHECKPOINT_DIR",
+        );
+    }
     format!(
         "{subject} wrote {written_files}\n  \
          kept on {nodes} until {expires_at}\n  \
@@ -201,7 +208,8 @@ fn describe_attempt_files(job: &v1::Job, spec: &JobSpec, rows: &[&v1::JobOutput]
 /// directory. The name compared is the directory's first component below `workdir` or, if it is not
 /// below `workdir`, its last component.
 fn misplaced_checkpoints_fix(spec: &JobSpec, rows: &[&v1::JobOutput]) -> Option<String> {
-    let dir = Path::new(spec.checkpoint.as_ref()?.dir.as_str());
+    let checkpoint = spec.checkpoint.as_ref().filter(|checkpoint| !checkpoint.is_managed())?;
+    let dir = Path::new(checkpoint.dir.as_str());
     let relative_dir =
         spec.workdir.as_ref().and_then(|workdir| dir.strip_prefix(workdir.as_str()).ok());
     let name = relative_dir.and_then(|path| path.iter().next()).or(dir.file_name())?.to_str()?;
@@ -308,6 +316,7 @@ mod tests {
             ("workdir: /w\ncheckpoint: /w/ck/run", "ck/ is not checkpoint.dir (/w/ck/run)"),
             ("code: .\ncheckpoint: /w/ck", "save to $YARD_CHECKPOINT_DIR"),
             ("workdir: /w\ncheckpoint: /ck/run", "declare them"),
+            ("code: .\ncheckpoint: {format: lightning}", "save them to $YARD_CHECKPOINT_DIR"),
         ] {
             let spec = JobSpec::from_yaml(&format!("command: x\n{fields}")).unwrap();
             let text = render(&v1::Job::default(), &spec, &response);

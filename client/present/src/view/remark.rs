@@ -1,5 +1,6 @@
 //! The remarks in a job's explanation (`yard why`): notes and warnings, each with its kind.
 
+use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
 use yard_proto::v1::{self, RemarkKind};
 
 /// Begins the lines that a node writes to the stderr of a rank.
@@ -27,6 +28,12 @@ pub fn volume_note(text: &str) -> v1::Remark {
 /// Converts a message from a node's log to a remark. A log has only text, so the kind comes from
 /// the message's label: a prefix such as `warning: `.
 pub fn from_labeled_text(text: &str) -> v1::Remark {
+    // In a message about checkpoints, the label follows the topic.
+    if let Some(Remark::Warning(text)) =
+        text.strip_prefix(CHECKPOINT_NOTE_PREFIX).map(Remark::decode)
+    {
+        return warning(format!("{CHECKPOINT_NOTE_PREFIX}{text}"));
+    }
     match Remark::decode(text) {
         Remark::Warning(text) => warning(text),
         Remark::Note(text) => {
@@ -104,6 +111,12 @@ mod tests {
         assert_eq!(classified(&explanation).task, remarks);
         explanation.classified_remarks = None;
         assert_eq!(classified(&explanation).task, remarks);
+    }
+
+    #[test]
+    fn a_checkpoint_message_is_a_warning_only_with_its_label() {
+        assert_eq!(from_labeled_text("checkpoint: warning: full"), warning("checkpoint: full"));
+        assert_eq!(from_labeled_text("checkpoint: resumed"), note("checkpoint: resumed"));
     }
 
     #[test]

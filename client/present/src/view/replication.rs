@@ -102,6 +102,19 @@ pub fn sole_copy_warning(node: &str, status: &v1::ReplicationStatusResponse) -> 
     })
 }
 
+/// The warning for a node that has the only copy of files of a managed checkpoint.
+pub fn sole_checkpoint_copy_warning(
+    node: &str,
+    status: &v1::ReplicationStatusResponse,
+) -> Option<String> {
+    let affected = status.uncopied_checkpoints.as_ref().filter(|affected| affected.jobs > 0)?;
+    Some(format!(
+        "{node} has the only copy of a checkpoint of {}, which is lost if the node is removed. \
+         Keep the node running until `yard show JOB` lists another copy",
+        describe_affected_secrets_and_jobs(affected)
+    ))
+}
+
 /// The lines of `yard cluster status` about stored data, about learners that have yet to fetch the
 /// keys and code that jobs need, and about each coordinator's storage problems.
 pub(super) fn status_lines(

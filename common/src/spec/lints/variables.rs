@@ -125,7 +125,7 @@ fn lint_unset_variable(
             _ if reference.handles_empty_value => None,
             _ if needs_checkpoint && job.checkpoint.is_none() => empty_variable_warning(
                 "the job has no `checkpoint`",
-                "add checkpoint: {dir: /shared/path}".into(),
+                "add checkpoint: {format: FORMAT}, or {mode: published}".into(),
             ),
             "YARD_CODE_DIR" if job.code.is_none() => {
                 empty_variable_warning("the job uploads no code", "add --code . or code: .".into())

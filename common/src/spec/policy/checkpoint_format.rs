@@ -91,7 +91,7 @@ impl Scalar for CheckpointFormat {
             "huggingface" => Ok(CheckpointFormat::HuggingFace),
             "lightning" => Ok(CheckpointFormat::Lightning),
             _ => StepPattern::parse(text).map(CheckpointFormat::Pattern).ok_or_else(|| {
-                let fix = "write huggingface, lightning, or a name in checkpoint.dir with one * \
+                let fix = "write huggingface, lightning, or a file or directory name with one * \
                            for the step, such as step-*.pt or step-*/DONE";
                 Issue::new(ErrorCode::UnknownValue, "unknown checkpoint format", fix)
             }),

@@ -15,7 +15,7 @@ use yard_proto::v1;
 
 impl Api {
     /// The replication status as this coordinator sees it. Works even without a leader. If the
-    /// request names a node, lists that node's outputs and logs that have no copy.
+    /// request names a node, lists that node's outputs, logs and checkpoints that have no copy.
     pub(crate) async fn get_replication_status(
         &self,
         caller: &ApiCaller,
@@ -25,11 +25,13 @@ impl Api {
         if !request.node.is_empty() {
             let (_, state) = self.raft.state();
             let node = yard_convert::node_id(&state, &request.node)?;
+            let jobs_with_checkpoints = yard_convert::jobs_with_checkpoint_only_on(&state, node);
             drop(state);
             let uncopied = replication::uncopied_on_node(self, node).await?;
             return Ok(v1::ReplicationStatusResponse {
                 uncopied: Some(summarize_affected_jobs(&uncopied.jobs_with_outputs)),
                 uncopied_logs: Some(summarize_affected_jobs(&uncopied.jobs_with_logs)),
+                uncopied_checkpoints: Some(summarize_affected_jobs(&jobs_with_checkpoints)),
                 is_confirmed_by_node: uncopied.is_confirmed,
                 ..v1::ReplicationStatusResponse::default()
             });

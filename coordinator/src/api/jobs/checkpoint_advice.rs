@@ -73,7 +73,17 @@ impl Api {
                 logged_notes.filter(|line| !quoted_stderr.contains(line)).map(str::to_string),
             );
         }
-        if job.checkpoint_of(task).is_none() {
+        let managed_status = explanation.managed_checkpoints.as_ref();
+        let mut managed_warnings = managed_status.iter().flat_map(|status| &status.warnings);
+        if managed_warnings.any(|warning| warning.fallback.is_some()) {
+            // That warning says where the attempt started, and also has the fix.
+            let start_warning_prefix = format!("{CHECKPOINT_NOTE_PREFIX}warning: attempt ");
+            notes.retain(|note| !note.starts_with(&start_warning_prefix));
+        }
+        // A managed checkpoint is recorded only once it is safe.
+        let has_reported_managed_checkpoint = managed_status
+            .is_some_and(|status| !status.checkpoints.is_empty() || !status.warnings.is_empty());
+        if job.checkpoint_of(task).is_none() && !has_reported_managed_checkpoint {
             notes.extend(no_checkpoint_note(state, job, status, explanation));
         }
         notes
@@ -100,6 +110,8 @@ fn no_checkpoint_note(
     let text = if is_stop_awaiting_checkpoint {
         "the job has not reported a checkpoint yet. If it never calls `yard report`, this \
          wait is useless: set checkpoint.format, or checkpoint.notice: 0s"
+    } else if is_pending && checkpoint.is_managed() {
+        "the next attempt starts from the beginning, because no checkpoint has been copied"
     } else if is_pending && checkpoint.mode == CheckpointMode::Published {
         // The incarnation is 1 until a restore sets it to the current Unix time, in seconds.
         let restored_at_s = Some(u64::from(state.incarnation.0)).filter(|number| *number > 1);
@@ -125,6 +137,7 @@ pub(crate) fn submission_warnings(spec: &JobSpec, compiled: &CompiledJob) -> Vec
             shared_directory_warning(checkpoint, compiled, &command),
             empty_resume_path_warning(&command),
             unused_resume_flag_warning(spec, checkpoint),
+            super::managed_checkpoint_advice::launcher_warning(spec),
         ]
     });
     checkpoint_warnings
@@ -146,8 +159,9 @@ pub(crate) fn image_workdir_warning(
     let starts_in_image_workdir = has_image && use_image_workdir.unwrap_or(!has_explicit_workdir);
     // Only `simple` mode is affected. In `published` mode, a program has to read
     // `YARD_CHECKPOINT_DIR` anyway, so it finds the directory.
-    let checkpoint =
-        spec.checkpoint.as_ref().filter(|checkpoint| checkpoint.mode == CheckpointMode::Simple)?;
+    let checkpoint = spec.checkpoint.as_ref().filter(|checkpoint| {
+        checkpoint.mode == CheckpointMode::Simple && !checkpoint.is_managed()
+    })?;
     let dir = checkpoint.dir.as_str();
     let command = command_text(spec);
     let relative_dir = Path::new(dir).strip_prefix(spec.workdir.as_ref()?.as_str()).ok()?;
@@ -210,7 +224,8 @@ fn shared_directory_warning(
 ) -> Option<Warning> {
     let dir = checkpoint.dir.as_str();
     let uses_task_index = command.contains("YARD_TASK_INDEX");
-    if compiled.array.is_none() || checkpoint.per_task == Some(false) || uses_task_index {
+    let is_intended = checkpoint.per_task == Some(false) || uses_task_index;
+    if compiled.array.is_none() || checkpoint.is_managed() || is_intended {
         return None;
     }
     let mut required_capabilities = compiled.shape.selector.required_capabilities.iter().flatten();
@@ -373,6 +388,7 @@ mod tests {
         // An empty `expected_fix` means that there must be no warning.
         for (common_yaml, case_yaml, expected_fix) in [
             (sweep_yaml, "checkpoint: /c\ncommand: t $YARD_CHECKPOINT_DIR", ""),
+            (sweep_yaml, "checkpoint: {format: lightning}\ncommand: t /run/yard-checkpoint", ""),
             (sweep_yaml, "checkpoint: /c\ncommand: t --out=/c/", "instead of the path"),
             (sweep_yaml, "checkpoint: {dir: /c, per_task: false}\ncommand: t /c", ""),
             (sweep_yaml, "outputs: {m: {path: /m}}\ncommand: t", "{under: /m}"),

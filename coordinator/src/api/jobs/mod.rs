@@ -7,6 +7,7 @@ mod checkpoint_advice;
 mod explain;
 pub(super) mod files;
 mod logs;
+mod managed_checkpoint_advice;
 mod pending_reasons;
 mod remove;
 mod submit;
@@ -88,6 +89,7 @@ impl Api {
             leaving: drains::describe_for_allocations(&view, allocations_of(job)),
             search: yard_convert::search_status(&view.state, job, view.now_ms()),
             batch: yard_convert::batch_status(job, view.now_ms()),
+            managed_checkpoints: yard_convert::job_checkpoint_status(&view.state, (id, job)),
         })
     }
 

@@ -12,7 +12,8 @@ use yard_proto::v1::Warning;
 pub(super) fn local_checkpoint_warning(state: &State, id: JobId) -> Option<Warning> {
     let job = state.jobs.get(id)?;
     let spec = JobSpec::from_json(&job.spec).ok()?;
-    let configured_dir = spec.checkpoint.as_ref()?.dir.as_str();
+    let settings = spec.checkpoint.as_ref().filter(|checkpoint| !checkpoint.is_managed())?;
+    let configured_dir = settings.dir.as_str();
     let checkpoints = job.checkpoints.iter().flat_map(|by_task| by_task.iter());
     let mut reported_checkpoints = checkpoints
         .filter_map(|(_, checkpoint)| Some((checkpoint.node?, &*checkpoint.uri)))
@@ -33,7 +34,8 @@ pub(super) fn local_checkpoint_warning(state: &State, id: JobId) -> Option<Warni
             return None;
         }
         let consequence = if has_reported_checkpoint {
-            "the machine is kept, and billed, while the job is suspended"
+            "the machine is kept, and billed, while the job is suspended, and a reclaim fails the \
+             job"
         } else {
             "the machine is kept, and billed, if the job reports a checkpoint before it stops. \
              Otherwise the machine is deleted with these files when it is idle"
@@ -44,8 +46,8 @@ pub(super) fn local_checkpoint_warning(state: &State, id: JobId) -> Option<Warni
                 "{path} is not on a volume but on machine {machine_name}: {consequence}"
             ),
             fix: format!(
-                "resume the job soon, or run `yard cancel {id}`; for long pauses, put \
-                 checkpoint.dir on a volume"
+                "resume the job soon, or run `yard cancel {id}`; for long pauses, omit \
+                 checkpoint.dir, so that the cluster stores the checkpoints, or put it on a volume"
             ),
         })
     })

@@ -23,7 +23,7 @@ mod unavailable_mounts;
 mod unreachable_nodes;
 
 use crate::api::Api;
-use crate::api::jobs::task_positions;
+use crate::api::jobs::{managed_checkpoint_advice, task_positions};
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::attempts::AllocationRecord;
@@ -113,16 +113,41 @@ impl Api {
             task: Vec::new(),
             failure: explanation.failure.iter().flat_map(remark::from_failure_report).collect(),
         });
-        let remarks = self.task_remarks(&view, (id, job), (task, &status), &explanation).await;
-        for task_remark in remarks {
-            remark::append(&mut explanation, task_remark);
-        }
+        let covers_whole_job = request.task_index.is_none();
+        self.add_remarks(&view, (id, job), (task, &status), covers_whole_job, &mut explanation)
+            .await;
         Ok(v1::ExplainResponse {
             explanation: Some(explanation),
             job: job_message,
             applied_index: view.applied_index(),
             now: view.now_proto(),
         })
+    }
+
+    /// Adds the status of a task's managed checkpoints, and all remarks. `covers_whole_job` is true
+    /// if the request names no task.
+    async fn add_remarks(
+        &self,
+        view: &View,
+        job: (JobId, &Job),
+        (task, status): (TaskIndex, &TaskStatus),
+        covers_whole_job: bool,
+        explanation: &mut v1::Explanation,
+    ) {
+        let state = &view.state;
+        explanation.managed_checkpoints = yard_convert::task_checkpoint_status(state, job, task);
+        let remarks = self.task_remarks(view, job, (task, status), explanation).await;
+        let checkpoint_warnings = managed_checkpoint_advice::explanation_warnings(
+            state,
+            job,
+            explanation,
+            covers_whole_job,
+        );
+        for task_remark in
+            remarks.into_iter().chain(checkpoint_warnings.into_iter().map(remark::warning))
+        {
+            remark::append(explanation, task_remark);
+        }
     }
 
     /// Adds to `attempt_status` the problems that the nodes of the current attempt have reported.
@@ -170,7 +195,8 @@ impl Api {
         let mut warnings_and_notes = self.warnings_from_findings((id, job), task, status).await;
         let checkpoint_notes =
             self.checkpoint_notes(&view.state, (id, job), (task, status), explanation).await;
-        warnings_and_notes.extend(checkpoint_notes.into_iter().map(remark::note));
+        warnings_and_notes
+            .extend(checkpoint_notes.iter().map(|note| remark::from_labeled_text(note)));
         remarks.retain(|remark| warnings_and_notes.iter().all(|other| other.text != remark.text));
         remarks.extend(warnings_and_notes);
         remarks.extend(self.lease_warnings(&view.state, job, status).await);

@@ -4,6 +4,7 @@
 use std::path::Path;
 use yard_common::id::PoolId;
 use yard_common::spec::JobSpec;
+use yard_common::spec::policy::CheckpointMode;
 use yard_common::spec::storage::Output;
 use yard_core::command::JobSubmission;
 use yard_core::provision::ManagedPool;
@@ -56,8 +57,6 @@ pub(super) fn ephemeral_path_warnings(
         Output::Default | Output::Workdir(_) => None,
     });
     let log_paths = spec.logs.dir.iter().map(|dir| ("logs.dir".to_string(), dir.as_str()));
-    let checkpoint_paths =
-        spec.checkpoint.iter().map(|checkpoint| ("checkpoint.dir".into(), checkpoint.dir.as_str()));
     let batch_outputs =
         spec.batch.iter().map(|batch| ("batch.output".into(), batch.output.as_str()));
     let warning_for_path = |(field, path): (String, &str)| {
@@ -77,10 +76,43 @@ pub(super) fn ephemeral_path_warnings(
     };
     output_paths
         .chain(log_paths)
-        .chain(checkpoint_paths)
         .chain(batch_outputs)
         .filter_map(warning_for_path)
+        .chain(ephemeral_checkpoint_warning(state, submission, spec))
         .collect()
+}
+
+/// The warning for a `checkpoint.dir` on a VM's own disk.
+fn ephemeral_checkpoint_warning(
+    state: &State,
+    submission: &JobSubmission,
+    spec: &JobSpec,
+) -> Option<Warning> {
+    let checkpoint = spec.checkpoint.as_ref()?;
+    let dir = checkpoint.dir.as_str();
+    if checkpoint.is_managed() || spec.mounts.iter().any(|mount| mount.covers(dir)) {
+        return None;
+    }
+    let pool = &pool_with_path_on_vm_disk(state, submission, dir)?.name;
+    // An attempt fails if a checkpoint that the cluster has recorded is missing.
+    let (consequence, required_settings) =
+        if checkpoint.format.is_some() || checkpoint.mode == CheckpointMode::Published {
+            ("a reclaim fails the job", "")
+        } else {
+            ("a reclaim loses the job's progress", " and set checkpoint.format")
+        };
+    Some(Warning {
+        field: "checkpoint.dir".into(),
+        message: format!(
+            "{dir} is not on a volume, so checkpoints are deleted with the VMs of pool {pool}, and \
+             {consequence}"
+        ),
+        fix: format!(
+            "omit checkpoint.dir{required_settings}: the cluster then stores what the job saves to \
+             $YARD_CHECKPOINT_DIR. If the VMs mount shared storage there, an operator can declare \
+             it: yard pool set {pool} --needs PATH"
+        ),
+    })
 }
 
 /// A managed pool in which the job may run, and in which `path` is on each VM's own disk.

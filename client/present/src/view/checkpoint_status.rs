@@ -1,0 +1,275 @@
+//! Describes managed checkpoints: which step is safe, where its copies are, and what puts it at
+//! risk.
+
+use super::output_warnings::LISTED_MAX;
+use crate::text;
+use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
+use yard_proto::v1::{self, CheckpointProblem, CheckpointStorage};
+
+/// The texts of a task's warnings. Each names the step at risk, the step from which the task would
+/// resume, and the fix. In an array, each also names its task.
+pub fn warnings(status: &v1::CheckpointStatus, is_array: bool) -> Vec<String> {
+    let task_prefix =
+        if is_array { format!("task {}: ", status.task_index) } else { String::new() };
+    let describe = |warning: &v1::CheckpointWarning| {
+        let (problem, fix) = problem_and_fix(status, warning);
+        let consequence = consequence(status, warning);
+        text::sanitize(&format!(
+            "{CHECKPOINT_NOTE_PREFIX}{task_prefix}{problem}. {consequence}. {fix}"
+        ))
+    };
+    let mut warnings: Vec<String> = status.warnings.iter().map(describe).collect();
+    if status.warned_task_count > 1 {
+        warnings.push(format!(
+            "{CHECKPOINT_NOTE_PREFIX}{} tasks have warnings; to see those of one task, run \
+             yard why 'JOB[INDEX]'",
+            status.warned_task_count
+        ));
+    }
+    warnings
+}
+
+/// The section of `yard show`.
+pub(super) fn section(status: &v1::CheckpointStatus, is_array: bool) -> String {
+    let task_suffix =
+        if is_array { format!(" of task {}", status.task_index) } else { String::new() };
+    let lines: String = lines(status).iter().map(|line| format!("  {line}\n")).collect();
+    format!("\nmanaged checkpoints{task_suffix}\n{lines}")
+}
+
+/// One line for the safe checkpoint, and one each for newer and for older ones.
+pub(super) fn lines(status: &v1::CheckpointStatus) -> Vec<String> {
+    let safe = newest_safe(status);
+    let mut lines = vec![format!("safe: {}", safe.map_or("none".into(), describe_copies))];
+    // A job that deletes its checkpoints before it exits leaves only other files.
+    let last_files = status.checkpoints.first().filter(|newest| newest.step.is_none());
+    let safe_last_files = last_files.filter(|files| files.is_safe);
+    lines.extend(safe_last_files.map(|files| format!("stored: {}", describe_copies(files))));
+    lines.extend(copying(status).map(|newer| format!("copying: {}", describe_copies(newer))));
+    let safe_step = safe.and_then(|checkpoint| checkpoint.step);
+    let older_steps = durable_steps(status).into_iter().filter(|step| Some(*step) != safe_step);
+    let older_steps: Vec<String> = older_steps.map(|step| format!("step {step}")).collect();
+    if !older_steps.is_empty() {
+        lines.push(format!("also in durable storage: {}", older_steps.join(", ")));
+    }
+    lines
+}
+
+/// The newest safe checkpoint that an attempt can resume from.
+pub(crate) fn newest_safe(status: &v1::CheckpointStatus) -> Option<&v1::StoredCheckpoint> {
+    status.checkpoints.iter().find(|checkpoint| checkpoint.is_safe && checkpoint.step.is_some())
+}
+
+/// The newest checkpoint, unless it is safe.
+pub(crate) fn copying(status: &v1::CheckpointStatus) -> Option<&v1::StoredCheckpoint> {
+    status.checkpoints.first().filter(|newest| !newest.is_safe)
+}
+
+/// The steps in durable storage, newest first.
+pub(crate) fn durable_steps(status: &v1::CheckpointStatus) -> Vec<u64> {
+    let is_durable =
+        |checkpoint: &&v1::StoredCheckpoint| checkpoint.storage() != CheckpointStorage::Unspecified;
+    let durable = status.checkpoints.iter().filter(is_durable);
+    let mut steps: Vec<u64> = durable.filter_map(|checkpoint| checkpoint.step).collect();
+    // The last checkpoint is stored again with the files that the job wrote after it.
+    steps.dedup();
+    steps
+}
+
+/// Such as `step 5, 2GiB, on n1, n2 and the coordinators`.
+fn describe_copies(checkpoint: &v1::StoredCheckpoint) -> String {
+    let name = name_of(checkpoint.step);
+    if checkpoint.size_bytes == 0 {
+        return name;
+    }
+    let mut places: Vec<String> = checkpoint.nodes.iter().take(LISTED_MAX).cloned().collect();
+    let other_count = u64::from(checkpoint.node_count).saturating_sub(places.len() as u64);
+    places.extend((other_count > 0).then(|| text::count(other_count, "other node")));
+    match checkpoint.storage() {
+        CheckpointStorage::Coordinators => places.push("the coordinators".into()),
+        CheckpointStorage::Bucket => places.push("the cluster's bucket".into()),
+        CheckpointStorage::Unspecified => {}
+    }
+    let location = match places.split_last() {
+        None => "no reachable node".into(),
+        Some((only_place, [])) => only_place.clone(),
+        Some((last_place, others)) => format!("{} and {last_place}", others.join(", ")),
+    };
+    format!("{name}, {}, on {location}", text::bytes(checkpoint.size_bytes))
+}
+
+fn name_of(step: Option<u64>) -> String {
+    step.map_or("the job's last files".into(), |step| format!("step {step}"))
+}
+
+fn start_point(step: Option<u64>) -> String {
+    step.map_or("the beginning".into(), |step| format!("step {step}"))
+}
+
+fn problem_and_fix(
+    status: &v1::CheckpointStatus,
+    warning: &v1::CheckpointWarning,
+) -> (String, &'static str) {
+    let name = name_of(warning.step);
+    // The last capture of a job that succeeds includes the files after its last checkpoint.
+    let files = match warning.step {
+        Some(step) if status.task_state() == v1::TaskState::Succeeded => {
+            format!("the job's last files (step {step})")
+        }
+        Some(_) | None => name.clone(),
+    };
+    let cause = warning.cause.trim_end_matches('.');
+    match warning.problem() {
+        CheckpointProblem::CaptureFailed => (
+            format!("cannot copy {files}: {cause}"),
+            "Check that the job's user can read all files in $YARD_CHECKPOINT_DIR, and that the \
+             node's disk has space for a copy of them",
+        ),
+        CheckpointProblem::UploadFailed => (
+            format!("cannot upload {files} to durable storage: {cause}"),
+            "The upload is retried. If the storage is full, remove finished jobs with `yard rm`; \
+             otherwise ask an operator to check it",
+        ),
+        CheckpointProblem::CopyLost => (
+            format!("a copy of {name} is missing or damaged: {cause}"),
+            "Other copies remain; if this recurs, ask an operator to check the disks",
+        ),
+        CheckpointProblem::Lost => (
+            format!("all copies of a part of {name} are lost"),
+            "Before nodes are removed, drain them and wait until `yard show` lists a durable copy",
+        ),
+        CheckpointProblem::KeepsBeingReplaced => (
+            format!("the job deleted or overwrote {name}, and earlier ones, before the copy"),
+            "Save less often, keep at least two checkpoints, and give each its own name",
+        ),
+        CheckpointProblem::RankFilesMissing => (
+            format!("{name} is incomplete: the ranks exited before all had written their files"),
+            "Let every rank finish its save; if the job was stopped, raise checkpoint.notice",
+        ),
+        CheckpointProblem::Unreachable => (
+            format!("{name} is not readable without nodes that were lost"),
+            "If those nodes return, a later attempt can resume from it: see `yard node ls`",
+        ),
+        CheckpointProblem::NotCopied => (
+            format!("the job has finished, but there is no second copy of {files} yet"),
+            "Keep its nodes running until `yard show` lists the copy; to allow more time, raise \
+             checkpoint.max_grace",
+        ),
+        CheckpointProblem::Unspecified => {
+            (format!("{name} may be at risk"), "Upgrade yard to see the cause")
+        }
+    }
+}
+
+/// Where the task has resumed, or would resume.
+fn consequence(status: &v1::CheckpointStatus, warning: &v1::CheckpointWarning) -> String {
+    use v1::TaskState::{Cancelled, Failed, Succeeded};
+    if let Some(v1::CheckpointFallback { attempt, step }) = warning.fallback {
+        return format!("Attempt {attempt} started from {}", start_point(step));
+    }
+    let safe_step = newest_safe(status).and_then(|checkpoint| checkpoint.step);
+    // A safe step that is newer than the resume point cannot be read.
+    let readable_safe_step = safe_step.min(status.resume_step);
+    if matches!(status.task_state(), Succeeded | Failed | Cancelled) {
+        return readable_safe_step.map_or("No checkpoint is safe".into(), |step| {
+            format!("The newest safe checkpoint is step {step}")
+        });
+    }
+    let mut consequence =
+        format!("The next attempt would start from {}", start_point(status.resume_step));
+    if readable_safe_step != status.resume_step {
+        consequence += &format!(", or from {} if a node fails", start_point(readable_safe_step));
+    }
+    consequence
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn stored(step: u64, nodes: &[&str], storage: CheckpointStorage) -> v1::StoredCheckpoint {
+        v1::StoredCheckpoint {
+            step: Some(step),
+            is_safe: nodes.len() > 1 || storage != CheckpointStorage::Unspecified,
+            size_bytes: 2 << 30,
+            nodes: nodes.iter().map(ToString::to_string).collect(),
+            node_count: nodes.len() as u32,
+            storage: storage.into(),
+        }
+    }
+
+    fn status_with(problem: CheckpointProblem) -> v1::CheckpointStatus {
+        let warning = v1::CheckpointWarning {
+            problem: problem.into(),
+            step: Some(40),
+            cause: "the quota is used up".into(),
+            fallback: None,
+        };
+        v1::CheckpointStatus {
+            task_state: v1::TaskState::Running.into(),
+            checkpoints: vec![stored(30, &["n1"], CheckpointStorage::Coordinators)],
+            resume_step: Some(30),
+            warnings: vec![warning],
+            ..Default::default()
+        }
+    }
+
+    fn text_of(status: &v1::CheckpointStatus) -> String {
+        warnings(status, false).join("\n")
+    }
+
+    #[test]
+    fn section_names_the_safe_step_and_its_copies() {
+        let checkpoints = vec![
+            stored(40, &["n1"], CheckpointStorage::Unspecified),
+            stored(30, &["n1", "n2", "n3", "n4", "n5"], CheckpointStorage::Bucket),
+            stored(20, &[], CheckpointStorage::Bucket),
+            stored(10, &[], CheckpointStorage::Coordinators),
+        ];
+        let status = v1::CheckpointStatus { task_index: 7, checkpoints, ..Default::default() };
+        let expected = "
+managed checkpoints of task 7
+  safe: step 30, 2GiB, on n1, n2, n3, 2 other nodes and the cluster's bucket
+  copying: step 40, 2GiB, on n1
+  also in durable storage: step 20, step 10
+";
+        assert_eq!(section(&status, true), expected);
+        assert_eq!(lines(&v1::CheckpointStatus::default()), ["safe: none"]);
+    }
+
+    #[test]
+    fn every_warning_names_the_step_at_risk_and_the_resume_point() {
+        for problem in (0..).map_while(|number| CheckpointProblem::try_from(number).ok()) {
+            let text = text_of(&status_with(problem));
+            assert!(text.contains("step 40"), "{text}");
+            assert!(text.contains(". The next attempt would start from step 30. "), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_start_from_the_beginning_is_stated() {
+        let mut status = status_with(CheckpointProblem::UploadFailed);
+        status.checkpoints = vec![stored(40, &["n1"], CheckpointStorage::Unspecified)];
+        status.resume_step = Some(40);
+        let expected = "checkpoint: cannot upload step 40 to durable storage: the quota is used \
+                        up. The next attempt would start from step 40, or from the beginning if a \
+                        node fails. The upload is retried.";
+        assert!(text_of(&status).starts_with(expected), "{}", text_of(&status));
+
+        let mut status = status_with(CheckpointProblem::Unreachable);
+        status.warnings[0].fallback = Some(v1::CheckpointFallback { attempt: 2, step: None });
+        assert!(text_of(&status).contains(". Attempt 2 started from the beginning. "));
+    }
+
+    #[test]
+    fn a_task_that_succeeded_is_warned_about_its_last_files() {
+        let mut status = status_with(CheckpointProblem::CaptureFailed);
+        status.set_task_state(v1::TaskState::Succeeded);
+        status.warned_task_count = 3;
+        let texts = warnings(&status, true);
+        let expected = "checkpoint: task 0: cannot copy the job's last files (step 40): the quota \
+                        is used up. The newest safe checkpoint is step 30. ";
+        assert!(texts[0].starts_with(expected), "{texts:?}");
+        assert!(texts[1].starts_with("checkpoint: 3 tasks have warnings"), "{texts:?}");
+    }
+}

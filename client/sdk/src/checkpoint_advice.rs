@@ -1,0 +1,182 @@
+//! Warnings about a job's checkpoints that need the submitter's files.
+
+use crate::code::CodeBundle;
+use crate::draft::PreparedJob;
+use std::ffi::OsStr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+use yard_common::spec::JobSpec;
+use yard_common::spec::policy::{Checkpoint, CheckpointFormat, CheckpointMode};
+use yard_common::spec::run::Command;
+
+/// The extensions of scripts and of configuration files, which may name the checkpoint directory.
+const SOURCE_EXTENSIONS: [&str; 7] = ["py", "sh", "bash", "yaml", "yml", "json", "toml"];
+/// Texts of which a program that saves to the managed directory has at least one.
+const DIRECTORY_MARKERS: [&str; 3] = ["YARD_CHECKPOINT_DIR", Checkpoint::MANAGED_DIR, "yardwork"];
+/// The most files that are searched. A job with more gets no warning.
+const SEARCHED_FILES_MAX: usize = 2_000;
+/// The size of the largest file that is searched. A larger one is taken for data.
+const SEARCHED_FILE_BYTES_MAX: u64 = 512 << 10;
+
+/// The warnings for a job. `bundle` is its uploaded code.
+pub(crate) fn warnings(prepared: &PreparedJob, bundle: Option<&CodeBundle>) -> Vec<String> {
+    let spec = &prepared.spec;
+    let Some(checkpoint) = &spec.checkpoint else { return Vec::new() };
+    let submit_dir = Path::new(&prepared.submit_dir);
+    if !checkpoint.is_managed() {
+        return Vec::from_iter(setting_as_directory_warning(checkpoint, submit_dir));
+    }
+    let workdir = spec.workdir.as_ref().map_or("", |workdir| workdir.as_str());
+    let workdir = prepared.code.as_deref().unwrap_or(submit_dir).join(workdir);
+    let spec_text = spec.to_json();
+    let named_files = named_source_files(spec, &workdir);
+    let mut warnings = Vec::new();
+    // An image, or a generated file, may hold the program.
+    if checkpoint.format.is_some()
+        && !mentions_directory(&spec_text)
+        && spec.container_image().is_none()
+        && prepared.generated.is_empty()
+        && let Some(files) = program_files(&named_files, bundle)
+        && !files.iter().any(|path| mentions_directory(&read_source(path)))
+    {
+        warnings.push(
+            "checkpoint: neither the command nor its code mentions $YARD_CHECKPOINT_DIR, and the \
+             cluster copies no other directory, so the job would start from the beginning after a \
+             failure; make the program save there, as with --output_dir $YARD_CHECKPOINT_DIR"
+                .into(),
+        );
+    }
+    if spec.nodes.max() > 1 {
+        let named_texts = named_files.iter().map(|path| read_source(path));
+        warnings.extend(best_model_warning(&named_texts.chain([spec_text]).collect::<String>()));
+    }
+    warnings
+}
+
+/// The warning for `checkpoint: huggingface`, in which the value is read as a relative directory.
+fn setting_as_directory_warning(checkpoint: &Checkpoint, submit_dir: &Path) -> Option<String> {
+    if checkpoint.format.is_some() || checkpoint.mode == CheckpointMode::Published {
+        return None;
+    }
+    let dir = checkpoint.dir.as_str();
+    let value = Path::new(dir).strip_prefix(submit_dir).ok()?.to_str()?;
+    let key = match value {
+        "published" => "mode",
+        _ => value.parse::<CheckpointFormat>().ok().map(|_| "format")?,
+    };
+    Some(format!(
+        "checkpoint: {value} is read as the directory {dir}, and not as a {key}; to let the \
+         cluster store the checkpoints, write checkpoint: {{{key}: {value}}}"
+    ))
+}
+
+/// The warning for a Hugging Face Trainer whose ranks all load a checkpoint that only one node has.
+fn best_model_warning(text: &str) -> Option<String> {
+    (is_enabled(text, "load_best_model_at_end") && !is_enabled(text, "save_on_each_node")).then(
+        || {
+            "checkpoint: load_best_model_at_end makes every node read the best checkpoint, but \
+             without checkpoint.dir only the first node has it; also set save_on_each_node, or set \
+             checkpoint.dir to storage that all nodes share"
+                .into()
+        },
+    )
+}
+
+/// Whether a flag, a keyword argument or a configuration key occurs without the value `false`.
+fn is_enabled(text: &str, option: &str) -> bool {
+    text.split(option).skip(1).any(|rest| {
+        let value = rest.trim_start_matches([' ', '=', ':', '"', '\'', ',']);
+        !["false", "False", "0"].iter().any(|disabled| value.starts_with(disabled))
+    })
+}
+
+fn mentions_directory(text: &str) -> bool {
+    DIRECTORY_MARKERS.iter().any(|marker| text.contains(marker))
+}
+
+fn is_source(path: &Path) -> bool {
+    let extension = path.extension().and_then(OsStr::to_str);
+    extension.is_some_and(|extension| SOURCE_EXTENSIONS.contains(&extension))
+}
+
+/// The scripts and configuration files that the job's commands name, whether or not they exist.
+fn named_source_files(spec: &JobSpec, workdir: &Path) -> Vec<PathBuf> {
+    let commands = spec.command.iter().chain(spec.roles.iter().map(|role| &role.command));
+    let texts = commands.flat_map(|command| match command {
+        Command::Shell(line) => vec![line.as_str()],
+        Command::Exec(words) => words.iter().map(|word| word.as_str()).collect(),
+    });
+    let texts = texts.chain(spec.args.iter().map(|word| word.as_str()));
+    let is_separator = |c: char| c.is_whitespace() || "=\"';".contains(c);
+    let paths = texts.flat_map(|text| text.split(is_separator)).map(Path::new);
+    let sources = paths.filter(|path| is_source(path)).take(SEARCHED_FILES_MAX);
+    sources.map(|path| workdir.join(path)).collect()
+}
+
+/// The files of the program: the uploaded code or, without it, the directories of the files that
+/// the command names. `None` if the program may have other files, or has too many.
+fn program_files(named_files: &[PathBuf], bundle: Option<&CodeBundle>) -> Option<Vec<PathBuf>> {
+    if named_files.is_empty() || !named_files.iter().all(|path| path.is_file()) {
+        return None;
+    }
+    let mut files = named_files.to_vec();
+    if let Some(bundle) = bundle {
+        let entries = bundle.manifest.entries().iter();
+        let paths = entries.map(|entry| bundle.root.join(OsStr::from_bytes(&entry.path)));
+        files.extend(paths.filter(|path| is_source(path)).take(SEARCHED_FILES_MAX));
+    } else {
+        for directory in named_files.iter().filter_map(|path| path.parent()) {
+            let entries = directory.read_dir().ok()?.flatten().take(SEARCHED_FILES_MAX);
+            files.extend(entries.map(|entry| entry.path()).filter(|path| is_source(path)));
+            if files.len() > SEARCHED_FILES_MAX {
+                return None;
+            }
+        }
+    }
+    (files.len() <= SEARCHED_FILES_MAX).then_some(files)
+}
+
+/// The text of a file; empty unless it is a small regular file.
+fn read_source(path: &Path) -> String {
+    let is_small_file = path
+        .metadata()
+        .is_ok_and(|metadata| metadata.is_file() && metadata.len() <= SEARCHED_FILE_BYTES_MAX);
+    let bytes = is_small_file.then(|| std::fs::read(path).ok()).flatten();
+    String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_format_in_place_of_the_directory_gets_a_warning() {
+        for (checkpoint, fix) in [
+            ("/w/huggingface", Some("write checkpoint: {format: huggingface}")),
+            ("/w/published", Some("write checkpoint: {mode: published}")),
+            ("/w/checkpoints", None),
+            ("/share/lightning", None),
+            ("{dir: /w/lightning, format: lightning}", None),
+        ] {
+            let spec =
+                JobSpec::from_yaml(&format!("command: t\ncheckpoint: {checkpoint}")).unwrap();
+            let warning =
+                setting_as_directory_warning(spec.checkpoint.as_ref().unwrap(), Path::new("/w"));
+            assert_eq!(warning.is_some(), fix.is_some(), "{checkpoint}");
+            assert!(warning.unwrap_or_default().ends_with(fix.unwrap_or_default()));
+        }
+    }
+
+    #[test]
+    fn loading_the_best_model_needs_a_copy_on_each_node() {
+        for (text, needs_warning) in [
+            ("t.py --load_best_model_at_end --lr 1", true),
+            ("Args(load_best_model_at_end=True, save_on_each_node=False)", true),
+            ("Args(load_best_model_at_end=True, save_on_each_node=True)", false),
+            (r#"["--load_best_model_at_end","false"]"#, false),
+            ("t.py", false),
+        ] {
+            assert_eq!(best_model_warning(text).is_some(), needs_warning, "{text}");
+        }
+    }
+}

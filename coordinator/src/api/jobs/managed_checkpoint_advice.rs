@@ -1,0 +1,138 @@
+//! Advice about managed checkpoints: the checks at submission, and the warnings of `yard why`.
+
+use crate::api::shared::refusal::Refusal;
+use yard_common::id::{FeatureLevel, JobId};
+use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
+use yard_common::spec::JobSpec;
+use yard_common::spec::policy::Checkpoint;
+use yard_common::spec::run::Launch;
+use yard_core::feature;
+use yard_core::state::{Job, State};
+use yard_present::view::checkpoint_status;
+use yard_proto::v1;
+
+/// The role of TensorFlow's parameter servers.
+const PARAMETER_SERVER_ROLE: &str = "ps";
+
+/// Refuses managed checkpoints while a coordinator may not support them.
+pub(super) fn check_feature_level(spec: &JobSpec, level: FeatureLevel) -> Result<(), Refusal> {
+    if !is_managed(spec) || level >= feature::MANAGED_STORAGE {
+        return Ok(());
+    }
+    let problem = format!(
+        "checkpoints without checkpoint.dir need feature level {}, but the cluster is at level \
+         {level}; upgrade all coordinators, then run `yard cluster raise-level`, or set \
+         checkpoint.dir to storage that all nodes share",
+        feature::MANAGED_STORAGE
+    );
+    Err(Refusal::invalid("checkpoint", &problem))
+}
+
+/// The warning for a multi-node job whose launcher's usual checkpoint library reads the files of
+/// other nodes while it saves.
+pub(super) fn launcher_warning(spec: &JobSpec) -> Option<v1::Warning> {
+    let role_node_count: u32 = spec.roles.iter().map(|role| role.nodes.max()).sum();
+    if !is_managed(spec) || spec.nodes.max().max(role_node_count) < 2 {
+        return None;
+    }
+    let has_parameter_servers =
+        spec.roles.iter().any(|role| role.name.as_str() == PARAMETER_SERVER_ROLE);
+    let libraries = [
+        (spec.launch == Launch::Jax, "Orbax"),
+        (spec.launch == Launch::Ray, "Ray Train"),
+        (
+            spec.launch == Launch::Tensorflow && has_parameter_servers,
+            "TensorFlow with parameter servers",
+        ),
+    ];
+    let (_, library) = libraries.into_iter().find(|(applies, _)| *applies)?;
+    Some(v1::Warning {
+        field: "checkpoint".into(),
+        message: format!(
+            "without checkpoint.dir, each node sees only its own files, but {library} needs a \
+             directory that all nodes share"
+        ),
+        fix: "set checkpoint.dir to shared storage, unless no rank reads another node's files \
+              while it saves"
+            .into(),
+    })
+}
+
+/// The warnings about the checkpoints of the task that `explanation` describes. With
+/// `covers_whole_job`, those of another task are given if that one has none.
+pub(super) fn explanation_warnings(
+    state: &State,
+    (id, job): (JobId, &Job),
+    explanation: &v1::Explanation,
+    covers_whole_job: bool,
+) -> Vec<String> {
+    let Some(mut status) = explanation.managed_checkpoints.clone() else { return Vec::new() };
+    let is_array = job.compiled.array.is_some();
+    if is_array
+        && covers_whole_job
+        && let Some(job_status) = yard_convert::job_checkpoint_status(state, (id, job))
+    {
+        if status.warnings.is_empty() {
+            status = job_status;
+        } else {
+            status.warned_task_count = job_status.warned_task_count;
+        }
+    }
+    let mut warnings = checkpoint_status::warnings(&status, is_array);
+    // A large array keeps the checkpoints of only some of its finished tasks.
+    let has_saved_nothing = !is_array && status.checkpoints.is_empty() && warnings.is_empty();
+    if has_saved_nothing && status.task_state() == v1::TaskState::Succeeded {
+        warnings.push(format!(
+            "{CHECKPOINT_NOTE_PREFIX}nothing was stored from $YARD_CHECKPOINT_DIR, so a failure \
+             would have restarted the job from the beginning. Check that the program saves there"
+        ));
+    }
+    warnings
+}
+
+fn is_managed(spec: &JobSpec) -> bool {
+    spec.checkpoint.as_ref().is_some_and(Checkpoint::is_managed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MANAGED: &str = "checkpoint: {mode: published}";
+    const SHARED: &str = "checkpoint: {dir: /c, mode: published}";
+
+    fn parse(checkpoint: &str, fields: &str) -> JobSpec {
+        JobSpec::from_yaml(&format!("{checkpoint}\n{fields}"))
+            .unwrap_or_else(|problems| panic!("{problems}"))
+    }
+
+    #[test]
+    fn only_managed_checkpoints_need_the_feature_level() {
+        let previous_level = FeatureLevel(feature::MANAGED_STORAGE.0 - 1);
+        let check =
+            |checkpoint, level| check_feature_level(&parse(checkpoint, "command: t"), level);
+        let refusal = tonic::Status::from(check(MANAGED, previous_level).unwrap_err());
+        assert!(refusal.message().contains("`yard cluster raise-level`"), "{refusal}");
+        assert!(check(MANAGED, feature::MANAGED_STORAGE).is_ok());
+        assert!(check(SHARED, previous_level).is_ok());
+    }
+
+    #[test]
+    fn launchers_that_need_a_shared_directory_get_a_warning() {
+        let roles = "roles: [{name: ps, command: t}, {name: worker, command: t}]";
+        let parameter_servers = format!("launch: tensorflow\n{roles}");
+        for (checkpoint, fields, library) in [
+            (MANAGED, "launch: jax\nnodes: 2\ncommand: t", Some("Orbax")),
+            (MANAGED, "launch: ray\nnodes: 2\ncommand: t", Some("Ray Train")),
+            (MANAGED, &*parameter_servers, Some("parameter servers")),
+            (MANAGED, "launch: tensorflow\nnodes: 2\ncommand: t", None),
+            (MANAGED, "launch: jax\ncommand: t", None),
+            (SHARED, "launch: jax\nnodes: 2\ncommand: t", None),
+        ] {
+            let warning = launcher_warning(&parse(checkpoint, fields));
+            assert_eq!(warning.is_some(), library.is_some(), "{fields}");
+            let message = warning.unwrap_or_default().message;
+            assert!(message.contains(library.unwrap_or_default()), "{message}");
+        }
+    }
+}
