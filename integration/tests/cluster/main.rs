@@ -45,6 +45,7 @@ mod launch_warnings;
 #[path = "../shared/log_converter.rs"]
 mod log_converter;
 mod logs_and_files;
+mod managed_checkpoint_advice;
 mod manual;
 mod manual_setup;
 mod members;

@@ -1,0 +1,129 @@
+//! The status, warnings and hints that users see for managed checkpoints.
+
+use crate::world::{COORDINATOR, Cluster, CommandResult, await_some};
+use serde_json::json;
+use std::fs;
+
+/// Writes `job.yaml`, for a job that runs a shell script.
+fn write_job(cluster: &Cluster, fields: &str, script: &str) {
+    let lines: String = script.lines().map(|line| format!("  {}\n", line.trim())).collect();
+    let yaml = format!("resources: {{cpus: 0.1, memory: 64MiB}}\n{fields}\ncommand: |\n{lines}");
+    write_file(cluster, "job.yaml", &yaml);
+}
+
+fn write_file(cluster: &Cluster, name: &str, text: &str) {
+    fs::write(cluster.home.work_dir().join(name), text).expect("the disk has free space");
+}
+
+fn run_ok(cluster: &Cluster, args: &[&str]) -> CommandResult {
+    cluster.yard(args).run_ok()
+}
+
+#[test]
+fn show_and_why_name_the_safe_step_and_its_copies() {
+    let cluster = Cluster::start(2);
+    let script = "cd $YARD_CHECKPOINT_DIR; seq 1000 > s-7
+        yard report --checkpoint s-7 --step 7; exec sleep 1000";
+    write_job(&cluster, "checkpoint: {mode: published}", script);
+    let job = cluster.submit(&["job.yaml"]);
+    let status = await_some("step 7 is durable", || {
+        let status = cluster.job(job)["managed_checkpoints"].clone();
+        (status["durable_step"] == 7).then_some(status)
+    });
+    for (key, value) in [
+        ("safe_step", json!(7)),
+        ("copying_step", json!(null)),
+        ("nodes", json!(["n1", "n2"])),
+        ("storage", json!("coordinators")),
+        ("warning", json!(null)),
+    ] {
+        assert_eq!(status[key], value, "{status}");
+    }
+    assert!(status["size_bytes"].as_u64() > Some(3_800), "{status}");
+    let job = job.to_string();
+    assert_eq!(cluster.json(&["why", &job])["managed_checkpoints"], status);
+    for subcommand in ["show", "why"] {
+        run_ok(&cluster, &[subcommand, &job])
+            .assert_stdout_has(&["safe: step 7, ", "on n1, n2 and the coordinators"]);
+    }
+}
+
+#[test]
+fn a_checkpoint_that_exceeds_the_quota_is_reported_by_every_command() {
+    let cluster = Cluster::start(1);
+    let settings_path = cluster.dev_path("coordinator.toml");
+    let settings = fs::read_to_string(&settings_path).expect("the path exists");
+    fs::write(settings_path, settings + "evacuated_mib = 1\n").expect("a file can be written");
+    cluster.kill(COORDINATOR);
+    cluster.start_stopped_daemons();
+    let script = "cd $YARD_CHECKPOINT_DIR; head -c 2M /dev/urandom > s-7
+        yard report --checkpoint s-7 --step 7";
+    write_job(&cluster, "checkpoint: {mode: published}", script);
+    let warning = [
+        "warning: checkpoint: cannot upload the job's last files (step 7) to durable storage",
+        "No checkpoint is safe",
+    ];
+    run_ok(&cluster, &["run", "job.yaml"]).assert_stderr_has(&warning);
+    run_ok(&cluster, &["wait", "1"]).assert_stderr_has(&warning);
+    run_ok(&cluster, &["show", "1"]).assert_stdout_has(&warning);
+    run_ok(&cluster, &["why", "1"]).assert_stdout_has(&warning);
+    run_ok(&cluster, &["node", "drain", "n1"])
+        .assert_stderr_has(&["n1 has the only copy of a checkpoint of job 1"]);
+}
+
+#[test]
+fn likely_mistakes_are_reported_at_submission() {
+    let cluster = Cluster::start(1);
+    let dry_run = |fields: &str| {
+        write_job(&cluster, fields, "python3 train.py");
+        cluster.yard(&["submit", "--dry-run", "job.yaml"]).run()
+    };
+    write_file(&cluster, "train.py", "train(output_dir='out', load_best_model_at_end=True)");
+    dry_run("checkpoint: huggingface")
+        .assert_stderr_has(&["write checkpoint: {format: huggingface}"]);
+    dry_run("checkpoint: {dir: 's3://b/ck', format: huggingface}")
+        .assert_stderr_has(&["this is a URL, not a path", "omit checkpoint.dir"]);
+    dry_run("checkpoint: {format: huggingface}\nnodes: 2")
+        .assert_stderr_has(&["also set save_on_each_node"]);
+    let unused_directory = "nor its code mentions $YARD_CHECKPOINT_DIR";
+    let jobs = ["checkpoint: {format: huggingface}", "checkpoint: {format: huggingface}\ncode: ."];
+    for fields in jobs {
+        dry_run(fields).assert_stderr_has(&[unused_directory]);
+    }
+    write_file(&cluster, "settings.py", "OUT = os.environ['YARD_CHECKPOINT_DIR']");
+    for fields in jobs {
+        let result = dry_run(fields);
+        assert!(!result.stderr.contains("checkpoint"), "{result}");
+    }
+}
+
+#[test]
+fn checkpoints_in_the_working_directory_are_noticed() {
+    let cluster = Cluster::start(1);
+    write_job(&cluster, "checkpoint: {format: s-*}\ncode: .", "echo weights > s-1");
+    run_ok(&cluster, &["run", "job.yaml"]).assert_stderr_has(&[
+        "warning: checkpoint: nothing was stored from $YARD_CHECKPOINT_DIR",
+        "if these are checkpoints, no attempt resumes from them",
+    ]);
+}
+
+#[test]
+fn a_program_that_needs_a_shared_directory_is_warned_at_its_first_save() {
+    let cluster = Cluster::start(2);
+    let script = "if [ $YARD_RANK = 0 ]; then mkdir $YARD_CHECKPOINT_DIR/1.orbax-checkpoint-tmp; fi
+        until [ -e fail ]; do sleep 0.05; done
+        if [ $YARD_RANK = 0 ]; then exec sleep 1000; fi
+        LC_ALL=C ls $YARD_CHECKPOINT_DIR/1.orbax-checkpoint-tmp";
+    write_job(&cluster, "checkpoint: {mode: published}\nnodes: 2", script);
+    let job = cluster.submit(&["job.yaml"]);
+    let job_text = job.to_string();
+    let warning = "1.orbax-checkpoint-tmp was written by Orbax";
+    await_some("the running job has the warning", || {
+        cluster.job(job)["warnings"].to_string().contains(warning).then_some(())
+    });
+    write_file(&cluster, "fail", "");
+    assert_eq!(cluster.wait(job), 2);
+    run_ok(&cluster, &["logs", &job_text]).assert_stderr_has(&[warning]);
+    run_ok(&cluster, &["why", &job_text])
+        .assert_stdout_has(&["a path in $YARD_CHECKPOINT_DIR is missing"]);
+}
