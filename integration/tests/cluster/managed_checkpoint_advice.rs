@@ -1,6 +1,7 @@
 //! The status, warnings and hints that users see for managed checkpoints.
 
-use crate::world::{COORDINATOR, Cluster, CommandResult, await_some};
+use crate::world::yard::CommandResult;
+use crate::world::{COORDINATOR, Cluster, await_some};
 use serde_json::json;
 use std::fs;
 
