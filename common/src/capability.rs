@@ -107,6 +107,8 @@ capabilities! {
     MANAGED_CHECKPOINTS "checkpoint.managed" "0.13.0" Always "checkpoints without checkpoint.dir",
     MANAGED_BATCH "batch.managed" "0.13.0" Always
         "batch scoring without batch.output, or with items from an input",
+    /// No job requires this capability: any other spare fetches the data when it takes over.
+    SPARE_PREFETCH "spare.prefetch" "0.13.0" Always "prefetching on spare nodes",
 }
 
 /// The major, minor and patch number of a version such as `0.5.0` or `0.5.0-rc1`.

@@ -17,6 +17,7 @@ mod input_source;
 mod inputs;
 mod mounts;
 mod outputs;
+pub(crate) mod prefetch;
 mod run;
 mod secrets;
 

@@ -18,6 +18,7 @@ mod batch_results;
 pub mod budget;
 pub mod chart;
 mod checkpoint;
+pub mod checkpoint_status;
 pub mod cluster;
 pub mod constraint;
 pub mod cost;

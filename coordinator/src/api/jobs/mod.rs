@@ -8,6 +8,7 @@ mod checkpoint_advice;
 mod explain;
 pub(super) mod files;
 mod logs;
+mod managed_checkpoint_advice;
 mod pending_reasons;
 mod remove;
 mod submit;
@@ -89,6 +90,7 @@ impl Api {
             leaving: drains::describe_for_allocations(&view, allocations_of(job)),
             search: yard_convert::search_status(&view.state, job, view.now_ms()),
             batch: self.batch_status(&view, id, job),
+            managed_checkpoints: yard_convert::job_checkpoint_status(&view.state, (id, job)),
         })
     }
 
