@@ -1,13 +1,13 @@
 //! Where the results of a batch scoring job are, and whether they still exist.
 
-use super::submit::vm_paths::pool_with_path_on_vm_disk;
+use super::submit::vm_paths::{is_on_vm_disk, pool_with_path_on_vm_disk};
 use crate::api::Api;
 use crate::api::shared::log_replicas::is_removed;
 use crate::api::shared::read::View;
 use yard_common::id::JobId;
 use yard_common::spec::JobSpec;
 use yard_common::spec::batch::Batch;
-use yard_core::state::Job;
+use yard_core::state::{Job, State};
 use yard_proto::v1;
 
 impl Api {
@@ -42,6 +42,21 @@ impl Api {
         let mut assignments = allocations.iter().flat_map(|(_, record)| &record.assignments);
         !allocations.is_empty() && assignments.all(|(node, _)| is_removed(state, *node))
     }
+}
+
+/// Marks the results of an archived job as deleted, if they were on the VM disks of its pool, and
+/// that pool has no node left. The job's own nodes are no longer known.
+pub(super) fn mark_deleted_results(state: &State, details: &mut v1::GetJobResponse) {
+    let Some(status) = &mut details.batch else { return };
+    let Ok(spec) = JobSpec::from_json(&details.spec) else { return };
+    let Some((batch, pool_name)) = spec.batch.as_ref().zip(spec.pool.as_ref()) else { return };
+    let path = batch.output.as_str();
+    let pool = state.pools.iter().find(|(_, pool)| *pool.name == *pool_name.as_str());
+    status.results_deleted = pool.is_some_and(|(pool_id, _)| {
+        is_on_vm_disk(state, pool_id, path)
+            && !spec.mounts.iter().any(|mount| mount.covers(path))
+            && state.nodes.iter().all(|(id, node)| node.pool != pool_id || is_removed(state, id))
+    });
 }
 
 /// Drops the rows of the output `results` for the workers that have not merged the results, since

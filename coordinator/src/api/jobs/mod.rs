@@ -76,7 +76,9 @@ impl Api {
     ) -> Result<v1::GetJobResponse, Refusal> {
         let view = self.view(caller, None).await?;
         if let Some(record) = self.find_archived_job(&view, request.job_id).await? {
-            return Ok(view.archived_job_details(record));
+            let mut details = view.archived_job_details(record);
+            batch_results::mark_deleted_results(&view.state, &mut details);
+            return Ok(details);
         }
         let (id, job) = view.job(request.job_id)?;
         let mut message = yard_convert::job_to_proto(&view.state, id, job);
