@@ -53,6 +53,13 @@ impl FileQuery {
     async fn locate(&self, user: &AuthenticatedUser, job_id: u64) -> Result<v1::FilePlace> {
         let FileQuery { path, mut node, task, attempt, .. } = self.clone();
         let path = path.trim_matches('/').to_string();
+        let task = match task {
+            None => user.client.job(v1::GetJobRequest { job_id }).await?.batch.and_then(
+                // Only one worker of a batch scoring job has its results.
+                |status| status.results_task,
+            ),
+            Some(_) => task,
+        };
         crate::queries::require_task_if_array(user, job_id, task).await?;
         let (output_name, path_in_output) = split_output_and_path(&path);
         if checkpoint::is_checkpoint(user, job_id, output_name).await? {

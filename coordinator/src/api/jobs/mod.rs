@@ -3,10 +3,12 @@
 //! A task has two numbers. Its *user index* is the array index that users see. Its *position* among
 //! the job's tasks is counted without gaps; the state uses it, and its type is `TaskIndex`.
 
+mod batch_results;
 mod checkpoint_advice;
 mod explain;
 pub(super) mod files;
 mod logs;
+mod managed_checkpoint_advice;
 mod pending_reasons;
 mod remove;
 mod submit;
@@ -74,7 +76,9 @@ impl Api {
     ) -> Result<v1::GetJobResponse, Refusal> {
         let view = self.view(caller, None).await?;
         if let Some(record) = self.find_archived_job(&view, request.job_id).await? {
-            return Ok(view.archived_job_details(record));
+            let mut details = view.archived_job_details(record);
+            batch_results::mark_deleted_results(&view.state, &mut details);
+            return Ok(details);
         }
         let (id, job) = view.job(request.job_id)?;
         let mut message = yard_convert::job_to_proto(&view.state, id, job);
@@ -87,7 +91,8 @@ impl Api {
             code: job.compiled.code.as_deref().map(code_ref_to_proto),
             leaving: drains::describe_for_allocations(&view, allocations_of(job)),
             search: yard_convert::search_status(&view.state, job, view.now_ms()),
-            batch: yard_convert::batch_status(job, view.now_ms()),
+            batch: self.batch_status(&view, id, job),
+            managed_checkpoints: yard_convert::job_checkpoint_status(&view.state, (id, job)),
         })
     }
 
