@@ -17,6 +17,7 @@ mod agent_restart;
 mod api_example;
 mod array;
 mod batch;
+mod batch_managed;
 #[path = "../shared/calls.rs"]
 mod calls;
 #[path = "../checkers/mod.rs"]
@@ -45,6 +46,8 @@ mod launch_warnings;
 #[path = "../shared/log_converter.rs"]
 mod log_converter;
 mod logs_and_files;
+mod managed_checkpoint_advice;
+mod managed_checkpoint_files;
 mod manual;
 mod manual_setup;
 mod members;

@@ -7,6 +7,7 @@
 
 mod attempt_ref;
 mod checkpoint;
+mod checkpoint_archive;
 mod exec;
 mod file_access;
 mod file_batches;
@@ -354,6 +355,9 @@ async fn dispatch_without_input(
         }
         Request::Samples(request) => samples::handle_request(session, request, replies).await,
         Request::Checkpoint(request) => checkpoint::handle_request(session, request, replies).await,
+        Request::CheckpointArchive(request) => {
+            checkpoint_archive::handle_request(session, request, replies).await
+        }
         Request::SetupLog(request) => setup::handle_request(session, request, replies).await,
         Request::RemoveOutput(request) => {
             retained_output::handle_remove(session, request, replies).await

@@ -1,5 +1,7 @@
 //! Locates and downloads the files of jobs and volumes.
 
+mod batch_results;
+pub mod checkpoint;
 pub mod download;
 mod location;
 mod remote;

@@ -1,6 +1,7 @@
 //! The gRPC service for agents: joining, renewal of leases and certificates, streams, and transfers
 //! of code, logs, metrics and files.
 
+mod checkpoint_source;
 mod checkpoints;
 mod input_files;
 
@@ -39,6 +40,7 @@ impl AgentService for Api {
     type ReadInputStream = crate::sessions::ResponseStream<v1::ReadFileResponse>;
     type ListInputTreeStream = crate::sessions::ResponseStream<v1::ListTreeResponse>;
     type ReadInputFilesStream = crate::sessions::ResponseStream<v1::ReadFilesResponse>;
+    type ReadBatchCopyStream = crate::sessions::ResponseStream<v1::ReadFileResponse>;
     type ReachStream = crate::sessions::ResponseStream<internal::TunnelChunk>;
 
     async fn join(
@@ -137,6 +139,14 @@ impl AgentService for Api {
         Ok(Response::new(self.stream_checkpoint_part(request.into_inner()).await?))
     }
 
+    async fn read_batch_copy(
+        &self,
+        request: Request<internal::ReadBatchCopyRequest>,
+    ) -> Result<Response<Self::ReadBatchCopyStream>, Status> {
+        let node = ApiCaller::from_request(&request).node()?;
+        Ok(Response::new(self.read_batch_file(node, request.into_inner()).await?))
+    }
+
     async fn registry_login(
         &self,
         request: Request<internal::RegistryLoginRequest>,
@@ -176,7 +186,7 @@ impl AgentService for Api {
         request: Request<internal::InputLocation>,
     ) -> Result<Response<internal::InputSources>, Status> {
         let node = ApiCaller::from_request(&request).node()?;
-        Ok(Response::new(self.list_input_sources(node, &request.into_inner())?))
+        Ok(Response::new(self.list_input_sources(node, &request.into_inner()).await?))
     }
 
     async fn list_input(

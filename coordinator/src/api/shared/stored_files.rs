@@ -116,6 +116,22 @@ impl StoredPath {
         })
     }
 
+    /// A path in the copy with this label.
+    pub(super) fn in_copy(label: &CopyLabel, path: String) -> StoredPath {
+        let assignment = AssignmentRef {
+            job_id: label.job.0,
+            task_index: label.task,
+            attempt: label.attempt.0,
+            ..AssignmentRef::default()
+        };
+        StoredPath {
+            request: output_request(label.node, &assignment, &label.name),
+            path,
+            missing_message: "no coordinator that is up has a copy".into(),
+            is_node_removed: false,
+        }
+    }
+
     fn missing_error(&self) -> Refusal {
         Refusal::new(Code::NotFound, ErrorCode::NotFound, self.missing_message.clone())
     }
@@ -354,7 +370,7 @@ impl Api {
 
 /// Reads one stored tree from whichever coordinator has it. A tree is stored as one byte stream:
 /// the list of its files, followed by their contents.
-pub(super) struct StoredTreeReader {
+pub(crate) struct StoredTreeReader {
     api: Api,
     request: ReadOutputRequest,
     /// The coordinator that served the last chunk. It is tried first, so that reads do not query
@@ -366,7 +382,7 @@ pub(super) struct StoredTreeReader {
 }
 
 impl StoredTreeReader {
-    pub(super) fn new(api: &Api, request: ReadOutputRequest) -> StoredTreeReader {
+    pub(crate) fn new(api: &Api, request: ReadOutputRequest) -> StoredTreeReader {
         StoredTreeReader {
             api: api.clone(),
             request,
@@ -376,7 +392,7 @@ impl StoredTreeReader {
     }
 
     /// The chunk at `offset`. Its data is empty if no coordinator has it.
-    pub(super) async fn read_chunk(&mut self, offset: u64) -> ReadOutputResponse {
+    pub(crate) async fn read_chunk(&mut self, offset: u64) -> ReadOutputResponse {
         let request = ReadOutputRequest { offset, ..self.request.clone() };
         let expected_hash = self.manifest_hash.clone();
         let is_usable = |response: &ReadOutputResponse| {
@@ -476,7 +492,7 @@ fn split_output_path(path: &str) -> (&str, &str) {
 
 /// The entries of a directory in a manifest (a tree's file list), sorted by name. Returns `None` if
 /// there is no such directory.
-fn directory_entries(manifest: &Manifest, directory: &str) -> Option<Vec<FileEntry>> {
+pub(crate) fn directory_entries(manifest: &Manifest, directory: &str) -> Option<Vec<FileEntry>> {
     fn as_path(bytes: &[u8]) -> &Path {
         Path::new(OsStr::from_bytes(bytes))
     }
