@@ -34,10 +34,11 @@ const PUBLIC_FILES: [&str; 23] = [
     "yard/v1/volumes.proto",
 ];
 /// The files of the internal protocol among agents, coordinators and services.
-const INTERNAL_FILES: [&str; 10] = [
+const INTERNAL_FILES: [&str; 11] = [
     "yard/internal/v1/agent.proto",
     "yard/internal/v1/checkpoints.proto",
     "yard/internal/v1/copies.proto",
+    "yard/internal/v1/files.proto",
     "yard/internal/v1/history.proto",
     "yard/internal/v1/images.proto",
     "yard/internal/v1/inputs.proto",

@@ -208,8 +208,8 @@ pub const TRANSFER_DEPTH_MAX: usize = 128;
 pub const FILE_BATCH_LEN_MAX: usize = 4_096;
 /// Size of a file that is sent together with others; a larger one needs a call of its own.
 pub const BATCHED_FILE_BYTES_MAX: usize = 1024 * 1024;
-/// Size of an HTTP/2 frame that a connection accepts. Each frame costs the sender a system call, and
-/// the protocol's default of 16 KiB slows bulk transfers.
+/// Size of an HTTP/2 frame that a connection accepts. Each frame costs the sender a system call,
+/// and the protocol's default of 16 KiB slows bulk transfers.
 pub const HTTP2_FRAME_BYTES_MAX: u32 = 128 * 1024;
 
 // --- Connections and files ------------------------------------------------------------------

@@ -142,7 +142,7 @@ async fn download_batch<R: RemoteDirectory>(
                 FileContent::Omitted => results.remaining.push(file),
             }
         }
-        let written = write_files(local_tree, received_files).await?;
+        let written = write_files::<R::Error>(local_tree, received_files).await?;
         meter.add_received(written.len() as u64, written.iter().map(|(_, len)| len).sum());
         results.written.extend(written);
         Ok(())

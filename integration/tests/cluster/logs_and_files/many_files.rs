@@ -85,6 +85,6 @@ fn many_files_are_downloaded_from_a_volume() {
     let cluster = Cluster::start(1);
     let source = create_source(&cluster);
     let path = source.to_str().expect("the path is UTF-8");
-    cluster.yard(&["volume", "add", "sets", "host", path]).run_ok();
+    cluster.yard(&["mount", "create", "sets", "local", path]).run_ok();
     assert_downloads_and_resumes(&cluster, "mount:sets", &source, "from-volume");
 }

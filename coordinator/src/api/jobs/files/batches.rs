@@ -34,7 +34,8 @@ enum Source {
     Stored(StoredPath),
     /// A node, and the copy to use if the node is unreachable or no longer has the directory.
     Node(Box<FileTarget>, Option<StoredPath>),
-    OneByOne,
+    /// A location that only the calls for single paths can serve.
+    OneByOne(v1::FilePlace),
 }
 
 impl Api {
@@ -70,7 +71,9 @@ impl Api {
     ) -> Result<ResponseStream<v1::ListTreeResponse>, Refusal> {
         let (target, copy) = match self.choose_batch_source(view, location).await? {
             Source::Stored(path) => return self.list_stored_tree(&path).await,
-            Source::OneByOne => return one_by_one::list_tree(self, view, location).await,
+            Source::OneByOne(location) => {
+                return one_by_one::list_tree(self, view, &location).await;
+            }
             Source::Node(target, copy) => (target, copy),
         };
         let extract = |message| match message {
@@ -99,7 +102,9 @@ impl Api {
             // An agent would take a request without files for a listing.
             _ if files.is_empty() => return Ok(Box::pin(stream::empty())),
             Source::Stored(path) => return self.read_stored_files(&path, &files).await,
-            Source::OneByOne => return Ok(one_by_one::read_files(self, view, location, files)),
+            Source::OneByOne(location) => {
+                return Ok(one_by_one::read_files(self, view, &location, files));
+            }
             Source::Node(target, copy) => (target, copy),
         };
         let extract = |message| match message {
@@ -123,6 +128,10 @@ impl Api {
         view: &View,
         location: &v1::FilePlace,
     ) -> Result<Source, Refusal> {
+        if let Some(checkpoint) = self.checkpoint_files_at(view, location).await? {
+            let path = checkpoint.pinned_path();
+            return Ok(Source::OneByOne(v1::FilePlace { path, ..location.clone() }));
+        }
         if is_job_code(location) {
             return Ok(Source::Stored(StoredPath::in_code_bundle(view, location)?));
         }
@@ -131,12 +140,12 @@ impl Api {
             && location.root() == v1::FileRoot::Output
             && location.path.trim_matches('/').is_empty();
         Ok(match self.stored_copy_for(view, &target, location) {
-            _ if spans_outputs => Source::OneByOne,
+            _ if spans_outputs => Source::OneByOne(location.clone()),
             Some(StoredCopy { path, is_node_gone: true }) => Source::Stored(path),
             copy if target.all_agents_have(&view.state, capability::FILE_BATCHES) => {
                 Source::Node(Box::new(target), copy.map(|copy| copy.path))
             }
-            Some(_) | None => Source::OneByOne,
+            Some(_) | None => Source::OneByOne(location.clone()),
         })
     }
 

@@ -38,6 +38,8 @@ use yard_core::checkpoints::{ManagedCheckpoint, PartLocation};
 use yard_core::state::{Job, State};
 use yard_proto::convert::page;
 use yard_proto::v1;
+use yard_runtime::archive::ContentId;
+use yard_runtime::download::join_relative;
 
 /// How many parts are asked for their file lists concurrently.
 const CONCURRENT_PARTS_MAX: usize = 4;
@@ -149,6 +151,16 @@ impl CheckpointFiles {
             pinned_name: self.pinned_name.to_string(),
             notes: self.notes(),
         })
+    }
+
+    /// The hash and the size of the requested file; `None` unless it is a regular file.
+    pub(super) fn content(&self) -> Option<ContentId> {
+        self.tree.file(&self.path).map(|file| file.content)
+    }
+
+    /// The requested path below the pinned name.
+    pub(super) fn pinned_path(&self) -> String {
+        join_relative(&self.pinned_name.to_string(), &self.path)
     }
 
     /// Notes for the user about the checkpoint as a whole.

@@ -2,8 +2,8 @@
 //! coordinators' copies. A *location* ([`v1::FilePlace`]) is a path in an attempt or on a volume.
 
 mod batches;
-mod one_by_one;
 pub(crate) mod checkpoint;
+mod one_by_one;
 mod output_list;
 mod targets;
 mod uploads;
