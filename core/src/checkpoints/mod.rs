@@ -105,7 +105,7 @@ pub struct CurrentAttempt {
     #[n(8)]
     pub has_new_files: bool,
     /// The number of the checkpoint that it starts from, among those of `checkpoint.from`.
-    #[n(9)]
+    #[n(10)]
     pub source_number: Option<u64>,
 }
 

@@ -129,7 +129,7 @@ fn checkpoint_without_a_durable_copy_is_read_from_an_intact_holder() {
     assert_eq!(range, "3\n4\n");
 
     let flip_last_byte = |node: &str| {
-        let directory = cluster.dev_path(&format!("{node}/agent/checkpoints"));
+        let directory = cluster.dev_path(&format!("{node}/checkpoints"));
         let archive = fs::read_dir(directory).ok().and_then(|mut entries| entries.next()?.ok());
         let archive = archive.expect("the node holds the part").path();
         let mut bytes = fs::read(&archive).expect("the test can read the archive");

@@ -27,7 +27,7 @@ pub(super) async fn render(
             let urls = output_urls(job.id, query, "", name);
             html! {
                 p {
-                    @if let Some(step) = step { "The newest checkpoint is that of step " (step) "." }
+                    @if let Some(step) = step { "The newest checkpoint is step " (step) "." }
                     @else { "The job left files in its checkpoint directory." }
                 }
                 @for note in &listing.notes { p.muted { (note) } }

@@ -244,6 +244,7 @@ mod tests {
             is_capture_due: false,
             exited_positions: BTreeSet::new(),
             has_new_files: false,
+            source_number: None,
         });
         let lost = v1::CheckpointWarning {
             fallback: Some(v1::CheckpointFallback { attempt: 2, step: Some(3) }),

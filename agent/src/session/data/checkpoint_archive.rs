@@ -1,8 +1,8 @@
 //! Serves the files of a managed checkpoint from this node's archive, for downloads of a checkpoint
 //! that has no durable copy.
 //!
-//! **Invariant.** No byte of a file is sent before the hash of the whole file is verified. A client
-//! resumes an interrupted download, and so would keep damaged bytes that it had received.
+//! **Invariant.** If a request has a file's hash, no byte is sent before the whole file is
+//! verified. A client resumes an interrupted download, and so would keep damaged bytes.
 
 use super::{DataError, Reply, ReplySender, ServeError, run_blocking};
 use crate::session::SessionState;

@@ -64,8 +64,8 @@ impl<'a> RemoteFiles<'a> {
         }
     }
 
-    /// Treats the root as a managed checkpoint, which belongs to no node. Unless `attempt` is given,
-    /// any attempt may have saved it.
+    /// Treats the root as a managed checkpoint, which belongs to no node. Without `attempt`, any
+    /// attempt may have saved it.
     pub(super) fn into_checkpoint(mut self, attempt: Option<u32>) -> Self {
         self.root_location.attempt = attempt.unwrap_or(0);
         self.nodes = vec![self.root_location.node.clone()];

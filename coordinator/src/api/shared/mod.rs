@@ -13,6 +13,6 @@ pub(super) mod read;
 mod redact;
 pub(super) mod refusal;
 pub(super) mod serve;
-mod stored_batches;
+pub(super) mod stored_batches;
 pub(super) mod stored_files;
 pub(super) mod write;

@@ -24,24 +24,7 @@ impl Api {
         stored_path: &StoredPath,
     ) -> Result<ResponseStream<ListTreeResponse>, Refusal> {
         let (_, list) = self.open_stored_tree(stored_path).await?;
-        let directories = entry_indexes_by_directory(&list.manifest, &stored_path.path)
-            .ok_or_else(|| Refusal::not_found("directory", &stored_path.path))?;
-        let mut pages = directories.into_iter().flat_map(move |(path, indexes)| {
-            let list = Arc::clone(&list);
-            let describe =
-                move |index: usize| describe_stored_entry(&list.manifest.entries()[index]);
-            directory_pages(path, indexes.into_iter().map(describe))
-        });
-        let messages = std::iter::from_fn(move || {
-            let mut message = MessageItems::default();
-            while !message.is_full()
-                && let Some(page) = pages.next()
-            {
-                message.push(page);
-            }
-            (!message.items.is_empty()).then_some(Ok(ListTreeResponse { pages: message.items }))
-        });
-        Ok(Box::pin(stream::iter(messages)))
+        list_manifest(list, |list: &FileList| &list.manifest, &stored_path.path)
     }
 
     /// Reads files below a stored directory, in the order in which their data is stored.
@@ -97,6 +80,32 @@ impl Api {
             None => Err(self.no_copy_error(stored_path).await),
         }
     }
+}
+
+/// Lists a directory in the manifest of `tree` recursively.
+pub(crate) fn list_manifest<T: Send + Sync + 'static>(
+    tree: Arc<T>,
+    manifest_of: fn(&T) -> &Manifest,
+    directory: &str,
+) -> Result<ResponseStream<ListTreeResponse>, Refusal> {
+    let directories = entry_indexes_by_directory(manifest_of(&tree), directory)
+        .ok_or_else(|| Refusal::not_found("directory", directory))?;
+    let mut pages = directories.into_iter().flat_map(move |(path, indexes)| {
+        let tree = Arc::clone(&tree);
+        let describe =
+            move |index: usize| describe_stored_entry(&manifest_of(&tree).entries()[index]);
+        directory_pages(path, indexes.into_iter().map(describe))
+    });
+    let messages = std::iter::from_fn(move || {
+        let mut message = MessageItems::default();
+        while !message.is_full()
+            && let Some(page) = pages.next()
+        {
+            message.push(page);
+        }
+        (!message.items.is_empty()).then_some(Ok(ListTreeResponse { pages: message.items }))
+    });
+    Ok(Box::pin(stream::iter(messages)))
 }
 
 /// Reads ranges of a tree's byte stream. If they are sorted, it reads each chunk only once.

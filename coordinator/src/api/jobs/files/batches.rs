@@ -2,6 +2,7 @@
 //! calls for single paths would choose. If it cannot serve batches, as with an older agent, the
 //! coordinator makes those calls itself: see `one_by_one`.
 
+use super::checkpoint::CheckpointFiles;
 use super::targets::FileTarget;
 use super::{FILE_MESSAGE_TIMEOUT, StoredCopy, is_job_code, one_by_one, response_stream};
 use crate::api::Api;
@@ -32,10 +33,10 @@ serve!(FileService [
 /// Where a batch is read.
 enum Source {
     Stored(StoredPath),
+    Checkpoint(CheckpointFiles),
     /// A node, and the copy to use if the node is unreachable or no longer has the directory.
     Node(Box<FileTarget>, Option<StoredPath>),
-    /// A location that only the calls for single paths can serve.
-    OneByOne(v1::FilePlace),
+    OneByOne,
 }
 
 impl Api {
@@ -71,9 +72,8 @@ impl Api {
     ) -> Result<ResponseStream<v1::ListTreeResponse>, Refusal> {
         let (target, copy) = match self.choose_batch_source(view, location).await? {
             Source::Stored(path) => return self.list_stored_tree(&path).await,
-            Source::OneByOne(location) => {
-                return one_by_one::list_tree(self, view, &location).await;
-            }
+            Source::Checkpoint(checkpoint) => return checkpoint.list_tree(),
+            Source::OneByOne => return one_by_one::list_tree(self, view, location).await,
             Source::Node(target, copy) => (target, copy),
         };
         let extract = |message| match message {
@@ -102,9 +102,8 @@ impl Api {
             // An agent would take a request without files for a listing.
             _ if files.is_empty() => return Ok(Box::pin(stream::empty())),
             Source::Stored(path) => return self.read_stored_files(&path, &files).await,
-            Source::OneByOne(location) => {
-                return Ok(one_by_one::read_files(self, view, &location, files));
-            }
+            Source::Checkpoint(checkpoint) => return Ok(checkpoint.read_files(&files)),
+            Source::OneByOne => return Ok(one_by_one::read_files(self, view, location, files)),
             Source::Node(target, copy) => (target, copy),
         };
         let extract = |message| match message {
@@ -128,24 +127,23 @@ impl Api {
         view: &View,
         location: &v1::FilePlace,
     ) -> Result<Source, Refusal> {
-        if let Some(checkpoint) = self.checkpoint_files_at(view, location).await? {
-            let path = checkpoint.pinned_path();
-            return Ok(Source::OneByOne(v1::FilePlace { path, ..location.clone() }));
-        }
         if is_job_code(location) {
             return Ok(Source::Stored(StoredPath::in_code_bundle(view, location)?));
+        }
+        if let Some(checkpoint) = self.checkpoint_files_at(view, location).await? {
+            return Ok(Source::Checkpoint(checkpoint));
         }
         let target = self.resolve_file_target(view, location).await?;
         let spans_outputs = location.volume.is_empty()
             && location.root() == v1::FileRoot::Output
             && location.path.trim_matches('/').is_empty();
         Ok(match self.stored_copy_for(view, &target, location) {
-            _ if spans_outputs => Source::OneByOne(location.clone()),
+            _ if spans_outputs => Source::OneByOne,
             Some(StoredCopy { path, is_node_gone: true }) => Source::Stored(path),
             copy if target.all_agents_have(&view.state, capability::FILE_BATCHES) => {
                 Source::Node(Box::new(target), copy.map(|copy| copy.path))
             }
-            Some(_) | None => Source::OneByOne(location.clone()),
+            Some(_) | None => Source::OneByOne,
         })
     }
 

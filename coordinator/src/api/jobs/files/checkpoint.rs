@@ -6,7 +6,9 @@
 //!
 //! - `tree` merges the file lists of the parts.
 //! - `part_reader` reads a part from durable storage, or from a node that holds it.
+//! - `batches` lists and reads many files in one call.
 
+mod batches;
 mod part_reader;
 mod tree;
 
@@ -38,8 +40,6 @@ use yard_core::checkpoints::{ManagedCheckpoint, PartLocation};
 use yard_core::state::{Job, State};
 use yard_proto::convert::page;
 use yard_proto::v1;
-use yard_runtime::archive::ContentId;
-use yard_runtime::download::join_relative;
 
 /// How many parts are asked for their file lists concurrently.
 const CONCURRENT_PARTS_MAX: usize = 4;
@@ -153,16 +153,6 @@ impl CheckpointFiles {
         })
     }
 
-    /// The hash and the size of the requested file; `None` unless it is a regular file.
-    pub(super) fn content(&self) -> Option<ContentId> {
-        self.tree.file(&self.path).map(|file| file.content)
-    }
-
-    /// The requested path below the pinned name.
-    pub(super) fn pinned_path(&self) -> String {
-        join_relative(&self.pinned_name.to_string(), &self.path)
-    }
-
     /// Notes for the user about the checkpoint as a whole.
     pub(crate) fn notes(&self) -> Vec<String> {
         Vec::from_iter(self.tree.conflict_note())
@@ -220,7 +210,7 @@ pub(crate) fn describe_task(state: &State, task: TaskId) -> String {
     }
 }
 
-/// The newest readable checkpoint that matches `name`. An `attempt` other than 0 must have saved it.
+/// The newest readable checkpoint that matches `name`, and that `attempt` saved, unless that is 0.
 fn select_checkpoint<'a>(
     state: &'a State,
     task: TaskId,

@@ -63,7 +63,7 @@ pub(super) async fn list_tree(
     Ok(Box::pin(stream::iter([first_response]).chain(later_pages)))
 }
 
-/// Reads files below a directory. Only in a checkpoint can a large file be found unchanged.
+/// Reads files below a directory. Large files are omitted even if the caller knows their hashes.
 pub(super) fn read_files(
     api: &Api,
     view: &View,
@@ -125,18 +125,8 @@ impl Directory {
 
     /// Fails only if the source is unavailable, so that the other files would fail too.
     async fn read(&self, index: u32, file: v1::RequestedFile) -> Result<v1::FileResult, Refusal> {
-        let location = self.location_of(&file.path);
-        if let Ok(Some(checkpoint)) = self.api.checkpoint_files_at(&self.view, &location).await
-            && let Some(content) = checkpoint.content()
-        {
-            if content.sha256[..] == file.known_sha256[..] {
-                return Ok(v1::FileResult::unchanged(index));
-            } else if content.len > BATCHED_FILE_BYTES_MAX as u64 {
-                return Ok(v1::FileResult::omitted(index));
-            }
-        }
         let request = v1::ReadFileRequest {
-            place: Some(location),
+            place: Some(self.location_of(&file.path)),
             len: BATCHED_FILE_BYTES_MAX as u64 + 1,
             ..v1::ReadFileRequest::default()
         };

@@ -33,7 +33,7 @@ pub(super) struct PartReader {
     part: PartLocation,
     /// The bytes that remain to be read.
     range: Range<u64>,
-    /// The file that contains the range; `None` for the manifest.
+    /// The file that contains the range; `None` if the caller verifies the data itself.
     file: Option<ArchivedFile>,
     /// The current source first.
     sources: VecDeque<Source>,
