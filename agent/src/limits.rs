@@ -194,3 +194,10 @@ pub const PEER_CHECKPOINT_DOWNLOADS_MAX: usize = 16;
 /// Chunks of 16 MiB that a node uploads to the cluster's bucket concurrently, and that the download
 /// of one checkpoint part requests ahead.
 pub const BUCKET_CONCURRENT_CHUNKS_MAX: usize = 4;
+
+/// How many times a spare tries to prefetch a job's data. After that, it fetches the data when it
+/// takes over.
+pub const PREFETCH_TRIES_MAX: u32 = 5;
+/// Bytes of a failed package prefetch's messages that are kept for the agent's log. Earlier ones
+/// are dropped.
+pub const PREFETCH_MESSAGE_BYTES_MAX: usize = 2_048;

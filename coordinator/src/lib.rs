@@ -42,6 +42,7 @@
 mod address_changes;
 mod api;
 pub mod backup;
+mod batch_copies;
 mod bucket;
 mod certificate;
 mod checkpoint_copies;

@@ -489,6 +489,7 @@ impl Service {
             output_copies: output_copies.with_bucket(bucket),
             bucket_health: Default::default(),
             replication: Default::default(),
+            checkpoint_trees: Default::default(),
             job_removed: Default::default(),
             peers,
             authority,
@@ -658,6 +659,7 @@ fn build_router(
         .http2_keepalive_interval(Some(KEEPALIVE_PERIOD))
         .http2_keepalive_timeout(Some(KEEPALIVE_PERIOD))
         .http2_max_header_list_size(HEADER_BYTES_MAX)
+        .max_frame_size(crate::limits::HTTP2_FRAME_BYTES_MAX)
         .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
         .add_routes(api::routes(coordinator))
         .add_service(health)

@@ -1,15 +1,18 @@
 //! A directory of one task on all its nodes, or a volume, as the source of a download.
 
+use super::checkpoint::{self, CHECKPOINT_TRIES_MAX};
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind, format_error_chain};
 use bytes::Bytes;
-use futures_util::StreamExt;
 use futures_util::stream::{self, LocalBoxStream};
+use futures_util::{Stream, StreamExt};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use yard_common::checkpoint_name::CheckpointName;
 use yard_present::text;
 use yard_proto::v1;
 use yard_runtime::download::{
-    DownloadError, ListingPage, LocatedEntry, RemoteDirectory, RemoteEntryKind, RemoteError,
-    join_relative, locate,
+    DownloadError, DownloadProgress, FileContent, FileContents, FileRequest, ListingPage,
+    LocatedEntry, RemoteDirectory, RemoteEntryKind, RemoteError, join_relative, locate,
 };
 
 /// The entries of an attempt's log directory that hold its outputs and the node's record of them.
@@ -37,6 +40,8 @@ pub struct RemoteFiles<'a> {
     nodes: Vec<String>,
     /// The path that the user requested, relative to the root.
     path: String,
+    /// For a managed checkpoint: the name of the root in calls. [`RemoteFiles::locate`] pins it.
+    checkpoint_name: Option<Mutex<String>>,
 }
 
 impl<'a> RemoteFiles<'a> {
@@ -55,6 +60,57 @@ impl<'a> RemoteFiles<'a> {
             root_location: v1::FilePlace { path: root_path, ..location },
             nodes,
             path,
+            checkpoint_name: None,
+        }
+    }
+
+    /// Treats the root as a managed checkpoint, which belongs to no node. Without `attempt`, any
+    /// attempt may have saved it.
+    pub(super) fn into_checkpoint(mut self, attempt: Option<u32>) -> Self {
+        self.root_location.attempt = attempt.unwrap_or(0);
+        self.nodes = vec![self.root_location.node.clone()];
+        self.checkpoint_name = Some(Mutex::new(self.root_location.path.clone()));
+        self
+    }
+
+    /// Whether the root is a managed checkpoint.
+    pub(super) fn is_checkpoint(&self) -> bool {
+        self.checkpoint_name.is_some()
+    }
+
+    /// Whether the user's name for the checkpoint now refers to another one than the pinned name,
+    /// which can no longer be read.
+    pub(super) async fn is_checkpoint_replaced(&self) -> bool {
+        let pinned = checkpoint::describe(self.cluster, self.location_on_node(0, "")).await;
+        pinned.is_err_and(|error| error.is_not_found())
+            && checkpoint::describe(self.cluster, self.root_location.clone()).await.is_ok()
+    }
+
+    fn lock_checkpoint_name(&self) -> Option<MutexGuard<'_, String>> {
+        Some(self.checkpoint_name.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Pins the checkpoint that the user's name refers to now, and finds the requested path in it.
+    async fn locate_in_checkpoint(&self) -> Result<LocatedEntry, Error> {
+        let mut try_count = 1;
+        loop {
+            let root = checkpoint::describe(self.cluster, self.root_location.clone()).await?;
+            let step = CheckpointName::parse(&root.pinned_name).and_then(|name| name.step);
+            if let Some(mut name) = self.lock_checkpoint_name() {
+                *name = root.pinned_name;
+            }
+            let result = locate(self, &self.path).await;
+            if result.is_ok()
+                || try_count == CHECKPOINT_TRIES_MAX
+                || !self.is_checkpoint_replaced().await
+            {
+                let step_note = step.map(|step| format!("reading the checkpoint of step {step}"));
+                for note in step_note.iter().chain(&root.notes) {
+                    self.cluster.emit_note(text::sanitize(note));
+                }
+                return Ok(result?);
+            }
+            try_count += 1;
         }
     }
 
@@ -86,6 +142,9 @@ impl<'a> RemoteFiles<'a> {
     /// # Errors
     /// If no node has the path, or none answers.
     pub async fn locate(&self) -> Result<LocatedEntry, Error> {
+        if self.is_checkpoint() {
+            return self.locate_in_checkpoint().await;
+        }
         if self.root_location.volume.is_empty() {
             return Ok(locate(self, &self.path).await?);
         }
@@ -104,8 +163,19 @@ impl<'a> RemoteFiles<'a> {
     /// The API's location of `path`, which is relative to the root, on the node with this index.
     pub fn location_on_node(&self, node_index: usize, path: &str) -> v1::FilePlace {
         let node = self.nodes[node_index].clone();
-        let path = join_relative(&self.root_location.path, path);
+        let checkpoint_name = self.lock_checkpoint_name();
+        let path =
+            join_relative(checkpoint_name.as_deref().unwrap_or(&self.root_location.path), path);
         v1::FilePlace { node, path, ..self.root_location.clone() }
+    }
+
+    /// Converts a page of the listing of the directory `path`.
+    fn listing_page(&self, path: &str, mut entries: Vec<v1::FileEntry>, more: bool) -> ListingPage {
+        if self.root_location.root() == v1::FileRoot::Logs && path.is_empty() {
+            // Hide the outputs here: users address them by their own names, not below `logs`.
+            entries.retain(|entry| !OUTPUT_ENTRIES_IN_LOG_DIRECTORY.contains(&entry.name.as_str()));
+        }
+        ListingPage { entries: entries.into_iter().map(name_and_kind).collect(), more }
     }
 
     /// Sends the user a note if other nodes have a file at the same path, or could not be checked
@@ -149,19 +219,9 @@ impl RemoteDirectory for RemoteFiles<'_> {
         });
         let request =
             v1::ListFilesRequest { place: Some(self.location_on_node(node_index, path)), page };
-        let mut response = self.cluster.client.list_files(request).await?;
-        let root_kind = self.root_location.root();
-        if root_kind == v1::FileRoot::Logs && path.is_empty() {
-            // Hide the outputs here: users address them by their own names, not below `logs`.
-            response
-                .entries
-                .retain(|entry| !OUTPUT_ENTRIES_IN_LOG_DIRECTORY.contains(&entry.name.as_str()));
-        }
+        let response = self.cluster.client.list_files(request).await?;
         let has_more = response.page.is_some_and(|page| !page.next_key.is_empty());
-        Ok(ListingPage {
-            entries: response.entries.into_iter().map(name_and_kind).collect(),
-            more: has_more,
-        })
+        Ok(self.listing_page(path, response.entries, has_more))
     }
 
     fn read(
@@ -177,6 +237,59 @@ impl RemoteDirectory for RemoteFiles<'_> {
         };
         stream::try_unfold(self.cluster.client.read_file(request), next_chunk).boxed_local()
     }
+
+    async fn list_tree(
+        &self,
+        node_index: usize,
+        path: &str,
+    ) -> Result<LocalBoxStream<'_, (String, ListingPage)>, Error> {
+        let request = v1::ListTreeRequest { place: Some(self.location_on_node(node_index, path)) };
+        let responses = until_error(self.cluster.client.list_tree(request).await?);
+        let base_path = path.to_string();
+        let pages = responses.flat_map(|response| stream::iter(response.pages)).map(move |page| {
+            let full_path = join_relative(&base_path, &page.path);
+            (page.path, self.listing_page(&full_path, page.entries, !page.is_last))
+        });
+        Ok(pages.boxed_local())
+    }
+
+    async fn read_files(
+        &self,
+        node_index: usize,
+        files: Vec<FileRequest>,
+    ) -> Result<FileContents<'_>, Error> {
+        let place = Some(self.location_on_node(node_index, ""));
+        let files = files.into_iter().map(requested_file).collect();
+        let responses =
+            self.cluster.client.read_files(v1::ReadFilesRequest { place, files }).await?;
+        let contents = until_error(responses)
+            .map(|response| response.files.into_iter().map(content).collect());
+        Ok(contents.boxed_local())
+    }
+
+    fn report_progress(&self, progress: &DownloadProgress) {
+        (self.cluster.on_download_progress)(progress);
+    }
+}
+
+/// The messages of a stream until it ends or breaks. The download then requests the rest, and
+/// reports the error of that request.
+fn until_error<T, E>(messages: impl Stream<Item = Result<T, E>>) -> impl Stream<Item = T> {
+    messages.scan((), |(), message| std::future::ready(message.ok()))
+}
+
+fn requested_file(file: FileRequest) -> v1::RequestedFile {
+    let known_sha256 = file.known_sha256.map_or_else(Bytes::new, Bytes::from_owner);
+    v1::RequestedFile { path: file.path, known_sha256 }
+}
+
+fn content(file: v1::FileResult) -> (usize, FileContent) {
+    let content = match file.outcome() {
+        v1::FileOutcome::Read => FileContent::Data(file.data),
+        v1::FileOutcome::Unchanged => FileContent::Unchanged,
+        v1::FileOutcome::Omitted | v1::FileOutcome::Unspecified => FileContent::Omitted,
+    };
+    (file.index as usize, content)
 }
 
 fn name_and_kind(entry: v1::FileEntry) -> (String, RemoteEntryKind) {

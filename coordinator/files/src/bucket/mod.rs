@@ -102,6 +102,15 @@ pub fn object_name(
     format!("i{}-w{}-j{}-{:.32}", incarnation.0, workspace.0, job.0, hex(upload_hash))
 }
 
+impl BucketError {
+    /// The cause of a failed read of a copy, if the bucket is at fault and not the data.
+    #[must_use]
+    pub fn temporary_cause_of(read_error: &std::io::Error) -> Option<&BucketError> {
+        let cause = read_error.get_ref()?.downcast_ref::<BucketError>()?;
+        (!matches!(cause, BucketError::Damaged(_))).then_some(cause)
+    }
+}
+
 impl Bucket {
     /// Creates the access to a cluster's part of the bucket, without contacting it.
     pub fn new(settings: BucketSettings, cluster: ClusterId, env: Arc<dyn Env>) -> Bucket {

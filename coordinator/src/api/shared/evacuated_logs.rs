@@ -113,7 +113,11 @@ impl EvacuatedLogs {
         }
         if cursor.buffer.is_empty() {
             let bytes_before_gap = gap.map_or(cursor.log.size_bytes, |gap| gap.offset) - offset;
-            cursor.buffer = self.reader.read_chunk(cursor.offset_in_copy(offset)).await.data;
+            let chunk = self.reader.read_chunk(cursor.offset_in_copy(offset)).await;
+            if !chunk.bucket_problem.is_empty() {
+                return Err(Refusal::unavailable(chunk.bucket_problem));
+            }
+            cursor.buffer = chunk.data;
             cursor.buffer.truncate(usize::try_from(bytes_before_gap).unwrap_or(usize::MAX));
         }
         if cursor.buffer.is_empty() {

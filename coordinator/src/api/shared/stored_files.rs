@@ -27,21 +27,22 @@ use std::sync::Arc;
 use tonic::{Code, Status, Streaming};
 use yard_common::ErrorCode;
 use yard_common::id::{AttemptNumber, JobId, MemberId, NodeId, PrincipalId};
+use yard_coordinator_files::bucket::BucketError;
 use yard_proto::EVACUATED_LOGS_OUTPUT_NAME;
 use yard_proto::internal::{
     self, AssignmentRef, PutOutputRequest, PutOutputResponse, ReadOutputRequest,
     ReadOutputResponse, put_output_request::Payload,
 };
 use yard_proto::v1::{self, FileEntry, FileKind};
-use yard_runtime::archive::{EntryKind, Manifest, manifest_byte_range};
+use yard_runtime::archive::{Entry, EntryKind, Manifest, manifest_byte_range};
 use yard_runtime::digest::Hash;
 
 /// A path in a directory tree that coordinators store: an output, evacuated logs or a code bundle.
 pub(crate) struct StoredPath {
     /// The request that reads the tree. This message type serves outputs, logs and code alike.
-    request: ReadOutputRequest,
+    pub(super) request: ReadOutputRequest,
     /// Relative to the root of the tree.
-    path: String,
+    pub(super) path: String,
     /// The error message if no coordinator has the tree.
     missing_message: String,
     /// Whether the node that wrote the tree was removed from the cluster. If so, and there is no
@@ -114,6 +115,22 @@ impl StoredPath {
             missing_message,
             is_node_removed: false,
         })
+    }
+
+    /// A path in the copy with this label.
+    pub(super) fn in_copy(label: &CopyLabel, path: String) -> StoredPath {
+        let assignment = AssignmentRef {
+            job_id: label.job.0,
+            task_index: label.task,
+            attempt: label.attempt.0,
+            ..AssignmentRef::default()
+        };
+        StoredPath {
+            request: output_request(label.node, &assignment, &label.name),
+            path,
+            missing_message: "no coordinator that is up has a copy".into(),
+            is_node_removed: false,
+        }
     }
 
     fn missing_error(&self) -> Refusal {
@@ -224,9 +241,11 @@ impl Api {
         let Some((manifest_hash, reader)) = hash_and_reader else {
             return ReadOutputResponse::default();
         };
-        let data = reader.read_piece(&*self.env, request.offset).await.unwrap_or_default();
+        let piece = reader.read_piece(&*self.env, request.offset).await;
+        let bucket_problem = piece.as_ref().err().and_then(BucketError::temporary_cause_of);
         ReadOutputResponse {
-            data,
+            bucket_problem: bucket_problem.map(ToString::to_string).unwrap_or_default(),
+            data: piece.unwrap_or_default(),
             manifest_hash: manifest_hash.to_vec().into(),
             ..ReadOutputResponse::default()
         }
@@ -261,7 +280,7 @@ impl Api {
 
     /// The error for a path that has no copy. The node uploads a listing of its outputs when it
     /// evacuates. That listing may show that the output had no files, so that nothing was lost.
-    async fn no_copy_error(&self, stored_path: &StoredPath) -> Refusal {
+    pub(super) async fn no_copy_error(&self, stored_path: &StoredPath) -> Refusal {
         let name = stored_path.request.name.as_str();
         if name.is_empty() || name == EVACUATED_LOGS_OUTPUT_NAME {
             return stored_path.missing_error();
@@ -340,7 +359,11 @@ impl Api {
                 // Even an empty range gets one message, which carries the file's size.
                 return (position == read_start).then(|| (Ok(response(Bytes::new())), None));
             }
-            let mut data = reader.read_chunk(position).await.data;
+            let ReadOutputResponse { mut data, bucket_problem, .. } =
+                reader.read_chunk(position).await;
+            if !bucket_problem.is_empty() {
+                return Some((Err(Status::unavailable(bucket_problem)), None));
+            }
             data.truncate(usize::try_from(read_end - position).unwrap_or(usize::MAX));
             if data.is_empty() {
                 let message = "the file was removed, or no coordinator has an intact copy of it";
@@ -357,7 +380,7 @@ impl Api {
 
 /// Reads one stored tree from whichever coordinator has it. A tree is stored as one byte stream:
 /// the list of its files, followed by their contents.
-pub(super) struct StoredTreeReader {
+pub(crate) struct StoredTreeReader {
     api: Api,
     request: ReadOutputRequest,
     /// The coordinator that served the last chunk. It is tried first, so that reads do not query
@@ -369,7 +392,7 @@ pub(super) struct StoredTreeReader {
 }
 
 impl StoredTreeReader {
-    pub(super) fn new(api: &Api, request: ReadOutputRequest) -> StoredTreeReader {
+    pub(crate) fn new(api: &Api, request: ReadOutputRequest) -> StoredTreeReader {
         StoredTreeReader {
             api: api.clone(),
             request,
@@ -378,8 +401,9 @@ impl StoredTreeReader {
         }
     }
 
-    /// The chunk at `offset`. Its data is empty if no coordinator has it.
-    pub(super) async fn read_chunk(&mut self, offset: u64) -> ReadOutputResponse {
+    /// The chunk at `offset`. Its data is empty if no coordinator has it, or can read it from the
+    /// bucket.
+    pub(crate) async fn read_chunk(&mut self, offset: u64) -> ReadOutputResponse {
         let request = ReadOutputRequest { offset, ..self.request.clone() };
         let expected_hash = self.manifest_hash.clone();
         let is_usable = |response: &ReadOutputResponse| {
@@ -400,14 +424,18 @@ impl StoredTreeReader {
             async move { (id, api.query_coordinator(id, request).await) }
         };
         let mut responses: FuturesUnordered<_> = api.raft.peers().into_keys().map(query).collect();
+        let mut bucket_problem = String::new();
         while let Some((id, response)) = responses.next().await {
             if is_usable(&response) {
                 self.last_source = Some(id);
                 self.manifest_hash = response.manifest_hash.clone();
                 return response;
             }
+            if bucket_problem.is_empty() {
+                bucket_problem = response.bucket_problem;
+            }
         }
-        ReadOutputResponse::default()
+        ReadOutputResponse { bucket_problem, ..ReadOutputResponse::default() }
     }
 
     /// Reads a range of the byte stream. Returns `None` if part of it is unavailable.
@@ -479,42 +507,44 @@ fn split_output_path(path: &str) -> (&str, &str) {
 
 /// The entries of a directory in a manifest (a tree's file list), sorted by name. Returns `None` if
 /// there is no such directory.
-fn directory_entries(manifest: &Manifest, directory: &str) -> Option<Vec<FileEntry>> {
+pub(crate) fn directory_entries(manifest: &Manifest, directory: &str) -> Option<Vec<FileEntry>> {
     fn as_path(bytes: &[u8]) -> &Path {
         Path::new(OsStr::from_bytes(bytes))
     }
     let directory = Path::new(directory);
-    let is_requested_directory = |entry: &yard_runtime::archive::Entry| {
-        entry.kind == EntryKind::Directory && as_path(&entry.path) == directory
-    };
+    let is_requested_directory =
+        |entry: &Entry| entry.kind == EntryKind::Directory && as_path(&entry.path) == directory;
     if !directory.as_os_str().is_empty() && !manifest.entries().iter().any(is_requested_directory) {
         return None;
     }
-    let children = manifest.entries().iter().filter_map(|entry| {
-        let path = as_path(&entry.path);
-        let raw_name = path.file_name().filter(|_| path.parent() == Some(directory))?;
-        let escaped = || raw_name.as_bytes().escape_ascii().to_string();
-        let name = raw_name.to_str().map_or_else(escaped, String::from);
-        let mut child =
-            FileEntry { name, not_utf8: raw_name.to_str().is_none(), ..FileEntry::default() };
-        match &entry.kind {
-            EntryKind::Directory => child.set_kind(FileKind::Directory),
-            EntryKind::File { content, executable } => {
-                child.set_kind(FileKind::File);
-                child.size_bytes = content.len;
-                child.executable = Some(*executable);
-            }
-            EntryKind::Link(target) => {
-                child.set_kind(FileKind::Link);
-                child.link_target = String::from_utf8(target.clone()).unwrap_or_default();
-                child.not_utf8 |= child.link_target.is_empty();
-            }
-        }
-        Some(child)
-    });
-    let mut children: Vec<FileEntry> = children.collect();
+    let is_child = |entry: &&Entry| as_path(&entry.path).parent() == Some(directory);
+    let mut children: Vec<FileEntry> =
+        manifest.entries().iter().filter(is_child).map(describe_stored_entry).collect();
     children.sort_by(|a, b| a.name.cmp(&b.name));
     Some(children)
+}
+
+/// An entry of a manifest as an entry of its directory's listing.
+pub(super) fn describe_stored_entry(entry: &Entry) -> FileEntry {
+    let raw_name = Path::new(OsStr::from_bytes(&entry.path)).file_name().unwrap_or_default();
+    let escaped = || raw_name.as_bytes().escape_ascii().to_string();
+    let name = raw_name.to_str().map_or_else(escaped, String::from);
+    let mut child =
+        FileEntry { name, not_utf8: raw_name.to_str().is_none(), ..FileEntry::default() };
+    match &entry.kind {
+        EntryKind::Directory => child.set_kind(FileKind::Directory),
+        EntryKind::File { content, executable } => {
+            child.set_kind(FileKind::File);
+            child.size_bytes = content.len;
+            child.executable = Some(*executable);
+        }
+        EntryKind::Link(target) => {
+            child.set_kind(FileKind::Link);
+            child.link_target = String::from_utf8(target.clone()).unwrap_or_default();
+            child.not_utf8 |= child.link_target.is_empty();
+        }
+    }
+    child
 }
 
 /// Reads the file list at the start of an upload. Returns it, and the data that was received after
@@ -564,7 +594,7 @@ async fn next_message(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use yard_runtime::archive::{ContentId, Entry};
+    use yard_runtime::archive::ContentId;
 
     #[test]
     fn file_list_resolves_directories_and_file_ranges() {

@@ -31,7 +31,6 @@ const CHANGED_FILE_CAUSE: &str = "the archive is incomplete, or a file changed d
 pub(super) struct ChunkPermits(Arc<Semaphore>);
 
 /// An archive that is complete in the bucket.
-#[derive(Clone)]
 pub(super) struct UploadedObject {
     upload_id: Bytes,
     /// The start of the archive up to the end of its manifest, followed by the checksums.
