@@ -119,7 +119,7 @@ pub struct PartLocation {
     #[n(6)]
     pub step: Option<u64>,
     /// Whether its durable copy is in the cluster's bucket.
-    #[n(15)]
+    #[n(7)]
     pub is_in_bucket: bool,
 }
 

@@ -2,7 +2,7 @@
 //!
 //! A collection lists the objects, then the stubs, then the pins. That order makes it safe:
 //!
-//! - An object that gets its stub later has a recent chunk, or [`Bucket::verify_upload`] refuses it.
+//! - An object that gets its stub later has a recent chunk, or `verify_upload` refuses it.
 //! - A backup writes its pin before it reads a stub. So if the stub is gone, the pin is visible.
 
 use super::{Bucket, BucketError, modified_wall_ms};

@@ -7,7 +7,7 @@
 //! ```text
 //!   PREFIX/CLUSTER/objects/NAME/00000000, ...   the chunks of an object
 //!   PREFIX/CLUSTER/objects/NAME/damaged         marks an object in which a read has found damage
-//!   PREFIX/CLUSTER/backups/ID                   a pin: the names of the objects that a backup needs
+//!   PREFIX/CLUSTER/backups/ID                   a pin: the names of the objects of a backup
 //!   PREFIX/CLUSTER/incarnations/NUMBER          dates the first use of the bucket after a restore
 //!   PREFIX/CLUSTER/checks/COORDINATOR           written to check a coordinator's access
 //! ```
