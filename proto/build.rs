@@ -8,12 +8,14 @@ use std::path::PathBuf;
 /// The root directory of the .proto files, relative to this crate.
 const PROTO_DIR: &str = "proto";
 /// The files of the public API, which gRPC reflection exposes.
-const PUBLIC_FILES: [&str; 21] = [
+const PUBLIC_FILES: [&str; 23] = [
+    "yard/v1/checkpoint_status.proto",
     "yard/v1/cluster.proto",
     "yard/v1/code.proto",
     "yard/v1/common.proto",
     "yard/v1/events.proto",
     "yard/v1/explain.proto",
+    "yard/v1/files.proto",
     "yard/v1/history.proto",
     "yard/v1/holders.proto",
     "yard/v1/images.proto",
@@ -32,10 +34,11 @@ const PUBLIC_FILES: [&str; 21] = [
     "yard/v1/volumes.proto",
 ];
 /// The files of the internal protocol among agents, coordinators and services.
-const INTERNAL_FILES: [&str; 10] = [
+const INTERNAL_FILES: [&str; 11] = [
     "yard/internal/v1/agent.proto",
     "yard/internal/v1/checkpoints.proto",
     "yard/internal/v1/copies.proto",
+    "yard/internal/v1/files.proto",
     "yard/internal/v1/history.proto",
     "yard/internal/v1/images.proto",
     "yard/internal/v1/inputs.proto",

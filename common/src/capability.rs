@@ -103,8 +103,14 @@ capabilities! {
     SEARCH "search" "0.7.0" Always "hyperparameter searches",
     BATCH "batch" "0.7.0" Always "batch scoring",
     EGRESS "egress" "0.8.0" Probed "network restrictions",
+    /// This capability is informational: without it, each file costs the coordinator a request.
+    FILE_BATCHES "files.batches" "0.13.0" Always "fast downloads of many small files",
     /// The agent also holds replicas of other nodes' checkpoints.
     MANAGED_CHECKPOINTS "checkpoint.managed" "0.13.0" Always "checkpoints without checkpoint.dir",
+    MANAGED_BATCH "batch.managed" "0.13.0" Always
+        "batch scoring without batch.output, or with items from an input",
+    /// No job requires this capability: any other spare fetches the data when it takes over.
+    SPARE_PREFETCH "spare.prefetch" "0.13.0" Always "prefetching on spare nodes",
 }
 
 /// The major, minor and patch number of a version such as `0.5.0` or `0.5.0-rc1`.

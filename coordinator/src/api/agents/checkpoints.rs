@@ -41,8 +41,31 @@ impl Api {
         let is_assigned =
             state.nodes.get(node).is_some_and(|node| node.allocations.contains(&allocation));
         let plan = state.resume_plan(allocation).filter(|_| is_assigned);
-        let plan = plan.ok_or_else(|| Refusal::not_found("assignment", allocation))?;
+        let mut plan = plan.ok_or_else(|| Refusal::not_found("assignment", allocation))?;
+        if plan.checkpoint.is_none() && !plan.is_unavailable {
+            plan = self.resume_from_source(state, (node, allocation), plan).await?;
+        }
         Ok(GetResumePlanResponse { plan: plan.to_payload()? })
+    }
+
+    /// Presigns the download of the chunk at the request's offset. `NotFound` means that this
+    /// coordinator has no stub of the part.
+    pub(crate) async fn checkpoint_chunk_url(
+        &self,
+        request: &ReadCheckpointPartRequest,
+    ) -> Result<String, Refusal> {
+        let id = PartId::from_payload(&request.part)?;
+        let (_, state) = self.raft.state();
+        let no_stub_error = || Refusal::without_error_code(Code::NotFound, "it has no stub");
+        let part = state.checkpoints.part(id).ok_or_else(no_stub_error)?;
+        let label = CopyLabel::of_checkpoint_part(id, part.origin);
+        let copy = self.output_copies.describe_copy(label).await?;
+        let object = copy
+            .and_then(|(_, retention, _)| retention?.object)
+            .filter(|object| object.manifest_hash == *request.manifest_hash)
+            .ok_or_else(no_stub_error)?;
+        let chunk_index = request.offset / yard_proto::BUCKET_CHUNK_BYTES;
+        Ok(self.output_copies.bucket()?.download_url(&object.name, chunk_index).await?)
     }
 
     /// Streams this coordinator's copy of a part. `NotFound` means that it has no intact one.

@@ -1,6 +1,7 @@
 //! The gRPC service for agents: joining, renewal of leases and certificates, streams, and transfers
 //! of code, logs, metrics and files.
 
+mod checkpoint_source;
 mod checkpoints;
 mod input_files;
 
@@ -37,6 +38,9 @@ impl AgentService for Api {
     type FetchTreeStream = crate::sessions::ResponseStream<internal::ContentPiece>;
     type ReadCheckpointPartStream = crate::sessions::ResponseStream<internal::ContentPiece>;
     type ReadInputStream = crate::sessions::ResponseStream<v1::ReadFileResponse>;
+    type ListInputTreeStream = crate::sessions::ResponseStream<v1::ListTreeResponse>;
+    type ReadInputFilesStream = crate::sessions::ResponseStream<v1::ReadFilesResponse>;
+    type ReadBatchCopyStream = crate::sessions::ResponseStream<v1::ReadFileResponse>;
     type ReachStream = crate::sessions::ResponseStream<internal::TunnelChunk>;
 
     async fn join(
@@ -135,6 +139,23 @@ impl AgentService for Api {
         Ok(Response::new(self.stream_checkpoint_part(request.into_inner()).await?))
     }
 
+    async fn presign_checkpoint_chunk(
+        &self,
+        request: Request<internal::ReadCheckpointPartRequest>,
+    ) -> Result<Response<internal::PresignCheckpointChunkResponse>, Status> {
+        ApiCaller::from_request(&request).node()?;
+        let url = self.checkpoint_chunk_url(&request.into_inner()).await?;
+        Ok(Response::new(internal::PresignCheckpointChunkResponse { url }))
+    }
+
+    async fn read_batch_copy(
+        &self,
+        request: Request<internal::ReadBatchCopyRequest>,
+    ) -> Result<Response<Self::ReadBatchCopyStream>, Status> {
+        let node = ApiCaller::from_request(&request).node()?;
+        Ok(Response::new(self.read_batch_file(node, request.into_inner()).await?))
+    }
+
     async fn registry_login(
         &self,
         request: Request<internal::RegistryLoginRequest>,
@@ -174,7 +195,7 @@ impl AgentService for Api {
         request: Request<internal::InputLocation>,
     ) -> Result<Response<internal::InputSources>, Status> {
         let node = ApiCaller::from_request(&request).node()?;
-        Ok(Response::new(self.list_input_sources(node, &request.into_inner())?))
+        Ok(Response::new(self.list_input_sources(node, &request.into_inner()).await?))
     }
 
     async fn list_input(
@@ -191,6 +212,25 @@ impl AgentService for Api {
     ) -> Result<Response<Self::ReadInputStream>, Status> {
         let node = ApiCaller::from_request(&request).node()?;
         Ok(Response::new(self.read_input_file(node, request.into_inner()).await?))
+    }
+
+    async fn list_input_tree(
+        &self,
+        request: Request<internal::InputLocation>,
+    ) -> Result<Response<Self::ListInputTreeStream>, Status> {
+        let node = ApiCaller::from_request(&request).node()?;
+        let (view, location) = self.resolve_input(node, request.get_ref())?;
+        Ok(Response::new(self.list_tree_at(&view, &location).await?))
+    }
+
+    async fn read_input_files(
+        &self,
+        request: Request<internal::ReadInputFilesRequest>,
+    ) -> Result<Response<Self::ReadInputFilesStream>, Status> {
+        let node = ApiCaller::from_request(&request).node()?;
+        let internal::ReadInputFilesRequest { location, files } = request.into_inner();
+        let (view, location) = self.resolve_input(node, &location.unwrap_or_default())?;
+        Ok(Response::new(self.read_files_at(&view, &location, files).await?))
     }
 
     async fn put_output(

@@ -2,6 +2,8 @@
 //! descriptions of drains, and the logs and files that coordinators store.
 
 pub(super) mod attempt_location;
+mod batch_copies;
+mod bucket_copies;
 pub(super) mod certificates;
 pub(super) mod drains;
 mod evacuated;
@@ -12,5 +14,6 @@ pub(super) mod read;
 mod redact;
 pub(super) mod refusal;
 pub(super) mod serve;
+pub(super) mod stored_batches;
 pub(super) mod stored_files;
 pub(super) mod write;
