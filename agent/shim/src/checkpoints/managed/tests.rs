@@ -1,1 +1,237 @@
 //! Tests of capture and restore, on real directories.
+
+use super::{
+    CaptureInput, CaptureOutcome, CapturedArchive, Scope, UnpackOutcome, capture, select, unpack,
+};
+use std::fs::{self, File};
+use std::io::{Read, Seek};
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+use tempfile::TempDir;
+
+const JOB_DIRECTORY: &str = "/run/yard-checkpoint";
+
+/// The checkpoint directory of one node.
+struct Node(TempDir);
+
+/// A captured part.
+struct Part {
+    summary: CapturedArchive,
+    bytes: Vec<u8>,
+}
+
+impl Node {
+    /// Creates a directory with these files, each of which contains its own path.
+    fn with_files(paths: &[&str]) -> Node {
+        let node = Node(tempfile::tempdir().unwrap());
+        paths.iter().for_each(|path| node.write(path, path.as_bytes()));
+        node
+    }
+
+    fn path(&self, relative_path: &str) -> PathBuf {
+        self.0.path().join(relative_path)
+    }
+
+    fn write(&self, relative_path: &str, bytes: &[u8]) {
+        let path = self.path(relative_path);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
+        fs::write(path, bytes).unwrap();
+    }
+
+    fn input(&self, format: Option<&str>, (path, step): (&str, u64)) -> CaptureInput {
+        let scope = Scope {
+            directory: self.0.path().into(),
+            job_directory: JOB_DIRECTORY.into(),
+            format: format.map(Box::from),
+            checkpoint: Some((path.into(), step)),
+        };
+        let reported_at = SystemTime::now() + Duration::from_secs(1);
+        CaptureInput {
+            scope,
+            is_reporter: true,
+            node_count: 2,
+            reported_at,
+            known_fingerprint: None,
+        }
+    }
+
+    fn unpack(&self, part: &Part) -> UnpackOutcome {
+        unpack::unpack_part(&part.bytes[..], part.summary.manifest_hash, self.0.path()).unwrap()
+    }
+
+    /// The paths of all files and links, sorted.
+    fn files(&self) -> Vec<String> {
+        let files = crate::checkpoints::layout::list_files(self.0.path()).unwrap();
+        let relative_paths = files.iter().map(|path| path.strip_prefix(self.0.path()).unwrap());
+        let mut paths: Vec<String> =
+            relative_paths.map(|path| path.display().to_string()).collect();
+        paths.sort();
+        paths
+    }
+}
+
+fn try_capture(input: &CaptureInput) -> (CaptureOutcome, File) {
+    let archive = tempfile::tempfile().unwrap();
+    (capture::capture(input, &archive).unwrap(), archive)
+}
+
+fn outcome_of(input: &CaptureInput) -> CaptureOutcome {
+    try_capture(input).0
+}
+
+fn capture_part(input: &CaptureInput) -> Part {
+    let (outcome, mut archive) = try_capture(input);
+    let CaptureOutcome::Captured(summary) = outcome else { panic!("not captured: {outcome:?}") };
+    let mut bytes = Vec::new();
+    archive.rewind().unwrap();
+    archive.read_to_end(&mut bytes).unwrap();
+    Part { summary, bytes }
+}
+
+/// Captures a part, and restores it on an empty node.
+fn restored(input: &CaptureInput) -> Node {
+    let node = Node::with_files(&[]);
+    assert_eq!(node.unpack(&capture_part(input)), UnpackOutcome::Unpacked { conflict: None });
+    node
+}
+
+#[test]
+fn a_part_has_sibling_shards_and_companions_but_no_other_checkpoint() {
+    let node = Node::with_files(&[
+        "step-4.rank1.pt",
+        "step-5.rank0.pt",
+        "step-5.rank1.pt",
+        "step-6.rank1.pt.tmp",
+        "latest",
+        "logs/events",
+        ".yard-report-1",
+    ]);
+    let files = restored(&node.input(None, ("step-5.rank0.pt", 5))).files();
+    assert_eq!(files, ["latest", "logs/events", "step-5.rank0.pt", "step-5.rank1.pt"]);
+}
+
+#[test]
+fn identical_and_empty_files_are_restored_with_their_contents() {
+    let node = Node::with_files(&[]);
+    let files =
+        [("a", "same"), ("b", ""), ("c", "same"), ("c-d", ""), ("d/e", "last"), ("d.f", "x")];
+    files.iter().for_each(|(name, text)| node.write(&format!("s-1/{name}"), text.as_bytes()));
+    let copy = restored(&node.input(None, ("s-1", 1)));
+    for (name, text) in files {
+        assert_eq!(fs::read_to_string(copy.path(&format!("s-1/{name}"))).unwrap(), text);
+    }
+}
+
+#[test]
+fn the_first_part_wins_a_path_and_damage_leaves_no_file() {
+    let [first, second] = ["first", "the second"].map(|text| {
+        let node = Node::with_files(&[&format!("s-1/{text}")]);
+        node.write("s-1/common", text.as_bytes());
+        capture_part(&node.input(None, ("s-1", 1)))
+    });
+    let target = Node::with_files(&[]);
+    assert_eq!(target.unpack(&first), UnpackOutcome::Unpacked { conflict: None });
+
+    let mut damaged = Part { summary: second.summary.clone(), bytes: second.bytes.clone() };
+    *damaged.bytes.last_mut().unwrap() ^= 1;
+    assert_eq!(target.unpack(&damaged), UnpackOutcome::Damaged);
+    damaged.bytes.pop();
+    assert_eq!(target.unpack(&damaged), UnpackOutcome::Interrupted);
+    assert_eq!(target.files(), ["s-1/common", "s-1/first"]);
+
+    assert_eq!(
+        target.unpack(&second),
+        UnpackOutcome::Unpacked { conflict: Some("s-1/common".into()) }
+    );
+    assert_eq!(target.files(), ["s-1/common", "s-1/first", "s-1/the second"]);
+    assert_eq!(fs::read(target.path("s-1/common")).unwrap(), b"first");
+}
+
+#[test]
+fn a_node_that_deleted_its_shard_is_distinguished_from_one_that_never_had_any() {
+    let as_other_node =
+        |node: &Node| CaptureInput { is_reporter: false, ..node.input(None, ("step-5", 5)) };
+    let idle_node = Node::with_files(&[]);
+    assert_eq!(capture_part(&as_other_node(&idle_node)).summary.entry_count, 0);
+    assert_eq!(outcome_of(&idle_node.input(None, ("step-5", 5))), CaptureOutcome::Superseded);
+    assert_eq!(
+        outcome_of(&as_other_node(&Node::with_files(&["step-6/1"]))),
+        CaptureOutcome::Superseded
+    );
+
+    // One of the node's two ranks has deleted its shard.
+    let node = Node::with_files(&["step-5/2", "step-6/2", "step-6/3"]);
+    assert!(matches!(outcome_of(&as_other_node(&node)), CaptureOutcome::Captured(_)));
+    let deleted_at = SystemTime::now() + Duration::from_secs(1);
+    File::open(node.path("step-5")).unwrap().set_modified(deleted_at).unwrap();
+    assert_eq!(outcome_of(&as_other_node(&node)), CaptureOutcome::Superseded);
+}
+
+#[test]
+fn a_reused_name_that_was_written_after_the_report_is_not_captured() {
+    let node = Node::with_files(&["state.pt"]);
+    let input = node.input(None, ("state.pt", 5));
+    assert!(matches!(outcome_of(&input), CaptureOutcome::Captured(_)));
+    let reported_at = SystemTime::now() - Duration::from_secs(1);
+    assert_eq!(outcome_of(&CaptureInput { reported_at, ..input }), CaptureOutcome::Superseded);
+}
+
+#[test]
+fn trainer_parts_count_their_rank_files_and_keep_the_best_checkpoint() {
+    let format = Some("huggingface");
+    let first_node = Node::with_files(&[
+        "checkpoint-10/optimizer.pt",
+        "checkpoint-20/optimizer.pt",
+        "checkpoint-30/optimizer.pt",
+        "checkpoint-30/rng_state_0.pth",
+    ]);
+    let state = format!("{{\"best_model_checkpoint\": \"{JOB_DIRECTORY}/checkpoint-10\"}}");
+    first_node.write("checkpoint-30/trainer_state.json", state.as_bytes());
+    let input = first_node.input(format, ("checkpoint-30", 30));
+    let summary = capture_part(&input).summary;
+    assert_eq!((summary.rank_file_count, summary.required_rank_file_count), (1, 2));
+    let copy = restored(&input);
+    assert!(copy.path("checkpoint-10").exists() && !copy.path("checkpoint-20").exists());
+
+    let other_node = Node::with_files(&["checkpoint-20/rng_state_1.pth"]);
+    other_node.write("checkpoint-30/rng_state_1.pth", b"PK\x03\x04");
+    let input =
+        CaptureInput { is_reporter: false, ..other_node.input(format, ("checkpoint-30", 30)) };
+    assert!(matches!(outcome_of(&input), CaptureOutcome::NotReady(_)));
+    other_node.write("checkpoint-30/rng_state_1.pth", b"complete");
+    let known_fingerprint = Some(capture_part(&input).summary.fingerprint);
+    assert_eq!(outcome_of(&CaptureInput { known_fingerprint, ..input }), CaptureOutcome::Unchanged);
+    assert_eq!(other_node.files(), ["checkpoint-30/rng_state_1.pth"], "no rank deletes old shards");
+}
+
+#[test]
+fn a_lightning_checkpoint_is_restored_with_a_last_ckpt() {
+    let node = Node::with_files(&["v0/step=1.ckpt", "v0/step=2.ckpt"]);
+    let copy = restored(&node.input(Some("lightning"), ("v0/step=2.ckpt", 2)));
+    let scope = copy.input(Some("lightning"), ("v0/step=2.ckpt", 2)).scope;
+    assert_eq!(unpack::finish_restore(&scope).unwrap(), Path::new("v0/last.ckpt"));
+    assert_eq!(copy.files(), ["v0/last.ckpt", "v0/step=2.ckpt"]);
+
+    symlink(format!("{JOB_DIRECTORY}/v0/step=2.ckpt"), node.path("v0/last.ckpt")).unwrap();
+    let copy = restored(&node.input(Some("lightning"), ("v0/last.ckpt", 2)));
+    assert_eq!(fs::read(copy.path("v0/last.ckpt")).unwrap(), b"v0/step=2.ckpt");
+}
+
+#[test]
+fn a_symlink_to_a_file_elsewhere_is_an_error() {
+    let node = Node::with_files(&[]);
+    symlink("/scratch/model", node.path("step-1")).unwrap();
+    let error = capture::capture(&node.input(None, ("step-1", 1)), &tempfile::tempfile().unwrap());
+    assert!(error.unwrap_err().to_string().contains("step-1 is a symlink to /scratch/model"));
+}
+
+#[test]
+fn only_files_outside_of_checkpoints_count_as_new() {
+    let node = Node::with_files(&["step-4/a", "step-5/a"]);
+    let scope = node.input(None, ("step-5", 5)).scope;
+    assert!(!select::has_new_files(&scope, SystemTime::UNIX_EPOCH).unwrap());
+    node.write("model.bin", b"final");
+    assert!(select::has_new_files(&scope, SystemTime::UNIX_EPOCH).unwrap());
+    assert!(!select::has_new_files(&scope, SystemTime::now() + Duration::from_secs(1)).unwrap());
+}
