@@ -115,9 +115,9 @@ pub async fn retry(
         ));
     }
     for (spec, range_chunk) in specs?.into_iter().zip(range_chunks) {
-        let submit = async |spec: String| {
+        let submit = |spec: String| {
             let code = response.code.clone();
-            submit_retry(cluster, spec, code, new_bundle.as_ref(), &job, range_chunk).await
+            submit_retry(cluster, spec, code, new_bundle.as_ref(), &job, range_chunk)
         };
         on_submitted(submit_from_checkpoint(cluster, &job, spec, submit).await?);
     }
@@ -126,11 +126,11 @@ pub async fn retry(
 
 /// Submits `spec` with `submit`. If the original job did not succeed and has a managed checkpoint,
 /// the new job continues from it. Sends the user a note either way.
-async fn submit_from_checkpoint(
+async fn submit_from_checkpoint<F: Future<Output = Result<SubmittedRetry, Error>>>(
     cluster: &Cluster,
     original_job: &v1::Job,
     spec: String,
-    submit: impl AsyncFn(String) -> Result<SubmittedRetry, Error>,
+    submit: impl Fn(String) -> F,
 ) -> Result<SubmittedRetry, Error> {
     let job_id = original_job.id;
     let has_managed_checkpoints = JobSpec::from_json(&spec).is_ok_and(|parsed_spec| {
