@@ -222,6 +222,7 @@ impl FakeAgent {
                         | CoordinatorMessageKind::Members(_)
                         | CoordinatorMessageKind::Pong(_)
                         | CoordinatorMessageKind::CheckpointWork(_)
+                        | CoordinatorMessageKind::SpareAssignments(_)
                         | CoordinatorMessageKind::Setup(_) => (),
                     }
                 }
