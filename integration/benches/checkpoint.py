@@ -170,7 +170,7 @@ def await_copies(cluster: Cluster) -> CopyTimes:
 def seconds_to_restore(cluster: Cluster, drained_nodes: list[str]) -> float:
     """The time from `yard resume` to the program's start, on a node that is not drained."""
     cluster.yard("suspend", "last")
-    wait_until("the job stops", lambda: cluster.show("show", "last")["state"] == "Suspended")
+    wait_until("the job stops", lambda: cluster.show("show", "last")["state"] == "Queued")
     for node in drained_nodes:
         cluster.yard("node", "drain", node)
     os.sync()
