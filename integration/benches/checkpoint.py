@@ -138,13 +138,17 @@ def training_job(program: str, size_mib: int, activity: str) -> Iterator[Cluster
         (home / "code").mkdir()
         shutil.copy(Path(__file__).with_name("checkpoint_job.py"), home / "code")
         command = (sys.executable, "-u", "checkpoint_job.py", str(size_mib), activity)
-        cluster.yard("submit", "--code=code", "--set=checkpoint={mode: published}", "--", *command)
-        # Ranks outlive their agent, so the job must stop first.
-        cleanup.callback(cluster.run, "wait", "last")
-        cleanup.callback(cluster.run, "cancel", "last")
-        wait_until("the job runs", lambda: cluster.show("show", "last")["state"] == "Running")
-        cluster.yard("node", "undrain", "replica")
-        yield cluster
+        # The job ignores checkpoint requests, so a stop must not wait for one.
+        settings = "--set=checkpoint={mode: published, notice: 0s}"
+        cluster.yard("submit", "--code=code", settings, "--", *command)
+        try:
+            wait_until("the job runs", lambda: cluster.show("show", "last")["state"] == "Running")
+            cluster.yard("node", "undrain", "replica")
+            yield cluster
+        finally:
+            # Ranks outlive their agent, so the job must stop first.
+            cluster.run("cancel", "last")
+            cluster.run("wait", "last")
 
 
 def event_times(cluster: Cluster, event: str) -> list[float]:
