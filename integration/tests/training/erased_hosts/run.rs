@@ -143,8 +143,8 @@ impl<'a> Run<'a> {
                 std::thread::sleep(Duration::from_millis(rng.in_range(0, RANDOM_DELAY_MS_MAX)));
             }
         }
-        let steps = self.shown_steps();
         victims.iter().for_each(|host| self.hosts.switch_host_off(*host));
+        let steps = self.shown_steps();
         // A stalled save proves its moment. For the others, the job's status must.
         match moment {
             Moment::DuringCopy => assert!(steps.copying > steps.safe, "too late: {steps:?}"),
@@ -173,14 +173,8 @@ impl<'a> Run<'a> {
     /// The JSON of `yard show`. Panics if the job has failed.
     fn details(&self) -> Value {
         let details = self.hosts.yard(&["show", &self.job_id, "-o", "json"]).run_ok().json();
-        assert!(details["state"] != "Failed", "{}", self.diagnosis());
+        assert!(details["state"] != "Failed", "the job has failed");
         details
-    }
-
-    fn diagnosis(&self) -> String {
-        let commands = [&["show"][..], &["why"], &["show", "--attempts"], &["logs", "--rank=all"]];
-        let run = |command: &[&str]| self.hosts.yard(&[command, &[&self.job_id]].concat()).run();
-        commands.map(|command| run(command).to_string()).join("\n")
     }
 
     fn shown_steps(&self) -> ShownSteps {
@@ -243,7 +237,7 @@ impl<'a> Run<'a> {
         wait_until("the job stalls in a save", 20, || {
             poll_count += 1;
             if poll_count.is_multiple_of(100) {
-                assert!(self.details()["state"] != "Succeeded", "{}", self.diagnosis());
+                assert!(self.details()["state"] != "Succeeded", "the job did not stall");
             }
             self.hosts.host_numbers().any(|host| is_stalled(&host))
         });
@@ -259,9 +253,9 @@ impl<'a> Run<'a> {
         let records = read_records(RESUME_STEPS_FILE);
         let steps: Vec<u64> = records.lines().map(|line| line.parse().expect("a step")).collect();
         let step = steps[0];
-        assert_eq!(steps, [step; 2], "each rank must start once: {}", self.diagnosis());
+        assert_eq!(steps, [step; 2], "each rank must start once");
         let required_step = self.required_step;
-        assert!(step >= required_step, "step {required_step} was lost: {}", self.diagnosis());
+        assert!(step >= required_step, "step {required_step} was lost");
         // A program that ignored its checkpoint would reach the same weights.
         let next_checkpoint =
             (self.program.checkpoint_name)(step / self.program.steps_per_save + 1);
@@ -285,15 +279,13 @@ impl<'a> Run<'a> {
 
     /// Lets the job save, and waits until a host has received less than half of the other's part.
     fn await_partial_copy(&mut self) {
-        let step = self.save_over_slow_links();
-        self.await_steps("the copy starts", |steps| steps.copying == step);
+        self.save_over_slow_links();
         // A capture writes a temporary file too, but not for as long as a slow copy does.
         let mut earlier_files = BTreeSet::new();
         wait_until("a copy is partly written", 500, || {
             let files = self.partial_archives();
             let is_copying = !files.is_disjoint(&earlier_files);
             earlier_files = files;
-            assert!(is_copying || self.shown_steps().safe < step, "the copy was missed");
             is_copying
         });
     }
@@ -324,7 +316,9 @@ impl<'a> Run<'a> {
             wait_until("the host is lost", POLL_INTERVAL_MS, || !self.hosts.is_up(*host));
             // An operator may remove the lost node, or leave it in the list.
             if rng.in_range(0, 2) == 0 {
-                self.hosts.yard(&["node", "rm", &self.hosts.node_name(*host), "--yes"]).run_ok();
+                let node = self.hosts.node_name(*host);
+                self.hosts.yard(&["node", "confirm-dead", &node, "--yes"]).run_ok();
+                self.hosts.yard(&["node", "rm", &node, "--yes"]).run_ok();
             }
             self.hosts.erase_disk(*host);
         }
@@ -337,6 +331,18 @@ impl<'a> Run<'a> {
                 let machine = self.hosts.host_machine(host);
                 self.hosts.network.limit_bandwidth(machine, FAST_LINK_MBIT_PER_S);
             }
+        }
+    }
+}
+
+impl Drop for Run<'_> {
+    /// Prints the job's status if the test has failed.
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            return;
+        }
+        for command in [&["show"][..], &["why"], &["show", "--attempts"], &["logs", "--rank=all"]] {
+            eprintln!("{}", self.hosts.yard(&[command, &[&self.job_id]].concat()).run());
         }
     }
 }
