@@ -1,12 +1,13 @@
-//! Warnings about a job's checkpoints that need the submitter's files.
+//! Checks of a job's checkpoint settings on the submitter's host, which has the job's files.
 
 use crate::code::CodeBundle;
 use crate::draft::PreparedJob;
+use crate::error::Error;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use yard_common::spec::JobSpec;
-use yard_common::spec::policy::{Checkpoint, CheckpointFormat, CheckpointMode};
+use yard_common::spec::policy::{Checkpoint, CheckpointFormat};
 use yard_common::spec::run::Command;
 
 /// The extensions of scripts and of configuration files, which may name the checkpoint directory.
@@ -21,11 +22,11 @@ const SEARCHED_FILE_BYTES_MAX: u64 = 512 << 10;
 /// The warnings for a job. `bundle` is its uploaded code.
 pub(crate) fn warnings(prepared: &PreparedJob, bundle: Option<&CodeBundle>) -> Vec<String> {
     let spec = &prepared.spec;
-    let Some(checkpoint) = &spec.checkpoint else { return Vec::new() };
+    let Some(checkpoint) = spec.checkpoint.as_ref().filter(|checkpoint| checkpoint.is_managed())
+    else {
+        return Vec::new();
+    };
     let submit_dir = Path::new(&prepared.submit_dir);
-    if !checkpoint.is_managed() {
-        return Vec::from_iter(setting_as_directory_warning(checkpoint, submit_dir));
-    }
     let workdir = spec.workdir.as_ref().map_or("", |workdir| workdir.as_str());
     let workdir = prepared.code.as_deref().unwrap_or(submit_dir).join(workdir);
     let spec_text = spec.to_json();
@@ -53,20 +54,16 @@ pub(crate) fn warnings(prepared: &PreparedJob, bundle: Option<&CodeBundle>) -> V
     warnings
 }
 
-/// The warning for `checkpoint: huggingface`, in which the value is read as a relative directory.
-fn setting_as_directory_warning(checkpoint: &Checkpoint, submit_dir: &Path) -> Option<String> {
-    if checkpoint.format.is_some() || checkpoint.mode == CheckpointMode::Published {
-        return None;
-    }
-    let dir = checkpoint.dir.as_str();
-    let value = Path::new(dir).strip_prefix(submit_dir).ok()?.to_str()?;
+/// Refuses `checkpoint: huggingface` and the like, where `value` would be read as a directory.
+pub(crate) fn check_short_form(value: &str) -> Result<(), Error> {
     let key = match value {
         "published" => "mode",
-        _ => value.parse::<CheckpointFormat>().ok().map(|_| "format")?,
+        _ if value.parse::<CheckpointFormat>().is_ok() => "format",
+        _ => return Ok(()),
     };
-    Some(format!(
-        "checkpoint: {value} is read as the directory {dir}, and not as a {key}; to let the \
-         cluster store the checkpoints, write checkpoint: {{{key}: {value}}}"
+    Err(Error::invalid(
+        format!("checkpoint: {value} is a {key}, but a single value is read as checkpoint.dir"),
+        format!("write checkpoint: {{{key}: {value}}}"),
     ))
 }
 
@@ -150,21 +147,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_format_in_place_of_the_directory_gets_a_warning() {
-        for (checkpoint, fix) in [
-            ("/w/huggingface", Some("write checkpoint: {format: huggingface}")),
-            ("/w/published", Some("write checkpoint: {mode: published}")),
-            ("/w/checkpoints", None),
-            ("/share/lightning", None),
-            ("{dir: /w/lightning, format: lightning}", None),
-        ] {
-            let spec =
-                JobSpec::from_yaml(&format!("command: t\ncheckpoint: {checkpoint}")).unwrap();
-            let warning =
-                setting_as_directory_warning(spec.checkpoint.as_ref().unwrap(), Path::new("/w"));
-            assert_eq!(warning.is_some(), fix.is_some(), "{checkpoint}");
-            assert!(warning.unwrap_or_default().ends_with(fix.unwrap_or_default()));
+    fn a_setting_in_place_of_the_directory_is_refused() {
+        for setting in ["huggingface", "published", "step-*.pt"] {
+            assert!(check_short_form(setting).is_err(), "{setting}");
         }
+        assert!(check_short_form("/share/lightning").is_ok());
     }
 
     #[test]

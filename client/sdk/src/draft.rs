@@ -261,6 +261,7 @@ impl UncheckedJob {
     /// Applies the context of the submission: makes the job's relative paths absolute, and records
     /// the directory in which the job starts.
     fn apply_submit_context(mut self, context: SubmitContext) -> Result<UncheckedJob, Error> {
+        self.draft.text("checkpoint").map_or(Ok(()), crate::checkpoint_advice::check_short_form)?;
         // With `code`, `workdir` is relative to the root of the code, so it stays as it is.
         let path_fields = if self.draft.has("code") {
             &["checkpoint.dir", "logs.dir", "batch.output"][..]

@@ -295,7 +295,14 @@ impl Checkpoint {
 fn check_checkpoint(checkpoint: &Checkpoint, map: &MapView<'_>, walk: &mut Walk<'_>) {
     check_not_zero("every", checkpoint.every, map, walk);
     if checkpoint.is_managed() {
-        check_managed_checkpoint(checkpoint, map, walk);
+        // An invalid `dir` is replaced by the default, and has been reported already.
+        let has_invalid_dir = map.get("dir").is_some_and(|dir| {
+            !dir.is_null()
+                && !matches!(&dir.value, Value::Scalar(text, _) if text == Checkpoint::MANAGED_DIR)
+        });
+        if !has_invalid_dir {
+            check_managed_checkpoint(checkpoint, map, walk);
+        }
     } else if let Some(node) = map.get("from").filter(|_| checkpoint.from.is_some()) {
         let message = "from restores a checkpoint to each node's own disk, but this job sets dir";
         let fix = "remove dir; or read the checkpoint as an input: inputs: {start: JOB:checkpoint}";

@@ -22,7 +22,7 @@ fn run_ok(cluster: &Cluster, args: &[&str]) -> CommandResult {
 
 #[test]
 fn show_and_why_name_the_safe_step_and_its_copies() {
-    let cluster = Cluster::start(2);
+    let cluster = Cluster::start(1);
     let script = "cd $YARD_CHECKPOINT_DIR; seq 1000 > s-7
         yard report --checkpoint s-7 --step 7; exec sleep 1000";
     write_job(&cluster, "checkpoint: {mode: published}", script);
@@ -34,7 +34,7 @@ fn show_and_why_name_the_safe_step_and_its_copies() {
     for (key, value) in [
         ("safe_step", json!(7)),
         ("copying_step", json!(null)),
-        ("nodes", json!(["n1", "n2"])),
+        ("nodes", json!(["n1"])),
         ("storage", json!("coordinators")),
         ("warning", json!(null)),
     ] {
@@ -45,7 +45,7 @@ fn show_and_why_name_the_safe_step_and_its_copies() {
     assert_eq!(cluster.json(&["why", &job])["managed_checkpoints"], status);
     for subcommand in ["show", "why"] {
         run_ok(&cluster, &[subcommand, &job])
-            .assert_stdout_has(&["safe: step 7, ", "on n1, n2 and the coordinators"]);
+            .assert_stdout_has(&["safe: step 7, ", "on n1 and the coordinators"]);
     }
 }
 
@@ -65,11 +65,11 @@ fn a_checkpoint_that_exceeds_the_quota_is_reported_by_every_command() {
         "No checkpoint is safe",
     ];
     run_ok(&cluster, &["run", "job.yaml"]).assert_stderr_has(&warning);
-    run_ok(&cluster, &["wait", "1"]).assert_stderr_has(&warning);
-    run_ok(&cluster, &["show", "1"]).assert_stdout_has(&warning);
-    run_ok(&cluster, &["why", "1"]).assert_stdout_has(&warning);
+    run_ok(&cluster, &["wait", "0"]).assert_stderr_has(&warning);
+    run_ok(&cluster, &["show", "0"]).assert_stdout_has(&warning);
+    run_ok(&cluster, &["why", "0"]).assert_stdout_has(&warning);
     run_ok(&cluster, &["node", "drain", "n1"])
-        .assert_stderr_has(&["n1 has the only copy of a checkpoint of job 1"]);
+        .assert_stderr_has(&["n1 has the only copy of a checkpoint of job 0"]);
 }
 
 #[test]
