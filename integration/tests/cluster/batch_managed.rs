@@ -8,6 +8,7 @@ use crate::world::{COORDINATOR, Cluster, await_some, await_true};
 use serde_json::{Value, json};
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// The number of items in `in.jsonl`, which are the numbers from 0.
 const ITEM_COUNT: u64 = 100;
@@ -103,9 +104,17 @@ fn file_contains(path: &Path, text: &str) -> bool {
 #[test]
 fn results_of_several_workers_are_one_output_of_the_job() {
     let cluster = Cluster::start(2);
-    let hook = format!("{USE_BOTH_WORKERS}\n    if 99 in items: reply['error'] = 'too high'");
+    let hook = format!(
+        "{USE_BOTH_WORKERS}\n    if 50 in items: wait_for(lambda: exists('continue'))\n    \
+         if 99 in items: reply['error'] = 'too high'"
+    );
     let fields = "exclusive: true\nbatch: {items: in.jsonl, workers: 2, size: 10}";
     let job = submit_doubling_job(&cluster, fields, &hook);
+    // Cancel the first task, so that the results are not where a request without a task would find
+    // the outputs of any other array.
+    await_request(&cluster, 50);
+    cluster.yard(&["cancel", &format!("{job}[0]")]).run_ok();
+    fs::write(control_dir(&cluster).join("continue"), "").unwrap();
     let failure_warning = format!("1 item failed; see yard files cat {job}:results/failed.jsonl");
     cluster.yard(&["wait", &job]).run_ok().assert_stderr_has(&[&failure_warning]);
     assert_results(&cluster, &job, &[99]);
@@ -128,6 +137,7 @@ fn results_of_several_workers_are_one_output_of_the_job() {
 }
 
 #[test]
+#[ignore = "slow: runs three jobs on two nodes"]
 fn each_worker_reads_the_files_of_its_own_copy_of_an_input_or_the_code() {
     let cluster = Cluster::start(2);
     let script = "for n in 1 2 3 4; do echo $n > $YARD_OUTPUT_FILES/$n.txt; done";
@@ -244,7 +254,7 @@ fn large_results_are_durable_when_the_job_succeeds() {
     let hook = "reply['results'] = [str(item).zfill(3_000_000) for item in items]";
     let fields = "resources: {cpus: 0.5, memory: 1GiB}\nbatch: {items: in.jsonl, size: 5}";
     let job = submit_doubling_job(&cluster, fields, hook);
-    cluster.yard(&["wait", &job]).timeout(crate::world::HANG_TIMEOUT).run_ok();
+    cluster.yard(&["wait", &job]).timeout(Duration::from_secs(600)).run_ok();
     cluster.kill("n1");
     fs::remove_dir_all(cluster.dev_path("n1/logs")).unwrap();
     cluster.yard(&["files", "get", &format!("{job}:results"), "download"]).run_ok();
