@@ -112,6 +112,7 @@ impl State {
                 if notifies_nodes_of_cancel {
                     self.bump_gang_generations(context, id);
                 }
+                self.review_checkpoints_of(context, id);
             }
             return self.handle_repeated_stop(context, id, cause);
         }

@@ -4,10 +4,11 @@
 //! by node, and notifies the nodes whose work has changed.
 
 use super::Context;
-use crate::checkpoints::{CheckpointEvent, SaveStatus, TaskCheckpoints};
+use crate::checkpoints::{CheckpointEvent, Part, SaveStatus, TaskCheckpoints};
 use crate::command::{Object, Reply};
 use crate::event::Event;
 use crate::limits::JOB_CHECKPOINTED_TASKS_MAX;
+use crate::mutant;
 use crate::state::{Checkpoint, State};
 use std::collections::BTreeSet;
 use yard_common::id::{AllocationId, JobId, NodeId, TaskId, TaskRange};
@@ -65,36 +66,55 @@ impl State {
             return;
         }
         let mut tasks = BTreeSet::from_iter(std::mem::take(&mut context.checkpoint_tasks));
-        let mut tasks_with_changed_node = BTreeSet::new();
+        let mut changed_nodes = BTreeSet::new();
         for event in &context.events {
-            if let Event::NodeStateChanged { node, .. } = event {
-                tasks_with_changed_node.extend(self.checkpoints.tasks_of_node(*node));
+            if let Event::NodeStateChanged { node, .. } | Event::ObjectChanged(Object::Node(node)) =
+                event
+            {
+                changed_nodes.insert(*node);
             } else if let Event::TaskStateChanged { job, tasks: range, .. } = event {
                 let first = TaskId { job: *job, index: range.first };
                 let end = TaskId { job: *job, index: range.end() };
                 tasks.extend(self.checkpoints.tasks.range(first..end).map(|(task, _)| *task));
             }
         }
-        for task in tasks.union(&tasks_with_changed_node) {
-            let Some(record) = self.checkpoints.tasks.get(task) else { continue };
-            // The work of a node can change although the record does not, since it also depends on
-            // the states of other nodes and assignments.
-            let may_work_change = tasks_with_changed_node.contains(task)
-                || record.save_status(self) != Some(SaveStatus::Running);
-            let affected_nodes = if may_work_change { record.nodes() } else { BTreeSet::new() };
-            self.update_checkpoints(context, *task, |_, _| {});
-            affected_nodes.into_iter().for_each(|node| self.bump_generation(context, node));
+        tasks.extend(changed_nodes.iter().flat_map(|node| self.checkpoints.tasks_of_node(*node)));
+        for task in tasks {
+            let Some(record) = self.checkpoints.tasks.get(&task) else { continue };
+            // The work for a part names its reachable holders and their addresses, so it can change
+            // although the record does not.
+            let parts = record.checkpoints.iter().flat_map(|checkpoint| &checkpoint.parts);
+            let affected_nodes = parts
+                .filter(|part| part.holders.iter().any(|holder| changed_nodes.contains(holder)))
+                .filter(|_| !mutant!("holder_change_not_announced"))
+                .flat_map(Part::nodes)
+                .collect();
+            let allocation = record.attempt.as_ref().map(|attempt| attempt.allocation);
+            self.announce_checkpoint_work(context, affected_nodes, allocation);
+            self.update_checkpoints(context, task, |_, _| {});
+        }
+    }
+
+    /// Notifies a node that becomes or stops being a spare, since spares prefetch checkpoints.
+    pub(super) fn announce_spare_change(
+        &mut self,
+        context: &mut Context,
+        allocation: AllocationId,
+        node: NodeId,
+    ) {
+        if self.managed_task_of(allocation).is_some() {
+            self.bump_generation(context, node);
         }
     }
 
     /// Marks an allocation's task for [`State::advance_affected_checkpoints`], after one of its
-    /// assignments has exited or was lost.
+    /// assignments has exited or was lost, or its stop has become a cancel.
     pub(super) fn review_checkpoints_of(&self, context: &mut Context, allocation: AllocationId) {
         context.checkpoint_tasks.extend(self.managed_task_of(allocation).map(|(task, _)| task));
     }
 
-    /// Forgets the checkpoints of a job that leaves the state. Nodes and coordinators then delete
-    /// their copies.
+    /// Forgets the checkpoints of a job that is replaced or leaves the state. Nodes and
+    /// coordinators then delete their copies.
     pub(super) fn forget_checkpoints(&mut self, context: &mut Context, job: JobId) {
         let tasks: Vec<TaskId> =
             self.checkpoints.tasks_of_job(job).map(|(task, _)| *task).collect();
@@ -114,8 +134,13 @@ impl State {
         let old_safe_number = record.newest_safe().map(|checkpoint| checkpoint.number);
         change(&mut record, self);
         record.advance(self, task);
-        if record.newest_safe().map(|checkpoint| checkpoint.number) != old_safe_number {
-            self.publish_safe_checkpoint(context, task, &record);
+        let safe_number = record.newest_safe().map(|checkpoint| checkpoint.number);
+        if safe_number != old_safe_number {
+            self.publish_safe_checkpoint(task, &record);
+        }
+        // Falling back to an older checkpoint is not progress.
+        if safe_number > old_safe_number {
+            self.record_checkpoint_progress(context, task, &record);
         }
         let has_content = !record.checkpoints.is_empty() || record.warning.is_some();
         let is_kept = !self.is_task_finished(task)
@@ -143,12 +168,7 @@ impl State {
     }
 
     /// Makes the newest safe checkpoint the task's last checkpoint, which clients show.
-    fn publish_safe_checkpoint(
-        &mut self,
-        context: &mut Context,
-        task: TaskId,
-        record: &TaskCheckpoints,
-    ) {
+    fn publish_safe_checkpoint(&mut self, task: TaskId, record: &TaskCheckpoints) {
         let committed_at = self.clock;
         let last_checkpoints = self.jobs[task.job].checkpoints.get_or_insert_default();
         last_checkpoints.remove(&task.index);
@@ -165,7 +185,20 @@ impl State {
         if self.is_task_finished(task) {
             self.prune_checkpoints(task.job, TaskRange::one(task.index));
         }
-        if let Some(current) = record.attempt.as_ref().filter(|current| current.number == attempt) {
+    }
+
+    /// Records that the newest safe checkpoint is new work, if the current attempt has saved it.
+    fn record_checkpoint_progress(
+        &mut self,
+        context: &mut Context,
+        task: TaskId,
+        record: &TaskCheckpoints,
+    ) {
+        if let Some((current, checkpoint)) = record.attempt.as_ref().zip(record.newest_safe())
+            && let Some(step) = checkpoint.step()
+            && current.number == checkpoint.attempt
+        {
+            let attempt = current.number;
             let job = task.job;
             context.events.push(Event::CheckpointRecorded { job, task: task.index, attempt, step });
             self.record_work_done(context, current.allocation);
@@ -194,37 +227,37 @@ impl State {
             self.checkpoints.by_node.insert((*node, task), ());
         }
         // In a large gang, most events concern one part. They must not notify every node.
-        let affected_nodes = if self.summarize(&old_record) == self.summarize(new_record) {
+        let has_same_summary = summarize(&old_record) == summarize(new_record);
+        let affected_nodes = if has_same_summary {
             nodes_of_changed_parts(&old_record, new_record)
         } else {
-            context.emit_changed(Object::Job(task.job));
-            let attempt = new_record.attempt.as_ref();
-            let allocation = attempt.and_then(|attempt| self.allocations.get(attempt.allocation));
-            let spares = allocation.into_iter().flat_map(|allocation| allocation.spares());
-            old_nodes.into_iter().chain(new_nodes).chain(spares.map(|spare| spare.node)).collect()
+            &old_nodes | &new_nodes
         };
-        affected_nodes.into_iter().for_each(|node| self.bump_generation(context, node));
+        if !has_same_summary || old_record.warning != new_record.warning {
+            context.emit_changed(Object::Job(task.job));
+        }
+        let allocation = new_record.attempt.as_ref().map(|attempt| attempt.allocation);
+        self.announce_checkpoint_work(context, affected_nodes, allocation);
         if let Some(record) = record {
             self.checkpoints.tasks.insert(task, record);
         }
     }
 
-    fn summarize(&self, record: &TaskCheckpoints) -> Summary {
-        let checkpoints = record.checkpoints.iter().map(|checkpoint| {
-            let flags = [
-                checkpoint.is_complete,
-                checkpoint.is_safe,
-                checkpoint.is_durable(),
-                checkpoint.has_failed_upload,
-            ];
-            (checkpoint.number, flags)
-        });
-        Summary {
-            checkpoints: checkpoints.collect(),
-            uploading_number: record.uploading_number,
-            allocation: record.attempt.as_ref().map(|attempt| attempt.allocation),
-            save_status: record.save_status(self),
+    /// Raises the generation of nodes whose work may have changed, so that the leader sends it. The
+    /// work of the allocation's spares names every part, and so changes with that of any node.
+    fn announce_checkpoint_work(
+        &mut self,
+        context: &mut Context,
+        mut nodes: BTreeSet<NodeId>,
+        allocation: Option<AllocationId>,
+    ) {
+        if nodes.is_empty() {
+            return;
         }
+        if let Some(allocation) = allocation.and_then(|id| self.allocations.get(id)) {
+            nodes.extend(allocation.spares().iter().map(|spare| spare.node));
+        }
+        nodes.into_iter().for_each(|node| self.bump_generation(context, node));
     }
 }
 
@@ -236,6 +269,24 @@ struct Summary {
     uploading_number: Option<u64>,
     allocation: Option<AllocationId>,
     save_status: Option<SaveStatus>,
+}
+
+fn summarize(record: &TaskCheckpoints) -> Summary {
+    let checkpoints = record.checkpoints.iter().map(|checkpoint| {
+        let flags = [
+            checkpoint.is_complete,
+            checkpoint.is_safe,
+            checkpoint.is_durable(),
+            checkpoint.has_failed_upload,
+        ];
+        (checkpoint.number, flags)
+    });
+    Summary {
+        checkpoints: checkpoints.collect(),
+        uploading_number: record.uploading_number,
+        allocation: record.attempt.as_ref().map(|attempt| attempt.allocation),
+        save_status: record.attempt.as_ref().map(|attempt| attempt.announced_status),
+    }
 }
 
 /// The nodes of the parts that differ between two records with the same checkpoints.

@@ -155,6 +155,7 @@ impl State {
             self.nodes[node].spare_of.get_or_insert_default().push(id);
             self.charge_resources(&quota_subjects, &quota_usage_of(&spare));
             self.allocations[id].spares.get_or_insert_default().push(spare);
+            self.announce_spare_change(context, id, node);
             context.emit_changed(Object::Node(node));
         }
         context.emit_changed(Object::Job(job_id));
@@ -242,6 +243,7 @@ impl State {
             context.wall_ms,
         );
         self.stop_charging_resources(&quota_subjects, &quota_usage);
+        self.announce_spare_change(context, id, spare.node);
         context.emit_changed(Object::Node(spare.node));
         context.emit_changed(Object::Job(job_id));
     }

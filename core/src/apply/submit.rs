@@ -154,6 +154,8 @@ impl State {
         job.image_pins = None;
         job.quota_bytes = quota_bytes;
         job.revision += 1;
+        // Such a task also has a record in the catalog, which would make its checkpoints managed.
+        self.forget_checkpoints(context, id);
         context.mark_job_for_update(id);
         context.emit_changed(Object::Job(id));
         self.register_blockers(context, id);

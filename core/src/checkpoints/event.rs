@@ -86,7 +86,8 @@ impl TaskCheckpoints {
         let Some(part) = checkpoint.parts.get_mut(id.position as usize) else { return };
         let is_capturing = !checkpoint.is_complete && part.origin == node;
         let is_replicating = part.replica_target == Some(node);
-        let is_uploading = part.holders.contains(&node) && part.durable.is_none();
+        let is_uploading =
+            checkpoint.is_complete && part.holders.contains(&node) && part.durable.is_none();
         match event {
             PartEvent::Captured(archive) if is_capturing => {
                 part.archive = Some(*archive);

@@ -2,8 +2,9 @@
 
 use super::{
     Archive, CheckpointProblem, CurrentAttempt, ManagedCheckpoint, Part, ReportedCheckpoint,
-    TaskCheckpoints, replica,
+    SaveStatus, TaskCheckpoints, replica,
 };
+use crate::mutant;
 use crate::state::{Allocation, Assignment, State};
 use std::collections::BTreeSet;
 use yard_common::id::{AllocationId, AttemptNumber, NodeId, TaskId};
@@ -35,6 +36,7 @@ impl TaskCheckpoints {
             is_capture_due: false,
             exited_positions: BTreeSet::new(),
             has_new_files: false,
+            announced_status: SaveStatus::Running,
         });
     }
 
@@ -88,6 +90,9 @@ impl TaskCheckpoints {
         self.choose_replica_targets(state);
         self.choose_upload(state);
         self.apply_retention(state, task);
+        if let Some((status, attempt)) = self.save_status(state).zip(self.attempt.as_mut()) {
+            attempt.announced_status = status;
+        }
     }
 
     /// Whether the newest checkpoint is being captured, or getting its second copy.
@@ -136,6 +141,9 @@ impl TaskCheckpoints {
     fn drop_lost_checkpoints(&mut self, state: &State) {
         for part in self.checkpoints.iter_mut().flat_map(|checkpoint| &mut checkpoint.parts) {
             part.holders.retain(|holder| state.nodes.get(*holder).is_some());
+            if mutant!("unreachable_copy_forgotten") {
+                part.holders = part.reachable_holders(state).collect();
+            }
         }
         let is_lost = |checkpoint: &ManagedCheckpoint| {
             let mut parts = checkpoint.parts_with_files();
@@ -154,8 +162,11 @@ impl TaskCheckpoints {
     }
 
     fn mark_safe_checkpoints(&mut self, state: &State) {
-        let has_second_copy =
-            |part: &Part| part.durable.is_some() || part.reachable_holders(state).count() > 1;
+        let has_second_copy = |part: &Part| {
+            part.durable.is_some()
+                || part.reachable_holders(state).count() > 1
+                || mutant!("safe_before_replica") && part.replica_target.is_some()
+        };
         for checkpoint in &mut self.checkpoints {
             let has_become_safe = checkpoint.is_complete
                 && !checkpoint.is_safe
@@ -181,30 +192,34 @@ impl TaskCheckpoints {
         let Some(attempt) = &mut self.attempt else { return };
         let allocation = &state.allocations[attempt.allocation];
         let is_after_exit = attempt.have_ranks_exited(allocation);
+        let has_succeeded =
+            is_after_exit && allocation.final_cause(state.feature_level).is_success();
         if is_after_exit && std::mem::take(&mut attempt.has_new_files) {
-            attempt.is_capture_due |= allocation.final_cause(state.feature_level).is_success();
+            attempt.is_capture_due |= has_succeeded;
         }
         if is_copy_in_progress || !std::mem::take(&mut attempt.is_capture_due) {
             return;
         }
-        let mut parts = Vec::new();
-        for (position, assignment) in (0..).zip(&allocation.assignments) {
-            let is_absent = match &attempt.latest_report {
-                Some(report) => report.absent_positions.contains(&position),
-                None => has_no_files(assignment),
-            };
-            if has_no_files(assignment) && !is_absent {
-                return;
-            }
-            parts.push(Part {
-                origin: assignment.node,
-                archive: is_absent.then_some(Archive::EMPTY),
-                holders: Vec::new(),
-                replica_target: None,
-                skips_replica: false,
-                durable: None,
-            });
+        let lacks_part = |report: &mut ReportedCheckpoint| {
+            (0..).zip(&allocation.assignments).any(|(position, assignment)| {
+                has_no_files(assignment) && !report.absent_positions.contains(&position)
+            })
+        };
+        let mut report = attempt.latest_report.clone();
+        // A node may finish long before the one that writes the final model. The checkpoint can
+        // then not be captured again, but the other files must still be saved.
+        if report.take_if(lacks_part).is_some() && !has_succeeded {
+            return;
         }
+        let new_part = |assignment: &Assignment| Part {
+            origin: assignment.node,
+            archive: has_no_files(assignment).then_some(Archive::EMPTY),
+            holders: Vec::new(),
+            replica_target: None,
+            skips_replica: false,
+            durable: None,
+        };
+        let parts: Vec<Part> = allocation.assignments.iter().map(new_part).collect();
         if parts.iter().all(|part| part.archive.is_some()) {
             return;
         }
@@ -212,7 +227,7 @@ impl TaskCheckpoints {
         let checkpoint = ManagedCheckpoint {
             number: self.last_number,
             attempt: attempt.number,
-            report: attempt.latest_report.clone(),
+            report,
             parts,
             is_complete: false,
             is_safe: false,
@@ -228,7 +243,9 @@ impl TaskCheckpoints {
         let allocation =
             self.attempt.as_ref().map(|attempt| &state.allocations[attempt.allocation]);
         for checkpoint in &mut self.checkpoints {
-            let needs_replicas = checkpoint.is_complete && !checkpoint.is_safe;
+            // A safe checkpoint that loses a copy normally gets a durable one soon.
+            let needs_replicas =
+                checkpoint.is_complete && (!checkpoint.is_safe || checkpoint.has_failed_upload);
             for (position, part) in checkpoint.parts.iter_mut().enumerate() {
                 let needs_replica = needs_replicas
                     && !part.skips_replica
@@ -252,7 +269,9 @@ impl TaskCheckpoints {
         };
         let current = self.uploading_number.and_then(|number| self.checkpoint(number));
         let current = current.filter(can_upload).filter(|current| !current.has_failed_upload);
-        let newest_durable = self.checkpoints.iter().find(|checkpoint| checkpoint.is_durable());
+        // The files that a job left do not replace its last checkpoint.
+        let mut resumable = self.checkpoints.iter().filter(|checkpoint| checkpoint.is_resumable());
+        let newest_durable = resumable.find(|checkpoint| checkpoint.is_durable());
         let newest_durable_number = newest_durable.map(|checkpoint| checkpoint.number);
         let next = self.checkpoints.iter().filter(can_upload).find(|checkpoint| {
             checkpoint.was_bypassed || Some(checkpoint.number) > newest_durable_number

@@ -26,6 +26,7 @@ pub use work::{
     ResumePlan, ResumePoint, SaveStatus,
 };
 
+use crate::mutant;
 use crate::state::State;
 use minicbor::{Decode, Encode};
 use std::collections::BTreeSet;
@@ -104,6 +105,10 @@ pub struct CurrentAttempt {
     /// Whether one of those nodes has files that no capture has included, such as a final model.
     #[n(8)]
     pub has_new_files: bool,
+    /// The value of [`TaskCheckpoints::save_status`] in the nodes' work. It is stored, so that the
+    /// nodes are notified only when it changes.
+    #[n(9)]
+    pub announced_status: SaveStatus,
 }
 
 /// A checkpoint as the job has reported it.
@@ -332,8 +337,11 @@ impl ManagedCheckpoint {
     /// Whether each part can be read now.
     #[must_use]
     pub fn is_available(&self, state: &State) -> bool {
-        let is_readable =
-            |part: &Part| part.durable.is_some() || part.reachable_holders(state).next().is_some();
+        let is_readable = |part: &Part| {
+            let mut holders = part.reachable_holders(state);
+            part.durable.is_some()
+                || holders.any(|holder| !mutant!("replica_not_read") || holder == part.origin)
+        };
         self.is_complete && self.parts_with_files().all(is_readable)
     }
 

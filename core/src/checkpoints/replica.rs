@@ -66,7 +66,9 @@ fn sample_nodes(state: &State, source: NodeId) -> impl Iterator<Item = NodeId> {
     (0..SAMPLE_POINT_COUNT).flat_map(move |point| {
         let offset = u64::from(source.0) + 1 - first_id + point * id_count / SAMPLE_POINT_COUNT;
         let start = NodeId(u32::try_from(first_id + offset % id_count).unwrap_or(0));
-        nodes.iter_from(start).take(NODES_PER_SAMPLE_POINT).map(|(id, _)| id)
+        // Wrap around: removed nodes and restores leave unused ids after the last node.
+        let following_nodes = nodes.iter_from(start).chain(nodes.iter());
+        following_nodes.take(NODES_PER_SAMPLE_POINT).map(|(id, _)| id)
     })
 }
 

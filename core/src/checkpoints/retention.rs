@@ -2,6 +2,7 @@
 
 use super::{ManagedCheckpoint, TaskCheckpoints};
 use crate::limits::DURABLE_CHECKPOINTS_MAX;
+use crate::mutant;
 use crate::state::{State, TaskPhase};
 use std::collections::BTreeSet;
 use yard_common::id::TaskId;
@@ -53,6 +54,7 @@ impl TaskCheckpoints {
             .filter(|checkpoint| checkpoint.was_bypassed && checkpoint.step() > safe_step)
             .max_by_key(|checkpoint| checkpoint.step());
         let newest_resumable = self.checkpoints.iter().find(|checkpoint| checkpoint.is_resumable());
+        let newest_safe = newest_safe.filter(|_| !mutant!("safe_checkpoint_dropped_early"));
         let needed = [self.checkpoints.first(), newest_resumable, newest_safe, bypassed];
         // Nodes read the resume point only before their ranks start, and so before any report.
         let starting_attempt =

@@ -3,7 +3,7 @@
 //! Like a desired set, a node's work is a complete list that replaces the previous one. A node
 //! deletes every archive that the list does not name.
 
-use super::{ManagedCheckpoint, Part, PartId, ReportedCheckpoint, TaskCheckpoints};
+use super::{Archive, ManagedCheckpoint, Part, PartId, ReportedCheckpoint, TaskCheckpoints};
 use crate::agent::AssignmentId;
 use crate::state::{Allocation, State};
 use minicbor::{Decode, Encode};
@@ -251,11 +251,12 @@ impl State {
                 continue;
             }
             let assignment_id = Allocation::assignment_id(attempt.allocation, assignment);
-            let save_status = record.save_status(self).unwrap_or(SaveStatus::Done);
+            let save_status = attempt.announced_status;
             work.assignments.push(ManagedAssignment { id: assignment_id, task, save_status });
             let Some(checkpoint) = incomplete else { continue };
             let report = checkpoint.report.as_ref();
-            if report.is_some_and(|report| report.absent_positions.contains(&position)) {
+            // An assignment that had finished before the capture has no directory to read.
+            if checkpoint.parts[position as usize].archive == Some(Archive::EMPTY) {
                 continue;
             }
             // Of two assignments on the reporting node, either may have the files.
@@ -266,7 +267,7 @@ impl State {
                 assignment: assignment_id,
                 report: report.cloned(),
                 is_reporter: is_alone && report.is_some_and(|report| report.reporter == node),
-                have_ranks_exited: attempt.have_ranks_exited(allocation),
+                have_ranks_exited: save_status != SaveStatus::Running,
             });
         }
     }

@@ -5,6 +5,7 @@
 //! Tests and the simulator run the check after each command. Each file has one group of rules.
 
 mod attempts;
+mod checkpoints;
 mod jobs;
 mod machines;
 mod names;
@@ -89,6 +90,9 @@ pub enum Rule {
     Services,
     /// Machines agree with their index, their pools and their nodes.
     Machines,
+    /// The catalog of managed checkpoints agrees with its index, and with the jobs, attempts and
+    /// nodes. Each checkpoint has the copies that its state requires.
+    Checkpoints,
 }
 
 impl Rule {
@@ -118,6 +122,7 @@ impl Rule {
         Rule::CoordinatorIds,
         Rule::Services,
         Rule::Machines,
+        Rule::Checkpoints,
     ];
 }
 
@@ -134,6 +139,7 @@ impl State {
         timers::check(self, &mut checker);
         names::check(self, &mut checker);
         machines::check(self, &mut checker);
+        checkpoints::check(self, &mut checker);
         checker.violations
     }
 }

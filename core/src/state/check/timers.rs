@@ -32,7 +32,9 @@ pub(super) fn check(state: &State, checker: &mut Checker) {
         }
         check_stall(state, id, allocation, checker);
         check_stop(state, id, allocation, checker);
-        let is_preparing = allocation.state == AttemptState::Preparing;
+        // An attempt whose nodes have all returned it only waits for its processes to be reaped.
+        let is_preparing = allocation.state == AttemptState::Preparing
+            && allocation.assignments.iter().any(|assignment| !assignment.is_over());
         checker.require(Rule::Timers, !is_preparing || allocation.deadline_at_ms.is_some(), || {
             format!("allocation {id} is preparing without a deadline")
         });
