@@ -5,6 +5,8 @@ use crate::support::*;
 use std::collections::BTreeSet;
 use yard_common::id::*;
 use yard_common::image::Digest;
+use yard_core::agent::AssignmentId;
+use yard_core::checkpoints::CheckpointEvent;
 use yard_core::command::*;
 use yard_core::lease::{LiftPromises, MarkLost};
 use yard_core::portal::PortalCommand;
@@ -385,6 +387,13 @@ fn node_commands(fixture: &Fixture) -> Vec<Command> {
         NodeCommand::UndrainGpu { node, gpu_uuid: "g".into() },
         NodeCommand::RequestHealthCheck(node),
         NodeCommand::PinImage { node, allocation: AllocationId(0), digest: Digest([0; 32]) },
+        NodeCommand::ReportCheckpointEvent {
+            node,
+            event: CheckpointEvent::RanksExited {
+                assignment: AssignmentId { allocation: AllocationId(0), group_index: 0 },
+                has_new_files: false,
+            },
+        },
     ];
     commands.into_iter().map(Command::Node).collect()
 }

@@ -60,7 +60,9 @@ impl Scenario {
         let mut cluster = TestCluster::at_level(level);
         for (index, gpu_models) in [&["h100"; 3][..], &["h100"; 3], &[]].iter().enumerate() {
             let node = cluster.join_node(&format!("n{index}"), 4, gpu_models);
-            if level >= feature::RECOVERY {
+            if level >= feature::MANAGED_STORAGE {
+                cluster.support_managed_checkpoints(node);
+            } else if level >= feature::RECOVERY {
                 cluster.set_only_capability(node, capability::CHECKPOINT);
             }
         }
@@ -100,6 +102,9 @@ impl Scenario {
         let command = match selector % 32 {
             0..=3 => return self.submit_job(first_seeds(seeds)),
             4..=9 => self.plan_command(first_seeds(seeds)),
+            20 if !self.cluster.state.checkpoints.tasks.is_empty() => {
+                return self.cluster.report_arbitrary_checkpoint_event(first_seeds(seeds));
+            }
             10..=20 => return self.send_report(seeds),
             21..=23 => self.job_command(first_seeds(seeds)),
             24..=26 => self.node_command(first_seeds(seeds)),
@@ -157,6 +162,9 @@ impl Scenario {
     fn submit_job(&mut self, seeds: [u8; 4]) {
         let [kind_seed, size_seed, dependency_seed, dependency_kind_seed] = seeds;
         let mut compiled = compiled_job_from(kind_seed, size_seed);
+        if self.cluster.state.feature_level >= feature::MANAGED_STORAGE && dependency_seed < 100 {
+            compiled = checkpoints::with_managed_checkpoints(compiled);
+        }
         let dependency = self.pick_job(dependency_seed);
         let dependency_task_range =
             self.cluster.state.jobs.get(dependency).map(|job| job.tasks.range());

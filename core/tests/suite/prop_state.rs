@@ -27,6 +27,7 @@ enum Operation {
     ChangeJob { job_seed: u8, variant_seed: u8, task_seed: u8 },
     ChangeNode { node_seed: u8, variant_seed: u8 },
     Provision([u8; 4]),
+    ReportCheckpointEvent([u8; 4]),
     Wait { seconds: u16 },
     RestoreBackup { backup_age_s: u16 },
 }
@@ -49,6 +50,7 @@ fn any_operation() -> impl Strategy<Value = Operation> {
             Operation::ChangeNode { node_seed, variant_seed }
         }),
         5 => any::<[u8; 4]>().prop_map(Operation::Provision),
+        4 => any::<[u8; 4]>().prop_map(Operation::ReportCheckpointEvent),
         3 => (0..2_000u16).prop_map(|seconds| Operation::Wait { seconds }),
         1 => (0..2_000u16).prop_map(|backup_age_s| Operation::RestoreBackup { backup_age_s }),
     ]
@@ -94,7 +96,7 @@ fn job_from_seed(seed: u8) -> CompiledJob {
         1 | 2 => IsolationClass::Strict,
         _ => IsolationClass::Fenced,
     };
-    compiled
+    if seed % 5 == 1 { checkpoints::with_managed_checkpoints(compiled) } else { compiled }
 }
 
 /// A cluster to which random operations are applied.
@@ -111,7 +113,7 @@ impl Scenario {
         let nodes: Vec<_> = (0..4)
             .map(|index| cluster.join_node(&format!("n{index}"), 4, &["h100", "h100"]))
             .collect();
-        nodes.iter().for_each(|node| cluster.set_only_capability(*node, capability::CHECKPOINT));
+        nodes.iter().for_each(|node| cluster.support_managed_checkpoints(*node));
         arbitrary_provisioning::add_pools(&mut cluster);
         Scenario { cluster, nodes, jobs: Vec::new(), last_boot_number: 10 }
     }
@@ -144,6 +146,9 @@ impl Scenario {
                 let (actor, command) =
                     arbitrary_provisioning::provisioning_command(&self.cluster, seeds);
                 self.apply_and_check_rejection(actor, command);
+            }
+            Operation::ReportCheckpointEvent(seeds) => {
+                self.cluster.report_arbitrary_checkpoint_event(seeds)
             }
             Operation::Wait { seconds } => self.cluster.advance_time(u64::from(seconds) * 1_000),
             Operation::RestoreBackup { backup_age_s } => {

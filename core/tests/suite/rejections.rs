@@ -75,10 +75,10 @@ fn rejection_cases() -> Vec<(Rejection, &'static str)> {
     let message = "the token is not valid: it is unknown, expired, already used, or for another \
                 purpose; ask for a new one";
     cases.push((bad_token_rejection, message));
-    // The cluster is at level 18, and a raise to level 20 would skip level 19.
-    let raise = Command::Cluster(ClusterCommand::RaiseFeatureLevel(feature_level_raise(20)));
+    // The cluster is at level 19, and a raise to level 21 would skip level 20.
+    let raise = Command::Cluster(ClusterCommand::RaiseFeatureLevel(feature_level_raise(21)));
     let skipped_level_rejection = cluster.apply_refused(Actor::Leader, raise);
-    let message = "this operation needs feature level 19, but the cluster is at level 18; upgrade \
+    let message = "this operation needs feature level 20, but the cluster is at level 19; upgrade \
                 all coordinators, then run `yard cluster raise-level`";
     cases.push((skipped_level_rejection, message));
 

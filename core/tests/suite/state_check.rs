@@ -8,13 +8,14 @@ use yard_common::amount::Amounts;
 use yard_common::id::*;
 use yard_common::state::{AttemptState, JobState};
 use yard_core::agent::Chain;
+use yard_core::checkpoints::{SaveStatus, TaskCheckpoints};
 use yard_core::command::*;
 use yard_core::provision::MachinePhase;
 use yard_core::state::{Member, QuotaTable, Rule, State, TaskPhase, Tasks};
 use yard_core::table::OrderedMap;
 
 /// A state with jobs that are running, blocked, in backoff, finished and queued. It also has a hold
-/// for a task, a volume, a drain, and a machine of a managed pool.
+/// for a task, a volume, a drain, a machine of a managed pool, and managed checkpoints.
 fn populated_state() -> State {
     let mut cluster = TestCluster::new();
     let node_a = cluster.join_node("a", 4, &["h100"]);
@@ -51,6 +52,7 @@ fn populated_state() -> State {
     let pool = cluster.add_managed_pool("gpu", machines::default_provisioning_settings(provider));
     let machine_ids = cluster.order_machines(pool, 1);
     cluster.boot_machine(machine_ids[0], 2);
+    crate::managed_checkpoints::add_sample_records(&mut cluster);
     cluster.state
 }
 
@@ -84,7 +86,36 @@ fn add_coordinator_with_unassigned_id(state: &mut State) {
 
 /// Each corruption, with the rule that must detect it.
 fn corruptions() -> Vec<(Rule, Corruption)> {
-    [job_and_node_corruptions(), index_and_reference_corruptions(), machine_corruptions()].concat()
+    [
+        job_and_node_corruptions(),
+        index_and_reference_corruptions(),
+        machine_corruptions(),
+        checkpoint_corruptions(),
+    ]
+    .concat()
+}
+
+fn checkpoint_corruptions() -> Vec<(Rule, Corruption)> {
+    /// Its checkpoints are being captured, safe and durable, in that order.
+    fn record(state: &mut State) -> &mut TaskCheckpoints {
+        let task = *state.checkpoints.tasks.first().expect("a record").0;
+        state.checkpoints.tasks.get_mut(&task).expect("a record")
+    }
+    let corruptions: [Corruption; 9] = [
+        |state| state.checkpoints = Default::default(),
+        |state| state.checkpoints.by_node = OrderedMap::default(),
+        |state| {
+            let task = TaskId { job: QUEUED_JOB, index: 0 };
+            state.checkpoints.tasks.insert(task, TaskCheckpoints::default());
+        },
+        |state| record(state).attempt.as_mut().unwrap().announced_status = SaveStatus::Done,
+        |state| record(state).last_number = 1,
+        |state| record(state).uploading_number = Some(3),
+        |state| record(state).checkpoints.swap(1, 2),
+        |state| record(state).checkpoints[0].is_safe = true,
+        |state| record(state).checkpoints[1].parts[0].holders.clear(),
+    ];
+    corruptions.map(|corrupt| (Rule::Checkpoints, corrupt)).into()
 }
 
 fn machine_corruptions() -> Vec<(Rule, Corruption)> {

@@ -3,6 +3,7 @@
 
 #![allow(dead_code, unreachable_pub, missing_docs, clippy::unwrap_used)]
 
+pub mod checkpoints;
 pub mod machines;
 
 use std::collections::BTreeMap;
@@ -147,6 +148,7 @@ impl TestCluster {
         let stamp = Stamp { cluster_ms: self.now_ms, wall_ms: self.wall_offset_ms + self.now_ms };
         let envelope = Envelope { actor, leader: self.leader, stamp, request_id };
         let log_index = LogIndex(self.state.applied_index.0 + 1);
+        let old_work = self.should_check_invariants.then(|| checkpoints::work_by_node(&self.state));
         let applied = self.state.apply(log_index, &envelope, command);
         if let Some(log) = &mut self.command_log {
             log.push((log_index, envelope, command.clone()));
@@ -154,6 +156,12 @@ impl TestCluster {
         if self.should_check_invariants {
             let violations = self.state.check();
             assert!(violations.is_empty(), "after {command:?}:\n{violations:#?}");
+        }
+        for (id, (generation, work)) in old_work.into_iter().flatten() {
+            // The leader sends a node its work for checkpoints only if its generation has changed.
+            if self.state.nodes.get(id).is_some_and(|node| node.generation == generation) {
+                assert_eq!(self.state.checkpoint_work(id), work, "node {id} after {command:?}");
+            }
         }
         let reply = applied.reply.clone();
         self.last_result = Some(applied);
