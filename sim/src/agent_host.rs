@@ -6,6 +6,7 @@
 
 use crate::clock::{Micros, US_PER_MS};
 use crate::machine::PowerState;
+use crate::managed_checkpoints::CheckpointWorker;
 use crate::message::{AgentWork, Event, Hello, Message, Party};
 use crate::relay::Route;
 use crate::world::World;
@@ -28,6 +29,8 @@ const RENEWAL_INTERVAL_US: Micros = 750 * US_PER_MS;
 const HELLO_INTERVAL_US: Micros = 800 * US_PER_MS;
 /// How long an agent waits for a message from the leader before it tries the next coordinator.
 const STREAM_TIMEOUT_US: Micros = 2_500 * US_PER_MS;
+/// The interval at which an agent advances its work for managed checkpoints.
+const CHECKPOINT_INTERVAL_US: Micros = 150 * US_PER_MS;
 
 /// A running agent daemon. A crash discards all of this state.
 #[derive(Debug)]
@@ -61,6 +64,8 @@ pub struct AgentHost {
     pub should_fail_flush: bool,
     /// The maintenance window that the agent has requested on the current stream.
     pub pending_maintenance: Option<PendingMaintenance>,
+    /// The work for managed checkpoints, and its progress.
+    pub checkpoint_worker: CheckpointWorker,
 }
 
 /// A request for a maintenance window that the leader has not granted yet. During such a window,
@@ -156,6 +161,7 @@ impl World {
             actions_until_crash: None,
             should_fail_flush: false,
             pending_maintenance: None,
+            checkpoint_worker: CheckpointWorker::default(),
         });
         self.write_trace(|_| format!("agent {machine_index} starts"));
         self.schedule_delayed_hello(machine_index);
@@ -190,6 +196,10 @@ impl World {
             AgentWork::SendHello => {
                 self.on_hello_timer(machine_index);
                 self.schedule_after(HELLO_INTERVAL_US, next_timer);
+            }
+            AgentWork::CopyCheckpoints => {
+                self.advance_checkpoint_activities(machine_index);
+                self.schedule_after(CHECKPOINT_INTERVAL_US, next_timer);
             }
             AgentWork::Tick => self.step_agent(machine_index, Input::Tick),
         }

@@ -4,7 +4,7 @@
 
 use crate::world::World;
 use yard_common::state::AssignmentState;
-use yard_core::agent::{CheckpointReport, Input};
+use yard_core::agent::{AssignmentId, CheckpointReport, Input};
 
 impl World {
     /// Makes the running assignments of a machine randomly report a checkpoint, or that one is
@@ -31,7 +31,7 @@ impl World {
             if self.rng.chance_permille(300) {
                 let number = last_checkpoint.map_or(0, |(number, _)| number) + 1;
                 let uri = format!("/c/{id}/{number}").into();
-                let step = self.now_us / 1_000;
+                let step = self.checkpoint_step(machine_index, id);
                 let report = CheckpointReport {
                     number,
                     uri,
@@ -42,6 +42,19 @@ impl World {
             } else if is_checkpoint_requested && self.rng.chance_permille(500) {
                 self.step_agent(machine_index, Input::CheckpointProgress(id));
             }
+        }
+    }
+
+    /// The step that an assignment has reached: one per millisecond. With managed checkpoints, it
+    /// counts from the restored step, so that an attempt can be behind an earlier one.
+    fn checkpoint_step(&self, machine_index: usize, id: AssignmentId) -> u64 {
+        let machine = &self.machines[machine_index];
+        match machine.shims.get(&id) {
+            Some(shim) if self.ground_truth.has_managed_checkpoints(shim.job) => {
+                let now_ms = machine.clock.boot_ms(self.now_us);
+                shim.resumed_step + now_ms.saturating_sub(shim.task_started_at_ms)
+            }
+            Some(_) | None => self.now_us / 1_000,
         }
     }
 }

@@ -1,10 +1,11 @@
 //! Coverage points: risky situations that the seeds must reach. Passing seeds prove nothing about a
 //! situation that never occurred in them.
 
+use crate::managed_checkpoints::FIRST_CHECKPOINT_SEED;
 use std::collections::BTreeMap;
 
-/// The names of all coverage points. [`Coverage::missing_points`] decides which ones a set of seeds
-/// must reach.
+/// The names of the coverage points that any seed can reach. [`Coverage::missing_points`] decides
+/// which ones a set of seeds must reach.
 pub const ALL_POINTS: &[&str] = &[
     "agent returned from maintenance",
     "agent died between writing and starting",
@@ -60,6 +61,25 @@ pub const ALL_POINTS: &[&str] = &[
     "wall clock jumped",
 ];
 
+/// The points that only seeds with managed checkpoints can reach. The first
+/// [`CI_CHECKPOINT_SEED_COUNT`] of those seeds must reach all of them.
+pub const CHECKPOINT_POINTS: &[&str] = &[
+    "attempt waited for the copy of a checkpoint",
+    "checkpoint bypassed",
+    "checkpoint lost",
+    "checkpoint restored from a replica",
+    "checkpoint restored from durable storage",
+    "checkpoint upload failed",
+    "disk with checkpoints lost",
+    "final files captured",
+    "rank files missing",
+    "restore of a checkpoint failed",
+    "spare prefetched a checkpoint",
+];
+
+/// CI runs this many seeds from [`FIRST_CHECKPOINT_SEED`] on.
+pub const CI_CHECKPOINT_SEED_COUNT: u64 = 40;
+
 /// The points that more than a third of the seeds must reach. They record common operator and user
 /// commands that affect tasks that are already placed.
 pub const COMMON_POINTS: &[&str] = &[
@@ -92,7 +112,8 @@ impl Coverage {
     /// If the point is not listed.
     pub fn mark_reached(&mut self, point: &'static str) {
         if self.0.insert(point, 1).is_none() {
-            assert!(ALL_POINTS.contains(&point), "the point '{point}' is not listed");
+            let is_listed = ALL_POINTS.contains(&point) || CHECKPOINT_POINTS.contains(&point);
+            assert!(is_listed, "the point '{point}' is not listed");
         }
     }
 
@@ -126,10 +147,14 @@ impl Coverage {
                 self.run_count(point) > 0
             }
         };
-        ALL_POINTS
-            .iter()
+        let has_checkpoint_seeds = (0..CI_CHECKPOINT_SEED_COUNT)
+            .all(|offset| seeds.contains(&(FIRST_CHECKPOINT_SEED + offset)));
+        let general_points = ALL_POINTS.iter().filter(|point| is_required(point));
+        let checkpoint_points = CHECKPOINT_POINTS.iter().filter(|_| has_checkpoint_seeds);
+        general_points
+            .chain(checkpoint_points)
             .copied()
-            .filter(|point| is_required(point) && !is_covered(point))
+            .filter(|point| !is_covered(point))
             .collect()
     }
 }
@@ -147,6 +172,10 @@ mod tests {
         };
         assert_eq!(missing_count(1, CI_SEED_COUNT), ALL_POINTS.len() - RARE_POINTS.len());
         assert_eq!(missing_count(5_000, FULL_COVERAGE_SEED_COUNT), ALL_POINTS.len());
+        assert_eq!(
+            missing_count(FIRST_CHECKPOINT_SEED, CI_CHECKPOINT_SEED_COUNT),
+            CHECKPOINT_POINTS.len()
+        );
         assert_eq!(
             (missing_count(1, CI_SEED_COUNT - 1), missing_count(5_000, CI_SEED_COUNT)),
             (0, 0)

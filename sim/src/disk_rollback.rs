@@ -44,6 +44,7 @@ impl World {
         self.write_trace(|_| format!("the disk of machine {machine_index} is rolled back"));
         self.crash_agent(machine_index);
         self.destroy_all_shims(machine_index);
+        self.maybe_lose_checkpoint_disk(machine_index);
         let machine = &mut self.machines[machine_index];
         machine.unflushed_changes.clear();
         machine.flushed_state = copy;

@@ -3,6 +3,7 @@
 
 use crate::clock::{Micros, US_PER_MS};
 use crate::machine_faults::MachineFault;
+use crate::managed_checkpoints::CheckpointCopies;
 use crate::rng::hash_words;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::ExitCause;
@@ -108,6 +109,8 @@ pub struct GroundTruth {
     /// The times of all faults that affected a machine, by its index, including faults of the
     /// network.
     pub faults_at_us: BTreeMap<usize, Vec<Micros>>,
+    /// The archives of managed checkpoints.
+    pub checkpoint_copies: CheckpointCopies,
 }
 
 impl GroundTruth {
@@ -134,7 +137,14 @@ impl GroundTruth {
             first_multi_voter_renewal_at_us: BTreeMap::new(),
             machine_faults: BTreeMap::new(),
             faults_at_us: BTreeMap::new(),
+            checkpoint_copies: CheckpointCopies::default(),
         }
+    }
+
+    /// Whether a job has managed checkpoints.
+    #[must_use]
+    pub fn has_managed_checkpoints(&self, job_id: JobId) -> bool {
+        self.jobs.get(&job_id).is_some_and(|job| job.compiled.has_managed_checkpoints())
     }
 
     /// How long an attempt's ranks run on a machine, and how they exit, unless they are stopped.

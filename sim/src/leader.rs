@@ -107,6 +107,8 @@ pub enum Waiter {
     /// An agent that requested a maintenance window of `duration_ms`. A duration of 0 means that
     /// the agent has returned from maintenance.
     AgentMaintenance { machine_index: usize, stream_id: u64, duration_ms: u64 },
+    /// An agent that reported an event of managed checkpoints.
+    CheckpointEvent { machine_index: usize, event_id: u64 },
 }
 
 /// The leader's side of an agent's control stream.
@@ -406,6 +408,12 @@ impl World {
                     );
                 }
             }
+            Waiter::CheckpointEvent { machine_index, event_id } => {
+                if result.is_ok() {
+                    let message = Message::CheckpointEventCommitted { event_id };
+                    self.send(Party::Member(member_index), Party::Machine(machine_index), message);
+                }
+            }
             Waiter::AgentReports { machine_index, stream_id } => {
                 let message = match result {
                     Ok(Reply::ReportsApplied(last_sequence)) => {
@@ -613,6 +621,7 @@ impl World {
                 Proposal { actor, request_id: None, command, waiter },
             );
         }
+        self.send_checkpoint_work(member_index, node);
         let terms = self.terms_to_send(member_index, machine_index);
         let welcome = Message::Welcome {
             stream_id,
@@ -641,6 +650,7 @@ impl World {
         if committed_boot_id != Some(session_boot_id) {
             return;
         }
+        self.send_checkpoint_work(member_index, node);
         let state = &self.members[member_index].state;
         if let Some(desired_set) = state.desired_set(node) {
             let last_committed_report = state.nodes[node].last_report_sequence;

@@ -37,6 +37,7 @@ pub mod log;
 pub mod machine;
 pub mod machine_faults;
 pub mod maintenance;
+pub mod managed_checkpoints;
 pub mod member;
 pub mod message;
 pub mod mutants;

@@ -12,9 +12,11 @@ use std::collections::BTreeMap;
 use yard_common::Amounts;
 use yard_common::Bytes;
 use yard_common::gpu::GpuDevice;
-use yard_common::id::{BootId, Sequence};
+use yard_common::id::{BootId, Generation, Sequence};
 use yard_core::agent::{AssignmentId, Fence, Input, LeaseDeadlines, PersistentState, StateChange};
-use yard_core::command::capability::{CHECKPOINT, FENCING, GANG_CONNECTIONS, LAUNCH, SAVE};
+use yard_core::command::capability::{
+    CHECKPOINT, FENCING, GANG_CONNECTIONS, LAUNCH, MANAGED_CHECKPOINTS, SAVE,
+};
 use yard_core::command::{Capability, Inventory};
 use yard_core::lease::ArbiterTerms;
 use yard_core::locality::CacheEntry;
@@ -52,6 +54,11 @@ pub struct Machine {
     pub gpu_models: Vec<&'static str>,
     /// Whether the agent is of the previous version, which reports no capabilities.
     pub has_old_agent: bool,
+    /// Whether a current agent reports that it supports managed checkpoints.
+    pub supports_managed_checkpoints: bool,
+    /// The node's generation in the latest work for managed checkpoints. Older work is ignored,
+    /// since a real stream is ordered, and a real leader confirms its leadership before it sends any.
+    pub checkpoint_generation: Generation,
     /// How the current inventory differs from the original hardware.
     pub inventory_change: InventoryChange,
     /// The status of the agent's health checks.
@@ -109,6 +116,8 @@ impl Machine {
             cpu_count,
             gpu_models,
             has_old_agent: false,
+            supports_managed_checkpoints: false,
+            checkpoint_generation: Generation(0),
             inventory_change: InventoryChange::NONE,
             health_checks: HealthChecks::default(),
             flushed_state: PersistentState::new(BootId::from_u128(1), Fence::NONE, Sequence(0)),
@@ -140,8 +149,10 @@ impl Machine {
             mig: None,
             healthy: true,
         };
-        let capabilities = [CHECKPOINT, FENCING, GANG_CONNECTIONS, LAUNCH, SAVE];
-        let capabilities = capabilities.map(|name| Capability {
+        let names = [CHECKPOINT, MANAGED_CHECKPOINTS, FENCING, GANG_CONNECTIONS, LAUNCH, SAVE];
+        let is_supported =
+            |name: &&str| *name != MANAGED_CHECKPOINTS || self.supports_managed_checkpoints;
+        let capabilities = names.into_iter().filter(is_supported).map(|name| Capability {
             name: name.into(),
             details: if name == GANG_CONNECTIONS { PEER_PORT } else { "" }.into(),
             unavailable_reason: None,
@@ -164,7 +175,7 @@ impl Machine {
             setup: None,
             path_results: None,
             evacuation: None,
-            capabilities: (!self.has_old_agent).then(|| capabilities.into()),
+            capabilities: (!self.has_old_agent).then(|| capabilities.collect()),
         };
         self.inventory_change.apply_to(original_inventory)
     }
@@ -200,6 +211,7 @@ impl World {
         self.ground_truth.record_momentary_fault(machine_index, MachineFaultKind::Reboot);
         self.machines[machine_index].agent = None;
         self.machines[machine_index].unflushed_changes.clear();
+        self.maybe_lose_checkpoint_disk(machine_index);
         let assignment_ids: Vec<_> = self.machines[machine_index].shims.keys().copied().collect();
         for id in assignment_ids {
             let recorded_exit = None;
@@ -364,5 +376,9 @@ impl World {
             stagger_us,
             Event::AgentTimer { machine_index, start_count, work: AgentWork::SendHello },
         );
+        if self.scenario.has_managed_checkpoints {
+            let work = AgentWork::CopyCheckpoints;
+            self.schedule_after(stagger_us, Event::AgentTimer { machine_index, start_count, work });
+        }
     }
 }

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 use yard_common::format_duration;
 use yard_common::spec::time::DurationMs;
-use yard_sim::coverage::{ALL_POINTS, Coverage};
+use yard_sim::coverage::{ALL_POINTS, CHECKPOINT_POINTS, Coverage};
 use yard_sim::mutants::{self, MUTANTS, Verdict};
 use yard_sim::partitions;
 use yard_sim::pools;
@@ -376,7 +376,7 @@ fn print_totals(totals: &Totals, elapsed_ms: u128) {
         println!("tasks_ended_least {tasks_min} tasks");
         println!("faults_least {faults_min} faults");
     }
-    for point in ALL_POINTS {
+    for point in ALL_POINTS.iter().chain(CHECKPOINT_POINTS) {
         println!("reached_{} {} seeds", point.replace(' ', "_"), coverage.run_count(point));
     }
     println!("elapsed {}.{:03} seconds", elapsed_ms / 1_000, elapsed_ms % 1_000);

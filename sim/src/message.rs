@@ -2,8 +2,9 @@
 
 use crate::log::{Entry, LogPosition, Snapshot};
 use std::rc::Rc;
-use yard_common::id::{LeaderId, LeaseId, MemberId, NodeId, RequestId, Sequence};
+use yard_common::id::{Generation, LeaderId, LeaseId, MemberId, NodeId, RequestId, Sequence};
 use yard_core::agent::{AssignmentId, DesiredSet, Report, ShimEvent};
+use yard_core::checkpoints::{CheckpointEvent, NodeWork};
 use yard_core::command::{Actor, Command, Inventory, Rejection, Reply};
 use yard_core::lease::PendingPromise;
 use yard_core::lease::{
@@ -82,6 +83,8 @@ pub enum AgentWork {
     RenewLease,
     /// Sends a hello, the agent's status, on the control stream.
     SendHello,
+    /// Advances the work for managed checkpoints.
+    CopyCheckpoints,
     /// Fires a timer of the agent's automaton.
     Tick,
 }
@@ -220,6 +223,12 @@ pub enum Message {
     MaintenanceRequest { stream_id: u64, duration_ms: u64, ends_window: bool },
     /// The maintenance request is committed.
     MaintenanceGranted { stream_id: u64, duration_ms: u64 },
+    /// A node's work for managed checkpoints, as of this generation of the node.
+    CheckpointWork { generation: Generation, work: Rc<NodeWork> },
+    /// An agent reports an event of managed checkpoints.
+    CheckpointEvent { event_id: u64, event: Box<CheckpointEvent> },
+    /// That event is committed.
+    CheckpointEventCommitted { event_id: u64 },
     /// The commands that a deposed leader had queued, which it forwards to the new leader.
     ForwardedCommands { commands: Vec<(yard_core::command::Envelope, Command)> },
 }

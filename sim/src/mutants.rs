@@ -2,6 +2,7 @@
 //! `mutant!("name")`, in the product's decision code or in the simulator code that calls it. The
 //! simulator must catch every one.
 
+use crate::managed_checkpoints::FIRST_CHECKPOINT_SEED;
 use crate::progress::FIRST_SEARCH_SEED;
 use crate::{partitions, pools, shared_cluster};
 use std::path::{Path, PathBuf};
@@ -270,6 +271,28 @@ pub const MUTANTS: &[Mutant] = &[
     mutant("waste_ignored", "VMs that do no work are replaced without an alarm", "waste_bounded"),
     mutant("pool_never_stops", "the circuit breaker half-opens for ever", "waste_bounded"),
     mutant("budget_ignored", "an exhausted budget stops no order", "budget_respected"),
+    // Managed checkpoints.
+    mutant(
+        "holder_change_not_announced",
+        "nodes do not learn that a holder of their part was lost",
+        "checkpoint_work_announced",
+    ),
+    mutant("replica_not_read", "attempts resume only from origins", "safe_checkpoints_survive"),
+    mutant(
+        "safe_before_replica",
+        "a checkpoint is safe as soon as its replicas are requested",
+        "safe_checkpoints_survive",
+    ),
+    mutant(
+        "safe_checkpoint_dropped_early",
+        "a safe checkpoint is dropped before a newer one is safe",
+        "safe_checkpoints_survive",
+    ),
+    mutant(
+        "unreachable_copy_forgotten",
+        "the copies on a lost node are forgotten, although it may return",
+        "safe_checkpoints_survive",
+    ),
     // Scheduling policies.
     mutant("always_promoted", "aging promotes all jobs of a user", "priority_respected"),
     mutant("anything_preemptible", "any job is a victim", "preemption_allowed"),
@@ -378,11 +401,12 @@ pub fn try_mutant(program: &Path, mutant: &Mutant, threads: usize) -> std::io::R
     };
     let last_catching_seed = recorded_seed(mutant.name);
     let replay_arguments = last_catching_seed.map(|seed| vec![subcommand, "--seed", seed]);
-    // Some mutants need hyperparameter searches or batch scoring jobs, which only the seeds from
-    // `FIRST_SEARCH_SEED` on generate. Assume so if such a seed last caught the mutant.
-    let needs_search_jobs =
-        last_catching_seed.and_then(|seed| seed.parse().ok()) >= Some(FIRST_SEARCH_SEED);
-    let first_seed = if needs_search_jobs { FIRST_SEARCH_SEED } else { 1 }.to_string();
+    // Some mutants need searches, batch scoring jobs or managed checkpoints, which only high seeds
+    // generate. Assume so if such a seed last caught the mutant.
+    let last_seed_number = last_catching_seed.and_then(|seed| seed.parse().ok());
+    let mut first_seeds = [FIRST_CHECKPOINT_SEED, FIRST_SEARCH_SEED].into_iter();
+    let first_seed = first_seeds.find(|seed| last_seed_number >= Some(*seed)).unwrap_or(1);
+    let first_seed = first_seed.to_string();
     let scan_arguments =
         vec![subcommand, "--from", &first_seed, "--seeds", seed_count, "--threads", &threads];
     for arguments in replay_arguments.into_iter().chain([scan_arguments]) {

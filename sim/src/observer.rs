@@ -445,8 +445,10 @@ impl World {
         commands.push((Actor::Leader, Command::Cluster(initialize)));
         let set_voters = ClusterCommand::SetVoters { voters: voters.clone(), new_voters: None };
         commands.push((Actor::Leader, Command::Cluster(set_voters)));
-        // Odd seeds stay one level behind, like a cluster between an upgrade and `raise-level`.
-        let is_one_level_behind = self.scenario.seed % 2 == 1;
+        // Odd seeds stay one level behind, like a cluster between an upgrade and `raise-level`,
+        // unless their jobs need the latest level.
+        let is_one_level_behind =
+            self.scenario.seed % 2 == 1 && !self.scenario.has_managed_checkpoints;
         for level in 1..=FEATURE_LEVEL_MAX.0 - u32::from(is_one_level_behind) {
             let version = "0.1.0".into();
             let supported_by = voters.clone();

@@ -1,6 +1,7 @@
 //! The random parameters that a seed fixes before its run starts: sizes, timings and fault kinds.
 
 use crate::faults::{ALL_FAULT_KINDS, FaultKind};
+use crate::managed_checkpoints::FIRST_CHECKPOINT_SEED;
 use crate::rng::Rng;
 
 /// The parameters of one run.
@@ -40,6 +41,8 @@ pub struct Scenario {
     /// jobs are expected to produce this many commands. Faults continue until this many have been
     /// applied.
     pub commands_target: u64,
+    /// Whether some jobs have managed checkpoints.
+    pub has_managed_checkpoints: bool,
 }
 
 /// The number of coordinators to which a smaller cluster grows.
@@ -105,6 +108,8 @@ impl Scenario {
             snapshot_interval_entries: rng.pick(&[250, 600, 1_000_000]),
             chain_len_max: rng.pick(&[1, 4, 16]),
             commands_target: COMMANDS_MIN,
+            // Random seeds must still include clusters that are one feature level behind.
+            has_managed_checkpoints: seed >= FIRST_CHECKPOINT_SEED && seed % 8 != 7,
         }
     }
 }

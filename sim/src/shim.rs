@@ -67,6 +67,8 @@ pub struct Shim {
     /// Increases whenever ranks start or exit, so that timers that were set for earlier ranks are
     /// ignored.
     pub generation: u64,
+    /// The step of the managed checkpoint that was restored; 0 if there was none.
+    pub resumed_step: u64,
 }
 
 impl Shim {
@@ -93,6 +95,7 @@ impl Shim {
             is_kill_requested: false,
             is_reaped: false,
             generation: 0,
+            resumed_step: 0,
         }
     }
 
@@ -377,6 +380,9 @@ impl World {
         shim_generation: u64,
         work: ShimWork,
     ) {
+        if self.waits_for_checkpoint_stage(machine_index, id, work) {
+            return;
+        }
         let machine = &mut self.machines[machine_index];
         let boot_count = machine.boot_count;
         let Some(shim) = machine.shims.get_mut(&id) else { return };
@@ -387,9 +393,7 @@ impl World {
                 if let Some(step) =
                     self.ground_truth.failing_prepare_step(machine_index, shim.job, id)
                 {
-                    let cause = ExitCause::PrepareFailed(step);
-                    shim.prepare_failure = Some(cause);
-                    self.send_shim_event(machine_index, boot_count, id, ShimEvent::Failed(cause));
+                    self.fail_preparation(machine_index, id, ExitCause::PrepareFailed(step));
                 } else {
                     shim.is_prepared = true;
                     self.send_shim_event(machine_index, boot_count, id, ShimEvent::Prepared);
@@ -434,6 +438,15 @@ impl World {
             | ShimWork::Killed
             | ShimWork::Reaped => {}
         }
+    }
+
+    /// Records that a shim's prepare steps have failed, and reports it to the agent.
+    pub fn fail_preparation(&mut self, machine_index: usize, id: AssignmentId, cause: ExitCause) {
+        let machine = &mut self.machines[machine_index];
+        let boot_count = machine.boot_count;
+        let Some(shim) = machine.shims.get_mut(&id) else { return };
+        shim.prepare_failure = Some(cause);
+        self.send_shim_event(machine_index, boot_count, id, ShimEvent::Failed(cause));
     }
 
     /// Ends the running task for the reason that `work` gives, and starts the next one.

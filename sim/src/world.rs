@@ -376,8 +376,13 @@ impl World {
                     ends_window,
                 );
             }
+            Message::CheckpointEvent { event_id, event } => {
+                self.on_checkpoint_event(member_index, sender_index, event_id, *event)
+            }
             Message::LeaseAck(_)
             | Message::LeaseRefusal(_)
+            | Message::CheckpointWork { .. }
+            | Message::CheckpointEventCommitted { .. }
             | Message::ClientResponse { .. }
             | Message::SessionOpened { .. }
             | Message::Welcome { .. }
@@ -463,6 +468,12 @@ impl World {
             Message::MaintenanceGranted { stream_id, duration_ms } => {
                 self.on_maintenance_granted(machine_index, stream_id, duration_ms)
             }
+            Message::CheckpointWork { generation, work } => {
+                self.on_checkpoint_work(machine_index, generation, &work)
+            }
+            Message::CheckpointEventCommitted { event_id } => {
+                self.on_checkpoint_event_committed(machine_index, event_id)
+            }
             _ => {}
         }
     }
@@ -479,6 +490,7 @@ impl World {
     /// Audits the state and advances the run's phase. Runs once or twice per simulated second.
     fn supervise_run(&mut self) {
         self.update_machine_faults();
+        self.supervise_checkpoints();
         // While nothing is applied, an occasional audit is enough.
         let has_new_entries = self.last_audit_index != self.highest_applied_index;
         if has_new_entries || self.now_us >= self.last_audit_at_us + 20 * US_PER_SECOND {
@@ -615,6 +627,7 @@ fn create_machines(scenario: &Scenario, rng: &mut Rng, truth: &mut GroundTruth) 
         let mut machine = Machine::new(index, draw_clock(rng, has_max_drift), cpu_count, gpus);
         // The H100 machines have the current agent, and are enough for every gang.
         machine.has_old_agent = model == "a100";
+        machine.supports_managed_checkpoints = scenario.has_managed_checkpoints;
         if machine.has_old_agent {
             truth.old_agent_machines.insert(index);
         }

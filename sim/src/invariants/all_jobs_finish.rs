@@ -5,8 +5,8 @@
 //! 1. Every job that was submitted before the last fault finishes, even though lower-priority jobs
 //!    keep arriving: no job starves.
 //! 2. Then, without an operator's help, all jobs reach a terminal state, no allocation or process
-//!    remains, every node is up and uncordoned, all coordinators have applied the same entries, and
-//!    every client has its response.
+//!    remains, every node is up and uncordoned, all coordinators have applied the same entries, no
+//!    node has an archive of a checkpoint, and every client has its response.
 //!
 //! Unlike the other invariants, this one is not an observer: [`World`] polls the functions below.
 
@@ -68,6 +68,9 @@ impl World {
             if let Some((id, _)) = machine.shims.iter().next() {
                 return Some(format!("machine {machine_index} still has assignment {id}"));
             }
+        }
+        if let Some(description) = self.describe_leftover_archive() {
+            return Some(description);
         }
         let is_behind = |member: &crate::member::Member| {
             member.is_up

@@ -29,6 +29,8 @@
 //! - **P9**: a machine's fault is never charged to a job, nor a job's to a machine:
 //!   [`losses_explained`], [`retries_within_budget`], [`cordons_explained`], [`gangs_repaired`],
 //!   [`boots_in_order`]
+//! - **P10**: a managed checkpoint that was shown as safe is never lost while a copy of each of its
+//!   parts survives: [`safe_checkpoints_survive`], [`checkpoint_work_announced`]
 
 pub mod acked_submissions_survive;
 pub mod all_jobs_finish;
@@ -36,6 +38,7 @@ pub mod attempt_numbers_increase;
 pub mod boots_in_order;
 pub mod cancel_is_final;
 pub mod capabilities_respected;
+pub mod checkpoint_work_announced;
 pub mod checkpoints_fenced;
 pub mod cloud_notice_drains_node;
 pub mod cluster_time_advances;
@@ -60,6 +63,7 @@ pub mod reaped_before_granted;
 pub mod replicas_agree;
 pub mod requests_idempotent;
 pub mod retries_within_budget;
+pub mod safe_checkpoints_survive;
 pub mod shrunk_node_keeps_jobs;
 pub mod start_dates_respected;
 pub mod start_once;
@@ -201,6 +205,7 @@ pub fn all_invariants() -> InvariantSet {
         Box::<boots_in_order::BootsInOrder>::default(),
         Box::<cancel_is_final::CancelIsFinal>::default(),
         Box::<capabilities_respected::CapabilitiesRespected>::default(),
+        Box::<checkpoint_work_announced::CheckpointWorkAnnounced>::default(),
         Box::<checkpoints_fenced::CheckpointsFenced>::default(),
         Box::<cordons_explained::CordonsExplained>::default(),
         Box::<start_dates_respected::StartDatesRespected>::default(),
@@ -225,6 +230,7 @@ pub fn all_invariants() -> InvariantSet {
         Box::<replicas_agree::ReplicasAgree>::default(),
         Box::<requests_idempotent::RequestsIdempotent>::default(),
         Box::<retries_within_budget::RetriesWithinBudget>::default(),
+        Box::<safe_checkpoints_survive::SafeCheckpointsSurvive>::default(),
         Box::<start_once::StartOnce>::default(),
         Box::<state_check::StateCheck>::default(),
         Box::<stopped_attempt_not_successful::StoppedAttemptNotSuccessful>::default(),

@@ -34,6 +34,7 @@ macro_rules! planted {
 }
 
 mod attempts;
+mod checkpoints;
 mod cluster;
 mod jobs;
 mod resources;
@@ -51,6 +52,7 @@ const SEED: u64 = 1;
 fn every_invariant_has_a_planted_violation() {
     let planted_invariants = [
         attempts::INVARIANT_NAMES,
+        checkpoints::INVARIANT_NAMES,
         cluster::INVARIANT_NAMES,
         jobs::INVARIANT_NAMES,
         resources::INVARIANT_NAMES,

@@ -1,0 +1,43 @@
+//! A node's work for managed checkpoints changes only together with its generation. The leader
+//! sends the work only then, so any other change would never reach the node. Part of guarantee P10
+//! (see the parent module).
+
+use super::{Invariant, Observation};
+use crate::ground_truth::GroundTruth;
+use std::collections::BTreeMap;
+use yard_common::id::{Generation, NodeId};
+use yard_core::checkpoints::NodeWork;
+
+/// Tracks each node's generation and work after the previous command.
+#[derive(Debug, Default)]
+pub struct CheckpointWorkAnnounced {
+    previous: BTreeMap<NodeId, (Generation, NodeWork)>,
+}
+
+impl Invariant for CheckpointWorkAnnounced {
+    fn name(&self) -> &'static str {
+        "checkpoint_work_announced"
+    }
+
+    fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
+        let Observation::CommandApplied(apply_step) = observation else { return Ok(()) };
+        let state = apply_step.state;
+        if state.checkpoints.tasks.is_empty() && self.previous.is_empty() {
+            return Ok(());
+        }
+        for (id, node) in state.nodes.iter() {
+            let work = state.checkpoint_work(id);
+            if let Some((generation, previous_work)) = self.previous.get(&id)
+                && *generation == node.generation
+                && *previous_work != work
+            {
+                return Err(format!(
+                    "the work of node {id} changed within its generation, from {previous_work:?} \
+                     to {work:?}"
+                ));
+            }
+            self.previous.insert(id, (node.generation, work));
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,280 @@
+//! A model of how an agent carries out its `NodeWork`. As in the real agent, each *activity* runs
+//! once, and is aborted when the work no longer lists it. Its events are retried until they commit.
+
+use super::{ArchiveKey, Place, StorageCondition};
+use crate::clock::{Micros, US_PER_MS, US_PER_SECOND};
+use crate::machine::PowerState;
+use crate::message::{Message, Party};
+use crate::world::World;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::rc::Rc;
+use yard_common::id::{Generation, NodeId};
+use yard_common::image::Digest;
+use yard_core::agent::AssignmentId;
+use yard_core::checkpoints::{
+    Archive, ArchiveDuty, CaptureRequest, CheckpointEvent, DurableStorage, NodeWork, PartEvent,
+    PartId, PartLocation,
+};
+
+/// How long an agent waits for an event to commit, before it sends the event again.
+const RESEND_INTERVAL_US: Micros = 2 * US_PER_SECOND;
+/// The delay before a failed upload or prefetch is retried.
+const RETRY_DELAY_US: Micros = 3 * US_PER_SECOND;
+
+/// An agent's state for managed checkpoints. A crash discards it.
+#[derive(Debug, Default)]
+pub struct CheckpointWorker {
+    /// The latest work; `None` until the leader has sent it.
+    pub(super) work: Option<Rc<NodeWork>>,
+    pub(super) activities: BTreeMap<Activity, Progress>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Activity {
+    Capture(PartId),
+    Copy(ArchiveKey, ArchiveDuty),
+    /// Reports the copies that an assignment's restore has found to be lost.
+    Restore(AssignmentId),
+    /// Reports that an assignment's ranks have exited.
+    Save(AssignmentId),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Progress {
+    /// When the next try finishes; `None` if no try is left.
+    due_at_us: Option<Micros>,
+    /// The events that are not committed yet, in order.
+    pub(super) events: VecDeque<CheckpointEvent>,
+    /// The id of the first of those, and when it was last sent.
+    sent: Option<(u64, Micros)>,
+}
+
+/// The result of one try of an activity.
+struct Outcome {
+    events: Vec<PartEvent>,
+    should_retry: bool,
+}
+
+impl Outcome {
+    fn finished(events: impl IntoIterator<Item = PartEvent>) -> Outcome {
+        Outcome { events: events.into_iter().collect(), should_retry: false }
+    }
+}
+
+impl World {
+    /// Replaces an agent's work, and deletes the archives that the new work does not name.
+    pub(crate) fn on_checkpoint_work(
+        &mut self,
+        machine_index: usize,
+        generation: Generation,
+        work: &Rc<NodeWork>,
+    ) {
+        let machine = &mut self.machines[machine_index];
+        let Some(host) = &mut machine.agent else { return };
+        let worker = &mut host.checkpoint_worker;
+        let is_repetition = generation == machine.checkpoint_generation && worker.work.is_some();
+        if generation < machine.checkpoint_generation || is_repetition {
+            return;
+        }
+        machine.checkpoint_generation = generation;
+        worker.work = Some(Rc::clone(work));
+        let captures = work.captures.iter().map(|request| Activity::Capture(request.part));
+        let archives = work.archives.iter();
+        let copies =
+            archives.map(|archive| Activity::Copy((&archive.location).into(), archive.duty));
+        let listed: BTreeSet<Activity> = captures.chain(copies).collect();
+        worker.activities.retain(|activity, _| match activity {
+            Activity::Capture(_) | Activity::Copy(..) => listed.contains(activity),
+            Activity::Restore(id) | Activity::Save(id) => machine.shims.contains_key(id),
+        });
+        for activity in &listed {
+            worker.activities.entry(*activity).or_insert_with(|| {
+                let due_at_us = Some(self.now_us + self.rng.log_uniform(10, 2_500) * US_PER_MS);
+                Progress { due_at_us, ..Progress::default() }
+            });
+        }
+        let is_needed = |archive: &ArchiveKey| {
+            listed.contains(&Activity::Capture(archive.part))
+                || work.archives.iter().any(|listed| ArchiveKey::from(&listed.location) == *archive)
+        };
+        self.ground_truth.checkpoint_copies.delete_unless(Place::Machine(machine_index), is_needed);
+    }
+
+    /// Finishes the tries of an agent's activities that are due, and sends their events.
+    pub(crate) fn advance_checkpoint_activities(&mut self, machine_index: usize) {
+        let Some(host) = &mut self.machines[machine_index].agent else { return };
+        let work = host.checkpoint_worker.work.clone().unwrap_or_default();
+        let (_, recipient) = host.connection();
+        let mut activities = std::mem::take(&mut host.checkpoint_worker.activities);
+        for (activity, progress) in &mut activities {
+            let is_due = progress.due_at_us.is_some_and(|due_at_us| due_at_us <= self.now_us);
+            if is_due
+                && progress.events.is_empty()
+                && let Some((part, outcome)) = self.try_activity(machine_index, *activity, &work)
+            {
+                progress.due_at_us = outcome.should_retry.then_some(self.now_us + RETRY_DELAY_US);
+                let events = outcome.events.into_iter();
+                progress.events.extend(events.map(|event| CheckpointEvent::Part(part, event)));
+            }
+            let is_awaited =
+                progress.sent.is_some_and(|(_, at_us)| self.now_us < at_us + RESEND_INTERVAL_US);
+            if let Some(event) = progress.events.front().filter(|_| !is_awaited) {
+                let event_id = progress.sent.map_or_else(|| self.rng.next_u64(), |(id, _)| id);
+                progress.sent = Some((event_id, self.now_us));
+                let message = Message::CheckpointEvent { event_id, event: Box::new(event.clone()) };
+                self.send(Party::Machine(machine_index), recipient, message);
+            }
+        }
+        if let Some(host) = &mut self.machines[machine_index].agent {
+            host.checkpoint_worker.activities = activities;
+        }
+        self.maybe_damage_archive(machine_index);
+    }
+
+    /// Handles the leader's confirmation that an event is committed.
+    pub(crate) fn on_checkpoint_event_committed(&mut self, machine_index: usize, event_id: u64) {
+        let Some(host) = &mut self.machines[machine_index].agent else { return };
+        for progress in host.checkpoint_worker.activities.values_mut() {
+            if progress.sent.take_if(|(sent_id, _)| *sent_id == event_id).is_some() {
+                progress.events.pop_front();
+            }
+        }
+    }
+
+    /// Reads an archive from the first source that has it. Returns that source, and the reports of
+    /// the copies that should have existed.
+    pub(super) fn read_archive(
+        &self,
+        machine_index: usize,
+        location: &PartLocation,
+    ) -> (Option<Place>, Vec<PartEvent>) {
+        let has_copy = |place| self.ground_truth.checkpoint_copies.exists(place, location.into());
+        if has_copy(Place::Machine(machine_index)) {
+            return (Some(Place::Machine(machine_index)), Vec::new());
+        }
+        let mut losses = Vec::new();
+        for holder in location.holders.iter().rev() {
+            let holder_index = holder.node.0 as usize;
+            let machine = &self.machines[holder_index];
+            let is_reachable = holder_index == machine_index
+                || machine.power == PowerState::On
+                    && machine.agent.is_some()
+                    && self.are_linked(Party::Machine(machine_index), Party::Machine(holder_index));
+            if is_reachable && has_copy(Place::Machine(holder_index)) {
+                return (Some(Place::Machine(holder_index)), losses);
+            }
+            losses.extend(is_reachable.then(|| copy_lost(holder_index)));
+        }
+        let is_durable_copy_readable = location.is_durable
+            && self.storage_condition() != StorageCondition::Unreachable
+            && has_copy(Place::Durable);
+        (is_durable_copy_readable.then_some(Place::Durable), losses)
+    }
+
+    fn try_activity(
+        &mut self,
+        machine_index: usize,
+        activity: Activity,
+        work: &NodeWork,
+    ) -> Option<(PartId, Outcome)> {
+        match activity {
+            Activity::Capture(part) => {
+                let request = work.captures.iter().find(|request| request.part == part)?;
+                Some((part, Outcome::finished([self.capture(machine_index, request)])))
+            }
+            Activity::Copy(key, duty) => {
+                let mut locations = work.archives.iter().map(|archive| &archive.location);
+                let location = locations.find(|location| location.id == key.part)?;
+                Some((key.part, self.perform_duty(machine_index, location, duty)))
+            }
+            Activity::Restore(_) | Activity::Save(_) => None,
+        }
+    }
+
+    fn capture(&mut self, machine_index: usize, request: &CaptureRequest) -> PartEvent {
+        let shim = self.machines[machine_index].shims.get(&request.assignment);
+        if shim.is_none_or(|shim| shim.is_reaped) || self.draw_checkpoint_fault(15) {
+            return PartEvent::CaptureFailed("cannot read the directory".into());
+        }
+        if self.draw_checkpoint_fault(30) {
+            return PartEvent::Superseded;
+        }
+        let mut hash = Digest([1; 32]);
+        hash.0[..8].copy_from_slice(&self.rng.next_u64().to_le_bytes());
+        let has_files = request.is_reporter || self.rng.chance_permille(850);
+        let lacks_rank_files = self.draw_checkpoint_fault(50);
+        if has_files {
+            let key = ArchiveKey { part: request.part, hash };
+            self.ground_truth.checkpoint_copies.add(Place::Machine(machine_index), key);
+        }
+        if request.report.is_none() {
+            self.record_coverage("final files captured");
+        }
+        PartEvent::Captured(Archive {
+            hash,
+            size_bytes: 1 << 20,
+            entry_count: has_files.into(),
+            rank_file_count: has_files.into(),
+            required_rank_file_count: if lacks_rank_files { u32::MAX } else { 0 },
+        })
+    }
+
+    fn perform_duty(
+        &mut self,
+        machine_index: usize,
+        location: &PartLocation,
+        duty: ArchiveDuty,
+    ) -> Outcome {
+        let place = Place::Machine(machine_index);
+        let has_copy = self.ground_truth.checkpoint_copies.exists(place, location.into());
+        match duty {
+            ArchiveDuty::Keep | ArchiveDuty::Upload if !has_copy => {
+                Outcome::finished([copy_lost(machine_index)])
+            }
+            ArchiveDuty::Keep => Outcome::finished([]),
+            ArchiveDuty::Upload => self.upload(location),
+            ArchiveDuty::Replicate | ArchiveDuty::Prefetch => {
+                let (source, mut events) = self.read_archive(machine_index, location);
+                let is_stored = source.is_some() && !self.draw_checkpoint_fault(40);
+                if is_stored {
+                    self.ground_truth.checkpoint_copies.add(place, location.into());
+                }
+                if duty == ArchiveDuty::Prefetch {
+                    self.record_coverage("spare prefetched a checkpoint");
+                    return Outcome { events, should_retry: !is_stored };
+                }
+                let event =
+                    if is_stored { PartEvent::Replicated } else { PartEvent::ReplicationFailed };
+                events.push(event);
+                Outcome::finished(events)
+            }
+        }
+    }
+
+    fn upload(&mut self, location: &PartLocation) -> Outcome {
+        let condition = self.storage_condition();
+        if condition == StorageCondition::Working {
+            self.ground_truth.checkpoint_copies.add(Place::Durable, location.into());
+            return Outcome::finished([PartEvent::Uploaded(DurableStorage::Coordinators)]);
+        }
+        self.record_coverage("checkpoint upload failed");
+        let is_full = condition == StorageCondition::Full;
+        let event = PartEvent::UploadFailed { is_full, cause: "cannot upload".into() };
+        Outcome { events: vec![event], should_retry: true }
+    }
+
+    /// Rarely destroys one archive of a machine, as a bad sector does.
+    fn maybe_damage_archive(&mut self, machine_index: usize) {
+        if self.draw_checkpoint_fault(8) {
+            let place = Place::Machine(machine_index);
+            let archives = self.ground_truth.checkpoint_copies.archives_in(place);
+            if !archives.is_empty() {
+                self.ground_truth.checkpoint_copies.destroy(place, self.rng.pick(&archives));
+            }
+        }
+    }
+}
+
+fn copy_lost(holder_index: usize) -> PartEvent {
+    PartEvent::CopyLost { holder: Some(NodeId(holder_index as u32)), cause: "no copy".into() }
+}
