@@ -270,10 +270,37 @@ impl AgentService for FakeCoordinator {
         Err(Status::unimplemented("an older coordinator"))
     }
 
+    type ReadBatchCopyStream = ResponseStream<yard_proto::v1::ReadFileResponse>;
+
+    async fn read_batch_copy(
+        &self,
+        _: Request<internal::ReadBatchCopyRequest>,
+    ) -> Result<Response<Self::ReadBatchCopyStream>, Status> {
+        Err(Status::unimplemented("the fake coordinator has no batch scoring jobs"))
+    }
+
     async fn read_input(
         &self,
         _: Request<yard_proto::internal::ReadInputRequest>,
     ) -> Result<Response<Self::ReadInputStream>, Status> {
+        Err(Status::unimplemented("an older coordinator"))
+    }
+
+    type ListInputTreeStream = ResponseStream<yard_proto::v1::ListTreeResponse>;
+
+    async fn list_input_tree(
+        &self,
+        _: Request<yard_proto::internal::InputLocation>,
+    ) -> Result<Response<Self::ListInputTreeStream>, Status> {
+        Err(Status::unimplemented("an older coordinator"))
+    }
+
+    type ReadInputFilesStream = ResponseStream<yard_proto::v1::ReadFilesResponse>;
+
+    async fn read_input_files(
+        &self,
+        _: Request<yard_proto::internal::ReadInputFilesRequest>,
+    ) -> Result<Response<Self::ReadInputFilesStream>, Status> {
         Err(Status::unimplemented("an older coordinator"))
     }
 
@@ -514,6 +541,13 @@ impl AgentService for FakeCoordinator {
         _: Request<internal::ReadCheckpointPartRequest>,
     ) -> Result<Response<Self::ReadCheckpointPartStream>, Status> {
         Err(Status::unimplemented("the fake coordinator has no checkpoints"))
+    }
+
+    async fn presign_checkpoint_chunk(
+        &self,
+        _: Request<internal::ReadCheckpointPartRequest>,
+    ) -> Result<Response<internal::PresignCheckpointChunkResponse>, Status> {
+        Err(Status::unimplemented("the fake coordinator has no bucket"))
     }
 
     async fn pin_image(

@@ -27,6 +27,8 @@ mod spending;
 mod users;
 mod volumes;
 
+pub(crate) use jobs::files::checkpoint::CheckpointTreeCache;
+
 pub(crate) use auth::AuthLayer;
 
 use crate::limits::{INTERNAL_FRAME_BYTES_MAX, MEMBER_FRAME_BYTES_MAX, PUBLIC_REQUEST_BYTES_MAX};
@@ -39,6 +41,7 @@ use yard_proto::internal::instance_service_server::InstanceServiceServer;
 use yard_proto::internal::member_service_server::MemberServiceServer;
 use yard_proto::v1::cluster_service_server::ClusterServiceServer;
 use yard_proto::v1::code_service_server::CodeServiceServer;
+use yard_proto::v1::file_service_server::FileServiceServer;
 use yard_proto::v1::history_service_server::HistoryServiceServer;
 use yard_proto::v1::holder_service_server::HolderServiceServer;
 use yard_proto::v1::image_service_server::ImageServiceServer;
@@ -82,6 +85,7 @@ pub(crate) fn routes(coordinator: &Arc<LocalCoordinator>) -> Routes {
     let mut routes = Routes::builder();
     routes
         .add_service(public_service!(JobServiceServer))
+        .add_service(public_service!(FileServiceServer))
         .add_service(public_service!(InteractiveServiceServer))
         .add_service(public_service!(NodeServiceServer))
         .add_service(public_service!(MachineServiceServer))

@@ -42,6 +42,15 @@ impl State {
                 });
             }
             CheckpointEvent::Part(..) => {}
+            CheckpointEvent::SourceChosen { allocation, number } => {
+                let Some((task, _)) = self.managed_task_of(*allocation) else { return Reply::Done };
+                self.update_checkpoints(context, task, |record, _| {
+                    let attempt = record.attempt.as_mut();
+                    if let Some(attempt) = attempt.filter(|attempt| attempt.nodes.contains(&node)) {
+                        attempt.source_number.get_or_insert(*number);
+                    }
+                });
+            }
             CheckpointEvent::RanksExited { assignment, has_new_files } => {
                 let Some((task, _)) = self.managed_task_of(assignment.allocation) else {
                     return Reply::Done;
@@ -92,18 +101,6 @@ impl State {
             let allocation = record.attempt.as_ref().map(|attempt| attempt.allocation);
             self.announce_checkpoint_work(context, affected_nodes, allocation);
             self.update_checkpoints(context, task, |_, _| {});
-        }
-    }
-
-    /// Notifies a node that becomes or stops being a spare, since spares prefetch checkpoints.
-    pub(super) fn announce_spare_change(
-        &mut self,
-        context: &mut Context,
-        allocation: AllocationId,
-        node: NodeId,
-    ) {
-        if self.managed_task_of(allocation).is_some() {
-            self.bump_generation(context, node);
         }
     }
 

@@ -37,6 +37,7 @@ impl TaskCheckpoints {
             exited_positions: BTreeSet::new(),
             has_new_files: false,
             announced_status: SaveStatus::Running,
+            source_number: None,
         });
     }
 

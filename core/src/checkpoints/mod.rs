@@ -109,6 +109,9 @@ pub struct CurrentAttempt {
     /// nodes are notified only when it changes.
     #[n(9)]
     pub announced_status: SaveStatus,
+    /// The number of the checkpoint that it starts from, among those of `checkpoint.from`.
+    #[n(10)]
+    pub source_number: Option<u64>,
 }
 
 /// A checkpoint as the job has reported it.

@@ -14,9 +14,11 @@
 
 pub mod access;
 pub mod admin;
+mod batch_results;
 pub mod budget;
 pub mod chart;
 mod checkpoint;
+pub mod checkpoint_status;
 pub mod cluster;
 pub mod constraint;
 pub mod cost;

@@ -76,6 +76,11 @@ pub fn findings(status: &v1::ReplicationStatusResponse) -> Vec<Finding> {
             let fix = "see \"The history database\" in docs/operating/usage.md";
             finding(sanitize(&format!("coordinator {id}: {problem}")), fix)
         }));
+        if !storage.bucket_problem.is_empty() {
+            let problem = format!("coordinator {id}: {}", storage.bucket_problem);
+            let fix = "see \"Troubleshooting\" in docs/operating/bucket.md";
+            findings.push(finding(sanitize(&problem), fix));
+        }
         findings.extend(replication_problems(storage).map(|problem| {
             let problem = format!("coordinator {id} cannot replicate data: {problem}");
             finding(sanitize(&problem), "check its disk and its log; it retries automatically")
@@ -100,6 +105,19 @@ pub fn sole_copy_warning(node: &str, status: &v1::ReplicationStatusResponse) -> 
             format!("{node} cannot be queried, and may have the only copy of {files}")
         }
     })
+}
+
+/// The warning for a node that has the only copy of files of a managed checkpoint.
+pub fn sole_checkpoint_copy_warning(
+    node: &str,
+    status: &v1::ReplicationStatusResponse,
+) -> Option<String> {
+    let affected = status.uncopied_checkpoints.as_ref().filter(|affected| affected.jobs > 0)?;
+    Some(format!(
+        "{node} has the only copy of a checkpoint of {}, which is lost if the node is removed. \
+         Keep the node running until `yard show JOB` lists another copy",
+        describe_affected_secrets_and_jobs(affected)
+    ))
 }
 
 /// The lines of `yard cluster status` about stored data, about learners that have yet to fetch the
@@ -140,6 +158,9 @@ pub(super) fn status_lines(
         }
         for problem in &storage.history_problems {
             lines.push(format!("warning: coordinator {id}: {problem}"));
+        }
+        if !storage.bucket_problem.is_empty() {
+            lines.push(format!("warning: coordinator {id}: {}", storage.bucket_problem));
         }
         for problem in replication_problems(storage) {
             lines.push(format!("warning: coordinator {id} cannot replicate data: {problem}"));

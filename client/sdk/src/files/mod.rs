@@ -1,11 +1,14 @@
 //! Locates and downloads the files of jobs and volumes.
 
+mod batch_results;
+pub mod checkpoint;
 pub mod download;
 mod location;
 mod remote;
 
 pub use location::{CODE_DIRECTORY_NAME, FileLocation, FileScope};
 pub use remote::{RemoteFiles, TaskFiles, is_directory};
+pub use yard_runtime::download::DownloadProgress;
 
 // Former names, which released programs use.
 #[doc(hidden)]

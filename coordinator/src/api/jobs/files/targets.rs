@@ -21,7 +21,7 @@ use yard_core::command::{Role, capability};
 use yard_core::launch::{
     MountSpec, resolve_mount_on_node, serving_node_and_directory, workspace_volume,
 };
-use yard_core::state::{SecretName, State};
+use yard_core::state::{Job, SecretName, State};
 use yard_proto::internal::{
     AssignmentRef, CoordinatorDataMessage, TemporaryMountRequest, coordinator_data_message,
 };
@@ -72,6 +72,16 @@ impl FileTarget {
         Err(Refusal::new(Code::FailedPrecondition, ErrorCode::NotInThisVersion, message))
     }
 
+    /// Whether the agents of all nodes that a request may be sent to have a capability.
+    pub(crate) fn all_agents_have(&self, state: &State, capability_name: &str) -> bool {
+        self.nodes.iter().take(NODE_TRIES_MAX).all(|node| {
+            state
+                .nodes
+                .get(*node)
+                .is_some_and(|node| node.inventory.has_capability(capability_name))
+        })
+    }
+
     /// The job, if the files belong to an attempt.
     pub(crate) fn job(&self) -> Option<JobId> {
         match self.location {
@@ -90,6 +100,16 @@ impl FileTarget {
 }
 
 impl View {
+    /// Refuses a user who may not access a job's files.
+    pub(super) fn check_may_access_files(&self, job: &Job) -> Result<(), Refusal> {
+        if self.has_role_for_job(job, Role::Operator) {
+            return Ok(());
+        }
+        let message =
+            "only the owner of the job, or an operator of its workspace, may access its files";
+        Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message))
+    }
+
     /// The role that the user needs to access the files at `place`, and the workspace in which it
     /// is needed.
     pub(super) fn role_for_files(
@@ -127,13 +147,11 @@ impl Api {
         }
         self.check_not_archived(view, place.job_id).await?;
         let (id, job) = view.job(place.job_id)?;
-        if !view.has_role_for_job(job, Role::Operator) {
-            let message = "only the owner of the job, or an operator of its workspace, may \
-                           access its files";
-            return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
-        }
+        view.check_may_access_files(job)?;
         // Older clients send only `task_index`. It is used if `task` is absent.
-        let task = task_position(job, place.task, place.task_index)?;
+        let is_default_output = place.root() == v1::FileRoot::Output && place.task_index == 0;
+        let results_task = job.batch_results_task().filter(|_| is_default_output);
+        let task = task_position(job, place.task.or(results_task), place.task_index)?;
         let attempt_location =
             self.locate_attempt(view, id, job, task, AttemptNumber(place.attempt))?;
         let assignment_location = assignment_on_node(view, &attempt_location, &place.node)?;
