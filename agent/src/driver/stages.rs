@@ -162,6 +162,7 @@ impl EventLoop {
             ShimEvent::Reaped => {
                 let is_saving = self.staging.saving.contains_key(&id) || self.request_save(id);
                 if is_saving {
+                    self.automaton_inputs.push_back(Input::Saving(id));
                     return;
                 }
             }

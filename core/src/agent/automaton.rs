@@ -106,6 +106,7 @@ impl AgentAutomaton {
             Input::DiskLimitExceeded(id) => self.on_disk_limit_exceeded(id, &mut effects),
             Input::Checkpoint(id, report) => self.on_checkpoint(id, &report, &mut effects),
             Input::CheckpointProgress(id) => self.on_checkpoint_progress(id, &mut effects),
+            Input::Saving(id) => self.on_saving(id, &mut effects),
             Input::Progress(id, progress) => self.on_progress(id, progress, &mut effects),
             Input::Stall { id, position, report: stall } => {
                 self.on_stall_report(id, position, stall, &mut effects);
@@ -315,6 +316,15 @@ impl AgentAutomaton {
             ShimEvent::Reaped => return self.on_reaped(id, effects),
         };
         self.queue_reports(id, reports, effects);
+    }
+
+    /// Reports the exit that a dead shim could not record. That must not wait for the save: a
+    /// managed checkpoint is saved only after the whole gang has exited.
+    fn on_saving(&mut self, id: AssignmentId, effects: &mut Effects) {
+        let record = self.persistent.records.get_mut(&id);
+        if let Some(report) = record.and_then(|record| record.record_unaccounted_exits()) {
+            self.queue_reports(id, [report], effects);
+        }
     }
 
     /// Records that a GPU of an assignment has failed, and kills the assignment if the fault is

@@ -55,6 +55,9 @@ pub enum Input {
     Checkpoint(AssignmentId, CheckpointReport),
     /// The job has reported progress in writing a checkpoint.
     CheckpointProgress(AssignmentId),
+    /// No process of the assignment remains, but [`ShimEvent::Reaped`] follows only after its data
+    /// is saved.
+    Saving(AssignmentId),
     /// The assignment exceeds its disk limit, and must be killed.
     DiskLimitExceeded(AssignmentId),
     /// The ranks of an assignment have stalled or resumed.

@@ -363,17 +363,22 @@ impl AssignmentRecord {
         self.transition_to(AssignmentState::Exited);
     }
 
+    /// Records the tasks that have started as exited, without a status. No process may remain.
+    pub(super) fn record_unaccounted_exits(&mut self) -> Option<ReportKind> {
+        let cause = self.stop.map_or(ExitCause::Lost(LostReason::Shim), |stop| stop.cause);
+        let unaccounted_count = self.started_count.saturating_sub(self.exited_count) as usize;
+        let details = std::iter::repeat_n(ExitDetails::without_status(cause), unaccounted_count);
+        (unaccounted_count > 0).then(|| ReportKind::Exited(self.record_exits(details)))
+    }
+
     /// Records that no process remains, and reports every task that is not accounted for yet.
     pub(super) fn on_reaped(&mut self) -> Vec<ReportKind> {
         let shim_lost = ExitCause::Lost(LostReason::Shim);
         let (cause, is_from_desired_set) =
             self.stop.map_or((shim_lost, false), |stop| (stop.cause, stop.is_from_desired_set));
         let mut reports = Vec::new();
-        if self.exited_count < self.started_count {
-            let unaccounted_count = (self.started_count - self.exited_count) as usize;
-            let details =
-                std::iter::repeat_n(ExitDetails::without_status(cause), unaccounted_count);
-            reports.push(ReportKind::Exited(self.record_exits(details)));
+        if let Some(report) = self.record_unaccounted_exits() {
+            reports.push(report);
         } else if !is_from_desired_set && self.is_unfinished() {
             reports.extend(self.on_failed_before_start(cause));
         }

@@ -123,3 +123,14 @@ fn a_full_disk_overrides_the_exit_status_that_the_shim_reports() {
     step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::FinishKill);
     assert_eq!(take_reports(&mut world), ["0: exited 0#1 DiskFull", "0: reaped"]);
 }
+
+#[test]
+fn the_exit_that_a_dead_shim_cannot_record_is_reported_before_the_save() {
+    let mut world = world_with_running_task(Isolation::Fenced, 1);
+    step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::Die);
+    world.node.step_shim(FIRST_ASSIGNMENT, ShimStep::FinishKill, world.now_ms);
+    world.step(Input::Saving(FIRST_ASSIGNMENT));
+    assert_eq!(take_reports(&mut world), ["0: exited 0#1 Lost(Shim)"]);
+    world.deliver_all_events();
+    assert_eq!(take_reports(&mut world), ["0: reaped"]);
+}
