@@ -277,7 +277,11 @@ pub const MUTANTS: &[Mutant] = &[
         "nodes do not learn that a holder of their part was lost",
         "checkpoint_work_announced",
     ),
-    mutant("replica_not_read", "attempts resume only from origins", "safe_checkpoints_survive"),
+    mutant(
+        "replica_not_read",
+        "attempts resume only from durable checkpoints",
+        "safe_checkpoints_survive",
+    ),
     mutant(
         "safe_before_replica",
         "a checkpoint is safe as soon as its replicas are requested",

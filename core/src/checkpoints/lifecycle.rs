@@ -49,6 +49,7 @@ impl TaskCheckpoints {
             let checkpoints = self.checkpoints.iter();
             checkpoints
                 .filter(|checkpoint| checkpoint.is_resumable() && checkpoint.is_available(state))
+                .filter(|checkpoint| !mutant!("replica_not_read") || checkpoint.is_durable())
         };
         let newest = available().next()?;
         let bypassed = available()

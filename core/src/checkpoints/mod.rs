@@ -26,7 +26,6 @@ pub use work::{
     ResumePlan, ResumePoint, SaveStatus,
 };
 
-use crate::mutant;
 use crate::state::State;
 use minicbor::{Decode, Encode};
 use std::collections::BTreeSet;
@@ -340,11 +339,8 @@ impl ManagedCheckpoint {
     /// Whether each part can be read now.
     #[must_use]
     pub fn is_available(&self, state: &State) -> bool {
-        let is_readable = |part: &Part| {
-            let mut holders = part.reachable_holders(state);
-            part.durable.is_some()
-                || holders.any(|holder| !mutant!("replica_not_read") || holder == part.origin)
-        };
+        let is_readable =
+            |part: &Part| part.durable.is_some() || part.reachable_holders(state).next().is_some();
         self.is_complete && self.parts_with_files().all(is_readable)
     }
 

@@ -43,13 +43,14 @@ enum StorageCondition {
 }
 
 impl World {
-    /// Gives managed checkpoints to most gangs, and to some other jobs.
+    /// Gives managed checkpoints to many jobs.
     pub(crate) fn maybe_manage_checkpoints(
         &mut self,
         compiled: &mut CompiledJob,
         behavior: &mut JobBehavior,
     ) {
-        let permille = if compiled.shape.is_single_node() { 250 } else { 700 };
+        // Arrays get them rarely, since their many long tasks would prolong the run.
+        let permille = if compiled.array.is_some() { 100 } else { 600 };
         if !self.scenario.has_managed_checkpoints || !self.rng.chance_permille(permille) {
             return;
         }
@@ -58,7 +59,7 @@ impl World {
             Some(vec![MANAGED_CHECKPOINTS.into(), SAVE.into()]);
         // The tasks must run long enough to save a few checkpoints.
         let (run_min_ms, run_max_ms) = behavior.run_time_range_ms;
-        behavior.run_time_range_ms = (run_min_ms.max(3_000), run_max_ms.max(15_000));
+        behavior.run_time_range_ms = (run_min_ms.max(3_000), run_max_ms.max(12_000));
     }
 
     /// Sends a node its work. Unlike a real leader, it also repeats unchanged work, since the
@@ -115,9 +116,10 @@ impl World {
             let mut warnings = catalog.tasks.iter().flat_map(|(_, record)| &record.warning);
             warnings.any(|warning| warning.problem == problem)
         };
-        let has_bypassed = catalog.tasks.iter().any(|(_, record)| {
-            record.checkpoints.iter().any(|checkpoint| checkpoint.was_bypassed)
-        });
+        let has_bypassed = catalog
+            .tasks
+            .iter()
+            .any(|(_, record)| record.checkpoints.iter().any(|checkpoint| checkpoint.was_bypassed));
         let points = [
             ("checkpoint bypassed", has_bypassed),
             ("checkpoint lost", has_problem(CheckpointProblem::Lost)),

@@ -9,7 +9,7 @@ use crate::shim::Shim;
 use crate::world::{Phase, World};
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
-use yard_core::agent::AssignmentId;
+use yard_core::agent::{AssignmentId, Input};
 use yard_core::checkpoints::{CheckpointEvent, ResumePoint, SaveStatus};
 
 /// The interval at which a stage checks whether it can finish.
@@ -34,7 +34,7 @@ impl World {
         };
         let is_finished = if work == ShimWork::PreparationFinished && shim.is_active() {
             self.try_restore(machine_index, id)
-        } else if work == ShimWork::Reaped && !shim.is_reaped {
+        } else if work == ShimWork::Reaped && !shim.is_reaped && shim.started_count > 0 {
             self.is_save_finished(machine_index, id)
         } else {
             true
@@ -105,6 +105,7 @@ impl World {
         if self.phase == Phase::InjectingFaults && self.rng.chance_permille(10) {
             return true;
         }
+        self.step_agent(machine_index, Input::Saving(id));
         let Some(host) = &mut self.machines[machine_index].agent else { return false };
         let worker = &mut host.checkpoint_worker;
         let progress = worker.activities.entry(Activity::Save(id)).or_insert_with(|| {
