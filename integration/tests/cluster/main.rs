@@ -49,6 +49,7 @@ mod log_converter;
 mod logs_and_files;
 mod managed_checkpoint_advice;
 mod managed_checkpoint_files;
+mod managed_checkpoints;
 mod manual;
 mod manual_setup;
 mod members;

@@ -221,6 +221,8 @@ impl FakeAgent {
                         | CoordinatorMessageKind::Evacuate(_)
                         | CoordinatorMessageKind::Members(_)
                         | CoordinatorMessageKind::Pong(_)
+                        | CoordinatorMessageKind::CheckpointWork(_)
+                        | CoordinatorMessageKind::SpareAssignments(_)
                         | CoordinatorMessageKind::Setup(_) => (),
                     }
                 }
