@@ -489,6 +489,7 @@ impl World {
 
     /// Audits the state and advances the run's phase. Runs once or twice per simulated second.
     fn supervise_run(&mut self) {
+        self.maybe_cut_power_of_all_holders();
         self.update_machine_faults();
         self.supervise_checkpoints();
         // While nothing is applied, an occasional audit is enough.

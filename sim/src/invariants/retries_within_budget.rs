@@ -3,12 +3,12 @@
 //! the task's attempts. Part of guarantee P9 (see the parent module).
 //!
 //! A *growth fault* is a user fault in the first attempt after an elastic gang has grown, if the
-//! first node to fail had a new assignment. It is excusable: the cluster need not charge it to the
-//! budget.
+//! first node to fail had a new assignment, or had lost its old one while the gang was stopping. It
+//! is excusable: the cluster need not charge it to the budget.
 
 use super::{ApplyStep, Invariant, Observation};
 use crate::ground_truth::GroundTruth;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use yard_common::ExitCause;
 use yard_common::cause::Fault;
 use yard_common::id::{AllocationId, TaskId};
@@ -36,6 +36,8 @@ pub struct RetriesWithinBudget {
     /// For each allocation, the simulated machine that first reported a failure of it. A machine's
     /// index equals the id of its node.
     first_failed_machines: BTreeMap<AllocationId, usize>,
+    /// The allocations that have lost their assignments on a machine, with that machine.
+    lost_machines: BTreeSet<(AllocationId, usize)>,
 }
 
 impl Invariant for RetriesWithinBudget {
@@ -66,6 +68,9 @@ impl Invariant for RetriesWithinBudget {
                     for index in tasks.indices() {
                         self.check_task_state(step, TaskId { job: *job, index }, *state)?;
                     }
+                }
+                Event::AssignmentsLost { allocation, node } => {
+                    self.lost_machines.insert((*allocation, node.0 as usize));
                 }
                 _ => {}
             }
@@ -102,6 +107,7 @@ impl RetriesWithinBudget {
                 let machine_index = self.first_failed_machines.get(&allocation);
                 machine_index.is_some_and(|machine_index| {
                     has_new_assignment(truth, *machine_index, old_allocation, allocation)
+                        || self.lost_machines.contains(&(old_allocation, *machine_index))
                 })
             });
         match cause.fault() {

@@ -19,10 +19,15 @@ use yard_core::checkpoints::ManagedCheckpoint;
 use yard_core::event::Event;
 use yard_core::state::State;
 
+/// How often the tasks in which no node is involved are checked. They are many, and rarely change.
+const FULL_CHECK_INTERVAL_ENTRIES: u64 = 64;
+
 /// Tracks the checkpoint that was last shown as safe for each task.
 #[derive(Debug, Default)]
 pub struct SafeCheckpointsSurvive {
     shown: BTreeMap<TaskId, ShownCheckpoint>,
+    /// The tasks in which a node was involved after the previous command.
+    active_tasks: BTreeSet<TaskId>,
 }
 
 #[derive(Debug)]
@@ -46,38 +51,49 @@ impl Invariant for SafeCheckpointsSurvive {
         let Observation::CommandApplied(apply_step) = observation else { return Ok(()) };
         let state = apply_step.state;
         let copies = &truth.checkpoint_copies;
-        self.track_safe_checkpoints(state, copies)?;
-        for event in &apply_step.result.events {
+        let events = &apply_step.result.events;
+        for event in events {
             if let Event::JobArchived(job) = event {
                 self.shown.retain(|task, _| task.job != *job);
-            } else if let Event::AllocationGranted { job, tasks, .. } = event {
-                let task = TaskId { job: *job, index: tasks.first };
-                self.shown
-                    .get(&task)
-                    .map_or(Ok(()), |shown| shown.check_resume(state, task, copies))?;
             }
         }
-        self.shown.iter().try_for_each(|(task, shown)| shown.check_kept(state, *task, copies))
+        let active_tasks = state.checkpoints.by_node.iter().map(|((_, task), ())| *task).collect();
+        let mut tasks = std::mem::replace(&mut self.active_tasks, active_tasks);
+        tasks.extend(&self.active_tasks);
+        if apply_step.log_index.is_multiple_of(FULL_CHECK_INTERVAL_ENTRIES) {
+            tasks.extend(self.shown.keys());
+        }
+        tasks.into_iter().try_for_each(|task| self.track_and_check(state, task, copies))?;
+        for event in events {
+            if let Event::AllocationGranted { job, tasks, .. } = event
+                && let task = (TaskId { job: *job, index: tasks.first })
+                && let Some(shown) = self.shown.get(&task)
+            {
+                shown.check_resume(state, task, copies)?;
+            }
+        }
+        Ok(())
     }
 }
 
 impl SafeCheckpointsSurvive {
-    fn track_safe_checkpoints(
+    fn track_and_check(
         &mut self,
         state: &State,
+        task: TaskId,
         copies: &CheckpointCopies,
     ) -> Result<(), String> {
-        for (task, record) in state.checkpoints.tasks.iter() {
-            let Some(safe) = record.newest_safe() else { continue };
-            let shown = self.shown.entry(*task).or_insert_with(|| ShownCheckpoint::new(safe));
+        let record = state.checkpoints.tasks.get(&task);
+        if let Some(safe) = record.and_then(|record| record.newest_safe()) {
+            let shown = self.shown.entry(task).or_insert_with(|| ShownCheckpoint::new(safe));
             if safe.number > shown.number || safe.number < shown.number && !shown.survives(copies) {
                 *shown = ShownCheckpoint::new(safe);
             }
             if safe.number == shown.number {
-                shown.add_listed_places(*task, safe, copies)?;
+                shown.add_listed_places(task, safe, copies)?;
             }
         }
-        Ok(())
+        self.shown.get(&task).map_or(Ok(()), |shown| shown.check_kept(state, task, copies))
     }
 }
 

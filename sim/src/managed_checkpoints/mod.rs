@@ -18,7 +18,8 @@ pub use copies::{ArchiveKey, CheckpointCopies, Place};
 use crate::clock::US_PER_SECOND;
 use crate::ground_truth::JobBehavior;
 use crate::leader::{Proposal, Waiter};
-use crate::message::{Message, Party};
+use crate::machine::PowerState;
+use crate::message::{Event, FaultEvent, Message, Party};
 use crate::rng::hash_words;
 use crate::world::{Phase, World};
 use std::rc::Rc;
@@ -127,6 +128,33 @@ impl World {
         ];
         for (point, _) in points.into_iter().filter(|(_, is_reached)| *is_reached) {
             self.record_coverage(point);
+        }
+    }
+
+    /// Occasionally cuts the power of all nodes that hold a part of a safe checkpoint which is not
+    /// durable yet, as the outage of a rack can. Independent faults rarely do that.
+    pub(crate) fn maybe_cut_power_of_all_holders(&mut self) {
+        if !self.scenario.has_managed_checkpoints || !self.draw_checkpoint_fault(30) {
+            return;
+        }
+        let Some(member_index) = self.up_to_date_member_index() else { return };
+        let records = self.members[member_index].state.checkpoints.tasks.iter();
+        let holders = records
+            .filter(|(_, record)| record.attempt.is_some())
+            .filter_map(|(_, record)| record.newest_safe())
+            .flat_map(|checkpoint| checkpoint.parts_with_files())
+            .find(|part| part.durable.is_none())
+            .map(|part| part.holders.clone());
+        for machine_index in holders.into_iter().flatten().map(|holder| holder.0 as usize) {
+            if self.machines[machine_index].power == PowerState::On {
+                self.ground_truth.record_local_fault(machine_index, self.now_us);
+                self.cut_power(machine_index);
+                let outage_us = self.rng.between(20, 90) * US_PER_SECOND;
+                self.schedule_after(
+                    outage_us,
+                    Event::Fault(FaultEvent::BootMachine(machine_index)),
+                );
+            }
         }
     }
 
