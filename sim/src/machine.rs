@@ -57,7 +57,7 @@ pub struct Machine {
     /// Whether a current agent reports that it supports managed checkpoints.
     pub supports_managed_checkpoints: bool,
     /// The node's generation in the latest work for managed checkpoints. Older work is ignored,
-    /// since a real stream is ordered, and a real leader confirms its leadership before it sends any.
+    /// since a real stream is ordered, and starts with a confirmation of the leadership.
     pub checkpoint_generation: Generation,
     /// How the current inventory differs from the original hardware.
     pub inventory_change: InventoryChange,

@@ -46,7 +46,7 @@ pub enum CheckpointEvent {
 /// What happened to a part. Each text is the cause, for users.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum PartEvent {
-    /// The origin has written the archive. While the checkpoint is incomplete, it may write another.
+    /// The origin has written the archive. Until the checkpoint is complete, it may write another.
     #[n(0)]
     Captured(#[n(0)] Archive),
     /// The job has deleted or overwritten the files before the origin could capture them.
