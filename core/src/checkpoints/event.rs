@@ -46,7 +46,7 @@ pub enum CheckpointEvent {
 /// What happened to a part. Each text is the cause, for users.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum PartEvent {
-    /// The origin has written the archive. While the checkpoint is incomplete, it may write another.
+    /// The origin has written the archive. Until the checkpoint is complete, it may write another.
     #[n(0)]
     Captured(#[n(0)] Archive),
     /// The job has deleted or overwritten the files before the origin could capture them.
@@ -97,7 +97,8 @@ impl TaskCheckpoints {
         let Some(part) = checkpoint.parts.get_mut(id.position as usize) else { return };
         let is_capturing = !checkpoint.is_complete && part.origin == node;
         let is_replicating = part.replica_target == Some(node);
-        let is_uploading = part.holders.contains(&node) && part.durable.is_none();
+        let is_uploading =
+            checkpoint.is_complete && part.holders.contains(&node) && part.durable.is_none();
         match event {
             PartEvent::Captured(archive) if is_capturing => {
                 part.archive = Some(*archive);

@@ -104,6 +104,10 @@ pub struct CurrentAttempt {
     /// Whether one of those nodes has files that no capture has included, such as a final model.
     #[n(8)]
     pub has_new_files: bool,
+    /// The value of [`TaskCheckpoints::save_status`] in the nodes' work. It is stored, so that the
+    /// nodes are notified only when it changes.
+    #[n(9)]
+    pub announced_status: SaveStatus,
     /// The number of the checkpoint that it starts from, among those of `checkpoint.from`.
     #[n(10)]
     pub source_number: Option<u64>,
