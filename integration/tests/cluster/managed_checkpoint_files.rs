@@ -2,7 +2,8 @@
 //! `checkpoint.from`.
 
 use crate::exit_code;
-use crate::world::{COORDINATOR, Cluster, await_true};
+use crate::multi_host::hosts::MultiHostCluster;
+use crate::world::{Cluster, Home, await_true};
 use std::fs;
 use std::path::PathBuf;
 
@@ -30,47 +31,47 @@ const SHARDED_SCRIPT: &str = r#"
     yard report --checkpoint step-7 --step 7
     exit 3"#;
 
-fn write_job_file(cluster: &Cluster, fields: &str, script: &str) {
+fn write_job_file(home: &Home, fields: &str, script: &str) {
     let lines = SAVE_FUNCTION.lines().chain(script.lines()).filter(|line| !line.is_empty());
     let command: String = lines.map(|line| format!("  {}\n", line.trim())).collect();
     let job_file =
         format!("resources: {{cpus: 0.1, memory: 64MiB}}\n{fields}\ncommand: |\n{command}");
-    fs::write(work_path(cluster, "job.yaml"), job_file).expect("the disk has free space");
+    fs::write(work_path(home, "job.yaml"), job_file).expect("the disk has free space");
 }
 
 /// Submits a job that runs `script`, and returns its id.
-fn submit(cluster: &Cluster, fields: &str, script: &str) -> String {
-    write_job_file(cluster, fields, script);
-    stdout_of(cluster, &["submit", "job.yaml"]).trim().into()
+fn submit(home: &Home, fields: &str, script: &str) -> String {
+    write_job_file(home, fields, script);
+    stdout_of(home, &["submit", "job.yaml"]).trim().into()
 }
 
-fn wait(cluster: &Cluster, job: &str) -> i32 {
-    cluster.wait(job.parse().expect("a job's id is a number"))
+fn wait(home: &Home, job: &str) -> i32 {
+    home.yard(&["wait", job, "--timeout", "1m"]).run().exit_code
 }
 
-fn stdout_of(cluster: &Cluster, args: &[&str]) -> String {
-    cluster.yard(args).run_ok().stdout
+fn stdout_of(home: &Home, args: &[&str]) -> String {
+    home.yard(args).run_ok().stdout
 }
 
-fn work_path(cluster: &Cluster, path: &str) -> PathBuf {
-    cluster.home.work_dir().join(path)
+fn work_path(home: &Home, path: &str) -> PathBuf {
+    home.work_dir().join(path)
 }
 
-fn read(cluster: &Cluster, path: &str) -> String {
-    fs::read_to_string(work_path(cluster, path)).unwrap_or_else(|error| panic!("{path}: {error}"))
+fn read(home: &Home, path: &str) -> String {
+    fs::read_to_string(work_path(home, path)).unwrap_or_else(|error| panic!("{path}: {error}"))
 }
 
-fn names_in(cluster: &Cluster, directory: &str) -> Vec<String> {
-    let entries = fs::read_dir(work_path(cluster, directory)).expect("the directory exists");
+fn names_in(home: &Home, directory: &str) -> Vec<String> {
+    let entries = fs::read_dir(work_path(home, directory)).expect("the directory exists");
     let mut names: Vec<String> =
         entries.flatten().map(|entry| entry.file_name().to_string_lossy().into()).collect();
     names.sort();
     names
 }
 
-fn await_stored_parts(cluster: &Cluster, count: u64) {
+fn await_stored_parts(home: &Home, count: u64) {
     await_true(&format!("the coordinator stores {count} parts"), || {
-        let status = cluster.json(&["cluster", "status"]);
+        let status = home.yard(&["cluster", "status", "-o", "json"]).run_ok().json();
         status["replication"]["kinds"]["checkpoints"]["items"] == count
     });
 }
@@ -78,58 +79,61 @@ fn await_stored_parts(cluster: &Cluster, count: u64) {
 #[test]
 fn checkpoint_of_a_failed_gang_is_downloaded_continued_and_backed_up() {
     let cluster = Cluster::start(2);
-    let job = submit(&cluster, &format!("nodes: 2\n{PUBLISHED}"), SHARDED_SCRIPT);
-    assert_eq!(wait(&cluster, &job), 3);
+    let home = &cluster.home;
+    let job = submit(home, &format!("nodes: 2\n{PUBLISHED}"), SHARDED_SCRIPT);
+    assert_eq!(wait(home, &job), 3);
     let checkpoint = format!("{job}:checkpoint");
-    cluster.yard(&["files", "ls", &job]).run_ok().assert_stdout_has(&["checkpoint"]);
+    home.yard(&["files", "ls", &job]).run_ok().assert_stdout_has(&["checkpoint"]);
 
-    let retry = cluster.yard(&["retry", &job]).run_ok();
+    let retry = home.yard(&["retry", &job]).run_ok();
     retry.assert_stderr_has(&[&format!("continues from the newest checkpoint of job {job}")]);
     let retry_job = retry.stdout.trim();
-    assert_eq!(wait(&cluster, retry_job), 0);
-    let logs = cluster.yard(&["logs", retry_job]).run_ok();
+    assert_eq!(wait(home, retry_job), 0);
+    let logs = home.yard(&["logs", retry_job]).run_ok();
     assert_eq!(logs.stdout.matches("resumed 7: shard0 shard1\n").count(), 2, "{logs}");
     logs.assert_stderr_has(&[&format!("resumes from step-7 (step 7) of job {job}")]);
 
     let inputs = format!("inputs: {{start: '{checkpoint}'}}");
-    let consumer = submit(&cluster, &inputs, "cat $YARD_INPUT_START/step-7/*");
-    assert_eq!(wait(&cluster, &consumer), 0);
-    let logs = cluster.yard(&["logs", &consumer]).run_ok();
+    let consumer = submit(home, &inputs, "cat $YARD_INPUT_START/step-7/*");
+    assert_eq!(wait(home, &consumer), 0);
+    let logs = home.yard(&["logs", &consumer]).run_ok();
     assert_eq!(logs.stdout, "rank0\nshard0\nshard1\n");
 
-    await_stored_parts(&cluster, 2);
+    await_stored_parts(home, 2);
     cluster.kill("n1");
     cluster.kill("n2");
-    let download = cluster.yard(&["files", "get", &checkpoint]).run_ok();
+    let download = home.yard(&["files", "get", &checkpoint]).run_ok();
     download.assert_stderr_has(&["step 7", "different versions of step-7/config", "3 files"]);
-    assert_eq!(names_in(&cluster, "checkpoint"), ["step-7"]);
-    assert_eq!(read(&cluster, "checkpoint/step-7/config"), "rank0\n");
-    assert_eq!(read(&cluster, "checkpoint/step-7/shard-1"), "shard1\n");
-    let second_download = cluster.yard(&["files", "get", &checkpoint]).run();
+    assert_eq!(names_in(home, "checkpoint"), ["step-7"]);
+    assert_eq!(read(home, "checkpoint/step-7/config"), "rank0\n");
+    assert_eq!(read(home, "checkpoint/step-7/shard-1"), "shard1\n");
+    let second_download = home.yard(&["files", "get", &checkpoint]).run();
     second_download.assert_stderr_has(&["it has other files"]);
 
-    let backup = cluster.yard(&["cluster", "snapshot", "save", "backup"]).run_ok();
+    let backup = home.yard(&["cluster", "snapshot", "save", "backup"]).run_ok();
     assert!(backup.to_string().contains("2 checkpoint parts"), "{backup}");
 }
 
 #[test]
-fn checkpoint_without_a_durable_copy_is_read_from_an_intact_holder() {
-    let cluster = Cluster::start(2);
-    let settings_path = cluster.dev_path("coordinator.toml");
+fn checkpoint_without_a_durable_copy_is_read_from_an_intact_holder_as_root() {
+    let mut hosts = MultiHostCluster::start(2);
+    let settings_path = hosts.home.path("m1.toml");
     let settings = fs::read_to_string(&settings_path).expect("the file exists");
     fs::write(settings_path, settings + "evacuated_mib = 0\n").expect("the test owns the file");
-    cluster.kill(COORDINATOR);
-    cluster.start_stopped_daemons();
+    hosts.kill_coordinator(1);
+    hosts.start_coordinator(1);
+    hosts.await_coordinators();
+    let home = &hosts.home;
     let script = "seq 200000 > $YARD_CHECKPOINT_DIR/tail; save 1";
-    let job = submit(&cluster, &format!("place: {{only_nodes: [n1, n2]}}\n{PUBLISHED}"), script);
-    assert_eq!(wait(&cluster, &job), 0);
+    let job = submit(home, PUBLISHED, script);
+    assert_eq!(wait(home, &job), 0);
     let expected: String = (1..=200_000).map(|number| format!("{number}\n")).collect();
     let path = format!("{job}:checkpoint/tail");
-    let range = stdout_of(&cluster, &["files", "cat", &path, "--offset", "4", "--len", "4"]);
+    let range = stdout_of(home, &["files", "cat", &path, "--offset", "4", "--len", "4"]);
     assert_eq!(range, "3\n4\n");
 
     let flip_last_byte = |node: &str| {
-        let directory = cluster.dev_path(&format!("{node}/checkpoints"));
+        let directory = home.path(&format!("{node}/agent/checkpoints"));
         let archive = fs::read_dir(directory).ok().and_then(|mut entries| entries.next()?.ok());
         let archive = archive.expect("the node holds the part").path();
         let mut bytes = fs::read(&archive).expect("the test can read the archive");
@@ -139,10 +143,10 @@ fn checkpoint_without_a_durable_copy_is_read_from_an_intact_holder() {
     // Damage each copy alone, and then both.
     for flipped_nodes in [&["n1"][..], &["n1", "n2"]] {
         flipped_nodes.iter().for_each(|node| flip_last_byte(node));
-        assert!(stdout_of(&cluster, &["files", "cat", &path]) == expected, "{flipped_nodes:?}");
+        assert!(stdout_of(home, &["files", "cat", &path]) == expected, "{flipped_nodes:?}");
     }
     flip_last_byte("n1");
-    let result = cluster.yard(&["files", "cat", &path]).run_expecting(exit_code::NOT_FOUND);
+    let result = home.yard(&["files", "cat", &path]).run_expecting(exit_code::NOT_FOUND);
     result.assert_stderr_has(&["node n1: its copy is damaged", "node n2: its copy is damaged"]);
     assert_eq!(result.stdout, "");
 }
@@ -150,6 +154,7 @@ fn checkpoint_without_a_durable_copy_is_read_from_an_intact_holder() {
 #[test]
 fn running_job_has_its_kept_steps_and_a_finished_one_its_final_files() {
     let cluster = Cluster::start(1);
+    let home = &cluster.home;
     let script = r#"
         for step in 1 2; do
           until [ -e go-$step ]; do sleep 0.02; done
@@ -157,80 +162,82 @@ fn running_job_has_its_kept_steps_and_a_finished_one_its_final_files() {
         done
         until [ -e go-3 ]; do sleep 0.02; done
         echo final > $YARD_CHECKPOINT_DIR/model"#;
-    let job = submit(&cluster, PUBLISHED, script);
+    let job = submit(home, PUBLISHED, script);
     let checkpoint = format!("{job}:checkpoint");
     let open_gate = |number: u64| {
-        fs::write(work_path(&cluster, &format!("go-{number}")), "").expect("the disk has space");
+        fs::write(work_path(home, &format!("go-{number}")), "").expect("the disk has space");
     };
     await_true("the job runs, and has no checkpoint", || {
-        cluster.yard(&["files", "ls", &checkpoint]).run().stderr.contains("has no checkpoint")
+        home.yard(&["files", "ls", &checkpoint]).run().stderr.contains("has no checkpoint")
     });
     for step in [1, 2] {
         open_gate(step);
-        await_stored_parts(&cluster, step);
+        await_stored_parts(home, step);
     }
-    cluster.yard(&["files", "get", &checkpoint, "newest"]).run_ok();
-    assert_eq!(names_in(&cluster, "newest"), ["step-2"]);
-    cluster.yard(&["files", "get", &format!("{checkpoint}@1/step-1/weights")]).run_ok();
-    assert_eq!(read(&cluster, "weights"), "weights 1 of task 0\n");
-    let result = cluster.yard(&["files", "ls", &format!("{checkpoint}@5")]);
+    home.yard(&["files", "get", &checkpoint, "newest"]).run_ok();
+    assert_eq!(names_in(home, "newest"), ["step-2"]);
+    home.yard(&["files", "get", &format!("{checkpoint}@1/step-1/weights")]).run_ok();
+    assert_eq!(read(home, "weights"), "weights 1 of task 0\n");
+    let result = home.yard(&["files", "ls", &format!("{checkpoint}@5")]);
     result.run_expecting(exit_code::NOT_FOUND).assert_stderr_has(&["the kept steps are 2, 1"]);
 
     // An interrupted download is resumed only from the same checkpoint.
-    let marker_path = work_path(&cluster, "newest/.yard-checkpoint");
+    let marker_path = work_path(home, "newest/.yard-checkpoint");
     fs::write(marker_path, format!("{job}[0]:checkpoint@2#2")).expect("the disk has space");
-    let result = cluster.yard(&["files", "get", &format!("{checkpoint}@1"), "newest"]).run();
+    let result = home.yard(&["files", "get", &format!("{checkpoint}@1"), "newest"]).run();
     result.assert_stderr_has(&["an incomplete download of"]);
-    cluster.yard(&["files", "get", &checkpoint, "newest"]).run_ok();
-    assert_eq!(names_in(&cluster, "newest"), ["step-2"]);
+    home.yard(&["files", "get", &checkpoint, "newest"]).run_ok();
+    assert_eq!(names_in(home, "newest"), ["step-2"]);
 
     open_gate(3);
-    assert_eq!(wait(&cluster, &job), 0);
-    cluster.yard(&["files", "get", &checkpoint]).run_ok();
-    assert_eq!(names_in(&cluster, "checkpoint"), ["model", "step-2"]);
+    assert_eq!(wait(home, &job), 0);
+    home.yard(&["files", "get", &checkpoint]).run_ok();
+    assert_eq!(names_in(home, "checkpoint"), ["model", "step-2"]);
 }
 
 #[test]
 fn retried_tasks_continue_from_their_own_checkpoints() {
     let cluster = Cluster::start(1);
+    let home = &cluster.home;
     let script = r#"
         if [ -e retried ]; then cat "$YARD_RESUME_FROM/weights"; exit 0; fi
         [ $YARD_TASK_INDEX = 5 ] || save 1
         exit 1"#;
-    let job = submit(&cluster, &format!("array: 3-5\n{PUBLISHED}"), script);
-    assert_ne!(wait(&cluster, &job), 0);
+    let job = submit(home, &format!("array: 3-5\n{PUBLISHED}"), script);
+    assert_ne!(wait(home, &job), 0);
     let path = format!("{job}[4]:checkpoint/step-1/weights");
-    assert_eq!(stdout_of(&cluster, &["files", "cat", &path]), "weights 1 of task 4\n");
+    assert_eq!(stdout_of(home, &["files", "cat", &path]), "weights 1 of task 4\n");
 
-    fs::write(work_path(&cluster, "retried"), "").expect("the disk has space");
-    let retry_job = stdout_of(&cluster, &["retry", &format!("{job}[4-5]")]);
+    fs::write(work_path(home, "retried"), "").expect("the disk has space");
+    let retry_job = stdout_of(home, &["retry", &format!("{job}[4-5]")]);
     let retry_job = retry_job.trim();
-    assert_eq!(wait(&cluster, retry_job), 0);
-    let logs_of = |task: u32| cluster.yard(&["logs", &format!("{retry_job}[{task}]")]).run_ok();
+    assert_eq!(wait(home, retry_job), 0);
+    let logs_of = |task: u32| home.yard(&["logs", &format!("{retry_job}[{task}]")]).run_ok();
     assert_eq!(logs_of(4).stdout, "weights 1 of task 4\n");
     logs_of(5).assert_stderr_has(&[&format!("there is no checkpoint of job {job}[5]")]);
 
-    write_job_file(&cluster, &format!("checkpoint: {{mode: published, from: {job}}}"), "true");
-    cluster.yard(&["submit", "job.yaml"]).run().assert_stderr_has(&["has several tasks"]);
+    write_job_file(home, &format!("checkpoint: {{mode: published, from: {job}}}"), "true");
+    home.yard(&["submit", "job.yaml"]).run().assert_stderr_has(&["has several tasks"]);
 }
 
 #[test]
 fn job_does_not_start_from_a_job_without_a_checkpoint() {
     let cluster = Cluster::start(1);
-    let source = submit(&cluster, &format!("name: first\nhold: true\n{PUBLISHED}"), "exit 1");
+    let home = &cluster.home;
+    let source = submit(home, &format!("name: first\nhold: true\n{PUBLISHED}"), "exit 1");
     let from_source = "checkpoint: {mode: published, from: first}";
-    let job = submit(&cluster, from_source, "echo started");
-    cluster.yard(&["release", &source]).run_ok();
-    assert_ne!(wait(&cluster, &job), 0);
+    let job = submit(home, from_source, "echo started");
+    home.yard(&["release", &source]).run_ok();
+    assert_ne!(wait(home, &job), 0);
     let problem = format!("checkpoint.from: job {source} has no checkpoint");
-    cluster.yard(&["why", &job]).run().assert_stdout_has(&[&problem]);
+    home.yard(&["why", &job]).run().assert_stdout_has(&[&problem]);
     assert_eq!(cluster.json(&["show", &job])["attempt"], 1, "the failure is the job's fault");
 
-    let result = cluster.yard(&["submit", "job.yaml"]).run_expecting(exit_code::NOT_FOUND);
+    let result = home.yard(&["submit", "job.yaml"]).run_expecting(exit_code::NOT_FOUND);
     result.assert_stderr_has(&[&problem]);
-    let retry = cluster.yard(&["retry", &source]).run_ok();
+    let retry = home.yard(&["retry", &source]).run_ok();
     retry.assert_stderr_has(&["has no checkpoint, so the new job starts from the beginning"]);
-    write_job_file(&cluster, "checkpoint: {dir: /shared, from: first}", "true");
-    let result = cluster.yard(&["submit", "job.yaml"]).run_expecting(exit_code::USAGE);
+    write_job_file(home, "checkpoint: {dir: /shared, from: first}", "true");
+    let result = home.yard(&["submit", "job.yaml"]).run_expecting(exit_code::USAGE);
     result.assert_stderr_has(&["checkpoint.from", "remove dir"]);
 }

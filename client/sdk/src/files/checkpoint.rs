@@ -77,6 +77,7 @@ pub async fn describe(
 /// Runs `download`, which writes a located entry of a checkpoint to `target`. If that checkpoint is
 /// dropped meanwhile, starts again with the newest one.
 pub(super) async fn download_consistently(
+    cluster: &Cluster,
     files: &RemoteFiles<'_>,
     mut located: LocatedEntry,
     target: &Path,
@@ -94,6 +95,7 @@ pub(super) async fn download_consistently(
         if try_count == CHECKPOINT_TRIES_MAX || !files.is_checkpoint_replaced().await {
             return result;
         }
+        cluster.emit_note("the job has replaced this checkpoint; starting again".to_string());
         destination.discard().map_err(|error| destination.error(&error))?;
         located = files.locate().await?;
         try_count += 1;

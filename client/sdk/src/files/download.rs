@@ -190,7 +190,7 @@ async fn download_path(
         download_entry(cluster, files, located, target, layout).await
     };
     if files.is_checkpoint() {
-        download_consistently(files, located.clone(), target, download).await
+        download_consistently(cluster, files, located.clone(), target, download).await
     } else {
         download(located).await
     }
@@ -235,11 +235,17 @@ async fn download_entry(
         ));
     }
     if !layout.per_node || nodes_with_files.len() < 2 {
-        return Ok(notify_and_summarize(
-            cluster,
-            target,
-            download(files, located, target, DownloadOptions::default()).await?,
-        ));
+        let report = download(files, located, target, DownloadOptions::default()).await?;
+        if files.is_checkpoint()
+            && !report.missing.is_empty()
+            && files.is_checkpoint_replaced().await
+        {
+            // The download starts again, so the missing files are not reported.
+            let message = "the job replaces its checkpoints faster than they are downloaded";
+            let fix = "use a faster connection, or wait until the job has finished";
+            return Err(Error::new(ErrorKind::NotFound, message, fix));
+        }
+        return Ok(notify_and_summarize(cluster, target, report));
     }
     let mut total = Summary::default();
     // Report the unreadable nodes only once, with the first node's directory.
