@@ -134,7 +134,7 @@ def measure_small_files(yard: Yard) -> None:
         """The time from the submission until the job's command starts."""
         start = time.time()
         inputs = f'inputs={{data: "{job}:data"}}'
-        command = 'date +%s.%N; test -e "$YARD_INPUT_DATA/099/19999.bin"'
+        command = 'date +%s.%N; test -d "$YARD_INPUT_DATA/000"'
         return float(yard("run", "--set", inputs, "--", command)) - start
 
     # An input is not flushed, so tar does not flush either.
