@@ -160,6 +160,8 @@ class Demo:
         self.yard("why", self.job, show=True)
 
         first = self.attempt(1)
+        first_boot = min(rank["agent"] for rank in first)
+        check(submitted + ordered < first_boot, "the pool ordered one VM after the other")
         victim, survivor = first[0]["node"], first[1]["node"]
         kvm = "\nkvm\n" in (self.vms()[victim] / "command").read_text()
         killed, safe_step = self.kill(victim)

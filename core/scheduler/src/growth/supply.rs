@@ -43,6 +43,7 @@ const BUILT_IN_CAPABILITIES: &[&str] = &[
     capability::CHECKPOINT,
     capability::CHECKPOINT_RESUME,
     capability::CHECKPOINT_DIR_PER_TASK,
+    capability::MANAGED_CHECKPOINTS,
     capability::FENCING,
 ];
 
