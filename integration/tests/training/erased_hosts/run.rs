@@ -318,7 +318,9 @@ impl<'a> Run<'a> {
             if rng.in_range(0, 2) == 0 {
                 let node = self.hosts.node_name(*host);
                 self.hosts.yard(&["node", "confirm-dead", &node, "--yes"]).run_ok();
-                self.hosts.yard(&["node", "rm", &node, "--yes"]).run_ok();
+                wait_until("the node's attempt has ended", POLL_INTERVAL_MS, || {
+                    self.hosts.yard(&["node", "rm", &node, "--yes"]).run().exit_code == 0
+                });
             }
             self.hosts.erase_disk(*host);
         }
