@@ -244,6 +244,7 @@ mod tests {
             is_capture_due: false,
             exited_positions: BTreeSet::new(),
             has_new_files: false,
+            announced_status: yard_core::checkpoints::SaveStatus::Running,
             source_number: None,
         });
         let lost = v1::CheckpointWarning {
