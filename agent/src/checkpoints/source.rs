@@ -138,7 +138,7 @@ impl<'a> PartReader<'a> {
         let cause = match &source {
             Source::ThisNode => format!("node {}: {cause}", self.cluster.node_name),
             Source::Peer(holder) => format!("node {}: {cause}", holder.name),
-            Source::Bucket(_) => format!("the bucket: {cause}"),
+            Source::Bucket(_) => format!("direct download: {cause}"),
             Source::Coordinator(id, _) => format!("coordinator {id}: {cause}"),
         };
         tracing::warn!(task = %self.location.id.task, cause, "cannot read a copy of a checkpoint");

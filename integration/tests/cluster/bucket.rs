@@ -3,6 +3,7 @@
 
 use crate::provisioning::{create_local_pool, machines};
 use crate::world::bucket::{BucketKind, BucketServer};
+use crate::world::yard::CommandResult;
 use crate::world::{COORDINATOR, Cluster, await_some, await_true};
 use std::fs;
 
@@ -22,6 +23,7 @@ command: |
 /// Hard links make the output exceed 256 MiB, although its archive has only 6.9 MB.
 const LARGE_OUTPUT_SCRIPT: &str =
     "cd $YARD_OUTPUT_MODEL; seq 1000000 > weights; for n in $(seq 40); do ln weights $n; done";
+/// Tests set this after their uploads, which could exceed it on a busy machine.
 const SHORT_GRACE: &str = "bucket.delete_after = \"10s\"\n";
 
 /// A cluster with one node, and a bucket.
@@ -40,14 +42,20 @@ impl Fixture {
         let count_flag = format!("--coordinators={}", coordinators.len());
         let cluster = Cluster::start_with_flags(1, &[&count_flag]);
         let server = BucketServer::start(kind, &cluster.home.path("bucket"), "127.0.0.1");
-        for coordinator in coordinators {
-            let file = cluster.dev_path(&format!("{coordinator}.toml"));
+        let fixture = Fixture { cluster, server, coordinators };
+        fixture.restart_with(&(fixture.server.coordinator_settings() + settings));
+        fixture
+    }
+
+    /// Restarts all coordinators with additional settings.
+    fn restart_with(&self, settings: &str) {
+        for coordinator in self.coordinators {
+            let file = self.cluster.dev_path(&format!("{coordinator}.toml"));
             let old_settings = fs::read_to_string(&file).unwrap();
-            fs::write(file, server.coordinator_settings() + settings + &old_settings).unwrap();
-            cluster.kill(coordinator);
+            fs::write(file, format!("{settings}{old_settings}")).unwrap();
+            self.cluster.kill(coordinator);
         }
-        cluster.start_stopped_daemons();
-        Fixture { cluster, server, coordinators }
+        self.cluster.start_stopped_daemons();
     }
 
     fn stdout(&self, args: &[&str]) -> String {
@@ -79,7 +87,7 @@ impl Fixture {
         archives.into_iter().for_each(|archive| fs::remove_file(archive.unwrap().path()).unwrap());
     }
 
-    fn resume(&self, job: &str) -> crate::world::yard::CommandResult {
+    fn resume(&self, job: &str) -> CommandResult {
         self.cluster.yard(&["resume", job]).run_ok();
         self.cluster.yard(&["wait", job]).run_ok();
         self.cluster.yard(&["logs", job]).run_ok()
@@ -105,8 +113,8 @@ impl Fixture {
     }
 
     fn remove_node(&self) {
-        self.cluster.kill("n1");
-        self.await_stdout(&["node", "ls"], &["Lost"]);
+        self.cluster.yard(&["node", "drain", "n1", "--wait"]).run_ok();
+        self.cluster.yard(&["node", "rm", "n1"]).run_ok();
     }
 
     fn chunks_of(&self, job: &str) -> Vec<String> {
@@ -130,14 +138,14 @@ impl Fixture {
 }
 
 fn check_checkpoint_resumes_and_is_deleted(kind: BucketKind) {
-    let fixture = Fixture::start(kind, SHORT_GRACE);
+    let fixture = Fixture::start(kind, "");
     let job = fixture.submit_training_job();
     fixture.suspend_and_erase_node(&job);
     assert_eq!(fixture.chunks_of(&job).len(), 3);
     fixture.assert_coordinators_have_only_stubs();
     fixture.resume(&job).assert_stdout_has(&["resumed 7"]);
     let logs = fixture.log_of("n1") + &fixture.log_of(COORDINATOR);
-    assert!(!logs.contains("the bucket: "), "the node needs no coordinator to read it: {logs}");
+    assert!(!logs.contains("direct download"), "the node needs no coordinator to read it: {logs}");
     assert!(!logs.contains("Signature=") && !logs.contains("sig="), "{logs}");
 
     // A download passes through the coordinator.
@@ -145,7 +153,8 @@ fn check_checkpoint_resumes_and_is_deleted(kind: BucketKind) {
     let text = download.run_ok().stdout;
     assert!(text.lines().map(|line| line.parse::<u32>().unwrap()).eq(1..=5_000_000));
 
-    fixture.cluster.yard(&["rm", &job]).run_ok();
+    fixture.restart_with(SHORT_GRACE);
+    fixture.cluster.yard(&["rm", &job, "--yes"]).run_ok();
     await_true("the garbage is deleted", || fixture.server.chunk_paths().is_empty());
 }
 
@@ -164,10 +173,12 @@ fn a_checkpoint_resumes_from_azure_and_is_deleted_with_its_job() {
 #[test]
 #[ignore = "slow: needs an S3 server"]
 fn an_unreachable_bucket_is_reported_and_loses_nothing() {
-    let mut fixture = Fixture::start(BucketKind::S3, SHORT_GRACE);
+    let mut fixture = Fixture::start(BucketKind::S3, "");
     fixture.server.stop();
     let job = fixture.submit_training_job();
     fixture.await_stdout(&["show", &job], &["step 7", "cannot reach the bucket at 127.0.0.1"]);
+    // A coordinator checks its access when it starts, and then once a minute.
+    fixture.restart_with("");
     fixture.await_stdout(&["doctor"], &["cannot use the bucket s3://sets/yard"]);
     fixture.server.restart();
     fixture.suspend_and_erase_node(&job);
@@ -175,10 +186,12 @@ fn an_unreachable_bucket_is_reported_and_loses_nothing() {
     // With a wrong key, the checkpoint is unavailable, but must not count as lost.
     let credentials = fs::read(fixture.server.credentials_file()).unwrap();
     fs::write(fixture.server.credentials_file(), "AKIAX:wrong").unwrap();
-    fixture.cluster.kill(COORDINATOR);
-    fixture.cluster.start_stopped_daemons();
+    fixture.restart_with(SHORT_GRACE);
     fixture.cluster.yard(&["resume", &job]).run_ok();
-    await_true("the restore fails", || fixture.log_of("n1").contains("cannot use the bucket"));
+    let failure = "cannot read its copy: cannot use the bucket";
+    await_true("the restore fails", || fixture.log_of("n1").contains(failure));
+    let log = fixture.log_of("n1");
+    assert!(log.contains("direct download: the bucket at") && log.contains("403"), "{log}");
     fs::write(fixture.server.credentials_file(), credentials).unwrap();
     fixture.cluster.yard(&["wait", &job]).run_ok();
     fixture.cluster.yard(&["logs", &job]).run_ok().assert_stdout_has(&["resumed 7"]);
@@ -188,9 +201,10 @@ fn an_unreachable_bucket_is_reported_and_loses_nothing() {
 #[test]
 #[ignore = "slow: needs an S3 server"]
 fn a_damaged_object_is_reported_and_never_restored() {
-    let fixture = Fixture::start(BucketKind::S3, SHORT_GRACE);
+    let fixture = Fixture::start(BucketKind::S3, "");
     let job = fixture.submit_training_job();
     fixture.suspend_and_erase_node(&job);
+    fixture.restart_with(SHORT_GRACE);
     fixture.server.corrupt(&fixture.chunks_of(&job)[1]);
     let download = fixture.cluster.yard(&["files", "cat", &format!("{job}:checkpoint/weights")]);
     assert_ne!(download.run().exit_code, 0);
@@ -220,6 +234,8 @@ fn evacuated_results_are_read_from_the_bucket_within_its_limit() {
     fixture.await_stdout(&["pool", "show", "p"], &["is kept", "bucket.size_mib"]);
 
     fixture.server.stop();
+    // The restart empties the cache of blocks.
+    fixture.restart_with("");
     let download = fixture.cluster.yard(&["files", "get", &format!("{job}:model"), "model"]);
     let result = download.run();
     assert!(result.exit_code != 0 && result.stderr.contains("cannot use the bucket"), "{result}");
@@ -229,11 +245,12 @@ fn evacuated_results_are_read_from_the_bucket_within_its_limit() {
 #[ignore = "slow: needs an S3 server"]
 fn no_object_is_deleted_while_a_coordinator_is_down() {
     let coordinators = &[COORDINATOR, "coordinator-2", "coordinator-3"];
-    let fixture = Fixture::start_with(coordinators, BucketKind::S3, SHORT_GRACE);
+    let fixture = Fixture::start_with(coordinators, BucketKind::S3, "");
     let kept_job = fixture.run_job_with_large_output();
     let removed_job = fixture.run_job_with_large_output();
+    fixture.restart_with(SHORT_GRACE);
     fixture.cluster.kill("coordinator-3");
-    fixture.cluster.yard(&["rm", &removed_job]).run_ok();
+    fixture.cluster.yard(&["rm", &removed_job, "--yes"]).run_ok();
     fixture.await_stdout(&["doctor"], &["cannot delete old objects from the bucket"]);
     assert_eq!(fixture.chunks_of(&removed_job).len(), 1);
     fixture.cluster.start_stopped_daemons();
@@ -257,7 +274,7 @@ fn no_object_is_deleted_while_a_coordinator_is_down() {
 #[test]
 #[ignore = "slow: needs an S3 server"]
 fn a_backup_keeps_the_objects_of_a_job_that_is_removed_later() {
-    let fixture = Fixture::start(BucketKind::S3, SHORT_GRACE);
+    let fixture = Fixture::start(BucketKind::S3, "");
     let cluster = &fixture.cluster;
     let saved_job = fixture.run_job_with_large_output();
     let backup = cluster.home.path("backup").display().to_string();
@@ -265,8 +282,9 @@ fn a_backup_keeps_the_objects_of_a_job_that_is_removed_later() {
     result.assert_stderr_has(&["s3://sets/yard, which keeps it for this backup for 7 days"]);
     assert!(fs::metadata(&backup).unwrap().len() < 1_000_000);
     let later_job = fixture.run_job_with_large_output();
-    cluster.yard(&["rm", &saved_job]).run_ok();
-    cluster.yard(&["rm", &later_job]).run_ok();
+    fixture.restart_with(SHORT_GRACE);
+    cluster.yard(&["rm", &saved_job, "--yes"]).run_ok();
+    cluster.yard(&["rm", &later_job, "--yes"]).run_ok();
     await_true("the garbage is deleted", || fixture.chunks_of(&later_job).is_empty());
 
     cluster.kill(COORDINATOR);

@@ -362,7 +362,8 @@ impl Api {
             let ReadOutputResponse { mut data, bucket_problem, .. } =
                 reader.read_chunk(position).await;
             if !bucket_problem.is_empty() {
-                return Some((Err(Status::unavailable(bucket_problem)), None));
+                // After `Unavailable`, a client would reopen the stream forever.
+                return Some((Err(Status::failed_precondition(bucket_problem)), None));
             }
             data.truncate(usize::try_from(read_end - position).unwrap_or(usize::MAX));
             if data.is_empty() {
