@@ -311,18 +311,30 @@ impl<'a> Run<'a> {
         self.required_step = surviving_step.max(steps.durable);
     }
 
+    /// Runs `yard node COMMAND`, and repeats it while it is refused, as `rm` is during an attempt.
+    fn run_node_command(&self, command: &str, nodes: &[String]) {
+        for node in nodes {
+            wait_until(&format!("`yard node {command} {node}` succeeds"), POLL_INTERVAL_MS, || {
+                self.hosts.yard(&["node", command, node, "--yes"]).run().exit_code == 0
+            });
+        }
+    }
+
     fn replace_hosts(&mut self, victims: &[u8], rng: &mut SeededRng) {
+        let mut nodes = Vec::new();
         for host in victims {
-            wait_until("the host is lost", POLL_INTERVAL_MS, || !self.hosts.is_up(*host));
-            // An operator may remove the lost node, or leave it in the list.
-            if rng.in_range(0, 2) == 0 {
-                let node = self.hosts.node_name(*host);
-                self.hosts.yard(&["node", "confirm-dead", &node, "--yes"]).run_ok();
-                wait_until("the node's attempt has ended", POLL_INTERVAL_MS, || {
-                    self.hosts.yard(&["node", "rm", &node, "--yes"]).run().exit_code == 0
-                });
-            }
+            wait_until("the host is unreachable", POLL_INTERVAL_MS, || !self.hosts.is_up(*host));
+            nodes.push(self.hosts.node_name(*host));
             self.hosts.erase_disk(*host);
+        }
+        // An operator may remove lost nodes, or leave them in the list. If most nodes are
+        // unreachable, the cluster assumes a partition until they are confirmed dead.
+        let should_remove = rng.in_range(0, 2) == 0;
+        if should_remove || victims.len() > 1 {
+            self.run_node_command("confirm-dead", &nodes);
+        }
+        if should_remove {
+            self.run_node_command("rm", &nodes);
         }
         self.prepare_disks();
         self.stall_in(self.stalled_save + 1, "{}");
