@@ -19,8 +19,6 @@ from pathlib import Path
 
 RANKS, STEPS, BATCH, HIDDEN = 2, 400, 16, 12
 CHECKPOINT_EVERY = 50
-# The shortest step, in seconds: on a fast machine, the demonstration needs time to kill a VM.
-STEP_SECONDS = 0.03
 
 Weights = list[float]
 Sample = tuple[float, float, float]
@@ -103,9 +101,11 @@ def exchange(peer: socket.socket, own: Weights) -> Weights:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--checkpoints", type=Path, required=True, help="checkpoint directory")
-    directory = parser.parse_args().checkpoints
+    # The training must last long enough for a VM to be killed.
+    parser.add_argument("--pace", type=float, default=0.03, help="shortest step, in seconds")
+    args = parser.parse_args()
     rank = int(os.environ["RANK"])
-    first, w = load(directory)
+    first, w = load(args.checkpoints)
     peer = connect(rank)
     peer.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     for step in range(first, STEPS):
@@ -114,9 +114,9 @@ def main() -> None:
         w = update(w, step, own, exchange(peer, own))
         done = step + 1
         if rank == 0 and done % CHECKPOINT_EVERY == 0:
-            (directory / f"step-{done}.json").write_text(json.dumps(w))
+            (args.checkpoints / f"step-{done}.json").write_text(json.dumps(w))
             print(f"step {done}: accuracy {accuracy(w, 100):.0%}", flush=True)
-        time.sleep(max(0.0, began + STEP_SECONDS - time.monotonic()))
+        time.sleep(max(0.0, began + args.pace - time.monotonic()))
     if rank == 0:
         Path("model.json").write_text(json.dumps(w))
 

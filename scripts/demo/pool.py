@@ -154,7 +154,8 @@ class Demo:
         self.start(image)
         threading.Thread(target=self.watch_vms, daemon=True).start()
         submitted = time.monotonic()
-        self.job = self.yard("submit", "job.yaml", "--pool", "vms", show=True).strip()
+        words = ("submit", "job.yaml", "--pool", "vms", "--", "--pace", "0.25")
+        self.job = self.yard(*words, show=True).strip()
         self.wait("two VMs are created", TIMEOUT, lambda: len(self.created) >= 2)
         ordered = max(self.created.values()) - submitted
         self.yard("why", self.job, show=True)
