@@ -256,11 +256,14 @@ impl<'a> Run<'a> {
         assert_eq!(steps, [step; 2], "each rank must start once");
         let required_step = self.required_step;
         assert!(step >= required_step, "step {required_step} was lost");
-        // A program that ignored its checkpoint would reach the same weights.
-        let next_checkpoint =
-            (self.program.checkpoint_name)(step / self.program.steps_per_save + 1);
+        // A program that ignored its checkpoint would reach the same weights. Lightning may resume
+        // a little later, because it can overwrite `last.ckpt` between its report and its capture.
+        let next_save = step / self.program.steps_per_save + 1;
+        let next_saves = next_save..=next_save + SAVES_PER_POWER_OFF_MAX;
+        let mut next_checkpoints = next_saves.map(self.program.checkpoint_name);
         let first_writes = read_records(FIRST_WRITES_FILE);
-        assert!(first_writes.contains(&next_checkpoint), "after step {step}: {first_writes}");
+        let has_resumed = next_checkpoints.any(|name| first_writes.contains(&name));
+        assert!(has_resumed, "after step {step}, the job first wrote {first_writes}");
         step
     }
 
