@@ -267,7 +267,7 @@ mod tests {
         assert_eq!(
             [try_search(10), try_search(60_000)],
             [None, None],
-            "the second call returns at once, because the first search still hangs"
+            "the second call returns immediately, because the first search still hangs"
         );
         drop(blocking_guard);
         while try_search(10).is_none() {

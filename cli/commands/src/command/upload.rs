@@ -19,7 +19,7 @@ use yard_sdk::files::{FileLocation, is_directory};
 
 /// The error code for an upload to a job that is not running.
 const WRONG_STATE_CODE: &str = "Y2004";
-/// The most bytes that are read from a file and sent at once. The limit is the same as for logs.
+/// The most bytes that are read from a file and sent in one chunk, as for logs.
 const CHUNK_BYTES_MAX: usize = LOG_READ_BYTES_MAX;
 
 /// Runs `yard files put`. A file is uploaded into the destination if that is an existing directory,

@@ -33,7 +33,7 @@ use yard_proto::internal::history_record::Payload as RecordPayload;
 
 /// How long entries are collected for one transaction.
 const BATCH_WINDOW: Duration = Duration::from_millis(250);
-/// How long the recorder waits for a new entry before it goes on without one, and so also the delay
+/// How long the recorder waits for a new entry before it continues without one, and so the delay
 /// before a retry.
 const IDLE_STEP_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a query of the history waits for the recorder to catch up.

@@ -20,7 +20,7 @@ use yard_proto::internal::{
     PortalWork,
 };
 
-/// A notification is overdue once it has been pending for this long, or at once if no portal is
+/// A notification is overdue once it has been pending for this long, or immediately if no portal is
 /// connected.
 const OVERDUE_AGE_MS: u64 = 10_000;
 

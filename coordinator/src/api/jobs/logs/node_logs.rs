@@ -243,7 +243,7 @@ impl NodeLogs {
     }
 
     /// Queues the next chunk of the first unfinished log stream from its replica, or the stream's
-    /// end if no data remains. A request for the last lines gets the chunk and the end at once.
+    /// end if no data remains. A request for the last lines gets the chunk and the end together.
     async fn queue_next_replica_chunk(&mut self) {
         let (middle_gap_reason, end_gap_reason) = if self.is_node_removed() {
             (REMOVED_MIDDLE_GAP_REASON, REMOVED_END_GAP_REASON)
