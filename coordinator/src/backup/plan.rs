@@ -12,6 +12,7 @@
 
 use super::{BackupPlan, code_bundles_by_priority, undecryptable_secrets};
 use crate::attempts::AttemptPage;
+use crate::bundles::{CopyLabel, EvacuationRetention};
 use crate::member::LocalCoordinator;
 use crate::replication::{
     self, Chunk, EVACUATED_COPY_VERSION, Item, ReplicationError, RetentionCache, Survey,
@@ -180,6 +181,27 @@ fn sources_of(row: &SurveyedItem, own_id: MemberId) -> Vec<MemberId> {
     sources
 }
 
+/// The sources whose copy fits `retention`. One coordinator may have a stub where another has the
+/// data, and a backup that paired either with the other's record would restore the wrong files.
+async fn sources_matching(
+    coordinator: &LocalCoordinator,
+    cache: &mut RetentionCache,
+    label: &CopyLabel,
+    retention: &EvacuationRetention,
+    sources: Vec<MemberId>,
+) -> Result<Vec<MemberId>, ReplicationError> {
+    let expected_hash = retention.object.as_ref().map(|object| object.manifest_hash);
+    let mut matching_sources = Vec::new();
+    for source in sources {
+        let record = cache.get_or_fetch(coordinator, source, label).await?;
+        let object = record.and_then(|record| record.object);
+        if object.map(|object| object.manifest_hash) == expected_hash {
+            matching_sources.push(source);
+        }
+    }
+    Ok(matching_sources)
+}
+
 /// The pages of the attempt history, without the records that are newer than `state` or whose job
 /// is not in `state`.
 fn attempt_pages(coordinator: &LocalCoordinator, state: &State) -> Vec<AttemptPage> {
@@ -235,7 +257,7 @@ async fn add_copies(
         let Some((id, job)) = key.job().and_then(|id| Some((id, state.jobs.get(id)?))) else {
             continue;
         };
-        let sources = sources_of(row, coordinator.id);
+        let mut sources = sources_of(row, coordinator.id);
         let mut retention = None;
         if let Some(damaged_on) = row.damaged_holders.first().filter(|_| sources.is_empty()) {
             plan.summary.unreadable.add(
@@ -253,6 +275,12 @@ async fn add_copies(
                 if retention.is_none() {
                     retention = retention_cache.get_or_fetch(coordinator, *source, label).await?;
                 }
+            }
+            if let Some(record) = &retention
+                && coordinator.output_copies.bucket().is_ok()
+            {
+                let cache = &mut retention_cache;
+                sources = sources_matching(coordinator, cache, label, record, sources).await?;
             }
         }
         let owner = job.owner;
@@ -278,12 +306,18 @@ async fn add_copies(
         let is_checkpoint = item.key.data_kind() == DataKind::Checkpoints;
         (!is_checkpoint, !item.is_required, std::cmp::Reverse(item.key.job()))
     });
+    record_unlisted_copies(plan, coordinator.id, survey);
+    Ok(())
+}
+
+/// Records in the summary which coordinators could not list their copies.
+fn record_unlisted_copies(plan: &mut BackupPlan, own_id: MemberId, survey: &Survey) {
     let unreachable_ids: Vec<String> =
         plan.unreachable_coordinators.iter().map(MemberId::to_string).collect();
     match &unreachable_ids[..] {
         [] => {}
         // One unreachable coordinator is tolerated, since every item is normally stored on two.
-        [only_id] if !plan.unreachable_coordinators.contains(&coordinator.id) => {
+        [only_id] if !plan.unreachable_coordinators.contains(&own_id) => {
             let reason =
                 format!("those that only the unreachable coordinator {only_id} has, if any");
             plan.summary.omitted.add(DataKind::Other, &reason, []);
@@ -301,7 +335,6 @@ async fn add_copies(
         plan.summary.omitted.add(DataKind::Other, &reason, []);
         plan.summary.has_incomplete_inventory = true;
     }
-    Ok(())
 }
 
 /// Records in the summary which data `--no-copies` omits.
