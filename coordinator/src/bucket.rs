@@ -116,7 +116,7 @@ fn record_problem(slot: &watch::Sender<Option<String>>, problem: Option<String>)
     if slot.send_replace(problem.clone()) != problem {
         match problem {
             Some(problem) => tracing::warn!(problem, "the bucket has a problem"),
-            None => tracing::info!("a problem with the bucket has ended"),
+            None => tracing::info!("a problem with the bucket is resolved"),
         }
     }
 }
@@ -128,7 +128,9 @@ async fn collect_garbage(
 ) -> Result<Option<String>, CollectionError> {
     let listing = bucket.list_objects().await?;
     let referenced = list_referenced_objects(coordinator).await?;
-    let is_referenced = |name: &str| referenced.contains_key(name);
+    // That list omits damaged stubs. With a single coordinator, no other stub protects the object.
+    let local_names = coordinator.output_copies.object_names().await?;
+    let is_referenced = |name: &str| referenced.contains_key(name) || local_names.contains(name);
     let count = bucket.delete_garbage(&listing, coordinator.incarnation, is_referenced).await?;
     if count > 0 {
         tracing::info!(count, "deleted old objects from the bucket");

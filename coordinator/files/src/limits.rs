@@ -110,7 +110,7 @@ pub const CACHED_TREES_MAX: usize = 8;
 
 /// Blocks of objects that a coordinator caches for its readers. Each has 4 MiB.
 pub const BUCKET_CACHED_BLOCKS_MAX: usize = 16;
-/// Bytes of the description of a failed request. The rest is cut off.
+/// Bytes of the description of a failed request. A longer one is truncated.
 pub const BUCKET_ERROR_BYTES_MAX: usize = 300;
 /// Backups whose objects are protected from deletion. The oldest ones lose their protection first.
 pub const BUCKET_PINS_MAX: usize = 1_000;

@@ -11,7 +11,7 @@ use super::space::{EvacuationQuota, Shortage};
 use super::{BundleError, BundleStore, CopyLabel, EvacuationRetention, FileList};
 use crate::bucket::{Bucket, BucketError, BucketObject};
 use bytes::Bytes;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::ops::Bound;
 use std::sync::Arc;
@@ -143,6 +143,18 @@ impl BundleStore {
     /// Whether any copy is a stub.
     pub async fn has_stubs(&self) -> Result<bool, BundleError> {
         Ok(!self.object_bytes_by_owner(None).await?.is_empty())
+    }
+
+    /// The names of the objects of all stubs, including damaged stubs.
+    pub async fn object_names(&self) -> Result<BTreeSet<String>, BundleError> {
+        self.on_blocking_thread(move |store| {
+            Ok(store.with_index(|index, _| {
+                let copies = index.copies_from(Bound::Unbounded);
+                let objects = copies.filter_map(|(_, copy)| copy.bucket_object());
+                objects.map(|object| object.name.clone()).collect::<BTreeSet<String>>()
+            })?)
+        })
+        .await
     }
 
     async fn object_bytes_by_owner(
