@@ -48,7 +48,8 @@ impl Api {
             }
         }
         ranges.sort_unstable_by_key(|(_, range)| (range.start, range.end));
-        let reader = ForwardReader { reader, offset: 0, buffered: Bytes::new() };
+        let reader =
+            ForwardReader { reader, offset: 0, buffered: Bytes::new(), is_bucket_unusable: false };
         let state = (reader, ranges.into_iter(), results_without_data);
         Ok(Box::pin(stream::unfold(state, |(mut reader, mut ranges, mut files)| async move {
             let mut message = MessageItems::default();
@@ -115,11 +116,16 @@ struct ForwardReader {
     offset: u64,
     /// The data from the start of the last range on. Files with equal content share that range.
     buffered: Bytes,
+    /// If set, no more reads are tried, because each would wait for the bucket again.
+    is_bucket_unusable: bool,
 }
 
 impl ForwardReader {
     /// Returns `None` if part of the range is unavailable.
     async fn read(&mut self, range: Range<u64>) -> Option<Bytes> {
+        if self.is_bucket_unusable {
+            return None;
+        }
         let len = usize::try_from(range.end - range.start).ok()?;
         let skipped_bytes = usize::try_from(range.start.checked_sub(self.offset)?).ok()?;
         self.buffered = self.buffered.slice(skipped_bytes.min(self.buffered.len())..);
@@ -127,11 +133,12 @@ impl ForwardReader {
         if self.buffered.len() < len {
             let mut data = BytesMut::from(&self.buffered[..]);
             while data.len() < len {
-                let chunk = self.reader.read_chunk(self.offset + data.len() as u64).await.data;
-                if chunk.is_empty() {
+                let chunk = self.reader.read_chunk(self.offset + data.len() as u64).await;
+                if chunk.data.is_empty() {
+                    self.is_bucket_unusable = !chunk.bucket_problem.is_empty();
                     return None;
                 }
-                data.extend_from_slice(&chunk);
+                data.extend_from_slice(&chunk.data);
             }
             self.buffered = data.freeze();
         }
