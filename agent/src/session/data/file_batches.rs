@@ -30,6 +30,8 @@ use yard_runtime::download::{join_relative, make_target_relative};
 
 /// The longest time between two replies, so that a slow disk or a large hash is not a timeout.
 const REPLY_INTERVAL_MAX: Duration = Duration::from_secs(1);
+/// The limit on the paths of the subdirectories that one listing queues. Further ones are omitted.
+const QUEUED_PATH_BYTES_MAX: usize = 16 << 20;
 
 /// The replies to a request. Each step of the iterator blocks.
 pub(super) type Replies = Box<dyn Iterator<Item = Reply> + Send>;
@@ -94,6 +96,7 @@ impl Tree {
                 current_pages: Box::new(std::iter::empty()),
                 current_depth: 0,
                 entry_count: 0,
+                queued_path_bytes: 0,
             };
             let steps = std::iter::from_fn(move || lister.step());
             return Ok(pack(steps, |pages| Reply::FileTree(ListTreeResponse { pages })));
@@ -149,6 +152,8 @@ struct TreeLister {
     current_pages: Box<dyn Iterator<Item = DirectoryPage> + Send>,
     current_depth: usize,
     entry_count: usize,
+    /// The total length of the paths of all subdirectories so far.
+    queued_path_bytes: usize,
 }
 
 impl TreeLister {
@@ -161,10 +166,13 @@ impl TreeLister {
                     && !entry.not_utf8
                     && self.current_depth < TRANSFER_DEPTH_MAX
             });
-            self.pending_directories.extend(
-                subdirectories
-                    .map(|entry| (join_relative(&page.path, &entry.name), self.current_depth + 1)),
-            );
+            for entry in subdirectories {
+                let path = join_relative(&page.path, &entry.name);
+                self.queued_path_bytes += path.len();
+                if self.queued_path_bytes <= QUEUED_PATH_BYTES_MAX {
+                    self.pending_directories.push((path, self.current_depth + 1));
+                }
+            }
             return Some(Step::Produced(page));
         }
         if self.entry_count > TRANSFER_FILES_MAX {

@@ -19,6 +19,8 @@ use yard_runtime::download::join_relative;
 const CONCURRENT_FILES_MAX: usize = 4;
 /// The entries that one listing requests.
 const PAGE_ENTRIES: u32 = 500;
+/// The most directories that wait to be listed. Further ones are omitted, and left to the client.
+const PENDING_PAGES_MAX: usize = 4_096;
 
 /// The requested directory, and the user who reads it.
 struct Directory {
@@ -106,6 +108,7 @@ impl Directory {
             if entry.kind() == v1::FileKind::Directory
                 && !entry.not_utf8
                 && depth < TRANSFER_DEPTH_MAX
+                && pending_pages.len() < PENDING_PAGES_MAX
             {
                 let path = join_relative(&path, &entry.name);
                 pending_pages.push(PendingPage {
