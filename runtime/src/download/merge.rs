@@ -130,7 +130,7 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
             match item {
                 DownloadItem::Directory => self.local_tree.create_directory(path)?,
                 DownloadItem::File(file) => {
-                    files.push(PlannedFile { local_path: path.clone(), remote: file.clone() })
+                    files.push(PlannedFile { local_path: path.clone(), remote: file.clone() });
                 }
                 DownloadItem::Link { .. } => {}
             }

@@ -196,7 +196,7 @@ impl<'a> Uploader<'a> {
                 let response = probe(client.clone(), header_for(None, PutPurpose::Probe)).await;
                 match &response {
                     Ok(response) if response.uses_bucket => {
-                        bucket_coordinator = client.clone().ok()
+                        bucket_coordinator = client.clone().ok();
                     }
                     Err(status) if is_unreachable(status) => {
                         self.lock_clients().insert(*id, Err(status.clone()));

@@ -44,7 +44,7 @@ impl CheckpointFiles {
                     results_without_data.push(FileResult::unchanged(index));
                 }
                 Some(file) if file.content.len <= GROUP_BYTES_MAX => {
-                    small_files.push((index, file))
+                    small_files.push((index, file));
                 }
                 Some(_) | None => results_without_data.push(FileResult::omitted(index)),
             }
