@@ -432,18 +432,21 @@ fn job_preconditions(command: &JobCommand) -> Preconditions {
 /// The feature level that introduced the newest feature that a job uses. The checks go from the
 /// newest features to the oldest.
 fn required_level_of_job(compiled: &CompiledJob) -> FeatureLevel {
+    let capabilities =
+        || compiled.shape.selector.required_capabilities.iter().flatten().map(|name| &**name);
+    let capability_level = capabilities().filter_map(capability::required_level).max();
+    if let Some(level) = capability_level.filter(|level| *level > feature::SHARING) {
+        return level;
+    }
     if !compiled.other_shapes.is_empty() || compiled.preemptible.is_some() {
         return feature::SHARING;
     }
     if compiled.subscriptions.is_some() {
         return feature::PORTAL;
     }
-    let capabilities =
-        || compiled.shape.selector.required_capabilities.iter().flatten().map(|name| &**name);
     let spot_level = compiled.shape.selector.spot.map(|_| feature::PROVISIONING);
     let search_level = compiled.reports_progress().then_some(feature::SEARCH);
-    let capability_levels = capabilities().filter_map(capability::required_level);
-    if let Some(level) = capability_levels.chain(spot_level).chain(search_level).max() {
+    if let Some(level) = capability_level.max(spot_level).max(search_level) {
         return level;
     }
     // An older leader would send the job to nodes without its image.

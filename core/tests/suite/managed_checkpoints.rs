@@ -628,6 +628,20 @@ fn beyond_the_limit_a_task_loses_its_checkpoints_when_it_finishes() {
 }
 
 #[test]
+fn an_older_feature_does_not_lower_the_level_that_managed_checkpoints_need() {
+    let level_of = |compiled: CompiledJob| {
+        let submission = TestCluster::at_level(feature::MANAGED_STORAGE).submission(compiled);
+        required_level(&Command::Job(JobCommand::Submit(Box::new(submission))))
+    };
+    let preemptible = CompiledJob { preemptible: Some(true), ..single_task_job() };
+    let subscribed = CompiledJob { subscriptions: Some(Vec::new()), ..single_task_job() };
+    for (compiled, level) in [(preemptible, feature::SHARING), (subscribed, feature::PORTAL)] {
+        assert_eq!(level_of(compiled.clone()), level);
+        assert_eq!(level_of(with_managed_checkpoints(compiled)), feature::MANAGED_STORAGE);
+    }
+}
+
+#[test]
 fn managed_checkpoints_need_their_feature_level() {
     let mut cluster = TestCluster::at_level(FeatureLevel(feature::MANAGED_STORAGE.0 - 1));
     let submission = cluster.submission(with_managed_checkpoints(single_task_job()));
