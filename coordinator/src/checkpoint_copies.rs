@@ -2,20 +2,21 @@
 //!
 //! Each part of a checkpoint is stored like an evacuated output of the node that wrote it. So it
 //! is verified, replicated, backed up and limited by the same mechanism. It differs in one respect:
-//! it does not expire, but is deleted once the state no longer lists it.
+//! it does not expire, but is deleted once the state no longer lists it. Only the copies of a job
+//! that a restore has lost expire, as its outputs do.
 
 use crate::bundles::CopyLabel;
+use crate::limits::FINISHED_JOB_RETENTION_MS;
 use crate::member::LocalCoordinator;
 use yard_core::state::State;
 
-/// Whether a label is that of a part whose checkpoint an existing job has dropped. The copies of
-/// absent jobs are left to `member::removed_jobs`, which knows about restores.
+/// Whether a label is that of a part whose checkpoint an existing job has dropped.
 pub(crate) fn is_dropped(state: &State, label: &CopyLabel) -> bool {
     state.jobs.contains(label.job)
         && label.checkpoint_part().is_some_and(|id| state.checkpoints.part(id).is_none())
 }
 
-/// Deletes this coordinator's copies of dropped checkpoints.
+/// Deletes this coordinator's copies of dropped checkpoints, and the expired ones of lost jobs.
 pub(crate) async fn delete_dropped(coordinator: &LocalCoordinator) {
     // A coordinator that is still replaying its log does not know the newest checkpoints.
     if !coordinator.catch_up.is_done() {
@@ -25,12 +26,26 @@ pub(crate) async fn delete_dropped(coordinator: &LocalCoordinator) {
     let deletion = async {
         // Read the state after the labels. A copy is accepted only while the state lists it, so a
         // later state cannot lack it for being outdated.
-        let mut labels = store.checkpoint_labels().await?;
+        let copies = store.checkpoint_labels().await?;
         let (_, state) = coordinator.raft.state();
-        labels.retain(|label| is_dropped(&state, label));
+        let now_wall_ms = coordinator.env.wall_ms();
+        let mut labels = Vec::new();
+        for (label, stored_wall_ms) in copies {
+            let age_ms = now_wall_ms.saturating_sub(stored_wall_ms);
+            if is_dropped(&state, &label) || is_expired(&state, &label, age_ms) {
+                labels.push(label);
+            }
+        }
         store.remove_copies(labels).await
     };
     if let Err(error) = deletion.await {
         tracing::warn!(%error, "cannot delete the copies of old checkpoints");
     }
+}
+
+/// Whether a copy is of an absent job, and has outlived the retention. `member::removed_jobs`
+/// deletes the copies of removed jobs sooner, but keeps those of jobs that a restore has lost.
+fn is_expired(state: &State, label: &CopyLabel, age_ms: u64) -> bool {
+    let is_job_absent = label.job < state.jobs.next_id() && !state.jobs.contains(label.job);
+    is_job_absent && age_ms > FINISHED_JOB_RETENTION_MS
 }

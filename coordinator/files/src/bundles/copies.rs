@@ -336,9 +336,18 @@ impl BundleStore {
         .await
     }
 
-    /// The labels of all parts of managed checkpoints, including damaged copies.
-    pub async fn checkpoint_labels(&self) -> Result<Vec<CopyLabel>, BundleError> {
-        self.labels_matching(|label| label.checkpoint_part().is_some()).await
+    /// The labels of all parts of managed checkpoints, including damaged copies. Each has the time
+    /// at which the copy was first stored, in milliseconds since 1970.
+    pub async fn checkpoint_labels(&self) -> Result<Vec<(CopyLabel, u64)>, BundleError> {
+        let list_parts = |index: &Index| -> Vec<(CopyLabel, u64)> {
+            index
+                .copies_from(Bound::Unbounded)
+                .filter(|(_, copy)| copy.label.checkpoint_part().is_some())
+                .map(|(bundle, copy)| (copy.label.clone(), bundle.used_at_ms))
+                .collect()
+        };
+        self.on_blocking_thread(move |store| Ok(store.with_index(|index, _| list_parts(index))?))
+            .await
     }
 
     /// The labels that a predicate accepts, including those of damaged copies.
