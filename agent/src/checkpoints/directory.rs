@@ -124,8 +124,7 @@ impl CheckpointDirectory {
         archive: Option<&File>,
     ) -> io::Result<ArchiveProcess> {
         let settings = &self.shim_input.settings;
-        let login = self.shim_input.assignment.login.as_deref();
-        let login = login.filter(|_| !settings.runs_jobs_as_agent).unwrap_or_default();
+        let login = self.shim_input.assignment.login.as_deref().unwrap_or_default();
         let mut command = Command::new(&self.agent_executable);
         command
             .arg("checkpoint-archive")

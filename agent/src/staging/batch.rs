@@ -153,7 +153,7 @@ impl BatchServers {
             id: *id,
             task: TaskId { job: assignment.job, index },
             attempt,
-            login: login.filter(|_| !settings.runs_jobs_as_agent).unwrap_or_default().into(),
+            login: login.unwrap_or_default().into(),
             retention_ms: launch.logs.retention_ms.min(FINISHED_JOB_RETENTION_MS),
         };
         self.lock_tasks().insert(*id, AbortOnDropHandle::new(tokio::spawn(worker.serve(listener))));
