@@ -34,7 +34,8 @@ pub(super) async fn run(session: Arc<SessionState>, work: ArchiveWork) {
             let event = match fetch(&session, location).await {
                 Ok(()) => PartEvent::Replicated,
                 Err(error) => {
-                    tracing::warn!(task = %location.id.task, %error, "cannot replicate a checkpoint");
+                    let task = location.id.task;
+                    tracing::warn!(%task, %error, "cannot replicate a checkpoint");
                     PartEvent::ReplicationFailed
                 }
             };

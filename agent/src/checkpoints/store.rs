@@ -140,11 +140,11 @@ impl ArchiveStore {
             Ok(entries.filter_map(|entry| entry.file_name().into_string().ok()).collect())
         };
         let Ok(Ok(names)) = spawn_blocking(list_names).await else { return };
-        {
-            let mut captured_hashes = self.lock_captured_hashes();
-            captured_hashes.retain(|part, _| captured_parts.contains(part));
-            needed_hashes.extend(captured_hashes.values());
-        }
+        // Hold the lock until the end, or a new capture with the hash of an unneeded archive could
+        // be deleted.
+        let mut captured_hashes = self.lock_captured_hashes();
+        captured_hashes.retain(|part, _| captured_parts.contains(part));
+        needed_hashes.extend(captured_hashes.values());
         let needed_names: BTreeSet<String> = needed_hashes.iter().map(hex).collect();
         for name in names {
             if !needed_names.contains(&name) && !name.starts_with(&self.temporary_prefix) {
