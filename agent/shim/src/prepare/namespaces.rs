@@ -74,15 +74,19 @@ impl Step for CreateNamespaces {
         let has_managed_checkpoints = sandbox.launch.managed_checkpoints().is_some();
         let checkpoint_dir =
             has_managed_checkpoints.then(|| Directories::root_on_node(&sandbox.shim_dir));
-        let mounts = PrivateMounts { tmp: private_tmp, checkpoint_dir };
-        let needs_namespace =
-            mounts.tmp.is_some() || has_mounts || has_managed_checkpoints && geteuid().is_root();
-        let has_namespace = needs_namespace && set_up_mounts(sandbox, &mounts);
-        if let Some((settings, path)) =
-            sandbox.launch.checkpoint.as_mut().zip(mounts.checkpoint_dir)
-            && !has_namespace
-        {
-            settings.dir = path.to_string_lossy().into();
+        let mut mounts = PrivateMounts { tmp: private_tmp, checkpoint_dir };
+        let is_checkpoint_dir_mounted =
+            has_managed_checkpoints && geteuid().is_root() && set_up_mounts(sandbox, &mounts);
+        if !is_checkpoint_dir_mounted {
+            if let Some((settings, path)) =
+                sandbox.launch.checkpoint.as_mut().zip(mounts.checkpoint_dir.take())
+            {
+                settings.dir = path.to_string_lossy().into();
+            }
+            // A read-only `/run` must not cost the job its private `/tmp` and its volumes.
+            if mounts.tmp.is_some() || has_mounts {
+                set_up_mounts(sandbox, &mounts);
+            }
         }
         scratch::chown_to_job_user(&sandbox.scratch_dir, &sandbox.account)
     }
@@ -117,7 +121,7 @@ fn set_up_mounts(sandbox: &mut Sandbox, mounts: &PrivateMounts) -> bool {
             true
         }
         Err(errno) => {
-            log(format_args!("shim: cannot create a private /tmp for the job: {errno}"));
+            log(format_args!("shim: cannot create private mounts for the job: {errno}"));
             false
         }
     }
