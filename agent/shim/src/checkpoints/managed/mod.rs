@@ -123,7 +123,7 @@ pub struct CapturedArchive {
 pub enum UnpackOutcome {
     /// All files are restored.
     Unpacked {
-        /// A file that an earlier part has too, with another size.
+        /// A path that an earlier part has too, with another size or type.
         conflict: Option<PathBuf>,
     },
     /// The stream ended early.

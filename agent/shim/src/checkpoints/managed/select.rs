@@ -17,7 +17,7 @@ use std::time::{Duration, SystemTime};
 use yard_common::limits::EVACUATED_FILES_MAX;
 use yard_common::spec::policy::CheckpointFormat;
 
-/// How many bytes of `trainer_state.json` are searched. The best checkpoint is among its first keys.
+/// How many bytes of `trainer_state.json` are searched. The best checkpoint is an early key.
 const TRAINER_STATE_BYTES_MAX: u64 = 64 * 1024;
 
 /// The files, directories and links of a part, by their paths relative to the directory.

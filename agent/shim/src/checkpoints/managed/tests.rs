@@ -149,6 +149,17 @@ fn the_first_part_wins_a_path_and_damage_leaves_no_file() {
 }
 
 #[test]
+fn a_part_is_not_unpacked_through_the_symlink_of_an_earlier_one() {
+    let outside = Node::with_files(&[]);
+    let target = Node::with_files(&[]);
+    symlink(outside.0.path(), target.path("logs")).unwrap();
+    let node = Node::with_files(&["logs/events", "s-1/a"]);
+    let part = capture_part(&node.input(None, ("s-1", 1)));
+    assert_eq!(target.unpack(&part), UnpackOutcome::Unpacked { conflict: Some("logs".into()) });
+    assert!(target.path("s-1/a").exists() && !outside.path("events").exists());
+}
+
+#[test]
 fn a_node_that_deleted_its_shard_is_distinguished_from_one_that_never_had_any() {
     let as_other_node =
         |node: &Node| CaptureInput { is_reporter: false, ..node.input(None, ("step-5", 5)) };

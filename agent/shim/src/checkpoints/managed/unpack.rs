@@ -5,7 +5,7 @@
 
 use super::{Scope, UnpackOutcome, error_at};
 use crate::checkpoints::layout::LAST_CKPT;
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read};
@@ -49,11 +49,20 @@ pub(super) fn finish_restore(scope: &Scope) -> io::Result<PathBuf> {
         return Ok(path);
     }
     // Copy rather than link: Lightning may overwrite `last.ckpt` in place.
-    copy_tree(&checkpoint, &last_ckpt).map_err(error_at(&last_ckpt))?;
+    let copy = || {
+        // An interrupted restore must not leave a truncated `last.ckpt`, which the next would keep.
+        let partial_path = last_ckpt.with_file_name(PARTIAL_FILE);
+        let _ = fs::remove_dir_all(&partial_path);
+        copy_tree(&checkpoint, &partial_path)?;
+        // It may be a symlink to a checkpoint that was not restored.
+        let _ = fs::remove_file(&last_ckpt);
+        fs::rename(&partial_path, &last_ckpt)
+    };
+    copy().map_err(error_at(&last_ckpt))?;
     Ok(path.with_file_name(LAST_CKPT))
 }
 
-/// Returns a file that exists already, with another size.
+/// Returns a path that exists already, with another size or type.
 fn unpack_entries(
     stream: impl Read,
     manifest_hash: Hash,
@@ -69,9 +78,19 @@ fn unpack_entries(
     fs::create_dir_all(directory).map_err(|error| file_error(directory, error))?;
     let mut conflict = None;
     let mut missing_files: HashMap<ContentId, Vec<(PathBuf, bool)>> = HashMap::new();
+    // The directories of this part at whose paths an earlier part has a file or a symlink. Writing
+    // below such a symlink could leave the checkpoint directory.
+    let mut skipped_directories: HashSet<PathBuf> = HashSet::new();
     for entry in manifest.entries() {
         let path = path_of(entry);
+        if path.ancestors().any(|ancestor| skipped_directories.contains(ancestor)) {
+            continue;
+        }
         match (&entry.kind, path.symlink_metadata()) {
+            (EntryKind::Directory, Ok(existing)) if !existing.is_dir() => {
+                conflict = conflict.or(Some(OsStr::from_bytes(&entry.path).into()));
+                skipped_directories.insert(path);
+            }
             (EntryKind::File { content, .. }, Ok(existing)) if existing.len() != content.len => {
                 conflict = conflict.or(Some(OsStr::from_bytes(&entry.path).into()));
             }
@@ -89,6 +108,8 @@ fn unpack_entries(
         }
     }
     let partial_path = directory.join(PARTIAL_FILE);
+    // An interrupted `finish_restore` may have left a directory there.
+    let _ = fs::remove_dir_all(&partial_path);
     for content in manifest.contents() {
         let paths = missing_files.remove(&content).unwrap_or_default();
         let Some((first_path, _)) = paths.first() else {
