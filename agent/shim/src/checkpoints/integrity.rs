@@ -27,13 +27,28 @@ pub(super) fn open_nonblocking(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).custom_flags(nix::libc::O_NONBLOCK).open(path)
 }
 
+/// Checks the structure of an open file with this length.
+type StructureCheck = fn(&File, u64) -> io::Result<bool>;
+
+/// The check for the format that a file's extension names, if there is one.
+fn structure_check_for(path: &Path) -> Option<StructureCheck> {
+    match path.extension()?.to_str()? {
+        "pt" | "pth" | "ckpt" | "bin" | "npz" | "keras" | "zip" => Some(is_complete_zip),
+        "safetensors" => Some(is_complete_safetensors),
+        "json" => Some(is_complete_json),
+        _ => None,
+    }
+}
+
+/// Whether a file is of a format that is written as a whole, so that a prefix of it is useless.
+pub(super) fn has_known_format(path: &Path) -> bool {
+    structure_check_for(path).is_some()
+}
+
 /// Whether a file is complete. A file of an unknown format counts as complete.
 pub(super) fn is_complete(path: &Path) -> io::Result<bool> {
-    let is_complete_in_format = match path.extension().and_then(|extension| extension.to_str()) {
-        Some("pt" | "pth" | "ckpt" | "bin" | "npz" | "keras" | "zip") => is_complete_zip,
-        Some("safetensors") => is_complete_safetensors,
-        Some("json") => is_complete_json,
-        _ => return path.metadata().map(|_| true),
+    let Some(is_complete_in_format) = structure_check_for(path) else {
+        return path.metadata().map(|_| true);
     };
     let file = open_nonblocking(path)?;
     let len = file.metadata()?.len();

@@ -317,7 +317,8 @@ impl SourceFile<'_> {
     /// grow.
     fn was_overwritten(&self, scope: &Scope) -> bool {
         self.open(scope).and_then(|file| file.metadata()).is_ok_and(|current| {
-            let is_appended = !self.is_own && current.len() > self.metadata.len();
+            let may_grow = !self.is_own && !integrity::has_known_format(self.path);
+            let is_appended = may_grow && current.len() > self.metadata.len();
             let version = |metadata: &Metadata| (metadata.len(), metadata.modified().ok());
             current.ino() != self.metadata.ino()
                 || version(&current) != version(self.metadata) && !is_appended
