@@ -116,7 +116,7 @@ const MISTAKES: &[(&str, ErrorCode, &str)] = &[
     ("{command: a, time_limit: 0s}", OutOfRange, "time_limit"),
     ("{command: a, time_limit: 3 fortnights}", BadUnit, "time_limit"),
     ("{command: a, time_limit: 1m, checkpoint: {dir: /c}}", Conflict, "checkpoint"),
-    ("{command: a, checkpoint: {}}", FieldMissing, "checkpoint.dir"),
+    ("{command: a, checkpoint: {}}", Conflict, "checkpoint"),
     ("{command: a, checkpoint: {dir: /c, format: hf}}", UnknownValue, "checkpoint.format"),
     (
         "{command: a, checkpoint: {dir: /c, mode: published, format: s*}}",
