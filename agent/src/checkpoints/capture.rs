@@ -6,7 +6,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, sleep};
-use yard_agent_shim::checkpoints::managed::{CaptureInput, CaptureOutcome, Request};
+use yard_agent_shim::checkpoints::managed::{CaptureInput, CaptureOutcome, Request, Scope};
 use yard_common::image::Digest;
 use yard_core::checkpoints::{Archive, CaptureRequest, PartEvent};
 use yard_runtime::digest::Hash;
@@ -95,11 +95,14 @@ async fn capture_once(
     let report = request.report.as_ref();
     let checkpoint = report.map(|report| (&*report.path, report.step));
     let reported_wall_ms = report.map_or(0, |report| report.wall_ms);
+    let committed_at = SystemTime::UNIX_EPOCH + Duration::from_millis(reported_wall_ms + 1);
+    let own_report = report.filter(|_| request.is_reporter);
+    let accepted_at = own_report.and_then(|report| directory.report_accepted_at(report.step));
     let input = CaptureInput {
-        scope: directory.save_scope(checkpoint),
+        scope: Scope { has_succeeded: request.has_succeeded, ..directory.save_scope(checkpoint) },
         is_reporter: request.is_reporter,
         node_count: directory.node_count(),
-        reported_at: SystemTime::UNIX_EPOCH + Duration::from_millis(reported_wall_ms + 1),
+        reported_at: accepted_at.unwrap_or(committed_at),
         known_fingerprint,
     };
     let store = &session.checkpoints.store;

@@ -14,8 +14,9 @@ use yard_agent_base::account::{self, AccountPolicyRef, encode_account_argument};
 use yard_agent_base::paths::Paths;
 use yard_agent_base::shim_dir::{LAST_CAPTURE_FILE, SHIM_INPUT_FILE};
 use yard_agent_base::task_files::open_for_appending;
-use yard_agent_shim::checkpoints::managed::{Directories, Request, Scope};
+use yard_agent_shim::checkpoints::managed::{self, Directories, Request, Scope, Survey};
 use yard_agent_shim::launch::ShimInput;
+use yard_agent_shim::shim::{checkpoint_accepted_at, read_checkpoint};
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
 use yard_core::agent::AssignmentId;
 
@@ -97,15 +98,22 @@ impl CheckpointDirectory {
         let _ = fs::write(self.shim_dir.join(LAST_CAPTURE_FILE), record);
     }
 
-    /// Whether the directory has files that no capture has included, other than checkpoints.
-    pub(crate) async fn has_new_files(&self) -> bool {
+    /// When this node's shim accepted the report of `step`, which is earlier and more exact than
+    /// its commit. After a later report, all files count as newer.
+    pub(crate) fn report_accepted_at(&self, step: u64) -> Option<SystemTime> {
+        let accepted_at = checkpoint_accepted_at(&self.shim_dir)?;
+        let is_latest = read_checkpoint(&self.shim_dir)?.step == step;
+        Some(if is_latest { accepted_at } else { SystemTime::UNIX_EPOCH })
+    }
+
+    /// Compares the directory with the last capture, as if the job had succeeded.
+    pub(crate) async fn survey(&self) -> io::Result<Survey> {
         let bytes = fs::read(self.shim_dir.join(LAST_CAPTURE_FILE)).unwrap_or_default();
         let record: Option<(SystemTime, Option<(String, u64)>)> =
             serde_json::from_slice(&bytes).ok();
         let (since, checkpoint) = record.unwrap_or((SystemTime::UNIX_EPOCH, None));
         let scope = self.save_scope(checkpoint.as_ref().map(|(path, step)| (&**path, *step)));
-        // If the check fails, so will the capture, which reports the cause.
-        self.run(&Request::FindNewFiles(scope, since), None).await.unwrap_or(true)
+        self.run(&Request::Survey(Scope { has_succeeded: true, ..scope }, since), None).await
     }
 
     /// Runs the program for a request, and returns its response. A capture writes to `archive`.
@@ -142,11 +150,16 @@ impl CheckpointDirectory {
 
     /// Writes a warning to the stderr of the node's first rank, where users look for it.
     pub(crate) fn warn(&self, message: &str) {
+        self.note(&format!("warning: {message}"));
+    }
+
+    /// Writes a note to the stderr of the node's first rank.
+    pub(crate) fn note(&self, message: &str) {
         // Without hole punching, a rank's log has segments, which allow only one writer.
         let rank_log = self.log_dir.join("0.err");
         let can_append = !self.shim_input.settings.lacks_hole_punching && rank_log.exists();
         let path = if can_append { rank_log } else { self.log_dir.join("prepare.err") };
-        let line = format!("yard: {CHECKPOINT_NOTE_PREFIX}warning: {message}\n");
+        let line = format!("yard: {CHECKPOINT_NOTE_PREFIX}{message}\n");
         let _ = open_for_appending(&path).and_then(|mut file| file.write_all(line.as_bytes()));
     }
 
@@ -156,6 +169,8 @@ impl CheckpointDirectory {
             job_directory: in_job.into(),
             format: self.format.clone(),
             checkpoint: checkpoint.map(|(path, step)| (path.into(), step)),
+            restored_at: managed::restored_at(&self.shim_dir),
+            has_succeeded: false,
         }
     }
 }

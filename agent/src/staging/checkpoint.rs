@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep, timeout};
-use yard_agent_shim::checkpoints::managed::{Request, UnpackOutcome, write_resume_choice};
+use yard_agent_shim::checkpoints::managed::{Request, Survey, UnpackOutcome, write_resume_choice};
 use yard_common::cause::PrepareStep;
 use yard_convert::wire::Payload;
 use yard_core::checkpoints::{
@@ -73,6 +73,14 @@ impl Stage for CheckpointStage {
             };
             let directory = directory_of(staged).map_err(|error| transient_failure(&error))?;
             directory.create().map_err(account_failure)?;
+            // The user may be unable to enter the agent's data directory. No checkpoint could then
+            // be copied, although the job sees the directory through its mount.
+            directory.survey().await.map_err(|error| {
+                account_failure(io::Error::other(format!(
+                    "the job's user cannot read its checkpoint directory: {error}; make the \
+                     agent's data directory and its parents searchable by all users"
+                )))
+            })?;
             restore(staged, &directory).await.map_err(|error| restore_failure(&error))
         })
     }
@@ -82,7 +90,7 @@ impl Stage for CheckpointStage {
             let context = &staged.context;
             let assignment = staged.shim_input.id;
             let has_new_files = match directory_of(staged) {
-                Ok(directory) => directory.has_new_files().await,
+                Ok(directory) => survey_after_exit(staged, &directory).await,
                 Err(_) => false,
             };
             let event = CheckpointEvent::RanksExited { assignment, has_new_files };
@@ -113,6 +121,20 @@ impl Stage for CheckpointStage {
             );
         }
     }
+}
+
+/// Returns whether the job has left files that no capture includes, and names those that none will.
+async fn survey_after_exit(staged: &StagedAssignment, directory: &CheckpointDirectory) -> bool {
+    // If the survey fails, so will the capture, which reports the cause.
+    let Ok(survey) = directory.survey().await else { return true };
+    if let Some(path) = survey.omitted_path.filter(|_| staged.shim_input.assignment.node_rank == 0)
+    {
+        directory.note(&format!(
+            "the copy of the last checkpoint omits older ones, such as {path}; to keep a file, \
+             give it a name without a step or an epoch"
+        ));
+    }
+    survey.has_new_files
 }
 
 fn directory_of(staged: &StagedAssignment) -> io::Result<CheckpointDirectory> {
@@ -177,8 +199,24 @@ async fn restore(staged: &StagedAssignment, directory: &CheckpointDirectory) -> 
     if staged.shim_input.assignment.node_rank == 0 {
         let attempt = staged.shim_input.chain.tasks().next().map_or(1, |(_, attempt)| attempt.0);
         notes = resume_notes(attempt, &plan, progress.conflict);
+        notes.extend(companion_note(directory, checkpoint).await);
     }
     write_resume_choice(&staged.shim_dir, resume_from, notes)
+}
+
+/// In `published` mode, a note that the other files of the restored checkpoint are not carried over.
+async fn companion_note(
+    directory: &CheckpointDirectory,
+    checkpoint: Option<(&str, u64)>,
+) -> Option<String> {
+    let checkpoint = checkpoint.filter(|_| directory.on_node.restore != directory.on_node.save)?;
+    let request = Request::Survey(directory.restore_scope(checkpoint), SystemTime::UNIX_EPOCH);
+    let survey: Survey = directory.run(&request, None).await.ok()?;
+    Some(format!(
+        "other files of the earlier attempt, such as {}, are next to $YARD_RESUME_FROM; later \
+         checkpoints include them only if the job copies them to $YARD_CHECKPOINT_DIR",
+        survey.companion?
+    ))
 }
 
 async fn request_plan(staged: &StagedAssignment) -> io::Result<ResumePlan> {

@@ -3,8 +3,8 @@
 //! Events may arrive late or twice. One that no longer matches the record is ignored.
 
 use super::{
-    Archive, CheckpointProblem, CheckpointWarning, DurableStorage, ManagedCheckpoint, PartId,
-    TaskCheckpoints,
+    Archive, CheckpointProblem, CheckpointWarning, CurrentAttempt, DurableStorage,
+    ManagedCheckpoint, PartId, TaskCheckpoints,
 };
 use crate::agent::AssignmentId;
 use crate::limits::REASON_BYTES_MAX;
@@ -150,6 +150,18 @@ impl TaskCheckpoints {
         let checkpoint = &self.checkpoints[index];
         let number = checkpoint.number;
         self.warning = Some(CheckpointWarning { number, step: checkpoint.step(), problem });
+    }
+
+    /// Warns if an attempt has ended without a capture of its last checkpoint, which no later one
+    /// can replace now.
+    pub(super) fn warn_if_last_checkpoint_was_superseded(&mut self, attempt: &CurrentAttempt) {
+        if std::mem::take(&mut self.superseded_count) > 0 {
+            self.warning = Some(CheckpointWarning {
+                number: self.last_number,
+                step: attempt.latest_report.as_ref().map(|report| report.step),
+                problem: CheckpointProblem::KeepsBeingReplaced,
+            });
+        }
     }
 
     fn on_superseded(&mut self, index: usize) {

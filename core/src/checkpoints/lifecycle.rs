@@ -84,7 +84,11 @@ impl TaskCheckpoints {
 
     /// Makes all transitions that the record and the state of the cluster allow.
     pub(crate) fn advance(&mut self, state: &State, task: TaskId) {
-        self.attempt.take_if(|attempt| state.allocations.get(attempt.allocation).is_none());
+        let ended_attempt =
+            self.attempt.take_if(|attempt| state.allocations.get(attempt.allocation).is_none());
+        if let Some(attempt) = ended_attempt {
+            self.warn_if_last_checkpoint_was_superseded(&attempt);
+        }
         self.finish_capture(state);
         self.drop_lost_checkpoints(state);
         self.mark_safe_checkpoints(state);

@@ -57,6 +57,9 @@ pub struct CaptureRequest {
     /// Whether all ranks have exited, so that an unfinished file stays unfinished.
     #[n(4)]
     pub have_ranks_exited: bool,
+    /// Whether the capture started after the attempt had succeeded.
+    #[n(5)]
+    pub has_succeeded: bool,
 }
 
 /// An archive that a node needs.
@@ -286,6 +289,8 @@ impl State {
                 report: report.cloned(),
                 is_reporter: is_alone && report.is_some_and(|report| report.reporter == node),
                 have_ranks_exited: save_status != SaveStatus::Running,
+                has_succeeded: checkpoint.is_after_exit
+                    && allocation.final_cause(self.feature_level).is_success(),
             });
         }
     }

@@ -100,6 +100,9 @@ pub(crate) struct CheckpointFilesInput {
     #[n(15)]
     #[cbor(default)]
     pub(crate) is_managed: bool,
+    /// For managed checkpoints: when the agent finished the restore.
+    #[n(16)]
+    pub(crate) restored_at: Option<std::time::SystemTime>,
 }
 
 /// The result of the `resume` subcommand.

@@ -56,7 +56,9 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
     };
     let mut watcher =
         Watcher { input, format, last_reported_step: None, intact_candidates: BTreeSet::new() };
-    if let Some((path, step)) = &input.last_checkpoint {
+    // The cluster already has a managed checkpoint. Its step is no lower limit for new ones: a job
+    // that fine-tunes another's model counts from 0.
+    if let Some((path, step)) = input.last_checkpoint.as_ref().filter(|_| !input.is_managed) {
         watcher.flush_and_report(&CompleteCheckpoint { path: PathBuf::from(&**path), step: *step });
     }
     let mut is_final_scan = false;
@@ -77,7 +79,8 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
     }
     // A node that sees only its own files cannot know whether another one has found a checkpoint.
     let sees_all_files = input.visibility() == layout::Visibility::AllNodes;
-    if is_final_scan && watcher.last_reported_step.is_none() && sees_all_files {
+    let has_checkpoint = watcher.last_reported_step.is_some() || input.last_checkpoint.is_some();
+    if is_final_scan && !has_checkpoint && sees_all_files {
         let directory = &input.directory;
         let format = &watcher.format;
         print_note(&format!("{directory} has no complete checkpoint in {format} format"));
@@ -151,7 +154,14 @@ impl Watcher<'_> {
     /// Returns the one that ranks highest by `CompleteCheckpoint::preference_key`.
     fn scan_for_new_checkpoint(&mut self) -> Option<CompleteCheckpoint> {
         let is_new = |step: u64| self.last_reported_step.is_none_or(|last_step| step > last_step);
-        let candidates = layout::list_candidates(&self.format, self.input.directory()).ok()?;
+        let mut candidates = layout::list_candidates(&self.format, self.input.directory()).ok()?;
+        if let Some(restored_at) = self.input.restored_at {
+            candidates.retain(|candidate| {
+                let modified_at =
+                    candidate.path.metadata().and_then(|metadata| metadata.modified());
+                modified_at.is_ok_and(|modified_at| modified_at > restored_at)
+            });
+        }
         let mut intact_candidates = BTreeSet::new();
         let mut new_checkpoints = Vec::new();
         for candidate in

@@ -4,7 +4,7 @@
 
 use super::Sandbox;
 use super::task::{Process, c_string};
-use crate::checkpoints::managed::Directories;
+use crate::checkpoints::managed::{self, Directories};
 use crate::checkpoints::{CheckpointFilesInput, ResumeChoice};
 use nix::fcntl::{OFlag, open, openat};
 use nix::sys::stat::Mode;
@@ -196,6 +196,7 @@ impl Sandbox {
             display_task_id: format!("{}.{}", assignment.job, assignment.display_index(task)),
             allocation_id: self.shim_input.id.allocation.0,
             is_managed: checkpoint_settings.managed.is_some(),
+            restored_at: checkpoint_settings.managed.map(|_| managed::restored_at(&self.shim_dir)),
         };
         let bytes = minicbor::to_vec(&program_input).expect("writing to memory does not fail");
         let path = self.shim_dir.join(subcommand);

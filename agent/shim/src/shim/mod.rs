@@ -66,7 +66,7 @@ mod write_order;
 
 pub use mpi_watch::main as mpi_watch_main;
 pub use prefetch::main as prefetch_packages_main;
-pub use saved_report::{read_checkpoint, read_progress};
+pub use saved_report::{checkpoint_accepted_at, read_checkpoint, read_progress};
 pub use standby::assign_standby;
 
 use std::ffi::OsString;

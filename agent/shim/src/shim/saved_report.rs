@@ -20,6 +20,12 @@ pub fn read_checkpoint(shim_dir: &Path) -> Option<CheckpointReport> {
     read_report(&shim_dir.join(CHECKPOINT_REPORT_FILE))
 }
 
+/// When the shim accepted the report that [`read_checkpoint`] returns, by the clock of files.
+#[must_use]
+pub fn checkpoint_accepted_at(shim_dir: &Path) -> Option<std::time::SystemTime> {
+    shim_dir.join(CHECKPOINT_REPORT_FILE).metadata().ok()?.modified().ok()
+}
+
 /// Reads the job's last reported progress from a shim's directory.
 pub fn read_progress(shim_dir: &Path) -> Option<Progress> {
     read_report(&shim_dir.join(PROGRESS_FILE))

@@ -139,7 +139,7 @@ fn problem_and_fix(
             "Before nodes are removed, drain them and wait until `yard show` lists a durable copy",
         ),
         CheckpointProblem::KeepsBeingReplaced => (
-            format!("the job deleted or overwrote {name}, and earlier ones, before the copy"),
+            format!("the job deleted or overwrote {name} before the copy"),
             "Save less often, keep at least two checkpoints, and give each its own name",
         ),
         CheckpointProblem::RankFilesMissing => (

@@ -3,6 +3,7 @@
 //! **Invariant.** An archive has the checkpoint's own files as they were at one moment, or the
 //! capture fails. Files are opened before the copy starts, so the job may delete them meanwhile.
 
+use super::names;
 use super::select::{self, Selection, changed_at};
 use super::{CaptureInput, CaptureOutcome, CapturedArchive, Scope, error_at};
 use crate::checkpoints::integrity;
@@ -79,14 +80,13 @@ pub(super) fn capture(input: &CaptureInput, archive: &File) -> io::Result<Captur
 /// Whether the job has deleted or overwritten files of the checkpoint. A node may never have had
 /// any, so their absence alone proves nothing.
 fn is_superseded(input: &CaptureInput, selection: &Selection) -> bool {
-    let Some((path, _)) = &input.scope.checkpoint else { return false };
+    let Some((path, step)) = &input.scope.checkpoint else { return false };
     if selection.own_entries().next().is_none() {
         return input.is_reporter || selection.has_later_checkpoint;
     }
-    // A name without a number is reused by each save. A Lightning file records its own step, so
-    // any version of it will do.
-    let is_name_reused = !path.to_string_lossy().contains(|c: char| c.is_ascii_digit())
-        || file_name(path).starts_with("last");
+    // A name without a counter may be reused by each save. A Lightning file records its own step,
+    // so any version of it will do.
+    let is_name_reused = !path.ancestors().any(|path| names::has_counter(file_name(path), *step));
     let is_lightning_file = input.scope.parse_format() == Some(CheckpointFormat::Lightning)
         && !input.scope.directory.join(path).is_dir();
     let is_newer_than_report =

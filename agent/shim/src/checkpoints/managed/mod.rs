@@ -51,9 +51,8 @@ pub struct Directories {
 pub enum Request {
     /// Writes the archive of a part. The response is a [`CaptureOutcome`].
     Capture(CaptureInput),
-    /// Checks for files that are no checkpoint, and that changed after a time. The response is a
-    /// boolean.
-    FindNewFiles(Scope, SystemTime),
+    /// Lists the directory, to find files that changed after a time. The response is a [`Survey`].
+    Survey(Scope, SystemTime),
     /// Unpacks one part, whose manifest has this hash, into a directory. The response is an
     /// [`UnpackOutcome`].
     Unpack(PathBuf, Hash),
@@ -73,6 +72,21 @@ pub struct Scope {
     pub format: Option<Box<str>>,
     /// The checkpoint's relative path and its step; `None` for only the other files.
     pub checkpoint: Option<(PathBuf, u64)>,
+    /// When the attempt's first checkpoint was restored. The job has written all newer files.
+    pub restored_at: SystemTime,
+    /// Whether all ranks have exited successfully.
+    pub has_succeeded: bool,
+}
+
+/// The files of a checkpoint directory, other than the checkpoint's own.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Survey {
+    /// Whether a file that a capture would include has changed.
+    pub has_new_files: bool,
+    /// One file that a capture would include.
+    pub companion: Option<String>,
+    /// One entry that a capture would omit, since it is of another checkpoint.
+    pub omitted_path: Option<String>,
 }
 
 /// The input of a capture.
@@ -171,6 +185,13 @@ pub fn write_resume_choice(
     std::fs::write(shim_dir.join(RESUME_CHOICE_FILE), serde_json::to_vec(&choice)?)
 }
 
+/// When the agent finished the restore; the start of 1970 if it has not.
+#[must_use]
+pub fn restored_at(shim_dir: &Path) -> SystemTime {
+    let metadata = shim_dir.join(RESUME_CHOICE_FILE).metadata();
+    metadata.and_then(|metadata| metadata.modified()).unwrap_or(SystemTime::UNIX_EPOCH)
+}
+
 /// Runs the program. Its one argument is the account, as `encode_account_argument` writes it. The
 /// response is a `Result`, whose error is a message for the user.
 #[must_use]
@@ -195,7 +216,7 @@ fn run(account_argument: &str) -> io::Result<serde_json::Value> {
             let archive = File::from(io::stderr().as_fd().try_clone_to_owned()?);
             serde_json::to_value(capture::capture(&capture_input, &archive)?)?
         }
-        Request::FindNewFiles(scope, since) => select::has_new_files(&scope, since)?.into(),
+        Request::Survey(scope, since) => serde_json::to_value(select::survey(&scope, since)?)?,
         Request::Unpack(directory, manifest_hash) => {
             serde_json::to_value(unpack::unpack_part(input, manifest_hash, &directory)?)?
         }

@@ -3,7 +3,16 @@
 //! A job reports one path, but may write a checkpoint as several entries: `step-5.rank0.pt` and
 //! `step-5.rank1.pt`, or `model-5.pt` and `optimizer-5.pt`. Names that differ only in their numbers
 //! form a **series**. If one member has the checkpoint's step in some position, the members with
-//! another number there belong to other checkpoints.
+//! another number there belong to other checkpoints. In doubt, an entry is not omitted.
+
+use std::collections::BTreeMap;
+
+/// Words before a number that counts checkpoints, although it is not the step.
+const COUNTER_WORDS: [&str; 9] =
+    ["checkpoint", "ckpt", "ep", "epoch", "iter", "iteration", "round", "snapshot", "step"];
+/// Words before a number that distinguishes the files of one checkpoint.
+const SHARD_WORDS: [&str; 9] =
+    ["gpu", "node", "of", "part", "proc", "r", "rank", "shard", "worker"];
 
 /// How an entry relates to one checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,25 +54,55 @@ impl NumberedName {
         }
         NumberedName { series, numbers }
     }
+
+    /// Whether the last word before the number at `position` is one of `words`.
+    fn follows(&self, position: usize, words: &[&str]) -> bool {
+        let text_before = self.series.split('/').nth(position).unwrap_or_default();
+        let mut previous_words = text_before.rsplit(|character: char| !character.is_alphabetic());
+        let last_word = previous_words.find(|word| !word.is_empty()).unwrap_or_default();
+        words.contains(&last_word.to_lowercase().as_str())
+    }
+
+    /// The positions that have `number`, unless it is that of a shard there.
+    fn positions_of(&self, number: u64) -> impl Iterator<Item = usize> {
+        (0..self.numbers.len()).filter(move |position| {
+            self.numbers[*position] == number && !self.follows(*position, &SHARD_WORDS)
+        })
+    }
+
+    /// The number that identifies the checkpoint: its step, or a count as in `epoch-3`.
+    fn counter(&self, step: u64) -> Option<u64> {
+        if self.positions_of(step).next().is_some() {
+            return Some(step);
+        }
+        let mut positions = 0..self.numbers.len();
+        let position = positions.rfind(|position| self.follows(*position, &COUNTER_WORDS))?;
+        Some(self.numbers[position])
+    }
+}
+
+/// Whether a name has a number that identifies the checkpoint at `step`.
+pub(super) fn has_counter(name: &str, step: u64) -> bool {
+    NumberedName::parse(name).counter(step).is_some()
 }
 
 /// Relates each of `names` to the checkpoint that was reported as `reported_name` at `step`.
 pub(super) fn relate(names: &[&str], reported_name: &str, step: u64) -> Vec<Relation> {
     let reported = NumberedName::parse(reported_name);
-    // A name may count something else than steps, as `epoch-3` does. Its last number then serves.
-    let number = match reported.numbers.last() {
-        Some(last_number) if !reported.numbers.contains(&step) => *last_number,
-        Some(_) | None => step,
-    };
     let parsed_names: Vec<NumberedName> =
         names.iter().map(|name| NumberedName::parse(name)).collect();
-    let mut positions_by_series = std::collections::BTreeMap::<&str, Vec<usize>>::new();
-    // In its own series, only the reported name decides: in `step-4.rank5`, 5 is not the step.
+    // Without a counter, the other members of the series may be shards.
+    let Some(number) = reported.counter(step) else {
+        let relation_of = |name: &NumberedName| {
+            if name.series == reported.series { Relation::Same } else { Relation::Unrelated }
+        };
+        return parsed_names.iter().map(relation_of).collect();
+    };
+    let mut positions_by_series: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
+    // In its own series, only the reported name decides which position has the counter.
     let other_series = parsed_names.iter().filter(|name| name.series != reported.series);
     for name in other_series.chain([&reported]) {
-        let positions =
-            (0..name.numbers.len()).filter(|position| name.numbers[*position] == number);
-        positions_by_series.entry(&name.series).or_default().extend(positions);
+        positions_by_series.entry(&name.series).or_default().extend(name.positions_of(number));
     }
     let relation_of = |name: &NumberedName| {
         let positions = positions_by_series.get(&*name.series).map_or(&[][..], Vec::as_slice);
@@ -95,6 +134,14 @@ mod tests {
     fn another_series_is_split_only_if_it_has_the_step() {
         let names = ["optim-0010.pt", "optim-0009.pt", "vocab-50000.txt", "rank1.log"];
         assert_eq!(relate(&names, "model-10.pt", 10), [Same, Earlier, Unrelated, Unrelated]);
+    }
+
+    #[test]
+    fn the_number_of_a_shard_is_never_taken_for_the_step() {
+        let names = ["epoch-1.rank0.pt", "epoch-2.rank0.pt", "epoch-2.rank1.pt"];
+        assert_eq!(relate(&names, "epoch-2.rank0.pt", 100), [Earlier, Same, Same]);
+        assert_eq!(relate(&["shard-0.pt", "shard-1.pt"], "shard-1.pt", 1), [Same, Same]);
+        assert_eq!(relate(&["w0.pt", "w1.pt"], "w0.pt", 100), [Same, Same]);
     }
 
     #[test]

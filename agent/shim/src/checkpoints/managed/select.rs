@@ -5,7 +5,7 @@
 //! model or their best checkpoint next to the newest one, and expect them after a restart.
 
 use super::names::{self, Relation};
-use super::{Scope, error_at};
+use super::{Scope, Survey, error_at};
 use crate::checkpoints::integrity::{self, PicklePrefix};
 use crate::checkpoints::layout::{self, file_name};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,6 +26,8 @@ pub(super) struct Selection {
     pub(super) entries: BTreeMap<PathBuf, SelectedEntry>,
     /// Whether the directory has files of a later checkpoint.
     pub(super) has_later_checkpoint: bool,
+    /// The entries of other checkpoints.
+    pub(super) omitted_paths: BTreeSet<PathBuf>,
 }
 
 #[derive(Debug)]
@@ -64,6 +66,21 @@ impl Scope {
     }
 }
 
+impl Roots {
+    /// Excludes an entry of another checkpoint. If the job has succeeded, a later one is kept: it
+    /// is the job's result, such as a final model.
+    fn add_other_checkpoint(&mut self, scope: &Scope, path: PathBuf, has_higher_number: bool) {
+        // A job may count from 0 again, below the checkpoint that it started from.
+        let metadata = scope.directory.join(&path).symlink_metadata();
+        let is_restored = metadata.is_ok_and(|metadata| changed_at(&metadata) <= scope.restored_at);
+        let is_later = has_higher_number && !is_restored;
+        if !(is_later && scope.has_succeeded) {
+            self.has_later_checkpoint |= is_later;
+            self.excluded.insert(path);
+        }
+    }
+}
+
 impl Selection {
     /// The checkpoint's own entries.
     pub(super) fn own_entries(&self) -> impl Iterator<Item = (&PathBuf, &Metadata)> {
@@ -74,9 +91,26 @@ impl Selection {
 
 /// Lists the part of this node.
 pub(super) fn select(scope: &Scope) -> io::Result<Selection> {
-    let roots = find_roots(scope)?;
-    let mut selection =
-        Selection { entries: BTreeMap::new(), has_later_checkpoint: roots.has_later_checkpoint };
+    let mut roots = find_roots(scope)?;
+    // A symlink needs its target, even if that is in another checkpoint. Each pass includes more.
+    loop {
+        let selection = walk(scope, &roots)?;
+        let links = selection.entries.iter().filter(|(_, entry)| entry.metadata.is_symlink());
+        let targets: Vec<PathBuf> =
+            links.filter_map(|(path, _)| link_target(scope, path).ok().flatten()).collect();
+        roots.excluded.retain(|root| !targets.iter().any(|target| target.starts_with(root)));
+        if roots.excluded.len() == selection.omitted_paths.len() {
+            return Ok(selection);
+        }
+    }
+}
+
+fn walk(scope: &Scope, roots: &Roots) -> io::Result<Selection> {
+    let mut selection = Selection {
+        entries: BTreeMap::new(),
+        has_later_checkpoint: roots.has_later_checkpoint,
+        omitted_paths: roots.excluded.clone(),
+    };
     let mut pending_directories = vec![(PathBuf::new(), roots.own.contains(Path::new("")))];
     while let Some((directory, is_directory_own)) = pending_directories.pop() {
         for name in list_names(&scope.directory.join(&directory))? {
@@ -106,11 +140,20 @@ pub(super) fn select(scope: &Scope) -> io::Result<Selection> {
     Ok(selection)
 }
 
-/// Whether a file that is no checkpoint was created or changed after `since`.
-pub(super) fn has_new_files(scope: &Scope, since: SystemTime) -> io::Result<bool> {
+/// Checks for a file that is no checkpoint, and that was created or changed after `since`.
+pub(super) fn survey(scope: &Scope, since: SystemTime) -> io::Result<Survey> {
     let selection = select(scope)?;
+    let is_new = |metadata: &Metadata| !metadata.is_dir() && changed_at(metadata) > since;
     let mut companions = selection.entries.values().filter(|entry| !entry.is_own);
-    Ok(companions.any(|entry| !entry.metadata.is_dir() && changed_at(&entry.metadata) > since))
+    Ok(Survey {
+        has_new_files: companions.any(|entry| is_new(&entry.metadata)),
+        companion: selection
+            .entries
+            .iter()
+            .find(|(_, entry)| !entry.is_own && !entry.metadata.is_dir())
+            .map(|(path, _)| path.to_string_lossy().into()),
+        omitted_path: selection.omitted_paths.last().map(|path| path.to_string_lossy().into()),
+    })
 }
 
 /// When a file was last written, renamed or linked. Unlike its `mtime`, a program cannot set this.
@@ -126,8 +169,10 @@ fn find_roots(scope: &Scope) -> io::Result<Roots> {
     if let Some(format) = &format {
         let step = scope.checkpoint.as_ref().map(|(_, step)| *step);
         for candidate in layout::list_candidates(format, &scope.directory)? {
-            roots.has_later_checkpoint |= candidate.step > step;
-            roots.excluded.extend(scope.to_relative(&candidate.path));
+            if let Some(path) = scope.to_relative(&candidate.path) {
+                let is_later = candidate.step > step;
+                roots.add_other_checkpoint(scope, path, is_later);
+            }
         }
     }
     let Some((reported_path, step)) = &scope.checkpoint else { return Ok(roots) };
@@ -138,6 +183,7 @@ fn find_roots(scope: &Scope) -> io::Result<Roots> {
         roots.excluded.remove(&best_path);
     }
     roots.own.insert(path);
+    roots.excluded.retain(|path| !roots.own.contains(path));
     Ok(roots)
 }
 
@@ -150,15 +196,12 @@ fn add_numbered_entries(
     step: u64,
 ) -> io::Result<()> {
     let has_number = |path: &&Path| file_name(path).contains(|c: char| c.is_ascii_digit());
-    let has_step = |path: &&Path| {
-        let mut numbers = file_name(path).split(|c: char| !c.is_ascii_digit());
-        numbers.any(|digits| digits.parse() == Ok(step))
-    };
+    let has_counter = |path: &&Path| names::has_counter(file_name(path), step);
     let numbered_path = match scope.parse_format() {
         // Lightning's directories are numbered by version, and its checkpoints are all candidates.
         Some(CheckpointFormat::Lightning) => None,
         Some(_) | None => {
-            path.ancestors().filter(has_step).last().or(path.ancestors().find(has_number))
+            path.ancestors().filter(has_counter).last().or(path.ancestors().find(has_number))
         }
     };
     let Some(numbered_path) = numbered_path else { return Ok(()) };
@@ -169,10 +212,12 @@ fn add_numbered_entries(
     {
         match relation {
             Relation::Same if !is_temporary(name) => drop(roots.own.insert(parent.join(name))),
-            Relation::Earlier | Relation::Later => drop(roots.excluded.insert(parent.join(name))),
+            Relation::Earlier | Relation::Later => {
+                let is_later = relation == Relation::Later;
+                roots.add_other_checkpoint(scope, parent.join(name), is_later);
+            }
             Relation::Same | Relation::Unrelated => {}
         }
-        roots.has_later_checkpoint |= relation == Relation::Later;
     }
     Ok(())
 }
@@ -186,7 +231,6 @@ fn link_target(scope: &Scope, path: &Path) -> io::Result<Option<PathBuf>> {
     } else {
         Some(path.with_file_name(&target))
     };
-    let is_inside = |target: &PathBuf| target.components().all(|part| part != Component::ParentDir);
     let outside_error = || {
         io::Error::other(format!(
             "{} is a symlink to {}; report the file itself, and save it in $YARD_CHECKPOINT_DIR",
@@ -194,10 +238,20 @@ fn link_target(scope: &Scope, path: &Path) -> io::Result<Option<PathBuf>> {
             target.display()
         ))
     };
-    relative_target
-        .filter(is_inside)
-        .map(|target| Some(normalize(&target)))
-        .ok_or_else(outside_error)
+    relative_target.and_then(|target| resolve_parents(&target)).map(Some).ok_or_else(outside_error)
+}
+
+/// Removes the `.` and `..` components of a relative path; `None` if it leaves the directory.
+fn resolve_parents(path: &Path) -> Option<PathBuf> {
+    let mut resolved_path = PathBuf::new();
+    for component in normalize(path).components() {
+        if component != Component::ParentDir {
+            resolved_path.push(component);
+        } else if !resolved_path.pop() {
+            return None;
+        }
+    }
+    Some(resolved_path)
 }
 
 /// The checkpoint with the best metric so far, which both frameworks can load when training ends.

@@ -45,6 +45,8 @@ impl Node {
             job_directory: JOB_DIRECTORY.into(),
             format: format.map(Box::from),
             checkpoint: Some((path.into(), step)),
+            restored_at: SystemTime::UNIX_EPOCH,
+            has_succeeded: false,
         };
         let reported_at = SystemTime::now() + Duration::from_secs(1);
         CaptureInput {
@@ -241,8 +243,36 @@ fn a_symlink_to_a_file_elsewhere_is_an_error() {
 fn only_files_outside_of_checkpoints_count_as_new() {
     let node = Node::with_files(&["step-4/a", "step-5/a"]);
     let scope = node.input(None, ("step-5", 5)).scope;
-    assert!(!select::has_new_files(&scope, SystemTime::UNIX_EPOCH).unwrap());
+    assert!(!select::survey(&scope, SystemTime::UNIX_EPOCH).unwrap().has_new_files);
     node.write("model.bin", b"final");
-    assert!(select::has_new_files(&scope, SystemTime::UNIX_EPOCH).unwrap());
-    assert!(!select::has_new_files(&scope, SystemTime::now() + Duration::from_secs(1)).unwrap());
+    assert!(select::survey(&scope, SystemTime::UNIX_EPOCH).unwrap().has_new_files);
+    assert!(
+        !select::survey(&scope, SystemTime::now() + Duration::from_secs(1)).unwrap().has_new_files
+    );
+}
+
+#[test]
+fn a_job_that_has_succeeded_keeps_its_numbered_final_model() {
+    let node = Node::with_files(&["model-50.pt", "model-100.pt", "model-150.pt"]);
+    let mut input = node.input(None, ("model-100.pt", 100));
+    assert_eq!(restored(&input).files(), ["model-100.pt"]);
+    input.scope.has_succeeded = true;
+    assert_eq!(restored(&input).files(), ["model-100.pt", "model-150.pt"]);
+}
+
+#[test]
+fn the_target_of_a_symlink_is_included_from_an_older_checkpoint() {
+    let node = Node::with_files(&["step-4/w", "step-5/w", "step-6/w"]);
+    symlink("../step-5/w", node.path("step-6/base")).unwrap();
+    let files = restored(&node.input(None, ("step-6", 6))).files();
+    assert_eq!(files, ["step-5/w", "step-6/base", "step-6/w"]);
+}
+
+#[test]
+fn a_restored_checkpoint_of_a_higher_step_does_not_supersede_a_new_one() {
+    let node = Node::with_files(&["step-10.bin"]);
+    let mut input = node.input(Some("step-*.bin"), ("step-1.bin", 1));
+    input.is_reporter = false;
+    input.scope.restored_at = SystemTime::now() + Duration::from_secs(1);
+    assert_eq!(capture_part(&input).summary.entry_count, 0);
 }
