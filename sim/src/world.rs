@@ -316,6 +316,7 @@ impl World {
     }
 
     /// Delivers a message to a coordinator.
+    #[expect(clippy::too_many_lines, reason = "it only connects each message to its handler")]
     pub fn deliver_to_member(&mut self, member_index: usize, from: Party, message: Message) {
         let sender_index = index_of(from);
         self.learn_cluster_time(member_index, from);

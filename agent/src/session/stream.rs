@@ -356,6 +356,21 @@ impl ControlStream<'_> {
         Ok(())
     }
 
+    /// Stores new arbiter terms, and acknowledges them.
+    async fn on_arbiter_terms(
+        &mut self,
+        terms: &internal::ArbiterTerms,
+    ) -> Result<(), StreamError> {
+        let terms = ArbiterTerms::from_payload(&terms.payload)?;
+        let ack = self.shared.arbiter.accept_terms(&terms).await.map_err(FatalError::from)?;
+        let ack = internal::ArbiterTermsAck { payload: ack.to_payload()? };
+        self.outbound_tx
+            .send(agent_message(Outbound::ArbiterTermsAck(ack)))
+            .await
+            .map_err(|_| StreamError::Closed)?;
+        Ok(())
+    }
+
     /// Handles one message. For a desired set, returns the future that applies it.
     async fn on_message(
         &mut self,
@@ -413,14 +428,7 @@ impl ControlStream<'_> {
                 self.shared.images.set_preload_list(images.references);
             }
             Inbound::ArbiterTerms(terms) => {
-                let terms = ArbiterTerms::from_payload(&terms.payload)?;
-                let ack =
-                    self.shared.arbiter.accept_terms(&terms).await.map_err(FatalError::from)?;
-                let ack = internal::ArbiterTermsAck { payload: ack.to_payload()? };
-                self.outbound_tx
-                    .send(agent_message(Outbound::ArbiterTermsAck(ack)))
-                    .await
-                    .map_err(|_| StreamError::Closed)?;
+                self.on_arbiter_terms(&terms).await?;
             }
             Inbound::FileServer(message) => {
                 let (exports, clients) =

@@ -244,6 +244,22 @@ pub(super) async fn wait_for_applied_index(
     }
 }
 
+/// The problems of this coordinator's stores, each as a key and a message.
+async fn list_problems(
+    coordinator: &Arc<LocalCoordinator>,
+) -> impl Iterator<Item = (String, String)> + use<> {
+    let problems = lock(&coordinator.replication.repair_errors).clone();
+    let problems = problems.into_iter().map(|(kind, message)| (kind.name().to_string(), message));
+    let history_problems =
+        coordinator.history.health().problems(coordinator.raft.local_cluster_ms()).into_iter();
+    let history_problems = history_problems
+        .enumerate()
+        .map(|(position, message)| (format!("{HISTORY_PROBLEM_PREFIX}.{position}"), message));
+    let bucket_problem = crate::bucket::problem(coordinator).await;
+    let bucket_problem = bucket_problem.map(|message| (BUCKET_PROBLEM_KEY.to_string(), message));
+    problems.chain(history_problems).chain(bucket_problem)
+}
+
 /// Lists the local copies, sorted by item. Keys and code are listed only if they are in
 /// `referenced_items`.
 async fn list_local(
@@ -306,18 +322,9 @@ async fn list_local(
         Ok::<_, io::Error>(entries)
     };
     let entries = run_blocking(&*coordinator.env, build_entries).await?;
-    let problems = lock(&coordinator.replication.repair_errors).clone();
-    let problems = problems.into_iter().map(|(kind, message)| (kind.name().to_string(), message));
-    let history_problems =
-        coordinator.history.health().problems(coordinator.raft.local_cluster_ms()).into_iter();
-    let history_problems = history_problems
-        .enumerate()
-        .map(|(position, message)| (format!("{HISTORY_PROBLEM_PREFIX}.{position}"), message));
-    let bucket_problem = crate::bucket::problem(coordinator).await;
-    let bucket_problem = bucket_problem.map(|message| (BUCKET_PROBLEM_KEY.to_string(), message));
     Ok(Inventory {
         entries,
-        problems: problems.chain(history_problems).chain(bucket_problem).collect(),
+        problems: list_problems(coordinator).await.collect(),
         is_legacy: false,
     })
 }

@@ -149,6 +149,23 @@ fn compare_disturbed_runs(example: &Example) {
     assert_same_weights(example.name, &downloads);
 }
 
+/// Switches a host off until it is marked `Lost`, and waits until it accepts jobs again.
+fn power_cycle(hosts: &mut MultiHostCluster, host: u8) {
+    hosts.switch_host_off(host);
+    let poll_interval_ms = 200;
+    wait_until("the host is lost", poll_interval_ms, || !hosts.is_up(host));
+    hosts.switch_host_on(host);
+    // A node that is lost repeatedly is cordoned when it rejoins.
+    let node = format!("n{host}");
+    wait_until("the host accepts jobs", poll_interval_ms, || {
+        let details = hosts.yard(&["node", "show", &node, "-o", "json"]).run_ok().json();
+        if details["cordoned"] == true {
+            hosts.yard(&["node", "undrain", &node]).run_ok();
+        }
+        details["state"] == "Up" && details["cordoned"] == false
+    });
+}
+
 /// Powers a host off during one run: inside a save if `run_number` is even, and shortly after the
 /// start of a save if it is odd. Returns the path of the downloaded final checkpoint.
 fn run_with_power_loss(
@@ -206,19 +223,7 @@ fn run_with_power_loss(
         // Host 1 or 2: the range excludes its end.
         rng.in_range(1, 3) as u8
     };
-    hosts.switch_host_off(host);
-    let poll_interval_ms = 200;
-    wait_until("the host is lost", poll_interval_ms, || !hosts.is_up(host));
-    hosts.switch_host_on(host);
-    // A node that is lost repeatedly is cordoned when it rejoins.
-    let node = format!("n{host}");
-    wait_until("the host accepts jobs", poll_interval_ms, || {
-        let details = hosts.yard(&["node", "show", &node, "-o", "json"]).run_ok().json();
-        if details["cordoned"] == true {
-            hosts.yard(&["node", "undrain", &node]).run_ok();
-        }
-        details["state"] == "Up" && details["cordoned"] == false
-    });
+    power_cycle(hosts, host);
     let download = run.await_success_and_download(hosts);
     // Check that both ranks resumed: a run that started from the beginning would have the same
     // weights too.

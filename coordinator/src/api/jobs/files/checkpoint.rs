@@ -211,12 +211,12 @@ pub(crate) fn describe_task(state: &State, task: TaskId) -> String {
 }
 
 /// The newest readable checkpoint that matches `name`, and that `attempt` saved, unless that is 0.
-fn select_checkpoint<'a>(
-    state: &'a State,
+fn select_checkpoint(
+    state: &State,
     task: TaskId,
     name: CheckpointName,
     attempt: u32,
-) -> Result<&'a ManagedCheckpoint, Refusal> {
+) -> Result<&ManagedCheckpoint, Refusal> {
     let all = state.checkpoints.tasks.get(&task).into_iter().flat_map(|record| &record.checkpoints);
     let kept: Vec<&ManagedCheckpoint> = all
         .filter(|checkpoint| checkpoint.is_complete)

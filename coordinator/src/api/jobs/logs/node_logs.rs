@@ -348,6 +348,24 @@ impl NodeLogs {
         self.outgoing_messages.extend(gaps);
     }
 
+    /// Sets the offset of the log stream with this local rank and stream, or removes the stream
+    /// from `request` if it has ended.
+    fn advance_source(&mut self, source_key: (u32, i32), next_offset: Option<u64>) {
+        let is_same_source = |source: &yard_proto::internal::LogSource| {
+            (source.local_rank, source.stream) == source_key
+        };
+        match next_offset {
+            Some(next_offset) => {
+                for source in
+                    self.request.sources.iter_mut().filter(|source| is_same_source(source))
+                {
+                    source.offset = next_offset;
+                }
+            }
+            None => self.request.sources.retain(|source| !is_same_source(source)),
+        }
+    }
+
     /// Queues a message of the agent for the client, and updates the offset of its log stream in
     /// `request`.
     fn handle_agent_message(&mut self, message: AgentPayload) -> Result<(), Refusal> {
@@ -408,19 +426,7 @@ impl NodeLogs {
                 return Err(unexpected_reply());
             }
         };
-        let is_same_source = |source: &yard_proto::internal::LogSource| {
-            (source.local_rank, source.stream) == source_key
-        };
-        match next_offset {
-            Some(next_offset) => {
-                for source in
-                    self.request.sources.iter_mut().filter(|source| is_same_source(source))
-                {
-                    source.offset = next_offset;
-                }
-            }
-            None => self.request.sources.retain(|source| !is_same_source(source)),
-        }
+        self.advance_source(source_key, next_offset);
         self.outgoing_messages.push_back(response);
         Ok(())
     }
