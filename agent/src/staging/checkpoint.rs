@@ -12,7 +12,9 @@ use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep, timeout};
-use yard_agent_shim::checkpoints::managed::{Request, UnpackOutcome, write_resume_choice};
+use yard_agent_shim::checkpoints::managed::{
+    PartOwner, Request, UnpackOutcome, write_resume_choice,
+};
 use yard_common::cause::PrepareStep;
 use yard_convert::wire::Payload;
 use yard_core::checkpoints::{
@@ -205,7 +207,12 @@ async fn unpack_parts(
         (position != own_position, position != 0, position.wrapping_sub(own_position))
     });
     for part in parts {
-        let conflict = unpack_part(&staged.context, directory, part).await?;
+        // The first node also owns the parts of the positions that a smaller gang lacks.
+        let has_position = (part.id.position as usize) < directory.node_count();
+        let owner_position = if has_position { part.id.position } else { 0 };
+        let owner =
+            if owner_position == own_position { PartOwner::ThisNode } else { PartOwner::OtherNode };
+        let conflict = unpack_part(&staged.context, directory, part, owner).await?;
         progress.conflict = progress.conflict.take().or(conflict);
         progress.unpacked_positions.push(part.id.position);
     }
@@ -217,9 +224,10 @@ async fn unpack_part(
     context: &StageContext,
     directory: &CheckpointDirectory,
     part: &PartLocation,
+    owner: PartOwner,
 ) -> Result<Option<PathBuf>, RestoreError> {
     let mut reader = PartReader::new(&context.cluster, &context.checkpoints, part);
-    let request = Request::Unpack(directory.on_node.restore.clone(), part.hash.0);
+    let request = Request::Unpack(directory.on_node.restore.clone(), part.hash.0, owner);
     loop {
         reader.check_has_source().map_err(RestoreError::Unreadable)?;
         let mut process = directory.start(&request, None).await.map_err(RestoreError::Local)?;

@@ -4,7 +4,7 @@
 //! capture fails. Files are opened before the copy starts, so the job may delete them meanwhile.
 
 use super::select::{self, Selection, changed_at};
-use super::{CaptureInput, CaptureOutcome, CapturedArchive, Scope, error_at};
+use super::{CaptureInput, CaptureOutcome, CapturedArchive, Scope, error_at, foreign};
 use crate::checkpoints::integrity;
 use crate::checkpoints::layout::{self, file_name};
 use std::cmp::Reverse;
@@ -37,7 +37,7 @@ struct SourceFile<'a> {
 /// Captures a part into `archive`, which is an empty file.
 pub(super) fn capture(input: &CaptureInput, archive: &File) -> io::Result<CaptureOutcome> {
     let scope = &input.scope;
-    let selection = select::select(scope)?;
+    let mut selection = select::select(scope)?;
     if is_superseded(input, &selection) {
         return Ok(CaptureOutcome::Superseded);
     }
@@ -46,6 +46,7 @@ pub(super) fn capture(input: &CaptureInput, archive: &File) -> io::Result<Captur
         return Ok(CaptureOutcome::Unchanged);
     }
     let changed = || Ok(CaptureOutcome::NotReady("the checkpoint's files keep changing".into()));
+    foreign::omit_foreign_files(scope, &mut selection)?;
     let files = open_files(scope, &selection);
     let required_rank_file_count = required_rank_file_count(input);
     if let Some(path) = find_truncated_file(scope, &selection) {

@@ -4,12 +4,14 @@
 //! - `select` decides which files of the checkpoint directory belong to a checkpoint.
 //! - `capture` writes them to an archive.
 //! - `unpack` restores the archives of all parts into one directory.
+//! - `foreign` keeps the restored files of other nodes out of later archives.
 //!
 //! The request is one line of JSON on standard input, and the response one on standard output. The
 //! archive of a capture is written to standard error, which is a file. The archive to unpack
 //! follows the request on standard input.
 
 mod capture;
+mod foreign;
 mod names;
 mod select;
 #[cfg(test)]
@@ -56,10 +58,19 @@ pub enum Request {
     FindNewFiles(Scope, SystemTime),
     /// Unpacks one part, whose manifest has this hash, into a directory. The response is an
     /// [`UnpackOutcome`].
-    Unpack(PathBuf, Hash),
+    Unpack(PathBuf, Hash, PartOwner),
     /// Prepares the restored checkpoint of a scope for the job. The response is the path to resume
     /// from, relative to the directory.
     FinishRestore(Scope),
+}
+
+/// The node whose later parts include the unchanged files of a restored part.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PartOwner {
+    /// The node that unpacks the part.
+    ThisNode,
+    /// Another node of the attempt.
+    OtherNode,
 }
 
 /// A checkpoint directory, and one checkpoint in it.
@@ -196,10 +207,14 @@ fn run(account_argument: &str) -> io::Result<serde_json::Value> {
             serde_json::to_value(capture::capture(&capture_input, &archive)?)?
         }
         Request::FindNewFiles(scope, since) => select::has_new_files(&scope, since)?.into(),
-        Request::Unpack(directory, manifest_hash) => {
-            serde_json::to_value(unpack::unpack_part(input, manifest_hash, &directory)?)?
+        Request::Unpack(directory, manifest_hash, owner) => {
+            serde_json::to_value(unpack::unpack_part(input, manifest_hash, &directory, owner)?)?
         }
-        Request::FinishRestore(scope) => serde_json::to_value(unpack::finish_restore(&scope)?)?,
+        Request::FinishRestore(scope) => {
+            let resume_path = unpack::finish_restore(&scope)?;
+            foreign::record_foreign_files(&scope)?;
+            serde_json::to_value(resume_path)?
+        }
     })
 }
 

@@ -106,6 +106,24 @@ pub(super) fn select(scope: &Scope) -> io::Result<Selection> {
     Ok(selection)
 }
 
+/// All files and links below a directory, by their relative paths.
+pub(super) fn list_all_files(directory: &Path) -> io::Result<Vec<(PathBuf, Metadata)>> {
+    let mut files = Vec::new();
+    let mut pending_directories = vec![PathBuf::new()];
+    while let Some(parent) = pending_directories.pop() {
+        for name in list_names(&directory.join(&parent))? {
+            let path = parent.join(name);
+            let metadata = directory.join(&path).symlink_metadata().map_err(error_at(&path))?;
+            if metadata.is_dir() {
+                pending_directories.push(path);
+            } else {
+                files.push((path, metadata));
+            }
+        }
+    }
+    Ok(files)
+}
+
 /// Whether a file that is no checkpoint was created or changed after `since`.
 pub(super) fn has_new_files(scope: &Scope, since: SystemTime) -> io::Result<bool> {
     let selection = select(scope)?;

@@ -1,7 +1,8 @@
 //! Tests of capture and restore, on real directories.
 
 use super::{
-    CaptureInput, CaptureOutcome, CapturedArchive, Scope, UnpackOutcome, capture, select, unpack,
+    CaptureInput, CaptureOutcome, CapturedArchive, PartOwner, Scope, UnpackOutcome, capture,
+    foreign, select, unpack,
 };
 use std::fs::{self, File};
 use std::io::{Read, Seek};
@@ -57,7 +58,12 @@ impl Node {
     }
 
     fn unpack(&self, part: &Part) -> UnpackOutcome {
-        unpack::unpack_part(&part.bytes[..], part.summary.manifest_hash, self.0.path()).unwrap()
+        self.unpack_for(PartOwner::OtherNode, part)
+    }
+
+    fn unpack_for(&self, owner: PartOwner, part: &Part) -> UnpackOutcome {
+        let hash = part.summary.manifest_hash;
+        unpack::unpack_part(&part.bytes[..], hash, self.0.path(), owner).unwrap()
     }
 
     /// The paths of all files and links, sorted.
@@ -234,4 +240,21 @@ fn only_files_outside_of_checkpoints_count_as_new() {
     node.write("model.bin", b"final");
     assert!(select::has_new_files(&scope, SystemTime::UNIX_EPOCH).unwrap());
     assert!(!select::has_new_files(&scope, SystemTime::now() + Duration::from_secs(1)).unwrap());
+}
+
+#[test]
+fn a_node_does_not_capture_the_restored_files_of_another_node() {
+    let input = |node: &Node| node.input(None, ("state", 1));
+    let own_part = capture_part(&input(&Node::with_files(&["state/rank1"])));
+    let other_files = ["latest", "notes", "state/rank0"];
+    let other_part = capture_part(&input(&Node::with_files(&other_files)));
+    let node = Node::with_files(&[]);
+    node.unpack_for(PartOwner::ThisNode, &own_part);
+    node.unpack_for(PartOwner::OtherNode, &other_part);
+    foreign::record_foreign_files(&input(&node).scope).unwrap();
+    node.write("notes", b"changed on this node");
+
+    let next_node = Node::with_files(&[]);
+    next_node.unpack(&capture_part(&input(&node)));
+    assert_eq!(next_node.files(), ["notes", "state/rank1"]);
 }

@@ -3,7 +3,7 @@
 //! A file that exists is kept. So the first part that has a path wins, and unpacking a part again
 //! completes an interrupted restore.
 
-use super::{Scope, UnpackOutcome, error_at};
+use super::{PartOwner, Scope, UnpackOutcome, error_at, foreign};
 use crate::checkpoints::layout::LAST_CKPT;
 use std::collections::HashMap;
 use std::ffi::OsStr;
@@ -25,8 +25,9 @@ pub(super) fn unpack_part(
     stream: impl Read,
     manifest_hash: Hash,
     directory: &Path,
+    owner: PartOwner,
 ) -> io::Result<UnpackOutcome> {
-    let result = unpack_entries(stream, manifest_hash, directory);
+    let result = unpack_entries(stream, manifest_hash, directory, owner);
     let _ = fs::remove_file(directory.join(PARTIAL_FILE));
     match result {
         Ok(conflict) => Ok(UnpackOutcome::Unpacked { conflict }),
@@ -58,6 +59,7 @@ fn unpack_entries(
     stream: impl Read,
     manifest_hash: Hash,
     directory: &Path,
+    owner: PartOwner,
 ) -> Result<Option<PathBuf>, ArchiveError> {
     let mut reader = StreamReader::open(stream, EVACUATED_LIST_BYTES_MAX)?;
     if reader.manifest_hash() != manifest_hash {
@@ -67,6 +69,10 @@ fn unpack_entries(
     let path_of = |entry: &Entry| directory.join(OsStr::from_bytes(&entry.path));
     let file_error = |path: &Path, error| ArchiveError::File(path.into(), error);
     fs::create_dir_all(directory).map_err(|error| file_error(directory, error))?;
+    if owner == PartOwner::ThisNode {
+        foreign::record_owned_part(directory, &manifest)
+            .map_err(|error| file_error(directory, error))?;
+    }
     let mut conflict = None;
     let mut missing_files: HashMap<ContentId, Vec<(PathBuf, bool)>> = HashMap::new();
     for entry in manifest.entries() {
