@@ -140,6 +140,24 @@ fn walk(scope: &Scope, roots: &Roots) -> io::Result<Selection> {
     Ok(selection)
 }
 
+/// All files and links below a directory, by their relative paths.
+pub(super) fn list_all_files(directory: &Path) -> io::Result<Vec<(PathBuf, Metadata)>> {
+    let mut files = Vec::new();
+    let mut pending_directories = vec![PathBuf::new()];
+    while let Some(parent) = pending_directories.pop() {
+        for name in list_names(&directory.join(&parent))? {
+            let path = parent.join(name);
+            let metadata = directory.join(&path).symlink_metadata().map_err(error_at(&path))?;
+            if metadata.is_dir() {
+                pending_directories.push(path);
+            } else {
+                files.push((path, metadata));
+            }
+        }
+    }
+    Ok(files)
+}
+
 /// Checks for a file that is no checkpoint, and that was created or changed after `since`.
 pub(super) fn survey(scope: &Scope, since: SystemTime) -> io::Result<Survey> {
     let selection = select(scope)?;
