@@ -55,6 +55,8 @@ levels! {
     18 BUDGETS "0.11.0" "Budgets, limits on wasted machine time, and users that are linked to \
         single sign-on accounts by issuer and subject.",
     19 MANAGED_STORAGE "0.13.0" "Checkpoints and batch scoring results without shared storage.",
+    20 EXPERIMENTS "0.14.0" "Retries of failed trials and unfinished batches, ranking by the best \
+        value, and parameters of any type.",
 }
 
 /// The highest feature level that this version supports.
