@@ -1,4 +1,8 @@
-"""Packs a function, its items and the user's own modules into a zip file that Python can run."""
+"""Packs a worker, named objects and the user's own modules into a zip file that Python can run.
+
+A worker is a module of this package with a function `main()`. It reads the objects with
+`_loader.py`. `_environment.bundle_job` returns the job that runs a bundle.
+"""
 
 from __future__ import annotations
 
@@ -9,36 +13,74 @@ import py_compile
 import sys
 import sysconfig
 import zipfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import cloudpickle
 
+from . import _random
 from ._drift import changed_names
-from ._errors import InvalidError
+from ._errors import InvalidError, RemoteError
 
 BYTES_MAX = 256 << 20
 VERSION = "{}.{}".format(*sys.version_info)
 _CACHED = type(functools.cache(len))
+_PACKAGE = "_yard_bundle"
+_RUNTIME = ["_loader", "_random"]
 _STANDARD_LIBRARY = sysconfig.get_path("stdlib") + "/"
 
 
-def write(path: Path, function: object, items: list[Any], batch: int) -> None:
+def write(
+    path: Path,
+    worker: str,
+    objects: Mapping[str, object],
+    *,
+    labels: Mapping[str, str] | None = None,
+    imports: Sequence[str] = (),
+) -> None:
+    """Writes a bundle that runs the module `worker`, such as `"_worker"`.
+
+    `labels` has the user's names of `objects`, for errors; the default is "the NAME". `imports`
+    lists further modules of this package that the worker imports.
+    """
     with zipfile.ZipFile(path, "w", strict_timestamps=False) as bundle:
-        bundle.write(Path(__file__).with_name("_worker.py"), "__main__.py")
+        bundle.writestr("__main__.py", f"from {_PACKAGE}._loader import start\nstart({worker!r})\n")
+        bundle.writestr(f"{_PACKAGE}/__init__.py", "")
+        for name in {*_RUNTIME, worker, *imports}:
+            bundle.write(Path(__file__).with_name(f"{name}.py"), f"{_PACKAGE}/{name}.py")
+        bundle.writestr("seeds", pickle.dumps(_random.draw_seeds()))
         bundle.writestr("version", VERSION)
         for name, source in dict(_sources()).items():
             bundle.write(source, f"modules/{name}")
             if name.startswith("cloudpickle/"):
                 _add_bytecode(bundle, source, Path("modules", name), path.with_suffix(".pyc"))
         size = 0
-        for name, data in _pickles(function, items, batch):
+        for name, data in _pickles(objects, labels or {}):
             size += len(data)
             if size > BYTES_MAX:
                 fix = "put the data on a volume or in inputs, and pass its paths"
                 raise InvalidError(f"the function and its items exceed {BYTES_MAX >> 20} MiB", fix)
-            bundle.writestr(name, data)
+            bundle.writestr(f"objects/{name}", data)
+
+
+def loads(data: bytes) -> Any:
+    """A result that a worker has pickled with `_loader.dumps`."""
+    return pickle.loads(data)
+
+
+def remote_exception(description: str, pickled: bytes) -> Exception:
+    """The exception from `_loader.dump_exception`, with `description` as its cause.
+
+    An exception that cannot be re-created is replaced by that cause, a `RemoteError`.
+    """
+    remote = RemoteError(description)
+    with suppress(Exception):
+        if isinstance(original := loads(pickled), Exception):
+            original.__cause__ = remote
+            return original
+    return remote
 
 
 def _add_bytecode(bundle: zipfile.ZipFile, source: Path, name: Path, scratch: Path) -> None:
@@ -50,17 +92,17 @@ def _add_bytecode(bundle: zipfile.ZipFile, source: Path, name: Path, scratch: Pa
     )
 
 
-def _pickles(function: object, items: list[Any], batch: int) -> Iterator[tuple[str, bytes]]:
+def _pickles(
+    objects: Mapping[str, object], labels: Mapping[str, str]
+) -> Iterator[tuple[str, bytes]]:
     _check_modules()
-    what = "the function"
-    try:
-        yield "function", _dumps(function)
-        for task, first in enumerate(range(0, len(items), batch)):
-            what = f"items[{first}:{first + batch}]"
-            yield f"batch-{task}", _dumps((first, items[first : first + batch]))
-    except (TypeError, pickle.PicklingError) as error:
-        fix = "create locks, connections and open files inside the function"
-        raise InvalidError(f"cannot send {what}: {error}", fix) from error
+    for name, value in objects.items():
+        try:
+            yield name, _dumps(value)
+        except (TypeError, pickle.PicklingError) as error:
+            fix = "create locks, connections and open files inside the function"
+            label = labels.get(name, f"the {name}")
+            raise InvalidError(f"cannot send {label}: {error}", fix) from error
 
 
 def _check_modules() -> None:

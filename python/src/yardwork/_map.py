@@ -13,7 +13,8 @@ from typing import Any
 
 from . import _bundle
 from ._cluster import submit
-from ._errors import Error, InvalidError, JobFailedError, RemoteError
+from ._environment import bundle_job
+from ._errors import Error, InvalidError, JobFailedError
 from ._job import Job
 from ._program import Program
 
@@ -31,13 +32,6 @@ _RESERVED = [
     "launch",
     "roles",
 ]
-# The arguments are the interpreters to try.
-_LAUNCH = """set -eu
-for python; do
-  command -v "$python" >/dev/null && exec "$python" "$YARD_CODE_DIR/.yard-attached/map.zip"
-done
-echo "yard.map: the job has none of $*; set image or python" >&2
-exit 1"""
 
 
 def run_map(
@@ -63,13 +57,14 @@ def run_map(
     count = math.ceil(len(items) / batch)
     with tempfile.TemporaryDirectory(prefix="yard-map-") as directory:
         bundle, results = Path(directory, "map.zip"), Path(directory, "results")
-        _bundle.write(bundle, function, items, batch)
+        _write_bundle(bundle, function, items, batch)
         array = {
             "indices": f"0-{count - 1}",
             "max_running": max_running,
             "max_failures": None if collect else 1,
         }
-        job = submit(program, {**_fields(fields), "array": array}, f"--attach={bundle}")
+        fields, options = bundle_job(bundle, {"name": "map", **fields})
+        job = submit(program, {**fields, "outputs": ["map"], "array": array}, *options)
         failure = _wait(job)
         with _warn_after(failure, f"cannot download all results of job {job}"):
             program.run("files", "get", job.output("map"), str(results), quiet=True)
@@ -117,25 +112,18 @@ def _wait(job: Job) -> JobFailedError | None:
     return None
 
 
-def _fields(fields: dict[str, Any]) -> dict[str, Any]:
-    version = _bundle.VERSION
-    pythons = [sys.executable, f"python{version}", "python3"]
-    if fields.get("python") or fields.get("image"):
-        pythons = ["python3", "python"]
-    if fields.get("python"):
-        fields = {**fields, "env": {"UV_PYTHON": version, **fields.get("env", {})}}
-    return {
-        "name": "map",
-        **fields,
-        "command": ["/bin/sh", "-c", _LAUNCH, "map", *pythons],
-        "outputs": ["map"],
-    }
+def _write_bundle(path: Path, function: object, items: list[Any], batch: int) -> None:
+    objects, labels = {"function": function}, {}
+    for task, first in enumerate(range(0, len(items), batch)):
+        objects[f"batch-{task}"] = (first, items[first : first + batch])
+        labels[f"batch-{task}"] = f"items[{first}:{first + batch}]"
+    _bundle.write(path, "_worker", objects, labels=labels)
 
 
 def _load(path: Path) -> Iterator[Any]:
     with path.open("rb") as file:
         while file.peek(1):
-            yield pickle.load(file)
+            yield _bundle.loads(pickle.load(file))
 
 
 def _remote_exception(job: Job, parts: list[Path]) -> Exception | None:
@@ -145,9 +133,4 @@ def _remote_exception(job: Job, parts: list[Path]) -> Exception | None:
         return None
     task = job.task(index)
     description, pickled = pickle.loads((parts[index] / "error").read_bytes())
-    remote = RemoteError(f"task {task} {description}")
-    with suppress(Exception):
-        if isinstance(original := pickle.loads(pickled), Exception):
-            original.__cause__ = remote
-            return original
-    return remote
+    return _bundle.remote_exception(f"task {task} {description}", pickled)

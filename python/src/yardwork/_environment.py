@@ -1,0 +1,32 @@
+"""The job that runs a bundle."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from typing import Any
+
+from . import _bundle
+
+# The arguments are the bundle's name and the interpreters to try.
+_LAUNCH = """set -eu
+for python; do
+  command -v "$python" >/dev/null && exec "$python" "$YARD_CODE_DIR/.yard-attached/$0"
+done
+echo "yard: the job has none of $*; set image or python" >&2
+exit 1"""
+
+
+def bundle_job(bundle: Path, fields: dict[str, Any]) -> tuple[dict[str, Any], list[str]]:
+    """The user's `fields` with the `command` that runs a bundle, and options of `yard submit`.
+
+    Pass both to `_cluster.submit`.
+    """
+    version = _bundle.VERSION
+    pythons = [sys.executable, f"python{version}", "python3"]
+    if fields.get("python") or fields.get("image"):
+        pythons = ["python3", "python"]
+    if fields.get("python"):
+        fields = {**fields, "env": {"UV_PYTHON": version, **fields.get("env", {})}}
+    command = ["/bin/sh", "-c", _LAUNCH, bundle.name, *pythons]
+    return {**fields, "command": command}, [f"--attach={bundle}"]
