@@ -67,7 +67,7 @@ pub const JOB_VARIABLES: &[VariableGroup] = &[
             (
                 "PATH",
                 "The agent's `job_path`, preceded by an active [virtual \
-                 environment](../job-runtime.md#directories). A job with `checkpoint` finds \
+                 environment](../python.md#which-environment). A job with `checkpoint` finds \
                  `yard` first, and any other job last.",
             ),
             (
@@ -366,7 +366,7 @@ pub const CLI_AND_OPERATOR_VARIABLES: &[VariableGroup] = &[
             ("TERM", "The terminal type that `yard exec` passes to an interactive command."),
             (
                 "VIRTUAL_ENV CONDA_PREFIX",
-                "The active [virtual environment](../job-runtime.md#directories), which is added \
+                "The active [virtual environment](../python.md#which-environment), which is added \
                  to a submitted job's `env`.",
             ),
         ],

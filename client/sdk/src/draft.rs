@@ -369,7 +369,13 @@ impl UncheckedJob {
             variables.retain(|(name, _)| {
                 is_explicit_list || !HOST_PATH_VARIABLES.contains(&name.as_str())
             });
-        } else if !is_set_by_job("PATH") && inherited_value("PATH").is_none() {
+        } else if !is_set_by_job("PATH")
+            && inherited_value("PATH").is_none()
+            // The submitter's virtual environment would hide the job's conda environment.
+            && !spec.env.iter().any(|(name, value)| {
+                name.as_str() == "CONDA_PREFIX" && !value.as_str().is_empty()
+            })
+        {
             let environments = self.context.python_envs.iter();
             variables.extend(environments.map(|(name, path)| ((*name).to_string(), path.clone())));
         }

@@ -33,7 +33,10 @@ impl SubmitContext {
             Err(_) => Some("cannot be read"),
         };
         let path_variable = std::env::var("PATH").unwrap_or_default();
-        let active_envs = PYTHON_ENV_VARIABLES.map(|name| Some((name, std::env::var(name).ok()?)));
+        let active_envs = PYTHON_ENV_VARIABLES.map(|name| {
+            let directory = std::env::var(name).ok();
+            Some((name, directory.or_else(|| python_env_on_path(name, &path_variable))?))
+        });
         let python_envs = active_envs.into_iter().flatten().collect();
         let directory = current_dir.unwrap_or_default();
         let to_utf8 = |(name, value): (OsString, OsString)| {
@@ -94,6 +97,16 @@ fn normalize_lexically(path: &Path) -> PathBuf {
     normalized
 }
 
+/// The environment that provides `python3` through `path_variable`, the value of `PATH`, if it is
+/// of the kind that `variable_name` names. Dockerfiles and editors often set only `PATH`.
+fn python_env_on_path(variable_name: &str, path_variable: &str) -> Option<String> {
+    let marker = if variable_name == "CONDA_PREFIX" { "conda-meta" } else { "pyvenv.cfg" };
+    let bin = std::env::split_paths(path_variable).find(|bin| bin.join("python3").is_file())?;
+    let bin = std::path::absolute(bin).ok()?;
+    let directory = bin.parent().filter(|directory| directory.join(marker).exists())?;
+    directory.to_str().map(str::to_string)
+}
+
 /// The Python environments that are in effect. Those without an absolute path are dropped.
 /// `VIRTUAL_ENV` normally takes precedence over `CONDA_PREFIX`. But the virtual environment is
 /// dropped if the Conda environment precedes it in `path_variable`, the value of `PATH`: then Conda
@@ -133,6 +146,25 @@ mod tests {
         ] {
             assert_eq!(context.absolute_path(path).unwrap(), expected, "{path}");
         }
+    }
+
+    #[test]
+    fn the_first_python_on_the_path_selects_an_environment_that_is_not_activated() {
+        let root = tempfile::tempdir().unwrap();
+        let path_of = |name: &str| root.path().join(name).display().to_string();
+        for (name, marker) in [("v", "pyvenv.cfg"), ("c", "conda-meta"), ("usr", "share")] {
+            let directory = root.path().join(name);
+            std::fs::create_dir_all(directory.join("bin")).unwrap();
+            std::fs::write(directory.join("bin/python3"), "").unwrap();
+            std::fs::write(directory.join(marker), "").unwrap();
+        }
+        let detect = |bins: [&str; 2]| {
+            let path_variable = bins.map(path_of).join(":");
+            PYTHON_ENV_VARIABLES.map(|name| python_env_on_path(name, &path_variable))
+        };
+        assert_eq!(detect(["missing/bin", "v/bin"]), [Some(path_of("v")), None]);
+        assert_eq!(detect(["c/bin", "v/bin"]), [None, Some(path_of("c"))]);
+        assert_eq!(detect(["usr/bin", "v/bin"]), [None, None]);
     }
 
     #[test]

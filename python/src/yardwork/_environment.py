@@ -23,7 +23,9 @@ def bundle_job(bundle: Path, fields: dict[str, Any]) -> tuple[dict[str, Any], li
     Pass both to `_cluster.submit`.
     """
     version = _bundle.VERSION
-    pythons = [sys.executable, f"python{version}", "python3"]
+    pythons = [f"python{version}", "python3"]
+    if not {"VIRTUAL_ENV", "CONDA_PREFIX"} & set(fields.get("env") or {}):
+        pythons.insert(0, sys.executable)
     if fields.get("python") or fields.get("image"):
         pythons = ["python3", "python"]
     if fields.get("python"):

@@ -132,6 +132,7 @@ def _start(command: list[str]) -> tuple[subprocess.Popen[bytes], int]:
     os.close(first_writer)
     environment = {
         **os.environ,
+        **_python_environment(),
         "YARD_MESSAGE_FILE": f"/dev/fd/{writer}",
         "YARD_ERROR_FORMAT": "json",
         "NO_COLOR": "1",
@@ -147,6 +148,20 @@ def _start(command: list[str]) -> tuple[subprocess.Popen[bytes], int]:
     finally:
         os.close(writer)
     return process, reader
+
+
+def _python_environment() -> dict[str, str]:
+    """The variables that activate this interpreter's environment, which `yard` passes to jobs."""
+    if sys.prefix != sys.base_prefix:
+        variables = {"VIRTUAL_ENV": sys.prefix}
+    elif os.path.isdir(os.path.join(sys.prefix, "conda-meta")):
+        variables = {"VIRTUAL_ENV": "", "CONDA_PREFIX": sys.prefix}
+    else:
+        return {}
+    path = os.environ.get("PATH", os.defpath)
+    if path.split(":")[0] != f"{sys.prefix}/bin":
+        variables["PATH"] = f"{sys.prefix}/bin:{path}"
+    return variables
 
 
 def _read(descriptors: list[int], tick: Callable[[], None] | None) -> Iterator[tuple[int, str]]:

@@ -16,6 +16,8 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 use tempfile::NamedTempFile;
 use tokio::net::TcpListener;
+use yard_common::spec::Features;
+use yard_present::text::shell_quote;
 use yard_proto::v1::{self, exec_output};
 
 /// The job label that marks a job as a notebook.
@@ -30,7 +32,8 @@ const JOB_END_GRACE: Duration = Duration::from_secs(3);
 /// The job's command, which starts JupyterLab on a free port. The script generates the token,
 /// because Jupyter would log a token that it generated itself.
 const START_JUPYTER_SCRIPT: &str = r#"command -v jupyter-lab >/dev/null || {
-  echo "jupyter-lab is not installed: list jupyterlab in the file of --python, or use --image" >&2
+  echo "jupyter-lab is not installed in the job's Python environment on this node:" \
+    "list jupyterlab in the file of --python, or use --image" >&2
   exit 127
 }
 JUPYTER_TOKEN=$(od -An -N24 -tx1 /dev/urandom | tr -d ' \n')
@@ -106,19 +109,16 @@ async fn submit_notebook_job(
     let field_overrides =
         [&args.set[..], &[format!("labels.{NOTEBOOK_LABEL}=jupyterlab")]].concat();
     let idle_policy = IdlePolicy::choose(args.idle_limit, &possible_pools(session, args).await?);
-    let mut command = vec!["/bin/sh".to_string(), "-c".to_string()];
-    match &idle_policy {
-        Some(idle_policy) => {
-            command.push(format!("{}{START_JUPYTER_SCRIPT}", notebook_idle::INSTALL_SCRIPT));
-            command.extend(idle_policy.script_arguments());
-        }
-        None => command.push(START_JUPYTER_SCRIPT.into()),
-    }
-    let prepared = submit::prepare(
-        global,
-        &JobSourceArgs { command, set: field_overrides, fields, ..Default::default() },
-    )
-    .await?;
+    let job_source = |preamble: &str| {
+        let install_script = idle_policy.as_ref().map_or("", |_| notebook_idle::INSTALL_SCRIPT);
+        let script = format!("{preamble}{install_script}{START_JUPYTER_SCRIPT}");
+        let mut command = vec!["/bin/sh".to_string(), "-c".to_string(), script];
+        command.extend(idle_policy.iter().flat_map(IdlePolicy::script_arguments));
+        let set = field_overrides.clone();
+        JobSourceArgs { command, set, fields: fields.clone(), ..Default::default() }
+    };
+    let preamble = callers_jupyter_script(&job_source("")).unwrap_or_default();
+    let prepared = submit::prepare(global, &job_source(&preamble)).await?;
     let fails_on_warnings = false;
     let job_id = yard_sdk::submit::send(session, &prepared, fails_on_warnings).await?.job_id;
     print_message(&format!("job {job_id} ({}) is submitted", prepared.spec.name()));
@@ -132,6 +132,21 @@ async fn submit_notebook_job(
         ));
     }
     Ok(job_id)
+}
+
+/// A shell line that falls back to the `jupyter-lab` on the caller's `PATH`, which pipx or
+/// `pip install --user` put outside any environment. `None` if the job selects its own programs.
+fn callers_jupyter_script(source: &JobSourceArgs) -> Option<String> {
+    let spec = submit::read_job(source).ok()?.check(&Features::all()).ok()?.spec;
+    let sets_path = spec.env.keys().any(|name| name.as_str() == "PATH");
+    if sets_path || spec.python.is_some() || spec.container_image().is_some() {
+        return None;
+    }
+    let search_path = std::env::var_os("PATH")?;
+    let directory = std::env::split_paths(&search_path)
+        .find(|directory| directory.is_absolute() && directory.join("jupyter-lab").is_file())?;
+    let directory = shell_quote(directory.to_str()?);
+    Some(format!("command -v jupyter-lab >/dev/null || PATH=\"$PATH\":{directory}\n"))
 }
 
 /// Returns the pools in which the job may run: the pool of `--pool`, or else all pools.

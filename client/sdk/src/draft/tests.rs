@@ -306,6 +306,7 @@ fn inherited_variables_are_sent_as_ordinary_env_entries() {
     );
     // An inherited `PATH` already includes the virtual environment, so `VIRTUAL_ENV` is omitted.
     assert_eq!(sent_env("a.yaml", "command: x\ninherit_env: [PATH]"), "PATH=/own");
+    assert_eq!(sent_env("a.yaml", "command: x\nenv: {CONDA_PREFIX: /c}"), "CONDA_PREFIX=/c");
     let script = "#!/usr/bin/env python3\n#YARD inherit_env=[all]\n";
     let expected_env = "LANG=C LR=1 PYTHONPATH=/nowhere/ann/src:/lib VIRTUAL_ENV=/v";
     assert_eq!(sent_env("src/a.py", script), expected_env);
