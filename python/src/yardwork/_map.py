@@ -8,6 +8,7 @@ import sys
 import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -34,6 +35,60 @@ _RESERVED = [
 ]
 
 
+@dataclass(frozen=True)
+class Outcome:
+    """The `value` that the function returned for an item, or else an `error`.
+
+    Without `finished`, the function neither returned nor raised, and `error` is a `JobFailedError`
+    with the reason.
+    """
+
+    value: Any = None
+    error: Exception | None = None
+    finished: bool = True
+
+
+def run_each(
+    program: Program,
+    function: Callable[[Any], Any],
+    items: list[Any],
+    max_running: int | None,
+    fields: dict[str, Any],
+    collect: Callable[[Path], None],
+) -> list[Outcome]:
+    """Runs a task per item, and always prints the job's id. A failure stops no other task.
+
+    `collect` receives a copy of each task's `$YARD_OUTPUT_MAP`, in order. Ctrl-C and SIGTERM
+    cancel the job, and take effect after those calls.
+    """
+    with tempfile.TemporaryDirectory(prefix="yard-map-") as directory:
+        bundle, results = Path(directory, "map.zip"), Path(directory, "results")
+        _write_bundle(bundle, function, items, 1)
+        array = {"indices": f"0-{len(items) - 1}", "max_running": max_running}
+        fields, options = bundle_job(bundle, {"name": "map", **fields})
+        job = submit(program, {**fields, "outputs": ["map"], "array": array}, *options)
+        print(f"job {job} submitted", file=sys.stderr)
+        parts = [results / str(task) for task in range(len(items))] if items[1:] else [results]
+        try:
+            _wait(job)
+        finally:
+            job.wait(check=False)
+            with suppress(Error):
+                program.run("files", "get", job.output("map"), str(results), quiet=True)
+            for part in filter(Path.exists, parts):
+                collect(part)
+        outcomes = []
+        for task, part in enumerate(parts):
+            if (part / "error").exists():
+                description, pickled = pickle.loads((part / "error").read_bytes())
+                outcomes.append(Outcome(error=_bundle.remote_exception(description, pickled)))
+            elif (part / "results").exists() and (values := list(_load(part / "results"))):
+                outcomes.append(Outcome(values[0]))
+            else:
+                outcomes.append(Outcome(error=JobFailedError(job.task(task).why()), finished=False))
+        return outcomes
+
+
 def run_map(
     program: Program,
     function: Callable[[Any], Any],
@@ -41,9 +96,7 @@ def run_map(
     batch: int | None,
     max_running: int | None,
     fields: dict[str, Any],
-    collect: Callable[[Path], None] | None = None,
 ) -> list[Any]:
-    """With `collect`, which receives each task's output directory, a failure stops no other task."""
     for field in fields.keys() & _RESERVED:
         fix = "remove it, or use submit; each task of a map is one process"
         raise InvalidError(f"map does not take {field}", fix, field=field)
@@ -61,7 +114,7 @@ def run_map(
         array = {
             "indices": f"0-{count - 1}",
             "max_running": max_running,
-            "max_failures": None if collect else 1,
+            "max_failures": 1,
         }
         fields, options = bundle_job(bundle, {"name": "map", **fields})
         job = submit(program, {**fields, "outputs": ["map"], "array": array}, *options)
@@ -71,8 +124,6 @@ def run_map(
         parts = [results / str(task) for task in range(count)] if count > 1 else [results]
         values: dict[int, Any] = {}
         for task, part in enumerate(parts):
-            if collect:
-                collect(part)
             # A task that never ran has no file.
             if (part / "results").exists():
                 with _warn_after(failure, f"cannot read all results of task {job.task(task)}"):

@@ -45,7 +45,7 @@ class YardLauncher(Launcher):
 
     def launch(self, job_overrides: Sequence[Sequence[str]], initial_job_idx: int) -> list[Any]:
         # Hydra imports this plugin in every application.
-        from yardwork._map import run_map
+        from yardwork._map import run_each
         from yardwork._program import Program
 
         setup_globals()
@@ -59,9 +59,12 @@ class YardLauncher(Launcher):
                 configs[-1].hydra.job.id = configs[-1].hydra.job.num = number
         run = _remote_function(self.context, self.function)
         fields = dict(self.fields)
-        return run_map(
-            Program([]), run, configs, 1, fields.pop("max_running"), fields, self._collect
-        )
+        max_running = fields.pop("max_running")
+        outcomes = run_each(Program([]), run, configs, max_running, fields, self._collect)
+        for outcome in outcomes:
+            if outcome.error:
+                raise outcome.error
+        return [outcome.value for outcome in outcomes]
 
     def _collect(self, output: Path) -> None:
         if (output / "sweep").is_dir():
