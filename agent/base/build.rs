@@ -8,6 +8,9 @@ use std::process::Command;
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo::rerun-if-changed=src/helper");
+    for shared_source in ["csv.rs", "decode.rs", "item_manifest"] {
+        println!("cargo::rerun-if-changed=../../common/src/{shared_source}");
+    }
     let helper_path = Path::new(&var("OUT_DIR")?).join("helper");
     let mut rustc = Command::new(var("RUSTC")?);
     rustc.args(["src/helper/main.rs", "--edition=2024", "--target", &var("TARGET")?]);

@@ -3,6 +3,8 @@
 //!
 //! Other encodings are rejected at the first invalid byte, because a wrong guess would silently
 //! turn `größe` into another word.
+//!
+//! The agent's standalone helper includes this file, so it uses only the standard library.
 
 use std::borrow::Cow;
 
@@ -20,10 +22,13 @@ pub struct TextDecodeError {
 }
 
 /// Formats that users mistake for a text file: the leading bytes, the message and the fix.
-const NON_TEXT_FORMATS: [(&[u8], &str, &str); 8] = [
+const NON_TEXT_FORMATS: [(&[u8], &str, &str); 11] = [
     (b"\xd0\xcf\x11\xe0", "this is a workbook (.xls), not a text file", SAVE_AS_CSV_FIX),
     (b"PAR1", "this is a Parquet file, not a text file", "write the table as CSV"),
     (b"\x1f\x8b", "this file is compressed with gzip", "decompress it with gunzip"),
+    (b"\x28\xb5\x2f\xfd", "this file is compressed with zstd", "decompress it with unzstd"),
+    (b"\xfd7zXZ", "this file is compressed with xz", "decompress it with unxz"),
+    (b"BZh91AY", "this file is compressed with bzip2", "decompress it with bunzip2"),
     (b"%PDF", "this is a PDF, not a text file", "save it as text"),
     (b"{\\rtf", "this is rich text (RTF), not plain text", "save it as plain text"),
     (b"<!DOCTYPE html", WEB_PAGE_MESSAGE, WEB_PAGE_FIX),
@@ -39,18 +44,61 @@ const SAVE_AS_CSV_FIX: &str = "save the sheet as CSV (in Excel: CSV UTF-8)";
 /// # Errors
 /// If the bytes are a known non-text format, or neither UTF-8 nor UTF-16.
 pub fn to_text(bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
-        // UTF-8 text has no zero bytes, so a zero in the first character indicates UTF-16.
-        [first, 0, ..] if *first != 0 => decode_utf16(bytes, u16::from_le_bytes),
-        [0, second, ..] if *second != 0 => decode_utf16(bytes, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] => decode_utf8(rest),
-        _ => decode_utf8(bytes),
+    let (encoding, content) = Encoding::detect(bytes);
+    if encoding == Encoding::Utf8 {
+        check_is_text_format(content)?;
+    }
+    encoding.decode(content)
+}
+
+/// The encoding of a text file.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Encoding {
+    Utf8,
+    Utf16LittleEndian,
+    Utf16BigEndian,
+}
+
+impl Encoding {
+    /// The encoding of a file that starts with `bytes`, and those bytes without a byte-order mark.
+    pub(crate) fn detect(bytes: &[u8]) -> (Encoding, &[u8]) {
+        match bytes {
+            [0xff, 0xfe, rest @ ..] => (Encoding::Utf16LittleEndian, rest),
+            [0xfe, 0xff, rest @ ..] => (Encoding::Utf16BigEndian, rest),
+            // UTF-8 text has no zero bytes, so a zero in the first character indicates UTF-16.
+            [first, 0, ..] if *first != 0 => (Encoding::Utf16LittleEndian, bytes),
+            [0, second, ..] if *second != 0 => (Encoding::Utf16BigEndian, bytes),
+            [0xef, 0xbb, 0xbf, rest @ ..] => (Encoding::Utf8, rest),
+            _ => (Encoding::Utf8, bytes),
+        }
+    }
+
+    /// The length of `bytes` without a last character that may be incomplete.
+    pub(crate) fn complete_len(self, bytes: &[u8]) -> usize {
+        let even_len = bytes.len() / 2 * 2;
+        match (self, &bytes[..even_len]) {
+            (Encoding::Utf8, _) => {
+                let starts_character = |byte: &u8| !(0x80..0xc0).contains(byte);
+                bytes.iter().rposition(starts_character).filter(|len| *len > 0).unwrap_or(bytes.len())
+            }
+            // These bytes mark the first half of a surrogate pair.
+            (Encoding::Utf16LittleEndian, [.., 0xd8..=0xdb])
+            | (Encoding::Utf16BigEndian, [.., 0xd8..=0xdb, _]) => even_len - 2,
+            (Encoding::Utf16LittleEndian | Encoding::Utf16BigEndian, _) => even_len,
+        }
+    }
+
+    pub(crate) fn decode(self, bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
+        match self {
+            Encoding::Utf8 => decode_utf8(bytes),
+            Encoding::Utf16LittleEndian => decode_utf16(bytes, u16::from_le_bytes),
+            Encoding::Utf16BigEndian => decode_utf16(bytes, u16::from_be_bytes),
+        }
     }
 }
 
-fn decode_utf8(bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
+/// Fails if a file that starts with `bytes` has a known format that is not plain text.
+pub(crate) fn check_is_text_format(bytes: &[u8]) -> Result<(), TextDecodeError> {
     let file_error = |message: &str, fix| {
         Err(TextDecodeError { line: 0, column: 0, message: message.into(), fix })
     };
@@ -72,13 +120,17 @@ fn decode_utf8(bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
             )
         };
     }
+    Ok(())
+}
+
+fn decode_utf8(bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
     let error = match std::str::from_utf8(bytes) {
         Ok(text) => return Ok(text.into()),
         Err(error) => error,
     };
     let (valid_prefix, invalid_rest) = bytes.split_at(error.valid_up_to());
     let valid_line_prefix =
-        valid_prefix.rsplit(|byte| *byte == b'\n').next().unwrap_or(valid_prefix);
+        valid_prefix.rsplit(|byte| b"\r\n".contains(byte)).next().unwrap_or(valid_prefix);
     let is_delimiter = |byte: &u8| byte.is_ascii_whitespace() || b",;\"'=:".contains(byte);
     let valid_word_prefix =
         valid_line_prefix.rsplit(is_delimiter).next().unwrap_or(valid_line_prefix);
@@ -88,11 +140,16 @@ fn decode_utf8(bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
         escape_invalid_bytes(&[valid_word_prefix, invalid_word_suffix].concat())
     );
     Err(TextDecodeError {
-        line: one_based(valid_prefix.iter().filter(|byte| **byte == b'\n').count()),
+        line: one_based(with_unix_line_breaks(&String::from_utf8_lossy(valid_prefix)).matches('\n').count()),
         column: one_based(String::from_utf8_lossy(valid_line_prefix).chars().count()),
         message,
         fix: "save the file as UTF-8",
     })
+}
+
+/// Replaces the line breaks of Windows (CRLF) and of classic Mac OS (CR) by LF.
+pub(crate) fn with_unix_line_breaks(text: &str) -> String {
+    text.replace("\r\n", "\n").replace('\r', "\n")
 }
 
 /// Converts a zero-based index to a line or column number.

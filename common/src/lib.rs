@@ -14,6 +14,8 @@
 //! - `condition`: health conditions of nodes and GPUs, and the work that they block
 //! - `reason`, `cause`: why a task waits, and why an attempt ended; closed sets that users rely on
 //! - `decode`: decoding of text files as editors and spreadsheets save them
+//! - `csv`: the CSV parser for parameter files and manifests
+//! - `item_manifest`: the files that list the items of a batch scoring job
 //! - `egress`: the networks that a pool's jobs may reach
 //! - `environment`: the table of environment variables, and the reference page generated from it
 //! - `heartbeat`: the heartbeat interval and the lease that suit the size of a cluster
@@ -32,6 +34,7 @@ pub mod cause;
 pub mod checkpoint_name;
 pub mod code;
 pub mod condition;
+mod csv;
 pub mod decode;
 pub mod egress;
 pub mod environment;
@@ -40,6 +43,7 @@ pub mod gpu;
 pub mod heartbeat;
 pub mod id;
 pub mod image;
+pub mod item_manifest;
 pub mod limits;
 pub mod name;
 pub mod reason;

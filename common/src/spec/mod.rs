@@ -23,7 +23,6 @@
 //! Invariants: only validation creates a [`JobSpec`]; `from_json(to_json(spec)) == spec`; no input
 //! causes a panic; and the size limits of a job file also limit the time to validate it.
 
-mod csv;
 mod declare;
 mod directive;
 mod draft;

@@ -5,17 +5,14 @@
 //! input is rejected with its line number, because a wrong guess would run tasks with wrong
 //! parameters.
 
-use super::csv::{Field, Record, Records};
 use super::each::ParamName;
 use super::problem::{Issue, Problem, Problems, escaped_excerpt};
 use super::rows::{Rows, syntax_problem};
 use super::text::Ident;
 use super::tree::{Key, Node, Style, Value};
 use super::walk::Scalar;
+use crate::csv::{Field, Record, Records, SEPARATORS};
 use crate::limits::ARRAY_EACH_ROWS_MAX;
-
-/// The separators that are detected in a file without a `sep=` line.
-const SEPARATORS: [char; 3] = [',', ';', '\t'];
 
 /// Adds the rows of the table in `text` to `rows`. After a fatal problem, `rows` is empty.
 pub(super) fn read(text: &str, rows: &mut Rows, problems: &mut Problems) {
@@ -87,41 +84,16 @@ fn try_read(text: &str, rows: &mut Rows, problems: &mut Problems) -> Result<(), 
 
 /// Skips to the header, and detects the separator.
 fn records_starting_at_header(text: &str) -> Result<Records<'_>, FatalProblem> {
-    let mut records = Records { remaining: text, line: 1, separator: ',' };
+    let mut records = Records { remaining: text, line: 1, separator: ',', is_verbatim: false };
     // Skip comments above the header. No column name starts with `#`.
     let is_comment_or_blank = |line: &str| line.starts_with('#') || line.trim().is_empty();
     while !records.remaining.is_empty() && is_comment_or_blank(records.rest_of_line()) {
         records.skip_line();
     }
-    // Excel accepts a line such as `sep=;` that declares the separator.
-    let first_line = records.rest_of_line().trim_matches('"');
-    let prefix =
-        first_line.get(.."sep=".len()).filter(|prefix| prefix.eq_ignore_ascii_case("sep="));
-    if let Some(separator) = prefix.and_then(|prefix| first_line[prefix.len()..].chars().next()) {
-        records.separator = separator;
-        records.skip_line();
-        return Ok(records);
-    }
-    let mut is_in_quotes = false;
-    let mut separators: Vec<char> = Vec::new();
-    for c in records.remaining.trim_start().chars() {
-        match c {
-            '"' => is_in_quotes = !is_in_quotes,
-            '\n' | '\r' if !is_in_quotes => break,
-            c if !is_in_quotes && SEPARATORS.contains(&c) && !separators.contains(&c) => {
-                separators.push(c);
-            }
-            _ => {}
-        }
-    }
-    match separators.as_slice() {
-        [] => {}
-        [separator] => records.separator = *separator,
-        [first, second, ..] => {
-            let message = format!("the header uses both {first:?} and {second:?} as separators");
-            let fix = "separate all columns by commas";
-            return Err(fatal_problem(records.line, 1, &message, fix));
-        }
+    if !records.read_separator_line() {
+        let fix = "separate all columns by commas";
+        let line = records.line;
+        records.detect_separator().map_err(|message| fatal_problem(line, 1, &message, fix))?;
     }
     Ok(records)
 }

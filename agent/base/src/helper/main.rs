@@ -1,8 +1,17 @@
 //! A small, standalone substitute for `yard`, which jobs run inside an image. `build.rs` compiles
 //! this file; it is not a module of the crate.
 
+// The helper cannot link `yard-common`, so it includes the modules that it needs under that name.
+extern crate self as yard_common;
+
 mod batch;
 mod call;
+#[path = "../../../../common/src/csv.rs"]
+mod csv;
+#[path = "../../../../common/src/decode.rs"]
+mod decode;
+#[path = "../../../../common/src/item_manifest/mod.rs"]
+mod item_manifest;
 mod metrics;
 mod record;
 

@@ -5,7 +5,8 @@
 //!
 //! On a node, these are subcommands of `yard` itself. Inside an image, a small statically linked
 //! program provides them. `build.rs` compiles that program from `main.rs`, [`batch`], [`call`],
-//! [`metrics`] and [`record`], so these modules may use only the standard library.
+//! [`metrics`] and [`record`], so these modules may use only the standard library and
+//! [`yard_common::item_manifest`].
 
 pub mod batch;
 pub mod call;

@@ -1,14 +1,13 @@
 //! Reads the items of the job's `batch.items`, each as JSON. The source is a directory, a glob
-//! pattern, or a manifest: a file with one item per line.
+//! pattern, or a manifest: a file that lists the items.
 
 use super::glob::{GlobScan, WILDCARDS};
 use super::variables::PathVariables;
-use super::{error_context, excerpt, io_error, json, report_warning};
+use super::{error_context, io_error, report_warning};
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader, Read};
+use std::io;
 use std::path::Path;
-
-const ITEM_BYTES_MAX: u64 = 1 << 20;
+use yard_common::item_manifest::{ManifestError, ManifestReader};
 
 /// A callback that receives each item as JSON text.
 type ItemSink<'a> = dyn FnMut(&str) -> io::Result<()> + 'a;
@@ -66,48 +65,16 @@ pub(super) fn read_items(
 }
 
 fn read_manifest(path: &Path, on_item: &mut ItemSink<'_>) -> io::Result<()> {
-    let extension = path.extension().unwrap_or_default().to_string_lossy().to_lowercase();
-    let manifest_error =
-        |problem: String| io_error(format!("batch.items, {}: {problem}", path.display()));
-    if ["csv", "tsv", "json", "parquet", "gz", "zst", "zip"].contains(&&*extension) {
-        return Err(manifest_error(format!(
-            "a manifest cannot be a .{extension} file; convert it to .jsonl, or to .txt with one \
-             item per line"
-        )));
+    let describe = |ManifestError { problem, fix }| {
+        io_error(format!("batch.items, {}: {problem}; {fix}", path.display()))
+    };
+    let file = File::open(path).map_err(error_context("read", path))?;
+    let mut reader = ManifestReader::new(&path.to_string_lossy(), file).map_err(describe)?;
+    while let Some(item) = reader.next_item().map_err(describe)? {
+        on_item(&item)?;
     }
-    let mut reader = BufReader::new(File::open(path).map_err(error_context("read", path))?);
-    let mut bytes = Vec::new();
-    for line_number in 1..u64::MAX {
-        bytes.clear();
-        let read_result = (&mut reader).take(ITEM_BYTES_MAX + 1).read_until(b'\n', &mut bytes);
-        match read_result.map_err(error_context("read", path))? as u64 {
-            0 => break,
-            1..=ITEM_BYTES_MAX => {}
-            _ => {
-                return Err(manifest_error(format!(
-                    "line {line_number} exceeds 1 MiB; list paths instead"
-                )));
-            }
-        }
-        let line = str::from_utf8(&bytes).ok().filter(|line| !line.contains('\0'));
-        let line = line.ok_or_else(|| {
-            manifest_error(format!("line {line_number} is not UTF-8; convert the file"))
-        })?;
-        let byte_order_mark = '\u{feff}';
-        let line = line.trim_start_matches(byte_order_mark).trim_end_matches(['\r', '\n']);
-        let is_valid_json = || json::parse_top_level_parts(line).is_some();
-        if line.trim().is_empty() {
-            continue;
-        } else if !["jsonl", "ndjson"].contains(&&*extension) {
-            on_item(&json::quote(line))?;
-        } else if is_valid_json() {
-            on_item(&line.replace('\r', " "))?;
-        } else {
-            return Err(manifest_error(format!(
-                "line {line_number} is not valid JSON: {}",
-                excerpt(line)
-            )));
-        }
+    if let Some(warning) = reader.warning() {
+        report_warning(&format!("batch.items: {warning}"));
     }
     Ok(())
 }

@@ -2,12 +2,12 @@
 //! from its shim, runs the job's command as a child process (the *program*), and stores the
 //! results.
 //!
-//! It runs as the job's user and in the job's image, so it uses only the standard library.
+//! It runs as the job's user and in the job's image, so it uses no library but the standard
+//! one.
 
 mod agent_client;
 mod glob;
 mod items;
-mod json;
 mod managed;
 mod program;
 mod scorer;
@@ -29,7 +29,7 @@ use std::process::ExitCode;
 use std::str::FromStr;
 use std::time::Duration;
 use store::BatchStore;
-use variables::PathVariables;
+use yard_common::item_manifest::{excerpt, json};
 
 /// The first argument if the cluster stores the results. The fields of `ManagedPaths` follow it.
 pub const MANAGED_FLAG: &str = "--managed";
@@ -216,10 +216,4 @@ fn io_error(text: impl Into<String>) -> io::Error {
 /// Returns a function that rewrites an error as "cannot VERB PATH: CAUSE".
 fn error_context<'a>(verb: &'a str, path: &'a Path) -> impl Fn(io::Error) -> io::Error + 'a {
     move |cause| io::Error::new(cause.kind(), format!("cannot {verb} {}: {cause}", path.display()))
-}
-
-/// The beginning of a text, for a message.
-fn excerpt(text: &str) -> &str {
-    const EXCERPT_BYTES_MAX: usize = 300;
-    &text[..text.floor_char_boundary(EXCERPT_BYTES_MAX)]
 }

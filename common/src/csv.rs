@@ -1,37 +1,47 @@
 //! A strict CSV parser (RFC 4180) with a configurable separator.
 //!
 //! Most CSV parsers tolerate errors: an unclosed quote turns the rest of the file into one value.
-//! This parser reads the parameters of tasks, where that would silently run the wrong tasks. So it
-//! reports such errors, with their line number.
+//! This parser reads the parameters of tasks and the items of batch scoring jobs, where that would
+//! silently run the wrong work. So it reports such errors, with their line number.
+//!
+//! The agent's standalone helper includes this file, so it uses only the standard library.
+
+use crate::decode::with_unix_line_breaks;
+
+/// The separators that are detected in a file without a `sep=` line.
+pub(crate) const SEPARATORS: [char; 3] = [',', ';', '\t'];
 
 /// One field of a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Field {
-    pub(super) text: String,
+pub(crate) struct Field {
+    pub(crate) text: String,
     /// The position at which the field starts in its line, in characters from 1. In a multi-line
     /// record, it is counted from the start of the record's first line.
-    pub(super) column: u32,
+    pub(crate) column: u32,
     /// Whether the field was quoted. A quoted field keeps its leading and trailing spaces.
-    pub(super) is_quoted: bool,
+    pub(crate) is_quoted: bool,
 }
 
 impl Field {
     /// Whether the field is empty and unquoted. Spreadsheets pad their rows with such fields.
-    pub(super) fn is_blank(&self) -> bool {
-        self.text.is_empty() && !self.is_quoted
+    pub(crate) fn is_blank(&self) -> bool {
+        self.text.trim_start().is_empty() && !self.is_quoted
     }
 }
 
 /// A record: the line number at which it starts, and its fields.
-pub(super) type Record = (u32, Vec<Field>);
+pub(crate) type Record = (u32, Vec<Field>);
 
 /// Iterates over the records of a text, and skips those whose fields are all blank.
-pub(super) struct Records<'a> {
+pub(crate) struct Records<'a> {
     /// The input that has not been parsed yet.
-    pub(super) remaining: &'a str,
+    pub(crate) remaining: &'a str,
     /// The number of the line at which `remaining` starts, from 1.
-    pub(super) line: u32,
-    pub(super) separator: char,
+    pub(crate) line: u32,
+    pub(crate) separator: char,
+    /// Whether unquoted values keep their surrounding spaces and may contain quotes, as in Python's
+    /// `csv` module. That suits data, which programs write.
+    pub(crate) is_verbatim: bool,
 }
 
 impl Iterator for Records<'_> {
@@ -55,13 +65,50 @@ impl Iterator for Records<'_> {
 
 impl<'a> Records<'a> {
     /// The remaining input up to the end of the current line.
-    pub(super) fn rest_of_line(&self) -> &'a str {
+    pub(crate) fn rest_of_line(&self) -> &'a str {
         self.remaining.split(['\r', '\n']).next().unwrap_or_default()
     }
 
-    pub(super) fn skip_line(&mut self) {
+    pub(crate) fn skip_line(&mut self) {
         self.remaining = &self.remaining[self.rest_of_line().len()..];
         self.skip_line_break();
+    }
+
+    /// Consumes a line such as `sep=;`, with which Excel's files declare their separator. Returns
+    /// whether there was one.
+    pub(crate) fn read_separator_line(&mut self) -> bool {
+        let line = self.rest_of_line().trim_matches('"');
+        let prefix = line.get(.."sep=".len()).filter(|prefix| prefix.eq_ignore_ascii_case("sep="));
+        let separator = prefix.and_then(|prefix| line[prefix.len()..].chars().next());
+        if let Some(separator) = separator {
+            self.separator = separator;
+            self.skip_line();
+        }
+        separator.is_some()
+    }
+
+    /// Takes the separator from the next record, which is the header, if that has one. The error is
+    /// the message for a header with several.
+    pub(crate) fn detect_separator(&mut self) -> Result<(), String> {
+        let mut is_in_quotes = false;
+        let mut separators: Vec<char> = Vec::new();
+        for character in self.remaining.trim_start().chars() {
+            match character {
+                '"' => is_in_quotes = !is_in_quotes,
+                _ if is_in_quotes || separators.contains(&character) => {}
+                '\n' | '\r' => break,
+                _ if SEPARATORS.contains(&character) => separators.push(character),
+                _ => {}
+            }
+        }
+        match separators.as_slice() {
+            [] => {}
+            [separator] => self.separator = *separator,
+            [first, second, ..] => {
+                return Err(format!("the header uses both {first:?} and {second:?} as separators"));
+            }
+        }
+        Ok(())
     }
 
     fn skip_line_break(&mut self) {
@@ -74,14 +121,17 @@ impl<'a> Records<'a> {
         }
     }
 
-    fn parse_record(&mut self) -> Result<Record, &'static str> {
+    /// Parses the next record, even if it is blank.
+    pub(crate) fn parse_record(&mut self) -> Result<Record, &'static str> {
         let line = self.line;
-        let record_start = self.remaining;
+        let mut field_start = self.remaining;
+        let mut column = 1;
         let mut fields = Vec::new();
         loop {
             self.skip_spaces();
-            let consumed = &record_start[..record_start.len() - self.remaining.len()];
-            let column = consumed.chars().count() as u32 + 1;
+            let consumed = &field_start[..field_start.len() - self.remaining.len()];
+            column += consumed.chars().count() as u32;
+            field_start = self.remaining;
             let is_quoted = self.remaining.starts_with('"');
             let text =
                 if is_quoted { self.parse_quoted_field()? } else { self.parse_unquoted_field()? };
@@ -97,6 +147,9 @@ impl<'a> Records<'a> {
 
     /// Skips the insignificant spaces around a value, but not a separator that is whitespace.
     fn skip_spaces(&mut self) {
+        if self.is_verbatim {
+            return;
+        }
         let separator = self.separator;
         let is_space = |c: char| c.is_whitespace() && c != separator && !matches!(c, '\r' | '\n');
         self.remaining = self.remaining.trim_start_matches(is_space);
@@ -105,11 +158,11 @@ impl<'a> Records<'a> {
     fn parse_unquoted_field(&mut self) -> Result<String, &'static str> {
         let end = self.remaining.find([self.separator, '\n', '\r']).unwrap_or(self.remaining.len());
         let (field, rest) = self.remaining.split_at(end);
-        if field.contains('"') {
+        if !self.is_verbatim && field.contains('"') {
             return Err("an unquoted value contains a quote");
         }
         self.remaining = rest;
-        Ok(field.trim_end().to_string())
+        Ok(if self.is_verbatim { field } else { field.trim_end() }.to_string())
     }
 
     fn parse_quoted_field(&mut self) -> Result<String, &'static str> {
@@ -126,8 +179,7 @@ impl<'a> Records<'a> {
             value.push('"');
             rest = after_doubled_quote;
         }
-        // Normalize the line breaks of all operating systems to `\n`.
-        let value = value.replace("\r\n", "\n").replace('\r', "\n");
+        let value = with_unix_line_breaks(&value);
         let start_line = self.line;
         self.line += value.matches('\n').count() as u32;
         self.skip_spaces();

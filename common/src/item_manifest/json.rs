@@ -5,22 +5,30 @@ const DEPTH_MAX: usize = 128;
 const WHITESPACE: [char; 4] = [' ', '\t', '\r', '\n'];
 
 /// A member of an object, with its quoted key, or an element of an array, with an empty key.
-pub(super) struct Part<'a> {
-    pub(super) key: &'a str,
-    pub(super) value: &'a str,
+pub struct Part<'a> {
+    /// The key as JSON.
+    pub key: &'a str,
+    /// The value as JSON.
+    pub value: &'a str,
 }
 
 /// The top-level parts of an object or array; empty for a scalar. `None` if the text is not valid
 /// JSON.
-pub(super) fn parse_top_level_parts(text: &str) -> Option<Vec<Part<'_>>> {
+pub fn parse_top_level_parts(text: &str) -> Option<Vec<Part<'_>>> {
     let mut rest = text;
     let mut parts = Vec::new();
     consume_value(&mut rest, 0, &mut parts)?;
     rest.trim_start_matches(WHITESPACE).is_empty().then_some(parts)
 }
 
+/// The value at the start of a text; `None` if it is not valid JSON, or is incomplete.
+pub(super) fn first_value(mut text: &str) -> Option<&str> {
+    let depth_of_element = 1;
+    consume_value(&mut text, depth_of_element, &mut Vec::new())
+}
+
 /// Whether valid JSON text contains `NaN` or an infinity, which strict parsers reject.
-pub(super) fn has_non_finite(text: &str) -> bool {
+pub fn has_non_finite(text: &str) -> bool {
     if !text.contains("NaN") && !text.contains("Infinity") {
         return false;
     }
@@ -32,7 +40,7 @@ pub(super) fn has_non_finite(text: &str) -> bool {
 }
 
 /// Encodes a text as a JSON string.
-pub(super) fn quote(text: &str) -> String {
+pub fn quote(text: &str) -> String {
     let mut json = String::with_capacity(text.len() + 2);
     json.push('"');
     for character in text.chars() {

@@ -1,0 +1,106 @@
+//! Tests of the formats, encodings and errors of manifests.
+
+use super::text_stream::CHUNK_BYTES;
+use super::*;
+
+/// The items, and the warning.
+fn read(path: &str, bytes: &[u8]) -> Result<(Vec<String>, Option<String>), ManifestError> {
+    let mut reader = ManifestReader::new(path, bytes)?;
+    let items = std::iter::from_fn(|| reader.next_item().transpose()).collect::<Result<_, _>>()?;
+    Ok((items, reader.warning()))
+}
+
+fn encode_utf16(text: &str, to_bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
+    std::iter::once(0xfeff).chain(text.encode_utf16()).flat_map(to_bytes).collect()
+}
+
+#[test]
+fn every_format_encoding_and_line_break_gives_the_same_items() {
+    let rows = [r#"{"id":"007","text":" größe, 😀"}"#, r#"{"id":"","text":"a\u000a\"b\""}"#];
+    let lines = rows.join("\n");
+    for (path, text, expected) in [
+        ("a.txt", "a\n\n b\n".into(), [r#""a""#, r#"" b""#]),
+        ("a.txt", "<html>\nPAR1".into(), [r#""<html>""#, r#""PAR1""#]),
+        ("a.csv", "id,text\n007,\" größe, 😀\"\n,\"a\n\"\"b\"\"\"\n,\n\n".into(), rows),
+        ("a.CSV", "id; text;;\n007; größe, 😀;;\n;\"a\n\"\"b\"\"\";;\n;;;".into(), rows),
+        ("a.csv", "sep=|\nid|text\n007| größe, 😀\n|\"a\n\"\"b\"\"\"".into(), rows),
+        ("a.tsv", "id\ttext\n007\t größe, 😀\n\t\"a\n\"\"b\"\"\"\n".into(), rows),
+        ("a.tsv", "a, b\n5\" disk\n\"\"\n".into(), [r#"{"a, b":"5\" disk"}"#, r#"{"a, b":""}"#]),
+        ("a.jl", lines.clone(), rows),
+        ("a.JsonLines", lines.clone(), rows),
+        ("a.json", format!("\n{lines}\n"), rows),
+        ("a.json", format!("[{}]\n", rows.join(",")), rows),
+        ("a.json", "[\n  [\n    1,\n    2\n  ],\n  \"]\"\n]\n".into(), ["[1,2]", r#""]""#]),
+        ("a.json", "[1]\n[2]".into(), ["[1]", "[2]"]),
+    ] {
+        for line_break in ["\n", "\r\n", "\r"] {
+            let text: String = text.replace('\n', line_break);
+            for bytes in [
+                text.clone().into_bytes(),
+                format!("\u{feff}{text}").into_bytes(),
+                encode_utf16(&text, u16::to_le_bytes),
+                encode_utf16(&text, u16::to_be_bytes),
+            ] {
+                let expected_items = expected.map(String::from).into();
+                assert_eq!(read(path, &bytes), Ok((expected_items, None)), "{path}: {text:?}");
+            }
+        }
+    }
+}
+
+#[test]
+fn an_error_names_the_line_and_the_fix() {
+    for (path, bytes, problem, fix) in [
+        ("a.csv", &b"a,b,a\n1,2,3"[..], "line 1: two columns are named a", "rename"),
+        ("a.csv", b",a\n0,x", "line 1: column 1 has no name", "index=False"),
+        ("a.csv", b"a,b\n\"x\ny\",1\n2", "line 4: the number of values is 1", "each column"),
+        ("a.csv", b"a,b\r1,2\r1,2,3", "line 3: the number of values is 3", "quotes"),
+        ("a.csv", b"a,b\n1,\"x\n2,y\n", "line 2: the quote is not closed", "quotes"),
+        ("a.csv", b"a,b;c\n1,2", "line 1: the header uses both", "sep=;"),
+        ("a.csv", b"1,good\n2,bad", "line 1: 1 is a value", "names of the columns"),
+        ("a.csv", b"a/1.jpg\na/2.jpg", "line 1: a/1.jpg is a value", "names of the columns"),
+        ("a.csv", b"a\rb\rgr\xf6\xdfe", "line 3: the file is not UTF-8", "windows-1252"),
+        ("a.csv", b"<!DOCTYPE html>\n<p>", "web page", "download"),
+        ("a.txt", b"ab\nc\0", "line 2: the file is not text", "UTF-8"),
+        ("a.txt", b"PAR1\x15\x04\0", "Parquet", "yard.score"),
+        ("a.jsonl", b"\x1f\x8b\x08", "gzip", "gunzip"),
+        ("a.Parquet", b"", "cannot be a .parquet file", "yard.score"),
+        ("a.xlsx", b"", "cannot be a .xlsx file", "CSV"),
+        ("a.jsonl", b"1\n{a}", "line 2 is not valid JSON", "per line"),
+        ("a.json", b"{\"text\":{\"0\":\"a\"}}", "neither a JSON array", "records"),
+        ("a.json", b"[1,\n2", "line 2 is not valid JSON: the end", "complete array"),
+        ("a.json", b"[1,\n2] 3", "line 2 is not valid JSON: 3", "complete array"),
+        ("a.txt", &vec![b'a'; ITEM_BYTES_MAX + 1], "line 1: the item exceeds 1 MiB", "paths"),
+    ] {
+        let error = read(path, bytes).unwrap_err();
+        assert!(error.problem.contains(problem) && error.fix.contains(fix), "{problem}: {error:?}");
+    }
+}
+
+#[test]
+fn probable_mistakes_get_a_warning() {
+    let warning = |path, text: &str| read(path, text.as_bytes()).unwrap().1.unwrap_or_default();
+    assert!(warning("a.txt", "{\"a\": 1}\n{}").contains(".jsonl"));
+    assert_eq!(warning("a.txt", "{\"a\": 1}\n{b}\n{}"), "");
+    assert!(warning("a.csv", "good,1\nbad,0").contains("line 1 is read as the header"));
+    assert!(warning("a.csv", "This is the best film so far\nBad").contains("not scored"));
+}
+
+#[test]
+fn characters_and_line_breaks_may_span_chunks() {
+    // The text `😀\r\n` starts this many bytes before the end of the first chunk.
+    for (is_utf16, distance) in [(false, 2), (false, 5), (false, 6), (true, 2), (true, 6)] {
+        let padding_len = if is_utf16 {
+            (CHUNK_BYTES - distance) / 2 - 1
+        } else {
+            CHUNK_BYTES - distance
+        };
+        let padding_line = format!("{}\n", " ".repeat(padding_len / 4 - 1));
+        let text = format!("{}{}😀\r\nx", padding_line.repeat(4), " ".repeat(padding_len % 4));
+        let bytes = if is_utf16 { encode_utf16(&text, u16::to_le_bytes) } else { text.into() };
+        let mut stream = TextStream::new(&bytes[..], ManifestFormat::Text).unwrap();
+        let mut next_line = || stream.next_non_blank_line().unwrap();
+        assert_eq!(next_line().unwrap().1.trim_start(), "😀");
+        assert_eq!([next_line(), next_line()], [Some((6, "x".into())), None], "{distance}");
+    }
+}

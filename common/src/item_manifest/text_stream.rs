@@ -1,0 +1,147 @@
+//! Decodes a manifest in chunks, into text with Unix line breaks.
+//!
+//! **Invariant:** the lookahead is longer than the largest valid item, or reaches the end of the
+//! file. So a parser can treat it as the whole remaining text.
+
+use super::{ITEM_BYTES_MAX, ManifestError, ManifestFormat, PARQUET_FIX};
+use crate::decode::{Encoding, TextDecodeError, check_is_text_format, with_unix_line_breaks};
+use std::io::Read;
+
+pub(super) const CHUNK_BYTES: usize = 2 * ITEM_BYTES_MAX;
+const ENCODING_FIX: &str = "save the file as UTF-8 (in Excel: CSV UTF-8), or convert it, as with \
+                            iconv -f windows-1252 -t utf-8";
+
+pub(super) struct TextStream<R> {
+    source: R,
+    encoding: Encoding,
+    undecoded_bytes: Vec<u8>,
+    is_source_exhausted: bool,
+    /// Whether the last chunk ended with CR, whose LF may start the next chunk.
+    follows_carriage_return: bool,
+    text: String,
+    /// The length of the consumed part of `text`.
+    consumed_len: usize,
+    /// The number of the line at which the lookahead starts, from 1.
+    pub(super) line: u32,
+}
+
+impl<R: Read> TextStream<R> {
+    pub(super) fn new(source: R, format: ManifestFormat) -> Result<TextStream<R>, ManifestError> {
+        let mut stream = TextStream {
+            source,
+            encoding: Encoding::Utf8,
+            undecoded_bytes: Vec::new(),
+            is_source_exhausted: false,
+            follows_carriage_return: false,
+            text: String::new(),
+            consumed_len: 0,
+            line: 1,
+        };
+        stream.read_chunk()?;
+        let (encoding, content) = Encoding::detect(&stream.undecoded_bytes);
+        let format_error = check_is_text_format(content).err().map(|error| ManifestError {
+            problem: error.message,
+            fix: if content.starts_with(b"PAR1") { PARQUET_FIX } else { error.fix },
+        });
+        stream.undecoded_bytes = content.to_vec();
+        stream.encoding = encoding;
+        match (stream.decode_chunk().and_then(|()| stream.advance(0)), format_error) {
+            (Err(decode_error), format_error) => Err(format_error.unwrap_or(decode_error)),
+            // A line of text may start like another format, as with `<html>`.
+            (Ok(()), Some(format_error)) if format != ManifestFormat::Text => Err(format_error),
+            (Ok(()), _) => Ok(stream),
+        }
+    }
+
+    /// The start of the remaining text; empty at the end of the file.
+    pub(super) fn lookahead(&self) -> &str {
+        &self.text[self.consumed_len..]
+    }
+
+    /// Consumes `len` bytes of the lookahead.
+    pub(super) fn advance(&mut self, len: usize) -> Result<(), ManifestError> {
+        self.line = self.line.saturating_add(count_line_breaks(&self.lookahead()[..len]));
+        self.consumed_len += len;
+        while self.lookahead().len() <= ITEM_BYTES_MAX && !self.is_source_exhausted {
+            self.text.drain(..std::mem::take(&mut self.consumed_len));
+            self.read_chunk()?;
+            self.decode_chunk()?;
+        }
+        Ok(())
+    }
+
+    /// Consumes the next line that is not blank, and returns it with its number.
+    pub(super) fn next_non_blank_line(&mut self) -> Result<Option<(u32, String)>, ManifestError> {
+        while let Some(raw_line) = self.lookahead().split_inclusive('\n').next() {
+            let line_number = self.line;
+            if raw_line.len() > ITEM_BYTES_MAX {
+                return Err(ManifestError::item_too_large(line_number));
+            }
+            // Concatenated files have a byte-order mark at the start of each part.
+            let line = raw_line.trim_start_matches('\u{feff}').trim_end_matches('\n').to_string();
+            self.advance(raw_line.len())?;
+            if !line.trim().is_empty() {
+                return Ok(Some((line_number, line)));
+            }
+        }
+        Ok(None)
+    }
+
+    pub(super) fn skip_whitespace(&mut self) -> Result<(), ManifestError> {
+        loop {
+            match self.lookahead().len() - self.lookahead().trim_ascii_start().len() {
+                0 => return Ok(()),
+                len => self.advance(len)?,
+            }
+        }
+    }
+
+    /// Consumes whitespace, and then `token` if it comes next. Returns whether it did.
+    pub(super) fn consume_token(&mut self, token: char) -> Result<bool, ManifestError> {
+        self.skip_whitespace()?;
+        let is_next = self.lookahead().starts_with(token);
+        if is_next {
+            self.advance(token.len_utf8())?;
+        }
+        Ok(is_next)
+    }
+
+    fn read_chunk(&mut self) -> Result<(), ManifestError> {
+        let mut chunk = (&mut self.source).take(CHUNK_BYTES as u64);
+        let len = chunk.read_to_end(&mut self.undecoded_bytes).map_err(|error| ManifestError {
+            problem: format!("cannot read the file: {error}"),
+            fix: "check the file and its storage",
+        })?;
+        self.is_source_exhausted = len < CHUNK_BYTES;
+        Ok(())
+    }
+
+    fn decode_chunk(&mut self) -> Result<(), ManifestError> {
+        let mut bytes = std::mem::take(&mut self.undecoded_bytes);
+        if !self.is_source_exhausted {
+            self.undecoded_bytes = bytes.split_off(self.encoding.complete_len(&bytes));
+        }
+        let first_line = self.line.saturating_add(count_line_breaks(self.lookahead()));
+        let error_after = |line_break_count: u32, problem: &str| {
+            let line = first_line.saturating_add(line_break_count);
+            ManifestError::at_line(line, problem, ENCODING_FIX)
+        };
+        let chunk = self.encoding.decode(&bytes).map_err(|error| match error {
+            TextDecodeError { line: 0, message, fix, .. } => ManifestError { problem: message, fix },
+            TextDecodeError { line, message, .. } => error_after(line - 1, &message),
+        })?;
+        let without_line_feed = chunk.strip_prefix('\n').filter(|_| self.follows_carriage_return);
+        let text = with_unix_line_breaks(without_line_feed.unwrap_or(&chunk));
+        if let Some(index) = text.find('\0') {
+            let problem = "the file is not text: it has a zero byte";
+            return Err(error_after(count_line_breaks(&text[..index]), problem));
+        }
+        self.follows_carriage_return = chunk.ends_with('\r');
+        self.text.push_str(&text);
+        Ok(())
+    }
+}
+
+fn count_line_breaks(text: &str) -> u32 {
+    text.matches('\n').count() as u32
+}
