@@ -1,51 +1,66 @@
-"""`map`: an array with a task per batch. Results return as the tasks' outputs."""
+"""`map`: an array with a task per batch. Results return as the tasks' outputs (docs/adr/0092)."""
 
 from __future__ import annotations
 
-import math
-import pickle
+import secrets
+import signal
 import sys
 import tempfile
-from collections.abc import Callable, Iterator
+import threading
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from . import _bundle
 from ._cluster import submit
 from ._environment import bundle_job
-from ._errors import Error, InvalidError, JobFailedError
+from ._errors import Error, RemoteError
 from ._job import Job
+from ._map_plan import ID_LABEL, Plan, check_fields, choose_batch
+from ._map_results import Outcome, Results, UnreadableResultError
 from ._program import Program
 
-TASKS_DEFAULT = 16
-TASKS_MAX = 10_000
-_RESERVED = [
-    "command",
-    "args",
-    "array",
-    "sweep",
-    "search",
-    "outputs",
-    "nodes",
-    "ranks_per_node",
-    "launch",
-    "roles",
-]
+__all__ = ["Outcome", "final_results", "partial_results", "run_each", "run_map"]
+
+# How long an interrupted caller waits for the tasks to stop, before it reads their results anyway.
+_STOP_SECONDS = 10
+# For the results of a task with several items. A stop does not wait for one.
+_RESULT_CHECKPOINTS = {"mode": "published", "notice": "0s"}
 
 
-@dataclass(frozen=True)
-class Outcome:
-    """The `value` that the function returned for an item, or else an `error`.
-
-    Without `finished`, the function neither returned nor raised, and `error` is a `JobFailedError`
-    with the reason.
-    """
-
-    value: Any = None
-    error: Exception | None = None
-    finished: bool = True
+def run_map(
+    program: Program,
+    function: Callable[..., Any],
+    iterables: Sequence[Iterable[Any]],
+    batch: int | None,
+    max_running: int | None,
+    return_exceptions: bool,
+    fields: dict[str, Any],
+) -> list[Any]:
+    check_fields("map", fields)
+    unpack = len(iterables) > 1
+    items = list(zip(*iterables) if unpack else iterables[0])
+    checkpoint = fields.get("checkpoint")
+    batch = choose_batch(len(items), batch, checkpoint)
+    if not items:
+        return []
+    if batch > 1:
+        fields = {"checkpoint": _RESULT_CHECKPOINTS, **fields}
+    plan = Plan(secrets.token_hex(8), len(items), batch, return_exceptions)
+    array = {"max_running": max_running, "max_failures": None if return_exceptions else 1}
+    settings = {"unpack": unpack, "claim_checkpoint_dir": _outlives_the_job(checkpoint)}
+    with _sigterm_as_exception():
+        job = _submit(program, plan, function, items, settings, {**fields, "array": array})
+        try:
+            job.wait(check=False)
+        except BaseException as interruption:
+            if _cancel(job, _retry_advice(job.id)) and not isinstance(interruption, _Terminated):
+                with _warn_on_error(job):
+                    results = _read_when_stopped(program, job, None)
+                    vars(interruption)["partial_results"] = partial_results(results)
+            raise
+        return final_results(program, job.id)
 
 
 def run_each(
@@ -61,127 +76,171 @@ def run_each(
     `collect` receives a copy of each task's `$YARD_OUTPUT_MAP`, in order. Ctrl-C and SIGTERM
     cancel the job, and take effect after those calls.
     """
-    with tempfile.TemporaryDirectory(prefix="yard-map-") as directory:
-        bundle, results = Path(directory, "map.zip"), Path(directory, "results")
-        _write_bundle(bundle, function, items, 1)
-        array = {"indices": f"0-{len(items) - 1}", "max_running": max_running}
-        fields, options = bundle_job(bundle, {"name": "map", **fields})
-        job = submit(program, {**fields, "outputs": ["map"], "array": array}, *options)
-        print(f"job {job} submitted", file=sys.stderr)
-        parts = [results / str(task) for task in range(len(items))] if items[1:] else [results]
-        try:
-            _wait(job)
-        finally:
-            job.wait(check=False)
-            with suppress(Error):
-                program.run("files", "get", job.output("map"), str(results), quiet=True)
-            for part in filter(Path.exists, parts):
-                collect(part)
-        outcomes = []
-        for task, part in enumerate(parts):
-            if (part / "error").exists():
-                description, pickled = pickle.loads((part / "error").read_bytes())
-                outcomes.append(Outcome(error=_bundle.remote_exception(description, pickled)))
-            elif (part / "results").exists() and (values := list(_load(part / "results"))):
-                outcomes.append(Outcome(values[0]))
-            else:
-                outcomes.append(Outcome(error=JobFailedError(job.task(task).why()), finished=False))
-        return outcomes
-
-
-def run_map(
-    program: Program,
-    function: Callable[[Any], Any],
-    items: list[Any],
-    batch: int | None,
-    max_running: int | None,
-    fields: dict[str, Any],
-) -> list[Any]:
-    for field in fields.keys() & _RESERVED:
-        fix = "remove it, or use submit; each task of a map is one process"
-        raise InvalidError(f"map does not take {field}", fix, field=field)
-    least = max(1, math.ceil(len(items) / TASKS_MAX))
-    if batch is not None and batch < least:
-        fix = f"use at least {least}; a map has at most {TASKS_MAX} tasks"
-        raise InvalidError(f"batch is {batch}", fix, field="batch")
+    check_fields("map", fields)
+    batch = choose_batch(len(items), 1, fields.get("checkpoint"))
     if not items:
         return []
-    batch = batch or math.ceil(len(items) / TASKS_DEFAULT)
-    count = math.ceil(len(items) / batch)
+    plan = Plan(secrets.token_hex(8), len(items), batch, return_exceptions=False)
+    settings = {"unpack": False, "claim_checkpoint_dir": False}
+    fields = {**fields, "array": {"max_running": max_running}}
+    with _sigterm_as_exception():
+        job = _submit(program, plan, function, items, settings, fields)
+        try:
+            print(f"job {job} submitted", file=sys.stderr, flush=True)
+            job.wait(check=False)
+        except BaseException:
+            if _cancel(job, f"its outputs are kept: yard files get {job.output('map')}"):
+                with _warn_on_error(job):
+                    _read_when_stopped(program, job, collect)
+            raise
+        return Results(program, job.id, collect).outcomes()
+
+
+def final_results(program: Program, job_id: int) -> list[Any]:
+    """The results of a finished job, or the exception that explains why some are missing."""
+    try:
+        results = Results(program, job_id)
+        values, errors = results.values()
+        error = results.first_error(errors)
+    except BaseException:
+        print(f"the results are kept: yard.job({job_id}).result()", file=sys.stderr)
+        raise
+    finished = _merge(results.plan, values, errors, raised=error)
+    if error is None:
+        return list(finished.values())
+    vars(error)["partial_results"] = finished
+    if len(results.returned) < results.plan.item_count:
+        _add_advice(error, _retry_advice(job_id))
+    raise error
+
+
+def partial_results(results: Results) -> dict[int, Any]:
+    return _merge(results.plan, *results.values())
+
+
+def _merge(
+    plan: Plan,
+    values: dict[int, Any],
+    errors: dict[int, Exception],
+    raised: Exception | None = None,
+) -> dict[int, Any]:
+    """The results in order. It warns about the first unreadable one, unless that is `raised`."""
+    if plan.return_exceptions:
+        return dict(sorted({**values, **errors}.items()))
+    for error in errors.values():
+        if isinstance(error, UnreadableResultError):
+            if error is not raised:
+                print(f"warning: {error}", file=sys.stderr)
+            break
+    return values
+
+
+def _retry_advice(job_id: int) -> str:
+    return (
+        f"to read the finished results: yard.job({job_id}).partial_results()\n"
+        f"  to run only the missing items, and get all results: yard.job({job_id}).retry().result()"
+    )
+
+
+def _add_advice(error: Exception, advice: str) -> None:
+    """The function's own exception stays as it is, so its cause gets the advice."""
+    own = error.__cause__ if isinstance(error.__cause__, RemoteError) else error
+    if isinstance(own, Error):
+        own.message = f"{own.message.rstrip()}\n  {advice}"
+
+
+def _outlives_the_job(checkpoint: object) -> bool:
+    """Whether a later job would get the same checkpoint directories."""
+    if isinstance(checkpoint, Mapping):
+        return "dir" in checkpoint and checkpoint.get("mode") != "published"
+    return bool(checkpoint)
+
+
+def _submit(
+    program: Program,
+    plan: Plan,
+    function: object,
+    items: list[Any],
+    settings: dict[str, Any],
+    fields: dict[str, Any],
+) -> Job:
+    objects, labels = {"settings": {**plan._asdict(), **settings}, "function": function}, {}
+    for task in range(plan.task_count):
+        indices = plan.items(task)
+        objects[f"batch-{task}"] = items[indices.start : indices.stop]
+        labels[f"batch-{task}"] = f"items[{indices.start}:{indices.start + plan.batch}]"
+    fields = {
+        "name": "map",
+        **fields,
+        "array": {**fields["array"], "indices": f"0-{plan.task_count - 1}"},
+        "labels": {**(fields.get("labels") or {}), **plan.labels()},
+        "outputs": ["map"],
+    }
     with tempfile.TemporaryDirectory(prefix="yard-map-") as directory:
-        bundle, results = Path(directory, "map.zip"), Path(directory, "results")
-        _write_bundle(bundle, function, items, batch)
-        array = {
-            "indices": f"0-{count - 1}",
-            "max_running": max_running,
-            "max_failures": 1,
-        }
-        fields, options = bundle_job(bundle, {"name": "map", **fields})
-        job = submit(program, {**fields, "outputs": ["map"], "array": array}, *options)
-        failure = _wait(job)
-        with _warn_after(failure, f"cannot download all results of job {job}"):
-            program.run("files", "get", job.output("map"), str(results), quiet=True)
-        parts = [results / str(task) for task in range(count)] if count > 1 else [results]
-        values: dict[int, Any] = {}
-        for task, part in enumerate(parts):
-            # A task that never ran has no file.
-            if (part / "results").exists():
-                with _warn_after(failure, f"cannot read all results of task {job.task(task)}"):
-                    values.update(enumerate(_load(part / "results"), task * batch))
-        if failure:
-            error = _remote_exception(job, parts) or failure
-            vars(error)["partial_results"] = values
-            raise error
-    if len(values) != len(items):
-        message = f"job {job} has {len(values)} results for {len(items)} items"
-        raise Error(message, "the function must return, and not exit its process")
-    return list(values.values())
+        bundle = Path(directory, "map.zip")
+        imports = ["_records", "_worker_checkpoints"]
+        _bundle.write(bundle, "_worker", objects, labels=labels, imports=imports)
+        fields, options = bundle_job(bundle, fields)
+        try:
+            return submit(program, fields, *options)
+        except (KeyboardInterrupt, _Terminated):
+            # The cluster may have accepted the job already.
+            with suppress(Error):
+                for row in program.rows("ls", f"--label={ID_LABEL}={plan.id}"):
+                    _cancel(Job(program, row["id"]), _retry_advice(row["id"]))
+            raise
+
+
+def _cancel(job: Job, advice: str) -> bool:
+    """Cancels the job of an interrupted caller. Returns whether that has worked."""
+    try:
+        job.cancel()
+    except Error as error:
+        print(f"warning: cannot cancel job {job}: {error}\n  {advice}", file=sys.stderr, flush=True)
+        return False
+    print(f"job {job} canceled\n  {advice}", file=sys.stderr, flush=True)
+    return True
+
+
+def _read_when_stopped(
+    program: Program, job: Job, collect: Callable[[Path], None] | None
+) -> Results:
+    with suppress(TimeoutError):
+        job.wait(_STOP_SECONDS, check=False)
+    return Results(program, job.id, collect)
 
 
 @contextmanager
-def _warn_after(failure: JobFailedError | None, problem: str) -> Iterator[None]:
-    """If the job has failed, a further error becomes a warning, so that it hides no exception."""
+def _warn_on_error(job: Job) -> Iterator[None]:
+    """A further error must not hide the interruption."""
     try:
         yield
-    except Exception as error:
-        if not failure:
-            raise
-        print(f"warning: {problem}: {error}", file=sys.stderr)
+    except Exception as error:  # noqa: BLE001
+        print(f"warning: cannot read the results of job {job}: {error}", file=sys.stderr)
 
 
-def _wait(job: Job) -> JobFailedError | None:
-    """Cancels the job if the caller is interrupted, since its results would have no reader."""
+class _Terminated(BaseException):
+    """The process has received SIGTERM."""
+
+
+@contextmanager
+def _sigterm_as_exception() -> Iterator[None]:
+    """Delays the default action of SIGTERM until the block has handled `_Terminated`."""
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    if not is_main_thread or signal.getsignal(signal.SIGTERM) != signal.SIG_DFL:
+        yield
+        return
+
+    def handle(*_: object) -> None:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        raise _Terminated
+
+    signal.signal(signal.SIGTERM, handle)
     try:
-        job.wait()
-    except JobFailedError as error:
-        return error
-    except BaseException:
-        with suppress(Error):
-            job.cancel()
-            print(f"job {job} canceled", file=sys.stderr)
-        raise
-    return None
-
-
-def _write_bundle(path: Path, function: object, items: list[Any], batch: int) -> None:
-    objects, labels = {"function": function}, {}
-    for task, first in enumerate(range(0, len(items), batch)):
-        objects[f"batch-{task}"] = (first, items[first : first + batch])
-        labels[f"batch-{task}"] = f"items[{first}:{first + batch}]"
-    _bundle.write(path, "_worker", objects, labels=labels)
-
-
-def _load(path: Path) -> Iterator[Any]:
-    with path.open("rb") as file:
-        while file.peek(1):
-            yield _bundle.loads(pickle.load(file))
-
-
-def _remote_exception(job: Job, parts: list[Path]) -> Exception | None:
-    """The first exception of a task, with its traceback as the cause."""
-    index = next((at for at, part in enumerate(parts) if (part / "error").exists()), None)
-    if index is None:
-        return None
-    task = job.task(index)
-    description, pickled = pickle.loads((parts[index] / "error").read_bytes())
-    return _bundle.remote_exception(f"task {task} {description}", pickled)
+        yield
+    except _Terminated:
+        signal.raise_signal(signal.SIGTERM)
+        # The first process of a container ignores the signal.
+        raise SystemExit(128 + signal.SIGTERM) from None
+    finally:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)

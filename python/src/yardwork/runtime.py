@@ -62,7 +62,10 @@ def report_checkpoint(path: str | os.PathLike[str], step: int, *, wait: bool = F
             with open(name, "rb") as file:
                 os.fsync(file.fileno())
     options = [f"--checkpoint={path}", f"--step={int(step)}", *["--wait"] * wait]
-    subprocess.run(["yard", "report", *options], check=True)
+    ran = subprocess.run(["yard", "report", *options], stderr=subprocess.PIPE, text=True, check=False)
+    if ran.returncode:
+        raise _ReportError(ran.returncode, ran.args, None, ran.stderr)
+    sys.stderr.write(ran.stderr)
 
 
 def report(
@@ -100,6 +103,11 @@ def report(
     except OSError as error:
         _shared_connection.cache_clear()
         _warn(str(error))
+
+
+class _ReportError(subprocess.CalledProcessError):
+    def __str__(self) -> str:
+        return f"cannot report the checkpoint: {self.stderr.strip()}"
 
 
 def _number(value: SupportsFloat | None) -> float | str | None:

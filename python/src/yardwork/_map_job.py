@@ -1,0 +1,35 @@
+"""The handle of a map. Its methods import their modules late, to keep `import yardwork` fast."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ._job import Job
+
+
+class MapJob(Job):
+    """The job of a `map`, or of one of its retries. `yard.job(id)` returns it in any process."""
+
+    def result(self, timeout: float | None = None) -> list[Any]:
+        """Waits for the job, and returns or raises what `map` does. Ctrl-C only stops waiting."""
+        from ._map import final_results
+
+        self.wait(timeout, check=False)
+        return final_results(self._program, self.id)
+
+    def partial_results(self) -> dict[int, Any]:
+        """The results that exist now, by the index of their item. The job may still be running."""
+        from ._map import partial_results
+        from ._map_results import Results
+
+        return partial_results(Results(self._program, self.id))
+
+    def retry(self, **fields: Any) -> MapJob:
+        """Submits a job for the items without a value. Its `result()` has those of all items.
+
+        Keyword arguments replace job fields, such as `memory` or `time_limit`. If the map's newest
+        job is still running or lacks no value, this returns that job.
+        """
+        from ._map_retry import retry
+
+        return MapJob(self._program, retry(self._program, self.info(), fields))

@@ -1,0 +1,86 @@
+"""Submits the missing items of a map again, with the code and the bundle of its newest job."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from ._cluster import _RESOURCES, submit
+from ._environment import bundle_job
+from ._errors import InvalidError, NotFoundError
+from ._job import _FINISHED, Job
+from ._map_plan import RETRY_LABEL, check_fields, format_tasks
+from ._map_results import Results, map_job_ids
+from ._program import Program
+from ._worker import FINISHED_FILE
+
+_START_CONDITIONS = ["after", "not_before", "hold"]
+
+
+def retry(program: Program, info: dict[str, Any], fields: dict[str, Any]) -> int:
+    """Returns the id of the job that will have all results."""
+    check_fields("map", fields)
+    for field in fields.keys() & {"batch", "checkpoint", "return_exceptions"}:
+        raise InvalidError(f"a retry cannot change {field}", "call map again", field=field)
+    newest = Job(program, map_job_ids(program, info)[0])
+    info = newest.info()
+    if info["cancelled_by"] or info["state"] == "Stopping":
+        newest.wait(check=False)
+    elif info["state"] not in _FINISHED:
+        if fields:
+            message = f"cannot change {', '.join(fields)}: job {newest} has not finished"
+            raise InvalidError(message, f"cancel it first: yard.job({newest}).cancel()")
+        return newest.id
+    results = Results(program, newest.id)
+    finished = bytes(index in results.returned for index in range(results.plan.item_count))
+    tasks = {index // results.plan.batch for index, flag in enumerate(finished) if not flag}
+    if not tasks:
+        return newest.id
+    with tempfile.TemporaryDirectory(prefix="yard-map-") as directory:
+        code, attached = _download_code(program, newest, Path(directory))
+        (attached / FINISHED_FILE).write_bytes(finished)
+        spec = _retry_spec({**info["spec"], "code": code}, fields, format_tasks(tasks))
+        spec["labels"].update(results.plan.labels(), **{RETRY_LABEL: "true"})
+        if fields.keys() & {"python", "image"}:
+            spec, _ = bundle_job(attached / "map.zip", spec)
+        options = [f"--attach={path}" for path in attached.iterdir()]
+        checkpoint = spec.get("checkpoint")
+        if isinstance(checkpoint, dict) and "dir" not in checkpoint:
+            if results.plan.batch > 1:
+                # It has only results, and `finished` includes them.
+                checkpoint.pop("from", None)
+            else:
+                resumed = {**spec, "checkpoint": {**checkpoint, "from": newest.id}}
+                try:
+                    return submit(program, resumed, *options).id
+                except NotFoundError:
+                    pass  # The function has saved no checkpoint.
+        return submit(program, spec, *options).id
+
+
+def _download_code(program: Program, job: Job, directory: Path) -> tuple[Path, Path]:
+    """The directory with the job's code, and that with its attached files."""
+    code = directory / "code"
+    program.run("files", "get", job.output("code"), str(code), quiet=True)
+    if not (code / ".yard-attached" / "map.zip").exists():
+        message = f"cannot retry job {job}: `yard retry --code` has replaced its function and items"
+        raise InvalidError(message, f"delete it with `yard rm {job}`, and retry the job before it")
+    # Outside of its repository, the ignore rules would exclude files that git tracks.
+    (code / ".yardignore").unlink(missing_ok=True)
+    (code / ".yardignore").write_text("!*\n/.yardignore\n")
+    return code, (code / ".yard-attached").rename(directory / "attached")
+
+
+def _retry_spec(spec: Mapping[str, Any], fields: Mapping[str, Any], indices: str) -> dict[str, Any]:
+    changes = dict(fields)
+    array = {**spec["array"], "indices": indices}
+    if "max_running" in changes:
+        array["max_running"] = changes.pop("max_running")
+    resources = {name: changes.pop(name) for name in _RESOURCES if name in changes}
+    changes["resources"] = {**changes.get("resources", {}), **resources}
+    for name in ["resources", "env", "labels"]:
+        changes[name] = {**spec.get(name, {}), **changes.get(name, {})}
+    kept = {name: value for name, value in spec.items() if name not in _START_CONDITIONS}
+    return {**kept, **changes, "array": array}
