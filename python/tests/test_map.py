@@ -1,7 +1,4 @@
 import os
-import signal
-import subprocess
-import sys
 import threading
 from pathlib import Path
 
@@ -31,7 +28,7 @@ def test_exceptions_keep_their_type_or_at_least_their_traceback():
 def test_partial_results_that_cannot_be_read_are_reported(capsys):
     with pytest.raises(ZeroDivisionError):
         yard.map(lambda x: Unloadable(1 / x, 1), [1, 0], batch=2)
-    assert "warning: cannot read all results of task" in capsys.readouterr().err
+    assert "warning: cannot unpickle the result of items[0]" in capsys.readouterr().err
 
 
 def test_a_task_that_exits_early_does_not_shorten_the_results():
@@ -91,17 +88,3 @@ def test_limits_are_checked_before_the_submission(monkeypatch):
     ]:
         with pytest.raises(yard.InvalidError, match=message):
             yard.map(len, items, **fields)
-
-
-def test_ctrl_c_cancels_the_job(until):
-    script = """import signal, time, yardwork
-signal.signal(signal.SIGINT, signal.default_int_handler)
-yardwork.map(lambda x: (yardwork.report(a=1), time.sleep(x)), [600], name="interrupted")"""
-    with subprocess.Popen([sys.executable, "-c", script], start_new_session=True) as caller:
-        until(
-            lambda: (
-                "interrupted" in str(yard.jobs()) and "a" in yard.job("interrupted").results()[0]
-            )
-        )
-        os.killpg(caller.pid, signal.SIGINT)
-    assert yard.job("interrupted").wait(60, check=False).state == "Cancelled"

@@ -11,6 +11,7 @@ from ._errors import (
     UnreachableError,
 )
 from ._job import Job, Search, Trial
+from ._map_job import MapJob
 from .runtime import (
     attempt,
     checkpoint_dir,
@@ -40,6 +41,7 @@ __all__ = [
     "InvalidError",
     "Job",
     "JobFailedError",
+    "MapJob",
     "NotFoundError",
     "PermissionDeniedError",
     "RemoteError",

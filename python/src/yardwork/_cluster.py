@@ -5,11 +5,12 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar, overload
 
 from ._admin import Pools, Queues, Secrets, Volumes
 from ._errors import InvalidError
 from ._job import Job, Search, Task
+from ._map_job import MAP_LABEL, MapJob
 from ._program import Program, flags, text
 
 _T = TypeVar("_T")
@@ -57,26 +58,65 @@ class Cluster:
         search = {"params": params, "metric": metric, "goal": goal, **given}
         return Search(self._program, self.submit(command, search=search, **fields).id)
 
+    @overload
     def map(
         self,
         function: Callable[[_T], _R],
         items: Iterable[_T],
         *,
+        return_exceptions: Literal[False] = False,
+        **fields: Any,
+    ) -> list[_R]: ...
+
+    @overload
+    def map(
+        self,
+        function: Callable[..., _R],
+        items: Iterable[Any],
+        second: Iterable[Any],
+        /,
+        *more_items: Iterable[Any],
+        return_exceptions: Literal[False] = False,
+        **fields: Any,
+    ) -> list[_R]: ...
+
+    @overload
+    def map(
+        self,
+        function: Callable[..., _R],
+        items: Iterable[Any],
+        *more_items: Iterable[Any],
+        return_exceptions: bool,
+        **fields: Any,
+    ) -> list[_R | Exception]: ...
+
+    def map(
+        self,
+        function: Callable[..., Any],
+        items: Iterable[Any],
+        *more_items: Iterable[Any],
         batch: int | None = None,
         max_running: int | None = None,
+        return_exceptions: bool = False,
         **fields: Any,
-    ) -> list[_R]:
+    ) -> list[Any]:
         """Calls a function on each item in the cluster, and returns the results in order.
 
-        Each task gets `batch` items and the resources in `fields`. Ctrl-C cancels the job.
+        Each task gets `batch` items and the resources in `fields`. Ctrl-C cancels the job. With
+        `return_exceptions`, an item's exception becomes its result.
         """
         from ._map import run_map
 
-        return run_map(self._program, function, list(items), batch, max_running, fields)
+        iterables = [items, *more_items]
+        return run_map(
+            self._program, function, iterables, batch, max_running, return_exceptions, fields
+        )
 
     def job(self, name: int | str) -> Job:
-        """The job with an id or a name, or `"last"`. A search is returned as a `Search`."""
+        """The job with an id or a name, or `"last"`, as a `Search` or `MapJob` if it is one."""
         job = self._program.json("show", "--", str(name))
+        if MAP_LABEL in (job["spec"] or {}).get("labels", {}):
+            return MapJob(self._program, job["id"])
         return (Search if "search" in job else Job)(self._program, job["id"])
 
     def jobs(self, **filters: Any) -> list[dict[str, Any]]:

@@ -17,7 +17,8 @@ from ._cluster import submit
 from ._environment import bundle_job
 from ._errors import Error, RemoteError
 from ._job import Job
-from ._map_plan import ID_LABEL, Plan, check_fields, choose_batch
+from ._map_job import MAP_LABEL
+from ._map_plan import Plan, check_fields, choose_batch
 from ._map_results import Outcome, Results, UnreadableResultError
 from ._program import Program
 
@@ -186,7 +187,7 @@ def _submit(
         except (KeyboardInterrupt, _Terminated):
             # The cluster may have accepted the job already.
             with suppress(Error):
-                for row in program.rows("ls", f"--label={ID_LABEL}={plan.id}"):
+                for row in program.rows("ls", f"--label={MAP_LABEL}={plan.id}"):
                     _cancel(Job(program, row["id"]), _retry_advice(row["id"]))
             raise
 

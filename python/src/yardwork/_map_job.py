@@ -6,6 +6,9 @@ from typing import Any
 
 from ._job import Job
 
+# All jobs of a map, the first one and its retries, have the same value for this label.
+MAP_LABEL = "yard-map"
+
 
 class MapJob(Job):
     """The job of a `map`, or of one of its retries. `yard.job(id)` returns it in any process."""

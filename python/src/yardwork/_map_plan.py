@@ -7,9 +7,8 @@ from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 from ._errors import InvalidError
+from ._map_job import MAP_LABEL
 
-# All jobs of a map, the first one and its retries, have the same value.
-ID_LABEL = "yard-map"
 # Marks a job from `MapJob.retry`, which skips the items that earlier jobs have finished.
 RETRY_LABEL = "yard-map-retry"
 TASKS_DEFAULT = 16
@@ -41,11 +40,11 @@ class Plan(NamedTuple):
     @classmethod
     def from_labels(cls, labels: Mapping[str, str]) -> Plan:
         counts = int(labels["yard-map-items"]), int(labels["yard-map-batch"])
-        return cls(labels[ID_LABEL], *counts, labels["yard-map-exceptions"] == "return")
+        return cls(labels[MAP_LABEL], *counts, labels["yard-map-exceptions"] == "return")
 
     def labels(self) -> dict[str, str]:
         return {
-            ID_LABEL: self.id,
+            MAP_LABEL: self.id,
             "yard-map-items": str(self.item_count),
             "yard-map-batch": str(self.batch),
             "yard-map-exceptions": "return" if self.return_exceptions else "raise",

@@ -12,7 +12,8 @@ from typing import Any
 from . import _bundle, _records
 from ._errors import Error, JobFailedError, PermissionDeniedError, UnreachableError
 from ._job import Job
-from ._map_plan import ID_LABEL, RETRY_LABEL, Plan, format_tasks
+from ._map_job import MAP_LABEL
+from ._map_plan import RETRY_LABEL, Plan, format_tasks
 from ._program import Program
 
 # An attempt starts with the checkpointed results of the one before, so older ones add little.
@@ -37,7 +38,7 @@ class Outcome:
 
 def map_job_ids(program: Program, info: dict[str, Any]) -> list[int]:
     """The ids of all jobs of the same map as the job `info`, newest first."""
-    label = f"--label={ID_LABEL}={info['spec']['labels'][ID_LABEL]}"
+    label = f"--label={MAP_LABEL}={info['spec']['labels'][MAP_LABEL]}"
     rows = program.rows("ls", "--all", label, f"--owner={info['owner']}")
     return sorted({info["id"], *(row["id"] for row in rows)}, reverse=True)
 

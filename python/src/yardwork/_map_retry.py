@@ -60,17 +60,20 @@ def retry(program: Program, info: dict[str, Any], fields: dict[str, Any]) -> int
         return submit(program, spec, *options).id
 
 
-def _download_code(program: Program, job: Job, directory: Path) -> tuple[Path, Path]:
-    """The directory with the job's code, and that with its attached files."""
+def _download_code(program: Program, job: Job, directory: Path) -> tuple[Path | None, Path]:
+    """The directory with the job's code if it has any, and that with its attached files."""
     code = directory / "code"
     program.run("files", "get", job.output("code"), str(code), quiet=True)
     if not (code / ".yard-attached" / "map.zip").exists():
         message = f"cannot retry job {job}: `yard retry --code` has replaced its function and items"
         raise InvalidError(message, f"delete it with `yard rm {job}`, and retry the job before it")
+    attached = (code / ".yard-attached").rename(directory / "attached")
+    if not any(code.iterdir()):
+        return None, attached
     # Outside of its repository, the ignore rules would exclude files that git tracks.
     (code / ".yardignore").unlink(missing_ok=True)
     (code / ".yardignore").write_text("!*\n/.yardignore\n")
-    return code, (code / ".yard-attached").rename(directory / "attached")
+    return code, attached
 
 
 def _retry_spec(spec: Mapping[str, Any], fields: Mapping[str, Any], indices: str) -> dict[str, Any]:
