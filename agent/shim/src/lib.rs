@@ -13,11 +13,13 @@
 //! - `log_export` writes logs to a directory of the user, as that user (docs/adr/0022).
 //! - For the agent: `exec_client` connects `yard exec` to a shim, and `samples` measures the
 //!   resources that assignments use.
+//! - `file_clock` waits until the timestamps of files have advanced.
 //! - `limits`: the limits that this crate enforces.
 #![forbid(unsafe_code)]
 
 pub mod checkpoints;
 pub mod exec_client;
+mod file_clock;
 pub mod gang_tree;
 pub mod launch;
 mod limits;

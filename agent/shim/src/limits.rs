@@ -83,6 +83,12 @@ pub(crate) const CHECKPOINT_ENTRIES_MAX: usize = 100_000;
 /// ones, the user gets at the start of an attempt. Further ones are dropped.
 pub(crate) const CHECKPOINT_NOTES_MAX: usize = 8;
 
+// --- Chains ----------------------------------------------------------------------------------
+
+/// How many files and directories of a sandbox are compared between two tasks of a chain. A sandbox
+/// with more runs only one task.
+pub(crate) const REUSED_SANDBOX_ENTRIES_MAX: usize = 1_000_000;
+
 // --- Metrics ---------------------------------------------------------------------------------
 
 /// How many connections to an assignment's metrics socket may be open. Further ones are rejected.

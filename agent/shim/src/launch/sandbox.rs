@@ -76,6 +76,10 @@ pub(crate) struct Sandbox {
     /// Directories that are bind-mounted in that namespace, each as a pair of the path that the job
     /// sees and the path that the shim sees.
     pub(crate) temp_dir_mounts: Vec<(&'static str, PathBuf)>,
+    /// Whether the shim and the job's processes are in an IPC namespace of their own.
+    pub(crate) has_private_ipc: bool,
+    /// The job's own `/dev/shm` and `/dev/mqueue`; empty if it shares the node's.
+    pub(crate) private_ipc_directories: Vec<OwnedFd>,
     /// While a helper process mounts the image, the socket pair over which that process sends the
     /// container's root directory and namespaces to the shim. The shim's end is first.
     pub(crate) image_handover_sockets: Option<[OwnedFd; 2]>,
@@ -148,6 +152,8 @@ impl Sandbox {
             cgroup_handle: None,
             mount_namespace: None,
             temp_dir_mounts: Vec::new(),
+            has_private_ipc: false,
+            private_ipc_directories: Vec::new(),
             image_handover_sockets: None,
             container: None,
             virtual_env: None,

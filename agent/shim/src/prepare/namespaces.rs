@@ -47,6 +47,14 @@ struct PrivateMounts {
     checkpoint_dir: Option<PathBuf>,
 }
 
+/// The mounts of a job.
+struct JobMounts {
+    /// `None` if the shim is in the job's mount namespace too.
+    mount_namespace: Option<OwnedFd>,
+    /// The file systems for shared memory and message queues that were mounted.
+    ipc_directories: Vec<OwnedFd>,
+}
+
 pub(super) struct CreateNamespaces;
 
 impl Step for CreateNamespaces {
@@ -63,8 +71,13 @@ impl Step for CreateNamespaces {
         // System V shared memory outlives its processes, and could exhaust the node's limit. A
         // private IPC namespace frees it with the attempt. The ranks of a node have one shim, so
         // they share that namespace.
-        if is_isolated && let Err(errno) = unshare_ipc() {
-            log(format_args!("shim: cannot create a private IPC namespace for the job: {errno}"));
+        if is_isolated {
+            match unshare_ipc() {
+                Ok(()) => sandbox.has_private_ipc = true,
+                Err(errno) => log(format_args!(
+                    "shim: cannot create a private IPC namespace for the job: {errno}"
+                )),
+            }
         }
         let private_tmp = (is_isolated && !needs_node_temp_directories(sandbox))
             .then(|| scratch::tmp_directory(&sandbox.scratch_dir));
@@ -105,7 +118,8 @@ fn needs_node_temp_directories(sandbox: &Sandbox) -> bool {
 /// Creates the job's mount namespace, and returns whether that succeeded.
 fn set_up_mounts(sandbox: &mut Sandbox, mounts: &PrivateMounts) -> bool {
     match create_mount_namespace(mounts) {
-        Ok(mount_namespace) => {
+        Ok(JobMounts { mount_namespace, ipc_directories }) => {
+            sandbox.private_ipc_directories = ipc_directories;
             if let Some(private_tmp) = &mounts.tmp {
                 // `temp_dir_mounts` lets the shim translate the job's paths. If the shim stayed
                 // inside the namespace (`None`), no translation is needed.
@@ -153,22 +167,24 @@ fn is_in_node_temp_directory(path: &Path) -> bool {
 }
 
 /// Creates a mount namespace for the job's processes, and returns to the original one, so that
-/// paths which the shim opens as root resolve to the node's files, never the job's. Returns `None`
-/// if the shim cannot return to its original namespace: it then stays in the new one, with all its
-/// children.
-fn create_mount_namespace(mounts: &PrivateMounts) -> nix::Result<Option<OwnedFd>> {
+/// paths which the shim opens as root resolve to the node's files, never the job's. If the shim
+/// cannot return to its original namespace, it stays in the new one, with all its children.
+fn create_mount_namespace(mounts: &PrivateMounts) -> nix::Result<JobMounts> {
     let original_namespace = open_mount_namespace()?;
     let working_directory = open_directory(".")?;
     let can_return_to_original = try_reenter_namespace(&original_namespace)?;
     fchdir(&working_directory)?;
     unshare(CloneFlags::CLONE_NEWNS)?;
     if !can_return_to_original {
-        return mount_private_directories(mounts).map(|()| None);
+        let ipc_directories = mount_private_directories(mounts)?;
+        return Ok(JobMounts { mount_namespace: None, ipc_directories });
     }
-    let job_namespace = mount_private_directories(mounts).and_then(|()| open_mount_namespace());
+    let job_mounts = mount_private_directories(mounts).and_then(|ipc_directories| {
+        Ok(JobMounts { mount_namespace: Some(open_mount_namespace()?), ipc_directories })
+    });
     setns(&original_namespace, CloneFlags::CLONE_NEWNS)?;
     fchdir(&working_directory)?;
-    job_namespace.map(Some)
+    job_mounts
 }
 
 /// Whether this node can give a job a mount namespace that its shim is not in, as volumes require.
@@ -180,7 +196,7 @@ pub fn can_create_job_mount_namespace() -> bool {
         create_mount_namespace(&PrivateMounts::default())
     };
     let probe_result = std::thread::spawn(probe).join();
-    matches!(probe_result, Ok(Ok(Some(_))))
+    matches!(probe_result, Ok(Ok(JobMounts { mount_namespace: Some(_), .. })))
 }
 
 /// Re-enters this process's own mount namespace, and returns whether that works and keeps the root
@@ -209,8 +225,9 @@ fn open_directory(path: &str) -> nix::Result<OwnedFd> {
     open(path, OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())
 }
 
-/// Mounts the job's private directories in the current mount namespace.
-fn mount_private_directories(mounts: &PrivateMounts) -> nix::Result<()> {
+/// Mounts the job's private directories in the current mount namespace. Returns those that are
+/// not part of the scratch directory.
+fn mount_private_directories(mounts: &PrivateMounts) -> nix::Result<Vec<OwnedFd>> {
     const NONE: Option<&str> = None;
     // Later mounts on the node propagate into this namespace, but not the other way.
     mount(NONE, "/", NONE, MsFlags::MS_SLAVE | MsFlags::MS_REC, NONE)?;
@@ -219,16 +236,18 @@ fn mount_private_directories(mounts: &PrivateMounts) -> nix::Result<()> {
         let _ = std::fs::create_dir(Checkpoint::MANAGED_DIR);
         mount(Some(checkpoint_dir), Checkpoint::MANAGED_DIR, NONE, MsFlags::MS_BIND, NONE)?;
     }
-    let Some(private_tmp) = mounts.tmp.as_deref() else { return Ok(()) };
+    let mut ipc_directories = Vec::new();
+    let Some(private_tmp) = mounts.tmp.as_deref() else { return Ok(ipc_directories) };
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     // The pages of a tmpfs are charged to the cgroup that writes them, so the job's memory limit
     // applies.
     if Path::new(SHARED_MEMORY_DIRECTORY).is_dir() {
         mount(Some("tmpfs"), SHARED_MEMORY_DIRECTORY, Some("tmpfs"), flags, Some("mode=1777"))?;
+        ipc_directories.push(open_directory(SHARED_MEMORY_DIRECTORY)?);
     }
     // The mount shows the queues of this IPC namespace. Queues also work without it.
-    if Path::new(MESSAGE_QUEUE_DIRECTORY).is_dir() {
-        let _ = mount(Some("mqueue"), MESSAGE_QUEUE_DIRECTORY, Some("mqueue"), flags, NONE);
+    if mount(Some("mqueue"), MESSAGE_QUEUE_DIRECTORY, Some("mqueue"), flags, NONE).is_ok() {
+        ipc_directories.push(open_directory(MESSAGE_QUEUE_DIRECTORY)?);
     }
     // The same private directory is mounted on both paths: first on /var/tmp, and then on /tmp, the
     // job's `TMPDIR`.
@@ -237,7 +256,7 @@ fn mount_private_directories(mounts: &PrivateMounts) -> nix::Result<()> {
     {
         mount(Some(private_tmp), *temp_directory, NONE, MsFlags::MS_BIND, NONE)?;
     }
-    Ok(())
+    Ok(ipc_directories)
 }
 
 #[cfg(test)]

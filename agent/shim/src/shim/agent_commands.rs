@@ -83,7 +83,7 @@ impl Shim {
 
     /// Limits the chain to `requested_len` tasks, and reports its final length. Tasks that have
     /// started or are starting are not affected.
-    fn truncate_chain(&mut self, requested_len: u32) -> Result<(), ShimError> {
+    pub(super) fn truncate_chain(&mut self, requested_len: u32) -> Result<(), ShimError> {
         let truncated_len = requested_len
             .max(self.journal.recorded_state.started_count)
             .max(self.journal.recorded_state.started_or_starting_count);

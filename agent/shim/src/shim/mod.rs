@@ -53,6 +53,7 @@ mod reap;
 pub mod record;
 mod remote_exec;
 mod reports;
+mod reuse;
 mod run;
 mod saved_report;
 mod signals;

@@ -15,6 +15,7 @@ use super::rank_server::RankServer;
 use super::record::Entry;
 use super::remote_exec::RemoteExec;
 use super::reports::CheckpointReports;
+use super::reuse::SandboxSnapshot;
 use super::startup::AssignmentResources;
 use super::task::RunningTask;
 use super::trial::Trial;
@@ -53,6 +54,8 @@ pub(super) struct Shim {
     /// The environment of the job's processes; `None` if it could not be created from the shim's
     /// input.
     pub(super) sandbox: Option<Sandbox>,
+    /// The sandbox before the first task; `None` if no further task may run in it.
+    pub(super) sandbox_snapshot: Option<SandboxSnapshot>,
     /// The prepare step whose program is about to start or is running, if any.
     pub(super) step_execution: Option<StepExecution>,
     /// The programs that the job's launcher starts on the nodes of its gang, in place of `ssh`.
@@ -118,6 +121,7 @@ impl Shim {
             journal,
             lease_file,
             sandbox: None,
+            sandbox_snapshot: None,
             step_execution: None,
             remote_exec: RemoteExec::default(),
             gang: None,

@@ -14,6 +14,7 @@ use super::pmi::PmiService;
 use super::rank_exit_pipes::RankExitPipes;
 use super::rank_server::RankServer;
 use super::record::{Entry, KillReason, MainProcessRecord};
+use super::reuse::SandboxSnapshot;
 use super::run::Shim;
 use super::signals::{CheckpointSignal, GracefulStop};
 use crate::launch::{CheckpointRequester, NodeRole, Process, Sandbox, TaskLaunch};
@@ -189,7 +190,7 @@ impl Shim {
         // The kill may just have removed the processes that a prepare step's program left behind.
         self.advance_preparation()?;
         // If a task fails to start, try the next one.
-        while self.may_start_task() {
+        while self.may_start_task() && self.check_sandbox_for_next_task()? {
             let is_running_or_waiting = self.start_next_task_or_wait()?;
             if is_running_or_waiting {
                 break;
@@ -209,6 +210,26 @@ impl Shim {
             && (recorded_state.exits.len() as u32) < recorded_state.startable_count
             && (recorded_state.exits.len() as u32)
                 < self.journal.durable_exit_count + SHIM_STARTS_AHEAD_MAX
+    }
+
+    /// Whether the next task may run in the sandbox. If not, the chain is truncated. Before the
+    /// first task of a chain, takes the snapshot with which later tasks compare the sandbox.
+    fn check_sandbox_for_next_task(&mut self) -> Result<bool, ShimError> {
+        let position = self.journal.exit_count();
+        if position == 0 {
+            if self.journal.recorded_state.startable_count > 1 && self.sandbox_snapshot.is_none() {
+                self.sandbox_snapshot = self.sandbox.as_ref().and_then(SandboxSnapshot::take);
+            }
+            return Ok(true);
+        }
+        // A task that waits for the lease has passed this check already.
+        if self.is_waiting_for_lease
+            || self.sandbox_snapshot.as_ref().is_some_and(SandboxSnapshot::is_unchanged)
+        {
+            return Ok(true);
+        }
+        self.truncate_chain(position)?;
+        Ok(false)
     }
 
     /// Starts the next task, if the lease allows it. Returns `false` if the task failed without
