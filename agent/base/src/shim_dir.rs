@@ -67,6 +67,11 @@ pub const RESUME_CHOICE_FILE: &str = "resume";
 
 /// In the directory of a spare's prefetch, the job's scratch directory.
 pub const SPARE_SCRATCH_DIR: &str = "scratch";
+/// In the scratch directory, the job's unpacked code. The directories above it are empty, so the
+/// files that a job writes to `../results` can be distinguished from its temporary files.
+pub const NESTED_CODE_DIR: &str = "yard-code/3/2/1/code";
+/// In the scratch directory, the symlink to [`NESTED_CODE_DIR`], by which users refer to the code.
+pub const CODE_LINK: &str = "code";
 
 /// Writes a line to the shim's log. Unlike `eprintln!`, does not panic if the disk is full.
 pub fn log(text: std::fmt::Arguments<'_>) {

@@ -16,7 +16,7 @@ use yard_agent_base::output_record::{DeclaredOutput, OutputRecord, UndeclaredFil
 use yard_agent_base::output_size::has_no_files;
 use yard_agent_base::task_files::create_directories;
 use yard_agent_data::outputs::{
-    COLLECTION_PLAN_FILE, CollectionPlan, CollectionWarnings, cluster_stored_outputs,
+    COLLECTION_PLAN_FILE, CollectionPlan, CollectionWarnings, OutputSource, cluster_stored_outputs,
     has_files_to_collect, needs_collection,
 };
 use yard_agent_sys::wall_ms;
@@ -64,12 +64,16 @@ async fn collect_outputs(staged: &StagedAssignment) {
             .filter(|collection_plan| has_files_to_collect(collection_plan, &shim_dir))
     })
     .await;
-    if let Ok(Some(collection_plan)) = collection_plan {
+    if let Ok(Some(mut collection_plan)) = collection_plan {
+        // The plan names the first task of a chain, but the files are those of the last.
+        let destination = staged.context.paths.outputs(attempt.job, attempt.task, attempt.attempt);
+        collection_plan.destination = destination.to_string_lossy().into_owned();
         let undeclared_dir =
             Path::new(&collection_plan.destination).join(&collection_plan.undeclared_output_name);
         let collector_result = run_collector(staged, &collection_plan, &undeclared_dir).await;
         let mut warnings =
             collector_result.unwrap_or_else(|error| warnings_for_failure(&collection_plan, &error));
+        add_shared_path_warnings(staged, &collection_plan, &mut warnings);
         // The record stores the collector's warnings as collection errors.
         let mut take_warning =
             |name: &str| truncate_for_record(&warnings.remove(name).unwrap_or_default());
@@ -104,6 +108,27 @@ async fn collect_outputs(staged: &StagedAssignment) {
         }
     }
     let _ = fs::remove_file(staged.shim_dir.join(COLLECTION_PLAN_FILE));
+}
+
+/// Warns about the outputs that all tasks of a job in an image write to one directory of the node.
+/// Other jobs get that warning at submission.
+fn add_shared_path_warnings(
+    staged: &StagedAssignment,
+    collection_plan: &CollectionPlan,
+    warnings: &mut CollectionWarnings,
+) {
+    if staged.launch.image.is_none() || staged.shim_input.assignment.task_count <= 1 {
+        return;
+    }
+    let outputs = collection_plan.outputs.iter();
+    for output in outputs.filter(|output| output.source == OutputSource::UserDirectory) {
+        warnings.entry(output.name.clone()).or_insert_with(|| {
+            format!(
+                "all tasks write to {}, so these may be the files of another task; use code: .",
+                output.job_path
+            )
+        });
+    }
 }
 
 /// The same warning for each output and for the undeclared files, after the collector has failed.
@@ -168,7 +193,8 @@ async fn run_collector(
         lchown(undeclared_dir, Some(*uid), Some(*gid))?;
     }
     let mut command = Command::new(&staged.context.agent_executable);
-    command.arg("collect-outputs").arg(&staged.shim_dir).current_dir("/").env_clear();
+    command.arg("collect-outputs").arg(&staged.shim_dir).arg(&collection_plan.destination);
+    command.current_dir("/").env_clear();
     let output = command.stdin(Stdio::null()).kill_on_drop(true).output().await?;
     if !output.status.success() {
         let cause = String::from_utf8_lossy(&output.stderr);

@@ -12,6 +12,8 @@ use std::{fs, io};
 use tokio::time::{Instant, sleep};
 use yard_agent_base::output_record::OutputRecord;
 use yard_agent_base::paths::Paths;
+use yard_agent_base::shim_dir::RECORD_FILE;
+use yard_agent_shim::shim::record::RecordedState;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_runtime::backoff::Backoff;
 use yard_runtime::files;
@@ -31,10 +33,17 @@ pub(super) struct AttemptKey {
 }
 
 impl AttemptKey {
-    /// The attempt that an assignment runs. If a job has outputs, each of its assignments runs only
-    /// one task, so there is only one attempt.
+    /// The attempt whose files an assignment leaves. In a chain, that is the last one that has
+    /// started, since no task starts after one that has left files.
     pub(super) fn for_assignment(staged: &StagedAssignment) -> Option<AttemptKey> {
-        let (task, attempt) = staged.shim_input.chain.tasks().next()?;
+        let chain = &staged.shim_input.chain;
+        let started_count = if chain.len() > 1 {
+            let record = RecordedState::read(&staged.shim_dir.join(RECORD_FILE));
+            record.map_or(0, |record| record.started_or_starting_count)
+        } else {
+            1
+        };
+        let (task, attempt) = chain.tasks().take(started_count.max(1) as usize).last()?;
         Some(AttemptKey { job: staged.shim_input.assignment.job, task, attempt })
     }
 

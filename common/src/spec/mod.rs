@@ -62,6 +62,7 @@ pub mod run;
 pub mod scalar;
 pub mod search;
 pub mod storage;
+pub mod task_paths;
 pub mod text;
 pub mod time;
 pub mod tree;

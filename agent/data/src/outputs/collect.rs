@@ -1,4 +1,5 @@
-//! `yard collect-outputs SHIM_DIRECTORY`: collects a [`CollectionPlan`]'s files as the job's user.
+//! `yard collect-outputs SHIM_DIRECTORY [DESTINATION]`: collects a [`CollectionPlan`]'s files as
+//! the job's user. `DESTINATION` replaces the plan's destination.
 //!
 //! The program first opens the *base directories*, which are deleted with the assignment: its
 //! scratch directory and its image's writable layer. It then drops its privileges, collects the
@@ -8,9 +9,10 @@
 //! Outputs in a base directory are normally moved, and those in the user's own directories are
 //! copied. *Undeclared files* are new files that belong to none of the job's declared outputs.
 
-use super::new_files::{Baseline, skipped_directories};
+use super::new_files::Baseline;
 use super::plan::{BaseDirectory, CollectionPlan, OutputSource, PathInBase, PathOutput};
 use super::transfer::{TransferMode, retarget_links_and_list_external, transfer};
+use super::undeclared::{ScannedDirectory, scanned_directories};
 use nix::fcntl::{OFlag, open};
 use nix::sys::stat::Mode;
 use nix::unistd::fchdir;
@@ -34,14 +36,15 @@ pub type CollectionWarnings = BTreeMap<String, String>;
 /// Whether there is anything to collect. Most jobs leave no files, and need no collector process.
 pub fn has_files_to_collect(plan: &CollectionPlan, shim_dir: &Path) -> bool {
     let has_new_files = |undeclared_files_root: &PathInBase| -> io::Result<bool> {
-        let directory = undeclared_files_root
-            .open_below(plan.open_base(shim_dir, undeclared_files_root.base)?)?;
-        let stop_at_first = &mut |_: &Path| ControlFlow::Break(());
+        let base = plan.open_base(shim_dir, undeclared_files_root.base)?;
         let baseline = Baseline::open(shim_dir)?;
-        let skipped_names = skipped_directories(undeclared_files_root);
-        let walk_result =
-            baseline.for_each_new_file(directory, Path::new(""), skipped_names, stop_at_first);
-        Ok(walk_result.is_break())
+        let stop_at_first = &mut |_: &Path| ControlFlow::Break(());
+        Ok(scanned_directories(undeclared_files_root).iter().any(|scanned| {
+            let directory = base.try_clone().and_then(|base| scanned.location.open_below(base));
+            directory.is_ok_and(|directory| {
+                scanned.for_each_new_file(directory, &baseline, stop_at_first).is_break()
+            })
+        }))
     };
     let has_undeclared_files =
         |undeclared_files_root| has_new_files(undeclared_files_root).unwrap_or(false);
@@ -53,10 +56,10 @@ pub fn has_files_to_collect(plan: &CollectionPlan, shim_dir: &Path) -> bool {
 #[must_use]
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let Some(shim_dir) = arguments.next() else {
-        eprintln!("usage: collect-outputs SHIM_DIRECTORY");
+        eprintln!("usage: collect-outputs SHIM_DIRECTORY [DESTINATION]");
         return ExitCode::from(EXIT_USAGE);
     };
-    let result = Collector::open_and_drop_privileges(Path::new(&shim_dir))
+    let result = Collector::open_and_drop_privileges(Path::new(&shim_dir), arguments.next())
         .and_then(|collector| Ok(serde_json::to_writer(io::stdout(), &collector.collect())?));
     match result {
         Ok(()) => ExitCode::SUCCESS,
@@ -89,9 +92,15 @@ struct ResolvedPath<'a> {
 impl Collector {
     /// Opens the directories that the collection plan names, and then switches this process to the
     /// job's user.
-    fn open_and_drop_privileges(shim_dir: &Path) -> io::Result<Collector> {
-        let plan = CollectionPlan::read(shim_dir)
+    fn open_and_drop_privileges(
+        shim_dir: &Path,
+        destination: Option<String>,
+    ) -> io::Result<Collector> {
+        let mut plan = CollectionPlan::read(shim_dir)
             .ok_or_else(|| io::Error::other("cannot read the output collection plan"))?;
+        if let Some(destination) = destination {
+            plan.destination = destination;
+        }
         let scratch_directory = plan.open_base(shim_dir, BaseDirectory::Scratch);
         let writable_layer = plan.open_base(shim_dir, BaseDirectory::WritableLayer);
         let baseline = Baseline::open(shim_dir)?;
@@ -271,37 +280,49 @@ impl Collector {
         let stop_at_first = &mut |_: &Path| ControlFlow::Break(());
         Ok(self
             .baseline
-            .for_each_new_file(root.entry().open_directory()?, baseline_path, &[], stop_at_first)
+            .for_each_new_file(
+                root.entry().open_directory()?,
+                baseline_path,
+                &|_| false,
+                stop_at_first,
+            )
             .is_break())
     }
 
-    /// Moves the remaining new files to the output for undeclared files, and keeps their relative
-    /// paths.
+    /// Moves the remaining new files to the output for undeclared files. Returns the first error.
     fn collect_undeclared_files(&self, undeclared_files_root: &PathInBase) -> Result<(), String> {
+        let mut outcome = Ok(());
+        for scanned in scanned_directories(undeclared_files_root) {
+            outcome = outcome.and(self.move_new_files(&scanned));
+        }
+        outcome
+    }
+
+    /// Moves the new files of one directory, and keeps their relative paths.
+    fn move_new_files(&self, scanned: &ScannedDirectory) -> Result<(), String> {
         let directory = self
-            .change_directory(undeclared_files_root.base)
-            .and_then(|base| undeclared_files_root.open_below(base.try_clone()?));
+            .change_directory(scanned.location.base)
+            .and_then(|base| scanned.location.open_below(base.try_clone()?));
         // The directory is missing: the job removed it, or, in an image's writable layer, never
         // wrote to it.
         let Ok(directory) = directory else { return Ok(()) };
         fchdir(&directory).map_err(|errno| errno.to_string())?;
         let destination = Path::new(&self.plan.destination).join(&self.plan.undeclared_output_name);
         let mut outcome = Ok(());
-        let _ = self.baseline.for_each_new_file(
-            directory,
-            Path::new(""),
-            skipped_directories(undeclared_files_root),
-            &mut |path| {
-                let target = destination.join(path);
-                // If this fails, so does the transfer, which reports it.
-                let _ = target.parent().map(fs::create_dir_all);
-                let move_result = transfer(path, &target, TransferMode::Move);
-                if outcome.is_ok() {
-                    outcome = move_result;
-                }
-                ControlFlow::Continue(())
-            },
-        );
+        let _ = scanned.for_each_new_file(directory, &self.baseline, &mut |path| {
+            let mut target = destination.join(scanned.stored_path(path));
+            // The working directory may have a file with the stored name of one from above it.
+            while scanned.is_above_workdir() && target.symlink_metadata().is_ok() {
+                target.as_mut_os_string().push("_");
+            }
+            // If this fails, so does the transfer, which reports it.
+            let _ = target.parent().map(fs::create_dir_all);
+            let move_result = transfer(path, &target, TransferMode::Move);
+            if outcome.is_ok() {
+                outcome = move_result;
+            }
+            ControlFlow::Continue(())
+        });
         outcome
     }
 }

@@ -16,6 +16,7 @@ mod collect;
 mod new_files;
 mod plan;
 mod transfer;
+mod undeclared;
 
 pub use collect::{CollectionWarnings, has_files_to_collect, main as collect_main};
 pub use plan::{

@@ -3,7 +3,7 @@
 //! A file is new if its inode changed after the ranks were ready to start, unless it has the same
 //! content as the uploaded file of that name. So an untouched directory costs one `statx` per file.
 
-use super::plan::{BaseDirectory, COLLECTION_PLAN_FILE, PathInBase};
+use super::plan::COLLECTION_PLAN_FILE;
 use rustix::fs::{FileType, Mode, OFlags, StatxFlags, openat, readlinkat};
 use std::cell::OnceCell;
 use std::collections::HashMap;
@@ -33,9 +33,6 @@ const CACHE_DIRECTORIES: [&str; 9] = [
     ".ruff_cache",
     "node_modules",
 ];
-/// Directories of the operating system, skipped when the working directory is an image's root.
-const SYSTEM_DIRECTORIES: [&str; 10] =
-    ["bin", "etc", "home", "lib", "lib64", "opt", "root", "run", "usr", "var"];
 
 /// The state of the working directory before the ranks started.
 pub(super) struct Baseline {
@@ -63,30 +60,51 @@ impl Baseline {
 
     /// Calls `on_new_file` with each new file or symlink below an open directory, until it returns
     /// `Break`. The reported paths start with `prefix`, the directory's path relative to the root
-    /// of the uploaded code. Generated directories, and the top-level directories in
-    /// `skipped_names`, are ignored.
+    /// of the uploaded code. Generated directories, and the top-level directories whose names
+    /// `is_skipped` accepts, are ignored.
     pub(super) fn for_each_new_file(
         &self,
         directory: OwnedFd,
         prefix: &Path,
-        skipped_names: &[&str],
+        is_skipped: &dyn Fn(&OsStr) -> bool,
+        on_new_file: &mut dyn FnMut(&Path) -> ControlFlow<()>,
+    ) -> ControlFlow<()> {
+        // The top level has a walk of its own, so that skipped directories are not read at all.
+        let depth_max = 1;
+        walk(directory, depth_max, &mut |entry, event| {
+            let name = OsStr::from_bytes(entry.name.to_bytes());
+            let path = prefix.join(name);
+            if event == WalkEvent::NonDirectory && self.is_new(entry, &path) {
+                on_new_file(&path)
+            } else if event == WalkEvent::Directory
+                && !is_skipped(name)
+                && !is_generated_directory(entry)
+                && let Ok(subdirectory) = entry.open_directory()
+            {
+                self.for_each_new_file_below(subdirectory, &path, on_new_file)
+            } else {
+                ControlFlow::Continue(())
+            }
+        })
+    }
+
+    fn for_each_new_file_below(
+        &self,
+        directory: OwnedFd,
+        prefix: &Path,
         on_new_file: &mut dyn FnMut(&Path) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
         // The path of each ancestor of the current entry, and whether its contents are ignored.
         let mut ancestors: Vec<(PathBuf, bool)> = Vec::new();
-        walk(directory, TRANSFER_DEPTH_MAX, &mut |entry, event| {
+        walk(directory, TRANSFER_DEPTH_MAX - 1, &mut |entry, event| {
             let name = OsStr::from_bytes(entry.name.to_bytes());
             let (parent, is_ignored) = ancestors
                 .last()
                 .map_or((prefix, false), |(path, is_ignored)| (path.as_path(), *is_ignored));
             match event {
                 WalkEvent::Directory => {
-                    let is_skipped = ancestors.is_empty()
-                        && skipped_names.iter().any(|skipped_name| name == *skipped_name);
-                    ancestors.push((
-                        parent.join(name),
-                        is_ignored || is_skipped || is_generated_directory(entry),
-                    ));
+                    ancestors
+                        .push((parent.join(name), is_ignored || is_generated_directory(entry)));
                 }
                 // The name `.` means that the current directory could not be read to its end. Its
                 // `DirectoryEnd` still follows, and removes it from `ancestors`.
@@ -134,16 +152,6 @@ impl Baseline {
             let entries = reader.iter().flat_map(|reader| reader.manifest().entries());
             entries.map(|entry| (entry.path.clone(), entry.kind.clone())).collect()
         })
-    }
-}
-
-/// The names of the top-level directories that the scan for new files skips. `scan_root` is where
-/// the scan starts; only the root of an image's writable layer has such directories.
-pub(super) fn skipped_directories(scan_root: &PathInBase) -> &'static [&'static str] {
-    if scan_root.base == BaseDirectory::WritableLayer && scan_root.path.is_empty() {
-        &SYSTEM_DIRECTORIES
-    } else {
-        &[]
     }
 }
 
@@ -197,7 +205,7 @@ mod tests {
         let _ = Baseline::open(shim_dir).unwrap().for_each_new_file(
             directory,
             Path::new(""),
-            skipped_names,
+            &|name| skipped_names.iter().any(|skipped_name| name == *skipped_name),
             &mut |path| {
                 paths.push(path.display().to_string());
                 ControlFlow::Continue(())
@@ -240,7 +248,7 @@ mod tests {
         nix::unistd::mkfifo(&code_directory.join("pipe"), nix::sys::stat::Mode::S_IRWXU).unwrap();
         std::os::unix::fs::symlink("/etc", code_directory.join("link")).unwrap();
         assert_eq!(
-            find_new_files(shim_dir, code_directory, &SYSTEM_DIRECTORIES),
+            find_new_files(shim_dir, code_directory, &["usr"]),
             ["link", "out/a/model.bin", "src/edited.py"]
         );
     }

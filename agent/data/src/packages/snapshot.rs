@@ -2,8 +2,8 @@
 //! builds nothing. The result is the overlay (the directory that the projects are installed into),
 //! and the files that the builds wrote into the code directory.
 //!
-//! The overlay and the code directory are both in the job's scratch directory. The next job has
-//! another scratch directory, so the old one's path is replaced in text files and symlinks.
+//! The overlay and the code directory have the same parent, which is called the scratch directory
+//! here. The next job has another one, so the old path is replaced in text files and symlinks.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
@@ -89,7 +89,7 @@ impl CodeSnapshot {
     }
 }
 
-/// A job's scratch directory, which is the parent of its code directory.
+/// The directory that holds a job's code directory and its overlay.
 fn scratch_directory(code_directory: &Path) -> &Path {
     code_directory.parent().unwrap_or(code_directory)
 }

@@ -4,9 +4,10 @@
 use super::{Step, StepProgram};
 use crate::launch::Sandbox;
 use std::fs::File;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use yard_agent_base::prepare_error::PrepareError;
-use yard_agent_base::shim_dir::CODE_BUNDLE_FILE;
+use yard_agent_base::shim_dir::{CODE_BUNDLE_FILE, CODE_LINK, NESTED_CODE_DIR};
+use yard_agent_base::task_files::create_directories;
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
 
@@ -16,7 +17,23 @@ pub(super) struct UnpackCode;
 
 /// The directory of the job's code; `None` if the job has no code bundle.
 pub(super) fn code_directory(sandbox: &Sandbox) -> Option<PathBuf> {
-    sandbox.launch.code.is_some().then(|| sandbox.scratch_dir.join("code"))
+    sandbox.launch.code.is_some().then(|| sandbox.scratch_dir.join(NESTED_CODE_DIR))
+}
+
+/// Creates the directories above the job's code, and the symlink to it. Root must still own the
+/// scratch directory.
+pub(super) fn create_parent_directories(sandbox: &Sandbox) -> Result<(), PrepareError> {
+    let Some(directory) = code_directory(sandbox) else { return Ok(()) };
+    let parents = directory.ancestors().skip(1).take_while(|path| *path != sandbox.scratch_dir);
+    let parents: Vec<&Path> = parents.collect();
+    for parent in parents.into_iter().rev() {
+        create_directories(parent, 0o755)?;
+        sandbox.account.chown(parent)?;
+    }
+    let link = sandbox.scratch_dir.join(CODE_LINK);
+    std::os::unix::fs::symlink(NESTED_CODE_DIR, &link)
+        .map_err(|source| PrepareError::FileAccess { path: link.clone(), source })?;
+    sandbox.account.chown(&link)
 }
 
 impl Step for UnpackCode {

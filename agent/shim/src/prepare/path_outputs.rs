@@ -6,9 +6,10 @@
 //! Both steps come after the image is mounted, since the image may set the working directory.
 
 use super::{Step, code};
+use crate::file_clock::wait_for_tick;
 use crate::launch::Sandbox;
 use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
-use std::os::fd::{AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_data::outputs::{
@@ -47,11 +48,16 @@ impl Step for WriteCollectionPlan {
         if !yard_agent_data::outputs::needs_collection(&sandbox.launch) {
             return Ok(());
         }
-        let write_result = build_collection_plan(sandbox)?.write(&sandbox.shim_dir);
-        write_result.map_err(|source| PrepareError::FileAccess {
-            path: sandbox.shim_dir.join(COLLECTION_PLAN_FILE),
-            source,
-        })
+        let path = sandbox.shim_dir.join(COLLECTION_PLAN_FILE);
+        let file_error = |source| PrepareError::FileAccess { path: path.clone(), source };
+        build_collection_plan(sandbox)?.write(&sandbox.shim_dir).map_err(file_error)?;
+        // Uploaded files are recognized by their contents. Other files of the prepare steps must be
+        // older than the plan, or they would be taken for results.
+        let launch = &sandbox.launch;
+        if launch.prepare.is_some() || launch.package_file.is_some() || launch.image.is_some() {
+            wait_for_tick(std::fs::File::open(&path).map_err(file_error)?.as_fd());
+        }
+        Ok(())
     }
 }
 

@@ -24,6 +24,7 @@ impl Step for CreateScratch {
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         let path = sandbox.scratch_dir.clone();
         create_scratch_directory(&path)?;
+        super::code::create_parent_directories(sandbox)?;
         sandbox.set_variable("TMPDIR", tmp_directory(&path).display());
         sandbox.set_variable("YARD_JOB_TEMP", path.display());
         // The same paths under their Azure Batch AI names, for jobs that were written for that

@@ -20,6 +20,7 @@ use tokio::time::sleep;
 use tonic::Streaming;
 use yard_agent_base::account::identity_of;
 use yard_agent_base::paths::OUTPUTS_DIR;
+use yard_agent_base::shim_dir::{CODE_LINK, NESTED_CODE_DIR};
 use yard_agent_base::tree::stat_at;
 use yard_agent_volumes::mounts::JOB_MOUNT_ROOT_DIR;
 use yard_proto::internal::{
@@ -49,7 +50,11 @@ pub(super) fn resolve_root(
             "outputs cannot be read through the log directory; use the output's name",
         )),
         FileRoot::Logs => Ok((attempt_ref.logs_dir(), EntryCreator::Agent, path.into())),
-        FileRoot::Temp => Ok((attempt_ref.scratch_dir(), EntryCreator::Job, path.into())),
+        FileRoot::Temp => {
+            let scratch_dir = attempt_ref.scratch_dir();
+            let path = resolve_code_link(&scratch_dir, path);
+            Ok((scratch_dir, EntryCreator::Job, path))
+        }
         // Each output is a directory of the job's user. Its parent, the outputs directory, belongs
         // to root.
         FileRoot::Output => {
@@ -77,6 +82,17 @@ pub(super) fn resolve_root(
              directory",
         )),
     }
+}
+
+/// Replaces the symlink to the job's code at the beginning of a path in the scratch directory,
+/// since paths are opened without following symlinks.
+fn resolve_code_link(scratch_dir: &Path, path: &str) -> String {
+    let is_nested = |_: &&str| {
+        std::fs::read_link(scratch_dir.join(CODE_LINK))
+            .is_ok_and(|target| target == Path::new(NESTED_CODE_DIR))
+    };
+    let rest = path.strip_prefix(CODE_LINK).filter(|rest| rest.is_empty() || rest.starts_with('/'));
+    rest.filter(is_nested).map_or_else(|| path.into(), |rest| format!("{NESTED_CODE_DIR}{rest}"))
 }
 
 /// Whether a path that is relative to the log directory leads into the outputs directory.

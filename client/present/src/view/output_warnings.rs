@@ -17,6 +17,7 @@ use yard_common::limits::{OUTPUT_ROWS_MAX, UNDECLARED_OUTPUT_NAMES_MAX};
 use yard_common::spec::JobSpec;
 use yard_common::spec::policy::Checkpoint;
 use yard_common::spec::storage::Output;
+use yard_common::spec::task_paths::parent_entry_path;
 use yard_proto::v1;
 
 /// The maximum number of attempts, tasks or nodes that a warning lists; the rest are only counted.
@@ -157,9 +158,7 @@ pub(super) fn undeclared_paragraphs(
 fn describe_attempt_files(job: &v1::Job, spec: &JobSpec, rows: &[&v1::JobOutput]) -> String {
     let v1::JobOutput { name, task, attempt, .. } = rows[0];
     let (subject, download_source) = match (job.is_array, job.attempt) {
-        // Tasks that run in turn on a node share a working directory, whose files are listed under
-        // the first of these tasks.
-        (true, _) => ("the job's tasks".into(), format!("{}[{task}]:{name}", job.id)),
+        (true, _) => (format!("task {task}"), format!("{}[{task}]:{name}", job.id)),
         (false, 0 | 1) => ("the job".into(), format!("{}:{name}", job.id)),
         (false, _) => (format!("attempt {attempt}"), format!("{}:{name}", job.id)),
     };
@@ -186,8 +185,18 @@ fn describe_attempt_files(job: &v1::Job, spec: &JobSpec, rows: &[&v1::JobOutput]
     let nodes = abbreviated_list(rows.iter().map(location).collect(), BELOW_ROW_LIMIT);
     let (written_files, largest_name) = summarize_files(rows);
     let mut fix = misplaced_checkpoints_fix(spec, rows).unwrap_or_else(|| {
-        let path = Value::from(largest_name);
-        format!("to keep such files, declare them: outputs: {{results: {{path: {path}}}}}")
+        let Some(written_path) = parent_entry_path(&largest_name) else {
+            let path = Value::from(largest_name);
+            return format!(
+                "to keep such files, declare them: outputs: {{results: {{path: {path}}}}}"
+            );
+        };
+        format!(
+            "{} is downloaded as {}\n  to keep such files, write them below the working directory \
+             and declare them, or write them to $YARD_OUTPUT_RESULTS with outputs: [results]",
+            written_path.replace('\n', "\\n"),
+            largest_name.replace('\n', "\\n")
+        )
     });
     if job.checkpoint.is_none() && spec.checkpoint.as_ref().is_some_and(Checkpoint::is_managed) {
         fix.push_str(
@@ -240,6 +249,7 @@ fn summarize_files(rows: &[&v1::JobOutput]) -> (String, String) {
     let other_bytes =
         sizes.iter().fold(total_bytes, |remaining, (_, size)| remaining.saturating_sub(*size));
     let describe_entry = |((name, slash), size): &((&str, &str), u64)| {
+        let name = parent_entry_path(name).unwrap_or_else(|| name.to_string());
         format!("{} in {}{slash}", text::bytes(*size), name.replace('\n', "\\n"))
     };
     let mut parts: Vec<String> = sizes.iter().map(describe_entry).collect();

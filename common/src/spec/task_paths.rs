@@ -1,0 +1,62 @@
+//! The paths that the tasks of one job share, and the names under which files from above the
+//! working directory are stored.
+
+use super::JobSpec;
+
+/// The beginning of the stored name of an entry from above the working directory.
+const PARENT_ENTRY_PREFIX: &str = "_up";
+
+/// The working directory in which all tasks of a job run, if it has several tasks and the directory
+/// is the user's own. `None` for a job in an image, since only a node knows whether the directory
+/// is part of the image.
+#[must_use]
+pub fn shared_workdir(spec: &JobSpec) -> Option<&str> {
+    let workdir = spec.workdir.as_ref()?.as_str();
+    let is_shared = workdir.starts_with('/')
+        && spec.task_count() != Some(1)
+        && spec.container_image().is_none();
+    is_shared.then_some(workdir)
+}
+
+/// The prefix that an entry gets among the undeclared files, if the job wrote it `levels`
+/// directories above its working directory: `../results` is stored as `_up1_results`.
+#[must_use]
+pub fn parent_entry_prefix(levels: usize) -> String {
+    format!("{PARENT_ENTRY_PREFIX}{levels}_")
+}
+
+/// The path that a job wrote, for a stored name that has a [`parent_entry_prefix`].
+#[must_use]
+pub fn parent_entry_path(stored_name: &str) -> Option<String> {
+    let (levels, name) = stored_name.strip_prefix(PARENT_ENTRY_PREFIX)?.split_once('_')?;
+    let levels = levels.parse::<u8>().ok().filter(|levels| *levels > 0)?;
+    Some("../".repeat(levels.into()) + name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_several_tasks_in_a_directory_of_the_user_share_it() {
+        for (fields, expected) in [
+            ("workdir: /w\nsweep: {a: [1, 2]}", Some("/w")),
+            ("workdir: /w\ncode: .\nsearch: {a: [1, 2], metric: m, goal: min}", Some("/w")),
+            ("workdir: /w", None),
+            ("workdir: src\ncode: .\nsweep: {a: [1, 2]}", None),
+            ("workdir: /w\nimage: alpine\nsweep: {a: [1, 2]}", None),
+        ] {
+            let spec = JobSpec::from_yaml(&format!("command: t\n{fields}")).unwrap();
+            assert_eq!(shared_workdir(&spec), expected, "{fields}");
+        }
+    }
+
+    #[test]
+    fn a_stored_name_gives_the_path_that_the_job_wrote() {
+        let stored_name = parent_entry_prefix(2) + "a_b";
+        assert_eq!(parent_entry_path(&stored_name).as_deref(), Some("../../a_b"));
+        for name in ["results", "_up_a", "_up0_a", "_upper_a"] {
+            assert_eq!(parent_entry_path(name), None, "{name}");
+        }
+    }
+}
