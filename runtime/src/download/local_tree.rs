@@ -20,7 +20,7 @@ use std::path::{Path, PathBuf};
 
 /// The suffix of a file's name until the file is complete. A file with this suffix may be
 /// overwritten, so it differs from the `.part` that users and other programs use.
-pub(super) const PARTIAL_SUFFIX: &str = ".yard-part";
+pub const PARTIAL_SUFFIX: &str = ".yard-part";
 /// The longest file name on common file systems.
 const FILE_NAME_BYTES_MAX: usize = 255;
 /// How many bytes at the end of a partial file are compared with the remote file before the

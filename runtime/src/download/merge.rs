@@ -40,6 +40,20 @@ pub async fn download<R: RemoteDirectory>(
     local_directory: &Path,
     options: DownloadOptions,
 ) -> Result<DownloadReport, DownloadError<R::Error>> {
+    Ok(download_and_list(remote, directory, local_directory, options).await?.0)
+}
+
+/// Like [`download`], and also returns the paths of all entries that belong to the download,
+/// relative to `local_directory`.
+///
+/// # Errors
+/// As for [`download`].
+pub async fn download_and_list<R: RemoteDirectory>(
+    remote: &R,
+    directory: &LocatedEntry,
+    local_directory: &Path,
+    options: DownloadOptions,
+) -> Result<(DownloadReport, BTreeSet<String>), DownloadError<R::Error>> {
     let mut report =
         DownloadReport { missing: directory.missing.clone(), ..DownloadReport::default() };
     let mut versions = VersionsByPath::new();
@@ -80,7 +94,27 @@ pub async fn download<R: RemoteDirectory>(
         let note = format!("files that were already downloaded: {}", writer.kept_file_count);
         writer.report.notes.push(note);
     }
-    Ok(writer.report)
+    let mut local_paths = per_node_paths(remote.nodes(), &versions, &colliding_paths);
+    local_paths.extend(merged_tree.into_keys());
+    Ok((writer.report, local_paths))
+}
+
+/// The paths at which each node's versions of the colliding paths are stored, and their parents.
+fn per_node_paths(
+    nodes: &[String],
+    versions: &VersionsByPath,
+    colliding_paths: &[&String],
+) -> BTreeSet<String> {
+    let mut paths = BTreeSet::new();
+    for path in colliding_paths {
+        for (node, _) in &versions[*path] {
+            let mut path = join_relative(&node_directory_name(&nodes[*node], versions), path);
+            while !path.is_empty() && paths.insert(path.clone()) {
+                path = split_parent(&path).0.to_string();
+            }
+        }
+    }
+    paths
 }
 
 /// Builds the merged tree from the first version of each path. Omits a path whose parent is not a

@@ -19,9 +19,9 @@ mod progress;
 mod scan;
 
 pub use links::make_target_relative;
-pub use local_tree::{download_file, partial_file_path};
+pub use local_tree::{PARTIAL_SUFFIX, download_file, partial_file_path};
 pub use locate::{LocatedEntry, locate};
-pub use merge::download;
+pub use merge::{download, download_and_list};
 pub use progress::DownloadProgress;
 
 // Former names, which released programs use.

@@ -2,17 +2,19 @@
 //! be downloaded.
 
 use super::checkpoint::download_consistently;
+use super::extra_files;
 use super::location::{FileLocation, FileScope, stored_outputs};
 use super::remote::{RemoteFiles, TaskFiles};
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind};
 use crate::notice::Notice;
 use crate::select::resolve_one;
+use std::collections::BTreeSet;
 use std::path::{Component, Path, PathBuf};
 use yard_present::text;
 use yard_runtime::download::{
-    DownloadOptions, DownloadReport, LocatedEntry, RemoteDirectory, RemoteEntryKind, download,
-    download_file,
+    DownloadOptions, DownloadReport, LocatedEntry, RemoteDirectory, RemoteEntryKind,
+    download_and_list, download_file,
 };
 
 /// The totals of a download. [`Notice`]s report the same numbers for each directory.
@@ -167,6 +169,9 @@ async fn download_tasks(
         }
         total.add(summary);
     }
+    if tasks.iter().any(|task| !task.is_alone) {
+        warn(cluster, extra_files::warning_for_tasks(target));
+    }
     if tasks.len() > 1 && !incomplete_tasks.is_empty() {
         let path = target.into();
         cluster.notify(Notice::TasksIncomplete {
@@ -228,6 +233,9 @@ async fn download_entry(
         }
     }
     if nodes_with_files.is_empty() && layout.skips_empty_outputs {
+        if located.missing.is_empty() {
+            warn(cluster, extra_files::warning(target, &BTreeSet::new()));
+        }
         return Ok(notify_and_summarize(
             cluster,
             target,
@@ -235,7 +243,7 @@ async fn download_entry(
         ));
     }
     if !layout.per_node || nodes_with_files.len() < 2 {
-        let report = download(files, located, target, DownloadOptions::default()).await?;
+        let report = download_directory(cluster, files, located, target).await?;
         if files.is_checkpoint()
             && !report.missing.is_empty()
             && files.is_checkpoint_replaced().await
@@ -257,10 +265,33 @@ async fn download_entry(
         total.add(notify_and_summarize(
             cluster,
             &target,
-            download(files, &on_single_node, &target, DownloadOptions::default()).await?,
+            download_directory(cluster, files, &on_single_node, &target).await?,
         ));
     }
     Ok(total)
+}
+
+/// Downloads a directory into `target`, and warns if other files are there too.
+async fn download_directory(
+    cluster: &Cluster,
+    files: &RemoteFiles<'_>,
+    located: &LocatedEntry,
+    target: &Path,
+) -> Result<DownloadReport, Error> {
+    let (report, paths) =
+        download_and_list(files, located, target, DownloadOptions::default()).await?;
+    // After an incomplete download, any local file may be one of the missing ones. A checkpoint is
+    // never downloaded into a directory with other files.
+    if report.missing.is_empty() && !files.is_checkpoint() {
+        warn(cluster, extra_files::warning(target, &paths));
+    }
+    Ok(report)
+}
+
+fn warn(cluster: &Cluster, warning: Option<String>) {
+    if let Some(warning) = warning {
+        cluster.notify(Notice::Warning(warning));
+    }
 }
 
 /// Reports a downloaded directory as a [`Notice`], and returns its summary.

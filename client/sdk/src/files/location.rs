@@ -6,9 +6,11 @@
 
 use super::batch_results::select_results_task;
 use super::checkpoint::is_checkpoint;
+use super::output_path::{self, OutputPath};
 use super::remote::{RemoteFiles, TaskFiles};
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind};
+use crate::notice::Notice;
 use crate::select::{SelectedJob, resolve_one};
 use crate::tasks;
 use yard_common::checkpoint_name::CheckpointName;
@@ -171,9 +173,17 @@ impl FileLocation {
         let FileLocation::Job { job, path } = self else {
             return single_task_files(self.resolve(cluster, scope).await?);
         };
-        let (root, path) = split_root(path)?;
         let selected_job = resolve_one(cluster, job).await?;
         let job_id = selected_job.job;
+        let spec = match split_root(path) {
+            Ok((v1::FileRoot::Output, _)) | Err(_) => fetch_spec(cluster, job_id).await?,
+            Ok(_) => None,
+        };
+        let OutputPath { path, file_name } = match &spec {
+            Some(spec) => output_path::resolve(spec, job_id, path)?,
+            None => OutputPath { path: path.clone(), file_name: None },
+        };
+        let (root, path) = split_root(&path)?;
         let node = scope.node.clone().unwrap_or_default();
         let root = root.into();
         let path = path.into();
@@ -186,7 +196,8 @@ impl FileLocation {
             let (name, relative_path) =
                 location.path.split_once('/').unwrap_or((&location.path, ""));
             names_checkpoint = is_checkpoint(cluster, job_id, name).await?;
-            is_declared = names_checkpoint || declares_output(cluster, job_id, name).await?;
+            is_declared =
+                names_checkpoint || declares_output(cluster, spec.as_ref(), job_id, name)?;
             if name == CODE_DIRECTORY_NAME && !is_declared {
                 let root = v1::FileRoot::Code.into();
                 let path = relative_path.into();
@@ -194,7 +205,7 @@ impl FileLocation {
             }
         }
         let selected_job = select_results_task(cluster, selected_job, &location).await?;
-        let task_files = selected_task_files(
+        let mut task_files = selected_task_files(
             cluster,
             &selected_job,
             location,
@@ -202,6 +213,11 @@ impl FileLocation {
             select_all_by_default,
         )
         .await?;
+        if let Some(file_name) = &file_name {
+            for files in task_files.iter_mut().flat_map(|task| &mut task.files) {
+                files.select_only_file(file_name).await;
+            }
+        }
         Ok(if names_checkpoint {
             let as_checkpoint = |task: TaskFiles<'a>| TaskFiles {
                 files: task.files.map(|files| files.into_checkpoint(scope.attempt)),
@@ -296,9 +312,18 @@ pub(super) async fn fetch_spec(cluster: &Cluster, job_id: u64) -> Result<Option<
 
 /// Whether a job declares the output `name`. Fails if the cluster does not store that output, since
 /// it has a path of the user's choice. Also fails for the name `best` in a search that has no such
-/// output: the user probably meant to select the best trial.
-async fn declares_output(cluster: &Cluster, job_id: u64, name: &str) -> Result<bool, Error> {
-    let Some(spec) = fetch_spec(cluster, job_id).await? else { return Ok(false) };
+/// output: the user probably meant to select the best trial. Warns if the job's tasks share the
+/// output's path.
+fn declares_output(
+    cluster: &Cluster,
+    spec: Option<&JobSpec>,
+    job_id: u64,
+    name: &str,
+) -> Result<bool, Error> {
+    let Some(spec) = spec else { return Ok(false) };
+    if let Some(warning) = output_path::shared_path_warning(spec, job_id, name) {
+        cluster.notify(Notice::Warning(warning));
+    }
     match spec.outputs.0.iter().find(|(output_name, _)| output_name.as_str() == name) {
         Some((_, output)) if !output.is_stored() => {
             let message = format!("job {job_id} writes {name} to a path of its own");

@@ -3,7 +3,9 @@
 mod batch_results;
 pub mod checkpoint;
 pub mod download;
+mod extra_files;
 mod location;
+mod output_path;
 mod remote;
 
 pub use location::{CODE_DIRECTORY_NAME, FileLocation, FileScope};

@@ -114,6 +114,21 @@ impl<'a> RemoteFiles<'a> {
         }
     }
 
+    /// Selects the entry `name`, if that is the only entry of the root and is not a directory.
+    pub(super) async fn select_only_file(&mut self, name: &str) {
+        for node_index in 0..self.nodes.len() {
+            let count_max = 2;
+            let Ok(page) = self.list(node_index, "", "", count_max).await else { continue };
+            if let [(entry_name, kind)] = page.entries.as_slice()
+                && entry_name == name
+                && *kind != RemoteEntryKind::Directory
+            {
+                self.path = name.into();
+                return;
+            }
+        }
+    }
+
     /// Removes the nodes on which the root does not exist: unlike declared outputs, undeclared
     /// files have a root only on the nodes that wrote some. If no node has the root, changes
     /// nothing and returns false.

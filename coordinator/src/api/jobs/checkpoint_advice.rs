@@ -15,6 +15,7 @@ use yard_common::spec::policy::{Checkpoint, CheckpointMode};
 use yard_common::spec::run::Command;
 use yard_common::spec::search::Pass;
 use yard_common::spec::storage::Output;
+use yard_common::spec::task_paths::shared_workdir;
 use yard_core::command::capability;
 use yard_core::job::{CompiledJob, IsolationClass};
 use yard_core::state::{Job, State, TaskPhase, TaskStatus};
@@ -329,18 +330,43 @@ fn script_may_drop_arguments(script: &str) -> bool {
         || !earlier_commands.iter().all(is_setup)
 }
 
-/// A warning for each output with an absolute path, to which all tasks of an array would write.
+/// A warning for each output to whose path all tasks of an array or a search would write.
 fn shared_output_warnings(spec: &JobSpec, compiled: &CompiledJob) -> Vec<Warning> {
-    if compiled.array.is_none() || command_text(spec).contains("YARD_TASK_INDEX") {
+    if compiled.array.is_none() {
         return Vec::new();
     }
-    let absolute_path_warnings = spec.outputs.0.iter().filter_map(|(name, output)| {
-        let Output::Path(path) = output else { return None };
-        let message = format!("all tasks write to {path}, and may overwrite each other's files");
-        let fix = format!("write {{under: {path}}}, which gives each task its own directory");
-        path.as_str().starts_with('/').then(|| warning(&format!("outputs.{name}"), message, &fix))
+    // An index that is only a seed, for example, does not separate the tasks' files.
+    let builds_task_path = command_text(spec)
+        .split_whitespace()
+        .any(|word| word.contains("YARD_TASK_INDEX") && word.contains('/'));
+    let workdir = shared_workdir(spec).filter(|_| !compiled.has_image());
+    let warnings = spec.outputs.0.iter().filter_map(|(name, output)| {
+        let (message, fix) = match output {
+            Output::Path(path) if path.as_str().starts_with('/') && !builds_task_path => (
+                format!("all tasks write to {path}, and may overwrite each other's files"),
+                format!("write {{under: {path}}}, which gives each task its own directory"),
+            ),
+            Output::Workdir(path) => {
+                let path = Path::new(workdir?).join(path.as_str().trim_start_matches("./"));
+                let message = format!(
+                    "all tasks write to {}, so the output of one task may hold the files of \
+                     another",
+                    path.display()
+                );
+                let own_directory =
+                    if spec.code.is_some() { "make workdir relative" } else { "add code: ." };
+                let fix = format!(
+                    "{own_directory}, which gives each task its own copy of the code; or declare \
+                     outputs: [{name}], and write to $YARD_OUTPUT_{}",
+                    name.upper()
+                );
+                (message, fix)
+            }
+            Output::Default | Output::Under { .. } | Output::Path(_) => return None,
+        };
+        Some(warning(&format!("outputs.{name}"), message, &fix))
     });
-    absolute_path_warnings.collect()
+    warnings.collect()
 }
 
 #[cfg(test)]
@@ -393,6 +419,11 @@ mod tests {
             (sweep_yaml, "checkpoint: {dir: /c, per_task: false}\ncommand: t /c", ""),
             (sweep_yaml, "outputs: {m: {path: /m}}\ncommand: t", "{under: /m}"),
             ("", "outputs: {m: {path: /m}}\ncommand: t", ""),
+            (sweep_yaml, "outputs: {m: {path: /m}}\ncommand: t $YARD_TASK_INDEX", "{under: /m}"),
+            (sweep_yaml, "outputs: {m: {path: /m}}\ncommand: t /m/$YARD_TASK_INDEX", ""),
+            (sweep_yaml, "outputs: {m: {path: m}}\ncommand: t\nworkdir: /w", "add code: ."),
+            (sweep_yaml, "outputs: {m: {path: m}}\ncommand: t\nworkdir: /w\ncode: .", "relative"),
+            (sweep_yaml, "outputs: {m: {path: m}}\ncommand: t\ncode: .", ""),
             (
                 published_yaml,
                 &*format!("command: t {option}"),
