@@ -82,6 +82,7 @@ mod shim;
 mod stall;
 mod stored_data;
 mod submission;
+mod task_files;
 mod top;
 #[path = "../training/mod.rs"]
 mod training;

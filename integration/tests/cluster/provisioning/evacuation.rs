@@ -211,7 +211,7 @@ fn a_spot_machine_copies_long_logs_and_undeclared_files_but_not_a_tiny_attempt()
     let tiny_job = run_in_pool(&cluster, &["--code", "."], "echo tiny", 0);
     // The log has 4.8 MB, which is more than a log replica holds.
     let log_job = run_in_pool(&cluster, &[], "seq 700000", 0);
-    let notes_job = run_in_pool(&cluster, &["--code", "."], "echo notes > notes.txt", 0);
+    let notes_job = run_in_pool(&cluster, &["--code", "."], "echo notes > ../notes.txt", 0);
     // The copies are the logs of the last two jobs, and the undeclared files. They are made in the
     // order of the jobs, so a copy of the first job would displace the last one.
     await_true("both jobs are copied", || stored_copies(&cluster, COORDINATOR, "pack").len() >= 3);
@@ -221,7 +221,8 @@ fn a_spot_machine_copies_long_logs_and_undeclared_files_but_not_a_tiny_attempt()
     assert_eq!(cluster.yard(&["logs", &tiny_job]).run_ok().stdout, "tiny\n");
     let logs = cluster.yard(&["logs", &log_job, "--raw"]).run_ok();
     assert!(logs.stdout == seq_output(700_000), "{}", logs.stderr);
-    let notes = cluster.yard(&["files", "cat", &format!("{notes_job}:workdir/notes.txt")]).run_ok();
+    let notes =
+        cluster.yard(&["files", "cat", &format!("{notes_job}:workdir/_up1_notes.txt")]).run_ok();
     assert_eq!(notes.stdout, "notes\n");
 }
 
