@@ -67,6 +67,8 @@ pub struct Column {
     is_wide_only: bool,
     is_right_aligned: bool,
     has_exit_causes: bool,
+    /// Whether the title is a name that a user chose, whose case CSV must keep.
+    is_user_named: bool,
 }
 
 /// Creates a left-aligned column that every table shows.
@@ -76,7 +78,13 @@ pub fn column(title: impl Into<Cow<'static, str>>) -> Column {
         is_wide_only: false,
         is_right_aligned: false,
         has_exit_causes: false,
+        is_user_named: false,
     }
+}
+
+/// Like [`column()`], for a name that a user chose, such as that of a parameter or a metric.
+pub(crate) fn user_column(name: impl Into<String>) -> Column {
+    Column { is_user_named: true, ..column(name.into()) }
 }
 
 impl Column {
@@ -235,7 +243,11 @@ impl Listing {
         for column in &self.columns {
             // A user's parameter or metric may have the same name as another column. CSV parsers
             // keep only one column of each name, so duplicates get a suffix.
-            let mut title = column.title.to_lowercase();
+            let mut title = if column.is_user_named {
+                column.title.to_string()
+            } else {
+                column.title.to_lowercase()
+            };
             while titles.contains(&title) {
                 title.push('_');
             }

@@ -2,7 +2,7 @@
 
 use super::job;
 use crate::json::{self, to_value};
-use crate::output::{Listing, Row, column};
+use crate::output::{Listing, Row, column, user_column};
 use crate::text::{self, NONE, sanitize};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
@@ -204,8 +204,7 @@ pub fn listing(sides: &[ComparisonSide; 2], differences: &[Difference], is_table
             tones: Vec::new(),
         };
     let [left, right] = sides;
-    let columns =
-        ["FIELD", &left.label, &right.label].map(|title| column(title.to_string())).into();
+    let columns = vec![column("FIELD"), user_column(&left.label), user_column(&right.label)];
     Listing { kind: "Difference", columns, rows: differences.iter().map(to_row).collect() }
 }
 

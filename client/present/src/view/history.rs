@@ -187,7 +187,7 @@ pub fn run_listing(runs: &[Run<'_>]) -> Listing {
         Row { value, cells, name, tones: Vec::new() }
     };
     let mut columns = Vec::from(["RUN", "NAME", "OWNER", "STATE", "SUBMITTED"].map(column));
-    columns.extend(parameter_names.iter().map(|name| column(name.to_string())));
+    columns.extend(parameter_names.iter().map(|name| crate::output::user_column(*name)));
     Listing { kind: "Run", columns, rows: runs.iter().map(to_row).collect() }
 }
 

@@ -147,14 +147,15 @@ pub fn add_columns(
     tasks: &[Option<&TaskMetrics>],
     format: Format,
 ) {
-    let unique_title = |name: &str| {
+    let unique_title = |name: &str| -> String {
         if listing.columns.iter().any(|column| column.title.eq_ignore_ascii_case(name)) {
             format!("metrics.{name}")
         } else {
             name.into()
         }
     };
-    let columns: Vec<_> = names.iter().map(|name| column(unique_title(name)).right()).collect();
+    let columns: Vec<_> =
+        names.iter().map(|name| crate::output::user_column(unique_title(name)).right()).collect();
     listing.columns.splice(column_index..column_index, columns);
     for (row, task) in listing.rows.iter_mut().zip(tasks) {
         let cell = |name: &&str| match format {

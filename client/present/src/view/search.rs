@@ -2,7 +2,7 @@
 
 use super::metrics::format_number;
 use crate::json::{self, to_value};
-use crate::output::{Format, Listing, Row, column};
+use crate::output::{Format, Listing, Row, column, user_column};
 use crate::text::{self, NONE};
 use std::collections::BTreeMap;
 use yard_proto::v1::{self, SearchStatus, Trial, TrialState};
@@ -54,8 +54,8 @@ pub fn update_running_trials(search: &mut SearchStatus, latest_metrics: &[v1::Ta
 #[must_use]
 pub fn listing(search: &SearchStatus, format: Format) -> Listing {
     let mut columns = vec![column("JOB").right(), column("TASK").right(), column("STATE")];
-    columns.extend([column(search.metric.clone()).right(), column("STEP").right()]);
-    columns.extend(search.parameters.iter().cloned().map(column));
+    columns.extend([user_column(&search.metric).right(), column("STEP").right()]);
+    columns.extend(search.parameters.iter().map(user_column));
     let to_row = |trial: &Trial| {
         let value_and_step = match (trial.value, format) {
             (Some(value), Format::Csv) => {
