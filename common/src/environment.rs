@@ -101,7 +101,13 @@ pub const JOB_VARIABLES: &[VariableGroup] = &[
             ),
             (
                 "YARD_PARAM_<NAME>",
-                "A parameter of a [sweep](../sweeps.md), or of the task's row in `array.each`.",
+                "A parameter of a [search](../search.md#parameters), of a [sweep](../sweeps.md), \
+                 or of the task's row in `array.each`.",
+            ),
+            (
+                "YARD_PARAMS",
+                "All those parameters as a JSON object with typed values. It is not set if it \
+                 would exceed 120 KiB.",
             ),
             (
                 "YARD_ATTEMPT YARD_LAST_CAUSE",

@@ -415,6 +415,8 @@ const NODE_GPU_PARTS_FIT_U32: bool =
 pub const SEARCH_TRIALS_MAX: u32 = 2_000;
 /// Parameters of a search.
 pub const SEARCH_PARAMS_MAX: usize = 32;
+/// The size of `YARD_PARAMS`. Linux starts no program that has a variable of 128 KiB.
+pub const PARAMS_VARIABLE_BYTES_MAX: usize = 120 * 1024;
 /// Size of all trials of a search in the state.
 pub const SEARCH_BYTES_MAX: u64 = 1 << 20;
 /// Workers of a batch scoring job.

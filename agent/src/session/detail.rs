@@ -276,10 +276,13 @@ fn parse_task_params(chain_ranges: Vec<ChainTaskRange>) -> Result<Vec<TaskParams
         }
         check_limit("parameters", chain_range.parameters.len(), SPEC_ENTRIES_MAX)?;
         let range = parse_task_range(&chain_range)?;
+        let json_values = chain_range.parameters.iter().map(|param| &param.json_value);
+        let json_values =
+            json_values.map(|json| (!json.is_empty()).then(|| json.clone())).collect();
         let pairs =
             chain_range.parameters.into_iter().map(|param| (param.key, param.value)).collect();
         // A range that has parameters consists of a single task.
-        task_params.push(TaskParams { task: range.first, params: pairs });
+        task_params.push(TaskParams { task: range.first, params: pairs, json_values });
     }
     Ok(task_params)
 }
@@ -330,7 +333,11 @@ mod tests {
         let chain_range = |first, kind: v1::ExitKind| ChainTaskRange {
             tasks: Some(v1::TaskRange { first, len: 1 }),
             last_cause: Some(v1::ExitCause { kind: kind.into(), ..Default::default() }),
-            parameters: vec![wire::TaskParameter { key: "lr".into(), value: "1".into() }],
+            parameters: vec![wire::TaskParameter {
+                key: "lr".into(),
+                value: "1".into(),
+                ..Default::default()
+            }],
             first_user_index: first,
         };
         AssignmentDetailsMessage {

@@ -46,7 +46,8 @@ async fn capture_environments(launcher: &str, writer: WriterId) -> [BTreeMap<Str
     ));
     let gpu = |index: u32| GrantedGpu { uuid: format!("GPU-{index}"), index };
     job_assignment.gpus = (0..2).map(gpu).collect();
-    job_assignment.params = vec![TaskParams { task: 0, params: vec![("lr".into(), "0.1".into())] }];
+    job_assignment.params =
+        vec![TaskParams { task: 0, params: vec![("lr".into(), "0.1".into())], json_values: None }];
     node.start_assignment(1, job_assignment).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     let placeholders = [(tools_dir.path(), "<TOOLS>"), (node.data_dir.path(), "<ROOT>")];

@@ -50,6 +50,7 @@ pub(crate) fn details_from_yaml(yaml: &str) -> AssignmentDetails {
     });
     let params = params_by_task
         .map(|(task, params)| TaskParams {
+            json_values: None,
             task,
             params: params.into_iter().map(|(name, value)| (name.to_string(), value)).collect(),
         })

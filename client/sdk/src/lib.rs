@@ -37,6 +37,7 @@ mod job;
 pub mod metrics;
 mod notice;
 pub mod pages;
+mod parameter_advice;
 pub mod retry;
 pub mod select;
 pub mod submit;

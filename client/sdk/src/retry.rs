@@ -7,7 +7,7 @@ use crate::error::{Error, ErrorKind};
 use crate::hints::edit_command;
 use crate::select::{resolve, resolve_one};
 use crate::submit::check_python_package_list;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use yard_client::new_request_id;
@@ -382,13 +382,9 @@ fn extended_search_spec(spec: &str, job_id: u64, trial_count: u32) -> Result<Str
 }
 
 /// The parameters of each task of the job, in index order.
-fn parameter_rows(spec: &str) -> Vec<Map<String, Value>> {
-    let Ok(spec) = JobSpec::from_json(spec) else { return Vec::new() };
-    let row_of_task = |task: u32| {
-        let parameters = spec.parameters(task).into_iter();
-        parameters.map(|(name, value)| (name.to_string(), value.into())).collect()
-    };
-    (0..spec.task_count().unwrap_or(0)).map(row_of_task).collect()
+fn parameter_rows(spec: &str) -> Value {
+    let rows_json = JobSpec::from_json(spec).map(|spec| spec.parameter_rows_json());
+    serde_json::from_str(&rows_json.unwrap_or_default()).unwrap_or_default()
 }
 
 // Former names, which released programs use.

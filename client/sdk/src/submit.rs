@@ -176,6 +176,22 @@ pub async fn send_request(
         Ok(response) => return Ok(response),
         Err(error) => error,
     };
+    // A cluster below feature level 20 refuses typed parameters, but accepts their text.
+    if error.kind == ErrorKind::Invalid
+        && let Some(spec) = prepared.spec.without_parameter_types()
+    {
+        let mut untyped_job = prepared.clone();
+        untyped_job.spec = spec;
+        let request = build_request(&untyped_job, dry_run);
+        if let Ok(mut response) = code::submit(cluster, request, bundle).await {
+            response.warnings.push(v1::Warning {
+                field: String::new(),
+                message: "this cluster passes parameters as untyped text, without quotes".into(),
+                fix: "upgrade all coordinators, then run `yard cluster raise-level`".into(),
+            });
+            return Ok(response);
+        }
+    }
     // The coordinator's line numbers refer to the canonical spec. Check the job locally with the
     // cluster's features, to report the same problems with the lines of the user's file.
     if error.kind == ErrorKind::Invalid
@@ -250,6 +266,7 @@ pub fn report_warnings(
     let all_warnings = local_warnings
         .cloned()
         .chain(crate::checkpoint_advice::warnings(prepared, bundle))
+        .chain(crate::parameter_advice::warning(prepared, bundle))
         .chain(coordinator_warnings.iter().map(view::submission::format_warning));
     let warnings: Vec<String> = all_warnings.collect();
     let count = warnings.len();

@@ -5,10 +5,12 @@ use super::declare::record;
 use super::each::{Each, check_param_names, read_params};
 use super::json::Json;
 use super::json_schema::Schema;
+use super::parameter::{ParamValue, ValueList, write_values};
 use super::problem::Issue;
 use super::scalar::{Count, parse_integer};
+use super::search::{Distribution, Pass, read_domain};
 use super::text::{Ident, Text};
-use super::tree::{Node, Style, Value};
+use super::tree::{Node, Value};
 use super::walk::{
     FieldOutline, JsonDetail, MapView, ReadMode, Scalar, SpecValue, UserKey, Walk, wrong_type_issue,
 };
@@ -231,7 +233,7 @@ impl ParamValues {
 
 /// The bounds of a text that looks like an ascending integer range in any notation, such as `0-9`,
 /// `0:9` or `0...9`.
-fn parse_range_like_text(text: &str) -> Option<(&str, &str)> {
+pub(super) fn parse_range_like_text(text: &str) -> Option<(&str, &str)> {
     let is_number =
         |text: &&str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
     let (first, last) = ["...", "..", "-", ":"]
@@ -274,29 +276,16 @@ impl ParamValues {
         walk.reject(node, wrong_type_issue(node, "a list or a range", &fix));
         None
     }
-}
 
-impl SpecValue for ParamValues {
-    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<ParamValues> {
-        if let Value::List(items) = &node.value {
-            if items.is_empty() {
-                let issue = Issue::new(
-                    ErrorCode::OutOfRange,
-                    "the parameter has no values",
-                    "add at least one value",
-                );
-                walk.reject(node, issue);
-                return None;
-            }
-            if let [Node { value: Value::Scalar(text, Style::Plain), at }] = items.as_slice()
-                && let Some((first, last)) = parse_range_like_text(text)
-            {
-                let message = format!("this is one value, the text {text}");
-                let fix = format!("write {first}..{last} without brackets for a range");
-                walk.warn(at, message, fix);
-            }
-            return Vec::read(node, walk).map(ParamValues::List);
+    fn write(&self, typed_values: &[ParamValue], detail: JsonDetail) -> Json {
+        match self {
+            ParamValues::List(texts) => write_values(texts, typed_values, detail),
+            ParamValues::Range(first, last) => Json::Text(format!("{first}..{last}")),
         }
+    }
+
+    /// Reads a range such as `0..9`, or a single value.
+    fn read_scalar(node: &Node, walk: &mut Walk<'_>) -> Option<ParamValues> {
         let text = walk.read_text(node, "a list, or a range such as 0..9", ReadMode::Structured)?;
         let Some((first, last)) = text.split_once("..").filter(|(_, last)| !last.starts_with('.'))
         else {
@@ -315,24 +304,74 @@ impl SpecValue for ParamValues {
         }
         Some(ParamValues::Range(first, last))
     }
+}
+
+/// The values of one parameter of a sweep, with their types.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct SweepValues {
+    values: ParamValues,
+    /// Empty if [`ParamValue::infer`] gives the types.
+    typed_values: Vec<ParamValue>,
+}
+
+impl SweepValues {
+    /// Reads a list, a range with a step, or a mapping such as `{values: [a, b]}`.
+    fn read_like_search(node: &Node, walk: &mut Walk<'_>) -> Option<SweepValues> {
+        let domain = read_domain(node, walk)?;
+        let values = match domain.distribution {
+            Distribution::Choice(texts) => ParamValues::List(texts),
+            Distribution::Range { low, high, is_log: false, is_integer: true } => {
+                ParamValues::Range(low.get() as i64, high.get() as i64)
+            }
+            Distribution::Range { .. } => {
+                let fix = "add a step, or use search for random sampling";
+                let message = "a sweep cannot list the values of this range";
+                walk.reject(node, Issue::new(ErrorCode::OutOfRange, message, fix));
+                return None;
+            }
+        };
+        Some(SweepValues { values, typed_values: domain.typed_values })
+    }
+}
+
+impl SpecValue for SweepValues {
+    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<SweepValues> {
+        let has_step = |text: &str| text.contains("..") && text.contains(" by ");
+        let mut sweep_values = match &node.value {
+            Value::Scalar(text, _) if !has_step(text) => {
+                let values = ParamValues::read_scalar(node, walk)?;
+                let typed_values = match values {
+                    ParamValues::List(_) => ValueList::read_constant(node, walk)?.typed_values,
+                    ParamValues::Range(..) => Vec::new(),
+                };
+                SweepValues { values, typed_values }
+            }
+            _ => SweepValues::read_like_search(node, walk)?,
+        };
+        if sweep_values.typed_values.iter().all(|value| value.is_inferable(Pass::Env)) {
+            sweep_values.typed_values.clear();
+        }
+        Some(sweep_values)
+    }
 
     fn write(&self, detail: JsonDetail) -> Json {
-        match self {
-            ParamValues::List(values) => values.write(detail),
-            ParamValues::Range(first, last) => Json::Text(format!("{first}..{last}")),
-        }
+        self.values.write(&self.typed_values, detail)
     }
 }
 
 /// A sweep: one task per combination of parameter values. The last parameter changes fastest.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Sweep(Vec<(Ident, ParamValues)>);
+pub struct Sweep {
+    params: Vec<(Ident, ParamValues)>,
+    /// The typed values of each of `params`; empty where [`ParamValue::infer`] gives the types.
+    typed_values: Vec<Vec<ParamValue>>,
+}
 
 impl Sweep {
     /// The parameters in the order of the file.
     #[must_use]
     pub fn params(&self) -> &[(Ident, ParamValues)] {
-        &self.0
+        &self.params
     }
 
     /// The number of tasks.
@@ -340,7 +379,7 @@ impl Sweep {
     pub fn count(&self) -> u32 {
         // The product cannot overflow: `Sweep::read` has checked that it is at most
         // `ARRAY_TASKS_MAX`.
-        self.0.iter().map(|(_, values)| values.count() as u32).product()
+        self.params.iter().map(|(_, values)| values.count() as u32).product()
     }
 
     /// The name and value of each parameter of the task `index`, which must be less than
@@ -348,19 +387,45 @@ impl Sweep {
     #[must_use]
     pub fn task_params(&self, index: TaskIndex) -> Vec<(&Ident, String)> {
         let mut remaining_index = u64::from(index);
-        let mut params: Vec<(&Ident, String)> = Vec::with_capacity(self.0.len());
-        for (name, values) in self.0.iter().rev() {
+        let mut params: Vec<(&Ident, String)> = Vec::with_capacity(self.params.len());
+        for (name, values) in self.params.iter().rev() {
             params.push((name, values.value(remaining_index % values.count())));
             remaining_index /= values.count();
         }
         params.reverse();
         params
     }
+
+    /// Like [`Sweep::task_params`], with the type of each value.
+    pub(super) fn typed_task_params(&self, index: TaskIndex) -> Vec<(String, ParamValue)> {
+        let mut remaining_index = u64::from(index);
+        let mut params = Vec::with_capacity(self.params.len());
+        for ((name, values), typed_values) in self.params.iter().zip(&self.typed_values).rev() {
+            let position = remaining_index % values.count();
+            let typed_value = typed_values.get(position as usize).cloned();
+            let value = typed_value.unwrap_or_else(|| ParamValue::infer(&values.value(position)));
+            params.push((name.to_string(), value));
+            remaining_index /= values.count();
+        }
+        params.reverse();
+        params
+    }
+
+    pub(super) fn typed_values(&self) -> impl Iterator<Item = &ParamValue> {
+        self.typed_values.iter().flatten()
+    }
+
+    pub(super) fn remove_typed_values(&mut self) {
+        self.typed_values.iter_mut().for_each(Vec::clear);
+    }
 }
 
 impl SpecValue for Sweep {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Sweep> {
-        let params: Vec<(Ident, ParamValues)> = read_params(node, walk)?;
+        let (params, typed_values): (Vec<_>, Vec<_>) = read_params::<SweepValues>(node, walk)?
+            .into_iter()
+            .map(|(name, SweepValues { values, typed_values })| ((name, values), typed_values))
+            .unzip();
         let mut combination_count = Some(1u64);
         for (_, values) in &params {
             combination_count =
@@ -373,18 +438,19 @@ impl SpecValue for Sweep {
             return None;
         }
         check_param_names(node, params.iter().map(|(name, _)| name), "lr: [1e-4, 3e-4]", walk);
-        Some(Sweep(params))
+        Some(Sweep { params, typed_values })
     }
 
     fn write(&self, detail: JsonDetail) -> Json {
-        let to_entry = |(name, values): &(Ident, ParamValues)| {
-            (UserKey::as_str(name).to_string(), values.write(detail))
-        };
-        Json::Map(self.0.iter().map(to_entry).collect())
+        let params = self.params.iter().zip(&self.typed_values);
+        let entries = params.map(|((name, values), typed_values)| {
+            (UserKey::as_str(name).to_string(), values.write(typed_values, detail))
+        });
+        Json::Map(entries.collect())
     }
 
     fn schema() -> Schema {
-        Schema::map(Schema::scalar().or_list())
+        Schema::map(Schema::default())
     }
 }
 

@@ -177,12 +177,12 @@ macro_rules! record {
 }
 
 /// Declares an enum whose variants are keywords in a job file. The text in parentheses describes
-/// the type in error messages.
+/// the type in error messages. Other accepted spellings follow a keyword, each after a `|`.
 macro_rules! keyword_enum {
     (
         $(#[$doc:meta])*
         pub enum $name:ident ($description:literal) {
-            $($(#[$word_doc:meta])* $variant:ident = $word:literal,)*
+            $($(#[$word_doc:meta])* $variant:ident = $word:literal $(| $alias:literal)*,)*
         }
     ) => {
         $(#[$doc])*
@@ -212,6 +212,9 @@ macro_rules! keyword_enum {
             const EXPECTED: &'static str = $description;
 
             fn parse(text: &str) -> Result<$name, $crate::spec::problem::Issue> {
+                $($(if text.eq_ignore_ascii_case($alias) {
+                    return Ok($name::$variant);
+                })*)*
                 $crate::spec::scalar::parse_keyword(text, $name::ALL, |word| word.as_str())
             }
 
@@ -224,7 +227,7 @@ macro_rules! keyword_enum {
             }
 
             fn scalar_schema() -> $crate::spec::json_schema::Schema {
-                $crate::spec::json_schema::Schema::enumeration(&[$($word),*])
+                $crate::spec::json_schema::Schema::enumeration(&[$($word, $($alias,)*)*])
             }
         }
     };

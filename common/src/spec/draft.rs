@@ -39,6 +39,8 @@ pub struct Draft {
     is_parsed: bool,
     /// Whether the draft was read from the stored canonical form of a job.
     is_stored: bool,
+    /// Whether the draft is in the canonical form, either stored or sent by a client.
+    is_canonical: bool,
 }
 
 /// Mappings with user-chosen keys. In a field path, everything after such a mapping is one key,
@@ -59,6 +61,7 @@ impl Draft {
             file: None,
             is_parsed: true,
             is_stored: false,
+            is_canonical: false,
         }
     }
 
@@ -78,7 +81,14 @@ impl Draft {
             has_single_column_note: false,
             file: file.map(str::to_string),
             is_stored: false,
+            is_canonical: false,
         }
+    }
+
+    /// Like [`Draft::read`], for a job that a client has converted with [`JobSpec::to_json`].
+    #[must_use]
+    pub fn read_canonical(bytes: &[u8], file: Option<&str>) -> Draft {
+        Draft { is_canonical: true, ..Draft::read(bytes, file) }
     }
 
     /// Reads the canonical form, which must be strict JSON.
@@ -95,6 +105,7 @@ impl Draft {
             has_single_column_note: false,
             file: None,
             is_stored: true,
+            is_canonical: true,
         }
     }
 
@@ -409,6 +420,7 @@ impl Draft {
     pub fn validate(&self, features: &Features) -> Result<JobSpec, Problems> {
         let mut walk = Walk::new(features, self.problems.clone());
         walk.is_stored_job = self.is_stored;
+        walk.is_canonical = self.is_canonical;
         let fields =
             if self.is_parsed { JobFields::read_record(&self.root, &mut walk) } else { None };
         let mut problems = walk.problems;

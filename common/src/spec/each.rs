@@ -4,7 +4,9 @@
 //! being read, and records each `Issue` as a problem of that field.
 
 use super::json::Json;
+use super::parameter::{ParamValue, TYPED_KEY, ValueList, write_values};
 use super::problem::Issue;
+use super::search::Pass;
 use super::text::{Ident, LocalPath, Text};
 use super::tree::{Node, Value};
 use super::walk::{JsonDetail, ReadMode, Scalar, SpecValue, UserKey, Walk, read_user_entries};
@@ -25,7 +27,37 @@ pub enum Each {
 
 /// The parameters of one task, in the order of the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Row(Vec<(Ident, Text)>);
+pub struct Row {
+    params: Vec<(Ident, Text)>,
+    /// The values whose type [`ParamValue::infer`] does not give, by their position in `params`.
+    typed_values: Vec<(usize, ParamValue)>,
+}
+
+/// A value of a row. It is untyped text, unless the row repeats a task of a sweep.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Cell {
+    text: Text,
+    typed_value: Option<ParamValue>,
+}
+
+impl SpecValue for Cell {
+    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Cell> {
+        let Some(typed_node) = node.get(TYPED_KEY) else {
+            return Some(Cell { text: Text::read(node, walk)?, typed_value: None });
+        };
+        let ValueList { mut texts, mut typed_values } = ValueList::read_typed(typed_node, walk)?;
+        let typed_value = typed_values.pop().filter(|value| !value.is_inferable(Pass::Env));
+        Some(Cell { text: texts.pop()?, typed_value })
+    }
+
+    fn write(&self, detail: JsonDetail) -> Json {
+        match &self.typed_value {
+            // A plain list is not a valid cell, so this is always the canonical form.
+            Some(_) => write_values(&[], self.typed_value.as_slice(), JsonDetail::NonDefaultFields),
+            None => self.text.write(detail),
+        }
+    }
+}
 
 /// A parameter's name, parsed from a key. Dots, as in Hydra's `model.lr`, become `_`, because the
 /// name becomes part of an environment variable's name.
@@ -70,6 +102,14 @@ impl Each {
         }
     }
 
+    pub(super) fn typed_values(&self) -> impl Iterator<Item = &ParamValue> {
+        let rows = match self {
+            Each::File(_) => &[],
+            Each::Rows(rows) => rows.as_slice(),
+        };
+        rows.iter().flat_map(|row| &row.typed_values).map(|(_, value)| value)
+    }
+
     /// A dummy value that replaces the rows in the copy of a spec that agents receive.
     pub(super) fn placeholder() -> Each {
         Each::File(LocalPath::rows_placeholder())
@@ -90,18 +130,35 @@ impl Row {
     /// The name and value of each parameter.
     #[must_use]
     pub fn params(&self) -> &[(Ident, Text)] {
-        &self.0
+        &self.params
+    }
+
+    /// The name and the typed value of each parameter.
+    pub(super) fn typed_params(&self) -> Vec<(String, ParamValue)> {
+        let to_param = |(name, Cell { text, typed_value }): (&Ident, Cell)| {
+            (name.to_string(), typed_value.unwrap_or_else(|| ParamValue::infer(text.as_str())))
+        };
+        self.cells().map(to_param).collect()
+    }
+
+    fn cells(&self) -> impl Iterator<Item = (&Ident, Cell)> {
+        self.params.iter().enumerate().map(|(position, (name, text))| {
+            let typed_entry = self.typed_values.iter().find(|(typed_at, _)| *typed_at == position);
+            let typed_value = typed_entry.map(|(_, value)| value.clone());
+            (name, Cell { text: text.clone(), typed_value })
+        })
     }
 
     /// Whether `other` has the same parameter names, in any order.
     fn has_same_names(&self, other: &Row) -> bool {
         let other_has_name =
-            |name: &Ident| other.0.iter().any(|(other_name, _)| other_name == name);
-        self.0.len() == other.0.len() && self.0.iter().all(|(name, _)| other_has_name(name))
+            |name: &Ident| other.params.iter().any(|(other_name, _)| other_name == name);
+        self.params.len() == other.params.len()
+            && self.params.iter().all(|(name, _)| other_has_name(name))
     }
 
     fn joined_names(&self) -> String {
-        self.0.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ")
+        self.params.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ")
     }
 }
 
@@ -117,18 +174,20 @@ impl SpecValue for Row {
             walk.within(&key.text, |walk| walk.reject(value, issue));
             return None;
         }
-        let params: Vec<(Ident, Text)> = read_params(node, walk)?;
+        let mut params = Vec::new();
+        let mut typed_values = Vec::new();
+        for (name, Cell { text, typed_value }) in read_params(node, walk)? {
+            typed_values.extend(typed_value.map(|value| (params.len(), value)));
+            params.push((name, text));
+        }
         check_param_names(node, params.iter().map(|(name, _)| name), "lr: 1e-4", walk);
         let are_all_params_valid =
             walk.read_entries(node).is_some_and(|entries| entries.len() == params.len());
-        are_all_params_valid.then_some(Row(params))
+        are_all_params_valid.then_some(Row { params, typed_values })
     }
 
-    fn write(&self, _: JsonDetail) -> Json {
-        let to_entry = |(name, value): &(Ident, Text)| {
-            (UserKey::as_str(name).to_string(), Json::Text(value.as_str().to_string()))
-        };
-        Json::Map(self.0.iter().map(to_entry).collect())
+    fn write(&self, detail: JsonDetail) -> Json {
+        Json::Map(self.cells().map(|(name, cell)| (name.to_string(), cell.write(detail))).collect())
     }
 }
 

@@ -20,6 +20,8 @@ pub(crate) enum Json {
     Bool(bool),
     Int(i64),
     Text(String),
+    /// Text that is already a JSON or YAML value, and is written unchanged.
+    Literal(String),
     List(Vec<Json>),
     Map(Vec<(String, Json)>),
 }
@@ -32,6 +34,7 @@ impl fmt::Display for Json {
             Json::Bool(value) => write!(f, "{value}"),
             Json::Int(value) => write!(f, "{value}"),
             Json::Text(text) => write_string(f, text),
+            Json::Literal(text) => f.write_str(text),
             Json::List(items) => {
                 f.write_str("[")?;
                 for (index, item) in items.iter().enumerate() {

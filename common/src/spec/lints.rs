@@ -6,9 +6,11 @@
 
 pub(super) mod commands;
 mod launchers;
+mod parameters;
 mod shell;
 mod steps;
 mod variables;
+pub(super) mod wrappers;
 
 use super::job::JobFields;
 use super::run::Command;

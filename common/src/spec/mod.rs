@@ -15,6 +15,7 @@
 //! - The fields are declared in [`job`] and, by topic, in [`gang`], [`gpus`], [`run`], [`storage`],
 //!   [`policy`], [`retry`], [`mod@array`] and [`each`]. `rules` has the checks that involve several
 //!   fields, and `lints` the warnings about likely mistakes.
+//! - [`parameter`] has the typed values of the parameters of sweeps and searches.
 //! - [`producer`] parses inputs that name the output of another job.
 //! - A field is declared in one place, with its name, type and default (`declare`). Reading,
 //!   writing and the check for unknown keys are all derived from that. So are the commented job
@@ -52,6 +53,7 @@ pub mod gpus;
 pub mod interpreter;
 pub mod job;
 pub mod metrics;
+pub mod parameter;
 pub mod placeholder;
 pub mod policy;
 pub mod problem;
@@ -71,6 +73,7 @@ pub use draft::Draft;
 pub use feature::{Feature, Features};
 pub use job::JobFields;
 pub use json_schema::json_schema;
+pub use lints::wrappers::{ArgumentSink, find_argument_sink};
 pub use nearest::closest_match;
 pub use print::schema;
 pub use problem::{Problem, Problems, Warning};
@@ -202,6 +205,11 @@ impl JobSpec {
         let mut fields = self.fields.clone();
         if let Some(Array { each: Some(each), .. }) = &mut fields.array {
             *each = Each::placeholder();
+        }
+        parameter::remove_typed_values(&mut fields);
+        if let Some(search) = &mut fields.search {
+            // Every agent that runs trials takes their arguments from the launch spec.
+            search.pass = search::Pass::Env;
         }
         let mut json = fields.write_record(JsonDetail::NonDefaultFields);
         if let Json::Map(fields) = &mut json {

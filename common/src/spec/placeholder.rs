@@ -17,6 +17,7 @@ pub const PLACEHOLDERS: &[&str] = &[
     "YARD_OWNER",
     "YARD_TASK_INDEX",
     "YARD_TASK_COUNT",
+    "YARD_PARAMS",
     "YARD_ATTEMPT",
     "YARD_LAST_CAUSE",
     "YARD_ROLE",

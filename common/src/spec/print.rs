@@ -188,7 +188,7 @@ pub(super) fn to_flow_style(value: &Json) -> String {
             let fields: Vec<String> = fields.iter().map(format_field).collect();
             format!("{{{}}}", fields.join(", "))
         }
-        Json::Null | Json::Bool(_) | Json::Int(_) => value.to_string(),
+        Json::Null | Json::Bool(_) | Json::Int(_) | Json::Literal(_) => value.to_string(),
     }
 }
 

@@ -444,6 +444,9 @@ impl TreeBuilder<'_> {
             )) => {
                 // The pattern guarantees a key. Taking it prepares the mapping for the next entry.
                 let Some(key) = key_slot.take() else { return ParseFlow::Abort };
+                if join_split_call(entries, &key, &node) {
+                    return ParseFlow::Continue;
+                }
                 if key.text == "<<" {
                     let fix = "write the merged fields out";
                     self.report(
@@ -468,6 +471,30 @@ impl TreeBuilder<'_> {
         let field = format!("{path}{dot}{}", escaped_excerpt(&key.text));
         self.problems.push(duplicate_key_problem(key.at, field, second_value));
     }
+}
+
+/// YAML splits `{lr: uniform(0, 1)}` at the comma, into `lr: uniform(0` and the key `1)` without a
+/// value. If `key` continues the last entry in this way, appends it there and returns true.
+fn join_split_call(entries: &mut [(Key, Node)], key: &Key, node: &Node) -> bool {
+    /// Limits the time that is spent on each key.
+    const CALL_BYTES_MAX: usize = 1_024;
+
+    let Some((_, Node { value: Value::Scalar(call, Style::Plain), at })) = entries.last_mut()
+    else {
+        return false;
+    };
+    if call.len() > CALL_BYTES_MAX {
+        return false;
+    }
+    let has_no_value = node.is_null() && node.value != Value::Scalar("null".into(), Style::Plain);
+    let after_name = call.trim_start_matches(|c: char| c.is_ascii_alphabetic() || "_.".contains(c));
+    let is_open_call =
+        after_name.len() < call.len() && after_name.starts_with('(') && !call.ends_with(')');
+    let continues_call = has_no_value && is_open_call && at.line == key.at.line;
+    if continues_call {
+        call.push_str(&format!(", {}", key.text));
+    }
+    continues_call
 }
 
 /// The problem for a key that occurs twice in a mapping.

@@ -203,13 +203,22 @@ pub(crate) struct Walk<'a> {
     /// Whether the job was already accepted and stored. Rules that were added since then must not
     /// make it unreadable.
     pub(crate) is_stored_job: bool,
+    /// Whether the job is in its canonical form, where quotes do not make a parameter a string.
+    pub(crate) is_canonical: bool,
     features: &'a Features,
     path: Vec<PathSegment>,
 }
 
 impl Walk<'_> {
     pub(crate) fn new(features: &Features, problems: Problems) -> Walk<'_> {
-        Walk { problems, warnings: Vec::new(), is_stored_job: false, features, path: Vec::new() }
+        Walk {
+            problems,
+            warnings: Vec::new(),
+            is_stored_job: false,
+            is_canonical: false,
+            features,
+            path: Vec::new(),
+        }
     }
 
     /// The field that is being read, as `a.b[2].c`.

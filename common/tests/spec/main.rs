@@ -9,6 +9,7 @@ mod advice; // The fixes that errors suggest.
 mod each; // The job field `array.each`.
 mod features; // Fields that need a missing feature.
 mod pages; // The examples on the error pages of the manual.
+mod parameters; // Typed parameters, and the spellings of search spaces.
 mod props; // Property tests.
 mod reference; // The generated reference pages.
 mod rules; // One problem for each mistake.

@@ -50,6 +50,7 @@ pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>)
         (spec.logs.mask_secrets, capability::MASK_SECRETS),
         (spec.metrics.is_some() || spec.tracker.is_some(), capability::METRICS),
         (spec.search.is_some(), capability::SEARCH),
+        (needs_params_variable(spec), capability::PARAMS_VARIABLE),
         (spec.batch.is_some(), capability::BATCH),
         (spec.has_managed_batch() || has_items_variable, capability::MANAGED_BATCH),
         (!spec.inputs.is_empty(), capability::INPUTS),
@@ -70,6 +71,16 @@ pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>)
     field_capabilities
         .chain(volumes.iter().map(|volume| capability::for_mount_kind(&volume.kind)))
         .collect()
+}
+
+/// Whether the command evidently needs the agent to set `YARD_PARAMS`. For a search, the launch
+/// spec has that variable.
+fn needs_params_variable(spec: &JobSpec) -> bool {
+    let command_texts = spec.command.iter().flat_map(super::old_agents::command_texts);
+    let mut texts = command_texts.chain(spec.args.iter().map(|argument| argument.as_str()));
+    spec.has_parameters()
+        && spec.search.is_none()
+        && texts.any(|text| text.contains(yard_common::spec::parameter::PARAMS_VARIABLE))
 }
 
 /// Whether each task of an array gets its own directory below `checkpoint.dir`. This applies only

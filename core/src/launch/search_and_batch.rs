@@ -1,10 +1,11 @@
 //! The parts of a launch spec for the job fields `search` and `batch`.
 
-use super::spec::Argument;
+use super::spec::{Argument, LaunchSpec, Variable};
 use crate::search::{Objective, SearchPolicy};
 use minicbor::{Decode, Encode};
 use yard_common::spec::JobSpec;
 use yard_common::spec::batch::Batch;
+use yard_common::spec::parameter::{PARAMS_VARIABLE, params_variable_value};
 use yard_common::spec::placeholder::PARAM_PREFIX;
 use yard_common::spec::search::Pass;
 
@@ -76,12 +77,52 @@ pub(super) fn worker_spec(batch: &Batch) -> Box<WorkerSpec> {
     })
 }
 
-/// The arguments that pass a trial's parameters to its program. No shell parses their values.
+/// Adds the typed parameters of a trial to its launch spec: `YARD_PARAMS`, and the arguments that
+/// depend on the type of a value. `texts` has the trial's value for each parameter. A launch spec
+/// can hold them because trials are never chained, and so they also reach older agents.
+#[must_use]
+pub fn with_trial_parameters(
+    mut launch: LaunchSpec,
+    spec: &JobSpec,
+    texts: &[Box<str>],
+) -> LaunchSpec {
+    let Some(search) = &spec.search else { return launch };
+    let mut named_values = Vec::new();
+    for (param, text) in search.params.iter().zip(texts) {
+        let value = param.typed_value(text);
+        if value.to_text() != **text {
+            let name = format!("{PARAM_PREFIX}{}", param.variable.upper());
+            launch.env.push(Variable::new(&name, value.to_text()));
+        }
+        named_values.push((param.name.clone(), value));
+    }
+    let json = params_variable_value(&named_values);
+    launch.env.extend(json.map(|json| Variable::new(PARAMS_VARIABLE, json)));
+    let templates = parameter_arguments(spec);
+    let arguments = &mut launch.program.arguments;
+    // A launcher may have replaced the job's program on this node.
+    if arguments.ends_with(&templates) {
+        arguments.truncate(arguments.len() - templates.len());
+        for ((param, (name, value)), template) in
+            search.params.iter().zip(&named_values).zip(templates)
+        {
+            if param.typed_values.is_empty() && search.pass != Pass::Argparse {
+                arguments.push(template);
+            } else {
+                let words = value.to_arguments(name, search.pass);
+                arguments.extend(words.into_iter().map(|word| Argument::Text(word.into())));
+            }
+        }
+    }
+    launch
+}
+
+/// An argument for each parameter of a trial, which passes its text. No shell parses the values.
 pub(super) fn parameter_arguments(spec: &JobSpec) -> Vec<Argument> {
     let Some(search) = &spec.search else { return Vec::new() };
     let flag_prefix = match search.pass {
         Pass::Env => return Vec::new(),
-        Pass::Flags => "--",
+        Pass::Flags | Pass::Argparse => "--",
         Pass::Hydra => "",
     };
     let templates = search.params.iter().map(|param| {

@@ -74,6 +74,7 @@ mod run;
 mod scheduling;
 mod sdk;
 mod search;
+mod search_parameters;
 mod secrets;
 #[path = "../shared/seeded_rng.rs"]
 mod seeded_rng;

@@ -153,7 +153,7 @@ fn searches_do_not_share_checkpoints() {
 fn parameters_are_passed_as_arguments_without_shell_expansion() {
     let cluster = Cluster::start(1);
     for (argument_style, expected) in
-        [("flags", "<--a-b=$(x) ${y}><--model.lr=1>"), ("hydra", "<a-b=$(x) ${y}><model.lr=1>")]
+        [("flags", "<--a-b=$(x) ${y}><--model.lr=1>"), ("hydra", "<a-b='$(x) ${y}'><model.lr=1>")]
     {
         let fields = format!(
             "search: {{model.lr: [1], a-b: ['$(x) ${{y}}'], metric: m, goal: max, \

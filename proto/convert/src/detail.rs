@@ -202,6 +202,7 @@ fn build_detail_in(
             pool_volumes.collect(),
         )
         .map(|launch| with_image_pins_and_credentials(launch, state, id))
+        .map(|launch| with_trial_parameters(launch, job, parsed_spec, &allocation.chain))
         .map(|launch| {
             crate::checkpoint::with_checkpoint_and_tracker(launch, state, job, allocation)
         })
@@ -263,6 +264,18 @@ fn compile_launch_spec(
         locality: job.compiled.locality.clone(),
         ..launch::with_pool_volumes(launch, pool_volumes)
     })
+}
+
+/// Adds the parameters of the chain's trial to a launch spec, if the job is a search.
+fn with_trial_parameters(
+    launch: LaunchSpec,
+    job: &Job,
+    parsed_spec: &ParsedSpec,
+    chain: &Chain,
+) -> LaunchSpec {
+    let trial = chain.0.first().and_then(|link| job.trial(link.tasks.first));
+    let Some((trial, spec)) = trial.zip(parsed_spec.spec.as_ref()) else { return launch };
+    launch::with_trial_parameters(launch, spec, &trial.parameter_values)
 }
 
 /// Adds the pinned image digests to a launch spec. If the job has no credentials for the image's
@@ -359,6 +372,7 @@ fn gang_node(
 /// [`TaskIndices`].
 fn chain_tasks(job: &Job, spec: Option<&JobSpec>, chain: &Chain) -> Vec<ChainTaskRange> {
     let indices = TaskIndices::for_job(&job.compiled);
+    let has_parameter_types = spec.is_some_and(JobSpec::needs_parameter_types);
     let mut entries = Vec::new();
     for link in &chain.0 {
         for (status_range, status) in job.tasks.within(link.tasks) {
@@ -379,7 +393,7 @@ fn chain_tasks(job: &Job, spec: Option<&JobSpec>, chain: &Chain) -> Vec<ChainTas
                     continue;
                 };
                 for (position, user_index) in positions.indices().zip(user_range.indices()) {
-                    let parameters = detail_parameters(job, spec, user_index);
+                    let parameters = detail_parameters(job, spec, user_index, has_parameter_types);
                     let entry = new_entry(TaskRange::one(position), user_index);
                     entries.push(ChainTaskRange { parameters, ..entry });
                 }
@@ -389,10 +403,22 @@ fn chain_tasks(job: &Job, spec: Option<&JobSpec>, chain: &Chain) -> Vec<ChainTas
     entries
 }
 
-fn detail_parameters(job: &Job, spec: &JobSpec, user_index: u32) -> Vec<TaskParameter> {
+fn detail_parameters(
+    job: &Job,
+    spec: &JobSpec,
+    user_index: u32,
+    has_parameter_types: bool,
+) -> Vec<TaskParameter> {
+    let typed_parameters =
+        if has_parameter_types { spec.typed_parameters(user_index) } else { Vec::new() };
+    let mut json_values = typed_parameters.iter().map(|(_, value)| value.to_json());
     let api_parameters = crate::task_parameters(job, spec, user_index).into_iter();
     api_parameters
-        .map(|parameter| TaskParameter { key: parameter.key, value: parameter.value })
+        .map(|parameter| TaskParameter {
+            key: parameter.key,
+            value: parameter.value,
+            json_value: json_values.next().unwrap_or_default(),
+        })
         .collect()
 }
 

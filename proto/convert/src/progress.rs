@@ -1,5 +1,8 @@
 //! Converts the progress of hyperparameter searches and batch scoring jobs.
 
+use std::collections::BTreeMap;
+use yard_common::spec::JobSpec;
+use yard_common::spec::search::Space;
 use yard_core::search::{AbortReason, GPU_PART_MS_PER_GPU_HOUR, TrialStatus};
 use yard_core::state::{Job, State};
 use yard_proto::v1;
@@ -10,7 +13,13 @@ use yard_proto::v1;
 pub fn search_status(state: &State, job: &Job, now_ms: u64) -> Option<v1::SearchStatus> {
     let (policy, search) = job.as_search()?;
     let ranking = search.ranking(&policy.objective);
+    // A trial of an earlier search has the types of that search, as long as its job exists.
+    let mut typed_space_by_job = BTreeMap::new();
     let trials = ranking.iter().map(|&(task, trial)| {
+        let space: &Space = typed_space_by_job
+            .entry(trial.job)
+            .or_insert_with(|| typed_space(state.jobs.get(trial.job).unwrap_or(job)));
+        let typed_values = space.iter().zip(&trial.parameter_values);
         let has_active_attempt =
             job.tasks.get(task).is_some_and(|status| status.phase.state().is_active());
         let trial_state = match trial.status {
@@ -26,6 +35,9 @@ pub fn search_status(state: &State, job: &Job, now_ms: u64) -> Option<v1::Search
             job_id: trial.job.0,
             task,
             values: trial.parameter_values.iter().map(ToString::to_string).collect(),
+            json_values: typed_values
+                .map(|(param, text)| param.typed_value(text).to_json())
+                .collect(),
             state: trial_state.into(),
             value: trial.last_observation.map(|observation| observation.score.to_f64()),
             step: trial.last_observation.map_or(0, |observation| observation.step),
@@ -43,6 +55,12 @@ pub fn search_status(state: &State, job: &Job, now_ms: u64) -> Option<v1::Search
         gpu_hours: state.search_gpu_time(job, now_ms) as f64 / GPU_PART_MS_PER_GPU_HOUR as f64,
         over_budget: search.abort_reason == Some(AbortReason::GpuTimeExhausted),
     })
+}
+
+/// The parameters of a search if its job stores their types, and otherwise none.
+fn typed_space(job: &Job) -> Space {
+    let spec = JobSpec::from_json(&job.spec).ok().filter(JobSpec::needs_parameter_types);
+    spec.and_then(|spec| Some(spec.search.as_ref()?.params.clone())).unwrap_or_default()
 }
 
 /// The progress of a job's items at the cluster time `now_ms`; `None` if it is not a batch scoring

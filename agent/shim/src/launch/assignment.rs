@@ -6,6 +6,7 @@ use yard_agent_base::cgroup::GrantedGpu;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_common::egress::Policy;
 use yard_common::id::{FeatureLevel, JobId, NodeId, TaskIndex, TaskRange};
+use yard_common::spec::parameter::{ParamValue, params_variable_value};
 use yard_common::{Amounts, ExitCause};
 use yard_core::launch::{LaunchSpec, StartMode};
 
@@ -137,6 +138,21 @@ pub struct TaskParams {
     /// The name and the value of each parameter.
     #[n(1)]
     pub params: Vec<(String, String)>,
+    /// Each value as JSON; `None` if the types are inferred from the texts.
+    #[n(2)]
+    pub json_values: Option<Vec<String>>,
+}
+
+impl TaskParams {
+    /// The value of `YARD_PARAMS`; `None` if it is too long.
+    pub(super) fn to_json(&self) -> Option<String> {
+        let mut json_values = self.json_values.iter().flatten();
+        let to_typed = |(name, text): &(String, String)| {
+            let typed_value = json_values.next().and_then(|json| ParamValue::from_json(json));
+            (name.clone(), typed_value.unwrap_or_else(|| ParamValue::infer(text)))
+        };
+        params_variable_value(&Vec::from_iter(self.params.iter().map(to_typed)))
+    }
 }
 
 /// A range of tasks with consecutive user-visible indexes, in an array whose indexes have gaps.

@@ -161,6 +161,9 @@ impl Sandbox {
         for (name, value) in task_params.iter().flat_map(|task_params| &task_params.params) {
             set_variable(env, &format!("YARD_PARAM_{}", name.to_ascii_uppercase()), value);
         }
+        if let Some(json) = task_params.and_then(|task_params| task_params.to_json()) {
+            set_variable(env, yard_common::spec::parameter::PARAMS_VARIABLE, json);
+        }
     }
 
     fn set_gang_variables(&self, env: &mut Variables) {

@@ -369,6 +369,8 @@ pub struct TaskResult {
     pub duration_is_bound: bool,
     /// The parameters, by name.
     pub parameters: BTreeMap<String, String>,
+    /// The parameters with their types: numbers, Booleans, null, strings, lists and objects.
+    pub typed_parameters: BTreeMap<String, serde_json::Value>,
 }
 
 /// The result of `yard set`.

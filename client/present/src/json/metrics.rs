@@ -3,10 +3,12 @@
 //! The JSON keys cannot change. In them, `granted` means allocated, `silent` means inactive, and
 //! `progress` is a task's training step.
 
+use super::parameters::parameter_value;
 use crate::view;
 use schemars::JsonSchema;
 use serde::Serialize;
 use std::collections::BTreeMap;
+use yard_common::spec::parameter::ParamValue;
 use yard_proto::v1;
 
 /// The value of a metric.
@@ -137,6 +139,8 @@ pub struct Trial {
     pub rungs_passed: u32,
     /// The parameters, by name.
     pub parameters: BTreeMap<String, String>,
+    /// The parameters with their types: numbers, Booleans, null, strings, lists and objects.
+    pub typed_parameters: BTreeMap<String, serde_json::Value>,
 }
 
 impl Trial {
@@ -144,6 +148,11 @@ impl Trial {
     pub fn new(search: &v1::SearchStatus, trial: &v1::Trial) -> Self {
         let parameter_names = search.parameters.iter().cloned();
         let parameter_values = trial.values.iter().cloned();
+        let typed_values = trial.values.iter().enumerate().map(|(index, text)| {
+            let typed_value =
+                trial.json_values.get(index).and_then(|json| ParamValue::from_json(json));
+            parameter_value(&typed_value.unwrap_or_else(|| ParamValue::infer(text)))
+        });
         Self {
             job: trial.job_id,
             task: trial.task,
@@ -151,6 +160,7 @@ impl Trial {
             value: trial.value.map(MetricValue::from),
             step: trial.value.map(|_| trial.step),
             rungs_passed: trial.rungs_passed,
+            typed_parameters: parameter_names.clone().zip(typed_values).collect(),
             parameters: parameter_names.zip(parameter_values).collect(),
         }
     }

@@ -19,6 +19,7 @@ mod managed_pool;
 mod metrics;
 mod node;
 mod node_inventory;
+pub(crate) mod parameters;
 mod pool;
 mod queue;
 mod volume;

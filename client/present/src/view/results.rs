@@ -1,10 +1,11 @@
 //! The results of a job's tasks: a row for each task, with its parameters.
 
 use crate::json::{self, to_value};
-use crate::output::{Format, Listing, Row, column};
+use crate::output::{Format, Listing, Row, column, user_column};
 use crate::text::{self, NONE};
 use std::collections::BTreeMap;
 use yard_common::spec::JobSpec;
+use yard_common::spec::parameter::ParamValue;
 use yard_proto::v1;
 
 /// How long an attempt took.
@@ -38,13 +39,15 @@ pub fn listing(
             (range.first..range.first.saturating_add(range.len)).map(move |task| (task, task_run))
         })
     };
-    let parameters_of = |task: u32| spec.map(|spec| spec.parameters(task)).unwrap_or_default();
+    let parameters_of =
+        |task: u32| spec.map(|spec| spec.typed_parameters(task)).unwrap_or_default();
     // All tasks of a job have the same parameter names, so the columns are taken from the first
     // task.
     let first_parameters = tasks().next().map(|(task, _)| parameters_of(task)).unwrap_or_default();
-    let parameter_names: Vec<&str> = first_parameters.iter().map(|(name, _)| *name).collect();
+    let parameter_names: Vec<&str> =
+        first_parameters.iter().map(|(name, _)| name.as_str()).collect();
     let mut columns = vec![column("TASK").right()];
-    columns.extend(parameter_names.iter().map(|name| column((*name).to_string())));
+    columns.extend(parameter_names.iter().map(|name| user_column(*name)));
     columns.extend([
         column("STATE"),
         column("EXIT").with_exit_causes(),
@@ -97,13 +100,13 @@ fn row(
     task_reference: &str,
     task: u32,
     task_run: &v1::TaskRun,
-    parameters: &[(&str, String)],
+    parameters: &[(String, ParamValue)],
     duration: Option<AttemptDuration>,
     parameter_names: &[&str],
 ) -> Row {
     let value_of = |name: &str| {
         let parameter = parameters.iter().find(|(parameter_name, _)| *parameter_name == name);
-        parameter.map_or(String::new(), |(_, value)| value.clone())
+        parameter.map_or(String::new(), |(_, value)| value.to_text())
     };
     let state = text::task_state(task_run.state);
     let duration_cell = duration.map_or(NONE.into(), |duration| {
@@ -135,7 +138,11 @@ fn row(
             duration_is_bound: duration.is_some_and(|duration| duration.is_upper_bound),
             parameters: parameters
                 .iter()
-                .map(|(name, value)| (name.to_string(), value.clone()))
+                .map(|(name, value)| (name.clone(), value.to_text()))
+                .collect(),
+            typed_parameters: parameters
+                .iter()
+                .map(|(name, value)| (name.clone(), json::parameters::parameter_value(value)))
                 .collect(),
         }),
         name: task.to_string(),
@@ -171,7 +178,7 @@ mod tests {
         let spec = JobSpec::from_yaml("command: x\nsweep: { lr: [1, 2], Seed: 0..1 }\n").unwrap();
         let text = listing(7, &task_runs, &attempts, Some(&spec), Format::Csv).render(Format::Csv);
         let expected = "\
-task,lr,seed,state,exit,try,duration,output
+task,lr,Seed,state,exit,try,duration,output
 0,1,0,Succeeded,-,1,<0.04s,yard logs 7[0]
 1,1,1,Succeeded,-,1,<0.04s,yard logs 7[1]
 2,2,0,Succeeded,-,1,-,yard logs 7[2]

@@ -60,6 +60,9 @@ pub(in crate::spec) fn lint_at_submission(
             walk.within(field, |walk| walk.warn(&node.at, message, fix));
         }
     }
+    if let (Some(search), Some(node)) = (&job.search, root.get("search")) {
+        super::parameters::lint_values(search, node, walk);
+    }
     lint_secrets(job, root, walk);
     super::launchers::lint_launcher_and_signal(job, root, read_script, walk);
 }

@@ -5,14 +5,17 @@
 //! names the function that validates its fields together. `Count<MIN, MAX>` is an integer in that
 //! range, and `Count::SMALLEST` is `MIN`.
 
+mod keys;
+mod range;
 mod space;
+mod spelling;
 
 pub use space::{Distribution, Parameter, Real, Space};
+pub(super) use spelling::read_domain;
 
 use super::declare::{keyword_enum, record};
 use super::json::Json;
 use super::json_schema::Schema;
-use super::nearest::closest_match;
 use super::problem::Issue;
 use super::scalar::Count;
 use super::text::{Text, Word};
@@ -33,8 +36,9 @@ type TrialCount = Count<1, SEARCH_TRIALS_MAX>;
 record! {
     /// A hyperparameter search. Every key that is not a setting is a parameter.
     pub struct Search manual check check_search {
-        /// Parameters, each a list or a range such as `2..8`, `0.0..0.5` or `log 1e-5..1e-1`. You
-        /// can write them directly in `search`, unless they have the name of a setting.
+        /// Parameters, each a list, a constant, or a range such as `2..8`, `16..128 by 16` or
+        /// `log 1e-5..1e-1`. You can write them directly in `search`, unless they have the name of
+        /// a setting.
         params: Space = Space::default(),
         /// Metric that ranks the trials. A trial's result is the last value that it reports.
         metric: Word,
@@ -46,8 +50,9 @@ record! {
         samples: Option<TrialCount> = None,
         /// Seed of the sampler.
         seed: Count<0, { u32::MAX }> = Count::SMALLEST,
-        /// How parameters are appended to the command: `flags` as `--lr=0.1`, `hydra` as `lr=0.1`.
-        /// `YARD_PARAM_<NAME>` is always set.
+        /// How parameters are appended to the command: `flags` as `--lr=0.1`, `hydra` as `lr=0.1`,
+        /// and `argparse` like `flags` but with `--amp` or nothing for a Boolean. `YARD_PARAMS` and
+        /// `YARD_PARAM_<NAME>` are always set.
         pass: Pass = Pass::Env,
         /// Stops or pauses losing trials by asynchronous successive halving (ASHA).
         early_stop: Option<EarlyStop> = None,
@@ -79,9 +84,9 @@ keyword_enum! {
     /// The direction of a search.
     pub enum Goal ("a goal") {
         /// The lowest value is best.
-        Min = "min",
+        Min = "min" | "minimize",
         /// The highest value is best.
-        Max = "max",
+        Max = "max" | "maximize",
     }
 }
 
@@ -106,6 +111,8 @@ keyword_enum! {
         Flags = "flags",
         /// As `NAME=VALUE`.
         Hydra = "hydra",
+        /// Like `Flags`, but a Boolean is `--NAME` or nothing, and a list is `--NAME A B`.
+        Argparse = "argparse",
     }
 }
 
@@ -184,56 +191,17 @@ fn check_search(search: &Search, map: &MapView<'_>, walk: &mut Walk<'_>) {
     walk.within(key, |walk| walk.report(location, value_excerpt, issue));
 }
 
-/// With `pass: hydra`, finds a parameter value that Hydra would split, because it has a comma that
+/// With `pass: hydra`, finds an untyped value that Hydra would split, because it has a comma that
 /// is neither quoted nor in brackets.
 fn find_ambiguous_hydra_value(search: &Search) -> Option<&str> {
-    let choices = search.params.iter().flat_map(|param| match &param.distribution {
+    let untyped_params = search.params.iter().filter(|param| param.typed_values.is_empty());
+    let choices = untyped_params.flat_map(|param| match &param.distribution {
         Distribution::Choice(values) if search.pass == Pass::Hydra => values.as_slice(),
         Distribution::Choice(_) | Distribution::Range { .. } => &[],
     });
     choices
         .map(Text::as_str)
         .find(|value| value.contains(',') && !value.contains(['[', '{', '\'', '"', '\\']))
-}
-
-/// Detects common mistakes in an entry of `search`, such as a misspelled setting, or a parameter
-/// with the name of a setting.
-fn find_common_mistake(key: &str, node: &Node, setting_keys: &[&'static str]) -> Option<Issue> {
-    let is_list_or_range = match &node.value {
-        Value::Scalar(text, _) => text.contains(".."),
-        Value::List(_) => true,
-        Value::Map(_) => false,
-    };
-    let is_set_to_scalar =
-        matches!(&node.value, Value::Scalar(text, _) if text != "none") && !node.is_null();
-    let is_setting = setting_keys.contains(&key);
-    let (code, message, fix) = match (is_setting, is_list_or_range) {
-        (true, true) if key != "params" => (
-            ErrorCode::WrongType,
-            format!("{key} is a setting of the search"),
-            format!("for a parameter of that name, write params: {{{key}: [...]}}"),
-        ),
-        (true, _) if key == "early_stop" && is_set_to_scalar => (
-            ErrorCode::WrongType,
-            "early stopping needs the step at which trials are first compared".into(),
-            "write early_stop: {min_steps: 100}, in the steps that the program reports".into(),
-        ),
-        (false, false) => {
-            let suggestion = match key {
-                "trials" | "n_trials" | "num_samples" => Some("samples"),
-                "parallel" => Some("max_running"),
-                "mode" | "direction" => Some("goal"),
-                "parameters" => Some("params"),
-                _ => closest_match(key, setting_keys.iter().copied()),
-            };
-            let fix = suggestion.map_or(space::PARAMETER_FORMS_FIX.into(), |suggestion| {
-                format!("write {suggestion}")
-            });
-            (ErrorCode::UnknownField, "this is neither a setting nor a list or range".into(), fix)
-        }
-        _ => return None,
-    };
-    Some(Issue::new(code, message, fix))
 }
 
 impl SpecValue for Search {
@@ -244,9 +212,12 @@ impl SpecValue for Search {
         let mut setting_entries = Vec::new();
         let mut params = Vec::new();
         for (key, value) in walk.read_entries(node)? {
-            if let Some(issue) = find_common_mistake(&key.text, value, &setting_keys) {
-                walk.within(&key.text, |walk| walk.reject(value, issue));
-            } else if key.text == "params" {
+            let check =
+                |walk: &mut Walk<'_>| keys::check_entry(&key.text, value, &setting_keys, walk);
+            if !walk.within(&key.text, check) {
+                continue;
+            }
+            if key.text == "params" {
                 let nested_params = walk.within("params", |walk| walk.read_entries(value));
                 params.extend_from_slice(nested_params.unwrap_or_default());
             } else if setting_keys.contains(&key.text.as_str()) {
@@ -260,7 +231,10 @@ impl SpecValue for Search {
             setting_entries
                 .push((Key { text: "params".into(), at: node.at.clone() }, to_mapping(params)));
         }
-        Search::read_record(&to_mapping(setting_entries), walk)
+        let mut search = Search::read_record(&to_mapping(setting_entries), walk)?;
+        let pass = search.pass;
+        search.params.remove_typed_values_if(|value| value.is_inferable(pass));
+        Some(search)
     }
 
     fn write(&self, detail: JsonDetail) -> Json {
@@ -273,6 +247,6 @@ impl SpecValue for Search {
 
     fn schema() -> Schema {
         // Any other key is a parameter.
-        Schema::map(Schema::scalar().or_list()).with_fields(Search::fields())
+        Schema::map(Schema::default()).with_fields(Search::fields())
     }
 }

@@ -3,15 +3,16 @@
 //! They are read from the job file's syntax tree: a `Node` is a node of that tree, and a `Walk`
 //! tracks the position in it and collects the problems.
 
+use super::spelling::read_domain;
 use crate::ErrorCode;
 use crate::limits::SEARCH_PARAMS_MAX;
-use crate::spec::array::ParamValues;
 use crate::spec::each::check_param_names;
 use crate::spec::json::Json;
+use crate::spec::parameter::{ParamValue, ValueList, write_values};
 use crate::spec::problem::Issue;
 use crate::spec::text::{Ident, Text};
-use crate::spec::tree::{Node, Value};
-use crate::spec::walk::{JsonDetail, ReadMode, Scalar, SpecValue, Walk};
+use crate::spec::tree::Node;
+use crate::spec::walk::{JsonDetail, Scalar, SpecValue, Walk};
 
 /// The suggested fix for an invalid parameter, which lists the valid forms.
 pub(super) const PARAMETER_FORMS_FIX: &str =
@@ -52,6 +53,14 @@ pub struct Parameter {
     pub variable: Ident,
     /// The values that the parameter can take.
     pub distribution: Distribution,
+    /// The typed value of each choice; empty if [`ParamValue::infer`] gives the types.
+    pub typed_values: Vec<ParamValue>,
+}
+
+/// The values of a parameter, as they were read. See the fields of [`Parameter`].
+pub(in crate::spec) struct Domain {
+    pub(in crate::spec) distribution: Distribution,
+    pub(in crate::spec) typed_values: Vec<ParamValue>,
 }
 
 /// The search space: all parameters, sorted by name.
@@ -101,60 +110,55 @@ impl Distribution {
         let Distribution::Choice(values) = self else { return NUMBER_TEXT_BYTES_MAX };
         values.iter().map(|value| value.as_str().len() as u64).fold(NUMBER_TEXT_BYTES_MAX, u64::max)
     }
+}
 
-    /// Parses `LOW..HIGH`, optionally after a keyword such as `log` or `int`.
-    fn parse_range(text: &str) -> Result<Distribution, Issue> {
-        let out_of_range_issue = |message, fix| Issue::new(ErrorCode::OutOfRange, message, fix);
-        let not_a_range_issue =
-            || Issue::new(ErrorCode::WrongType, "this is not a list or range", PARAMETER_FORMS_FIX);
-        let text = text.trim().to_ascii_lowercase();
-        let (keyword, bounds_text) =
-            text.split_at(text.find(|c: char| !c.is_alphabetic()).unwrap_or(0));
-        // Three dots are rejected, because `0...5` could end at 5 or at 0.5.
-        let (low_text, high_text) = bounds_text
-            .split_once("..")
-            .filter(|_| !text.contains("..."))
-            .ok_or_else(not_a_range_issue)?;
-        let are_integers =
-            [low_text, high_text].iter().all(|end| end.trim().parse::<i64>().is_ok());
-        let (is_log, is_integer) = match keyword {
-            "" | "log" => (keyword == "log", are_integers),
-            "uniform" | "loguniform" => (keyword != "uniform", false),
-            "int" | "integer" if are_integers => (false, true),
-            _ => return Err(not_a_range_issue()),
-        };
-        let low = Real::parse(low_text)?;
-        let high = Real::parse(high_text)?;
-        if low.get() >= high.get() {
-            let fix = "write the lower end first, or a single value as a list";
-            return Err(out_of_range_issue("the range does not end above its start", fix));
-        }
-        if is_log && low.get() <= 0.0 {
-            return Err(out_of_range_issue(
-                "a log range must be positive",
-                "start it at 1e-8, for example",
-            ));
-        }
-        if keyword.is_empty() && is_integer && (low.get(), high.get()) == (0.0, 1.0) {
-            return Err(out_of_range_issue("this range is ambiguous", "write 0.0..1.0, or [0, 1]"));
-        }
-        Ok(Distribution::Range { low, high, is_log, is_integer })
+impl From<Distribution> for Domain {
+    fn from(distribution: Distribution) -> Domain {
+        Domain { distribution, typed_values: Vec::new() }
     }
 }
 
-impl SpecValue for Distribution {
-    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Distribution> {
-        if let Value::List(_) = node.value {
-            let ParamValues::List(values) = ParamValues::read(node, walk)? else { return None };
-            return Some(Distribution::Choice(values));
-        }
-        let text = walk.read_text(node, "a list or a range", ReadMode::Structured)?;
-        walk.ok_or_reject(node, Distribution::parse_range(&text))
+impl From<ValueList> for Domain {
+    fn from(ValueList { texts, typed_values }: ValueList) -> Domain {
+        Domain { distribution: Distribution::Choice(texts), typed_values }
+    }
+}
+
+impl Parameter {
+    /// The typed value for `text`, which is this parameter's value in a trial.
+    #[must_use]
+    pub fn typed_value(&self, text: &str) -> ParamValue {
+        let position = match &self.distribution {
+            Distribution::Choice(choices) => {
+                choices.iter().position(|choice| choice.as_str() == text)
+            }
+            Distribution::Range { .. } => None,
+        };
+        let typed_value = position.and_then(|position| self.typed_values.get(position));
+        typed_value.cloned().unwrap_or_else(|| ParamValue::infer(text))
     }
 
-    fn write(&self, detail: JsonDetail) -> Json {
-        match self {
-            Distribution::Choice(values) => values.write(detail),
+    /// A trial stores only the text of its value. So if different choices have the same text, as 10
+    /// and `'10'` do, all choices are spelled as JSON instead.
+    fn with_distinct_choices(mut self) -> Parameter {
+        let Distribution::Choice(choices) = &mut self.distribution else { return self };
+        let mut value_by_text = std::collections::BTreeMap::new();
+        let has_collision = choices.iter().zip(&self.typed_values).any(|(text, value)| {
+            value_by_text.insert(text, value).is_some_and(|earlier_value| earlier_value != value)
+        });
+        if has_collision {
+            for (choice, value) in choices.iter_mut().zip(&self.typed_values) {
+                if let Ok(json) = Text::parse(&value.to_json()) {
+                    *choice = json;
+                }
+            }
+        }
+        self
+    }
+
+    fn write_values(&self, detail: JsonDetail) -> Json {
+        match &self.distribution {
+            Distribution::Choice(choices) => write_values(choices, &self.typed_values, detail),
             Distribution::Range { low, high, is_log, is_integer } => {
                 let low = low.get();
                 let high = high.get();
@@ -170,6 +174,17 @@ impl SpecValue for Distribution {
 }
 
 impl Space {
+    /// Removes the typed values of each parameter for which all of them satisfy `is_removable`.
+    pub(in crate::spec) fn remove_typed_values_if(
+        &mut self,
+        is_removable: impl Fn(&ParamValue) -> bool,
+    ) {
+        for param in self.0.iter_mut().filter(|param| param.typed_values.iter().all(&is_removable))
+        {
+            param.typed_values.clear();
+        }
+    }
+
     /// The number of combinations, or `None` if a grid search cannot enumerate one of the
     /// parameters.
     #[must_use]
@@ -204,8 +219,12 @@ impl SpecValue for Space {
                 let variable =
                     Ident::parse(&unprefixed.unwrap_or(&key.text).replace(['.', '-', '/'], "_"));
                 let variable = walk.ok_or_reject(value, variable)?;
-                let distribution = Distribution::read(value, walk)?;
-                Some(Parameter { name: key.text.clone(), variable, distribution })
+                let Domain { distribution, typed_values } = read_domain(value, walk)?;
+                let name = key.text.clone();
+                Some(
+                    Parameter { name, variable, distribution, typed_values }
+                        .with_distinct_choices(),
+                )
             }));
         }
         let example_param = "lr: [0.1, 0.2]";
@@ -216,9 +235,7 @@ impl SpecValue for Space {
 
     fn write(&self, detail: JsonDetail) -> Json {
         Json::Map(
-            self.iter()
-                .map(|param| (param.name.clone(), param.distribution.write(detail)))
-                .collect(),
+            self.iter().map(|param| (param.name.clone(), param.write_values(detail))).collect(),
         )
     }
 }

@@ -5,6 +5,7 @@ mod default_workspace;
 mod image_defaults;
 mod input_binding;
 mod old_agents;
+mod parameter_types;
 mod prices;
 mod quota_warning;
 mod unknown_names;
@@ -84,10 +85,8 @@ impl ParsedJob {
         let file_name = (!file_name.is_empty()).then_some(file_name.as_str());
         let text = request.spec.as_bytes();
         let mut draft = match request.format() {
-            // JSON is a subset of YAML.
-            SpecFormat::Unspecified | SpecFormat::Yaml | SpecFormat::Json => {
-                Draft::read(text, file_name)
-            }
+            SpecFormat::Unspecified | SpecFormat::Yaml => Draft::read(text, file_name),
+            SpecFormat::Json => Draft::read_canonical(text, file_name),
             SpecFormat::Script => {
                 let mut draft = Draft::read_script(text, file_name);
                 draft.set_text("command", &request.spec, "script");
@@ -441,6 +440,7 @@ impl Api {
         volumes::check_mounts(spec, &self.inline_mount_rules)
             .map_err(|(field, problem)| Refusal::invalid(&field, &problem))?;
         super::managed_checkpoint_advice::check_feature_level(spec, state.feature_level)?;
+        parameter_types::check_feature_level(spec, state.feature_level)?;
         let (workspace, queue, pool) = resolve_workspace_queue_and_pool(view, parsed)?;
         let pool_image = state.default_image(pool, queue);
         let spec_with_image = image_defaults::with_image_defaults(

@@ -1,0 +1,107 @@
+//! Warns at submission if the parameters of a search would not reach its program. All trials would
+//! then train with the defaults, and noise would pick the winner.
+
+mod sources;
+
+use crate::code::CodeBundle;
+use crate::draft::PreparedJob;
+use sources::JobFiles;
+use std::collections::BTreeSet;
+use yard_common::spec::parameter::PARAMS_VARIABLE;
+use yard_common::spec::placeholder::PARAM_PREFIX;
+use yard_common::spec::search::{Pass, Search};
+use yard_common::spec::{ArgumentSink, closest_match, find_argument_sink};
+
+/// The variables for parameters that a program mentions.
+#[derive(Debug, Default)]
+struct Mentions<'a> {
+    /// Whether the program reads `YARD_PARAMS`, or computes the names of variables.
+    reads_all: bool,
+    /// The `<NAME>` of each `YARD_PARAM_<NAME>`.
+    names: BTreeSet<&'a str>,
+}
+
+/// The warning for a job, if any. `bundle` is its uploaded code.
+pub(crate) fn warning(prepared: &PreparedJob, bundle: Option<&CodeBundle>) -> Option<String> {
+    let spec = &prepared.spec;
+    // An attached file may hold the program, as for a function that the Python SDK submits.
+    let search = spec.search.as_ref().filter(|_| prepared.generated.is_empty())?;
+    let files = JobFiles::new(prepared, bundle);
+    let sink = match search.pass {
+        Pass::Env => None,
+        Pass::Flags | Pass::Hydra | Pass::Argparse => {
+            Some(find_argument_sink(spec, &|path| files.read_named(path))?)
+        }
+    };
+    let texts = match files.program_texts() {
+        Some(texts) => texts,
+        // The program is unknown, but a wrapper that drops the arguments may read the variables.
+        None => match sink.as_ref()? {
+            ArgumentSink::File(path) => files.read_named(path).into_iter().collect(),
+            ArgumentSink::InlineScript => vec![spec.to_json()],
+        },
+    };
+    let (message, fix) = find_unread_parameters(search, sink.as_ref(), &find_mentions(&texts))?;
+    Some(format!("search: {message}\n  fix: {fix}"))
+}
+
+/// The message and the fix if a parameter is not read. `sink` is the script that drops the
+/// parameters' arguments; `None` if the search passes none.
+fn find_unread_parameters(
+    search: &Search,
+    sink: Option<&ArgumentSink>,
+    mentions: &Mentions<'_>,
+) -> Option<(String, String)> {
+    let variables: Vec<String> = search.params.iter().map(|param| param.variable.upper()).collect();
+    let unread: Vec<&str> = (variables.iter().map(String::as_str))
+        .filter(|variable| !mentions.reads_all && !mentions.names.contains(variable))
+        .collect();
+    let first_unread = unread.first()?;
+    let misspelling = (mentions.names.iter())
+        .filter(|name| !variables.iter().any(|variable| variable == *name))
+        .find_map(|name| Some((name, closest_match(name, unread.iter().copied())?)));
+    if let Some((name, intended)) = misspelling {
+        let message = format!("the program reads {PARAM_PREFIX}{name}, which is never set");
+        return Some((message, format!("write {PARAM_PREFIX}{intended}, or rename the parameter")));
+    }
+    let consequence = if unread.len() == variables.len() {
+        "no parameter reaches the program".to_string()
+    } else {
+        format!("{PARAM_PREFIX}{first_unread} has no effect")
+    };
+    Some(match sink {
+        Some(ArgumentSink::File(path)) => (
+            format!("{path} does not use its arguments, so {consequence}"),
+            format!("in {path}, write \"$@\" after the program's arguments"),
+        ),
+        Some(ArgumentSink::InlineScript) => (
+            format!("the shell text after -c does not get or use all arguments, so {consequence}"),
+            "run the program without a shell, or write: bash -c 'PROGRAM \"$@\"' bash".into(),
+        ),
+        None => (
+            format!(
+                "neither the command nor its code mentions {PARAM_PREFIX}{first_unread} or \
+                 {PARAMS_VARIABLE}, so {consequence}"
+            ),
+            "read the variable, or add pass: flags (for --NAME=VALUE), argparse or hydra".into(),
+        ),
+    })
+}
+
+fn find_mentions(texts: &[String]) -> Mentions<'_> {
+    let mut mentions = Mentions::default();
+    let common_prefix = PARAM_PREFIX.trim_end_matches('_');
+    for after_prefix in texts.iter().flat_map(|text| text.split(common_prefix).skip(1)) {
+        let end = after_prefix.find(|c: char| !c.is_ascii_alphanumeric() && c != '_');
+        let suffix = &after_prefix[..end.unwrap_or(after_prefix.len())];
+        match suffix.strip_prefix('_') {
+            Some(name) if !suffix.ends_with('_') => {
+                mentions.names.insert(name);
+            }
+            // `YARD_PARAMS_LR` is a misspelling, and not a use of `YARD_PARAMS`.
+            None if suffix.len() > 1 => {}
+            _ => mentions.reads_all = true,
+        }
+    }
+    mentions
+}

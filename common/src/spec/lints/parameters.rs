@@ -1,0 +1,56 @@
+//! Warns about values of a search's parameters that the program would probably misread.
+
+use crate::spec::parameter::{ParamValue, is_hydra_syntax};
+use crate::spec::problem::escaped_excerpt;
+use crate::spec::search::{Distribution, Parameter, Pass, Search};
+use crate::spec::tree::Node;
+use crate::spec::walk::Walk;
+
+/// `node` is the field `search`.
+pub(super) fn lint_values(search: &Search, node: &Node, walk: &mut Walk<'_>) {
+    for param in search.params.iter() {
+        let Distribution::Choice(texts) = &param.distribution else { continue };
+        let mut values = texts.iter().map(|text| param.typed_value(text.as_str()));
+        let warning = values.find_map(|value| lint_value(param, &value, search.pass));
+        let Some((message, fix)) = warning else { continue };
+        let values_node = node.get("params").and_then(|params| params.get(&param.name));
+        let location = &values_node.or(node.get(&param.name)).unwrap_or(node).at;
+        walk.within("search", |walk| {
+            walk.within(&param.name, |walk| walk.warn(location, message, fix));
+        });
+    }
+}
+
+fn lint_value(param: &Parameter, value: &ParamValue, pass: Pass) -> Option<(String, String)> {
+    let name = escaped_excerpt(&param.name);
+    let shown_value = escaped_excerpt(&value.to_text());
+    match (pass, value) {
+        (Pass::Flags, ParamValue::Bool(false)) => Some((
+            format!("--{name}=false is true for argparse's type=bool, and an error for store_true"),
+            format!(
+                "write pass: argparse for --{name} or nothing; if the program parses the word, \
+                 quote the values: ['true', 'false']"
+            ),
+        )),
+        (Pass::Hydra, ParamValue::Text(text)) if is_quoted_by_habit(text) => Some((
+            format!("Hydra gets {shown_value} as a string, because it is in quotes"),
+            format!("remove the quotes, or write \"'{shown_value}'\" if you mean a string"),
+        )),
+        (Pass::Hydra, ParamValue::Text(text))
+            if is_hydra_syntax(text) && text.starts_with(['[', '{']) =>
+        {
+            Some((
+                format!("Hydra reads the string {shown_value} as a list or mapping"),
+                format!("remove the quotes, or write \"'{shown_value}'\" if you mean a string"),
+            ))
+        }
+        _ => None,
+    }
+}
+
+/// Whether a string is probably meant as a number or as null. Users quote `1e-4`, which PyYAML
+/// reads as a string anyway, whereas `'10'` and `'3.10'` are usually ids and versions.
+fn is_quoted_by_habit(text: &str) -> bool {
+    let is_number = matches!(ParamValue::infer(text), ParamValue::Number(_));
+    text == "null" || is_number && (text.starts_with("0.") || text.contains("e-"))
+}

@@ -1,0 +1,132 @@
+//! Finds a wrapper script that does not pass its arguments on to the program that it starts.
+
+use super::shell::{self, Token};
+use super::steps::{self, ReadScript};
+use crate::spec::interpreter::{self, InlineCode, normalize_script};
+use crate::spec::job::JobFields;
+use crate::spec::run::Command;
+
+/// The maximum number of nested scripts that are followed.
+const DEPTH_MAX: usize = 4;
+
+/// A shell script that ignores the arguments that are appended to a job's command.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ArgumentSink {
+    /// A script file, by its path in the command.
+    File(String),
+    /// The text after `-c`, as in `bash -c TEXT`.
+    InlineScript,
+}
+
+/// The script that drops the arguments that are appended to the job's command. `read_script`
+/// returns the text of a script, given its path in the command. The job's own shell text is not
+/// reported, because the coordinator warns about it.
+#[must_use]
+pub fn find_argument_sink(
+    job: &JobFields,
+    read_script: &dyn Fn(&str) -> Option<String>,
+) -> Option<ArgumentSink> {
+    match job.command.as_ref()? {
+        Command::Exec(words) => {
+            let words: Vec<&str> =
+                words.iter().chain(&job.args).map(|word| word.as_str()).collect();
+            let is_own_shell_text = inline_script_index(&words) == Some(2);
+            if is_own_shell_text {
+                return sink_in_script(words[2], None, read_script, DEPTH_MAX);
+            }
+            sink_in_command(&words, read_script, DEPTH_MAX)
+        }
+        Command::Shell(text) => {
+            let text = normalize_script(text.as_str());
+            let shell: Vec<&str> = job.shell.iter().map(|word| word.as_str()).collect();
+            if steps::effective_shell(&shell, &text).is_empty() {
+                return None;
+            }
+            // The arguments are appended to a single line.
+            let suffix = if text.trim().contains('\n') { "" } else { " \"$@\"" };
+            sink_in_script(&format!("{}{suffix}", text.trim()), None, read_script, DEPTH_MAX)
+        }
+    }
+}
+
+/// The sink of the arguments that follow `words`.
+fn sink_in_command(
+    words: &[&str],
+    read_script: ReadScript<'_>,
+    remaining_depth: usize,
+) -> Option<ArgumentSink> {
+    let remaining_depth = remaining_depth.checked_sub(1)?;
+    if let Some(index) = inline_script_index(words) {
+        // Without a word for `$0` after the text, the first argument takes that place.
+        if words.get(index + 1).is_none_or(|word| uses_arguments(word)) {
+            return Some(ArgumentSink::InlineScript);
+        }
+        let sink = Some(ArgumentSink::InlineScript);
+        return sink_in_script(words[index], sink, read_script, remaining_depth);
+    }
+    let mut operands = words.iter().copied().filter(|word| !word.starts_with('-'));
+    let first_operand = operands.clone().next()?;
+    let script_of_shell = operands.clone().skip_while(|word| !steps::is_posix_shell(word)).nth(1);
+    // A launcher such as `uv run` may precede the script, but `python3 a.py b.sh` does not run it.
+    let script_by_name =
+        operands.find(|word| word.contains('.')).filter(|word| word.ends_with(".sh"));
+    let path = script_of_shell.or(script_by_name).unwrap_or(first_operand);
+    let text = read_script(path)?;
+    let text = normalize_script(&text);
+    let is_shell_script = if text.starts_with("#!") {
+        !steps::effective_shell(&["/bin/bash", "-c"], &text).is_empty()
+    } else {
+        script_of_shell.or(script_by_name).is_some()
+    };
+    let sink = Some(ArgumentSink::File(path.into()));
+    is_shell_script.then(|| sink_in_script(&text, sink, read_script, remaining_depth))?
+}
+
+/// The sink of a script's arguments: `own_sink` if the script does not use them, and otherwise that
+/// of the only command that gets them.
+fn sink_in_script(
+    script: &str,
+    own_sink: Option<ArgumentSink>,
+    read_script: ReadScript<'_>,
+    remaining_depth: usize,
+) -> Option<ArgumentSink> {
+    let tokens = shell::tokenize(script)?;
+    let ends_command = |token: &Token| token.is_operator && !token.raw.contains(['<', '>']);
+    let commands = tokens.split(ends_command).map(steps::strip_command_prefixes);
+    let is_consumer = |words: &&[Token]| match words {
+        [program, ..] if ["echo", "printf"].contains(&program.text.as_str()) => false,
+        // These read the arguments without naming them.
+        [program, ..] if ["getopts", "shift"].contains(&program.text.as_str()) => true,
+        [keyword, _] if keyword.text == "for" => true,
+        _ => words.iter().any(|word| uses_arguments(&word.raw)),
+    };
+    // `strip_command_prefixes` removes assignments, such as `LR=$1`.
+    let has_assignment =
+        tokens.iter().any(|token| token.raw.contains('=') && uses_arguments(&token.raw));
+    let consumers: Vec<&[Token]> = commands.filter(is_consumer).collect();
+    match consumers.as_slice() {
+        _ if has_assignment => None,
+        [] => own_sink,
+        [words] => {
+            let texts: Vec<&str> = words.iter().map(|word| word.text.as_str()).collect();
+            sink_in_command(&texts, read_script, remaining_depth)
+        }
+        _ => None,
+    }
+}
+
+/// The index of the text that a POSIX shell runs with `-c`.
+fn inline_script_index(words: &[&str]) -> Option<usize> {
+    let mut code_arguments = interpreter::find_inline_code(words).into_iter();
+    code_arguments
+        .find(|InlineCode { by: interpreter, .. }| steps::is_posix_shell(interpreter.name()))
+        .map(|InlineCode { at: index, .. }| index)
+}
+
+/// Whether a word expands positional parameters, such as `"$@"` or `${1:-a}`.
+fn uses_arguments(word: &str) -> bool {
+    word.split('$').skip(1).any(|after_dollar| {
+        let name = after_dollar.trim_start_matches('{');
+        name.starts_with(|first: char| matches!(first, '@' | '*' | '1'..='9'))
+    })
+}

@@ -1,0 +1,96 @@
+//! How the parameters of searches and sweeps reach the program and the results.
+#![allow(clippy::unwrap_used)]
+
+use crate::metrics::{json_items, run_script_job};
+use crate::world::Cluster;
+use serde_json::{Value, json};
+use std::fs;
+
+#[test]
+fn typed_values_reach_the_program_and_the_results() {
+    let cluster = Cluster::start(1);
+    let params = "a: [true], b: [false], c: [null], d: [[64, 8]], e: ['10', 10], f.G: [3.10], \
+                  h: ['x, \"y\"']";
+    let script =
+        r#"yard report mAP=-$YARD_TASK_INDEX; echo "$YARD_PARAMS"; printf '<%s>' "$YARD_PARAM_E""#;
+    for (pass, expected_arguments) in [
+        ("flags", r#"<--a=true><--b=false><--d=[64,8]><--e=10><--f.G=3.10><--h=x, "y">"#),
+        ("argparse", r#"<--a><--d><64><8><--e=10><--f.G=3.10><--h=x, "y">"#),
+        ("hydra", r#"<a=true><b=false><c=null><d=[64,8]><e='10'><f.G=3.10><h='x, "y"'>"#),
+    ] {
+        let fields = format!("search: {{{params}, metric: mAP, goal: maximize, pass: {pass}}}");
+        let job = run_script_job(&cluster, &fields, script);
+        let logs = cluster.yard(&["logs", &format!("{job}[0]")]).run_ok().stdout;
+        let (variable, arguments) = logs.split_once('\n').unwrap();
+        assert_eq!(arguments.trim_end(), format!("<10>{expected_arguments}"));
+        let expected = json!({
+            "a": true, "b": false, "c": null, "d": [64, 8], "e": "10", "f.G": 3.1, "h": "x, \"y\"",
+        });
+        assert_eq!(serde_json::from_str::<Value>(variable).unwrap(), expected);
+        let results = json_items(&cluster, &["results", &job]);
+        assert_eq!(results[0]["typed_parameters"], expected);
+        assert_eq!(results[1]["typed_parameters"]["e"], 10);
+        assert_eq!(cluster.json(&["show", &job])["search"]["best"]["typed_parameters"], expected);
+        let csv = cluster.yard(&["results", &job, "-ocsv"]).run_ok().stdout;
+        assert!(csv.starts_with("job,task,state,mAP,step,a,b,c,d,e,f.G,h\n"), "{csv}");
+    }
+}
+
+#[test]
+fn a_sweep_keeps_its_types_even_in_a_retry() {
+    let cluster = Cluster::start(1);
+    let fields = "sweep: {C: ['10', null, [1]], lr: [1e-4]}";
+    let job = run_script_job(&cluster, fields, r#"echo "$YARD_PARAMS"; yard report mAP=1"#);
+    let retry = cluster.json(&["retry", &format!("{job}[0]")])["id"].to_string();
+    cluster.yard(&["wait", &retry]).run_ok();
+    for job in [&job, &retry] {
+        let logs = cluster.yard(&["logs", &format!("{job}[0]")]).run_ok().stdout;
+        assert_eq!(logs, "{\"C\":\"10\",\"lr\":1e-4}\n");
+        let results = json_items(&cluster, &["results", job]);
+        assert_eq!(results[0]["typed_parameters"], json!({"C": "10", "lr": 1e-4}));
+    }
+    let csv = cluster.yard(&["results", &job, "-ocsv"]).run_ok().stdout;
+    let header = csv.lines().next().unwrap();
+    assert!(header.starts_with("task,C,lr,state,") && header.ends_with(",mAP"), "{csv}");
+}
+
+#[test]
+fn parameters_that_would_not_reach_the_program_get_a_warning() {
+    let cluster = Cluster::start(1);
+    for (name, text) in [
+        ("train.py", "import argparse"),
+        ("typo.py", "os.environ.get('YARD_PARAM_lr', 1)"),
+        ("partial.py", "os.environ['YARD_PARAM_LR']"),
+        ("importer.py", "from settings import values"),
+        ("settings.py", "values = json.loads(os.environ['YARD_PARAMS'])"),
+        ("drops.sh", "# \"$@\"\necho \"$@\"\npython3 train.py"),
+        ("outer.sh", "exec bash drops.sh \"$@\""),
+        ("forwards.sh", "python3 train.py \"$@\""),
+        ("reads.sh", "python3 importer.py"),
+    ] {
+        fs::write(cluster.home.work_dir().join(name), text).unwrap();
+    }
+    for (pass, flags, command, expected) in [
+        ("flags", "--code .", &["bash", "drops.sh"][..], "in drops.sh, write \"$@\""),
+        ("hydra", "", &["cd . && sh outer.sh"], "in drops.sh, write \"$@\""),
+        ("flags", "--code .", &["bash -c \"python3 train.py\""], "after -c"),
+        ("env", "--code .", &["python3", "train.py"], "no parameter reaches the program"),
+        ("env", "", &["python3", "typo.py"], "write YARD_PARAM_LR"),
+        ("env", "--code .", &["python3", "partial.py"], "YARD_PARAM_WD has no effect"),
+        ("flags", "--code .", &["bash", "forwards.sh"], ""),
+        ("flags", "--code .", &["bash", "reads.sh"], ""),
+        ("env", "", &["python3", "importer.py"], ""),
+        ("env", "--code . --image ubuntu", &["/opt/bin/fit"], ""),
+    ] {
+        let search = format!("search={{lr: [1, 2], wd: [1], pass: {pass}, metric: m, goal: min}}");
+        let flags: Vec<&str> = flags.split_whitespace().collect();
+        let arguments = [&["submit", "--dry-run", "--set", &search][..], &flags, &["--"], command];
+        let stderr = cluster.yard(&arguments.concat()).run_ok().stderr;
+        assert!(stderr.contains(expected), "{command:?}: {stderr}");
+        assert_eq!(
+            stderr.contains("warning: search"),
+            !expected.is_empty(),
+            "{command:?}: {stderr}"
+        );
+    }
+}
