@@ -6,12 +6,14 @@
 //! | [`recording`] | all series of one attempt on one node, as they are sent and stored |
 //! | [`report`] | one line of the socket protocol, or of a JSON Lines file |
 //! | [`logs`] | extracts reports from log lines |
+//! | `number` | reads numbers as programs print them |
 //! | [`tfevents`] | TensorBoard event files |
 //! | [`limits`] | the limits that this crate enforces |
 #![forbid(unsafe_code)]
 
 pub mod limits;
 pub mod logs;
+mod number;
 pub mod recording;
 pub mod report;
 pub mod series;

@@ -1,15 +1,18 @@
 //! Extracts metrics from the log lines of programs that were not written for Trainyard.
 
 use crate::limits::UNPAIRED_LINES_MAX;
-use crate::report::Report;
-use regex_lite::Regex;
+use crate::number::{self, NumberFinder};
+use crate::report::{EXAMPLE_SEPARATOR, Report, STEP_KEYS, excerpt, not_a_number_warning};
+use regex_lite::{Captures, Match, Regex};
 use std::collections::VecDeque;
+use std::ops::Range;
 
 /// Parses log lines with regular expressions. A named group captures a metric, `step` or
 /// `total_steps`.
 #[derive(Debug)]
 pub struct PatternParser {
     patterns: Vec<Regex>,
+    number_finder: NumberFinder,
     /// The most recently captured `step`, which also applies to later lines.
     step: Option<u64>,
     /// The most recently captured `total_steps`, which also applies to later lines.
@@ -21,7 +24,12 @@ impl PatternParser {
     #[must_use]
     pub fn new(patterns: &[String]) -> PatternParser {
         let patterns = patterns.iter().filter_map(|pattern| Regex::new(pattern).ok()).collect();
-        PatternParser { patterns, step: None, total_steps: None }
+        PatternParser {
+            patterns,
+            number_finder: NumberFinder::new(),
+            step: None,
+            total_steps: None,
+        }
     }
 
     /// Combines the named groups of all patterns that match `line` into one report. Returns `None`
@@ -30,19 +38,80 @@ impl PatternParser {
     pub fn parse(&mut self, line: &str) -> Option<Report> {
         let line = anstream::adapter::strip_str(line).to_string();
         let mut fields = serde_json::Map::new();
+        let mut problems = Vec::new();
+        let mut has_named_match = false;
         for pattern in &self.patterns {
             let Some(captures) = pattern.captures(&line) else { continue };
             for name in pattern.capture_names().flatten() {
-                if let Some(group) = captures.name(name) {
-                    fields.insert(name.into(), group.as_str().into());
-                }
+                let Some(group) = captures.name(name) else { continue };
+                has_named_match = true;
+                let number_range = self.number_range(pattern, &captures, &line, group);
+                let (text, problem) = read_group(name, &line, group, number_range);
+                fields.extend(text.map(|text| (name.to_string(), text.into())));
+                problems.extend(problem);
             }
         }
-        let report = (!fields.is_empty()).then(|| Report::from_fields(fields))?;
+        let mut report = has_named_match.then(|| Report::from_fields(fields))?;
+        report.problems.append(&mut problems);
         self.step = report.step.or(self.step);
         self.total_steps = report.total_steps.or(self.total_steps);
         Some(Report { step: self.step, total_steps: self.total_steps, ..report })
     }
+
+    /// The range of the whole number of which `group` may have captured only a part. If the pattern
+    /// divides the digits among several groups, each keeps its own.
+    fn number_range(
+        &self,
+        pattern: &Regex,
+        captures: &Captures<'_>,
+        line: &str,
+        group: Match<'_>,
+    ) -> Range<usize> {
+        let commas_separate_values =
+            [",(?P<", ",(?<", r"),\d", "),["].iter().any(|part| pattern.as_str().contains(part));
+        let range = self.number_finder.whole_number(line, group.range(), commas_separate_values);
+        let mut groups = pattern.capture_names().flatten().filter_map(|name| captures.name(name));
+        let includes_other_group = groups.any(|other| {
+            other.range() != group.range() && other.start() < range.end && range.start < other.end()
+        });
+        if includes_other_group { group.range() } else { range }
+    }
+}
+
+/// The text to record for a named group, and a warning. `number_range` is the range of the whole
+/// number in `line`.
+fn read_group<'a>(
+    name: &str,
+    line: &'a str,
+    group: Match<'a>,
+    number_range: Range<usize>,
+) -> (Option<&'a str>, Option<String>) {
+    let text = &line[number_range.clone()];
+    let partial_warning = |whole_text: &str| {
+        let example = excerpt(whole_text);
+        format!("{} is only a part of a number{EXAMPLE_SEPARATOR}{example}", excerpt(name))
+    };
+    let is_integer_field = STEP_KEYS.contains(&name)
+        || ["total_steps", "_rank", "_time_ms", "_warning"].contains(&name);
+    if is_integer_field {
+        let integer = text.strip_suffix(".0").unwrap_or(text);
+        let is_integer =
+            integer.parse::<u64>().is_ok() || number::without_group_separators(integer).is_some();
+        // Without its step, the whole line would be lost. So `epoch 1.5` keeps the captured 1.
+        let is_partial = !is_integer && number_range.len() > group.len();
+        let step_text = if is_integer { text } else { group.as_str() };
+        return (Some(step_text), is_partial.then(|| partial_warning(text)));
+    }
+    if number::parse(text).is_none() {
+        let is_null = matches!(text, "null" | "None");
+        let quoted_text = if text.is_empty() { group.as_str() } else { text };
+        return (None, (!is_null).then(|| not_a_number_warning(name, Some(quoted_text))));
+    }
+    // A suffix as in `1.2k` may be a factor or a unit.
+    let after_suffix = line[number_range.end..].strip_prefix(['k', 'K', 'M']);
+    let has_factor = after_suffix.is_some_and(|rest| !rest.starts_with(char::is_alphanumeric));
+    let warning = has_factor.then(|| partial_warning(&line[number_range.start..=number_range.end]));
+    (Some(text), warning)
 }
 
 /// Parses the logs of the Hugging Face Trainer.
@@ -198,6 +267,75 @@ mod tests {
         assert!(parser.parse("iter 40").is_some());
         let report = parser.parse("loss \x1b[1m4\x1b[0m").unwrap();
         assert_eq!((report.step, report.values), (Some(40), vec![("loss".into(), 4.0)]));
+    }
+
+    fn parse_line(pattern: &str, line: &str) -> Report {
+        PatternParser::new(&[pattern.into()]).parse(line).unwrap()
+    }
+
+    const MANUAL_PATTERN: &str = r"loss (?P<loss>[-+.\w]+)";
+    const DIGITS_PATTERN: &str = r"loss\D+(?P<loss>[\d.]+)";
+
+    #[test]
+    fn a_number_is_recorded_whole() {
+        for (text, value) in [
+            ("1,234.5", 1234.5),
+            ("1,234,567", 1_234_567.0),
+            ("1_234", 1234.0),
+            ("0,25", 0.25),
+            ("0,250", 0.25),
+            ("-12,5e-3", -0.0125),
+            ("0.25.", 0.25),
+            ("0.25, acc 3", 0.25),
+            ("0.25,0.5", 0.25),
+            ("1.5e-05", 1.5e-5),
+            ("1.E+3", 1e3),
+            ("-0.5", -0.5),
+            ("-.5", -0.5),
+            ("tensor(0.25)", 0.25),
+            ("tensor([-2.5e-05], device='cuda:0')", -2.5e-5),
+            ("tensor(0.25, grad_fn=<Mean>)", 0.25),
+        ] {
+            let greedy_pattern = r"loss \D*\d*?(?P<loss>\d)";
+            for pattern in [MANUAL_PATTERN, DIGITS_PATTERN, greedy_pattern] {
+                let report = parse_line(pattern, &format!("loss {text}"));
+                let expected = (vec![("loss".into(), value)], vec![]);
+                assert_eq!((report.values, report.problems), expected, "{pattern} on {text}");
+            }
+        }
+        assert_eq!(parse_line(r"it (?P<step>\d+)", "it 12,000 done").step, Some(12_000));
+    }
+
+    #[test]
+    fn separators_of_the_pattern_and_of_words_are_not_part_of_a_number() {
+        for (pattern, line, step, value) in [
+            (r"(?P<step>\d+),(?P<a>[\d.]+)", "100,250.5,7", 100, 250.5),
+            (r"(?P<step>\d+)\.(?P<a>\d+)", "3.25", 3, 25.0),
+            (r"epoch-(?P<step>\d+)\.\.\.(?P<a>\d+)", "epoch-3...25ms", 3, 25.0),
+            (r"(?P<step>\d+)/\d+ a=(?P<a>\S+)", "3/10 a=0.5, b=1", 3, 0.5),
+        ] {
+            let report = parse_line(pattern, line);
+            let expected = (Some(step), vec![("a".into(), value)], vec![]);
+            assert_eq!((report.step, report.values, report.problems), expected, "{line}");
+        }
+    }
+
+    #[test]
+    fn a_doubtful_number_is_quoted_in_a_warning() {
+        for (pattern, text, problem, value_count) in [
+            (MANUAL_PATTERN, "1,234", "may separate thousands or decimals", 0),
+            (MANUAL_PATTERN, "1.234,5", "is not a number", 0),
+            (MANUAL_PATTERN, "1,23,456", "is not a number", 0),
+            (MANUAL_PATTERN, "12ms", "is not a number", 0),
+            (r"loss (?P<loss>\d+)", "1.2.3", "is not a number", 0),
+            (DIGITS_PATTERN, "1.2k", "only a part of a number", 1),
+            (r"loss (?P<step>\d+)", "1.5", "only a part of a number", 0),
+        ] {
+            let report = parse_line(pattern, &format!("loss {text}"));
+            let [warning] = &report.problems[..] else { panic!("{text}: {report:?}") };
+            assert!(warning.contains(problem) && warning.contains(text), "{warning}");
+            assert_eq!(report.values.len(), value_count, "{text}");
+        }
     }
 
     #[test]

@@ -9,7 +9,7 @@ use crate::limits::{
     BATCH_RANGES_MAX, METRIC_NAME_BYTES_MAX, PACKAGE_NAMES_MAX, RECORDING_POINTS_MAX, SERIES_MAX,
     SERIES_POINTS_MAX, WARNING_BYTES_MAX, WARNINGS_MAX,
 };
-use crate::report::Report;
+use crate::report::{EXAMPLE_SEPARATOR, Report};
 use crate::series::{Point, Series};
 use minicbor::{Decode, Encode};
 use std::collections::BTreeMap;
@@ -44,6 +44,9 @@ pub struct Recording {
     /// The job's installed Python packages, as `name-version`.
     #[n(4)]
     pub packages: Vec<String>,
+    /// The step of the checkpoint from which the attempt has resumed.
+    #[n(5)]
+    pub resume_step: Option<u64>,
 }
 
 impl Recording {
@@ -83,6 +86,7 @@ impl Recording {
         } else {
             self.total_steps.or(other.total_steps)
         };
+        self.resume_step = self.resume_step.or(other.resume_step);
         self.add_batch_numbers(other.batch_numbers);
         for (key, series) in other.series {
             let is_within_series_limit =
@@ -137,10 +141,14 @@ impl Recording {
     }
 
     /// Adds a warning, unless it is a duplicate or the limit is reached. Returns whether it was
-    /// added.
+    /// added. Warnings that differ only in their example are duplicates.
     fn add_warning(&mut self, text: &str) -> bool {
         let text = text[..text.floor_char_boundary(WARNING_BYTES_MAX)].to_string();
-        let should_add = self.warnings.len() < WARNINGS_MAX && !self.warnings.contains(&text);
+        let is_duplicate = |warning: &String| {
+            warning.split(EXAMPLE_SEPARATOR).next() == text.split(EXAMPLE_SEPARATOR).next()
+        };
+        let should_add =
+            self.warnings.len() < WARNINGS_MAX && !self.warnings.iter().any(is_duplicate);
         self.warnings.extend(should_add.then_some(text));
         should_add
     }
@@ -162,7 +170,7 @@ pub struct Recorder {
 
 impl Recorder {
     /// Creates a recorder. Reports without a rank belong to `default_rank`. A series whose reports
-    /// have no step is numbered from `first_step`.
+    /// have no step is numbered from `first_step`, the step at which the attempt resumes.
     #[must_use]
     pub fn new(default_rank: u32, first_step: u64, packages: Vec<String>) -> Recorder {
         let has_changes = !packages.is_empty();
@@ -226,6 +234,7 @@ impl Recorder {
     pub fn take_batch(&mut self) -> Recording {
         let mut batch = std::mem::take(&mut self.batch);
         self.batch.warnings.clone_from(&batch.warnings);
+        batch.resume_step = Some(self.first_step).filter(|step| *step > 0);
         batch.downsample(SERIES_POINTS_MAX);
         batch.batch_numbers.push(self.batch_number..self.batch_number + 1);
         self.batch_number += 1;
@@ -286,6 +295,14 @@ mod tests {
         let steps: Vec<u64> = points.map(|point| point.step).collect();
         assert_eq!(steps, [50, 70, 71]);
         assert_eq!(merged.batch_numbers.len(), 1, "the batch numbers form one range");
+    }
+
+    #[test]
+    fn a_field_gets_one_warning_for_all_its_invalid_values() {
+        let mut recorder = Recorder::default();
+        let were_added = ["{'a': 'x'}", "{'a': 'y'}", "{'b': 'x'}"]
+            .map(|line| recorder.add_warning(&Report::parse(line).problems[0]));
+        assert_eq!(were_added, [true, false, true]);
     }
 
     #[test]

@@ -4,11 +4,16 @@
 //! Hugging Face Trainer prints numbers as strings. All of these are accepted.
 
 use crate::limits::REPORT_BYTES_MAX;
+use crate::number;
 use serde_json::{Map, Value};
 
 /// The keys under which programs write the step, in order of precedence.
-const STEP_KEYS: [&str; 5] = ["step", "global_step", "_step", "iteration", "iter"];
+pub(crate) const STEP_KEYS: [&str; 5] = ["step", "global_step", "_step", "iteration", "iter"];
 const FORMAT_HINT: &str = r#"write one JSON object per line, such as {"step": 400, "loss": 0.31}"#;
+/// Separates a warning from the text that caused it, which differs from line to line.
+pub(crate) const EXAMPLE_SEPARATOR: &str = "; the text was ";
+/// The length of the longest value that a warning quotes. A longer string could be a credential.
+const QUOTED_VALUE_BYTES_MAX: usize = 20;
 
 /// The values that a job reports for one step.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -85,16 +90,15 @@ impl Report {
     fn add_values(&mut self, prefix: &str, fields: Map<String, Value>) {
         for (key, value) in fields {
             let name = format!("{prefix}{key}");
-            let number = value.as_str().and_then(|text| text.trim().parse().ok());
+            let number = value.as_str().and_then(number::parse);
             match (number, value) {
                 (Some(number), _) => self.values.push((name, number)),
                 (None, Value::Object(inner)) => self.add_values(&format!("{name}/"), inner),
                 (None, value) if is_null(&value) => {}
-                // The message omits the value, so that it is the same for every line, and the user
-                // gets only one warning for the field.
-                (None, _) => self
-                    .problems
-                    .push(format!("{} is not a number, and is not recorded", excerpt(&name))),
+                (None, value) => {
+                    let text = value.as_str().filter(|text| text.len() <= QUOTED_VALUE_BYTES_MAX);
+                    self.problems.push(not_a_number_warning(&name, text));
+                }
             }
         }
     }
@@ -154,6 +158,17 @@ impl LineSplitter {
     }
 }
 
+/// The warning about a metric's value that cannot be read, which quotes `text` if it is given.
+pub(crate) fn not_a_number_warning(name: &str, text: Option<&str>) -> String {
+    let problem = if text.is_some_and(number::has_ambiguous_comma) {
+        "has a comma that may separate thousands or decimals"
+    } else {
+        "is not a number"
+    };
+    let example = text.map(|text| format!("{EXAMPLE_SEPARATOR}{}", excerpt(text)));
+    format!("{} {problem}, and is not recorded{}", excerpt(name), example.unwrap_or_default())
+}
+
 /// The beginning of a text, quoted for a message.
 pub(crate) fn excerpt(text: &str) -> String {
     const EXCERPT_BYTES_MAX: usize = 60;
@@ -169,7 +184,8 @@ fn is_null(value: &Value) -> bool {
 
 fn parse_integer(key: &str, value: &Value) -> Result<u64, String> {
     let text = value.as_str().map_or_else(|| value.to_string(), |text| text.trim().into());
-    let number = text.strip_suffix(".0").unwrap_or(&text).parse();
+    let digits = text.strip_suffix(".0").unwrap_or(&text);
+    let number = number::without_group_separators(digits).as_deref().unwrap_or(digits).parse();
     number.map_err(|_| format!("{key} is {}; use a non-negative integer", excerpt(&text)))
 }
 
@@ -215,6 +231,11 @@ mod tests {
                 r#"[("a", NaN), ("b", -inf)]"#,
             ),
             ("{'global_step': 7.0, 'lr': '5e-05', 'x': None}", Some(7), r#"[("lr", 5e-5)]"#),
+            (
+                "{'step': '1,000', 'a': tensor(0.25), 'b': np.float64(1e-05)}",
+                Some(1000),
+                r#"[("a", 0.25), ("b", 1e-5)]"#,
+            ),
             (r#"{"val": {"top's \u00e9": 1}, "step": null}"#, None, r#"[("val/top's é", 1.0)]"#),
         ] {
             let report = Report::parse(line);

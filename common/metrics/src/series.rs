@@ -5,6 +5,7 @@
 
 use crate::limits::SERIES_POINTS_MIN;
 use minicbor::{Decode, Encode};
+use std::collections::BTreeSet;
 
 /// One reported value.
 #[derive(Clone, Copy, Debug, PartialEq, Encode, Decode)]
@@ -80,13 +81,36 @@ impl Series {
     }
 }
 
+/// The series of one attempt, with the step at which the attempt has resumed.
+#[derive(Clone, Debug, PartialEq)]
+pub struct AttemptSeries {
+    /// The points.
+    pub series: Series,
+    /// The step of the attempt's checkpoint; `None` if it had none, or the cluster does not know
+    /// it.
+    pub resume_step: Option<u64>,
+}
+
 /// Trims the series of a task's attempts, given oldest first, so that together they form one curve.
-/// If an attempt resumes at step N, the points of earlier attempts from step N on are dropped.
-pub fn drop_superseded<'a>(attempts: impl DoubleEndedIterator<Item = &'a mut Series>) {
-    let mut resume_step = None;
-    for series in attempts.rev() {
-        series.points.retain(|point| resume_step.is_none_or(|step| point.step < step));
-        resume_step = series.points.first().map(|point| point.step).or(resume_step);
+/// If an attempt continues at step N, the points of earlier attempts from step N on are dropped.
+///
+/// A program may measure a *baseline* before it resumes. So an attempt's leading points at step 0,
+/// or before its resume step, replace only the points of the same steps.
+pub fn drop_superseded<'a>(attempts: impl DoubleEndedIterator<Item = &'a mut AttemptSeries>) {
+    let mut first_repeated_step = None;
+    let mut baseline_steps = BTreeSet::new();
+    for AttemptSeries { series, resume_step } in attempts.rev() {
+        series.points.retain(|point| {
+            first_repeated_step.is_none_or(|step| point.step < step)
+                && !baseline_steps.contains(&point.step)
+        });
+        for point in &series.points {
+            if point.step >= resume_step.unwrap_or(0).max(1) {
+                first_repeated_step = Some(point.step);
+                break;
+            }
+            baseline_steps.insert(point.step);
+        }
     }
 }
 
@@ -138,13 +162,38 @@ mod tests {
         }
     }
 
+    /// The steps that remain of each attempt, given its resume step and its reported steps.
+    fn remaining_steps(attempts: &[(Option<u64>, &[u64])]) -> Vec<Vec<u64>> {
+        let to_attempt = |&(resume_step, steps): &(Option<u64>, &[u64])| {
+            let point = |(index, &step): (u64, &u64)| Point { index, step, wall_ms: 0, value: 0.0 };
+            let points = (0..).zip(steps).map(point).collect();
+            AttemptSeries { series: Series { points, is_downsampled: false }, resume_step }
+        };
+        let mut attempts: Vec<_> = attempts.iter().map(to_attempt).collect();
+        drop_superseded(attempts.iter_mut());
+        let steps_of = |attempt: &AttemptSeries| {
+            attempt.series.points.iter().map(|point| point.step).collect()
+        };
+        attempts.iter().map(steps_of).collect()
+    }
+
     #[test]
     fn a_resumed_attempt_replaces_the_steps_that_it_repeats() {
-        let mut attempts = [(0, 6), (4, 3), (0, 0), (3, 2)]
-            .map(|(first_step, len)| series(first_step, &vec![0.0; len]));
-        drop_superseded(attempts.iter_mut());
-        let steps = attempts
-            .map(|attempt| attempt.points.iter().map(|point| point.step).collect::<Vec<_>>());
+        let steps = remaining_steps(&[
+            (None, &[0, 1, 2, 3, 4, 5]),
+            (None, &[4, 5, 6]),
+            (None, &[]),
+            (None, &[3, 4]),
+        ]);
         assert_eq!(steps, [vec![0, 1, 2], vec![], vec![], vec![3, 4]]);
+        assert_eq!(remaining_steps(&[(None, &[0, 1, 2]), (None, &[0, 1])]), [vec![], vec![0, 1]]);
+    }
+
+    #[test]
+    fn a_baseline_before_resuming_keeps_the_earlier_curve() {
+        let steps = remaining_steps(&[(None, &[0, 100, 200, 300]), (None, &[0, 400])]);
+        assert_eq!(steps, [vec![100, 200, 300], vec![0, 400]]);
+        let steps = remaining_steps(&[(None, &[1, 100, 200, 300]), (Some(200), &[1, 250])]);
+        assert_eq!(steps, [vec![100, 200], vec![1, 250]]);
     }
 }

@@ -42,7 +42,13 @@ pub fn render(all_series: &[MetricSeries], size: ChartSize) -> String {
     let mut curves_by_metric: BTreeMap<&str, Curves> = BTreeMap::new();
     for series in all_series {
         let curves = curves_by_metric.entry(&series.name).or_default();
-        curves.entry(series.task).or_default().extend(&series.points);
+        let curve = curves.entry(series.task).or_default();
+        let has_earlier_attempt = !curve.is_empty();
+        curve.extend(&series.points);
+        // A later attempt may begin with a baseline at a step before the earlier attempt's points.
+        if has_earlier_attempt {
+            curve.sort_by_key(|point| point.step);
+        }
     }
     let charts = curves_by_metric.iter().map(|(name, curves)| render_chart(name, curves, size));
     charts.collect::<Vec<_>>().join("\n")

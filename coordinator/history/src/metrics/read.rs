@@ -8,7 +8,7 @@ use yard_common::id::JobId;
 use yard_metrics::SYSTEM_PREFIX;
 use yard_metrics::limits::{SERIES_POINTS_MAX, WARNINGS_MAX};
 use yard_metrics::recording::SeriesKey;
-use yard_metrics::series::{Point, Series, drop_superseded};
+use yard_metrics::series::{AttemptSeries, Point, Series, drop_superseded};
 use yard_proto::internal::HistoryCursor;
 use yard_proto::v1;
 
@@ -212,7 +212,8 @@ impl ReadTransaction<'_> {
             || sources.chunk_by(|(_, left), (_, right)| left.recording_id == right.recording_id);
         let points_per_recording_max = PAGE_POINTS_MAX / sources_by_recording().count().max(1);
         // By metric name, then by (attempt, rank).
-        let mut series_by_name: BTreeMap<&str, BTreeMap<(u32, u32), Series>> = BTreeMap::new();
+        let mut series_by_name: BTreeMap<&str, BTreeMap<(u32, u32), AttemptSeries>> =
+            BTreeMap::new();
         for sources in sources_by_recording() {
             let (_, first_source) = sources[0];
             let merged_batches = self.merge_batches(first_source.recording_id, after_sequence)?;
@@ -234,6 +235,7 @@ impl ReadTransaction<'_> {
             };
             for (((name, attempt), source), mut series) in sources.iter().zip(selected_series) {
                 series.downsample(points_per_series_max);
+                let series = AttemptSeries { series, resume_step: recording.resume_step };
                 series_by_name.entry(name).or_default().insert((*attempt, source.rank), series);
             }
             overview.warnings.extend(recording.warnings);
@@ -242,7 +244,7 @@ impl ReadTransaction<'_> {
         let mut all_series = Vec::new();
         for (name, mut series_by_attempt) in series_by_name {
             drop_superseded(series_by_attempt.values_mut());
-            for ((attempt, rank), mut series) in series_by_attempt {
+            for ((attempt, rank), AttemptSeries { mut series, .. }) in series_by_attempt {
                 series.points.retain(|point| steps.contains(&point.step));
                 if request.points_max > 0 {
                     series.downsample(request.points_max as usize);
