@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import importlib
 import json
+import math
 import os
 import statistics
 import subprocess
@@ -20,7 +21,7 @@ import numpy as np
 from dev_cluster import dev_cluster, figure
 
 EXAMPLE = Path(__file__).resolve().parents[2] / "examples/digits"
-SEEDS = range(10)
+SEEDS = range(20)
 TRIALS = 60
 sys.path.append(str(EXAMPLE))
 digits, tune = importlib.import_module("digits"), importlib.import_module("tune")
@@ -67,13 +68,17 @@ def run_optuna(seed: int) -> tuple[float, int]:
     return study.best_value, sum(len(trial.intermediate_values) for trial in study.trials)
 
 
-def summarize(name: str, runs: list[tuple[float, int]]) -> None:
-    for unit, values in [
-        ("percent", [100 * it[0] for it in runs]),
-        ("epochs", [float(it[1]) for it in runs]),
-    ]:
+def compare(unit: str, yard_values: list[float], optuna_values: list[float]) -> None:
+    """Prints the distribution of each side, and the difference between their means."""
+    sides = {"yard": yard_values, "optuna": optuna_values}
+    for name, values in sides.items():
         figure(f"{name}_mean", statistics.mean(values), unit)
         figure(f"{name}_standard_deviation", statistics.stdev(values), unit)
+        figure(f"{name}_min", min(values), unit)
+        figure(f"{name}_max", max(values), unit)
+    figure("difference", statistics.mean(yard_values) - statistics.mean(optuna_values), unit)
+    variance = sum(statistics.variance(values) / len(values) for values in sides.values())
+    figure("difference_standard_error", math.sqrt(variance), unit)
 
 
 def main() -> None:
@@ -86,8 +91,10 @@ def main() -> None:
         jobs = [yard("submit", "job.yaml", f"--set=search.seed={seed}") for seed in SEEDS]
         yard("wait", *jobs)
         best = {job: json.loads(yard("show", job, "-o", "json"))["search"]["best"] for job in jobs}
-        summarize("yard", [(best[job]["value"], os.path.getsize(f"epochs-{job}")) for job in jobs])
-        summarize("optuna", [run_optuna(seed) for seed in SEEDS])
+        yard_runs = [(best[job]["value"], os.path.getsize(f"epochs-{job}")) for job in jobs]
+        sides = [yard_runs, [run_optuna(seed) for seed in SEEDS]]
+    compare("percent", *([100 * accuracy for accuracy, _ in runs] for runs in sides))
+    compare("epochs", *([float(epochs) for _, epochs in runs] for runs in sides))
     figure("without_early_stopping", TRIALS * digits.EPOCHS, "epochs")
 
 
