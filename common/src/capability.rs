@@ -111,6 +111,7 @@ capabilities! {
         "batch scoring without batch.output, or with items from an input",
     /// No job requires this capability: any other spare fetches the data when it takes over.
     SPARE_PREFETCH "spare.prefetch" "0.13.0" Always "prefetching on spare nodes",
+    SEARCH_BEST_VALUE "search.best" "0.14.0" Always "searches with rank_by: best",
 }
 
 /// The major, minor and patch number of a version such as `0.5.0` or `0.5.0-rc1`.

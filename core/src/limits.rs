@@ -354,6 +354,9 @@ pub const ARBITER_REMOVAL_TIMEOUT_MS: u64 = 3 * 60_000;
 pub const SEARCH_SAMPLES_MAX: usize = 64;
 /// Rungs of successive halving. A trial that has passed all of them runs to completion.
 pub const SEARCH_RUNGS_MAX: usize = 24;
+/// With `rank_by: best`, the best values that a trial keeps, in case a later attempt repeats the
+/// steps of some. Beyond this, the worst is dropped.
+pub const TRIAL_BEST_VALUES_MAX: usize = 8;
 /// A search fails if this many trials have completed and none has reported the metric.
 pub const TRIALS_WITHOUT_METRIC_MAX: u32 = 3;
 

@@ -40,7 +40,8 @@ impl World {
                 factor: 2,
                 pauses_trials: self.rng.chance_permille(600),
             });
-            let objective = Objective { metric: "loss".into(), maximizes: false, halving };
+            let objective =
+                Objective { metric: "loss".into(), maximizes: false, halving, ranks_by_best: None };
             let gpu_time_max = self.rng.chance_permille(150).then_some(100_000_000);
             let parameter_names = vec!["lr".into()];
             compiled.search = Some(Box::new(SearchPolicy {
@@ -49,6 +50,7 @@ impl World {
                 gpu_time_max,
                 base_search: None,
                 trial_state_bytes: 0,
+                retried_trials: None,
             }));
             let group = &mut compiled.shape.groups[0];
             let node_count = self.rng.pick(&[1, 1, 1, 2]);
@@ -117,6 +119,7 @@ impl World {
                         rung_scores,
                         last_observation,
                         is_finished: false,
+                        best_values: None,
                     })
                 }
                 Some(Permit::Work(grant)) => {

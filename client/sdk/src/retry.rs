@@ -1,5 +1,7 @@
 //! Submits a finished job again, or those of its tasks that failed.
 
+mod trials;
+
 use crate::cluster::Cluster;
 use crate::code::{self, CodeBundle, GeneratedFiles};
 use crate::draft::ROWS_DIRECTORY;
@@ -8,6 +10,7 @@ use crate::hints::edit_command;
 use crate::select::{resolve, resolve_one};
 use crate::submit::check_python_package_list;
 use serde_json::{Map, Value, json};
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use yard_client::new_request_id;
@@ -63,24 +66,16 @@ pub async fn retry(
     check_has_finished(&job, job_id, options)?;
     check_no_hidden_values(&response.spec, &job)?;
     let dependency_ids = resolve_dependencies(cluster, options, &job).await?;
-    let tasks = if options.failed && job.is_array {
-        failed_tasks(cluster, job_id, &selected_job.tasks).await?
-    } else {
-        selected_job.tasks
+    let search = response.search.as_ref();
+    let retried_search = search.filter(|_| options.failed || !selected_job.tasks.is_empty());
+    let tasks = match retried_search {
+        Some(search) => {
+            trials::select(cluster, (&job, search), &response.spec, &selected_job.tasks, options)
+                .await?
+        }
+        None if options.failed => require_failed_tasks(cluster, &job, selected_job.tasks).await?,
+        None => selected_job.tasks,
     };
-    let has_no_failures = if job.is_array {
-        tasks.is_empty()
-    } else {
-        v1::JobState::try_from(job.state) == Ok(v1::JobState::Succeeded)
-    };
-    if options.failed && has_no_failures {
-        let fix = format!("omit --failed to run the whole job again: yard retry {job_id}");
-        return Err(Error::new(
-            ErrorKind::Refused,
-            format!("job {job_id} has no failed tasks"),
-            fix,
-        ));
-    }
     // A spec may list only a limited number of ranges, and scattered failures may need more. So
     // each chunk of ranges becomes one job. An empty chunk stands for all tasks.
     let mut range_chunks: Vec<&[TaskRange]> = tasks.chunks(SPEC_ENTRIES_MAX).collect();
@@ -88,9 +83,11 @@ pub async fn retry(
         range_chunks.push(&[]);
     }
     let spec = with_explicit_isolation(&response.spec, &job);
-    let spec = options
-        .trials
-        .map_or(Ok(spec.clone()), |count| extended_search_spec(&spec, job_id, count))?;
+    let spec = match options.trials {
+        Some(count) => trials::spec_with_new_trials(&spec, job_id, count)?,
+        None if retried_search.is_some() => trials::spec_with_retries(&spec, job_id, &tasks),
+        None => spec,
+    };
     let specs: Result<Vec<String>, Error> = range_chunks
         .iter()
         .map(|range_chunk| retry_spec(&spec, range_chunk, &dependency_ids))
@@ -106,6 +103,7 @@ pub async fn retry(
         ));
     }
     if !tasks.is_empty()
+        && search.is_none()
         && JobSpec::from_json(&spec).is_ok_and(|parsed_spec| !parsed_spec.outputs.0.is_empty())
     {
         cluster.emit_note(format!(
@@ -299,6 +297,28 @@ async fn submit_retry(
     Ok(SubmittedRetry { response, of: original_job.id, summary })
 }
 
+/// The tasks that `--failed` selects. Fails if there are none.
+async fn require_failed_tasks(
+    cluster: &Cluster,
+    job: &v1::Job,
+    selected_tasks: Vec<TaskRange>,
+) -> Result<Vec<TaskRange>, Error> {
+    let job_id = job.id;
+    let tasks = if job.is_array {
+        failed_tasks(cluster, job_id, &selected_tasks).await?
+    } else {
+        selected_tasks
+    };
+    let has_no_failures =
+        if job.is_array { tasks.is_empty() } else { job.state() == v1::JobState::Succeeded };
+    if has_no_failures {
+        let fix = format!("omit --failed to run the whole job again: yard retry {job_id}");
+        let message = format!("job {job_id} has no failed tasks");
+        return Err(Error::new(ErrorKind::Refused, message, fix));
+    }
+    Ok(tasks)
+}
+
 /// The failed tasks among `selected_tasks`, or among all tasks if that list is empty.
 async fn failed_tasks(
     cluster: &Cluster,
@@ -314,8 +334,10 @@ async fn failed_tasks(
         let range = failed_range.tasks.unwrap_or_default();
         range.first..range.first.saturating_add(range.len)
     });
-    let mut tasks: Vec<u32> = tasks.filter(is_selected).collect();
-    tasks.sort_unstable();
+    Ok(to_ranges(tasks.filter(is_selected).collect()))
+}
+
+fn to_ranges(tasks: BTreeSet<u32>) -> Vec<TaskRange> {
     let mut ranges: Vec<TaskRange> = Vec::new();
     for task in tasks {
         match ranges.last_mut() {
@@ -323,7 +345,7 @@ async fn failed_tasks(
             _ => ranges.push(TaskRange::between(task, task + 1)),
         }
     }
-    Ok(ranges)
+    ranges
 }
 
 fn format_ranges(tasks: &[TaskRange]) -> String {
@@ -343,8 +365,12 @@ fn retry_spec(spec: &str, tasks: &[TaskRange], dependency_ids: &[u64]) -> Result
     if !dependency_ids.is_empty() {
         fields.insert("after".into(), json!({ "ok": dependency_ids }));
     }
+    // A search names its trials in `search.retry_trials`.
+    if fields.get("search").is_some_and(|search| search.get("retry_trials").is_some()) {
+        return Ok(Value::Object(fields).to_string());
+    }
     let fix_by_job_kind = [
-        ("search", "add new trials with --trials N"),
+        ("search", "the job is archived, and no longer has its trials; run the whole job again"),
         ("batch", "submit a job with failed.jsonl as batch.items"),
     ];
     if let Some((field, fix)) =
@@ -365,20 +391,6 @@ fn retry_spec(spec: &str, tasks: &[TaskRange], dependency_ids: &[u64]) -> Result
         array.insert("indices".into(), format_ranges(tasks).into());
     }
     Ok(Value::Object(fields).to_string())
-}
-
-/// The spec of a hyperparameter search that adds `trial_count` trials to the finished search
-/// `job_id`.
-fn extended_search_spec(spec: &str, job_id: u64, trial_count: u32) -> Result<String, Error> {
-    let mut spec: Value = serde_json::from_str(spec).unwrap_or_default();
-    let Some(search) = spec.get_mut("search").filter(|search| search.get("samples").is_some())
-    else {
-        let message = format!("--trials: job {job_id} is not a random or TPE search");
-        return Err(Error::invalid(message, "omit --trials to run the whole job again"));
-    };
-    search["samples"] = trial_count.into();
-    search["extends"] = job_id.into();
-    Ok(spec.to_string())
 }
 
 /// The parameters of each task of the job, in index order.

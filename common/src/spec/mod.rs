@@ -203,6 +203,12 @@ impl JobSpec {
         if let Some(Array { each: Some(each), .. }) = &mut fields.array {
             *each = Each::placeholder();
         }
+        // Older agents cannot read `retry_trials`, and without it a grid cannot have `extends`.
+        if let Some(search) = fields.search.as_mut().filter(|search| search.retry_trials.is_some())
+        {
+            search.retry_trials = None;
+            search.extends = None;
+        }
         let mut json = fields.write_record(JsonDetail::NonDefaultFields);
         if let Json::Map(fields) = &mut json {
             fields.retain_mut(|(key, value)| match (key.as_str(), value) {

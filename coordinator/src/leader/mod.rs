@@ -12,7 +12,7 @@ mod failure_detection;
 mod idle_gpus;
 mod membership;
 mod planner;
-mod search;
+pub(crate) mod search;
 mod services;
 
 use crate::member::LocalCoordinator;

@@ -43,7 +43,12 @@ impl State {
             );
             array.tasks.first = base_job.tasks.range().end();
         }
-        check_range("search.samples", array.tasks.end(), 1, SEARCH_TRIALS_MAX)?;
+        for &task in policy.retried_trials.iter().flatten() {
+            check_range("search.retry_trials", task, 0, array.tasks.first.saturating_sub(1))?;
+        }
+        let count_field =
+            if policy.retried_trials.is_some() { "search.retry_trials" } else { "search.samples" };
+        check_range(count_field, array.tasks.end(), 1, SEARCH_TRIALS_MAX)?;
         check_range("search.params", policy.trial_state_bytes, 0, SEARCH_BYTES_MAX)
     }
 
@@ -75,10 +80,10 @@ impl State {
         for parameters in trial_parameters.iter().filter(|parameters| {
             unsampled_trials.contains(&parameters.task) || mutant!("parameters_sampled_twice")
         }) {
+            let retried_task = self.jobs[id].retried_trial(parameters.task);
             if let Some(search) = &mut self.jobs[id].search {
-                search
-                    .trials
-                    .insert(parameters.task, Trial::new(id, parameters.parameter_values.clone()));
+                let trial = Trial::new(id, parameters.parameter_values.clone());
+                search.add_trial(parameters.task, trial, retried_task);
             }
             queued_count += self.queue_trials(context, id, TaskRange::one(parameters.task));
         }

@@ -432,6 +432,11 @@ fn job_preconditions(command: &JobCommand) -> Preconditions {
 /// The feature level that introduced the newest feature that a job uses. The checks go from the
 /// newest features to the oldest.
 fn required_level_of_job(compiled: &CompiledJob) -> FeatureLevel {
+    if compiled.search.as_ref().is_some_and(|search| {
+        search.retried_trials.is_some() || search.objective.ranks_by_best == Some(true)
+    }) {
+        return feature::EXPERIMENTS;
+    }
     let capabilities =
         || compiled.shape.selector.required_capabilities.iter().flatten().map(|name| &**name);
     let capability_level = capabilities().filter_map(capability::required_level).max();

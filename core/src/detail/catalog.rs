@@ -685,8 +685,8 @@ catalog! {
                  rm {machine}`, or add --force to lose them";
     search_differs(job)
         key "search_differs {job}"
-        message "job {job} must be a finished search with the same parameter names, metric, goal \
-                 and early_stop";
+        message "job {job} must be a finished search with the same parameter names, metric, goal, \
+                 rank_by and early_stop";
 
     // Scheduling policies.
     warning_after_stop()

@@ -8,6 +8,7 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::policy::{Checkpoint, CheckpointMode};
 use yard_common::spec::python::{PackageFileFormat, Python};
 use yard_common::spec::run::Command;
+use yard_common::spec::search::RankBy;
 use yard_common::spec::storage::Output;
 
 /// The capabilities that a job's fields require, in no particular order. An unknown volume requires
@@ -50,6 +51,10 @@ pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>)
         (spec.logs.mask_secrets, capability::MASK_SECRETS),
         (spec.metrics.is_some() || spec.tracker.is_some(), capability::METRICS),
         (spec.search.is_some(), capability::SEARCH),
+        (
+            spec.search.as_ref().is_some_and(|search| search.rank_by == RankBy::Best),
+            capability::SEARCH_BEST_VALUE,
+        ),
         (spec.batch.is_some(), capability::BATCH),
         (spec.has_managed_batch() || has_items_variable, capability::MANAGED_BATCH),
         (!spec.inputs.is_empty(), capability::INPUTS),

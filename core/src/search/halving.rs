@@ -59,13 +59,21 @@ impl Search {
     ) -> Vec<TaskIndex> {
         let Some(trial) = self.trials.get_mut(&task) else { return Vec::new() };
         trial.last_observation = report.last_observation.or(trial.last_observation);
+        if let Some(best_values) = &report.best_values {
+            trial.merge_best_values(objective, best_values);
+        }
         if mutant!("rung_score_replaced") {
             trial.rung_scores.clear();
         }
         let new_rungs = trial.rung_scores.len()..report.rung_scores.len().min(SEARCH_RUNGS_MAX);
         let needs_decision = trial.status == TrialStatus::Active && !new_rungs.is_empty();
         let Some(halving) = objective.halving.filter(|_| needs_decision) else { return Vec::new() };
-        trial.rung_scores.extend(&report.rung_scores[new_rungs.clone()]);
+        // With `rank_by: best`, a trial competes with its best value so far, unless it has
+        // diverged.
+        let best = trial.result().filter(|_| objective.ranks_by_best == Some(true));
+        trial.rung_scores.extend(report.rung_scores[new_rungs.clone()].iter().map(|&score| {
+            best.filter(|_| score.is_finite()).map_or(score, |observation| observation.score)
+        }));
         // Stopping the trial at a lower rung would save nothing, because the work up to the highest
         // new rung is already done. So it passes all lower rungs; a finished trial passes the
         // highest too.

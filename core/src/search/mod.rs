@@ -2,16 +2,19 @@
 //!
 //! A search is an array whose tasks stay blocked until the leader has committed their parameters.
 //! `halving` decides which trials continue, and `objective` derives a trial's results from its
-//! metric values.
+//! metric values. `best_values` follows a trial's best value across its attempts.
 
+mod best_values;
 mod halving;
 mod objective;
 #[cfg(test)]
 mod tests;
 
+pub use best_values::BestValues;
 pub use halving::Halving;
 pub use objective::{MetricObservation, Objective, Score, TrialReport};
 
+use crate::feature;
 use crate::limits::{SEARCH_SAMPLES_MAX, TRIALS_WITHOUT_METRIC_MAX};
 use crate::state::{Job, State, TaskPhase};
 use crate::table::OrderedMap;
@@ -19,7 +22,7 @@ use minicbor::{Decode, Encode};
 use std::cmp::Reverse;
 use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_common::id::{JobId, TaskIndex};
-use yard_common::spec::search::{self, Goal};
+use yard_common::spec::search::{self, Goal, RankBy};
 
 /// One GPU-hour in the unit of all GPU times: parts of a GPU ([`WHOLE_GPU_PARTS`] per GPU)
 /// multiplied by milliseconds.
@@ -44,6 +47,10 @@ pub struct SearchPolicy {
     /// quota.
     #[n(4)]
     pub trial_state_bytes: u64,
+    /// If set, the search samples nothing new: each of its tasks, in order, runs one of these
+    /// trials of `base_search` again.
+    #[n(5)]
+    pub retried_trials: Option<Vec<TaskIndex>>,
 }
 
 /// The state of a search.
@@ -99,6 +106,10 @@ pub struct Trial {
     /// Whether the trial had no checkpoint to resume from when it was paused.
     #[n(6)]
     pub lacks_checkpoint: bool,
+    /// With `rank_by: best`, its latest values that were better than all before them, the best
+    /// last.
+    #[n(7)]
+    pub improvements: Option<Vec<MetricObservation>>,
 }
 
 /// The status of a trial.
@@ -145,14 +156,19 @@ impl From<&search::Search> for SearchPolicy {
         });
         let metric = spec.metric.as_str().into();
         let maximizes = spec.goal == Goal::Max;
+        let ranks_by_best = (spec.rank_by == RankBy::Best).then_some(true);
         SearchPolicy {
             parameter_names: spec.params.iter().map(|param| param.name.as_str().into()).collect(),
-            objective: Objective { metric, maximizes, halving },
+            objective: Objective { metric, maximizes, halving, ranks_by_best },
             gpu_time_max: spec
                 .max_gpu_hours
                 .map(|hours| (hours.get() * GPU_PART_MS_PER_GPU_HOUR as f64) as u64),
             base_search: spec.extends,
             trial_state_bytes: spec.state_bytes(),
+            retried_trials: spec
+                .retry_trials
+                .as_ref()
+                .map(|indices| indices.ranges().iter().flat_map(|range| range.indices()).collect()),
         }
     }
 }
@@ -171,6 +187,7 @@ impl Trial {
             rungs_passed: 0,
             last_observation: None,
             lacks_checkpoint: false,
+            improvements: None,
         }
     }
 
@@ -178,7 +195,7 @@ impl Trial {
     #[must_use]
     pub fn has_result(&self) -> bool {
         self.status == TrialStatus::Completed
-            && self.last_observation.is_some_and(|observation| observation.score.is_finite())
+            && self.result().is_some_and(|observation| observation.score.is_finite())
     }
 
     /// A key that sorts the best trial first. Trials with a result come first, and then the others,
@@ -188,10 +205,10 @@ impl Trial {
         let is_usable = |observation: &MetricObservation| {
             observation.score.is_finite() && self.status != TrialStatus::Failed
         };
-        let last_observation = self.last_observation.filter(is_usable);
+        let result = self.result().filter(is_usable);
         let rungs_reached = if self.has_result() { usize::MAX } else { self.rung_scores.len() };
         Reverse(
-            last_observation
+            result
                 .map(|observation| (rungs_reached, Reverse(objective.sort_key(observation.score)))),
         )
     }
@@ -205,6 +222,20 @@ impl Search {
             self.trials.iter().map(|(task, trial)| (*task, trial)).collect();
         ranked_trials.sort_by_key(|(_, trial)| trial.sort_key(objective));
         ranked_trials
+    }
+
+    /// Adds a trial that has not run yet. If it retries an earlier trial, it replaces that one,
+    /// unless that one has a result or was stopped early: a retry never loses a result.
+    pub fn add_trial(&mut self, task: TaskIndex, trial: Trial, retried_task: Option<TaskIndex>) {
+        let is_replaceable = |retried_task: &TaskIndex| {
+            self.trials.get(retried_task).is_some_and(|retried_trial| {
+                !retried_trial.has_result() && retried_trial.status != TrialStatus::Stopped
+            })
+        };
+        if let Some(replaced_task) = retried_task.filter(is_replaceable) {
+            self.trials.remove(&replaced_task);
+        }
+        self.trials.insert(task, trial);
     }
 
     /// The number of trials that have `status`.
@@ -225,6 +256,13 @@ impl Job {
     #[must_use]
     pub fn trial(&self, task: TaskIndex) -> Option<&Trial> {
         self.search.as_ref()?.trials.get(&task)
+    }
+
+    /// The index of the earlier trial that a task runs again, if the search is a retry.
+    #[must_use]
+    pub fn retried_trial(&self, task: TaskIndex) -> Option<TaskIndex> {
+        let retried_trials = self.compiled.search.as_ref()?.retried_trials.as_ref()?;
+        retried_trials.get(task.checked_sub(self.tasks.range().first)? as usize).copied()
     }
 
     /// The completed trial with the best result.
@@ -289,8 +327,14 @@ impl State {
         {
             return Some(AbortReason::GpuTimeExhausted);
         }
+        // Inherited trials do not count, because this search may run corrected code.
+        let counts_inherited_trials = self.feature_level < feature::EXPERIMENTS;
+        let completed_trials = search.trials.iter().filter(|(task, trial)| {
+            trial.status == TrialStatus::Completed
+                && (counts_inherited_trials || job.tasks.range().contains(**task))
+        });
         let lacks_metric = search.trials.iter().all(|(_, trial)| trial.last_observation.is_none())
-            && search.count_with_status(TrialStatus::Completed) >= TRIALS_WITHOUT_METRIC_MAX;
+            && completed_trials.count() >= TRIALS_WITHOUT_METRIC_MAX as usize;
         lacks_metric.then_some(AbortReason::NoMetric)
     }
 }

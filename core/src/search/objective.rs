@@ -1,7 +1,7 @@
 //! The metric that a search optimizes, and how trials report its values. A node reports only the
 //! values that decide which trials continue and which is best.
 
-use super::Halving;
+use super::{BestValues, Halving};
 use minicbor::{Decode, Encode};
 
 /// The metric that ranks the trials of a search, and the early-stopping rule.
@@ -16,6 +16,10 @@ pub struct Objective {
     /// The early-stopping rule; if `None`, every trial runs to completion.
     #[n(2)]
     pub halving: Option<Halving>,
+    /// `Some(true)` if a trial's result is its best value rather than its last. Otherwise `None`,
+    /// which keeps the encoding of older searches.
+    #[n(3)]
+    pub ranks_by_best: Option<bool>,
 }
 
 /// A metric value, stored as the bits of an `f64`. Scores are only compared, never used in
@@ -47,6 +51,9 @@ pub struct TrialReport {
     /// Whether the training is over, so that stopping the trial early would save no time.
     #[n(2)]
     pub is_finished: bool,
+    /// The attempt's best values, if the search ranks by them.
+    #[n(3)]
+    pub best_values: Option<BestValues>,
 }
 
 impl Score {

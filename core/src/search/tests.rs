@@ -2,6 +2,7 @@
 
 use super::TrialStatus::{Active, Completed, Failed, Paused, Stopped};
 use super::*;
+use crate::limits::TRIAL_BEST_VALUES_MAX;
 use proptest::prelude::*;
 
 /// The state of a trial in the model that serves as the test oracle.
@@ -15,7 +16,7 @@ struct ModelTrial {
 
 fn objective(factor: u32, pauses_trials: bool, maximizes: bool) -> Objective {
     let halving = Some(Halving { min_steps: 1, factor, pauses_trials });
-    Objective { metric: "loss".into(), maximizes, halving }
+    Objective { metric: "loss".into(), maximizes, halving, ranks_by_best: None }
 }
 
 /// Minimizes the metric, promotes the best third of the trials at each rung, and stops the others.
@@ -171,4 +172,99 @@ fn completed_trials_rank_first_then_stopped_then_failed_ones() {
     let ranked_tasks: Vec<_> = search.ranking(&objective).iter().map(|(task, _)| *task).collect();
     // Trial 1 has no finite value, and trial 6 has no report, so both rank with the failed trial.
     assert_eq!(ranked_tasks, [5, 4, 3, 2, 0, 1, 6]);
+}
+
+/// Runs one attempt of a trial that is ranked by its best value. Reports after each value, twice.
+fn run_attempt(
+    search: &mut Search,
+    objective: &Objective,
+    task: TaskIndex,
+    resume_step: u64,
+    steps_and_values: &[(u64, f64)],
+) {
+    let mut report = TrialReport::default();
+    for &(step, value) in steps_and_values {
+        let observation = MetricObservation { step, score: Score::new(value) };
+        report.observe(objective, observation);
+        report.best_values.get_or_insert_default().observe(objective, observation, resume_step);
+        search.record_report(objective, task, &report);
+        search.record_report(objective, task, &report);
+    }
+}
+
+fn result_of(search: &Search, task: TaskIndex) -> (u64, f64) {
+    let result = search.trials.get(&task).unwrap().result().unwrap();
+    (result.step, result.score.to_f64())
+}
+
+proptest! {
+    #[test]
+    fn the_best_value_is_that_of_the_curve_that_the_attempts_form(
+        maximizes in any::<bool>(),
+        attempts in prop::collection::vec((0..6usize, prop::collection::vec(prop_oneof![
+            4 => -9.0..9.0,
+            1 => prop::sample::select(&[f64::NAN, f64::INFINITY, f64::NEG_INFINITY][..]),
+        ], 2..TRIAL_BEST_VALUES_MAX)), 1..5),
+    ) {
+        let ranks_by_best = Some(true);
+        let objective =
+            Objective { maximizes, halving: None, ranks_by_best, ..default_objective() };
+        let mut search = search_with_trials(1);
+        // The value at each step, from step 1 on.
+        let mut curve: Vec<f64> = Vec::new();
+        for (kept_step_count, mut values) in attempts {
+            curve.truncate(kept_step_count);
+            values.truncate(TRIAL_BEST_VALUES_MAX - curve.len());
+            let resume_step = curve.len() as u64;
+            let steps_and_values: Vec<_> = (resume_step + 1..).zip(values.clone()).collect();
+            run_attempt(&mut search, &objective, 0, resume_step, &steps_and_values);
+            curve.extend(values);
+            let finite_values = curve.iter().copied().filter(|value| value.is_finite());
+            let expected = finite_values.reduce(if maximizes { f64::max } else { f64::min });
+            let (_, value) = result_of(&search, 0);
+            prop_assert_eq!(Some(value).filter(|value| value.is_finite()), expected);
+        }
+    }
+}
+
+#[test]
+fn a_baseline_before_resuming_replaces_only_its_own_step() {
+    let objective = Objective { halving: None, ranks_by_best: Some(true), ..default_objective() };
+    let mut search = search_with_trials(2);
+    run_attempt(&mut search, &objective, 0, 0, &[(0, 9.0), (100, 0.1), (200, 0.5)]);
+    run_attempt(&mut search, &objective, 0, 0, &[(0, 9.0), (300, 0.4)]);
+    run_attempt(&mut search, &objective, 1, 0, &[(0, 0.1)]);
+    run_attempt(&mut search, &objective, 1, 0, &[(0, 0.2)]);
+    assert_eq!([result_of(&search, 0), result_of(&search, 1)], [(100, 0.1), (0, 0.2)]);
+}
+
+#[test]
+fn a_trial_competes_at_a_rung_with_its_best_value_unless_it_has_diverged() {
+    let objective = Objective { ranks_by_best: Some(true), ..default_objective() };
+    let mut search = search_with_trials(3);
+    for (task, values) in (0..).zip([[0.5, 0.5], [0.2, 0.9], [0.1, f64::NAN]]) {
+        run_attempt(&mut search, &objective, task, 0, &[(0, values[0]), (1, values[1])]);
+    }
+    let statuses: Vec<_> = search.trials.iter().map(|(_, trial)| trial.status).collect();
+    assert_eq!(statuses, [Active, Active, Stopped]);
+}
+
+#[test]
+fn a_retry_replaces_only_a_trial_without_a_result() {
+    let objective = Objective { halving: None, ..default_objective() };
+    let mut search = search_with_trials(5);
+    let statuses_and_values = [
+        (Completed, 0.1),
+        (Stopped, 0.1),
+        (Failed, 0.1),
+        (TrialStatus::Cancelled, 0.1),
+        (Completed, f64::NAN),
+    ];
+    for (task, (status, value)) in (0..).zip(statuses_and_values) {
+        search.record_report(&objective, task, &first_report(&objective, 1, value));
+        search.trials.get_mut(&task).unwrap().status = status;
+        search.add_trial(5 + task, Trial::new(JobId(1), Vec::new()), Some(task));
+    }
+    let tasks: Vec<_> = search.trials.iter().map(|(task, _)| *task).collect();
+    assert_eq!(tasks, [0, 1, 5, 6, 7, 8, 9]);
 }

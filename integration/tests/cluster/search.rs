@@ -1,6 +1,8 @@
 //! Hyperparameter searches.
 #![allow(clippy::unwrap_used)]
 
+mod results;
+
 use crate::exit_code;
 use crate::metrics::{json_items, run_script_job, submit_script_job};
 use crate::world::{Cluster, await_true};

@@ -27,8 +27,8 @@ pub fn search_status(state: &State, job: &Job, now_ms: u64) -> Option<v1::Search
             task,
             values: trial.parameter_values.iter().map(ToString::to_string).collect(),
             state: trial_state.into(),
-            value: trial.last_observation.map(|observation| observation.score.to_f64()),
-            step: trial.last_observation.map_or(0, |observation| observation.step),
+            value: trial.result().map(|observation| observation.score.to_f64()),
+            step: trial.result().map_or(0, |observation| observation.step),
             rungs_passed: trial.rungs_passed.into(),
             lacks_checkpoint: trial.lacks_checkpoint,
         }
@@ -42,6 +42,7 @@ pub fn search_status(state: &State, job: &Job, now_ms: u64) -> Option<v1::Search
         // GPU time is counted in milliseconds multiplied by parts (fixed fractions) of a GPU.
         gpu_hours: state.search_gpu_time(job, now_ms) as f64 / GPU_PART_MS_PER_GPU_HOUR as f64,
         over_budget: search.abort_reason == Some(AbortReason::GpuTimeExhausted),
+        ranks_by_best: policy.objective.ranks_by_best == Some(true),
     })
 }
 

@@ -16,6 +16,7 @@ _T = TypeVar("_T")
 _R = TypeVar("_R")
 _RESOURCES = ["gpus", "cpus", "memory", "disk"]
 _SEARCH_SETTINGS = [
+    "rank_by",
     "method",
     "samples",
     "seed",

@@ -401,6 +401,7 @@ impl Shim {
             self.checkpoint_reports.last_sent_number_and_time =
                 Some((latest_checkpoint.number, sys::boot_clock_ms()));
             self.checkpoint_reports.has_sent_stop_answer = latest_checkpoint.is_for_planned_stop;
+            self.report_changed_best_values();
             self.journal.report_to_agent(FromShim::Checkpoint(latest_checkpoint));
         }
     }

@@ -1,5 +1,6 @@
 //! Extracts the results of a trial from its metrics, and reports them (docs/adr/0073).
 
+use super::metrics::resume_step;
 use super::run::Shim;
 use yard_agent_sys as sys;
 use yard_core::agent::{Permit, Progress};
@@ -8,6 +9,12 @@ use yard_core::search::{MetricObservation, Score, TrialReport};
 /// How long `yard report` waits at a rung for the coordinators to decide whether the trial
 /// continues. Without a decision by then, the trial continues.
 const DECISION_WAIT_MS: u64 = 10_000;
+/// With `rank_by: best`, a new best value is reported after at least this delay, so that it
+/// survives the loss of the node.
+const BEST_VALUE_DELAY_MS_MIN: u64 = 1_000;
+/// That delay is also at least the time since the first value, divided by this number. So an
+/// attempt adds at most about 200 entries to the log in a week.
+const BEST_VALUE_DELAY_DIVISOR: u64 = 20;
 
 /// The results of a trial so far.
 #[derive(Default)]
@@ -16,16 +23,18 @@ pub(super) struct Trial {
     total_steps: Option<u64>,
     /// When the wait for the coordinators' decision at a rung times out.
     decision_deadline_at_ms: u64,
+    /// When the first value arrived, if the search ranks by the best value.
+    first_value_at_ms: Option<u64>,
+    /// When to report the best values; `None` if they have not changed since the last report.
+    best_values_due_at_ms: Option<u64>,
 }
 
 impl Shim {
     /// Updates the trial's results after the job has reported metrics. `total_steps` is the trial's
     /// planned number of steps, if the job reported it with those metrics.
     pub(super) fn update_trial_results(&mut self, total_steps: Option<u64>) {
-        let Some(spec) = self.sandbox.as_ref().and_then(|sandbox| sandbox.launch.trial.as_ref())
-        else {
-            return;
-        };
+        let Some(sandbox) = &self.sandbox else { return };
+        let Some(spec) = &sandbox.launch.trial else { return };
         let trial = &mut self.trial;
         trial.total_steps = total_steps.or(trial.total_steps);
         let Some(point) = self.metrics.last_point(&spec.objective.metric, spec.rank) else {
@@ -33,6 +42,15 @@ impl Shim {
         };
         let observation = MetricObservation { step: point.step, score: Score::new(point.value) };
         let should_report = trial.report.observe(&spec.objective, observation);
+        if spec.objective.ranks_by_best == Some(true) {
+            let best_values = trial.report.best_values.get_or_insert_default();
+            if best_values.observe(&spec.objective, observation, resume_step(sandbox)) {
+                let now_ms = sys::boot_clock_ms();
+                let elapsed_ms = now_ms - *trial.first_value_at_ms.get_or_insert(now_ms);
+                let delay_ms = BEST_VALUE_DELAY_MS_MIN.max(elapsed_ms / BEST_VALUE_DELAY_DIVISOR);
+                trial.best_values_due_at_ms.get_or_insert(now_ms + delay_ms);
+            }
+        }
         if should_report {
             trial.report.is_finished =
                 trial.total_steps.is_some_and(|total_steps| point.step >= total_steps)
@@ -47,9 +65,26 @@ impl Shim {
 
     /// Reports the trial's results, if the task is a trial and has reported its objective metric.
     pub(super) fn report_trial(&mut self) {
+        self.trial.best_values_due_at_ms = None;
         if self.trial.report.last_observation.is_some() {
             self.report_progress(Progress::Trial(self.trial.report.clone()));
         }
+    }
+
+    /// Reports the trial's results if its best values have changed. A checkpoint must follow this
+    /// report: an attempt that resumes from it does not report those values again.
+    pub(super) fn report_changed_best_values(&mut self) {
+        if self.trial.best_values_due_at_ms.is_some() {
+            self.report_trial();
+        }
+    }
+
+    /// Reports the trial's best values if they are due. Returns when they will be due otherwise.
+    pub(super) fn report_due_best_values(&mut self) -> Option<u64> {
+        if self.trial.best_values_due_at_ms? <= sys::boot_clock_ms() {
+            self.report_trial();
+        }
+        self.trial.best_values_due_at_ms
     }
 
     /// When processes in `yard report` stop waiting for the decision at a rung; `None` if they do

@@ -502,7 +502,7 @@ pub struct RetryArgs {
     /// Finished job or array tasks, e.g. 812, last or '812[3,7]'
     #[arg(value_name = "JOB")]
     pub job: String,
-    /// Resubmit only the failed tasks of an array or sweep
+    /// Resubmit only the failed tasks of an array, sweep or search
     #[arg(long)]
     pub failed: bool,
     /// Upload this directory and run it instead of the job's original code

@@ -19,7 +19,7 @@ const TAIL_LINES_MAX: usize = 20;
 /// An explanation for people.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// The task and its state.
+    /// The task and its state; for a whole search or batch scoring job, the job and its state.
     pub headline: String,
     /// Why the task is in that state, and what to do.
     pub blocks: Vec<Block>,
@@ -34,11 +34,19 @@ impl From<&v1::ExplainResponse> for Report {
         let state = text::task_state(explanation.state);
         let mut blocks = build_blocks(response);
         blocks.extend(other_failures_line(&job, &explanation).map(Block::Statement));
-        Report {
-            headline: format!("job {} ({}) is {state}", task_label(&job, &explanation), job.name),
-            blocks,
-            has_start_estimate: explanation.start.is_some(),
-        }
+        let task = task_label(&job, &explanation);
+        let headline = if explanation.job_summary.is_empty() {
+            format!("job {task} ({}) is {state}", job.name)
+        } else {
+            // A task that has succeeded explains nothing, and would seem to contradict a failure.
+            if explanation.state() != v1::TaskState::Succeeded {
+                blocks.insert(0, Block::Statement(format!("task {task} is {state}")));
+            }
+            let job_state = text::job_state(job.state);
+            let summary = text::sanitize(&explanation.job_summary);
+            format!("job {} ({}) is {job_state}: {summary}", job.id, job.name)
+        };
+        Report { headline, blocks, has_start_estimate: explanation.start.is_some() }
     }
 }
 

@@ -36,14 +36,21 @@ pub fn best_trial(search: &SearchStatus) -> Option<&Trial> {
 }
 
 /// Updates the value and step of each running trial from the task's latest metrics, if they are
-/// newer.
+/// newer, and in a search that ranks by the best value also better.
 pub fn update_running_trials(search: &mut SearchStatus, latest_metrics: &[v1::TaskMetrics]) {
     for trial in search.trials.iter_mut().filter(|trial| trial.state() == TrialState::Running) {
         let trial_metrics = latest_metrics.iter().filter(|metrics| metrics.task == trial.task);
         let mut values = trial_metrics.flat_map(|metrics| &metrics.values);
-        if let Some(newer_value) =
-            values.find(|value| value.name == search.metric && value.step > trial.step)
-        {
+        let is_better = |value: f64| {
+            let best = trial.value.filter(|best| best.is_finite());
+            let beats = |best| if search.maximizes { value > best } else { value < best };
+            value.is_finite() && best.is_none_or(beats)
+        };
+        if let Some(newer_value) = values.find(|value| {
+            value.name == search.metric
+                && value.step > trial.step
+                && (!search.ranks_by_best || is_better(value.value))
+        }) {
             trial.value = Some(newer_value.value);
             trial.step = newer_value.step;
         }
@@ -148,8 +155,9 @@ pub fn explain_decision(search: &SearchStatus, task: u32) -> Option<String> {
         _ => return None,
     };
     let rung = trial.rungs_passed + 1;
+    let kind = if search.ranks_by_best { "best" } else { "last" };
     Some(format!(
-        "the trial was {outcome} at rung {rung}; its last {metric} was {value}, at step {step}"
+        "the trial was {outcome} at rung {rung}; its {kind} {metric} was {value}, at step {step}"
     ))
 }
 

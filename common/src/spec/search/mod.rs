@@ -9,6 +9,7 @@ mod space;
 
 pub use space::{Distribution, Parameter, Real, Space};
 
+use super::array::Indices;
 use super::declare::{keyword_enum, record};
 use super::json::Json;
 use super::json_schema::Schema;
@@ -27,6 +28,8 @@ use crate::limits::{SEARCH_BYTES_MAX, SEARCH_TRIALS_MAX};
 const TPE_DEFAULT_RUNNING_MAX: u32 = 4;
 /// The estimated size of a trial in the replicated state, without its parameters.
 const TRIAL_OVERHEAD_BYTES: u64 = 160;
+/// The estimated size of the best values that a trial stores with `rank_by: best`.
+const TRIAL_BEST_VALUES_BYTES: u64 = 128;
 
 type TrialCount = Count<1, SEARCH_TRIALS_MAX>;
 
@@ -36,10 +39,12 @@ record! {
         /// Parameters, each a list or a range such as `2..8`, `0.0..0.5` or `log 1e-5..1e-1`. You
         /// can write them directly in `search`, unless they have the name of a setting.
         params: Space = Space::default(),
-        /// Metric that ranks the trials. A trial's result is the last value that it reports.
+        /// Metric that ranks the trials.
         metric: Word,
         /// Whether the lowest or the highest value is best.
         goal: Goal,
+        /// Which of the values that a trial reports is its result: the last or the best.
+        rank_by: RankBy = RankBy::Last,
         /// Sampling method. Defaults to `random` if `samples` is set, and otherwise to `grid`.
         method: Option<Method> = None,
         /// Number of trials of a random or TPE search.
@@ -59,6 +64,9 @@ record! {
         max_gpu_hours: Option<Real> = None,
         /// Id of a finished search to which this one adds trials. `yard retry --trials` sets it.
         extends: Option<JobId> = None,
+        /// Indices of the trials of `extends` to run again, instead of new samples.
+        /// `yard retry --failed` sets it.
+        retry_trials: Option<Indices> = None,
     }
 }
 
@@ -86,11 +94,21 @@ keyword_enum! {
 }
 
 keyword_enum! {
+    /// Which of a trial's values is its result.
+    pub enum RankBy ("a value to rank by") {
+        /// The last value.
+        Last = "last",
+        /// The best finite value.
+        Best = "best",
+    }
+}
+
+keyword_enum! {
     /// How parameter values are chosen.
     pub enum Method ("a sampling method") {
         /// Every combination.
         Grid = "grid",
-        /// Independent samples.
+        /// Random samples.
         Random = "random",
         /// The tree-structured Parzen estimator.
         Tpe = "tpe",
@@ -119,7 +137,8 @@ impl Search {
     /// The number of trials.
     #[must_use]
     pub fn trial_count(&self) -> u32 {
-        self.samples.map(Count::get).or(self.params.grid_size()).unwrap_or(0)
+        let retry_count = self.retry_trials.as_ref().map(Indices::count);
+        retry_count.or(self.samples.map(Count::get)).or(self.params.grid_size()).unwrap_or(0)
     }
 
     /// The limit on concurrent trials: `max_running`, or its default.
@@ -134,7 +153,9 @@ impl Search {
     #[must_use]
     pub fn state_bytes(&self) -> u64 {
         let value_bytes = self.params.iter().map(|param| param.distribution.value_bytes_max());
-        u64::from(self.trial_count()) * (TRIAL_OVERHEAD_BYTES + value_bytes.sum::<u64>())
+        let result_bytes = if self.rank_by == RankBy::Best { TRIAL_BEST_VALUES_BYTES } else { 0 };
+        let trial_bytes = TRIAL_OVERHEAD_BYTES + result_bytes + value_bytes.sum::<u64>();
+        u64::from(self.trial_count()) * trial_bytes
     }
 }
 
@@ -147,12 +168,18 @@ fn check_search(search: &Search, map: &MapView<'_>, walk: &mut Walk<'_>) {
     let is_grid = sampling_method == Method::Grid;
     let trial_count = search.trial_count();
     let state_bytes = search.state_bytes();
+    let is_retry = search.retry_trials.is_some();
+    let adds_trials = search.extends.is_some() && !is_retry;
     // The first mistake, as a tuple: the key of the field that has it, the message, and the fix.
     let (key, message, fix) = if search.params.is_empty() {
         ("params", "the search has no parameters".into(), "add one, such as lr: log 1e-5..1e-1")
     } else if is_grid && search.samples.is_some() {
         ("samples", "a grid runs every combination".into(), "remove samples, or method")
-    } else if search.samples.is_none() && (!is_grid || trial_count == 0 || search.extends.is_some())
+    } else if is_retry && (search.extends.is_none() || trial_count > SEARCH_TRIALS_MAX) {
+        let message = "these are not trials of the search that extends names";
+        ("retry_trials", message.into(), "remove it, and run yard retry 'JOB[INDEX]'")
+    } else if search.samples.is_none()
+        && (!is_grid || search.params.grid_size().is_none() || adds_trials)
     {
         let message = "the number of trials is missing; only a grid search can omit it";
         ("samples", message.into(), "add samples: 20, with method: random or tpe")
@@ -168,9 +195,10 @@ fn check_search(search: &Search, map: &MapView<'_>, walk: &mut Walk<'_>) {
     } else if search.max_gpu_hours.is_some_and(|hours| hours.get() <= 0.0 || hours.get() > 1e8) {
         ("max_gpu_hours", "the limit is out of range".into(), "write a positive number up to 1e8")
     } else {
-        if let Some(grid_size) =
-            search.params.grid_size().filter(|grid_size| *grid_size < trial_count)
-        {
+        if let Some(grid_size) = search.params.grid_size().filter(|grid_size| {
+            // For a search that extends another, the coordinator counts the remaining combinations.
+            *grid_size < trial_count && search.extends.is_none()
+        }) {
             let message =
                 format!("{trial_count} trials repeat some of the {grid_size} combinations");
             walk.warn(map.location, message, "remove samples and method to run each one once");

@@ -4,6 +4,7 @@
 //! Sampling uses floating-point functions whose results differ between machines, so it never runs
 //! in `apply` (docs/adr/0073).
 
+pub(crate) mod finite_space;
 mod sampler;
 
 use crate::env::run_blocking;
@@ -14,10 +15,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
-use yard_common::id::JobId;
+use yard_common::id::{JobId, TaskIndex};
 use yard_common::spec::JobSpec;
+use yard_common::spec::search::Search;
 use yard_core::command::{Actor, Command, JobCommand};
-use yard_core::state::State;
+use yard_core::search::SampledParameters;
+use yard_core::state::{Job, State};
 
 /// How often the GPU-hour limits of searches are checked, and the delay after a failure.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -93,13 +96,38 @@ fn advance_command(state: &State, id: JobId, now_ms: u64) -> Option<Command> {
     if state.due_abort_reason(job, now_ms).is_none() {
         let tasks = Some(job.trials_to_sample()).filter(|tasks| !tasks.is_empty())?;
         let spec = JobSpec::from_json(&job.spec).ok()?;
-        let (policy, search) = job.as_search()?;
-        let ranking = search.ranking(&policy.objective).into_iter().map(|(_, trial)| trial.clone());
-        trial_parameters = sampler::sample_trials(spec.search.as_ref()?, ranking.collect(), &tasks);
+        trial_parameters = choose_parameters(job, spec.search.as_ref()?, tasks)?;
     }
     Some(Command::Job(JobCommand::AdvanceSearch {
         job: id,
         revision: job.revision,
         trial_parameters,
     }))
+}
+
+/// The parameters of `tasks`. A task that retries a trial gets that trial's parameters. If the
+/// trial never had any, they are sampled for its index, which in a grid selects the combination.
+fn choose_parameters(
+    job: &Job,
+    spec: &Search,
+    tasks: Vec<TaskIndex>,
+) -> Option<Vec<SampledParameters>> {
+    let (policy, search) = job.as_search()?;
+    let original_index = |task: TaskIndex| job.retried_trial(task).unwrap_or(task);
+    let mut trial_parameters = Vec::new();
+    let mut unsampled_tasks = Vec::new();
+    for task in tasks {
+        match job.trial(original_index(task)) {
+            Some(trial) => trial_parameters
+                .push(SampledParameters { task, parameter_values: trial.parameter_values.clone() }),
+            None => unsampled_tasks.push(task),
+        }
+    }
+    let ranking = search.ranking(&policy.objective).into_iter().map(|(_, trial)| trial.clone());
+    let indices: Vec<_> = unsampled_tasks.iter().copied().map(original_index).collect();
+    let samples = sampler::sample_trials(spec, ranking.collect(), &indices);
+    for (task, sample) in unsampled_tasks.into_iter().zip(samples) {
+        trial_parameters.push(SampledParameters { task, ..sample });
+    }
+    Some(trial_parameters)
 }

@@ -1,13 +1,16 @@
 //! Samples the parameters of trials: on a grid, at random, or by TPE, the tree-structured Parzen
 //! estimator (Bergstra et al., "Algorithms for Hyper-Parameter Optimization", 2011). Random
 //! sampling is reproducible: a value depends only on the seed, the trial's index and the parameter.
+//! The exception is a finite space, in which a trial that would repeat an earlier one is resampled.
 //!
 //! A parameter's *sampling interval* is its range, on a logarithmic scale for a `log` range, or the
 //! indexes of its choices. A value's *position* is a number from 0 to 1 that says where it lies in
 //! that interval.
 
+use super::finite_space::{self, Point};
 use rand::rngs::Xoshiro256PlusPlus;
 use rand::{Rng, SeedableRng};
+use std::collections::BTreeSet;
 use tpe::TpeOptimizer;
 use yard_common::id::{JobId, TaskIndex};
 use yard_common::spec::search::{Distribution, Method, Parameter, Search};
@@ -15,7 +18,7 @@ use yard_core::search::{SampledParameters, Trial, TrialStatus};
 
 /// The number of trial results that TPE needs. With fewer, values are sampled at random.
 const TPE_RESULTS_MIN: usize = 10;
-/// How many times values are sampled again, at random, if TPE has repeated an earlier trial.
+/// How many times values are sampled again, at random, if they repeat an earlier trial.
 const RESAMPLES_MAX: u32 = 16;
 
 /// Samples the parameters of the trials with the indexes `tasks`. `ranking` has the earlier trials,
@@ -25,15 +28,22 @@ pub(super) fn sample_trials(
     mut ranking: Vec<Trial>,
     tasks: &[TaskIndex],
 ) -> Vec<SampledParameters> {
+    let is_finite = finite_space::point_count(&search.params).is_some();
+    let mut used_points: BTreeSet<Point> =
+        ranking.iter().map(|trial| trial.parameter_values.clone()).collect();
     let sample_trial = |&task: &TaskIndex| {
         let values = match search.sampling_method() {
-            Method::Grid => grid_point(search, task),
+            Method::Grid => finite_space::point_at(&search.params, task),
             Method::Random => {
                 let resample_count = 0;
-                sample_parameters(search, &[], task, resample_count)
+                let point = sample_parameters(search, &[], task, resample_count);
+                if is_finite { avoid_repetition(search, &used_points, task, point) } else { point }
             }
-            Method::Tpe => sample_by_tpe(search, &ranking, task),
+            Method::Tpe => {
+                avoid_repetition(search, &used_points, task, sample_by_tpe(search, &ranking, task))
+            }
         };
+        used_points.insert(values.clone());
         // Rank the new trial last until it has a result, which steers concurrent trials away from
         // its values.
         let placeholder_job = JobId(0);
@@ -43,19 +53,7 @@ pub(super) fn sample_trials(
     tasks.iter().map(sample_trial).collect()
 }
 
-/// The grid point of a trial. The last parameter changes fastest.
-fn grid_point(search: &Search, mut task: TaskIndex) -> Vec<Box<str>> {
-    let mut values = Vec::new();
-    for Parameter { distribution, .. } in search.params.iter().rev() {
-        let value_count = distribution.grid_size().unwrap_or(1);
-        let cell_center = (f64::from(task % value_count) + 0.5) / f64::from(value_count);
-        values.insert(0, value_at(distribution, cell_center));
-        task /= value_count;
-    }
-    values
-}
-
-/// Samples by TPE, and resamples at random while the values repeat an earlier trial.
+/// Samples by TPE, or at random while too few trials have results.
 fn sample_by_tpe(search: &Search, ranking: &[Trial], task: TaskIndex) -> Vec<Box<str>> {
     let is_evaluated = |trial: &&Trial| {
         trial.last_observation.is_some()
@@ -64,13 +62,29 @@ fn sample_by_tpe(search: &Search, ranking: &[Trial], task: TaskIndex) -> Vec<Box
     let has_enough_results = ranking.iter().filter(is_evaluated).count() >= TPE_RESULTS_MIN;
     let tpe_ranking = if has_enough_results { ranking } else { &[] };
     let resample_count = 0;
-    let mut values = sample_parameters(search, tpe_ranking, task, resample_count);
-    for resample_count in 1..=RESAMPLES_MAX {
-        if ranking.iter().any(|trial| trial.parameter_values == values) {
-            values = sample_parameters(search, &[], task, resample_count);
-        }
+    sample_parameters(search, tpe_ranking, task, resample_count)
+}
+
+/// Returns `point` if no trial has it, and otherwise a random point that no trial has. Only if
+/// there is none, it returns `point` again.
+fn avoid_repetition(
+    search: &Search,
+    used_points: &BTreeSet<Point>,
+    task: TaskIndex,
+    point: Point,
+) -> Point {
+    if !used_points.contains(&point) {
+        return point;
     }
-    values
+    let mut resamples = (1..=RESAMPLES_MAX)
+        .map(|resample_count| sample_parameters(search, &[], task, resample_count));
+    let scan_for_unused_point = || {
+        let seed = u64::from(search.seed.get()) << 32 | u64::from(task);
+        let start = Xoshiro256PlusPlus::seed_from_u64(seed).next_u32();
+        finite_space::unused_points(&search.params, used_points, start).next()
+    };
+    let unused_resample = resamples.find(|resample| !used_points.contains(resample));
+    unused_resample.or_else(scan_for_unused_point).unwrap_or(point)
 }
 
 /// Samples all parameters by TPE, or uniformly if the ranking is empty. Each `resample_count` gives
@@ -140,7 +154,7 @@ fn sampling_interval(distribution: &Distribution) -> [f64; 2] {
 }
 
 /// The parameter value at a position.
-fn value_at(distribution: &Distribution, position: f64) -> Box<str> {
+pub(super) fn value_at(distribution: &Distribution, position: f64) -> Box<str> {
     let [start, end] = sampling_interval(distribution);
     let point = start + position * (end - start);
     match *distribution {
@@ -180,7 +194,6 @@ fn position_of(distribution: &Distribution, value: &str) -> Option<f64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::collections::BTreeSet;
     use yard_common::spec::JobSpec;
     use yard_core::search::{MetricObservation, Score};
 
@@ -218,6 +231,26 @@ mod tests {
     }
 
     #[test]
+    fn a_finite_space_is_sampled_without_replacement() {
+        for (space, point_count) in
+            [("a: [1, 2, 3], b: [p, q, r], c: 1..4", 36), ("a: log 1..90", 90)]
+        {
+            for method in ["random", "tpe"] {
+                let values = trial_values(&format!(
+                    "{space}, method: {method}, samples: {}",
+                    point_count + 2
+                ));
+                assert_eq!(
+                    BTreeSet::from_iter(&values[..point_count]).len(),
+                    point_count,
+                    "{space}"
+                );
+                assert_eq!(BTreeSet::from_iter(&values).len(), point_count, "{space}");
+            }
+        }
+    }
+
+    #[test]
     fn samples_follow_their_distributions() {
         for (range, low, first_quartile, high) in [
             ("log 1e-5..1e-1", 1e-5, 1e-4, 0.1),
@@ -227,9 +260,10 @@ mod tests {
             ("log 100..1600", 100.0, 200.0, 1600.0),
             ("[1, 2, 3, 4]", 1.0, 1.0, 4.0),
         ] {
-            let values: Vec<f64> = trial_values(&format!("x: {range}, samples: 2000"))
+            // The parameter `z` makes the space infinite, so that values of `x` may repeat.
+            let values: Vec<f64> = trial_values(&format!("x: {range}, z: 0.0..1, samples: 2000"))
                 .iter()
-                .map(|text| text.parse().unwrap())
+                .map(|text| text.split(' ').next().unwrap().parse().unwrap())
                 .collect();
             assert!(values.iter().all(|value| (low..=high).contains(value)), "{range}");
             let count_below_quartile =

@@ -57,6 +57,8 @@ pub(super) struct MetricsCollector {
     /// The deadline until which `yard report` waits for the coordinators' decision on whether the
     /// trial continues.
     trial_decision_deadline_at_ms: Option<u64>,
+    /// When the trial's new best values are reported.
+    best_values_due_at_ms: Option<u64>,
 }
 
 /// The metrics of the task that runs, or is being prepared.
@@ -103,6 +105,7 @@ impl MetricsCollector {
             .filter_map(|task| task.due_at_ms)
             .chain(self.reader.due_at_ms())
             .chain(self.trial_decision_deadline_at_ms)
+            .chain(self.best_values_due_at_ms)
             .min()
     }
 
@@ -112,24 +115,25 @@ impl MetricsCollector {
     }
 }
 
+/// The step of the checkpoint from which the attempt resumes; 0 if it has none.
+pub(super) fn resume_step(sandbox: &Sandbox) -> u64 {
+    let checkpoint = sandbox.launch.checkpoint.as_ref();
+    let last_checkpoint = checkpoint.and_then(|checkpoint| checkpoint.last_checkpoint.as_ref());
+    last_checkpoint.map_or(0, |(_, step)| *step)
+}
+
 impl TaskMetrics {
     fn new(sandbox: &Sandbox, position: u32) -> Option<TaskMetrics> {
         let (task, attempt) = sandbox.shim_input.chain.tasks().nth(position as usize)?;
         let job = sandbox.shim_input.assignment.job;
         let first_rank = sandbox.shim_input.assignment.first_rank();
-        let resume_checkpoint = sandbox
-            .launch
-            .checkpoint
-            .as_ref()
-            .and_then(|checkpoint| checkpoint.last_checkpoint.as_ref());
-        let resume_step = resume_checkpoint.map_or(0, |(_, step)| *step);
         // The Python packages are recorded once per job, by the first node of the first task.
         let virtual_env = sandbox.virtual_env.as_ref().filter(|_| task == 0 && first_rank == 0);
         let packages =
             virtual_env.map(|virtual_env| virtual_env.packages.clone()).unwrap_or_default();
         Some(TaskMetrics {
             position,
-            recorder: Recorder::new(first_rank, resume_step, packages),
+            recorder: Recorder::new(first_rank, resume_step(sandbox), packages),
             spool_file: SpoolFile { job, task, attempt, first_rank, sequence: 0, is_last: false },
             pending_upload_path: None,
             pending_batches: Recording::default(),
@@ -238,6 +242,7 @@ impl Shim {
             self.update_trial_results(total_steps);
             problems
         });
+        self.metrics.best_values_due_at_ms = self.report_due_best_values();
         self.metrics.trial_decision_deadline_at_ms = self.trial_decision_deadline_at_ms();
         // A client that has finished sending waits until the shim closes its connection. Keep those
         // connections open while the decision on a trial is pending, and close them otherwise.

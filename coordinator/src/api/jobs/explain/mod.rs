@@ -17,6 +17,7 @@ mod leases;
 pub(super) mod message;
 mod policies;
 pub(super) mod pool_waits;
+mod reported_metrics;
 mod saving;
 mod stderr_tail;
 mod unavailable_mounts;
@@ -136,7 +137,14 @@ impl Api {
     ) {
         let state = &view.state;
         explanation.managed_checkpoints = yard_convert::task_checkpoint_status(state, job, task);
-        let remarks = self.task_remarks(view, job, (task, status), explanation).await;
+        let mut remarks = self.task_remarks(view, job, (task, status), explanation).await;
+        let (id, job_state) = job;
+        if covers_whole_job && job_state.compiled.reports_progress() {
+            let details = super::job_details(state, id, job_state);
+            explanation.job_summary = progress::summary(&details).unwrap_or_default();
+        }
+        let named_task = (!covers_whole_job).then_some(task);
+        remarks.extend(self.reported_metrics_note(job, named_task).await.map(remark::note));
         let checkpoint_warnings = managed_checkpoint_advice::explanation_warnings(
             state,
             job,

@@ -7,6 +7,7 @@ mod input_binding;
 mod old_agents;
 mod prices;
 mod quota_warning;
+mod repeated_trials;
 mod unknown_names;
 pub(super) mod unsatisfiable;
 pub(super) mod vm_paths;
@@ -747,6 +748,7 @@ fn spec_warnings(state: &State, submission: &JobSubmission, spec: &JobSpec) -> V
     }
     warnings.extend(crate::api::volumes::checkpoint_warnings(state, submission.workspace, spec));
     warnings.extend(secret_in_env_warning(spec));
+    warnings.extend(repeated_trials::warning(state, submission, spec));
     warnings.extend(super::checkpoint_advice::submission_warnings(spec, &submission.compiled));
     let shapes =
         std::iter::once(&submission.compiled.shape).chain(&submission.compiled.other_shapes);

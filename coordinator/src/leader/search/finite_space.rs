@@ -1,0 +1,60 @@
+//! Enumerates the *points* of a search space without floating-point ranges: the combinations of its
+//! parameters' values.
+
+use super::sampler::value_at;
+use std::collections::BTreeSet;
+use yard_common::spec::search::{Distribution, Parameter, Space};
+
+/// The value of each parameter.
+pub(crate) type Point = Vec<Box<str>>;
+
+/// The number of points, up to `u32::MAX`; `None` if the space is not finite.
+pub(crate) fn point_count(space: &Space) -> Option<u32> {
+    space.iter().try_fold(1u32, |count, param| {
+        Some(count.saturating_mul(value_count(&param.distribution)?))
+    })
+}
+
+/// The point with an index. The last parameter changes fastest.
+pub(super) fn point_at(space: &Space, mut index: u32) -> Point {
+    let mut values = Vec::new();
+    for Parameter { distribution, .. } in space.iter().rev() {
+        let value_count = value_count(distribution).unwrap_or(1);
+        let value_index = index % value_count;
+        values.push(match log_integer_bounds(distribution) {
+            Some((low, _)) => (low + i64::from(value_index)).to_string().into(),
+            None => value_at(distribution, (f64::from(value_index) + 0.5) / f64::from(value_count)),
+        });
+        index /= value_count;
+    }
+    values.reverse();
+    values
+}
+
+/// The points that are not among `used_points`; none if the space is not finite. The order begins
+/// at the index `start`, and wraps around.
+pub(crate) fn unused_points(
+    space: &Space,
+    used_points: &BTreeSet<Point>,
+    start: u32,
+) -> impl Iterator<Item = Point> {
+    let point_count = point_count(space).unwrap_or(0);
+    let start = start.checked_rem(point_count).unwrap_or(0);
+    let points = (start..point_count).chain(0..start).map(move |index| point_at(space, index));
+    points.filter(move |point| !used_points.contains(point))
+}
+
+fn value_count(distribution: &Distribution) -> Option<u32> {
+    match log_integer_bounds(distribution) {
+        Some((low, high)) => Some(u32::try_from(high - low + 1).unwrap_or(u32::MAX)),
+        None => distribution.grid_size(),
+    }
+}
+
+/// The ends of a range of log-uniform integers, which is finite although a grid cannot have it.
+fn log_integer_bounds(distribution: &Distribution) -> Option<(i64, i64)> {
+    let Distribution::Range { low, high, is_log: true, is_integer: true } = distribution else {
+        return None;
+    };
+    Some((low.get() as i64, high.get() as i64))
+}
