@@ -211,6 +211,12 @@ impl JobSpec {
             // Every agent that runs trials takes their arguments from the launch spec.
             search.pass = search::Pass::Env;
         }
+        // Older agents cannot read `retry_trials`, and without it a grid cannot have `extends`.
+        if let Some(search) = fields.search.as_mut().filter(|search| search.retry_trials.is_some())
+        {
+            search.retry_trials = None;
+            search.extends = None;
+        }
         let mut json = fields.write_record(JsonDetail::NonDefaultFields);
         if let Json::Map(fields) = &mut json {
             fields.retain_mut(|(key, value)| match (key.as_str(), value) {
