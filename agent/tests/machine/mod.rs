@@ -29,6 +29,7 @@ mod preflight;
 mod prepare;
 mod private_homes;
 mod rank_context;
+mod reuse;
 mod signals;
 mod stages;
 mod standby;

@@ -53,7 +53,7 @@ fn files_above_the_code_directory_are_named_and_kept() {
     let gate = Gate::new(&cluster, "gate");
     let script = format!(
         "mkdir ../results; echo model > ../results/w; echo x > ../../x; echo y > ../../../../y; \
-         cp job.yaml $YARD_JOB_TEMP/temporary; {}; test -e $YARD_JOB_TEMP/code/late.yaml; \
+         cp job.yaml $YARD_JOB_TEMP/temporary; ({}); test -e $YARD_JOB_TEMP/code/late.yaml; \
          rm late.yaml",
         gate.script()
     );
@@ -61,7 +61,7 @@ fn files_above_the_code_directory_are_named_and_kept() {
     gate.await_rank_starts(0, 1);
     cluster.yard(&["files", "put", "job.yaml", "0:scratch/code/late.yaml"]).run_ok();
     assert!(files_cat(&cluster, "0:scratch/code/late.yaml").contains("code: ."));
-    gate.open();
+    gate.open_with_exit_code(0);
     run.wait().assert_stderr_has(&[
         "the job wrote 6B in ../results/, 2B in ../../x and 2B in ../../../../y,",
         "../results is downloaded as _up1_results",

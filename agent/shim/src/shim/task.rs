@@ -222,6 +222,9 @@ impl Shim {
             }
             return Ok(true);
         }
+        // A checkpoint request is the shim's own file, and no change by the task.
+        let requester = self.sandbox.as_ref().and_then(Sandbox::checkpoint_requester);
+        requester.iter().for_each(CheckpointRequester::remove_request);
         // A task that waits for the lease has passed this check already.
         if self.is_waiting_for_lease
             || self.sandbox_snapshot.as_ref().is_some_and(SandboxSnapshot::is_unchanged)
