@@ -74,6 +74,7 @@ mod run;
 mod scheduling;
 mod sdk;
 mod search;
+mod search_parameters;
 mod secrets;
 #[path = "../shared/seeded_rng.rs"]
 mod seeded_rng;
@@ -82,6 +83,7 @@ mod shim;
 mod stall;
 mod stored_data;
 mod submission;
+mod task_files;
 mod top;
 #[path = "../training/mod.rs"]
 mod training;
