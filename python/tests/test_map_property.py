@@ -106,7 +106,9 @@ def check(steps, items, batch, faults):
                     results = resume(yard.job("last").retry())
                 else:
                     arguments = interrupted, range(len(items)), items
-                    results = until_ctrl_c(yard.map, *arguments, batch=batch, return_exceptions=True)
+                    results = until_ctrl_c(
+                        yard.map, *arguments, batch=batch, return_exceptions=True
+                    )
                 partial = dict(enumerate(results))
             except (yard.Error, KeyboardInterrupt):
                 partial = yard.job("last").wait(check=False).partial_results()

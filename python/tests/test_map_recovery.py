@@ -64,7 +64,9 @@ try:
 except KeyboardInterrupt as error:
     print(error.partial_results)"""
     pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "text": True}
-    with subprocess.Popen([sys.executable, "-c", script], start_new_session=True, **pipes) as caller:
+    with subprocess.Popen(
+        [sys.executable, "-c", script], start_new_session=True, **pipes
+    ) as caller:
         until(Path("started").exists)
         os.killpg(caller.pid, interruption)
         output, messages = caller.communicate()
@@ -142,7 +144,9 @@ def test_a_restarted_item_resumes_from_its_own_checkpoint(run, until):
     directory = Path.cwd()
 
     def accumulate(item):
-        step, total = json.loads(Path(yard.resume_from()).read_text()) if yard.resume_from() else (0, 0)
+        step, total = (
+            json.loads(Path(yard.resume_from()).read_text()) if yard.resume_from() else (0, 0)
+        )
         for step in range(step + 1, 4):  # noqa: B020
             total += item
             path = Path(yard.checkpoint_dir(), f"step-{step}")

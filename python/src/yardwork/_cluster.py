@@ -74,8 +74,6 @@ class Cluster:
         self,
         function: Callable[..., _R],
         items: Iterable[Any],
-        second: Iterable[Any],
-        /,
         *more_items: Iterable[Any],
         return_exceptions: Literal[False] = False,
         **fields: Any,

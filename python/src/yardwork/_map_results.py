@@ -70,7 +70,8 @@ class Results:
 
     def values(self) -> tuple[dict[int, Any], dict[int, Exception]]:
         """By index, the values and the exceptions of the items that have finished."""
-        values, errors = {}, {}
+        values: dict[int, Any] = {}
+        errors: dict[int, Exception] = {}
         for index in sorted(self.returned):
             try:
                 values[index] = _bundle.loads(self.returned[index])

@@ -62,7 +62,9 @@ def report_checkpoint(path: str | os.PathLike[str], step: int, *, wait: bool = F
             with open(name, "rb") as file:
                 os.fsync(file.fileno())
     options = [f"--checkpoint={path}", f"--step={int(step)}", *["--wait"] * wait]
-    ran = subprocess.run(["yard", "report", *options], stderr=subprocess.PIPE, text=True, check=False)
+    ran = subprocess.run(
+        ["yard", "report", *options], stderr=subprocess.PIPE, text=True, check=False
+    )
     if ran.returncode:
         raise _ReportError(ran.returncode, ran.args, None, ran.stderr)
     sys.stderr.write(ran.stderr)
