@@ -21,11 +21,13 @@
 //! - [`simulated`]: fake agents, for testing real coordinators under the load of a large fleet.
 //! - `session` implements the protocol between a node and the coordinators.
 //! - `staging` fetches an assignment's code, image and inputs, and saves its outputs.
+//! - `checkpoints` reads and writes managed checkpoints (docs/adr/0088).
 //! - `bucket` writes and reads the chunks of archives in the cluster's bucket (docs/adr/0089).
 //! - `pool_images` preloads and checks the images of the node's pool.
 //! - `node_images` connects the image store to the coordinators and to other nodes.
 //! - `peers` connects the shims of a gang across nodes (docs/adr/0035), and passes code and image
 //!   layers from node to node (docs/adr/0042). `code_cache` caches the code of jobs.
+//! - `checkpoint_store`: the archives of managed checkpoints on the node's disk.
 //! - [`cloud`] handles the maintenance notices of the cloud provider (docs/adr/0049).
 //! - [`setup`] runs the pool's setup script before the node accepts jobs (docs/adr/0020).
 //! - [`health`] checks the machine and its GPUs; `volume_health` checks the servers of volumes.
@@ -43,6 +45,7 @@
 
 pub mod accounts;
 mod bucket;
+mod checkpoint_store;
 mod checkpoints;
 pub mod cloud;
 mod cluster;

@@ -7,7 +7,7 @@ use super::{
     Arbiter, SHIM_POLL_INTERVAL, SHIM_START_TIMEOUT, connect_to_starting_shim, read_shim_input,
     send_to_shim,
 };
-use crate::checkpoints::NodeCheckpoints;
+use crate::checkpoint_store::ArchiveStore;
 use crate::code_cache::CodeCache;
 use crate::limits::PEER_CHECKPOINT_DOWNLOADS_MAX;
 use crate::limits::{
@@ -63,7 +63,7 @@ pub(crate) struct PeerListener {
 pub(crate) struct ServedContent {
     pub(crate) code_cache: Arc<CodeCache>,
     pub(crate) images: Arc<ImageManager>,
-    pub(crate) checkpoints: Arc<NodeCheckpoints>,
+    pub(crate) checkpoints: Arc<ArchiveStore>,
 }
 
 /// Why the agent cannot listen.
@@ -161,7 +161,7 @@ struct PeerServer {
     paths: Paths,
     code_cache: Arc<CodeCache>,
     images: Arc<ImageManager>,
-    checkpoints: Arc<NodeCheckpoints>,
+    checkpoints: Arc<ArchiveStore>,
     arbiter: Arbiter,
     /// Limits the concurrent downloads of checkpoints from this node.
     checkpoint_download_permits: Arc<Semaphore>,
@@ -289,7 +289,7 @@ impl PeerService for PeerServer {
     ) -> Result<Response<Self::FetchCheckpointPartStream>, Status> {
         authenticate_request(&request)?;
         let permit = acquire_permit(&self.checkpoint_download_permits)?;
-        let pieces = self.checkpoints.store.stream(request.get_ref())?;
+        let pieces = self.checkpoints.stream(request.get_ref())?;
         let hold_permit = move |piece| {
             let _permit = &permit;
             piece

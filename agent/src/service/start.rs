@@ -5,7 +5,7 @@ use super::{
     power_off, samples,
 };
 use crate::accounts::AccountCreator;
-use crate::checkpoints::{self, NodeCheckpoints};
+use crate::checkpoints::NodeCheckpoints;
 use crate::cluster::Cluster;
 use crate::cluster::link::LeaderRelay;
 use crate::cluster::roster::RosterStore;
@@ -24,11 +24,11 @@ use crate::session::health::{
     HealthMonitor, HealthProblems, add_setup_status, conditions_if_same_boot, evaluate_health,
 };
 use crate::session::lease::{LeaseRenewer, lease_times};
-use crate::session::metrics;
 use crate::session::node_details::{self, HostInfo};
 use crate::session::{
     AssignmentDelays, SessionState, control, disk_space, inventory_report, output,
 };
+use crate::session::{checkpoints, metrics};
 use crate::setup::{self, SetupState, SetupStatus, SetupTarget};
 use crate::staging;
 use crate::volume_health::{self, VolumeMounter, VolumeStatus, Watcher};
@@ -532,7 +532,7 @@ impl Startup {
                 ServedContent {
                     code_cache,
                     images: session.images.clone(),
-                    checkpoints: session.checkpoints.clone(),
+                    checkpoints: session.checkpoints.store.clone(),
                 },
                 session.arbiter.clone(),
                 (

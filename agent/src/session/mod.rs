@@ -10,7 +10,7 @@
 //! ```
 //!
 //! Requests for a new certificate or a maintenance window go to any coordinator. Health conditions
-//! are reported with the inventory.
+//! are reported with the inventory. `checkpoints` captures and copies managed checkpoints.
 //!
 //! `yard_core::agent` decides what to do next, and [`crate::driver`] (the **driver**) carries that
 //! out. `yard_core::lease` decides how long ranks may run. This module only carries messages
@@ -21,6 +21,7 @@
 //! sent again, in order.
 
 pub(crate) mod certificate;
+pub(crate) mod checkpoints;
 pub(crate) mod control;
 mod data;
 mod detail;

@@ -206,7 +206,7 @@ async fn restore(staged: &StagedAssignment, directory: &CheckpointDirectory) -> 
     write_resume_choice(&staged.shim_dir, resume_from, notes)
 }
 
-/// In `published` mode, a note that the other files of the restored checkpoint are not carried over.
+/// In `published` mode, a note that the restored checkpoint's other files are not carried over.
 async fn companion_note(
     directory: &CheckpointDirectory,
     checkpoint: Option<(&str, u64)>,

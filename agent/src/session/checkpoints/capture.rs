@@ -1,6 +1,6 @@
 //! Captures this node's part of a checkpoint.
 
-use super::{CheckpointDirectory, report_part_event, to_cause};
+use crate::checkpoints::{CheckpointDirectory, report_part_event, to_cause};
 use crate::session::SessionState;
 use std::io;
 use std::sync::Arc;

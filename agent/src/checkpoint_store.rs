@@ -40,13 +40,13 @@ pub(crate) struct ArchiveStore {
 }
 
 /// An archive that is being written. If it is dropped, its file is deleted.
-pub(super) struct NewArchive {
-    pub(super) file: File,
+pub(crate) struct NewArchive {
+    pub(crate) file: File,
     path: PathBuf,
 }
 
 impl ArchiveStore {
-    pub(super) fn new(directory: PathBuf) -> ArchiveStore {
+    pub(crate) fn new(directory: PathBuf) -> ArchiveStore {
         let temporary_prefix = format!("new-{:016x}-", rand::random::<u64>());
         ArchiveStore { directory, temporary_prefix, captured_hashes: Mutex::default() }
     }
@@ -84,7 +84,7 @@ impl ArchiveStore {
     }
 
     /// Creates the file for an archive. Fails unless the disk has space for `size_bytes`.
-    pub(super) fn create(&self, size_bytes: u64) -> io::Result<NewArchive> {
+    pub(crate) fn create(&self, size_bytes: u64) -> io::Result<NewArchive> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
         if size_bytes > disk::free_bytes_above_reserve(&self.directory, DISK_RESERVE_PERCENT) {
             return Err(io::ErrorKind::StorageFull.into());
@@ -96,7 +96,7 @@ impl ArchiveStore {
     }
 
     /// Adds an archive that this node has captured.
-    pub(super) fn add_capture(
+    pub(crate) fn add_capture(
         &self,
         part: PartId,
         archive: NewArchive,
@@ -111,7 +111,7 @@ impl ArchiveStore {
     }
 
     /// Adds a verified archive from another node, and flushes it.
-    pub(super) async fn add_replica(&self, archive: NewArchive, hash: Hash) -> io::Result<()> {
+    pub(crate) async fn add_replica(&self, archive: NewArchive, hash: Hash) -> io::Result<()> {
         let directory = self.directory.clone();
         let flush_and_rename = move || {
             archive.file.sync_all()?;
@@ -127,7 +127,7 @@ impl ArchiveStore {
     }
 
     /// Deletes all archives but those with `needed_hashes`, and the captures of `captured_parts`.
-    pub(super) async fn delete_unneeded(
+    pub(crate) async fn delete_unneeded(
         &self,
         mut needed_hashes: BTreeSet<Hash>,
         captured_parts: &BTreeSet<PartId>,

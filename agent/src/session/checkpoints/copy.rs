@@ -1,7 +1,9 @@
 //! Copies the archives of checkpoints: from other nodes to this one, and from here to durable
 //! storage.
 
-use super::{CheckpointDirectory, PartReader, SourceError, report_part_event, to_cause};
+use crate::checkpoints::{
+    CheckpointDirectory, PartReader, SourceError, report_part_event, to_cause,
+};
 use crate::session::SessionState;
 use crate::session::output::{UploadFailure, upload_checkpoint_part};
 use bytes::Bytes;

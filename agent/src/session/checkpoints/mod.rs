@@ -1,0 +1,95 @@
+//! The node's **work** for managed checkpoints (docs/adr/0088): the parts that the leader asks it
+//! to capture, keep, fetch and upload. The results are reported as events.
+//!
+//! - `capture`: writes a part from an assignment's checkpoint directory to an archive.
+//! - `copy`: fetches replicas, and uploads durable copies.
+//!
+//! **Invariant.** Only the archives are persisted. Every task can be cancelled at any point, and
+//! starts again from the work that a restarted agent receives.
+
+mod capture;
+mod copy;
+
+use super::SessionState;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
+use tokio_util::task::AbortOnDropHandle;
+use yard_common::id::TaskId;
+use yard_core::checkpoints::{ArchiveDuty, NodeWork, PartId};
+use yard_runtime::digest::Hash;
+use yard_runtime::shutdown::CancellationToken;
+
+/// How long a prefetched archive is kept after the node has stopped being a spare. The node is
+/// usually about to run the next attempt.
+const PREFETCH_RETENTION: Duration = Duration::from_secs(10 * 60);
+/// How often expired archives are deleted while the work does not change.
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
+
+/// One piece of work, which has its own Tokio task.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Activity {
+    Capture(PartId),
+    Copy(PartId, Hash, ArchiveDuty),
+}
+
+/// Carries out the node's work until `stop` is cancelled.
+pub(crate) async fn run(session: Arc<SessionState>, stop: CancellationToken) {
+    let mut work_rx = session.checkpoints.work.subscribe();
+    let mut tasks: BTreeMap<Activity, AbortOnDropHandle<()>> = BTreeMap::new();
+    let mut prefetched = PrefetchedArchives::default();
+    loop {
+        let work = work_rx.borrow_and_update().clone();
+        if let Some(work) = work {
+            update_tasks(&session, &work, &mut tasks);
+            let mut needed_hashes = prefetched.update(&work);
+            needed_hashes.extend(work.archives.iter().map(|archive| archive.location.hash.0));
+            let captured_parts = work.captures.iter().map(|capture| capture.part).collect();
+            session.checkpoints.store.delete_unneeded(needed_hashes, &captured_parts).await;
+        }
+        tokio::select! {
+            () = stop.cancelled() => return,
+            _ = timeout(CLEANUP_INTERVAL, work_rx.changed()) => {}
+        }
+    }
+}
+
+/// Starts a Tokio task for each new activity, and aborts those that the work no longer has.
+fn update_tasks(
+    session: &Arc<SessionState>,
+    work: &NodeWork,
+    tasks: &mut BTreeMap<Activity, AbortOnDropHandle<()>>,
+) {
+    let mut old_tasks = std::mem::take(tasks);
+    for request in &work.captures {
+        let activity = Activity::Capture(request.part);
+        let start =
+            || AbortOnDropHandle::new(tokio::spawn(capture::run(session.clone(), request.clone())));
+        tasks.insert(activity, old_tasks.remove(&activity).unwrap_or_else(start));
+    }
+    for archive in &work.archives {
+        let activity = Activity::Copy(archive.location.id, archive.location.hash.0, archive.duty);
+        let start =
+            || AbortOnDropHandle::new(tokio::spawn(copy::run(session.clone(), archive.clone())));
+        tasks.entry(activity).or_insert_with(|| old_tasks.remove(&activity).unwrap_or_else(start));
+    }
+}
+
+/// For each task, the archives that were last prefetched, and when the work last listed them.
+#[derive(Default)]
+struct PrefetchedArchives(BTreeMap<TaskId, (Instant, BTreeSet<Hash>)>);
+
+impl PrefetchedArchives {
+    /// Returns the hashes of the prefetched archives that must be kept.
+    fn update(&mut self, work: &NodeWork) -> BTreeSet<Hash> {
+        let mut listed: BTreeMap<TaskId, BTreeSet<Hash>> = BTreeMap::new();
+        for archive in work.archives.iter().filter(|archive| archive.duty == ArchiveDuty::Prefetch)
+        {
+            listed.entry(archive.location.id.task).or_default().insert(archive.location.hash.0);
+        }
+        self.0.retain(|_, (listed_at, _)| listed_at.elapsed() < PREFETCH_RETENTION);
+        self.0.extend(listed.into_iter().map(|(task, hashes)| (task, (Instant::now(), hashes))));
+        self.0.values().flat_map(|(_, hashes)| hashes).copied().collect()
+    }
+}
