@@ -6,6 +6,7 @@
 //! - `id`: typed ids; the replicated state assigns the integer ones, and never reuses them
 //! - `name`: validation of user-chosen names, so that two different names never look the same
 //! - `amount`, `gpu`: exact CPUs, bytes, GPUs, GPU fractions and MIG profiles; no floats
+//! - `checkpoint_name`: the names under which managed checkpoints are read like outputs
 //! - `image`: container image references and digests
 //! - `spec`: the job file and its validation, which reports all problems with their lines
 //! - `state`: the states of jobs, tasks, attempts, assignments and nodes, with their valid

@@ -15,6 +15,7 @@
 //! | `member` | the work of every coordinator: leases, recent events, linearizable reads |
 //! | `leader` | the work of the leader: scheduler, autoscaler, time, failure detection, services |
 //! | `log_replicas`, `bundles` | log replicas, job code and output copies, outside the Raft log |
+//! | `checkpoint_copies`, `batch_copies` | which stored checkpoints and batches are still needed |
 //! | `replication` | keeps enough copies of everything that is stored outside the Raft log |
 //! | `bucket` | checks the cluster's bucket, deletes its garbage, and protects it for backups |
 //! | `sessions` | the control streams of agents, and requests to agents |

@@ -28,6 +28,7 @@
 //! - `retry`: whether a task gets another attempt, and when
 //! - `notice`: the response to a cloud's maintenance and eviction notices (docs/adr/0049)
 //! - `search`: the trials of a hyperparameter search, and early stopping (docs/adr/0073)
+//! - `checkpoints`: managed checkpoints, their copies, and the work of nodes (docs/adr/0088)
 //! - `batch`: the work queue of a batch scoring job (docs/adr/0074)
 //! - `stall`: whether ranks are active, and which differ from the others (docs/adr/0021)
 //! - `provision`: services, managed pools and their machines (docs/adr/0061)

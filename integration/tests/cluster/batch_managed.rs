@@ -161,7 +161,10 @@ fn each_worker_reads_the_files_of_its_own_copy_of_an_input_or_the_code() {
         );
         let job = submit_doubling_job(&cluster, &fields, &hook);
         cluster.yard(&["wait", &job]).run_ok();
-        let expected_row = |number: u64| json!({"item": format!("{directory}/{number}.txt"), "result": 2 * number});
+        let expected_row = |number: u64| {
+            let item = format!("{directory}/{number}.txt");
+            json!({"item": item, "result": 2 * number})
+        };
         assert_eq!(read_output(&cluster, &job, "results.jsonl"), [1, 2, 3, 4].map(expected_row));
     }
 }

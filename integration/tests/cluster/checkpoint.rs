@@ -76,7 +76,7 @@ fn checkpoint_request_writes_the_file_and_signals_only_processes_that_handle_it(
         cluster.yard(&["checkpoint", &job_without_checkpoints.to_string()]).run_expecting(1);
     assert!(
         result
-            .assert_stderr_has(&["checkpoint: { dir: /path }"])
+            .assert_stderr_has(&["checkpoint: {mode: published}"])
             .stderr
             .contains("cannot request a checkpoint on")
     );

@@ -269,7 +269,7 @@ fn each_task_resumes_from_its_own_checkpoint_and_invalid_reports_are_rejected() 
     cluster
         .yard(&["report", "--progress"])
         .run_expecting(exit_code::USAGE)
-        .assert_stderr_has(&["checkpoint: { dir: /path }"]);
+        .assert_stderr_has(&["checkpoint: {mode: published}"]);
     let warns_that_attempts_share_a_dir = |mode: &str| {
         let args = ["submit", "--hold", "--set", "checkpoint.dir=/c", "--set", mode, "--", "true"];
         cluster.yard(&args).run_ok().stderr.contains("all attempts write to /c")

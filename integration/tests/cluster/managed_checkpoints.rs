@@ -139,7 +139,8 @@ fn delete_checkpoint_copies(directory: &Path) {
 fn a_stop_waits_for_the_checkpoint_that_it_requests_and_only_three_are_kept() {
     let cluster = Cluster::start(2);
     let script = r#"step=$((YARD_RESUME_STEP + 1))
-        echo "attempt $YARD_ATTEMPT has" $(cat ${YARD_RESUME_FROM:-/dev/null}) "in $YARD_CHECKPOINT_DIR"
+        state=$(cat ${YARD_RESUME_FROM:-/dev/null})
+        echo "attempt $YARD_ATTEMPT has" $state "in $YARD_CHECKPOINT_DIR"
         until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.02; done
         echo state$step > $YARD_CHECKPOINT_DIR/state-$step
         yard report --checkpoint state-$step --step $step"#;

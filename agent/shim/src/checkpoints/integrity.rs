@@ -171,7 +171,7 @@ impl PicklePrefix {
         let encoded_key = [b"X", &(key.len() as u32).to_le_bytes()[..], key.as_bytes()].concat();
         let offsets: Vec<usize> = occurrence_offsets(&self.bytes, &encoded_key).collect();
         offsets.into_iter().map(move |offset| match &self.bytes[offset + encoded_key.len()..] {
-            // Skip a BINPUT (`q`) or LONG_BINPUT (`r`), which stores the key in pickle's memo table.
+            // Skip a BINPUT (`q`) or LONG_BINPUT (`r`), which stores the key in pickle's memo.
             [b'q', _, rest @ ..] | [b'r', _, _, _, _, rest @ ..] => rest,
             rest => rest,
         })

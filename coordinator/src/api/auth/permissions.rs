@@ -99,6 +99,7 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     // Only agents serve `PeerService`; coordinators do not.
     ("/yard.internal.v1.PeerService/Fetch", Agent),
     ("/yard.internal.v1.PeerService/FetchBlob", Agent),
+    ("/yard.internal.v1.PeerService/FetchCheckpointPart", Agent),
     ("/yard.internal.v1.PeerService/Link", Agent),
     ("/yard.internal.v1.PeerService/Vouch", Agent),
     ("/yard.v1.ClusterService/AddMember", Cluster(Admin)),
