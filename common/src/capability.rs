@@ -111,6 +111,11 @@ capabilities! {
         "batch scoring without batch.output, or with items from an input",
     /// No job requires this capability: any other spare fetches the data when it takes over.
     SPARE_PREFETCH "spare.prefetch" "0.13.0" Always "prefetching on spare nodes",
+
+    /// A job whose manifest has any other extension avoids older agents if it can: they do not read
+    /// UTF-16, or lines that end with CR alone.
+    BATCH_MANIFESTS "batch.manifests" "0.14.0" Always "CSV, TSV, JSON and UTF-16 manifests",
+    BATCH_RETRY "batch.retry" "0.14.0" Always "continuing a batch scoring job",
     PARAMS_VARIABLE "params.variable" "0.14.0" Always "YARD_PARAMS in sweeps and arrays",
     SEARCH_BEST_VALUE "search.best" "0.14.0" Always "searches with rank_by: best",
 }

@@ -79,7 +79,11 @@ impl Encoding {
         match (self, &bytes[..even_len]) {
             (Encoding::Utf8, _) => {
                 let starts_character = |byte: &u8| !(0x80..0xc0).contains(byte);
-                bytes.iter().rposition(starts_character).filter(|len| *len > 0).unwrap_or(bytes.len())
+                bytes
+                    .iter()
+                    .rposition(starts_character)
+                    .filter(|len| *len > 0)
+                    .unwrap_or(bytes.len())
             }
             // These bytes mark the first half of a surrogate pair.
             (Encoding::Utf16LittleEndian, [.., 0xd8..=0xdb])
@@ -140,7 +144,9 @@ fn decode_utf8(bytes: &[u8]) -> Result<Cow<'_, str>, TextDecodeError> {
         escape_invalid_bytes(&[valid_word_prefix, invalid_word_suffix].concat())
     );
     Err(TextDecodeError {
-        line: one_based(with_unix_line_breaks(&String::from_utf8_lossy(valid_prefix)).matches('\n').count()),
+        line: one_based(
+            with_unix_line_breaks(&String::from_utf8_lossy(valid_prefix)).matches('\n').count(),
+        ),
         column: one_based(String::from_utf8_lossy(valid_line_prefix).chars().count()),
         message,
         fix: "save the file as UTF-8",

@@ -1,15 +1,18 @@
 //! The item lists and finished batches of batch scoring jobs without `batch.output`
-//! (docs/adr/0090). They are stored like evacuated outputs. They do not expire, but are deleted
-//! once their job has finished.
+//! (docs/adr/0090). They are stored like evacuated outputs. They are deleted once their job has
+//! merged them. Those of any other finished job are kept for a retry (docs/adr/0094).
 
 use crate::bundles::CopyLabel;
 use crate::member::LocalCoordinator;
 use crate::raft::AppliedEntry;
+use std::collections::BTreeSet;
+use yard_common::id::JobId;
+use yard_common::spec::JobSpec;
 use yard_core::event::Event;
 use yard_core::state::State;
 
 /// Whether a label is that of an item list or a batch whose job has finished or no longer exists.
-pub(crate) fn is_obsolete(state: &State, label: &CopyLabel) -> bool {
+pub(crate) fn is_of_finished_job(state: &State, label: &CopyLabel) -> bool {
     // A job with a later id may exist, and be unknown only because this state is outdated.
     label.is_batch_copy()
         && label.job < state.jobs.next_id()
@@ -35,10 +38,26 @@ pub(crate) async fn delete_obsolete(coordinator: &LocalCoordinator) {
     let deletion = async {
         let mut labels = store.labels_matching(CopyLabel::is_batch_copy).await?;
         let (_, state) = coordinator.raft.state();
-        labels.retain(|label| is_obsolete(&state, label));
+        labels.retain(|label| is_of_finished_job(&state, label));
+        let mut jobs: BTreeSet<JobId> = labels.iter().map(|label| label.job).collect();
+        jobs.retain(|job| !is_kept_for_retry(&state, *job, coordinator.env.wall_ms()));
+        labels.retain(|label| jobs.contains(&label.job));
         store.remove_copies(labels).await
     };
     if let Err(error) = deletion.await {
         tracing::warn!(%error, "cannot delete the batches of finished batch scoring jobs");
     }
+}
+
+/// Whether the batches of a finished job are kept: it has not merged them, and either they have not
+/// expired, or an unfinished job depends on it, as its retry does.
+fn is_kept_for_retry(state: &State, id: JobId, now_wall_ms: u64) -> bool {
+    let Some(job) = state.jobs.get(id).filter(|job| job.batch_results_task().is_none()) else {
+        return false;
+    };
+    let retention_ms = JobSpec::from_json(&job.spec).map_or(0, |spec| spec.logs.keep.ms());
+    let has_expired = job
+        .finished_at
+        .is_some_and(|finished_at| now_wall_ms >= finished_at.wall_ms.saturating_add(retention_ms));
+    !has_expired || state.dependents.range((id, JobId(0))..=(id, JobId(u64::MAX))).next().is_some()
 }

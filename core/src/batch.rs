@@ -32,11 +32,16 @@ impl BatchCopy {
     #[must_use]
     pub fn from_name(name: &str) -> Option<BatchCopy> {
         let (list, suffix) = name.strip_prefix(COPY_NAME_PREFIX)?.split_once('-')?;
-        let batch: Option<u32> = suffix.parse().ok();
         let list_allocation_id = AllocationId(list.parse().ok()?);
-        let valid_suffix = batch.map_or(ITEM_LIST_COPY_SUFFIX.into(), |batch| batch.to_string());
-        let is_valid = list == list_allocation_id.0.to_string() && suffix == valid_suffix;
-        is_valid.then_some(BatchCopy { list_allocation_id, batch })
+        let copy = BatchCopy { list_allocation_id, batch: suffix.parse().ok() };
+        (copy.name() == name).then_some(copy)
+    }
+
+    /// The name that [`BatchCopy::from_name`] parses.
+    #[must_use]
+    pub fn name(self) -> String {
+        let suffix = self.batch.map_or(ITEM_LIST_COPY_SUFFIX.into(), |batch| batch.to_string());
+        format!("{COPY_NAME_PREFIX}{}-{suffix}", self.list_allocation_id.0)
     }
 }
 
@@ -111,7 +116,7 @@ pub struct WorkQueue {
     pub is_merged: bool,
     /// The allocation that wrote the item list; `None` until the items are listed.
     #[n(5)]
-    list_allocation_id: Option<AllocationId>,
+    pub list_allocation_id: Option<AllocationId>,
     /// The first batch that was never granted.
     #[n(6)]
     next_batch: u32,

@@ -223,7 +223,7 @@ impl Worker {
             login: self.login.clone(),
             directory,
             size_bytes,
-            // The coordinators keep the other copies until the job has finished.
+            // The coordinators decide when they delete the other copies.
             expires_at_wall_ms: wall_ms().saturating_add(self.retention_ms),
         })
     }

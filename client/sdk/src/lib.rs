@@ -18,6 +18,7 @@
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
+mod batch_manifest;
 pub mod batchai;
 mod checkpoint_advice;
 mod cluster;

@@ -1,5 +1,6 @@
 //! Submits a finished job again, or those of its tasks that failed.
 
+mod batch;
 mod trials;
 
 use crate::cluster::Cluster;
@@ -28,7 +29,7 @@ use yard_proto::v1;
 pub struct RetryOptions {
     /// A selector of the job, or of some of its tasks.
     pub job: String,
-    /// Whether to repeat only the tasks that failed.
+    /// Whether to repeat only the tasks, or the items of a batch scoring job, that failed.
     pub failed: bool,
     /// Selectors of jobs that must succeed first.
     pub after: Vec<String>,
@@ -62,7 +63,7 @@ pub async fn retry(
     let selected_job = resolve_one(cluster, &options.job).await?;
     let job_id = selected_job.job;
     let response = cluster.client.job(v1::GetJobRequest { job_id }).await?;
-    let job = response.job.unwrap_or_default();
+    let job = response.job.clone().unwrap_or_default();
     check_has_finished(&job, job_id, options)?;
     check_no_hidden_values(&response.spec, &job)?;
     let dependency_ids = resolve_dependencies(cluster, options, &job).await?;
@@ -73,7 +74,9 @@ pub async fn retry(
             trials::select(cluster, (&job, search), &response.spec, &selected_job.tasks, options)
                 .await?
         }
-        None if options.failed => require_failed_tasks(cluster, &job, selected_job.tasks).await?,
+        None if options.failed && response.batch.is_none() => {
+            require_failed_tasks(cluster, &job, selected_job.tasks).await?
+        }
         None => selected_job.tasks,
     };
     // A spec may list only a limited number of ranges, and scattered failures may need more. So
@@ -112,7 +115,11 @@ pub async fn retry(
             job.name
         ));
     }
-    for (spec, range_chunk) in specs?.into_iter().zip(range_chunks) {
+    for (mut spec, range_chunk) in specs?.into_iter().zip(range_chunks) {
+        if response.batch.is_some() {
+            let new_code = new_bundle.as_ref().map(|bundle| &bundle.code);
+            spec = batch::continue_job(cluster, &response, &spec, options, new_code).await?;
+        }
         let submit = |spec: String| {
             let code = response.code.clone();
             submit_retry(cluster, spec, code, new_bundle.as_ref(), &job, range_chunk)
@@ -244,6 +251,8 @@ fn scan_replacement_code(
     }
     let bundle = code::scan(root, &GeneratedFiles::new())?;
     check_python_package_list(&spec, &bundle)?;
+    let manifest_warning = crate::batch_manifest::check(&spec, Some(root), &bundle.generated)?;
+    manifest_warning.into_iter().for_each(|warning| cluster.warn(warning));
     bundle.summary().iter().for_each(|line| cluster.emit_note(line.clone()));
     bundle.warnings.iter().for_each(|line| cluster.warn(line.clone()));
     Ok(Arc::new(bundle))
@@ -371,7 +380,7 @@ fn retry_spec(spec: &str, tasks: &[TaskRange], dependency_ids: &[u64]) -> Result
     }
     let fix_by_job_kind = [
         ("search", "the job is archived, and no longer has its trials; run the whole job again"),
-        ("batch", "submit a job with failed.jsonl as batch.items"),
+        ("batch", "give the job without task indices: its retry scores only the missing items"),
     ];
     if let Some((field, fix)) =
         fix_by_job_kind.iter().find(|(field, _)| !tasks.is_empty() && fields.contains_key(*field))

@@ -49,7 +49,11 @@ where
         resolve_dependencies(&connect().await?, selectors).await?;
     }
     let error = match job.check(&Features::all()) {
-        Ok(prepared) => return Ok(prepared),
+        Ok(mut prepared) => {
+            let PreparedJob { spec, code, generated, warnings, .. } = &mut prepared;
+            warnings.extend(crate::batch_manifest::check(spec, code.as_deref(), generated)?);
+            return Ok(prepared);
+        }
         Err(error) => error,
     };
     let fetch_cluster_features = async { fetch_features(&connect().await.ok()?).await };

@@ -101,7 +101,9 @@ pub struct ManifestReader<R> {
 
 enum Parser {
     /// `has_only_objects` is `None` before the first item.
-    Text { has_only_objects: Option<bool> },
+    Text {
+        has_only_objects: Option<bool>,
+    },
     JsonLines,
     /// The stream is inside of the array.
     JsonArray,

@@ -80,8 +80,9 @@ impl Table {
                        in double quotes";
             return Err(ManifestError::at_line(line, &problem, fix));
         }
-        let lacks_name =
-            |(key, field): (&Option<String>, &Field)| key.is_none() && !field.text.trim().is_empty();
+        let lacks_name = |(key, field): (&Option<String>, &Field)| {
+            key.is_none() && !field.text.trim().is_empty()
+        };
         let Some(index) = self.keys.iter().zip(fields).position(lacks_name) else { return Ok(()) };
         let problem = format!("column {} has no name, but has a value in line {line}", index + 1);
         let fix = "name the column, or leave it out; in pandas: to_csv(..., index=False)";

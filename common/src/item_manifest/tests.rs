@@ -90,11 +90,8 @@ fn probable_mistakes_get_a_warning() {
 fn characters_and_line_breaks_may_span_chunks() {
     // The text `😀\r\n` starts this many bytes before the end of the first chunk.
     for (is_utf16, distance) in [(false, 2), (false, 5), (false, 6), (true, 2), (true, 6)] {
-        let padding_len = if is_utf16 {
-            (CHUNK_BYTES - distance) / 2 - 1
-        } else {
-            CHUNK_BYTES - distance
-        };
+        let padding_len =
+            if is_utf16 { (CHUNK_BYTES - distance) / 2 - 1 } else { CHUNK_BYTES - distance };
         let padding_line = format!("{}\n", " ".repeat(padding_len / 4 - 1));
         let text = format!("{}{}😀\r\nx", padding_line.repeat(4), " ".repeat(padding_len % 4));
         let bytes = if is_utf16 { encode_utf16(&text, u16::to_le_bytes) } else { text.into() };

@@ -127,7 +127,9 @@ impl<R: Read> TextStream<R> {
             ManifestError::at_line(line, problem, ENCODING_FIX)
         };
         let chunk = self.encoding.decode(&bytes).map_err(|error| match error {
-            TextDecodeError { line: 0, message, fix, .. } => ManifestError { problem: message, fix },
+            TextDecodeError { line: 0, message, fix, .. } => {
+                ManifestError { problem: message, fix }
+            }
             TextDecodeError { line, message, .. } => error_after(line - 1, &message),
         })?;
         let without_line_feed = chunk.strip_prefix('\n').filter(|_| self.follows_carriage_return);

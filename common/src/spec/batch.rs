@@ -13,6 +13,8 @@ use super::time::DurationMs;
 use super::tree::Node;
 use super::walk::{JsonDetail, MapView, SpecValue, Walk};
 use crate::ErrorCode;
+use crate::id::JobId;
+use crate::item_manifest::lowercase_extension;
 use crate::limits::{BATCH_SIZE_MAX, BATCH_WORKERS_MAX, SPEC_ENTRIES_MAX};
 
 /// The variable with the directory of the job's uploaded code.
@@ -22,8 +24,8 @@ const CODE_VARIABLE: &str = "YARD_CODE_DIR";
 record! {
     /// The items of a batch scoring job, its workers, and the directory for its results.
     pub struct Batch check check_batch {
-        /// Directory, glob pattern, or manifest file with one item per line. A relative path
-        /// starts at the working directory, and `$YARD_INPUT_<ID>/...` at that input.
+        /// Directory, glob pattern, or manifest file (text, JSON Lines, JSON, CSV or TSV). A
+        /// relative path starts at the working directory, and `$YARD_INPUT_<ID>/...` at that input.
         items: Word,
         /// Directory for `results.jsonl` and `failed.jsonl`, which all workers must share. A
         /// relative path starts at the submission directory. The default is no directory: the
@@ -38,6 +40,12 @@ record! {
         retries: Count<0, 10> = Count::constant(2),
         /// Time limit for the command's reply to one batch, including the command's startup.
         timeout: DurationMs = DurationMs::minutes(30),
+        /// Earlier jobs whose results are kept instead of scoring their items again, newest first.
+        /// `yard retry` sets this.
+        from: Vec<JobId> = Vec::new(),
+        /// Whether the items that failed in the jobs of `from` are scored again. `yard retry
+        /// --failed` sets this.
+        rescore_failed: bool = false,
     }
 }
 
@@ -51,6 +59,27 @@ impl Batch {
     #[must_use]
     pub fn is_managed(&self) -> bool {
         self.output.as_str() == Batch::MANAGED_OUTPUT
+    }
+
+    /// Whether the job sets a field that continues earlier jobs.
+    #[must_use]
+    pub fn is_continuation(&self) -> bool {
+        !self.from.is_empty() || self.rescore_failed
+    }
+
+    /// Whether `items` may be a manifest: it is not written as a pattern or as a directory.
+    #[must_use]
+    pub fn may_have_manifest(&self) -> bool {
+        let items = self.items.as_str();
+        !items.contains(['*', '?', '[']) && !items.ends_with('/')
+    }
+
+    /// Whether `items` has an extension that agents before 0.14.0 reject, or read as plain text.
+    #[must_use]
+    pub fn has_newer_manifest_format(&self) -> bool {
+        let extension = lowercase_extension(self.items.as_str());
+        self.may_have_manifest()
+            && ["csv", "tsv", "tab", "json", "jl", "jsonlines"].contains(&extension.as_str())
     }
 
     /// If `items` begins with the variable of an input or of the code, returns the variable's name

@@ -175,7 +175,7 @@ pub(super) fn derive_usage(state: &State, item: &Item) -> Option<ItemUsage> {
             (*job, *id >= state.allocations.next_id() || state.allocations.get(*id).is_some())
         }
         Item::Output(label) if checkpoint_copies::is_dropped(state, label) => return None,
-        Item::Output(label) if batch_copies::is_obsolete(state, label) => return None,
+        Item::Output(label) if batch_copies::is_of_finished_job(state, label) => return None,
         Item::Output(label) => (label.job, is_running(state, label.job, label.task, label.attempt)),
         Item::Log(stream) => {
             (stream.job, is_running(state, stream.job, stream.task, stream.attempt))

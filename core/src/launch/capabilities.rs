@@ -5,6 +5,7 @@ use super::data::{DataSources, MountSpec, compile_mounts};
 use crate::command::capability;
 use yard_common::image::{Format, Reference};
 use yard_common::spec::JobSpec;
+use yard_common::spec::batch::Batch;
 use yard_common::spec::policy::{Checkpoint, CheckpointMode};
 use yard_common::spec::python::{PackageFileFormat, Python};
 use yard_common::spec::run::Command;
@@ -30,8 +31,8 @@ pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>)
     let is_workdir_output = |output: &Output| matches!(output, Output::Workdir(_));
     let outputs = &spec.outputs.0;
     let has_managed_checkpoints = spec.checkpoint.as_ref().is_some_and(Checkpoint::is_managed);
-    let has_items_variable =
-        spec.batch.as_ref().is_some_and(|batch| batch.split_items_variable().is_some());
+    let batch = spec.batch.as_ref();
+    let has_items_variable = batch.is_some_and(|batch| batch.split_items_variable().is_some());
     // Each rule has a condition, and the capability that it requires.
     let rules = [
         (image.is_some(), capability::IMAGE),
@@ -58,6 +59,8 @@ pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>)
         ),
         (spec.batch.is_some(), capability::BATCH),
         (spec.has_managed_batch() || has_items_variable, capability::MANAGED_BATCH),
+        (batch.is_some_and(Batch::has_newer_manifest_format), capability::BATCH_MANIFESTS),
+        (batch.is_some_and(Batch::is_continuation), capability::BATCH_RETRY),
         (!spec.inputs.is_empty(), capability::INPUTS),
         (spec.inputs.values().any(|input| input.job.is_some()), capability::JOB_INPUTS),
         (

@@ -59,7 +59,7 @@ pub use port::{RENDEZVOUS_PORTS, default_port};
 pub(crate) use remote_and_pool_volumes::paths_overlap;
 pub(crate) use remote_and_pool_volumes::reachability_capabilities;
 pub use remote_and_pool_volumes::{is_disjoint_from_job_mounts, pool_volumes, with_pool_volumes};
-pub use search_and_batch::{TrialSpec, WorkerSpec, with_trial_parameters};
+pub use search_and_batch::{BatchContinuation, TrialSpec, WorkerSpec, with_trial_parameters};
 pub use shared_temp::SHARED_TEMP_VARIABLE;
 pub(crate) use shared_temp::needs_shared_directory;
 pub use spec::{

@@ -3,6 +3,7 @@
 use super::spec::{Argument, LaunchSpec, Variable};
 use crate::search::{Objective, SearchPolicy};
 use minicbor::{Decode, Encode};
+use yard_common::id::JobId;
 use yard_common::spec::JobSpec;
 use yard_common::spec::batch::Batch;
 use yard_common::spec::parameter::{PARAMS_VARIABLE, params_variable_value};
@@ -39,6 +40,20 @@ pub struct WorkerSpec {
     /// How long the job's program may take to answer one request of the worker.
     #[n(4)]
     pub timeout_ms: u64,
+    /// Present if the job continues earlier jobs.
+    #[n(5)]
+    pub continuation: Option<BatchContinuation>,
+}
+
+/// The earlier results that a batch scoring job keeps (docs/adr/0094).
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct BatchContinuation {
+    /// The jobs that have the results, newest first.
+    #[n(0)]
+    pub earlier_jobs: Vec<JobId>,
+    /// Whether the items that failed in those jobs are scored again.
+    #[n(1)]
+    pub rescores_failed_items: bool,
 }
 
 impl WorkerSpec {
@@ -74,6 +89,10 @@ pub(super) fn worker_spec(batch: &Batch) -> Box<WorkerSpec> {
         batch_size: batch.size.get(),
         retries_per_item: batch.retries.get(),
         timeout_ms: batch.timeout.ms(),
+        continuation: (!batch.from.is_empty()).then(|| BatchContinuation {
+            earlier_jobs: batch.from.clone(),
+            rescores_failed_items: batch.rescore_failed,
+        }),
     })
 }
 

@@ -3,7 +3,7 @@
 
 use super::Sandbox;
 use std::path::PathBuf;
-use yard_agent_base::helper::batch::MANAGED_FLAG;
+use yard_agent_base::helper::batch::{FROM_FLAG, MANAGED_FLAG};
 use yard_agent_base::shim_dir::{BATCH_OUTBOX_DIR, BATCH_STORAGE_SOCKET, WORK_SOCKET};
 use yard_common::spec::batch::Batch;
 
@@ -28,6 +28,11 @@ impl Sandbox {
                 to_argument(self.shim_dir.join(BATCH_OUTBOX_DIR)),
                 to_argument(results_dir.expect("the directory of each output has been created")),
             ]);
+        }
+        if let Some(continuation) = &worker.continuation {
+            let jobs: Vec<_> = continuation.earlier_jobs.iter().map(ToString::to_string).collect();
+            let rescores_failed_items = continuation.rescores_failed_items.to_string();
+            arguments.extend([FROM_FLAG.into(), jobs.join(","), rescores_failed_items]);
         }
         let local_store_dir = || self.scratch_dir.join(LOCAL_STORE_DIR);
         arguments.extend([

@@ -502,7 +502,7 @@ pub struct RetryArgs {
     /// Finished job or array tasks, e.g. 812, last or '812[3,7]'
     #[arg(value_name = "JOB")]
     pub job: String,
-    /// Resubmit only the failed tasks of an array, sweep or search
+    /// Repeat only the failed tasks of an array, sweep or search, or the failed batch items
     #[arg(long)]
     pub failed: bool,
     /// Upload this directory and run it instead of the job's original code

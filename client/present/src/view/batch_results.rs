@@ -65,16 +65,9 @@ impl ResultsLocation {
         self.file("results.jsonl").unwrap_or_else(|| reason.into())
     }
 
-    /// Where the finished batches of a job are, if it finished without merging them.
-    pub(super) fn finished_batches(&self, job_id: u64) -> String {
-        match self {
-            ResultsLocation::Directory(directory) => {
-                format!("finished batches are in {directory}.yard-{job_id}")
-            }
-            ResultsLocation::Output(_)
-            | ResultsLocation::Expired
-            | ResultsLocation::DeletedWithVms => "the finished batches were deleted".into(),
-        }
+    /// Whether the job's results, merged or not, still exist.
+    pub(super) fn exists(&self) -> bool {
+        matches!(self, ResultsLocation::Output(_) | ResultsLocation::Directory(_))
     }
 }
 

@@ -63,9 +63,20 @@ pub fn warnings(response: &GetJobResponse) -> Vec<String> {
     let location = ResultsLocation::of(response);
     let failure_location = location.file("failed.jsonl").filter(|_| batch.merged);
     let failure_location = failure_location.unwrap_or_else(|| "the workers' logs".into());
+    let failed_items_advice = if job.ended.is_some() && location.exists() {
+        format!("; to score the failed items again: yard retry {} --failed", job.id)
+    } else {
+        String::new()
+    };
+    let unmerged_advice = if location.exists() {
+        format!("the finished items are kept; to score only the others: yard retry {}", job.id)
+    } else {
+        "the finished items were deleted, so a retry scores them again".into()
+    };
     let possible_warnings = [
         (batch.failed > 0).then(|| {
-            format!("{} failed; see {failure_location}", text::count(batch.failed.into(), "item"))
+            let items = text::count(batch.failed.into(), "item");
+            format!("{items} failed; see {failure_location}{failed_items_advice}")
         }),
         (failed_worker_count > 0).then(|| {
             format!(
@@ -75,7 +86,7 @@ pub fn warnings(response: &GetJobResponse) -> Vec<String> {
             )
         }),
         (job.ended.is_some() && !batch.merged && batch.done > 0)
-            .then(|| format!("the results were not merged; {}", location.finished_batches(job.id))),
+            .then(|| format!("the results were not merged: {unmerged_advice}")),
     ];
     possible_warnings.into_iter().flatten().collect()
 }
@@ -87,11 +98,20 @@ pub(super) fn describe(response: &GetJobResponse) -> String {
         lines.extend(search::leaderboard(status).lines().map(String::from));
         "search"
     } else if response.batch.is_some() {
+        lines.extend(earlier_jobs_line(response));
         "batch"
     } else {
         return String::new();
     };
     text::sanitize(&format!("{title}\n  {}\n", lines.join("\n  ")))
+}
+
+/// A line that names the jobs whose results a batch scoring job keeps.
+fn earlier_jobs_line(response: &GetJobResponse) -> Option<String> {
+    let spec = JobSpec::from_json(&response.spec).ok()?;
+    let jobs: Vec<String> =
+        spec.batch.as_ref()?.from.iter().map(|id| format!("job {id}")).collect();
+    (!jobs.is_empty()).then(|| format!("keeps the results of {}", jobs.join(", ")))
 }
 
 fn failure_limit_warning(response: &GetJobResponse) -> Option<String> {

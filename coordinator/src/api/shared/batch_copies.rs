@@ -1,20 +1,27 @@
 //! Authorizes workers to store and read the intermediate data of their batch scoring job, and
 //! serves that data (docs/adr/0090).
 //!
-//! **Invariant.** A node has access to a job's copies only while it runs one of the job's workers.
+//! **Invariant.** A node has access to a job's copies only while it runs one of the job's workers,
+//! or of a job that names it in `batch.from`.
 
 use super::refusal::Refusal;
 use super::stored_files::StoredPath;
 use crate::api::Api;
 use crate::bundles::CopyLabel;
 use crate::sessions::ResponseStream;
+use futures_util::stream;
 use tonic::Code;
 use yard_common::id::{JobId, LogIndex, NodeId, PrincipalId, TaskId};
+use yard_common::spec::JobSpec;
 use yard_common::spec::batch::Batch;
 use yard_core::batch::BatchCopy;
-use yard_core::state::State;
+use yard_core::state::{Job, State};
 use yard_proto::internal::ReadBatchCopyRequest;
 use yard_proto::v1;
+
+/// The start of the name by which a worker reads a copy of an earlier job: `.from-JOB-items`,
+/// `.from-JOB-BATCH` or `.from-JOB-results`.
+const EARLIER_COPY_PREFIX: &str = ".from-";
 
 impl Api {
     /// Streams a file of a copy, from any coordinator that has it.
@@ -24,12 +31,56 @@ impl Api {
         request: ReadBatchCopyRequest,
     ) -> Result<ResponseStream<v1::ReadFileResponse>, Refusal> {
         let worker = TaskId { job: JobId(request.job_id), index: request.task_index };
+        if let Some(name) = request.name.strip_prefix(EARLIER_COPY_PREFIX) {
+            return self.read_file_of_earlier_job(node, worker, name, request.path).await;
+        }
         self.authorize_batch_copy(node, worker, &request.name).await?;
-        let label = CopyLabel::of_batch_copy(worker.job, request.name);
+        self.read_whole_file(&CopyLabel::of_batch_copy(worker.job, request.name), request.path)
+            .await
+    }
+
+    /// Streams a file of the copy `JOB-PART` of a job that the worker's job continues. A missing
+    /// copy is normal here, so it is an empty stream: after an error, the agent would reconnect.
+    async fn read_file_of_earlier_job(
+        &self,
+        node: NodeId,
+        worker: TaskId,
+        name: &str,
+        path: String,
+    ) -> Result<ResponseStream<v1::ReadFileResponse>, Refusal> {
+        let state = self.fresh_state(LogIndex(0)).await?;
+        let (earlier_id, part) = name.split_once('-').unwrap_or_default();
+        let earlier_id = earlier_id.parse().ok().map(JobId);
+        let earlier_id = earlier_id.filter(|id| is_continued_by(&state, *id, node, worker));
+        let earlier_id = earlier_id.ok_or_else(no_worker_refusal)?;
+        let label = state.jobs.get(earlier_id).and_then(|job| self.label_of(earlier_id, job, part));
+        let Some(label) = label else { return Ok(Box::pin(stream::empty())) };
+        // The only errors at this point mean that no reachable coordinator has the file.
+        Ok(self.read_whole_file(&label, path).await.unwrap_or_else(|_| Box::pin(stream::empty())))
+    }
+
+    /// The label of a job's merged results, of one of its batches, or else of its item list.
+    fn label_of(&self, id: JobId, job: &Job, part: &str) -> Option<CopyLabel> {
+        if part != Batch::RESULTS_OUTPUT {
+            let list_allocation_id = job.work_queue.as_ref()?.list_allocation_id?;
+            let copy = BatchCopy { list_allocation_id, batch: part.parse().ok() };
+            return Some(CopyLabel::of_batch_copy(id, copy.name()));
+        }
+        let task = job.batch_results_task()?;
+        let attempt = job.tasks.get(task)?.attempt;
+        let (_, record) = self.attempts.find_attempt(id, task, attempt)?;
+        let (node, _) = *record.assignments.first()?;
+        Some(CopyLabel { job: id, task, attempt, node, name: part.into() })
+    }
+
+    async fn read_whole_file(
+        &self,
+        label: &CopyLabel,
+        path: String,
+    ) -> Result<ResponseStream<v1::ReadFileResponse>, Refusal> {
         let offset = 0;
         let len_of_whole_file = 0;
-        let path = StoredPath::in_copy(&label, request.path);
-        self.read_stored_file(&path, offset, len_of_whole_file).await
+        self.read_stored_file(&StoredPath::in_copy(label, path), offset, len_of_whole_file).await
     }
 
     /// Checks that a worker on `node` may use the copy `name`, and returns the owner of its job.
@@ -41,10 +92,7 @@ impl Api {
     ) -> Result<PrincipalId, Refusal> {
         // An outdated state may not have the grant that the worker has already received.
         let state = self.fresh_state(LogIndex(0)).await?;
-        owner_if_authorized(&state, node, worker, name).ok_or_else(|| {
-            let message = "the node runs no worker that needs this data";
-            Refusal::without_error_code(Code::FailedPrecondition, message)
-        })
+        owner_if_authorized(&state, node, worker, name).ok_or_else(no_worker_refusal)
     }
 }
 
@@ -61,9 +109,27 @@ fn owner_if_authorized(
     worker: TaskId,
     name: &str,
 ) -> Option<PrincipalId> {
+    let job = job_if_on_node(state, node, worker)?;
+    let copy = BatchCopy::from_name(name)?;
+    job.work_queue.as_ref()?.may_use_copy(worker.index, copy).then_some(job.owner)
+}
+
+/// Whether a worker runs on `node`, and its job names `earlier_id` in `batch.from`. Submission has
+/// checked that the job's owner may read those results.
+fn is_continued_by(state: &State, earlier_id: JobId, node: NodeId, worker: TaskId) -> bool {
+    let spec =
+        job_if_on_node(state, node, worker).and_then(|job| JobSpec::from_json(&job.spec).ok());
+    let batch = spec.as_ref().and_then(|spec| spec.batch.as_ref());
+    batch.is_some_and(|batch| batch.is_managed() && batch.from.contains(&earlier_id))
+}
+
+fn job_if_on_node(state: &State, node: NodeId, worker: TaskId) -> Option<&Job> {
     let job = state.jobs.get(worker.job)?;
     let allocation = job.tasks.get(worker.index)?.phase.allocation()?;
-    let is_authorized = state.nodes.get(node)?.allocations.contains(&allocation)
-        && job.work_queue.as_ref()?.may_use_copy(worker.index, BatchCopy::from_name(name)?);
-    is_authorized.then_some(job.owner)
+    state.nodes.get(node)?.allocations.contains(&allocation).then_some(job)
+}
+
+fn no_worker_refusal() -> Refusal {
+    let message = "the node runs no worker that needs this data";
+    Refusal::without_error_code(Code::FailedPrecondition, message)
 }

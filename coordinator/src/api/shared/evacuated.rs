@@ -103,8 +103,8 @@ impl Api {
         Ok(PutOutputResponse { is_stored: true, ..Default::default() })
     }
 
-    /// Admits the item list or a finished batch of a batch scoring job. It is kept until the job
-    /// has finished.
+    /// Admits the item list or a finished batch of a batch scoring job. It has no expiry:
+    /// `batch_copies` deletes it.
     async fn admit_batch_copy(
         &self,
         label: CopyLabel,

@@ -6,6 +6,8 @@
 //! | `put NAME BYTES` | store the outbox, or the output `results`, as the copy `NAME` |
 //! | `get NAME FILE` | send a file of a copy, as lines `data BYTES`, each followed by its bytes |
 //!
+//! A `get` can also name a copy of a job in `batch.from`. If that is missing, the file is empty.
+//!
 //! The last line of a reply is `ok`, or else `full`, `missing` or `error`, followed by the cause.
 
 use super::super::call::connect;
@@ -54,7 +56,7 @@ impl AgentClient {
         self.retry("fetch the list of items", || self.download(name, file, path))
     }
 
-    /// Downloads the file of a batch. Returns whether a coordinator has it.
+    /// Downloads a file of results. Returns whether a coordinator has it.
     pub(super) fn get_batch_file(&self, name: &str, file: &str, path: &Path) -> io::Result<bool> {
         self.retry("fetch a finished batch", || match self.download(name, file, path) {
             Err(Failure::Missing(_)) => Ok(false),
@@ -83,7 +85,7 @@ impl AgentClient {
                 Err(Failure::Local(error)) => return Err(error),
                 Err(Failure::Full(cause)) => {
                     let fix = "free space with `yard rm`, or submit the job with batch.output; \
-                               `yard suspend` keeps the finished batches meanwhile";
+                               the finished batches are kept for `yard retry`";
                     (format!("{cause}; {fix}"), self.timeout, Duration::ZERO)
                 }
                 Err(Failure::Missing(cause)) => (cause, self.timeout, OUTAGE_WARNING_DELAY),

@@ -3,10 +3,11 @@
 //! The worker has its own copy of the item list, in a local [`BatchStore`]. The unit of work is a
 //! *stored batch*: one batch, or several consecutive ones if the job has very many.
 //!
-//! **Invariant:** a unit of work is reported as complete only after its data is stored.
+//! **Invariant:** a unit of work is reported as complete only after its data is stored, by this job
+//! or by one that it continues.
 
 use super::agent_client::AgentClient;
-use super::scorer::ItemOutcome;
+use super::earlier_results::ScoredBatch;
 use super::store::{BatchStore, count_failures, write_failed_items, write_outcomes};
 use super::{error_context, log_to_stderr};
 use std::fs::{self, File};
@@ -19,12 +20,12 @@ const STORED_BATCHES_MAX: u32 = 10_000;
 /// The files of the item list. The last one shows that a download is complete.
 const LIST_FILES: [&str; 2] = ["items", "index"];
 /// The only file in the copy of a stored batch.
-const BATCH_FILE: &str = "results";
+pub(super) const BATCH_FILE: &str = "results";
 /// The name of the job's output.
-const RESULTS_OUTPUT: &str = "results";
+pub(super) const RESULTS_OUTPUT: &str = "results";
 
 /// Scores the batch with this number.
-pub(super) type ScoreFn<'a> = dyn FnMut(u32) -> io::Result<Vec<ItemOutcome>> + 'a;
+pub(super) type ScoreFn<'a> = dyn FnMut(u32) -> io::Result<ScoredBatch> + 'a;
 
 /// The paths through which the worker exchanges data with the agent.
 pub(super) struct ManagedPaths {
@@ -40,6 +41,14 @@ pub(super) struct ManagedStore<'a> {
     pub(super) paths: &'a ManagedPaths,
     pub(super) local_store: &'a BatchStore,
     pub(super) list_id: &'a str,
+}
+
+/// What was written for a stored batch.
+#[derive(Default)]
+struct StoredBatchSummary {
+    failed_count: u32,
+    /// Whether the program has scored any item. If not, earlier jobs have all the results.
+    has_new_outcomes: bool,
 }
 
 /// The number of items per stored batch, which is a multiple of `batch_size`.
@@ -77,10 +86,13 @@ impl ManagedStore<'_> {
     ) -> io::Result<u32> {
         let item_count = self.fetch_item_list()?;
         let path = self.paths.outbox.join(BATCH_FILE);
-        let failed_count = self.score_to_file(stored_batch, item_count, &path, score_batch)?;
-        let size_bytes = fs::metadata(&path)?.len();
-        self.agent.put(&self.copy_name(stored_batch), size_bytes, "a finished batch")?;
-        Ok(failed_count)
+        let summary = self.score_to_file(stored_batch, item_count, &path, score_batch)?;
+        // A second copy of earlier results would count against the quota again with each retry.
+        if summary.has_new_outcomes {
+            let size_bytes = fs::metadata(&path)?.len();
+            self.agent.put(&self.copy_name(stored_batch), size_bytes, "a finished batch")?;
+        }
+        Ok(summary.failed_count)
     }
 
     /// Merges the stored batches into the output `results`, and stores that. A batch that no
@@ -96,10 +108,13 @@ impl ManagedStore<'_> {
             File::create(&partial_path).map_err(error_context("write", &partial_path))?;
         for stored_batch in 0..stored_batch_count {
             if !self.agent.get_batch_file(&self.copy_name(stored_batch), BATCH_FILE, &batch_path)? {
-                log_to_stderr(format_args!(
-                    "scoring batch {stored_batch} again: no coordinator has its results"
-                ));
-                self.score_to_file(stored_batch, item_count, &batch_path, score_batch)?;
+                let summary =
+                    self.score_to_file(stored_batch, item_count, &batch_path, score_batch)?;
+                if summary.has_new_outcomes {
+                    log_to_stderr(format_args!(
+                        "scored batch {stored_batch} again: no coordinator has its results"
+                    ));
+                }
             }
             io::copy(&mut File::open(&batch_path)?, &mut partial_file)
                 .map_err(error_context("write", &partial_path))?;
@@ -125,22 +140,23 @@ impl ManagedStore<'_> {
         self.local_store.read_item_count()
     }
 
-    /// Writes the result lines of a stored batch to `path`. Returns the number of failed items.
+    /// Writes the result lines of a stored batch to `path`.
     fn score_to_file(
         &self,
         stored_batch: u32,
         item_count: u32,
         path: &Path,
         score_batch: &mut ScoreFn<'_>,
-    ) -> io::Result<u32> {
+    ) -> io::Result<StoredBatchSummary> {
         write_file(path, |file| {
-            let mut failed_count = 0;
+            let mut summary = StoredBatchSummary::default();
             for batch in batches_of(stored_batch, item_count, self.local_store.batch_size) {
-                let outcomes = score_batch(batch)?;
+                let ScoredBatch { outcomes, has_new_outcomes } = score_batch(batch)?;
                 write_outcomes(file, &outcomes)?;
-                failed_count += count_failures(&outcomes);
+                summary.failed_count += count_failures(&outcomes);
+                summary.has_new_outcomes |= has_new_outcomes;
             }
-            Ok(failed_count)
+            Ok(summary)
         })
     }
 

@@ -6,6 +6,7 @@
 //! one.
 
 mod agent_client;
+mod earlier_results;
 mod glob;
 mod items;
 mod managed;
@@ -18,6 +19,7 @@ mod variables;
 
 use super::call::connect;
 use agent_client::AgentClient;
+use earlier_results::{Continuation, EarlierResults, Location};
 use managed::{ManagedPaths, ManagedStore, ScoreFn};
 use program::Program;
 use scorer::Scorer;
@@ -33,11 +35,14 @@ use yard_common::item_manifest::{excerpt, json};
 
 /// The first argument if the cluster stores the results. The fields of `ManagedPaths` follow it.
 pub const MANAGED_FLAG: &str = "--managed";
+/// The next argument if the job continues earlier jobs. The fields of `Continuation` follow it.
+pub const FROM_FLAG: &str = "--from";
 
 /// The arguments that the shim passes, in this order. The command follows them.
 struct Settings {
     /// Present if the cluster stores the results. `output_dir` is then private to this worker.
     managed_paths: Option<ManagedPaths>,
+    continuation: Continuation,
     shim_socket: PathBuf,
     job_id: u64,
     /// The job's `batch.items`: a directory, a glob pattern or a manifest.
@@ -69,8 +74,18 @@ fn parse_settings(arguments: &mut Peekable<impl Iterator<Item = String>>) -> io:
             results_dir: parse_shim_value(arguments.next())?,
         });
     }
+    let mut continuation = Continuation::default();
+    if arguments.next_if(|argument| argument == FROM_FLAG).is_some() {
+        let jobs: String = parse_shim_value(arguments.next())?;
+        let job_ids = jobs.split(',').map(|id| parse_shim_value(Some(id.into())));
+        continuation = Continuation {
+            earlier_jobs: job_ids.collect::<io::Result<_>>()?,
+            rescores_failed_items: parse_shim_value(arguments.next())?,
+        };
+    }
     Ok(Settings {
         managed_paths,
+        continuation,
         shim_socket: parse_shim_value(arguments.next())?,
         job_id: parse_shim_value(arguments.next())?,
         items_source: parse_shim_value(arguments.next())?,
@@ -99,11 +114,17 @@ fn run_worker(settings: &Settings, command: Vec<String>) -> io::Result<()> {
     let shim = connect(&settings.shim_socket)?;
     let mut shim_lines = BufReader::new(&shim).lines();
     // Start the program first, so that it loads its model while the items are listed.
-    let mut program = Program::start(command, settings.reply_timeout)?;
-    let variables = PathVariables::from_environment();
-    let mut scorer = Scorer::new(settings.item_retries, |items: &[String]| {
-        program.score(&Vec::from_iter(items.iter().map(|item| variables.expand_item(item))))
-    });
+    let program = Program::start(command, settings.reply_timeout)?;
+    let mut scorer = Scorer::new(settings.item_retries, program);
+    let agent_client = |paths: &ManagedPaths| AgentClient {
+        socket: paths.agent_socket.clone(),
+        timeout: settings.reply_timeout,
+    };
+    let location = match &settings.managed_paths {
+        Some(paths) => Location::Coordinators(agent_client(paths)),
+        None => Location::OutputDirectory,
+    };
+    let mut earlier_results = EarlierResults::new(&settings.continuation, location);
     let mut totals = Totals::default();
     let mut has_warned_of_nan_or_infinity = false;
     loop {
@@ -115,11 +136,15 @@ fn run_worker(settings: &Settings, command: Vec<String>) -> io::Result<()> {
         if unit == "exit" {
             break;
         }
-        let store =
+        let mut store =
             BatchStore::new(&settings.output_dir, settings.job_id, list_id, settings.batch_size);
+        store.earlier_jobs.clone_from(&settings.continuation.earlier_jobs);
         let mut score_batch = |batch: u32| -> io::Result<_> {
-            let outcomes = scorer.score(&store.batch_items(batch)?, &|| store.sample_items())?;
-            let mut successful_results = outcomes.iter().flat_map(|outcome| &outcome.result);
+            let scored_batch = earlier_results.complete_batch(&store, batch, &mut |items| {
+                scorer.score(items, &|| store.sample_items())
+            })?;
+            let mut successful_results =
+                scored_batch.outcomes.iter().flat_map(|outcome| &outcome.result);
             if !has_warned_of_nan_or_infinity
                 && successful_results.any(|result| json::has_non_finite(result))
             {
@@ -128,20 +153,19 @@ fn run_worker(settings: &Settings, command: Vec<String>) -> io::Result<()> {
                     "batch: some results contain NaN or Infinity, which strict JSON parsers reject",
                 );
             }
-            Ok(outcomes)
+            Ok(scored_batch)
         };
         let source = &settings.items_source;
         match &settings.managed_paths {
             Some(paths) => {
-                let socket = paths.agent_socket.clone();
-                let agent = AgentClient { socket, timeout: settings.reply_timeout };
+                let agent = agent_client(paths);
                 let store = ManagedStore { agent, paths, local_store: &store, list_id };
                 run_managed_unit(unit, source, &store, &mut score_batch, &mut totals)?;
             }
             None => run_shared_unit(unit, source, &store, &mut score_batch, &mut totals)?,
         }
     }
-    program.finish();
+    scorer.program.finish();
     Ok(())
 }
 
@@ -161,7 +185,7 @@ fn run_shared_unit(
     score_batch: &mut ScoreFn<'_>,
     totals: &mut Totals,
 ) -> io::Result<()> {
-    let mut score_and_save = |batch| store.save_batch(batch, &score_batch(batch)?);
+    let mut score_and_save = |batch| store.save_batch(batch, &score_batch(batch)?.outcomes);
     match unit {
         "list" => totals.listed_count = store.write_item_list(source)?,
         "merge" => totals.failed_count = store.merge(&mut score_and_save)?,

@@ -1,7 +1,9 @@
 //! Runs the command of a batch scoring job, called the *program* here. The program receives each
 //! request, the items to score, as one line on stdin, and replies with one line on stdout. It is
-//! restarted after a crash or a timeout.
+//! restarted after a crash or a timeout, and when it has stopped working.
 
+use super::scorer::ScoringProgram;
+use super::variables::PathVariables;
 use super::{error_context, excerpt, io_error, json, log_to_stderr, report_warning};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::process::CommandExt;
@@ -31,6 +33,7 @@ pub(super) struct Program {
     /// The id of the last request. A reply must repeat it, so that a stray reply is not paired with
     /// the wrong items.
     last_request_id: u64,
+    variables: PathVariables,
     /// `None` after a crash or a timeout, until the next request restarts the program.
     process: Option<Process>,
 }
@@ -43,6 +46,7 @@ struct Process {
     request_tx: Option<Sender<String>>,
     /// Each reply, with the request id that it names.
     reply_rx: Receiver<io::Result<(String, Reply)>>,
+    has_replied: bool,
 }
 
 impl Program {
@@ -52,17 +56,36 @@ impl Program {
             command,
             reply_timeout,
             last_request_id: 0,
+            variables: PathVariables::from_environment(),
         })
     }
 
-    /// Sends items to the program, and waits for its reply. A crash or a timeout yields a failed
-    /// reply; an I/O error means that the program cannot start or violates the protocol.
-    pub(super) fn score(&mut self, items: &[String]) -> io::Result<Reply> {
+    /// Closes the program's stdin, and waits for its exit and its last output. Kills the program,
+    /// by dropping it, if it does not exit within `EXIT_TIMEOUT`.
+    pub(super) fn finish(self) {
+        let started_at = Instant::now();
+        let Some(mut process) = self.process else { return };
+        process.request_tx = None;
+        while matches!(process.child.try_wait(), Ok(None)) {
+            if started_at.elapsed() >= EXIT_TIMEOUT {
+                return log_to_stderr(
+                    "killing the program, which has not exited 30 s after the end of its input",
+                );
+            }
+            thread::sleep(POLL_INTERVAL);
+        }
+        let _ = process.reply_rx.recv_timeout(DRAIN_TIMEOUT);
+    }
+}
+
+impl ScoringProgram for Program {
+    fn score(&mut self, items: &[String]) -> io::Result<Reply> {
         let mut process = match self.process.take() {
             Some(process) => process,
             None => Process::start(&self.command)?,
         };
         self.last_request_id += 1;
+        let items = Vec::from_iter(items.iter().map(|item| self.variables.expand_item(item)));
         let request =
             format!("{{\"id\":{},\"items\":[{}]}}\n", self.last_request_id, items.join(","));
         let _ = process.request_tx.as_ref().map(|request_tx| request_tx.send(request));
@@ -108,6 +131,7 @@ impl Program {
             );
             return Err(io_error(format!("{problem}; for each request, {FORMAT_HINT}")));
         }
+        process.has_replied = true;
         self.process = Some(process);
         Ok(reply.and_then(|results| {
             let result_count = results.len();
@@ -122,21 +146,12 @@ impl Program {
         }))
     }
 
-    /// Closes the program's stdin, and waits for its exit and its last output. Kills the program,
-    /// by dropping it, if it does not exit within `EXIT_TIMEOUT`.
-    pub(super) fn finish(self) {
-        let started_at = Instant::now();
-        let Some(mut process) = self.process else { return };
-        process.request_tx = None;
-        while matches!(process.child.try_wait(), Ok(None)) {
-            if started_at.elapsed() >= EXIT_TIMEOUT {
-                return log_to_stderr(
-                    "killing the program, which has not exited 30 s after the end of its input",
-                );
-            }
-            thread::sleep(POLL_INTERVAL);
-        }
-        let _ = process.reply_rx.recv_timeout(DRAIN_TIMEOUT);
+    fn is_unused(&self) -> bool {
+        self.process.as_ref().is_none_or(|process| !process.has_replied)
+    }
+
+    fn restart(&mut self) {
+        self.process = None;
     }
 }
 
@@ -155,7 +170,7 @@ impl Process {
             request_rx.iter().try_for_each(|request| stdin.write_all(request.as_bytes()))
         })?;
         thread::Builder::new().spawn(move || read_replies(stdout, &reply_tx))?;
-        Ok(Process { child, request_tx: Some(request_tx), reply_rx })
+        Ok(Process { child, request_tx: Some(request_tx), reply_rx, has_replied: false })
     }
 }
 

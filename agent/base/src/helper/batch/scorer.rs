@@ -3,10 +3,27 @@
 //! **Invariant:** an item is recorded as failed only if the program afterwards scores another item
 //! successfully. So a broken program or node fails the worker, instead of marking all items as
 //! failed.
+//!
+//! A program can stop working without exiting, as after a CUDA error. So if it also fails on an
+//! item that it has scored before, it is restarted, and the failed item is tried again.
 
 use super::program::Reply;
-use super::{excerpt, io_error, log_to_stderr};
+use super::{excerpt, io_error, log_to_stderr, report_warning};
 use std::io;
+
+/// How often a check restarts a program that has worked before, until the worker fails.
+const RESTARTS_MAX: usize = 3;
+
+/// The user's program. Tests substitute one that starts no process.
+pub(super) trait ScoringProgram {
+    /// Sends items to the program, and waits for its reply. A crash or a timeout yields a failed
+    /// reply; an I/O error means that the program cannot start or violates the protocol.
+    fn score(&mut self, items: &[String]) -> io::Result<Reply>;
+    /// Whether the next request is the first one of its process.
+    fn is_unused(&self) -> bool;
+    /// Kills the program. The next request starts it again.
+    fn restart(&mut self);
+}
 
 /// An item with its result, or with the reason for its failure. Each string is JSON.
 #[derive(Debug, PartialEq, Eq)]
@@ -18,19 +35,19 @@ pub(super) struct ItemOutcome {
 /// Returns sample items from across the whole list.
 type SampleItemsFn<'a> = dyn Fn() -> io::Result<Vec<String>> + 'a;
 
-pub(super) struct Scorer<F> {
+pub(super) struct Scorer<P> {
     /// How many times an item is retried if it fails when sent alone.
     item_retries_max: u32,
-    /// Sends items to the program, and returns its reply.
-    call_program: F,
+    pub(super) program: P,
     /// An item that the program has scored successfully. It is sent again to test whether the
     /// program still works.
     known_good_item: Option<String>,
+    has_warned_of_restart: bool,
 }
 
-impl<F: FnMut(&[String]) -> io::Result<Reply>> Scorer<F> {
-    pub(super) fn new(item_retries_max: u32, call_program: F) -> Scorer<F> {
-        Scorer { item_retries_max, call_program, known_good_item: None }
+impl<P: ScoringProgram> Scorer<P> {
+    pub(super) fn new(item_retries_max: u32, program: P) -> Scorer<P> {
+        Scorer { item_retries_max, program, known_good_item: None, has_warned_of_restart: false }
     }
 
     /// Scores items, and returns one outcome per item, in order.
@@ -39,68 +56,137 @@ impl<F: FnMut(&[String]) -> io::Result<Reply>> Scorer<F> {
         items: &[String],
         sample_items: &SampleItemsFn<'_>,
     ) -> io::Result<Vec<ItemOutcome>> {
-        let mut reply = (self.call_program)(items)?;
-        if let (Err(reason), None) = (&reply, &self.known_good_item) {
-            self.check_program_works(reason, sample_items)?;
-        }
-        for _ in 0..self.item_retries_max {
-            if reply.is_err() && items.len() == 1 {
-                reply = (self.call_program)(items)?;
+        if let [item] = items {
+            let result = self.score_alone(item, sample_items)?;
+            if let Err(reason) = &result {
+                log_to_stderr(format_args!("item {} failed: {}", excerpt(item), excerpt(reason)));
             }
+            return Ok(vec![ItemOutcome { item: item.clone(), result }]);
         }
-        match (reply, items) {
-            (Ok(results), _) => {
-                self.known_good_item = items.last().cloned();
+        let reason = match self.send(items)? {
+            Ok(results) => {
                 let pairs = items.iter().cloned().zip(results);
-                Ok(pairs.map(|(item, result)| ItemOutcome { item, result: Ok(result) }).collect())
+                let to_outcome = |(item, result)| ItemOutcome { item, result: Ok(result) };
+                return Ok(pairs.map(to_outcome).collect());
             }
-            (Err(reason), [item]) => {
-                self.check_program_works(&reason, sample_items)?;
-                log_to_stderr(format_args!("item {} failed: {}", excerpt(item), excerpt(&reason)));
-                Ok(vec![ItemOutcome { item: item.clone(), result: Err(reason) }])
-            }
-            (Err(reason), _) => {
-                log_to_stderr(format_args!(
-                    "retrying {} items in halves: {}",
-                    items.len(),
-                    excerpt(&reason)
-                ));
-                let (first_half, second_half) = items.split_at(items.len() / 2);
-                let mut outcomes = self.score(first_half, sample_items)?;
-                outcomes.extend(self.score(second_half, sample_items)?);
-                Ok(outcomes)
-            }
+            Err(reason) => reason,
+        };
+        if self.known_good_item.is_none() {
+            self.ensure_program_works(&reason, sample_items)?;
         }
+        log_to_stderr(format_args!(
+            "retrying {} items in halves: {}",
+            items.len(),
+            excerpt(&reason)
+        ));
+        let (first_half, second_half) = items.split_at(items.len() / 2);
+        let mut outcomes = self.score(first_half, sample_items)?;
+        outcomes.extend(self.score(second_half, sample_items)?);
+        Ok(outcomes)
     }
 
-    /// Fails unless the program can still score some item: the known good one, or a sample.
-    /// `reason` is the failure that prompted the check.
-    fn check_program_works(
+    /// Scores one item, with retries. Returns its result, or the reason for its failure.
+    fn score_alone(
+        &mut self,
+        item: &str,
+        sample_items: &SampleItemsFn<'_>,
+    ) -> io::Result<Result<String, String>> {
+        let mut has_tried_new_process = self.program.is_unused();
+        let mut result = self.send_one(item)?;
+        for _ in 0..self.item_retries_max {
+            if result.is_err() {
+                has_tried_new_process |= self.program.is_unused();
+                result = self.send_one(item)?;
+            }
+        }
+        let Err(reason) = result else { return Ok(result) };
+        if !self.program.is_unused()
+            && let Some(known_good_item) = self.known_good_item.clone()
+            && self.send_one(&known_good_item)?.is_ok()
+        {
+            return Ok(Err(reason));
+        }
+        // The process has exited or no longer works. An earlier request may have caused that.
+        if !has_tried_new_process {
+            self.restart_program(&reason);
+            if let Ok(result) = self.send_one(item)? {
+                return Ok(Ok(result));
+            }
+        }
+        let has_recovered = self.ensure_program_works(&reason, sample_items)?;
+        if has_recovered { self.send_one(item) } else { Ok(Err(reason)) }
+    }
+
+    /// Fails unless the program can score some item: the known good one, or a sample. Restarts it
+    /// if necessary. Returns whether it had stopped working. `reason` is the failure that prompted
+    /// the check.
+    fn ensure_program_works(
         &mut self,
         reason: &str,
         sample_items: &SampleItemsFn<'_>,
-    ) -> io::Result<()> {
-        let known_good_items = Vec::from_iter(self.known_good_item.take());
-        if self.score_until_success(known_good_items)?
-            || self.score_until_success(sample_items()?)?
+    ) -> io::Result<bool> {
+        let has_worked = self.known_good_item.is_some();
+        // Even a program that has never worked may only have been broken by its first item.
+        let restarts_max = if has_worked { RESTARTS_MAX } else { 1 };
+        if let Some(item) = self.known_good_item.clone()
+            && self.send_one(&item)?.is_ok()
         {
-            return Ok(());
+            return Ok(false);
         }
+        let mut samples = sample_items()?;
+        let mut new_process_count = 0;
+        for round in 0..=restarts_max {
+            let known_good_item = self.known_good_item.clone().filter(|_| round > 0);
+            for item in known_good_item.iter().chain(&samples) {
+                new_process_count += usize::from(self.program.is_unused());
+                if self.send_one(item)?.is_ok() {
+                    return Ok(has_worked || round > 0);
+                }
+            }
+            // A program that crashes or times out has been restarted for each item already.
+            if round == restarts_max || new_process_count > restarts_max {
+                break;
+            }
+            self.restart_program(reason);
+            // A sample may itself break the program, so start with another one.
+            samples.rotate_left(1);
+        }
+        let advice = if has_worked {
+            "; it worked earlier, but restarts did not help, so check the node and its GPU"
+        } else {
+            ""
+        };
         Err(io_error(format!(
-            "the program fails on every item that was tried: {}",
+            "the program fails on every item that was tried: {}{advice}",
             excerpt(reason)
         )))
     }
 
-    /// Tries the items one at a time until one succeeds, and stores it as the known good item.
-    /// Returns whether one succeeded.
-    fn score_until_success(&mut self, items: Vec<String>) -> io::Result<bool> {
-        for item in items {
-            if (self.call_program)(std::slice::from_ref(&item))?.is_ok() {
-                self.known_good_item = Some(item);
-                return Ok(true);
-            }
+    /// Restarts the program, unless it has exited already.
+    fn restart_program(&mut self, reason: &str) {
+        if self.program.is_unused() {
+            return;
         }
-        Ok(false)
+        self.program.restart();
+        let reason = excerpt(reason);
+        log_to_stderr(format_args!("restarting the program, which fails on every item: {reason}"));
+        if self.known_good_item.is_some() && !self.has_warned_of_restart {
+            self.has_warned_of_restart = true;
+            report_warning(&format!(
+                "batch: the program stopped working, and was restarted: {reason}"
+            ));
+        }
+    }
+
+    fn send_one(&mut self, item: &str) -> io::Result<Result<String, String>> {
+        Ok(self.send(&[item.into()])?.map(|mut results| results.swap_remove(0)))
+    }
+
+    fn send(&mut self, items: &[String]) -> io::Result<Reply> {
+        let reply = self.program.score(items)?;
+        if reply.is_ok() {
+            self.known_good_item = items.last().cloned();
+        }
+        Ok(reply)
     }
 }

@@ -6,6 +6,7 @@
 //! .yard-JOB/LIST/index      the number of items, then the offset of each batch in `items`
 //! .yard-JOB/LIST/K/BATCH    the results of a batch; K is BATCH / 1000
 //! .yard-JOB/LIST/merging    shows that this job, and no other, wrote results.jsonl
+//! .yard-results-job         the id of the job that wrote results.jsonl
 //! results.jsonl, failed.jsonl
 //! ```
 //!
@@ -34,9 +35,14 @@ const SAMPLE_ITEMS_MAX: u32 = 8;
 const VISIBILITY_TIMEOUT: Duration = Duration::from_secs(90);
 /// The start of a result line for a failed item.
 const FAILED_LINE_PREFIX: &str = "{\"error\":";
+/// The file that names the job that wrote `results.jsonl`.
+const RESULTS_JOB_FILE: &str = ".yard-results-job";
 
 pub(super) struct BatchStore {
-    results_path: PathBuf,
+    job_id: u64,
+    /// The jobs that this one continues. It may replace their `results.jsonl`.
+    pub(super) earlier_jobs: Vec<u64>,
+    pub(super) results_path: PathBuf,
     /// The job's hidden directory, `.yard-JOB`.
     job_dir: PathBuf,
     /// The directory of the job's item list.
@@ -53,9 +59,11 @@ impl BatchStore {
         list_id: &str,
         batch_size: u32,
     ) -> BatchStore {
-        let job_dir = output_dir.join(format!(".yard-{job_id}"));
+        let job_dir = job_dir(output_dir, job_id);
         let results_path = output_dir.join("results.jsonl");
         BatchStore {
+            job_id,
+            earlier_jobs: Vec::new(),
             results_path,
             list_dir: job_dir.join(list_id),
             job_dir,
@@ -143,8 +151,9 @@ impl BatchStore {
         Ok(count_failures(outcomes))
     }
 
-    /// Merges the batches into `results.jsonl` and `failed.jsonl`, and deletes the job's hidden
-    /// directory. `score_batch` scores a batch again. Returns the number of failed items.
+    /// Merges the batches into `results.jsonl` and `failed.jsonl`, and deletes the hidden
+    /// directories of this job and the earlier ones. `score_batch` scores a batch again. Returns
+    /// the number of failed items.
     pub(super) fn merge(
         &self,
         score_batch: &mut dyn FnMut(u32) -> io::Result<u32>,
@@ -153,8 +162,9 @@ impl BatchStore {
         let index_path = self.list_dir.join("index");
         // An earlier attempt may have finished the merge, and lost its node before it could report
         // that. In that case the marker exists, or the index is already deleted.
-        let is_merged =
-            self.results_path.exists() && (marker_path.exists() || !index_path.exists());
+        // A job that replaces earlier results cannot rely on the marker, so it repeats the merge.
+        let is_marked = marker_path.exists() && self.earlier_jobs.is_empty();
+        let is_merged = self.may_have_own_results() && (is_marked || !index_path.exists());
         if !is_merged {
             let item_count = self.read_item_count()?;
             self.write_atomically(&self.results_path, |file| {
@@ -162,6 +172,8 @@ impl BatchStore {
                     file.write_all(&self.read_or_rescore_batch(batch, item_count, score_batch)?)?;
                 }
                 self.ensure_no_results_file()?;
+                let job_file = self.results_path.with_file_name(RESULTS_JOB_FILE);
+                self.write_atomically(&job_file, |file| write!(file, "{}", self.job_id))?;
                 fs::write(&marker_path, "")
             })?;
         }
@@ -173,9 +185,13 @@ impl BatchStore {
         // Errors are ignored, since some FUSE file systems cannot flush a directory.
         let _ = File::open(self.output_dir()).and_then(|directory| directory.sync_all());
         let _ = fs::remove_file(index_path);
-        let _ = fs::remove_dir_all(&self.job_dir)
-            .map_err(error_context("delete", &self.job_dir))
-            .map_err(log_to_stderr);
+        let job_ids = self.earlier_jobs.iter().chain([&self.job_id]);
+        let directories = job_ids.map(|job_id| job_dir(&self.output_dir(), *job_id));
+        for directory in directories.filter(|directory| directory.exists()) {
+            let _ = fs::remove_dir_all(&directory)
+                .map_err(error_context("delete", &directory))
+                .map_err(log_to_stderr);
+        }
         Ok(failed_count)
     }
 
@@ -205,21 +221,44 @@ impl BatchStore {
 
     fn ensure_no_results_file(&self) -> io::Result<()> {
         let hint = "move it away, or choose another batch.output";
-        if self.results_path.exists() {
+        if self.results_path.exists() && !self.has_earlier_results() {
+            let writer = self.results_job().map(|job_id| format!(" (written by job {job_id})"));
+            let writer = writer.unwrap_or_default();
             return Err(io_error(format!(
-                "{} already exists; {hint}",
+                "{} already exists{writer}; {hint}",
                 self.results_path.display()
             )));
         }
         Ok(())
     }
 
-    fn output_dir(&self) -> PathBuf {
+    /// Whether this job continues earlier ones, and it or one of them has written `results.jsonl`.
+    pub(super) fn has_earlier_results(&self) -> bool {
+        let Some(oldest_job) = self.earlier_jobs.last() else { return false };
+        self.results_path.exists()
+            && match self.results_job() {
+                Some(job_id) => job_id == self.job_id || self.earlier_jobs.contains(&job_id),
+                // Agents before 0.14.0 record no job. A merge deletes the job's directory.
+                None => !job_dir(&self.output_dir(), *oldest_job).exists(),
+            }
+    }
+
+    /// Whether `results.jsonl` exists, and is not that of an earlier job.
+    fn may_have_own_results(&self) -> bool {
+        self.results_path.exists()
+            && (self.earlier_jobs.is_empty() || self.results_job() == Some(self.job_id))
+    }
+
+    fn results_job(&self) -> Option<u64> {
+        fs::read_to_string(self.results_path.with_file_name(RESULTS_JOB_FILE)).ok()?.parse().ok()
+    }
+
+    pub(super) fn output_dir(&self) -> PathBuf {
         self.results_path.with_file_name("")
     }
 
     fn batch_path(&self, batch: u32) -> PathBuf {
-        self.list_dir.join(format!("{}/{batch}", batch / 1_000))
+        batch_path(&self.list_dir, batch)
     }
 
     /// The number of items in a batch, if the list has `item_count` items.
@@ -239,7 +278,7 @@ impl BatchStore {
 
     fn open_list_file(&self, name: &str) -> io::Result<File> {
         let path = self.list_dir.join(name);
-        if !path.exists() && self.results_path.exists() {
+        if !path.exists() && self.may_have_own_results() {
             return Err(io_error(format!(
                 "{} is complete, and this job's list of items is gone; if the cluster was restored \
                  from a backup, the job had already finished, and these are its results",
@@ -289,6 +328,26 @@ impl BatchStore {
             if cause.raw_os_error().is_some() { error_context("write", path)(cause) } else { cause }
         })
     }
+}
+
+/// The hidden directory of a job.
+pub(super) fn job_dir(output_dir: &Path, job_id: u64) -> PathBuf {
+    output_dir.join(format!(".yard-{job_id}"))
+}
+
+/// The file with the results of a batch.
+pub(super) fn batch_path(list_dir: &Path, batch: u32) -> PathBuf {
+    list_dir.join(format!("{}/{batch}", batch / 1_000))
+}
+
+/// The result or the error in a line of [`write_outcomes`]; `None` if it is not a line for `item`.
+pub(super) fn parse_outcome(line: &str, item: &str) -> Option<Result<String, String>> {
+    if let Some(rest) = line.strip_prefix(FAILED_LINE_PREFIX) {
+        let reason = rest.strip_suffix('}')?.strip_suffix(item)?.strip_suffix(",\"item\":")?;
+        return Some(Err(reason.into()));
+    }
+    let rest = line.strip_prefix("{\"item\":")?.strip_prefix(item)?;
+    Some(Ok(rest.strip_prefix(",\"result\":")?.strip_suffix('}')?.into()))
 }
 
 /// Writes the result line of each item.

@@ -1,7 +1,9 @@
 //! Tests of the batch worker: JSON, item lists, the isolation of bad items, the replies of the
 //! user's program, and the merge of all results.
 
-use super::scorer::ItemOutcome;
+use super::program::Reply;
+use super::scorer::{ItemOutcome, ScoringProgram};
+use super::variables::PathVariables;
 use super::*;
 use std::fs;
 use std::time::Instant;
@@ -71,20 +73,57 @@ fn directories_and_patterns_list_each_file_once() {
     assert!(!glob::matches_component(&"*a".repeat(50), &("a".repeat(200) + "b")));
 }
 
-/// A manifest is a file that lists the items, one per line.
+/// A program whose `reply` also receives the number of earlier requests to the same process.
+struct FakeProgram<F> {
+    reply: F,
+    request_count: u32,
+    restart_count: u32,
+}
+
+impl<F: FnMut(&[String], u32) -> Reply> ScoringProgram for FakeProgram<F> {
+    fn score(&mut self, items: &[String]) -> io::Result<Reply> {
+        self.request_count += 1;
+        Ok((self.reply)(items, self.request_count - 1))
+    }
+
+    fn is_unused(&self) -> bool {
+        self.request_count == 0
+    }
+
+    fn restart(&mut self) {
+        self.request_count = 0;
+        self.restart_count += 1;
+    }
+}
+
+fn fake_scorer<F: FnMut(&[String], u32) -> Reply>(
+    retries: u32,
+    reply: F,
+) -> Scorer<FakeProgram<F>> {
+    Scorer::new(retries, FakeProgram { reply, request_count: 0, restart_count: 0 })
+}
+
 #[test]
-fn manifests_accept_common_encodings_and_reject_invalid_lines() {
-    let root = tempfile::tempdir().unwrap();
-    let read_manifest = |name, bytes: &[u8]| {
-        fs::write(root.path().join(name), bytes).unwrap();
-        list_items(root.path(), name)
-    };
-    assert_eq!(read_manifest("a.txt", b"\xef\xbb\xbfa\"\r\n\r\n1").unwrap(), r#""a\"" "1""#);
-    assert_eq!(read_manifest("a.JSONL", b"{\"a\": 1}\r\n2\n").unwrap(), r#"{"a": 1} 2"#);
-    assert!(read_manifest("a.jsonl", b"1\n{a}").unwrap_err().contains("line 2 is not valid JSON"));
-    assert!(read_manifest("a.txt", b"a\0\n\0").unwrap_err().contains("line 1 is not UTF-8"));
-    assert!(read_manifest("a.txt", &vec![b'a'; 2 << 20]).unwrap_err().contains("exceeds 1 MiB"));
-    assert!(read_manifest("a.csv", b"path\na").unwrap_err().contains("convert it to .jsonl"));
+fn a_dead_engine_is_restarted_and_fails_no_healthy_item() {
+    // The engine dies after `lifetime` requests, and at the bad item, which may be the first one or
+    // the first sample.
+    for (lifetime, bad_item) in [(1, ""), (2, "5"), (3, ""), (100, "0"), (100, "11"), (100, "6")] {
+        for (retries, batch_size) in [(0, 1), (0, 4), (2, 1), (2, 4)] {
+            let mut is_dead = false;
+            let mut scorer = fake_scorer(retries, |items, request_count| {
+                is_dead = (is_dead && request_count > 0)
+                    || request_count >= lifetime
+                    || items.iter().any(|item| item == bad_item);
+                if is_dead { Err("CUDA error".into()) } else { Ok(items.to_vec()) }
+            });
+            let sample_items = || Ok(["11", "7", "3"].map(String::from).into());
+            for batch in numbered_items(0..12).chunks(batch_size) {
+                for ItemOutcome { item, result } in scorer.score(batch, &sample_items).unwrap() {
+                    assert_eq!(result.is_err(), item == bad_item, "{item} {lifetime} {retries}");
+                }
+            }
+        }
+    }
 }
 
 #[test]
@@ -92,12 +131,12 @@ fn bad_items_are_isolated_and_retried() {
     // Items 0 and 7 always fail. Item 5 fails until it is tried alone for the third time.
     let mut flaky_item_tries = 0;
     let item_retries = 2;
-    let mut scorer = Scorer::new(item_retries, |items: &[String]| {
+    let mut scorer = fake_scorer(item_retries, |items, _| {
         flaky_item_tries += u32::from(items == ["5"]);
         let is_bad = items
             .iter()
             .any(|item| item == "0" || item == "7" || (item == "5" && flaky_item_tries < 3));
-        Ok(if is_bad { Err("bad".into()) } else { Ok(items.to_vec()) })
+        if is_bad { Err("bad".into()) } else { Ok(items.to_vec()) }
     });
     let expected_outcomes = numbered_items(0..10).into_iter().map(|item| {
         let result = if item == "0" || item == "7" { Err("bad".into()) } else { Ok(item.clone()) };
@@ -109,20 +148,22 @@ fn bad_items_are_isolated_and_retried() {
         scorer.score(&numbered_items(0..10), &sample_items).unwrap(),
         Vec::from_iter(expected_outcomes)
     );
+    assert_eq!(scorer.program.restart_count, 0);
 }
 
 #[test]
 fn a_broken_program_fails_the_worker_instead_of_its_items() {
     let mut call_count = 0;
     let item_retries = 2;
-    let mut scorer = Scorer::new(item_retries, |items: &[String]| {
+    let mut scorer = fake_scorer(item_retries, |items, _| {
         call_count += 1;
-        Ok(if call_count > 1 { Err("no GPU".into()) } else { Ok(items.to_vec()) })
+        if call_count > 1 { Err("no GPU".into()) } else { Ok(items.to_vec()) }
     });
     let sample_items = || Ok(numbered_items(0..3));
     scorer.score(&numbered_items(0..4), &sample_items).unwrap();
     let error = scorer.score(&numbered_items(4..8), &sample_items).unwrap_err();
     assert!(error.to_string().contains("every item that was tried: no GPU"));
+    assert_eq!(scorer.program.restart_count, 4);
 }
 
 #[test]

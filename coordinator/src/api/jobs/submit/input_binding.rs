@@ -1,7 +1,7 @@
 //! Binds inputs such as `train:model`, the output `model` of the job `train`, at submission:
 //! resolves the name of that job, the *producer*, to its id, adds a dependency on it, and rejects
-//! inputs that could never be provided. The job that `checkpoint.from` names is bound in the same
-//! way.
+//! inputs that could never be provided. The jobs that `checkpoint.from` and `batch.from` name are
+//! bound in the same way.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -13,6 +13,7 @@ use crate::limits::INPUT_TASKS_MAX;
 use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::{JobId, TaskId, WorkspaceId};
+use yard_common::spec::batch::Batch;
 use yard_common::spec::policy::After;
 use yard_common::spec::producer::{Producer, ProducerJob, split_output_and_path};
 use yard_common::spec::storage::Input;
@@ -49,7 +50,10 @@ impl Api {
             input.job.is_some() || (first_component.contains(':') && !is_mounted)
         };
         let has_source = spec.checkpoint.as_ref().is_some_and(|settings| settings.from.is_some());
-        if !has_source && !spec.inputs.values().any(may_refer_to_job) {
+        // The results in a `batch.output` are files that the job reads as its user.
+        let batch =
+            spec.batch.as_ref().filter(|batch| batch.is_managed() && !batch.from.is_empty());
+        if !has_source && batch.is_none() && !spec.inputs.values().any(may_refer_to_job) {
             return Ok(None);
         }
         // Use a fresh view: in a stale one, a name could resolve to an older job.
@@ -95,6 +99,11 @@ impl Api {
             let binder = InputBinder { view: &view, workspace, submitted_job_id, field };
             let is_array = spec.array.is_some() || spec.sweep.is_some();
             binder.bind_checkpoint_source(source, is_array, &mut fields.after)?;
+        }
+        if let Some(batch) = batch {
+            let field = "batch.from".into();
+            let binder = InputBinder { view: &view, workspace, submitted_job_id, field };
+            binder.bind_earlier_batch_jobs(batch, &mut fields.after)?;
         }
         JobSpec::from_fields(&fields).map(Some).map_err(|problems| Refusal::from(&problems))
     }
@@ -222,6 +231,31 @@ impl InputBinder<'_> {
             dependencies.any.push(id);
         }
         source.job = ProducerJob::Id(id);
+        Ok(())
+    }
+
+    /// Adds the jobs of `batch.from` to the dependencies, which keeps their stored batches.
+    fn bind_earlier_batch_jobs(
+        &self,
+        batch: &Batch,
+        dependencies: &mut After,
+    ) -> Result<(), Refusal> {
+        for earlier_id in &batch.from {
+            let source = Producer { job: ProducerJob::Id(*earlier_id), task: None, is_best: false };
+            let (id, job) = self.find_producer(&source)?;
+            self.check_access_and_task(id, job, &source)?;
+            if job.compiled.batch_size != Some(batch.size.get())
+                || !JobSpec::from_json(&job.spec).is_ok_and(|spec| spec.has_managed_batch())
+            {
+                return Err(self.invalid_input_error(&format!(
+                    "job {id} is not a batch scoring job with the same batch.size and \
+                     batch.output; use the same values, or remove batch.from"
+                )));
+            }
+            if !dependencies.jobs().any(|other_id| other_id == id) {
+                dependencies.any.push(id);
+            }
+        }
         Ok(())
     }
 

@@ -475,6 +475,7 @@ impl Api {
         let mut compiled = old_agents::avoid_old_agents_if_possible(
             state,
             queue,
+            spec,
             compile(spec, &context).restricted_to_level(level),
         );
         let has_explicit_isolation = parsed.draft.has_explicit_isolation();

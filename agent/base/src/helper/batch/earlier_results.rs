@@ -1,0 +1,256 @@
+//! The results of the jobs that a job continues, `batch.from` (docs/adr/0094).
+//!
+//! **Invariant:** an earlier result is kept only if its line has the same position and the same
+//! item. Any other item is scored, so missing or changed data costs time, but gives no wrong result.
+
+use super::agent_client::AgentClient;
+use super::managed::{BATCH_FILE, RESULTS_OUTPUT, stored_batch_size};
+use super::scorer::ItemOutcome;
+use super::store::{BatchStore, batch_path, job_dir, parse_outcome};
+use super::{error_context, report_warning};
+use std::fs::{self, File};
+use std::io::{self, BufRead, BufReader, Seek, SeekFrom};
+use std::path::{Path, PathBuf};
+
+/// The job's `batch.from` and `batch.rescore_failed`.
+#[derive(Default)]
+pub(super) struct Continuation {
+    /// Newest first.
+    pub(super) earlier_jobs: Vec<u64>,
+    pub(super) rescores_failed_items: bool,
+}
+
+/// Where the earlier jobs have stored their results.
+pub(super) enum Location {
+    Coordinators(AgentClient),
+    OutputDirectory,
+}
+
+/// The outcomes of all items of a batch.
+pub(super) struct ScoredBatch {
+    pub(super) outcomes: Vec<ItemOutcome>,
+    /// Whether the program has scored any of them.
+    pub(super) has_new_outcomes: bool,
+}
+
+/// Scores items with the program.
+type ScoreItemsFn<'a> = dyn FnMut(&[String]) -> io::Result<Vec<ItemOutcome>> + 'a;
+
+pub(super) struct EarlierResults<'a> {
+    continuation: &'a Continuation,
+    location: Location,
+    /// Newest first; `None` until the first batch.
+    sources: Option<Vec<Source>>,
+    has_warned_of_changed_items: bool,
+}
+
+/// The results of one earlier job.
+enum Source {
+    Merged(ResultsFile),
+    /// The directory of an item list in `batch.output`, which has a file per batch.
+    ListDirectory(PathBuf),
+    /// Copies on the coordinators. `downloaded` has the number and the file of one stored batch.
+    StoredBatches {
+        job_id: u64,
+        downloaded: Option<(u32, ResultsFile)>,
+    },
+}
+
+/// A file with the result lines of consecutive batches.
+struct ResultsFile {
+    reader: BufReader<File>,
+    /// The offset of each batch that has been reached so far.
+    batch_offsets: Vec<u64>,
+}
+
+impl<'a> EarlierResults<'a> {
+    pub(super) fn new(continuation: &'a Continuation, location: Location) -> EarlierResults<'a> {
+        EarlierResults { continuation, location, sources: None, has_warned_of_changed_items: false }
+    }
+
+    /// The outcomes of a batch: the earlier ones, and those of `score_items` for all other items.
+    pub(super) fn complete_batch(
+        &mut self,
+        store: &BatchStore,
+        batch: u32,
+        score_items: &mut ScoreItemsFn<'_>,
+    ) -> io::Result<ScoredBatch> {
+        let items = store.batch_items(batch)?;
+        let mut results = self.find_results(store, batch, &items)?;
+        for result in results.iter_mut().filter(|_| self.continuation.rescores_failed_items) {
+            result.take_if(|result| result.is_err());
+        }
+        let missing_pairs = items.iter().zip(&results).filter(|(_, result)| result.is_none());
+        let missing_items: Vec<String> = missing_pairs.map(|(item, _)| item.clone()).collect();
+        let has_new_outcomes = !missing_items.is_empty();
+        let new_outcomes = if has_new_outcomes { score_items(&missing_items)? } else { Vec::new() };
+        let mut new_outcomes = new_outcomes.into_iter();
+        let outcomes = items.into_iter().zip(results).map(|(item, result)| match result {
+            Some(result) => ItemOutcome { item, result },
+            None => new_outcomes.next().expect("each scored item has an outcome"),
+        });
+        Ok(ScoredBatch { outcomes: outcomes.collect(), has_new_outcomes })
+    }
+
+    /// For each item of a batch, the newest earlier result or error.
+    fn find_results(
+        &mut self,
+        store: &BatchStore,
+        batch: u32,
+        items: &[String],
+    ) -> io::Result<Vec<Option<Result<String, String>>>> {
+        if self.sources.is_none() {
+            self.sources = Some(self.find_sources(store)?);
+        }
+        let mut results = vec![None; items.len()];
+        let mut has_changed_items = false;
+        for source in self.sources.iter_mut().flatten() {
+            let lines = source.read_batch(&self.location, store, batch)?;
+            for ((result, item), line) in results.iter_mut().zip(items).zip(&lines) {
+                if result.is_none() {
+                    *result = parse_outcome(line, item);
+                    has_changed_items |= result.is_none();
+                }
+            }
+            if results.iter().all(Option::is_some) {
+                return Ok(results);
+            }
+        }
+        if has_changed_items && !std::mem::replace(&mut self.has_warned_of_changed_items, true) {
+            report_warning(
+                "batch.items has changed since the earlier job, so the items that are new or have \
+                 moved are scored",
+            );
+        }
+        Ok(results)
+    }
+
+    /// Finds the data of each earlier job, and warns if it has none.
+    fn find_sources(&self, store: &BatchStore) -> io::Result<Vec<Source>> {
+        if matches!(self.location, Location::OutputDirectory) && store.has_earlier_results() {
+            let mut sources = Vec::new();
+            // A job with a directory has not merged, so its batches are newer than the file.
+            for job_id in &self.continuation.earlier_jobs {
+                sources.extend(list_directories(store, *job_id));
+            }
+            sources.push(Source::Merged(ResultsFile::open(&store.results_path)?));
+            return Ok(sources);
+        }
+        let mut sources = Vec::new();
+        for job_id in &self.continuation.earlier_jobs {
+            let source_count = sources.len();
+            match &self.location {
+                Location::OutputDirectory => sources.extend(list_directories(store, *job_id)),
+                Location::Coordinators(agent) => {
+                    sources.extend(stored_source(agent, store, *job_id)?)
+                }
+            }
+            if sources.len() == source_count {
+                report_warning(&format!(
+                    "batch.from: cannot find the results of job {job_id}, so its items are scored \
+                     again"
+                ));
+            }
+        }
+        Ok(sources)
+    }
+}
+
+impl Source {
+    /// The complete result lines that this source has for a batch.
+    fn read_batch(
+        &mut self,
+        location: &Location,
+        store: &BatchStore,
+        batch: u32,
+    ) -> io::Result<Vec<String>> {
+        let batch_size = store.batch_size;
+        match (self, location) {
+            (Source::Merged(file), _) => file.read_batch(batch, batch_size),
+            (Source::ListDirectory(directory), _) => {
+                match ResultsFile::open(&batch_path(directory, batch)) {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+                    file => file?.read_batch(0, batch_size),
+                }
+            }
+            (Source::StoredBatches { job_id, downloaded }, Location::Coordinators(agent)) => {
+                let batch_count =
+                    stored_batch_size(store.read_item_count()?, batch_size) / batch_size;
+                let stored_batch = batch / batch_count;
+                if downloaded.as_ref().is_none_or(|(number, _)| *number != stored_batch) {
+                    let path = download(agent, store, *job_id, stored_batch, BATCH_FILE)?;
+                    *downloaded = Some((stored_batch, ResultsFile::open(&path)?));
+                }
+                let (_, file) = downloaded.as_mut().expect("the batch has just been downloaded");
+                file.read_batch(batch % batch_count, batch_size)
+            }
+            (Source::StoredBatches { .. }, Location::OutputDirectory) => Ok(Vec::new()),
+        }
+    }
+}
+
+impl ResultsFile {
+    fn open(path: &Path) -> io::Result<ResultsFile> {
+        let file = File::open(path).map_err(error_context("read", path))?;
+        Ok(ResultsFile { reader: BufReader::new(file), batch_offsets: vec![0] })
+    }
+
+    /// The lines of the file's batch at `position`, up to the first one that is incomplete.
+    fn read_batch(&mut self, position: u32, batch_size: u32) -> io::Result<Vec<String>> {
+        let position = position as usize;
+        let nearest_position = position.min(self.batch_offsets.len() - 1);
+        let mut offset = self.reader.seek(SeekFrom::Start(self.batch_offsets[nearest_position]))?;
+        for _ in nearest_position..position {
+            for _ in 0..batch_size {
+                offset += self.reader.skip_until(b'\n')? as u64;
+            }
+            self.batch_offsets.push(offset);
+        }
+        let mut lines = Vec::new();
+        for _ in 0..batch_size {
+            let mut bytes = Vec::new();
+            self.reader.read_until(b'\n', &mut bytes)?;
+            // A lost write can leave zeros in the file.
+            let is_complete = bytes.pop() == Some(b'\n') && !bytes.contains(&0);
+            let Some(line) = String::from_utf8(bytes).ok().filter(|_| is_complete) else { break };
+            lines.push(line);
+        }
+        Ok(lines)
+    }
+}
+
+/// The item lists of a job in `batch.output`. Only one of them has batches.
+fn list_directories(store: &BatchStore, job_id: u64) -> impl Iterator<Item = Source> {
+    let entries = fs::read_dir(job_dir(&store.output_dir(), job_id)).into_iter().flatten();
+    let paths = entries.flatten().map(|entry| entry.path());
+    paths.filter(|path| path.is_dir()).map(Source::ListDirectory)
+}
+
+/// The merged results of a job on the coordinators, or else its batches; `None` if it has neither.
+fn stored_source(
+    agent: &AgentClient,
+    store: &BatchStore,
+    job_id: u64,
+) -> io::Result<Option<Source>> {
+    let results_path = download(agent, store, job_id, RESULTS_OUTPUT, "results.jsonl")?;
+    if fs::metadata(&results_path)?.len() > 0 {
+        return Ok(Some(Source::Merged(ResultsFile::open(&results_path)?)));
+    }
+    let index_path = download(agent, store, job_id, "items", "index")?;
+    let has_list = fs::metadata(index_path)?.len() > 0;
+    Ok(has_list.then_some(Source::StoredBatches { job_id, downloaded: None }))
+}
+
+/// Downloads a file of an earlier job's copy, replacing that job's previous download. Returns its
+/// path. The file is empty or truncated if no coordinator has all of it.
+fn download(
+    agent: &AgentClient,
+    store: &BatchStore,
+    job_id: u64,
+    copy: impl std::fmt::Display,
+    file: &str,
+) -> io::Result<PathBuf> {
+    let path = store.list_dir.join(format!("from-{job_id}"));
+    agent.get_batch_file(&format!(".from-{job_id}-{copy}"), file, &path)?;
+    Ok(path)
+}

@@ -1,0 +1,82 @@
+//! Checks the manifest of a batch scoring job before submission, so that the job does not wait for
+//! a node only to fail there.
+
+use crate::code::GeneratedFiles;
+use crate::error::Error;
+use std::fs::File;
+use std::io::Read;
+use std::path::{Component, Path, PathBuf};
+use yard_common::item_manifest::{ManifestError, ManifestFormat, ManifestReader};
+use yard_common::spec::JobSpec;
+use yard_common::spec::batch::Batch;
+use yard_common::spec::placeholder::INPUT_PREFIX;
+
+/// Reads the job's manifest if it is in the upload, and else checks its extension. Returns a
+/// warning about its items.
+///
+/// # Errors
+/// If workers could not read the manifest.
+pub(crate) fn check(
+    spec: &JobSpec,
+    code_root: Option<&Path>,
+    generated_files: &GeneratedFiles,
+) -> Result<Option<String>, Error> {
+    let Some(batch) = spec.batch.as_ref().filter(|batch| batch.may_have_manifest()) else {
+        return Ok(None);
+    };
+    let items = batch.items.as_str();
+    let uploaded_path = path_in_upload(spec, batch).filter(|_| spec.code.is_some());
+    // An input that is a single file has its extension only in the input's path.
+    let name = uploaded_path.as_deref().and_then(Path::to_str).unwrap_or(items);
+    let generated_file = uploaded_path.as_ref().and_then(|path| generated_files.get(path));
+    let local_path = code_root.zip(uploaded_path.as_ref()).map(|(root, path)| root.join(path));
+    let local_file = local_path.as_ref().filter(|path| path.is_file()).map(File::open);
+    let outcome = match (generated_file, local_file) {
+        (Some(bytes), _) => read_all(name, &bytes[..]),
+        (None, Some(Ok(file))) => read_all(name, file),
+        _ if local_path.as_deref().unwrap_or(Path::new(items)).is_dir() => Ok(None),
+        _ => {
+            return ManifestFormat::of(name).map(|_| None).map_err(|error| {
+                let fix = format!("{}; for a directory, end the path with /", error.fix);
+                Error::invalid(format!("batch.items, {items}: {}", error.problem), fix)
+            });
+        }
+    };
+    match outcome {
+        Ok(warning) => Ok(warning.map(|warning| format!("batch.items: {warning}"))),
+        Err(ManifestError { problem, fix }) => {
+            Err(Error::invalid(format!("batch.items, {items}: {problem}"), fix))
+        }
+    }
+}
+
+/// Reads all items, and returns the warning about them.
+fn read_all(name: &str, source: impl Read) -> Result<Option<String>, ManifestError> {
+    let mut reader = ManifestReader::new(name, source)?;
+    while reader.next_item()?.is_some() {}
+    Ok(reader.warning())
+}
+
+/// The path of `batch.items` relative to the root of the code; `None` if it is not below that.
+fn path_in_upload(spec: &JobSpec, batch: &Batch) -> Option<PathBuf> {
+    let (base, rest) = match batch.split_items_variable() {
+        None => (spec.workdir.as_ref().map_or("", |path| path.as_str()), batch.items.as_str()),
+        Some((variable, rest)) => match variable.strip_prefix(INPUT_PREFIX) {
+            None => ("", rest.trim_start_matches('/')),
+            Some(id) => {
+                let (_, input) = spec.inputs.iter().find(|(name, _)| name.upper() == id)?;
+                (input.job.is_none().then(|| input.path.as_str())?, rest.trim_start_matches('/'))
+            }
+        },
+    };
+    let mut path = PathBuf::new();
+    for component in Path::new(base).join(rest).components() {
+        match component {
+            Component::Normal(name) => path.push(name),
+            Component::CurDir => {}
+            Component::ParentDir => path.pop().then_some(())?,
+            Component::RootDir | Component::Prefix(_) => return None,
+        }
+    }
+    Some(path)
+}

@@ -1,0 +1,157 @@
+//! Makes the retry of a batch scoring job keep the results that exist (docs/adr/0094).
+
+use super::RetryOptions;
+use crate::cluster::Cluster;
+use crate::error::{Error, ErrorKind};
+use serde_json::Value;
+use yard_common::limits::DEPENDENCIES_MAX;
+use yard_common::spec::JobSpec;
+use yard_common::spec::batch::Batch;
+use yard_proto::v1::{self, GetJobResponse};
+
+/// The feature level that introduced `batch.from`.
+const CONTINUATION_FEATURE_LEVEL: u32 = 20;
+
+/// The `spec` of a retry of `original`, with the earlier jobs whose results it keeps. Reports to
+/// the user which results those are. `new_code` replaces the job's code.
+///
+/// # Errors
+/// If only the failed items are to be scored, but there are none, or the other results are deleted.
+pub(super) async fn continue_job(
+    cluster: &Cluster,
+    original: &GetJobResponse,
+    spec: &str,
+    options: &RetryOptions,
+    new_code: Option<&v1::CodeRef>,
+) -> Result<String, Error> {
+    let job_id = id_of(original);
+    let status = original.batch.unwrap_or_default();
+    let batch = JobSpec::from_json(spec).ok().and_then(|spec| spec.batch.clone());
+    let batch = batch.ok_or_else(|| {
+        Error::new(ErrorKind::Refused, "cannot read the job's spec", "upgrade yard")
+    })?;
+    let refuse = |problem: &str| {
+        let fix = format!("omit --failed to run the whole job again: yard retry {job_id}");
+        Err(Error::new(ErrorKind::Refused, format!("job {job_id} {problem}"), fix))
+    };
+    if options.failed && status.merged && status.failed == 0 {
+        return refuse("has no failed items");
+    }
+    if options.failed && status.merged && !has_results(original, &batch) {
+        return refuse("no longer has its results, so it cannot be completed");
+    }
+    let mut earlier_jobs = Vec::new();
+    if status.merged && !options.failed {
+        cluster.emit_note(format!("job {job_id} is complete, so the new job scores all items"));
+    } else if supports_continuation(cluster).await? {
+        let code = new_code.or(original.code.as_ref());
+        earlier_jobs = find_earlier_jobs(cluster, original, &batch, code).await?;
+        // The cluster makes each of them a dependency. The items of dropped jobs are scored again.
+        earlier_jobs.truncate(DEPENDENCIES_MAX.saturating_sub(options.after.len()));
+    } else {
+        let problem = format!(
+            "cannot be continued below feature level {CONTINUATION_FEATURE_LEVEL} (yard cluster \
+             raise-level)"
+        );
+        if options.failed {
+            return refuse(&problem);
+        }
+        cluster.warn(format!("job {job_id} {problem}, so the new job scores all items"));
+    }
+    let rescores_failed_items = options.failed || batch.rescore_failed;
+    if !earlier_jobs.is_empty() {
+        cluster.emit_note(continuation_note(original, rescores_failed_items));
+    }
+    Ok(with_earlier_jobs(spec, earlier_jobs, rescores_failed_items))
+}
+
+async fn supports_continuation(cluster: &Cluster) -> Result<bool, Error> {
+    let status = cluster.client.status(v1::StatusRequest { brief: true }).await?;
+    Ok(status.feature_level >= CONTINUATION_FEATURE_LEVEL)
+}
+
+/// The ids of `original` and of the jobs that it continues, as far as they have results, newest
+/// first. Warns of results that are deleted, or that other code than `code` has computed.
+async fn find_earlier_jobs(
+    cluster: &Cluster,
+    original: &GetJobResponse,
+    batch: &Batch,
+    code: Option<&v1::CodeRef>,
+) -> Result<Vec<u64>, Error> {
+    let status = original.batch.unwrap_or_default();
+    // Merged results include those of all earlier jobs.
+    let older_ids = batch.from.iter().filter(|_| !status.merged).map(|id| id.0);
+    let mut earlier_jobs = Vec::new();
+    for job_id in std::iter::once(id_of(original)).chain(older_ids) {
+        let response = cluster.client.job(v1::GetJobRequest { job_id }).await.map_err(Error::from);
+        let response = match response {
+            Err(error) if error.kind == ErrorKind::NotFound => None,
+            response => Some(response?),
+        };
+        let status = response.as_ref().and_then(|response| response.batch);
+        if status.is_some_and(|status| status.done == 0) {
+            continue;
+        }
+        // The files in a `batch.output` outlive their job.
+        if !response.as_ref().map_or(!batch.is_managed(), |response| has_results(response, batch)) {
+            cluster.warn(format!(
+                "the results of job {job_id} were removed or have expired, so its items are \
+                 scored again"
+            ));
+            continue;
+        }
+        let earlier_code = response.and_then(|response| response.code);
+        if earlier_code.zip(code).is_some_and(|(earlier_code, code)| earlier_code.tree != code.tree)
+        {
+            cluster.warn(format!(
+                "the results that are kept from job {job_id} were computed with other code; to \
+                 score all items with the same code, submit the job file again"
+            ));
+        }
+        earlier_jobs.push(job_id);
+    }
+    Ok(earlier_jobs)
+}
+
+/// Whether a job's results or finished batches still exist.
+fn has_results(response: &GetJobResponse, batch: &Batch) -> bool {
+    let is_archived = response.job.as_ref().is_some_and(|job| job.archived);
+    let is_deleted = response.batch.is_some_and(|status| status.results_deleted);
+    !(is_deleted || is_archived && batch.is_managed())
+}
+
+fn continuation_note(original: &GetJobResponse, rescores_failed_items: bool) -> String {
+    let is_merged = original.batch.is_some_and(|status| status.merged);
+    let items = match (is_merged, rescores_failed_items) {
+        (true, _) => "failed",
+        (false, true) => "failed and the unfinished",
+        (false, false) => "unfinished",
+    };
+    let code_remark = if original.code.is_some() {
+        ""
+    } else {
+        ", even if the program's files have changed since"
+    };
+    format!(
+        "the new job scores only the {items} items of job {}, and keeps the other \
+         results{code_remark}; to score all items, submit the job file again",
+        id_of(original)
+    )
+}
+
+fn with_earlier_jobs(spec: &str, earlier_jobs: Vec<u64>, rescores_failed_items: bool) -> String {
+    let mut fields: Value = serde_json::from_str(spec).unwrap_or_default();
+    if let Some(batch) = fields["batch"].as_object_mut() {
+        // Older coordinators reject these keys, even with their default values.
+        batch.retain(|key, _| key != "from" && key != "rescore_failed");
+        if !earlier_jobs.is_empty() {
+            batch.insert("from".into(), earlier_jobs.into());
+            batch.insert("rescore_failed".into(), rescores_failed_items.into());
+        }
+    }
+    fields.to_string()
+}
+
+fn id_of(response: &GetJobResponse) -> u64 {
+    response.job.as_ref().map_or(0, |job| job.id)
+}
