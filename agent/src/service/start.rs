@@ -26,9 +26,9 @@ use crate::session::health::{
 use crate::session::lease::{LeaseRenewer, lease_times};
 use crate::session::node_details::{self, HostInfo};
 use crate::session::{
-    AssignmentDelays, SessionState, control, disk_space, inventory_report, output,
+    AssignmentDelays, SessionState, checkpoints, control, disk_space, inventory_report, metrics,
+    output,
 };
-use crate::session::{checkpoints, metrics};
 use crate::setup::{self, SetupState, SetupStatus, SetupTarget};
 use crate::staging;
 use crate::volume_health::{self, VolumeMounter, VolumeStatus, Watcher};
