@@ -1,7 +1,8 @@
 //! The results of the jobs that a job continues, `batch.from` (docs/adr/0094).
 //!
 //! **Invariant:** an earlier result is kept only if its line has the same position and the same
-//! item. Any other item is scored, so missing or changed data costs time, but gives no wrong result.
+//! item. Any other item is scored, so missing or changed data costs time, but gives no wrong
+//! result.
 
 use super::agent_client::AgentClient;
 use super::managed::{BATCH_FILE, RESULTS_OUTPUT, stored_batch_size};
