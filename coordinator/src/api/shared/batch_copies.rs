@@ -39,8 +39,8 @@ impl Api {
             .await
     }
 
-    /// Streams a file of the copy `JOB-PART` of a job that the worker's job continues. A missing
-    /// copy is normal here, so it is an empty stream: after an error, the agent would reconnect.
+    /// Streams a file of the copy `JOB-PART` of the worker's job, or of one that it continues. A
+    /// missing copy is normal here, so it is an empty stream: an error makes the agent reconnect.
     async fn read_file_of_earlier_job(
         &self,
         node: NodeId,
@@ -51,7 +51,7 @@ impl Api {
         let state = self.fresh_state(LogIndex(0)).await?;
         let (earlier_id, part) = name.split_once('-').unwrap_or_default();
         let earlier_id = earlier_id.parse().ok().map(JobId);
-        let earlier_id = earlier_id.filter(|id| is_continued_by(&state, *id, node, worker));
+        let earlier_id = earlier_id.filter(|id| may_read_copies_of(&state, *id, node, worker));
         let earlier_id = earlier_id.ok_or_else(no_worker_refusal)?;
         let label = state.jobs.get(earlier_id).and_then(|job| self.label_of(earlier_id, job, part));
         let Some(label) = label else { return Ok(Box::pin(stream::empty())) };
@@ -114,13 +114,14 @@ fn owner_if_authorized(
     job.work_queue.as_ref()?.may_use_copy(worker.index, copy).then_some(job.owner)
 }
 
-/// Whether a worker runs on `node`, and its job names `earlier_id` in `batch.from`. Submission has
-/// checked that the job's owner may read those results.
-fn is_continued_by(state: &State, earlier_id: JobId, node: NodeId, worker: TaskId) -> bool {
+/// Whether a worker runs on `node`, and its job is `earlier_id` or names it in `batch.from`.
+/// Submission has checked that the job's owner may read those results.
+fn may_read_copies_of(state: &State, earlier_id: JobId, node: NodeId, worker: TaskId) -> bool {
     let spec =
         job_if_on_node(state, node, worker).and_then(|job| JobSpec::from_json(&job.spec).ok());
     let batch = spec.as_ref().and_then(|spec| spec.batch.as_ref());
-    batch.is_some_and(|batch| batch.is_managed() && batch.from.contains(&earlier_id))
+    let is_named = |batch: &Batch| earlier_id == worker.job || batch.from.contains(&earlier_id);
+    batch.is_some_and(|batch| batch.is_managed() && is_named(batch))
 }
 
 fn job_if_on_node(state: &State, node: NodeId, worker: TaskId) -> Option<&Job> {

@@ -6,7 +6,8 @@
 //! | `put NAME BYTES` | store the outbox, or the output `results`, as the copy `NAME` |
 //! | `get NAME FILE` | send a file of a copy, as lines `data BYTES`, each followed by its bytes |
 //!
-//! A `get` can also name a copy of a job in `batch.from`. If that is missing, the file is empty.
+//! A job with `batch.from` can also get `.from-JOB-COPY`, a copy of an earlier job or of its own.
+//! If that is missing, the file is empty, which is much faster than the reply `missing`.
 //!
 //! The last line of a reply is `ok`, or else `full`, `missing` or `error`, followed by the cause.
 
@@ -62,6 +63,18 @@ impl AgentClient {
             Err(Failure::Missing(_)) => Ok(false),
             result => result.map(|()| true),
         })
+    }
+
+    /// Like `get_batch_file`, for a copy that is often missing. Only for a job with `batch.from`.
+    pub(super) fn get_optional_file(
+        &self,
+        job_id: u64,
+        copy: impl std::fmt::Display,
+        file: &str,
+        path: &Path,
+    ) -> io::Result<bool> {
+        let is_complete = self.get_batch_file(&format!(".from-{job_id}-{copy}"), file, path)?;
+        Ok(is_complete && path.metadata()?.len() > 0)
     }
 
     fn download(&self, name: &str, file: &str, path: &Path) -> Result<(), Failure> {

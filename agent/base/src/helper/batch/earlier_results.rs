@@ -42,6 +42,8 @@ pub(super) struct EarlierResults<'a> {
     location: Location,
     /// Newest first; `None` until the first batch.
     sources: Option<Vec<Source>>,
+    /// The index of the source that had the last complete batch, and probably has the next one.
+    likely_source: Option<usize>,
     has_warned_of_changed_items: bool,
 }
 
@@ -66,7 +68,13 @@ struct ResultsFile {
 
 impl<'a> EarlierResults<'a> {
     pub(super) fn new(continuation: &'a Continuation, location: Location) -> EarlierResults<'a> {
-        EarlierResults { continuation, location, sources: None, has_warned_of_changed_items: false }
+        EarlierResults {
+            continuation,
+            location,
+            sources: None,
+            likely_source: None,
+            has_warned_of_changed_items: false,
+        }
     }
 
     /// The outcomes of a batch: the earlier ones, and those of `score_items` for all other items.
@@ -103,9 +111,20 @@ impl<'a> EarlierResults<'a> {
         if self.sources.is_none() {
             self.sources = Some(self.find_sources(store)?);
         }
+        let sources = self.sources.as_deref_mut().unwrap_or_default();
+        // Avoid a request to each newer job. Those can only have replaced errors, not results.
+        if let Some(index) = self.likely_source.take().filter(|index| *index > 0) {
+            let lines = sources[index].read_batch(&self.location, store, batch)?;
+            let pairs = lines.iter().zip(items);
+            let results = Vec::from_iter(pairs.map(|(line, item)| parse_outcome(line, item)));
+            if results.iter().flatten().flatten().count() == items.len() {
+                self.likely_source = Some(index);
+                return Ok(results);
+            }
+        }
         let mut results = vec![None; items.len()];
         let mut has_changed_items = false;
-        for source in self.sources.iter_mut().flatten() {
+        for (index, source) in sources.iter_mut().enumerate() {
             let lines = source.read_batch(&self.location, store, batch)?;
             for ((result, item), line) in results.iter_mut().zip(items).zip(&lines) {
                 if result.is_none() {
@@ -114,6 +133,7 @@ impl<'a> EarlierResults<'a> {
                 }
             }
             if results.iter().all(Option::is_some) {
+                self.likely_source = Some(index);
                 return Ok(results);
             }
         }
@@ -252,6 +272,6 @@ fn download(
     file: &str,
 ) -> io::Result<PathBuf> {
     let path = store.list_dir.join(format!("from-{job_id}"));
-    agent.get_batch_file(&format!(".from-{job_id}-{copy}"), file, &path)?;
+    agent.get_optional_file(job_id, copy, file, &path)?;
     Ok(path)
 }

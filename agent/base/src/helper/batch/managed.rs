@@ -107,7 +107,7 @@ impl ManagedStore<'_> {
         let mut partial_file =
             File::create(&partial_path).map_err(error_context("write", &partial_path))?;
         for stored_batch in 0..stored_batch_count {
-            if !self.agent.get_batch_file(&self.copy_name(stored_batch), BATCH_FILE, &batch_path)? {
+            if !self.fetch_batch(stored_batch, &batch_path)? {
                 let summary =
                     self.score_to_file(stored_batch, item_count, &batch_path, score_batch)?;
                 if summary.has_new_outcomes {
@@ -126,6 +126,15 @@ impl ManagedStore<'_> {
         fs::rename(&partial_path, self.paths.results_dir.join("results.jsonl"))?;
         self.agent.put(RESULTS_OUTPUT, size_bytes, "the merged results")?;
         Ok(failed_count)
+    }
+
+    /// Downloads a batch that this job has stored. Returns whether a coordinator has it.
+    fn fetch_batch(&self, stored_batch: u32, path: &Path) -> io::Result<bool> {
+        if self.local_store.earlier_jobs.is_empty() {
+            self.agent.get_batch_file(&self.copy_name(stored_batch), BATCH_FILE, path)
+        } else {
+            self.agent.get_optional_file(self.local_store.job_id, stored_batch, BATCH_FILE, path)
+        }
     }
 
     /// Downloads the item list, unless this worker has it. Returns the number of items.

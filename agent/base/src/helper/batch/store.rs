@@ -39,7 +39,7 @@ const FAILED_LINE_PREFIX: &str = "{\"error\":";
 const RESULTS_JOB_FILE: &str = ".yard-results-job";
 
 pub(super) struct BatchStore {
-    job_id: u64,
+    pub(super) job_id: u64,
     /// The jobs that this one continues. It may replace their `results.jsonl`.
     pub(super) earlier_jobs: Vec<u64>,
     pub(super) results_path: PathBuf,
