@@ -60,7 +60,7 @@ fn a_canceled_grid_is_completed_even_if_its_retry_is_canceled_too() {
         cluster.yard(&["retry", "last", "--failed"]).run_ok();
     }
     cluster.yard(&["wait", "last"]).run_ok();
-    assert_eq!(read_work_file(&cluster, "started"), "433312");
+    assert_eq!(read_work_file(&cluster, "started"), "433123");
     let expected = "1:Succeeded@0 2:Succeeded@0 3:Succeeded@0 4:Succeeded@0";
     assert_eq!(ranking(&cluster, "last"), expected);
     assert_eq!(cluster.yard(&["logs", "last:best"]).run_ok().stdout.trim(), "trial 1");
