@@ -1,4 +1,4 @@
-"""Third-party programs with the SDK, its plugins, `yard ssh` and `yard notebook`."""
+"""Third-party programs with the SDK, its callbacks, `yard ssh` and `yard notebook`."""
 
 import json
 import os
@@ -10,23 +10,6 @@ from pathlib import Path
 
 import pytest
 import yardwork as yard
-
-
-def test_hydra(run):
-    Path("config.yaml").write_text("model: {lr: 1}")
-    Path("train.py").write_text("""
-import hydra, logging, os
-@hydra.main(config_path=".", config_name="config", version_base=None)
-def main(config):
-    logging.info("task %s has %s", os.environ["YARD_TASK_INDEX"], 1 / config.model.lr)
-main()
-""")
-    command = "python train.py -m hydra/launcher=yard hydra.launcher.cpus=0.5 hydra.sweep.dir=out"
-    output = run(f"{command} hydra.launcher.max_running=1 model.lr=0,0.1", code=1)
-    assert "ZeroDivisionError" in output and "line 5, in main" in output
-    assert [row["state"] for row in yard.job("hydra").results()] == ["Failed", "Succeeded"]
-    assert Path("out/0/.hydra/config.yaml").exists()
-    assert "task 1 has 10.0" in Path("out/1/train.log").read_text()
 
 
 def test_ssh_scp_and_rsync(run):
@@ -101,31 +84,6 @@ def test_notebook_stops_when_idle_but_not_during_work(run, work):
     yard.job("last").wait(timeout=120)
     assert done.exists()
     assert "stopping JupyterLab: idle for 8 s" in run("yard logs last")
-
-
-@pytest.mark.slow
-def test_mlflow(run, monkeypatch):
-    import mlflow
-
-    monkeypatch.setenv("MLFLOW_TRACKING_URI", "sqlite:///runs.db")
-    Path("project").mkdir()
-    Path("project/MLproject").write_text("""
-entry_points:
-  main: {parameters: {x: float}, command: "python train.py {x}"}
-""")
-    Path("project/train.py").write_text(
-        "import mlflow, sys\nmlflow.log_metric('y', 1 / float(sys.argv[1]))"
-    )
-    command = """mlflow run project --backend yard --backend-config '{"cpus": 1}'"""
-    run(f"{command} -P x=4")
-    assert "ZeroDivisionError" in run(f"{command} -P x=0", code=1)
-    failed, finished = mlflow.MlflowClient().search_runs(["0"])
-    assert (failed.info.status, finished.info.status, finished.data.metrics) == (
-        "FAILED",
-        "FINISHED",
-        {"y": 0.25},
-    )
-    assert yard.job(finished.data.tags["yard.job"]).state == "Succeeded"
 
 
 # At its fifth step, the first attempt waits for a checkpoint request.

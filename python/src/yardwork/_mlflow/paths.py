@@ -6,7 +6,6 @@ it as in a local run. Otherwise it uses an uploaded copy.
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import shlex
@@ -20,7 +19,7 @@ from typing import Any
 from mlflow.exceptions import ExecutionException
 from mlflow.utils.file_utils import get_local_path_or_none
 
-from .._program import Program
+from .._upload import preview_upload
 from .draft import Draft
 
 # For all parameters together. The rest of an upload's 256 MiB remains for the project.
@@ -45,7 +44,7 @@ def entry_point_command(
     paths = [parameter for parameter in entry_point.parameters.values() if parameter.type == "path"]
     if not paths:
         return str(entry_point.compute_command(values, None))
-    copies = _Copies(draft, _uploaded_files(draft))
+    copies = _Copies(draft, preview_upload(draft.code).files)
     draft.preamble.append(_QUOTE_CODE_DIRECTORY)
     for index, parameter in enumerate(paths):
         value = str(values.get(parameter.name, parameter.default))
@@ -110,13 +109,6 @@ def _over_limit() -> str:
         f"copies are limited to {COPY_BYTES_MAX >> 20} MiB and {COPY_FILES_MAX} files, and "
         "exclude directories that contain the project or your home directory"
     )
-
-
-def _uploaded_files(draft: Draft) -> set[str]:
-    """The files of the job's code, without those that ignore files exclude."""
-    job = json.dumps({"command": "true", "code": str(draft.code)}).encode()
-    lines = Program([]).lines("--output=json", "submit", "-", "--dry-run", stdin=job, levels=())
-    return set(json.loads("".join(lines))["code"]["uploaded"])
 
 
 class _Copies:

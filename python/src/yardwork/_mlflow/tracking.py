@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import shlex
 import sys
 from typing import Any
@@ -13,17 +12,13 @@ from urllib.parse import unquote, urlsplit
 from mlflow.exceptions import ExecutionException
 from mlflow.utils.file_utils import local_file_uri_to_path
 
+from .._credentials import is_credential, secret_name
 from .draft import Draft
 
 _URI_VARIABLE = "MLFLOW_TRACKING_URI"
 _RUN_VARIABLES = ["MLFLOW_RUN_ID", "MLFLOW_EXPERIMENT_ID", "MLFLOW_EXPERIMENT_NAME"]
 _LOGIN_VARIABLES = ["MLFLOW_TRACKING_PASSWORD", "MLFLOW_TRACKING_TOKEN"]
 _SQLITE_PREFIX = "sqlite:///"
-_CREDENTIAL_NAME = re.compile(r"(^|_)(PASSWORD|PASSWD|PASSPHRASE|TOKEN|SECRET|KEY|STRING)(_|$)")
-# A password before the host, a token in place of an HTTP user, or either in the query.
-_CREDENTIAL_IN_URI = re.compile(
-    r"://[^/:]*:.*@|^https?://[^/]*@|[?&;=]\w*(password|passwd|pwd|token|secret)=", re.IGNORECASE
-)
 
 
 def add_tracking_store(draft: Draft, uri: str) -> None:
@@ -36,7 +31,7 @@ def add_tracking_store(draft: Draft, uri: str) -> None:
         is_setting = name.startswith("MLFLOW_") and not os.path.isabs(value)
         if not is_setting or name in _RUN_VARIABLES or draft.has_variable(name):
             continue
-        if not _is_credential(name, value):
+        if not is_credential(name, value):
             draft.set_variable(name, value)
         elif name in _LOGIN_VARIABLES or name.endswith("_URI"):
             print(f"warning: the job does not get {name}\n{_secret_fix(name)}", file=sys.stderr)
@@ -59,7 +54,7 @@ def add_run(draft: Draft, run_info: Any) -> None:
 
 def copy_variable(draft: Draft, name: str, value: str) -> None:
     """Passes one of the caller's variables that the job needs."""
-    if _is_credential(name, value):
+    if is_credential(name, value):
         raise ExecutionException(
             f"cannot pass {name} to the job: it contains a credential, and other users can read "
             f"a job's variables\n{_secret_fix(name)}"
@@ -67,12 +62,8 @@ def copy_variable(draft: Draft, name: str, value: str) -> None:
     draft.set_variable(name, value)
 
 
-def _is_credential(name: str, value: str) -> bool:
-    return bool(_CREDENTIAL_NAME.search(name.upper()) or _CREDENTIAL_IN_URI.search(unquote(value)))
-
-
 def _secret_fix(name: str) -> str:
-    secret = name.lower().replace("_", "-")
+    secret = secret_name(name)
     setting = json.dumps({"secrets": {name: {"secret": secret, "as": "env"}}})
     return f"  fix: run `yard secret set {secret}`, and pass --backend-config '{setting}'"
 

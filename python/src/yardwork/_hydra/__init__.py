@@ -1,0 +1,1 @@
+"""The implementation of the launcher in `hydra_plugins.yard_launcher`."""
