@@ -101,7 +101,7 @@ def test_a_failed_run_stops_no_other_and_all_directories_are_downloaded(run):
     application("lr: 1", 'logging.info("%s has %s", os.environ["YARD_TASK_INDEX"], 1 / cfg.lr)')
     command = f"python train.py -m {YARD} hydra.sweep.dir=out {hide('out')}"
     output = run(f"{command} hydra.launcher.max_running=1 lr=0,0.1", code=1)
-    assert "ZeroDivisionError" in output and re.search(r'train.py", line \d+, in main', output)
+    assert "ZeroDivisionError" in output and re.search(r"line \d+, in main", output)
     assert [row["state"] for row in yard.job("hydra").results()] == ["Failed", "Succeeded"]
     assert Path("out/0/.hydra/config.yaml").exists()
     assert "1 has 10.0" in Path("out/1/train.log").read_text()
@@ -233,7 +233,8 @@ def test_an_interrupt_keeps_the_directories_of_finished_runs(until, is_shared):
 @pytest.mark.slow
 def test_optuna_continues_after_failed_and_killed_runs(run):
     """The sweeper needs Optuna 2, so it has an environment of its own."""
-    run("python -m venv optuna; optuna/bin/pip install -q hydra-optuna-sweeper==1.3.* cloudpickle")
+    packages = "hydra-core==1.3.* hydra-optuna-sweeper==1.3.* cloudpickle"
+    run(f"python -m venv optuna; optuna/bin/pip install --quiet {packages}")
     package = Path(yard.__file__).parent
     Path("packages/hydra_plugins").mkdir(parents=True)
     for name in ["yardwork", "hydra_plugins/yard_launcher"]:

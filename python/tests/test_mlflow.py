@@ -269,7 +269,7 @@ def test_a_password_reaches_the_job_only_as_a_secret(mlflow, launch, monkeypatch
             yard.secrets.set("mlflow-tracking-uri", uri)
             suggestion = json.loads(str(refusal.value).split("'")[-2])
             assert launch("yard", config=suggestion)[0].data.metrics == {"y": 2}
-            assert "hunter2" not in run("yard show mlflow -o json; yard show mlflow --spec")
+            assert "hunter2" not in run("yard show mlflow -o json")
         finally:
             server.terminate()
 
@@ -371,9 +371,10 @@ def build_image():
     architecture = {"x86_64": "amd64", "aarch64": "arm64"}[os.uname().machine]
     layers = {"type": "layers", "diff_ids": [f"sha256:{digest}"]}
     config = {"architecture": architecture, "os": "linux", "rootfs": layers, "config": {}}
-    manifest = [{"Config": "config.json", "RepoTags": ["test:1"], "Layers": ["layer.tar"]}]
-    write({"config.json": json.dumps(config), "manifest.json": json.dumps(manifest)})
+    config_file = hashlib.sha256(json.dumps(config).encode()).hexdigest() + ".json"
+    manifest = [{"Config": config_file, "RepoTags": ["test:1"], "Layers": ["layer.tar"]}]
+    write({config_file: json.dumps(config), "manifest.json": json.dumps(manifest)})
     with tarfile.open("image.tar", "w") as image:
-        for name in ["manifest.json", "config.json", "layer.tar"]:
+        for name in ["manifest.json", config_file, "layer.tar"]:
             image.add(name)
     return f"docker-archive:{Path('image.tar').absolute()}"

@@ -14,7 +14,6 @@ from pathlib import Path
 from typing import Any
 
 import cloudpickle
-from hydra import version
 from hydra.core.config_store import ConfigStore
 from hydra.core.singleton import Singleton
 from hydra.core.utils import (
@@ -187,11 +186,13 @@ def _job_return(run: task.Run, result: JobReturn | None, error: Exception | None
             status=JobStatus.FAILED,
         )
         result.return_value = error
+        has_changed_directory = bool(config.hydra.job.chdir)
+    else:
+        # The default of `chdir` depends on Hydra's version and on `version_base`.
+        node_output_dir = result.hydra_cfg.hydra.runtime.output_dir
+        has_changed_directory = os.path.normpath(result.working_dir) == node_output_dir
     result.hydra_cfg = OmegaConf.masked_copy(config, "hydra")
     # As in `HydraConfig`, so that interpolations find the application's keys.
     result.hydra_cfg.hydra._set_parent(config)
-    changes_directory = config.hydra.job.chdir
-    if changes_directory is None:
-        changes_directory = not version.base_at_least("1.2")
-    result.working_dir = output_dir if changes_directory else os.getcwd()
+    result.working_dir = output_dir if has_changed_directory else os.getcwd()
     return result
