@@ -27,7 +27,7 @@ pub(super) const HELP_CATEGORIES: [(&str, &str); 6] = [
          report exec forward notebook ssh rm",
     ),
     ("Inspect jobs", "ui ls show why logs top metrics results diff experiment tensorboard events"),
-    ("Manage data", "files mount fileserver secret image"),
+    ("Manage data", "files items mount fileserver secret image"),
     (
         "Administer the cluster",
         "node pool machine queue workspace user service share reserve reservation scheduler \

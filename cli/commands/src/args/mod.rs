@@ -254,6 +254,12 @@ pub enum Command {
         #[arg(long)]
         json_schema: bool,
     },
+    /// Print the items of a batch scoring manifest, one line of JSON each
+    Items {
+        /// Local CSV, TSV, JSON, JSON Lines or text file
+        #[arg(value_name = "FILE")]
+        file: PathBuf,
+    },
     /// Explain an error code and how to fix the error
     Explain {
         /// Error code, e.g. Y2001

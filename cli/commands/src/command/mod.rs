@@ -17,6 +17,7 @@ mod history;
 mod images;
 mod import;
 mod inspect;
+mod items;
 mod job_control;
 mod job_warnings;
 mod local;
@@ -98,6 +99,7 @@ pub async fn run(cli: Cli, hooks: ProgramHooks) -> Result<u8, Failure> {
         Command::Exec(args) if exec_pipes::needs_child_process(args) => {
             return exec_pipes::run_in_child_process();
         }
+        Command::Items { file } => return items::items(file),
         Command::Explain { code } => return local::explain(code),
         Command::Completion(completion) => return local::completion(completion.shell),
         Command::Config(crate::args::ConfigCommand::Contexts) => {
@@ -219,6 +221,7 @@ async fn run_on_cluster(
         | Command::Import(_)
         | Command::Schema { .. }
         | Command::Report(_)
+        | Command::Items { .. }
         | Command::Explain { .. }
         | Command::Completion(_) => Ok(0),
     }
