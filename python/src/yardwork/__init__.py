@@ -12,6 +12,8 @@ from ._errors import (
 )
 from ._job import Job, Search, Trial
 from ._map_job import MapJob
+from ._score_job import ScoreJob
+from ._scores import FailedItem, Scores
 from .runtime import (
     attempt,
     checkpoint_dir,
@@ -27,6 +29,7 @@ _current = Cluster()
 submit = _current.submit
 search = _current.search
 map = _current.map
+score = _current.score
 job = _current.job
 jobs = _current.jobs
 pools = _current.pools
@@ -38,6 +41,7 @@ secrets = _current.secrets
 __all__ = [
     "Cluster",
     "Error",
+    "FailedItem",
     "InvalidError",
     "Job",
     "JobFailedError",
@@ -45,6 +49,8 @@ __all__ = [
     "NotFoundError",
     "PermissionDeniedError",
     "RemoteError",
+    "ScoreJob",
+    "Scores",
     "Search",
     "Trial",
     "UnreachableError",
@@ -59,6 +65,7 @@ __all__ = [
     "report",
     "report_checkpoint",
     "resume_from",
+    "score",
     "search",
     "secrets",
     "submit",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any, Literal, TypeVar, overload
 
 from ._admin import Pools, Queues, Secrets, Volumes
@@ -12,6 +12,8 @@ from ._errors import InvalidError
 from ._job import Job, Search, Task
 from ._map_job import MAP_LABEL, MapJob
 from ._program import Program, flags, text
+from ._score_job import SCORE_LABEL, ScoreJob
+from ._scores import Scores
 
 _T = TypeVar("_T")
 _R = TypeVar("_R")
@@ -111,11 +113,33 @@ class Cluster:
             self._program, function, iterables, batch, max_running, return_exceptions, fields
         )
 
+    def score(
+        self,
+        function: Callable[..., Any],
+        items: Iterable[Any] | os.PathLike[str],
+        *,
+        column: Hashable | None = None,
+        batch: int | Mapping[str, Any] | None = None,
+        workers: int | None = None,
+        upload: bool = True,
+        **fields: Any,
+    ) -> Scores:
+        """Calls a function on lists of `batch` items, and returns a result per item, in order.
+
+        If `function` is a class, each of the `workers` creates one object, and calls that. `items`
+        is a list, a DataFrame, or the path of a table or directory; without `upload`, a path on the
+        nodes. `column` selects one column. After Ctrl-C, `job(id).result()` reattaches.
+        """
+        from ._score import run_score
+
+        return run_score(self._program, function, items, column, batch, workers, upload, fields)
+
     def job(self, name: int | str) -> Job:
-        """The job with an id or a name, or `"last"`, as a `Search` or `MapJob` if it is one."""
+        """The job with an id or a name, or `"last"`, as a `Search`, `MapJob` or `ScoreJob`."""
         job = self._program.json("show", "--", str(name))
-        if MAP_LABEL in (job["spec"] or {}).get("labels", {}):
-            return MapJob(self._program, job["id"])
+        for label, kind in [(MAP_LABEL, MapJob), (SCORE_LABEL, ScoreJob)]:
+            if label in (job["spec"] or {}).get("labels", {}):
+                return kind(self._program, job["id"])
         return (Search if "search" in job else Job)(self._program, job["id"])
 
     def jobs(self, **filters: Any) -> list[dict[str, Any]]:

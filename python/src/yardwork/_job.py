@@ -127,7 +127,7 @@ class Job(Task):
             ):
                 raise TimeoutError(f"job {self} has not finished after {timeout} s")
             if time.monotonic() >= due:
-                shown, due = _progress(self._brief()).ljust(len(shown)), time.monotonic() + 1
+                shown, due = self._progress().ljust(len(shown)), time.monotonic() + 1
                 print(shown, end="\r", file=sys.stderr, flush=True)
 
         try:
@@ -153,6 +153,9 @@ class Job(Task):
     def _brief(self) -> dict[str, Any]:
         return self._program.rows("ls", str(self))[0]
 
+    def _progress(self) -> str:
+        return progress(self._brief())
+
     def _repr_html_(self) -> str:
         job = self.info()
         facts = {
@@ -165,7 +168,7 @@ class Job(Task):
         )
         details = html.escape(self._program.run("show", str(self)))
         return (
-            f"<strong>{html.escape(_progress(job))}</strong><table>{rows}</table>"
+            f"<strong>{html.escape(self._progress())}</strong><table>{rows}</table>"
             f"<details><summary>Details</summary><pre>{details}</pre></details>"
         )
 
@@ -193,7 +196,7 @@ class Search(Job):
         raise NotFoundError(f"search {self} has no best trial", "call wait() first, or see why()")
 
 
-def _progress(job: dict[str, Any]) -> str:
+def progress(job: dict[str, Any]) -> str:
     reason = f" ({job['reason']})" if job["reason"] else ""
     done = sum(job["counts"][state.lower()] for state in _FINISHED)
     tasks = f": {done} of {job['task_count']} tasks finished" if job["task_count"] > 1 else ""

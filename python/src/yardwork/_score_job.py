@@ -1,0 +1,47 @@
+"""The handle of a `score`. It imports its modules late, to keep `import yardwork` fast."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ._job import Job, progress
+from ._scores import Scores
+
+SCORE_LABEL = "yard-score"
+
+
+class ScoreJob(Job):
+    """The job of a `score`, or of one of its retries. `yard.job(id)` returns it in any process."""
+
+    def result(self, timeout: float | None = None) -> Scores:
+        """Waits for the job, and returns or raises what `score` does. Ctrl-C only stops waiting."""
+        from ._score_results import wait_for_scores
+
+        return wait_for_scores(self._program, self, timeout)
+
+    def retry(self) -> ScoreJob:
+        """Submits a job for the missing and failed items. Its `result()` has all items.
+
+        If this job is still running or lacks no result, this returns the job itself.
+        """
+        job = self.info()
+        if not job["ended"] or (job["state"] == "Succeeded" and not job["batch"]["failed"]):
+            return self
+        options = ["--failed"] if job["state"] == "Succeeded" else []
+        return ScoreJob(self._program, self._program.json("retry", str(self), *options)["id"])
+
+    def _progress(self) -> str:
+        job = self.info()
+        return progress({**job, "task_count": 1}) + _item_counts(job["batch"] or {})
+
+
+def _item_counts(batch: dict[str, Any]) -> str:
+    if not batch.get("items"):
+        return ""
+    text = f": {batch['done']} of {batch['items']} items"
+    if batch["failed"]:
+        text += f", {batch['failed']} failed"
+    if batch["remaining_ms"]:
+        minutes, seconds = divmod(round(batch["remaining_ms"] / 1000), 60)
+        text += f", {minutes}:{seconds:02} left"
+    return text
