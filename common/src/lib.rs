@@ -6,6 +6,7 @@
 //! - `id`: typed ids; the replicated state assigns the integer ones, and never reuses them
 //! - `name`: validation of user-chosen names, so that two different names never look the same
 //! - `amount`, `gpu`: exact CPUs, bytes, GPUs, GPU fractions and MIG profiles; no floats
+//! - `checkpoint_name`: the names under which managed checkpoints are read like outputs
 //! - `image`: container image references and digests
 //! - `spec`: the job file and its validation, which reports all problems with their lines
 //! - `state`: the states of jobs, tasks, attempts, assignments and nodes, with their valid
@@ -14,6 +15,8 @@
 //! - `condition`: health conditions of nodes and GPUs, and the work that they block
 //! - `reason`, `cause`: why a task waits, and why an attempt ended; closed sets that users rely on
 //! - `decode`: decoding of text files as editors and spreadsheets save them
+//! - `csv`: the CSV parser for parameter files and manifests
+//! - `item_manifest`: the files that list the items of a batch scoring job
 //! - `egress`: the networks that a pool's jobs may reach
 //! - `environment`: the table of environment variables, and the reference page generated from it
 //! - `heartbeat`: the heartbeat interval and the lease that suit the size of a cluster
@@ -32,6 +35,7 @@ pub mod cause;
 pub mod checkpoint_name;
 pub mod code;
 pub mod condition;
+mod csv;
 pub mod decode;
 pub mod egress;
 pub mod environment;
@@ -40,6 +44,7 @@ pub mod gpu;
 pub mod heartbeat;
 pub mod id;
 pub mod image;
+pub mod item_manifest;
 pub mod limits;
 pub mod name;
 pub mod reason;
