@@ -11,6 +11,9 @@ from ._errors import (
     UnreachableError,
 )
 from ._job import Job, Search, Trial
+from ._map_job import MapJob
+from ._score_job import ScoreJob
+from ._scores import FailedItem, Scores
 from .runtime import (
     attempt,
     checkpoint_dir,
@@ -26,6 +29,7 @@ _current = Cluster()
 submit = _current.submit
 search = _current.search
 map = _current.map
+score = _current.score
 job = _current.job
 jobs = _current.jobs
 pools = _current.pools
@@ -37,12 +41,16 @@ secrets = _current.secrets
 __all__ = [
     "Cluster",
     "Error",
+    "FailedItem",
     "InvalidError",
     "Job",
     "JobFailedError",
+    "MapJob",
     "NotFoundError",
     "PermissionDeniedError",
     "RemoteError",
+    "ScoreJob",
+    "Scores",
     "Search",
     "Trial",
     "UnreachableError",
@@ -57,6 +65,7 @@ __all__ = [
     "report",
     "report_checkpoint",
     "resume_from",
+    "score",
     "search",
     "secrets",
     "submit",
