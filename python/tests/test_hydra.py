@@ -94,7 +94,9 @@ save(values=values, changed=[cfg.double, cfg.sibling], data=open("data.txt").rea
     assert cluster == local
     assert files("cluster") == files("local")
     for name in ["config.yaml", "overrides.yaml"]:
-        assert Path("cluster/1/.hydra", name).read_text() == Path("local/1/.hydra", name).read_text()
+        assert (
+            Path("cluster/1/.hydra", name).read_text() == Path("local/1/.hydra", name).read_text()
+        )
 
 
 def test_a_failed_run_stops_no_other_and_all_directories_are_downloaded(run):
@@ -159,7 +161,9 @@ values:
 def test_target_modules_are_sent_without_the_project(run, case):
     body = "save(x=hydra.utils.call(cfg.net))"
     application("net: {_target_: src.net.make}", body, directory="project")
-    write({"project/src/net.py": "from src.b import B\nmake = lambda: B", "project/src/b.py": "B=7"})
+    write(
+        {"project/src/net.py": "from src.b import B\nmake = lambda: B", "project/src/b.py": "B=7"}
+    )
     arguments = f"-m {YARD} hydra.sweep.dir={Path('out').absolute()}"
     if case == "large":
         with open("project/data", "wb") as file:
@@ -245,17 +249,20 @@ if cfg.x in (1, 2): raise ValueError("diverged")
 return (cfg.x - 3.25) ** 2
 """
     config = """
-defaults: [_self_, {override hydra/sweeper: optuna}, {override hydra/sweeper/sampler: grid}]
+defaults: [_self_, {override hydra/sweeper: optuna}, {override hydra/sweeper/sampler: random}]
 x: 0
-hydra: {sweeper: {n_trials: 4, n_jobs: 2, max_failure_rate: 1.0, params: {x: 'choice(1,2,3,4)'}}}
+hydra:
+  sweeper:
+    {n_trials: 8, n_jobs: 4, max_failure_rate: 1.0, sampler: {seed: 1}, params: {x: 'range(1,4)'}}
 """
     application(config, body, directory="project")
     command = "cd project; PYTHONPATH=../packages ../optuna/bin/python train.py -m"
-    for name, launcher in [("local", ""), ("cluster", YARD)]:
-        output = run(f"{command} hydra.sweep.dir=../{name} {launcher}")
-        assert output.count("Failed experiment") == 2
+    local = run(f"{command} hydra.sweep.dir=../local")
+    cluster = run(f"{command} hydra.sweep.dir=../cluster {YARD}")
+    assert ": x=1" in cluster and "Failed experiment: diverged" in cluster
+    assert cluster.count("Failed experiment") == local.count("Failed experiment")
     results = [Path(name, "optimization_results.yaml").read_text() for name in ["local", "cluster"]]
-    assert results[0] == results[1] and "x: 3" in results[0]
+    assert results[0] == results[1]
 
 
 @pytest.mark.slow

@@ -223,7 +223,9 @@ def test_an_asynchronous_run_gets_its_status_without_a_wait(mlflow, run, until):
     polled = start(0, 3)
     until(lambda: polled.get_status() == "FAILED")
     assert stored_status(polled.run_id) == "FAILED" and not polled.wait()
-    call = "mlflow.run('project', parameters=dict(seconds=1, code=0), backend='yard', synchronous=0)"
+    call = (
+        "mlflow.run('project', parameters=dict(seconds=1, code=0), backend='yard', synchronous=0)"
+    )
     run(f'python -c "import mlflow; {call}"')
     abandoned = mlflow.search_runs(output_format="list")[0].info.run_id
     until(lambda: stored_status(abandoned) == "FINISHED")
@@ -293,13 +295,16 @@ def test_credentials_in_a_uri_are_recognized(value, expected):
     assert is_credential("MLFLOW_TRACKING_URI", value) == expected
 
 
-VERSIONS = "python -c 'import six, idna; print(\"probe:\", six.__version__, idna.__version__)'"
+VERSION = "{}.{}".format(*sys.version_info)
+PRINT_VERSIONS = (
+    "python -c 'import six, idna; print(\"probe:\", six.__version__, idna.__version__)'"
+)
 CONDA = {
     "channels": ["conda-forge"],
-    "dependencies": ["python=3.12", "pip", {"pip": ["six==1.15.0", "-r lists/more.txt"]}],
+    "dependencies": [f"python={VERSION}", "pip", {"pip": ["six==1.15.0", "-r lists/more.txt"]}],
 }
 PYTHON = {
-    "python": "3.12",
+    "python": VERSION,
     "build_dependencies": ["wheel"],
     "dependencies": ["six==1.15.0", "-r lists/more.txt"],
 }
@@ -315,16 +320,21 @@ PYTHON = {
     ],
     ids=["python_env", "default python_env", "conda_env", "conda file without conda"],
 )
-def test_the_projects_packages_are_installed(launch, settings, file, manager):
-    project(VERSIONS, **settings)
+def test_the_projects_packages_are_installed(launch, monkeypatch, settings, file, manager):
+    project(PRINT_VERSIONS, **settings)
     environment = CONDA if "conda" in file else PYTHON
     write({f"project/{file}": json.dumps(environment), "project/lists/more.txt": "idna==3.4"})
     uses_conda = "conda_env" in settings
     run, printed = launch("yard", env_manager=manager)
     assert printed == ["1.15.0 3.4"]
-    assert run.data.tags["mlflow.project.env"] == ("conda" if uses_conda else manager or "virtualenv")
+    assert run.data.tags["mlflow.project.env"] == (
+        "conda" if uses_conda else manager or "virtualenv"
+    )
     # The local backend's other managers need pyenv or conda.
     if not uses_conda:
+        monkeypatch.setenv("UV_PYTHON_DOWNLOADS", "never")
+        monkeypatch.setenv("UV_SYSTEM_CERTS", "true")
+        monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{sys.base_prefix}/bin")
         assert launch("local", env_manager="uv")[1] == printed
 
 

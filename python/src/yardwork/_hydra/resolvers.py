@@ -44,7 +44,9 @@ class _LeftToNode(Exception):
     """Ends the evaluation of a value that only the node can compute."""
 
 
-def record(config: Any, node_resolvers: Collection[str], job_variables: Collection[str]) -> Recording:
+def record(
+    config: Any, node_resolvers: Collection[str], job_variables: Collection[str]
+) -> Recording:
     """`node_resolvers` are not called, and `job_variables` are not read."""
     config = copy.deepcopy(config)
     recording = Recording()

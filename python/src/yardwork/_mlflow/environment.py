@@ -95,6 +95,6 @@ def _volume_path(volume: str) -> str:
     if not os.path.isabs(source) or rest not in ([source], [source, "rw"]):
         raise ExecutionException(
             f"cannot mount {volume} of docker_env.volumes: only the form /PATH:/PATH works\n"
-            '  fix: create a volume, and pass --backend-config \'{"mounts": [...]}\''
+            "  fix: create a volume, and pass --backend-config '{\"mounts\": [...]}'"
         )
     return source
