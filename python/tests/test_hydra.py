@@ -79,7 +79,9 @@ save(values=values, changed=[cfg.double, cfg.sibling], data=open("data.txt").rea
      net=hydra.utils.instantiate(cfg.net).size, random=random.random())
 """
     application(config, body, top, directory="src")
-    net = "from sizes import FACTOR\nclass Net:\n  def __init__(self, width): self.size = width * FACTOR"
+    net = (
+        "from sizes import FACTOR\nclass Net:\n  def __init__(net, width): net.size = width*FACTOR"
+    )
     write({"src/models/net.py": net, "src/sizes.py": "FACTOR = 3", "sizes.py": "FACTOR = 0"})
     write({"data.txt": "relative"})
     command = """python src/train.py -m lr=1,2 "+text='10'" """

@@ -56,8 +56,10 @@ def import_targets(targets: Iterable[str], code: Path | None) -> None:
         # The last parts are attributes, and a module may need a package that only the nodes have.
         with suppress(Exception):
             spec = importlib.util.find_spec(parts[0])
-            places = [*(spec.submodule_search_locations or [spec.origin])] if spec else []
-            paths = [Path(place).resolve() for place in places if place]
+            if spec is None:
+                continue
+            places = spec.submodule_search_locations or [str(spec.origin)]
+            paths = [Path(place).resolve() for place in places]
             if all(_is_installed(path) or (code and path.is_relative_to(code)) for path in paths):
                 continue
             for length in range(1, len(parts)):

@@ -29,7 +29,7 @@ _CONFIG_ARGUMENTS = ["pass_parent", "pass_node", "pass_root"]
 
 @dataclass
 class Recording:
-    """What the caller has found in the configuration of one run."""
+    """The results of evaluating one run's configuration on the caller's machine."""
 
     resolved: Resolved = field(default_factory=dict)
     # The variables that the configuration reads, but that are not sent.

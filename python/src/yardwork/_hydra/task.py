@@ -18,12 +18,12 @@ from omegaconf.basecontainer import BaseContainer
 
 from .._random import seed, set_state
 
-# The results of resolver calls, by the resolver's name and arguments, and then by configuration key.
+# The results of resolver calls, by name and arguments, and then by configuration key.
 Resolved = dict[tuple[str, str], dict[str, Any]]
 
 
 class Directory(NamedTuple):
-    """A directory of the caller. The inode tells it from a node's own directory at that path."""
+    """A directory of the caller. A node's own directory at that path has another inode."""
 
     path: str
     inode: int

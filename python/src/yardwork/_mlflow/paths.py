@@ -28,8 +28,8 @@ COPY_FILES_MAX = 50_000
 _COPY_DIRECTORY = ".yard-attached/parameters"
 # A parameter's value in the command, until the node has chosen the path.
 _PLACEHOLDER = re.compile(r"__(yard_path_\d+)__")
-# Sets `yard_code` to text that a shell reads as the code directory. Like MLflow, it adds quotes only
-# if they are needed, since an entry point may have put the parameter in quotes of its own.
+# Sets `yard_code` to text that a shell reads as the code directory. Like MLflow, it adds quotes
+# only if they are needed, since an entry point may have put the parameter in quotes of its own.
 _QUOTE_CODE_DIRECTORY = (
     """case $YARD_CODE_DIR in *[!A-Za-z0-9_./-]*) yard_code='"$YARD_CODE_DIR"' ;; """
     "*) yard_code=$YARD_CODE_DIR ;; esac"

@@ -74,7 +74,7 @@ def _absolute(uri: str) -> str:
         return _SQLITE_PREFIX + os.path.abspath(uri.removeprefix(_SQLITE_PREFIX))
     if "://" in uri or uri == "databricks":
         return uri
-    return os.path.abspath(local_file_uri_to_path(uri))
+    return os.path.abspath(str(local_file_uri_to_path(uri)))
 
 
 def _check_reachable(draft: Draft, uri: str) -> None:
