@@ -91,7 +91,7 @@ fn read_output(cluster: &Cluster, job: &str, name: &str) -> Vec<Value> {
 }
 
 /// The files on the coordinator that hold an item list or a batch.
-fn intermediate_copies(cluster: &Cluster) -> Vec<PathBuf> {
+pub(crate) fn intermediate_copies(cluster: &Cluster) -> Vec<PathBuf> {
     let entries = fs::read_dir(cluster.dev_path(COORDINATOR).join("outputs")).unwrap();
     let paths = entries.map(|entry| entry.unwrap().path());
     paths.filter(|path| file_contains(path, ".batch-")).collect()

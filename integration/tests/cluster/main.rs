@@ -18,6 +18,7 @@ mod api_example;
 mod array;
 mod batch;
 mod batch_managed;
+mod batch_retry;
 mod bucket;
 #[path = "../shared/calls.rs"]
 mod calls;
