@@ -1,6 +1,6 @@
 """Runs the `yard` program, which does all the networking (docs/adr/0075).
 
-This process keeps no connection and starts no thread, so it may fork at any time.
+Unless it has an executor, this process keeps no connection and starts no thread, so it may fork.
 """
 
 from __future__ import annotations
