@@ -6,30 +6,27 @@ A worker is a module of this package with a function `main()`. It reads the obje
 
 from __future__ import annotations
 
-import functools
-import io
+import json
+import os
 import pickle
 import py_compile
 import sys
-import sysconfig
+import uuid
 import zipfile
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
-import cloudpickle
-
-from . import _random
-from ._drift import changed_names
+from . import _pickler, _pickles, _random, _variables
 from ._errors import InvalidError, RemoteError
+from ._own import Usage, is_own_file
+from ._snapshot import Snapshot
 
 BYTES_MAX = 256 << 20
 VERSION = "{}.{}".format(*sys.version_info)
-_CACHED = type(functools.cache(len))
 _PACKAGE = "_yard_bundle"
-_RUNTIME = ["_loader", "_random"]
-_STANDARD_LIBRARY = sysconfig.get_path("stdlib") + "/"
+_RUNTIME = ["_loader", "_pickles", "_random", "_restore"]
 
 
 def write(
@@ -45,29 +42,30 @@ def write(
     `labels` has the user's names of `objects`, for errors; the default is "the NAME". `imports`
     lists further modules of this package that the worker imports.
     """
+    contents = _contents(objects, labels or {})
     with zipfile.ZipFile(path, "w", strict_timestamps=False) as bundle:
         bundle.writestr("__main__.py", f"from {_PACKAGE}._loader import start\nstart({worker!r})\n")
         bundle.writestr(f"{_PACKAGE}/__init__.py", "")
         for name in {*_RUNTIME, worker, *imports}:
             bundle.write(Path(__file__).with_name(f"{name}.py"), f"{_PACKAGE}/{name}.py")
-        bundle.writestr("seeds", pickle.dumps(_random.draw_seeds()))
         bundle.writestr("version", VERSION)
         for name, source in dict(_sources()).items():
             bundle.write(source, f"modules/{name}")
             if name.startswith("cloudpickle/"):
                 _add_bytecode(bundle, source, Path("modules", name), path.with_suffix(".pyc"))
-        size = 0
-        for name, data in _pickles(objects, labels or {}):
-            size += len(data)
-            if size > BYTES_MAX:
-                fix = "put the data on a volume or in inputs, and pass its paths"
-                raise InvalidError(f"the function and its items exceed {BYTES_MAX >> 20} MiB", fix)
-            bundle.writestr(f"objects/{name}", data)
+        for name, data in contents.items():
+            bundle.writestr(name, data)
+
+
+def needed_variables(path: Path) -> list[str]:
+    """The caller's environment variables that the objects of a bundle depend on."""
+    with zipfile.ZipFile(path) as bundle:
+        return list(json.loads(bundle.read("facts"))["variables"])
 
 
 def loads(data: bytes) -> Any:
     """A result that a worker has pickled with `_loader.dumps`."""
-    return pickle.loads(data)
+    return _pickles.loads(data)
 
 
 def remote_exception(description: str, pickled: bytes) -> Exception:
@@ -92,59 +90,67 @@ def _add_bytecode(bundle: zipfile.ZipFile, source: Path, name: Path, scratch: Pa
     )
 
 
-def _pickles(
-    objects: Mapping[str, object], labels: Mapping[str, str]
-) -> Iterator[tuple[str, bytes]]:
-    _check_modules()
+def _contents(objects: Mapping[str, object], labels: Mapping[str, str]) -> dict[str, bytes]:
+    """The files that `_loader.py` reads. Prints what will differ on the nodes."""
+    usage = Usage()
+    contents = _pickle_objects(objects, labels, usage, {})
+    # The function's own data has priority over module variables, which an import re-creates.
+    snapshot = Snapshot(usage, (BYTES_MAX - sum(map(len, contents.values()))) // 2)
+    if snapshot.references:
+        # An object that a module also has must be the same object on the node.
+        contents = _pickle_objects(objects, labels, usage, snapshot.references)
+    if snapshot.state.variables:
+        contents["state"] = pickle.dumps(snapshot.state)
+    for warning in [*snapshot.warnings(), *_secret_warnings(contents, labels)]:
+        print(warning, file=sys.stderr)
+    values = {**usage.captured, **snapshot.variables()}
+    strings = usage.strings | snapshot.strings()
+    strings |= {value for value in usage.captured.values() if type(value) is str}
+    read = set(_variables.read_by(usage.names, strings)) - set(snapshot.state.environment)
+    facts = {
+        "id": uuid.uuid4().hex,
+        "seeds": _random.draw_seeds(),
+        "generators": [name for name, value in values.items() if _random.is_generator(value)],
+        "variables": sorted(read | snapshot.secrets),
+        "lines": usage.lines,
+    }
+    return {**contents, "facts": json.dumps(facts).encode()}
+
+
+def _pickle_objects(
+    objects: Mapping[str, object],
+    labels: Mapping[str, str],
+    usage: Usage,
+    references: Mapping[int, int],
+) -> dict[str, bytes]:
+    contents, bytes_left = {}, BYTES_MAX
     for name, value in objects.items():
         try:
-            yield name, _dumps(value)
+            contents[f"objects/{name}"] = data = _pickler.dumps(
+                value, usage, bytes_left, references
+            )
+        except _pickler.TooLargeError:
+            fix = "put the data on a volume or in inputs, and pass its paths"
+            message = f"the function and its items exceed {BYTES_MAX >> 20} MiB"
+            raise InvalidError(message, fix) from None
         except (TypeError, pickle.PicklingError) as error:
             fix = "create locks, connections and open files inside the function"
             label = labels.get(name, f"the {name}")
             raise InvalidError(f"cannot send {label}: {error}", fix) from error
+        bytes_left -= len(data)
+    return contents
 
 
-def _check_modules() -> None:
-    for name, module in list(sys.modules.items()):
-        namespace = getattr(module, "__dict__", {})
-        if name.startswith("__") or not _is_own(namespace.get("__file__")):
-            continue
-        if "@pytest_ar" in namespace:
-            # A test module imports pytest, which the nodes need not have.
-            cloudpickle.register_pickle_by_value(module)
-        elif changed := changed_names(namespace):
-            print(
-                f"warning: the nodes import {name} from its file, which differs from this process "
-                f"in: {', '.join(changed[:10])}\n"
-                "  fix: pass changed values as arguments, or reload the module",
-                file=sys.stderr,
+def _secret_warnings(contents: dict[str, bytes], labels: Mapping[str, str]) -> Iterator[str]:
+    """A script's globals and the items go by value, so nodes could not re-create a secret."""
+    for variable, secret in _variables.secrets().items():
+        paths = (path for path, data in contents.items() if os.fsencode(secret) in data)
+        if name := next(paths, "").removeprefix("objects/"):
+            yield (
+                f"warning: the value of {variable} is uploaded with {labels.get(name, 'the ' + name)}"
+                ", and users who can read the job's files can read it\n"
+                f"  fix: read os.environ[{variable!r}] inside the function, and pass it in secrets"
             )
-
-
-class _Pickler(cloudpickle.Pickler):
-    def reducer_override(self, value: Any) -> Any:
-        # It would be pickled by name, and the nodes do not have the user's `__main__`.
-        if isinstance(value, _CACHED) and value.__module__ == "__main__":
-            settings = value.cache_parameters()
-            return (lambda it: functools.lru_cache(**settings)(it)), (value.__wrapped__,)
-        return super().reducer_override(value)
-
-
-def _dumps(value: object) -> bytes:
-    _Pickler(file := io.BytesIO()).dump(value)
-    return file.getvalue()
-
-
-def _is_own(file: object) -> bool:
-    """Whether a module's file is source code that neither Python nor pip has installed."""
-    return (
-        isinstance(file, str)
-        and file.endswith(".py")
-        and not any(part in file for part in ["/site-packages/", "/dist-packages/"])
-        and not file.startswith(_STANDARD_LIBRARY)
-        and Path(file).is_file()
-    )
 
 
 def _sources() -> Iterator[tuple[str, Path]]:
@@ -152,7 +158,7 @@ def _sources() -> Iterator[tuple[str, Path]]:
     for name, module in list(sys.modules.items()):
         # `getattr` would make a lazy module import itself.
         file = getattr(module, "__dict__", {}).get("__file__", "")
-        if name == "cloudpickle" or (not name.startswith("__") and _is_own(file)):
+        if name == "cloudpickle" or (not name.startswith("__") and is_own_file(file)):
             source, place = Path(file), name.replace(".", "/")
             if source.name == "__init__.py":
                 yield from _package(source.parent, place)

@@ -6,7 +6,7 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from . import _bundle
+from . import _bundle, _variables
 
 # The arguments are the bundle's name and the interpreters to try.
 _LAUNCH = """set -eu
@@ -20,8 +20,10 @@ exit 1"""
 def bundle_job(bundle: Path, fields: dict[str, Any]) -> tuple[dict[str, Any], list[str]]:
     """The user's `fields` with the `command` that runs a bundle, and options of `yard submit`.
 
-    Pass both to `_cluster.submit`.
+    Pass both to `_cluster.submit`. Warns about environment variables that the job will lack.
     """
+    for warning in _variables.missing_warnings(_bundle.needed_variables(bundle), fields):
+        print(warning, file=sys.stderr)
     version = _bundle.VERSION
     pythons = [f"python{version}", "python3"]
     if not {"VIRTUAL_ENV", "CONDA_PREFIX"} & set(fields.get("env") or {}):

@@ -8,16 +8,23 @@ from __future__ import annotations
 
 import gc
 import importlib
+import json
+import linecache
 import os
-import pickle
 import sys
 import zipfile
 from functools import lru_cache
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from . import _random
 
+if TYPE_CHECKING:
+    from ._restore import Restorer
+
 _PATH = os.path.dirname(os.path.dirname(__file__))
+_NOTES_MAX = 20
+# What differs from the caller's process. The next result takes it to the caller.
+_notes: list[str] = []
 
 
 def start(worker: str) -> None:
@@ -28,7 +35,12 @@ def start(worker: str) -> None:
     _bundle().extractall(scratch, modules)
     # The uploaded code comes first, since its modules have their data files next to them.
     sys.path[:1] = [os.environ["YARD_CODE_DIR"], os.path.join(scratch, "modules")]
-    importlib.import_module("cloudpickle")
+    importlib.import_module("._pickles", __package__)
+    for file, known in _facts()["lines"].items():
+        count = max(map(int, known), default=0)
+        lines = [known.get(str(number), "\n") for number in range(1, count + 1)]
+        # Without a modification time, the entry is never checked against a file.
+        linecache.cache[file] = (0, None, lines, file)
     main = importlib.import_module(f".{worker}", __package__).main
     # Collecting the imported modules would slow down the exit of each task.
     gc.freeze()
@@ -37,19 +49,33 @@ def start(worker: str) -> None:
 
 def load(name: str) -> Any:
     """One of the bundle's objects. This runs the user's code, so it may raise any exception."""
-    return pickle.loads(_bundle().read(f"objects/{name}"))
+    from . import _pickles
+
+    restorer = _restorer()
+    data = _bundle().read(f"objects/{name}")
+    return _pickles.receive(data, restorer.reference if restorer else None)
 
 
 def seed(index: int) -> None:
     """Seeds the global random generators for one item, from the caller's and the item's index."""
-    _random.seed(_seeds(), index)
+    _random.seed(_facts()["seeds"], index)
+    generators = _facts().pop("generators", None)
+    if generators and index > 0:
+        _note(
+            f"warning: each task starts with a copy of {', '.join(generators)}, so the tasks draw "
+            "the same random numbers\n  fix: create the generator in the function, from the item"
+        )
 
 
 def dumps(value: object) -> bytes:
-    """Pickles a result for `_bundle.loads`."""
-    import cloudpickle
+    """Pickles a result for `_bundle.loads`, which also prints the notes that are pending."""
+    from . import _pickles
 
-    return bytes(cloudpickle.dumps(value))
+    if _notes:
+        value = _pickles.Call(_pickles.with_notes, value, _facts()["id"], list(_notes))
+    data = _pickles.dumps(value)
+    _notes.clear()
+    return data
 
 
 def describe(error: BaseException) -> str:
@@ -59,6 +85,8 @@ def describe(error: BaseException) -> str:
     description = "".join(traceback.format_exception(error))
     if isinstance(error, (ImportError, FileNotFoundError)):
         description += "fix: pass code='.' for your files, and python or image for packages"
+    elif isinstance(error, KeyError) and "environ" in "".join(description.splitlines()[-6:]):
+        description += f"fix: pass inherit_env=[{error}], or secrets for a credential"
     return description
 
 
@@ -76,8 +104,28 @@ def _bundle() -> zipfile.ZipFile:
 
 
 @lru_cache(maxsize=1)
-def _seeds() -> dict[str, int]:
-    return dict(pickle.loads(_bundle().read("seeds")))
+def _facts() -> dict[str, Any]:
+    return dict(json.loads(_bundle().read("facts")))
+
+
+@lru_cache(maxsize=1)
+def _restorer() -> Restorer | None:
+    """Gives the user's modules the caller's values, if the objects use any of those modules."""
+    if "state" not in _bundle().namelist():
+        return None
+    from . import _pickles, _restore
+
+    restorer = _restore.Restorer(_pickles.loads(_bundle().read("state")))
+    for note in restorer.notes[:_NOTES_MAX]:
+        _note(note)
+    if more := restorer.notes[_NOTES_MAX:]:
+        _note(f"warning: {len(more)} more values differ on a node")
+    return restorer
+
+
+def _note(text: str) -> None:
+    print(text, file=sys.stderr)
+    _notes.append(text)
 
 
 def _check_version(wanted: str) -> None:

@@ -7,7 +7,13 @@ from __future__ import annotations
 
 import random
 import sys
+from collections.abc import Callable
+from functools import partial
+from importlib.machinery import ModuleSpec, PathFinder
+from types import ModuleType
 from typing import Any
+
+_GENERATORS = ("random.Random", "numpy.random.", "torch._C.Generator")
 
 
 def draw_seeds() -> dict[str, int]:
@@ -23,8 +29,8 @@ def draw_seeds() -> dict[str, int]:
 def seed(seeds: dict[str, int], index: int) -> None:
     """Gives the item `index` random numbers of its own."""
     for name, base in seeds.items():
-        if module := sys.modules.get(name):
-            (module.manual_seed if name == "torch" else module.seed)((base + index) % (1 << 32))
+        number = base + index if name == "random" else (base + index) % (1 << 32)
+        _apply(name, partial(_seed, number))
 
 
 def get_state() -> dict[str, Any]:
@@ -40,9 +46,54 @@ def get_state() -> dict[str, Any]:
 
 def set_state(state: dict[str, Any]) -> None:
     """Continues where the caller's generators were."""
-    random.setstate(state["random"])
-    if "numpy.random" in state and (numpy := sys.modules.get("numpy")):
-        numpy.random.set_state(state["numpy.random"])
-    if "torch" in state and (torch := sys.modules.get("torch")):
-        torch.manual_seed(state["torch"][0])
-        torch.set_rng_state(torch.tensor(state["torch"][1], dtype=torch.uint8, device="cpu"))
+    for name, value in state.items():
+        _apply(name, partial(_set_state, value))
+
+
+def is_generator(value: object) -> bool:
+    """Whether a value is a generator object, which `seed` does not reach."""
+    return f"{type(value).__module__}.{type(value).__name__}".startswith(_GENERATORS)
+
+
+def _seed(number: int, module: Any) -> None:
+    if module.__name__ != "torch":
+        module.seed(number)
+    elif module.cuda.is_available():
+        module.manual_seed(number)
+    else:  # It is many times faster.
+        module.default_generator.manual_seed(number)
+
+
+def _set_state(state: Any, module: Any) -> None:
+    if module.__name__ == "torch":
+        module.manual_seed(state[0])
+        module.set_rng_state(module.tensor(state[1], dtype=module.uint8, device="cpu"))
+    else:
+        (module.setstate if module is random else module.set_state)(state)
+
+
+def _apply(name: str, action: Callable[[ModuleType], None]) -> None:
+    """Calls `action` with a module, now or on its import. Importing PyTorch takes seconds."""
+    if module := sys.modules.get(name):
+        action(module)
+        return
+    if _AfterImport not in sys.meta_path:
+        sys.meta_path.insert(0, _AfterImport)
+    _AfterImport.actions[name] = action
+
+
+class _AfterImport:
+    actions: dict[str, Callable[[ModuleType], None]] = {}  # noqa: RUF012
+
+    @classmethod
+    def find_spec(cls, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
+        spec = PathFinder.find_spec(name, path) if name in cls.actions else None
+        if spec and spec.loader:
+            execute = spec.loader.exec_module
+
+            def execute_and_apply(module: ModuleType) -> None:
+                execute(module)
+                cls.actions[name](module)
+
+            spec.loader.exec_module = execute_and_apply  # type: ignore[method-assign]
+        return spec

@@ -1,0 +1,93 @@
+"""Pickles the caller's objects for a bundle, and notes which of the user's code they reach."""
+
+from __future__ import annotations
+
+import functools
+import io
+import marshal
+import pickle
+import sys
+from collections.abc import Mapping
+from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
+from typing import Any
+
+import cloudpickle
+
+from . import _pickles
+from ._own import Usage
+
+_CACHED = type(functools.cache(len))
+
+
+class TooLargeError(Exception):
+    """A pickle exceeds its limit."""
+
+
+def dumps(
+    value: object,
+    usage: Usage,
+    bytes_max: int,
+    references: Mapping[int, int] | None = None,
+    *,
+    by_value: bool = False,
+) -> bytes:
+    """`references` has the numbers of snapshot records, by the ids of the objects to leave out.
+
+    With `by_value`, the function `value` is not pickled by its name.
+    """
+    file = _LimitedFile(bytes_max)
+    pickler = _ReferencingPickler(file) if references else _Pickler(file)
+    pickler.usage, pickler.references = usage, references or {}
+    pickler.by_value = value if by_value else None
+    pickler.dump(value)
+    return file.getvalue()
+
+
+class _LimitedFile(io.BytesIO):
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
+
+    def write(self, data: Any) -> int:
+        if self.tell() + memoryview(data).nbytes > self._bytes_max:
+            raise TooLargeError
+        return super().write(data.raw() if isinstance(data, pickle.PickleBuffer) else data)
+
+
+class _Pickler(cloudpickle.Pickler):
+    usage: Usage
+    references: Mapping[int, int]
+    by_value: object
+
+    def reducer_override(self, value: Any) -> Any:
+        kind = type(value)
+        if kind is CodeType:
+            # cloudpickle would drop the file's name, and with it the lines in tracebacks.
+            return marshal.loads, (marshal.dumps(value),)
+        if kind is _CACHED:
+            if value is self.by_value or not _is_importable(value):
+                return _pickles.cached, (value.__wrapped__, value.cache_parameters())
+            self.usage.add_definition(value)
+        elif kind in (MethodType, BuiltinMethodType):
+            # A copy of `from random import random` would repeat the same numbers in each task.
+            for module in filter(None, map(sys.modules.get, ["random", "numpy.random"])):
+                if vars(module).get(name := getattr(value, "__name__", "")) is value:
+                    return getattr, (module, name)
+        elif issubclass(kind, (FunctionType, type, ModuleType)):
+            self.usage.add(value)
+            if kind is FunctionType and value is self.by_value:
+                return self._dynamic_function_reduce(value)
+        return super().reducer_override(value)
+
+
+class _ReferencingPickler(_Pickler):
+    def persistent_id(self, value: object) -> int | None:
+        return self.references.get(id(value))
+
+
+def _is_importable(function: Any) -> bool:
+    """Nodes have neither the user's `__main__` nor the modules that are pickled by value."""
+    name, found = function.__module__, sys.modules.get(function.__module__)
+    for part in function.__qualname__.split("."):
+        found = getattr(found, part, None)
+    by_value = {"__main__", *cloudpickle.list_registry_pickle_by_value()}
+    return found is function and name not in by_value

@@ -1,0 +1,147 @@
+"""The pickles that pass between the caller and a job. Both sides have this module.
+
+A class of the main script or of a notebook goes to the job by value, and returns as a reference.
+By value, it would overwrite the caller's class with copies of its methods and their globals.
+"""
+
+from __future__ import annotations
+
+import functools
+import io
+import pickle
+import sys
+from collections.abc import Callable
+from typing import Any
+
+import cloudpickle
+from cloudpickle.cloudpickle import _DYNAMIC_CLASS_TRACKER_BY_CLASS, _DYNAMIC_CLASS_TRACKER_BY_ID
+
+# The largest copy of a class that a result includes, for a process that lacks the class.
+_CLASS_BYTES_MAX = 64 << 10
+_PACKAGES = ("yardwork", "_yard_bundle")
+_SHARED = ("_pickles", "_random", "_restore")
+
+# The classes that this process has received by value.
+_received: set[type] = set()
+_printed: set[tuple[str, str]] = set()
+
+
+def loads(data: bytes, resolve: Callable[[int], object] | None = None) -> Any:
+    """`resolve` returns the object of a snapshot record."""
+    unpickler = _Unpickler(io.BytesIO(data))
+    unpickler.resolve = resolve
+    return unpickler.load()
+
+
+def receive(data: bytes, resolve: Callable[[int], object] | None = None) -> Any:
+    """`loads` on a node, for a pickle from the caller."""
+    known = len(_DYNAMIC_CLASS_TRACKER_BY_CLASS)
+    value = loads(data, resolve)
+    if len(_DYNAMIC_CLASS_TRACKER_BY_CLASS) > known:
+        _received.update(list(_DYNAMIC_CLASS_TRACKER_BY_CLASS)[known:])
+    return value
+
+
+def dumps(value: object) -> bytes:
+    """Pickles a result on a node."""
+    _ResultPickler(file := io.BytesIO()).dump(value)
+    return file.getvalue()
+
+
+class Call:
+    """Is unpickled as the result of a call."""
+
+    def __init__(self, function: Callable[..., object], *arguments: object) -> None:
+        self._call = function, arguments
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return self._call
+
+
+def with_notes(value: object, bundle: str, notes: list[str]) -> object:
+    """Prints the notes of a bundle's tasks, each once."""
+    for note in notes:
+        if (bundle, note) not in _printed:
+            _printed.add((bundle, note))
+            print(note, file=sys.stderr)
+    return value
+
+
+def cached(function: Callable[..., object], settings: dict[str, Any]) -> object:
+    return functools.lru_cache(**settings)(function)
+
+
+def exception(kind: type[BaseException], args: tuple[object, ...], state: dict[str, Any]) -> object:
+    """Re-creates an exception without its `__init__`, whose parameters need not be its `args`."""
+    error = kind.__new__(kind)
+    error.args = args
+    vars(error).update(state)
+    return error
+
+
+def is_picklable(value: object) -> bool:
+    try:
+        dumps(value)
+    except Exception:  # noqa: BLE001
+        return False
+    return True
+
+
+def find_class(tracker_id: str, module: str, name: str, copy: bytes) -> Any:
+    """The class that was sent; in another process, the class of that name, or else a copy."""
+    found = _DYNAMIC_CLASS_TRACKER_BY_ID.get(tracker_id)
+    if found is None:
+        found = sys.modules.get(module)
+        for part in name.split("."):
+            found = getattr(found, part, None)
+    if isinstance(found, type):
+        return found
+    if not copy:
+        raise pickle.UnpicklingError(f"the class {name} is not defined; define it, and try again")
+    return loads(copy)
+
+
+class _Unpickler(pickle.Unpickler):
+    resolve: Callable[[int], object] | None
+
+    def find_class(self, module: str, name: str) -> Any:
+        package, _, rest = module.partition(".")
+        if package in _PACKAGES and rest in _SHARED:
+            module = f"{__package__}.{rest}"
+        return super().find_class(module, name)
+
+    def persistent_load(self, number: int) -> object:
+        assert self.resolve, "only a bundle with a snapshot has references"
+        return self.resolve(number)
+
+
+class _ResultPickler(cloudpickle.Pickler):
+    def reducer_override(self, value: Any) -> Any:
+        if issubclass(type(value), type) and value in _received:
+            tracker_id = _DYNAMIC_CLASS_TRACKER_BY_CLASS[value]
+            return find_class, (tracker_id, value.__module__, value.__qualname__, _copy(value))
+        if issubclass(type(value), BaseException) and _has_only_args(type(value)):
+            state = {name: item for name, item in vars(value).items() if is_picklable(item)}
+            args = tuple(item if is_picklable(item) else repr(item) for item in value.args)
+            return exception, (type(value), args, state)
+        return super().reducer_override(value)
+
+
+def _has_only_args(kind: type[BaseException]) -> bool:
+    """Whether `args` and `__dict__` are all the state of an exception with its own `__init__`."""
+    built_in = next(base for base in kind.__mro__ if base.__module__ == "builtins")
+    return (
+        kind is not built_in
+        and kind.__reduce__ is BaseException.__reduce__
+        and kind.__reduce_ex__ is BaseException.__reduce_ex__
+        and kind.__basicsize__ <= type("Plain", (Exception,), {}).__basicsize__
+    )
+
+
+@functools.lru_cache(maxsize=256)
+def _copy(kind: type) -> bytes:
+    try:
+        copy = bytes(cloudpickle.dumps(kind))
+    except Exception:  # noqa: BLE001
+        return b""
+    return copy if len(copy) <= _CLASS_BYTES_MAX else b""

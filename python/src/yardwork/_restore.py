@@ -1,0 +1,374 @@
+"""Gives the user's modules on a node the values that `_snapshot.py` has recorded at the caller.
+
+Objects are updated in place, so that the references that an import has created stay valid, and
+so that the parts that were not sent, such as locks, remain.
+"""
+
+from __future__ import annotations
+
+import copy
+import functools
+import hashlib
+import importlib
+import marshal
+import os
+import pickle
+import sys
+from collections import deque
+from contextlib import suppress
+from types import CellType, FunctionType
+from typing import Any, Literal
+
+import cloudpickle
+
+from . import _pickles
+
+Kind = Literal["value", "secret", "keep", "dict", "list", "object", "function", "wrapper"]
+# The sources of a value that describes the machine, and of one whose tensors the import may put on
+# a GPU. The other sources are `$VARIABLE`.
+MACHINE, GPU = "the machine", "the GPUs"
+SCALARS = (type(None), bool, int, float, complex, str, bytes)
+_MISSING: Any = object()
+_SHOWN_CHARS_MAX = 60
+
+
+class Record:
+    """One object of the caller. `parts` has the numbers of the records of its contents."""
+
+    def __init__(self, kind: Kind, label: str, type_name: str) -> None:
+        self.kind, self.label, self.type_name = kind, label, type_name
+        self.data = b""
+        self.parts: dict[Any, int] = {}
+        self.sources: list[str] = []
+
+    def keep(self) -> None:
+        """Lets nodes keep their own value."""
+        self.kind, self.data, self.parts = "keep", b"", {}
+
+
+class State:
+    def __init__(self) -> None:
+        self.records: list[Record] = []
+        # The module, the class in it or "", the name, and the record's number.
+        self.variables: list[tuple[str, str, str, int]] = []
+        # The environment variables that the imports read, and digests of those in `sources`.
+        self.environment: dict[str, str] = {}
+        self.digests: dict[str, str] = {}
+        # Where the caller's modules, home and working directory are.
+        self.files: dict[str, str | None] = {}
+        self.home = self.directory = ""
+
+
+def type_name(value: object) -> str:
+    return f"{type(value).__module__}.{type(value).__qualname__}"
+
+
+def digest(text: str) -> str:
+    return hashlib.sha256(os.fsencode(text)).hexdigest()
+
+
+def wrapped(value: Any) -> Any:
+    """The function inside a decorator, a property or a static method; otherwise None."""
+    kind = type(value)
+    if kind in (staticmethod, classmethod):
+        return value.__func__
+    if kind is property:
+        return value.fget
+    if kind is functools.cached_property:
+        return value.func
+    # `getattr` could run the code of a proxy.
+    with suppress(AttributeError, TypeError):
+        return object.__getattribute__(value, "__dict__").get("__wrapped__")
+    return None
+
+
+def parts(kind: Kind, value: Any) -> dict[Any, Any]:
+    """The contents of an object that have records of their own."""
+    if kind == "dict":
+        return dict(value)
+    if kind == "list":
+        return dict(enumerate(value))
+    if kind == "object":
+        return dict(vars(value))
+    if kind == "wrapper":
+        setter = {"fset": value.fset} if type(value) is property and value.fset else {}
+        return {"__wrapped__": wrapped(value), **setter}
+    if kind != "function":
+        return {}
+    code = value.__code__
+    names = reversed(code.co_varnames[: code.co_argcount])
+    defaults = dict(zip(names, reversed(value.__defaults__ or ())), **(value.__kwdefaults__ or {}))
+    found = {("default", name): item for name, item in defaults.items()}
+    found.update({("attribute", name): item for name, item in vars(value).items()})
+    # The cells of generated methods, such as those of a dataclass, hold only its declaration.
+    for name, cell in zip(code.co_freevars, value.__closure__ or ()):
+        with suppress(ValueError):
+            if (
+                not code.co_filename.startswith("<")
+                or callable(cell.cell_contents)
+                and ("dflt" in name)
+            ):
+                found["cell", name] = cell.cell_contents
+    return found
+
+
+class Restorer:
+    """Imports the modules, and merges a `State` into them. `notes` says what still differs."""
+
+    def __init__(self, state: State) -> None:
+        self.notes: list[str] = []
+        self._state, self._records = state, state.records
+        # By record: the node's object in its place, whether the record may update that object,
+        # and the final object.
+        self._found: dict[int, Any] = {}
+        self._paired: set[int] = set()
+        self._results: dict[int, Any] = {}
+        self._loading: set[int] = set()
+        self._unfilled: list[int] = []
+        for name, value in state.environment.items():
+            os.environ.setdefault(name, value)
+        variables = []
+        for module, path, name, number in state.variables:
+            # If the function needs the module, its own import fails with the same error.
+            with suppress(Exception, SystemExit):
+                owner = importlib.import_module(module)
+                owner = functools.reduce(getattr, filter(None, path.split(".")), owner)
+                variables.append((owner, name, number))
+        self._pair([(number, vars(owner).get(name, _MISSING)) for owner, name, number in variables])
+        for _, _, number in variables:
+            self.resolve(number)
+        for owner, name, number in variables:
+            current = vars(owner).get(name, _MISSING)
+            if (value := self._choose(number, current)) is current:
+                continue
+            try:
+                setattr(owner, name, value)
+            except (AttributeError, TypeError) as error:
+                self._note_failure(self._records[number], error)
+
+    def resolve(self, number: int) -> Any:
+        """The object of a record, with all its contents."""
+        result = self._create(number)
+        while self._unfilled:
+            self._fill(self._unfilled.pop())
+        return result
+
+    def reference(self, number: int) -> Any:
+        """`resolve` for a pickle that cannot do without the object."""
+        if (result := self.resolve(number)) is _MISSING:
+            raise pickle.UnpicklingError(f"{self._records[number].label} is not on the node")
+        return result
+
+    def _pair(self, roots: list[tuple[int, Any]]) -> None:
+        pending, claimed = deque(roots), set()
+        while pending:
+            number, found = pending.popleft()
+            if found is _MISSING or number in self._paired:
+                continue
+            record = self._records[number]
+            self._found.setdefault(number, found)
+            if not _is_compatible(record, found):
+                continue
+            # The caller may have two objects where the import creates one.
+            if id(found) in claimed and type(found) not in SCALARS and record.kind != "keep":
+                if record.kind not in ("dict", "list", "object"):
+                    continue
+                found = copy.copy(found)
+            claimed.add(id(found))
+            self._found[number] = found
+            self._paired.add(number)
+            contents = parts(record.kind, found)
+            pending += [(part, contents.get(key, _MISSING)) for key, part in record.parts.items()]
+
+    def _choose(self, number: int, current: Any) -> Any:
+        """The object for a place in which the node has `current`."""
+        result = self._create(number)
+        is_kept = self._records[number].kind == "keep" and current is not _MISSING
+        return current if is_kept or result is _MISSING else result
+
+    def _create(self, number: int) -> Any:
+        """The object of a record. Its contents are filled in later, since they may be cyclic."""
+        if number in self._results:
+            return self._results[number]
+        record, found = self._records[number], self._found.get(number, _MISSING)
+        if number in self._loading:
+            return found
+        self._loading.add(number)
+        try:
+            result = self._build(record, found, number in self._paired)
+            if record.kind in ("dict", "list", "object", "function"):
+                self._unfilled.append(number)
+            elif record.kind == "wrapper":
+                for part in record.parts.values():
+                    self._create(part)
+        except Exception as error:  # noqa: BLE001
+            result = found
+            self._note_failure(record, error)
+        self._results[number] = result
+        return result
+
+    def _note_failure(self, record: Record, error: Exception) -> None:
+        self.notes.append(
+            f"warning: the nodes use the value that an import gives to {record.label}: "
+            f"yours cannot be loaded there ({type(error).__name__}: {error})"
+        )
+
+    def _build(self, record: Record, found: Any, is_paired: bool) -> Any:
+        if record.kind == "keep":
+            return found
+        if record.kind == "secret":
+            name, pieces = pickle.loads(record.data)
+            return os.environ[name].join(pieces) if name in os.environ else found
+        if record.kind == "function":
+            return _function(record, found if is_paired else None)
+        if record.kind == "list":
+            return found if is_paired else []
+        if is_paired and record.kind != "value":
+            return found
+        if not record.data:
+            raise pickle.UnpicklingError("it cannot be pickled")
+        sent = _pickles.receive(record.data, self.reference)
+        if record.kind == "object":
+            return sent.__new__(sent) if sent.__module__ == "types" else object.__new__(sent)
+        if record.kind == "value" and found is not _MISSING:
+            return self._merge(record, sent, found, is_paired)
+        return sent
+
+    def _merge(self, record: Record, sent: Any, found: Any, is_paired: bool) -> Any:
+        if is_paired and _copy_tensor(sent, found):
+            return found
+        if _is_equal(sent, found):
+            return found if is_paired else sent
+        if self._is_moved_path(sent, found):
+            return found
+        if self._is_local(record):
+            self._note_local(record, sent, found)
+            return found
+        if is_paired and type(found) in (dict, list, set):
+            found.clear()
+            (found.extend if type(found) is list else found.update)(sent)
+            return found
+        return sent
+
+    def _is_local(self, record: Record) -> bool:
+        """Whether the import has computed a value from something in which this node differs."""
+        names = [source[1:] for source in record.sources if source.startswith("$")]
+        names = [name for name in names if name in os.environ]
+        digests = self._state.digests
+        differs = any(digests.get(name) != digest(os.environ[name]) for name in names)
+        torch = sys.modules.get("torch") if GPU in record.sources else None
+        return differs or MACHINE in record.sources or bool(torch and torch.cuda.is_available())
+
+    def _note_local(self, record: Record, sent: object, found: object) -> None:
+        values = "differs from yours"
+        # A value from the job's environment may be a secret.
+        if (
+            record.sources == [MACHINE]
+            and max(len(repr(sent)), len(repr(found))) < _SHOWN_CHARS_MAX
+        ):
+            values = f"is {found!r}, and not {sent!r}"
+        sources = " and ".join(record.sources)
+        self.notes.append(
+            f"note: on a node, {record.label} {values}, since it depends on {sources}"
+        )
+
+    def _is_moved_path(self, sent: Any, found: Any) -> bool:
+        """Whether `found` is the node's counterpart of a path, as `Path(__file__).parent` is."""
+        if not all(isinstance(path, (str, os.PathLike)) for path in [sent, found]):
+            return False
+        sent, found = str(sent), str(found)
+        if not os.path.isabs(sent) or (os.path.exists(sent) and not os.path.exists(found)):
+            return False
+        bases = [(self._state.home, os.path.expanduser("~")), (self._state.directory, os.getcwd())]
+        for name, file in self._state.files.items():
+            if file and (copied := getattr(sys.modules.get(name), "__file__", None)):
+                bases.append((file, copied))
+        return any(
+            os.path.relpath(sent, theirs) == os.path.relpath(found, ours) for theirs, ours in bases
+        )
+
+    def _fill(self, number: int) -> None:
+        record, target = self._records[number], self._results[number]
+        current = parts(record.kind, target)
+        values = {}
+        for key, part in record.parts.items():
+            values[key] = self._choose(part, current.get(key, _MISSING))
+            if values[key] is _MISSING:
+                del values[key]
+                label = self._records[part].label
+                self.notes.append(f"warning: the nodes lack {label}: it cannot be sent")
+        if record.kind == "function":
+            _fill_function(target, values)
+        elif record.kind == "list":
+            target[:] = values.values()
+        else:
+            if self._is_local(record):
+                values = {**current, **values}
+            contents = target if record.kind == "dict" else vars(target)
+            contents.clear()
+            contents.update(values)
+
+
+def _is_compatible(record: Record, found: Any) -> bool:
+    if type_name(found) != record.type_name:
+        return False
+    if record.kind == "wrapper":
+        return wrapped(found) is not None
+    if record.kind == "function":
+        marshaled, module, *_ = pickle.loads(record.data)
+        sent, code = marshal.loads(marshaled), found.__code__
+        is_same = (code.co_name, code.co_freevars) == (sent.co_name, sent.co_freevars)
+        return is_same and found.__globals__.get("__name__") == module
+    return True
+
+
+def _function(record: Record, found: FunctionType | None) -> FunctionType:
+    marshaled, module, qualname, claimed_module = pickle.loads(record.data)
+    code = marshal.loads(marshaled)
+    if found is None:
+        cells = tuple(CellType() for _ in code.co_freevars)
+        found = FunctionType(code, vars(importlib.import_module(module)), None, None, cells)
+        found.__qualname__, found.__module__ = qualname, claimed_module
+    elif found.__code__ != code:  # The file was edited after the caller's import.
+        found.__code__ = code
+    return found
+
+
+def _fill_function(function: FunctionType, values: dict[tuple[str, str], Any]) -> None:
+    code = function.__code__
+    groups: dict[str, dict[str, Any]] = {"default": {}, "attribute": {}, "cell": {}}
+    for (group, name), value in values.items():
+        groups[group][name] = value
+    defaults, positional = groups["default"], code.co_varnames[: code.co_argcount]
+    function.__defaults__ = tuple(defaults.pop(name) for name in positional if name in defaults)
+    function.__kwdefaults__ = defaults or None
+    vars(function).update(groups["attribute"])
+    for name, cell in zip(code.co_freevars, function.__closure__ or ()):
+        if name in groups["cell"]:
+            cell.cell_contents = groups["cell"][name]
+
+
+def _is_equal(sent: Any, found: Any) -> bool:
+    if type(sent) is not type(found):
+        return False
+    if sent is found or type(sent) in SCALARS:
+        return sent is found or bool(sent == found)
+    try:
+        return bool(cloudpickle.dumps(sent) == cloudpickle.dumps(found))
+    except Exception:  # noqa: BLE001
+        return False
+
+
+def _copy_tensor(sent: Any, found: Any) -> bool:
+    """Copies the values of a tensor, so that it stays on the device that the node has chosen."""
+    torch = sys.modules.get("torch")
+    if not torch or not isinstance(found, torch.Tensor) or found.shape != sent.shape:
+        return False
+    if found.dtype != sent.dtype and found.device == sent.device:
+        return False
+    try:
+        found.data.copy_(sent)
+        found.requires_grad_(sent.requires_grad)
+    except RuntimeError:  # It is a view, or the result of a computation.
+        return False
+    return True

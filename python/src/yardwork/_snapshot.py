@@ -1,0 +1,312 @@
+"""Records the current values of the variables that a function uses in the user's own modules.
+
+The result is a graph of records, which `_restore.py` merges into the modules on a node. See
+docs/adr/0093.
+"""
+
+from __future__ import annotations
+
+import argparse
+import copy
+import io
+import marshal
+import os
+import pickle
+import re
+import sys
+from collections import OrderedDict, defaultdict
+from collections.abc import Iterator
+from types import FunctionType, ModuleType, SimpleNamespace
+from typing import Any
+
+from . import _pickler, _random, _variables
+from ._origins import Origins
+from ._own import Usage
+from ._restore import GPU, MACHINE, SCALARS, Kind, Record, State, digest, parts, type_name, wrapped
+
+# Nodes keep their own value of a larger variable.
+VARIABLE_BYTES_MAX = 64 << 20
+# A larger dict or list is one pickle, and so is everything after this many records.
+_PARTS_MAX = 1000
+_RECORDS_MAX = 100_000
+# Scalars up to this size are sent even if their variable is too large.
+_SCALAR_BYTES_MAX = 4096
+# The shortest attribute with a name like `api_key` that counts as a credential.
+_CREDENTIAL_CHARS_MIN = 16
+_LABELS_MAX = 10
+_HEAP_TYPE = 1 << 9
+# These have no state that a function could expect from another process.
+_STATELESS = re.compile(
+    r"(_thread|threading|multiprocessing|concurrent|asyncio|logging|_?contextvars|loguru|weakref)\."
+)
+_DEVICE = re.compile(r"(cpu|cuda|mps|xpu)(:\d+)?")
+
+
+class Snapshot:
+    """The variables that `usage` reaches, in at most `bytes_max` bytes."""
+
+    def __init__(self, usage: Usage, bytes_max: int) -> None:
+        self.state = State()
+        # The record numbers by object id, for the objects that other pickles may refer to.
+        self.references: dict[int, int] = {}
+        # The secret variables that the records need on the node.
+        self.secrets: set[str] = set()
+        self._usage, self._bytes_left = usage, bytes_max
+        self._values: list[Any] = []
+        # For each record, its key in its parent, and the number of its variable's record.
+        self._keys: list[str] = []
+        self._roots: list[int] = []
+        self._problems: dict[str, list[str]] = defaultdict(list)
+        self._too_large: set[int] = set()
+        # Pickling a value may reach more code, which uses more variables.
+        while variables := usage.new_variables():
+            first = len(self._values)
+            for owner, name in variables:
+                self._add_variable(owner, name)
+            self._expand(first)
+            self._pickle_from(first)
+        self.references = {
+            key: number
+            for key, number in self.references.items()
+            if self._roots[number] not in self._too_large
+        }
+        if self.state.variables:
+            self._apply_origins()
+
+    def warnings(self) -> Iterator[str]:
+        for problem, labels in self._problems.items():
+            more = f" and {len(labels) - _LABELS_MAX} more" if len(labels) > _LABELS_MAX else ""
+            names = ", ".join(labels[:_LABELS_MAX]) + more
+            yield f"warning: the nodes use the value that an import gives to {names}: {problem}"
+
+    def variables(self) -> dict[str, object]:
+        """The values of the module variables and class attributes, by label."""
+        numbers = [number for *_, number in self.state.variables]
+        return {self.state.records[number].label: self._values[number] for number in numbers}
+
+    def strings(self) -> set[str]:
+        return {value for value in self._values if type(value) is str}
+
+    def _add_variable(self, owner: ModuleType | type, name: str) -> None:
+        is_class = isinstance(owner, type)
+        module, path = (owner.__module__, owner.__qualname__) if is_class else (owner.__name__, "")
+        label = ".".join(filter(None, [module, path, name]))
+        number = self._add(vars(owner)[name], label, name, None)
+        self.state.variables.append((module, path, name, number))
+
+    def _add(self, value: Any, label: str, key: str, root: int | None) -> int:
+        if id(value) in self.references:
+            return self.references[id(value)]
+        number = len(self._values)
+        self.state.records.append(Record(self._kind(value), label, type_name(value)))
+        self._values.append(value)
+        self._keys.append(key)
+        self._roots.append(number if root is None else root)
+        # Classes and modules are pickled by name, and immutable values need no identity.
+        if not issubclass(type(value), (*SCALARS, tuple, frozenset, type, ModuleType)):
+            self.references[id(value)] = number
+        return number
+
+    def _kind(self, value: Any) -> Kind:
+        kind = type(value)
+        is_process_state = any(value is item for item in [os.environ, sys.path, sys.modules])
+        if is_process_state or _STATELESS.match(type_name(value)) and not _is_logger(value):
+            return "keep"
+        if kind is FunctionType and self._usage.module_of(value):
+            return "function"
+        if len(self._values) >= _RECORDS_MAX:
+            return "value"
+        if kind in (dict, OrderedDict, defaultdict) and len(value) <= _PARTS_MAX:
+            return "dict" if all(type(key) in (str, int) for key in value) else "value"
+        if kind is list and len(value) <= _PARTS_MAX:
+            return "list"
+        if self._is_plain_object(kind):
+            return "object"
+        is_script_function = kind is FunctionType and self._usage.is_user_code(value)
+        return "value" if is_script_function or not self._wraps_own_code(value) else "wrapper"
+
+    def _is_plain_object(self, kind: type) -> bool:
+        """Whether instances are nothing but their attributes, and are the user's to change."""
+        module_class = getattr(sys.modules.get("torch.nn"), "Module", None)
+        if kind in (SimpleNamespace, argparse.Namespace):
+            return True
+        is_network = isinstance(module_class, type) and issubclass(kind, module_class)
+        if not is_network and not self._usage.is_own_class(kind):
+            return False
+        hooks = {"__reduce__", "__reduce_ex__", *([] if is_network else ["__getstate__"])}
+        return bool(kind.__dictoffset__) and all(
+            base.__flags__ & _HEAP_TYPE
+            and not hooks & set(vars(base))
+            and not vars(base).get("__slots__")
+            for base in kind.__mro__[:-1]
+        )
+
+    def _wraps_own_code(self, value: object) -> bool:
+        for _ in range(_PARTS_MAX):
+            if (value := wrapped(value)) is None:
+                break
+            if isinstance(value, FunctionType) and self._usage.module_of(value):
+                return True
+        return False
+
+    def _expand(self, number: int) -> None:
+        """Adds the parts of each record from `number` on, and their parts."""
+        while number < len(self._values):
+            record, value = self.state.records[number], self._values[number]
+            if record.kind == "function":
+                self._usage.add(value)
+            for key, part in parts(record.kind, value).items():
+                name = key[1] if isinstance(key, tuple) else key
+                step = f"[{name!r}]" if record.kind in ("dict", "list") else f".{name}"
+                # The elements of a list come from the list's assignment.
+                name = self._keys[number] if record.kind == "list" else str(name)
+                root = self._roots[number]
+                record.parts[key] = self._add(part, record.label + step, name, root)
+            number += 1
+
+    def _pickle_from(self, first: int) -> None:
+        groups = defaultdict(list)
+        for number in range(first, len(self._values)):
+            groups[self._roots[number]].append(number)
+        for root, numbers in groups.items():
+            limit = min(VARIABLE_BYTES_MAX, self._bytes_left)
+            try:
+                size = 0
+                for number in numbers:
+                    size += self._pickle(number, limit - size)
+                self._bytes_left -= size
+            except _pickler.TooLargeError:
+                self._keep_large(root, numbers, limit)
+
+    def _keep_large(self, root: int, numbers: list[int], limit: int) -> None:
+        """Sends only the settings in a variable, so that no model gets some of its weights."""
+        self._too_large.add(root)
+        for number in numbers:
+            record, value = self.state.records[number], self._values[number]
+            if record.kind == "value" and type(value) not in SCALARS:
+                record.keep()
+            try:
+                self._pickle(number, _SCALAR_BYTES_MAX if record.kind == "value" else limit)
+            except _pickler.TooLargeError:
+                record.keep()
+        problem = f"it exceeds {limit >> 20} MiB; if you have changed it, load it in the function"
+        self._problems[problem].append(self.state.records[root].label)
+
+    def _pickle(self, number: int, bytes_max: int) -> int:
+        """Fills in the data of a record, and returns its size."""
+        record, value = self.state.records[number], self._values[number]
+        if record.kind in ("keep", "list"):
+            return 0
+        try:
+            record.data = self._dumps(record.kind, value, bytes_max)
+        except _pickler.TooLargeError:
+            raise
+        except Exception as error:  # noqa: BLE001
+            # A wrapper needs its pickle only if it was applied after the import.
+            if record.kind != "wrapper":
+                record.keep()
+                if not _is_log_file(value):
+                    self._problems[f"it cannot be sent ({error})"].append(record.label)
+        return len(record.data)
+
+    def _dumps(self, kind: Kind, value: Any, bytes_max: int) -> bytes:
+        if kind == "function":
+            names = (value.__globals__["__name__"], value.__qualname__, value.__module__)
+            return pickle.dumps((marshal.dumps(value.__code__), *names))
+        if issubclass(type(value), io.IOBase) and type(value) not in (io.StringIO, io.BytesIO):
+            raise TypeError("it is an open file")
+        number = self.references.pop(id(value), None)
+        try:
+            subject = type(value) if kind == "object" else value
+            if kind == "dict":
+                (subject := copy.copy(value)).clear()
+            is_script_function = type(value) is FunctionType and self._usage.is_user_code(value)
+            by_value = kind == "wrapper" or is_script_function
+            references = None if type(value) in SCALARS else self.references
+            return _pickler.dumps(subject, self._usage, bytes_max, references, by_value=by_value)
+        finally:
+            if number is not None:
+                self.references[id(value)] = number
+
+    def _apply_origins(self) -> None:
+        """Marks the values that a node computes itself, and removes the secrets."""
+        state, modules = self.state, self._usage.modules
+        names = {module for module, *_ in state.variables}
+        origins, secrets = Origins(names, modules), _variables.secrets()
+        for number, record in enumerate(state.records):
+            value, key = self._values[number], self._keys[number]
+            self._set_sources(number, origins)
+            if record.kind in ("value", "wrapper"):
+                self._withhold_secret(record, value, key, secrets, origins)
+        for name, value in _variables.of_caller(origins.variables).items():
+            if _variables.is_secret(name, value):
+                self.secrets.add(name)
+            else:
+                state.environment[name] = value
+        for source in {source for record in state.records for source in record.sources}:
+            value = os.environ.get(source[1:])
+            if value is not None and not _variables.is_secret(source[1:], value):
+                state.digests[source[1:]] = digest(value)
+        state.files = {name: vars(modules[name]).get("__file__") for name in names}
+        state.home, state.directory = os.path.expanduser("~"), os.getcwd()
+
+    def _set_sources(self, number: int, origins: Origins) -> None:
+        record, value, key = self.state.records[number], self._values[number], self._keys[number]
+        sources = origins.sources(key)
+        if _is_device(value):
+            sources = sources | origins.sources(self._keys[self._roots[number]]) & {MACHINE}
+        if MACHINE in sources and record.kind != "dict" and not _is_setting(value):
+            # Data and models are the caller's, wherever the import has put them.
+            sources = sources - {MACHINE} | ({GPU} if b"torch" in record.data else set())
+        if not sources or origins.was_changed(key, value):
+            return
+        record.sources = sorted(sources)
+        if record.kind == "list" and all(type(item) in SCALARS for item in value):
+            record.kind, record.data, record.parts = "value", pickle.dumps(value), {}
+
+    def _withhold_secret(
+        self, record: Record, value: object, key: str, secrets: dict[str, str], origins: Origins
+    ) -> None:
+        found = [name for name, secret in secrets.items() if os.fsencode(secret) in record.data]
+        if len(found) == 1 and type(value) is str:
+            record.kind = "secret"
+            record.data = pickle.dumps((found[0], value.split(secrets[found[0]])))
+            self.secrets.update(found)
+        elif found:
+            record.keep()
+            self.secrets.update(found)
+            self._problems[f"it contains {found[0]}, which is not uploaded"].append(record.label)
+        elif (
+            type(value) is str
+            and len(value) >= _CREDENTIAL_CHARS_MIN
+            and _variables.is_secret(key, value)
+            and not re.search(r"[\s<\[]", value)
+            and not origins.is_in_source(value)
+        ):
+            record.keep()
+            problem = "it looks like a credential, so it is not uploaded; use secrets"
+            self._problems[problem].append(record.label)
+
+
+def _is_logger(value: object) -> bool:
+    return type_name(value) in ("logging.Logger", "logging.RootLogger")
+
+
+def _is_log_file(value: Any) -> bool:
+    return issubclass(type(value), io.IOBase) and (value.closed or value.writable())
+
+
+def _is_setting(value: Any) -> bool:
+    """Whether a value is of a kind that can describe a machine or a process."""
+    if type(value) in (list, tuple):
+        return all(type(item) in SCALARS or _is_device(item) for item in value)
+    return (
+        issubclass(type(value), (*SCALARS, os.PathLike))
+        or type_name(value).startswith(("torch.device", "torch.dtype", "tempfile."))
+        or _random.is_generator(value)
+    )
+
+
+def _is_device(value: object) -> bool:
+    is_name = type(value) is str and bool(_DEVICE.fullmatch(value))
+    return is_name or type_name(value) == "torch.device"

@@ -1,0 +1,81 @@
+"""The caller's environment variables: which are secret, and which a job lacks."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterable
+from fnmatch import fnmatchcase
+from typing import Any
+
+# A shorter value would also match unrelated data.
+_SECRET_CHARS_MIN = 8
+_SECRET_NAME = re.compile(
+    r"(TOKEN|(^|_)KEY|APIKEY|_PAT|_PASS|_PASSPHRASE|_AUTH|CREDENTIALS|COOKIE|WEBHOOK(_URL)?)$"
+    r"|PASSWORD|PASSWD|SECRET|PRIVATE_KEY",
+    re.IGNORECASE,
+)
+_URL_WITH_PASSWORD = re.compile(r"://[^/@\s]*:[^/@\s]+@")
+# A job has its own values of these.
+_NODE_VARIABLE = re.compile(
+    r"PATH|HOME|USER|LOGNAME|SHELL|PWD|LANG|TERM|HOSTNAME|TMPDIR|TMP|DISPLAY|VIRTUAL_ENV|_"
+    r"|(YARD|CONDA|XDG|SSH|SLURM|MASTER|LD)_.*|PYTHON(PATH|HOME|UNBUFFERED)|OMP_NUM_THREADS"
+    r"|.*_VISIBLE_DEVICES|(LOCAL_|NODE_|GROUP_)?(RANK|WORLD_SIZE)"
+)
+
+
+def is_secret(name: str, value: str) -> bool:
+    """Whether a variable or an attribute looks like a credential."""
+    is_named = bool(_SECRET_NAME.search(name)) and not os.path.isabs(value)
+    return is_named or bool(_URL_WITH_PASSWORD.search(value))
+
+
+def secrets() -> dict[str, str]:
+    """The caller's variables with credentials."""
+    return {
+        name: value
+        for name, value in os.environ.items()
+        if len(value) >= _SECRET_CHARS_MIN and is_secret(name, value)
+    }
+
+
+def of_caller(names: Iterable[str]) -> dict[str, str]:
+    """The variables among `names` that are set here, and that no node sets."""
+    found = sorted(set(names) & set(os.environ))
+    return {name: os.environ[name] for name in found if not _NODE_VARIABLE.fullmatch(name)}
+
+
+def read_by(names: set[str], strings: set[str]) -> list[str]:
+    """The caller's variables that code with these names and string constants may read."""
+    if not names & {"environ", "getenv", "expandvars"}:
+        return []
+    expanded = {name for text in strings for name in re.findall(r"\$\{?(\w+)", text)}
+    prefixes = tuple(text for text in strings if re.fullmatch(r"[A-Z][A-Z0-9_]+_", text))
+    prefixed = {name for name in os.environ if name.startswith(prefixes)}
+    return list(of_caller(strings | expanded | prefixed))
+
+
+def missing_warnings(needed: list[str], fields: dict[str, Any]) -> list[str]:
+    """Warnings about the variables among `needed` that the job's `fields` do not pass on."""
+    given = {*(fields.get("env") or ()), *(fields.get("secrets") or ())}
+    patterns = fields.get("inherit_env") or []
+    patterns = [patterns] if isinstance(patterns, str) else list(patterns)
+    plain, secret = [], []
+    for name in needed:
+        if name in given or name in patterns:
+            continue
+        if is_secret(name, os.environ.get(name, "")):
+            secret.append(name)
+        elif not any(pattern == "all" or fnmatchcase(name, pattern) for pattern in patterns):
+            plain.append(name)
+    example = {name: {"secret": "NAME", "as": "env"} for name in secret}
+    fixes = [
+        (plain, f"pass inherit_env={plain}"),
+        (secret, f"call yard.secrets.set('NAME', ...), and pass secrets={example}"),
+    ]
+    return [
+        f"warning: the job does not get {', '.join(names)} from your environment, although the "
+        f"function depends on it\n  fix: {fix}"
+        for names, fix in fixes
+        if names
+    ]

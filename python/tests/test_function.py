@@ -1,0 +1,346 @@
+"""A function computes on a node what it computes locally, or the caller learns what differs."""
+
+import os
+import random
+import subprocess
+import sys
+import textwrap
+import zipfile
+from pathlib import Path
+
+import pytest
+import yardwork as yard
+
+COMPARE = """
+import yardwork as yard
+def compare(function, item=1, **fields):
+    remote, local = yard.map(function, [item], **fields)[0], function(item)
+    assert remote == local, (remote, local)
+    return remote
+"""
+
+
+@pytest.fixture
+def script(run):
+    """Writes the modules, runs a main script, and returns its output."""
+
+    def script(main, variables="", **modules):
+        for name, source in {"main": COMPARE + textwrap.dedent(main), **modules}.items():
+            path = Path(name.replace("__", "/") + ".py")
+            path.parent.mkdir(exist_ok=True)
+            path.write_text(textwrap.dedent(source))
+        return run(f"{variables} {sys.executable} -B main.py")
+
+    return script
+
+
+def uploaded():
+    with zipfile.ZipFile(yard.job("last").download("code") / ".yard-attached/map.zip") as bundle:
+        return b"".join(map(bundle.read, bundle.namelist()))
+
+
+def test_changed_settings_reach_the_nodes(script):
+    settings = """
+        import argparse, collections, dataclasses, enum, logging, os, threading, typing
+        @dataclasses.dataclass
+        class Config:
+            lr: float = 1.0
+            batch: int = int(os.environ.get("BATCH", 1))
+            tags: list = dataclasses.field(default_factory=list)
+        @dataclasses.dataclass(frozen=True, slots=True)
+        class Frozen:
+            size: int = 1
+        class CFG:
+            lr = 1.0
+            class Inner:
+                depth = 1
+        class Mode(enum.Enum):
+            A = 1
+            B = 2
+        class Point(typing.NamedTuple):
+            x: int
+        class Store:
+            def __init__(self):
+                self.lock, self.values = threading.Lock(), {}
+        DEFAULT = cfg = Config()
+        frozen, mode, point, store, args = Frozen(), Mode.A, Point(1), Store(), argparse.Namespace()
+        LR, REQUIRED = float(os.environ.get("LR", 1)), os.environ["REQUIRED"]
+        TABLE, COUNTS, SEEN = {"a": {"b": 1}, "gone": 1}, collections.Counter(), set()
+        LOCK, log, MISSING, _private = threading.RLock(), logging.getLogger("x"), object(), 1
+        def read(x, missing=MISSING):
+            with LOCK, store.lock:
+                log.debug("reading")
+                return [cfg, DEFAULT, Config(), frozen, mode, point, store.values, args, CFG.lr,
+                    CFG.Inner.depth, LR, REQUIRED, TABLE, COUNTS, SEEN, _private, missing is MISSING]
+    """
+    main = """
+        import settings as s
+        s.DEFAULT.tags.append("t")
+        s.cfg = s.Config(lr=10)
+        s.frozen, s.mode, s.point, s._private = s.Frozen(2), s.Mode.B, s.Point(2), "10"
+        s.CFG.lr, s.CFG.Inner.depth, s.args.epochs, s.store.values[1] = 3, 4, 5, 6
+        s.TABLE["a"]["b"] = 7
+        del s.TABLE["gone"]
+        s.COUNTS.update("aab"), s.SEEN.add(8)
+        assert compare(s.read)[0].lr == 10
+    """
+    assert script(main, "LR=0.5 BATCH=9 REQUIRED=r", settings=settings) == ""
+
+
+def test_values_are_found_through_modules_methods_decorators_and_imports(script):
+    model = """
+        import abc, contextlib, functools
+        from pkg import config
+        from pkg.config import OPTIONS
+        A = B = C = D = E = 1
+        def logged(function):
+            def wrapper(*args):
+                return function(*args)
+            return wrapper
+        @functools.cache
+        def cached(): return A
+        @contextlib.contextmanager
+        def managed(): yield B
+        class Base(abc.ABC):
+            def __len__(self): return C
+            @property
+            def size(self): return D
+            @staticmethod
+            def static(): return E
+        class Model(Base):
+            @logged
+            def __call__(self, name):
+                from . import late
+                with managed() as value:
+                    return [value, cached(), len(self), self.size, self.static(), late.N, OPTIONS,
+                        getattr(config, name), super().__len__()]
+    """
+    main = """
+        from pkg import config, late, model
+        model.A, model.B, model.C, model.D, model.E, late.N, config.HIDDEN = range(2, 9)
+        config.OPTIONS.append(9)
+        assert compare(model.Model(), "HIDDEN") == [3, 2, 4, 5, 6, 7, [9], 8, 4]
+    """
+    modules = {"pkg__config": "OPTIONS = []\nHIDDEN = 1", "pkg__late": "N = 1", "pkg__model": model}
+    assert script(main, **modules) == ""
+
+
+def test_patched_and_edited_functions_run_as_in_the_caller(script):
+    own = """
+        REGISTRY = {}
+        def edited(): return 1
+        def patched(): return 1
+        def wrapped(): return 1
+        def swapped(): return 1
+        def scaler(factor): return lambda x: x * factor
+        scale = scaler(1)
+        class Model:
+            def run(self): return 1
+        def call(x):
+            return [edited(), patched(), wrapped(), swapped(), scale(x), Model().run(), REGISTRY["p"]()]
+    """
+    main = """
+        import functools, pathlib, own, plugin
+        (file := pathlib.Path("own.py")).write_text(file.read_text().replace("1", "100", 1))
+        original = own.wrapped
+        own.patched, own.wrapped = lambda: 2, functools.wraps(original)(lambda: original() + 2)
+        own.swapped, own.scale, own.Model.run = plugin.four, own.scaler(5), lambda self: 6
+        assert compare(own.call) == [1, 2, 3, 4, 5, 6, 7]
+    """
+    plugin = "import own\ndef four(): return 4\nown.REGISTRY['p'] = lambda: 7"
+    assert script(main, own=own, plugin=plugin) == ""
+
+
+def test_the_script_and_its_modules_share_their_objects(script):
+    main = """
+        from own import cfg, train
+        def run(lr):
+            cfg["lr"] = lr
+            return train()
+        assert compare(run, 5) == 5
+    """
+    assert script(main, own="cfg = {'lr': 1}\ndef train(): return cfg['lr']") == ""
+
+
+def test_values_that_cannot_be_sent_are_named_and_come_from_the_import(script):
+    own = """
+        import sqlite3
+        DATABASE, UNUSED = sqlite3.connect(":memory:"), sqlite3.connect(":memory:")
+        CACHE = {"weights": bytes(2 << 20), "scale": 1}
+        def read(x): return DATABASE.execute("select 1").fetchone()[0], len(CACHE["weights"]), CACHE["scale"]
+    """
+    main = """
+        import own, yardwork._snapshot
+        yardwork._snapshot.VARIABLE_BYTES_MAX = 1 << 20
+        own.CACHE["scale"] = 2
+        compare(own.read)
+    """
+    output = script(main, own=own)
+    assert "own.DATABASE: it cannot be sent" in output and "UNUSED" not in output
+    assert "own.CACHE: it exceeds 1 MiB" in output
+    assert len(uploaded()) < 1 << 20
+
+
+def test_values_that_describe_the_machine_are_those_of_the_node(script):
+    own = """
+        import dataclasses, os, pathlib
+        def is_available(): return "YARD_JOB_ID" in os.environ
+        DEVICE = "cuda" if is_available() else "cpu"
+        WORKERS = os.cpu_count()
+        DATA = pathlib.Path(__file__).parent / "data"
+        LR = float(os.environ.get("LR", 1))
+        @dataclasses.dataclass
+        class Config:
+            lr: float = 1
+            device: str = DEVICE
+        cfg = Config()
+        def read(x):
+            return DEVICE, cfg.device, Config().device, cfg.lr, WORKERS, DATA.parent.samefile("."), LR
+    """
+    main = """
+        import own
+        own.cfg.lr, own.WORKERS = 2, 999
+        result = yard.map(own.read, [1, 2], code=".", env={"LR": 3})
+        assert result == [("cuda", "cuda", "cuda", 2, 999, True, 3)] * 2, result
+    """
+    Path("data").touch()
+    output = script(main, "LR=7", own=own)
+    assert output.count("note: on a node, own.DEVICE") == 1
+
+
+def test_secrets_in_modules_are_not_uploaded(script):
+    own = """
+        import os, pathlib
+        HEADERS = {"Authorization": "Bearer " + os.environ.get("HUB_TOKEN", "")}
+        API_KEY = None
+        def read(x): return HEADERS["Authorization"], API_KEY
+    """
+    main = """
+        import own
+        own.API_KEY = "".join(reversed("elif-a-morf-yek-eht"))
+        assert yard.map(own.read, [1]) == [("Bearer ", None)]
+        print("passed:", file=__import__("sys").stderr)
+        yard.secrets.set("function-hub", "stored")
+        secrets = {"HUB_TOKEN": {"secret": "function-hub", "as": "env"}}
+        assert yard.map(own.read, [1], secrets=secrets)[0][0] == "Bearer stored"
+    """
+    before, after = script(main, "HUB_TOKEN=the-callers-token", own=own).split("passed:")
+    assert "does not get HUB_TOKEN" in before and "HUB_TOKEN" not in after
+    assert "own.API_KEY: it looks like a credential" in before
+    assert b"the-callers-token" not in (bundle := uploaded()) and b"key-from-a-file" not in bundle
+
+
+def test_variables_that_the_function_reads_are_named_unless_the_job_gets_them(monkeypatch, capsys):
+    def read(name):
+        return os.getenv("RUN_TAG"), os.getenv("HUB_TOKEN"), bool(os.getenv("HOME") and captured)
+
+    monkeypatch.setenv("RUN_TAG", "mine")
+    monkeypatch.setenv("HUB_TOKEN", "the-callers-token")
+    captured = "text"
+    assert yard.map(read, [1]) == [(None, None, True)]
+    warnings = capsys.readouterr().err
+    assert "inherit_env=['RUN_TAG']" in warnings and "secrets={'HUB_TOKEN'" in warnings
+    assert "HOME" not in warnings and "the-callers-token" not in warnings
+    captured = os.environ["HUB_TOKEN"]
+    assert yard.map(read, [1], inherit_env=["RUN_*"])[0][0] == "mine"
+    warnings = capsys.readouterr().err
+    assert "RUN_TAG" not in warnings and "HUB_TOKEN is uploaded with the function" in warnings
+
+
+def test_a_seed_gives_each_item_its_own_reproducible_numbers(capsys):
+    draw, generator = random.random, random.Random(0)
+
+    def numbers(batch):
+        return yard.map(lambda _: draw(), range(2), batch=batch)
+
+    random.seed(0)
+    first, second = numbers(1), numbers(2)
+    random.seed(0)
+    assert numbers(2) == first and len({*first, *second}) == 4
+    assert "warning" not in capsys.readouterr().err
+    scope = {"generator": generator, "__name__": "__main__"}
+    yard.map(eval("lambda _: generator.random()", scope), range(2))
+    assert "each task starts with a copy of generator" in capsys.readouterr().err
+
+
+def test_classes_and_exceptions_keep_their_identity(script):
+    main = """
+        import threading
+        FACTOR = 1
+        class Result:
+            def scaled(self): return FACTOR
+        class Diverged(Exception):
+            def __init__(self, step, loss):
+                super().__init__(f"loss {loss} at step {step}")
+                self.step, self.lock = step, threading.Lock()
+        def fail(step):
+            raise Diverged(step, "nan")
+        (result,) = yard.map(lambda _: Result(), [1])
+        FACTOR = 2
+        assert isinstance(result, Result) and result.scaled() == Result().scaled() == 2
+        try:
+            yard.map(fail, [3])
+        except Diverged as error:
+            assert (str(error), error.step) == ("loss nan at step 3", 3)
+            print(error.__cause__)
+    """
+    assert 'raise Diverged(step, "nan")' in script(main)
+
+
+def test_tracebacks_show_the_lines_of_a_notebook_cell():
+    cell = """import yardwork
+def divide(x):
+    return 1 / x  # the line
+try:
+    yardwork.map(divide, [0])
+except ZeroDivisionError as error:
+    print(error.__cause__)"""
+    command = [sys.executable, "-m", "IPython", "-c", cell]
+    assert "1 / x  # the line" in subprocess.check_output(command, text=True)
+
+
+def test_every_job_gets_the_environment_of_the_calling_interpreter(monkeypatch):
+    monkeypatch.setenv("VIRTUAL_ENV", "/another")
+    command = "python3 -c 'import sys; print(sys.prefix)'"
+    assert list(yard.submit(command).wait().logs()) == [sys.prefix]
+    assert yard.map(lambda _: sys.prefix, [1]) == [sys.prefix]
+    without = {"VIRTUAL_ENV": "", "CONDA_PREFIX": ""}
+    assert list(yard.submit(command, env=without).wait().logs()) != [sys.prefix]
+
+
+@pytest.mark.slow
+def test_a_trained_model_keeps_its_weights_and_its_optimizer(script):
+    own = """
+        import numpy as np, torch
+        DEVICE = torch.device("cuda" if torch.cuda.is_available() else "cpu")
+        class Net(torch.nn.Module):
+            def __init__(self):
+                super().__init__()
+                self.layers = torch.nn.Sequential(torch.nn.Linear(1, 2), torch.nn.BatchNorm1d(2))
+            def forward(self, x): return self.layers(x) * SCALE
+        SCALE, OFFSETS = 1, np.zeros(2)
+        model = Net().to(DEVICE)
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+        @torch.no_grad()
+        def predict(x): return model(torch.tensor([[x], [2.0]])).sum().item() + OFFSETS.sum()
+        def step(x):
+            optimizer.zero_grad()
+            model(torch.tensor([[x], [2.0]])).exp().sum().backward()
+            optimizer.step()
+            return predict(x)
+    """
+    main = """
+        import numpy, own, torch
+        own.step(1.0)
+        own.SCALE, own.OFFSETS[0], own.optimizer.param_groups[0]["lr"] = 2, 5, 0.01
+        compare(own.step, 1.0)
+        def draw(_):
+            import numpy, torch
+            return numpy.random.rand(), torch.rand(1).item()
+        runs = []
+        for batch in [1, 2]:
+            numpy.random.seed(0), torch.manual_seed(0)
+            runs.append(yard.map(draw, range(2), batch=batch))
+        assert runs[0] == runs[1] and len({*runs[0][0], *runs[0][1]}) == 4
+    """
+    assert script(main, own=own) == ""
