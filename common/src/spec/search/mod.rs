@@ -5,14 +5,18 @@
 //! names the function that validates its fields together. `Count<MIN, MAX>` is an integer in that
 //! range, and `Count::SMALLEST` is `MIN`.
 
+mod keys;
+mod range;
 mod space;
+mod spelling;
 
 pub use space::{Distribution, Parameter, Real, Space};
+pub(super) use spelling::read_domain;
 
+use super::array::Indices;
 use super::declare::{keyword_enum, record};
 use super::json::Json;
 use super::json_schema::Schema;
-use super::nearest::closest_match;
 use super::problem::Issue;
 use super::scalar::Count;
 use super::text::{Text, Word};
@@ -27,27 +31,33 @@ use crate::limits::{SEARCH_BYTES_MAX, SEARCH_TRIALS_MAX};
 const TPE_DEFAULT_RUNNING_MAX: u32 = 4;
 /// The estimated size of a trial in the replicated state, without its parameters.
 const TRIAL_OVERHEAD_BYTES: u64 = 160;
+/// The estimated size of the best values that a trial stores with `rank_by: best`.
+const TRIAL_BEST_VALUES_BYTES: u64 = 128;
 
 type TrialCount = Count<1, SEARCH_TRIALS_MAX>;
 
 record! {
     /// A hyperparameter search. Every key that is not a setting is a parameter.
     pub struct Search manual check check_search {
-        /// Parameters, each a list or a range such as `2..8`, `0.0..0.5` or `log 1e-5..1e-1`. You
-        /// can write them directly in `search`, unless they have the name of a setting.
+        /// Parameters, each a list, a constant, or a range such as `2..8`, `16..128 by 16` or
+        /// `log 1e-5..1e-1`. You can write them directly in `search`, unless they have the name of
+        /// a setting.
         params: Space = Space::default(),
-        /// Metric that ranks the trials. A trial's result is the last value that it reports.
+        /// Metric that ranks the trials.
         metric: Word,
         /// Whether the lowest or the highest value is best.
         goal: Goal,
+        /// Which of the values that a trial reports is its result: the last or the best.
+        rank_by: RankBy = RankBy::Last,
         /// Sampling method. Defaults to `random` if `samples` is set, and otherwise to `grid`.
         method: Option<Method> = None,
         /// Number of trials of a random or TPE search.
         samples: Option<TrialCount> = None,
         /// Seed of the sampler.
         seed: Count<0, { u32::MAX }> = Count::SMALLEST,
-        /// How parameters are appended to the command: `flags` as `--lr=0.1`, `hydra` as `lr=0.1`.
-        /// `YARD_PARAM_<NAME>` is always set.
+        /// How parameters are appended to the command: `flags` as `--lr=0.1`, `hydra` as `lr=0.1`,
+        /// and `argparse` like `flags` but with `--amp` or nothing for a Boolean. `YARD_PARAMS` and
+        /// `YARD_PARAM_<NAME>` are always set.
         pass: Pass = Pass::Env,
         /// Stops or pauses losing trials by asynchronous successive halving (ASHA).
         early_stop: Option<EarlyStop> = None,
@@ -59,6 +69,9 @@ record! {
         max_gpu_hours: Option<Real> = None,
         /// Id of a finished search to which this one adds trials. `yard retry --trials` sets it.
         extends: Option<JobId> = None,
+        /// Indices of the trials of `extends` to run again, instead of new samples.
+        /// `yard retry --failed` sets it.
+        retry_trials: Option<Indices> = None,
     }
 }
 
@@ -79,9 +92,19 @@ keyword_enum! {
     /// The direction of a search.
     pub enum Goal ("a goal") {
         /// The lowest value is best.
-        Min = "min",
+        Min = "min" | "minimize",
         /// The highest value is best.
-        Max = "max",
+        Max = "max" | "maximize",
+    }
+}
+
+keyword_enum! {
+    /// Which of a trial's values is its result.
+    pub enum RankBy ("a value to rank by") {
+        /// The last value.
+        Last = "last",
+        /// The best finite value.
+        Best = "best",
     }
 }
 
@@ -90,7 +113,7 @@ keyword_enum! {
     pub enum Method ("a sampling method") {
         /// Every combination.
         Grid = "grid",
-        /// Independent samples.
+        /// Random samples.
         Random = "random",
         /// The tree-structured Parzen estimator.
         Tpe = "tpe",
@@ -106,6 +129,8 @@ keyword_enum! {
         Flags = "flags",
         /// As `NAME=VALUE`.
         Hydra = "hydra",
+        /// Like `Flags`, but a Boolean is `--NAME` or nothing, and a list is `--NAME A B`.
+        Argparse = "argparse",
     }
 }
 
@@ -119,7 +144,8 @@ impl Search {
     /// The number of trials.
     #[must_use]
     pub fn trial_count(&self) -> u32 {
-        self.samples.map(Count::get).or(self.params.grid_size()).unwrap_or(0)
+        let retry_count = self.retry_trials.as_ref().map(Indices::count);
+        retry_count.or(self.samples.map(Count::get)).or(self.params.grid_size()).unwrap_or(0)
     }
 
     /// The limit on concurrent trials: `max_running`, or its default.
@@ -134,7 +160,9 @@ impl Search {
     #[must_use]
     pub fn state_bytes(&self) -> u64 {
         let value_bytes = self.params.iter().map(|param| param.distribution.value_bytes_max());
-        u64::from(self.trial_count()) * (TRIAL_OVERHEAD_BYTES + value_bytes.sum::<u64>())
+        let result_bytes = if self.rank_by == RankBy::Best { TRIAL_BEST_VALUES_BYTES } else { 0 };
+        let trial_bytes = TRIAL_OVERHEAD_BYTES + result_bytes + value_bytes.sum::<u64>();
+        u64::from(self.trial_count()) * trial_bytes
     }
 }
 
@@ -147,12 +175,18 @@ fn check_search(search: &Search, map: &MapView<'_>, walk: &mut Walk<'_>) {
     let is_grid = sampling_method == Method::Grid;
     let trial_count = search.trial_count();
     let state_bytes = search.state_bytes();
+    let is_retry = search.retry_trials.is_some();
+    let adds_trials = search.extends.is_some() && !is_retry;
     // The first mistake, as a tuple: the key of the field that has it, the message, and the fix.
     let (key, message, fix) = if search.params.is_empty() {
         ("params", "the search has no parameters".into(), "add one, such as lr: log 1e-5..1e-1")
     } else if is_grid && search.samples.is_some() {
         ("samples", "a grid runs every combination".into(), "remove samples, or method")
-    } else if search.samples.is_none() && (!is_grid || trial_count == 0 || search.extends.is_some())
+    } else if is_retry && (search.extends.is_none() || trial_count > SEARCH_TRIALS_MAX) {
+        let message = "these are not trials of the search that extends names";
+        ("retry_trials", message.into(), "remove it, and run yard retry 'JOB[INDEX]'")
+    } else if search.samples.is_none()
+        && (!is_grid || search.params.grid_size().is_none() || adds_trials)
     {
         let message = "the number of trials is missing; only a grid search can omit it";
         ("samples", message.into(), "add samples: 20, with method: random or tpe")
@@ -168,9 +202,10 @@ fn check_search(search: &Search, map: &MapView<'_>, walk: &mut Walk<'_>) {
     } else if search.max_gpu_hours.is_some_and(|hours| hours.get() <= 0.0 || hours.get() > 1e8) {
         ("max_gpu_hours", "the limit is out of range".into(), "write a positive number up to 1e8")
     } else {
-        if let Some(grid_size) =
-            search.params.grid_size().filter(|grid_size| *grid_size < trial_count)
-        {
+        if let Some(grid_size) = search.params.grid_size().filter(|grid_size| {
+            // For a search that extends another, the coordinator counts the remaining combinations.
+            *grid_size < trial_count && search.extends.is_none()
+        }) {
             let message =
                 format!("{trial_count} trials repeat some of the {grid_size} combinations");
             walk.warn(map.location, message, "remove samples and method to run each one once");
@@ -184,56 +219,17 @@ fn check_search(search: &Search, map: &MapView<'_>, walk: &mut Walk<'_>) {
     walk.within(key, |walk| walk.report(location, value_excerpt, issue));
 }
 
-/// With `pass: hydra`, finds a parameter value that Hydra would split, because it has a comma that
+/// With `pass: hydra`, finds an untyped value that Hydra would split, because it has a comma that
 /// is neither quoted nor in brackets.
 fn find_ambiguous_hydra_value(search: &Search) -> Option<&str> {
-    let choices = search.params.iter().flat_map(|param| match &param.distribution {
+    let untyped_params = search.params.iter().filter(|param| param.typed_values.is_empty());
+    let choices = untyped_params.flat_map(|param| match &param.distribution {
         Distribution::Choice(values) if search.pass == Pass::Hydra => values.as_slice(),
         Distribution::Choice(_) | Distribution::Range { .. } => &[],
     });
     choices
         .map(Text::as_str)
         .find(|value| value.contains(',') && !value.contains(['[', '{', '\'', '"', '\\']))
-}
-
-/// Detects common mistakes in an entry of `search`, such as a misspelled setting, or a parameter
-/// with the name of a setting.
-fn find_common_mistake(key: &str, node: &Node, setting_keys: &[&'static str]) -> Option<Issue> {
-    let is_list_or_range = match &node.value {
-        Value::Scalar(text, _) => text.contains(".."),
-        Value::List(_) => true,
-        Value::Map(_) => false,
-    };
-    let is_set_to_scalar =
-        matches!(&node.value, Value::Scalar(text, _) if text != "none") && !node.is_null();
-    let is_setting = setting_keys.contains(&key);
-    let (code, message, fix) = match (is_setting, is_list_or_range) {
-        (true, true) if key != "params" => (
-            ErrorCode::WrongType,
-            format!("{key} is a setting of the search"),
-            format!("for a parameter of that name, write params: {{{key}: [...]}}"),
-        ),
-        (true, _) if key == "early_stop" && is_set_to_scalar => (
-            ErrorCode::WrongType,
-            "early stopping needs the step at which trials are first compared".into(),
-            "write early_stop: {min_steps: 100}, in the steps that the program reports".into(),
-        ),
-        (false, false) => {
-            let suggestion = match key {
-                "trials" | "n_trials" | "num_samples" => Some("samples"),
-                "parallel" => Some("max_running"),
-                "mode" | "direction" => Some("goal"),
-                "parameters" => Some("params"),
-                _ => closest_match(key, setting_keys.iter().copied()),
-            };
-            let fix = suggestion.map_or(space::PARAMETER_FORMS_FIX.into(), |suggestion| {
-                format!("write {suggestion}")
-            });
-            (ErrorCode::UnknownField, "this is neither a setting nor a list or range".into(), fix)
-        }
-        _ => return None,
-    };
-    Some(Issue::new(code, message, fix))
 }
 
 impl SpecValue for Search {
@@ -244,9 +240,12 @@ impl SpecValue for Search {
         let mut setting_entries = Vec::new();
         let mut params = Vec::new();
         for (key, value) in walk.read_entries(node)? {
-            if let Some(issue) = find_common_mistake(&key.text, value, &setting_keys) {
-                walk.within(&key.text, |walk| walk.reject(value, issue));
-            } else if key.text == "params" {
+            let check =
+                |walk: &mut Walk<'_>| keys::check_entry(&key.text, value, &setting_keys, walk);
+            if !walk.within(&key.text, check) {
+                continue;
+            }
+            if key.text == "params" {
                 let nested_params = walk.within("params", |walk| walk.read_entries(value));
                 params.extend_from_slice(nested_params.unwrap_or_default());
             } else if setting_keys.contains(&key.text.as_str()) {
@@ -260,7 +259,10 @@ impl SpecValue for Search {
             setting_entries
                 .push((Key { text: "params".into(), at: node.at.clone() }, to_mapping(params)));
         }
-        Search::read_record(&to_mapping(setting_entries), walk)
+        let mut search = Search::read_record(&to_mapping(setting_entries), walk)?;
+        let pass = search.pass;
+        search.params.remove_typed_values_if(|value| value.is_inferable(pass));
+        Some(search)
     }
 
     fn write(&self, detail: JsonDetail) -> Json {
@@ -273,6 +275,6 @@ impl SpecValue for Search {
 
     fn schema() -> Schema {
         // Any other key is a parameter.
-        Schema::map(Schema::scalar().or_list()).with_fields(Search::fields())
+        Schema::map(Schema::default()).with_fields(Search::fields())
     }
 }
