@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, TypeVar
 
+from . import _space
 from ._admin import Pools, Queues, Secrets, Volumes
 from ._errors import InvalidError
 from ._job import Job, Search, Task
@@ -15,6 +17,8 @@ from ._program import Program, flags, text
 _T = TypeVar("_T")
 _R = TypeVar("_R")
 _RESOURCES = ["gpus", "cpus", "memory", "disk"]
+# The numbers and Booleans in these fields are parameters, whose types matter.
+_TYPED_FIELDS = ("search.", "sweep.")
 _SEARCH_SETTINGS = [
     "rank_by",
     "method",
@@ -46,17 +50,26 @@ class Cluster:
 
     def search(
         self,
-        command: str | Sequence[object],
+        command: str | Sequence[object] | Callable[..., object],
         params: Mapping[str, object],
         *,
-        metric: str,
+        metric: str | None = None,
         goal: str,
         **fields: Any,
     ) -> Search:
-        """Submits a search. Keyword arguments are its settings (`pass_` is `pass`) or job fields."""
+        """Submits a search. Keyword arguments are its settings (`pass_` is `pass`) or job fields.
+
+        A function gets the parameters as keyword arguments or as one dict, and returns the metric.
+        """
         given = {key.rstrip("_"): fields.pop(key) for key in _SEARCH_SETTINGS if key in fields}
+        params = {name: _space.domain(name, values) for name, values in params.items()}
         search = {"params": params, "metric": metric, "goal": goal, **given}
-        return Search(self._program, self.submit(command, search=search, **fields).id)
+        if not callable(command):
+            return Search(self._program, self.submit(command, search=search, **fields).id)
+        from ._search import submit_function
+
+        search["metric"] = metric or "value"
+        return Search(self._program, submit_function(self._program, command, search, fields).id)
 
     def map(
         self,
@@ -112,6 +125,9 @@ def _plain(field: str, value: Any) -> Any:
         return _plain(field, value.tolist())
     if hasattr(value, "total_seconds"):
         return f"{round(value.total_seconds() * 1000)}ms"
+    is_number = isinstance(value, int) or (isinstance(value, float) and math.isfinite(value))
+    if is_number and field.startswith(_TYPED_FIELDS):
+        return value
     if isinstance(value, (str, int, float, os.PathLike, Task)):
         return text(value)
     if value is not None:

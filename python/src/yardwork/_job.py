@@ -144,9 +144,10 @@ class Job(Task):
         rows = []
         for result in self._program.rows("results", str(self)):
             row = {key: result[key] for key in ["job", "task", "state", "step"] if key in result}
-            for group, convert in [("parameters", _typed), ("metrics", float)]:
-                for name, value in result[group].items():
-                    row[f"{group}.{name}" if name in row else name] = convert(value)
+            metrics = {name: float(value) for name, value in result["metrics"].items()}
+            for group, values in [("parameters", _parameters(result)), ("metrics", metrics)]:
+                for name, value in values.items():
+                    row[f"{group}.{name}" if name in row else name] = value
             rows.append(row)
         return rows
 
@@ -175,7 +176,7 @@ class Trial(Task):
 
     def __init__(self, program: Program, row: dict[str, Any]) -> None:
         super().__init__(program, f"{row['job']}[{row['task']}]")
-        self.params = {str(name): _typed(value) for name, value in row["parameters"].items()}
+        self.params = _parameters(row)
         self.value = float(row["value"])
 
     def __repr__(self) -> str:
@@ -200,8 +201,14 @@ def _progress(job: dict[str, Any]) -> str:
     return f"job {job['id']} is {job['state']}{reason}{tasks}"
 
 
-def _typed(text: Any) -> Any:
-    """Parameters are text in the cluster. Numbers and booleans become Python's again."""
+def _parameters(row: dict[str, Any]) -> dict[str, Any]:
+    """A task's parameters with their types. Before 0.14.0, `yard` printed only their text."""
+    if "typed_parameters" in row:
+        return dict(row["typed_parameters"])
+    return {name: _infer_type(text) for name, text in row["parameters"].items()}
+
+
+def _infer_type(text: str) -> Any:
     if re.fullmatch(r"\d+\.\d+0", text):  # A version, such as 3.10.
         return text
     try:

@@ -30,7 +30,8 @@ _notes: list[str] = []
 def start(worker: str) -> None:
     """Prepares the process, and calls `main()` of the module `worker`."""
     _check_version(_bundle().read("version").decode())
-    scratch = os.environ["YARD_JOB_TEMP"]
+    # The ranks on a node share the temporary directory.
+    scratch = os.path.join(os.environ["YARD_JOB_TEMP"], f"bundle-{os.getpid()}")
     modules = [name for name in _bundle().namelist() if name.startswith("modules/")]
     _bundle().extractall(scratch, modules)
     # The uploaded code comes first, since its modules have their data files next to them.

@@ -1,0 +1,42 @@
+"""One trial of a search with a function. It runs in a bundle: see `_loader.py`."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from collections.abc import Mapping
+from types import GeneratorType
+from typing import Any
+
+from . import _loader, runtime
+
+
+def main() -> None:
+    try:
+        settings, function, choices = map(_loader.load, ["settings", "function", "choices"])
+        params = {
+            name: choices.get(name, {}).get(json.dumps(value, sort_keys=True), value)
+            for name, value in json.loads(os.environ["YARD_PARAMS"]).items()
+        }
+        _loader.seed(int(os.environ["YARD_TASK_INDEX"]))
+        result = function(**params) if settings["unpack"] else function(params)
+        if isinstance(result, GeneratorType):
+            for step, value in enumerate(result, 1):
+                runtime.report(**{"step": step, **_metrics(value, settings["metric"])})
+        elif result is not None:
+            runtime.report(**_metrics(result, settings["metric"]))
+    except Exception as error:  # noqa: BLE001
+        sys.exit(_loader.describe(error))
+
+
+def _metrics(result: Any, metric: str) -> dict[str, Any]:
+    if isinstance(result, Mapping):
+        return {str(name): value for name, value in result.items()}
+    try:
+        return {metric: float(result.item() if hasattr(result, "item") else result)}
+    except (TypeError, ValueError, RuntimeError):
+        raise TypeError(
+            f"the function returned a {type(result).__name__}; return the value of {metric!r} as "
+            "one number, or a dict of metrics"
+        ) from None
