@@ -59,6 +59,8 @@ def test_changed_settings_reach_the_nodes(script):
             B = 2
         class Point(typing.NamedTuple):
             x: int
+        class Sizes(tuple):
+            def __new__(cls, *sizes): return super().__new__(cls, sizes)
         class Store:
             def __init__(self):
                 self.lock, self.values = threading.Lock(), {}
@@ -70,14 +72,14 @@ def test_changed_settings_reach_the_nodes(script):
         def read(x, missing=MISSING):
             with LOCK, store.lock:
                 log.debug("reading")
-                return [cfg, DEFAULT, Config(), frozen, mode, point, store.values, args, CFG.lr,
+                return [cfg, DEFAULT, Config(), frozen, mode, list(point.x), store.values, args, CFG.lr,
                     CFG.Inner.depth, LR, REQUIRED, TABLE, COUNTS, SEEN, _private, missing is MISSING]
     """
     main = """
         import settings as s
         s.DEFAULT.tags.append("t")
         s.cfg = s.Config(lr=10)
-        s.frozen, s.mode, s.point, s._private = s.Frozen(2), s.Mode.B, s.Point(2), "10"
+        s.frozen, s.mode, s.point, s._private = s.Frozen(2), s.Mode.B, s.Point(s.Sizes(2, 3)), "10"
         s.CFG.lr, s.CFG.Inner.depth, s.args.epochs, s.store.values[1] = 3, 4, 5, 6
         s.TABLE["a"]["b"] = 7
         del s.TABLE["gone"]
@@ -151,15 +153,38 @@ def test_patched_and_edited_functions_run_as_in_the_caller(script):
     assert script(main, own=own, plugin=plugin) == ""
 
 
+def test_code_that_a_module_generates_on_first_use_is_generated_again(script):
+    own = """
+        import os
+        def lazy(function):
+            def wrapper(x):
+                name = f"wrapped_{os.getpid()}"
+                globals()[name] = function
+                exec(f"def outer(function, wrapper):\\n  return lambda x: {name}(x) or (function, wrapper)", globals())
+                wrapper.__code__ = outer(0, 0).__code__
+                return wrapper(x)
+            wrapper.__wrapped__ = function
+            return wrapper
+        K = 1
+        scale = lazy(lambda x: x * K)
+        def call(x): return scale(x)
+    """
+    main = "import own\nown.K = own.call(3)\nassert compare(own.call, 2) == 6"
+    assert script(main, own=own) == ""
+
+
 def test_the_script_and_its_modules_share_their_objects(script):
     main = """
-        from own import cfg, train
+        from own import LOCK, cfg, train
+        cfg["new"] = __import__("threading").Lock()
         def run(lr):
-            cfg["lr"] = lr
+            with LOCK, cfg["new"]:
+                cfg["lr"] = lr
             return train()
         assert compare(run, 5) == 5
     """
-    assert script(main, own="cfg = {'lr': 1}\ndef train(): return cfg['lr']") == ""
+    own = "import threading\nLOCK, cfg = threading.Lock(), {'lr': 1}\ndef train(): return cfg['lr']"
+    assert script(main, own=own) == ""
 
 
 def test_values_that_cannot_be_sent_are_named_and_come_from_the_import(script):
@@ -217,7 +242,7 @@ def test_secrets_in_modules_are_not_uploaded(script):
     """
     main = """
         import own
-        own.API_KEY = "".join(reversed("elif-a-morf-yek-eht"))
+        own.API_KEY = "".join(reversed("1-elif-a-morf-yek-eht"))
         assert yard.map(own.read, [1]) == [("Bearer ", None)]
         print("passed:", file=__import__("sys").stderr)
         yard.secrets.set("function-hub", "stored")

@@ -8,12 +8,12 @@ from yardwork import _bundle
 
 
 class Unloadable(Exception):
-    def __init__(self, first, second):
-        super().__init__(first + second)
+    def __reduce__(self):
+        return int, ("not a number",)
 
 
 def fail(item):
-    raise Unloadable("a", item)
+    raise Unloadable("a" + item)
 
 
 def test_exceptions_keep_their_type_or_at_least_their_traceback():
@@ -49,16 +49,12 @@ def test_own_modules_are_sent(command, run):
     assert "[11]" in output and "warning" not in output
 
 
-def test_a_changed_module_is_reported_and_a_cached_function_is_sent(run):
-    Path("own.py").write_text("K = 1\nL = 2\ndef f(): return 1\ndef g(): return 2")
-    Path("main.py").write_text("""import functools, own, pathlib, yardwork
-own.K = 10
-(file := pathlib.Path("own.py")).write_text(file.read_text() + "0")
+def test_a_cached_function_is_sent(run):
+    Path("main.py").write_text("""import functools, yardwork
 @functools.cache
 def total(n): return n and n + total(n - 1)
 print(yardwork.map(total, [4]))""")
-    output = run("python main.py")
-    assert "[10]" in output and "from this process in: g, K\n" in output
+    assert "[10]" in run("python main.py")
 
 
 def test_a_captured_object_is_sent_once_and_code_has_its_data():

@@ -13,8 +13,9 @@ import py_compile
 import sys
 import uuid
 import zipfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -93,13 +94,13 @@ def _add_bytecode(bundle: zipfile.ZipFile, source: Path, name: Path, scratch: Pa
 def _contents(objects: Mapping[str, object], labels: Mapping[str, str]) -> dict[str, bytes]:
     """The files that `_loader.py` reads. Prints what will differ on the nodes."""
     usage = Usage()
-    contents = _pickle_objects(objects, labels, usage, {})
+    contents = _pickle_objects(objects, labels, usage, _pickler.survey)
     # The function's own data has priority over module variables, which an import re-creates.
     snapshot = Snapshot(usage, (BYTES_MAX - sum(map(len, contents.values()))) // 2)
-    if snapshot.references:
-        # An object that a module also has must be the same object on the node.
-        contents = _pickle_objects(objects, labels, usage, snapshot.references)
     if snapshot.state.variables:
+        # An object that a module also has must be the same object on the node.
+        dumps = partial(_pickler.dumps, references=snapshot.references)
+        contents = _pickle_objects(objects, labels, usage, dumps)
         contents["state"] = pickle.dumps(snapshot.state)
     for warning in [*snapshot.warnings(), *_secret_warnings(contents, labels)]:
         print(warning, file=sys.stderr)
@@ -121,14 +122,12 @@ def _pickle_objects(
     objects: Mapping[str, object],
     labels: Mapping[str, str],
     usage: Usage,
-    references: Mapping[int, int],
+    dumps: Callable[[object, Usage, int], bytes],
 ) -> dict[str, bytes]:
     contents, bytes_left = {}, BYTES_MAX
     for name, value in objects.items():
         try:
-            contents[f"objects/{name}"] = data = _pickler.dumps(
-                value, usage, bytes_left, references
-            )
+            contents[f"objects/{name}"] = data = dumps(value, usage, bytes_left)
         except _pickler.TooLargeError:
             fix = "put the data on a volume or in inputs, and pass its paths"
             message = f"the function and its items exceed {BYTES_MAX >> 20} MiB"

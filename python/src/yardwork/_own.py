@@ -9,13 +9,15 @@ import re
 import sys
 import sysconfig
 from collections.abc import Iterator
+from functools import cached_property
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 import cloudpickle
 
-from ._restore import wrapped
+from ._pickles import SCALARS
+from ._restore import is_generated, wrapped
 
 _STANDARD_LIBRARY = sysconfig.get_path("stdlib") + "/"
 _SDK = ("yardwork", "hydra_plugins.yard_launcher")
@@ -33,6 +35,11 @@ def is_own_file(file: object) -> bool:
         and not _is_installed(file)
         and Path(file).is_file()
     )
+
+
+def has_identity(value: object) -> bool:
+    """Classes and modules are pickled by name, and copies of immutable values are as good."""
+    return not issubclass(type(value), (*SCALARS, tuple, frozenset, type, ModuleType))
 
 
 def _is_installed(file: str) -> bool:
@@ -124,6 +131,21 @@ class Usage:
         if module and name in vars(module) and (rest or vars(module)[name] is value):
             self._globals.append((module, name))
 
+    def add_if_variable(self, value: object) -> bool:
+        """Notes the module variable that has this object, and returns whether there is one."""
+        if variable := self._variables_by_id.get(id(value)):
+            self._globals.append(variable)
+        return bool(variable)
+
+    @cached_property
+    def _variables_by_id(self) -> dict[int, tuple[ModuleType, str]]:
+        return {
+            id(value): (module, name)
+            for module in self.modules.values()
+            for name, value in list(vars(module).items())
+            if not name.startswith("__") and has_identity(value)
+        }
+
     def new_variables(self) -> list[tuple[ModuleType | type, str]]:
         """The module variables and class attributes that no earlier call has returned."""
         variables: list[tuple[ModuleType | type, str]] = [*self._globals]
@@ -146,6 +168,8 @@ class Usage:
     def _add_function(self, function: FunctionType) -> None:
         self.add_definition(function)
         if not self.is_user_code(function):
+            return
+        if self.module_of(function) and is_generated(function.__code__):
             return
         codes = list(_codes(function.__code__))
         names = {name for code in codes for name in code.co_names}

@@ -43,6 +43,20 @@ def dumps(
     return file.getvalue()
 
 
+def survey(value: object, usage: Usage, bytes_max: int) -> bytes:
+    """`dumps`, but without the module variables in `value` if one of them cannot be pickled.
+
+    Only `usage` and the size matter then, since the snapshot will have those variables.
+    """
+    try:
+        return dumps(value, usage, bytes_max)
+    except (TypeError, pickle.PicklingError):
+        pickler = _SurveyingPickler(file := _LimitedFile(bytes_max))
+        pickler.usage, pickler.by_value = usage, None
+        pickler.dump(value)
+        return file.getvalue()
+
+
 class _LimitedFile(io.BytesIO):
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -72,6 +86,9 @@ class _Pickler(cloudpickle.Pickler):
             for module in filter(None, map(sys.modules.get, ["random", "numpy.random"])):
                 if vars(module).get(name := getattr(value, "__name__", "")) is value:
                     return getattr, (module, name)
+        elif issubclass(kind, tuple) and _has_only_own_new(kind):
+            # pickle would pass all elements as one argument, whatever `__new__` expects.
+            return _pickles.new_tuple, (kind, tuple(value)), getattr(value, "__dict__", None)
         elif issubclass(kind, (FunctionType, type, ModuleType)):
             self.usage.add(value)
             if kind is FunctionType and value is self.by_value:
@@ -82,6 +99,17 @@ class _Pickler(cloudpickle.Pickler):
 class _ReferencingPickler(_Pickler):
     def persistent_id(self, value: object) -> int | None:
         return self.references.get(id(value))
+
+
+class _SurveyingPickler(_Pickler):
+    def persistent_id(self, value: object) -> int | None:
+        return 0 if self.usage.add_if_variable(value) else None
+
+
+def _has_only_own_new(kind: type) -> bool:
+    hooks = {"__getnewargs__", "__getnewargs_ex__", "__reduce__", "__reduce_ex__", "__getstate__"}
+    names = {name for base in kind.__mro__ if base not in (tuple, object) for name in vars(base)}
+    return isinstance(kind.__new__, FunctionType) and not hooks & names
 
 
 def _is_importable(function: Any) -> bool:

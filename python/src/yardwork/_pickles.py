@@ -16,6 +16,7 @@ from typing import Any
 import cloudpickle
 from cloudpickle.cloudpickle import _DYNAMIC_CLASS_TRACKER_BY_CLASS, _DYNAMIC_CLASS_TRACKER_BY_ID
 
+SCALARS = (type(None), bool, int, float, complex, str, bytes)
 # The largest copy of a class that a result includes, for a process that lacks the class.
 _CLASS_BYTES_MAX = 64 << 10
 _PACKAGES = ("yardwork", "_yard_bundle")
@@ -44,6 +45,8 @@ def receive(data: bytes, resolve: Callable[[int], object] | None = None) -> Any:
 
 def dumps(value: object) -> bytes:
     """Pickles a result on a node."""
+    if type(value) in SCALARS:
+        return pickle.dumps(value)
     _ResultPickler(file := io.BytesIO()).dump(value)
     return file.getvalue()
 
@@ -71,9 +74,13 @@ def cached(function: Callable[..., object], settings: dict[str, Any]) -> object:
     return functools.lru_cache(**settings)(function)
 
 
+def new_tuple(kind: type[tuple[object, ...]], items: tuple[object, ...]) -> object:
+    return tuple.__new__(kind, items)
+
+
 def exception(kind: type[BaseException], args: tuple[object, ...], state: dict[str, Any]) -> object:
     """Re-creates an exception without its `__init__`, whose parameters need not be its `args`."""
-    error = kind.__new__(kind)
+    error = _built_in_base(kind).__new__(kind)
     error.args = args
     vars(error).update(state)
     return error
@@ -129,13 +136,17 @@ class _ResultPickler(cloudpickle.Pickler):
 
 def _has_only_args(kind: type[BaseException]) -> bool:
     """Whether `args` and `__dict__` are all the state of an exception with its own `__init__`."""
-    built_in = next(base for base in kind.__mro__ if base.__module__ == "builtins")
     return (
-        kind is not built_in
+        kind is not _built_in_base(kind)
         and kind.__reduce__ is BaseException.__reduce__
         and kind.__reduce_ex__ is BaseException.__reduce_ex__
-        and kind.__basicsize__ <= type("Plain", (Exception,), {}).__basicsize__
+        # A larger instance than that of a plain subclass has slots.
+        and kind.__basicsize__ <= pickle.PickleError.__basicsize__
     )
+
+
+def _built_in_base(kind: type[BaseException]) -> type[BaseException]:
+    return next(base for base in kind.__mro__ if base.__module__ == "builtins")
 
 
 @functools.lru_cache(maxsize=256)

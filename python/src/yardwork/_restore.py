@@ -14,20 +14,22 @@ import marshal
 import os
 import pickle
 import sys
+import threading
 from collections import deque
 from contextlib import suppress
-from types import CellType, FunctionType
+from types import CellType, CodeType, FunctionType
 from typing import Any, Literal
 
 import cloudpickle
 
 from . import _pickles
+from ._pickles import SCALARS
 
 Kind = Literal["value", "secret", "keep", "dict", "list", "object", "function", "wrapper"]
 # The sources of a value that describes the machine, and of one whose tensors the import may put on
 # a GPU. The other sources are `$VARIABLE`.
 MACHINE, GPU = "the machine", "the GPUs"
-SCALARS = (type(None), bool, int, float, complex, str, bytes)
+_LOCKS = {"_thread.lock": threading.Lock, "_thread.RLock": threading.RLock}
 _MISSING: Any = object()
 _SHOWN_CHARS_MAX = 60
 
@@ -82,6 +84,11 @@ def wrapped(value: Any) -> Any:
     return None
 
 
+def is_generated(code: CodeType) -> bool:
+    """Whether `exec` has made the code. Its names may differ between processes."""
+    return code.co_filename.startswith("<")
+
+
 def parts(kind: Kind, value: Any) -> dict[Any, Any]:
     """The contents of an object that have records of their own."""
     if kind == "dict":
@@ -99,15 +106,13 @@ def parts(kind: Kind, value: Any) -> dict[Any, Any]:
     names = reversed(code.co_varnames[: code.co_argcount])
     defaults = dict(zip(names, reversed(value.__defaults__ or ())), **(value.__kwdefaults__ or {}))
     found = {("default", name): item for name, item in defaults.items()}
-    found.update({("attribute", name): item for name, item in vars(value).items()})
-    # The cells of generated methods, such as those of a dataclass, hold only its declaration.
+    for name, item in vars(value).items():
+        if name == "__wrapped__" or not is_generated(code):
+            found["attribute", name] = item
     for name, cell in zip(code.co_freevars, value.__closure__ or ()):
-        with suppress(ValueError):
-            if (
-                not code.co_filename.startswith("<")
-                or callable(cell.cell_contents)
-                and ("dflt" in name)
-            ):
+        # Of a dataclass's methods, only the default factories are more than its declaration.
+        if "dflt" in name or not is_generated(code):
+            with suppress(ValueError):
                 found["cell", name] = cell.cell_contents
     return found
 
@@ -215,7 +220,8 @@ class Restorer:
 
     def _build(self, record: Record, found: Any, is_paired: bool) -> Any:
         if record.kind == "keep":
-            return found
+            is_new_lock = found is _MISSING and record.type_name in _LOCKS
+            return _LOCKS[record.type_name]() if is_new_lock else found
         if record.kind == "secret":
             name, pieces = pickle.loads(record.data)
             return os.environ[name].join(pieces) if name in os.environ else found
@@ -298,7 +304,7 @@ class Restorer:
                 label = self._records[part].label
                 self.notes.append(f"warning: the nodes lack {label}: it cannot be sent")
         if record.kind == "function":
-            _fill_function(target, values)
+            _fill_function(target, marshal.loads(pickle.loads(record.data)[0]), values)
         elif record.kind == "list":
             target[:] = values.values()
         else:
@@ -318,7 +324,7 @@ def _is_compatible(record: Record, found: Any) -> bool:
         marshaled, module, *_ = pickle.loads(record.data)
         sent, code = marshal.loads(marshaled), found.__code__
         is_same = (code.co_name, code.co_freevars) == (sent.co_name, sent.co_freevars)
-        return is_same and found.__globals__.get("__name__") == module
+        return (is_same or is_generated(sent)) and found.__globals__.get("__name__") == module
     return True
 
 
@@ -329,19 +335,23 @@ def _function(record: Record, found: FunctionType | None) -> FunctionType:
         cells = tuple(CellType() for _ in code.co_freevars)
         found = FunctionType(code, vars(importlib.import_module(module)), None, None, cells)
         found.__qualname__, found.__module__ = qualname, claimed_module
-    elif found.__code__ != code:  # The file was edited after the caller's import.
+    elif found.__code__ != code and not is_generated(code):
+        # The file was edited after the caller's import.
         found.__code__ = code
     return found
 
 
-def _fill_function(function: FunctionType, values: dict[tuple[str, str], Any]) -> None:
+def _fill_function(
+    function: FunctionType, sent: CodeType, values: dict[tuple[str, str], Any]
+) -> None:
     code = function.__code__
     groups: dict[str, dict[str, Any]] = {"default": {}, "attribute": {}, "cell": {}}
     for (group, name), value in values.items():
         groups[group][name] = value
     defaults, positional = groups["default"], code.co_varnames[: code.co_argcount]
-    function.__defaults__ = tuple(defaults.pop(name) for name in positional if name in defaults)
-    function.__kwdefaults__ = defaults or None
+    if function.__code__ == sent:
+        function.__defaults__ = tuple(defaults.pop(name) for name in positional if name in defaults)
+        function.__kwdefaults__ = defaults or None
     vars(function).update(groups["attribute"])
     for name, cell in zip(code.co_freevars, function.__closure__ or ()):
         if name in groups["cell"]:

@@ -31,7 +31,11 @@ def submit_function(
         if isinstance(values, list):
             params[name], choices[name] = _space.label_choices(values)
     objects = {
-        "settings": {"metric": search["metric"], "unpack": _takes_keywords(function, list(params))},
+        "settings": {
+            "metric": search["metric"],
+            "names": list(params),
+            "unpack": _takes_keywords(function, list(params)),
+        },
         "function": function,
         "choices": choices,
     }
@@ -44,9 +48,6 @@ def submit_function(
         bundle = Path(directory, "search.zip")
         _bundle.write(bundle, "_trial", objects, imports=["runtime"])
         fields, options = bundle_job(bundle, fields)
-        # The command names the variable, so that only agents that set it get the trials.
-        shell, flag, script, *arguments = fields["command"]
-        fields["command"] = [shell, flag, f': "$YARD_PARAMS"\n{script}', *arguments]
         return submit(program, {**fields, "search": {**search, "params": params}}, *options)
 
 

@@ -7,6 +7,7 @@ docs/adr/0093.
 from __future__ import annotations
 
 import argparse
+import builtins
 import copy
 import io
 import marshal
@@ -21,8 +22,9 @@ from typing import Any
 
 from . import _pickler, _random, _variables
 from ._origins import Origins
-from ._own import Usage
-from ._restore import GPU, MACHINE, SCALARS, Kind, Record, State, digest, parts, type_name, wrapped
+from ._own import Usage, has_identity
+from ._pickles import SCALARS
+from ._restore import GPU, MACHINE, Kind, Record, State, digest, parts, type_name, wrapped
 
 # Nodes keep their own value of a larger variable.
 VARIABLE_BYTES_MAX = 64 << 20
@@ -31,8 +33,6 @@ _PARTS_MAX = 1000
 _RECORDS_MAX = 100_000
 # Scalars up to this size are sent even if their variable is too large.
 _SCALAR_BYTES_MAX = 4096
-# The shortest attribute with a name like `api_key` that counts as a credential.
-_CREDENTIAL_CHARS_MIN = 16
 _LABELS_MAX = 10
 _HEAP_TYPE = 1 << 9
 # These have no state that a function could expect from another process.
@@ -102,15 +102,13 @@ class Snapshot:
         self._values.append(value)
         self._keys.append(key)
         self._roots.append(number if root is None else root)
-        # Classes and modules are pickled by name, and immutable values need no identity.
-        if not issubclass(type(value), (*SCALARS, tuple, frozenset, type, ModuleType)):
+        if has_identity(value):
             self.references[id(value)] = number
         return number
 
     def _kind(self, value: Any) -> Kind:
         kind = type(value)
-        is_process_state = any(value is item for item in [os.environ, sys.path, sys.modules])
-        if is_process_state or _STATELESS.match(type_name(value)) and not _is_logger(value):
+        if _belongs_to_process(value):
             return "keep"
         if kind is FunctionType and self._usage.module_of(value):
             return "function"
@@ -153,7 +151,7 @@ class Snapshot:
         """Adds the parts of each record from `number` on, and their parts."""
         while number < len(self._values):
             record, value = self.state.records[number], self._values[number]
-            if record.kind == "function":
+            if record.kind == "function" or issubclass(type(value), ModuleType):
                 self._usage.add(value)
             for key, part in parts(record.kind, value).items():
                 name = key[1] if isinstance(key, tuple) else key
@@ -278,9 +276,7 @@ class Snapshot:
             self._problems[f"it contains {found[0]}, which is not uploaded"].append(record.label)
         elif (
             type(value) is str
-            and len(value) >= _CREDENTIAL_CHARS_MIN
-            and _variables.is_secret(key, value)
-            and not re.search(r"[\s<\[]", value)
+            and _variables.is_credential(key, value)
             and not origins.is_in_source(value)
         ):
             record.keep()
@@ -288,8 +284,17 @@ class Snapshot:
             self._problems[problem].append(record.label)
 
 
-def _is_logger(value: object) -> bool:
-    return type_name(value) in ("logging.Logger", "logging.RootLogger")
+def _belongs_to_process(value: Any) -> bool:
+    """Whether each process needs its own object, and is none the worse for it."""
+    kind, name = type(value), type_name(value)
+    if issubclass(kind, type):
+        # Some extension modules do not say where their classes are.
+        return value.__module__ == "builtins" and value.__name__ not in vars(builtins)
+    return (
+        any(value is item for item in [os.environ, sys.path, sys.modules])
+        or (kind is not ModuleType and issubclass(kind, ModuleType))
+        or (bool(_STATELESS.match(name)) and name not in ("logging.Logger", "logging.RootLogger"))
+    )
 
 
 def _is_log_file(value: Any) -> bool:

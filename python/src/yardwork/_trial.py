@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import sys
 from collections.abc import Mapping
 from types import GeneratorType
@@ -17,7 +18,7 @@ def main() -> None:
         settings, function, choices = map(_loader.load, ["settings", "function", "choices"])
         params = {
             name: choices.get(name, {}).get(json.dumps(value, sort_keys=True), value)
-            for name, value in json.loads(os.environ["YARD_PARAMS"]).items()
+            for name, value in _parameters(settings["names"]).items()
         }
         _loader.seed(int(os.environ["YARD_TASK_INDEX"]))
         result = function(**params) if settings["unpack"] else function(params)
@@ -28,6 +29,18 @@ def main() -> None:
             runtime.report(**_metrics(result, settings["metric"]))
     except Exception as error:  # noqa: BLE001
         sys.exit(_loader.describe(error))
+
+
+def _parameters(names: list[str]) -> dict[str, Any]:
+    if "YARD_PARAMS" in os.environ:
+        return dict(json.loads(os.environ["YARD_PARAMS"]))
+    # A coordinator before 0.14.0 sets only the texts, and gets only values that those identify.
+    values = {}
+    for name in names:
+        text = os.environ["YARD_PARAM_" + re.sub(r"\W", "_", name.lstrip("+~")).upper()]
+        is_literal = re.fullmatch(r"true|false|-?(0|[1-9]\d*)(\.\d+)?([eE][-+]?\d+)?", text)
+        values[name] = json.loads(text) if is_literal else text
+    return values
 
 
 def _metrics(result: Any, metric: str) -> dict[str, Any]:

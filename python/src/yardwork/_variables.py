@@ -30,6 +30,13 @@ def is_secret(name: str, value: str) -> bool:
     return is_named or bool(_URL_WITH_PASSWORD.search(value))
 
 
+def is_credential(name: str, value: str) -> bool:
+    """`is_secret` for Python variables, where `PAD_TOKEN` and `SORT_KEY` are common."""
+    if name.upper().endswith(("KEY", "TOKEN")):
+        return is_secret(name, value) and bool(re.fullmatch(r"(?=.*\d)[\w.:/+=-]{16,}", value))
+    return bool(value) and is_secret(name, value)
+
+
 def secrets() -> dict[str, str]:
     """The caller's variables with credentials."""
     return {

@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 from typing import IO
 
-from . import _loader, _records
+from . import _loader, _pickles, _records
 from ._worker_checkpoints import ResultCheckpoints, claim_checkpoint_dir
 
 # Coordinators keep a copy of an output of up to 256 MiB.
@@ -36,7 +36,7 @@ def main() -> None:
         try:
             function, items = _loader.load("function"), _loader.load(f"batch-{task}")
             if settings["claim_checkpoint_dir"]:
-                claim_checkpoint_dir(settings["id"], _loader.dumps(items))
+                claim_checkpoint_dir(settings["id"], _pickles.dumps(items))
             for index, item in enumerate(items, first):
                 if index in finished:
                     continue
