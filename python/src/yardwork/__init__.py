@@ -10,6 +10,7 @@ from ._errors import (
     RemoteError,
     UnreachableError,
 )
+from ._executor import Executor
 from ._job import Job, Search, Trial
 from ._map_job import MapJob
 from ._score_job import ScoreJob
@@ -41,6 +42,7 @@ secrets = _current.secrets
 __all__ = [
     "Cluster",
     "Error",
+    "Executor",
     "FailedItem",
     "InvalidError",
     "Job",

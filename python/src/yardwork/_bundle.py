@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from . import _pickler, _pickles, _random, _variables
 from ._errors import InvalidError, RemoteError
@@ -28,6 +28,14 @@ BYTES_MAX = 256 << 20
 VERSION = "{}.{}".format(*sys.version_info)
 _PACKAGE = "_yard_bundle"
 _RUNTIME = ["_loader", "_pickles", "_random", "_restore"]
+
+
+class Packed(NamedTuple):
+    """The files and the facts that `_loader.py` reads, and what will differ on the nodes."""
+
+    files: dict[str, bytes]
+    facts: dict[str, Any]
+    warnings: list[str]
 
 
 def write(
@@ -43,19 +51,59 @@ def write(
     `labels` has the user's names of `objects`, for errors; the default is "the NAME". `imports`
     lists further modules of this package that the worker imports.
     """
-    contents = _contents(objects, labels or {})
+    packed = pack(objects, labels or {})
+    for warning in packed.warnings:
+        print(warning, file=sys.stderr)
+    facts = {**packed.facts, "id": uuid.uuid4().hex, "seeds": _random.draw_seeds()}
     with zipfile.ZipFile(path, "w", strict_timestamps=False) as bundle:
         bundle.writestr("__main__.py", f"from {_PACKAGE}._loader import start\nstart({worker!r})\n")
         bundle.writestr(f"{_PACKAGE}/__init__.py", "")
         for name in {*_RUNTIME, worker, *imports}:
             bundle.write(Path(__file__).with_name(f"{name}.py"), f"{_PACKAGE}/{name}.py")
         bundle.writestr("version", VERSION)
-        for name, source in dict(_sources()).items():
+        for name, source in dict(sources()).items():
             bundle.write(source, f"modules/{name}")
             if name.startswith("cloudpickle/"):
                 _add_bytecode(bundle, source, Path("modules", name), path.with_suffix(".pyc"))
-        for name, data in contents.items():
+        bundle.writestr("facts", json.dumps(facts))
+        for name, data in packed.files.items():
             bundle.writestr(name, data)
+
+
+def pack(objects: Mapping[str, object], labels: Mapping[str, str]) -> Packed:
+    """Pickles objects, with the module variables that they use."""
+    usage = Usage()
+    contents = _pickle_objects(objects, labels, usage, _pickler.survey)
+    # The function's own data has priority over module variables, which an import re-creates.
+    snapshot = Snapshot(usage, (BYTES_MAX - sum(map(len, contents.values()))) // 2)
+    if snapshot.state.variables:
+        # An object that a module also has must be the same object on the node.
+        dumps = partial(_pickler.dumps, references=snapshot.references)
+        contents = _pickle_objects(objects, labels, usage, dumps)
+        contents["state"] = pickle.dumps(snapshot.state)
+    values = {**usage.captured, **snapshot.variables()}
+    strings = usage.strings | snapshot.strings()
+    strings |= {value for value in usage.captured.values() if type(value) is str}
+    read = set(_variables.read_by(usage.names, strings)) - set(snapshot.state.environment)
+    facts = {
+        "generators": [name for name, value in values.items() if _random.is_generator(value)],
+        "variables": sorted(read | snapshot.secrets),
+        "lines": usage.lines,
+    }
+    return Packed(contents, facts, [*snapshot.warnings(), *_secret_warnings(contents, labels)])
+
+
+def sources() -> Iterator[tuple[str, Path]]:
+    """The user's imported modules, the other modules of their packages, and cloudpickle."""
+    for name, module in list(sys.modules.items()):
+        # `getattr` would make a lazy module import itself.
+        file = getattr(module, "__dict__", {}).get("__file__", "")
+        if name == "cloudpickle" or (not name.startswith("__") and is_own_file(file)):
+            source, place = Path(file), name.replace(".", "/")
+            if source.name == "__init__.py":
+                yield from _package(source.parent, place)
+            else:
+                yield f"{place}.py", source
 
 
 def needed_variables(path: Path) -> list[str]:
@@ -91,33 +139,6 @@ def _add_bytecode(bundle: zipfile.ZipFile, source: Path, name: Path, scratch: Pa
     )
 
 
-def _contents(objects: Mapping[str, object], labels: Mapping[str, str]) -> dict[str, bytes]:
-    """The files that `_loader.py` reads. Prints what will differ on the nodes."""
-    usage = Usage()
-    contents = _pickle_objects(objects, labels, usage, _pickler.survey)
-    # The function's own data has priority over module variables, which an import re-creates.
-    snapshot = Snapshot(usage, (BYTES_MAX - sum(map(len, contents.values()))) // 2)
-    if snapshot.state.variables:
-        # An object that a module also has must be the same object on the node.
-        dumps = partial(_pickler.dumps, references=snapshot.references)
-        contents = _pickle_objects(objects, labels, usage, dumps)
-        contents["state"] = pickle.dumps(snapshot.state)
-    for warning in [*snapshot.warnings(), *_secret_warnings(contents, labels)]:
-        print(warning, file=sys.stderr)
-    values = {**usage.captured, **snapshot.variables()}
-    strings = usage.strings | snapshot.strings()
-    strings |= {value for value in usage.captured.values() if type(value) is str}
-    read = set(_variables.read_by(usage.names, strings)) - set(snapshot.state.environment)
-    facts = {
-        "id": uuid.uuid4().hex,
-        "seeds": _random.draw_seeds(),
-        "generators": [name for name, value in values.items() if _random.is_generator(value)],
-        "variables": sorted(read | snapshot.secrets),
-        "lines": usage.lines,
-    }
-    return {**contents, "facts": json.dumps(facts).encode()}
-
-
 def _pickle_objects(
     objects: Mapping[str, object],
     labels: Mapping[str, str],
@@ -150,19 +171,6 @@ def _secret_warnings(contents: dict[str, bytes], labels: Mapping[str, str]) -> I
                 ", and users who can read the job's files can read it\n"
                 f"  fix: read os.environ[{variable!r}] inside the function, and pass it in secrets"
             )
-
-
-def _sources() -> Iterator[tuple[str, Path]]:
-    """The user's imported modules, the other modules of their packages, and cloudpickle."""
-    for name, module in list(sys.modules.items()):
-        # `getattr` would make a lazy module import itself.
-        file = getattr(module, "__dict__", {}).get("__file__", "")
-        if name == "cloudpickle" or (not name.startswith("__") and is_own_file(file)):
-            source, place = Path(file), name.replace(".", "/")
-            if source.name == "__init__.py":
-                yield from _package(source.parent, place)
-            else:
-                yield f"{place}.py", source
 
 
 def _package(directory: Path, place: str) -> Iterator[tuple[str, Path]]:

@@ -25,23 +25,19 @@ _PATH = os.path.dirname(os.path.dirname(__file__))
 _NOTES_MAX = 20
 # What differs from the caller's process. The next result takes it to the caller.
 _notes: list[str] = []
+# The files from `replace`.
+_replaced: dict[str, bytes] = {}
 
 
 def start(worker: str) -> None:
     """Prepares the process, and calls `main()` of the module `worker`."""
     _check_version(_bundle().read("version").decode())
-    # The ranks on a node share the temporary directory.
-    scratch = os.path.join(os.environ["YARD_JOB_TEMP"], f"bundle-{os.getpid()}")
     modules = [name for name in _bundle().namelist() if name.startswith("modules/")]
-    _bundle().extractall(scratch, modules)
+    _bundle().extractall(_scratch(), modules)
     # The uploaded code comes first, since its modules have their data files next to them.
-    sys.path[:1] = [os.environ["YARD_CODE_DIR"], os.path.join(scratch, "modules")]
+    sys.path[:1] = [os.environ["YARD_CODE_DIR"], os.path.join(_scratch(), "modules")]
     importlib.import_module("._pickles", __package__)
-    for file, known in _facts()["lines"].items():
-        count = max(map(int, known), default=0)
-        lines = [known.get(str(number), "\n") for number in range(1, count + 1)]
-        # Without a modification time, the entry is never checked against a file.
-        linecache.cache[file] = (0, None, lines, file)
+    _cache_lines()
     main = importlib.import_module(f".{worker}", __package__).main
     # Collecting the imported modules would slow down the exit of each task.
     gc.freeze()
@@ -53,8 +49,27 @@ def load(name: str) -> Any:
     from . import _pickles
 
     restorer = _restorer()
-    data = _bundle().read(f"objects/{name}")
+    data = _read(f"objects/{name}")
     return _pickles.receive(data, restorer.reference if restorer else None)
+
+
+def replace(files: dict[str, bytes | None]) -> None:
+    """Applies files that the caller has packed after the bundle. None withdraws such a file."""
+    for name, data in files.items():
+        if data is None:
+            del _replaced[name]
+        elif name == "facts":
+            _facts().update(json.loads(data))
+            _cache_lines()
+        elif name.startswith("modules/"):
+            os.makedirs(os.path.dirname(path := os.path.join(_scratch(), name)), exist_ok=True)
+            with open(path, "wb") as file:
+                file.write(data)
+            importlib.invalidate_caches()
+        else:
+            _replaced[name] = data
+    if "state" in files:
+        _restorer.cache_clear()
 
 
 def seed(index: int) -> None:
@@ -105,6 +120,12 @@ def _bundle() -> zipfile.ZipFile:
 
 
 @lru_cache(maxsize=1)
+def _scratch() -> str:
+    # The ranks on a node share the temporary directory.
+    return os.path.join(os.environ["YARD_JOB_TEMP"], f"bundle-{os.getpid()}")
+
+
+@lru_cache(maxsize=1)
 def _facts() -> dict[str, Any]:
     return dict(json.loads(_bundle().read("facts")))
 
@@ -112,16 +133,28 @@ def _facts() -> dict[str, Any]:
 @lru_cache(maxsize=1)
 def _restorer() -> Restorer | None:
     """Gives the user's modules the caller's values, if the objects use any of those modules."""
-    if "state" not in _bundle().namelist():
+    if "state" not in _replaced and "state" not in _bundle().namelist():
         return None
     from . import _pickles, _restore
 
-    restorer = _restore.Restorer(_pickles.loads(_bundle().read("state")))
+    restorer = _restore.Restorer(_pickles.loads(_read("state")))
     for note in restorer.notes[:_NOTES_MAX]:
         _note(note)
     if more := restorer.notes[_NOTES_MAX:]:
         _note(f"warning: {len(more)} more values differ on a node")
     return restorer
+
+
+def _cache_lines() -> None:
+    for file, known in _facts()["lines"].items():
+        count = max(map(int, known), default=0)
+        lines = [known.get(str(number), "\n") for number in range(1, count + 1)]
+        # Without a modification time, the entry is never checked against a file.
+        linecache.cache[file] = (0, None, lines, file)
+
+
+def _read(name: str) -> bytes:
+    return _replaced[name] if name in _replaced else _bundle().read(name)
 
 
 def _note(text: str) -> None:

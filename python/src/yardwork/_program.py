@@ -14,7 +14,7 @@ import sys
 from collections.abc import Callable, Collection, Generator, Iterator
 from contextlib import suppress
 from functools import cache
-from typing import Any
+from typing import IO, Any
 
 from . import _errors
 
@@ -68,6 +68,15 @@ class Program:
         """With `quiet`, only warnings are printed."""
         levels = ("warning",) if quiet else _LEVELS
         return "".join(self.lines(*words, stdin=stdin, levels=levels))
+
+    def connect(self, *words: str) -> tuple[subprocess.Popen[bytes], IO[bytes]]:
+        """Starts a process that shares this one's stderr, and that Ctrl-C does not reach.
+
+        Also returns the pipe with its messages.
+        """
+        command = [_path(), *self._options, *words]
+        process, messages = _start(command, stderr=None, start_new_session=True)
+        return process, open(messages, "rb")
 
     def lines(
         self,
@@ -124,7 +133,9 @@ class Program:
             raise _errors.from_json(code, {"message": last.strip() or f"yard exited with {code}"})
 
 
-def _start(command: list[str]) -> tuple[subprocess.Popen[bytes], int]:
+def _start(
+    command: list[str], *, stderr: int | None = subprocess.PIPE, start_new_session: bool = False
+) -> tuple[subprocess.Popen[bytes], int]:
     """Returns the process, and the descriptor from which its messages are read."""
     reader, first_writer = os.pipe()
     # If a standard stream is closed, the pipe gets its number, which the child needs for itself.
@@ -140,7 +151,13 @@ def _start(command: list[str]) -> tuple[subprocess.Popen[bytes], int]:
     pipe = subprocess.PIPE
     try:
         process = subprocess.Popen(
-            command, stdin=pipe, stdout=pipe, stderr=pipe, env=environment, pass_fds=[writer]
+            command,
+            stdin=pipe,
+            stdout=pipe,
+            stderr=stderr,
+            start_new_session=start_new_session,
+            env=environment,
+            pass_fds=[writer],
         )
     except BaseException:
         os.close(reader)
