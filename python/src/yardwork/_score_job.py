@@ -27,7 +27,7 @@ class ScoreJob(Job):
         job = self.info()
         if not job["ended"] or (job["state"] == "Succeeded" and not job["batch"]["failed"]):
             return self
-        options = ["--failed"] if job["state"] == "Succeeded" else []
+        options = ["--failed"] if job["batch"]["failed"] else []
         return ScoreJob(self._program, self._program.json("retry", str(self), *options)["id"])
 
     def _progress(self) -> str:
