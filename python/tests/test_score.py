@@ -179,7 +179,12 @@ def test_parquet_and_tables_in_memory_keep_their_values():
 
 def test_a_function_returns_a_list_an_array_or_a_table():
     rows = [{"a": 1, "b": "x"}, {"a": 2, "b": "y"}]
-    for returned in [rows, iter(rows), pd.DataFrame(rows), {"a": np.array([1, 2]), "b": ["x", "y"]}]:
+    for returned in [
+        rows,
+        iter(rows),
+        pd.DataFrame(rows),
+        {"a": np.array([1, 2]), "b": ["x", "y"]},
+    ]:
         assert _score_worker._split(returned, 2) == rows
     assert _score_worker._split(np.eye(2), 2)[1].tolist() == [0, 1]
     for returned in ["ab", None, {1, 2}, ([1, 2], [3, 4]), [1], {"a": "xy"}, np.float32(1), {}]:

@@ -23,7 +23,9 @@ classify = pipeline(model="distilbert/distilbert-base-uncased-finetuned-sst-2-en
 fields = dict(workers=2, exclusive=True, inherit_env=["HF_*", "OMP_*", "*_CERT_FILE", "*_PROXY"])
 frame = yard.score(classify, "reviews.csv", column="text", **fields).to_pandas()"""
 # The kernel's directory is a file system in its own mount namespace, which the nodes cannot see.
-PRIVATE_DIRECTORY = 'mount -t tmpfs none private && mv reviews.csv private && cd private && exec "$@"'
+PRIVATE_DIRECTORY = (
+    'mount -t tmpfs none private && mv reviews.csv private && cd private && exec "$@"'
+)
 
 
 def test_tensors_keep_their_types_and_a_row_is_sent_alone(monkeypatch):
