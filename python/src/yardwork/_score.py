@@ -74,7 +74,11 @@ def run_score(
         fields = {"name": "score", **fields, "labels": labels, "batch": {**settings, "items": path}}
         fields, options = bundle_job(bundle, fields)
         job = ScoreJob(program, submit(program, fields, *options, *attachments).id)
-    print(f"submitted job {job}; to reattach: yard.job({job}).result()", file=sys.stderr)
+    print(
+        f"submitted job {job} with workers={settings['workers']}, batch={settings['size']}; "
+        f"to reattach: yard.job({job}).result()",
+        file=sys.stderr,
+    )
     return job.result()
 
 

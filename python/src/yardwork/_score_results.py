@@ -50,7 +50,7 @@ def _read(job: Job, path: Path) -> Scores:
     is_uploaded = job.info()["spec"]["labels"][SCORE_LABEL] == "uploaded"
     results: list[Any] = []
     items = []
-    with path.open("rb") as file:
+    with path.open(encoding="utf-8", newline="\n") as file:
         for line in file:
             row = json.loads(line)
             results.append(_result(job, len(results), row))
