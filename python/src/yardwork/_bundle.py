@@ -22,12 +22,13 @@ from typing import Any
 from . import _pickler, _pickles, _random, _variables
 from ._errors import InvalidError, RemoteError
 from ._own import Usage, is_own_file
+from ._pretrained import WeightReferences
 from ._snapshot import Snapshot
 
 BYTES_MAX = 256 << 20
 VERSION = "{}.{}".format(*sys.version_info)
 _PACKAGE = "_yard_bundle"
-_RUNTIME = ["_loader", "_pickles", "_random", "_restore"]
+_RUNTIME = ["_loader", "_pickles", "_pretrained", "_random", "_restore"]
 
 
 def write(
@@ -129,6 +130,9 @@ def _pickle_objects(
         try:
             contents[f"objects/{name}"] = data = dumps(value, usage, bytes_left)
         except _pickler.TooLargeError:
+            if not usage.weights and "transformers" in sys.modules:
+                usage.weights = WeightReferences()
+                return _pickle_objects(objects, labels, usage, dumps)
             fix = "put the data on a volume or in inputs, and pass its paths"
             message = f"the function and its items exceed {BYTES_MAX >> 20} MiB"
             raise InvalidError(message, fix) from None

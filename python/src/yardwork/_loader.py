@@ -68,6 +68,11 @@ def seed(index: int) -> None:
         )
 
 
+def has_notes() -> bool:
+    """Whether the next call of `dumps` takes warnings to the caller."""
+    return bool(_notes)
+
+
 def dumps(value: object) -> bytes:
     """Pickles a result for `_bundle.loads`, which also prints the notes that are pending."""
     from . import _pickles

@@ -17,6 +17,7 @@ from typing import Any
 import cloudpickle
 
 from ._pickles import SCALARS
+from ._pretrained import WeightReferences
 from ._restore import is_generated, wrapped
 
 _STANDARD_LIBRARY = sysconfig.get_path("stdlib") + "/"
@@ -87,6 +88,8 @@ class Usage:
         self.lines: dict[str, dict[int, str]] = {}
         # The globals that by-value functions take along.
         self.captured: dict[str, object] = {}
+        # Set if the objects do not fit into a bundle with the weights of their models.
+        self.weights: WeightReferences | None = None
         self._namespaces = {id(vars(module)): module for module in self.modules.values()}
         self._seen: dict[int, object] = {}
         self._owners: list[ModuleType | type] = []

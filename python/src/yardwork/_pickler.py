@@ -74,6 +74,8 @@ class _Pickler(cloudpickle.Pickler):
 
     def reducer_override(self, value: Any) -> Any:
         kind = type(value)
+        if self.usage.weights and (reference := self.usage.weights.reduce(value)):
+            return reference
         if kind is CodeType:
             # cloudpickle would drop the file's name, and with it the lines in tracebacks.
             return marshal.loads, (marshal.dumps(value),)

@@ -20,7 +20,7 @@ SCALARS = (type(None), bool, int, float, complex, str, bytes)
 # The largest copy of a class that a result includes, for a process that lacks the class.
 _CLASS_BYTES_MAX = 64 << 10
 _PACKAGES = ("yardwork", "_yard_bundle")
-_SHARED = ("_pickles", "_random", "_restore")
+_SHARED = ("_pickles", "_pretrained", "_random", "_restore")
 
 # The classes that this process has received by value.
 _received: set[type] = set()

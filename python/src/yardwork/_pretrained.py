@@ -17,7 +17,7 @@ _PARAMETER_BYTES_MIN = 256 << 10
 
 
 class WeightReferences:
-    """Replaces parameters by references, for the `reducer_override` of one pickler."""
+    """Replaces parameters by references, for the `reducer_override` of the pickler."""
 
     def __init__(self) -> None:
         self._sources: dict[int, tuple[Any, ...]] = {}

@@ -97,9 +97,8 @@ def _batch_settings(batch: int | Mapping[str, Any] | None, workers: int | None) 
 
 
 def _with_defaults(settings: dict[str, Any], item_count: int) -> dict[str, Any]:
-    size = int(
-        settings.get("size", min(math.ceil(item_count / BATCHES_DEFAULT), BATCH_DEFAULT_MAX))
-    )
+    default_size = min(math.ceil(item_count / BATCHES_DEFAULT), BATCH_DEFAULT_MAX)
+    size = int(settings.get("size", default_size))
     return {"workers": min(WORKERS_DEFAULT, math.ceil(item_count / size)), **settings, "size": size}
 
 
@@ -110,9 +109,7 @@ def _check(function: Any, fields: dict[str, Any]) -> None:
     target = unwrap(function)
     kind = target if isinstance(target, type) else type(target)
     if not any("__call__" in vars(base) for base in kind.__mro__):
-        fix = (
-            "pass a function of a list, or a class or object with the method __call__(self, items)"
-        )
+        fix = "pass a function of a list, or a class with the method __call__(self, items)"
         message = f"cannot score with an object of the class {kind.__name__}"
         raise InvalidError(message, fix, field="function")
     has_gpus = fields.get("gpus") or (fields.get("resources") or {}).get("gpus")

@@ -12,15 +12,17 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
+from . import _loader
+
 _PICKLE_KEY = "$pickle"
 # Deeper values, which include those that contain themselves, are pickled as they are.
 _DEPTH_MAX = 16
 
 
-def encode(value: object, dumps: Callable[[object], bytes]) -> object:
-    if _is_json(value, _DEPTH_MAX):
+def encode(value: object) -> object:
+    if not _loader.has_notes() and _is_json(value, _DEPTH_MAX):
         return value
-    return {_PICKLE_KEY: base64.b64encode(dumps(detach_tensors(value))).decode()}
+    return {_PICKLE_KEY: base64.b64encode(_loader.dumps(detach_tensors(value))).decode()}
 
 
 def decode(value: Any, loads: Callable[[bytes], Any]) -> Any:

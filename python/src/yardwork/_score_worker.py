@@ -82,7 +82,7 @@ def _score(
     try:
         with _items(request["items"], settings) as items:
             results = _split(function(items), len(request["items"]))
-        return {"results": [_score_values.encode(result, _loader.dumps) for result in results]}
+        return {"results": [_score_values.encode(result) for result in results]}
     except Exception as error:  # noqa: BLE001
         return {"error": _report(error)}
 
