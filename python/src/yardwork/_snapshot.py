@@ -276,7 +276,7 @@ class Snapshot:
             self._problems[f"it contains {found[0]}, which is not uploaded"].append(record.label)
         elif (
             type(value) is str
-            and _variables.is_credential(key, value)
+            and _variables.is_secret_attribute(key, value)
             and not origins.is_in_source(value)
         ):
             record.keep()

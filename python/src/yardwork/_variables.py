@@ -8,14 +8,14 @@ from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from typing import Any
 
+from ._credentials import is_credential, secret_name
+
 # A shorter value would also match unrelated data.
 _SECRET_CHARS_MIN = 8
+# In addition to those of `_credentials.py`. These are ambiguous in a configuration file.
 _SECRET_NAME = re.compile(
-    r"(TOKEN|(^|_)KEY|APIKEY|_PAT|_PASS|_PASSPHRASE|_AUTH|CREDENTIALS|COOKIE|WEBHOOK(_URL)?)$"
-    r"|PASSWORD|PASSWD|SECRET|PRIVATE_KEY",
-    re.IGNORECASE,
+    r"((^|_)(KEY|PAT|PASS|AUTH)|CREDENTIALS|COOKIE|WEBHOOK(_URL)?)$", re.IGNORECASE
 )
-_URL_WITH_PASSWORD = re.compile(r"://[^/@\s]*:[^/@\s]+@")
 # A job has its own values of these.
 _NODE_VARIABLE = re.compile(
     r"PATH|HOME|USER|LOGNAME|SHELL|PWD|LANG|TERM|HOSTNAME|TMPDIR|TMP|DISPLAY|VIRTUAL_ENV|_"
@@ -26,11 +26,11 @@ _NODE_VARIABLE = re.compile(
 
 def is_secret(name: str, value: str) -> bool:
     """Whether a variable or an attribute looks like a credential."""
-    is_named = bool(_SECRET_NAME.search(name)) and not os.path.isabs(value)
-    return is_named or bool(_URL_WITH_PASSWORD.search(value))
+    is_likely = is_credential(name, value) or bool(_SECRET_NAME.search(name))
+    return is_likely and not os.path.isabs(value)
 
 
-def is_credential(name: str, value: str) -> bool:
+def is_secret_attribute(name: str, value: str) -> bool:
     """`is_secret` for Python variables, where `PAD_TOKEN` and `SORT_KEY` are common."""
     if name.upper().endswith(("KEY", "TOKEN")):
         return is_secret(name, value) and bool(re.fullmatch(r"(?=.*\d)[\w.:/+=-]{16,}", value))
@@ -75,10 +75,10 @@ def missing_warnings(needed: list[str], fields: dict[str, Any]) -> list[str]:
             secret.append(name)
         elif not any(pattern == "all" or fnmatchcase(name, pattern) for pattern in patterns):
             plain.append(name)
-    example = {name: {"secret": "NAME", "as": "env"} for name in secret}
+    example = {name: {"secret": secret_name(name), "as": "env"} for name in secret}
     fixes = [
         (plain, f"pass inherit_env={plain}"),
-        (secret, f"call yard.secrets.set('NAME', ...), and pass secrets={example}"),
+        (secret, f"store it with yard.secrets.set, and pass secrets={example}"),
     ]
     return [
         f"warning: the job does not get {', '.join(names)} from your environment, although the "
