@@ -2,6 +2,7 @@
 
 import os
 import random
+import shutil
 import subprocess
 import sys
 import textwrap
@@ -369,3 +370,16 @@ def test_a_trained_model_keeps_its_weights_and_its_optimizer(script):
         assert runs[0] == runs[1] and len({*runs[0][0], *runs[0][1]}) == 4
     """
     assert script(main, own=own) == ""
+
+
+def test_a_notebook_finds_jupyter_on_the_callers_path_or_in_its_environment(run):
+    for directory in ["tools", "environment/bin"]:
+        Path(directory).mkdir(parents=True)
+        Path(directory, "jupyter-lab").write_text(f"#!/bin/sh\necho from {directory} >&2; exit 3")
+        Path(directory, "jupyter-lab").chmod(0o755)
+    Path("environment/pyvenv.cfg").touch()
+    Path("environment/bin/python3").touch()
+    notebook = f"{shutil.which('yard')} notebook --no-browser"
+    shell = "env -u VIRTUAL_ENV -u CONDA_PREFIX PATH=$PWD"
+    assert "from tools" in run(f"{shell}/tools {notebook}", code=3)
+    assert "from environment" in run(f"{shell}/tools:$PWD/environment/bin {notebook}", code=3)
