@@ -4,6 +4,8 @@ import os
 import subprocess
 import tempfile
 import time
+from contextlib import suppress
+from pathlib import Path
 
 import pytest
 
@@ -50,6 +52,22 @@ def until():
             time.sleep(0.1)
 
     return until
+
+
+@pytest.fixture
+def kill_node():
+    """Kills an agent and its jobs. `yard dev --detach` starts the agent again."""
+
+    def kill_node(name):
+        import psutil
+
+        pid_file = Path(os.environ["XDG_DATA_HOME"], f"yard/dev/{name}.pid")
+        agent = psutil.Process(int(pid_file.read_text().split()[0]))
+        for process in [agent, *agent.children(recursive=True)]:
+            with suppress(psutil.NoSuchProcess):
+                process.kill()
+
+    return kill_node
 
 
 def pytest_addoption(parser):

@@ -194,3 +194,17 @@ if {bool(interruption)}:
         os.killpg(caller.pid, interruption) if interruption else open_gate()
     assert Path("finished").exists() == (not interruption)
     yard.job("executor").wait(120, check=False)
+
+
+@pytest.mark.slow
+def test_a_call_on_a_lost_node_runs_on_another(run, until, kill_node):
+    with yard.Executor(1) as executor:
+        call = executor.submit(gate(), 1)
+        until(Path("started").exists)
+        try:
+            kill_node(yard.job("executor").info()["nodes_held"][0])
+            open_gate()
+            assert call.result(timeout=300) == 1
+            assert "NodeLost" in str(yard.job("executor").info()["attempts"])
+        finally:
+            run("yard dev --detach")

@@ -126,14 +126,14 @@ def until_ctrl_c(function, *args, **kwargs):
     """The first SIGUSR1 acts like Ctrl-C. Further ones, from other tasks, are ignored."""
 
     def interrupt(*_):
-        signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+        signal.signal(signal.SIGUSR1, lambda *_: None)
         raise KeyboardInterrupt
 
     signal.signal(signal.SIGUSR1, interrupt)
     try:
         return function(*args, **kwargs)
     finally:
-        signal.signal(signal.SIGUSR1, signal.SIG_IGN)
+        signal.signal(signal.SIGUSR1, lambda *_: None)
 
 
 def resume(job):

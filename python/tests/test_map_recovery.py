@@ -206,3 +206,32 @@ def test_a_requeued_task_skips_its_finished_items(run, until):
         repair()
         run("yard requeue last")
     assert results.result() == [0, 1, 4, 9] and calls() == [0, 1, 2, 2, 3]
+
+
+@pytest.mark.slow
+def test_the_results_on_a_lost_node_are_read_from_its_checkpoint(run, until, kill_node):
+    square = traced(lambda: time.sleep(600), at=2)
+    slow = lambda item: (time.sleep(1.1), square(item))[1]
+    with ThreadPoolExecutor() as threads:
+        results = threads.submit(yard.map, slow, range(4), batch=4, retry="none")
+        until(lambda: 2 in calls() and "safe: step 2" in yard.job("last").why())
+        repair()
+        try:
+            kill_node(yard.job("last").info()["nodes_held"][0])
+            assert "NodeLost" in str(results.exception())
+            assert results.exception().partial_results == {0: 0, 1: 1}
+            assert yard.job("last").retry().result() == [0, 1, 4, 9]
+        finally:
+            run("yard dev --detach")
+    assert calls() == [0, 1, 2, 2, 3]
+
+
+@pytest.mark.slow
+def test_a_retry_with_other_code_is_refused(run):
+    assert yard.map(abs, [-1]) == [1]
+    Path("file").touch()
+    run("yard retry last --code .")
+    with pytest.raises(yard.JobFailedError, match="retry without --code"):
+        yard.job("last").result()
+    with pytest.raises(yard.InvalidError, match="has replaced its function"):
+        yard.job("last").retry()

@@ -5,7 +5,7 @@ import itertools
 import os
 import re
 import sys
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
 import pandas as pd
@@ -94,17 +94,7 @@ def read_until(client, pattern):
     return text
 
 
-def kill_node(name):
-    import psutil
-
-    pid_file = Path(os.environ["XDG_DATA_HOME"], f"yard/dev/{name}.pid")
-    agent = psutil.Process(int(pid_file.read_text().split()[0]))
-    for process in [agent, *agent.children(recursive=True)]:
-        with suppress(psutil.NoSuchProcess):
-            process.kill()
-
-
-def test_a_notebook_loses_a_node_is_interrupted_and_gets_the_local_result(run):
+def test_a_notebook_loses_a_node_is_interrupted_and_gets_the_local_result(run, kill_node):
     verdicts = ["great", "dull", "so-so; fine", 'a "gem"', "bad,\nsadly"]
     texts = [f"Film {n} is {verdict}" for n, verdict in itertools.product(range(400), verdicts)]
     with open("reviews.csv", "w", encoding="utf-8-sig", newline="") as file:

@@ -10,6 +10,10 @@ from . import _bundle, _variables
 
 # The arguments are the bundle's name and the interpreters to try.
 _LAUNCH = """set -eu
+if [ ! -e "$YARD_CODE_DIR/.yard-attached/$0" ]; then
+  echo "yard: the job's code lacks its function; retry without --code, or call Python again" >&2
+  exit 1
+fi
 for python; do
   command -v "$python" >/dev/null && exec "$python" "$YARD_CODE_DIR/.yard-attached/$0"
 done
