@@ -90,6 +90,7 @@ def test_changed_settings_reach_the_nodes(script):
     assert script(main, "LR=0.5 BATCH=9 REQUIRED=r", settings=settings) == ""
 
 
+@pytest.mark.slow
 def test_values_are_found_through_modules_methods_decorators_and_imports(script):
     model = """
         import abc, contextlib, functools
@@ -154,6 +155,7 @@ def test_patched_and_edited_functions_run_as_in_the_caller(script):
     assert script(main, own=own, plugin=plugin) == ""
 
 
+@pytest.mark.slow
 def test_code_that_a_module_generates_on_first_use_is_generated_again(script):
     own = """
         import os
@@ -174,6 +176,7 @@ def test_code_that_a_module_generates_on_first_use_is_generated_again(script):
     assert script(main, own=own) == ""
 
 
+@pytest.mark.slow
 def test_the_script_and_its_modules_share_their_objects(script):
     main = """
         from own import LOCK, cfg, train
@@ -188,6 +191,7 @@ def test_the_script_and_its_modules_share_their_objects(script):
     assert script(main, own=own) == ""
 
 
+@pytest.mark.slow
 def test_values_that_cannot_be_sent_are_named_and_come_from_the_import(script):
     own = """
         import sqlite3
@@ -207,6 +211,7 @@ def test_values_that_cannot_be_sent_are_named_and_come_from_the_import(script):
     assert len(uploaded()) < 1 << 20
 
 
+@pytest.mark.slow
 def test_values_that_describe_the_machine_are_those_of_the_node(script):
     own = """
         import dataclasses, os, pathlib
@@ -256,6 +261,7 @@ def test_secrets_in_modules_are_not_uploaded(script):
     assert b"the-callers-token" not in (bundle := uploaded()) and b"key-from-a-file" not in bundle
 
 
+@pytest.mark.slow
 def test_variables_that_the_function_reads_are_named_unless_the_job_gets_them(monkeypatch, capsys):
     def read(name):
         return os.getenv("RUN_TAG"), os.getenv("HUB_TOKEN"), bool(os.getenv("HOME") and captured)
@@ -273,6 +279,7 @@ def test_variables_that_the_function_reads_are_named_unless_the_job_gets_them(mo
     assert "RUN_TAG" not in warnings and "HUB_TOKEN is uploaded with the function" in warnings
 
 
+@pytest.mark.slow
 def test_a_seed_gives_each_item_its_own_reproducible_numbers(capsys):
     draw, generator = random.random, random.Random(0)
 
@@ -313,6 +320,7 @@ def test_classes_and_exceptions_keep_their_identity(script):
     assert 'raise Diverged(step, "nan")' in script(main)
 
 
+@pytest.mark.slow
 def test_tracebacks_show_the_lines_of_a_notebook_cell():
     cell = """import yardwork
 def divide(x):
@@ -372,6 +380,7 @@ def test_a_trained_model_keeps_its_weights_and_its_optimizer(script):
     assert script(main, own=own) == ""
 
 
+@pytest.mark.slow
 def test_a_notebook_finds_jupyter_on_the_callers_path_or_in_its_environment(run):
     for directory in ["tools", "environment/bin"]:
         Path(directory).mkdir(parents=True)

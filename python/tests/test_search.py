@@ -31,6 +31,7 @@ def test_a_function_gets_typed_parameters_and_returns_the_metric():
     assert search.info()["name"] == "objective"
 
 
+@pytest.mark.slow
 def test_a_function_may_take_a_dict_and_report_or_yield_its_metrics(capsys):
     def reports(config):
         yard.report(loss=9, step=1)
@@ -49,6 +50,7 @@ def test_a_function_may_take_a_dict_and_report_or_yield_its_metrics(capsys):
     assert "warning" not in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_result_that_is_no_metric_fails_the_trial_with_the_fix():
     with pytest.raises(yard.JobFailedError, match="returned a tuple; return the value of 'value'"):
         yard.search(lambda a: (a, a), {"a": [1]}, goal="min").wait()
@@ -65,6 +67,7 @@ def test_a_function_that_cannot_take_the_parameters_is_rejected():
             yard.search(function, {"lr": [1], "size": [1]}, goal="min", **fields)
 
 
+@pytest.mark.slow
 def test_a_sweep_keeps_the_types_of_its_parameters():
     values = ["10", None, 1e-5, False]
     job = yard.submit("echo $YARD_PARAMS", sweep={"x": values}).wait()

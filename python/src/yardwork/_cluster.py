@@ -68,6 +68,9 @@ class Cluster:
         params = {name: _space.domain(name, values) for name, values in params.items()}
         search = {"params": params, "metric": metric, "goal": goal, **given}
         if not callable(command):
+            if metric is None:
+                fix = "name the metric that the command reports, as in metric='loss'"
+                raise InvalidError("search needs a metric", fix, field="search.metric")
             return Search(self._program, self.submit(command, search=search, **fields).id)
         from ._search import submit_function
 
