@@ -73,8 +73,9 @@ def test_changed_settings_reach_the_nodes(script):
         def read(x, missing=MISSING):
             with LOCK, store.lock:
                 log.debug("reading")
-                return [cfg, DEFAULT, Config(), frozen, mode, list(point.x), store.values, args, CFG.lr,
-                    CFG.Inner.depth, LR, REQUIRED, TABLE, COUNTS, SEEN, _private, missing is MISSING]
+                return [cfg, DEFAULT, Config(), frozen, mode, list(point.x), store.values, args,
+                    CFG.lr, CFG.Inner.depth, LR, REQUIRED, TABLE, COUNTS, SEEN, _private,
+                    missing is MISSING]
     """
     main = """
         import settings as s
@@ -141,7 +142,8 @@ def test_patched_and_edited_functions_run_as_in_the_caller(script):
         class Model:
             def run(self): return 1
         def call(x):
-            return [edited(), patched(), wrapped(), swapped(), scale(x), Model().run(), REGISTRY["p"]()]
+            return [edited(), patched(), wrapped(), swapped(), scale(x), Model().run(),
+                REGISTRY["p"]()]
     """
     main = """
         import functools, pathlib, own, plugin
@@ -163,7 +165,8 @@ def test_code_that_a_module_generates_on_first_use_is_generated_again(script):
             def wrapper(x):
                 name = f"wrapped_{os.getpid()}"
                 globals()[name] = function
-                exec(f"def outer(function, wrapper):\\n  return lambda x: {name}(x) or (function, wrapper)", globals())
+                body = f"lambda x: {name}(x) or (function, wrapper)"
+                exec(f"def outer(function, wrapper): return {body}", globals())
                 wrapper.__code__ = outer(0, 0).__code__
                 return wrapper(x)
             wrapper.__wrapped__ = function
@@ -197,7 +200,8 @@ def test_values_that_cannot_be_sent_are_named_and_come_from_the_import(script):
         import sqlite3
         DATABASE, UNUSED = sqlite3.connect(":memory:"), sqlite3.connect(":memory:")
         CACHE = {"weights": bytes(2 << 20), "scale": 1}
-        def read(x): return DATABASE.execute("select 1").fetchone()[0], len(CACHE["weights"]), CACHE["scale"]
+        def read(x):
+            return DATABASE.execute("select 1").fetchone(), len(CACHE["weights"]), CACHE["scale"]
     """
     main = """
         import own, yardwork._snapshot
@@ -226,7 +230,8 @@ def test_values_that_describe_the_machine_are_those_of_the_node(script):
             device: str = DEVICE
         cfg = Config()
         def read(x):
-            return DEVICE, cfg.device, Config().device, cfg.lr, WORKERS, DATA.parent.samefile("."), LR
+            is_here = DATA.parent.samefile(".")
+            return DEVICE, cfg.device, Config().device, cfg.lr, WORKERS, is_here, LR
     """
     main = """
         import own

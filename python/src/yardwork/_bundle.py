@@ -170,8 +170,9 @@ def _secret_warnings(contents: dict[str, bytes], labels: Mapping[str, str]) -> I
     for variable, secret in _variables.secrets().items():
         paths = (path for path, data in contents.items() if os.fsencode(secret) in data)
         if name := next(paths, "").removeprefix("objects/"):
+            label = labels.get(name, f"the {name}")
             yield (
-                f"warning: the value of {variable} is uploaded with {labels.get(name, 'the ' + name)}"
+                f"warning: the value of {variable} is uploaded with {label}"
                 ", and users who can read the job's files can read it\n"
                 f"  fix: read os.environ[{variable!r}] inside the function, and pass it in secrets"
             )
