@@ -89,7 +89,8 @@ class Sweep:
         log.info("\t#%d : %s", number, " ".join(filter_overrides(overrides)))
         config = self._context.config_loader.load_sweep_config(self._config, list(overrides))
         with open_dict(config):
-            config.hydra.job.id = config.hydra.job.num = number
+            config.hydra.job.id = str(number)
+            config.hydra.job.num = number
         return config
 
     def _remote_function(self, targets: set[str]) -> Any:
