@@ -145,8 +145,12 @@ values:
   - ${oc.env:SET}
   - ${oc.env:YARD_TASK_INDEX,none}
   - ${on_node:}
+  - ${header:}
 """
     top = 'OmegaConf.register_new_resolver("on_node", lambda: "YARD_JOB_ID" in os.environ)'
+    top += (
+        '\nOmegaConf.register_new_resolver("header", lambda: os.getenv("HUB_" + "token".upper()))'
+    )
     application(config, "save(values=list(cfg['values']))", top)
     yard.secrets.set("db-password", "stored")
     output = run(
@@ -154,7 +158,7 @@ values:
         "'+hydra.launcher.job.secrets.DB_PASSWORD={secret:db-password,as:env}' "
         "'hydra.launcher.node_resolvers=[on_node]'"
     )
-    assert facts("out") == [{"values": ["none", "stored", "job", "by hydra", "0", True]}]
+    assert facts("out") == [{"values": ["none", "stored", "job", "by hydra", "0", True, None]}]
     assert "do not get HUB_TOKEN" in output and "DB_PASSWORD" not in output
 
 

@@ -21,6 +21,7 @@ from omegaconf.basecontainer import BaseContainer
 from omegaconf.errors import OmegaConfBaseException
 
 from .._credentials import is_credential
+from .._variables import is_secret, secrets
 from .task import Resolved
 
 ENV_RESOLVER = "oc.env"
@@ -97,8 +98,7 @@ class _Recorder:
                 self._check_variable(str(args[0]))
             value = resolver(config, parent, node, args, args_text)
             if is_recorded and _is_plain(value):
-                names = [] if name == ENV_RESOLVER else [name, key, *map(str, args)]
-                if isinstance(value, str) and any(is_credential(text, value) for text in names):
+                if is_custom(name) and _has_credential([name, key, *map(str, args)], value):
                     raise _LeftToNode
                 self.recording.resolved.setdefault(call, {})[key] = value
             return value
@@ -109,7 +109,7 @@ class _Recorder:
         is_set_by_node = name.startswith("YARD_") or name == "CUDA_VISIBLE_DEVICES"
         if is_set_by_node or name in self.job_variables or name not in os.environ:
             raise _LeftToNode
-        if is_credential(name, os.environ[name]):
+        if is_secret(name, os.environ[name]):
             self.recording.credentials.add(name)
             raise _LeftToNode
 
@@ -141,6 +141,13 @@ def _reads_config(resolver: Any) -> bool:
     """Whether a resolver takes `_parent_`, `_node_` or `_root_`, which the program may change."""
     settings = inspect.getclosurevars(resolver).nonlocals
     return any(settings.get(name) for name in _CONFIG_ARGUMENTS)
+
+
+def _has_credential(names: list[str], value: Any) -> bool:
+    """Judges a resolver's result by the names in its call, and by the caller's variables."""
+    if isinstance(value, str) and any(is_credential(name, value) for name in names):
+        return True
+    return any(secret in str(value) for secret in secrets().values())
 
 
 def _is_plain(value: Any) -> bool:

@@ -13,6 +13,7 @@ from mlflow.exceptions import ExecutionException
 from mlflow.utils.file_utils import local_file_uri_to_path
 
 from .._credentials import is_credential, secret_name
+from .._variables import is_secret
 from .draft import Draft
 
 _URI_VARIABLE = "MLFLOW_TRACKING_URI"
@@ -54,7 +55,7 @@ def add_run(draft: Draft, run_info: Any) -> None:
 
 def copy_variable(draft: Draft, name: str, value: str) -> None:
     """Passes one of the caller's variables that the job needs."""
-    if is_credential(name, value):
+    if is_secret(name, value):
         raise ExecutionException(
             f"cannot pass {name} to the job: it contains a credential, and other users can read "
             f"a job's variables\n{_secret_fix(name)}"
