@@ -10,8 +10,11 @@ from ._errors import (
     RemoteError,
     UnreachableError,
 )
+from ._executor import Executor
 from ._job import Job, Search, Trial
 from ._map_job import MapJob
+from ._score_job import ScoreJob
+from ._scores import FailedItem, Scores
 from .runtime import (
     attempt,
     checkpoint_dir,
@@ -27,6 +30,7 @@ _current = Cluster()
 submit = _current.submit
 search = _current.search
 map = _current.map
+score = _current.score
 job = _current.job
 jobs = _current.jobs
 pools = _current.pools
@@ -38,6 +42,8 @@ secrets = _current.secrets
 __all__ = [
     "Cluster",
     "Error",
+    "Executor",
+    "FailedItem",
     "InvalidError",
     "Job",
     "JobFailedError",
@@ -45,6 +51,8 @@ __all__ = [
     "NotFoundError",
     "PermissionDeniedError",
     "RemoteError",
+    "ScoreJob",
+    "Scores",
     "Search",
     "Trial",
     "UnreachableError",
@@ -59,6 +67,7 @@ __all__ = [
     "report",
     "report_checkpoint",
     "resume_from",
+    "score",
     "search",
     "secrets",
     "submit",

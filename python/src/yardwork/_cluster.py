@@ -3,19 +3,25 @@
 from __future__ import annotations
 
 import json
+import math
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any, Literal, TypeVar, overload
 
+from . import _space
 from ._admin import Pools, Queues, Secrets, Volumes
 from ._errors import InvalidError
 from ._job import Job, Search, Task
 from ._map_job import MAP_LABEL, MapJob
 from ._program import Program, flags, text
+from ._score_job import SCORE_LABEL, ScoreJob
+from ._scores import Scores
 
 _T = TypeVar("_T")
 _R = TypeVar("_R")
 _RESOURCES = ["gpus", "cpus", "memory", "disk"]
+# The numbers and Booleans in these fields are parameters, whose types matter.
+_TYPED_FIELDS = ("search.", "sweep.")
 _SEARCH_SETTINGS = [
     "rank_by",
     "method",
@@ -47,17 +53,29 @@ class Cluster:
 
     def search(
         self,
-        command: str | Sequence[object],
+        command: str | Sequence[object] | Callable[..., object],
         params: Mapping[str, object],
         *,
-        metric: str,
+        metric: str | None = None,
         goal: str,
         **fields: Any,
     ) -> Search:
-        """Submits a search. Keyword arguments are its settings (`pass_` is `pass`) or job fields."""
+        """Submits a search. Keyword arguments are its settings (`pass_` is `pass`) or job fields.
+
+        A function gets the parameters as keyword arguments or as one dict, and returns the metric.
+        """
         given = {key.rstrip("_"): fields.pop(key) for key in _SEARCH_SETTINGS if key in fields}
+        params = {name: _space.domain(name, values) for name, values in params.items()}
         search = {"params": params, "metric": metric, "goal": goal, **given}
-        return Search(self._program, self.submit(command, search=search, **fields).id)
+        if not callable(command):
+            if metric is None:
+                fix = "name the metric that the command reports, as in metric='loss'"
+                raise InvalidError("search needs a metric", fix, field="search.metric")
+            return Search(self._program, self.submit(command, search=search, **fields).id)
+        from ._search import submit_function
+
+        search["metric"] = metric or "value"
+        return Search(self._program, submit_function(self._program, command, search, fields).id)
 
     @overload
     def map(
@@ -111,11 +129,33 @@ class Cluster:
             self._program, function, iterables, batch, max_running, return_exceptions, fields
         )
 
+    def score(
+        self,
+        function: Callable[..., Any],
+        items: Iterable[Any] | os.PathLike[str],
+        *,
+        column: Hashable | None = None,
+        batch: int | Mapping[str, Any] | None = None,
+        workers: int | None = None,
+        upload: bool = True,
+        **fields: Any,
+    ) -> Scores:
+        """Calls a function on lists of `batch` items, and returns a result per item, in order.
+
+        If `function` is a class, each of the `workers` creates one object, and calls that. `items`
+        is a list, a DataFrame, or the path of a table or directory; without `upload`, a path on the
+        nodes. `column` selects one column. After Ctrl-C, `job(id).result()` reattaches.
+        """
+        from ._score import run_score
+
+        return run_score(self._program, function, items, column, batch, workers, upload, fields)
+
     def job(self, name: int | str) -> Job:
-        """The job with an id or a name, or `"last"`, as a `Search` or `MapJob` if it is one."""
+        """The job with an id or a name, or `"last"`, as a `Search`, `MapJob` or `ScoreJob`."""
         job = self._program.json("show", "--", str(name))
-        if MAP_LABEL in (job["spec"] or {}).get("labels", {}):
-            return MapJob(self._program, job["id"])
+        for label, kind in [(MAP_LABEL, MapJob), (SCORE_LABEL, ScoreJob)]:
+            if label in (job["spec"] or {}).get("labels", {}):
+                return kind(self._program, job["id"])
         return (Search if "search" in job else Job)(self._program, job["id"])
 
     def jobs(self, **filters: Any) -> list[dict[str, Any]]:
@@ -150,6 +190,9 @@ def _plain(field: str, value: Any) -> Any:
         return _plain(field, value.tolist())
     if hasattr(value, "total_seconds"):
         return f"{round(value.total_seconds() * 1000)}ms"
+    is_number = isinstance(value, int) or (isinstance(value, float) and math.isfinite(value))
+    if is_number and field.startswith(_TYPED_FIELDS):
+        return value
     if isinstance(value, (str, int, float, os.PathLike, Task)):
         return text(value)
     if value is not None:

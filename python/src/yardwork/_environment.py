@@ -6,10 +6,14 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from . import _bundle
+from . import _bundle, _variables
 
 # The arguments are the bundle's name and the interpreters to try.
 _LAUNCH = """set -eu
+if [ ! -e "$YARD_CODE_DIR/.yard-attached/$0" ]; then
+  echo "yard: the job's code lacks its function; retry without --code, or call Python again" >&2
+  exit 1
+fi
 for python; do
   command -v "$python" >/dev/null && exec "$python" "$YARD_CODE_DIR/.yard-attached/$0"
 done
@@ -20,8 +24,10 @@ exit 1"""
 def bundle_job(bundle: Path, fields: dict[str, Any]) -> tuple[dict[str, Any], list[str]]:
     """The user's `fields` with the `command` that runs a bundle, and options of `yard submit`.
 
-    Pass both to `_cluster.submit`.
+    Pass both to `_cluster.submit`. Warns about environment variables that the job will lack.
     """
+    for warning in _variables.missing_warnings(_bundle.needed_variables(bundle), fields):
+        print(warning, file=sys.stderr)
     version = _bundle.VERSION
     pythons = [f"python{version}", "python3"]
     if not {"VIRTUAL_ENV", "CONDA_PREFIX"} & set(fields.get("env") or {}):

@@ -127,7 +127,7 @@ class Job(Task):
             ):
                 raise TimeoutError(f"job {self} has not finished after {timeout} s")
             if time.monotonic() >= due:
-                shown, due = _progress(self._brief()).ljust(len(shown)), time.monotonic() + 1
+                shown, due = self._progress().ljust(len(shown)), time.monotonic() + 1
                 print(shown, end="\r", file=sys.stderr, flush=True)
 
         try:
@@ -144,14 +144,18 @@ class Job(Task):
         rows = []
         for result in self._program.rows("results", str(self)):
             row = {key: result[key] for key in ["job", "task", "state", "step"] if key in result}
-            for group, convert in [("parameters", _typed), ("metrics", float)]:
-                for name, value in result[group].items():
-                    row[f"{group}.{name}" if name in row else name] = convert(value)
+            metrics = {name: float(value) for name, value in result["metrics"].items()}
+            for group, values in [("parameters", _parameters(result)), ("metrics", metrics)]:
+                for name, value in values.items():
+                    row[f"{group}.{name}" if name in row else name] = value
             rows.append(row)
         return rows
 
     def _brief(self) -> dict[str, Any]:
         return self._program.rows("ls", str(self))[0]
+
+    def _progress(self) -> str:
+        return progress(self._brief())
 
     def _repr_html_(self) -> str:
         job = self.info()
@@ -165,7 +169,7 @@ class Job(Task):
         )
         details = html.escape(self._program.run("show", str(self)))
         return (
-            f"<strong>{html.escape(_progress(job))}</strong><table>{rows}</table>"
+            f"<strong>{html.escape(self._progress())}</strong><table>{rows}</table>"
             f"<details><summary>Details</summary><pre>{details}</pre></details>"
         )
 
@@ -175,7 +179,7 @@ class Trial(Task):
 
     def __init__(self, program: Program, row: dict[str, Any]) -> None:
         super().__init__(program, f"{row['job']}[{row['task']}]")
-        self.params = {str(name): _typed(value) for name, value in row["parameters"].items()}
+        self.params = _parameters(row)
         self.value = float(row["value"])
 
     def __repr__(self) -> str:
@@ -193,15 +197,21 @@ class Search(Job):
         raise NotFoundError(f"search {self} has no best trial", "call wait() first, or see why()")
 
 
-def _progress(job: dict[str, Any]) -> str:
+def progress(job: dict[str, Any]) -> str:
     reason = f" ({job['reason']})" if job["reason"] else ""
     done = sum(job["counts"][state.lower()] for state in _FINISHED)
     tasks = f": {done} of {job['task_count']} tasks finished" if job["task_count"] > 1 else ""
     return f"job {job['id']} is {job['state']}{reason}{tasks}"
 
 
-def _typed(text: Any) -> Any:
-    """Parameters are text in the cluster. Numbers and booleans become Python's again."""
+def _parameters(row: dict[str, Any]) -> dict[str, Any]:
+    """A task's parameters with their types. Before 0.14.0, `yard` printed only their text."""
+    if "typed_parameters" in row:
+        return dict(row["typed_parameters"])
+    return {name: _infer_type(text) for name, text in row["parameters"].items()}
+
+
+def _infer_type(text: str) -> Any:
     if re.fullmatch(r"\d+\.\d+0", text):  # A version, such as 3.10.
         return text
     try:
