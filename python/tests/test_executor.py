@@ -109,6 +109,7 @@ def test_a_cached_function_runs_once_per_worker(executor):
     assert len({call.result() for call in calls}) <= 2
 
 
+@pytest.mark.slow
 def test_shutdown_cancels_queued_calls_and_waits_for_running_ones(until):
     executor = yard.Executor(1)
     running, canceled, queued = (executor.submit(gate(), item) for item in range(3))

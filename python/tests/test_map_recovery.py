@@ -50,7 +50,9 @@ def test_a_killed_process_keeps_its_results_and_a_retry_runs_only_the_rest(run):
     assert calls() == [0, 1, 2, 2, 3]
 
 
-@pytest.mark.parametrize("interruption", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.parametrize(
+    "interruption", [signal.SIGINT, pytest.param(signal.SIGTERM, marks=pytest.mark.slow)]
+)
 def test_an_interrupted_caller_cancels_the_job_and_names_its_results(interruption, until):
     script = f"""import pathlib, signal, time, yardwork
 signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -77,6 +79,7 @@ except KeyboardInterrupt as error:
     assert f"yard.job({job.id}).retry().result()" in messages
 
 
+@pytest.mark.slow
 def test_an_exit_with_code_0_keeps_the_results_of_all_tasks():
     with pytest.raises(yard.Error, match=r"3 results for 4 items: task \d+\[1\]") as caught:
         yard.map(traced(lambda: os._exit(0), at=3), range(4), batch=2)
@@ -93,12 +96,14 @@ def test_a_result_that_cannot_be_unpickled_hides_no_other():
     assert caught.value.partial_results == {0: 1, 2: 3}
 
 
+@pytest.mark.slow
 def test_exceptions_are_returned_for_several_iterables():
     results = yard.map(divmod, [7, 1, 9, 5], iter([2, 0, 4]), batch=3, return_exceptions=True)
     assert results[::2] == [(3, 1), (2, 1)] and len(results) == 3
     assert isinstance(results[1], ZeroDivisionError) and "items[1]" in str(results[1].__cause__)
 
 
+@pytest.mark.slow
 def test_a_retry_from_the_command_line_includes_the_tasks_that_it_omits(run):
     with pytest.raises(ZeroDivisionError):
         yard.map(traced(lambda: 1 / 0, at=1), range(2))
