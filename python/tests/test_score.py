@@ -80,6 +80,14 @@ def test_failed_items_are_marked_and_a_retry_scores_only_those(tmp_path, capsys)
     assert retry.retry() is retry
 
 
+def test_a_script_gets_the_warnings_of_its_workers_with_plain_results(run):
+    Path("lines.txt").write_text("a")
+    Path("main.py").write_text("""import random, yardwork
+generator = random.Random(1)
+yardwork.score(lambda _: [generator.random()], "lines.txt", code=".", upload=False, workers=1)""")
+    assert "the same random numbers" in run("python main.py")
+
+
 def test_a_model_that_cannot_be_loaded_fails_the_job():
     class Model:
         def __init__(self):
@@ -202,6 +210,7 @@ def test_to_pandas_changes_no_value():
     assert list(frame["yard_error"].notna()) == [False, True, False]
     assert list(pd.DataFrame(scores)["error"]) == [1, "bad", 1]
     assert list(map(type, yard.Scores([1, 0.5]).to_pandas()["result"])) == [int, float]
+    assert yard.Scores([pd.Timestamp(1), pd.NaT]).to_pandas()["result"].dtype.kind == "M"
 
 
 def test_bad_input_is_rejected_before_the_submission(monkeypatch):

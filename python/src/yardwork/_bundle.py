@@ -125,12 +125,14 @@ def _pickle_objects(
     usage: Usage,
     dumps: Callable[[object, Usage, int], bytes],
 ) -> dict[str, bytes]:
-    contents, bytes_left = {}, BYTES_MAX
+    can_omit_weights = not usage.weights and "transformers" in sys.modules
+    # Weights that barely fit would leave no space for the rest of the upload.
+    contents, bytes_left = {}, BYTES_MAX * 15 // 16 if can_omit_weights else BYTES_MAX
     for name, value in objects.items():
         try:
             contents[f"objects/{name}"] = data = dumps(value, usage, bytes_left)
         except _pickler.TooLargeError:
-            if not usage.weights and "transformers" in sys.modules:
+            if can_omit_weights:
                 usage.weights = WeightReferences()
                 return _pickle_objects(objects, labels, usage, dumps)
             fix = "put the data on a volume or in inputs, and pass its paths"

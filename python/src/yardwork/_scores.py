@@ -28,8 +28,6 @@ class Scores(list[Any]):
         """`index` is a pandas index, a list of paths, or None."""
         super().__init__(results)
         self._index = index
-        # The index would label the wrong rows after a call such as `sort`.
-        self._original = list(self)
 
     @property
     def errors(self) -> dict[int, str]:
@@ -48,10 +46,9 @@ class Scores(list[Any]):
         items have failed, the column `error` is added.
         """
         pandas = importlib.import_module("pandas")
-        columns = _columns(self._original)
         frame = pandas.DataFrame(
-            {name: _series(pandas, cells, len(self._original)) for name, cells in columns.items()},
-            index=range(len(self._original)),
+            {name: _series(pandas, cells, len(self)) for name, cells in _columns(self).items()},
+            index=range(len(self)),
         )
         if self._index is not None:
             frame.index = pandas.Index(self._index, name="path") if self.paths else self._index
@@ -82,7 +79,7 @@ def _series(pandas: Any, cells: dict[int, Any], count: int) -> Any:
     for position, value in enumerate(cells.values()):
         values[position] = value
     series = pandas.Series(values, index=list(cells), dtype=object)
-    if len({type(value) for value in values}) == 1:
+    if len({type(value) for value in values if value is not pandas.NaT}) == 1:
         series = series.infer_objects()
     if len(cells) < count and series.dtype.kind in "iub":
         series = series.convert_dtypes()
