@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 import yardwork as yard
-from yardwork import _executor_pool
+from yardwork._executor import _pool
 
 
 @pytest.fixture(scope="module")
@@ -174,7 +174,7 @@ def test_a_new_job_replaces_one_that_was_idle_or_has_reached_its_time_limit(monk
         return int(os.environ["YARD_JOB_ID"])
 
     for idle_seconds, fields in [(0.5, {}), (600, {"time_limit": "5s"})]:
-        monkeypatch.setattr(_executor_pool, "IDLE_SECONDS", idle_seconds)
+        monkeypatch.setattr(_pool, "IDLE_SECONDS", idle_seconds)
         with yard.Executor(2, **fields) as executor:
             first = executor.submit(job_id).result()
             yard.job(first).wait(60, check=False)

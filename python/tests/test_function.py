@@ -204,8 +204,8 @@ def test_values_that_cannot_be_sent_are_named_and_come_from_the_import(script):
             return DATABASE.execute("select 1").fetchone(), len(CACHE["weights"]), CACHE["scale"]
     """
     main = """
-        import own, yardwork._snapshot
-        yardwork._snapshot.VARIABLE_BYTES_MAX = 1 << 20
+        import own, yardwork._function._snapshot
+        yardwork._function._snapshot.VARIABLE_BYTES_MAX = 1 << 20
         own.CACHE["scale"] = 2
         compare(own.read)
     """

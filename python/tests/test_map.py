@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 import yardwork as yard
-from yardwork import _bundle
+from yardwork._function import _bundle
 
 
 class Unloadable(Exception):

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 import yardwork as yard
-from yardwork._map_plan import format_tasks
+from yardwork._map._plan import format_tasks
 
 
 def traced(action=None, at=None):

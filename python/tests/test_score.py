@@ -16,14 +16,15 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 import yardwork as yard
-from yardwork import _bundle, _score, _score_items, _score_worker
+from yardwork._function import _bundle
 from yardwork._program import Program
+from yardwork._score import _items, _run, _worker
 
 score = functools.partial(yard.score, workers=1)
 
 
 def read(items, column=None):
-    return _score_items.read(Program([]), items, column)
+    return _items.read(Program([]), items, column)
 
 
 class Color(enum.IntEnum):
@@ -121,7 +122,7 @@ yardwork.score(mark, range(4), workers=1)"""
 
 
 def test_a_dataframe_keeps_its_index_in_any_process(monkeypatch):
-    monkeypatch.setattr(_score, "_INDEX_PIECE_LENGTH", 500)
+    monkeypatch.setattr(_run, "_INDEX_PIECE_LENGTH", 500)
     times = pd.to_datetime([3, 1, 1, 2], utc=True)
     index = pd.MultiIndex.from_arrays([times, list("baac")], names=["time", "key"])
     frame = pd.DataFrame({"id": [2**60 + 1, 2, 3, 4], "x": 0.5}, index=index)
@@ -193,11 +194,11 @@ def test_a_function_returns_a_list_an_array_or_a_table():
         pd.DataFrame(rows),
         {"a": np.array([1, 2]), "b": ["x", "y"]},
     ]:
-        assert _score_worker._split(returned, 2) == rows
-    assert _score_worker._split(np.eye(2), 2)[1].tolist() == [0, 1]
+        assert _worker._split(returned, 2) == rows
+    assert _worker._split(np.eye(2), 2)[1].tolist() == [0, 1]
     for returned in ["ab", None, {1, 2}, ([1, 2], [3, 4]), [1], {"a": "xy"}, np.float32(1), {}]:
         with pytest.raises((TypeError, ValueError), match="return"):
-            _score_worker._split(returned, 2)
+            _worker._split(returned, 2)
 
 
 def test_to_pandas_changes_no_value():

@@ -11,7 +11,7 @@ from pathlib import Path
 import pandas as pd
 import pytest
 import yardwork as yard
-from yardwork import _bundle
+from yardwork._function import _bundle
 
 pytestmark = pytest.mark.slow
 

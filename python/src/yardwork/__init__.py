@@ -10,11 +10,11 @@ from ._errors import (
     RemoteError,
     UnreachableError,
 )
-from ._executor import Executor
+from ._executor._executor import Executor
 from ._job import Job, Search, Trial
-from ._map_job import MapJob
-from ._score_job import ScoreJob
-from ._scores import FailedItem, Scores
+from ._map._job import MapJob
+from ._score._job import ScoreJob
+from ._score._scores import FailedItem, Scores
 from .runtime import (
     attempt,
     checkpoint_dir,

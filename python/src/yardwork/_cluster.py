@@ -8,14 +8,14 @@ import os
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from typing import Any, Literal, TypeVar, overload
 
-from . import _space
 from ._admin import Pools, Queues, Secrets, Volumes
 from ._errors import InvalidError
 from ._job import Job, Search, Task
-from ._map_job import MAP_LABEL, MapJob
+from ._map._job import MAP_LABEL, MapJob
 from ._program import Program, flags, text
-from ._score_job import SCORE_LABEL, ScoreJob
-from ._scores import Scores
+from ._score._job import SCORE_LABEL, ScoreJob
+from ._score._scores import Scores
+from ._search import _space
 
 _T = TypeVar("_T")
 _R = TypeVar("_R")
@@ -72,7 +72,7 @@ class Cluster:
                 fix = "name the metric that the command reports, as in metric='loss'"
                 raise InvalidError("search needs a metric", fix, field="search.metric")
             return Search(self._program, self.submit(command, search=search, **fields).id)
-        from ._search import submit_function
+        from ._search._submit import submit_function
 
         search["metric"] = metric or "value"
         return Search(self._program, submit_function(self._program, command, search, fields).id)
@@ -122,7 +122,7 @@ class Cluster:
         Each task gets `batch` items and the resources in `fields`. Ctrl-C cancels the job. With
         `return_exceptions`, an item's exception becomes its result.
         """
-        from ._map import run_map
+        from ._map._run import run_map
 
         iterables = [items, *more_items]
         return run_map(
@@ -146,7 +146,7 @@ class Cluster:
         is a list, a DataFrame, or the path of a table or directory; without `upload`, a path on the
         nodes. `column` selects one column. After Ctrl-C, `job(id).result()` reattaches.
         """
-        from ._score import run_score
+        from ._score._run import run_score
 
         return run_score(self._program, function, items, column, batch, workers, upload, fields)
 

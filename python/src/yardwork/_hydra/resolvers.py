@@ -21,7 +21,7 @@ from omegaconf.basecontainer import BaseContainer
 from omegaconf.errors import OmegaConfBaseException
 
 from .._credentials import is_credential
-from .._variables import is_secret, secrets
+from .._function._variables import is_secret, secrets
 from .task import Resolved
 
 ENV_RESOLVER = "oc.env"

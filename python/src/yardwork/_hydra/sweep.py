@@ -25,9 +25,9 @@ from hydra.core.utils import (
 )
 from omegaconf import OmegaConf, open_dict, read_write
 
-from .. import _random
 from .._credentials import secret_name
-from .._map import run_each
+from .._function import _random
+from .._map._run import run_each
 from .._program import Program
 from . import project, resolvers, task
 from .resolvers import Recording

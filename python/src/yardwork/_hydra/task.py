@@ -16,7 +16,7 @@ from hydra.core.utils import run_job, setup_globals
 from omegaconf import read_write
 from omegaconf.basecontainer import BaseContainer
 
-from .._random import seed, set_state
+from .._function._random import seed, set_state
 
 # The results of resolver calls, by name and arguments, and then by configuration key.
 Resolved = dict[tuple[str, str], dict[str, Any]]

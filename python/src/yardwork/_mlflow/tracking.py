@@ -13,7 +13,7 @@ from mlflow.exceptions import ExecutionException
 from mlflow.utils.file_utils import local_file_uri_to_path
 
 from .._credentials import is_credential, secret_name
-from .._variables import is_secret
+from .._function._variables import is_secret
 from .draft import Draft
 
 _URI_VARIABLE = "MLFLOW_TRACKING_URI"

@@ -12,15 +12,15 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
-from . import _bundle
-from ._cluster import submit
-from ._environment import bundle_job
-from ._errors import Error, RemoteError
-from ._job import Job
-from ._map_job import MAP_LABEL
-from ._map_plan import Plan, check_fields, choose_batch
-from ._map_results import Outcome, Results, UnreadableResultError
-from ._program import Program
+from .._cluster import submit
+from .._errors import Error, RemoteError
+from .._function import _bundle
+from .._function._environment import bundle_job
+from .._job import Job
+from .._program import Program
+from ._job import MAP_LABEL
+from ._plan import Plan, check_fields, choose_batch
+from ._results import Outcome, Results, UnreadableResultError
 
 __all__ = ["Outcome", "final_results", "partial_results", "run_each", "run_map"]
 
@@ -179,8 +179,8 @@ def _submit(
     }
     with tempfile.TemporaryDirectory(prefix="yard-map-") as directory:
         bundle = Path(directory, "map.zip")
-        imports = ["_records", "_worker_checkpoints"]
-        _bundle.write(bundle, "_worker", objects, labels=labels, imports=imports)
+        imports = ["_map._worker_checkpoints"]
+        _bundle.write(bundle, "_map._worker", objects, labels=labels, imports=imports)
         fields, options = bundle_job(bundle, fields)
         try:
             return submit(program, fields, *options)

@@ -12,7 +12,7 @@ import sys
 from pathlib import Path
 from typing import IO
 
-from . import _loader, _pickles, _records
+from .._function import _loader, _pickles, _records
 from ._worker_checkpoints import ResultCheckpoints, claim_checkpoint_dir
 
 # Coordinators keep a copy of an output of up to 256 MiB.

@@ -10,7 +10,8 @@ from collections.abc import Mapping
 from types import GeneratorType
 from typing import Any
 
-from . import _loader, runtime
+from .. import runtime
+from .._function import _loader
 
 
 def main() -> None:

@@ -11,7 +11,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any
 
-from . import _bundle, _variables
+from .._function import _bundle, _variables
 
 
 @dataclass

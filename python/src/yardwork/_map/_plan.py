@@ -6,8 +6,8 @@ import math
 from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
-from ._errors import InvalidError
-from ._map_job import MAP_LABEL
+from .._errors import InvalidError
+from ._job import MAP_LABEL
 
 # Marks a job from `MapJob.retry`, which skips the items that earlier jobs have finished.
 RETRY_LABEL = "yard-map-retry"

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from fnmatch import fnmatchcase
 from typing import Any
 
-from ._credentials import is_credential, secret_name
+from .._credentials import is_credential, secret_name
 
 # A shorter value would also match unrelated data.
 _SECRET_CHARS_MIN = 8

@@ -21,7 +21,8 @@ from . import _random
 if TYPE_CHECKING:
     from ._restore import Restorer
 
-_PATH = os.path.dirname(os.path.dirname(__file__))
+# The zip file, which has this module as `_yard_bundle/_function/_loader.py`.
+_PATH = __file__.rsplit("/", 3)[0]
 _NOTES_MAX = 20
 # What differs from the caller's process. The next result takes it to the caller.
 _notes: list[str] = []
@@ -38,7 +39,7 @@ def start(worker: str) -> None:
     sys.path[:1] = [os.environ["YARD_CODE_DIR"], os.path.join(_scratch(), "modules")]
     importlib.import_module("._pickles", __package__)
     _cache_lines()
-    main = importlib.import_module(f".{worker}", __package__).main
+    main = importlib.import_module(f"..{worker}", __package__).main
     # Collecting the imported modules would slow down the exit of each task.
     gc.freeze()
     main()

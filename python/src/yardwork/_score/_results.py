@@ -10,11 +10,12 @@ import zlib
 from pathlib import Path
 from typing import Any
 
-from . import _bundle, _score_values
-from ._errors import Error, JobFailedError
-from ._job import Job
-from ._program import Program
-from ._score_job import SCORE_LABEL
+from .._errors import Error, JobFailedError
+from .._function import _bundle
+from .._job import Job
+from .._program import Program
+from . import _values
+from ._job import SCORE_LABEL
 from ._scores import FailedItem, Scores
 
 
@@ -67,7 +68,7 @@ def _result(job: Job, position: int, row: dict[str, Any]) -> Any:
     if "error" in row:
         return FailedItem(row["error"])
     try:
-        return _score_values.decode(row["result"], _bundle.loads)
+        return _values.decode(row["result"], _bundle.loads)
     except Exception as error:
         message = f"cannot read the result of items[{position}] of job {job}: {error!r}"
         fix = f"install the package of its class, and call yard.job({job}).result()"

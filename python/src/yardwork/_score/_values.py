@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable
 from typing import Any
 
-from . import _loader
+from .._function import _loader
 
 _PICKLE_KEY = "$pickle"
 # Deeper values, which include those that contain themselves, are pickled as they are.

@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 from typing import IO, Any
 
-from . import _loader, _records
+from .._function import _loader, _records
 
 SERVE_VARIABLE = "YARD_EXECUTOR_SERVE"
 GREETING = b"yard executor ready\n"

@@ -1,6 +1,6 @@
 """Packs a worker, named objects and the user's own modules into a zip file that Python can run.
 
-A worker is a module of this package with a function `main()`. It reads the objects with
+A worker is a module of the SDK with a function `main()`. It reads the objects with
 `_loader.py`. `_environment.bundle_job` returns the job that runs a bundle.
 """
 
@@ -19,8 +19,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from .._errors import InvalidError, RemoteError
 from . import _pickler, _pickles, _random, _variables
-from ._errors import InvalidError, RemoteError
 from ._own import Usage, is_own_file
 from ._pretrained import WeightReferences
 from ._snapshot import Snapshot
@@ -28,7 +28,11 @@ from ._snapshot import Snapshot
 BYTES_MAX = 256 << 20
 VERSION = "{}.{}".format(*sys.version_info)
 _PACKAGE = "_yard_bundle"
-_RUNTIME = ["_loader", "_pickles", "_pretrained", "_random", "_restore"]
+_SDK_DIRECTORY = Path(__file__).parent.parent
+_RUNTIME = [
+    f"_function.{name}"
+    for name in ["_loader", "_pickles", "_pretrained", "_random", "_records", "_restore"]
+]
 
 
 class Packed(NamedTuple):
@@ -47,20 +51,19 @@ def write(
     labels: Mapping[str, str] | None = None,
     imports: Sequence[str] = (),
 ) -> None:
-    """Writes a bundle that runs the module `worker`, such as `"_worker"`.
+    """Writes a bundle that runs the module `worker`, such as `"_map._worker"`.
 
     `labels` has the user's names of `objects`, for errors; the default is "the NAME". `imports`
-    lists further modules of this package that the worker imports.
+    lists further modules of the SDK that the worker imports.
     """
     packed = pack(objects, labels or {})
     for warning in packed.warnings:
         print(warning, file=sys.stderr)
     facts = {**packed.facts, "id": uuid.uuid4().hex, "seeds": _random.draw_seeds()}
     with zipfile.ZipFile(path, "w", strict_timestamps=False) as bundle:
-        bundle.writestr("__main__.py", f"from {_PACKAGE}._loader import start\nstart({worker!r})\n")
-        bundle.writestr(f"{_PACKAGE}/__init__.py", "")
-        for name in {*_RUNTIME, worker, *imports}:
-            bundle.write(Path(__file__).with_name(f"{name}.py"), f"{_PACKAGE}/{name}.py")
+        main = f"from {_PACKAGE}._function._loader import start\nstart({worker!r})\n"
+        bundle.writestr("__main__.py", main)
+        _add_sdk_modules(bundle, [*_RUNTIME, worker, *imports])
         bundle.writestr("version", VERSION)
         for name, source in dict(sources()).items():
             bundle.write(source, f"modules/{name}")
@@ -129,6 +132,14 @@ def remote_exception(description: str, pickled: bytes) -> Exception:
             original.__cause__ = remote
             return original
     return remote
+
+
+def _add_sdk_modules(bundle: zipfile.ZipFile, names: list[str]) -> None:
+    paths = [Path(name.replace(".", "/") + ".py") for name in names]
+    for directory in {Path(), *(path.parent for path in paths)}:
+        bundle.writestr(str(_PACKAGE / directory / "__init__.py"), "")
+    for path in paths:
+        bundle.write(_SDK_DIRECTORY / path, _PACKAGE / path)
 
 
 def _add_bytecode(bundle: zipfile.ZipFile, source: Path, name: Path, scratch: Path) -> None:

@@ -14,16 +14,17 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from . import _bundle, _score_items
-from ._cluster import submit
-from ._environment import bundle_job
-from ._errors import InvalidError
-from ._program import Program
-from ._score_items import Items
-from ._score_job import SCORE_LABEL, ScoreJob
-from ._score_rows import is_instance
-from ._score_worker import unwrap
+from .._cluster import submit
+from .._errors import InvalidError
+from .._function import _bundle
+from .._function._environment import bundle_job
+from .._program import Program
+from . import _items
+from ._items import Items
+from ._job import SCORE_LABEL, ScoreJob
+from ._rows import is_instance
 from ._scores import Scores
+from ._worker import unwrap
 
 # docs/benchmarks/python.md has the measurements behind these three defaults.
 WORKERS_DEFAULT = 4
@@ -35,7 +36,7 @@ BATCH_DEFAULT_REMOTE = 100
 _CHUNKS_MAX = 10_000
 # A line of a manifest has at most 1 MiB.
 _INDEX_PIECE_LENGTH = 1_000_000
-_WORKER_IMPORTS = ["_score_rows", "_score_values"]
+_WORKER_IMPORTS = ["_score._rows", "_score._values"]
 _RESERVED = {"command", "args", "array", "sweep", "search", "nodes", "ranks_per_node", "roles"}
 _RESERVED |= {"launch", "checkpoint"}
 
@@ -62,7 +63,7 @@ def run_score(
             _write_bundle(bundle, function, {"kind": "remote", "column": column}, {}, {})
             kind, attachments = "remote", []
         else:
-            local = _score_items.read(program, items, column)
+            local = _items.read(program, items, column)
             if not local.values:
                 return Scores([], local.index)
             settings = _with_defaults(settings, len(local.values))
@@ -140,7 +141,7 @@ def _write_bundle(
     labels: dict[str, str],
 ) -> None:
     objects = {"settings": settings, "function": function, **chunks}
-    _bundle.write(path, "_score_worker", objects, labels=labels, imports=_WORKER_IMPORTS)
+    _bundle.write(path, "_score._worker", objects, labels=labels, imports=_WORKER_IMPORTS)
 
 
 def _manifest_lines(items: Items) -> Iterator[str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from ._job import Job
+from .._job import Job
 
 # All jobs of a map, the first one and its retries, have the same value for this label.
 MAP_LABEL = "yard-map"
@@ -15,15 +15,15 @@ class MapJob(Job):
 
     def result(self, timeout: float | None = None) -> list[Any]:
         """Waits for the job, and returns or raises what `map` does. Ctrl-C only stops waiting."""
-        from ._map import final_results
+        from ._run import final_results
 
         self.wait(timeout, check=False)
         return final_results(self._program, self.id)
 
     def partial_results(self) -> dict[int, Any]:
         """The results that exist now, by the index of their item. The job may still be running."""
-        from ._map import partial_results
-        from ._map_results import Results
+        from ._results import Results
+        from ._run import partial_results
 
         return partial_results(Results(self._program, self.id))
 
@@ -33,6 +33,6 @@ class MapJob(Job):
         Keyword arguments replace job fields, such as `memory` or `time_limit`. If the map's newest
         job is still running or lacks no value, this returns that job.
         """
-        from ._map_retry import retry
+        from ._retry import retry
 
         return MapJob(self._program, retry(self._program, self.info(), fields))

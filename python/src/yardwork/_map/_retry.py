@@ -7,13 +7,13 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from ._cluster import _RESOURCES, submit
-from ._environment import bundle_job
-from ._errors import InvalidError, NotFoundError
-from ._job import _FINISHED, Job
-from ._map_plan import RETRY_LABEL, check_fields, format_tasks
-from ._map_results import Results, map_job_ids
-from ._program import Program
+from .._cluster import _RESOURCES, submit
+from .._errors import InvalidError, NotFoundError
+from .._function._environment import bundle_job
+from .._job import _FINISHED, Job
+from .._program import Program
+from ._plan import RETRY_LABEL, check_fields, format_tasks
+from ._results import Results, map_job_ids
 from ._worker import FINISHED_FILE
 
 _START_CONDITIONS = ["after", "not_before", "hold"]

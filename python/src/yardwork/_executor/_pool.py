@@ -18,14 +18,14 @@ from concurrent.futures import BrokenExecutor
 from pathlib import Path
 from typing import Any
 
-from . import _bundle
-from ._cluster import submit
-from ._environment import bundle_job
-from ._errors import Error, JobFailedError, UnreachableError
-from ._executor_call import Call
-from ._executor_connection import Connection, Worker
-from ._job import _FINISHED, Job
-from ._program import Program
+from .._cluster import submit
+from .._errors import Error, JobFailedError, UnreachableError
+from .._function import _bundle
+from .._function._environment import bundle_job
+from .._job import _FINISHED, Job
+from .._program import Program
+from ._call import Call
+from ._connection import Connection, Worker
 
 IDLE_SECONDS = 60
 # How often a call may lose its worker's node or task.
@@ -54,7 +54,7 @@ class Pool:
         self._threads: list[threading.Thread] = []
         self._directory = tempfile.TemporaryDirectory(prefix="yard-executor-")
         bundle = Path(self._directory.name, "executor.zip")
-        _bundle.write(bundle, "_executor_worker", {}, imports=["_records"])
+        _bundle.write(bundle, "_executor._worker", {})
         self._fields, self._options = bundle_job(bundle, {"name": "executor", **fields})
         if fields.get("code"):
             self._fields["code"] = os.path.abspath(fields["code"])

@@ -8,12 +8,12 @@ import threading
 from collections.abc import Callable, Iterable, Iterator
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from ._cluster import Cluster
-from ._errors import InvalidError
-from ._map_plan import TASKS_DEFAULT, check_fields
+from .._cluster import Cluster
+from .._errors import InvalidError
+from .._map._plan import TASKS_DEFAULT, check_fields
 
 if TYPE_CHECKING:
-    from ._executor_pool import Pool
+    from ._pool import Pool
 
 _P = ParamSpec("_P")
 _R = TypeVar("_R")
@@ -31,7 +31,7 @@ class Executor(concurrent.futures.Executor):
         self, max_workers: int | None = None, *, cluster: Cluster | None = None, **fields: Any
     ) -> None:
         # The late imports keep `import yardwork` fast.
-        from ._executor_call import Packer
+        from ._call import Packer
 
         check_fields("Executor", fields)
         for field in fields.keys() & {"initializer", "initargs", "checkpoint"}:
@@ -54,7 +54,7 @@ class Executor(concurrent.futures.Executor):
         self, fn: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs
     ) -> concurrent.futures.Future[_R]:
         """Schedules `fn(*args, **kwargs)`, with the values that all of them have now."""
-        from ._executor_pool import Pool
+        from ._pool import Pool
 
         self._check_open()
         future: concurrent.futures.Future[_R] = concurrent.futures.Future()

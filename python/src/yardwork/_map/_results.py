@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from . import _bundle, _records
-from ._errors import Error, JobFailedError, PermissionDeniedError, UnreachableError
-from ._job import Job
-from ._map_job import MAP_LABEL
-from ._map_plan import RETRY_LABEL, Plan, format_tasks
-from ._program import Program
+from .._errors import Error, JobFailedError, PermissionDeniedError, UnreachableError
+from .._function import _bundle, _records
+from .._job import Job
+from .._program import Program
+from ._job import MAP_LABEL
+from ._plan import RETRY_LABEL, Plan, format_tasks
 
 # An attempt starts with the checkpointed results of the one before, so older ones add little.
 _EARLIER_ATTEMPTS_MAX = 3

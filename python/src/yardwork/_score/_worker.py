@@ -16,8 +16,9 @@ from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, TextIO
 
-from . import _loader, _score_values
-from ._score_rows import is_instance, is_ordered, rows, rows_of_columns
+from .._function import _loader
+from . import _values
+from ._rows import is_instance, is_ordered, rows, rows_of_columns
 
 # The error of each failed item is stored, and may quote a whole item.
 _ERROR_LENGTH_MAX = 2000
@@ -82,7 +83,7 @@ def _score(
     try:
         with _items(request["items"], settings) as items:
             results = _split(function(items), len(request["items"]))
-        return {"results": [_score_values.encode(result) for result in results]}
+        return {"results": [_values.encode(result) for result in results]}
     except Exception as error:  # noqa: BLE001
         return {"error": _report(error)}
 

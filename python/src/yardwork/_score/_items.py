@@ -12,12 +12,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
-from . import _bundle
-from ._errors import InvalidError
-from ._program import Program
-from ._score_rows import is_instance, is_ordered, rows
-from ._score_values import detach_tensors
-from ._score_worker import select
+from .._errors import InvalidError
+from .._function import _bundle
+from .._program import Program
+from ._rows import is_instance, is_ordered, rows
+from ._values import detach_tensors
+from ._worker import select
 
 _PARQUET_SUFFIXES = (".parquet", ".pq", ".parq")
 _REMOTE_FIX = "if the nodes have this path, as on a volume, pass upload=False"

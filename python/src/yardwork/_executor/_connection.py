@@ -8,11 +8,11 @@ import subprocess
 from contextlib import suppress
 from typing import NamedTuple
 
-from . import _bundle, _records
-from ._errors import Error, JobFailedError
-from ._executor_call import Call
-from ._executor_worker import GREETING, SERVE_VARIABLE
-from ._program import Program
+from .._errors import Error, JobFailedError
+from .._function import _bundle, _records
+from .._program import Program
+from ._call import Call
+from ._worker import GREETING, SERVE_VARIABLE
 
 _EXIT_SECONDS = 2
 

@@ -10,7 +10,7 @@ import sys
 from collections.abc import Mapping
 from typing import Any
 
-from ._errors import InvalidError
+from .._errors import InvalidError
 
 _FORMS = "write a list, a range, 'log 1e-5..1e-1', or {'min': 0.0, 'max': 0.5}"
 _LIST_KEYS = ("values", "choices", "grid_search")

@@ -19,8 +19,8 @@ from cloudpickle.cloudpickle import _DYNAMIC_CLASS_TRACKER_BY_CLASS, _DYNAMIC_CL
 SCALARS = (type(None), bool, int, float, complex, str, bytes)
 # The largest copy of a class that a result includes, for a process that lacks the class.
 _CLASS_BYTES_MAX = 64 << 10
-_PACKAGES = ("yardwork", "_yard_bundle")
-_SHARED = ("_pickles", "_pretrained", "_random", "_restore")
+# The names of this package at the caller and on a node.
+_PACKAGES = ("yardwork._function", "_yard_bundle._function")
 
 # The classes that this process has received by value.
 _received: set[type] = set()
@@ -112,9 +112,9 @@ class _Unpickler(pickle.Unpickler):
     resolve: Callable[[int], object] | None
 
     def find_class(self, module: str, name: str) -> Any:
-        package, _, rest = module.partition(".")
-        if package in _PACKAGES and rest in _SHARED:
-            module = f"{__package__}.{rest}"
+        package, _, submodule = module.rpartition(".")
+        if package in _PACKAGES:
+            module = f"{__package__}.{submodule}"
         return super().find_class(module, name)
 
     def persistent_load(self, number: int) -> object:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from ._job import Job, progress
+from .._job import Job, progress
 from ._scores import Scores
 
 SCORE_LABEL = "yard-score"
@@ -15,7 +15,7 @@ class ScoreJob(Job):
 
     def result(self, timeout: float | None = None) -> Scores:
         """Waits for the job, and returns or raises what `score` does. Ctrl-C only stops waiting."""
-        from ._score_results import wait_for_scores
+        from ._results import wait_for_scores
 
         return wait_for_scores(self._program, self, timeout)
 

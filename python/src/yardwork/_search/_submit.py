@@ -9,12 +9,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from . import _bundle, _space
-from ._cluster import submit
-from ._environment import bundle_job
-from ._errors import InvalidError
-from ._job import Job
-from ._program import Program
+from .._cluster import submit
+from .._errors import InvalidError
+from .._function import _bundle
+from .._function._environment import bundle_job
+from .._job import Job
+from .._program import Program
+from . import _space
 
 
 def submit_function(
@@ -46,7 +47,7 @@ def submit_function(
     }
     with tempfile.TemporaryDirectory(prefix="yard-search-") as directory:
         bundle = Path(directory, "search.zip")
-        _bundle.write(bundle, "_trial", objects, imports=["runtime"])
+        _bundle.write(bundle, "_search._trial", objects, imports=["runtime"])
         fields, options = bundle_job(bundle, fields)
         return submit(program, {**fields, "search": {**search, "params": params}}, *options)
 

@@ -1,0 +1,1 @@
+"""`yard.score`. `_run` submits a batch scoring job for `_items`; `_worker` runs in each task."""
