@@ -166,6 +166,9 @@ fn values_that_may_be_misread_get_a_warning() {
         ("amp: [true, false], pass: flags", "pass: argparse"),
         ("x: [1], timeout: 60", "timeout is not a setting"),
         ("lr: ['1e-4'], pass: hydra", "as a string"),
+        ("amp: ['True', 'False'], pass: hydra", "as a string"),
+        ("amp: ['false'], pass: hydra", "as a string"),
+        ("steps: ['10_000'], pass: hydra", "as a string"),
         ("token: ['[CLS]'], pass: hydra", "as a list"),
     ] {
         assert!(warnings(fields).contains(expected), "{fields}: {}", warnings(fields));
