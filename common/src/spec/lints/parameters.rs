@@ -48,9 +48,13 @@ fn lint_value(param: &Parameter, value: &ParamValue, pass: Pass) -> Option<(Stri
     }
 }
 
-/// Whether a string is probably meant as a number or as null. Users quote `1e-4`, which PyYAML
-/// reads as a string anyway, whereas `'10'` and `'3.10'` are usually ids and versions.
+/// Whether a string is probably meant as a number, a Boolean or null. Users quote `1e-4`, which
+/// PyYAML reads as a string anyway, and a job file rejects `False` and `10_000` without quotes.
+/// `'10'` and `'3.10'` are usually ids and versions.
 fn is_quoted_by_habit(text: &str) -> bool {
-    let is_number = matches!(ParamValue::infer(text), ParamValue::Number(_));
-    text == "null" || is_number && (text.starts_with("0.") || text.contains("e-"))
+    let is_number = |text: &str| matches!(ParamValue::infer(text), ParamValue::Number(_));
+    let is_keyword = ["true", "false", "null"].iter().any(|word| text.eq_ignore_ascii_case(word));
+    is_keyword
+        || is_number(text) && (text.starts_with("0.") || text.contains("e-"))
+        || text.contains("_000") && is_number(&text.replace('_', ""))
 }
