@@ -88,6 +88,8 @@ fn strings_are_quoted_for_hydra() {
         (r#""[INST] a [/INST]""#, "'[INST] a [/INST]'"),
         (r#""{question}""#, "'{question}'"),
         (r#""[a,b]""#, "[a,b]"),
+        (r#""a\\,b""#, r"a\,b"),
+        (r#""a\\,b,c""#, r"'a\,b,c'"),
         (r#""'a,b'""#, "'a,b'"),
         (r#"[1,"1",null,{"a b":"[c]"}]"#, r"[1,'1',null,{a\ b:'[c]'}]"),
     ] {
