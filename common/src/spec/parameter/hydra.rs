@@ -16,8 +16,9 @@ pub(super) fn override_value(value: &ParamValue) -> String {
     }
 }
 
-/// Whether a string is itself a list, a mapping or a quoted string of Hydra. Such a string is
-/// passed unchanged, because released job files write these values that way.
+/// Whether a string is itself a list, a mapping, a quoted string or a string with escaped commas of
+/// Hydra. Such a string is passed unchanged, because released job files write these values that
+/// way.
 pub(in crate::spec) fn is_hydra_syntax(text: &str) -> bool {
     let is_wrapped_in = |open: char, close: char| {
         let Some(inner) = text.strip_prefix(open).and_then(|rest| rest.strip_suffix(close)) else {
@@ -36,6 +37,7 @@ pub(in crate::spec) fn is_hydra_syntax(text: &str) -> bool {
         || is_wrapped_in('{', '}') && (text.contains(':') || text == "{}")
         || is_wrapped_in('\'', '\'')
         || is_wrapped_in('"', '"')
+        || text.contains("\\,") && !needs_quotes(&text.replace("\\,", "-"))
 }
 
 fn element(value: &ParamValue) -> String {
