@@ -114,6 +114,8 @@ fn the_spellings_of_other_tools_become_lists_and_ranges() {
         ("{value: [1, 2]}", "[[1, 2]]"),
         ("loguniform(1e-5, 1e-1)", "log 1e-5..0.1"),
         ("tune.uniform(0, 1)", "0.0..1.0"),
+        ("uniform(0., .5)", "0.0..0.5"),
+        ("quniform(0, .5, .25)", "[0.0, 0.25, 0.5]"),
         ("choice(adam, 1, true)", "[adam, 1, true]"),
         (r#""choice(['a,b', '1'])""#, "['a,b', '1']"),
         ("range(0, 6, 2)", "[0, 2, 4]"),
@@ -131,6 +133,12 @@ fn the_spellings_of_other_tools_become_lists_and_ranges() {
         ["maximize", "max"].map(|goal| parse(&search_yaml("x: [1]").replace("min", goal)));
     assert_eq!(long_goal, short_goal);
     assert_eq!(parse("command: a\nsweep: {x: 0.1..0.3 by 0.1}").parameters(2)[0].1, "0.3");
+}
+
+#[test]
+fn a_text_with_an_ellipsis_is_one_value_of_a_sweep() {
+    let spec = parse("command: a\nsweep: {prompt: Think... step by step}");
+    assert_eq!(spec.parameters(0)[0].1, "Think... step by step");
 }
 
 #[test]
