@@ -336,7 +336,8 @@ impl SweepValues {
 
 impl SpecValue for SweepValues {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<SweepValues> {
-        let has_step = |text: &str| text.contains("..") && text.contains(" by ");
+        let has_step =
+            |text: &str| text.contains("..") && !text.contains("...") && text.contains(" by ");
         let mut sweep_values = match &node.value {
             Value::Scalar(text, _) if !has_step(text) => {
                 let values = ParamValues::read_scalar(node, walk)?;

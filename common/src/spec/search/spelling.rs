@@ -174,12 +174,13 @@ fn range_of_kind(kind: &str, low: &str, high: &str, step: &str) -> Result<Domain
             return Err(wrong_type(&message, PARAMETER_FORMS_FIX));
         }
     };
-    parse_range(&format!("{keyword} {low}..{high}{step}"))
+    // The spaces keep the point of `0.` or `.5` apart from the range's dots.
+    parse_range(&format!("{keyword} {low} .. {high}{step}"))
 }
 
 /// The multiples of `step` in a range. Tools differ unless the range starts at such a multiple.
 fn quantized_range(low: &str, high: &str, step: &str) -> Result<Domain, Issue> {
-    let domain = parse_range(&format!("{low}..{high} by {step}"))?;
+    let domain = parse_range(&format!("{low} .. {high} by {step}"))?;
     let step_count = low.parse().unwrap_or(0.0_f64) / step.parse().unwrap_or(1.0_f64);
     if (step_count - step_count.round()).abs() > 1e-9 {
         let message = "tools disagree about a range that does not start at a multiple of its step";
