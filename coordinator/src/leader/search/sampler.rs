@@ -251,6 +251,13 @@ mod tests {
     }
 
     #[test]
+    fn a_space_of_repeated_values_is_not_scanned_to_its_end() {
+        let list = format!("[{}]", ["1"; 256].join(", "));
+        let fields = format!("a: {list}, b: {list}, c: {list}, d: {list}, samples: 2");
+        assert_eq!(trial_values(&fields), ["1 1 1 1", "1 1 1 1"]);
+    }
+
+    #[test]
     fn samples_follow_their_distributions() {
         for (range, low, first_quartile, high) in [
             ("log 1e-5..1e-1", 1e-5, 1e-4, 0.1),
