@@ -3,7 +3,12 @@
 
 use super::sampler::value_at;
 use std::collections::BTreeSet;
+use yard_common::limits::SEARCH_TRIALS_MAX;
 use yard_common::spec::search::{Distribution, Parameter, Space};
+
+/// The most points that one scan checks: enough to pass all trials of a search, and to find as many
+/// unused points. If lists repeat a value, billions of indexes may have the same few points.
+const SCANNED_POINTS_MAX: usize = 2 * SEARCH_TRIALS_MAX as usize;
 
 /// The value of each parameter.
 pub(crate) type Point = Vec<Box<str>>;
@@ -32,7 +37,7 @@ pub(super) fn point_at(space: &Space, mut index: u32) -> Point {
 }
 
 /// The points that are not among `used_points`; none if the space is not finite. The order begins
-/// at the index `start`, and wraps around.
+/// at the index `start`, wraps around, and stops after `SCANNED_POINTS_MAX` indexes.
 pub(crate) fn unused_points(
     space: &Space,
     used_points: &BTreeSet<Point>,
@@ -41,7 +46,7 @@ pub(crate) fn unused_points(
     let point_count = point_count(space).unwrap_or(0);
     let start = start.checked_rem(point_count).unwrap_or(0);
     let points = (start..point_count).chain(0..start).map(move |index| point_at(space, index));
-    points.filter(move |point| !used_points.contains(point))
+    points.take(SCANNED_POINTS_MAX).filter(move |point| !used_points.contains(point))
 }
 
 fn value_count(distribution: &Distribution) -> Option<u32> {
