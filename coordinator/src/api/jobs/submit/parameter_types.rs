@@ -20,3 +20,24 @@ pub(super) fn check_feature_level(
     let field = if spec.search.is_some() { "search" } else { "sweep" };
     Err(super::Refusal::invalid(field, &problem))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_placeholder_for_all_parameters_needs_the_feature_level() {
+        for (fields, needs_level) in [
+            ("command: [a, '${YARD_PARAMS}']", true),
+            ("command: [a]\nargs: ['--json=${YARD_PARAMS}']", true),
+            ("command: a\nprepare: [b, '${YARD_PARAMS}']", true),
+            ("command: 'a \"${YARD_PARAMS}\"'", false),
+        ] {
+            let yaml = format!("{fields}\nsearch: {{x: [1, 2], metric: loss, goal: min}}");
+            let spec = JobSpec::from_yaml(&yaml).unwrap();
+            let is_refused = check_feature_level(&spec, feature::MANAGED_STORAGE).is_err();
+            assert_eq!(is_refused, needs_level, "{fields}");
+            assert!(check_feature_level(&spec, feature::EXPERIMENTS).is_ok(), "{fields}");
+        }
+    }
+}
