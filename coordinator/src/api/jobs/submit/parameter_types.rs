@@ -1,24 +1,46 @@
-//! Keeps jobs with typed parameters out of a cluster whose older coordinators could not read them.
+//! Keeps jobs with typed parameters, or with the placeholder for them, out of a cluster whose older
+//! coordinators could not read them.
 
 use yard_common::id::FeatureLevel;
 use yard_common::spec::JobSpec;
+use yard_common::spec::parameter::PARAMS_VARIABLE;
+use yard_common::spec::placeholder::{Piece, pieces};
+use yard_common::spec::run::Command;
 use yard_core::feature;
 
 pub(super) fn check_feature_level(
     spec: &JobSpec,
     level: FeatureLevel,
 ) -> Result<(), super::Refusal> {
-    if level >= feature::EXPERIMENTS || !spec.needs_parameter_types() {
+    if level >= feature::EXPERIMENTS {
         return Ok(());
     }
+    let (field, features) = if spec.needs_parameter_types() {
+        let field = if spec.search.is_some() { "search" } else { "sweep" };
+        (field, "null, lists and quoted numbers as parameters, and pass: argparse,")
+    } else if has_params_placeholder(spec) {
+        ("command", "arguments with ${YARD_PARAMS}")
+    } else {
+        return Ok(());
+    };
     let problem = format!(
-        "null, lists and quoted numbers as parameters, and pass: argparse, need feature level {}, \
-         but the cluster is at level {level}; upgrade all coordinators, then run `yard cluster \
-         raise-level`",
+        "{features} need feature level {}, but the cluster is at level {level}; upgrade all \
+         coordinators, then run `yard cluster raise-level`",
         feature::EXPERIMENTS
     );
-    let field = if spec.search.is_some() { "search" } else { "sweep" };
     Err(super::Refusal::invalid(field, &problem))
+}
+
+/// Whether a list of arguments has `${YARD_PARAMS}`. Older versions reject an unknown placeholder.
+fn has_params_placeholder(spec: &JobSpec) -> bool {
+    let role_commands = spec.roles.iter().map(|role| &role.command);
+    let commands = spec.command.iter().chain(&spec.prepare).chain(role_commands);
+    let arguments = commands.flat_map(|command| match command {
+        Command::Exec(arguments) => arguments.as_slice(),
+        Command::Shell(_) => &[],
+    });
+    let mut all_pieces = arguments.chain(&spec.args).flat_map(|argument| pieces(argument.as_str()));
+    all_pieces.any(|piece| piece == Piece::Placeholder(PARAMS_VARIABLE))
 }
 
 #[cfg(test)]
