@@ -37,6 +37,7 @@ mod recall;
 mod rejections;
 mod rollback;
 mod schema;
+mod searches;
 mod setup;
 mod sharing;
 mod stall;

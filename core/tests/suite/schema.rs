@@ -87,6 +87,9 @@ fn sample_state(level: FeatureLevel) -> State {
     if level >= feature::MANAGED_STORAGE {
         crate::managed_checkpoints::add_sample_records(&mut cluster);
     }
+    if level >= feature::EXPERIMENTS {
+        crate::searches::add_sample_records(&mut cluster);
+    }
     // The state contains a digest of its own records, and each tick hashes a few more records into
     // it. Tick until the digest has covered all of them.
     for _ in 0..50 {
