@@ -120,6 +120,7 @@ const SCHEMAS: &[(FeatureLevel, u16)] = &[
     (feature::TASK_DEADLINES, 47),
     (feature::BUDGETS, 48),
     (feature::MANAGED_STORAGE, 49),
+    (feature::EXPERIMENTS, 49),
 ];
 
 /// How the state is hashed at a feature level.
