@@ -3,14 +3,17 @@
 //! lower seeds still reproduce the same runs, with ordinary arrays.
 
 use crate::ground_truth::JobBehavior;
+use crate::managed_checkpoints::FIRST_CHECKPOINT_SEED;
 use crate::world::World;
+use yard_common::id::JobId;
 use yard_common::state::AssignmentState;
 use yard_core::agent::{Input, Permit, Progress};
 use yard_core::batch::WorkReport;
 use yard_core::command::{Command, JobCommand};
 use yard_core::job::CompiledJob;
 use yard_core::search::{
-    Halving, MetricObservation, Objective, SampledParameters, Score, SearchPolicy, TrialReport,
+    BestValues, Halving, MetricObservation, Objective, SampledParameters, Score, SearchPolicy,
+    TrialReport,
 };
 
 /// The first seed with searches and batch scoring jobs.
@@ -56,7 +59,40 @@ impl World {
             let node_count = self.rng.pick(&[1, 1, 1, 2]);
             group.nodes_min = node_count;
             group.nodes_max = node_count;
+            // Odd seeds lack the feature level. The seeds with managed checkpoints keep their runs.
+            if self.scenario.seed.is_multiple_of(2) && self.scenario.seed < FIRST_CHECKPOINT_SEED {
+                self.maybe_rank_by_best_or_retry(compiled);
+            }
         }
+    }
+
+    /// Makes some searches rank by the best value, and some retry the trials of the latest finished
+    /// search.
+    fn maybe_rank_by_best_or_retry(&mut self, compiled: &mut CompiledJob) {
+        let (Some(policy), Some(array)) = (&mut compiled.search, &mut compiled.array) else {
+            return;
+        };
+        policy.objective.ranks_by_best = self.rng.chance_permille(500).then_some(true);
+        let is_retry = self.rng.chance_permille(400);
+        let Some(index) = self.most_advanced_member_index().filter(|_| is_retry) else { return };
+        let jobs = self.members[index].state.jobs.iter();
+        let searches = jobs.filter(|(_, job)| job.state.is_terminal() && job.search.is_some());
+        let Some((base_id, base_job)) = searches.max_by_key(|(id, _)| *id) else { return };
+        let Some((base_policy, _)) = base_job.as_search() else { return };
+        let base_tasks = base_job.tasks.range();
+        array.tasks.len = array.tasks.len.min(base_tasks.len);
+        policy.objective = base_policy.objective.clone();
+        policy.base_search = Some(base_id);
+        policy.retried_trials = Some(base_tasks.indices().take(array.tasks.len as usize).collect());
+    }
+
+    /// The best values in a trial's report, if its search ranks by them.
+    fn best_values(&self, job_id: JobId, observation: MetricObservation) -> Option<BestValues> {
+        let policy = self.ground_truth.jobs.get(&job_id)?.compiled.search.as_ref()?;
+        let mut best_values = BestValues::default();
+        let resume_step = 0;
+        best_values.observe(&policy.objective, observation, resume_step);
+        (policy.objective.ranks_by_best == Some(true)).then_some(best_values)
     }
 
     /// Proposes parameters for trials that have none, and proposes to abort the searches that have
@@ -97,9 +133,9 @@ impl World {
         let running_assignments: Vec<_> = records
             .filter(|record| record.state == AssignmentState::Running)
             .filter(|record| reports_progress(record.assignment.job))
-            .map(|record| (record.id(), record.assignment.permit.clone()))
+            .map(|record| (record.id(), record.assignment.job, record.assignment.permit.clone()))
             .collect();
-        for (id, permit) in running_assignments {
+        for (id, job_id, permit) in running_assignments {
             let progress = match permit.as_deref() {
                 Some(Permit::Rungs(rungs_passed)) => {
                     let metric_value = if self.rng.chance_permille(30) {
@@ -114,12 +150,12 @@ impl World {
                         u64::from(*rungs_passed) + self.rng.pick(&[0, 1, 1, 1, 2]),
                     );
                     let rung_scores = vec![score; rungs_reached as usize];
-                    let last_observation = Some(MetricObservation { step: rungs_reached, score });
+                    let observation = MetricObservation { step: rungs_reached, score };
                     Progress::Trial(TrialReport {
                         rung_scores,
-                        last_observation,
+                        last_observation: Some(observation),
                         is_finished: false,
-                        best_values: None,
+                        best_values: self.best_values(job_id, observation),
                     })
                 }
                 Some(Permit::Work(grant)) => {
