@@ -312,6 +312,7 @@ mod tests {
             (r"(?P<step>\d+),(?P<a>[\d.]+)", "100,250.5,7", 100, 250.5),
             (r"(?P<step>\d+)\.(?P<a>\d+)", "3.25", 3, 25.0),
             (r"epoch-(?P<step>\d+)\.\.\.(?P<a>\d+)", "epoch-3...25ms", 3, 25.0),
+            (r"ckpt_(?P<step>\d+)\S* (?P<a>\S+)", "ckpt_5_100 0.5", 5, 0.5),
             (r"(?P<step>\d+)/\d+ a=(?P<a>\S+)", "3/10 a=0.5, b=1", 3, 0.5),
         ] {
             let report = parse_line(pattern, line);

@@ -67,6 +67,10 @@ impl NumberFinder {
         if commas_separate_values || is_list(&line[digits.clone()]) {
             digits = find_digits(&self.without_commas);
         }
+        // In a name such as `ckpt_5_100`, underscores separate numbers.
+        if line[..digits.start].ends_with('_') && line[digits.clone()].contains('_') {
+            return start..end;
+        }
         start.min(start_with_prefix(line, digits.start))..end.max(digits.end)
     }
 }
