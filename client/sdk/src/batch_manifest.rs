@@ -31,10 +31,16 @@ pub(crate) fn check(
     let generated_file = uploaded_path.as_ref().and_then(|path| generated_files.get(path));
     let local_path = code_root.zip(uploaded_path.as_ref()).map(|(root, path)| root.join(path));
     let local_file = local_path.as_ref().filter(|path| path.is_file()).map(File::open);
+    let visible_path = local_path.as_deref().unwrap_or(Path::new(items));
     let outcome = match (generated_file, local_file) {
         (Some(bytes), _) => read_all(name, &bytes[..]),
         (None, Some(Ok(file))) => read_all(name, file),
-        _ if local_path.as_deref().unwrap_or(Path::new(items)).is_dir() => Ok(None),
+        _ if visible_path.is_dir() => Ok(None),
+        // Spark gives this extension to directories.
+        _ if !visible_path.exists() && name.ends_with(".parquet") => Ok(Some(format!(
+            "{items} must be a directory, whose files are the items; end the path with /, or \
+             pass a Parquet file to yard.score in Python"
+        ))),
         _ => {
             return ManifestFormat::of(name).map(|_| None).map_err(|error| {
                 let fix = format!("{}; for a directory, end the path with /", error.fix);

@@ -234,11 +234,15 @@ fn a_spreadsheet_is_scored_by_a_program_that_is_restarted_when_it_stops_working(
     assert!((logs.stdout + &logs.stderr).contains("restarting the program"));
 
     scoring.write("ragged.csv", "a,b\n1,2\n3\n");
+    scoring.write("table.parquet", b"PAR1\x15\0");
+    let arguments = ["submit", "job.yaml", "--dry-run", "--set", "batch.items=/data/parts.parquet"];
+    scoring.cluster.yard(&arguments).run_ok().assert_stderr_has(&["must be a directory"]);
     scoring.write("table.txt", b"PAR1\x15\0");
     for (items, problem) in [
         ("./ragged.csv", "line 3"),
         ("$YARD_CODE_DIR/table.txt", "yard.score"),
-        ("/data/table.parquet", "yard.score"),
+        ("table.parquet", "yard.score"),
+        ("/data/table.xlsx", "CSV"),
     ] {
         let setting = format!("batch.items={items}");
         for flags in [&["--dry-run"][..], &[]] {
