@@ -79,8 +79,10 @@ fn only_values_that_text_cannot_express_need_a_newer_cluster() {
 fn strings_are_quoted_for_hydra() {
     for (json, expected) in [
         (r#""adam/v1.2 b""#, "adam/v1.2 b"),
-        (r#""1_000""#, "'1_000'"),
-        (r#""True""#, "'True'"),
+        (r#""1_2""#, "'1_2'"),
+        (r#""1_000""#, "1_000"),
+        (r#""True""#, "True"),
+        (r#"["True"]"#, "['True']"),
         (r#""""#, "''"),
         (r#"" a""#, "' a'"),
         (r#""it's \"a\", b=é""#, r#"'it\'s "a", b=é'"#),
@@ -175,10 +177,10 @@ fn values_that_may_be_misread_get_a_warning() {
     for (fields, expected) in [
         ("amp: [true, false], pass: flags", "pass: argparse"),
         ("x: [1], timeout: 60", "timeout is not a setting"),
-        ("lr: ['1e-4'], pass: hydra", "as a string"),
-        ("amp: ['True', 'False'], pass: hydra", "as a string"),
-        ("amp: ['false'], pass: hydra", "as a string"),
-        ("steps: ['10_000'], pass: hydra", "as a string"),
+        ("lr: ['1e-4'], pass: hydra", "as a number, a Boolean or null"),
+        ("amp: ['True', 'False'], pass: hydra", "as a number, a Boolean or null"),
+        ("amp: ['false'], pass: hydra", "as a number, a Boolean or null"),
+        ("steps: ['10_000'], pass: hydra", "as a number, a Boolean or null"),
         ("token: ['[CLS]'], pass: hydra", "as a list"),
     ] {
         assert!(warnings(fields).contains(expected), "{fields}: {}", warnings(fields));

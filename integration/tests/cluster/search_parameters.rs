@@ -66,6 +66,7 @@ fn parameters_that_would_not_reach_the_program_get_a_warning() {
         ("drops.sh", "# \"$@\"\necho \"$@\"\npython3 train.py"),
         ("outer.sh", "exec bash drops.sh \"$@\""),
         ("forwards.sh", "python3 train.py \"$@\""),
+        ("parses.sh", ". utils/parse_options.sh\npython3 train.py"),
         ("reads.sh", "python3 importer.py"),
     ] {
         fs::write(cluster.home.work_dir().join(name), text).unwrap();
@@ -79,6 +80,7 @@ fn parameters_that_would_not_reach_the_program_get_a_warning() {
         ("env", "--code .", &["python3", "partial.py"], "YARD_PARAM_WD has no effect"),
         ("flags", "--code .", &["bash", "forwards.sh"], ""),
         ("flags", "--code .", &["bash", "reads.sh"], ""),
+        ("flags", "--code .", &["bash", "parses.sh"], ""),
         ("env", "", &["python3", "importer.py"], ""),
         ("env", "--code . --image ubuntu", &["/opt/bin/fit"], ""),
     ] {

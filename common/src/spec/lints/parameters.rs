@@ -1,6 +1,6 @@
 //! Warns about values of a search's parameters that the program would probably misread.
 
-use crate::spec::parameter::{ParamValue, is_hydra_syntax};
+use crate::spec::parameter::{ParamValue, is_hydra_syntax, is_quoted_by_habit};
 use crate::spec::problem::escaped_excerpt;
 use crate::spec::search::{Distribution, Parameter, Pass, Search};
 use crate::spec::tree::Node;
@@ -33,8 +33,11 @@ fn lint_value(param: &Parameter, value: &ParamValue, pass: Pass) -> Option<(Stri
             ),
         )),
         (Pass::Hydra, ParamValue::Text(text)) if is_quoted_by_habit(text) => Some((
-            format!("Hydra gets {shown_value} as a string, because it is in quotes"),
-            format!("remove the quotes, or write \"'{shown_value}'\" if you mean a string"),
+            format!("Hydra reads the string {shown_value} as a number, a Boolean or null"),
+            format!(
+                "write it like 1000, 1e-4, true or null, without quotes; or write \
+                 \"'{shown_value}'\" if you mean a string"
+            ),
         )),
         (Pass::Hydra, ParamValue::Text(text))
             if is_hydra_syntax(text) && text.starts_with(['[', '{']) =>
@@ -46,15 +49,4 @@ fn lint_value(param: &Parameter, value: &ParamValue, pass: Pass) -> Option<(Stri
         }
         _ => None,
     }
-}
-
-/// Whether a string is probably meant as a number, a Boolean or null. Users quote `1e-4`, which
-/// PyYAML reads as a string anyway, and a job file rejects `False` and `10_000` without quotes.
-/// `'10'` and `'3.10'` are usually ids and versions.
-fn is_quoted_by_habit(text: &str) -> bool {
-    let is_number = |text: &str| matches!(ParamValue::infer(text), ParamValue::Number(_));
-    let is_keyword = ["true", "false", "null"].iter().any(|word| text.eq_ignore_ascii_case(word));
-    is_keyword
-        || is_number(text) && (text.starts_with("0.") || text.contains("e-"))
-        || text.contains("_000") && is_number(&text.replace('_', ""))
 }

@@ -97,6 +97,10 @@ fn sink_in_script(
         [program, ..] if ["echo", "printf"].contains(&program.text.as_str()) => false,
         // These read the arguments without naming them.
         [program, ..] if ["getopts", "shift"].contains(&program.text.as_str()) => true,
+        // So does an option parser that the script includes, such as Kaldi's `parse_options.sh`.
+        [program, file] if [".", "source"].contains(&program.text.as_str()) => {
+            ["option", "args"].iter().any(|part| file.text.contains(part))
+        }
         [keyword, _] if keyword.text == "for" => true,
         _ => words.iter().any(|word| uses_arguments(&word.raw)),
     };

@@ -11,7 +11,7 @@ const ESCAPED_IN_KEYS: &str = "\\()[]{}:=, \t";
 /// The text after `NAME=` in an override.
 pub(super) fn override_value(value: &ParamValue) -> String {
     match value {
-        ParamValue::Text(text) if is_hydra_syntax(text) => text.clone(),
+        ParamValue::Text(text) if is_hydra_syntax(text) || is_quoted_by_habit(text) => text.clone(),
         _ => element(value),
     }
 }
@@ -40,6 +40,20 @@ pub(in crate::spec) fn is_hydra_syntax(text: &str) -> bool {
         || text.contains("\\,") && !needs_quotes(&text.replace("\\,", "-"))
 }
 
+/// Whether a string is probably meant as a number, a Boolean or null. Such a string is passed
+/// unchanged too: released job files had to quote `False`, `null` and `10_000`, and users quote
+/// `1e-4`, which PyYAML reads as a string anyway. `'10'` and `'3.10'` are usually ids and versions.
+pub(in crate::spec) fn is_quoted_by_habit(text: &str) -> bool {
+    let is_number = |text: &str| matches!(ParamValue::infer(text), ParamValue::Number(_));
+    is_keyword(text)
+        || is_number(text) && (text.starts_with("0.") || text.contains("e-"))
+        || text.contains("_000") && is_number(&text.replace('_', ""))
+}
+
+fn is_keyword(text: &str) -> bool {
+    ["true", "false", "null"].iter().any(|keyword| text.eq_ignore_ascii_case(keyword))
+}
+
 fn element(value: &ParamValue) -> String {
     match value {
         ParamValue::Text(text) if needs_quotes(text) => quote(text),
@@ -63,13 +77,12 @@ fn needs_quotes(text: &str) -> bool {
     let is_allowed = |character: char| {
         character.is_ascii_alphanumeric() || UNQUOTED_PUNCTUATION.contains(character)
     };
-    let is_keyword = ["true", "false", "null"].iter().any(|word| text.eq_ignore_ascii_case(word));
     let is_number = text.contains(|character: char| character.is_ascii_digit())
         && text.replace('_', "").parse::<f64>().is_ok();
     text.is_empty()
         || text.trim() != text
         || !text.chars().all(is_allowed)
-        || is_keyword
+        || is_keyword(text)
         || is_number
 }
 

@@ -7,7 +7,7 @@
 mod hydra;
 mod list;
 
-pub(super) use hydra::is_hydra_syntax;
+pub(super) use hydra::{is_hydra_syntax, is_quoted_by_habit};
 pub(super) use list::{TYPED_KEY, ValueList, write_values};
 
 use super::json::{Json, parse_json};
