@@ -39,6 +39,15 @@ fn each_short_task_starts_from_the_upload_and_keeps_its_own_files() {
 }
 
 #[test]
+fn each_short_task_starts_with_an_empty_tmpfs_volume_as_root() {
+    let cluster = Cluster::start(1);
+    cluster.yard(&["mount", "create", "fast", "tmpfs"]).run_ok();
+    let fields = format!("mounts: [{{name: fast, path: fast}}]\n{SERIAL_ARRAY}");
+    let script = "cd $YARD_JOB_MOUNT_ROOT/fast; test ! -e last.ckpt; touch last.ckpt";
+    yard_run(&cluster, &fields, script).run_ok();
+}
+
+#[test]
 fn a_task_gets_the_files_that_prepare_wrote_for_its_own_parameters() {
     let cluster = Cluster::start(1);
     let fields = "code: .\nprepare: echo $YARD_PARAM_N > n\n\
