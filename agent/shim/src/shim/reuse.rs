@@ -43,7 +43,7 @@ struct Fingerprint {
 impl SandboxSnapshot {
     /// Returns `None` if the sandbox serves only one task, or if changes could not be detected.
     pub(super) fn take(sandbox: &Sandbox) -> Option<SandboxSnapshot> {
-        if is_prepared_for_first_task(sandbox) {
+        if is_prepared_for_first_task(sandbox) || has_writable_tmpfs(sandbox) {
             return None;
         }
         let open = |path| WalkRoot::open(path)?.entry().open_directory();
@@ -164,6 +164,12 @@ fn is_prepared_for_first_task(sandbox: &Sandbox) -> bool {
     let has_shared_temp =
         launch.launcher_variables.iter().any(|variable| *variable.name == *SHARED_TEMP_VARIABLE);
     has_prepare_command_per_task || has_shared_temp
+}
+
+/// Whether the job mounts a tmpfs volume that it can write. Unlike other volumes, a tmpfs belongs
+/// to the assignment, but its files are visible only in the job's mount namespace.
+fn has_writable_tmpfs(sandbox: &Sandbox) -> bool {
+    sandbox.launch.mounts.iter().any(|mount| &*mount.kind == "tmpfs" && !mount.read_only)
 }
 
 fn mentions_task_index(program: &Program) -> bool {
