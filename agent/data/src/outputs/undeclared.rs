@@ -116,6 +116,25 @@ mod tests {
     }
 
     #[test]
+    fn hidden_files_above_the_working_directory_of_an_image_are_not_results() {
+        let shim_dir = tempfile::tempdir().unwrap();
+        let home_dir = tempfile::tempdir().unwrap();
+        std::fs::write(shim_dir.path().join(crate::outputs::COLLECTION_PLAN_FILE), "").unwrap();
+        for name in [".netrc", "model.bin"] {
+            std::fs::write(home_dir.path().join(name), "x").unwrap();
+        }
+        let baseline = Baseline::open(shim_dir.path()).unwrap();
+        let directory = std::fs::File::open(home_dir.path()).unwrap().into();
+        let home = &scanned(BaseDirectory::WritableLayer, "home/ann/work")[1];
+        let mut stored_paths = Vec::new();
+        let _ = home.for_each_new_file(directory, &baseline, &mut |path| {
+            stored_paths.push(home.stored_path(path));
+            ControlFlow::Continue(())
+        });
+        assert_eq!(stored_paths, [PathBuf::from("_up1_model.bin")]);
+    }
+
+    #[test]
     fn the_root_of_an_image_contributes_only_its_other_directories() {
         let root = &scanned(BaseDirectory::WritableLayer, "app/src")[2];
         let skipped = ["app", "usr", ".config", "results"].map(|name| root.skips(name.as_ref()));
