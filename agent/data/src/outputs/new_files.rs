@@ -60,7 +60,7 @@ impl Baseline {
 
     /// Calls `on_new_file` with each new file or symlink below an open directory, until it returns
     /// `Break`. The reported paths start with `prefix`, the directory's path relative to the root
-    /// of the uploaded code. Generated directories, and the top-level directories whose names
+    /// of the uploaded code. Generated directories, and the top-level entries whose names
     /// `is_skipped` accepts, are ignored.
     pub(super) fn for_each_new_file(
         &self,
@@ -74,10 +74,11 @@ impl Baseline {
         walk(directory, depth_max, &mut |entry, event| {
             let name = OsStr::from_bytes(entry.name.to_bytes());
             let path = prefix.join(name);
-            if event == WalkEvent::NonDirectory && self.is_new(entry, &path) {
+            if is_skipped(name) {
+                ControlFlow::Continue(())
+            } else if event == WalkEvent::NonDirectory && self.is_new(entry, &path) {
                 on_new_file(&path)
             } else if event == WalkEvent::Directory
-                && !is_skipped(name)
                 && !is_generated_directory(entry)
                 && let Ok(subdirectory) = entry.open_directory()
             {

@@ -75,10 +75,11 @@ impl ScannedDirectory {
         stored_path.into()
     }
 
-    /// Whether the top-level directory with this name is left out.
+    /// Whether the top-level entry with this name is left out.
     fn skips(&self, name: &OsStr) -> bool {
         let is_in_image = self.location.base == BaseDirectory::WritableLayer;
-        // In an image, a directory above the working directory may be a home directory.
+        // In an image, a directory above the working directory may be a home directory, with
+        // credentials in files such as `.netrc`.
         let holds_settings = self.is_above_workdir() && name.as_bytes().starts_with(b".");
         self.child_name.as_deref() == Some(name)
             || is_in_image && holds_settings
