@@ -26,10 +26,10 @@ pub(super) async fn continue_job(
 ) -> Result<String, Error> {
     let job_id = id_of(original);
     let status = original.batch.unwrap_or_default();
-    let batch = JobSpec::from_json(spec).ok().and_then(|spec| spec.batch.clone());
-    let batch = batch.ok_or_else(|| {
-        Error::new(ErrorKind::Refused, "cannot read the job's spec", "upgrade yard")
-    })?;
+    let unreadable_spec_error =
+        || Error::new(ErrorKind::Refused, "cannot read the job's spec", "upgrade yard");
+    let parsed_spec = JobSpec::from_json(spec).map_err(|_| unreadable_spec_error())?;
+    let batch = parsed_spec.batch.clone().ok_or_else(unreadable_spec_error)?;
     let refuse = |problem: &str| {
         let fix = format!("omit --failed to run the whole job again: yard retry {job_id}");
         Err(Error::new(ErrorKind::Refused, format!("job {job_id} {problem}"), fix))
@@ -47,7 +47,7 @@ pub(super) async fn continue_job(
         let code = new_code.or(original.code.as_ref());
         earlier_jobs = find_earlier_jobs(cluster, original, &batch, code).await?;
         // The cluster makes each of them a dependency. The items of dropped jobs are scored again.
-        earlier_jobs.truncate(DEPENDENCIES_MAX.saturating_sub(options.after.len()));
+        earlier_jobs.truncate(earlier_job_count_max(&parsed_spec));
     } else {
         let problem = format!(
             "cannot be continued below feature level {CONTINUATION_FEATURE_LEVEL} (yard cluster \
@@ -63,6 +63,11 @@ pub(super) async fn continue_job(
         cluster.emit_note(continuation_note(original, rescores_failed_items));
     }
     Ok(with_earlier_jobs(spec, earlier_jobs, rescores_failed_items))
+}
+
+/// How many earlier jobs fit among the dependencies of a job.
+fn earlier_job_count_max(spec: &JobSpec) -> usize {
+    DEPENDENCIES_MAX.saturating_sub(spec.after.jobs().count())
 }
 
 async fn supports_continuation(cluster: &Cluster) -> Result<bool, Error> {
@@ -154,4 +159,16 @@ fn with_earlier_jobs(spec: &str, earlier_jobs: Vec<u64>, rescores_failed_items: 
 
 fn id_of(response: &GetJobResponse) -> u64 {
     response.job.as_ref().map_or(0, |job| job.id)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_producers_of_inputs_count_against_the_limit_of_dependencies() {
+        let fields = "after: {ok: [1, 2]}\ninputs: {model: {job: 3, path: model}, a: {path: /a}}";
+        let spec = JobSpec::from_yaml(&format!("command: a\nbatch: {{items: a}}\n{fields}"));
+        assert_eq!(earlier_job_count_max(&spec.unwrap()), DEPENDENCIES_MAX - 3);
+    }
 }
