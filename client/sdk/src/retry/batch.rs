@@ -65,9 +65,15 @@ pub(super) async fn continue_job(
     Ok(with_earlier_jobs(spec, earlier_jobs, rescores_failed_items))
 }
 
-/// How many earlier jobs fit among the dependencies of a job.
+/// How many earlier jobs fit among the dependencies of a job. The cluster also adds the jobs that
+/// provide its inputs and its checkpoint.
 fn earlier_job_count_max(spec: &JobSpec) -> usize {
-    DEPENDENCIES_MAX.saturating_sub(spec.after.jobs().count())
+    let producer_count = spec.inputs.values().filter(|input| input.job.is_some()).count();
+    let has_checkpoint_source =
+        spec.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.from.is_some());
+    let other_count =
+        spec.after.jobs().count() + producer_count + usize::from(has_checkpoint_source);
+    DEPENDENCIES_MAX.saturating_sub(other_count)
 }
 
 async fn supports_continuation(cluster: &Cluster) -> Result<bool, Error> {
