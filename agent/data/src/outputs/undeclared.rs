@@ -75,10 +75,11 @@ impl ScannedDirectory {
         stored_path.into()
     }
 
-    /// Whether the top-level directory with this name is left out.
+    /// Whether the top-level entry with this name is left out.
     fn skips(&self, name: &OsStr) -> bool {
         let is_in_image = self.location.base == BaseDirectory::WritableLayer;
-        // In an image, a directory above the working directory may be a home directory.
+        // In an image, a directory above the working directory may be a home directory, with
+        // credentials in files such as `.netrc`.
         let holds_settings = self.is_above_workdir() && name.as_bytes().starts_with(b".");
         self.child_name.as_deref() == Some(name)
             || is_in_image && holds_settings
@@ -113,6 +114,25 @@ mod tests {
             let levels: Vec<_> = directories.iter().map(|directory| directory.levels_up).collect();
             assert_eq!(levels, expected_levels, "{path}");
         }
+    }
+
+    #[test]
+    fn hidden_files_above_the_working_directory_of_an_image_are_not_results() {
+        let shim_dir = tempfile::tempdir().unwrap();
+        let home_dir = tempfile::tempdir().unwrap();
+        std::fs::write(shim_dir.path().join(crate::outputs::COLLECTION_PLAN_FILE), "").unwrap();
+        for name in [".netrc", "model.bin"] {
+            std::fs::write(home_dir.path().join(name), "x").unwrap();
+        }
+        let baseline = Baseline::open(shim_dir.path()).unwrap();
+        let directory = std::fs::File::open(home_dir.path()).unwrap().into();
+        let home = &scanned(BaseDirectory::WritableLayer, "home/ann/work")[1];
+        let mut stored_paths = Vec::new();
+        let _ = home.for_each_new_file(directory, &baseline, &mut |path| {
+            stored_paths.push(home.stored_path(path));
+            ControlFlow::Continue(())
+        });
+        assert_eq!(stored_paths, [PathBuf::from("_up1_model.bin")]);
     }
 
     #[test]
