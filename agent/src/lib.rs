@@ -19,8 +19,9 @@
 //! - `kill_all` kills the jobs of a node that leaves its cluster; [`count_live_shims`] counts the
 //!   running assignments.
 //! - [`simulated`]: fake agents, for testing real coordinators under the load of a large fleet.
-//! - `session` implements the protocol between a node and the coordinators.
 //! - `staging` fetches an assignment's code, image and inputs, and saves its outputs.
+//! - `session` implements the protocol between a node and the coordinators.
+//! - `uncopied_outputs`: the queue of outputs that lack copies on the coordinators.
 //! - `checkpoints` reads and writes managed checkpoints (docs/adr/0088).
 //! - `bucket` writes and reads the chunks of archives in the cluster's bucket (docs/adr/0089).
 //! - `pool_images` preloads and checks the images of the node's pool.
@@ -68,6 +69,7 @@ mod shutdown;
 pub mod simulated;
 mod staging;
 mod subprograms;
+mod uncopied_outputs;
 mod volume_health;
 
 pub use kill_all::{KillAllError, count_live_shims, kill_all, kill_file_server};

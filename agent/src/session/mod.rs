@@ -46,9 +46,9 @@ use crate::cluster::{Cluster, link};
 use crate::file_server::FileServer;
 use crate::peers::Arbiter;
 use crate::setup::SetupTarget;
-use crate::staging::prefetch::SpareAssignmentMap;
 use crate::volume_health::VolumeMounter;
 use crate::{cloud, driver};
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
@@ -56,11 +56,15 @@ use yard_agent_base::cache;
 use yard_agent_base::node_files::NodeFiles;
 use yard_agent_base::paths::Paths;
 use yard_agent_images::ImageManager;
+use yard_agent_shim::launch::AssignmentDetails;
 use yard_agent_shim::samples::UsageSampler;
 use yard_common::id::LeaseId;
 use yard_core::agent::{AssignmentId, Fence, LeaseDeadlines};
 use yard_core::command::{Inventory, PathCheck};
 use yard_proto::v1;
+
+/// The assignments that a node would run if it took over as a spare.
+pub(crate) type SpareAssignmentMap = BTreeMap<AssignmentId, AssignmentDetails>;
 
 /// The reasons for which assignments are delayed.
 #[derive(Clone, Debug, Default, PartialEq)]

@@ -2,10 +2,11 @@
 //! the working directory. It records how long the node keeps them, and queues the outputs for
 //! copying.
 
-use super::{Stage, StageFuture, StagedAssignment, copy_queue};
+use super::{Stage, StageFuture, StagedAssignment};
 use crate::limits::{
     FINISHED_JOB_RETENTION_MS, OUTPUT_NOTE_BYTES_MAX, UNDECLARED_OUTPUT_RETENTION_MS,
 };
+use crate::uncopied_outputs::AttemptKey;
 use std::os::unix::fs::{PermissionsExt, lchown};
 use std::path::Path;
 use std::process::Stdio;
@@ -56,7 +57,7 @@ impl Stage for CollectStage {
 /// Runs the collector if there are files to collect, stores the attempt's output record, and
 /// deletes the collection plan.
 async fn collect_outputs(staged: &StagedAssignment) {
-    let Some(attempt) = copy_queue::AttemptKey::for_assignment(staged) else { return };
+    let Some(attempt) = AttemptKey::for_assignment(staged) else { return };
     let mut record = new_record(staged);
     let shim_dir = staged.shim_dir.clone();
     let collection_plan = spawn_blocking(move || {

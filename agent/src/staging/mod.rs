@@ -22,7 +22,6 @@ mod run;
 mod secrets;
 
 pub(crate) use batch::BatchServers;
-pub(crate) use copy_queue::requeue_output;
 pub(crate) use run::run;
 
 use crate::accounts::AccountCreator;

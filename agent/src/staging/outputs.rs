@@ -6,12 +6,12 @@
 //! are still missing.
 
 use super::collect::{new_record, truncate_for_record};
-use super::copy_queue::AttemptKey;
 use super::{Stage, StageContext, StageFuture, StagedAssignment};
 use crate::cluster::link;
 use crate::limits::{
     CODE_BYTES_MAX, CODE_FILES_MAX, LOG_READ_BYTES_MAX, REPLICA_COUNT, STREAM_QUEUE_LEN_MAX,
 };
+use crate::uncopied_outputs::AttemptKey;
 use rustix::fs::{Mode, OFlags};
 use std::fs::File;
 use std::os::unix::fs::FileExt;

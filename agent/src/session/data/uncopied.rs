@@ -3,7 +3,7 @@
 
 use super::{Reply, ReplySender, ServeError, run_blocking};
 use crate::session::SessionState;
-use crate::staging::requeue_output;
+use crate::uncopied_outputs::requeue_output;
 use std::sync::Arc;
 use yard_agent_base::logs::{AttemptLogs, WriterId};
 use yard_agent_base::output_record::OutputRecord;

@@ -15,6 +15,7 @@ use super::run::ensure_account;
 use super::{Stage, StageContext, StagedAssignment};
 use crate::driver::write_shim_input;
 use crate::limits::PREFETCH_TRIES_MAX;
+use crate::session::SpareAssignmentMap;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -34,9 +35,6 @@ use yard_runtime::shutdown::CancellationToken;
 /// The shortest and the longest delay before a failed prefetch is retried.
 const RETRY_DELAY_MS_MIN: u64 = 30_000;
 const RETRY_DELAY_MS_MAX: u64 = 600_000;
-
-/// The assignments that a node would run if it took over as a spare.
-pub(crate) type SpareAssignmentMap = BTreeMap<AssignmentId, AssignmentDetails>;
 
 /// Prefetches the data of the assignments in `spare_rx`, until `stop` is cancelled.
 pub(crate) async fn run(
