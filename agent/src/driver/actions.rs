@@ -41,9 +41,7 @@ impl EventLoop {
             Action::Kill(id) => self.kill_assignment(id),
             Action::Release(id) => self.release_assignment(id),
             Action::Send(report) => {
-                let send_result =
-                    self.report_tx.as_ref().map(|report_tx| report_tx.try_send(report));
-                if matches!(send_result, Some(Err(_))) {
+                if self.report_tx.as_ref().is_some_and(|sender| sender.try_send(report).is_err()) {
                     // The control stream has closed, or its queue is full. Dropping the sender
                     // closes the channel; unacknowledged reports are sent again on the next
                     // connection.
