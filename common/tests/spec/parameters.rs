@@ -176,6 +176,8 @@ fn an_ambiguous_or_mistyped_space_is_rejected_with_its_translation() {
 fn values_that_may_be_misread_get_a_warning() {
     for (fields, expected) in [
         ("amp: [true, false], pass: flags", "pass: argparse"),
+        ("depth: [None, 5]", "gets the string None"),
+        ("lr: [log 1e-5..1e-3]", "gets the string log 1e-5..1e-3"),
         ("x: [1], timeout: 60", "timeout is not a setting"),
         ("lr: ['1e-4'], pass: hydra", "as a number, a Boolean or null"),
         ("amp: ['True', 'False'], pass: hydra", "as a number, a Boolean or null"),
@@ -189,6 +191,7 @@ fn values_that_may_be_misread_get_a_warning() {
         "amp: [true, false], pass: argparse",
         "amp: ['true', 'false'], pass: flags",
         "params: {timeout: 60}",
+        "norm: ['None', none], data: [../a]",
         "version: ['10', '3.10'], lr: [1e-4], pass: hydra",
     ] {
         assert_eq!(warnings(fields), "", "{fields}");

@@ -3,7 +3,7 @@
 use crate::spec::parameter::{ParamValue, is_hydra_syntax, is_quoted_by_habit};
 use crate::spec::problem::escaped_excerpt;
 use crate::spec::search::{Distribution, Parameter, Pass, Search};
-use crate::spec::tree::Node;
+use crate::spec::tree::{Node, Style, Value};
 use crate::spec::walk::Walk;
 
 /// `node` is the field `search`.
@@ -11,14 +11,40 @@ pub(super) fn lint_values(search: &Search, node: &Node, walk: &mut Walk<'_>) {
     for param in search.params.iter() {
         let Distribution::Choice(texts) = &param.distribution else { continue };
         let mut values = texts.iter().map(|text| param.typed_value(text.as_str()));
-        let warning = values.find_map(|value| lint_value(param, &value, search.pass));
-        let Some((message, fix)) = warning else { continue };
         let values_node = node.get("params").and_then(|params| params.get(&param.name));
-        let location = &values_node.or(node.get(&param.name)).unwrap_or(node).at;
+        let values_node = values_node.or(node.get(&param.name)).unwrap_or(node);
+        let warning = values.find_map(|value| lint_value(param, &value, search.pass));
+        let Some((message, fix)) = warning.or_else(|| lint_list(values_node)) else { continue };
+        let location = &values_node.at;
         walk.within("search", |walk| {
             walk.within(&param.name, |walk| walk.warn(location, message, fix));
         });
     }
+}
+
+/// Warns about an unquoted choice that is probably not meant as a string.
+fn lint_list(list: &Node) -> Option<(String, String)> {
+    let Value::List(items) = &list.value else { return None };
+    items.iter().find_map(|item| {
+        let Value::Scalar(text, Style::Plain | Style::Bare) = &item.value else { return None };
+        let shown_text = escaped_excerpt(text);
+        let fix = if text == "None" {
+            "write null".to_string()
+        } else if is_range(text) {
+            format!("for the range, write {shown_text} without brackets")
+        } else {
+            return None;
+        };
+        let message = format!("the program gets the string {shown_text}");
+        Some((message, format!("{fix}; or quote it if you mean the string")))
+    })
+}
+
+fn is_range(text: &str) -> bool {
+    let is_number = |word: Option<&str>| word.is_some_and(|word| word.parse::<f64>().is_ok());
+    text.split_once("..").is_some_and(|(start, end)| {
+        is_number(start.split_whitespace().last()) && is_number(end.split_whitespace().next())
+    })
 }
 
 fn lint_value(param: &Parameter, value: &ParamValue, pass: Pass) -> Option<(String, String)> {
