@@ -28,6 +28,7 @@ mod coordinator_cache;
 pub mod credential;
 pub mod draft;
 pub mod error;
+mod feature_level;
 pub mod files;
 pub mod follow;
 mod former_names;

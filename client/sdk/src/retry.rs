@@ -89,7 +89,7 @@ pub async fn retry(
     let spec = match options.trials {
         Some(count) => trials::spec_with_new_trials(&spec, job_id, count)?,
         None if retried_search.is_some() => trials::spec_with_retries(&spec, job_id, &tasks),
-        None => spec,
+        None => trials::spec_without_retries(cluster, spec),
     };
     let specs: Result<Vec<String>, Error> = range_chunks
         .iter()
@@ -104,6 +104,9 @@ pub async fn retry(
         cluster.emit_note(format!(
             "this runs the code of job {job_id}; --code DIR uploads current files"
         ));
+    }
+    if let Some(bundle) = &new_bundle {
+        trials::warn_of_other_code(cluster, &spec, response.code.as_ref(), &bundle.code);
     }
     if !tasks.is_empty()
         && search.is_none()

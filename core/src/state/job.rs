@@ -238,12 +238,14 @@ impl Job {
         let failed_count = self.tasks.counts().in_state(TaskState::Failed);
         let are_results_merged =
             self.work_queue.as_ref().is_some_and(|work_queue| work_queue.is_merged);
+        // Trials that fail again leave the search as it was, so its best trial stays usable.
+        let is_retry = self.retried_trial(all_tasks.first).is_some();
         if are_results_merged {
             JobState::Succeeded
         } else if self.cancellations.iter().any(|cancellation| cancellation.tasks == all_tasks) {
             JobState::Cancelled
         } else if self.best_trial().is_some()
-            && failed_count < all_tasks.len
+            && (failed_count < all_tasks.len || is_retry)
             && !self.has_reached_failure_limit()
         {
             JobState::Succeeded

@@ -3,14 +3,12 @@
 use super::RetryOptions;
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind};
+use crate::feature_level::{self, EXPERIMENTS};
 use serde_json::Value;
 use yard_common::limits::DEPENDENCIES_MAX;
 use yard_common::spec::JobSpec;
 use yard_common::spec::batch::Batch;
 use yard_proto::v1::{self, GetJobResponse};
-
-/// The feature level that introduced `batch.from`.
-const CONTINUATION_FEATURE_LEVEL: u32 = 20;
 
 /// The `spec` of a retry of `original`, with the earlier jobs whose results it keeps. Reports to
 /// the user which results those are. `new_code` replaces the job's code.
@@ -50,7 +48,7 @@ pub(super) async fn continue_job(
         earlier_jobs.truncate(earlier_job_count_max(&parsed_spec));
     } else {
         let problem = format!(
-            "cannot be continued below feature level {CONTINUATION_FEATURE_LEVEL} (yard cluster \
+            "cannot be continued below feature level {EXPERIMENTS} (yard cluster \
              raise-level)"
         );
         if options.failed {
@@ -77,8 +75,7 @@ fn earlier_job_count_max(spec: &JobSpec) -> usize {
 }
 
 async fn supports_continuation(cluster: &Cluster) -> Result<bool, Error> {
-    let status = cluster.client.status(v1::StatusRequest { brief: true }).await?;
-    Ok(status.feature_level >= CONTINUATION_FEATURE_LEVEL)
+    Ok(feature_level::fetch(cluster).await? >= EXPERIMENTS)
 }
 
 /// The ids of `original` and of the jobs that it continues, as far as they have results, newest

@@ -69,6 +69,37 @@ pub(super) fn spec_with_retries(spec: &str, job_id: u64, trials: &[TaskRange]) -
     spec.to_string()
 }
 
+/// The spec of a plain retry. If the job has retried some trials, the whole search runs again.
+pub(super) fn spec_without_retries(cluster: &Cluster, spec: String) -> String {
+    let mut fields: Value = serde_json::from_str(&spec).unwrap_or_default();
+    let Some(search) = fields.get_mut("search").and_then(Value::as_object_mut) else { return spec };
+    if search.remove("retry_trials").is_none() {
+        return spec;
+    }
+    search.remove("extends");
+    cluster
+        .emit_note("the whole search runs again; --failed retries only its failed trials".into());
+    fields.to_string()
+}
+
+/// Warns if the search in `spec` keeps trials that have run other code than `new_code`.
+pub(super) fn warn_of_other_code(
+    cluster: &Cluster,
+    spec: &str,
+    old_code: Option<&v1::CodeRef>,
+    new_code: &v1::CodeRef,
+) {
+    let base_search = JobSpec::from_json(spec).ok().and_then(|spec| spec.search.as_ref()?.extends);
+    if let Some(job_id) = base_search
+        && old_code.is_some_and(|old_code| old_code.tree != new_code.tree)
+    {
+        cluster.warn(format!(
+            "the trials that are kept from job {job_id} have run other code; to run all trials \
+             with the same code, submit the job file again"
+        ));
+    }
+}
+
 /// The spec of a search that adds `trial_count` trials to the finished search `job_id`.
 pub(super) fn spec_with_new_trials(
     spec: &str,

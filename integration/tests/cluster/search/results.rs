@@ -45,6 +45,19 @@ fn a_retry_runs_only_the_failed_trials_and_keeps_the_other_results() {
 }
 
 #[test]
+fn a_retry_whose_trials_fail_again_keeps_the_search_usable() {
+    let cluster = Cluster::start(1);
+    let script = "printf $X >> started; [ $X = 1 ] && yard report loss=1";
+    let job = submit_search(&cluster, "x: [1, 2], max_running: 1", "", script);
+    cluster.yard(&["wait", &job]).run_ok();
+    retry_and_wait(&cluster, &[&job, "--failed"]);
+    assert_eq!(read_work_file(&cluster, "started"), "122");
+    // Without `--failed`, all trials run again.
+    retry_and_wait(&cluster, &["last"]);
+    assert_eq!(read_work_file(&cluster, "started"), "12212");
+}
+
+#[test]
 fn a_canceled_grid_is_completed_even_if_its_retry_is_canceled_too() {
     let cluster = Cluster::start(1);
     let script = "printf $X >> started; [ $X != 3 ] || [ -e go ] || sleep 600
