@@ -238,3 +238,32 @@ def test_bad_input_is_rejected_before_the_submission(monkeypatch):
     ]:
         with pytest.raises(yard.InvalidError, match=message):
             yard.score(function, items, **options)
+
+
+@pytest.mark.parametrize(
+    ("name", "content", "line"),
+    [
+        ("a.csv", b"a,b\n1,2\n,\n3,4\n", 3),
+        ("a.CSV", b'\xef\xbb\xbfa;b\r\n"1\r\n;\r\n";2\r\n ; \r\n3;4\r\n', 5),
+        ("a.tsv", 'a\tb\r5" disk\t2\r\t\r3"\t4\r'.encode("utf-16"), 3),
+        ("a.csv", b'a,b\n"1""\n,\n",2\n\n3,4\n,\n,\n', None),
+        ("a.csv", b"a\n;\n2\n", None),
+    ],
+    ids=["pandas", "excel", "utf-16", "last-rows", "one-column"],
+)
+def test_a_skipped_row_that_shifts_the_results_gives_a_warning(name, content, line, capsys):
+    Path(name).write_bytes(content)
+    assert len(read(name).values) == 2
+    printed = capsys.readouterr().err
+    assert f"first in line {line}," in printed if line else not printed
+
+
+@pytest.mark.slow
+def test_a_reordered_table_of_results_gives_a_warning(capsys):
+    def score_sorted(items):
+        return pd.DataFrame({"n": items}).sort_values("n")
+
+    score(lambda items: score_sorted(items).sort_index(), [3, 1, 2], batch=3)
+    assert "warning" not in capsys.readouterr().err
+    score(score_sorted, [3, 1, 2], batch=3)
+    assert "sort_index()" in capsys.readouterr().err

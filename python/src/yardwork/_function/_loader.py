@@ -78,10 +78,16 @@ def seed(index: int) -> None:
     _random.seed(_facts()["seeds"], index)
     generators = _facts().pop("generators", None)
     if generators and index > 0:
-        _note(
+        note(
             f"warning: each task starts with a copy of {', '.join(generators)}, so the tasks draw "
             "the same random numbers\n  fix: create the generator in the function, from the item"
         )
+
+
+def note(text: str) -> None:
+    """Logs a message, which the next result also takes to the caller."""
+    print(text, file=sys.stderr)
+    _notes.append(text)
 
 
 def has_notes() -> bool:
@@ -144,10 +150,10 @@ def _restorer() -> Restorer | None:
     from . import _pickles, _restore
 
     restorer = _restore.Restorer(_pickles.loads(_read("state")))
-    for note in restorer.notes[:_NOTES_MAX]:
-        _note(note)
+    for text in restorer.notes[:_NOTES_MAX]:
+        note(text)
     if more := restorer.notes[_NOTES_MAX:]:
-        _note(f"warning: {len(more)} more values differ on a node")
+        note(f"warning: {len(more)} more values differ on a node")
     return restorer
 
 
@@ -161,11 +167,6 @@ def _cache_lines() -> None:
 
 def _read(name: str) -> bytes:
     return _replaced[name] if name in _replaced else _bundle().read(name)
-
-
-def _note(text: str) -> None:
-    print(text, file=sys.stderr)
-    _notes.append(text)
 
 
 def _check_version(wanted: str) -> None:

@@ -140,7 +140,28 @@ def _one_per_item(values: Any, count: int, label: str) -> list[Any]:
     results = rows(values)
     if len(results) != count:
         raise ValueError(f"{label} has {len(results)} values for {count} items; {rule}")
+    if _is_reordered(values):
+        _warn_of_order()
     return results
+
+
+def _is_reordered(values: Any) -> bool:
+    """Whether a pandas object has the default index in another order, as after `sort_values`."""
+    if not is_instance(values, "pandas", "DataFrame") and not is_instance(
+        values, "pandas", "Series"
+    ):
+        return False
+    index, positions = values.index, list(range(len(values)))
+    return index.dtype == "int64" and list(index) != positions and sorted(index) == positions
+
+
+@functools.cache
+def _warn_of_order() -> None:
+    _loader.note(
+        "warning: the function returned reordered pandas rows, but results are matched to items by "
+        "position\n  fix: call .sort_index() to restore the order of the items, or "
+        ".reset_index(drop=True) if the order is right"
+    )
 
 
 def _report(error: Exception) -> str:
