@@ -397,3 +397,28 @@ def test_a_notebook_finds_jupyter_on_the_callers_path_or_in_its_environment(run)
     shell = "env -u VIRTUAL_ENV -u CONDA_PREFIX PATH=$PWD"
     assert "from tools" in run(f"{shell}/tools {notebook}", code=3)
     assert "from environment" in run(f"{shell}/tools:$PWD/environment/bin {notebook}", code=3)
+
+
+def test_singledispatch_has_the_overloads_and_the_variables_of_the_caller(script):
+    shapes = """
+        import functools
+        SCALE = 1
+        @functools.singledispatch
+        def size(x): return "unknown"
+        @size.register
+        def _(x: int): return x * SCALE
+        @size.register
+        def _(x: None): return 0
+        @size.register
+        def _(x: str): return "imported"
+    """
+    main = """
+        import shapes
+        class Box: pass
+        shapes.SCALE = 10
+        shapes.size.register(str, len)
+        shapes.size.register(Box, lambda box: shapes.size(2))
+        sizes = compare(lambda items: list(map(shapes.size, items)), [1, None, "abc", Box(), 1.5])
+        assert sizes == [10, 0, 3, 20, "unknown"]
+    """
+    assert script(main, shapes=shapes) == ""

@@ -17,7 +17,7 @@ import sys
 import threading
 from collections import deque
 from contextlib import suppress
-from types import CellType, CodeType, FunctionType
+from types import CellType, CodeType, FunctionType, MappingProxyType
 from typing import Any, Literal
 
 import cloudpickle
@@ -99,7 +99,7 @@ def parts(kind: Kind, value: Any) -> dict[Any, Any]:
         return dict(vars(value))
     if kind == "wrapper":
         setter = {"fset": value.fset} if type(value) is property and value.fset else {}
-        return {"__wrapped__": wrapped(value), **setter}
+        return {"__wrapped__": wrapped(value), **setter, **_overloads(value)}
     if kind != "function":
         return {}
     code = value.__code__
@@ -114,6 +114,17 @@ def parts(kind: Kind, value: Any) -> dict[Any, Any]:
         if "dflt" in name or not is_generated(code):
             with suppress(ValueError):
                 found["cell", name] = cell.cell_contents
+    return found
+
+
+def _overloads(wrapper: Any) -> dict[tuple[str, str], Any]:
+    """The classes and the functions that are registered with a `functools.singledispatch`."""
+    registry = vars(wrapper).get("registry") if type(wrapper) is FunctionType else None
+    found = {}
+    if type(registry) is MappingProxyType:
+        for kind, function in registry.items():
+            name = f"{kind.__module__}.{kind.__qualname__}"
+            found["class", name], found["overload", name] = kind, function
     return found
 
 
@@ -204,8 +215,7 @@ class Restorer:
             if record.kind in ("dict", "list", "object", "function"):
                 self._unfilled.append(number)
             elif record.kind == "wrapper":
-                for part in record.parts.values():
-                    self._create(part)
+                _register(result, {key: self._create(part) for key, part in record.parts.items()})
         except Exception as error:  # noqa: BLE001
             result = found
             self._note_failure(record, error)
@@ -326,6 +336,15 @@ def _is_compatible(record: Record, found: Any) -> bool:
         is_same = (code.co_name, code.co_freevars) == (sent.co_name, sent.co_freevars)
         return (is_same or is_generated(sent)) and found.__globals__.get("__name__") == module
     return True
+
+
+def _register(wrapper: Any, contents: dict[Any, Any]) -> None:
+    """Registers the `_overloads` in the contents of a wrapper."""
+    for key, function in contents.items():
+        if isinstance(key, tuple) and key[0] == "overload":
+            if function is _MISSING or contents["class", key[1]] is _MISSING:
+                raise pickle.UnpicklingError(f"its overload for {key[1]} cannot be sent")
+            wrapper.register(contents["class", key[1]], function)
 
 
 def _function(record: Record, found: FunctionType | None) -> FunctionType:
