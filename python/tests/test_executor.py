@@ -209,3 +209,17 @@ def test_a_call_on_a_lost_node_runs_on_another(run, until, kill_node):
             assert "NodeLost" in str(yard.job("executor").info()["attempts"])
         finally:
             run("yard dev --detach")
+
+
+def test_a_worker_frees_the_cached_model_of_an_earlier_function(run):
+    Path("main.py").write_text("""import functools, gc, sys, weakref, yardwork
+@functools.cache
+def load(): return set()
+def first(): sys.model = weakref.ref(load())
+def second():
+    gc.collect()
+    return sys.model() is None
+with yardwork.Executor(1) as executor:
+    executor.submit(first).result()
+    assert executor.submit(second).result()""")
+    run(f"{sys.executable} main.py")

@@ -422,3 +422,18 @@ def test_singledispatch_has_the_overloads_and_the_variables_of_the_caller(script
         assert sizes == [10, 0, 3, 20, "unknown"]
     """
     assert script(main, shapes=shapes) == ""
+
+
+def test_a_process_pool_can_run_the_functions_and_classes_of_the_script(script):
+    main = """
+        import dataclasses, multiprocessing
+        @dataclasses.dataclass
+        class Point:
+            x: int
+        def double(point): return Point(2 * point.x)
+        def double_all(count):
+            with multiprocessing.get_context("fork").Pool(1) as pool:
+                return pool.map(double, map(Point, range(count)))
+        assert compare(double_all, 2) == [Point(0), Point(2)]
+    """
+    assert script(main) == ""

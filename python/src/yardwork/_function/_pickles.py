@@ -12,6 +12,7 @@ import pickle
 import sys
 from collections.abc import Callable
 from typing import Any
+from weakref import WeakValueDictionary
 
 import cloudpickle
 from cloudpickle.cloudpickle import _DYNAMIC_CLASS_TRACKER_BY_CLASS, _DYNAMIC_CLASS_TRACKER_BY_ID
@@ -24,6 +25,8 @@ _PACKAGES = ("yardwork._function", "_yard_bundle._function")
 
 # The classes that this process has received by value.
 _received: set[type] = set()
+# Weak, since the globals of a function that is no longer in use may have a model.
+_main_definitions: WeakValueDictionary[str, Any] = WeakValueDictionary()
 _printed: set[tuple[str, str]] = set()
 
 
@@ -37,9 +40,13 @@ def loads(data: bytes, resolve: Callable[[int], object] | None = None) -> Any:
 def receive(data: bytes, resolve: Callable[[int], object] | None = None) -> Any:
     """`loads` on a node, for a pickle from the caller."""
     known = len(_DYNAMIC_CLASS_TRACKER_BY_CLASS)
-    value = loads(data, resolve)
+    unpickler = _ReceivingUnpickler(io.BytesIO(data))
+    unpickler.resolve = resolve
+    value = unpickler.load()
     if len(_DYNAMIC_CLASS_TRACKER_BY_CLASS) > known:
-        _received.update(list(_DYNAMIC_CLASS_TRACKER_BY_CLASS)[known:])
+        for kind in list(_DYNAMIC_CLASS_TRACKER_BY_CLASS)[known:]:
+            _received.add(kind)
+            _add_to_main(kind)
     return value
 
 
@@ -120,6 +127,32 @@ class _Unpickler(pickle.Unpickler):
     def persistent_load(self, number: int) -> object:
         assert self.resolve, "only a bundle with a snapshot has references"
         return self.resolve(number)
+
+
+class _ReceivingUnpickler(_Unpickler):
+    def find_class(self, module: str, name: str) -> Any:
+        found = super().find_class(module, name)
+        if not module.startswith("cloudpickle.") or name != "_function_setstate":
+            return found
+
+        def set_state(function: Any, state: object) -> None:
+            found(function, state)
+            _add_to_main(function)
+
+        return set_state
+
+
+def _add_to_main(definition: Any) -> None:
+    """Lets `pickle`, and so `multiprocessing`, find a function or class of the caller's script."""
+    if definition.__module__ == "__main__":
+        _main_definitions[definition.__qualname__] = definition
+        vars(sys.modules["__main__"])["__getattr__"] = _find_in_main
+
+
+def _find_in_main(name: str) -> Any:
+    if (definition := _main_definitions.get(name)) is None:
+        raise AttributeError(f"module '__main__' has no attribute {name!r}")
+    return definition
 
 
 class _ResultPickler(cloudpickle.Pickler):
