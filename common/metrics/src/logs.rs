@@ -69,6 +69,8 @@ impl PatternParser {
     ) -> Range<usize> {
         let commas_separate_values =
             [",(?P<", ",(?<", r"),\d", "),["].iter().any(|part| pattern.as_str().contains(part));
+        let line =
+            if matches_comma_after(pattern, line, group) { &line[..group.end()] } else { line };
         let range = self.number_finder.whole_number(line, group.range(), commas_separate_values);
         let mut groups = pattern.capture_names().flatten().filter_map(|name| captures.name(name));
         let includes_other_group = groups.any(|other| {
@@ -76,6 +78,16 @@ impl PatternParser {
         });
         if includes_other_group { group.range() } else { range }
     }
+}
+
+/// Whether a comma and a digit follow `group`, and the pattern asks for that comma. A wildcard such
+/// as `\S*` does not: it matches another character in that position equally well.
+fn matches_comma_after(pattern: &Regex, line: &str, group: Match<'_>) -> bool {
+    let (before, after) = line.split_at(group.end());
+    let Some(after_comma) = after.strip_prefix(',') else { return false };
+    let match_range = |text: &str| pattern.find(text).map(|whole_match| whole_match.range());
+    after_comma.starts_with(|character: char| character.is_ascii_digit())
+        && match_range(line) != match_range(&format!("{before}~{after_comma}"))
 }
 
 /// The text to record for a named group, and a warning. `number_range` is the range of the whole
@@ -91,6 +103,11 @@ fn read_group<'a>(
         let example = excerpt(whole_text);
         format!("{} is only a part of a number{EXAMPLE_SEPARATOR}{example}", excerpt(name))
     };
+    // A suffix as in `1.2k` may be a factor or a unit.
+    let after_suffix = line[number_range.end..].strip_prefix(['k', 'K', 'M']);
+    let has_factor = after_suffix.is_some_and(|rest| !rest.starts_with(char::is_alphanumeric));
+    let factor_warning =
+        has_factor.then(|| partial_warning(&line[number_range.start..=number_range.end]));
     let is_integer_field = STEP_KEYS.contains(&name)
         || ["total_steps", "_rank", "_time_ms", "_warning"].contains(&name);
     if is_integer_field {
@@ -100,18 +117,15 @@ fn read_group<'a>(
         // Without its step, the whole line would be lost. So `epoch 1.5` keeps the captured 1.
         let is_partial = !is_integer && number_range.len() > group.len();
         let step_text = if is_integer { text } else { group.as_str() };
-        return (Some(step_text), is_partial.then(|| partial_warning(text)));
+        let warning = factor_warning.or_else(|| is_partial.then(|| partial_warning(text)));
+        return (Some(step_text), warning);
     }
     if number::parse(text).is_none() {
         let is_null = matches!(text, "null" | "None");
         let quoted_text = if text.is_empty() { group.as_str() } else { text };
         return (None, (!is_null).then(|| not_a_number_warning(name, Some(quoted_text))));
     }
-    // A suffix as in `1.2k` may be a factor or a unit.
-    let after_suffix = line[number_range.end..].strip_prefix(['k', 'K', 'M']);
-    let has_factor = after_suffix.is_some_and(|rest| !rest.starts_with(char::is_alphanumeric));
-    let warning = has_factor.then(|| partial_warning(&line[number_range.start..=number_range.end]));
-    (Some(text), warning)
+    (Some(text), factor_warning)
 }
 
 /// Parses the logs of the Hugging Face Trainer.
@@ -290,6 +304,8 @@ mod tests {
             ("0.25,0.5", 0.25),
             ("1.5e-05", 1.5e-5),
             ("1.E+3", 1e3),
+            ("1.0D-03", 1e-3),
+            ("-0.25d+02", -25.0),
             ("-0.5", -0.5),
             ("-.5", -0.5),
             ("tensor(0.25)", 0.25),
@@ -314,6 +330,9 @@ mod tests {
             (r"epoch-(?P<step>\d+)\.\.\.(?P<a>\d+)", "epoch-3...25ms", 3, 25.0),
             (r"ckpt_(?P<step>\d+)\S* (?P<a>\S+)", "ckpt_5_100 0.5", 5, 0.5),
             (r"(?P<step>\d+)/\d+ a=(?P<a>\S+)", "3/10 a=0.5, b=1", 3, 0.5),
+            (r"(?P<step>\d+) ep (?P<a>\d+),", "1 ep 3,5", 1, 3.0),
+            (r"(?P<step>\d+) .*?(?P<a>[\d.]+), acc", "1 loss 1,234.5, acc", 1, 1234.5),
+            (r"(?P<step>\d+)\S* (?P<a>\d+)", "12,000 3", 12_000, 3.0),
         ] {
             let report = parse_line(pattern, line);
             let expected = (Some(step), vec![("a".into(), value)], vec![]);
@@ -331,6 +350,7 @@ mod tests {
             (r"loss (?P<loss>\d+)", "1.2.3", "is not a number", 0),
             (DIGITS_PATTERN, "1.2k", "only a part of a number", 1),
             (r"loss (?P<step>\d+)", "1.5", "only a part of a number", 0),
+            (r"loss (?P<step>\d+)\S*", "2k", "only a part of a number", 0),
         ] {
             let report = parse_line(pattern, &format!("loss {text}"));
             let [warning] = &report.problems[..] else { panic!("{text}: {report:?}") };

@@ -12,6 +12,8 @@ const GROUP_SEPARATORS: [char; 5] = [',', '_', '\'', '\u{a0}', '\u{202f}'];
 const TRAILING_PUNCTUATION: [char; 7] = ['.', ',', ';', ':', ')', ']', '}'];
 /// Parts of the names with which Python prints numbers, as in `tensor(0.25)` or `np.float64(0.25)`.
 const NUMBER_TYPES: [&str; 5] = ["tensor", "float", "array", "np.int", "decimal"];
+/// Matches a number with a double-precision exponent, such as `1.0D-03`, but not `1d12` or `2D-3`.
+const FORTRAN_NUMBER: &str = r"\d+(?:\.\d*[dD][-+]?\d+|D[-+]\d\d+)\b";
 const UNICODE_MINUS: char = '\u{2212}';
 
 /// Finds numbers in log lines.
@@ -30,7 +32,8 @@ impl NumberFinder {
         let compile = |pattern: &str| Regex::new(pattern).expect("the pattern is valid");
         let number = |separators: &str| {
             compile(&format!(
-                "\\d+(?:[{separators}]\\d+|[_'\u{a0}\u{202f}]\\d{{3}})*(?:\\.?[eE][-+]?\\d+)?"
+                "{FORTRAN_NUMBER}|\
+                 \\d+(?:[{separators}]\\d+|[_'\u{a0}\u{202f}]\\d{{3}})*(?:\\.?[eE][-+]?\\d+)?"
             ))
         };
         NumberFinder {
@@ -75,7 +78,7 @@ impl NumberFinder {
     }
 }
 
-/// Reads a number such as `1e-5`, `1,234.5`, `0,25`, `nan` or `tensor(0.25)`.
+/// Reads a number such as `1e-5`, `1.0D-03`, `1,234.5`, `0,25`, `nan` or `tensor(0.25)`.
 pub(crate) fn parse(text: &str) -> Option<f64> {
     let text = text.trim();
     if let Ok(number) = text.parse() {
@@ -86,6 +89,12 @@ pub(crate) fn parse(text: &str) -> Option<f64> {
         return argument.parse().ok().filter(|_| names_number_type(function));
     }
     let text = text.replace(UNICODE_MINUS, "-");
+    if (text.contains('.') && text.contains(['d', 'D']))
+        || text.contains("D-")
+        || text.contains("D+")
+    {
+        return text.replace(['d', 'D'], "e").parse().ok();
+    }
     if has_ambiguous_comma(&text) {
         return None;
     }
