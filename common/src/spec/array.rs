@@ -8,7 +8,7 @@ use super::json_schema::Schema;
 use super::parameter::{ParamValue, ValueList, write_values};
 use super::problem::Issue;
 use super::scalar::{Count, parse_integer};
-use super::search::{Distribution, Pass, read_domain};
+use super::search::{Distribution, read_domain};
 use super::text::{Ident, Text};
 use super::tree::{Node, Value};
 use super::walk::{
@@ -349,7 +349,8 @@ impl SpecValue for SweepValues {
             }
             _ => SweepValues::read_like_search(node, walk)?,
         };
-        if sweep_values.typed_values.iter().all(|value| value.is_inferable(Pass::Env)) {
+        // A retry of single tasks converts the sweep to rows, where the types must be the same.
+        if sweep_values.typed_values.iter().all(ParamValue::is_inferable_in_row) {
             sweep_values.typed_values.clear();
         }
         Some(sweep_values)

@@ -6,7 +6,6 @@
 use super::json::Json;
 use super::parameter::{ParamValue, TYPED_KEY, ValueList, write_values};
 use super::problem::Issue;
-use super::search::Pass;
 use super::text::{Ident, LocalPath, Text};
 use super::tree::{Node, Value};
 use super::walk::{JsonDetail, ReadMode, Scalar, SpecValue, UserKey, Walk, read_user_entries};
@@ -46,7 +45,7 @@ impl SpecValue for Cell {
             return Some(Cell { text: Text::read(node, walk)?, typed_value: None });
         };
         let ValueList { mut texts, mut typed_values } = ValueList::read_typed(typed_node, walk)?;
-        let typed_value = typed_values.pop().filter(|value| !value.is_inferable(Pass::Env));
+        let typed_value = typed_values.pop().filter(|value| !value.is_inferable_in_row());
         Some(Cell { text: texts.pop()?, typed_value })
     }
 
@@ -139,6 +138,20 @@ impl Row {
             (name.to_string(), typed_value.unwrap_or_else(|| ParamValue::infer(text.as_str())))
         };
         self.cells().map(to_param).collect()
+    }
+
+    /// Like [`Row::typed_params`], but untyped text such as `False` is a Boolean. `None` if the row
+    /// has no such text.
+    pub(super) fn params_with_booleans(&self) -> Option<Vec<(String, ParamValue)>> {
+        let mut params = self.typed_params();
+        let mut has_boolean = false;
+        for ((_, value), (_, cell)) in params.iter_mut().zip(self.cells()) {
+            if let (Some(boolean), None) = (value.capitalized_boolean(), cell.typed_value) {
+                *value = ParamValue::Bool(boolean);
+                has_boolean = true;
+            }
+        }
+        has_boolean.then_some(params)
     }
 
     fn cells(&self) -> impl Iterator<Item = (&Ident, Cell)> {

@@ -2,10 +2,11 @@
 //! table such as CSV.
 
 use super::json::{parse_lenient_json, skip_leading_comments};
+use super::parameter::ParamValue;
 use super::problem::{Issue, Problem, Problems, escaped_excerpt};
 use super::syntax::strip_code_fence;
 use super::table;
-use super::tree::{Key, Location, Node, Origin, Value, decode_text, issue_to_problem};
+use super::tree::{Key, Location, Node, Origin, Style, Value, decode_text, issue_to_problem};
 use crate::ErrorCode;
 use crate::limits::ARRAY_EACH_ROWS_MAX;
 use std::sync::Arc;
@@ -23,7 +24,8 @@ pub(crate) fn read_rows(bytes: &[u8], file: &str, problems: &mut Problems) -> Ro
     if let Some(text) = decode_text(bytes, &mut file_problems) {
         let text = strip_code_fence(&text);
         if is_json(file, &text) {
-            rows.read_json(&text, &mut file_problems)
+            rows.read_json(&text, &mut file_problems);
+            rows.notes.extend(rows.list.iter().find_map(string_type_note));
         } else {
             table::read(&text, &mut rows, &mut file_problems)
         }
@@ -47,6 +49,24 @@ fn is_json(file: &str, text: &str) -> bool {
     let extension = file.rsplit_once('.').map(|(_, extension)| extension);
     skip_leading_comments(text).starts_with(['{', '['])
         || matches!(extension, Some("jsonl" | "ndjson" | "json"))
+}
+
+/// A note on the first string of a JSON row that has another type in `YARD_PARAMS`. Storing the
+/// types could push a large file over the size limit of a job.
+fn string_type_note(row: &Node) -> Option<String> {
+    let Value::Map(entries) = &row.value else { return None };
+    entries.iter().find_map(|(key, node)| {
+        let Value::Scalar(text, Style::Quoted) = &node.value else { return None };
+        (!ParamValue::Text(text.clone()).is_inferable_in_row()).then(|| {
+            format!(
+                "the string \"{}\" in line {} becomes a number or a Boolean in YARD_PARAMS; read \
+                 YARD_PARAM_{} for its text",
+                escaped_excerpt(text),
+                node.at.line,
+                escaped_excerpt(&key.text).replace('.', "_").to_ascii_uppercase()
+            )
+        })
+    })
 }
 
 /// A syntax error at a position in the parameter file; line 0 means the whole file. [`read_rows`]

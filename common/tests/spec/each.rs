@@ -2,6 +2,7 @@
 
 use yard_common::ErrorCode;
 use yard_common::limits::{ARRAY_EACH_ROWS_MAX, SPEC_BYTES_MAX};
+use yard_common::spec::parameter::params_variable_value;
 use yard_common::spec::{Draft, Features, JobSpec, Problem};
 
 fn draft_with_rows(array_flag: Option<&str>, file_name: &str, bytes: &[u8]) -> Draft {
@@ -26,6 +27,24 @@ fn parameter_file_problems(file_name: &str, bytes: &[u8]) -> Vec<Problem> {
 /// Formats each problem as `LOCATION FIELD`. The space remains even if the problem names no field.
 fn locations_and_fields(problems: &[Problem]) -> Vec<String> {
     problems.iter().map(|problem| format!("{} {}", problem.at, problem.field)).collect()
+}
+
+#[test]
+fn capitalized_booleans_are_typed_but_keep_their_text() {
+    let spec = spec_with_rows("p.csv", "a,b,c\nFalse,TRUE,1\nx,true,2\n");
+    let json = params_variable_value(&spec.row_with_booleans(0).unwrap());
+    assert_eq!(json.unwrap(), r#"{"a":false,"b":true,"c":1}"#);
+    assert_eq!(spec.parameters(0)[0].1, "False");
+    assert_eq!(spec.row_with_booleans(1), None);
+    assert!(!spec.needs_parameter_types());
+}
+
+#[test]
+fn a_json_string_that_changes_its_type_causes_a_note() {
+    let notes = |text: &str| draft_with_rows(None, "p.json", text.as_bytes()).notes().concat();
+    let note = notes(r#"[{"s":"10","t":"true"}]"#);
+    assert!(note.contains("\"10\" in line 1") && note.contains("YARD_PARAM_S"), "{note}");
+    assert_eq!(notes(r#"[{"s":10,"t":true,"u":"007"}]"#), "");
 }
 
 #[test]

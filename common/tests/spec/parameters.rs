@@ -47,6 +47,14 @@ fn values_keep_their_types_in_searches_and_sweeps() {
 }
 
 #[test]
+fn a_quoted_boolean_of_a_sweep_stays_a_string_in_rows() {
+    let sweep = parse("command: a\nsweep: {x: ['False']}");
+    let rows = parse(&format!("command: a\narray: {{each: {}}}", sweep.parameter_rows_json()));
+    assert_eq!(rows.row_with_booleans(0), None);
+    assert!(sweep.without_parameter_types().is_some());
+}
+
+#[test]
 fn a_stored_list_of_strings_stays_untyped_text() {
     let stored_job = |values: &str| {
         let search =

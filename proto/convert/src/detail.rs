@@ -409,8 +409,11 @@ fn detail_parameters(
     user_index: u32,
     has_parameter_types: bool,
 ) -> Vec<TaskParameter> {
-    let typed_parameters =
-        if has_parameter_types { spec.typed_parameters(user_index) } else { Vec::new() };
+    let typed_parameters = match spec.row_with_booleans(user_index) {
+        Some(parameters) => parameters,
+        None if has_parameter_types => spec.typed_parameters(user_index),
+        None => Vec::new(),
+    };
     let mut json_values = typed_parameters.iter().map(|(_, value)| value.to_json());
     let api_parameters = crate::task_parameters(job, spec, user_index).into_iter();
     api_parameters

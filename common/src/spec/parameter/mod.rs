@@ -107,6 +107,21 @@ impl ParamValue {
             && (pass != Pass::Hydra || hydra::override_value(self) == text)
     }
 
+    /// The Boolean that a string spells as Python or a spreadsheet does, such as `False`.
+    pub(super) fn capitalized_boolean(&self) -> Option<bool> {
+        let ParamValue::Text(text) = self else { return None };
+        match text.as_str() {
+            "True" | "TRUE" => Some(true),
+            "False" | "FALSE" => Some(false),
+            _ => None,
+        }
+    }
+
+    /// Like [`ParamValue::is_inferable`], for a row of `array.each`, where `False` is a Boolean.
+    pub(super) fn is_inferable_in_row(&self) -> bool {
+        self.is_inferable(Pass::Env) && self.capitalized_boolean().is_none()
+    }
+
     /// The value of a node of the syntax tree, typed as in YAML 1.2.
     fn from_node(node: &Node) -> ParamValue {
         // A list is stored as JSON, so its numbers must already have their JSON spelling.
@@ -143,10 +158,20 @@ impl JobSpec {
         row.map(|row| row.typed_params()).unwrap_or_default()
     }
 
+    /// The values for `YARD_PARAMS` of a task whose row has a Boolean such as `False`, which agents
+    /// do not infer from its text. `None` for any other task.
+    #[must_use]
+    pub fn row_with_booleans(&self, index: TaskIndex) -> Option<Vec<(String, ParamValue)>> {
+        self.array.as_ref()?.each.as_ref()?.row(index)?.params_with_booleans()
+    }
+
     /// The parameters of every task as JSON for `array.each`, which keeps their types.
     #[must_use]
     pub fn parameter_rows_json(&self) -> String {
-        let to_cell = |(name, value): (String, ParamValue)| match value.is_inferable(Pass::Env) {
+        // A job without stored types may be on a cluster that would refuse them.
+        let has_types = self.needs_parameter_types();
+        let is_plain_text = |value: &ParamValue| !has_types || value.is_inferable_in_row();
+        let to_cell = |(name, value): (String, ParamValue)| match is_plain_text(&value) {
             true => (name, Json::Text(value.to_text())),
             false => (name, write_values(&[], &[value], JsonDetail::NonDefaultFields)),
         };
