@@ -11,8 +11,8 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::batch::Batch;
 use yard_common::spec::placeholder::INPUT_PREFIX;
 
-/// Reads the job's manifest if it is in the upload, and else checks its extension. Returns a
-/// warning about its items.
+/// Reads the job's manifest if it is in the upload, and else checks its extension. Returns
+/// warnings about its items.
 ///
 /// # Errors
 /// If workers could not read the manifest.
@@ -20,9 +20,9 @@ pub(crate) fn check(
     spec: &JobSpec,
     code_root: Option<&Path>,
     generated_files: &GeneratedFiles,
-) -> Result<Option<String>, Error> {
+) -> Result<Vec<String>, Error> {
     let Some(batch) = spec.batch.as_ref().filter(|batch| batch.may_have_manifest()) else {
-        return Ok(None);
+        return Ok(Vec::new());
     };
     let items = batch.items.as_str();
     let uploaded_path = path_in_upload(spec, batch).filter(|_| spec.code.is_some());
@@ -35,32 +35,34 @@ pub(crate) fn check(
     let outcome = match (generated_file, local_file) {
         (Some(bytes), _) => read_all(name, &bytes[..]),
         (None, Some(Ok(file))) => read_all(name, file),
-        _ if visible_path.is_dir() => Ok(None),
+        _ if visible_path.is_dir() => Ok(Vec::new()),
         // Spark gives this extension to directories.
-        _ if !visible_path.exists() && name.ends_with(".parquet") => Ok(Some(format!(
+        _ if !visible_path.exists() && name.ends_with(".parquet") => Ok(vec![format!(
             "{items} must be a directory, whose files are the items; end the path with /, or \
              pass a Parquet file to yard.score in Python"
-        ))),
+        )]),
         _ => {
-            return ManifestFormat::of(name).map(|_| None).map_err(|error| {
+            return ManifestFormat::of(name).map(|_| Vec::new()).map_err(|error| {
                 let fix = format!("{}; for a directory, end the path with /", error.fix);
                 Error::invalid(format!("batch.items, {items}: {}", error.problem), fix)
             });
         }
     };
     match outcome {
-        Ok(warning) => Ok(warning.map(|warning| format!("batch.items: {warning}"))),
+        Ok(warnings) => {
+            Ok(warnings.iter().map(|warning| format!("batch.items: {warning}")).collect())
+        }
         Err(ManifestError { problem, fix }) => {
             Err(Error::invalid(format!("batch.items, {items}: {problem}"), fix))
         }
     }
 }
 
-/// Reads all items, and returns the warning about them.
-fn read_all(name: &str, source: impl Read) -> Result<Option<String>, ManifestError> {
+/// Reads all items, and returns the warnings about them.
+fn read_all(name: &str, source: impl Read) -> Result<Vec<String>, ManifestError> {
     let mut reader = ManifestReader::new(name, source)?;
     while reader.next_item()?.is_some() {}
-    Ok(reader.warning())
+    Ok(reader.warnings())
 }
 
 /// The path of `batch.items` relative to the root of the code; `None` if it is not below that.

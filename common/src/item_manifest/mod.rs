@@ -100,9 +100,10 @@ pub struct ManifestReader<R> {
 }
 
 enum Parser {
-    /// `has_only_objects` is `None` before the first item.
     Text {
+        /// `None` before the first item.
         has_only_objects: Option<bool>,
+        looks_like_table: bool,
     },
     JsonLines,
     /// The stream is inside of the array.
@@ -120,7 +121,12 @@ impl<R: Read> ManifestReader<R> {
         let format = ManifestFormat::of(path)?;
         let mut stream = TextStream::new(source, format)?;
         let parser = match format {
-            ManifestFormat::Text => Parser::Text { has_only_objects: None },
+            ManifestFormat::Text => {
+                // Excel's "Unicode Text". In UTF-8, lines with tabs are often meant as strings.
+                let first_line = stream.lookahead().trim_start().lines().next().unwrap_or_default();
+                let looks_like_table = stream.is_utf16() && first_line.trim_end().contains('\t');
+                Parser::Text { has_only_objects: None, looks_like_table }
+            }
             ManifestFormat::JsonLines => Parser::JsonLines,
             ManifestFormat::Json => start_json(&mut stream)?,
             ManifestFormat::Csv => Parser::Table(Table::read_header(&mut stream, None)?),
@@ -136,7 +142,7 @@ impl<R: Read> ManifestReader<R> {
     pub fn next_item(&mut self) -> Result<Option<String>, ManifestError> {
         let stream = &mut self.stream;
         match &mut self.parser {
-            Parser::Text { has_only_objects } => {
+            Parser::Text { has_only_objects, .. } => {
                 let Some((_, line)) = stream.next_non_blank_line()? else { return Ok(None) };
                 *has_only_objects = Some(*has_only_objects != Some(false) && is_object(&line));
                 Ok(Some(json::quote(&line)))
@@ -161,17 +167,24 @@ impl<R: Read> ManifestReader<R> {
         }
     }
 
-    /// After the last item: a warning if the items are probably not those that the user meant.
+    /// After the last item: warnings if the items are probably not those that the user meant.
     #[must_use]
-    pub fn warning(&self) -> Option<String> {
+    pub fn warnings(&self) -> Vec<String> {
         match &self.parser {
-            Parser::Text { has_only_objects: Some(true) } => Some(
+            Parser::Text { has_only_objects: Some(true), .. } => vec![
                 "every line looks like a JSON object, but is passed as a string; to pass objects, \
                  give the file the extension .jsonl"
                     .into(),
-            ),
-            Parser::Table(table) => table.warning.clone(),
-            Parser::Text { .. } | Parser::JsonLines | Parser::JsonArray | Parser::Finished => None,
+            ],
+            Parser::Text { looks_like_table: true, .. } => vec![
+                "the file looks like a table with tabs, but each line is passed as a string; to \
+                 pass rows, rename the file to .tsv"
+                    .into(),
+            ],
+            Parser::Table(table) => table.warnings.values().cloned().collect(),
+            Parser::Text { .. } | Parser::JsonLines | Parser::JsonArray | Parser::Finished => {
+                Vec::new()
+            }
         }
     }
 }

@@ -2,8 +2,8 @@
 
 use super::text_stream::TextStream;
 use super::{ITEM_BYTES_MAX, ManifestError, excerpt, json, lowercase_extension};
-use crate::csv::{Field, Record, Records};
-use std::collections::BTreeSet;
+use crate::csv::{Field, Records, SEPARATORS};
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 
 const QUOTING_FIX: &str = "put a value with a separator or a line break in double quotes, and \
@@ -13,6 +13,14 @@ const HEADER_FIX: &str = "add a first line with the names of the columns; if thi
 /// A column name with more words is probably a sentence of the first row.
 const NAME_WORDS_MAX: usize = 5;
 
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum WarningKind {
+    MissingHeader,
+    RepeatedHeader,
+    DifferentHeader,
+    RowsInQuotes,
+}
+
 pub(super) struct Table {
     separator: char,
     header_line: u32,
@@ -20,8 +28,19 @@ pub(super) struct Table {
     keys: Vec<Option<String>>,
     /// The header, until it has been compared with the first row.
     unchecked_header: Option<Vec<Field>>,
-    /// Set if the header may be a row of values.
-    pub(super) warning: Option<String>,
+    /// The names in the header, without the blank ones.
+    names: Vec<String>,
+    /// The first warning of each kind.
+    pub(super) warnings: BTreeMap<WarningKind, String>,
+}
+
+/// A record that is not blank.
+#[derive(Default)]
+struct Row {
+    line: u32,
+    fields: Vec<Field>,
+    /// Whether a byte-order mark precedes the row, as it does each part of concatenated files.
+    starts_file: bool,
 }
 
 impl Table {
@@ -31,15 +50,19 @@ impl Table {
         known_separator: Option<char>,
     ) -> Result<Table, ManifestError> {
         let mut records = records_of(stream, known_separator.unwrap_or(','));
+        if is_powershell_type_line(records.rest_of_line()) {
+            records.skip_line();
+        }
         if !records.read_separator_line() && known_separator.is_none() {
             let fix = "put names with these characters in double quotes, or declare the separator \
                        in a first line such as sep=;";
             let detection = records.detect_separator();
-            detection.map_err(|problem| ManifestError::at_line(stream.line, &problem, fix))?;
+            detection.map_err(|problem| ManifestError::at_line(records.line, &problem, fix))?;
         }
         let separator = records.separator;
         stream.advance(stream.lookahead().len() - records.remaining.len())?;
-        let (header_line, header) = next_record(stream, separator)?.unwrap_or_default();
+        let Row { line: header_line, fields: header, .. } =
+            next_record(stream, separator)?.unwrap_or_default();
         let names = || header.iter().map(|field| field.text.trim());
         let mut seen_names = BTreeSet::new();
         if let Some(name) = names().find(|name| !name.is_empty() && !seen_names.insert(*name)) {
@@ -47,7 +70,10 @@ impl Table {
             return Err(ManifestError::at_line(header_line, &problem, "rename one"));
         }
         let keys = names().map(|name| (!name.is_empty()).then(|| json::quote(name))).collect();
-        Ok(Table { separator, header_line, keys, unchecked_header: Some(header), warning: None })
+        let names = non_blank_texts(&header).map(String::from).collect();
+        let unchecked_header = Some(header);
+        let warnings = BTreeMap::new();
+        Ok(Table { separator, header_line, keys, unchecked_header, names, warnings })
     }
 
     /// The next row as JSON; `None` at the end of the file.
@@ -55,8 +81,15 @@ impl Table {
         &mut self,
         stream: &mut TextStream<impl Read>,
     ) -> Result<Option<String>, ManifestError> {
-        let Some((line, fields)) = next_record(stream, self.separator)? else { return Ok(None) };
-        self.check_row(line, &fields)?;
+        let row = loop {
+            let Some(row) = next_record(stream, self.separator)? else { return Ok(None) };
+            if !(row.starts_file && self.equals_header(&row.fields)) {
+                break row;
+            }
+        };
+        self.check_row(row.line, &row.fields)?;
+        self.warn_about_row(&row);
+        let fields = row.fields;
         if let Some(header) = self.unchecked_header.take() {
             self.check_header(&header, &fields)?;
         }
@@ -64,6 +97,49 @@ impl Table {
             Some(format!("{}:{}", key.as_ref()?, json::quote(&field.text)))
         });
         Ok(Some(format!("{{{}}}", members.collect::<Vec<_>>().join(","))))
+    }
+
+    fn equals_header(&self, fields: &[Field]) -> bool {
+        non_blank_texts(fields).eq(self.names.iter().map(String::as_str))
+    }
+
+    /// Warns about a row that is valid, but is probably not one item.
+    fn warn_about_row(&mut self, row: &Row) {
+        let line = row.line;
+        if self.equals_header(&row.fields) {
+            self.warnings.entry(WarningKind::RepeatedHeader).or_insert_with(|| {
+                format!("line {line} equals the header, but is an item; remove repeated headers")
+            });
+        } else if row.starts_file {
+            self.warnings.entry(WarningKind::DifferentHeader).or_insert_with(|| {
+                format!(
+                    "line {line} starts another file, but differs from the header, and is an \
+                     item; give concatenated files the same columns in the same order"
+                )
+            });
+        }
+        if self.looks_like_several_rows(&row.fields) {
+            self.warnings.entry(WarningKind::RowsInQuotes).or_insert_with(|| {
+                format!(
+                    "line {line}: a quoted value spans lines that look like rows, so they are one \
+                     item; if the quote is part of the text, double it and put the value in double \
+                     quotes"
+                )
+            });
+        }
+    }
+
+    /// Whether a record has several lines, each with as many separators as the header. With one
+    /// column, that would apply to every value with a line break.
+    fn looks_like_several_rows(&self, fields: &[Field]) -> bool {
+        if self.keys.len() < 2 || !fields.iter().any(|field| field.text.contains('\n')) {
+            return false;
+        }
+        let texts: Vec<&str> = fields.iter().map(|field| field.text.as_str()).collect();
+        let record = texts.join(&self.separator.to_string());
+        let lines = || record.lines().filter(|line| !line.is_empty());
+        lines().count() > 1
+            && lines().all(|line| line.split(self.separator).count() == self.keys.len())
     }
 
     /// Checks that a row has a value for each name, and a name for each value. Spreadsheets pad
@@ -99,7 +175,7 @@ impl Table {
                 return Err(ManifestError::at_line(self.header_line, &problem, HEADER_FIX));
             }
             if is_value || name.split_whitespace().count() > NAME_WORDS_MAX {
-                self.warning.get_or_insert_with(|| {
+                self.warnings.entry(WarningKind::MissingHeader).or_insert_with(|| {
                     format!(
                         "line {} is read as the header, and is not scored; if it is a row, add \
                          the names of the columns above it: {}",
@@ -111,6 +187,17 @@ impl Table {
         }
         Ok(())
     }
+}
+
+/// Whether a line is like `#TYPE System.IO.FileInfo`, which `Export-Csv` writes above the header.
+fn is_powershell_type_line(line: &str) -> bool {
+    // The arguments of a generic type follow a backtick, and contain commas.
+    let type_name = line.strip_prefix("#TYPE ").and_then(|rest| rest.split('`').next());
+    type_name.is_some_and(|name| !name.contains(SEPARATORS))
+}
+
+fn non_blank_texts(fields: &[Field]) -> impl Iterator<Item = &str> {
+    fields.iter().map(|field| field.text.trim()).filter(|text| !text.is_empty())
 }
 
 /// Whether a column's name is a number, a URL or the path of a file.
@@ -130,9 +217,12 @@ fn records_of(stream: &TextStream<impl Read>, separator: char) -> Records<'_> {
 fn next_record(
     stream: &mut TextStream<impl Read>,
     separator: char,
-) -> Result<Option<Record>, ManifestError> {
+) -> Result<Option<Row>, ManifestError> {
+    let mut starts_file = false;
     while !stream.lookahead().is_empty() {
         let mut records = records_of(stream, separator);
+        starts_file |= records.remaining.starts_with('\u{feff}');
+        records.remaining = records.remaining.trim_start_matches('\u{feff}');
         let (line, fields) = records
             .parse_record()
             .map_err(|problem| ManifestError::at_line(records.line, problem, QUOTING_FIX))?;
@@ -142,7 +232,7 @@ fn next_record(
         }
         stream.advance(len)?;
         if !fields.iter().all(Field::is_blank) {
-            return Ok(Some((line, fields)));
+            return Ok(Some(Row { line, fields, starts_file }));
         }
     }
     Ok(None)

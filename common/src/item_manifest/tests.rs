@@ -3,11 +3,11 @@
 use super::text_stream::CHUNK_BYTES;
 use super::*;
 
-/// The items, and the warning.
-fn read(path: &str, bytes: &[u8]) -> Result<(Vec<String>, Option<String>), ManifestError> {
+/// The items, and the warnings.
+fn read(path: &str, bytes: &[u8]) -> Result<(Vec<String>, Vec<String>), ManifestError> {
     let mut reader = ManifestReader::new(path, bytes)?;
     let items = std::iter::from_fn(|| reader.next_item().transpose()).collect::<Result<_, _>>()?;
-    Ok((items, reader.warning()))
+    Ok((items, reader.warnings()))
 }
 
 fn encode_utf16(text: &str, to_bytes: fn(u16) -> [u8; 2]) -> Vec<u8> {
@@ -26,6 +26,9 @@ fn every_format_encoding_and_line_break_gives_the_same_items() {
         ("a.csv", "sep=|\nid|text\n007| größe, 😀\n|\"a\n\"\"b\"\"\"".into(), rows),
         ("a.tsv", "id\ttext\n007\t größe, 😀\n\t\"a\n\"\"b\"\"\"\n".into(), rows),
         ("a.tsv", "a, b\n5\" disk\n\"\"\n".into(), [r#"{"a, b":"5\" disk"}"#, r#"{"a, b":""}"#]),
+        ("a.csv", "#TYPE A.B\nid,text\n007,\" größe, 😀\"\n,\"a\n\"\"b\"\"\"".into(), rows),
+        ("a.csv", "a\n1\n\u{feff}\"a\"\n2\n".into(), [r#"{"a":"1"}"#, r#"{"a":"2"}"#]),
+        ("a.txt", "中文\nਪਰ".into(), [r#""中文""#, r#""ਪਰ""#]),
         ("a.jl", lines.clone(), rows),
         ("a.JsonLines", lines.clone(), rows),
         ("a.json", format!("\n{lines}\n"), rows),
@@ -42,7 +45,7 @@ fn every_format_encoding_and_line_break_gives_the_same_items() {
                 encode_utf16(&text, u16::to_be_bytes),
             ] {
                 let expected_items = expected.map(String::from).into();
-                assert_eq!(read(path, &bytes), Ok((expected_items, None)), "{path}: {text:?}");
+                assert_eq!(read(path, &bytes), Ok((expected_items, vec![])), "{path}: {text:?}");
             }
         }
     }
@@ -62,6 +65,8 @@ fn an_error_names_the_line_and_the_fix() {
         ("a.csv", b"a\rb\rgr\xf6\xdfe", "line 3: the file is not UTF-8", "windows-1252"),
         ("a.csv", b"<!DOCTYPE html>\n<p>", "web page", "download"),
         ("a.txt", b"ab\nc\0", "line 2: the file is not text", "UTF-8"),
+        ("a.txt", b"\xff\xfea\0\n\0bc\r\nde", "line 2: the file starts as UTF-16", "one encoding"),
+        ("a.txt", b"\xff\xfea\0\n\0bc\nde\n", "line 2: the file starts as UTF-16", "one encoding"),
         ("a.txt", b"PAR1\x15\x04\0", "Parquet", "yard.score"),
         ("a.jsonl", b"\x1f\x8b\x08", "gzip", "gunzip"),
         ("a.Parquet", b"", "cannot be a .parquet file", "yard.score"),
@@ -79,11 +84,19 @@ fn an_error_names_the_line_and_the_fix() {
 
 #[test]
 fn probable_mistakes_get_a_warning() {
-    let warning = |path, text: &str| read(path, text.as_bytes()).unwrap().1.unwrap_or_default();
+    let warning = |path, text: &str| read(path, text.as_bytes()).unwrap().1.concat();
     assert!(warning("a.txt", "{\"a\": 1}\n{}").contains(".jsonl"));
     assert_eq!(warning("a.txt", "{\"a\": 1}\n{b}\n{}"), "");
     assert!(warning("a.csv", "good,1\nbad,0").contains("line 1 is read as the header"));
     assert!(warning("a.csv", "This is the best film so far\nBad").contains("not scored"));
+    let stray_quotes = "id\ttext\n1\t\"Great movie\n2\tok\n3\tsize 5\"\n4\tz\n";
+    assert!(warning("a.tsv", stray_quotes).contains("line 2: a quoted value spans lines"));
+    assert!(warning("a.csv", "a,b\n1,2\na,b\n3,4").contains("line 3 equals the header"));
+    assert!(warning("a.csv", "a,b\n1,2\n\u{feff}b,a\n3,4").contains("line 3 starts another file"));
+    let table = "id\ttext\r\n1\ta\r\n";
+    let (_, warnings) = read("a.txt", &encode_utf16(table, u16::to_le_bytes)).unwrap();
+    assert!(warnings.concat().contains("rename the file to .tsv"));
+    assert_eq!(warning("a.txt", table), "");
 }
 
 #[test]

@@ -58,6 +58,10 @@ impl<R: Read> TextStream<R> {
         &self.text[self.consumed_len..]
     }
 
+    pub(super) fn is_utf16(&self) -> bool {
+        self.encoding != Encoding::Utf8
+    }
+
     /// Consumes `len` bytes of the lookahead.
     pub(super) fn advance(&mut self, len: usize) -> Result<(), ManifestError> {
         self.line = self.line.saturating_add(count_line_breaks(&self.lookahead()[..len]));
@@ -138,10 +142,35 @@ impl<R: Read> TextStream<R> {
             let problem = "the file is not text: it has a zero byte";
             return Err(error_after(count_line_breaks(&text[..index]), problem));
         }
+        if self.encoding == Encoding::Utf16LittleEndian
+            && let Some(index) = find_appended_utf8(&text, self.is_source_exhausted)
+        {
+            let line = first_line.saturating_add(count_line_breaks(&text[..index]));
+            let problem = "the file starts as UTF-16, but continues as UTF-8";
+            let fix = "write all parts of the file in one encoding; in PowerShell: -Encoding utf8";
+            return Err(ManifestError::at_line(line, problem, fix));
+        }
         self.follows_carriage_return = chunk.ends_with('\r');
         self.text.push_str(&text);
         Ok(())
     }
+}
+
+/// A position in lines of UTF-8 that were decoded as part of a little-endian UTF-16 text.
+fn find_appended_utf8(text: &str, is_end_of_file: bool) -> Option<usize> {
+    // The bytes of CRLF, as one code unit, are not an assigned character.
+    let line_break_index = text.find('\u{a0d}');
+    if line_break_index.is_some() || !is_end_of_file {
+        return line_break_index;
+    }
+    // UTF-8 text has no zero byte, so it never decodes to one of the first 256 characters.
+    let start = text.trim_end_matches(|character: char| character > '\u{ff}').len();
+    let bytes: Vec<u8> = text[start..].encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let lines = std::str::from_utf8(&bytes).ok().filter(|lines| lines.ends_with('\n'))?;
+    // In Gurmukhi and Gujarati, every second byte is that of LF. So require longer lines.
+    let is_text = lines.lines().any(|line| line.len() > 1)
+        && !lines.contains(|character: char| character.is_control() && !character.is_whitespace());
+    is_text.then_some(start)
 }
 
 fn count_line_breaks(text: &str) -> u32 {

@@ -25,7 +25,8 @@ pub(crate) fn items(path: &Path) -> Result<u8, Failure> {
     {
         write_result = writeln!(stdout, "{item}");
     }
-    print_warnings(&reader.warning().map(|warning| format!("{name}: {warning}")));
+    let with_name = |warning: &String| format!("{name}: {warning}");
+    print_warnings(&reader.warnings().iter().map(with_name).collect::<Vec<_>>());
     match write_result.and_then(|()| stdout.flush()) {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
             Err(Failure::local(&error, "is the disk full?"))

@@ -73,7 +73,7 @@ fn read_manifest(path: &Path, on_item: &mut ItemSink<'_>) -> io::Result<()> {
     while let Some(item) = reader.next_item().map_err(describe)? {
         on_item(&item)?;
     }
-    if let Some(warning) = reader.warning() {
+    for warning in reader.warnings() {
         report_warning(&format!("batch.items: {warning}"));
     }
     Ok(())
