@@ -19,6 +19,7 @@ pub(super) enum WarningKind {
     RepeatedHeader,
     DifferentHeader,
     RowsInQuotes,
+    EmptyRow,
 }
 
 pub(super) struct Table {
@@ -41,6 +42,8 @@ struct Row {
     fields: Vec<Field>,
     /// Whether a byte-order mark precedes the row, as it does each part of concatenated files.
     starts_file: bool,
+    /// The line of the first row with only separators that was skipped directly before this one.
+    empty_row_line: Option<u32>,
 }
 
 impl Table {
@@ -115,6 +118,15 @@ impl Table {
                 format!(
                     "line {line} starts another file, but differs from the header, and is an \
                      item; give concatenated files the same columns in the same order"
+                )
+            });
+        }
+        if let Some(empty_line) = row.empty_row_line {
+            self.warnings.entry(WarningKind::EmptyRow).or_insert_with(|| {
+                format!(
+                    "rows without any value are skipped, first in line {empty_line}, so the \
+                     results do not line up with the file's rows; remove those rows, or fill in \
+                     a value"
                 )
             });
         }
@@ -219,6 +231,7 @@ fn next_record(
     separator: char,
 ) -> Result<Option<Row>, ManifestError> {
     let mut starts_file = false;
+    let mut empty_row_line = None;
     while !stream.lookahead().is_empty() {
         let mut records = records_of(stream, separator);
         starts_file |= records.remaining.starts_with('\u{feff}');
@@ -232,7 +245,10 @@ fn next_record(
         }
         stream.advance(len)?;
         if !fields.iter().all(Field::is_blank) {
-            return Ok(Some(Row { line, fields, starts_file }));
+            return Ok(Some(Row { line, fields, starts_file, empty_row_line }));
+        }
+        if fields.len() > 1 {
+            empty_row_line.get_or_insert(line);
         }
     }
     Ok(None)

@@ -93,6 +93,7 @@ fn probable_mistakes_get_a_warning() {
     assert!(warning("a.tsv", stray_quotes).contains("line 2: a quoted value spans lines"));
     assert!(warning("a.csv", "a,b\n1,2\na,b\n3,4").contains("line 3 equals the header"));
     assert!(warning("a.csv", "a,b\n1,2\n\u{feff}b,a\n3,4").contains("line 3 starts another file"));
+    assert!(warning("a.csv", "a,b\n1,2\n,\n3,4").contains("skipped, first in line 3"));
     let table = "id\ttext\r\n1\ta\r\n";
     let (_, warnings) = read("a.txt", &encode_utf16(table, u16::to_le_bytes)).unwrap();
     assert!(warnings.concat().contains("rename the file to .tsv"));

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import codecs
 import glob
 import importlib
 import importlib.util
 import json
 import os
-import re
 import sys
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,9 +20,6 @@ from ._values import detach_tensors
 from ._worker import select
 
 _PARQUET_SUFFIXES = (".parquet", ".pq", ".parq")
-_TABLE_SUFFIXES = (".csv", ".tsv", ".tab")
-_QUOTED_VALUE = re.compile(r'(?<![^,;\t\n])"[^"]*(?:""[^"]*)*"')
-_EMPTY_ROW = re.compile(r"^ *[,;\t][,;\t ]*$", re.MULTILINE)
 _REMOTE_FIX = "if the nodes have this path, as on a volume, pass upload=False"
 
 
@@ -75,29 +70,7 @@ def _read_path(program: Program, path: str, column: Any) -> Items:
 
 
 def _read_manifest(program: Program, path: str) -> list[Any]:
-    values = [json.loads(line) for line in program.lines("items", "--", path)]
-    is_table = Path(path).suffix.lower() in _TABLE_SUFFIXES and os.path.isfile(path)
-    if is_table and values and len(values[0]) > 1 and (line := _first_empty_row(path)):
-        print(
-            f"warning: {path}: rows without any value are skipped, first in line {line}, so the "
-            "results do not line up with the file's rows\n"
-            "  fix: to keep these rows, pass a DataFrame, as from pandas.read_csv",
-            file=sys.stderr,
-        )
-    return values
-
-
-def _first_empty_row(path: str) -> int | None:
-    """The line of the first row that has only separators, if a row with values follows it.
-
-    pandas writes such a row for missing values and reads it back, but `yard items` skips it.
-    """
-    with open(path, "rb") as file:
-        is_utf16 = file.read(2) in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)
-    text = Path(path).read_text("utf-16" if is_utf16 else "utf-8-sig", errors="replace")
-    text = _QUOTED_VALUE.sub(lambda value: "value" + "\n" * value[0].count("\n") + "value", text)
-    row = _EMPTY_ROW.search(text.rstrip(",;\t \n"))
-    return text.count("\n", 0, row.start()) + 1 if row else None
+    return [json.loads(line) for line in program.lines("items", "--", path)]
 
 
 def _read_parquet(path: str, column: Any) -> Items:
