@@ -76,9 +76,11 @@ def test_failed_items_are_marked_and_a_retry_scores_only_those(tmp_path, capsys)
     assert isinstance(scores[1], yard.FailedItem) and "ZeroDivisionError" in scores[1].error
     assert "2 of 4 items failed, first items[1]: ZeroDivisionError" in capsys.readouterr().err
     (tmp_path / "repaired").touch()
-    retry = yard.job("last").retry()
+    first = yard.job("last")
+    retry = first.retry()
     assert retry.result() == [6, 6, 2, 2]
     assert retry.retry() is retry
+    assert first.retry().id == retry.id
 
 
 def test_a_script_gets_the_warnings_of_its_workers_with_plain_results(run):

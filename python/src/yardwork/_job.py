@@ -197,6 +197,13 @@ class Search(Job):
         raise NotFoundError(f"search {self} has no best trial", "call wait() first, or see why()")
 
 
+def related_job_ids(program: Program, info: dict[str, Any], label: str) -> list[int]:
+    """The jobs with the same owner and value of `label` as the job `info`, newest first."""
+    selector = f"--label={label}={info['spec']['labels'][label]}"
+    rows = program.rows("ls", "--all", selector, f"--owner={info['owner']}")
+    return sorted({info["id"], *(row["id"] for row in rows)}, reverse=True)
+
+
 def progress(job: dict[str, Any]) -> str:
     reason = f" ({job['reason']})" if job["reason"] else ""
     done = sum(job["counts"][state.lower()] for state in _FINISHED)

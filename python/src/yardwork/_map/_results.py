@@ -11,7 +11,7 @@ from typing import Any
 
 from .._errors import Error, JobFailedError, PermissionDeniedError, UnreachableError
 from .._function import _bundle, _records
-from .._job import Job
+from .._job import Job, related_job_ids
 from .._program import Program
 from ._job import MAP_LABEL
 from ._plan import RETRY_LABEL, Plan, format_tasks
@@ -36,13 +36,6 @@ class Outcome:
     finished: bool = True
 
 
-def map_job_ids(program: Program, info: dict[str, Any]) -> list[int]:
-    """The ids of all jobs of the same map as the job `info`, newest first."""
-    label = f"--label={MAP_LABEL}={info['spec']['labels'][MAP_LABEL]}"
-    rows = program.rows("ls", "--all", label, f"--owner={info['owner']}")
-    return sorted({info["id"], *(row["id"] for row in rows)}, reverse=True)
-
-
 class Results:
     """The current results of a job, including those of the earlier jobs that it continues.
 
@@ -64,7 +57,7 @@ class Results:
         self._aborted: dict[int, bytes] = {}
         self._download_errors: dict[int, Error] = {}
         tasks = self._read_job(info, set(range(self.plan.task_count)), collect)
-        for earlier in map_job_ids(program, info) if tasks else []:
+        for earlier in related_job_ids(program, info, MAP_LABEL) if tasks else []:
             if tasks and earlier < job_id:
                 tasks = self._read_job(Job(program, earlier).info(), tasks, None)
 

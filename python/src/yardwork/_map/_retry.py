@@ -10,10 +10,11 @@ from typing import Any
 from .._cluster import _RESOURCES, submit
 from .._errors import InvalidError, NotFoundError
 from .._function._environment import bundle_job
-from .._job import _FINISHED, Job
+from .._job import _FINISHED, Job, related_job_ids
 from .._program import Program
+from ._job import MAP_LABEL
 from ._plan import RETRY_LABEL, check_fields, format_tasks
-from ._results import Results, map_job_ids
+from ._results import Results
 from ._worker import FINISHED_FILE
 
 _START_CONDITIONS = ["after", "not_before", "hold"]
@@ -24,7 +25,7 @@ def retry(program: Program, info: dict[str, Any], fields: dict[str, Any]) -> int
     check_fields("map", fields)
     for field in fields.keys() & {"batch", "checkpoint", "return_exceptions"}:
         raise InvalidError(f"a retry cannot change {field}", "call map again", field=field)
-    newest = Job(program, map_job_ids(program, info)[0])
+    newest = Job(program, related_job_ids(program, info, MAP_LABEL)[0])
     info = newest.info()
     if info["cancelled_by"] or info["state"] == "Stopping":
         newest.wait(check=False)

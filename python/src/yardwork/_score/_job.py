@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from typing import Any
 
-from .._job import Job, progress
+from .._job import Job, progress, related_job_ids
 from ._scores import Scores
 
 SCORE_LABEL = "yard-score"
+# All jobs of a `score`, the first one and its retries, have the same value for this label.
+SCORE_ID_LABEL = "yard-score-id"
 
 
 class ScoreJob(Job):
@@ -22,9 +24,12 @@ class ScoreJob(Job):
     def retry(self) -> ScoreJob:
         """Submits a job for the missing and failed items. Its `result()` has all items.
 
-        If this job is still running or lacks no result, this returns the job itself.
+        If the newest job of this `score` is still running or lacks no result, this returns it.
         """
         job = self.info()
+        newest_id = related_job_ids(self._program, job, SCORE_ID_LABEL)[0]
+        if newest_id != self.id:
+            return ScoreJob(self._program, newest_id).retry()
         if not job["ended"] or (job["state"] == "Succeeded" and not job["batch"]["failed"]):
             return self
         options = ["--failed"] if job["batch"]["failed"] else []

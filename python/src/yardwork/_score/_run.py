@@ -7,6 +7,7 @@ import json
 import math
 import os
 import pickle
+import secrets
 import sys
 import tempfile
 import zlib
@@ -21,7 +22,7 @@ from .._function._environment import bundle_job
 from .._program import Program
 from . import _items
 from ._items import Items
-from ._job import SCORE_LABEL, ScoreJob
+from ._job import SCORE_ID_LABEL, SCORE_LABEL, ScoreJob
 from ._rows import is_instance
 from ._scores import Scores
 from ._worker import unwrap
@@ -71,7 +72,11 @@ def run_score(
             manifest.write_text("".join(_manifest_lines(local)))
             path = f"$YARD_CODE_DIR/.yard-attached/{manifest.name}"
             kind, attachments = "uploaded", [f"--attach={manifest}"]
-        labels = {**(fields.get("labels") or {}), SCORE_LABEL: kind}
+        labels = {
+            **(fields.get("labels") or {}),
+            SCORE_LABEL: kind,
+            SCORE_ID_LABEL: secrets.token_hex(8),
+        }
         fields = {"name": "score", **fields, "labels": labels, "batch": {**settings, "items": path}}
         fields, options = bundle_job(bundle, fields)
         job = ScoreJob(program, submit(program, fields, *options, *attachments).id)
@@ -86,7 +91,7 @@ def run_score(
 def _batch_settings(batch: int | Mapping[str, Any] | None, workers: int | None) -> dict[str, Any]:
     """The fields of the job's `batch` that the user has set."""
     settings: dict[str, Any] = dict(batch) if isinstance(batch, Mapping) else {"size": batch}
-    for name in settings.keys() & {"items", "output"}:
+    for name in settings.keys() & {"items", "output", "from", "rescore_failed"}:
         raise InvalidError(f"score does not take batch.{name}", "remove it", field=f"batch.{name}")
     if workers is not None:
         settings["workers"] = workers

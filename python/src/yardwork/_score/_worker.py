@@ -147,9 +147,7 @@ def _one_per_item(values: Any, count: int, label: str) -> list[Any]:
 
 def _is_reordered(values: Any) -> bool:
     """Whether a pandas object has the default index in another order, as after `sort_values`."""
-    if not is_instance(values, "pandas", "DataFrame") and not is_instance(
-        values, "pandas", "Series"
-    ):
+    if not any(is_instance(values, "pandas", name) for name in ["DataFrame", "Series"]):
         return False
     index, positions = values.index, list(range(len(values)))
     return index.dtype == "int64" and list(index) != positions and sorted(index) == positions
