@@ -2,7 +2,7 @@
 //!
 //! A job stores a value as text, and [`ParamValue::infer`] recovers its type. Where that would be
 //! wrong, as for `null`, a list or the string `'10'`, the job also stores the parameter's *typed
-//! values*. Only those jobs need feature level 20. See ADR 0096.
+//! values*. Only those jobs need feature level 20. See ADR 0095.
 
 mod hydra;
 mod list;
