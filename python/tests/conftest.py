@@ -1,6 +1,7 @@
 """These tests run against an installed wheel; see scripts/test-python."""
 
 import os
+import signal
 import subprocess
 import tempfile
 import time
@@ -12,6 +13,8 @@ import pytest
 
 @pytest.fixture(scope="session", autouse=True)
 def cluster():
+    # A shell ignores SIGINT in its background jobs, and their subprocesses would inherit that.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     with tempfile.TemporaryDirectory(prefix="yard-") as home:
         for name in [name for name in os.environ if name.startswith("YARD_")]:
             del os.environ[name]

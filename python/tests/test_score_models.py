@@ -114,14 +114,19 @@ def test_a_notebook_loses_a_node_is_interrupted_and_gets_the_local_result(run, k
             client.execute(f"""import pandas as pd
 frame = yard.job({job}).result().to_pandas()
 local = pd.DataFrame(classify(pd.read_csv("reviews.csv", sep=";")["text"].tolist()))
-pd.testing.assert_frame_equal(frame, local, check_exact=True)
 local.to_pickle({str(Path("local").absolute())!r})
-print("equal")""")
-            read_until(client, "equal\n")
+frame.to_pickle({str(Path("frame").absolute())!r})
+print("saved")""")
+            read_until(client, "saved\n")
         finally:
             job.cancel()
             run("yard dev --detach")
     assert "NodeLost" in str(job.info()["attempts"])
     frame = job.result().to_pandas()
-    pd.testing.assert_frame_equal(frame, pd.read_pickle("local"), check_exact=True)
+    pd.testing.assert_frame_equal(frame, pd.read_pickle("frame"), check_exact=True)
+    local = pd.read_pickle("local")
+    differences = (frame["score"] - local["score"]).abs()
+    print(differences[differences > 0])
+    # On the CPU, the last bits of a float32 result can differ between two runs of the model.
+    pd.testing.assert_frame_equal(frame, local, rtol=0, atol=5e-7)
     assert list(frame["label"][:2]) == ["POSITIVE", "NEGATIVE"]
