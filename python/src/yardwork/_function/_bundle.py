@@ -60,15 +60,18 @@ def write(
     for warning in packed.warnings:
         print(warning, file=sys.stderr)
     facts = {**packed.facts, "id": uuid.uuid4().hex, "seeds": _random.draw_seeds()}
+    scratch = path.with_suffix(".pyc")
     with zipfile.ZipFile(path, "w", strict_timestamps=False) as bundle:
         main = f"from {_PACKAGE}._function._loader import start\nstart({worker!r})\n"
         bundle.writestr("__main__.py", main)
-        _add_sdk_modules(bundle, [*_RUNTIME, worker, *imports])
+        _add_sdk_modules(bundle, [*_RUNTIME, worker, *imports], scratch)
         bundle.writestr("version", VERSION)
         for name, source in dict(sources()).items():
             bundle.write(source, f"modules/{name}")
             if name.startswith("cloudpickle/"):
-                _add_bytecode(bundle, source, Path("modules", name), path.with_suffix(".pyc"))
+                file = f"{source.stem}.{sys.implementation.cache_tag}.pyc"
+                cached = Path("modules", name).parent / "__pycache__" / file
+                _add_bytecode(bundle, source, cached, scratch)
         bundle.writestr("facts", json.dumps(facts))
         for name, data in packed.files.items():
             bundle.writestr(name, data)
@@ -134,21 +137,21 @@ def remote_exception(description: str, pickled: bytes) -> Exception:
     return remote
 
 
-def _add_sdk_modules(bundle: zipfile.ZipFile, names: list[str]) -> None:
+def _add_sdk_modules(bundle: zipfile.ZipFile, names: list[str], scratch: Path) -> None:
     paths = [Path(name.replace(".", "/") + ".py") for name in names]
     for directory in {Path(), *(path.parent for path in paths)}:
         bundle.writestr(str(_PACKAGE / directory / "__init__.py"), "")
     for path in paths:
         bundle.write(_SDK_DIRECTORY / path, _PACKAGE / path)
+        # In a zip file, Python finds bytecode next to the source, and ignores another version's.
+        _add_bytecode(bundle, _SDK_DIRECTORY / path, _PACKAGE / path.with_suffix(".pyc"), scratch)
 
 
 def _add_bytecode(bundle: zipfile.ZipFile, source: Path, name: Path, scratch: Path) -> None:
     """Otherwise every task would compile the module."""
     mode = py_compile.PycInvalidationMode.UNCHECKED_HASH
     py_compile.compile(str(source), str(scratch), doraise=True, invalidation_mode=mode)
-    bundle.write(
-        scratch, f"{name.parent}/__pycache__/{name.stem}.{sys.implementation.cache_tag}.pyc"
-    )
+    bundle.write(scratch, name)
 
 
 def _pickle_objects(
