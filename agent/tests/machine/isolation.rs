@@ -119,17 +119,20 @@ async fn a_rank_has_its_own_session_keyring() {
     assert_ne!(agent_keyring, rank_keyring);
 }
 
+/// Copies the executable out of the checkout: if it were below /tmp, jobs would use the node's /tmp
+/// instead of a private one.
+pub(super) async fn start_node_with_private_directories() -> TestNode {
+    let data_dir = DataDirectory::new_traversable();
+    let program = data_dir.path().join("program");
+    std::fs::copy(TEST_YARD_EXECUTABLE, &program).unwrap();
+    TestNode::start_with(data_dir, "n1", |options| options.yard_executable = program).await
+}
+
 /// An attempt's temporary files are deleted with it, and invisible to other attempts.
 #[tokio::test]
 async fn temporary_files_are_private_to_each_attempt_when_the_agent_runs_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    // Copy the executable out of the checkout: if it were below /tmp, the job would use the node's
-    // /tmp instead of a private one.
-    let data_dir = DataDirectory::new_traversable();
-    let program = data_dir.path().join("program");
-    std::fs::copy(TEST_YARD_EXECUTABLE, &program).unwrap();
-    let mut node =
-        TestNode::start_with(data_dir, "n1", |options| options.yard_executable = program).await;
+    let mut node = start_node_with_private_directories().await;
     let file_name = format!("yard-private-{}", std::process::id());
     let yaml = format!(
         "command: 'cd /; ls -A /tmp /dev/shm | grep -c {file_name}; touch /tmp/{file_name} \

@@ -1,8 +1,7 @@
 //! The tasks of a chain share a sandbox only while none of them has changed it.
 
-use crate::machine::harness::{
-    DataDirectory, TEST_YARD_EXECUTABLE, TestNode, assignment_id, desired_entry, details_from_yaml,
-};
+use crate::machine::harness::{TestNode, assignment_id, desired_entry, details_from_yaml};
+use crate::machine::isolation::start_node_with_private_directories;
 use yard_agent_shim::launch::AssignmentDetails;
 use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, TaskRange};
@@ -55,12 +54,7 @@ async fn a_prepare_command_that_reads_the_task_index_runs_for_each_task() {
 #[tokio::test]
 async fn a_chain_ends_after_the_task_that_leaves_shared_memory_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    // If the executable were below /tmp, the job would get no private directories.
-    let data_dir = DataDirectory::new_traversable();
-    let program = data_dir.path().join("program");
-    std::fs::copy(TEST_YARD_EXECUTABLE, &program).unwrap();
-    let mut node =
-        TestNode::start_with(data_dir, "n1", |options| options.yard_executable = program).await;
+    let mut node = start_node_with_private_directories().await;
     for (allocation, (script, expected_count)) in (1..).zip([
         ("ipcmk -M 64", 2),
         ("touch /dev/shm/yard-reuse-test", 2),
