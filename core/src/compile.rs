@@ -97,6 +97,7 @@ pub fn compile(spec: &JobSpec, context: &CompileContext<'_>) -> CompiledJob {
         other_shapes: spec.any_of.iter().map(alternative_shape).collect(),
         shape_index: None,
         auto_resume_marker: spec.auto_resume.filter(|is_on| *is_on),
+        slow_preparation_marker: may_prepare_slowly(spec).then_some(true),
         stall_timeout_ms: spec.stall.kill.map(|timeout| timeout.ms()),
         required_paths: required_paths(spec),
         code: context.sources.code.cloned().map(Box::new),
@@ -116,6 +117,16 @@ pub fn compile(spec: &JobSpec, context: &CompileContext<'_>) -> CompiledJob {
         subscriptions: crate::portal::subscriptions(&spec.notify),
         shape: main_shape,
     }
+}
+
+/// Whether a job's nodes must run, download or mount something of its choice before it starts.
+fn may_prepare_slowly(spec: &JobSpec) -> bool {
+    spec.prepare.is_some()
+        || spec.python.is_some()
+        || spec.image.is_some()
+        || !spec.mounts.is_empty()
+        || !spec.inputs.is_empty()
+        || spec.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.is_managed())
 }
 
 fn dependencies(spec: &JobSpec) -> Dependencies {

@@ -59,6 +59,8 @@ levels! {
         value, and parameters of any type.",
     21 AUTO_RESUME "0.15.0" "Hang detection by progress, `auto_resume`, the memory of bad nodes, \
         and conditions of network links.",
+    22 GUARANTEES "0.17.0" "Promised holds, queue rules, guarantees and quotas per GPU model, \
+        and reservations that repeat and begin on time.",
 }
 
 /// The highest feature level that this version supports.

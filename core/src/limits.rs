@@ -21,6 +21,20 @@ pub const FAIR_SHARE_WEIGHT_MAX: u32 = 10_000;
 pub const TOPOLOGY_LEVELS_MAX: usize = 4;
 /// Reservations that have not expired. More are rejected.
 pub const RESERVATIONS_MAX: usize = 256;
+/// Occurrences of a repeating reservation: two years of weeks. More are rejected.
+pub const RESERVATION_OCCURRENCES_MAX: usize = 105;
+/// A job on a reserved node is stopped this much earlier than its own settings require, so that the
+/// stop reaches the node, and the node reports the exit, before the reservation begins.
+pub const RESERVATION_STOP_MARGIN_MS: u64 = 2_000;
+/// After a reservation is created, jobs are stopped for it only when half of the time until its
+/// start has passed, or this time if it is shorter. Other nodes may become idle in the meantime.
+pub const RESERVATION_SETTLE_MS_MAX: u64 = 30_000;
+/// The same delay after a reservation has replaced a node, since nodes often return together.
+pub const RESERVATION_REPLACEMENT_SETTLE_MS: u64 = 3_000;
+/// Users, and also workspaces, in the access list of a queue. More are rejected.
+pub const QUEUE_ACCESS_LIST_MAX: usize = 1_024;
+/// GPU models that have their own guarantees or quotas. More are rejected.
+pub const NAMED_GPU_MODELS_MAX: usize = 8;
 /// Tasks that wait for their preemption victims to stop. Further tasks can preempt once one of
 /// these has started.
 pub const PREEMPTIONS_MAX: usize = 256;

@@ -123,6 +123,7 @@ impl State {
         allocation.stop_cause = Some(cause);
         self.clear_stall(id);
         self.begin_checkpoint_wait(context, id, cause);
+        self.record_kill_deadline(id);
         let allocation = &mut self.allocations[id];
         // No task of the chain may start after the current one.
         allocation.startable_task_count = allocation
@@ -184,8 +185,12 @@ impl State {
         let relocation_timing =
             self.handle_missing_path(context, job_id, tasks, allocation_id, cause);
         let allocation = self.allocations.get_mut(allocation_id);
+        let runtime_ms = allocation
+            .as_ref()
+            .map_or(0, |allocation| allocation.current_task_runtime_ms(context.now_ms));
         let hang = allocation.and_then(|allocation| allocation.hang.take());
         let hang = hang.as_deref();
+        let mut is_retried = false;
         let mut next_task = tasks.first;
         while let Some((mut subrange, status)) =
             self.jobs[job_id].tasks.first_range_within(next_task, tasks.end())
@@ -199,9 +204,14 @@ impl State {
             let ended = EndedAttempt { task, attempt, allocation: allocation_id, cause, hang };
             let verdict =
                 self.retry_verdict(context.now_ms, &ended, subrange, status, relocation_timing);
+            is_retried |= matches!(verdict, RetryVerdict::Retry { .. });
             self.apply_verdict(context, job_id, subrange, status, cause, verdict);
         }
-        self.begin_repair(context.now_ms, allocation_id, tasks.first, cause);
+        // A repair goes ahead of all queues, so a job whose turn is over gets none.
+        let is_turn_over = is_retried && self.count_retried_attempt(job_id, cause, runtime_ms);
+        if !is_turn_over {
+            self.begin_repair(context.now_ms, allocation_id, tasks.first, cause);
+        }
         if let Some(hang) = hang {
             self.blame_hang(context, TaskId { job: job_id, index: tasks.first }, cause, hang);
         }
@@ -544,10 +554,9 @@ impl State {
             let job = self.allocations[id].job;
             let quota_subjects = State::quota_subjects(&self.jobs[job]);
             let gpu_parts = gpus.total_parts();
-            self.stop_charging_resources(
-                &quota_subjects,
-                &QuotaUsage { amounts, gpu_parts, ..QuotaUsage::default() },
-            );
+            let usage = QuotaUsage { amounts, gpu_parts, ..QuotaUsage::default() };
+            let usage = self.allocations[id].charge().applied_to(usage);
+            self.stop_charging_resources(&quota_subjects, &usage);
         }
         if attempt_needs_node {
             context.events.push(Event::AssignmentsLost { allocation: id, node });

@@ -124,7 +124,12 @@ impl State {
 
     /// Whether the actor is a user with at least `role` in `workspace`, or in the whole cluster if
     /// that is `None`. The leader, agents and token bearers have no roles.
-    fn has_role(&self, actor: Actor, role: Role, workspace: Option<WorkspaceId>) -> bool {
+    pub(super) fn has_role(
+        &self,
+        actor: Actor,
+        role: Role,
+        workspace: Option<WorkspaceId>,
+    ) -> bool {
         match actor {
             Actor::User(id) => {
                 self.principals.get(id).is_some_and(|user| user.has_role(role, workspace))

@@ -238,6 +238,9 @@ impl State {
         if old_level < feature::BUDGETS && feature::BUDGETS <= *level {
             self.begin_metering(context);
         }
+        if old_level < feature::GUARANTEES && feature::GUARANTEES <= *level {
+            self.begin_wait_clocks();
+        }
         let pool_ids: Vec<PoolId> = self.pools.iter().map(|(id, _)| id).collect();
         for pool in pool_ids {
             self.recompute_pool_node_sizes(pool);

@@ -96,7 +96,7 @@ impl State {
         self.workspaces.remove(id, &name);
         self.remove_fair_share_records(id);
         self.remove_budgets(BudgetScope::Workspace(id));
-        self.quota_table.set_quota(QuotaScope::Workspace(id), None);
+        self.quota_table.remove_quotas(QuotaScope::Workspace(id));
         let users_with_role = self
             .principals
             .iter()
@@ -394,7 +394,9 @@ impl State {
             return Err(Rejection::AlreadyExists(Object::Queue(existing_id)));
         }
         check_capacity(detail::too_many_queues, self.queues.len(), POOLS_QUEUES_WORKSPACES_MAX)?;
-        let queue = Queue { name: name.into(), settings: settings.clone(), job_count: 0 };
+        let rules = settings.rules.clone().or_else(|| self.default_queue_rules());
+        let settings = QueueConfig { rules, ..settings.clone() };
+        let queue = Queue { name: name.into(), settings, job_count: 0 };
         Ok(emit_created(context, Object::Queue(self.queues.push(name, queue))))
     }
 
@@ -408,9 +410,11 @@ impl State {
         let queue = self.queues.get_mut(id).ok_or(Rejection::NotFound(Object::Queue(id)))?;
         let capacity_order = change.capacity_order.or(queue.settings.capacity_order);
         let policy = change.policy.or(queue.settings.policy);
-        queue.settings = QueueConfig { capacity_order, policy, ..change.clone() };
+        let rules = change.rules.clone().or(queue.settings.rules.take());
+        queue.settings = QueueConfig { capacity_order, policy, rules, ..change.clone() };
         context.emit_changed(Object::Queue(id));
         self.recall_queue_tasks(context, id);
+        self.enforce_queue_limits(context, id);
         Ok(Reply::Done)
     }
 
@@ -425,8 +429,8 @@ impl State {
             return Err(Rejection::InUse(object, problem));
         }
         self.queues.remove(id, &name);
-        self.quota_table.set_quota(QuotaScope::Queue(id), None);
-        self.quota_table.set_quota(QuotaScope::EachOwnerInQueue(id), None);
+        self.quota_table.remove_quotas(QuotaScope::Queue(id));
+        self.quota_table.remove_quotas(QuotaScope::EachOwnerInQueue(id));
         context.emit_changed(object);
         Ok(Reply::Done)
     }
@@ -435,6 +439,7 @@ impl State {
     fn check_queue_settings(&self, settings: &QueueConfig) -> Result<(), Rejection> {
         check_range("priority", settings.priority, -PRIORITY_ABS_MAX, PRIORITY_ABS_MAX)?;
         super::sharing::check_queue_policy(settings.policy())?;
+        super::sharing::check_queue_rules(settings.rules())?;
         let job_priority_max = settings.job_priority_max;
         check_range("job_priority_max", job_priority_max, -PRIORITY_ABS_MAX, PRIORITY_ABS_MAX)?;
         let time_limit_max_ms = settings.time_limit_max_ms.unwrap_or(DURATION_MS_MAX);
@@ -457,6 +462,15 @@ impl State {
         scope: QuotaScope,
         quota: Option<QuotaLimits>,
     ) -> Result<Reply, Rejection> {
+        let object = self.object_of_quota_scope(scope)?;
+        self.quota_table.set_quota(scope, quota);
+        context.emit_changed(object);
+        self.recall_tasks_over_quota(context, scope);
+        Ok(Reply::Done)
+    }
+
+    /// The queue, workspace or user that a quota belongs to. Fails if it does not exist.
+    pub(super) fn object_of_quota_scope(&self, scope: QuotaScope) -> Result<Object, Rejection> {
         let (exists, object) = match scope {
             QuotaScope::Queue(id) | QuotaScope::EachOwnerInQueue(id) => {
                 (self.queues.get(id).is_some(), Object::Queue(id))
@@ -464,13 +478,7 @@ impl State {
             QuotaScope::Workspace(id) => (self.workspaces.get(id).is_some(), Object::Workspace(id)),
             QuotaScope::Owner(id) => (self.principals.get(id).is_some(), Object::User(id)),
         };
-        if !exists {
-            return Err(Rejection::NotFound(object));
-        }
-        self.quota_table.set_quota(scope, quota);
-        context.emit_changed(object);
-        self.recall_tasks_over_quota(context, scope);
-        Ok(Reply::Done)
+        if exists { Ok(object) } else { Err(Rejection::NotFound(object)) }
     }
 
     /// Sets a cluster-wide setting, or removes it if `value` is `None`.

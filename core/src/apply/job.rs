@@ -2,11 +2,11 @@
 
 use super::Context;
 use super::validation::check_max_bytes;
-use crate::command::{Actor, Envelope, JobAdjustment, JobCommand, Object, Rejection, Reply, Stamp};
+use crate::command::{Actor, Envelope, JobCommand, Object, Rejection, Reply, Stamp};
 use crate::detail;
-use crate::feature;
 use crate::limits::REASON_BYTES_MAX;
 use crate::mutant;
+use crate::sharing::Lockable;
 use crate::state::{CancelRecord, State, TaskPhase};
 use yard_common::ExitCause;
 use yard_common::id::{JobId, LeaderId, MemberId, TaskIndex, TaskRange};
@@ -44,86 +44,17 @@ impl State {
                 self.advance_search(context, *job, *revision, trial_parameters)
             }
             JobCommand::Remove(job) => self.remove_job(context, *job),
+            JobCommand::Kill { job, tasks } => self.kill_attempts_of_tasks(context, *job, *tasks),
         }
     }
 
     /// Fails unless the job exists and is unfinished.
-    fn check_unfinished(&self, id: JobId) -> Result<(), Rejection> {
+    pub(super) fn check_unfinished(&self, id: JobId) -> Result<(), Rejection> {
         let job = self.jobs.get(id).ok_or(Rejection::NotFound(Object::Job(id)))?;
         if job.state.is_terminal() {
             return Err(Rejection::WrongState(Object::Job(id), detail::job_finished(job.state)));
         }
         Ok(())
-    }
-
-    /// Changes a job's priority, time limit or `array.max_running`.
-    fn adjust_job(
-        &mut self,
-        context: &mut Context,
-        id: JobId,
-        adjustment: &JobAdjustment,
-    ) -> Result<Reply, Rejection> {
-        self.check_unfinished(id)?;
-        let job = &self.jobs[id];
-        let queue = job.queue;
-        let pending_key = job.pending_key(id);
-        if let Some(priority) = adjustment.priority {
-            self.check_priority(queue, priority)?;
-        }
-        // The outer `None` keeps the time limit. The inner `None`, requested as 0, removes it.
-        let new_limit_ms =
-            adjustment.time_limit_ms.map(|limit_ms| (limit_ms > 0).then_some(limit_ms));
-        if let Some(limit_ms) = new_limit_ms {
-            self.check_time_limit(queue, limit_ms)?;
-        }
-        if adjustment.running_max.is_some() && job.compiled.array.is_none() {
-            return Err(Rejection::invalid("array.max_running", detail::not_an_array()));
-        }
-        self.pending_jobs.remove(&pending_key);
-        let job = &mut self.jobs[id];
-        job.revision += 1;
-        let compiled = job.compiled.make_mut();
-        compiled.priority = adjustment.priority.unwrap_or(compiled.priority);
-        if let (Some(array), Some(running_max)) = (&mut compiled.array, adjustment.running_max) {
-            array.running_max = (running_max > 0).then_some(running_max);
-        }
-        if let Some(limit_ms) = new_limit_ms {
-            self.change_time_limit(context, id, limit_ms);
-        }
-        if adjustment.running_max.is_some() {
-            self.recall_tasks_over_running_max(context, id);
-        }
-        context.emit_changed(Object::Job(id));
-        context.mark_job_for_update(id);
-        Ok(Reply::Done)
-    }
-
-    /// Changes a job's time limit, and moves the deadlines of its running attempts accordingly.
-    fn change_time_limit(&mut self, context: &mut Context, id: JobId, limit_ms: Option<u64>) {
-        let old_limit_ms = self.jobs[id].compiled.time_limit_ms;
-        self.jobs[id].compiled.make_mut().time_limit_ms = limit_ms;
-        let tasks = self.jobs[id].tasks.iter();
-        let mut running_allocations: Vec<_> = tasks
-            .filter_map(|(_, status)| match status.phase {
-                TaskPhase::Running(allocation) => Some(allocation),
-                TaskPhase::Blocked
-                | TaskPhase::Queued
-                | TaskPhase::Backoff(_)
-                | TaskPhase::Preparing(_)
-                | TaskPhase::Stopping(_)
-                | TaskPhase::Succeeded
-                | TaskPhase::Failed
-                | TaskPhase::Cancelled => None,
-            })
-            .collect();
-        running_allocations.dedup();
-        for allocation in running_allocations {
-            self.move_time_limit_deadline(allocation, old_limit_ms, limit_ms);
-            if self.feature_level >= feature::NODE_FAULTS {
-                // The nodes also enforce the limit, so they need the new one.
-                self.bump_gang_generations(context, allocation);
-            }
-        }
     }
 
     /// Cancels or requeues tasks, depending on `cause`. Both stop running tasks; a cancel also
@@ -148,9 +79,18 @@ impl State {
             let cancelled_by = context.actor;
             let reason = reason.into();
             self.jobs[id].record_cancellation(CancelRecord { tasks: range, cancelled_by, reason });
+        } else if affected_count > 0 {
+            self.end_turn_if_stopped_by_owner(context, id);
         }
         context.emit_changed(Object::Job(id));
         Ok(Reply::AffectedTaskCount(affected_count))
+    }
+
+    /// Keeps owners from renewing their time limits by restarting their own jobs.
+    fn end_turn_if_stopped_by_owner(&mut self, context: &Context, id: JobId) {
+        if context.actor == Actor::User(self.jobs[id].owner) {
+            self.end_turn_in_queue(id);
+        }
     }
 
     /// Applies `yard hold`, which is unrelated to the scheduler's holds. The job's pending tasks
@@ -164,6 +104,8 @@ impl State {
     ) -> Result<Reply, Rejection> {
         self.check_unfinished(id)?;
         check_reason(reason)?;
+        self.check_unlocked(context.actor, id, Lockable::Hold)?;
+        self.lock(context.actor, id, Lockable::Hold);
         self.jobs[id].blockers.hold_reason = Some(reason.into());
         context.emit_changed(Object::Job(id));
         if mutant!("user_hold_ignored") {
@@ -179,6 +121,8 @@ impl State {
         if self.jobs[id].blockers.hold_reason.is_none() {
             return Err(Rejection::WrongState(Object::Job(id), detail::not_held()));
         }
+        self.check_unlocked(context.actor, id, Lockable::Hold)?;
+        self.unlock(id, Lockable::Hold);
         self.jobs[id].blockers.hold_reason = None;
         context.emit_changed(Object::Job(id));
         let range = self.jobs[id].tasks.range();
@@ -194,10 +138,15 @@ impl State {
     ) -> Result<Reply, Rejection> {
         self.check_unfinished(id)?;
         check_reason(reason)?;
+        self.check_unlocked(context.actor, id, Lockable::Suspension)?;
+        self.lock(context.actor, id, Lockable::Suspension);
         self.jobs[id].blockers.suspend_reason = Some(reason.into());
         let blocked_count = self.block_tasks(context, id);
         let range = self.jobs[id].tasks.range();
         let stopped_count = self.stop_tasks(context, id, range, ExitCause::Suspended);
+        if stopped_count > 0 {
+            self.end_turn_if_stopped_by_owner(context, id);
+        }
         context.emit_changed(Object::Job(id));
         Ok(Reply::AffectedTaskCount(blocked_count + stopped_count))
     }
@@ -207,6 +156,8 @@ impl State {
         if self.jobs[id].blockers.suspend_reason.is_none() {
             return Err(Rejection::WrongState(Object::Job(id), detail::not_suspended()));
         }
+        self.check_unlocked(context.actor, id, Lockable::Suspension)?;
+        self.unlock(id, Lockable::Suspension);
         self.jobs[id].blockers.suspend_reason = None;
         context.emit_changed(Object::Job(id));
         let range = self.jobs[id].tasks.range();

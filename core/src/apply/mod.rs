@@ -6,6 +6,7 @@
 //! within the same command, up to fixed limits.
 
 mod access;
+mod adjust;
 mod attempt;
 mod authorize;
 mod checkpoint;
@@ -231,6 +232,7 @@ impl State {
         self.advance_affected_checkpoints(context);
         self.review_reservations_if_nodes_changed(context);
         self.review_preemptions(context);
+        self.review_promises();
         self.queue_notifications(context);
         self.dedup.evict_due(context.now_ms);
         self.evict_finished_jobs(context);

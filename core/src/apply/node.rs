@@ -76,6 +76,7 @@ impl State {
             NodeCommand::ForgetHistory { node, forgets_incidents, forgets_links } => {
                 self.forget_node_history(context, *node, *forgets_incidents, *forgets_links)
             }
+            NodeCommand::KillStoppingAttempts(node) => self.kill_attempts_on_node(context, *node),
             NodeCommand::RequestHealthCheck(node) => {
                 self.apply_health_check_command(context, *node)
             }

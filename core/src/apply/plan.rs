@@ -15,13 +15,14 @@ use crate::fit::{self, Demand, FreeResources, Unfit};
 use crate::job::{CompiledJob, IsolationClass, SuccessRule, TaskShape};
 use crate::limits::{CHAIN_TASKS_MAX, GANG_NODES_MAX, PLAN_PLACEMENTS_MAX, READY_TIMEOUT_SLACK_MS};
 use crate::mutant;
+use crate::sharing::Charge;
 use crate::state::{
     Allocation, Assignment, Job, QuotaUsage, RepairOutcome, State, TaskPhase, TaskStatus, Timer,
 };
 use std::collections::BTreeMap;
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, PoolId, TaskId, TaskRange};
-use yard_common::state::{AssignmentState, AttemptState};
+use yard_common::state::AttemptState;
 
 /// A placement that has passed validation, and is ready to be applied.
 struct ValidatedPlacement {
@@ -31,6 +32,7 @@ struct ValidatedPlacement {
     spares: Vec<Assignment>,
     /// The resources that count toward quotas, excluding the spares.
     quota_usage: QuotaUsage,
+    charge: Charge,
     /// Set if the attempt follows a repair.
     repair_outcome: Option<Box<RepairOutcome>>,
 }
@@ -89,6 +91,9 @@ impl State {
         for addition in node_additions {
             // Nodes that no longer fit are skipped; the next round tries again.
             let _ = self.add_spare_nodes(context, addition);
+        }
+        if let Some(promises) = &plan.promises {
+            self.store_promises(context, promises);
         }
         self.scheduler_holds = Default::default();
         for hold in &plan.holds {
@@ -178,8 +183,11 @@ impl State {
             gpus_idle_since_ms: None,
             repair_outcome: validated_placement.repair_outcome,
             hang: None,
+            killed_by_ms: None,
+            charge: validated_placement.charge.stored(),
         });
         self.init_spares(context, id, &validated_placement.spares);
+        self.schedule_stop_for_reservations(id);
         self.begin_managed_attempt(context, id);
         self.start_chain_task_timer(context.now_ms, id);
         self.bump_gang_generations(context, id);
@@ -249,16 +257,17 @@ impl State {
         }
         // A chain counts as one task, since its tasks run in turn.
         let task_count = 1;
-        let mut quota_usage = self.validated_quota_usage(job, &assignments, task_count)?;
+        let charge = self.charge_of_gang(job, &assignments);
+        let mut quota_usage = self.validated_quota_usage(job, charge, &assignments, task_count)?;
         let spares = split_off_spares(&job.compiled, repair, &mut assignments);
         // The gang with its spares had to fit the quotas, but the spares are charged separately.
         if !spares.is_empty() {
-            quota_usage = self.validated_quota_usage(job, &assignments, task_count)?;
+            quota_usage = self.validated_quota_usage(job, charge, &assignments, task_count)?;
         }
         let repair_outcome = repair
             .filter(|_| tracks_earlier_attempts)
             .map(|repair| repair.outcome_for_attempt(&assignments).into());
-        Ok(ValidatedPlacement { chain, assignments, spares, quota_usage, repair_outcome })
+        Ok(ValidatedPlacement { chain, assignments, spares, quota_usage, charge, repair_outcome })
     }
 
     /// The quota usage of these assignments and `task_count` tasks. Fails if it would exceed one of
@@ -266,6 +275,7 @@ impl State {
     pub(super) fn validated_quota_usage(
         &self,
         job: &Job,
+        charge: Charge,
         assignments: &[Assignment],
         task_count: u64,
     ) -> Result<QuotaUsage, Rejection> {
@@ -276,12 +286,12 @@ impl State {
             // of a node's name.
             amounts = sum.ok_or_else(|| unfit_rejection("amounts", Unfit::CpuCapacity))?;
         }
-        let quota_usage = QuotaUsage {
+        let quota_usage = charge.applied_to(QuotaUsage {
             amounts,
             gpu_parts: assignments.iter().map(|assignment| assignment.gpus.total_parts()).sum(),
             task_count,
             ..QuotaUsage::default()
-        };
+        });
         if let Some(excess) =
             self.quota_table.first_excess(&State::quota_subjects(job), &quota_usage)
         {
@@ -349,15 +359,7 @@ impl State {
             if gpu_model.is_some() && *gang_gpu_model.get_or_insert(gpu_model) != gpu_model {
                 return Err(unfit_rejection(node_name, Unfit::GpuKind));
             }
-            assignments.push(Assignment {
-                node: choice.node,
-                group_index: choice.group_index,
-                amounts: demand.amounts_on(node),
-                gpus: choice.gpus,
-                state: AssignmentState::Preparing,
-                exit_cause: None,
-                stalled_since_ms: None,
-            });
+            assignments.push(Assignment::preparing(choice, demand.amounts_on(node)));
         }
         Ok(assignments)
     }

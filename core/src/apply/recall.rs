@@ -12,7 +12,7 @@ use crate::command::QuotaScope;
 use crate::feature;
 use crate::limits::CHAIN_DURATION_MS;
 use crate::mutant;
-use crate::state::{Allocation, QuotaTable, State, TaskPhase, TaskStatus, Timer};
+use crate::state::{Allocation, State, TaskPhase, TaskStatus, Timer};
 use std::collections::BTreeSet;
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, QueueId, TaskRange};
@@ -80,7 +80,7 @@ impl State {
     }
 
     /// The allocations that tasks of a job hold.
-    fn allocations_of(&self, id: JobId) -> BTreeSet<AllocationId> {
+    pub(super) fn allocations_of(&self, id: JobId) -> BTreeSet<AllocationId> {
         let statuses = self.jobs[id].tasks.iter();
         statuses.filter_map(|(_, status)| status.phase.allocation()).collect()
     }
@@ -120,12 +120,11 @@ impl State {
     /// Recalls the unstarted tasks that would exceed a changed quota. Running tasks continue, and
     /// allocations that were granted earlier take precedence.
     pub(super) fn recall_tasks_over_quota(&mut self, context: &mut Context, scope: QuotaScope) {
-        let Some(quota) = self.quota_table.quota(scope) else { return };
+        let Some(mut usage_table) = self.quota_table.only_quotas_of(scope) else { return };
         // Quotas count unstarted tasks only from the feature level `REQUIRED_PATHS` on.
         if self.feature_level < feature::REQUIRED_PATHS || mutant!("lowered_quota_ignored") {
             return;
         }
-        let mut usage_table = QuotaTable::with_quota(scope, *quota);
         let allocations = self.allocations.iter().map(|(id, allocation)| {
             let quota_subjects = State::quota_subjects(&self.jobs[allocation.job]);
             let quota_usage = allocation.quota_usage();

@@ -14,7 +14,9 @@ use crate::fit::{self, Unfit};
 use crate::job::CompiledJob;
 use crate::limits::GROWTH_AFTER_CHECKPOINT_WINDOW_MS;
 use crate::mutant;
-use crate::state::{Assignment, BilledResources, QuotaUsage, Repair, Spare, State, UsageKey};
+use crate::state::{
+    Allocation, Assignment, BilledResources, QuotaUsage, Repair, Spare, State, UsageKey,
+};
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, JobId, NodeId};
 use yard_common::state::NodeState;
@@ -99,7 +101,7 @@ impl State {
         )?;
         let added_task_count = 0;
         // Only check the quotas here; `allocate_spares` counts the spares toward them.
-        self.validated_quota_usage(job, &new_spares, added_task_count)?;
+        self.validated_quota_usage(job, allocation.charge(), &new_spares, added_task_count)?;
         self.allocate_spares(context, id, &new_spares);
         if self.allocations[id].spares().len() > sizing.spare_count as usize {
             self.begin_stop(context, id, ExitCause::Resized);
@@ -154,7 +156,7 @@ impl State {
             let spare = Spare { node, amounts, gpus, since_ms: context.now_ms };
             self.nodes[node].acquire(&amounts, &gpus);
             self.nodes[node].spare_of.get_or_insert_default().push(id);
-            self.charge_resources(&quota_subjects, &quota_usage_of(&spare));
+            self.charge_resources(&quota_subjects, &quota_usage_of(&self.allocations[id], &spare));
             self.allocations[id].spares.get_or_insert_default().push(spare);
             context.emit_changed(Object::Node(node));
             self.notify_spare(context, job_id, node);
@@ -236,7 +238,7 @@ impl State {
         let node = &mut self.nodes[spare.node];
         remove_matching(&mut node.spare_of, |allocation_id| *allocation_id == id);
         node.release(&spare.amounts, &spare.gpus);
-        let quota_usage = quota_usage_of(&spare);
+        let quota_usage = quota_usage_of(allocation, &spare);
         let quota_subjects = State::quota_subjects(job);
         // Bill the spare: no other job could use it.
         let gpu_model = fit::granted_gpu_model(node, &spare.gpus).unwrap_or_default().into();
@@ -261,12 +263,12 @@ impl State {
 }
 
 /// The resources of a spare that count toward quotas.
-fn quota_usage_of(spare: &Spare) -> QuotaUsage {
-    QuotaUsage {
+fn quota_usage_of(allocation: &Allocation, spare: &Spare) -> QuotaUsage {
+    allocation.charge().applied_to(QuotaUsage {
         amounts: spare.amounts,
         gpu_parts: spare.gpus.total_parts(),
         ..QuotaUsage::default()
-    }
+    })
 }
 
 /// Removes the matching entries from a list. An empty list is stored as `None`.

@@ -6,12 +6,12 @@
 //! signal on their own after that.
 
 use super::Context;
-use crate::command::capability;
+use crate::command::{Object, Rejection, Reply, capability};
 use crate::feature;
 use crate::state::{Allocation, Assignment, CheckpointWait, State, StopTimes, Timer};
 use yard_common::ExitCause;
 use yard_common::cause::Fault;
-use yard_common::id::AllocationId;
+use yard_common::id::{AllocationId, JobId, NodeId, TaskRange};
 use yard_common::limits::CHECKPOINT_WAIT_MS_MAX;
 use yard_common::state::AssignmentState;
 
@@ -66,6 +66,68 @@ impl State {
         };
         self.set_stop_times(id, times);
         self.bump_gang_generations(context, id);
+    }
+
+    /// Makes an attempt that is already stopping end within `within_ms`. Returns whether it is
+    /// stopping.
+    pub(super) fn shorten_stop(
+        &mut self,
+        context: &mut Context,
+        id: AllocationId,
+        within_ms: u64,
+    ) -> bool {
+        let Some(cause) = self.allocations[id].stop_cause else { return false };
+        self.begin_stop_within(context, id, cause, within_ms);
+        true
+    }
+
+    /// Kills the stopping attempts of a job's tasks now.
+    pub(super) fn kill_attempts_of_tasks(
+        &mut self,
+        context: &mut Context,
+        job_id: JobId,
+        tasks: Option<TaskRange>,
+    ) -> Result<Reply, Rejection> {
+        let job = self.jobs.get(job_id).ok_or(Rejection::NotFound(Object::Job(job_id)))?;
+        let is_selected = |id: &AllocationId| {
+            let current_task = self.allocations[*id].remaining_chain().tasks().next();
+            current_task
+                .is_some_and(|(index, _)| tasks.unwrap_or(job.tasks.range()).contains(index))
+        };
+        let ids = self.allocations_of(job_id).into_iter().filter(is_selected).collect();
+        Ok(self.kill_stopping_attempts(context, ids))
+    }
+
+    /// Kills the stopping attempts on a node now.
+    pub(super) fn kill_attempts_on_node(
+        &mut self,
+        context: &mut Context,
+        node: NodeId,
+    ) -> Result<Reply, Rejection> {
+        self.nodes.get(node).ok_or(Rejection::NotFound(Object::Node(node)))?;
+        Ok(self.kill_stopping_attempts(context, self.allocations_on(node)))
+    }
+
+    fn kill_stopping_attempts(&mut self, context: &mut Context, ids: Vec<AllocationId>) -> Reply {
+        let within_ms = 0;
+        let killed = ids.into_iter().filter(|id| self.shorten_stop(context, *id, within_ms));
+        Reply::AffectedTaskCount(killed.count() as u32)
+    }
+
+    /// Records when a stopping attempt is killed at the latest. Nodes never postpone a kill, so the
+    /// time only moves earlier.
+    pub(super) fn record_kill_deadline(&mut self, id: AllocationId) {
+        if self.feature_level < feature::GUARANTEES {
+            return;
+        }
+        let allocation = &self.allocations[id];
+        let grace_ms = allocation.grace_ms(self.jobs[allocation.job].compiled.grace_ms);
+        let kill_at_ms = match allocation.stop_times() {
+            Some(times) => times.signal_at_ms_max().saturating_add(times.grace_ms(grace_ms)),
+            None => self.now_ms().saturating_add(grace_ms),
+        };
+        let killed_by_ms = allocation.killed_by_ms.unwrap_or(u64::MAX).min(kill_at_ms);
+        self.allocations[id].killed_by_ms = Some(killed_by_ms);
     }
 
     /// Adds a checkpoint wait to a stop that has just begun, if the attempt can be expected to save
@@ -166,5 +228,6 @@ impl State {
             self.timers.set(new_wait.expires_at_ms, Timer::Checkpoint(id));
         }
         self.allocations[id].stop_times = Some(Box::new(times));
+        self.record_kill_deadline(id);
     }
 }

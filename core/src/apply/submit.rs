@@ -6,20 +6,21 @@
 use super::Context;
 use super::validation::{check_duration_range, check_name, check_range, limit_reached};
 use crate::batch::WorkQueue;
-use crate::command::{Actor, JobSubmission, Object, Rejection, Reply};
+use crate::command::{Actor, JobSubmission, Object, QueueConfig, Rejection, Reply};
 use crate::detail;
 use crate::event::Event;
 use crate::feature;
 use crate::job::{CompiledJob, Group, RequiredOutcome, TaskShape};
 use crate::limits;
 use crate::mutant;
+use crate::sharing::Lockable;
 use crate::state::{
     Experiment, Job, JobBlockers, QuotaSubjects, QuotaUsage, State, TaskPhase, Tasks, Timer,
 };
 use crate::table::Shared;
 use yard_common::gpu::{GpuQuantity, WHOLE_GPU_PARTS};
 use yard_common::id::{
-    ExperimentId, FeatureLevel, JobId, PrincipalId, RequestId, TaskRange, WorkspaceId,
+    ExperimentId, FeatureLevel, JobId, PrincipalId, QueueId, RequestId, TaskRange, WorkspaceId,
 };
 use yard_common::state::{JobState, TaskState};
 
@@ -36,7 +37,7 @@ impl State {
         if self.jobs.len() as u64 >= limits::JOBS_MAX {
             return Err(limit_reached(detail::too_many_jobs(), limits::JOBS_MAX));
         }
-        let compiled = self.validated_compiled_job(id, submission)?;
+        let compiled = self.validated_compiled_job(id, owner, submission)?;
         let quota_subjects =
             QuotaSubjects { queue: submission.queue, workspace: submission.workspace, owner };
         let quota_bytes = self.quota_bytes_of(submission);
@@ -81,6 +82,8 @@ impl State {
             image_pins: None,
             attempt_floor: None,
             quota_bytes,
+            wait_clock: None,
+            operator_locks: None,
         });
         context.events.push(Event::JobStateChanged { job: id, state: JobState::Queued });
         context.mark_job_for_update(id);
@@ -115,7 +118,10 @@ impl State {
     ) -> Result<Reply, Rejection> {
         let job = self.jobs.get(id).ok_or(Rejection::NotFound(Object::Job(id)))?;
         check_replaceable(id, job, revision, replacement)?;
-        let compiled = self.validated_compiled_job(id, replacement)?;
+        for setting in Lockable::ALL {
+            self.check_unlocked(context.actor, id, setting)?;
+        }
+        let compiled = self.validated_compiled_job(id, job.owner, replacement)?;
         self.check_index_change(id, compiled.tasks())?;
         let job = &self.jobs[id];
         let quota_bytes = self.quota_bytes_of(replacement);
@@ -125,6 +131,12 @@ impl State {
         let new_quota_usage = QuotaUsage { job_bytes: quota_bytes.unwrap_or(0), ..old_quota_usage };
         self.check_quota(Some(job), &new_quota_subjects, &new_quota_usage)?;
         let experiment = self.join_experiment(context, replacement)?;
+        self.reset_wait_if_request_changes(id, replacement.queue, &compiled);
+        // The replacement is held only if it says so itself.
+        self.unlock(id, Lockable::Suspension);
+        if !compiled.starts_held {
+            self.unlock(id, Lockable::Hold);
+        }
         self.unregister_blockers(id);
         let job = &self.jobs[id];
         let old_pending_key = job.pending_key(id);
@@ -166,6 +178,19 @@ impl State {
             self.hold_if_unauthorized(context, id);
         }
         Ok(Reply::Job(id))
+    }
+
+    /// Keeps a job from using its promises or its age for another request than the one with which
+    /// it has waited.
+    fn reset_wait_if_request_changes(&mut self, id: JobId, queue: QueueId, compiled: &CompiledJob) {
+        let job = &self.jobs[id];
+        if job.queue == queue && job.compiled.alternatives().eq(compiled.alternatives()) {
+            return;
+        }
+        self.drop_promises(|_, promised_job| promised_job == id);
+        if self.queues[queue].settings.policy().effective_aging_ms().is_some() {
+            self.move_to_back_of_queue(id);
+        }
     }
 
     /// The conditions that a new or replaced job must wait for before it may start.
@@ -287,10 +312,11 @@ impl State {
         }
     }
 
-    /// Validates a submission, and returns its compiled job with the queue's defaults filled in.
+    /// Validates a submission, and returns its compiled job with the queue's defaults and limits.
     fn validated_compiled_job(
         &self,
         id: JobId,
+        owner: PrincipalId,
         submission: &JobSubmission,
     ) -> Result<CompiledJob, Rejection> {
         let workspace_object = Object::Workspace(submission.workspace);
@@ -302,54 +328,18 @@ impl State {
         }
         let mut compiled = submission.compiled.clone();
         compiled.time_limit_ms = compiled.time_limit_ms.or(queue.settings.time_limit_default_ms);
-        self.check_priority(submission.queue, compiled.priority)?;
-        self.check_time_limit(submission.queue, compiled.time_limit_ms)?;
+        self.check_admitted(submission.queue, submission.workspace, owner, &compiled)?;
+        check_priority(&queue.settings, compiled.priority)?;
+        check_time_limit(&queue.settings, compiled.time_limit_ms)?;
         check_field_limits(self.feature_level, submission)?;
         check_durations(&compiled)?;
+        compiled.shorten_to_limits_of(&queue.settings);
         self.validate_and_link_to_base_search(submission.workspace, &mut compiled)?;
         for shape in std::iter::once(&compiled.shape).chain(&compiled.other_shapes) {
             self.check_shape(shape)?;
         }
         self.check_dependencies(id, submission.workspace, &compiled)?;
         Ok(compiled)
-    }
-
-    /// Checks that a queue allows a priority.
-    pub(super) fn check_priority(
-        &self,
-        queue: yard_common::id::QueueId,
-        priority: i32,
-    ) -> Result<(), Rejection> {
-        let priority_max =
-            self.queues[queue].settings.job_priority_max.min(limits::PRIORITY_ABS_MAX);
-        if priority > priority_max || priority < -limits::PRIORITY_ABS_MAX {
-            let problem =
-                detail::priority_out_of_range(priority, limits::PRIORITY_ABS_MAX, priority_max);
-            return Err(Rejection::invalid("priority", problem));
-        }
-        Ok(())
-    }
-
-    /// Checks that a queue allows a time limit.
-    pub(super) fn check_time_limit(
-        &self,
-        queue: yard_common::id::QueueId,
-        limit_ms: Option<u64>,
-    ) -> Result<(), Rejection> {
-        let queue_max_ms = self.queues[queue].settings.time_limit_max_ms;
-        let allowed_ms = queue_max_ms.unwrap_or(limits::DURATION_MS_MAX);
-        match limit_ms {
-            Some(0) => Err(Rejection::invalid("time_limit", detail::zero_time_limit())),
-            Some(limit_ms) if limit_ms > allowed_ms => {
-                let problem = detail::time_limit_too_long(limit_ms, allowed_ms);
-                Err(Rejection::invalid("time_limit", problem))
-            }
-            None if queue_max_ms.is_some() => {
-                let problem = detail::time_limit_required(allowed_ms);
-                Err(Rejection::invalid("time_limit", problem))
-            }
-            Some(_) | None => Ok(()),
-        }
     }
 
     fn check_shape(&self, shape: &TaskShape) -> Result<(), Rejection> {
@@ -424,6 +414,37 @@ impl Context {
                 Err(Rejection::NotAllowed(detail::needs_user()))
             }
         }
+    }
+}
+
+/// Checks that a queue allows a priority.
+pub(super) fn check_priority(queue: &QueueConfig, priority: i32) -> Result<(), Rejection> {
+    let priority_max = queue.job_priority_max.min(limits::PRIORITY_ABS_MAX);
+    if priority > priority_max || priority < -limits::PRIORITY_ABS_MAX {
+        let problem =
+            detail::priority_out_of_range(priority, limits::PRIORITY_ABS_MAX, priority_max);
+        return Err(Rejection::invalid("priority", problem));
+    }
+    Ok(())
+}
+
+/// Checks that a queue allows a time limit.
+pub(super) fn check_time_limit(
+    queue: &QueueConfig,
+    limit_ms: Option<u64>,
+) -> Result<(), Rejection> {
+    let allowed_ms = queue.time_limit_max_ms.unwrap_or(limits::DURATION_MS_MAX);
+    match limit_ms {
+        Some(0) => Err(Rejection::invalid("time_limit", detail::zero_time_limit())),
+        Some(limit_ms) if limit_ms > allowed_ms => {
+            let problem = detail::time_limit_too_long(limit_ms, allowed_ms);
+            Err(Rejection::invalid("time_limit", problem))
+        }
+        None if queue.time_limit_max_ms.is_some() => {
+            let problem = detail::time_limit_required(allowed_ms);
+            Err(Rejection::invalid("time_limit", problem))
+        }
+        Some(_) | None => Ok(()),
     }
 }
 

@@ -199,7 +199,11 @@ impl State {
             self.update_search(context, id);
             self.update_batch_scoring(context, id);
         }
-        let Some(job) = self.jobs.get(id) else { return };
+        if !self.jobs.contains(id) {
+            return;
+        }
+        self.update_wait_clock(id);
+        let job = &self.jobs[id];
         let pending_key = job.pending_key(id);
         let has_queued_tasks = job.tasks.counts().in_state(TaskState::Queued) > 0;
         if !has_queued_tasks {
@@ -239,6 +243,8 @@ impl State {
         let job = &mut self.jobs[id];
         job.finished_at = Some(finished_at);
         job.failures_by_node = None;
+        job.wait_clock = None;
+        job.operator_locks = None;
         let earliest_start_at_ms = std::mem::take(&mut job.blockers).earliest_start_at_ms;
         let quota_subjects = State::quota_subjects(job);
         let quota_usage = job.quota_usage();

@@ -3,7 +3,7 @@
 use super::PoolSetupScript;
 use crate::job::IsolationClass;
 use crate::provision::CapacityOrder;
-use crate::sharing::QueuePolicy;
+use crate::sharing::{QueuePolicy, QueueRules};
 use minicbor::{Decode, Encode};
 use yard_common::Amounts;
 use yard_common::id::{PoolId, PrincipalId, QueueId, VolumeId, WorkspaceId};
@@ -154,6 +154,10 @@ pub struct QueueConfig {
     /// value.
     #[n(9)]
     pub policy: Option<QueuePolicy>,
+    /// What the queue's users may request and do; `None` for no restrictions. In a command, `None`
+    /// keeps the stored value, and gives a new queue the cluster's default.
+    #[n(10)]
+    pub rules: Option<Box<QueueRules>>,
 }
 
 impl Default for QueueConfig {
@@ -170,6 +174,7 @@ impl Default for QueueConfig {
             preemptible: false,
             capacity_order: None,
             policy: None,
+            rules: None,
         }
     }
 }

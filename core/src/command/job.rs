@@ -116,6 +116,17 @@ pub enum JobCommand {
         #[n(2)]
         trial_parameters: Vec<SampledParameters>,
     },
+    /// Kills the attempts that are being stopped, without waiting for a checkpoint or for the end
+    /// of their grace period. The job may have finished already.
+    #[n(12)]
+    Kill {
+        /// The job.
+        #[n(0)]
+        job: JobId,
+        /// The tasks whose attempts are killed; `None` for all.
+        #[n(1)]
+        tasks: Option<TaskRange>,
+    },
 }
 
 /// How a user interacts with a running task.
@@ -164,4 +175,8 @@ pub struct JobAdjustment {
     /// How many tasks of the array may have an allocation concurrently; 0 for no limit.
     #[n(2)]
     pub running_max: Option<u32>,
+    /// `Some(true)` if the change may exceed the queue's maximums, and may delay the promised start
+    /// of another job. That requires an operator of the cluster. Never `Some(false)`.
+    #[n(3)]
+    pub force_marker: Option<bool>,
 }

@@ -194,6 +194,10 @@ pub enum NodeCommand {
         #[n(2)]
         forgets_links: bool,
     },
+    /// Kills the attempts on a node that are being stopped, without waiting for a checkpoint or for
+    /// the end of their grace period.
+    #[n(20)]
+    KillStoppingAttempts(#[n(0)] NodeId),
 }
 
 /// When and how a node is drained.

@@ -1,6 +1,6 @@
 //! The scheduler's decisions, as a command. Apply checks every part again.
 
-use crate::sharing::{PolicyDecisions, Preemption};
+use crate::sharing::{PolicyDecisions, Preemption, Promise};
 use minicbor::{Decode, Encode};
 use yard_common::ExitCause;
 use yard_common::gpu::GpuGrant;
@@ -28,6 +28,9 @@ pub struct Plan {
     /// long.
     #[n(4)]
     pub policy_decisions: Option<Box<PolicyDecisions>>,
+    /// The promises that replace the stored ones; `None` if those are unchanged.
+    #[n(5)]
+    pub promises: Option<Vec<Promise>>,
 }
 
 impl Plan {
@@ -45,6 +48,7 @@ impl Plan {
             && self.holds.is_empty()
             && self.node_additions.is_none()
             && self.policy_decisions.is_none()
+            && self.promises.is_none()
     }
 }
 

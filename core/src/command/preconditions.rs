@@ -11,7 +11,7 @@
 use super::capability;
 use super::{
     AccessCommand, ClusterCommand, Command, ConfigCommand, Inventory, JobCommand, NodeCommand,
-    PoolConfig, Role, TokenScope,
+    Plan, PoolConfig, QueueConfig, Role, TokenScope,
 };
 use crate::agent::Report;
 use crate::feature;
@@ -97,11 +97,11 @@ pub fn required_level(command: &Command) -> FeatureLevel {
 #[must_use]
 pub fn preconditions(command: &Command) -> Preconditions {
     match command {
-        Command::Sharing(SharingCommand::MarkIdle(..) | SharingCommand::StopIdle(_)) => {
-            BY_LEADER.with_required_level(feature::SHARING)
-        }
-        Command::Sharing(_) => BY_OPERATOR.with_required_level(feature::SHARING),
+        Command::Sharing(command) => sharing_preconditions(command),
         Command::Watchdog(_) => BY_LEADER.with_required_level(feature::AUTO_RESUME),
+        Command::Plan(plan) if needs_guarantees_level(plan) => {
+            BY_LEADER.marked_as_new_work().with_required_level(feature::GUARANTEES)
+        }
         Command::Plan(plan) if plan.policy_decisions.is_some() => {
             BY_LEADER.marked_as_new_work().with_required_level(feature::SHARING)
         }
@@ -146,6 +146,37 @@ pub fn preconditions(command: &Command) -> Preconditions {
         Command::Provision(command) => {
             provision_preconditions(command).with_required_level(feature::PROVISIONING)
         }
+    }
+}
+
+/// Whether a plan sets a field that was introduced with the feature level `GUARANTEES`.
+fn needs_guarantees_level(plan: &Plan) -> bool {
+    let mut preemptions = plan.preemptions().iter();
+    plan.promises.is_some()
+        || preemptions
+            .any(|preemption| preemption.awaited.is_some() || preemption.replaces.is_some())
+}
+
+fn sharing_preconditions(command: &SharingCommand) -> Preconditions {
+    match command {
+        SharingCommand::MarkIdle(..) | SharingCommand::StopIdle(_) => {
+            BY_LEADER.with_required_level(feature::SHARING)
+        }
+        // The leader enables them in a new cluster.
+        SharingCommand::EnableRecommendedRules => {
+            Preconditions::issued_by(RequiredActor::LeaderOrOperator)
+                .with_required_level(feature::GUARANTEES)
+        }
+        SharingCommand::Reserve(request) if request.later_starts_wall_ms.is_some() => {
+            BY_OPERATOR.with_required_level(feature::GUARANTEES)
+        }
+        SharingCommand::SetModelGuarantee { .. } | SharingCommand::SetModelQuota { .. } => {
+            BY_OPERATOR.with_required_level(feature::GUARANTEES)
+        }
+        SharingCommand::Configure(_)
+        | SharingCommand::SetEntitlement(..)
+        | SharingCommand::Reserve(_)
+        | SharingCommand::Unreserve(_) => BY_OPERATOR.with_required_level(feature::SHARING),
     }
 }
 
@@ -285,33 +316,34 @@ fn config_preconditions(command: &ConfigCommand) -> Preconditions {
                 .marked_as_new_work()
                 .with_required_level(required_level_of_volume(definition))
         }
-        ConfigCommand::AddQueue(_, config) if config.policy().auto_resumes() => {
-            BY_OPERATOR.marked_as_new_work().with_required_level(feature::AUTO_RESUME)
+        ConfigCommand::AddQueue(_, config) => {
+            BY_OPERATOR.marked_as_new_work().with_required_level(required_level_of_queue(config))
         }
-        ConfigCommand::SetQueue(_, config) if config.policy().auto_resumes() => {
-            BY_OPERATOR.with_required_level(feature::AUTO_RESUME)
+        ConfigCommand::SetQueue(_, config) => {
+            BY_OPERATOR.with_required_level(required_level_of_queue(config))
         }
-        ConfigCommand::AddQueue(_, config) if config.policy.is_some() => {
-            BY_OPERATOR.marked_as_new_work().with_required_level(feature::SHARING)
-        }
-        ConfigCommand::SetQueue(_, config) if config.policy.is_some() => {
-            BY_OPERATOR.with_required_level(feature::SHARING)
-        }
-        ConfigCommand::AddQueue(_, config) if config.capacity_order.is_some() => {
-            BY_OPERATOR.marked_as_new_work().with_required_level(feature::PROVISIONING)
-        }
-        ConfigCommand::SetQueue(_, config) if config.capacity_order.is_some() => {
-            BY_OPERATOR.with_required_level(feature::PROVISIONING)
-        }
-        ConfigCommand::AddQueue(..) => BY_OPERATOR.marked_as_new_work(),
         ConfigCommand::SetQuota(_, Some(quota)) if quota.job_bytes.is_some() => {
             BY_OPERATOR.with_required_level(feature::USER_QUOTAS)
         }
         ConfigCommand::SetQuota(..)
         | ConfigCommand::RemovePool(_)
-        | ConfigCommand::SetQueue(..)
         | ConfigCommand::RemoveQueue(_)
         | ConfigCommand::RemoveVolume(_) => BY_OPERATOR,
+    }
+}
+
+/// The feature level that introduced the newest field that a queue's configuration sets.
+fn required_level_of_queue(config: &QueueConfig) -> FeatureLevel {
+    if config.rules.is_some() {
+        feature::GUARANTEES
+    } else if config.policy().auto_resumes() {
+        feature::AUTO_RESUME
+    } else if config.policy.is_some() {
+        feature::SHARING
+    } else if config.capacity_order.is_some() {
+        feature::PROVISIONING
+    } else {
+        feature::INITIAL
     }
 }
 
@@ -377,6 +409,9 @@ fn node_preconditions(command: &NodeCommand) -> Preconditions {
         NodeCommand::PinImage { node, .. } => Preconditions::issued_by(RequiredActor::Agent(*node))
             .with_required_level(feature::IMAGES),
         NodeCommand::ForgetHistory { .. } => BY_OPERATOR.with_required_level(feature::AUTO_RESUME),
+        NodeCommand::KillStoppingAttempts(_) => {
+            BY_OPERATOR.with_required_level(feature::GUARANTEES)
+        }
         NodeCommand::MarkSuspect { .. }
         | NodeCommand::MarkLost(_)
         | NodeCommand::MarkReachable { .. }
@@ -421,6 +456,13 @@ fn job_preconditions(command: &JobCommand) -> Preconditions {
         JobCommand::Requeue { job, .. } | JobCommand::Resume(job) => {
             Preconditions::issued_by(RequiredActor::OwnerOrOperator(*job)).marked_as_new_work()
         }
+        JobCommand::Adjust { adjustment, .. } if adjustment.force_marker.is_some() => {
+            BY_OPERATOR.with_required_level(feature::GUARANTEES)
+        }
+        JobCommand::Kill { job, .. } => {
+            Preconditions::issued_by(RequiredActor::OwnerOrOperator(*job))
+                .with_required_level(feature::GUARANTEES)
+        }
         JobCommand::Adjust { job, .. }
         | JobCommand::Cancel { job, .. }
         | JobCommand::Hold { job, .. }
@@ -443,6 +485,9 @@ fn job_preconditions(command: &JobCommand) -> Preconditions {
 /// The feature level that introduced the newest feature that a job uses. The checks go from the
 /// newest features to the oldest.
 fn required_level_of_job(compiled: &CompiledJob) -> FeatureLevel {
+    if compiled.slow_preparation_marker.is_some() {
+        return feature::GUARANTEES;
+    }
     if compiled.auto_resumes() {
         return feature::AUTO_RESUME;
     }
@@ -512,6 +557,8 @@ impl CompiledJob {
             if self.has_image() { feature::RESTORE_AND_ACCESS } else { feature::REQUIRED_PATHS };
         self.required_paths = self.required_paths.filter(|_| level >= required_paths_level);
         self.locality = self.locality.filter(|_| level >= feature::FILE_SERVERS);
+        self.slow_preparation_marker =
+            self.slow_preparation_marker.filter(|_| level >= feature::GUARANTEES);
         // A job that requires checkpoint support keeps its checkpoint policy, so that it is
         // rejected at this level instead of running without checkpoints.
         let mut capabilities = self.shape.selector.required_capabilities.iter().flatten();

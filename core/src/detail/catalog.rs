@@ -713,4 +713,37 @@ catalog! {
     reserved(name)
         key "reserved {name}"
         message "reservation {name} uses it; see `yard reservation ls`";
+    queue_access_denied(queue)
+        key "queue_access_denied {queue}"
+        message "a user or workspace in the access list of queue {queue}; see `yard queue show \
+                 {queue}`, or use another queue";
+    fractional_gpus_forbidden(queue)
+        key "fractional_gpus_forbidden {queue}"
+        message "queue {queue} does not allow fractions of a GPU; request whole GPUs, or use \
+                 another queue";
+    held_by_operator()
+        key "held_by_operator"
+        message "held by an operator; only an operator can release or change it";
+    suspended_by_operator()
+        key "suspended_by_operator"
+        message "suspended by an operator; only an operator can resume or change it";
+    lowered_by_operator(field)
+        key "lowered_by_operator {field}"
+        message "limited by an operator, who lowered its {field}; only an operator can raise \
+                 that, or change the job's resources";
+    delays_promised_job(job)
+        key "delays_promised_job {job}"
+        message "a longer limit would delay job {job}, which is waiting for these resources; an \
+                 operator can extend it with `yard set --force`";
+    too_many_gpu_models()
+        key "too_many_gpu_models"
+        message "guarantees and quotas already name the maximum number of GPU models; remove \
+                 those of one model first";
+    occurrences_overlap()
+        key "occurrences_overlap"
+        message "each occurrence must end before the next one starts; use a shorter --for";
+    occurrence_lacks_nodes(number, other)
+        key "occurrence_lacks_nodes {number} {other}"
+        message "occurrence {number} overlaps reservation {other}, and the pool has too few \
+                 nodes for both; request fewer, or another period or pool";
 }

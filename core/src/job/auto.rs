@@ -54,7 +54,7 @@ impl NodeSize {
     }
 
     /// Whether an empty node of this size could run one assignment of the group.
-    fn could_run(&self, group: &Group) -> bool {
+    pub(crate) fn could_run(&self, group: &Group) -> bool {
         let gpus_needed = match group.gpus.count {
             GpuQuantity::None => 0,
             GpuQuantity::Whole(count) | GpuQuantity::Mig(_, count) => u32::from(count),

@@ -111,6 +111,10 @@ pub struct CompiledJob {
     /// `Some(true)` if the job has `auto_resume`, from its file or its queue. Never `Some(false)`.
     #[n(25)]
     pub auto_resume_marker: Option<bool>,
+    /// `Some(true)` if the job's own settings can make its preparation last until the timeout, as
+    /// a `prepare` command or an image can. Never `Some(false)`.
+    #[n(26)]
+    pub slow_preparation_marker: Option<bool>,
 }
 
 impl CompiledJob {

@@ -3,14 +3,22 @@
 
 use super::{CompiledJob, TaskShape};
 use crate::encoding::chained_hash;
-use crate::limits::TRANSFER_ALLOWANCE_MS;
+use crate::limits::{READY_TIMEOUT_SLACK_MS, TRANSFER_ALLOWANCE_MS};
+use crate::mutant;
 use yard_common::gpu::GpuQuantity;
+use yard_common::limits::CHECKPOINT_WAIT_MS_MAX;
 
 impl TaskShape {
     /// Whether any node group of the task requests GPUs.
     #[must_use]
     pub fn uses_gpus(&self) -> bool {
         self.groups.iter().any(|group| group.gpus.count != GpuQuantity::None)
+    }
+
+    /// The GPUs of the smallest gang, in ten-thousandths.
+    #[must_use]
+    pub fn gpu_parts_min(&self) -> u64 {
+        self.groups.iter().map(|group| group.gpus.parts() * u64::from(group.nodes_min)).sum()
     }
 }
 
@@ -49,20 +57,51 @@ impl CompiledJob {
         })
     }
 
-    /// The expected time from the stop of an attempt until its resources are free, in milliseconds.
+    /// The longest time that a stop waits for a checkpoint, in milliseconds.
+    #[must_use]
+    pub fn checkpoint_wait_ms_max(&self) -> u64 {
+        let checkpoint = self.checkpoint.filter(|checkpoint| checkpoint.wait_ms > 0);
+        checkpoint.map_or(0, |checkpoint| {
+            checkpoint.wait_ms.max(checkpoint.total_wait_ms_max).min(CHECKPOINT_WAIT_MS_MAX)
+        })
+    }
+
+    /// The time that is allowed for saving an attempt's results, in milliseconds.
+    #[must_use]
+    pub fn saving_duration_ms(&self) -> u64 {
+        if self.saves_results() { TRANSFER_ALLOWANCE_MS } else { 0 }
+    }
+
+    /// The longest time from the stop of an attempt until its resources are free, in milliseconds.
     #[must_use]
     pub fn stop_duration_ms(&self) -> u64 {
-        let checkpoint_wait_ms = self.checkpoint.map_or(0, |checkpoint| checkpoint.wait_ms);
-        let saving_ms = if self.saves_results() { TRANSFER_ALLOWANCE_MS } else { 0 };
-        self.grace_ms.saturating_add(checkpoint_wait_ms).saturating_add(saving_ms)
+        self.grace_ms.saturating_add(self.checkpoint_wait_ms_max() + self.saving_duration_ms())
+    }
+
+    /// The time that is allowed from an attempt's placement to its start, in milliseconds.
+    fn preparation_ms(&self) -> u64 {
+        if self.slow_preparation_marker.is_some() && !mutant!("preparation_not_counted") {
+            self.prepare_timeout_ms.saturating_add(READY_TIMEOUT_SLACK_MS)
+        } else if self.locality.is_some() {
+            TRANSFER_ALLOWANCE_MS
+        } else {
+            0
+        }
     }
 
     /// How long an attempt that reaches its time limit occupies its nodes, in milliseconds; `None`
     /// for a job without a time limit.
     #[must_use]
     pub fn occupancy_ms_max(&self) -> Option<u64> {
-        let has_data_to_stage = self.locality.is_some();
-        let staging_ms = if has_data_to_stage { TRANSFER_ALLOWANCE_MS } else { 0 };
-        Some(self.time_limit_ms?.saturating_add(staging_ms).saturating_add(self.stop_duration_ms()))
+        let overhead_ms = self.preparation_ms().saturating_add(self.stop_duration_ms());
+        Some(self.time_limit_ms?.saturating_add(overhead_ms))
+    }
+
+    /// Like [`CompiledJob::occupancy_ms_max`], for clusters below the feature level `GUARANTEES`:
+    /// `checkpoint.max_grace` does not count.
+    pub(crate) fn legacy_occupancy_ms_max(&self) -> Option<u64> {
+        let notice_ms = self.checkpoint.map_or(0, |checkpoint| checkpoint.wait_ms);
+        let without_wait_ms = self.occupancy_ms_max()? - self.checkpoint_wait_ms_max();
+        Some(without_wait_ms.saturating_add(notice_ms))
     }
 }

@@ -23,10 +23,10 @@ pub type AccountKey = (WorkspaceId, Option<PrincipalId>);
 /// The fair-share cost of a set of resources.
 #[must_use]
 pub fn fair_share_cost(usage: &QuotaUsage) -> u64 {
+    let total = usage.charged_total();
     let gpu_cost =
-        usage.gpu_parts.saturating_mul(FAIR_SHARE_COST_PER_GPU / u64::from(WHOLE_GPU_PARTS));
-    let cpu_cost =
-        usage.amounts.cpu_milli.saturating_mul(FAIR_SHARE_COST_PER_GPU / CPU_MILLI_PER_GPU);
+        total.gpu_parts.saturating_mul(FAIR_SHARE_COST_PER_GPU / u64::from(WHOLE_GPU_PARTS));
+    let cpu_cost = total.cpu_milli.saturating_mul(FAIR_SHARE_COST_PER_GPU / CPU_MILLI_PER_GPU);
     gpu_cost.saturating_add(cpu_cost)
 }
 
@@ -84,19 +84,6 @@ pub struct Entitlement {
 impl Default for Entitlement {
     fn default() -> Self {
         Entitlement { weight: 1, gpu_parts: 0, cpu_milli: 0 }
-    }
-}
-
-impl Entitlement {
-    /// Whether a workspace's total usage is within the guarantee. The GPU guarantee, if there is
-    /// one, applies to jobs with GPUs. The CPU guarantee applies to all others.
-    #[must_use]
-    pub fn covers(&self, total_usage: &QuotaUsage, uses_gpus: bool) -> bool {
-        if uses_gpus && self.gpu_parts > 0 {
-            total_usage.gpu_parts <= self.gpu_parts
-        } else {
-            self.cpu_milli > 0 && total_usage.amounts.cpu_milli <= self.cpu_milli
-        }
     }
 }
 

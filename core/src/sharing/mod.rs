@@ -1,23 +1,43 @@
 //! The state of the scheduling policies by which workspaces share a cluster (docs/adr/0079).
 //!
 //! - `policy`: a queue's scheduling settings
-//! - `fair_share`: decayed usage, weights and guaranteed quotas
+//! - `rules`: what the users of a queue may request and do
+//! - `operator_lock`: an operator's changes to a job, which its owner cannot undo
+//! - `charge`: how an attempt counts toward guarantees and fair share
+//! - `fair_share`: decayed usage and weights
+//! - `guarantee`: whether a workspace is within its guaranteed resources
+//! - `waiting`: a job's waiting time, and so its position in the queue
+//! - `promise`: the holds of waiting tasks that outlive a round
 //! - `preemption`: which attempts may be stopped for a job, and the hold on the freed resources
 //! - `reservation`: nodes that belong to one workspace for a period
 
+mod charge;
 mod fair_share;
+mod guarantee;
+mod operator_lock;
 mod policy;
 mod preemption;
+mod promise;
 mod reservation;
+mod rules;
+mod waiting;
 
+pub use charge::{Charge, ChargedUsage, GpuModelSlot, GpusAndCpus, PartsByModel};
 pub use fair_share::{
     AccountKey, Entitlement, FAIR_SHARE_COST_PER_GPU, UsageAccount, fair_share_cost,
 };
+pub use guarantee::{Guarantee, ResourceKind};
+pub(crate) use operator_lock::Lockable;
+pub use operator_lock::{OperatorLocks, OperatorScope};
 pub use policy::{Backfill, IdleGpuPolicy, QueuePolicy};
-pub use preemption::{Preemption, PreemptionProfile, PreemptionRecord, Preemptor};
+pub use preemption::{Preemption, PreemptionProfile, PreemptionRecord, Preemptor, VictimProfile};
+pub use promise::{Promise, PromiseRank};
 pub use reservation::{NewReservation, Reservation, ReservationWindow};
+pub use rules::{ForcedPreemption, QueueRules};
+pub use waiting::{QueuePosition, WaitClock};
 
-use crate::table::OrderedMap;
+use crate::command::QuotaScope;
+use crate::table::{OrderedMap, Shared};
 use minicbor::{Decode, Encode};
 use yard_common::id::{AllocationId, JobId, WorkspaceId};
 
@@ -40,6 +60,20 @@ pub struct Sharing {
     /// stops.
     #[n(4)]
     pub preemptions: OrderedMap<(JobId, AllocationId), Preemption>,
+    /// See [`Sharing::promises`]; `None` if there are none.
+    #[n(5)]
+    pub promises: Option<Shared<Vec<Promise>>>,
+    /// `Some(true)` if new queues get the recommended rules. Never `Some(false)`.
+    #[n(6)]
+    pub recommended_rules_marker: Option<bool>,
+    /// The GPU models that guarantees or quotas have named.
+    #[n(7)]
+    #[cbor(skip_if = "OrderedMap::is_empty")]
+    pub gpu_models: OrderedMap<GpuModelSlot, Box<str>>,
+    /// The guarantees on specific GPU models. An entry is never all zero.
+    #[n(8)]
+    #[cbor(skip_if = "OrderedMap::is_empty")]
+    pub model_guarantees: OrderedMap<WorkspaceId, PartsByModel>,
 }
 
 /// Scheduling settings for the whole cluster.
@@ -83,6 +117,35 @@ pub enum SharingCommand {
     /// hold` does.
     #[n(5)]
     StopIdle(#[n(0)] AllocationId),
+    /// Turns on the recommended rules in all queues, including those that are created later.
+    #[n(6)]
+    EnableRecommendedRules,
+    /// Sets a workspace's guarantee on one GPU model.
+    #[n(7)]
+    SetModelGuarantee {
+        /// The workspace.
+        #[n(0)]
+        workspace: WorkspaceId,
+        /// The model, as nodes report it.
+        #[n(1)]
+        gpu_model: Box<str>,
+        /// The guaranteed GPUs, in ten-thousandths; 0 removes the guarantee.
+        #[n(2)]
+        gpu_parts: u64,
+    },
+    /// Sets a quota on one GPU model. `ConfigCommand::SetQuota` leaves such quotas unchanged.
+    #[n(8)]
+    SetModelQuota {
+        /// The jobs to which the quota applies.
+        #[n(0)]
+        scope: QuotaScope,
+        /// The model, as nodes report it.
+        #[n(1)]
+        gpu_model: Box<str>,
+        /// The limit, in ten-thousandths of a GPU; `None` removes the quota.
+        #[n(2)]
+        gpu_parts: Option<u64>,
+    },
 }
 
 /// The part of a scheduler's plan that requires the feature level [`crate::feature::SHARING`].

@@ -1,6 +1,7 @@
 //! Preemption rules. The scheduler uses them to choose its *victims*, the attempts to stop, and
 //! `State::apply` checks them again.
 
+use super::{ForcedPreemption, ResourceKind};
 use crate::command::AssignmentChoice;
 use crate::mutant;
 use crate::state::{Allocation, Job, QuotaUsage, State};
@@ -26,6 +27,21 @@ pub struct Preemption {
     /// still stopping.
     #[n(4)]
     pub hold_expires_at_ms: Option<u64>,
+    /// Attempts that were already stopping, and that the task waits for too; `None` if there are
+    /// none.
+    #[n(5)]
+    pub awaited: Option<Vec<AllocationId>>,
+    /// The first victim of an earlier preemption for the same task. This one takes its place,
+    /// because those victims are slow to stop.
+    #[n(6)]
+    pub replaces: Option<AllocationId>,
+}
+
+impl Preemption {
+    /// The victims, and the other attempts that the task waits for.
+    pub fn stopping_attempts(&self) -> impl Iterator<Item = AllocationId> {
+        self.victims.iter().chain(self.awaited.iter().flatten()).copied()
+    }
 }
 
 /// The latest preemption that a job has suffered: one of its attempts was stopped for another job
@@ -64,6 +80,17 @@ pub struct PreemptionProfile {
     pub uses_gpus: bool,
 }
 
+/// The properties of a running attempt that preemption rules depend on.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct VictimProfile {
+    /// The profile of its job.
+    pub job: PreemptionProfile,
+    /// The part of its workspace's guarantee that applies to it.
+    pub resource_kind: ResourceKind,
+    /// See [`State::is_preemptible`].
+    pub is_preemptible: bool,
+}
+
 impl Job {
     /// The job's properties that preemption rules depend on.
     #[must_use]
@@ -90,47 +117,86 @@ impl Allocation {
 }
 
 impl State {
-    /// Whether a job may be preempted, by its own setting or else by its queue's default.
+    /// Whether a job may be preempted for a higher priority: its queue forces that, or else its own
+    /// setting or the queue's default allows it.
     #[must_use]
     pub fn is_preemptible(&self, job: &Job) -> bool {
-        job.compiled.preemptible.unwrap_or(self.queues[job.queue].settings.preemptible)
+        let queue = &self.queues[job.queue].settings;
+        queue.rules().forced_preemption == ForcedPreemption::Always
+            || job.compiled.preemptible.unwrap_or(queue.preemptible)
             || mutant!("anything_preemptible")
     }
 
-    /// The cluster time from which an attempt may be preempted; `None` means never.
+    /// Whether a job may be preempted for another workspace's guarantee.
+    #[must_use]
+    pub fn is_reclaimable(&self, job: &Job) -> bool {
+        let forced_preemption = self.queues[job.queue].settings.rules().forced_preemption;
+        self.is_preemptible(job)
+            || forced_preemption != ForcedPreemption::Never && !mutant!("borrower_opts_out")
+    }
+
+    /// The cluster time from which an attempt may be preempted, at least for a guarantee; `None`
+    /// means never.
     #[must_use]
     pub fn preemptible_at_ms(&self, allocation: &Allocation) -> Option<u64> {
         let job = &self.jobs[allocation.job];
         let min_run_ms = self.queues[job.queue].settings.policy().min_run_ms;
         let min_run_ms = if mutant!("min_run_ignored") { 0 } else { min_run_ms };
-        let is_candidate = allocation.stop_cause.is_none() && self.is_preemptible(job);
+        let is_candidate = allocation.stop_cause.is_none() && self.is_reclaimable(job);
         is_candidate.then(|| allocation.started_at_ms().saturating_add(min_run_ms))
     }
 
-    /// Whether `job` may take the resources of the preemptible job `victim`. `is_within_guarantee`
-    /// is whether `job` fits within its workspace's guaranteed quota. `victim_workspace_usage` is
-    /// the total of all running jobs of the victim's workspace.
+    /// The properties of an attempt that decide which jobs may preempt it.
+    #[must_use]
+    pub fn victim_profile(&self, allocation: &Allocation) -> VictimProfile {
+        let job = &self.jobs[allocation.job];
+        let profile = job.preemption_profile();
+        VictimProfile {
+            job: profile,
+            resource_kind: ResourceKind::new(profile.uses_gpus, allocation.charge().gpu_model),
+            is_preemptible: self.is_preemptible(job),
+        }
+    }
+
+    /// Whether a job's task is within the guarantee, if its workspace's total usage is then
+    /// `total_usage`.
+    #[must_use]
+    pub fn is_within_guarantee(
+        &self,
+        job: PreemptionProfile,
+        resource_kind: ResourceKind,
+        total_usage: &QuotaUsage,
+    ) -> bool {
+        self.queues[job.queue].settings.uses_guarantees()
+            && self.sharing.guarantee(job.workspace).covers(total_usage, resource_kind)
+    }
+
+    /// Whether `job` may take the resources of `victim`, which [is
+    /// reclaimable](State::is_reclaimable). `is_within_guarantee` is whether `job` fits within its
+    /// workspace's guarantee. `victim_workspace_usage` is the total of all running jobs of the
+    /// victim's workspace.
     #[must_use]
     pub fn may_preempt(
         &self,
         job: PreemptionProfile,
         is_within_guarantee: bool,
-        victim: PreemptionProfile,
+        victim: VictimProfile,
         victim_workspace_usage: &QuotaUsage,
     ) -> bool {
         let precedence = |profile: PreemptionProfile| {
             (self.queues[profile.queue].settings.priority, profile.priority)
         };
-        let outranks_victim =
-            precedence(job) > precedence(victim) || mutant!("preempts_any_priority");
-        let entitlement = self.sharing.entitlement(victim.workspace);
-        let is_victim_over_guarantee = !entitlement
-            .covers(victim_workspace_usage, victim.uses_gpus)
-            || mutant!("guarantee_preempted");
-        let is_entitled_to_resources = if job.workspace == victim.workspace {
-            outranks_victim
+        let outranks_victim = victim.is_preemptible
+            && (precedence(job) > precedence(victim.job) || mutant!("preempts_any_priority"));
+        let is_entitled_to_resources = if job.workspace == victim.job.workspace {
+            let is_victim_outside_guarantee =
+                !self.queues[victim.job.queue].settings.uses_guarantees();
+            outranks_victim || is_within_guarantee && is_victim_outside_guarantee
         } else {
-            is_victim_over_guarantee && (outranks_victim || is_within_guarantee)
+            let is_victim_protected =
+                self.is_within_guarantee(victim.job, victim.resource_kind, victim_workspace_usage)
+                    && !mutant!("guarantee_preempted");
+            !is_victim_protected && (outranks_victim || is_within_guarantee)
         };
         self.queues[job.queue].settings.policy().may_preempt && is_entitled_to_resources
     }

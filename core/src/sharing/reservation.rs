@@ -1,8 +1,8 @@
 //! Reservations: nodes on which only the jobs of one workspace run for a period.
 
-use crate::limits::ASSUMED_JOB_DURATION_MS;
-use crate::mutant;
+use crate::limits::{ASSUMED_JOB_DURATION_MS, RESERVATION_STOP_MARGIN_MS};
 use crate::state::{Job, State};
+use crate::{feature, mutant};
 use minicbor::{Decode, Encode};
 use yard_common::id::{NodeId, PoolId, WorkspaceId};
 
@@ -30,12 +30,24 @@ pub struct NewReservation {
     /// Its duration.
     #[n(6)]
     pub duration_ms: u64,
+    /// The starts of its later occurrences, ascending; `None` if it does not repeat. The caller
+    /// lists them, since the same local time a week later depends on the time zone.
+    #[n(7)]
+    pub later_starts_wall_ms: Option<Vec<u64>>,
+}
+
+impl NewReservation {
+    /// The starts of all occurrences, in milliseconds since 1970 UTC.
+    pub fn starts_wall_ms(&self) -> impl Iterator<Item = u64> {
+        let later_starts = self.later_starts_wall_ms.iter().flatten().copied();
+        std::iter::once(self.start_wall_ms).chain(later_starts)
+    }
 }
 
 /// A reservation that has not expired.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Reservation {
-    /// The request, with the actual start time.
+    /// The request, with the actual start time of the current or next occurrence.
     #[n(0)]
     pub request: NewReservation,
     /// Its period.
@@ -44,6 +56,10 @@ pub struct Reservation {
     /// Its nodes, sorted.
     #[n(2)]
     pub nodes: Vec<NodeId>,
+    /// Until this cluster time, the choice of nodes is recent, and no job is stopped for it if that
+    /// can be avoided. Always `None` below `feature::GUARANTEES`.
+    #[n(3)]
+    pub settles_at_ms: Option<u64>,
 }
 
 /// When a reservation applies, in cluster time, and for which workspace.
@@ -85,13 +101,21 @@ impl ReservationWindow {
 
 impl State {
     /// How long a node must stay free of other workspaces' reservations for the job to start on it.
-    /// This is the job's longest possible duration, or less if the job can be preempted sooner.
+    /// This is the job's longest possible duration, or less if it can be preempted and stop sooner.
     /// Without a time limit, the duration is taken to be `ASSUMED_JOB_DURATION_MS`.
     #[must_use]
     pub fn required_free_time_ms(&self, job: &Job) -> u64 {
-        let duration_ms_max = job.compiled.occupancy_ms_max().unwrap_or(ASSUMED_JOB_DURATION_MS);
+        let compiled = &job.compiled;
+        let mut until_preempted_ms = self.queues[job.queue].settings.policy().min_run_ms;
+        let duration_ms_max = if self.feature_level < feature::GUARANTEES {
+            compiled.legacy_occupancy_ms_max()
+        } else {
+            until_preempted_ms += compiled.stop_duration_ms() + RESERVATION_STOP_MARGIN_MS + 1;
+            compiled.occupancy_ms_max()
+        };
+        let duration_ms_max = duration_ms_max.unwrap_or(ASSUMED_JOB_DURATION_MS);
         if self.is_preemptible(job) {
-            duration_ms_max.min(self.queues[job.queue].settings.policy().min_run_ms)
+            duration_ms_max.min(until_preempted_ms)
         } else {
             duration_ms_max
         }

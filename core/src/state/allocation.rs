@@ -7,6 +7,9 @@
 use super::checkpoint::{CheckpointWait, StopTimes};
 use super::{QuotaUsage, RepairOutcome, Spare};
 use crate::agent::{AssignmentId, Chain, ChainLink};
+use crate::command::AssignmentChoice;
+use crate::job::CompiledJob;
+use crate::sharing::Charge;
 use crate::watchdog::Hang;
 use minicbor::{Decode, Encode};
 use yard_common::gpu::GpuGrant;
@@ -117,6 +120,13 @@ pub struct Allocation {
     /// attempt is being stopped.
     #[n(28)]
     pub hang: Option<Box<Hang>>,
+    /// When the ranks of a stopping attempt are killed at the latest, in cluster time. Always
+    /// `None` below `feature::GUARANTEES`.
+    #[n(29)]
+    pub killed_by_ms: Option<u64>,
+    /// See [`Allocation::charge`]; `None` for the default.
+    #[n(30)]
+    pub charge: Option<Box<Charge>>,
 }
 
 /// The part of an allocation for one group on one node.
@@ -146,6 +156,19 @@ pub struct Assignment {
 }
 
 impl Assignment {
+    /// A new assignment with the resources that the scheduler chose.
+    pub(crate) fn preparing(choice: &AssignmentChoice, amounts: Amounts) -> Assignment {
+        Assignment {
+            node: choice.node,
+            group_index: choice.group_index,
+            amounts,
+            gpus: choice.gpus,
+            state: AssignmentState::Preparing,
+            exit_cause: None,
+            stalled_since_ms: None,
+        }
+    }
+
     /// Whether the ranks have exited, or their node was marked `Lost`.
     #[must_use]
     pub fn is_over(&self) -> bool {
@@ -172,7 +195,35 @@ impl Allocation {
                 total.amounts.checked_add(amounts).expect("assignments fit their nodes");
             total.gpu_parts += gpus.total_parts();
         }
-        total
+        self.charge().applied_to(total)
+    }
+
+    /// How the allocation counts toward guarantees, fair share and quotas on GPU models.
+    #[must_use]
+    pub fn charge(&self) -> Charge {
+        self.charge.as_deref().copied().unwrap_or_default()
+    }
+
+    /// When the current attempt will have released its resources at the latest, in cluster time;
+    /// `u64::MAX` if it has no time limit. For a stop whose deadline is not recorded, this is a
+    /// time in the past.
+    #[must_use]
+    pub fn release_at_ms(&self, compiled: &CompiledJob) -> u64 {
+        if let Some(killed_by_ms) = self.killed_by_ms {
+            return killed_by_ms.saturating_add(compiled.saving_duration_ms());
+        }
+        if self.stop_cause.is_some() {
+            let signal_at_ms = self.checkpoint_wait().map(|wait| wait.latest_expiry_at_ms);
+            return signal_at_ms.map_or(0, |at_ms| at_ms.saturating_add(compiled.grace_ms));
+        }
+        match self.task_started_at_ms.zip(compiled.time_limit_ms) {
+            Some((started_at_ms, time_limit_ms)) => started_at_ms
+                .saturating_add(time_limit_ms)
+                .saturating_add(compiled.stop_duration_ms()),
+            None => {
+                self.granted_at_ms.saturating_add(compiled.occupancy_ms_max().unwrap_or(u64::MAX))
+            }
+        }
     }
 
     /// Whether the ranks of all assignments have exited or were lost with their node. With

@@ -78,13 +78,17 @@ impl StopTimes {
         self.checkpoint_wait.map(|wait| wait.latest_expiry_at_ms.saturating_sub(self.sent_at_ms))
     }
 
+    /// When nodes send the stop signal at the latest.
+    #[must_use]
+    pub fn signal_at_ms_max(&self) -> u64 {
+        self.checkpoint_wait.map_or(self.sent_at_ms, |wait| wait.latest_expiry_at_ms)
+    }
+
     /// The job's grace period, shortened so that it ends by `kill_at_ms`.
     #[must_use]
     pub fn grace_ms(&self, job_grace_ms: u64) -> u64 {
-        let signal_at_ms =
-            self.checkpoint_wait.map_or(self.sent_at_ms, |wait| wait.latest_expiry_at_ms);
         self.kill_at_ms.map_or(job_grace_ms, |kill_at_ms| {
-            job_grace_ms.min(kill_at_ms.saturating_sub(signal_at_ms))
+            job_grace_ms.min(kill_at_ms.saturating_sub(self.signal_at_ms_max()))
         })
     }
 }

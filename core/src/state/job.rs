@@ -12,7 +12,7 @@ use crate::job::CompiledJob;
 use crate::limits::{CANCEL_RECORDS_MAX, FINISHED_JOB_BYTES_MIN, JOB_RECORD_BYTES};
 use crate::resume::ResumeRecord;
 use crate::search::Search;
-use crate::sharing::PreemptionRecord;
+use crate::sharing::{OperatorLocks, PreemptionRecord, WaitClock};
 use crate::table::{OrderedMap, Shared};
 use minicbor::{Decode, Encode};
 use yard_common::id::{
@@ -107,6 +107,12 @@ pub struct Job {
     /// What `auto_resume` remembers about the tasks that have failed; `None` if none has.
     #[n(25)]
     pub resumes: Option<OrderedMap<TaskIndex, ResumeRecord>>,
+    /// The job's waiting time; `None` if that is simply the time since its submission.
+    #[n(26)]
+    pub wait_clock: Option<Box<WaitClock>>,
+    /// The changes by an operator that the owner cannot undo; `None` if there are none.
+    #[n(27)]
+    pub operator_locks: Option<OperatorLocks>,
 }
 
 /// The memory that a job with this spec occupies on each coordinator, in bytes.

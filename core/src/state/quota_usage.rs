@@ -2,6 +2,7 @@
 
 use crate::command::{QuotaLimits, QuotaScope};
 use crate::limits::{OWNER_JOB_BYTES_MAX, OWNER_JOBS_MAX};
+use crate::sharing::{ChargedUsage, GpuModelSlot};
 use crate::table::OrderedMap;
 use minicbor::{Decode, Encode};
 use yard_common::id::{PrincipalId, QueueId, WorkspaceId};
@@ -29,6 +30,11 @@ pub struct QuotaUsage {
     #[n(4)]
     #[cbor(skip_if = "is_zero")]
     pub job_bytes: u64,
+    /// How the resources count toward guarantees, fair share and quotas on GPU models. Always zero
+    /// below `feature::GUARANTEES`, and then not encoded.
+    #[n(5)]
+    #[cbor(skip_if = "ChargedUsage::is_zero")]
+    pub charged: ChargedUsage,
 }
 
 /// Whether `job_bytes` is 0, and so is omitted from the encoding.
@@ -37,18 +43,20 @@ fn is_zero(bytes: &u64) -> bool {
 }
 
 impl QuotaUsage {
-    /// Adds the amounts and GPUs of `added`, saturating. The other fields are unchanged.
+    /// Adds the resources of `added`, saturating. The counts of tasks and jobs are unchanged.
     #[must_use]
     pub fn plus_resources(&self, added: &QuotaUsage) -> QuotaUsage {
         let amounts = self.amounts.saturating_add(&added.amounts);
-        QuotaUsage { amounts, gpu_parts: self.gpu_parts.saturating_add(added.gpu_parts), ..*self }
+        let gpu_parts = self.gpu_parts.saturating_add(added.gpu_parts);
+        QuotaUsage { amounts, gpu_parts, charged: self.charged.plus(&added.charged), ..*self }
     }
 
-    /// Subtracts the amounts and GPUs of `removed`, saturating. The other fields are unchanged.
+    /// Subtracts the resources of `removed`, saturating. The counts are unchanged.
     #[must_use]
     pub fn minus_resources(&self, removed: &QuotaUsage) -> QuotaUsage {
         let amounts = self.amounts.saturating_sub(&removed.amounts);
-        QuotaUsage { amounts, gpu_parts: self.gpu_parts.saturating_sub(removed.gpu_parts), ..*self }
+        let gpu_parts = self.gpu_parts.saturating_sub(removed.gpu_parts);
+        QuotaUsage { amounts, gpu_parts, charged: self.charged.minus(&removed.charged), ..*self }
     }
 
     /// Subtracts every field; `None` if any would become negative.
@@ -59,6 +67,7 @@ impl QuotaUsage {
             task_count: self.task_count.checked_sub(removed.task_count)?,
             job_count: self.job_count.checked_sub(removed.job_count)?,
             job_bytes: self.job_bytes.checked_sub(removed.job_bytes)?,
+            charged: self.charged.minus(&removed.charged),
         })
     }
 }
@@ -122,6 +131,11 @@ pub struct QuotaTable {
     totals: OrderedMap<QuotaUsageKey, QuotaUsage>,
     #[n(1)]
     quotas: OrderedMap<QuotaScope, QuotaLimits>,
+    /// The limits on specific GPU models, in ten-thousandths of a GPU. Each of these scopes is in
+    /// `quotas` too, possibly without any limit.
+    #[n(2)]
+    #[cbor(skip_if = "OrderedMap::is_empty")]
+    model_quotas: OrderedMap<(QuotaScope, GpuModelSlot), u64>,
 }
 
 /// A quota that a request would exceed.
@@ -135,6 +149,8 @@ pub struct QuotaExcess {
     /// (ten-thousandths), `tasks`, `jobs`, `job_bytes`. These names must not change: they are part
     /// of the rejections that coordinators hash.
     pub resource: &'static str,
+    /// The GPU model, if the quota is on one model only.
+    pub gpu_model: Option<GpuModelSlot>,
     /// The value of the quota.
     pub limit: u64,
     /// The amount that is already in use.
@@ -164,6 +180,17 @@ impl QuotaTable {
     /// All quotas.
     pub fn quotas(&self) -> impl Iterator<Item = (&QuotaScope, &QuotaLimits)> {
         self.quotas.iter()
+    }
+
+    /// The quotas of a scope on specific GPU models, in ten-thousandths of a GPU.
+    pub fn model_quotas(&self, scope: QuotaScope) -> impl Iterator<Item = (GpuModelSlot, u64)> {
+        let range = (scope, GpuModelSlot(0))..=(scope, GpuModelSlot(u8::MAX));
+        self.model_quotas.range(range).map(|((_, slot), gpu_parts)| (*slot, *gpu_parts))
+    }
+
+    /// Whether any scope has a quota on this GPU model.
+    pub(crate) fn limits_gpu_model(&self, slot: GpuModelSlot) -> bool {
+        self.model_quotas.iter().any(|((_, limited_slot), _)| *limited_slot == slot)
     }
 
     /// The first quota that `requested` would exceed, if any. Only the requested resources are
@@ -218,11 +245,17 @@ impl QuotaTable {
             ("jobs", quota.jobs, used.job_count, requested.job_count),
             ("job_bytes", quota.job_bytes, used.job_bytes, requested.job_bytes),
         ];
-        checks.into_iter().find_map(|(resource, limit, used, requested_amount)| {
-            let limit = limit.filter(|limit| {
-                requested_amount > 0 && used.saturating_add(requested_amount) > *limit
-            })?;
-            Some(QuotaExcess { scope, reason, resource, limit, used, requested: requested_amount })
+        let excess = |(resource, limit, used, requested): (_, Option<u64>, u64, u64), gpu_model| {
+            let limit =
+                limit.filter(|limit| requested > 0 && used.saturating_add(requested) > *limit)?;
+            Some(QuotaExcess { scope, reason, resource, gpu_model, limit, used, requested })
+        };
+        checks.into_iter().find_map(|check| excess(check, None)).or_else(|| {
+            requested.charged.allocated_by_model.iter().find_map(|(slot, requested_parts)| {
+                let limit = self.model_quotas.get(&(scope, slot)).copied();
+                let used_parts = used.charged.allocated_by_model.get(slot);
+                excess(("gpus", limit, used_parts, requested_parts), Some(slot))
+            })
         })
     }
 
@@ -257,6 +290,7 @@ impl QuotaTable {
                     scope,
                     reason,
                     resource,
+                    gpu_model: None,
                     limit,
                     used,
                     requested: requested_amount,
@@ -290,25 +324,44 @@ impl QuotaTable {
         Vec::new()
     }
 
-    /// A table with a single quota and no usage.
-    pub(crate) fn with_quota(scope: QuotaScope, quota: QuotaLimits) -> QuotaTable {
-        let mut table = QuotaTable::default();
-        table.set_quota(scope, Some(quota));
-        table
+    /// A table with only the quotas of one scope, and no usage; `None` if the scope has none.
+    pub(crate) fn only_quotas_of(&self, scope: QuotaScope) -> Option<QuotaTable> {
+        let mut table = QuotaTable { model_quotas: self.model_quotas.clone(), ..Self::default() };
+        table.quotas.insert(scope, *self.quota(scope)?);
+        Some(table)
     }
 
     /// A copy with the same quotas and no usage.
     #[must_use]
     pub fn without_usage(&self) -> QuotaTable {
-        QuotaTable { totals: OrderedMap::default(), quotas: self.quotas.clone() }
+        QuotaTable { totals: OrderedMap::default(), ..self.clone() }
     }
 
-    /// Sets the quota of a scope, or removes it for `None`.
+    /// Sets the quota of a scope, or removes it for `None`. Its quotas on GPU models stay.
     pub fn set_quota(&mut self, scope: QuotaScope, quota: Option<QuotaLimits>) {
-        match quota {
+        let has_model_quotas = self.model_quotas(scope).next().is_some();
+        match quota.or(has_model_quotas.then(QuotaLimits::default)) {
             Some(quota) => self.quotas.insert(scope, quota),
             None => self.quotas.remove(&scope),
         };
+    }
+
+    /// Sets the quota of a scope on one GPU model, or removes it for `None`.
+    pub fn set_model_quota(&mut self, scope: QuotaScope, slot: GpuModelSlot, parts: Option<u64>) {
+        match parts {
+            Some(parts) => self.model_quotas.insert((scope, slot), parts),
+            None => self.model_quotas.remove(&(scope, slot)),
+        };
+        let quota = self.quota(scope).copied().filter(|quota| *quota != QuotaLimits::default());
+        self.set_quota(scope, quota);
+    }
+
+    /// Removes all quotas of a scope.
+    pub(crate) fn remove_quotas(&mut self, scope: QuotaScope) {
+        for (slot, _) in self.model_quotas(scope).collect::<Vec<_>>() {
+            self.model_quotas.remove(&(scope, slot));
+        }
+        self.quotas.remove(&scope);
     }
 
     /// Whether `added` can be added to all totals of `subjects` without overflow. Nodes may report
@@ -347,6 +400,7 @@ impl QuotaTable {
         total.task_count += added.task_count;
         total.job_count += added.job_count;
         total.job_bytes += added.job_bytes;
+        total.charged = total.charged.plus(&added.charged);
     }
 
     /// Subtracts from all totals of `subjects`.

@@ -122,6 +122,7 @@ const SCHEMAS: &[(FeatureLevel, u16)] = &[
     (feature::MANAGED_STORAGE, 49),
     (feature::EXPERIMENTS, 49),
     (feature::AUTO_RESUME, 49),
+    (feature::GUARANTEES, 49),
 ];
 
 /// How the state is hashed at a feature level.

@@ -195,6 +195,7 @@ fn allowed_job_actors(command: &JobCommand) -> &'static [ActorKey] {
         | JobCommand::Adjust { .. }
         | JobCommand::Cancel { .. }
         | JobCommand::Requeue { .. }
+        | JobCommand::Kill { .. }
         | JobCommand::Hold { .. }
         | JobCommand::Release(_)
         | JobCommand::Suspend { .. }
@@ -291,6 +292,7 @@ fn allowed_node_actors(command: &NodeCommand) -> &'static [ActorKey] {
         | NodeCommand::DrainGpu { .. }
         | NodeCommand::UndrainGpu { .. }
         | NodeCommand::ForgetHistory { .. }
+        | NodeCommand::KillStoppingAttempts(_)
         | NodeCommand::RequestHealthCheck(_) => &[CLUSTER_ADMIN, CLUSTER_OPERATOR],
     }
 }

@@ -239,6 +239,7 @@ impl Scenario {
             stops: attempt_stop.into_iter().collect(),
             holds: vec![hold],
             policy_decisions: None,
+            promises: None,
         })
     }
 
@@ -331,6 +332,7 @@ impl Scenario {
             running_max: second_value_seed
                 .is_multiple_of(3)
                 .then_some(u32::from(first_value_seed % 3)),
+            force_marker: None,
         };
         Command::Job(match kind_seed / 4 % 8 {
             0 if first_value_seed > 200 => JobCommand::Remove(job),

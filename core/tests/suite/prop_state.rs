@@ -333,6 +333,7 @@ impl Scenario {
             priority: Some(i32::from(task_seed % 9) - 4),
             time_limit_ms: Some(u64::from(task_seed) * 1_000 + 1),
             running_max: None,
+            force_marker: None,
         };
         let command = match variant_seed / 2 % 8 {
             0 if variant_seed >= 128 => JobCommand::Remove(job),

@@ -29,6 +29,7 @@ fn reservation_request(name: &str, node_count: u32, cluster: &TestCluster) -> Ne
         node_count,
         start_wall_ms,
         duration_ms: 60_000,
+        later_starts_wall_ms: None,
     }
 }
 
@@ -68,6 +69,8 @@ fn commit_preemption(
         assignments,
         victims: vec![victim_allocation],
         hold_expires_at_ms: None,
+        awaited: None,
+        replaces: None,
     }];
     let decisions = Some(PolicyDecisions { preemptions, ..Default::default() }.into());
     cluster.apply_ok(

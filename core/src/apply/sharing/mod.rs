@@ -5,8 +5,16 @@
 //! Also keeps the fair-share accounts, and switches a job among its alternative task shapes
 //! (`any_of` in a job file).
 
+mod gpu_models;
+mod operator_locks;
 mod preemption;
+mod promise;
+mod queue_rules;
 mod reservation;
+mod reservation_nodes;
+mod waiting;
+
+pub(super) use queue_rules::check_queue_rules;
 
 use super::Context;
 use super::validation::{check_duration_range, check_range};
@@ -69,6 +77,13 @@ impl State {
                 }
             }
             SharingCommand::StopIdle(id) => self.stop_idle_attempt(context, *id)?,
+            SharingCommand::EnableRecommendedRules => self.enable_recommended_rules(context),
+            SharingCommand::SetModelGuarantee { workspace, gpu_model, gpu_parts } => {
+                self.set_model_guarantee(context, *workspace, gpu_model, *gpu_parts)?
+            }
+            SharingCommand::SetModelQuota { scope, gpu_model, gpu_parts } => {
+                self.set_model_quota(context, *scope, gpu_model, *gpu_parts)?
+            }
         }
         Ok(Reply::Done)
     }
@@ -164,6 +179,7 @@ impl State {
     /// Removes the entitlement and the fair-share accounts of a workspace.
     pub(super) fn remove_fair_share_records(&mut self, workspace: WorkspaceId) {
         self.sharing.entitlements.remove(&workspace);
+        self.sharing.model_guarantees.remove(&workspace);
         let accounts = self.sharing.accounts.clone();
         let workspace_accounts = accounts
             .range((workspace, None)..)

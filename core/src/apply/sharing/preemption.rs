@@ -4,12 +4,12 @@
 //! ledger.
 
 use crate::apply::Context;
-use crate::command::{Object, Placement};
+use crate::command::{AssignmentChoice, Object, Placement};
 use crate::fit::Demand;
 use crate::limits::{PREEMPTION_HOLD_MS, PREEMPTIONS_MAX};
 use crate::mutant;
-use crate::sharing::{Preemption, PreemptionRecord, Preemptor};
-use crate::state::{QuotaUsage, QuotaUsageKey, State, Timer};
+use crate::sharing::{Preemption, PreemptionRecord, Preemptor, ResourceKind};
+use crate::state::{Assignment, Job, QuotaUsage, QuotaUsageKey, State, Timer};
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, JobId};
 use yard_common::state::TaskState;
@@ -24,6 +24,11 @@ impl State {
     /// Stops the victims of a validated preemption, if a queued task still needs their resources.
     pub(in crate::apply) fn preempt(&mut self, context: &mut Context, preemption: &Preemption) {
         let Some(first_victim) = preemption.victims.first() else { return };
+        if let Some(replaced_victim) = preemption.replaces
+            && self.sharing.preemptions.remove(&(preemption.job, replaced_victim)).is_none()
+        {
+            return;
+        }
         let hold_index = self.preemptions_for(preemption.job).count();
         if self.sharing.preemptions.len() >= PREEMPTIONS_MAX
             || !self.has_task_for_hold(preemption, hold_index)
@@ -47,40 +52,46 @@ impl State {
         preemption: &Preemption,
     ) -> bool {
         let Some(job) = self.jobs.get(preemption.job) else { return false };
-        let task_shape = &job.compiled.shape;
+        let Some(assignments) = self.assignments_for(job, preemption) else { return false };
         let job_profile = job.preemption_profile();
-        // The total usage of the job's workspace once the task has started.
-        let mut workspace_total = self.quota_table.usage(QuotaUsageKey::Workspace(job.workspace));
-        for assignment in &preemption.assignments {
-            let Some(node) = self.nodes.get(assignment.node) else { return false };
-            let group_index = usize::from(assignment.group_index);
-            let Some(group) = task_shape.groups.get(group_index) else { return false };
-            let demand = Demand::for_group(task_shape, group, &self.pools[node.pool]);
-            let amounts = demand.amounts_on(node);
-            let gpu_parts = assignment.gpus.total_parts();
-            workspace_total = workspace_total.plus_resources(&QuotaUsage {
-                amounts,
-                gpu_parts,
-                ..QuotaUsage::default()
-            });
+        let charge = self.charge_of_gang(job, &assignments);
+        let mut task_usage = QuotaUsage { task_count: 1, ..QuotaUsage::default() };
+        for assignment in &assignments {
+            task_usage.amounts = task_usage.amounts.saturating_add(&assignment.amounts);
+            task_usage.gpu_parts += assignment.gpus.total_parts();
         }
-        let is_within_guarantee =
-            self.sharing.entitlement(job.workspace).covers(&workspace_total, job_profile.uses_gpus);
+        let workspace_total =
+            |workspace| self.quota_table.usage(QuotaUsageKey::Workspace(workspace));
+        let is_within_guarantee = self.is_within_guarantee(
+            job_profile,
+            ResourceKind::new(job_profile.uses_gpus, charge.gpu_model),
+            &workspace_total(job.workspace).plus_resources(&charge.applied_to(task_usage)),
+        );
         let may_stop = |id: &AllocationId| {
             let Some(victim) = self.allocations.get(*id) else { return false };
-            let victim_profile = self.jobs[victim.job].preemption_profile();
-            let victim_workspace_total =
-                self.quota_table.usage(QuotaUsageKey::Workspace(victim_profile.workspace));
+            let victim_profile = self.victim_profile(victim);
             self.preemptible_at_ms(victim)
                 .is_some_and(|preemptible_at_ms| preemptible_at_ms <= now_ms)
                 && self.may_preempt(
                     job_profile,
                     is_within_guarantee,
                     victim_profile,
-                    &victim_workspace_total,
+                    &workspace_total(victim_profile.job.workspace),
                 )
         };
         preemption.victims.iter().all(may_stop)
+    }
+
+    /// The assignments that a preempting task would get; `None` if a node or group does not exist.
+    fn assignments_for(&self, job: &Job, preemption: &Preemption) -> Option<Vec<Assignment>> {
+        let shape = &job.compiled.shape;
+        let to_assignment = |choice: &AssignmentChoice| {
+            let node = self.nodes.get(choice.node)?;
+            let group = shape.groups.get(usize::from(choice.group_index))?;
+            let demand = Demand::for_group(shape, group, &self.pools[node.pool]);
+            Some(Assignment::preparing(choice, demand.amounts_on(node)))
+        };
+        preemption.assignments.iter().map(to_assignment).collect()
     }
 
     /// Whether a job has a task that can use this hold. Each hold needs a queued task of its own,
@@ -146,7 +157,7 @@ impl State {
                 .hold_expires_at_ms
                 .is_some_and(|expires_at_ms| expires_at_ms <= context.now_ms);
             let has_stopping_victims =
-                || hold.victims.iter().any(|id| self.allocations.contains(*id));
+                || hold.stopping_attempts().any(|id| self.allocations.contains(id));
             if has_expired || !self.has_task_for_hold(hold, hold_index) {
                 self.sharing.preemptions.remove(key);
             } else if hold.hold_expires_at_ms.is_none() && !has_stopping_victims() {

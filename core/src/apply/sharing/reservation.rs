@@ -4,12 +4,14 @@ use crate::apply::Context;
 use crate::apply::validation::{check_capacity, check_duration_range, check_name, check_range};
 use crate::command::{Object, Rejection};
 use crate::event::Event;
-use crate::limits::{DURATION_MS_MAX, GANG_NODES_MAX, LABELS_MAX, RESERVATIONS_MAX};
+use crate::limits::{
+    DURATION_MS_MAX, GANG_NODES_MAX, LABELS_MAX, RESERVATION_OCCURRENCES_MAX,
+    RESERVATION_SETTLE_MS_MAX, RESERVATIONS_MAX,
+};
 use crate::sharing::{NewReservation, Preemptor, Reservation, ReservationWindow};
-use crate::state::{Node, State, Timer};
-use crate::{detail, mutant};
+use crate::state::{State, Timer};
+use crate::{detail, feature, mutant};
 use yard_common::id::{AllocationId, NodeId};
-use yard_common::state::NodeState;
 
 impl State {
     /// Validates a request for a reservation, and chooses its nodes.
@@ -39,9 +41,8 @@ impl State {
             RESERVATIONS_MAX,
         )?;
         let request = NewReservation { start_wall_ms, ..request.clone() };
-        let window = window_of(context, &request);
-        let mut reservation = Reservation { request, window, nodes: Vec::new() };
-        self.fill_reservation(&mut reservation);
+        self.check_occurrences(&request)?;
+        let reservation = self.new_reservation(context, request);
         let requested_count = reservation.request.node_count;
         let available_count = reservation.nodes.len();
         if available_count < requested_count as usize {
@@ -54,6 +55,54 @@ impl State {
         context.emit_changed(Object::ConfigEntry);
         self.review_reservations(context);
         Ok(())
+    }
+
+    /// Checks that the occurrences of a reservation are in order, and that the pool has enough
+    /// nodes for each. Only the next occurrence of a reservation has chosen its nodes, so the others
+    /// are checked by counting.
+    fn check_occurrences(&self, request: &NewReservation) -> Result<(), Rejection> {
+        let starts: Vec<u64> = request.starts_wall_ms().collect();
+        check_range("occurrences", starts.len(), 1, RESERVATION_OCCURRENCES_MAX)?;
+        for pair in starts.windows(2) {
+            if pair[1] < pair[0] + request.duration_ms {
+                return Err(Rejection::invalid("for_ms", detail::occurrences_overlap()));
+            }
+            if pair[1] - pair[0] > DURATION_MS_MAX {
+                return Err(Rejection::invalid("from", detail::reservation_too_late()));
+            }
+        }
+        let others = self.sharing.reservations.iter().map(|(_, other)| &other.request);
+        let others: Vec<_> = others.filter(|other| other.pool == request.pool).collect();
+        for (number, start) in (1u32..).zip(&starts) {
+            let overlaps = |other: &&NewReservation| {
+                other.starts_wall_ms().any(|other_start| {
+                    other_start < start + request.duration_ms
+                        && *start < other_start + other.duration_ms
+                })
+            };
+            let overlapping: Vec<_> = others.iter().copied().filter(overlaps).collect();
+            let reserved_count: u32 = overlapping.iter().map(|other| other.node_count).sum();
+            let is_counted =
+                |other: &&&NewReservation| number > 1 || other.later_starts_wall_ms.is_some();
+            if reserved_count + request.node_count > self.pools[request.pool].node_count
+                && let Some(other) = overlapping.iter().find(is_counted)
+            {
+                let problem = detail::occurrence_lacks_nodes(number, &other.name);
+                return Err(Rejection::invalid("nodes", problem));
+            }
+        }
+        Ok(())
+    }
+
+    /// The reservation for a request, with as many of its nodes as are available.
+    fn new_reservation(&self, context: &Context, request: NewReservation) -> Reservation {
+        let window = window_of(context, &request);
+        let settle_ms = ((window.starts_at_ms - context.now_ms) / 2).min(RESERVATION_SETTLE_MS_MAX);
+        let settles_at_ms =
+            (self.feature_level >= feature::GUARANTEES).then(|| context.now_plus_ms(settle_ms));
+        let mut reservation = Reservation { request, window, nodes: Vec::new(), settles_at_ms };
+        self.fill_reservation(&mut reservation);
+        reservation
     }
 
     pub(super) fn remove_reservation(
@@ -82,64 +131,6 @@ impl State {
         Ok(())
     }
 
-    /// The allocations on `node` that belong to other workspaces, and may still be running when a
-    /// reservation's window starts.
-    pub fn reservation_conflicts(
-        &self,
-        window: ReservationWindow,
-        node: &Node,
-    ) -> impl Iterator<Item = AllocationId> {
-        let ids = node.allocations.iter().map(|(id, ())| *id);
-        ids.filter(move |id| {
-            let allocation = &self.allocations[*id];
-            let job = &self.jobs[allocation.job];
-            let time_limit_ms = job.compiled.time_limit_ms.unwrap_or(u64::MAX);
-            job.workspace != window.workspace
-                && allocation.started_at_ms().saturating_add(time_limit_ms) > window.starts_at_ms
-        })
-    }
-
-    /// Replaces a reservation's unusable nodes, and adds missing ones, as far as nodes are
-    /// available. Prefers the nodes on which the fewest jobs would have to stop.
-    fn fill_reservation(&self, reservation: &mut Reservation) {
-        let Reservation { request, window, nodes } = reservation;
-        let is_usable = |node: &Node| {
-            node.pool == request.pool
-                && matches!(node.state, NodeState::Up | NodeState::Suspect)
-                && !(node.is_cordoned || node.is_unhealthy)
-                && node.drain_at_ms().is_none_or(|drain_at_ms| drain_at_ms >= window.ends_at_ms)
-                && request.labels.iter().all(|label| node.inventory.labels.contains(label))
-        };
-        nodes.retain(|id| self.nodes.get(*id).is_some_and(is_usable));
-        let missing_count = request.node_count as usize - nodes.len();
-        if missing_count == 0 {
-            return;
-        }
-        let is_reserved = |id: NodeId| {
-            let mut node_reservations = self.reservations_of(id);
-            node_reservations.any(|other_reservation| {
-                other_reservation.window.overlaps(window.starts_at_ms, window.ends_at_ms)
-            })
-        };
-        // Prefer nodes with fewer non-preemptible attempts to stop, and then with fewer attempts to
-        // stop in total.
-        let sort_key = |(id, node): (NodeId, &Node)| {
-            let conflicting_jobs = || {
-                self.reservation_conflicts(*window, node)
-                    .map(|allocation| self.allocations[allocation].job)
-            };
-            let non_preemptible_jobs =
-                conflicting_jobs().filter(|job| !self.is_preemptible(&self.jobs[*job]));
-            (non_preemptible_jobs.count(), conflicting_jobs().count(), id)
-        };
-        let candidates =
-            self.nodes.iter().filter(|(id, node)| is_usable(node) && !is_reserved(*id));
-        let mut ranked_nodes: Vec<_> = candidates.map(sort_key).collect();
-        ranked_nodes.sort_unstable();
-        nodes.extend(ranked_nodes.iter().take(missing_count).map(|(.., id)| id));
-        nodes.sort_unstable();
-    }
-
     /// Converts the reservations' wall-clock periods to cluster time again, and schedules an
     /// immediate review. Needed when the offset between the two clocks has changed.
     pub(in crate::apply) fn recompute_reservation_windows(&mut self, context: &Context) {
@@ -163,55 +154,92 @@ impl State {
         }
     }
 
-    /// Removes expired reservations, and replaces the unusable or missing nodes of the others. On
-    /// the nodes of active reservations, stops the attempts of other workspaces. Runs again
-    /// whenever `Timer::ReservationReview` fires.
+    /// Removes or repeats expired reservations, and updates the nodes of the others. Stops the
+    /// attempts of other workspaces that must leave those nodes now. Runs again whenever
+    /// `Timer::ReservationReview` fires.
     pub(in crate::apply) fn review_reservations(&mut self, context: &mut Context) {
-        for (name, reservation) in self.sharing.reservations.clone().iter() {
-            let window = reservation.window;
-            if window.ends_at_ms <= context.now_ms {
+        for (name, stored) in self.sharing.reservations.clone().iter() {
+            let mut reservation = stored.clone();
+            if stored.window.ends_at_ms <= context.now_ms {
                 self.sharing.reservations.remove(name);
                 context.emit_changed(Object::ConfigEntry);
-                continue;
+                let Some(request) = next_occurrence(context, &stored.request) else { continue };
+                reservation = self.new_reservation(context, request);
             }
-            let mut reservation = reservation.clone();
-            self.fill_reservation(&mut reservation);
+            self.update_reserved_nodes(context.now_ms, &mut reservation);
+            let window = reservation.window;
             let is_active = window.starts_at_ms <= context.now_ms;
-            if is_active && !mutant!("reservation_not_cleared") {
-                for node in &reservation.nodes {
-                    self.preempt_other_workspaces(context, &reservation, *node);
-                }
+            let mut review_at_ms = if is_active { window.ends_at_ms } else { window.starts_at_ms };
+            for node in reservation.nodes.iter().filter(|_| !mutant!("reservation_not_cleared")) {
+                let next_stop_at_ms = self.clear_reserved_node(context, &reservation, *node);
+                review_at_ms = review_at_ms.min(next_stop_at_ms);
             }
-            let next_review_at_ms = if is_active { window.ends_at_ms } else { window.starts_at_ms };
-            self.timers.set(next_review_at_ms, Timer::ReservationReview);
+            self.timers.set(review_at_ms, Timer::ReservationReview);
             self.sharing.reservations.insert(name.clone(), reservation);
         }
     }
 
-    /// Preempts the attempts of other workspaces on a reserved node. If one of them holds a spare
-    /// there, releases the node's spares.
-    fn preempt_other_workspaces(
+    /// Preempts the attempts of other workspaces that must leave a reserved node now, and releases
+    /// their spares there. Returns when the next attempt must be stopped; `u64::MAX` for never.
+    fn clear_reserved_node(
         &mut self,
         context: &mut Context,
         reservation: &Reservation,
         node: NodeId,
-    ) {
+    ) -> u64 {
+        let window = reservation.window;
         let is_of_other_workspace = |state: &State, id: AllocationId| {
-            state.jobs[state.allocations[id].job].workspace != reservation.window.workspace
+            state.jobs[state.allocations[id].job].workspace != window.workspace
         };
-        if self.spares_on(node).any(|(id, _)| is_of_other_workspace(self, id)) {
+        if window.starts_at_ms <= context.now_ms
+            && self.spares_on(node).any(|(id, _)| is_of_other_workspace(self, id))
+        {
             self.release_spares_on(context, node);
         }
+        let mut next_stop_at_ms = u64::MAX;
         for id in self.allocations_on(node) {
-            if is_of_other_workspace(self, id) {
-                self.stop_as_preempted(
-                    context,
-                    id,
-                    Preemptor::Reservation(reservation.request.name.clone()),
-                );
+            if !is_of_other_workspace(self, id) {
+                continue;
+            }
+            let stop_at_ms = self.reservation_stop_at_ms(reservation, id, context.now_ms);
+            if stop_at_ms <= context.now_ms {
+                let preemptor = Preemptor::Reservation(reservation.request.name.clone());
+                self.stop_as_preempted(context, id, preemptor);
+            } else {
+                next_stop_at_ms = next_stop_at_ms.min(stop_at_ms);
+            }
+        }
+        next_stop_at_ms
+    }
+
+    /// Schedules a review for the time at which an attempt that is new, or has a new time limit,
+    /// must be stopped for a reservation.
+    pub(in crate::apply) fn schedule_stop_for_reservations(&mut self, id: AllocationId) {
+        if self.feature_level < feature::GUARANTEES {
+            return;
+        }
+        let allocation = &self.allocations[id];
+        for (_, reservation) in self.sharing.reservations.iter() {
+            let is_reserved = |node| reservation.nodes.binary_search(&node).is_ok();
+            if reservation.window.workspace != self.jobs[allocation.job].workspace
+                && allocation.nodes().any(is_reserved)
+            {
+                let stop_at_ms = self.reservation_stop_at_ms(reservation, id, self.now_ms());
+                self.timers.set(stop_at_ms, Timer::ReservationReview);
             }
         }
     }
+}
+
+/// The request for the first later occurrence of a reservation that has not ended yet.
+fn next_occurrence(context: &Context, request: &NewReservation) -> Option<NewReservation> {
+    let later_starts = request.later_starts_wall_ms.iter().flatten().copied();
+    let mut remaining_starts =
+        later_starts.filter(|start_wall_ms| start_wall_ms + request.duration_ms > context.wall_ms);
+    let start_wall_ms = remaining_starts.next()?;
+    let later_starts: Vec<u64> = remaining_starts.collect();
+    let later_starts_wall_ms = (!later_starts.is_empty()).then_some(later_starts);
+    Some(NewReservation { start_wall_ms, later_starts_wall_ms, ..request.clone() })
 }
 
 /// Converts the wall-clock period of a request to cluster time.

@@ -198,6 +198,7 @@ fn check_quota_usage(state: &State, checker: &mut Checker) {
             total.task_count += usage.task_count;
             total.job_count += usage.job_count;
             total.job_bytes += usage.job_bytes;
+            total.charged = total.charged.plus(&usage.charged);
         }
     };
     for (id, job) in state.jobs.iter() {
@@ -206,13 +207,15 @@ fn check_quota_usage(state: &State, checker: &mut Checker) {
         }
     }
     for (_, allocation) in state.allocations.iter() {
-        add_usage(allocation.job, QuotaUsage { task_count: 1, ..QuotaUsage::default() });
+        let mut add_usage =
+            |usage| add_usage(allocation.job, allocation.charge().applied_to(usage));
+        add_usage(QuotaUsage { task_count: 1, ..QuotaUsage::default() });
         let spares = allocation.spares().iter().map(|spare| (spare.amounts, spare.gpus));
         let assignments =
             allocation.assignments.iter().map(|assignment| (assignment.amounts, assignment.gpus));
         for (amounts, gpus) in assignments.chain(spares) {
             let gpu_parts = u64::from(gpus.parts) * u64::from(gpus.devices.len());
-            add_usage(allocation.job, QuotaUsage { amounts, gpu_parts, ..QuotaUsage::default() });
+            add_usage(QuotaUsage { amounts, gpu_parts, ..QuotaUsage::default() });
         }
     }
     let stored: BTreeMap<_, _> =

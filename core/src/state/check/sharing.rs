@@ -1,5 +1,5 @@
 //! Checks the invariants of the scheduling policies: fair-share accounts match the running
-//! attempts, a preempting job has a queued task, and reservations refer to existing workspaces and
+//! attempts, a preempting or promised job waits, and reservations refer to existing workspaces and
 //! nodes.
 
 use super::{Checker, Rule};
@@ -33,6 +33,11 @@ pub(super) fn check(state: &State, checker: &mut Checker) {
             state.jobs.get(*job).is_some_and(|job| job.tasks.queued().next().is_some());
         checker.require(rule, has_queued_task, || {
             format!("job {job} is preempting, but has no queued task")
+        });
+    }
+    for promise in sharing.promises() {
+        checker.require(rule, state.may_keep_promise(promise.job), || {
+            format!("job {} has a promise, but does not wait", promise.job)
         });
     }
     for (name, reservation) in sharing.reservations.iter() {

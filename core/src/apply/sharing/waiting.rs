@@ -1,0 +1,91 @@
+//! Keeps the waiting time of jobs, and sends a job that has had its turn to the back of the queue.
+
+use crate::feature;
+use crate::sharing::WaitClock;
+use crate::state::{Job, State};
+use yard_common::ExitCause;
+use yard_common::cause::Fault;
+use yard_common::id::JobId;
+use yard_common::state::TaskState;
+
+/// Whether none of a job's remaining tasks could start, whatever resources were free.
+fn is_blocked(job: &Job) -> bool {
+    let counts = job.tasks.counts();
+    // A search blocks its trials briefly while it chooses their parameters.
+    let awaits_other_arrays = job.allocation_count == 0 && job.search.is_none();
+    counts.in_state(TaskState::Queued) == 0
+        && counts.in_state(TaskState::Blocked) > 0
+        && (job.blockers.is_blocking() || awaits_other_arrays)
+}
+
+impl State {
+    /// Pauses a job's waiting time when the job is blocked, and resumes it afterwards.
+    pub(in crate::apply) fn update_wait_clock(&mut self, id: JobId) {
+        if self.feature_level < feature::GUARANTEES {
+            return;
+        }
+        let now_ms = self.now_ms();
+        let job = &self.jobs[id];
+        let blocked_at_ms = job.wait_clock.as_ref().and_then(|clock| clock.blocked_at_ms);
+        match (blocked_at_ms, is_blocked(job)) {
+            (None, true) => self.jobs[id].wait_clock_mut().blocked_at_ms = Some(now_ms),
+            (Some(blocked_at_ms), false) => {
+                let clock = self.jobs[id].wait_clock_mut();
+                clock.since_ms += now_ms.saturating_sub(blocked_at_ms);
+                clock.blocked_at_ms = None;
+            }
+            (None, false) | (Some(_), true) => {}
+        }
+    }
+
+    /// Pauses the waiting time of the blocked jobs, when the feature level is raised to
+    /// `GUARANTEES`. They count as blocked since their submission.
+    pub(in crate::apply) fn begin_wait_clocks(&mut self) {
+        let blocked_jobs = self.jobs.iter().filter(|(_, job)| is_blocked(job));
+        for id in blocked_jobs.map(|(id, _)| id).collect::<Vec<_>>() {
+            let clock = self.jobs[id].wait_clock_mut();
+            clock.blocked_at_ms = Some(clock.since_ms);
+        }
+    }
+
+    /// Puts a job behind all jobs that are waiting now.
+    pub(in crate::apply) fn move_to_back_of_queue(&mut self, id: JobId) {
+        if self.feature_level < feature::GUARANTEES {
+            return;
+        }
+        let now_ms = self.now_ms();
+        let clock = self.jobs[id].wait_clock_mut();
+        let blocked_at_ms = clock.blocked_at_ms.map(|_| now_ms);
+        // A job that was submitted in this millisecond is ahead too.
+        *clock = WaitClock { since_ms: now_ms + 1, blocked_at_ms, failed_run_ms: 0 };
+    }
+
+    /// Moves a job whose tasks have had their turn to the back of the queue. An array keeps its
+    /// position while any queued task has yet to run.
+    pub(in crate::apply) fn end_turn_in_queue(&mut self, id: JobId) {
+        if self.jobs[id].tasks.queued().all(|(_, status)| status.attempt.0 > 0) {
+            self.move_to_back_of_queue(id);
+        }
+    }
+
+    /// Counts an attempt that ended with `cause` and will be retried. The job's turn is over, and
+    /// this returns true, once its own failures have used up one time limit. Otherwise a job could
+    /// keep its resources forever, by failing just before each limit.
+    pub(in crate::apply) fn count_retried_attempt(
+        &mut self,
+        id: JobId,
+        cause: ExitCause,
+        runtime_ms: u64,
+    ) -> bool {
+        let is_counted = self.feature_level >= feature::GUARANTEES && cause.fault() == Fault::User;
+        let time_limit_ms = self.jobs[id].compiled.time_limit_ms.filter(|_| is_counted);
+        let Some(time_limit_ms) = time_limit_ms else { return false };
+        let clock = self.jobs[id].wait_clock_mut();
+        clock.failed_run_ms = clock.failed_run_ms.saturating_add(runtime_ms);
+        let is_turn_over = cause == ExitCause::TimedOut || clock.failed_run_ms >= time_limit_ms;
+        if is_turn_over {
+            self.end_turn_in_queue(id);
+        }
+        is_turn_over
+    }
+}

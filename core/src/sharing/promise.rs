@@ -1,0 +1,120 @@
+//! Promises: holds that outlive a scheduling round (docs/adr/0100).
+//!
+//! Once the hold of a waiting task keeps resources idle, the task keeps its place in the order
+//! until it starts. Otherwise those resources would have been idle for nothing.
+
+use super::Sharing;
+use crate::command::AssignmentChoice;
+use crate::fit::{Demand, FreeResources};
+use crate::job::CompiledJob;
+use crate::state::{Allocation, State};
+use minicbor::{Decode, Encode};
+use yard_common::id::{AllocationId, JobId, NodeId};
+
+/// The promised hold of one waiting task.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Promise {
+    /// The task's job.
+    #[n(0)]
+    pub job: JobId,
+    /// The precedence that the task keeps.
+    #[n(1)]
+    pub rank: PromiseRank,
+    /// The held resources; empty while jobs with a higher precedence hold too many.
+    #[n(2)]
+    pub assignments: Vec<AssignmentChoice>,
+    /// When the held resources will be free at the latest, in cluster time; `None` if unknown.
+    #[n(3)]
+    pub starts_at_ms: Option<u64>,
+    /// Whether only an operator or a failure can move `starts_at_ms` later.
+    #[n(4)]
+    pub is_firm: bool,
+    /// When the attempts that the task is going to preempt reach their minimum run time.
+    #[n(5)]
+    pub preempts_at_ms: Option<u64>,
+}
+
+/// Why a task was ahead when it got its promise, highest precedence first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[cbor(index_only)]
+pub enum PromiseRank {
+    /// The task fits its workspace's guarantee, and its queue enforces guarantees.
+    #[n(0)]
+    Reclaim,
+    /// Aging had promoted the job.
+    #[n(1)]
+    Promoted,
+    /// The job's workspace used less than its guarantee.
+    #[n(2)]
+    Guaranteed,
+    /// The job's turn had come.
+    #[n(3)]
+    Normal,
+}
+
+impl Promise {
+    /// Whether the promise holds resources on a node.
+    #[must_use]
+    pub fn includes(&self, node: NodeId) -> bool {
+        self.assignments.iter().any(|assignment| assignment.node == node)
+    }
+}
+
+impl Sharing {
+    /// The promises, in the order of precedence of the round that made them.
+    #[must_use]
+    pub fn promises(&self) -> &[Promise] {
+        self.promises.as_ref().map_or(&[], |promises| promises)
+    }
+}
+
+impl State {
+    /// A promise to another job that an attempt would delay if its job were changed to `changed`.
+    #[must_use]
+    pub fn promise_delayed_by(&self, id: AllocationId, changed: &CompiledJob) -> Option<&Promise> {
+        let allocation = &self.allocations[id];
+        let old_release_at_ms = allocation.release_at_ms(&self.jobs[allocation.job].compiled);
+        let new_release_at_ms = allocation.release_at_ms(changed);
+        self.sharing.promises().iter().find(|promise| {
+            let overruns_start = match promise.starts_at_ms {
+                Some(at_ms) => (old_release_at_ms..new_release_at_ms).contains(&at_ms),
+                None => old_release_at_ms < new_release_at_ms,
+            };
+            let is_blocked = |held: &AssignmentChoice| {
+                allocation.nodes().any(|node| node == held.node)
+                    && !self.fits_next_to(promise, held, id)
+            };
+            promise.job != allocation.job
+                && overruns_start
+                && promise.assignments.iter().any(is_blocked)
+        })
+    }
+
+    /// Whether a promised assignment fits at its start, if the attempt `id` is still there.
+    fn fits_next_to(&self, promise: &Promise, held: &AssignmentChoice, id: AllocationId) -> bool {
+        let node = &self.nodes[held.node];
+        let outlasts_start = |allocation: &Allocation| {
+            let release_at_ms = allocation.release_at_ms(&self.jobs[allocation.job].compiled);
+            promise.starts_at_ms.is_some_and(|at_ms| release_at_ms > at_ms)
+        };
+        let mut free = FreeResources::when_empty(node);
+        for other_id in node.allocations.iter().map(|(id, ())| id).chain(node.spare_of()) {
+            let other = &self.allocations[*other_id];
+            if *other_id != id && !outlasts_start(other) {
+                continue;
+            }
+            for assignment in other.assignments.iter().filter(|other| other.node == held.node) {
+                free.subtract(&assignment.amounts, &assignment.gpus);
+            }
+            for spare in other.spares().iter().filter(|spare| spare.node == held.node) {
+                free.subtract(&spare.amounts, &spare.gpus);
+            }
+        }
+        // The promise may be for another of the job's alternative shapes, with other groups.
+        let shape = &self.jobs[promise.job].compiled.shape;
+        shape.groups.get(usize::from(held.group_index)).is_some_and(|group| {
+            let demand = Demand::for_group(shape, group, &self.pools[node.pool]);
+            free.try_subtract(&demand, node, &held.gpus).is_ok()
+        })
+    }
+}
