@@ -53,21 +53,20 @@ impl Round<'_> {
             return StartProspect::Now;
         }
         let allowed_options = pool_options.allowed;
-        let backfill_depth = view.queues[job.queue].settings.policy().backfill_depth;
         if allowed_options.iter().any(|option| {
             self.could_start_after_growth(&request, option)
                 && self.addable_machine_count(option.pool) > 0
         }) {
             return StartProspect::OnNewMachines;
         }
-        if self.find_victims(job_id, &request, &allowed_options).is_some() {
+        if self.find_victims(job_id, &request, &allowed_options, self.now_ms).is_some() {
             return StartProspect::AfterPreemption;
         }
         let start_times_ms = allowed_options.iter().filter_map(|option| {
             if !self.could_start_on_idle_cluster(&request, option) {
                 return None;
             }
-            let may_get_hold = self.hold_count(option) < backfill_depth;
+            let may_get_hold = self.is_within_backfill_depth(job_id, option);
             let fit = if may_get_hold { self.earliest_fit(job_id, &request, option) } else { None };
             Some(fit.map_or(u64::MAX, |fit| fit.start_moment.at_ms))
         });

@@ -15,6 +15,7 @@ use crate::hold::{HeldAssignment, Hold, HoldKind};
 use crate::limits::RESERVATION_END_TRIES_MAX;
 use crate::limits::{HOLD_EXTENSION_INTERVAL_MS, HOLD_EXTENSION_NODES_MAX};
 use crate::placement_request::{PlacementRequest, PoolOption};
+use crate::promise::NewHold;
 use crate::round::Round;
 use crate::select::EarliestFit;
 use crate::timeline::{Moment, UNKNOWN_TIME_MS};
@@ -22,9 +23,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use yard_common::gpu::GpuGrant;
 use yard_common::id::{JobId, NodeId};
-use yard_core::limits::ASSUMED_JOB_DURATION_MS;
+use yard_core::limits::{ASSUMED_JOB_DURATION_MS, BACKFILL_DEPTH_MAX};
 use yard_core::mutant;
-use yard_core::sharing::Backfill;
+use yard_core::sharing::{Backfill, PromiseRank};
 
 /// The result of holding resources for a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -74,18 +75,17 @@ impl Round<'_> {
                     .is_none()
             });
             let fits = viable_options.iter().filter_map(|option| {
-                let is_within_depth =
-                    self.hold_count(option) < policy.backfill_depth && !mutant!("no_holds");
-                if !is_within_depth {
+                if !self.is_within_backfill_depth(job_id, option) || mutant!("no_holds") {
                     return None;
                 }
                 Some((*option, self.earliest_fit(job_id, request, option)?))
             });
             let earliest_choice = fits.min_by_key(|(_, fit)| fit.start_moment);
-            let is_held = earliest_choice.is_some();
-            if let Some((option, fit)) = earliest_choice {
-                self.add_hold(job_id, request, option, fit);
-            }
+            let earliest_fit = earliest_choice.as_ref().map(|(_, fit)| fit);
+            let is_held = self
+                .firm_fit_instead_of(job_id, request, &viable_options, earliest_fit)
+                .or(earliest_choice)
+                .is_some_and(|(option, fit)| self.try_hold(job_id, request, options, option, fit));
             if policy.backfill == Backfill::Off {
                 viable_options
                     .iter()
@@ -100,6 +100,13 @@ impl Round<'_> {
             }
         }
         HoldOutcome::AllHeld
+    }
+
+    /// Whether a job's next task may get a hold: it has a promise, or few enough tasks ahead of it
+    /// have holds.
+    pub(crate) fn is_within_backfill_depth(&self, job_id: JobId, option: &PoolOption<'_>) -> bool {
+        let policy = self.view.queues[self.view.jobs[job_id].queue].settings.policy();
+        self.hold_count(option) < policy.backfill_depth || self.promises.next_of(job_id).is_some()
     }
 
     /// How many tasks have holds in the pool and on the GPU model of `option`.
@@ -128,37 +135,65 @@ impl Round<'_> {
         Hold { starts_at_ms, ends_at_ms, ..Hold::new(job_id, HoldKind::Waiting, fit.assignments) }
     }
 
-    /// Adds a task's hold to the ledger, with an extension if the task is the first in line.
-    fn add_hold(
+    /// Adds a task's hold in `option`, one of its `options`. The first task in line also gets an
+    /// extension, and a task that reclaims a guarantee also holds what it will preempt. Returns
+    /// whether the task got the hold.
+    fn try_hold(
         &mut self,
         job_id: JobId,
         request: &PlacementRequest<'_>,
+        options: &[PoolOption<'_>],
         option: &PoolOption<'_>,
         fit: EarliestFit,
-    ) {
+    ) -> bool {
         let is_first_in_line = fit.start_moment > Moment::NOW && self.hold_count(option) == 0;
-        let hold = self.build_hold(job_id, request, fit);
-        let extension =
-            is_first_in_line.then(|| self.build_extension(&hold, request, option)).flatten();
-        self.ledger.add_hold(hold);
-        if let Some(extension) = extension {
-            self.ledger.add_hold(extension);
+        let free_at_ms = Some(fit.start_moment.at_ms).filter(|at_ms| *at_ms < UNKNOWN_TIME_MS);
+        let mut new_hold = NewHold::new(self.build_hold(job_id, request, fit), free_at_ms);
+        if is_first_in_line {
+            new_hold.additional_holds.extend(self.build_extension(&new_hold.hold, request, option));
         }
-        self.account_for_hold(job_id, request, option);
+        if self.promises.rank_of(job_id) == PromiseRank::Reclaim {
+            self.plan_later_preemption(request, options, &mut new_hold);
+        }
+        self.try_hold_with_quota(request, option, new_hold)
     }
 
-    /// Counts a new hold toward the backfill depth and the job's held tasks, and claims the task's
-    /// quota.
-    fn account_for_hold(
+    /// Like [`Round::try_count_hold`], and also claims the task's quota.
+    fn try_hold_with_quota(
         &mut self,
-        job_id: JobId,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
-    ) {
-        *self.hold_counts_by_pool.entry((option.pool, option.gpu_model.clone())).or_default() += 1;
-        *self.hold_counts_by_queue.entry(request.quota_subjects.queue).or_default() += 1;
-        self.job_decisions.entry(job_id).or_default().held_task_count += 1;
-        self.claim_task_quota(job_id, &request.quota_subjects, &option.min_usage);
+        new_hold: NewHold,
+    ) -> bool {
+        let job_id = new_hold.hold.job;
+        let has_promise = self.promises.next_of(job_id).is_some();
+        let is_held = self.try_count_hold(request, option, new_hold);
+        if is_held && has_promise {
+            self.commit_task_quota(job_id, &request.quota_subjects, &option.min_usage);
+        } else if is_held {
+            self.claim_task_quota(job_id, &request.quota_subjects, &option.min_usage);
+        }
+        is_held
+    }
+
+    /// Adds a hold, and counts it toward the backfill depth and the job's held tasks. If the hold
+    /// is refused because it would keep resources idle, the tasks behind it get no holds either.
+    fn try_count_hold(
+        &mut self,
+        request: &PlacementRequest<'_>,
+        option: &PoolOption<'_>,
+        new_hold: NewHold,
+    ) -> bool {
+        let job_id = new_hold.hold.job;
+        let is_held = self.try_add_waiting_hold(option, new_hold);
+        let added_count = if is_held { 1 } else { BACKFILL_DEPTH_MAX };
+        let line = (option.pool, option.gpu_model.clone());
+        *self.hold_counts_by_pool.entry(line).or_default() += added_count;
+        *self.hold_counts_by_queue.entry(request.quota_subjects.queue).or_default() += added_count;
+        if is_held {
+            self.job_decisions.entry(job_id).or_default().held_task_count += 1;
+        }
+        is_held
     }
 
     /// Builds the extension of `hold`, or returns `None` if there are no nodes to add. It covers
@@ -169,8 +204,7 @@ impl Round<'_> {
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
     ) -> Option<Hold> {
-        let waited_ms =
-            self.now_ms.saturating_sub(self.view.jobs[hold.job].submitted_at.cluster_ms);
+        let waited_ms = self.now_ms.saturating_sub(self.view.jobs[hold.job].waiting_since_ms());
         let starts_at_ms = hold.starts_at_ms.filter(|at_ms| *at_ms > self.now_ms);
         // The extension grows with the time that the task has waited. If the start time is known,
         // count at most the time that remains until then: the extension cannot save more than that.
@@ -328,8 +362,8 @@ impl Round<'_> {
         // The choice with the most assignments; of equal ones, the first.
         let largest_choice = choices.min_by_key(|(_, assignments)| Reverse(assignments.len()));
         let Some((option, assignments)) = largest_choice else { return HoldOutcome::NeverFits };
-        self.ledger.add_hold(Hold::new(job_id, HoldKind::Waiting, assignments));
-        self.account_for_hold(job_id, request, option);
+        let new_hold = NewHold::new(Hold::new(job_id, HoldKind::Waiting, assignments), None);
+        self.try_hold_with_quota(request, option, NewHold { is_required: true, ..new_hold });
         HoldOutcome::PartlyHeld
     }
 
@@ -342,10 +376,8 @@ impl Round<'_> {
         request: &PlacementRequest<'_>,
         options: &[PoolOption<'_>],
     ) -> HoldOutcome {
-        let backfill_depth =
-            self.view.queues[request.quota_subjects.queue].settings.policy().backfill_depth;
         for option in options {
-            if self.hold_count(option) >= backfill_depth
+            if !self.is_within_backfill_depth(job_id, option)
                 || self
                     .quota_projected
                     .first_excess(&request.quota_subjects, &option.min_usage)
@@ -364,15 +396,9 @@ impl Round<'_> {
                     .all(|reservation| reservation.window.starts_at_ms >= reserved_until_ms)
             });
             let hold = self.build_hold(job_id, request, fit);
-            self.ledger.add_hold(Hold {
-                starts_at_ms: hold.starts_at_ms.or(Some(reserved_until_ms)),
-                ..hold
-            });
-            *self
-                .hold_counts_by_pool
-                .entry((option.pool, option.gpu_model.clone()))
-                .or_default() += 1;
-            *self.hold_counts_by_queue.entry(request.quota_subjects.queue).or_default() += 1;
+            let hold = Hold { starts_at_ms: hold.starts_at_ms.or(Some(reserved_until_ms)), ..hold };
+            // The hold omits the reserved nodes, so it does not promise a start time.
+            self.try_count_hold(request, option, NewHold::new(hold, None));
             return HoldOutcome::PartlyHeld;
         }
         HoldOutcome::NeverFits

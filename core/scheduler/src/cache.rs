@@ -3,9 +3,9 @@
 
 use crate::job_classes::JobClasses;
 use crate::node_index::NodeIndex;
-use crate::preemption::VictimIndex;
 use crate::timeline::{Timelines, expected_release_at_ms};
 use crate::topology::Topology;
+use crate::victim_index::VictimIndex;
 use std::collections::BTreeSet;
 use yard_common::id::{AllocationId, NodeId};
 use yard_core::state::State;
@@ -128,6 +128,8 @@ fn has_same_settings(old_view: &State, new_view: &State) -> bool {
         old_view.queues.iter().filter_map(|(id, queue)| Some((queue, new_view.queues.get(id)?)));
     queue_pairs.all(|(old_queue, new_queue)| {
         old_queue.settings.preemptible == new_queue.settings.preemptible
+            && old_queue.settings.rules().forced_preemption
+                == new_queue.settings.rules().forced_preemption
     }) && has_preempting_queue(old_view) == has_preempting_queue(new_view)
         && old_view.sharing.settings.topology_labels == new_view.sharing.settings.topology_labels
         && old_view.sharing.reservations.iter().eq(new_view.sharing.reservations.iter())

@@ -29,7 +29,7 @@ mod what_if;
 
 pub use incapable::IncapableNodes;
 pub use repair::RepairStatus;
-pub use start::{EstimateBasis, StartEstimate};
+pub use start::{Commitment, EstimateBasis, StartEstimate};
 
 /// The maximum length of a list of problem nodes. Users would not read more.
 const LISTED_NODES_MAX: usize = 16;
@@ -248,7 +248,9 @@ pub fn explain(
         let result = dry_run.run();
         outlook = result.outlook(&dry_run);
         start_estimate = result.start_estimate.clone().map(|estimate| {
-            dry_run.estimate_start_by_future_preemption(&estimate).unwrap_or(estimate)
+            let estimate =
+                dry_run.estimate_start_by_future_preemption(&estimate).unwrap_or(estimate);
+            dry_run.estimate_start_by_reservation(&estimate).unwrap_or(estimate)
         });
         // If the estimate is for another of the job's alternative task shapes (`any_of`), explain
         // the wait for that task shape.

@@ -4,6 +4,7 @@
 use yard_common::Amounts;
 use yard_common::gpu::GpuGrant;
 use yard_common::id::{JobId, NodeId, TaskIndex};
+use yard_core::command::AssignmentChoice;
 
 /// Resources that are set aside for a waiting task. Another task may still be placed on them if it
 /// will finish before the hold starts.
@@ -30,7 +31,8 @@ pub enum HoldKind {
     /// The hold covers the nodes on which a waiting task will fit first.
     Waiting,
     /// The hold covers further nodes, in addition to a `Waiting` hold. A task gets one if it waits
-    /// for attempts without a time limit, or if its queue does not backfill.
+    /// for attempts without a time limit, if it will preempt attempts once they have reached their
+    /// minimum run time, or if its queue does not backfill.
     Extension,
     /// The hold covers the surviving nodes of the given task, which is being repaired.
     Survivors(TaskIndex),
@@ -52,6 +54,13 @@ pub struct HeldAssignment {
     pub amounts: Amounts,
     /// GPUs.
     pub gpus: GpuGrant,
+}
+
+impl HeldAssignment {
+    /// The form in which the state stores the assignment.
+    pub(crate) fn choice(&self) -> AssignmentChoice {
+        AssignmentChoice { node: self.node, group_index: self.group_index, gpus: self.gpus }
+    }
 }
 
 impl Hold {

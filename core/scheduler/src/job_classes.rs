@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use yard_common::id::{JobId, PrincipalId, QueueId, TaskShapeId, WorkspaceId};
 use yard_common::state::TaskState;
-use yard_core::sharing::PreemptionProfile;
+use yard_core::sharing::{PreemptionProfile, QueuePosition};
 use yard_core::state::{Job, QuotaSubjects, State, Timer};
 
 /// Identifies a lane: a set of jobs that fair share and workspace guarantees treat alike, so that
@@ -99,13 +99,13 @@ impl ClassKey {
         PreemptionProfile { queue, workspace, priority: self.priority, uses_gpus }
     }
 
-    pub(crate) fn lane_position(&self, job_id: JobId) -> LanePosition {
-        (Reverse(self.priority), job_id)
+    pub(crate) fn lane_position(&self, position: QueuePosition) -> LanePosition {
+        (Reverse(self.priority), position)
     }
 }
 
-/// The position of a job in its lane: highest priority first, and then oldest first.
-pub(crate) type LanePosition = (Reverse<i32>, JobId);
+/// The position of a job in its lane: highest priority first, and then the longest wait first.
+pub(crate) type LanePosition = (Reverse<i32>, QueuePosition);
 
 fn is_pending(job: &Job) -> bool {
     let counts = job.tasks.counts();
@@ -116,9 +116,9 @@ fn is_pending(job: &Job) -> bool {
 /// Classes that differ only in their duration. Never empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Family {
-    classes: BTreeMap<JobDuration, BTreeSet<JobId>>,
+    classes: BTreeMap<JobDuration, BTreeSet<QueuePosition>>,
     /// The head of each class, with the duration of that class.
-    pub(crate) heads: BTreeMap<JobId, JobDuration>,
+    pub(crate) heads: BTreeMap<QueuePosition, JobDuration>,
 }
 
 impl Family {
@@ -126,7 +126,7 @@ impl Family {
     pub(crate) fn heads_by_duration(
         &self,
         min_duration: Bound<JobDuration>,
-    ) -> impl Iterator<Item = (JobId, JobDuration)> {
+    ) -> impl Iterator<Item = (QueuePosition, JobDuration)> {
         let classes = self.classes.range((min_duration, Bound::Unbounded));
         classes.filter_map(|(duration, jobs)| Some((*jobs.first()?, *duration)))
     }
@@ -152,16 +152,15 @@ pub(crate) struct JobClasses {
 impl JobClasses {
     /// Builds the classes of all pending jobs.
     pub(crate) fn from_state(state: &State) -> JobClasses {
-        let mut jobs_by_class: BTreeMap<ClassKey, Vec<JobId>> = BTreeMap::new();
+        let mut jobs_by_class: BTreeMap<ClassKey, Vec<QueuePosition>> = BTreeMap::new();
         let jobs_in_backoff = state.timers.iter().filter_map(|(_, timer)| {
             let Timer::Backoff(job_id, _) = timer else { return None };
             state.jobs.get(job_id).is_some_and(is_pending).then_some(job_id)
         });
         for job_id in state.pending_jobs.iter().map(|(key, ())| key.job).chain(jobs_in_backoff) {
-            jobs_by_class
-                .entry(ClassKey::for_job(job_id, &state.jobs[job_id]))
-                .or_default()
-                .push(job_id);
+            let job = &state.jobs[job_id];
+            let class_jobs = jobs_by_class.entry(ClassKey::for_job(job_id, job)).or_default();
+            class_jobs.push(job.queue_position(job_id));
         }
         let mut classes = JobClasses::default();
         for (key, jobs) in jobs_by_class {
@@ -170,14 +169,14 @@ impl JobClasses {
         classes
     }
 
-    /// The job that follows `job_id` in its class.
-    pub(crate) fn next_job(&self, key: &ClassKey, job_id: JobId) -> Option<JobId> {
+    /// The job that follows a position in its class.
+    pub(crate) fn next_job(&self, key: &ClassKey, after: QueuePosition) -> Option<QueuePosition> {
         let class_jobs = self.family(key)?.classes.get(&key.duration)?;
-        class_jobs.range(JobId(job_id.0 + 1)..).next().copied()
+        class_jobs.range((Bound::Excluded(after), Bound::Unbounded)).next().copied()
     }
 
-    pub(crate) fn is_head(&self, key: &ClassKey, job_id: JobId) -> bool {
-        self.family(key).is_some_and(|family| family.heads.contains_key(&job_id))
+    pub(crate) fn is_head(&self, key: &ClassKey, position: QueuePosition) -> bool {
+        self.family(key).is_some_and(|family| family.heads.contains_key(&position))
     }
 
     pub(crate) fn family(&self, key: &ClassKey) -> Option<&Family> {
@@ -186,27 +185,29 @@ impl JobClasses {
 
     /// The head of each class.
     pub(crate) fn heads(&self) -> impl Iterator<Item = JobId> {
-        self.families.values().flat_map(|family| family.heads.keys().copied())
+        self.families.values().flat_map(|family| family.heads.keys().map(|head| head.job))
     }
 
     /// Moves a job that may have changed to its current class, or removes it if it is not pending.
     pub(crate) fn update(&mut self, job_id: JobId, old_job: Option<&Job>, new_job: Option<&Job>) {
-        let key_if_pending = |job: &Job| is_pending(job).then(|| ClassKey::for_job(job_id, job));
+        let key_if_pending = |job: &Job| {
+            is_pending(job).then(|| (ClassKey::for_job(job_id, job), job.queue_position(job_id)))
+        };
         let old_key = old_job.and_then(key_if_pending);
         let new_key = new_job.and_then(key_if_pending);
         if old_key == new_key {
             return;
         }
-        if let Some(key) = old_key {
-            self.change_class(key, |class_jobs| _ = class_jobs.remove(&job_id));
+        if let Some((key, position)) = old_key {
+            self.change_class(key, |class_jobs| _ = class_jobs.remove(&position));
         }
-        if let Some(key) = new_key {
-            self.change_class(key, |class_jobs| _ = class_jobs.insert(job_id));
+        if let Some((key, position)) = new_key {
+            self.change_class(key, |class_jobs| _ = class_jobs.insert(position));
         }
     }
 
     /// Applies `change` to the jobs of a class, and updates the heads of its family and its lane.
-    fn change_class(&mut self, key: ClassKey, change: impl FnOnce(&mut BTreeSet<JobId>)) {
+    fn change_class(&mut self, key: ClassKey, change: impl FnOnce(&mut BTreeSet<QueuePosition>)) {
         let Family { classes, heads } = self.families.entry(key.family_key()).or_default();
         let lane_heads = self.family_heads_by_lane.entry(key.lane).or_default();
         if let Some((first_job, _)) = heads.first_key_value() {

@@ -133,6 +133,12 @@ impl<'a> Ledger<'a> {
         ))
     }
 
+    /// The resources of a schedulable node that are free now, and that no hold needs.
+    pub(crate) fn unheld_key(&self, node_id: NodeId) -> FreeResourcesKey {
+        let indexed = self.cache.node_index.get(node_id).expect("only schedulable nodes are used");
+        self.get(node_id).map_or(indexed.free_key, |entry| entry.unheld_key)
+    }
+
     /// The resources available to an attempt that runs from now until `ends_at_ms`. `None` if the
     /// ledger has no entry for the node, whose free resources are then those in the view.
     pub(crate) fn available_until(
@@ -233,16 +239,18 @@ impl<'a> Ledger<'a> {
         )
     }
 
-    /// The resources that would be available to an attempt that runs until `ends_at_ms`, if the
-    /// allocations that match `is_stopped` and those that are already stopping exited now.
+    /// The resources that no hold needs, if the allocations that match `is_stopped` and those that
+    /// are stopping promptly had exited. Even a distant hold applies, since the victims' stop delays
+    /// the start, and so the end, of the task that gets these resources.
     pub(crate) fn available_without(
         &self,
         node_id: NodeId,
-        ends_at_ms: u64,
         is_stopped: impl Fn(AllocationId) -> bool,
     ) -> FreeResources {
-        let is_released = |release: &Release| release.is_stopping || is_stopped(release.allocation);
-        self.available_assuming(node_id, is_released, |hold| hold.starts_at_ms < ends_at_ms)
+        let is_released = |release: &Release| {
+            release.is_stopping_promptly(self.now_ms) || is_stopped(release.allocation)
+        };
+        self.available_assuming(node_id, is_released, |_| true)
     }
 
     /// A node's total resources, less the allocations for which `is_released` is false, and less

@@ -7,11 +7,15 @@
 //! one group has, or would get, on one node.
 //!
 //! - **A round** (`round`) is one call of [`plan`]. It gives each job a **turn** (`turn`), a chance
-//!   to be placed, in order of precedence (`order`). Node selection (`select`) finds where a task
+//!   to be placed, in order of precedence (`precedence`, `order`). A task may get an
+//!   **early turn** ahead of its job's (`early_turn`). Node selection (`select`) finds where a task
 //!   fits: now, at the earliest time, or after preemptions.
 //! - **The ledger** (`ledger`, `timeline`) records availability over time. A waiting task gets a
 //!   hold there (`hold`, `backfill`), and claims its quota (`quota`).
-//! - **Preemption** (`preemption`) stores its holds in the state, since they outlive the round.
+//! - **Promises.** A hold that keeps resources idle is stored in the state (`promise`), and its
+//!   start time may be firm (`firm_start`).
+//! - **Preemption** (`preemption`, `victim_index`) stores its holds in the state too
+//!   (`stored_preemption`).
 //! - **Repairs.** A gang that lost nodes comes before all queues, and holds its resources on the
 //!   surviving nodes (`repair`). Running attempts get spares, and grow, from the resources that
 //!   remain at the end of a round (`node_additions`).
@@ -39,7 +43,9 @@ mod backfill;
 mod cache;
 mod candidates;
 mod chains;
+mod early_turn;
 mod explain;
+mod firm_start;
 mod gpus;
 mod growth;
 mod hold;
@@ -53,21 +59,25 @@ mod node_index;
 mod node_map;
 mod order;
 mod placement_request;
+mod precedence;
 mod preemption;
+mod promise;
 mod quota;
 mod repair;
 mod round;
 mod select;
+mod stored_preemption;
 mod task_selection;
 mod timeline;
 mod topology;
 mod turn;
+mod victim_index;
 mod zones;
 
 pub use cache::Cache;
 pub use explain::{
-    AvoidedNode, Constraint, EstimateBasis, Explanation, GroupNodeCounts, IncapableNodes,
-    OccupyingJob, Outlook, RepairStatus, StartEstimate, SuggestedChange, explain,
+    AvoidedNode, Commitment, Constraint, EstimateBasis, Explanation, GroupNodeCounts,
+    IncapableNodes, OccupyingJob, Outlook, RepairStatus, StartEstimate, SuggestedChange, explain,
 };
 pub use growth::{CandidateShape, candidate_shapes};
 pub use growth::{
@@ -155,7 +165,7 @@ pub struct RoundResult {
     /// The cursor for the next round.
     pub cursor: Cursor,
     /// When the plan may next change by time alone, in cluster time: a waiting job is promoted by
-    /// aging, or an attempt reaches its minimum run time and becomes preemptible.
+    /// aging, an attempt reaches its minimum run time, or a victim is overdue.
     pub wake_at_ms: Option<u64>,
 }
 

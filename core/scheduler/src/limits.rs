@@ -20,6 +20,15 @@ pub(crate) const VICTIM_EXAMINED_NODES_MAX: usize = 50_000;
 /// The time that a preempted attempt is assumed to lose to its restart, in addition to its unsaved
 /// work.
 pub(crate) const RESTART_COST_MS: u64 = 60_000;
+/// The time that is added to the loss of an attempt whose job has opted out of preemption, so that
+/// a guarantee is reclaimed from the other jobs first.
+pub(crate) const OPT_OUT_COST_MS: u64 = 24 * 3_600_000;
+/// A task always waits for an attempt that will have stopped within this time. A longer wait is
+/// compared with preempting another attempt.
+pub(crate) const PROMPT_STOP_MS_MAX: u64 = 120_000;
+/// An attempt that still holds its resources this long after its deadline is overdue. Other victims
+/// are then chosen in its place.
+pub(crate) const STOP_OVERDUE_AFTER_MS: u64 = 10_000;
 
 // --- Locality --------------------------------------------------------------------------------
 

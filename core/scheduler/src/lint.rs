@@ -252,11 +252,11 @@ impl<'a> Linter<'a> {
         let mut jobs: Vec<_> = jobs
             .map(|(id, job)| {
                 let queue_priority = self.view.queues[job.queue].settings.priority;
-                (Reverse(queue_priority), Reverse(job.compiled.priority), id)
+                (Reverse(queue_priority), Reverse(job.compiled.priority), job.queue_position(id))
             })
             .collect();
         jobs.sort_unstable();
-        jobs.into_iter().map(|(_, _, id)| id).collect()
+        jobs.into_iter().map(|(_, _, position)| position.job).collect()
     }
 
     /// Whether an array has reached its limit of concurrent tasks after `placement_count`

@@ -2,8 +2,8 @@
 //! gangs. These attempts get only the resources that remain after all waiting jobs were considered,
 //! and get no holds.
 
-use crate::order::Precedence;
 use crate::placement_request::{PlacementRequest, PoolOption};
+use crate::precedence::Precedence;
 use crate::round::Round;
 use yard_common::id::AllocationId;
 use yard_common::limits::PLAN_PLACEMENTS_MAX;
@@ -18,7 +18,7 @@ impl Round<'_> {
         let view = self.view;
         let expansions = view.expandable_allocations.iter().filter_map(|(allocation_id, ())| {
             let allocation = &view.allocations[*allocation_id];
-            let node_count = view.usable_extra_node_count(allocation, self.now_ms) as usize;
+            let node_count = self.addable_node_count(allocation) as usize;
             let precedence = || Precedence::without_policies(view, allocation.job);
             (node_count > 0).then(|| (precedence(), *allocation_id, node_count))
         });
@@ -28,6 +28,19 @@ impl Round<'_> {
         for (_, allocation_id, node_count) in expansions {
             self.add_nodes_to_attempt(allocation_id, node_count);
         }
+    }
+
+    /// How many more nodes an attempt may get. A gang that grows restarts with a new time limit,
+    /// so it does not grow while one of its nodes is promised to a waiting task.
+    fn addable_node_count(&self, allocation: &Allocation) -> u32 {
+        let node_count = self.view.usable_extra_node_count(allocation, self.now_ms);
+        let promises = self.view.sharing.promises();
+        let is_promised = |node| promises.iter().any(|promise| promise.includes(node));
+        if node_count == 0 || !allocation.nodes().any(is_promised) {
+            return node_count;
+        }
+        let spare_count = self.view.jobs[allocation.job].compiled.sizing().spare_count;
+        node_count.min(spare_count.saturating_sub(allocation.spares().len() as u32))
     }
 
     /// Whether `option`, a candidate pool, zone and GPU model, matches the nodes of a running

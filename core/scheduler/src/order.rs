@@ -5,76 +5,54 @@
 //! order. So the next turn is chosen only after the previous one has finished.
 
 use crate::job_classes::{ClassKey, FamilyHead, JobClasses, JobDuration, LaneKey, LanePosition};
+use crate::precedence::{Precedence, Stage, Standing, Tier};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, btree_map};
 use std::ops::Bound;
-use yard_common::Amounts;
-use yard_common::id::JobId;
+use yard_common::id::{JobId, WorkspaceId};
 use yard_core::mutant;
-use yard_core::sharing::{AccountKey, fair_share_cost};
+use yard_core::sharing::{AccountKey, QueuePosition, fair_share_cost};
 use yard_core::state::{QuotaSubjects, QuotaUsage, QuotaUsageKey, State};
 
 /// Scales a workspace's usage before the integer division by its weight, to keep precision.
 const USAGE_SCALE: u64 = 1_024;
 
-/// Lower values are served first. The order of the fields is the order of precedence.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Precedence {
-    queue_priority: Reverse<i32>,
-    tier: Tier,
-    job_priority: Reverse<i32>,
-    /// The workspace's fair-share usage, divided by its weight.
-    workspace_usage: u64,
-    user_usage: u64,
-    job: JobId,
-}
-
-/// The precedence levels among the jobs of queues with equal priority, highest first.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Tier {
-    /// Jobs that aging has promoted because they have waited too long. A promotion covers one task.
-    Promoted,
-    /// Jobs of workspaces that use less than their guaranteed resources.
-    Guaranteed,
-    Normal,
-    /// Jobs that were moved behind all others for shortest-first backfill. The value is how long
-    /// the job may occupy resources, in milliseconds.
-    Deferred(u64),
-}
-
-impl Precedence {
-    /// The precedence by priorities and submission order alone. Gang repairs and spare nodes are
-    /// scheduled in this order.
-    pub(crate) fn without_policies(state: &State, job_id: JobId) -> Precedence {
-        let job = &state.jobs[job_id];
-        let queue_priority = Reverse(state.queues[job.queue].settings.priority);
-        let job_priority = Reverse(job.compiled.priority);
-        Precedence {
-            queue_priority,
-            tier: Tier::Normal,
-            job_priority,
-            workspace_usage: 0,
-            user_usage: 0,
-            job: job_id,
-        }
-    }
-}
-
 /// One job's chance to place tasks or to get holds.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Turn {
-    pub(crate) job: JobId,
+    pub(crate) position: QueuePosition,
     pub(crate) class: ClassKey,
     pub(crate) tier: Tier,
-    /// Whether the turn ends after one gang: either it is a promoted turn, or each placement can
+    /// Whether this is the turn of a promise.
+    pub(crate) is_promised: bool,
+    /// Whether the turn ends after one gang: either it is an early turn, or each placement can
     /// change the order of jobs.
     pub(crate) is_for_one_gang: bool,
 }
 
+impl Turn {
+    pub(crate) fn job(&self) -> JobId {
+        self.position.job
+    }
+
+    /// Whether the turn is for a single task, ahead of the job's regular turn.
+    pub(crate) fn is_early(&self) -> bool {
+        self.is_promised || matches!(self.tier, Tier::Reclaim | Tier::Promoted)
+    }
+
+    /// How many of the job's tasks the turn may serve.
+    pub(crate) fn tasks_max(&self) -> u32 {
+        if self.is_early() { 1 } else { u32::MAX }
+    }
+}
+
 /// The jobs of one lane (see [`LaneKey`]) that still get a turn.
+#[derive(Clone)]
 struct Lane<'a> {
     key: LaneKey,
     uses_fair_share: bool,
+    /// Whether these are the early turns of the lane's jobs, in which they reclaim their guarantee.
+    is_reclaim: bool,
     /// The first family that has had no turn yet: the position of its first job, and that job's
     /// class.
     next_family: Option<(&'a LanePosition, &'a FamilyHead)>,
@@ -109,15 +87,15 @@ impl Lane<'_> {
 struct FamilyRemainder {
     /// The class that precedes the remaining ones.
     previous_class: ClassKey,
-    /// The first jobs of the remaining classes all have a higher id than this job.
-    after_job: JobId,
+    /// The first jobs of the remaining classes are all behind this one.
+    after_job: QueuePosition,
     /// Classes of this duration or longer get no turn.
     skipped_from_duration: Option<JobDuration>,
 }
 
 impl FamilyRemainder {
-    fn includes(&self, (job_id, duration): (JobId, JobDuration)) -> bool {
-        job_id > self.after_job
+    fn includes(&self, (position, duration): (QueuePosition, JobDuration)) -> bool {
+        position > self.after_job
             && self.skipped_from_duration.is_none_or(|limit| !duration.is_at_least(limit))
     }
 }
@@ -131,10 +109,10 @@ pub(crate) struct TurnOrder<'a> {
     /// outdated entry comes too early, never too late. Each entry is therefore checked again when
     /// it reaches the top of the heap.
     ranking: BinaryHeap<Reverse<(Precedence, usize)>>,
-    /// The index of the last turn's lane, which is not in the ranking; `None` after a promoted or
-    /// deferred turn.
+    /// The index of the last turn's lane, which is not in the ranking; `None` after one of
+    /// `extra_turns`.
     current_lane: Option<usize>,
-    /// The turns of promoted and deferred jobs, which are outside the lanes. Each has its job's
+    /// The turns of promises, and of promoted and deferred jobs. Each has its job's
     /// class, and the classes of the family that follow it.
     extra_turns: BTreeMap<Precedence, (ClassKey, Option<FamilyRemainder>)>,
     /// The remaining classes of the last turn's family.
@@ -144,7 +122,7 @@ pub(crate) struct TurnOrder<'a> {
     /// The fair-share usage of workspaces and users, including this round's placements.
     fair_share_usage: BTreeMap<AccountKey, u64>,
     /// The usage of workspaces that have a guarantee, including this round's placements.
-    guarantee_usage: BTreeMap<QuotaUsageKey, QuotaUsage>,
+    guarantee_usage: BTreeMap<WorkspaceId, QuotaUsage>,
     /// When aging next promotes a job, in cluster time.
     pub(crate) next_promotion_at_ms: Option<u64>,
 }
@@ -162,9 +140,7 @@ impl<'a> TurnOrder<'a> {
             state.queues.iter().filter(|(_, queue)| queue.settings.policy().uses_fair_share);
         let fair_share_priorities: BTreeSet<i32> =
             fair_share_queues.map(|(_, queue)| queue.settings.priority).collect();
-        // A workspace's entitlement consists of its guarantee and its fair-share weight.
-        let guaranteed_keys =
-            state.sharing.entitlements.iter().map(|(id, _)| QuotaUsageKey::Workspace(*id));
+        let with_usage = |id| (id, state.quota_table.usage(QuotaUsageKey::Workspace(id)));
         let mut turn_order = TurnOrder {
             state,
             classes,
@@ -175,9 +151,7 @@ impl<'a> TurnOrder<'a> {
             family_remainder: None,
             promoted_users: BTreeSet::new(),
             fair_share_usage: BTreeMap::new(),
-            guarantee_usage: guaranteed_keys
-                .map(|key| (key, state.quota_table.usage(key)))
-                .collect(),
+            guarantee_usage: state.sharing.workspaces_with_guarantee().map(with_usage).collect(),
             next_promotion_at_ms: None,
         };
         let explained_job = explained_job.map(|id| (id, ClassKey::for_job(id, &state.jobs[id])));
@@ -196,27 +170,55 @@ impl<'a> TurnOrder<'a> {
             }
             let explained_in_lane = explained_job.iter().filter(|(_, class)| class.lane == *key);
             let added_turns = explained_in_lane.map(|&(id, class)| {
-                (class.lane_position(id), FamilyHead { class, has_more_classes: false })
+                let position = class.lane_position(state.jobs[id].queue_position(id));
+                (position, FamilyHead { class, has_more_classes: false })
             });
-            let added_turns = added_turns.collect();
             let mut later_families = family_heads.iter();
-            let next_family = later_families.next();
-            turn_order.lanes.push(Lane {
+            let lane = Lane {
                 key: *key,
                 uses_fair_share,
-                next_family,
+                is_reclaim: false,
+                next_family: later_families.next(),
                 later_families,
-                added_turns,
-            });
-            turn_order.add_to_ranking(turn_order.lanes.len() - 1);
+                added_turns: added_turns.collect(),
+            };
+            if queue.enforces_guarantees() && turn_order.is_below_guarantee(key) {
+                let added_turns = BTreeMap::new();
+                turn_order.add_lane(Lane { is_reclaim: true, added_turns, ..lane.clone() });
+            }
+            turn_order.add_lane(lane);
             turn_order.add_promoted_turns(key, family_heads, now_ms);
+        }
+        for (index, promise) in (0u32..).zip(state.sharing.promises()) {
+            let class = ClassKey::for_job(promise.job, &state.jobs[promise.job]);
+            if !mutant!("promise_loses_its_place") {
+                turn_order.extra_turns.insert(Precedence::of_promise(state, index), (class, None));
+            }
         }
         turn_order
     }
 
+    fn add_lane(&mut self, lane: Lane<'a>) {
+        self.lanes.push(lane);
+        self.add_to_ranking(self.lanes.len() - 1);
+    }
+
+    /// Whether any of the guarantee that applies to a lane's jobs is unused.
+    fn is_below_guarantee(&self, lane: &LaneKey) -> bool {
+        self.guarantee_usage.get(&lane.workspace).is_some_and(|usage| {
+            let smallest_gpu_parts = u64::from(lane.uses_gpus);
+            self.state.queues[lane.queue].settings.uses_guarantees()
+                && self
+                    .state
+                    .sharing
+                    .guarantee(lane.workspace)
+                    .has_unused(usage, smallest_gpu_parts)
+        })
+    }
+
     /// Implements aging: adds a promoted turn for the first job of each class in a lane, if that
-    /// job has waited a whole aging period since both its submission and its user's last promotion.
-    /// The oldest of these jobs goes first.
+    /// job has waited a whole aging period, all of it after its user's last promotion. The job that
+    /// has waited longest goes first.
     fn add_promoted_turns(
         &mut self,
         lane: &LaneKey,
@@ -226,14 +228,12 @@ impl<'a> TurnOrder<'a> {
         let period_ms = self.state.queues[lane.queue].settings.policy().effective_aging_ms();
         let Some(period_ms) = period_ms.filter(|_| !mutant!("never_promoted")) else { return };
         let last_promoted_at_ms = self.state.sharing.account(user_account(lane)).promoted_at_ms;
-        let state = self.state;
         let classes = self.classes;
-        let due_at_ms = |job_id: JobId| {
-            state.jobs[job_id].submitted_at.cluster_ms.max(last_promoted_at_ms) + period_ms
+        let due_at_ms = |position: QueuePosition| {
+            position.waiting_since_ms.max(last_promoted_at_ms) + period_ms
         };
-        // Job ids rise with the time of submission, so the lowest id is due first.
         let Some(first_due_at_ms) =
-            family_heads.keys().map(|(_, job_id)| *job_id).min().map(due_at_ms)
+            family_heads.keys().map(|(_, position)| *position).min().map(due_at_ms)
         else {
             return;
         };
@@ -242,14 +242,15 @@ impl<'a> TurnOrder<'a> {
             return;
         }
         for FamilyHead { class, .. } in family_heads.values() {
-            for (&job_id, &duration) in
+            for (&position, &duration) in
                 classes.family(class).iter().flat_map(|family| &family.heads)
             {
-                if due_at_ms(job_id) > now_ms {
-                    self.record_next_promotion(due_at_ms(job_id));
+                if due_at_ms(position) > now_ms {
+                    self.record_next_promotion(due_at_ms(position));
                     break;
                 }
-                self.push_extra_turn(job_id, ClassKey { duration, ..*class }, Tier::Promoted, None);
+                let class = ClassKey { duration, ..*class };
+                self.push_extra_turn(position.job, class, Tier::Promoted, None);
             }
         }
     }
@@ -265,11 +266,7 @@ impl<'a> TurnOrder<'a> {
         tier: Tier,
         new_remainder: Option<FamilyRemainder>,
     ) {
-        let precedence = Precedence {
-            tier,
-            job_priority: Reverse(0),
-            ..Precedence::without_policies(self.state, job_id)
-        };
+        let precedence = Precedence::in_tier(self.state, job_id, tier);
         let (_, remainder) = self.extra_turns.entry(precedence).or_insert((class, None));
         *remainder = remainder.or(new_remainder);
     }
@@ -283,13 +280,13 @@ impl<'a> TurnOrder<'a> {
         };
         let heads =
             self.classes.family(&remainder.previous_class)?.heads.range(remainder.after_job..);
-        let (job_id, duration) = heads
-            .map(|(job_id, duration)| (*job_id, *duration))
+        let (position, duration) = heads
+            .map(|(position, duration)| (*position, *duration))
             .find(|head| remainder.includes(*head))?;
         let class = ClassKey { duration, ..remainder.previous_class };
         self.lanes[lane_index]
             .added_turns
-            .insert(class.lane_position(job_id), FamilyHead { class, has_more_classes: true });
+            .insert(class.lane_position(position), FamilyHead { class, has_more_classes: true });
         Some(())
     }
 
@@ -300,14 +297,14 @@ impl<'a> TurnOrder<'a> {
         remainder: FamilyRemainder,
         min_duration: Bound<JobDuration>,
     ) -> Option<()> {
-        let (job_id, duration) = self
+        let (position, duration) = self
             .classes
             .family(&remainder.previous_class)?
             .heads_by_duration(min_duration)
             .find(|head| remainder.includes(*head))?;
         let class = ClassKey { duration, ..remainder.previous_class };
         self.push_extra_turn(
-            job_id,
+            position.job,
             class,
             Tier::Deferred(duration.occupancy_ms),
             Some(FamilyRemainder { previous_class: class, ..remainder }),
@@ -323,29 +320,29 @@ impl<'a> TurnOrder<'a> {
         });
     }
 
-    /// The current precedence of a lane's first job; `None` if the lane is empty.
+    /// The current precedence of a lane's first job; `None` if the lane has no more turns.
     fn lane_precedence(&self, lane_index: usize) -> Option<Precedence> {
-        let (&(priority, job_id), _) = self.lanes[lane_index].peek()?;
-        let Lane { key, uses_fair_share, .. } = self.lanes[lane_index];
+        let (&(priority, position), _) = self.lanes[lane_index].peek()?;
+        let Lane { key, uses_fair_share, is_reclaim, .. } = self.lanes[lane_index];
         let entitlement = self.state.sharing.entitlement(key.workspace);
-        // The tier is `Guaranteed` if any of the guarantee is unused, that is, if it covers the
-        // current usage plus the smallest possible amount.
-        let amounts = Amounts { cpu_milli: 1, ..Amounts::ZERO };
-        let smallest_usage = QuotaUsage { amounts, gpu_parts: 1, ..QuotaUsage::default() };
-        let usage = self.guarantee_usage.get(&QuotaUsageKey::Workspace(key.workspace));
-        let is_guaranteed = usage.is_some_and(|usage| {
-            entitlement.covers(&usage.plus_resources(&smallest_usage), key.uses_gpus)
-        });
+        let tier = match (is_reclaim, self.is_below_guarantee(&key)) {
+            (true, true) => Tier::Reclaim,
+            (true, false) => return None,
+            (false, true) => Tier::Guaranteed,
+            (false, false) => Tier::Normal,
+        };
         let [workspace_usage, user_usage] = fair_share_accounts(&key)
             .map(|account| if uses_fair_share { self.fair_share_usage[&account] } else { 0 });
         Some(Precedence {
+            stage: if is_reclaim { Stage::Reclaim } else { Stage::Queues },
             queue_priority: Reverse(self.state.queues[key.queue].settings.priority),
-            tier: if is_guaranteed { Tier::Guaranteed } else { Tier::Normal },
+            tier,
+            standing: Standing::Unpromised,
             job_priority: if mutant!("priority_ignored") { Reverse(0) } else { priority },
             workspace_usage: workspace_usage.saturating_mul(USAGE_SCALE)
                 / u64::from(entitlement.weight),
             user_usage,
-            job: job_id,
+            position,
         })
     }
 
@@ -367,55 +364,70 @@ impl<'a> TurnOrder<'a> {
             if let Some(extra_turn) =
                 extra_turn.filter(|entry| first_ranked.is_none_or(|ranked| *entry.key() < ranked))
             {
-                let (Precedence { job, tier, .. }, (class, remainder)) = extra_turn.remove_entry();
+                let (precedence, (class, remainder)) = extra_turn.remove_entry();
                 self.family_remainder = remainder;
-                let is_for_one_gang = tier == Tier::Promoted;
-                if is_for_one_gang && self.promoted_users.contains(&user_account(&class.lane)) {
-                    continue;
+                match self.to_extra_turn(precedence, class) {
+                    Some(turn) => return Some(turn),
+                    None => continue,
                 }
-                return Some(Turn { job, class, tier, is_for_one_gang });
             }
             let Reverse((precedence, lane_index)) = self.ranking.pop()?;
-            if let Some(updated_precedence) = self
-                .lane_precedence(lane_index)
-                .filter(|current_precedence| *current_precedence != precedence)
-            {
-                self.ranking.push(Reverse((updated_precedence, lane_index)));
+            let current_precedence = self.lane_precedence(lane_index);
+            if current_precedence != Some(precedence) {
+                self.ranking
+                    .extend(current_precedence.map(|current| Reverse((current, lane_index))));
                 continue;
             }
             self.current_lane = Some(lane_index);
             let lane = &mut self.lanes[lane_index];
-            let Precedence { job, tier, .. } = precedence;
+            let Precedence { position, tier, .. } = precedence;
             let FamilyHead { class, has_more_classes } = lane.pop()?;
             self.family_remainder = has_more_classes.then_some(FamilyRemainder {
                 previous_class: class,
-                after_job: job,
+                after_job: position,
                 skipped_from_duration: None,
             });
-            let is_for_one_gang =
-                (lane.uses_fair_share || tier == Tier::Guaranteed) && !self.ranking.is_empty();
-            return Some(Turn { job, class, tier, is_for_one_gang });
+            let is_for_one_gang = lane.is_reclaim
+                || (lane.uses_fair_share || tier == Tier::Guaranteed) && !self.ranking.is_empty();
+            return Some(Turn { position, class, tier, is_promised: false, is_for_one_gang });
         }
     }
 
-    /// Queues a turn for `turn.job`, in the lane or tier of the last turn. Does nothing after a
-    /// promoted turn.
-    pub(crate) fn repeat_turn(&mut self, turn: Turn) {
-        match (self.current_lane, turn.tier) {
-            (Some(lane_index), _) => {
-                let head = FamilyHead { class: turn.class, has_more_classes: false };
-                self.lanes[lane_index].added_turns.insert(turn.class.lane_position(turn.job), head);
+    /// The turn for an entry of `extra_turns`; `None` if the job's owner has had a promotion.
+    fn to_extra_turn(&self, precedence: Precedence, class: ClassKey) -> Option<Turn> {
+        let Precedence { position, tier, standing, .. } = precedence;
+        let is_for_one_gang = tier == Tier::Promoted;
+        let turn = Turn { position, class, tier, is_promised: false, is_for_one_gang };
+        match standing {
+            Standing::Promised(index) => {
+                let tier = self.state.sharing.promises()[index as usize].rank.into();
+                Some(Turn { tier, is_promised: true, is_for_one_gang: true, ..turn })
             }
-            // The promoted job still has its regular turn ahead.
-            (None, Tier::Promoted) => {}
-            (None, tier) => self.push_extra_turn(turn.job, turn.class, tier, None),
+            Standing::Unpromised if tier == Tier::Promoted && self.has_had_promotion(turn) => None,
+            Standing::Unpromised => Some(turn),
+        }
+    }
+
+    /// Queues a turn for the job of `turn`, in the lane or tier of the last turn. Does nothing
+    /// after the turn of a promise or a promotion.
+    pub(crate) fn repeat_turn(&mut self, turn: Turn) {
+        match self.current_lane {
+            Some(lane_index) => {
+                let head = FamilyHead { class: turn.class, has_more_classes: false };
+                self.lanes[lane_index]
+                    .added_turns
+                    .insert(turn.class.lane_position(turn.position), head);
+            }
+            // The job still has its regular turn ahead.
+            None if turn.is_early() => {}
+            None => self.push_extra_turn(turn.job(), turn.class, turn.tier, None),
         }
     }
 
     /// Gives the next job of the last turn's class a turn.
     pub(crate) fn continue_class(&mut self, turn: Turn) {
-        if let Some(job) = self.classes.next_job(&turn.class, turn.job) {
-            self.repeat_turn(Turn { job, ..turn });
+        if let Some(position) = self.classes.next_job(&turn.class, turn.position) {
+            self.repeat_turn(Turn { position, ..turn });
         }
     }
 
@@ -423,7 +435,7 @@ impl<'a> TurnOrder<'a> {
     /// priority, shortest job first.
     pub(crate) fn defer(&mut self, turn: Turn) {
         self.push_extra_turn(
-            turn.job,
+            turn.job(),
             turn.class,
             Tier::Deferred(turn.class.duration.occupancy_ms),
             None,
@@ -431,6 +443,11 @@ impl<'a> TurnOrder<'a> {
         if let Some(remainder) = self.family_remainder.take() {
             self.defer_family(remainder, Bound::Unbounded);
         }
+    }
+
+    /// Whether the owner of a turn's job has had this round's one promotion.
+    pub(crate) fn has_had_promotion(&self, turn: Turn) -> bool {
+        self.promoted_users.contains(&user_account(&turn.class.lane))
     }
 
     /// Records that the owner of a turn's job has had this round's one promotion.
@@ -445,8 +462,7 @@ impl<'a> TurnOrder<'a> {
                 .entry(account)
                 .and_modify(|sum| *sum = sum.saturating_add(fair_share_cost(usage)));
         }
-        let workspace_usage =
-            self.guarantee_usage.entry(QuotaUsageKey::Workspace(subjects.workspace));
+        let workspace_usage = self.guarantee_usage.entry(subjects.workspace);
         workspace_usage.and_modify(|sum| *sum = sum.plus_resources(usage));
     }
 }

@@ -20,7 +20,7 @@ use yard_common::id::{NodeId, PoolId};
 use yard_core::fit::{self, Demand};
 use yard_core::job::TaskShape;
 use yard_core::provision::{CapacityOrder, CapacityType};
-use yard_core::sharing::ReservationWindow;
+use yard_core::sharing::{Charge, ReservationWindow};
 use yard_core::state::{
     FailuresByNode, Job, Node, QuotaExcess, QuotaSubjects, QuotaTable, QuotaUsage, State,
 };
@@ -84,6 +84,8 @@ pub(crate) struct PlacementRequest<'a> {
     pub(crate) repair_survivors: Option<&'a BTreeSet<NodeId>>,
     /// Whether the task is a gang that lost nodes.
     pub(crate) is_repair: bool,
+    /// Whether the task is offered only some of its options: those within its guarantee.
+    pub(crate) has_restricted_options: bool,
 }
 
 /// A pool, a zone and a GPU model for a gang.
@@ -98,6 +100,8 @@ pub(crate) struct PoolOption<'a> {
     pub(crate) demands: Vec<Demand<'a>>,
     /// The minimum quota usage of the gang at its smallest size.
     pub(crate) min_usage: QuotaUsage,
+    /// How the gang counts toward guarantees and fair share. `min_usage` includes it.
+    pub(crate) charge: Charge,
 }
 
 /// The options that a task's quotas allow.
@@ -168,6 +172,7 @@ impl<'a> PlacementRequest<'a> {
             preferred_nodes: Vec::new(),
             repair_survivors: None,
             is_repair: false,
+            has_restricted_options: false,
         }
     }
 
@@ -256,6 +261,14 @@ impl<'a> PlacementRequest<'a> {
         option.includes(kind)
             && kind.has_no_drain_before(self.time_limit_at_ms)
             && !kind.reservation_windows.iter().any(excludes_job)
+    }
+
+    /// Whether another workspace's reservation of a kind's nodes may begin while the attempt runs.
+    pub(crate) fn may_meet_reservation(&self, kind: &NodeKind) -> bool {
+        kind.reservation_windows.iter().any(|window| {
+            window.workspace != self.quota_subjects.workspace
+                && window.overlaps(self.now_ms, self.release_at_ms)
+        })
     }
 
     /// Whether nodes of a kind are reserved for the job's workspace now.
@@ -355,26 +368,14 @@ impl<'a> PlacementRequest<'a> {
                 .map(|group| Demand::for_group(self.shape, group, &view.pools[pool]))
                 .collect();
             let min_usage = min_quota_usage(self.shape, &demands);
+            let charge = Charge::default();
+            let option =
+                PoolOption { pool, zone: None, gpu_model: None, demands, min_usage, charge };
             match quotas.first_excess(&self.quota_subjects, &min_usage) {
-                None if view.managed_pools.is_empty() => {
-                    options_without_model.push(PoolOption {
-                        pool,
-                        zone: None,
-                        gpu_model: None,
-                        demands,
-                        min_usage,
-                    });
-                }
+                None if view.managed_pools.is_empty() => options_without_model.push(option),
                 None => {
                     for zone in zones::zone_choices(view, kinds, pool, self.full_shape) {
-                        let demands = demands.clone();
-                        options_without_model.push(PoolOption {
-                            pool,
-                            zone,
-                            gpu_model: None,
-                            demands,
-                            min_usage,
-                        });
+                        options_without_model.push(PoolOption { zone, ..option.clone() });
                     }
                 }
                 Some(excess) => {
@@ -386,9 +387,11 @@ impl<'a> PlacementRequest<'a> {
             return options;
         }
         for model in self.allowed_gpu_models(kinds) {
-            let with_model =
-                |option: &PoolOption<'a>| PoolOption { gpu_model: model.clone(), ..option.clone() };
+            let with_model = |option| self.with_gpu_model(view, option, model.clone());
             options.allowed.extend(options_without_model.iter().map(with_model));
+        }
+        if !view.sharing.gpu_models.is_empty() {
+            options.retain_within_quota(quotas, &self.quota_subjects);
         }
         if !view.managed_pools.is_empty() {
             options.allowed.sort_by_key(|option| {
@@ -396,6 +399,24 @@ impl<'a> PlacementRequest<'a> {
             });
         }
         options
+    }
+
+    /// An option with its GPU model, and so with its charge.
+    fn with_gpu_model(
+        &self,
+        view: &State,
+        option: &PoolOption<'a>,
+        gpu_model: Option<String>,
+    ) -> PoolOption<'a> {
+        let charge = view.charge_for(
+            &view.queues[self.quota_subjects.queue].settings,
+            &view.pools[option.pool],
+            gpu_model.as_deref(),
+            self.shape,
+            |group_index| self.shape.groups[group_index].nodes_min.into(),
+        );
+        let min_usage = charge.applied_to(option.min_usage);
+        PoolOption { gpu_model, min_usage, charge, ..option.clone() }
     }
 }
 

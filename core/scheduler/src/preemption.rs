@@ -1,9 +1,8 @@
-//! Preemption: when a task may stop running attempts, its **victims**, and how it holds the freed
-//! resources across scheduling rounds.
+//! Preemption: when a task may stop running attempts, its **victims**, and the hold on the resources
+//! that this frees.
 //!
 //! - A workspace's **guarantee** is the amount of resources that it may reclaim from other
-//!   workspaces. It is part of the workspace's `Entitlement`, which *covers* any usage up to that
-//!   amount.
+//!   workspaces.
 //! - A job's **profile** is the properties on which the preemption rules depend: its queue,
 //!   workspace and priority, and whether it uses GPUs.
 //! - An **option** is a pool, zone and GPU model that a gang could use.
@@ -11,69 +10,22 @@
 use crate::gpus::NodeAvailability;
 use crate::hold::{HeldAssignment, Hold, HoldKind};
 use crate::placement_request::{PlacementRequest, PoolOption};
+use crate::promise::NewHold;
 use crate::round::Round;
 use crate::select::VictimSet;
+use crate::timeline::is_overdue;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use yard_common::id::{AllocationId, JobId, PoolId, WorkspaceId};
-use yard_core::command::AssignmentChoice;
-use yard_core::fit::{Demand, FreeResources};
+use yard_core::fit::FreeResources;
 use yard_core::limits::PREEMPTIONS_MAX;
-use yard_core::mutant;
-use yard_core::sharing::{Preemption, PreemptionProfile};
-use yard_core::state::{QuotaUsage, QuotaUsageKey, State};
+use yard_core::sharing::{Preemption, PreemptionProfile, ResourceKind, VictimProfile};
+use yard_core::state::{QuotaTable, QuotaUsage, QuotaUsageKey, State};
+use yard_core::{feature, mutant};
 
 /// The unit for fractions of a machine: a whole machine has this many parts. The number is
 /// divisible by every number up to 16, so that common fractions are exact.
 const PARTS_PER_MACHINE: usize = 720_720;
-
-/// The running attempts of preemptible jobs, and all attempts that are being stopped. Part of the
-/// scheduler's cache, which outlives a round.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct VictimIndex {
-    /// The attempts with each preemption profile, as `(unsaved_since_ms, allocation,
-    /// started_at_ms)`. The first value is the time since which the attempt has saved no
-    /// checkpoint.
-    preemptible_by_profile: BTreeMap<PreemptionProfile, BTreeSet<(u64, AllocationId, u64)>>,
-    /// The attempts that are being stopped, whether preemptible or not.
-    stopping_attempts: BTreeSet<AllocationId>,
-}
-
-impl VictimIndex {
-    pub(crate) fn has_no_preemptible_attempts(&self) -> bool {
-        self.preemptible_by_profile.is_empty()
-    }
-
-    pub(crate) fn insert(&mut self, state: &State, allocation_id: AllocationId) {
-        let Some(allocation) = state.allocations.get(allocation_id) else { return };
-        let job = &state.jobs[allocation.job];
-        if allocation.stop_cause.is_some() {
-            self.stopping_attempts.insert(allocation_id);
-        } else if state.is_preemptible(job) {
-            let attempts = self.preemptible_by_profile.entry(job.preemption_profile()).or_default();
-            attempts.insert((
-                allocation.unsaved_since_ms(),
-                allocation_id,
-                allocation.started_at_ms(),
-            ));
-        }
-    }
-
-    pub(crate) fn remove(&mut self, state: &State, allocation_id: AllocationId) {
-        let Some(allocation) = state.allocations.get(allocation_id) else { return };
-        let profile = state.jobs[allocation.job].preemption_profile();
-        self.stopping_attempts.remove(&allocation_id);
-        let Some(attempts) = self.preemptible_by_profile.get_mut(&profile) else { return };
-        attempts.remove(&(
-            allocation.unsaved_since_ms(),
-            allocation_id,
-            allocation.started_at_ms(),
-        ));
-        if attempts.is_empty() {
-            self.preemptible_by_profile.remove(&profile);
-        }
-    }
-}
 
 /// The properties of a task that decide which attempts it may preempt.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -83,6 +35,8 @@ pub(crate) struct PreemptionRights {
     is_guaranteed: bool,
     /// Whether attempts of the task's own workspace must not be preempted.
     exempts_own_workspace: bool,
+    /// The time at which victims must have reached their minimum run time; normally now.
+    pub(crate) horizon_ms: u64,
 }
 
 /// The preemptions of one round.
@@ -92,9 +46,9 @@ pub(crate) struct RoundPreemptions {
     pub(crate) victims: BTreeSet<AllocationId>,
     /// How many nodes were examined for victims.
     pub(crate) examined_node_count: Cell<usize>,
-    /// The earliest time at which a potential victim reaches its minimum run time, and so becomes
-    /// preemptible.
-    pub(crate) next_preemptible_at_ms: Cell<Option<u64>>,
+    /// The earliest time at which a potential victim reaches its minimum run time, or a victim is
+    /// overdue.
+    pub(crate) wake_at_ms: Cell<Option<u64>>,
     /// The resources that each workspace's stopping attempts hold.
     stopping_usage: BTreeMap<WorkspaceId, QuotaUsage>,
     /// For each set of rights, whether it allows preempting any running attempt.
@@ -105,7 +59,16 @@ pub(crate) struct RoundPreemptions {
 }
 
 impl RoundPreemptions {
-    fn add_stopping_usage(&mut self, state: &State, allocation_id: AllocationId) {
+    /// Asks for a round at a future time.
+    pub(crate) fn wake_at(&self, at_ms: u64) {
+        self.wake_at_ms.set(Some(self.wake_at_ms.get().map_or(at_ms, |other| other.min(at_ms))));
+    }
+
+    fn stopping_usage_of(&self, workspace: WorkspaceId) -> QuotaUsage {
+        self.stopping_usage.get(&workspace).copied().unwrap_or_default()
+    }
+
+    pub(crate) fn add_stopping_usage(&mut self, state: &State, allocation_id: AllocationId) {
         let allocation = &state.allocations[allocation_id];
         let sum = self.stopping_usage.entry(state.jobs[allocation.job].workspace).or_default();
         *sum = sum.plus_resources(&allocation.quota_usage());
@@ -113,83 +76,6 @@ impl RoundPreemptions {
 }
 
 impl Round<'_> {
-    /// Starts the preempting tasks whose victims have stopped, and holds the resources of those
-    /// that still wait.
-    pub(crate) fn resume_preemptions(&mut self) {
-        let view = self.view;
-        self.cache
-            .victim_index
-            .stopping_attempts
-            .iter()
-            .for_each(|allocation_id| self.preemptions.add_stopping_usage(view, *allocation_id));
-        let stored_preemptions =
-            || view.sharing.preemptions.iter().map(|(_, preemption)| preemption);
-        // Add the holds of all preemptions first, so that no task takes resources that were freed
-        // for a later one. Each hold is then removed just before its own task is placed.
-        let hold_ids: Vec<_> = stored_preemptions()
-            .map(|preemption| self.ledger.add_hold(self.build_stored_hold(preemption)))
-            .collect();
-        for (preemption, hold_id) in stored_preemptions().zip(hold_ids) {
-            let job_id = preemption.job;
-            let job = &view.jobs[preemption.job];
-            let assignments = self.ledger.remove_hold(hold_id);
-            if self.backlog(job_id).startable_count() == 0 {
-                continue;
-            }
-            let shape = self.next_task_shape(job_id);
-            let mut request = PlacementRequest::for_shape(view, job, &shape, self.now_ms)
-                .with_required_paths(view, job);
-            request.preferred_nodes = assignments
-                .iter()
-                .map(|assignment| (assignment.node, assignment.group_index))
-                .collect();
-            let mut options = self.pool_options(&request);
-            if let Some(gang) = self.choose_gang(&request, &mut options) {
-                self.add_placement(job_id, &request, &options.allowed[gang.option_index], gang);
-            } else {
-                self.hold_freed_resources(job_id, &request, assignments);
-            }
-        }
-    }
-
-    /// Rebuilds the hold of a preemption that an earlier round decided.
-    fn build_stored_hold(&self, preemption: &Preemption) -> Hold {
-        let shape = &self.view.jobs[preemption.job].compiled.shape;
-        // Skip the nodes that no longer accept tasks.
-        let usable_assignments = preemption
-            .assignments
-            .iter()
-            .filter(|assignment| self.ledger.accepts_allocation(assignment.node));
-        let assignments =
-            usable_assignments.map(|&AssignmentChoice { node: node_id, group_index, gpus }| {
-                let node = &self.view.nodes[node_id];
-                let demand = Demand::for_group(
-                    shape,
-                    &shape.groups[usize::from(group_index)],
-                    &self.view.pools[node.pool],
-                );
-                HeldAssignment {
-                    node: node_id,
-                    group_index,
-                    amounts: demand.amounts_on(node),
-                    gpus,
-                }
-            });
-        Hold::new(preemption.job, HoldKind::Preemption, assignments.collect())
-    }
-
-    /// Holds the resources that a preemption frees for a job, and claims the job's quota.
-    fn hold_freed_resources(
-        &mut self,
-        job_id: JobId,
-        request: &PlacementRequest<'_>,
-        assignments: Vec<HeldAssignment>,
-    ) {
-        self.claim_task_quota(job_id, &request.quota_subjects, &quota_usage_of(&assignments));
-        self.ledger.add_hold(Hold::new(job_id, HoldKind::Preemption, assignments));
-        self.job_decisions.entry(job_id).or_default().held_task_count += 1;
-    }
-
     /// Chooses victims for one task of a job. Returns whether the task now has a hold.
     pub(crate) fn try_preempt(
         &mut self,
@@ -197,79 +83,163 @@ impl Round<'_> {
         request: &PlacementRequest<'_>,
         options: &[PoolOption<'_>],
     ) -> bool {
-        let Some(VictimSet { victims, assignments, .. }) =
-            self.find_victims(job_id, request, options)
-        else {
+        let found = self.find_victims(job_id, request, options, self.now_ms);
+        let Some((option, victim_set)) = found else { return false };
+        if !self.improves_on_promise(job_id, &victim_set) {
             return false;
-        };
-        if !victims.is_empty() {
-            victims.iter().for_each(|allocation_id| {
-                self.preemptions.add_stopping_usage(self.view, *allocation_id)
-            });
-            self.preemptions.victims.extend(&victims);
-            let to_choice = |&HeldAssignment { node, group_index, gpus, .. }| AssignmentChoice {
-                node,
-                group_index,
-                gpus,
-            };
-            let switches_shape = self
-                .job_decisions
-                .get(&job_id)
-                .is_some_and(|decision| decision.new_shape_index.is_some());
-            // A switch to another task shape increments the job's revision before the preemption is
-            // stored.
-            let revision = self.view.jobs[job_id].revision + u32::from(switches_shape);
-            let choices = assignments.iter().map(to_choice).collect();
-            self.preemptions.new_preemptions.push(Preemption {
-                job: job_id,
-                revision,
-                assignments: choices,
-                victims,
-                hold_expires_at_ms: None,
-            });
         }
-        self.hold_freed_resources(job_id, request, assignments);
+        if !victim_set.victims.is_empty() {
+            self.promises.serve(job_id);
+            self.start_preemption(job_id, request, option, victim_set, None);
+            return true;
+        }
+        // Without victims, the task only waits. A slow stop is no better than any other release.
+        if victim_set.loss > 0 {
+            return false;
+        }
+        let usage = quota_usage_of(option, &victim_set.assignments);
+        let hold = Hold::new(job_id, HoldKind::Preemption, victim_set.assignments);
+        let new_hold = NewHold::new(hold, Some(victim_set.freed_at_ms));
+        self.try_add_waiting_hold(option, NewHold { is_required: true, ..new_hold });
+        self.account_for_freed_resources(job_id, request, &usage);
         true
     }
 
-    /// The cheapest set of victims among all `options`. A set is skipped if the task would then
-    /// exceed a quota.
-    pub(crate) fn find_victims(
+    /// Whether a task would start no later through a preemption than its promise says.
+    fn improves_on_promise(&self, job_id: JobId, victim_set: &VictimSet) -> bool {
+        let Some(promise) = self.promises.next_of(job_id) else { return true };
+        let is_reliable = |at_ms: &u64| !is_overdue(*at_ms, self.now_ms);
+        let Some(starts_at_ms) = promise.starts_at_ms.filter(is_reliable) else { return true };
+        let nodes = victim_set.assignments.iter().map(|assignment| assignment.node);
+        victim_set.freed_at_ms <= starts_at_ms
+            && (!promise.is_firm || self.are_releases_firm(nodes))
+    }
+
+    /// Adds a preemption to the plan, and holds the resources that it frees. `replaces` is as in
+    /// [`Preemption::replaces`].
+    pub(crate) fn start_preemption(
         &mut self,
         job_id: JobId,
         request: &PlacementRequest<'_>,
+        option: &PoolOption<'_>,
+        victim_set: VictimSet,
+        replaces: Option<AllocationId>,
+    ) {
+        let VictimSet { victims, awaited, assignments, .. } = victim_set;
+        for allocation_id in &victims {
+            self.preemptions.add_stopping_usage(self.view, *allocation_id);
+        }
+        self.preemptions.victims.extend(&victims);
+        let decisions = self.job_decisions.get(&job_id);
+        let switches_shape = decisions.is_some_and(|decisions| decisions.new_shape_index.is_some());
+        let can_store_awaited = self.view.feature_level >= feature::GUARANTEES;
+        self.preemptions.new_preemptions.push(Preemption {
+            job: job_id,
+            // A switch to another task shape increments the job's revision before the preemption is
+            // stored.
+            revision: self.view.jobs[job_id].revision + u32::from(switches_shape),
+            assignments: assignments.iter().map(HeldAssignment::choice).collect(),
+            victims,
+            hold_expires_at_ms: None,
+            awaited: Some(awaited).filter(|awaited| can_store_awaited && !awaited.is_empty()),
+            replaces,
+        });
+        self.account_for_freed_resources(job_id, request, &quota_usage_of(option, &assignments));
+        self.ledger.add_hold(Hold::new(job_id, HoldKind::Preemption, assignments));
+    }
+
+    /// Counts a task as held by a preemption, and sets its quota aside.
+    pub(crate) fn account_for_freed_resources(
+        &mut self,
+        job_id: JobId,
+        request: &PlacementRequest<'_>,
+        usage: &QuotaUsage,
+    ) {
+        self.commit_task_quota(job_id, &request.quota_subjects, usage);
+        self.job_decisions.entry(job_id).or_default().held_task_count += 1;
+    }
+
+    /// For a task that reclaims a guarantee: adds a hold on the resources of the attempts that it
+    /// can preempt once they have reached their minimum run time, if that is sooner than waiting.
+    /// Otherwise a borrower could always have one young attempt in the way.
+    pub(crate) fn plan_later_preemption(
+        &mut self,
+        request: &PlacementRequest<'_>,
         options: &[PoolOption<'_>],
-    ) -> Option<VictimSet> {
-        let profile = PreemptionProfile {
-            uses_gpus: request.shape.uses_gpus(),
-            ..self.view.jobs[job_id].preemption_profile()
-        };
+        new_hold: &mut NewHold,
+    ) {
+        let job_id = new_hold.hold.job;
+        if self.cache.victim_index.has_no_preemptible_attempts() || mutant!("young_victims_ignored")
+        {
+            return;
+        }
+        // Keep to the time of the previous round, or the choice would follow the newest attempts.
+        let planned_at_ms = self.promises.next_of(job_id).and_then(|stored| stored.preempts_at_ms);
+        let mut horizons_ms =
+            planned_at_ms.filter(|at_ms| *at_ms > self.now_ms).into_iter().chain([u64::MAX]);
+        let found =
+            horizons_ms.find_map(|at_ms| self.find_victims(job_id, request, options, at_ms));
+        let Some((_, victim_set)) = found else { return };
+        let preempts_at_ms = victim_set.preemptible_at_ms;
+        let is_sooner = victim_set.freed_at_ms < new_hold.free_at_ms.unwrap_or(u64::MAX);
+        if preempts_at_ms > self.now_ms && is_sooner {
+            self.preemptions.wake_at(preempts_at_ms);
+            let hold = Hold::new(job_id, HoldKind::Extension, victim_set.assignments);
+            new_hold.additional_holds.push(Hold { starts_at_ms: Some(preempts_at_ms), ..hold });
+            new_hold.preempts_at_ms = Some(preempts_at_ms);
+        }
+    }
+
+    /// The cheapest set of victims among all `options`, of the attempts that have reached their
+    /// minimum run time at `horizon_ms`. A set is skipped if the task would then exceed a quota.
+    pub(crate) fn find_victims<'o, 'r>(
+        &mut self,
+        job_id: JobId,
+        request: &PlacementRequest<'_>,
+        options: &'o [PoolOption<'r>],
+        horizon_ms: u64,
+    ) -> Option<(&'o PoolOption<'r>, VictimSet)> {
+        let profile = self.profile_for(job_id, request);
         let victim_sets = options.iter().filter_map(|option| {
-            let is_possible = self.has_preemption_victims(profile, &option.min_usage)
+            let rights_for = |round: &Self, usage: &QuotaUsage| PreemptionRights {
+                profile,
+                is_guaranteed: round.is_guaranteed(profile, option, usage),
+                exempts_own_workspace: false,
+                horizon_ms,
+            };
+            let rights = rights_for(self, &option.min_usage);
+            let is_possible = self.has_victims(rights)
                 && self
                     .quota_projected
                     .first_excess(&request.quota_subjects, &option.min_usage)
                     .is_none()
                 && self.could_start_on_idle_cluster(request, option);
-            let rights = is_possible.then(|| self.preemption_rights(profile, &option.min_usage))?;
+            if !is_possible {
+                return None;
+            }
             let mut victim_set = self.cheapest_victim_set(request, option, rights)?;
             // Exclusive nodes may be larger than the job's request, and then exceed the guarantee.
             let rights_for_chosen_nodes =
-                self.preemption_rights(profile, &quota_usage_of(&victim_set.assignments));
+                rights_for(self, &quota_usage_of(option, &victim_set.assignments));
             if rights_for_chosen_nodes != rights {
                 victim_set = self.cheapest_victim_set(request, option, rights_for_chosen_nodes)?;
             }
-            if self.could_start_preemption_cycle(job_id, profile, &victim_set) {
+            if self.could_start_preemption_cycle(job_id, profile, option, &victim_set) {
                 let restricted_rights =
                     PreemptionRights { exempts_own_workspace: true, ..rights_for_chosen_nodes };
                 victim_set = self.cheapest_victim_set(request, option, restricted_rights)?;
             }
-            let excess = self
-                .quota_projected
-                .first_excess(&request.quota_subjects, &quota_usage_of(&victim_set.assignments));
-            excess.is_none().then_some(victim_set)
+            let usage = quota_usage_of(option, &victim_set.assignments);
+            let excess = self.quota_projected.first_excess(&request.quota_subjects, &usage);
+            excess.is_none().then_some((option, victim_set))
         });
-        victim_sets.min_by_key(|victim_set| victim_set.loss)
+        victim_sets.min_by_key(|(_, victim_set)| victim_set.loss)
+    }
+
+    /// The profile of a job in the task shape of `request`.
+    fn profile_for(&self, job_id: JobId, request: &PlacementRequest<'_>) -> PreemptionProfile {
+        let uses_gpus = request.shape.uses_gpus();
+        PreemptionProfile { uses_gpus, ..self.view.jobs[job_id].preemption_profile() }
     }
 
     /// Whether a preemption could start an endless cycle of three jobs:
@@ -282,43 +252,43 @@ impl Round<'_> {
         &self,
         job_id: JobId,
         profile: PreemptionProfile,
+        option: &PoolOption<'_>,
         victim_set: &VictimSet,
     ) -> bool {
         let view = self.view;
-        let no_usage = QuotaUsage::default();
+        let job = &view.jobs[job_id];
         let victims =
             victim_set.victims.iter().map(|allocation_id| &view.allocations[*allocation_id]);
         let mut own_workspace_victims =
             victims.filter(|victim| view.jobs[victim.job].workspace == profile.workspace);
-        let stopping_usage =
-            self.preemptions.stopping_usage.get(&profile.workspace).unwrap_or(&no_usage);
         let running_usage = self
             .quota_used
             .usage(QuotaUsageKey::Workspace(profile.workspace))
-            .minus_resources(stopping_usage);
+            .minus_resources(&self.preemptions.stopping_usage_of(profile.workspace));
         let usage_without_victims = own_workspace_victims
             .clone()
             .fold(running_usage, |sum, victim| sum.minus_resources(&victim.quota_usage()));
         let usage_after =
-            usage_without_victims.plus_resources(&quota_usage_of(&victim_set.assignments));
-        let entitlement = view.sharing.entitlement(profile.workspace);
+            usage_without_victims.plus_resources(&quota_usage_of(option, &victim_set.assignments));
+        let as_victim = VictimProfile {
+            job: profile,
+            resource_kind: ResourceKind::new(profile.uses_gpus, option.charge.gpu_model),
+            is_preemptible: view.is_preemptible(job),
+        };
         // A lane is a set of waiting jobs with the same queue, workspace and owner, which all use
         // GPUs or all use none. Guarantees treat them alike, so one job represents its lane.
         let lanes = self.cache.job_classes.family_heads_by_lane.values();
         let waiting_profiles =
             lanes.filter_map(|heads| Some(heads.values().next()?.class.preemption_profile()));
-        view.is_preemptible(&view.jobs[job_id])
+        view.is_reclaimable(job)
             && own_workspace_victims.any(|victim| {
-                entitlement.covers(
-                    &usage_without_victims.plus_resources(&victim.quota_usage()),
-                    view.jobs[victim.job].preemption_profile().uses_gpus,
-                )
+                let VictimProfile { job, resource_kind, .. } = view.victim_profile(victim);
+                let usage = usage_without_victims.plus_resources(&victim.quota_usage());
+                view.is_within_guarantee(job, resource_kind, &usage)
             })
             && waiting_profiles.filter(|other| other.workspace != profile.workspace).any(|other| {
-                let other_usage = view.quota_table.usage(QuotaUsageKey::Workspace(other.workspace));
-                let may_reclaim =
-                    view.sharing.entitlement(other.workspace).covers(&other_usage, other.uses_gpus);
-                view.may_preempt(other, may_reclaim, profile, &usage_after)
+                let may_reclaim = self.has_unused_guarantee(other, &view.quota_table);
+                view.may_preempt(other, may_reclaim, as_victim, &usage_after)
             })
     }
 
@@ -368,37 +338,58 @@ impl Round<'_> {
         task_count - unserved_task_count as u32
     }
 
-    /// The rights of a task that would add `requested` to its workspace's usage.
-    fn preemption_rights(
+    /// Whether the smallest gang of a job fits its workspace's guarantee in `option`.
+    pub(crate) fn fits_guarantee(
         &self,
-        profile: PreemptionProfile,
-        requested: &QuotaUsage,
-    ) -> PreemptionRights {
-        let total_usage = self
-            .quota_projected
-            .usage(QuotaUsageKey::Workspace(profile.workspace))
-            .plus_resources(requested);
-        let entitlement = self.view.sharing.entitlement(profile.workspace);
-        let is_guaranteed = entitlement.covers(&total_usage, profile.uses_gpus)
-            && !mutant!("guarantee_not_reclaimed");
-        PreemptionRights { profile, is_guaranteed, exempts_own_workspace: false }
+        job_id: JobId,
+        request: &PlacementRequest<'_>,
+        option: &PoolOption<'_>,
+    ) -> bool {
+        self.is_guaranteed(self.profile_for(job_id, request), option, &option.min_usage)
     }
 
-    /// Whether a task with the quota usage `min_usage` could preempt any attempt in the cluster.
-    /// Takes `&mut self` only to cache the answer for the round.
-    pub(crate) fn has_preemption_victims(
-        &mut self,
+    /// Whether a task that would add `requested` to its workspace's usage is within the guarantee.
+    fn is_guaranteed(
+        &self,
         profile: PreemptionProfile,
-        min_usage: &QuotaUsage,
+        option: &PoolOption<'_>,
+        requested: &QuotaUsage,
     ) -> bool {
+        let usage = self.quota_projected.usage(QuotaUsageKey::Workspace(profile.workspace));
+        let kind = ResourceKind::new(profile.uses_gpus, option.charge.gpu_model);
+        self.view.is_within_guarantee(profile, kind, &usage.plus_resources(requested))
+            && !mutant!("guarantee_not_reclaimed")
+    }
+
+    /// Whether the smallest possible job with this profile would be within its guarantee.
+    fn has_unused_guarantee(&self, profile: PreemptionProfile, quotas: &QuotaTable) -> bool {
+        let usage = quotas.usage(QuotaUsageKey::Workspace(profile.workspace));
+        let guarantee = self.view.sharing.guarantee(profile.workspace);
+        self.view.queues[profile.queue].settings.uses_guarantees()
+            && guarantee.has_unused(&usage, profile.uses_gpus.into())
+    }
+
+    /// A quick check whether a job could preempt any attempt now, if it were as small as possible.
+    pub(crate) fn might_preempt(&mut self, profile: PreemptionProfile) -> bool {
+        self.view.queues[profile.queue].settings.policy().may_preempt
+            && self.has_victims(PreemptionRights {
+                profile,
+                is_guaranteed: self.has_unused_guarantee(profile, &self.quota_projected),
+                exempts_own_workspace: false,
+                horizon_ms: self.now_ms,
+            })
+    }
+
+    /// Whether `rights` allow preempting any attempt in the cluster. Takes `&mut self` only to
+    /// cache the answer for the round.
+    fn has_victims(&mut self, rights: PreemptionRights) -> bool {
         let active_preemption_count =
             self.view.sharing.preemptions.len() + self.preemptions.new_preemptions.len();
-        if !self.view.queues[profile.queue].settings.policy().may_preempt
+        if !self.view.queues[rights.profile.queue].settings.policy().may_preempt
             || active_preemption_count >= PREEMPTIONS_MAX
         {
             return false;
         }
-        let rights = self.preemption_rights(profile, min_usage);
         if let Some(cached_answer) = self.preemptions.has_victims_by_rights.get(&rights) {
             return *cached_answer;
         }
@@ -408,31 +399,23 @@ impl Round<'_> {
         *self.preemptions.has_victims_by_rights.entry(rights).or_insert(has_victims)
     }
 
-    /// Whether `rights` allow preempting an attempt with the profile `victim_profile`.
-    /// `already_preempted` is the usage that the victim's workspace already loses to this task.
+    /// Whether `rights` allow preempting an attempt with the profile `victim`. `already_preempted`
+    /// is the usage that the victim's workspace already loses to this task.
     pub(crate) fn may_preempt(
         &self,
         rights: PreemptionRights,
-        victim_profile: PreemptionProfile,
+        victim: VictimProfile,
         already_preempted: &QuotaUsage,
     ) -> bool {
-        let stopping_usage = self
-            .preemptions
-            .stopping_usage
-            .get(&victim_profile.workspace)
-            .copied()
-            .unwrap_or_default();
-        let workspace_usage =
-            self.view.quota_table.usage(QuotaUsageKey::Workspace(victim_profile.workspace));
-        let workspace_usage =
-            workspace_usage.minus_resources(&stopping_usage).minus_resources(already_preempted);
-        !(rights.exempts_own_workspace && victim_profile.workspace == rights.profile.workspace)
-            && self.view.may_preempt(
-                rights.profile,
-                rights.is_guaranteed,
-                victim_profile,
-                &workspace_usage,
-            )
+        let workspace = victim.job.workspace;
+        let workspace_usage = self
+            .view
+            .quota_table
+            .usage(QuotaUsageKey::Workspace(workspace))
+            .minus_resources(&self.preemptions.stopping_usage_of(workspace))
+            .minus_resources(already_preempted);
+        !(rights.exempts_own_workspace && workspace == rights.profile.workspace)
+            && self.view.may_preempt(rights.profile, rights.is_guaranteed, victim, &workspace_usage)
     }
 
     /// The attempts that a task may preempt now, those with the least unsaved work first. For a
@@ -445,7 +428,7 @@ impl Round<'_> {
         let (is_list_preferred, mut lists): (Vec<_>, Vec<_>) = self
             .preemptible_attempts_by_profile(rights)
             .map(|(victim_profile, list)| {
-                (victim_profile.uses_gpus || !rights.profile.uses_gpus, list)
+                (victim_profile.job.uses_gpus || !rights.profile.uses_gpus, list)
             })
             .unzip();
         let list_count = lists.len();
@@ -461,25 +444,24 @@ impl Round<'_> {
     }
 
     /// The attempts that a task may preempt now, by profile, each with the time since which its
-    /// work is unsaved. As a side effect, iterating updates `next_preemptible_at_ms` from the
+    /// work is unsaved. As a side effect, iterating updates `wake_at_ms` from the
     /// attempts that have not reached their minimum run time.
     fn preemptible_attempts_by_profile(
         &self,
         rights: PreemptionRights,
-    ) -> impl Iterator<Item = (PreemptionProfile, impl Iterator<Item = (u64, AllocationId)>)> {
+    ) -> impl Iterator<Item = (VictimProfile, impl Iterator<Item = (u64, AllocationId)>)> {
         let by_profile = self.cache.victim_index.preemptible_by_profile.iter();
         let by_profile = by_profile.filter(move |(victim_profile, _)| {
             self.may_preempt(rights, **victim_profile, &QuotaUsage::default())
         });
         by_profile.map(move |(victim_profile, attempts)| {
-            let min_run_ms = self.view.queues[victim_profile.queue].settings.policy().min_run_ms;
-            let next_preemptible_at_ms = &self.preemptions.next_preemptible_at_ms;
+            let policy = self.view.queues[victim_profile.job.queue].settings.policy();
             let preemptible = attempts.iter().rev().filter(move |(.., started_at_ms)| {
-                let protected_until_ms = Some(started_at_ms.saturating_add(min_run_ms))
-                    .filter(|until_ms| *until_ms > self.now_ms);
-                next_preemptible_at_ms
-                    .set(protected_until_ms.into_iter().chain(next_preemptible_at_ms.get()).min());
-                protected_until_ms.is_none() || mutant!("min_run_ignored")
+                let protected_until_ms = started_at_ms.saturating_add(policy.min_run_ms);
+                if protected_until_ms > rights.horizon_ms {
+                    self.preemptions.wake_at(protected_until_ms);
+                }
+                protected_until_ms <= rights.horizon_ms || mutant!("min_run_ignored")
             });
             (
                 *victim_profile,
@@ -490,16 +472,20 @@ impl Round<'_> {
     }
 }
 
-/// The quota usage of one task with these assignments.
-fn quota_usage_of(assignments: &[HeldAssignment]) -> QuotaUsage {
-    assignments.iter().fold(
-        QuotaUsage { task_count: 1, ..QuotaUsage::default() },
-        |sum, assignment| {
-            sum.plus_resources(&QuotaUsage {
-                amounts: assignment.amounts,
-                gpu_parts: assignment.gpus.total_parts(),
-                ..sum
-            })
-        },
-    )
+/// The quota usage of one task with these assignments in `option`.
+pub(crate) fn quota_usage_of(
+    option: &PoolOption<'_>,
+    assignments: &[HeldAssignment],
+) -> QuotaUsage {
+    option.charge.applied_to(uncharged_usage_of(assignments))
+}
+
+/// Like [`quota_usage_of`], without the task's charge.
+pub(crate) fn uncharged_usage_of(assignments: &[HeldAssignment]) -> QuotaUsage {
+    let mut usage = QuotaUsage { task_count: 1, ..QuotaUsage::default() };
+    for assignment in assignments {
+        usage.amounts = usage.amounts.saturating_add(&assignment.amounts);
+        usage.gpu_parts += assignment.gpus.total_parts();
+    }
+    usage
 }

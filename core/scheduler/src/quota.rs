@@ -41,6 +41,22 @@ impl Round<'_> {
         self.claim_quota(job_id, keys_with_quota.map(|(key, ..)| key).collect(), min_usage);
     }
 
+    /// Like [`Round::claim_task_quota`], for a task with a promise or a preemption. Its quota is
+    /// kept from later jobs even if a job ahead has claimed that quota too.
+    pub(crate) fn commit_task_quota(
+        &mut self,
+        job_id: JobId,
+        subjects: &QuotaSubjects,
+        min_usage: &QuotaUsage,
+    ) {
+        for (key, ..) in subjects.keys_scopes_and_reasons() {
+            if self.quota_claims.contains_key(&key) {
+                self.quota_used_or_claimed.add_to(key, min_usage);
+            }
+        }
+        self.claim_task_quota(job_id, subjects, min_usage);
+    }
+
     /// Claims `requested` from each of the quotas `keys` that no job ahead has claimed.
     pub(crate) fn claim_quota(
         &mut self,

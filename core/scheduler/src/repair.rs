@@ -11,8 +11,8 @@
 //! exited there; until then, their assignments are among the node's `leftover_assignments`.
 
 use crate::hold::{Hold, HoldKind};
-use crate::order::Precedence;
 use crate::placement_request::{PlacementRequest, PoolOption, PoolOptions};
+use crate::precedence::Precedence;
 use crate::round::{Round, WaitReason};
 use crate::select::Gang;
 use crate::timeline::Moment;

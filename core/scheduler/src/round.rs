@@ -9,9 +9,11 @@
 use crate::cache::Cache;
 use crate::job_classes::{ClassKey, JobDuration};
 use crate::ledger::Ledger;
-use crate::order::{Tier, Turn, TurnOrder};
+use crate::order::{Turn, TurnOrder};
 use crate::placement_request::{PlacementRequest, PoolOptions};
+use crate::precedence::Tier;
 use crate::preemption::RoundPreemptions;
+use crate::promise::RoundPromises;
 use crate::repair::RepairShortage;
 use crate::select::Gang;
 use crate::turn::TurnEnd;
@@ -24,7 +26,7 @@ use yard_core::command::{NodeAddition, Placement, Plan};
 use yard_core::fit::Demand;
 use yard_core::provision::BudgetScope;
 use yard_core::sharing::{Backfill, PolicyDecisions};
-use yard_core::state::{QuotaExcess, QuotaTable, QuotaUsage, QuotaUsageKey, State};
+use yard_core::state::{QuotaExcess, QuotaTable, QuotaUsageKey, State};
 
 /// Why a job's remaining queued tasks wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -99,6 +101,7 @@ pub(crate) struct Round<'a> {
     pub(crate) node_additions: Vec<NodeAddition>,
     pub(crate) job_decisions: BTreeMap<JobId, JobDecisions>,
     pub(crate) preemptions: RoundPreemptions,
+    pub(crate) promises: RoundPromises<'a>,
     /// The tasks under repair whose gangs were placed.
     pub(crate) placed_repairs: Vec<TaskId>,
     /// The tasks under repair that wait, each with what it lacks.
@@ -110,7 +113,7 @@ pub(crate) struct Round<'a> {
     /// In a dry run, the job that is being explained. The round ends after its turn.
     explained_job: Option<JobId>,
     /// The jobs that start because aging promoted them.
-    promoted_jobs: Vec<JobId>,
+    pub(crate) promoted_jobs: Vec<JobId>,
     remaining_work_budget: Cell<u64>,
     /// The job classes whose turn decided nothing: it produced no placement, hold, preemption or
     /// quota claim. If the work budget is exhausted, the next round skips them.
@@ -145,6 +148,7 @@ impl<'a> Round<'a> {
             node_additions: Vec::new(),
             job_decisions: BTreeMap::new(),
             preemptions: RoundPreemptions::default(),
+            promises: RoundPromises::new(view),
             placed_repairs: Vec::new(),
             repair_shortages: BTreeMap::new(),
             hold_counts_by_pool: BTreeMap::new(),
@@ -169,8 +173,11 @@ impl<'a> Round<'a> {
             if self.explained_job.is_none() && !may_preempt && self.ledger.is_exhausted() {
                 break;
             }
-            if turn.tier == Tier::Promoted {
-                self.take_promoted_turn(turn);
+            if turn.is_early() {
+                self.take_early_turn(turn);
+                if self.explained_job == Some(turn.job()) && self.backlog(turn.job()).is_empty() {
+                    break;
+                }
                 continue;
             }
             if self.try_skip_or_defer(turn) {
@@ -179,14 +186,15 @@ impl<'a> Round<'a> {
             let counts_before = self.decision_counts();
             match self.take_turn(turn) {
                 TurnEnd::Yielded => self.turn_order.repeat_turn(turn),
-                turn_end if self.explained_job == Some(turn.job) => return turn_end,
+                turn_end if self.explained_job == Some(turn.job()) => return turn_end,
                 TurnEnd::Done
                 | TurnEnd::Waiting(WaitReason::ArrayThrottle | WaitReason::NoFreeResources) => {
                     self.turn_order.continue_class(turn)
                 }
                 // The same cause would stop the rest of the class.
                 TurnEnd::Waiting(_) => {
-                    let is_first_of_class = self.cache.job_classes.is_head(&turn.class, turn.job);
+                    let is_first_of_class =
+                        self.cache.job_classes.is_head(&turn.class, turn.position);
                     if is_first_of_class && counts_before == self.decision_counts() {
                         self.classes_without_decision.push(turn.class);
                     }
@@ -208,25 +216,8 @@ impl<'a> Round<'a> {
         )
     }
 
-    /// Runs the turn of a job that aging has promoted.
-    fn take_promoted_turn(&mut self, turn: Turn) {
-        let placement_count_before = self.placements.len();
-        let turn_end = self.take_turn(turn);
-        if self.placements.len() > placement_count_before {
-            self.promoted_jobs.push(turn.job);
-        } else if let TurnEnd::Waiting(
-            WaitReason::ArrayThrottle | WaitReason::NeverFits | WaitReason::QuotaExceeded(_),
-        ) = turn_end
-        {
-            // The promotion cannot help this job, so save it for the owner's next job.
-            return;
-        }
-        self.turn_order.use_up_promotion(turn);
-    }
-
     /// Skips or defers a turn, and returns whether it did.
     fn try_skip_or_defer(&mut self, turn: Turn) -> bool {
-        let class = &turn.class;
         let queue = turn.class.lane.queue;
         let policy = self.view.queues[queue].settings.policy();
         let is_backfill_depth_reached = || {
@@ -241,9 +232,12 @@ impl<'a> Round<'a> {
             self.turn_order.defer(turn);
             return true;
         }
-        if self.explained_job == Some(turn.job) {
-            return false;
-        }
+        self.explained_job != Some(turn.job()) && self.try_skip(turn)
+    }
+
+    /// Skips a turn that can decide nothing, and returns whether it did.
+    pub(crate) fn try_skip(&mut self, turn: Turn) -> bool {
+        let class = &turn.class;
         if self.inputs.cursor.skipped_classes.contains(class) {
             return true;
         }
@@ -251,14 +245,12 @@ impl<'a> Round<'a> {
         // path. Then check this job, with the nodes that lack its paths.
         let stuck_duration = self.stuck_duration(class, Vec::new());
         let is_stuck = stuck_duration
-            .or_else(|| self.stuck_duration(class, self.nodes_lacking_paths(turn.job)))
+            .or_else(|| self.stuck_duration(class, self.nodes_lacking_paths(turn.job())))
             .is_some();
-        if !is_stuck
-            || self.has_preemption_victims(class.preemption_profile(), &QuotaUsage::default())
-        {
+        if !is_stuck || self.might_preempt(class.preemption_profile()) {
             return false;
         }
-        self.claim_quota_for_skipped_job(turn.job, class);
+        self.claim_quota_for_skipped_job(turn.job(), class);
         match stuck_duration {
             Some(duration) if !self.has_unclaimed_quota(&class.quota_subjects()) => {
                 self.turn_order.skip_classes_from(duration)
@@ -364,6 +356,7 @@ impl<'a> Round<'a> {
     /// Ends the round, and builds its plan. `is_complete` is whether all jobs were considered.
     pub(crate) fn finish(mut self, is_complete: bool) -> RoundResult {
         self.select_tasks();
+        let promises = self.changed_promises();
         let preemptions = self.preemptions.new_preemptions;
         let shape_switches = self.job_decisions.iter().filter_map(|(job_id, job_decisions)| {
             let shape_index = job_decisions.new_shape_index?;
@@ -381,6 +374,7 @@ impl<'a> Round<'a> {
             node_additions: Some(self.node_additions).filter(|additions| !additions.is_empty()),
             policy_decisions: (decisions != PolicyDecisions::default())
                 .then(|| Box::new(decisions)),
+            promises,
             ..Plan::default()
         };
         // If the work budget ran out, the cursor makes the next round skip the classes that have
@@ -399,7 +393,7 @@ impl<'a> Round<'a> {
             .turn_order
             .next_promotion_at_ms
             .into_iter()
-            .chain(self.preemptions.next_preemptible_at_ms.get())
+            .chain(self.preemptions.wake_at_ms.get())
             .min();
         RoundResult { plan, is_complete, withheld, cursor, wake_at_ms }
     }

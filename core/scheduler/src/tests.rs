@@ -170,6 +170,8 @@ fn job_with_tasks(tasks: Tasks) -> Job {
         search: None,
         work_queue: None,
         quota_bytes: None,
+        wait_clock: None,
+        operator_locks: None,
     }
 }
 

@@ -11,6 +11,7 @@
 //!
 //! A node *kind* is a set of nodes with the same pool, zone and GPUs.
 
+use crate::limits::{PROMPT_STOP_MS_MAX, STOP_OVERDUE_AFTER_MS};
 use crate::node_index::IndexedNode;
 use crate::node_map::NodeMap;
 use std::cell::OnceCell;
@@ -82,21 +83,27 @@ pub(crate) struct Release {
     pub(crate) gpus: GpuGrant,
 }
 
+impl Release {
+    /// Whether the allocation is stopping, and neither slowly nor overdue.
+    pub(crate) fn is_stopping_promptly(&self, now_ms: u64) -> bool {
+        let at_ms = self.moment.at_ms;
+        self.is_stopping && at_ms <= now_ms + PROMPT_STOP_MS_MAX && !is_overdue(at_ms, now_ms)
+    }
+}
+
+/// When a stopping attempt with this expected release is overdue; `None` if it has no deadline.
+pub(crate) fn overdue_at_ms(release_at_ms: u64) -> Option<u64> {
+    (release_at_ms > Moment::SOON.at_ms)
+        .then(|| release_at_ms.saturating_add(STOP_OVERDUE_AFTER_MS))
+}
+
+pub(crate) fn is_overdue(release_at_ms: u64, now_ms: u64) -> bool {
+    overdue_at_ms(release_at_ms).is_some_and(|at_ms| at_ms <= now_ms)
+}
+
 /// When an attempt is expected to have released its resources, in cluster time.
 pub(crate) fn expected_release_at_ms(job: &Job, allocation: &Allocation) -> u64 {
-    let compiled = &job.compiled;
-    match (allocation.stop_cause, allocation.checkpoint_wait()) {
-        (Some(_), Some(wait)) => wait.expires_at_ms.saturating_add(compiled.grace_ms),
-        (Some(_), None) => Moment::SOON.at_ms,
-        (None, _) => match allocation.task_started_at_ms.zip(compiled.time_limit_ms) {
-            Some((started_at_ms, time_limit_ms)) => started_at_ms
-                .saturating_add(time_limit_ms)
-                .saturating_add(compiled.stop_duration_ms()),
-            None => allocation
-                .granted_at_ms
-                .saturating_add(compiled.occupancy_ms_max().unwrap_or(u64::MAX)),
-        },
-    }
+    allocation.release_at_ms(&job.compiled).max(Moment::SOON.at_ms)
 }
 
 /// All future releases on a node, in order.

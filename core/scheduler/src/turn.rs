@@ -6,8 +6,9 @@
 
 use crate::backfill::HoldOutcome;
 use crate::job_classes::ClassKey;
-use crate::order::{Tier, Turn};
+use crate::order::Turn;
 use crate::placement_request::{PlacementRequest, PoolOption, PoolOptions};
+use crate::precedence::Tier;
 use crate::round::{PlacedGang, Round, WaitReason};
 use crate::select::Gang;
 use std::borrow::Cow;
@@ -16,7 +17,7 @@ use yard_common::limits::RETRY_HOLD_LEAD_TIME_MS;
 use yard_common::state::TaskState;
 use yard_core::command::Placement;
 use yard_core::job::TaskShape;
-use yard_core::state::{Job, QuotaUsage, TaskPhase};
+use yard_core::state::{Job, TaskPhase};
 use yard_core::{feature, mutant};
 
 /// How a turn ended.
@@ -41,6 +42,11 @@ pub(crate) struct Backlog {
 }
 
 impl Backlog {
+    /// Whether every task that waits for resources has a placement or a hold.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.queued_count == 0 && self.retrying_count == 0
+    }
+
     /// How many tasks may be placed now.
     pub(crate) fn startable_count(&self) -> u32 {
         self.queued_count.min(self.throttle_headroom)
@@ -55,15 +61,24 @@ impl Backlog {
 impl<'a> Round<'a> {
     pub(crate) fn take_turn(&mut self, turn: Turn) -> TurnEnd {
         let view = self.view;
-        let job_id = turn.job;
-        let job = &self.view.jobs[turn.job];
+        let job_id = turn.job();
+        let job = &self.view.jobs[turn.job()];
         self.spend_work_budget(1);
+        self.promises.turn_rank = turn.tier.into();
         self.choose_alternative(job_id);
         let shape = self.next_task_shape(job_id);
         let mut request = PlacementRequest::for_shape(view, job, &shape, self.now_ms)
             .with_required_paths_and_avoided_nodes(view, self.now_ms, job);
         request.avoided_nodes.extend(&self.cache.at_risk_nodes);
         let mut options = self.pool_options(&request);
+        if turn.tier == Tier::Reclaim && !turn.is_promised {
+            let option_count = options.allowed.len();
+            options.allowed.retain(|option| self.fits_guarantee(job_id, &request, option));
+            request.has_restricted_options = options.allowed.len() < option_count;
+            if options.allowed.is_empty() {
+                return TurnEnd::Waiting(WaitReason::NeverFits);
+            }
+        }
         // The node on which the job keeps failing is allowed again if the job cannot start without
         // it.
         if request.failing_node_name.is_some()
@@ -76,6 +91,7 @@ impl<'a> Round<'a> {
         }
         request.locality_savings = self.find_locality_savings(job_id, job, &request, &options);
         let mut startable_count = self.backlog(job_id).startable_count();
+        let has_task_to_start = startable_count > 0;
         while startable_count > 0 {
             let Some(gang) = self.choose_reliable_gang(&mut request, &mut options) else {
                 // Allow the avoided nodes, and try again: a node where the job has failed, or that
@@ -86,6 +102,7 @@ impl<'a> Round<'a> {
                 continue;
             };
             self.add_placement(job_id, &request, &options.allowed[gang.option_index], gang);
+            self.promises.serve(job_id);
             self.drop_full_nodes_from_savings(&mut request, &options);
             options.retain_within_quota(&self.quota_used_or_claimed, &request.quota_subjects);
             startable_count -= 1;
@@ -107,7 +124,9 @@ impl<'a> Round<'a> {
         if backlog.queued_count > 0 {
             return TurnEnd::Waiting(WaitReason::ArrayThrottle);
         }
-        self.hold_for_tasks(job_id, &request, &options.allowed, backlog.waiting_count());
+        let hold_count_max = turn.tasks_max() - u32::from(has_task_to_start);
+        let hold_count = backlog.waiting_count().min(hold_count_max);
+        self.hold_for_tasks(job_id, &request, &options.allowed, hold_count);
         TurnEnd::Done
     }
 
@@ -139,23 +158,19 @@ impl<'a> Round<'a> {
         request: &PlacementRequest<'_>,
         options: &PoolOptions<'_>,
     ) -> WaitReason {
-        // A job that has waited too long is promoted in the order of turns, but only for one task.
-        let tasks_max = if turn.tier == Tier::Promoted { 1 } else { u32::MAX };
-        let backlog = self.backlog(turn.job);
+        let tasks_max = turn.tasks_max();
+        let backlog = self.backlog(turn.job());
         let startable_count = backlog.startable_count().min(tasks_max);
         let mut waiting_count = backlog.waiting_count().min(tasks_max);
-        // A quick check whether the job can preempt anything at all. It assumes the best case, in
-        // which the task needs no quota.
-        let zero_usage = QuotaUsage::default();
-        if self.has_preemption_victims(turn.class.preemption_profile(), &zero_usage) {
+        if self.might_preempt(turn.class.preemption_profile()) {
             // Tasks that can wait for new machines do not preempt.
             let tasks_awaiting_machines =
                 self.claim_future_machines(request, &options.allowed, startable_count);
-            let try_preempt = |_: &u32| self.try_preempt(turn.job, request, &options.allowed);
+            let try_preempt = |_: &u32| self.try_preempt(turn.job(), request, &options.allowed);
             waiting_count -=
                 (tasks_awaiting_machines..startable_count).take_while(try_preempt).count() as u32;
         }
-        self.hold_or_claim_quota(turn.job, waiting_count, &turn.class, request, options)
+        self.hold_or_claim_quota(turn.job(), waiting_count, &turn.class, request, options)
     }
 
     /// Holds resources or quota for tasks that do not fit, and returns why they wait.
@@ -174,11 +189,12 @@ impl<'a> Round<'a> {
                 return self.claim_blocking_quota(job_id, request, &over_quota);
             }
             // Let the round skip similar jobs, except in two cases in which they might still fit.
-            // One: this job excludes a node on which it keeps failing. Two: the class has
+            // One: this job excludes some options, or a node on which it keeps failing. Two: the class has
             // alternative task shapes (`alternatives_key` is not 0) and is subject to a quota,
             // which may allow those shapes in other pools.
             (HoldOutcome::PartlyHeld | HoldOutcome::NeverFits, None)
                 if request.failing_node_name.is_none()
+                    && !request.has_restricted_options
                     && (class.alternatives_key == 0
                         || !self.has_quota(&request.quota_subjects)) =>
             {

@@ -114,6 +114,7 @@ fn cluster_with_policies() -> TestCluster {
         node_count: 100,
         start_wall_ms: cluster.state.clock.wall_ms + 6 * 3_600_000,
         duration_ms: 4 * 3_600_000,
+        later_starts_wall_ms: None,
     };
     cluster.apply_ok(
         cluster.admin_actor(),

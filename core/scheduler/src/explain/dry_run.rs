@@ -8,8 +8,9 @@ use crate::gpus::NodeAvailability;
 use crate::hold::{Hold, HoldKind};
 use crate::job_classes::JobClasses;
 use crate::node_index::accepts_tasks;
-use crate::order::{Tier, TurnOrder};
+use crate::order::TurnOrder;
 use crate::placement_request::PlacementRequest;
+use crate::precedence::Tier;
 use crate::repair::repair_precedence;
 use crate::round::Round;
 use crate::turn::TurnEnd;
@@ -142,10 +143,17 @@ impl DryRun<'_> {
         let classes = JobClasses::from_state(self.view);
         let mut jobs_ahead = BTreeSet::new();
         let mut turn_order = TurnOrder::new(&classes, self.view, self.now_ms, None);
-        while let Some(turn) = turn_order.next_turn().filter(|turn| turn.job != self.task.job) {
-            let job = &self.view.jobs[turn.job];
+        while let Some(turn) = turn_order.next_turn() {
+            // Only a round can determine which tasks fit their guarantee. It promises those a start.
+            if turn.tier == Tier::Reclaim && !turn.is_promised {
+                continue;
+            }
+            if turn.job() == self.task.job {
+                break;
+            }
+            let job = &self.view.jobs[turn.job()];
             if job.queue == self.job().queue && job.tasks.queued().next().is_some() {
-                jobs_ahead.insert(turn.job);
+                jobs_ahead.insert(turn.job());
             }
             if turn.tier == Tier::Promoted {
                 turn_order.use_up_promotion(turn)

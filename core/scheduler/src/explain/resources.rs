@@ -262,8 +262,7 @@ impl DryRun<'_> {
             Some(WaitReason::QuotaExceeded(excess)) => {
                 let used_quota = excess.used;
                 let needed_limit = used_quota.saturating_add(excess.requested);
-                let changed_view =
-                    what_if::with_quota(self.view, excess.scope, excess.resource, needed_limit);
+                let changed_view = what_if::with_quota(self.view, excess, needed_limit);
                 self.would_start_in(&changed_view)
                     .then_some(SuggestedChange::RaiseQuota {
                         resource: excess.resource,

@@ -2,12 +2,14 @@
 
 use super::DryRun;
 use crate::hold::{Hold, HoldKind};
+use crate::ledger::HoldId;
 use crate::placement_request::{PlacementRequest, PoolOption};
 use crate::round::{Round, WaitReason};
 use crate::timeline::UNKNOWN_TIME_MS;
 use std::collections::BTreeSet;
 use yard_common::id::{AllocationId, JobId, NodeId};
 use yard_core::command::Placement;
+use yard_core::fit::{self, Demand};
 
 /// The expected start of a task.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -22,6 +24,29 @@ pub struct StartEstimate {
     pub shape_index: u8,
     /// The attempts that are preempted for any task of the job.
     pub victims: Vec<AllocationId>,
+    /// How reliable the estimate is.
+    pub commitment: Commitment,
+}
+
+/// What the scheduler has committed to for a waiting task.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Commitment {
+    /// Nothing: other jobs may go ahead of the task.
+    None,
+    /// The task keeps its place whatever fair share says, but a higher precedence may delay it.
+    Promised,
+    /// Only an operator or a failure can delay the task beyond the estimate.
+    Firm,
+}
+
+impl Commitment {
+    /// The commitment for an estimate that is earlier than the promised time.
+    fn without_time(self) -> Commitment {
+        match self {
+            Commitment::None => Commitment::None,
+            Commitment::Promised | Commitment::Firm => Commitment::Promised,
+        }
+    }
 }
 
 /// The basis of an estimated start. Scenario tests compare the `Debug` form.
@@ -38,6 +63,8 @@ pub enum EstimateBasis {
     NoHoldYet,
     /// The task has a hold, and waits for these jobs without a time limit.
     NoTimeLimit(Vec<JobId>),
+    /// The task fits the nodes that its workspace has reserved from that time, under this name.
+    Reservation(Box<str>),
 }
 
 impl DryRun<'_> {
@@ -63,8 +90,10 @@ impl DryRun<'_> {
         let new_shape_index =
             round.job_decisions.get(&job_id).and_then(|decisions| decisions.new_shape_index);
         let shape_index = new_shape_index.or(self.job().compiled.shape_index).unwrap_or(0);
+        let commitment = self.find_commitment(round);
         let build_estimate = |at_ms, basis, nodes| {
-            Some(StartEstimate { at_ms, basis, nodes, shape_index, victims: victims.clone() })
+            let victims = victims.clone();
+            Some(StartEstimate { at_ms, basis, nodes, shape_index, victims, commitment })
         };
         if let Some(placement) = self.find_placement(round) {
             let nodes = placement.assignments.iter().map(|assignment| assignment.node).collect();
@@ -88,7 +117,7 @@ impl DryRun<'_> {
             let known_at_ms = (earliest_at_ms < UNKNOWN_TIME_MS).then_some(earliest_at_ms);
             return build_estimate(known_at_ms, EstimateBasis::NoHoldYet, Vec::new());
         }
-        let Some(hold) = self.find_task_hold(round) else {
+        let Some((_, hold)) = self.find_task_hold(round) else {
             let fits =
                 options.iter().filter_map(|option| round.earliest_fit(job_id, request, option));
             let earliest_at_ms = fits.map(|fit| fit.start_moment.at_ms.max(self.now_ms)).min();
@@ -97,10 +126,7 @@ impl DryRun<'_> {
         };
         let nodes = hold.nodes().collect();
         if hold.kind == HoldKind::Preemption {
-            let stop_durations_ms = victims.iter().map(|allocation_id| {
-                view.jobs[view.allocations[*allocation_id].job].compiled.stop_duration_ms()
-            });
-            let freed_at_ms = self.now_ms + stop_durations_ms.max().unwrap_or(0);
+            let freed_at_ms = self.freed_at_ms(round, hold);
             return build_estimate(Some(freed_at_ms), EstimateBasis::Preemption, nodes);
         }
         match hold.starts_at_ms {
@@ -111,6 +137,71 @@ impl DryRun<'_> {
                 nodes,
             ),
         }
+    }
+
+    fn find_commitment(&self, round: &Round<'_>) -> Commitment {
+        let hold_id = self.find_task_hold(round).map(|(hold_id, _)| hold_id);
+        match hold_id.and_then(|hold_id| round.promises.promise_for(hold_id)) {
+            Some(promise) if promise.is_firm => Commitment::Firm,
+            Some(_) => Commitment::Promised,
+            None => Commitment::None,
+        }
+    }
+
+    /// When the attempts that a preemption's hold waits for have released their resources.
+    fn freed_at_ms(&self, round: &Round<'_>, hold: &Hold) -> u64 {
+        let is_awaited = |id: &AllocationId| {
+            let mut preemptions = self.view.preemptions_for(hold.job);
+            preemptions.any(|preemption| preemption.stopping_attempts().any(|other| other == *id))
+                || round.preemptions.new_preemptions.iter().any(|preemption| {
+                    preemption.job == hold.job
+                        && preemption.stopping_attempts().any(|other| other == *id)
+                })
+        };
+        let releases = hold.nodes().flat_map(|node| round.ledger.releases(node));
+        let awaited = releases.filter(|release| {
+            self.view.allocations.contains(release.allocation)
+                && (release.is_stopping_promptly(self.now_ms) || is_awaited(&release.allocation))
+        });
+        let releases_ms =
+            awaited.map(|release| round.release_if_stopped_at(release.allocation, self.now_ms));
+        releases_ms.fold(self.now_ms, u64::max)
+    }
+
+    /// Returns an estimate that is earlier than `current_estimate`, if the task would start on an
+    /// idle cluster that consists of the nodes of one of its workspace's future reservations.
+    pub(super) fn estimate_start_by_reservation(
+        &self,
+        current_estimate: &StartEstimate,
+    ) -> Option<StartEstimate> {
+        let job = self.job();
+        let shape = &job.compiled.shape;
+        let queue_pools = &self.view.queues[job.queue].settings.pools;
+        let is_capable = |node_id: &NodeId| {
+            let node = &self.view.nodes[*node_id];
+            let fits = |group| {
+                let demand = Demand::for_group(shape, group, &self.view.pools[node.pool]);
+                fit::check_fits_when_empty(&demand, None, node).is_ok()
+            };
+            self.view.check_node_allowed(shape, queue_pools, node).is_ok()
+                && shape.groups.iter().all(fits)
+        };
+        let earlier_period = self.now_ms + 1..current_estimate.at_ms.unwrap_or(u64::MAX);
+        let reservations = self.view.sharing.reservations.iter().filter(|(_, reservation)| {
+            reservation.window.workspace == job.workspace
+                && earlier_period.contains(&reservation.window.starts_at_ms)
+                && reservation.nodes.iter().filter(|node| is_capable(node)).count()
+                    >= shape.nodes_min() as usize
+        });
+        let (name, reservation) =
+            reservations.min_by_key(|(_, reservation)| reservation.window.starts_at_ms)?;
+        Some(StartEstimate {
+            at_ms: Some(reservation.window.starts_at_ms),
+            basis: EstimateBasis::Reservation(name.clone()),
+            nodes: Vec::new(),
+            commitment: current_estimate.commitment.without_time(),
+            ..current_estimate.clone()
+        })
     }
 
     /// The attempts that are preempted for the job, by this round or an earlier one, and have not
@@ -179,13 +270,18 @@ impl DryRun<'_> {
                     .run()
                     .start_estimate
                     .filter(|estimate| estimate.basis == EstimateBasis::Preemption)
+                    .filter(|estimate| estimate.at_ms < current_estimate.at_ms.or(Some(u64::MAX)))
+            })
+            .map(|estimate| StartEstimate {
+                commitment: current_estimate.commitment.without_time(),
+                ..estimate
             })
     }
 
     /// The task's hold. Holds do not record their task: the job's nth hold belongs to its nth
     /// queued task without a placement. A hold without assignments has been removed, and does not
     /// count.
-    fn find_task_hold<'r>(&self, round: &'r Round<'_>) -> Option<&'r Hold> {
+    fn find_task_hold<'r>(&self, round: &'r Round<'_>) -> Option<(HoldId, &'r Hold)> {
         let ranges = self.job().tasks.queued().map(|(range, _)| range);
         let earlier_task_counts =
             ranges.map(|range| range.end().min(self.task.index).saturating_sub(range.first));
@@ -193,7 +289,7 @@ impl DryRun<'_> {
             round.placements.iter().filter(|placement| placement.job == self.task.job);
         let placed_count: u32 =
             job_placements.flat_map(|placement| &placement.tasks).map(|range| range.len).sum();
-        let mut job_holds = round.ledger.holds.iter().filter(|hold| {
+        let mut job_holds = round.ledger.holds.iter().enumerate().filter(|(_, hold)| {
             hold.job == self.task.job
                 && !hold.assignments.is_empty()
                 && matches!(hold.kind, HoldKind::Waiting | HoldKind::Preemption)

@@ -6,10 +6,10 @@ use crate::check_pools_can_provide;
 use yard_common::Amounts;
 use yard_common::id::{NodeId, QueueId};
 use yard_common::state::NodeState;
-use yard_core::command::{Capability, QuotaScope, capability};
+use yard_core::command::{Capability, capability};
 use yard_core::job::TaskShape;
 use yard_core::mutant;
-use yard_core::state::{PendingIndex, QuotaTable, State, Timers};
+use yard_core::state::{PendingIndex, QuotaExcess, QuotaTable, State, Timers};
 use yard_core::table::{OrderedMap, Shared};
 
 fn node_ids(view: &State) -> Vec<NodeId> {
@@ -146,9 +146,14 @@ pub(super) fn with_time_limit(dry_run: &DryRun<'_>, limit_ms: u64) -> State {
     copy
 }
 
-/// The state in which the quota of `scope` on `resource` is `limit`.
-pub(super) fn with_quota(view: &State, scope: QuotaScope, resource: &str, limit: u64) -> State {
+/// The state in which an exceeded quota is `limit`.
+pub(super) fn with_quota(view: &State, excess: &QuotaExcess, limit: u64) -> State {
+    let QuotaExcess { scope, resource, gpu_model, .. } = *excess;
     let mut copy = view.clone();
+    if let Some(slot) = gpu_model {
+        copy.quota_table.set_model_quota(scope, slot, Some(limit));
+        return copy;
+    }
     let Some(mut quota) = view.quota_table.quota(scope).copied() else { return copy };
     match resource {
         "cpus" => quota.amounts.cpu_milli = limit,

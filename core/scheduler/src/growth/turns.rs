@@ -9,8 +9,9 @@ use super::world::{ForecastWorld, LatentNode, StockExhausted};
 use super::{Forecast, PoolWait, WaitCause, supply};
 use crate::gpus::count_assignments_fitting_in;
 use crate::hold::Hold;
-use crate::order::{Precedence, Tier, Turn};
+use crate::order::Turn;
 use crate::placement_request::{OverQuota, PlacementRequest, PoolOption, PoolOptions};
+use crate::precedence::{Precedence, Tier};
 use crate::round::{Round, WaitReason};
 use crate::select::Gang;
 use std::collections::{BTreeMap, BTreeSet};
@@ -78,16 +79,24 @@ impl<'a> Forecaster<'a> {
             self.record_waits(task.job);
         }
         while let Some(turn) = self.round.turn_order.next_turn() {
+            // Who reclaims a guarantee first decides which jobs run, not how many machines do.
+            let is_skipped = if turn.is_promised {
+                self.round.promises.next_of(turn.job()).is_none()
+            } else {
+                turn.tier == Tier::Reclaim
+            };
+            if is_skipped {
+                continue;
+            }
             let should_continue_class = self.place_job(turn)?;
-            // A job that has waited too long is promoted: it gets an extra turn, for one task.
             if turn.tier == Tier::Promoted {
                 self.round.turn_order.use_up_promotion(turn);
             } else if should_continue_class {
                 self.round.turn_order.continue_class(turn);
-            } else {
-                self.forecast.first_blocked_jobs.insert(turn.class, turn.job);
+            } else if !turn.is_early() {
+                self.forecast.first_blocked_jobs.insert(turn.class, turn.job());
             }
-            self.record_waits(turn.job);
+            self.record_waits(turn.job());
         }
         // Expandable allocations are those that have spares or can grow.
         let mut expandable_allocations: Vec<_> =
@@ -117,7 +126,7 @@ impl<'a> Forecaster<'a> {
 
     /// Places the waiting tasks of a job. Returns whether the next job of its class gets a turn.
     fn place_job(&mut self, turn: Turn) -> Result<bool, StockExhausted> {
-        let job_id = turn.job;
+        let job_id = turn.job();
         self.round.choose_alternative(job_id);
         let task_shape = self.round.next_task_shape(job_id);
         let view = self.round.view;
@@ -126,12 +135,13 @@ impl<'a> Forecaster<'a> {
         // orders.
         let request = PlacementRequest::for_shape(view, job, &task_shape, self.round.now_ms)
             .with_required_paths(view, job);
-        let tasks_max = if turn.tier == Tier::Promoted { 1 } else { u32::MAX };
-        let waiting_count = self.round.backlog(job_id).waiting_count().min(tasks_max);
+        self.round.promises.turn_rank = turn.tier.into();
+        let waiting_count = self.round.backlog(job_id).waiting_count().min(turn.tasks_max());
         let mut unplaced_count = waiting_count;
         let mut options = self.round.pool_options(&request);
         while unplaced_count > 0 {
             let Some(gang) = self.place_task(job_id, &request, &mut options)? else { break };
+            self.round.promises.serve(job_id);
             unplaced_count -= 1;
             unplaced_count -=
                 self.fill_node(&request, &options.allowed[gang.option_index], gang, unplaced_count);
@@ -223,7 +233,7 @@ impl<'a> Forecaster<'a> {
                 memory_bytes: memory_bytes * task_count,
                 disk_bytes: disk_bytes * task_count,
             };
-            QuotaUsage { amounts, task_count, ..QuotaUsage::default() }
+            option.charge.applied_to(QuotaUsage { amounts, task_count, ..QuotaUsage::default() })
         };
         let free_gpu_parts = 0;
         let mut task_count =

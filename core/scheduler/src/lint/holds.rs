@@ -34,10 +34,27 @@ impl Linter<'_> {
             view.jobs[job_id].compiled.array.is_none() && view.repairs_of(job_id).next().is_some()
         };
         sharing.entitlements.len() + sharing.reservations.len() + sharing.preemptions.len() == 0
+            && sharing.model_guarantees.is_empty()
+            && sharing.gpu_models.is_empty()
+            && self.are_promises_in_order(jobs)
             && view.queues.iter().all(|(_, queue)| is_default_policy(queue.settings.policy()))
             && jobs.iter().all(|job_id| {
                 has_one_task_shape(&view.jobs[*job_id]) || is_single_task_in_repair(*job_id)
             })
+    }
+
+    /// Whether the promised tasks are the first ones of `jobs` anyway.
+    fn are_promises_in_order(&self, jobs: &[JobId]) -> bool {
+        let promises = self.view.sharing.promises();
+        let waiting_tasks = jobs.iter().flat_map(|job_id| {
+            let job = &self.view.jobs[*job_id];
+            let queued_count = job.tasks.counts().in_state(TaskState::Queued);
+            std::iter::repeat_n(
+                *job_id,
+                (queued_count + super::gang_tasks_in_backoff(job)) as usize,
+            )
+        });
+        waiting_tasks.take(promises.len()).eq(promises.iter().map(|promise| promise.job))
     }
 
     /// Checks the placements in the order in which the plan lists them. This is for rounds in which

@@ -385,13 +385,10 @@ impl<'a> Round<'a> {
             let sum = usage.amounts.checked_add(&demand.amounts_on(node));
             usage.amounts = sum.expect("amounts that fit real nodes do not overflow");
             usage.gpu_parts += grant.total_parts();
+            usage = option.charge.applied_to(usage);
             let is_beyond_minimum = draft.nodes_by_group[group_index].len() >= nodes_min as usize;
-            if is_beyond_minimum
-                && self
-                    .quota_used_or_claimed
-                    .first_excess(&request.quota_subjects, &usage)
-                    .is_some()
-            {
+            let quotas = &self.quota_used_or_claimed;
+            if is_beyond_minimum && quotas.first_excess(&request.quota_subjects, &usage).is_some() {
                 break;
             }
             if has_several_groups {
@@ -461,7 +458,8 @@ impl<'a> Round<'a> {
 
     /// The open nodes (those that accept tasks now) on which an assignment of a group may fit.
     /// Nodes that are reserved for the job come first. Next are nodes that are free only until a
-    /// hold starts, since longer jobs cannot use them. The others follow by best fit.
+    /// hold starts, since longer jobs cannot use them. The others follow by best fit. Nodes that another
+    /// workspace has reserved for a time at which the attempt may still run come last.
     pub(crate) fn candidate_nodes<'r>(
         &'r self,
         request: &PlacementRequest<'_>,
@@ -475,11 +473,15 @@ impl<'a> Round<'a> {
         let (reserved_kinds, other_kinds): (Vec<usize>, Vec<usize>) = self
             .suitable_kinds(request, option, group_index)
             .partition(|kind_index| request.is_reserved_for_job(&ledger.node_kinds[*kind_index]));
+        let (last_kinds, other_kinds): (Vec<usize>, Vec<usize>) = other_kinds
+            .into_iter()
+            .partition(|kind_index| request.may_meet_reservation(&ledger.node_kinds[*kind_index]));
         // A node has a *gap* if it is free until a hold starts, and the task would finish before
         // then. A `free_key` sorts nodes by best fit.
         let backfill_nodes = reserved_kinds
             .iter()
             .chain(&other_kinds)
+            .chain(&last_kinds)
             .flat_map(|kind_index| ledger.nodes_with_gap(*kind_index, release_at_ms));
         let mut backfill_nodes: BinaryHeap<_> = backfill_nodes
             .filter(|free_key| minimum_free.is_met_by(free_key))
@@ -491,7 +493,10 @@ impl<'a> Round<'a> {
             Candidates::new(&ledger.node_kinds, kind_indexes, minimum_free)
                 .filter(move |node_id| !ledger.has_gap(*node_id, release_at_ms))
         };
-        open_nodes_of(reserved_kinds).chain(backfill_nodes).chain(open_nodes_of(other_kinds))
+        open_nodes_of(reserved_kinds)
+            .chain(backfill_nodes)
+            .chain(open_nodes_of(other_kinds))
+            .chain(open_nodes_of(last_kinds))
     }
 
     /// Whether a node is open, and of a kind that suits a group.

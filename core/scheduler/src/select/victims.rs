@@ -2,7 +2,7 @@
 //! work, and every one of them must be necessary.
 //!
 //! The exact problem is weighted set cover. This heuristic computes the **loss**, the work that a
-//! preemption would discard, for a sample of nodes, and takes the cheapest nodes. It then drops
+//! preemption would discard and the time that it takes, for a sample of nodes, and takes the cheapest nodes. It then drops
 //! each victim that the task can do without, most expensive first.
 //!
 //! An *option* is a pool, zone and GPU model that a gang could use. A *group* is those of a gang's
@@ -11,10 +11,14 @@
 use crate::VictimChoice;
 use crate::gpus::NodeAvailability;
 use crate::hold::HeldAssignment;
-use crate::limits::{RESTART_COST_MS, VICTIM_EXAMINED_NODES_MAX, VICTIM_SAMPLE_EXTRA_NODES};
+use crate::limits::{
+    OPT_OUT_COST_MS, PROMPT_STOP_MS_MAX, RESTART_COST_MS, VICTIM_EXAMINED_NODES_MAX,
+    VICTIM_SAMPLE_EXTRA_NODES,
+};
 use crate::placement_request::{PlacementRequest, PoolOption};
 use crate::preemption::PreemptionRights;
 use crate::round::Round;
+use crate::timeline::expected_release_at_ms;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{AllocationId, NodeId, WorkspaceId};
@@ -27,7 +31,13 @@ use yard_core::state::QuotaUsage;
 pub(crate) struct VictimSet {
     /// Empty if the attempts that are already stopping free enough resources.
     pub(crate) victims: Vec<AllocationId>,
+    /// The attempts on the task's nodes that are already stopping, and that it waits for.
+    pub(crate) awaited: Vec<AllocationId>,
     pub(crate) assignments: Vec<HeldAssignment>,
+    /// When all victims have reached their minimum run time; at least now.
+    pub(crate) preemptible_at_ms: u64,
+    /// When all of these attempts have released their resources at the latest.
+    pub(crate) freed_at_ms: u64,
     /// The total loss of the victims; see `VictimSelector::loss`.
     pub(crate) loss: u128,
 }
@@ -73,7 +83,8 @@ struct VictimSelector<'t> {
     request: &'t PlacementRequest<'t>,
     option: &'t PoolOption<'t>,
     rights: PreemptionRights,
-    /// The *current victims*: those chosen for this task. The victims that the round has already
+    /// The *current victims*: those chosen for this task, including attempts that are stopping
+    /// slowly, for which it would wait. The victims that the round has already
     /// chosen for other tasks are in `round.preemptions.victims`.
     victims: BTreeSet<AllocationId>,
     /// The current victims, by workspace.
@@ -86,6 +97,17 @@ struct VictimSelector<'t> {
 }
 
 impl Round<'_> {
+    /// When an attempt has released its resources at the latest, if it is stopped at `stop_at_ms`
+    /// or is already stopping.
+    pub(crate) fn release_if_stopped_at(&self, id: AllocationId, stop_at_ms: u64) -> u64 {
+        let allocation = &self.view.allocations[id];
+        let job = &self.view.jobs[allocation.job];
+        match allocation.stop_cause {
+            Some(_) => expected_release_at_ms(job, allocation),
+            None => stop_at_ms.saturating_add(job.compiled.stop_duration_ms()),
+        }
+    }
+
     /// The cheapest set of victims that the heuristic finds within an option.
     pub(crate) fn cheapest_victim_set(
         &self,
@@ -212,8 +234,37 @@ impl<'t> VictimSelector<'t> {
             }
         }
         let assignments = self.gang_assignments()?;
-        let loss = self.victims.iter().map(|allocation_id| self.loss(*allocation_id)).sum();
-        Some(VictimSet { victims: self.victims.into_iter().collect(), assignments, loss })
+        Some(self.to_victim_set(assignments))
+    }
+
+    fn to_victim_set(&self, assignments: Vec<HeldAssignment>) -> VictimSet {
+        let round = self.round;
+        let view = round.view;
+        let (mut awaited, victims): (BTreeSet<AllocationId>, BTreeSet<AllocationId>) =
+            self.victims.iter().partition(|id| view.allocations[**id].stop_cause.is_some());
+        for release in assignments.iter().flat_map(|held| round.ledger.releases(held.node)) {
+            let is_awaited = release.is_stopping_promptly(round.now_ms)
+                || round.preemptions.victims.contains(&release.allocation);
+            // A leftover of a finished attempt has no allocation.
+            if is_awaited && view.allocations.contains(release.allocation) {
+                awaited.insert(release.allocation);
+            }
+        }
+        let preemptible_times_ms =
+            victims.iter().filter_map(|id| view.preemptible_at_ms(&view.allocations[*id]));
+        let preemptible_at_ms = preemptible_times_ms.fold(round.now_ms, u64::max);
+        let releases_ms = victims
+            .iter()
+            .chain(&awaited)
+            .map(|id| round.release_if_stopped_at(*id, preemptible_at_ms));
+        VictimSet {
+            preemptible_at_ms,
+            freed_at_ms: releases_ms.max().unwrap_or(0),
+            loss: self.victims.iter().map(|allocation_id| self.loss(*allocation_id)).sum(),
+            victims: victims.into_iter().collect(),
+            awaited: awaited.into_iter().collect(),
+            assignments,
+        }
     }
 
     /// The additional victims that would let an assignment fit on a node, and the part of their
@@ -297,15 +348,23 @@ impl<'t> VictimSelector<'t> {
     }
 
     /// The cost of preempting an attempt: by default, the time since its last checkpoint plus the
-    /// time for a restart, weighted by its resources.
+    /// times for its stop and its restart, weighted by its resources. If it is already stopping, only
+    /// the remaining time of that stop counts.
     fn loss(&self, allocation_id: AllocationId) -> u128 {
         let allocation = &self.round.view.allocations[allocation_id];
         let now_ms = self.round.now_ms;
         let lost_ms_since = |at_ms: u64| u128::from(now_ms.saturating_sub(at_ms) + RESTART_COST_MS);
         match self.round.inputs.victim_choice {
             VictimChoice::LeastLostWork => {
-                lost_ms_since(allocation.unsaved_since_ms())
-                    * u128::from(fair_share_cost(&allocation.quota_usage()))
+                let stop_ms = self.round.release_if_stopped_at(allocation_id, now_ms) - now_ms;
+                let mut lost_ms = u128::from(stop_ms);
+                if allocation.stop_cause.is_none() {
+                    let view = self.round.view;
+                    let has_opted_out = !view.is_preemptible(&view.jobs[allocation.job]);
+                    lost_ms += lost_ms_since(allocation.unsaved_since_ms())
+                        + u128::from(if has_opted_out { OPT_OUT_COST_MS } else { 0 });
+                }
+                lost_ms * u128::from(fair_share_cost(&allocation.quota_usage()))
             }
             VictimChoice::Newest => lost_ms_since(allocation.started_at_ms()),
         }
@@ -314,22 +373,28 @@ impl<'t> VictimSelector<'t> {
     fn may_add_victim(&self, allocation_id: AllocationId) -> bool {
         let round = self.round;
         let allocation = &self.round.view.allocations[allocation_id];
-        let profile = round.view.jobs[allocation.job].preemption_profile();
-        let workspace_victims = self.victims_by_workspace.get(&profile.workspace);
+        if self.victims.contains(&allocation_id)
+            || round.preemptions.victims.contains(&allocation_id)
+        {
+            return false;
+        }
+        if allocation.stop_cause.is_some() {
+            // A prompt stop frees its resources anyway, and an overdue one may never do so.
+            let release_at_ms = round.release_if_stopped_at(allocation_id, round.now_ms);
+            return release_at_ms > round.now_ms + PROMPT_STOP_MS_MAX;
+        }
+        let profile = round.view.victim_profile(allocation);
+        let workspace_victims = self.victims_by_workspace.get(&profile.job.workspace);
         let lost_usage = workspace_victims
             .map(|victims| victims.usage_without_smallest(&allocation.quota_usage()))
             .unwrap_or_default();
-        !self.victims.contains(&allocation_id)
-            && !round.preemptions.victims.contains(&allocation_id)
-            && round
-                .view
-                .preemptible_at_ms(allocation)
-                .is_some_and(|preemptible_at_ms| preemptible_at_ms <= round.now_ms)
+        let preemptible_at_ms = round.view.preemptible_at_ms(allocation);
+        preemptible_at_ms.is_some_and(|at_ms| at_ms <= self.rights.horizon_ms)
             && round.may_preempt(self.rights, profile, &lost_usage)
     }
 
     fn add_victim(&mut self, allocation_id: AllocationId) {
-        if !self.victims.insert(allocation_id) {
+        if !self.victims.insert(allocation_id) || self.is_stopping(allocation_id) {
             return;
         }
         let (victims, usage) = self.workspace_victims_and_usage(allocation_id);
@@ -340,12 +405,17 @@ impl<'t> VictimSelector<'t> {
     }
 
     fn remove_victim(&mut self, allocation_id: AllocationId) {
-        if !self.victims.remove(&allocation_id) {
+        if !self.victims.remove(&allocation_id) || self.is_stopping(allocation_id) {
             return;
         }
         let (victims, usage) = self.workspace_victims_and_usage(allocation_id);
         victims.total_usage = victims.total_usage.minus_resources(&usage);
         victims.usage_by_size.remove(&(usage.gpu_parts, usage.amounts.cpu_milli, allocation_id));
+    }
+
+    /// Whether an attempt is stopping, so that its workspace's usage already excludes it.
+    fn is_stopping(&self, allocation_id: AllocationId) -> bool {
+        self.round.view.allocations[allocation_id].stop_cause.is_some()
     }
 
     /// The victims in an attempt's workspace, and the attempt's own quota usage.
@@ -370,7 +440,7 @@ impl<'t> VictimSelector<'t> {
             self.victims.contains(&allocation_id)
                 || self.round.preemptions.victims.contains(&allocation_id)
         };
-        self.round.ledger.available_without(node_id, self.request.release_at_ms, is_stopped)
+        self.round.ledger.available_without(node_id, is_stopped)
     }
 
     fn fits(&self, node_id: NodeId, group_index: usize) -> bool {

@@ -64,6 +64,7 @@ impl ScriptRunner {
                 node_count: args.number_or("nodes", 1) as u32,
                 start_wall_ms: cluster.state.clock.wall_ms + args.duration_ms("in").unwrap_or(0),
                 duration_ms: args.duration_ms("for").expect("the reservation has a duration"),
+                later_starts_wall_ms: None,
             })),
         };
         cluster.apply_ok(cluster.admin_actor(), Command::Sharing(sharing_command));

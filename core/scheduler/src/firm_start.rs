@@ -1,0 +1,135 @@
+//! Firm start times: a promise is *firm* if only an operator or a failure can delay its task.
+//!
+//! That requires three things. No job, present or future, can go ahead of the task. No owner can
+//! keep the held resources for longer than expected. And the task never exchanges those resources
+//! for others that are free later, or whose time is not firm.
+
+use crate::hold::{HeldAssignment, Hold, HoldKind};
+use crate::ledger::HoldId;
+use crate::placement_request::{PlacementRequest, PoolOption};
+use crate::precedence::uses_fair_share;
+use crate::round::Round;
+use crate::select::EarliestFit;
+use crate::timeline::Moment;
+use yard_common::ExitCause;
+use yard_common::id::{JobId, NodeId, PoolId};
+use yard_common::state::TaskState;
+use yard_core::command::QueueConfig;
+use yard_core::sharing::{Promise, PromiseRank};
+use yard_core::{fit, mutant};
+
+impl Round<'_> {
+    /// Whether a new hold in `pool`, whose start time is known, is firm.
+    pub(crate) fn is_start_firm(&self, pool: PoolId, hold: &Hold) -> bool {
+        // Only a stored promise keeps others off the held resources while they are still in use.
+        let Some(stored) = self.promises.next_of(hold.job) else { return false };
+        let job = &self.view.jobs[hold.job];
+        let may_use_pool = |job_id: JobId| {
+            let other = &self.view.jobs[job_id];
+            let queue_pools = &self.view.queues[other.queue].settings.pools;
+            other.compiled.alternatives().any(|shape| fit::may_use_pool(shape, queue_pools, pool))
+        };
+        let mut jobs_ahead = self.promises.candidates.iter().map(|ahead| ahead.promise.job);
+        // The attempts that this round starts may still become chains.
+        let is_ledger_final = self.placements.is_empty() && self.view.repairs.is_empty();
+        (stored.is_firm || is_ledger_final)
+            && job.compiled.other_shapes.is_empty()
+            && job.tasks.counts().in_state(TaskState::Queued) > 0
+            && !jobs_ahead.any(may_use_pool)
+            && (mutant!("estimate_always_firm") || self.cannot_be_overtaken(hold.job))
+            && self.are_releases_firm(hold.nodes())
+    }
+
+    /// Whether no job can go ahead of a promised task, and no owner can extend a time limit beyond
+    /// its start.
+    fn cannot_be_overtaken(&self, job_id: JobId) -> bool {
+        let view = self.view;
+        let job = &view.jobs[job_id];
+        let queues = || view.queues.iter().map(|(_, queue)| &queue.settings);
+        if !queues().all(|queue| queue.rules().restricts_owners) {
+            return false;
+        }
+        if self.promises.rank_of(job_id) == PromiseRank::Reclaim {
+            return true;
+        }
+        let queue_priority = view.queues[job.queue].settings.priority;
+        let has_guarantees = view.sharing.workspaces_with_guarantee().next().is_some();
+        let are_promises_first = uses_fair_share(view, queue_priority);
+        let may_overtake = |queue: &QueueConfig| {
+            let has_higher_tiers = has_guarantees || queue.policy().effective_aging_ms().is_some();
+            let allows_higher_priority = queue.job_priority_max > job.compiled.priority;
+            has_guarantees && queue.enforces_guarantees()
+                || queue.priority > queue_priority
+                || queue.priority == queue_priority
+                    && !are_promises_first
+                    && (has_higher_tiers || allows_higher_priority)
+        };
+        !queues().any(may_overtake)
+    }
+
+    /// Whether nodes will be free when their attempts' limits say so, and then stay available.
+    pub(crate) fn are_releases_firm(&self, mut nodes: impl Iterator<Item = NodeId>) -> bool {
+        nodes.all(|node_id| {
+            let mut allocation_ids = self.view.nodes[node_id].allocations.iter();
+            self.view.reservations_of(node_id).next().is_none()
+                && allocation_ids.all(|(id, ())| {
+                    let allocation = &self.view.allocations[*id];
+                    // The next task of a chain, and a gang that grows, get a new time limit.
+                    !allocation.has_waiting_tasks()
+                        && allocation.stop_cause != Some(ExitCause::Resized)
+                })
+        })
+    }
+
+    /// The resources of a job's firm promise, unless `best_fit` is as early and as firm, or those
+    /// resources will not be free in time after all.
+    pub(crate) fn firm_fit_instead_of<'o, 'r>(
+        &self,
+        job_id: JobId,
+        request: &PlacementRequest<'_>,
+        options: &[&'o PoolOption<'r>],
+        best_fit: Option<&EarliestFit>,
+    ) -> Option<(&'o PoolOption<'r>, EarliestFit)> {
+        let promise = self.promises.next_of(job_id).filter(|promise| promise.is_firm)?;
+        let start_moment = Moment::at(promise.starts_at_ms?);
+        let is_as_good = |fit: &EarliestFit| {
+            let nodes = fit.assignments.iter().map(|assignment| assignment.node);
+            fit.start_moment <= start_moment && self.are_releases_firm(nodes)
+        };
+        let assignments = self.held_assignments(job_id, &promise.assignments);
+        let is_free_in_time = |held: &HeldAssignment| {
+            let available = self.ledger.available_from(held.node, start_moment);
+            let has_gpu = |index| available.gpu_parts.get(index) >= Some(&held.gpus.parts);
+            request.allows_node(&self.view.nodes[held.node])
+                && self.view.nodes[held.node].drain_at_ms().is_none()
+                && held.amounts.fits_in(&available.amounts)
+                && held.gpus.devices.positions().all(has_gpu)
+        };
+        if best_fit.is_some_and(is_as_good)
+            || assignments.len() < promise.assignments.len()
+            || !assignments.iter().all(is_free_in_time)
+        {
+            return None;
+        }
+        let is_in_option = |option: &PoolOption<'_>| {
+            assignments.iter().all(|held| {
+                self.is_candidate(held.node, request, option, usize::from(held.group_index))
+            })
+        };
+        let option = options.iter().find(|option| is_in_option(option))?;
+        Some((option, EarliestFit { start_moment, assignments }))
+    }
+
+    /// Holds the resources of the firm promises, for the part of a round that precedes their turns.
+    /// The caller removes these holds again.
+    pub(crate) fn protect_firm_promises(&mut self) -> Vec<HoldId> {
+        let promises = self.view.sharing.promises().iter().filter(|promise| promise.is_firm);
+        let add_hold = |promise: &Promise| {
+            let assignments = self.held_assignments(promise.job, &promise.assignments);
+            let hold = Hold::new(promise.job, HoldKind::Waiting, assignments);
+            let starts_at_ms = promise.starts_at_ms.map(|at_ms| at_ms.max(self.now_ms));
+            self.ledger.add_hold(Hold { starts_at_ms, ..hold })
+        };
+        promises.map(add_hold).collect()
+    }
+}

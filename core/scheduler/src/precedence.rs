@@ -1,0 +1,125 @@
+//! The order of precedence among waiting jobs, as docs/scheduling.md lists it.
+
+use std::cmp::Reverse;
+use yard_common::id::JobId;
+use yard_core::sharing::{PromiseRank, QueuePosition};
+use yard_core::state::State;
+
+/// Lower values are served first. The order of the fields is the order of precedence.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Precedence {
+    pub(crate) stage: Stage,
+    pub(crate) queue_priority: Reverse<i32>,
+    pub(crate) tier: Tier,
+    pub(crate) job_priority: Reverse<i32>,
+    pub(crate) standing: Standing,
+    /// The workspace's fair-share usage, divided by its weight.
+    pub(crate) workspace_usage: u64,
+    pub(crate) user_usage: u64,
+    pub(crate) position: QueuePosition,
+}
+
+/// The parts of a round. The tasks of the first two *reclaim* their workspace's guarantee: they fit
+/// it, and their queue enforces guarantees. They go first since they could preempt the others.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Stage {
+    /// The value is the index of the task's promise.
+    PromisedReclaim(u32),
+    Reclaim,
+    Queues,
+}
+
+/// The precedence levels among the jobs of queues with equal priority, highest first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Tier {
+    /// Jobs that may reclaim their guarantee; see [`Stage`]. Each turn covers one task.
+    Reclaim,
+    /// Jobs that aging has promoted because they have waited too long. A promotion covers one task.
+    Promoted,
+    /// Jobs of workspaces that use less than their guaranteed resources.
+    Guaranteed,
+    Normal,
+    /// Jobs that were moved behind all others for shortest-first backfill. The value is how long
+    /// the job may occupy resources, in milliseconds.
+    Deferred(u64),
+}
+
+/// Whether a turn is that of a promise.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Standing {
+    /// The value is the index of the promise.
+    Promised(u32),
+    Unpromised,
+}
+
+impl From<PromiseRank> for Tier {
+    fn from(rank: PromiseRank) -> Tier {
+        match rank {
+            PromiseRank::Reclaim => Tier::Reclaim,
+            PromiseRank::Promoted => Tier::Promoted,
+            PromiseRank::Guaranteed => Tier::Guaranteed,
+            PromiseRank::Normal => Tier::Normal,
+        }
+    }
+}
+
+impl From<Tier> for PromiseRank {
+    fn from(tier: Tier) -> PromiseRank {
+        match tier {
+            Tier::Reclaim => PromiseRank::Reclaim,
+            Tier::Promoted => PromiseRank::Promoted,
+            Tier::Guaranteed => PromiseRank::Guaranteed,
+            Tier::Normal | Tier::Deferred(_) => PromiseRank::Normal,
+        }
+    }
+}
+
+impl Precedence {
+    /// The precedence by priorities and queue position alone. Gang repairs and spare nodes are
+    /// scheduled in this order.
+    pub(crate) fn without_policies(state: &State, job_id: JobId) -> Precedence {
+        let job = &state.jobs[job_id];
+        Precedence {
+            stage: Stage::Queues,
+            queue_priority: Reverse(state.queues[job.queue].settings.priority),
+            tier: Tier::Normal,
+            job_priority: Reverse(job.compiled.priority),
+            standing: Standing::Unpromised,
+            workspace_usage: 0,
+            user_usage: 0,
+            position: job.queue_position(job_id),
+        }
+    }
+
+    /// The precedence of a job in a tier that ignores job priorities and fair share.
+    pub(crate) fn in_tier(state: &State, job_id: JobId, tier: Tier) -> Precedence {
+        Precedence { tier, job_priority: Reverse(0), ..Precedence::without_policies(state, job_id) }
+    }
+
+    /// The precedence of the promise with this index. With fair share, it is ahead of all jobs of
+    /// its queue's priority, so that no user can pass it by choosing a job priority. Otherwise it
+    /// is first among the jobs of its tier and priority.
+    pub(crate) fn of_promise(state: &State, index: u32) -> Precedence {
+        let promise = &state.sharing.promises()[index as usize];
+        let base = Precedence::without_policies(state, promise.job);
+        let Reverse(queue_priority) = base.queue_priority;
+        let precedence = match promise.rank {
+            PromiseRank::Reclaim => Precedence { stage: Stage::PromisedReclaim(index), ..base },
+            PromiseRank::Guaranteed | PromiseRank::Normal
+                if !uses_fair_share(state, queue_priority) =>
+            {
+                Precedence { tier: promise.rank.into(), ..base }
+            }
+            PromiseRank::Promoted | PromiseRank::Guaranteed | PromiseRank::Normal => {
+                Precedence::in_tier(state, promise.job, Tier::Promoted)
+            }
+        };
+        Precedence { standing: Standing::Promised(index), ..precedence }
+    }
+}
+
+/// Whether the queues with this priority use fair share. All of them do if one does.
+pub(crate) fn uses_fair_share(state: &State, queue_priority: i32) -> bool {
+    let mut queues = state.queues.iter().map(|(_, queue)| &queue.settings);
+    queues.any(|queue| queue.priority == queue_priority && queue.policy().uses_fair_share)
+}

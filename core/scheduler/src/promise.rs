@@ -1,0 +1,215 @@
+//! Decides which of a round's holds become promises, and so outlive the round (docs/adr/0100).
+//!
+//! - A hold is promised once it keeps free resources idle, or if its task reclaims a guarantee. It
+//!   stays promised until its task starts.
+//! - Without fair share, the holds ahead of a promise are promised too, so that it does not pass
+//!   them in the next round.
+//! - With fair share, only the first hold in line may keep resources idle. More promises would turn
+//!   fair share into the order in which jobs got their holds.
+//!
+//! A *line* is the waiting tasks of one pool and GPU model. A promise of an earlier round is
+//! *served* once its job has got a placement, a hold or a preemption for it.
+
+use crate::hold::{HeldAssignment, Hold};
+use crate::ledger::HoldId;
+use crate::node_index::FreeResourcesKey;
+use crate::placement_request::PoolOption;
+use crate::precedence::uses_fair_share;
+use crate::round::Round;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use yard_common::id::{JobId, PoolId};
+use yard_core::sharing::{Promise, PromiseRank};
+use yard_core::state::State;
+use yard_core::{feature, mutant};
+
+/// On a node without free GPUs, a hold counts as idling only if this many CPUs are free, in
+/// thousandths. A full node usually has a remainder that no job could use.
+const IDLE_CPU_MILLI_MIN: u64 = 1_000;
+
+/// A pool and a GPU model.
+pub(crate) type Line = (PoolId, Option<String>);
+
+/// The promises of one round.
+pub(crate) struct RoundPromises<'a> {
+    /// The stored promises that have not been served, by job.
+    unserved: BTreeMap<JobId, VecDeque<&'a Promise>>,
+    /// The holds of waiting tasks, in the order in which they were made.
+    pub(crate) candidates: Vec<Candidate>,
+    /// The rank of the current turn.
+    pub(crate) turn_rank: PromiseRank,
+}
+
+/// The hold of a waiting task, which may become a promise.
+pub(crate) struct Candidate {
+    /// The promise, without its assignments.
+    pub(crate) promise: Promise,
+    /// `None` if the task keeps its promise although it has no hold.
+    hold: Option<(HoldId, Line)>,
+    is_promised: bool,
+    uses_fair_share: bool,
+}
+
+/// A hold for a waiting task, before it is added to the ledger.
+pub(crate) struct NewHold {
+    pub(crate) hold: Hold,
+    /// Further holds for the same task.
+    pub(crate) additional_holds: Vec<Hold>,
+    /// When the held resources will be free. Unlike the hold's start, this does not change from
+    /// round to round once it has passed.
+    pub(crate) free_at_ms: Option<u64>,
+    /// See [`Promise::preempts_at_ms`].
+    pub(crate) preempts_at_ms: Option<u64>,
+    /// Whether the hold must be made even if it is not the first in line.
+    pub(crate) is_required: bool,
+}
+
+impl NewHold {
+    pub(crate) fn new(hold: Hold, free_at_ms: Option<u64>) -> NewHold {
+        let additional_holds = Vec::new();
+        NewHold { hold, additional_holds, free_at_ms, preempts_at_ms: None, is_required: false }
+    }
+}
+
+impl<'a> RoundPromises<'a> {
+    pub(crate) fn new(view: &'a State) -> RoundPromises<'a> {
+        let mut unserved = BTreeMap::<JobId, VecDeque<_>>::new();
+        for promise in view.sharing.promises() {
+            unserved.entry(promise.job).or_default().push_back(promise);
+        }
+        RoundPromises { unserved, candidates: Vec::new(), turn_rank: PromiseRank::Normal }
+    }
+
+    /// The stored promise of the job's next task.
+    pub(crate) fn next_of(&self, job_id: JobId) -> Option<&'a Promise> {
+        self.unserved.get(&job_id)?.front().copied()
+    }
+
+    pub(crate) fn unserved_count(&self, job_id: JobId) -> usize {
+        self.unserved.get(&job_id).map_or(0, VecDeque::len)
+    }
+
+    /// Marks the promise of the job's next task as served, and returns it.
+    pub(crate) fn serve(&mut self, job_id: JobId) -> Option<&'a Promise> {
+        self.unserved.get_mut(&job_id)?.pop_front()
+    }
+
+    /// Serves the promise of a task that got no hold. The promise is dropped unless `is_kept`.
+    pub(crate) fn serve_without_hold(&mut self, job_id: JobId, is_kept: bool) {
+        let Some(stored) = self.serve(job_id).filter(|_| is_kept) else { return };
+        let promise = promise_without_resources(job_id, stored.rank);
+        let candidate = Candidate { promise, hold: None, is_promised: true, uses_fair_share: true };
+        self.candidates.push(candidate);
+    }
+
+    /// The rank that the hold of the job's next task gets.
+    pub(crate) fn rank_of(&self, job_id: JobId) -> PromiseRank {
+        self.next_of(job_id).map_or(self.turn_rank, |stored| stored.rank.min(self.turn_rank))
+    }
+
+    /// The promise for a hold, if the hold is promised so far.
+    pub(crate) fn promise_for(&self, hold_id: HoldId) -> Option<&Promise> {
+        let is_for_hold = |candidate: &&Candidate| {
+            candidate.is_promised && candidate.hold.as_ref().is_some_and(|(id, _)| *id == hold_id)
+        };
+        self.candidates.iter().find(is_for_hold).map(|candidate| &candidate.promise)
+    }
+
+    /// Whether a task that does not reclaim a guarantee has a hold in a line.
+    fn has_ordinary_hold(&self, line: &Line) -> bool {
+        self.candidates.iter().any(|candidate| {
+            candidate.promise.rank != PromiseRank::Reclaim
+                && candidate.hold.as_ref().is_some_and(|(_, other_line)| other_line == line)
+        })
+    }
+}
+
+fn promise_without_resources(job: JobId, rank: PromiseRank) -> Promise {
+    let assignments = Vec::new();
+    Promise { job, rank, assignments, starts_at_ms: None, is_firm: false, preempts_at_ms: None }
+}
+
+impl Round<'_> {
+    /// Adds the hold of a waiting task to the ledger, and records whether it is promised. Returns
+    /// false, and adds nothing, if the hold would keep resources idle without being promised.
+    pub(crate) fn try_add_waiting_hold(&mut self, option: &PoolOption<'_>, new: NewHold) -> bool {
+        let job_id = new.hold.job;
+        let is_firm = new.free_at_ms.is_some() && self.is_start_firm(option.pool, &new.hold);
+        let holds = std::iter::once(new.hold).chain(new.additional_holds);
+        let mut is_idling = false;
+        let mut hold_ids = Vec::new();
+        for hold in holds {
+            let unheld_before: Vec<_> = hold.nodes().map(|id| self.ledger.unheld_key(id)).collect();
+            let hold_id = self.ledger.add_hold(hold);
+            let mut assignments = self.ledger.holds[hold_id].assignments.iter().zip(unheld_before);
+            is_idling |= assignments
+                .any(|(held, before)| idles(held, before, self.ledger.unheld_key(held.node)));
+            hold_ids.push(hold_id);
+        }
+        if self.view.feature_level < feature::GUARANTEES {
+            return true;
+        }
+        let line = (option.pool, option.gpu_model.clone());
+        let rank = self.promises.rank_of(job_id);
+        let queue_priority = self.view.queues[self.view.jobs[job_id].queue].settings.priority;
+        let uses_fair_share = uses_fair_share(self.view, queue_priority);
+        let is_committed = self.promises.serve(job_id).is_some() || rank == PromiseRank::Reclaim;
+        let may_idle = is_committed
+            || new.is_required
+            || !uses_fair_share
+            || !self.promises.has_ordinary_hold(&line);
+        if is_idling && !may_idle && !mutant!("unpromised_hold_idles") {
+            hold_ids.into_iter().for_each(|hold_id| drop(self.ledger.remove_hold(hold_id)));
+            return false;
+        }
+        self.promises.candidates.push(Candidate {
+            promise: Promise {
+                starts_at_ms: new.free_at_ms,
+                is_firm,
+                preempts_at_ms: new.preempts_at_ms,
+                ..promise_without_resources(job_id, rank)
+            },
+            hold: Some((hold_ids[0], line)),
+            is_promised: is_committed || is_idling && may_idle,
+            uses_fair_share,
+        });
+        true
+    }
+
+    /// The promises to store; `None` if they equal the stored ones.
+    pub(crate) fn changed_promises(&self) -> Option<Vec<Promise>> {
+        let mut promises = Vec::new();
+        let mut lines_with_later_promise = BTreeSet::new();
+        for candidate in self.promises.candidates.iter().rev() {
+            let line = candidate.hold.as_ref().map(|(_, line)| line);
+            let is_ahead_of_promise =
+                !candidate.uses_fair_share && lines_with_later_promise.contains(&line);
+            if !candidate.is_promised && !is_ahead_of_promise {
+                continue;
+            }
+            lines_with_later_promise.insert(line);
+            let held =
+                candidate.hold.iter().flat_map(|(id, _)| &self.ledger.holds[*id].assignments);
+            let assignments = held.map(HeldAssignment::choice).collect();
+            promises.push(Promise { assignments, ..candidate.promise.clone() });
+        }
+        promises.reverse();
+        // A round that stops early has not reached all promises.
+        let stored_promises = self.view.sharing.promises();
+        let is_unserved = |stored: &&Promise| {
+            let mut unserved = self.promises.unserved.get(&stored.job).into_iter().flatten();
+            unserved.any(|unserved| std::ptr::eq(*unserved, *stored))
+        };
+        promises.extend(stored_promises.iter().filter(is_unserved).cloned());
+        (promises != stored_promises).then_some(promises)
+    }
+}
+
+/// Whether an assignment of a hold keeps free resources from other jobs, given the free and unheld
+/// resources of its node before and after the hold was added.
+fn idles(held: &HeldAssignment, before: FreeResourcesKey, after: FreeResourcesKey) -> bool {
+    // GPUs are useless without CPUs.
+    let are_free_cpus_useful = before.gpu_parts > 0
+        || held.gpus.total_parts() == 0
+            && before.cpu_milli >= IDLE_CPU_MILLI_MIN.min(held.amounts.cpu_milli);
+    after.gpu_parts < before.gpu_parts || after.cpu_milli < before.cpu_milli && are_free_cpus_useful
+}

@@ -1,0 +1,138 @@
+//! Continues the preemptions that earlier rounds have decided. A preempting task starts once its
+//! victims have stopped. If they are overdue or slow, it may take other victims.
+
+use crate::hold::{HeldAssignment, Hold, HoldKind};
+use crate::limits::PROMPT_STOP_MS_MAX;
+use crate::placement_request::{PlacementRequest, PoolOption};
+use crate::preemption::{quota_usage_of, uncharged_usage_of};
+use crate::round::Round;
+use crate::timeline::{expected_release_at_ms, is_overdue, overdue_at_ms};
+use yard_common::id::JobId;
+use yard_core::command::AssignmentChoice;
+use yard_core::feature;
+use yard_core::fit::Demand;
+use yard_core::sharing::Preemption;
+
+impl Round<'_> {
+    /// Starts the preempting tasks whose victims have stopped, and holds the resources of those
+    /// that still wait.
+    pub(crate) fn resume_preemptions(&mut self) {
+        let view = self.view;
+        for allocation_id in &self.cache.victim_index.stopping_attempts {
+            self.preemptions.add_stopping_usage(view, *allocation_id);
+        }
+        if view.sharing.preemptions.is_empty() {
+            return;
+        }
+        let stored_preemptions =
+            || view.sharing.preemptions.iter().map(|(_, preemption)| preemption);
+        // Add the holds of all preemptions first, so that no task takes resources that were freed
+        // for a later one. Each hold is then removed just before its own task is placed.
+        let add_hold = |preemption: &Preemption| {
+            let assignments = self.held_assignments(preemption.job, &preemption.assignments);
+            self.ledger.add_hold(Hold::new(preemption.job, HoldKind::Preemption, assignments))
+        };
+        let hold_ids: Vec<_> = stored_preemptions().map(add_hold).collect();
+        let promise_hold_ids = self.protect_firm_promises();
+        for (preemption, hold_id) in stored_preemptions().zip(hold_ids) {
+            let assignments = self.ledger.remove_hold(hold_id);
+            if self.backlog(preemption.job).startable_count() > 0 {
+                self.resume_preemption(preemption, assignments);
+            }
+        }
+        for hold_id in promise_hold_ids {
+            self.ledger.remove_hold(hold_id);
+        }
+    }
+
+    fn resume_preemption(&mut self, preemption: &Preemption, assignments: Vec<HeldAssignment>) {
+        let view = self.view;
+        let job_id = preemption.job;
+        let job = &view.jobs[job_id];
+        let shape = self.next_task_shape(job_id);
+        let mut request = PlacementRequest::for_shape(view, job, &shape, self.now_ms)
+            .with_required_paths(view, job);
+        request.preferred_nodes = assignments
+            .iter()
+            .map(|assignment| (assignment.node, assignment.group_index))
+            .collect();
+        let mut options = self.pool_options(&request);
+        if let Some(gang) = self.choose_gang(&request, &mut options) {
+            return self.add_placement(job_id, &request, &options.allowed[gang.option_index], gang);
+        }
+        if self.try_replace_victims(preemption, &request, &options.allowed) {
+            return;
+        }
+        let includes_hold = |option: &&PoolOption<'_>| {
+            assignments.iter().all(|held| {
+                self.is_candidate(held.node, &request, option, usize::from(held.group_index))
+            })
+        };
+        let usage = match options.allowed.iter().find(includes_hold) {
+            Some(option) => quota_usage_of(option, &assignments),
+            None => uncharged_usage_of(&assignments),
+        };
+        self.account_for_freed_resources(job_id, &request, &usage);
+        self.ledger.add_hold(Hold::new(job_id, HoldKind::Preemption, assignments));
+    }
+
+    /// Preempts other attempts if one that the task waits for is overdue, or if others that lose
+    /// less would stop much sooner. Returns whether it did.
+    fn try_replace_victims(
+        &mut self,
+        preemption: &Preemption,
+        request: &PlacementRequest<'_>,
+        options: &[PoolOption<'_>],
+    ) -> bool {
+        let view = self.view;
+        let now_ms = self.now_ms;
+        if view.feature_level < feature::GUARANTEES {
+            return false;
+        }
+        let attempts = preemption.stopping_attempts().filter_map(|id| view.allocations.get(id));
+        let releases_ms: Vec<u64> = attempts
+            .map(|allocation| expected_release_at_ms(&view.jobs[allocation.job], allocation))
+            .collect();
+        let overdue_times_ms = releases_ms.iter().filter_map(|at_ms| overdue_at_ms(*at_ms));
+        for at_ms in overdue_times_ms.filter(|at_ms| *at_ms > now_ms) {
+            self.preemptions.wake_at(at_ms);
+        }
+        let freed_at_ms = if releases_ms.iter().any(|at_ms| is_overdue(*at_ms, now_ms)) {
+            u64::MAX
+        } else {
+            releases_ms.into_iter().max().unwrap_or(0)
+        };
+        let worthwhile_before_ms = freed_at_ms.saturating_sub(PROMPT_STOP_MS_MAX);
+        if worthwhile_before_ms <= now_ms {
+            return false;
+        }
+        match self.find_victims(preemption.job, request, options, now_ms) {
+            Some((option, victim_set))
+                if !victim_set.victims.is_empty()
+                    && victim_set.freed_at_ms < worthwhile_before_ms =>
+            {
+                let replaces = preemption.victims.first().copied();
+                self.start_preemption(preemption.job, request, option, victim_set, replaces);
+                true
+            }
+            Some(_) | None => false,
+        }
+    }
+
+    /// The stored assignments of a job's task, without the nodes that no longer accept tasks.
+    pub(crate) fn held_assignments(
+        &self,
+        job_id: JobId,
+        choices: &[AssignmentChoice],
+    ) -> Vec<HeldAssignment> {
+        let shape = &self.view.jobs[job_id].compiled.shape;
+        let to_held = |&AssignmentChoice { node: node_id, group_index, gpus }| {
+            let node = &self.view.nodes[node_id];
+            let group = &shape.groups[usize::from(group_index)];
+            let demand = Demand::for_group(shape, group, &self.view.pools[node.pool]);
+            HeldAssignment { node: node_id, group_index, amounts: demand.amounts_on(node), gpus }
+        };
+        let usable = choices.iter().filter(|choice| self.ledger.accepts_allocation(choice.node));
+        usable.map(to_held).collect()
+    }
+}
