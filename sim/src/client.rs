@@ -272,8 +272,12 @@ impl World {
                 let accepts_jobs = self.workload.draw_below(4) > 0;
                 let starts_tasks = self.workload.draw_below(3) > 0;
                 let priority = self.workload.draw_below(3) as i32;
-                let queue_config =
-                    QueueConfig { accepts_jobs, starts_tasks, priority, ..QueueConfig::default() };
+                let queue_config = QueueConfig {
+                    accepts_jobs,
+                    starts_tasks,
+                    priority,
+                    ..self.base_queue_config()
+                };
                 Command::Config(ConfigCommand::SetQueue(queue, queue_config))
             }
             _ => {
@@ -331,7 +335,10 @@ impl World {
         }
         for (id, queue) in state.queues.iter() {
             if !queue.settings.starts_tasks {
-                return Some(Command::Config(ConfigCommand::SetQueue(id, QueueConfig::default())));
+                return Some(Command::Config(ConfigCommand::SetQueue(
+                    id,
+                    self.base_queue_config(),
+                )));
             }
         }
         if let Some((scope, _)) = state.quota_table.quotas().next() {

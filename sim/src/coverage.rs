@@ -2,6 +2,7 @@
 //! situation that never occurred in them.
 
 use crate::managed_checkpoints::FIRST_CHECKPOINT_SEED;
+use crate::preemption::FIRST_PREEMPTION_SEED;
 use crate::watchdog::FIRST_WATCHDOG_SEED;
 use std::collections::BTreeMap;
 
@@ -95,6 +96,13 @@ pub const WATCHDOG_POINTS: &[&str] = &[
 /// CI runs this many seeds from [`FIRST_WATCHDOG_SEED`] on.
 pub const CI_WATCHDOG_SEED_COUNT: u64 = 20;
 
+/// The points that the first [`CI_PREEMPTION_SEED_COUNT`] seeds with preemption must reach.
+pub const PREEMPTION_POINTS: &[&str] =
+    &["attempt preempted", "leader changed during a preemption", "leader changed during a promise"];
+
+/// CI runs this many seeds from [`FIRST_PREEMPTION_SEED`] on.
+pub const CI_PREEMPTION_SEED_COUNT: u64 = 20;
+
 /// The points that more than a third of the seeds must reach. They record common operator and user
 /// commands that affect tasks that are already placed.
 pub const COMMON_POINTS: &[&str] = &[
@@ -118,7 +126,10 @@ pub const FULL_COVERAGE_SEED_COUNT: u64 = 1_000;
 
 /// The points of all kinds of seeds.
 pub fn listed_points() -> impl Iterator<Item = &'static str> {
-    [ALL_POINTS, CHECKPOINT_POINTS, WATCHDOG_POINTS].into_iter().flatten().copied()
+    [ALL_POINTS, CHECKPOINT_POINTS, WATCHDOG_POINTS, PREEMPTION_POINTS]
+        .into_iter()
+        .flatten()
+        .copied()
 }
 
 /// The number of runs that reached each point. A run is the simulation of one seed.
@@ -172,11 +183,13 @@ impl Coverage {
         };
         let has_checkpoint_seeds = has_seeds(FIRST_CHECKPOINT_SEED, CI_CHECKPOINT_SEED_COUNT);
         let has_watchdog_seeds = has_seeds(FIRST_WATCHDOG_SEED, CI_WATCHDOG_SEED_COUNT);
+        let has_preemption_seeds = has_seeds(FIRST_PREEMPTION_SEED, CI_PREEMPTION_SEED_COUNT);
         let general_points = ALL_POINTS.iter().filter(|point| is_required(point));
         let checkpoint_points = CHECKPOINT_POINTS.iter().filter(|_| has_checkpoint_seeds);
         general_points
             .chain(checkpoint_points)
             .chain(WATCHDOG_POINTS.iter().filter(|_| has_watchdog_seeds))
+            .chain(PREEMPTION_POINTS.iter().filter(|_| has_preemption_seeds))
             .copied()
             .filter(|point| !is_covered(point))
             .collect()

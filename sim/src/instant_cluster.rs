@@ -7,9 +7,9 @@ use yard_common::id::{
 };
 use yard_core::agent::{AssignmentId, CheckpointReport, Exit, Report, ReportKind};
 use yard_core::command::{
-    self, AccessCommand, Actor, Command, ConfigCommand, Envelope, FeatureLevelRaise, Inventory,
-    JobCommand, JobSubmission, NodeCommand, NodeReportBatch, Plan, Rejection, Reply, Role,
-    RoleGrant, Stamp, TokenScope,
+    self, AccessCommand, Actor, Capability, Command, ConfigCommand, Envelope, FeatureLevelRaise,
+    Inventory, JobCommand, JobSubmission, NodeCommand, NodeReportBatch, Plan, Rejection, Reply,
+    Role, RoleGrant, Stamp, TokenScope,
 };
 use yard_core::feature;
 use yard_core::job::CompiledJob;
@@ -91,6 +91,11 @@ impl InstantCluster {
 
     /// Adds a node to the default pool.
     pub(crate) fn join_node(&mut self, resources: &MachineResources) {
+        self.join_node_with(resources, &[]);
+    }
+
+    /// Adds a node whose agent has these capabilities.
+    pub(crate) fn join_node_with(&mut self, resources: &MachineResources, capabilities: &[&str]) {
         let node_number = self.state.nodes.next_id().0;
         let token = TokenId::from_u128(node_number.into());
         let name = format!("n{node_number}");
@@ -101,7 +106,15 @@ impl InstantCluster {
             lifetime_ms: 60_000,
         };
         self.apply(ADMIN, &Command::Access(add_token));
-        let inventory = build_inventory(resources, &name, node_number.into());
+        let available = |name: &&str| Capability {
+            name: (*name).into(),
+            details: "".into(),
+            unavailable_reason: None,
+        };
+        let inventory = Inventory {
+            capabilities: Some(capabilities.iter().map(available).collect()),
+            ..build_inventory(resources, &name, node_number.into())
+        };
         let join = NodeCommand::Join { token, secret_sha256: SECRET_SHA256, name, inventory };
         self.apply(Actor::TokenBearer, &Command::Node(join));
     }
@@ -142,21 +155,27 @@ impl InstantCluster {
 
     /// Commits a plan, starts its attempts, and returns their allocations.
     pub(crate) fn commit_plan(&mut self, plan: Plan) -> Vec<AllocationId> {
+        let ids = self.place(plan);
+        ids.iter().for_each(|id| self.report_start(*id));
+        ids
+    }
+
+    /// Commits a plan, and returns its allocations, which are then preparing.
+    pub(crate) fn place(&mut self, plan: Plan) -> Vec<AllocationId> {
         let reply = self.apply(Actor::Leader, &Command::Plan(plan));
         let Reply::PlanApplied { placements } = reply else { return Vec::new() };
-        let start_attempt = |placement_result: Result<AllocationId, Rejection>| {
-            let id =
-                placement_result.expect("a plan is valid for the state that it was computed from");
-            let chain = self.state.allocations[id].chain.clone();
-            let nodes = self.nodes_of(id);
-            // A task on one node starts without first reporting that it is ready.
-            if nodes.len() > 1 {
-                self.report_from_nodes(id, &nodes, &ReportKind::Ready);
-            }
-            self.report_from_nodes(id, &nodes, &ReportKind::Started(chain));
-            id
-        };
-        placements.into_iter().map(start_attempt).collect()
+        let ids: Result<_, Rejection> = placements.into_iter().collect();
+        ids.expect("a plan is valid for the state that it was computed from")
+    }
+
+    pub(crate) fn report_start(&mut self, id: AllocationId) {
+        let chain = self.state.allocations[id].chain.clone();
+        let nodes = self.nodes_of(id);
+        // A task on one node starts without first reporting that it is ready.
+        if nodes.len() > 1 {
+            self.report_from_nodes(id, &nodes, &ReportKind::Ready);
+        }
+        self.report_from_nodes(id, &nodes, &ReportKind::Started(chain));
     }
 
     /// Reports a checkpoint from an attempt's first node.
@@ -170,9 +189,13 @@ impl InstantCluster {
     /// Reports that an attempt has exited and is reaped on all nodes. If the attempt is being
     /// stopped, the exit has the cause of that stop. Otherwise it is a success.
     pub(crate) fn report_exit(&mut self, id: AllocationId) {
+        let cause = self.state.allocations[id].stop_cause.unwrap_or(ExitCause::Exited(0));
+        self.report_exit_with(id, cause);
+    }
+
+    pub(crate) fn report_exit_with(&mut self, id: AllocationId, cause: ExitCause) {
         let first_chain_link = self.state.allocations[id].chain.0[0];
         let nodes = self.nodes_of(id);
-        let cause = self.state.allocations[id].stop_cause.unwrap_or(ExitCause::Exited(0));
         let exit = Exit { link: first_chain_link, cause, overridden_status: None, rank: None };
         self.report_from_nodes(id, &nodes, &ReportKind::Exited(vec![exit]));
         self.report_from_nodes(id, &nodes, &ReportKind::Reaped);

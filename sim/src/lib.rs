@@ -47,6 +47,7 @@ pub mod observer;
 pub mod operator_changes;
 pub mod partitions;
 pub mod pools;
+pub mod preemption;
 mod progress;
 pub mod raft;
 pub mod relay;

@@ -331,6 +331,27 @@ pub const MUTANTS: &[Mutant] = &[
     ),
     mutant("usage_ignored", "fair share sorts jobs by submission time", "fair_share_respected"),
     mutant("victims_not_spared", "unnecessary victims are preempted", "victims_needed"),
+    mutant("borrower_opts_out", "a borrower may refuse preemption", "guaranteed_start_bounded"),
+    mutant("stop_not_limited", "a job chooses its own grace period", "guaranteed_start_bounded"),
+    mutant(
+        "young_victims_ignored",
+        "borrowers take turns in their minimum run time",
+        "guaranteed_start_bounded",
+    ),
+    mutant(
+        "estimate_always_firm",
+        "a job that can be passed gets a firm estimate",
+        "firm_estimate_kept",
+    ),
+    mutant("extension_delays_promise", "owners extend time limits at will", "firm_estimate_kept"),
+    mutant("preparation_not_counted", "backfill ignores preparation", "firm_estimate_kept"),
+    mutant("promise_loses_its_place", "fair share reorders promised tasks", "idling_hold_kept"),
+    mutant("unpromised_hold_idles", "a hold idles GPUs without a promise", "idling_hold_kept"),
+    mutant(
+        "reservation_stops_late",
+        "jobs are stopped when a reservation begins",
+        "reservation_on_time",
+    ),
     mutant(
         "any_hung_job_restarted",
         "the watchdog restarts jobs without auto_resume",

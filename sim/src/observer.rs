@@ -9,7 +9,7 @@ use crate::member::Member;
 use crate::world::World;
 use std::collections::BTreeSet;
 use yard_common::ExitCause;
-use yard_common::id::{AttemptNumber, PoolId};
+use yard_common::id::{AttemptNumber, PoolId, QueueId};
 use yard_common::id::{
     ClusterId, FeatureLevel, JobId, LeaderId, LogIndex, MemberId, TaskIndex, TokenId,
 };
@@ -17,8 +17,8 @@ use yard_common::state::{NodeState, TaskState};
 use yard_core::agent::{AssignmentId, Fence, ObservedExit, ReportKind};
 use yard_core::command::{
     AccessCommand, Actor, ClusterCommand, Command, ConfigCommand, Envelope, FEATURE_LEVEL_MAX,
-    FeatureLevelRaise, JobCommand, NodeCommand, NodeReportBatch, PoolConfig, QueueConfig,
-    Rejection, Reply, Role, RoleGrant, TokenScope,
+    FeatureLevelRaise, JobCommand, NodeCommand, NodeReportBatch, PoolConfig, Rejection, Reply,
+    Role, RoleGrant, TokenScope,
 };
 use yard_core::event::{ApplyResult, Event};
 use yard_core::state::State;
@@ -202,6 +202,7 @@ impl World {
         }
         self.record_command_coverage(member_index, command, apply_result);
         self.record_watchdog_coverage(member_index, command, apply_result);
+        self.record_preemption_coverage(member_index, command);
         self.check_invariants(|world, invariants| {
             let state = &world.members[member_index].state;
             invariants.observe(
@@ -463,8 +464,12 @@ impl World {
             commands.push((admin, Command::Access(add_user)));
         }
         for name in ["night", "side"] {
-            let add_queue = ConfigCommand::AddQueue(name.into(), QueueConfig::default());
+            let add_queue = ConfigCommand::AddQueue(name.into(), self.base_queue_config());
             commands.push((admin, Command::Config(add_queue)));
+        }
+        if self.scenario.has_preemption {
+            let set_queue = ConfigCommand::SetQueue(QueueId(0), self.base_queue_config());
+            commands.push((admin, Command::Config(set_queue)));
         }
         let add_pool = ConfigCommand::AddPool("second".into(), PoolConfig::default());
         commands.push((admin, Command::Config(add_pool)));

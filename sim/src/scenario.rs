@@ -2,6 +2,7 @@
 
 use crate::faults::{ALL_FAULT_KINDS, FaultKind};
 use crate::managed_checkpoints::FIRST_CHECKPOINT_SEED;
+use crate::preemption::FIRST_PREEMPTION_SEED;
 use crate::rng::Rng;
 use crate::watchdog::FIRST_WATCHDOG_SEED;
 
@@ -46,6 +47,8 @@ pub struct Scenario {
     pub has_managed_checkpoints: bool,
     /// Whether some jobs have `auto_resume`, and the leader sends the watchdog's commands.
     pub has_watchdog: bool,
+    /// Whether the queues preempt.
+    pub has_preemption: bool,
 }
 
 /// The number of coordinators to which a smaller cluster grows.
@@ -114,6 +117,7 @@ impl Scenario {
             chain_len_max: rng.pick(&[1, 4, 16]),
             commands_target: COMMANDS_MIN,
             has_managed_checkpoints: seed >= FIRST_CHECKPOINT_SEED && may_need_latest_level,
+            has_preemption: seed >= FIRST_PREEMPTION_SEED && may_need_latest_level,
             has_watchdog: seed >= FIRST_WATCHDOG_SEED && may_need_latest_level,
         }
     }

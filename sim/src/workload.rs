@@ -285,6 +285,7 @@ impl Workload {
             time_limit_ms: self.rng.chance_permille(300).then(|| self.rng.log_uniform(500, 30_000)),
             running_max: (is_array && self.rng.chance_permille(700))
                 .then(|| self.rng.below(4) as u32),
+            force_marker: None,
         }
     }
 

@@ -16,6 +16,7 @@ use yard_common::state::{NodeState, TaskState};
 use yard_core::command::{Placement, Plan};
 use yard_core::feature;
 use yard_core::job::TaskShape;
+use yard_core::sharing::QueuePosition;
 use yard_core::state::{Job, State, TaskPhase};
 use yard_scheduler::{Cache, Outlook, RoundResult, SchedulerInputs, WorkBudget, explain, plan};
 
@@ -319,16 +320,26 @@ impl Oracle<'_> {
                 job.compiled.is_multi_node() && counts.in_state(TaskState::Backoff) > 0;
             (counts.in_state(TaskState::Queued) > placed_count || is_gang_in_backoff)
                 && self.state.queues[job.queue].settings.starts_tasks
-                && precedence(self.state, other) < precedence(self.state, id)
+                && self.may_go_first(other, id)
         })
+    }
+
+    /// Whether the job `other` may be served before the job `id`.
+    fn may_go_first(&self, other: JobId, id: JobId) -> bool {
+        let state = self.state;
+        let is_favored_by_policy =
+            state.queues[state.jobs[id].queue].settings.policy().uses_fair_share
+                || state.preemptions_for(other).next().is_some()
+                || state.sharing.promises().iter().any(|promise| promise.job == other);
+        precedence(state, other) < precedence(state, id) || other != id && is_favored_by_policy
     }
 }
 
 /// The sort key of a job across all queues. Lower keys are scheduled first.
-fn precedence(state: &State, id: JobId) -> (Reverse<i32>, Reverse<i32>, JobId) {
+fn precedence(state: &State, id: JobId) -> (Reverse<i32>, Reverse<i32>, QueuePosition) {
     let job = &state.jobs[id];
     let queue_priority = state.queues[job.queue].settings.priority;
-    (Reverse(queue_priority), Reverse(job.compiled.priority), id)
+    (Reverse(queue_priority), Reverse(job.compiled.priority), job.queue_position(id))
 }
 
 /// The nodes and resources that a task waits for. Repairs and retries do not wait for their spares.

@@ -81,7 +81,7 @@ impl Invariant for QueueHeadNotOvertaken {
             (
                 Reverse(state.queues[job.queue].settings.priority),
                 Reverse(job.compiled.priority),
-                *id,
+                job.queue_position(*id),
             )
         };
         let queued_count = |job: &Job| job.tasks.counts().in_state(TaskState::Queued);
@@ -97,13 +97,19 @@ impl Invariant for QueueHeadNotOvertaken {
             self.queue_head = None;
             return Ok(());
         };
-        // The check is suspended in three cases, and restarts afterwards:
+        // The check is suspended in these cases, and restarts afterwards:
+        // - Fair share, a preemption or another job's promise decides who is first. The simulation
+        //   of a shared cluster checks those.
         // - A gang is being repaired. For some minutes, it takes precedence over the job.
         // - The job is exempt; see `is_exempt`.
         // - A drain is planned. If the job would finish before the drain, its hold may be on the
         //   node to be drained, which leaves the other nodes to later jobs.
         let mut drain_times_ms = state.nodes.iter().filter_map(|(_, node)| node.drain_at_ms());
-        if !state.repairs.is_empty()
+        let is_order_by_priority = !state.queues[job.queue].settings.policy().uses_fair_share
+            && state.sharing.preemptions.is_empty()
+            && state.sharing.promises().first().is_none_or(|promise| promise.job == id);
+        if !is_order_by_priority
+            || !state.repairs.is_empty()
             || is_exempt(state, job)
             || drain_times_ms.any(|at_ms| at_ms > *now_ms)
         {

@@ -9,7 +9,7 @@ use crate::invariants::Violation;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use yard_common::id::{AllocationId, JobId};
-use yard_core::sharing::AccountKey;
+use yard_core::sharing::{AccountKey, Promise, PromiseRank};
 use yard_core::state::{Allocation, Job, State};
 
 /// The interval at which a waiting job's hold extends to one more node, according to the user
@@ -117,6 +117,15 @@ impl OrderChecker {
             .filter(|(_, job)| state.queues[job.queue].settings == *top_queue_settings)
             .collect();
         jobs.sort_by_key(|(id, _)| *id);
+        let uses_fair_share = top_queue_settings.policy().uses_fair_share;
+        let promises = state.sharing.promises().iter();
+        let promises: Vec<&Promise> =
+            promises.filter(|promise| jobs.iter().any(|(id, _)| *id == promise.job)).collect();
+        let is_first =
+            |promise: &&&Promise| uses_fair_share || promise.rank == PromiseRank::Promoted;
+        if let Some(promise) = promises.iter().find(is_first) {
+            return Some((promise.job, "start_not_delayed"));
+        }
         if let Some((id, _)) = jobs.iter().find(|(_, job)| self.is_promotion_due(round, job)) {
             return Some((*id, "no_starvation"));
         }
@@ -126,8 +135,17 @@ impl OrderChecker {
             (has_reached_guarantee, Reverse(job.compiled.priority))
         };
         let best_key = jobs.iter().map(|(_, job)| sort_key(job)).min()?;
+        // A promise keeps its tier, and is first among the jobs of that tier and its priority.
+        let promise_key = |promise: &Promise| {
+            let priority = state.jobs[promise.job].compiled.priority;
+            (promise.rank != PromiseRank::Guaranteed, Reverse(priority))
+        };
+        let best_promise = promises.into_iter().min_by_key(|promise| promise_key(promise));
+        if let Some(promise) = best_promise.filter(|promise| promise_key(promise) <= best_key) {
+            return Some((promise.job, "start_not_delayed"));
+        }
         jobs.retain(|(_, job)| sort_key(job) == best_key);
-        if !top_queue_settings.policy().uses_fair_share {
+        if !uses_fair_share {
             let (oldest_id, _) = jobs[0];
             return Some((oldest_id, "priority_respected"));
         }

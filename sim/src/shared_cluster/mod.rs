@@ -1,11 +1,13 @@
-//! A simulation of a cluster that several teams share: `yard-sim shared`. Each seed is one run of
+//! A simulation of a cluster that several teams share: `yard-sim shared`. Each seed runs
 //! the real state machine and scheduler, with random policies, jobs, reservations, drains and
 //! failovers. Raft, agents and the network are left out, since the main simulation covers them.
 //!
-//! All nodes are identical and only GPUs are scarce, so the invariants can compute the right answer
-//! by counting GPUs. The module `oracle` does the counting; `job_order` and `preemption` check the
-//! invariants.
+//! A seed has two runs. In the first (`world`), all nodes are identical and only GPUs are scarce,
+//! so the invariants can compute the right answer by counting GPUs. The module `oracle` does the
+//! counting; `job_order` and `preemption` check the invariants. In the second run (`extreme`), the
+//! users try to defeat the policies.
 
+mod extreme;
 mod job_order;
 mod oracle;
 mod preemption;
@@ -14,7 +16,10 @@ mod world;
 use crate::invariants::Violation;
 use crate::pools::Outcome;
 use crate::runner::take_panic_message;
+use oracle::Round;
+use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use yard_scheduler::{Cache, SchedulerInputs, WorkBudget, lint, plan};
 
 /// The names of the invariants.
 pub const INVARIANTS: &[&str] = &[
@@ -36,13 +41,67 @@ pub const INVARIANTS: &[&str] = &[
     "guarantee_kept",
     // During a reservation, only its workspace runs jobs on its nodes.
     "reservation_exclusive",
+    // A reservation with enough notice finds its nodes empty.
+    "reservation_on_time",
+    // A task within its workspace's guarantee starts within a bound.
+    "guaranteed_start_bounded",
+    // No task starts later than a firm estimate.
+    "firm_estimate_kept",
+    // No GPU idles for a hold that is then given up.
+    "idling_hold_kept",
 ];
 
 /// The coverage points: named events. Over many seeds, each must occur at least once. A "promotion"
 /// moves a job ahead because of its age, and an "alternative" is a switch to another of a job's
 /// resource requests.
-pub const COVERAGE_POINTS: &[&str] =
-    &["preemption", "promotion", "alternative", "reservation", "repair", "failover"];
+pub const COVERAGE_POINTS: &[&str] = &[
+    "preemption",
+    "promotion",
+    "alternative",
+    "reservation",
+    "repair",
+    "failover",
+    "checkpoint wait extended",
+    "guaranteed task waited",
+    "firm estimate kept",
+    "idling hold kept",
+    "reservation began on time",
+];
+
+/// Collects the coverage and the trace of a seed.
+struct Recorder {
+    /// How often each coverage point was reached.
+    coverage_counts: BTreeMap<&'static str, u64>,
+    trace: Option<String>,
+}
+
+impl Recorder {
+    fn count(&mut self, point: &'static str, times: usize) {
+        if times > 0 {
+            *self.coverage_counts.entry(point).or_default() += times as u64;
+        }
+    }
+
+    fn trace(&mut self, now_ms: u64, format_line: impl FnOnce() -> String) {
+        if let Some(trace) = &mut self.trace {
+            *trace += &format!("{now_ms} {}\n", format_line());
+        }
+    }
+}
+
+/// Checks invariants of the main simulation: a plan equals one without the cache and passes the
+/// linter, and the state passes its own check.
+fn check_plan_and_state(round: &Round<'_>, inputs: &SchedulerInputs) -> Result<(), Violation> {
+    let Round { state, now_ms, result } = *round;
+    let uncached_result = plan(&mut Cache::default(), state, now_ms, inputs, WorkBudget::UNLIMITED);
+    require(uncached_result == *result, "cache_equivalence", || {
+        format!("without the cache: {uncached_result:?}")
+    })?;
+    let lints = lint(state, now_ms, inputs, result);
+    require(lints.is_empty(), "plan_lint", || format!("{lints:?}"))?;
+    let state_violations = state.check();
+    require(state_violations.is_empty(), "state_check", || format!("{state_violations:?}"))
+}
 
 /// Returns a violation of the invariant `rule` unless `condition` is true.
 fn require(
@@ -57,15 +116,20 @@ fn require(
 /// type as the simulation of managed pools.
 #[must_use]
 pub fn run_seed(seed: u64, should_trace: bool) -> Outcome {
-    let mut world = world::World::new(seed, should_trace);
-    let result = catch_unwind(AssertUnwindSafe(|| world.run()));
+    let mut recorder =
+        Recorder { coverage_counts: BTreeMap::new(), trace: should_trace.then(String::new) };
+    let result = catch_unwind(AssertUnwindSafe(|| {
+        world::World::new(seed, &mut recorder).run()?;
+        recorder.trace(0, || "the run with extreme users begins".into());
+        extreme::run(seed, &mut recorder)
+    }));
     let result = result
         .unwrap_or_else(|_| Err(Violation { rule: "no_panic", description: take_panic_message() }));
     let violations = result.err().map(|violation| (seed, violation)).into_iter().collect();
     Outcome {
         seed_count: 1,
-        counts: world.coverage_counts,
+        counts: recorder.coverage_counts,
         violations,
-        trace: world.trace.unwrap_or_default(),
+        trace: recorder.trace.unwrap_or_default(),
     }
 }

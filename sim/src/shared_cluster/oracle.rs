@@ -3,11 +3,25 @@
 
 use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_common::id::{AllocationId, JobId, NodeId, WorkspaceId};
-use yard_core::state::{Allocation, Job, State};
+use yard_common::{Amounts, Bytes};
+use yard_core::provision::MachineResources;
+use yard_core::state::{Allocation, Job, QuotaUsageKey, State};
 use yard_scheduler::RoundResult;
 
 pub(super) const GPUS_PER_NODE: u64 = 4;
 pub(super) const PARTS_PER_GPU: u64 = WHOLE_GPU_PARTS as u64;
+
+/// The resources of a node. Nodes differ only in their rack.
+pub(super) fn node_resources(node_index: u64) -> MachineResources {
+    MachineResources {
+        amounts: Amounts { cpu_milli: 32_000, memory_bytes: 1 << 38, disk_bytes: 0 },
+        gpu_count: GPUS_PER_NODE as u16,
+        gpu_model: "h100".into(),
+        gpu_memory: Bytes(80 << 30),
+        labels: vec![("rack".into(), format!("r{}", node_index % 2))],
+        ..MachineResources::default()
+    }
+}
 
 /// One scheduling round: the state, and the scheduler's output for it.
 pub(super) struct Round<'a> {
@@ -80,6 +94,11 @@ impl Round<'_> {
         let jobs =
             self.state.allocations.iter().map(|(_, allocation)| &self.state.jobs[allocation.job]);
         jobs.filter(|job| job.workspace == workspace).map(task_gpu_parts).sum()
+    }
+
+    pub(super) fn has_unused_guarantee(&self, workspace: WorkspaceId) -> bool {
+        let usage = self.state.quota_table.usage(QuotaUsageKey::Workspace(workspace));
+        usage.toward_guarantee().gpu_parts < self.guaranteed_gpu_parts(workspace)
     }
 
     pub(super) fn guaranteed_gpu_parts(&self, workspace: WorkspaceId) -> u64 {

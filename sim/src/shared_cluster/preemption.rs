@@ -153,12 +153,15 @@ fn check_first_hold(round: &Round<'_>) -> Result<(), Violation> {
 fn check_reservations(round: &Round<'_>) -> Result<(), Violation> {
     let state = round.state;
     for (name, reservation) in state.sharing.reservations.iter() {
+        // A reservation on very short notice waits a few seconds for other nodes to become idle.
+        let begins_at_ms =
+            reservation.window.starts_at_ms.max(reservation.settles_at_ms.unwrap_or(0));
         let running_allocations =
             state.allocations.iter().filter(|(_, allocation)| allocation.stop_cause.is_none());
         let mut job_nodes = running_allocations
             .flat_map(|(_, allocation)| allocation.nodes().map(|node| (allocation.job, node)));
         let intruder = job_nodes.find(|(job, node)| {
-            reservation.window.starts_at_ms <= round.now_ms
+            begins_at_ms <= round.now_ms
                 && reservation.nodes.contains(node)
                 && state.jobs[*job].workspace != reservation.window.workspace
         });

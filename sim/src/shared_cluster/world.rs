@@ -1,9 +1,9 @@
 //! One simulated run of a cluster that several teams share: its configuration, workload and faults.
 
 use super::job_order::OrderChecker;
-use super::oracle::{GPUS_PER_NODE, PARTS_PER_GPU, Round};
+use super::oracle::{GPUS_PER_NODE, PARTS_PER_GPU, Round, node_resources};
 use super::preemption::PreemptionChecker;
-use super::require;
+use super::{Recorder, check_plan_and_state, require};
 use crate::instant_cluster::{ADMIN, CLUSTER_START_WALL_MS, InstantCluster, Tenant};
 use crate::invariants::Violation;
 use crate::rng::Rng;
@@ -11,19 +11,17 @@ use std::collections::BTreeMap;
 use yard_common::gpu::GpuQuantity;
 use yard_common::id::{AllocationId, JobId, NodeId, PoolId, QueueId, TaskRange, WorkspaceId};
 use yard_common::spec::JobSpec;
-use yard_common::{Amounts, Bytes};
 use yard_core::command::{
     Actor, ClusterCommand, Command, ConfigCommand, DrainSchedule, NodeCommand, QueueConfig,
     QuotaLimits, QuotaScope,
 };
 use yard_core::compile::{CompileContext, compile};
 use yard_core::job::{CheckpointPolicy, CompiledJob, TaskArray, TaskShape};
-use yard_core::provision::MachineResources;
 use yard_core::sharing::{
     Backfill, Entitlement, NewReservation, QueuePolicy, SchedulerSettings, SharingCommand,
 };
 use yard_core::state::State;
-use yard_scheduler::{Cache, SchedulerInputs, WorkBudget, lint, plan};
+use yard_scheduler::{Cache, SchedulerInputs, WorkBudget, plan};
 
 const MINUTE_MS: u64 = 60_000;
 /// The number of actions in a run, such as submissions and faults. The last one ends all drains.
@@ -31,10 +29,8 @@ const ACTION_COUNT: u32 = 70;
 /// A run needs far fewer steps than this, unless it is in a livelock.
 const STEPS_MAX: u32 = 5_000;
 
-pub(super) struct World {
-    /// How often each coverage point, a situation that the runs should exercise, was reached.
-    pub(super) coverage_counts: BTreeMap<&'static str, u64>,
-    pub(super) trace: Option<String>,
+pub(super) struct World<'r> {
+    recorder: &'r mut Recorder,
     cluster: InstantCluster,
     rng: Rng,
     scheduler_cache: Cache,
@@ -50,16 +46,15 @@ pub(super) struct World {
     preemption_checker: PreemptionChecker,
 }
 
-impl World {
-    pub(super) fn new(seed: u64, should_trace: bool) -> World {
+impl World<'_> {
+    pub(super) fn new(seed: u64, recorder: &mut Recorder) -> World<'_> {
         let rng_stream = 0;
         let mut rng = Rng::new(seed, rng_stream);
         let mut cluster = InstantCluster::new();
         let spec = JobSpec::from_yaml("command: train").expect("the job is valid");
         let checkpoint = Some(CheckpointPolicy { wait_ms: 0, total_wait_ms_max: 0 });
         World {
-            coverage_counts: BTreeMap::new(),
-            trace: should_trace.then(String::new),
+            recorder,
             scheduler_cache: Cache::default(),
             job_template: CompiledJob { checkpoint, ..compile(&spec, &CompileContext::EMPTY) },
             tenants: (0..3).map(|_| cluster.add_tenant()).collect(),
@@ -77,14 +72,7 @@ impl World {
         let rng = &mut self.rng;
         let mut commands = Vec::new();
         for node_index in 0..rng.between(3, 8) {
-            self.cluster.join_node(&MachineResources {
-                amounts: Amounts { cpu_milli: 32_000, memory_bytes: 1 << 38, disk_bytes: 0 },
-                gpu_count: GPUS_PER_NODE as u16,
-                gpu_model: "h100".into(),
-                gpu_memory: Bytes(80 << 30),
-                labels: vec![("rack".into(), format!("r{}", node_index % 2))],
-                ..MachineResources::default()
-            });
+            self.cluster.join_node(&node_resources(node_index));
         }
         let policy = Some(QueuePolicy {
             backfill: rng.pick(&[
@@ -129,7 +117,7 @@ impl World {
             commands.extend(rng.chance_permille(80).then_some(Command::Config(set_quota)));
         }
         for command in commands {
-            self.write_trace(|| format!("{command:?}"));
+            self.recorder.trace(self.cluster.now_ms, || format!("{command:?}"));
             self.cluster.apply(ADMIN, &command);
         }
     }
@@ -154,7 +142,7 @@ impl World {
             let due_exits: Vec<_> =
                 self.exits_at_ms.extract_if(.., |_, at_ms| *at_ms == now_ms).collect();
             for (id, _) in due_exits {
-                self.write_trace(|| format!("allocation {id} exits"));
+                self.recorder.trace(self.cluster.now_ms, || format!("allocation {id} exits"));
                 self.cluster.report_exit(id);
             }
             if next_action_at_ms == Some(now_ms) {
@@ -191,6 +179,7 @@ impl World {
                     node_count: self.rng.pick(&[1, 2]),
                     start_wall_ms: CLUSTER_START_WALL_MS + now_ms + self.rng.below(20 * MINUTE_MS),
                     duration_ms: self.rng.between(MINUTE_MS, 30 * MINUTE_MS),
+                    later_starts_wall_ms: None,
                 };
                 self.change_node_availability(
                     "reservation",
@@ -215,7 +204,7 @@ impl World {
                 self.cluster.state =
                     State::from_bytes(&state.to_bytes()).expect("a snapshot is readable");
                 self.scheduler_cache = Cache::default();
-                self.count_coverage("failover", 1);
+                self.recorder.count("failover", 1);
             }
             // Half of the running attempts report a checkpoint.
             7..=10 => self
@@ -231,8 +220,8 @@ impl World {
     /// checkers' expectations, which no longer hold.
     fn change_node_availability(&mut self, coverage_point: &'static str, command: &Command) {
         if self.cluster.try_apply(ADMIN, command).is_ok() {
-            self.write_trace(|| format!("{command:?}"));
-            self.count_coverage(coverage_point, 1);
+            self.recorder.trace(self.cluster.now_ms, || format!("{command:?}"));
+            self.recorder.count(coverage_point, 1);
             self.order_checker.clear_start_deadline();
             self.preemption_checker = PreemptionChecker::default();
         }
@@ -289,7 +278,9 @@ impl World {
         let is_urgent = self.rng.chance_permille(80);
         let queue = QueueId(is_urgent.into());
         let id = self.cluster.state.jobs.next_id();
-        self.write_trace(|| format!("job {id} of {tenant:?} in queue {queue}: {compiled:?}"));
+        self.recorder.trace(self.cluster.now_ms, || {
+            format!("job {id} of {tenant:?} in queue {queue}: {compiled:?}")
+        });
         self.cluster.submit(tenant, queue, compiled);
     }
 
@@ -305,7 +296,7 @@ impl World {
             &scheduler_inputs,
             WorkBudget::UNLIMITED,
         );
-        self.write_trace(|| format!("{round_result:?}"));
+        self.recorder.trace(self.cluster.now_ms, || format!("{round_result:?}"));
         let decisions = round_result.plan.policy_decisions.clone().unwrap_or_default();
         let state = &self.cluster.state;
         let round = Round {
@@ -317,32 +308,14 @@ impl World {
         };
         self.order_checker.check(&round)?;
         self.preemption_checker.check(&round)?;
-        // In a tenth of the rounds, also check two invariants of the main simulation. `queue_order`
-        // requires that the plan equals one without the cache, and passes the linter. `state_check`
-        // requires that the state passes its own check.
         if self.rng.chance_permille(100) {
-            let uncached_result = plan(
-                &mut Cache::default(),
-                state,
-                now_ms,
-                &scheduler_inputs,
-                WorkBudget::UNLIMITED,
-            );
-            require(uncached_result == round_result, "cache_equivalence", || {
-                format!("without the cache: {uncached_result:?}")
-            })?;
-            let lints = lint(state, now_ms, &scheduler_inputs, &round_result);
-            let state_violations = state.check();
-            require(lints.is_empty(), "plan_lint", || format!("{lints:?}"))?;
-            require(state_violations.is_empty(), "state_check", || {
-                format!("{state_violations:?}")
-            })?;
+            check_plan_and_state(&Round { state, ..round }, &scheduler_inputs)?;
         }
-        self.count_coverage("repair", state.repairs.len());
-        self.count_coverage("preemption", decisions.preemptions.len());
+        self.recorder.count("repair", state.repairs.len());
+        self.recorder.count("preemption", decisions.preemptions.len());
         // A job is promoted when it starts ahead of its turn, because it has waited for long.
-        self.count_coverage("promotion", decisions.promoted_jobs.len());
-        self.count_coverage("alternative", decisions.alternatives.len());
+        self.recorder.count("promotion", decisions.promoted_jobs.len());
+        self.recorder.count("alternative", decisions.alternatives.len());
         let next_round_at_ms =
             if round_result.plan.is_empty() { round_result.wake_at_ms } else { Some(now_ms) };
         self.cluster.commit_plan(round_result.plan);
@@ -360,17 +333,5 @@ impl World {
             }
         }
         Ok(next_round_at_ms)
-    }
-
-    fn count_coverage(&mut self, point: &'static str, times: usize) {
-        if times > 0 {
-            *self.coverage_counts.entry(point).or_default() += times as u64;
-        }
-    }
-
-    fn write_trace(&mut self, format_line: impl FnOnce() -> String) {
-        if let Some(trace) = &mut self.trace {
-            *trace += &format!("{} {}\n", self.cluster.now_ms, format_line());
-        }
     }
 }

@@ -1,6 +1,7 @@
 //! Replays a job trace on a fixed cluster, through the real state machine and scheduler. Jobs start
 //! and stop without delay, and nothing fails. `docs/benchmarks/scheduling.md` has the results.
 
+mod estimates;
 mod input;
 mod run;
 mod table;
@@ -41,6 +42,10 @@ pub struct Options {
     /// order. Jobs checkpoint every 30 minutes, but not when they are preempted.
     #[arg(long, requires = "trace")]
     preempt: Option<VictimOrder>,
+    /// Also compare the start that is estimated at submission with the actual one, for every tenth
+    /// job.
+    #[arg(long, requires = "trace", conflicts_with = "arrive_pct")]
+    check_estimates: bool,
     /// Measure packing: jobs arrive in random order and never leave, until they have requested this
     /// percentage of the GPUs.
     #[arg(long, requires = "trace", value_parser = value_parser!(u64).range(1..=1_000))]

@@ -1,5 +1,6 @@
 //! The event loop of a replay, and its metrics.
 
+use super::estimates::EstimateErrors;
 use super::input::{PARTS_PER_GPU, TraceJob};
 use super::{Metric, Options, PolicyName, VictimOrder};
 use crate::instant_cluster::{ADMIN, InstantCluster, Tenant};
@@ -7,7 +8,7 @@ use crate::rng::Rng;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal as _;
 use std::time::Instant;
-use yard_common::id::{AllocationId, QueueId};
+use yard_common::id::{AllocationId, JobId, QueueId};
 use yard_common::spec::JobSpec;
 use yard_core::command::{Command, ConfigCommand, QueueConfig};
 use yard_core::compile::{CompileContext, compile};
@@ -50,6 +51,8 @@ struct Replay {
     plan_durations_ms: Vec<f64>,
     /// The work that each preempted attempt lost.
     lost_gpu_hours: Vec<f64>,
+    /// Present with `--check-estimates`.
+    estimate_errors: Option<EstimateErrors>,
 }
 
 pub(super) fn run(
@@ -80,6 +83,7 @@ pub(super) fn run(
             replay.metrics(trace_job_count).ok_or("no job of the trace fits the cluster")?
         }
     };
+    metrics.extend(replay.estimate_errors.into_iter().flat_map(EstimateErrors::metrics));
     metrics.push(("plan_ms_p99", percentile(&mut replay.plan_durations_ms, 99), "ms"));
     Ok(metrics)
 }
@@ -104,6 +108,7 @@ impl Replay {
         let queue =
             QueueConfig { policy, preemptible: is_preemption_enabled, ..QueueConfig::default() };
         cluster.apply(ADMIN, &Command::Config(ConfigCommand::SetQueue(QueueId(0), queue)));
+        cluster.apply(ADMIN, &Command::Sharing(SharingCommand::EnableRecommendedRules));
         let gpu_parts: u64 =
             nodes.iter().map(|node| u64::from(node.gpu_count) * PARTS_PER_GPU).sum();
         let cpu_milli: u64 = nodes.iter().map(|node| node.amounts.cpu_milli).sum();
@@ -143,6 +148,7 @@ impl Replay {
             wake_at_ms: None,
             plan_durations_ms: Vec::new(),
             lost_gpu_hours: Vec::new(),
+            estimate_errors: options.check_estimates.then(EstimateErrors::default),
         }
     }
 
@@ -175,6 +181,7 @@ impl Replay {
                 self.events.pop_first();
                 should_schedule |= self.checkpoint_or_exit(id);
             }
+            let first_new_job = self.cluster.state.jobs.next_id();
             while let Some(job) = jobs.next_if(|job| started_at_ms + job.submit_at_ms == now_ms) {
                 self.submit(job);
                 if should_show_progress && self.submitted_jobs.len().is_multiple_of(500) {
@@ -183,6 +190,12 @@ impl Replay {
             }
             if should_schedule {
                 self.run_scheduler();
+            }
+            if let Some(errors) = &mut self.estimate_errors {
+                let state = &self.cluster.state;
+                for job in (first_new_job.0..state.jobs.next_id().0).map(JobId) {
+                    errors.estimate(state, now_ms, job);
+                }
             }
         }
     }
@@ -230,6 +243,11 @@ impl Replay {
             self.wake_at_ms = round_result.wake_at_ms;
             if round_result.plan.is_empty() {
                 return;
+            }
+            if let Some(errors) = &mut self.estimate_errors {
+                for placement in &round_result.plan.placements {
+                    errors.record_start(placement.job, now_ms);
+                }
             }
             let preemptions = round_result.plan.preemptions().to_vec();
             self.cluster
@@ -352,7 +370,7 @@ impl Replay {
     }
 }
 
-fn percentile(values: &mut [f64], percent: usize) -> f64 {
+pub(super) fn percentile(values: &mut [f64], percent: usize) -> f64 {
     values.sort_by(f64::total_cmp);
     values.get(values.len() * percent / 100).copied().unwrap_or(0.0)
 }

@@ -1,0 +1,160 @@
+//! The invariant `guaranteed_start_bounded`, as docs/reference/scheduling-rules.md states it.
+//!
+//! A task is *entitled* while its workspace's running and waiting tasks together fit the guarantee,
+//! and it fits beside the attempts that guarantees and reservations protect. An entitled task
+//! starts within one *reclaim time* for itself, and one for each task that is ahead of it.
+
+use crate::invariants::Violation;
+use crate::shared_cluster::oracle::{GPUS_PER_NODE, PARTS_PER_GPU, Round};
+use crate::shared_cluster::{Recorder, require};
+use std::collections::{BTreeMap, BTreeSet};
+use yard_common::id::{AllocationId, JobId, NodeId, WorkspaceId};
+use yard_common::state::TaskState;
+use yard_core::command::{Command, JobCommand};
+use yard_core::job::{RequestedAmount, TaskShape};
+use yard_core::sharing::{ForcedPreemption, PromiseRank};
+use yard_core::state::{Job, State};
+
+#[derive(Default)]
+pub(super) struct GuaranteeChecker {
+    /// For each job whose next task is entitled: since when, and by when that task must start.
+    entitled_jobs: BTreeMap<JobId, (u64, u64)>,
+}
+
+impl GuaranteeChecker {
+    pub(super) fn observe_command(&mut self, command: &Command) {
+        if let Command::Job(JobCommand::Replace { job, .. }) = command {
+            self.entitled_jobs.remove(job);
+        }
+    }
+
+    pub(super) fn check(
+        &mut self,
+        round: &Round<'_>,
+        recorder: &mut Recorder,
+    ) -> Result<(), Violation> {
+        let now_ms = round.now_ms;
+        let mut previous_jobs = std::mem::take(&mut self.entitled_jobs);
+        for (id, job) in round.pending_jobs().filter(|(_, job)| is_entitled(round, job)) {
+            let (since_ms, deadline_ms) = previous_jobs.remove(&id).unwrap_or_else(|| {
+                (now_ms, now_ms + (1 + tasks_ahead(round, job)) * reclaim_time_ms(round.state, job))
+            });
+            require(now_ms <= deadline_ms, "guaranteed_start_bounded", || {
+                format!("job {id}, entitled since {since_ms}, had to start by {deadline_ms}")
+            })?;
+            if round.is_placed(id) {
+                recorder.count("guaranteed task waited", usize::from(since_ms < now_ms));
+            } else {
+                self.entitled_jobs.insert(id, (since_ms, deadline_ms));
+            }
+        }
+        Ok(())
+    }
+}
+
+/// The time in which any attempt can be preempted and stop. The minimum run time counts twice,
+/// since it begins again when an attempt's preparation ends.
+fn reclaim_time_ms(state: &State, job: &Job) -> u64 {
+    let queue = &state.queues[job.queue].settings;
+    2 * queue.policy().min_run_ms + queue.rules().stop_ms_max.expect("every queue has the limit")
+}
+
+/// The other tasks that wait in the job's workspace, reclaim a guarantee, or are preempting.
+fn tasks_ahead(round: &Round<'_>, job: &Job) -> u64 {
+    let sharing = &round.state.sharing;
+    let own_jobs = round.pending_jobs().filter(|(_, other)| other.workspace == job.workspace);
+    let own_task_count: u64 = own_jobs.map(|(_, other)| waiting_task_count(other)).sum();
+    let promises = sharing.promises().iter();
+    let reclaiming_count = promises.filter(|promise| promise.rank == PromiseRank::Reclaim).count();
+    own_task_count - 1 + (reclaiming_count + sharing.preemptions.len()) as u64
+}
+
+fn waiting_task_count(job: &Job) -> u64 {
+    let counts = job.tasks.counts();
+    u64::from(counts.in_state(TaskState::Queued) + counts.in_state(TaskState::Backoff))
+}
+
+fn is_entitled(round: &Round<'_>, job: &Job) -> bool {
+    let state = round.state;
+    let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
+    uses_guarantee(state, job)
+        && job.compiled.shape.uses_gpus()
+        && job.compiled.other_shapes.is_empty()
+        && running_max.is_none_or(|running_max| job.allocation_count < running_max)
+        && state.repairs.is_empty()
+        && demand_of(state, job.workspace) <= round.guaranteed_gpu_parts(job.workspace)
+        && fits_beside_protected_attempts(round, job)
+}
+
+fn uses_guarantee(state: &State, job: &Job) -> bool {
+    state.queues[job.queue].settings.rules().forced_preemption != ForcedPreemption::Always
+}
+
+/// The GPU parts that a task is charged on each node, rounded up: a whole node if it takes most of
+/// one.
+fn charge_per_node(shape: &TaskShape) -> u64 {
+    let group = &shape.groups[0];
+    let is_proportional = [group.cpus, group.memory] == [RequestedAmount::Auto; 2];
+    if shape.is_exclusive || !is_proportional {
+        GPUS_PER_NODE * PARTS_PER_GPU
+    } else {
+        group.gpus.parts()
+    }
+}
+
+/// The GPU parts that a workspace's running and waiting tasks are charged at most.
+fn demand_of(state: &State, workspace: WorkspaceId) -> u64 {
+    let jobs = state.jobs.iter().map(|(_, job)| job);
+    let jobs = jobs.filter(|job| job.workspace == workspace && uses_guarantee(state, job));
+    let demand_of_job = |job: &Job| {
+        let charges = job
+            .compiled
+            .alternatives()
+            .map(|shape| charge_per_node(shape) * u64::from(shape.groups[0].nodes_max));
+        charges.max().unwrap_or(0) * (waiting_task_count(job) + u64::from(job.allocation_count))
+    };
+    jobs.map(demand_of_job).sum()
+}
+
+/// Whether enough unreserved nodes could be emptied for the job.
+fn fits_beside_protected_attempts(round: &Round<'_>, job: &Job) -> bool {
+    let state = round.state;
+    let nodes = state.nodes.iter().filter(|(id, node)| {
+        state.reservations_of(*id).next().is_none() && node.spare_of().is_empty()
+    });
+    let nodes: Vec<NodeId> = nodes.map(|(id, _)| id).collect();
+    // Each bit of a mask selects one node.
+    let mut masks =
+        (0u32..1 << nodes.len()).filter(|mask| mask.count_ones() == job.compiled.shape.nodes_min());
+    masks.any(|mask| {
+        let selected = nodes.iter().enumerate().filter(|(index, _)| mask >> index & 1 == 1);
+        let allocations = selected.flat_map(|(_, id)| state.nodes[*id].allocations.iter());
+        may_preempt_all(round, job.workspace, &allocations.map(|(id, ())| *id).collect())
+    })
+}
+
+/// Whether a workspace may preempt these attempts for its guarantee: none is its own, and all
+/// others keep their guarantees afterwards.
+fn may_preempt_all(
+    round: &Round<'_>,
+    workspace: WorkspaceId,
+    victims: &BTreeSet<AllocationId>,
+) -> bool {
+    let state = round.state;
+    let job_of = |id: AllocationId| &state.jobs[state.allocations[id].job];
+    let remaining_parts = |other: WorkspaceId| -> u64 {
+        let remaining = state.allocations.iter().filter(|(id, allocation)| {
+            job_of(*id).workspace == other
+                && uses_guarantee(state, job_of(*id))
+                && allocation.stop_cause.is_none()
+                && !victims.contains(id)
+        });
+        remaining.map(|(_, allocation)| allocation.quota_usage().gpu_parts).sum()
+    };
+    victims.iter().map(|id| job_of(*id)).filter(|victim| uses_guarantee(state, victim)).all(
+        |victim| {
+            victim.workspace != workspace
+                && remaining_parts(victim.workspace) >= round.guaranteed_gpu_parts(victim.workspace)
+        },
+    )
+}

@@ -1,0 +1,47 @@
+//! The invariant `reservation_on_time`: if a reservation is known for longer than any stop takes,
+//! no other workspace's attempt is on its nodes when it begins.
+
+use super::MINUTE_MS;
+use crate::invariants::Violation;
+use crate::shared_cluster::{Recorder, require};
+use std::collections::BTreeMap;
+use yard_common::id::QueueId;
+use yard_core::state::State;
+
+#[derive(Default)]
+pub(super) struct ReservationChecker {
+    /// When each occurrence of a reservation had all its nodes, by its name and its start.
+    known_since_ms: BTreeMap<(Box<str>, u64), u64>,
+}
+
+impl ReservationChecker {
+    pub(super) fn check(
+        &mut self,
+        state: &State,
+        recorder: &mut Recorder,
+    ) -> Result<(), Violation> {
+        let now_ms = state.now_ms();
+        let stop_ms_max = state.queues[QueueId(0)].settings.rules().stop_ms_max;
+        let notice_ms = stop_ms_max.expect("every queue has the limit") + MINUTE_MS;
+        for (name, reservation) in state.sharing.reservations.iter() {
+            let window = reservation.window;
+            if reservation.nodes.len() < reservation.request.node_count as usize {
+                continue;
+            }
+            let occurrence = (name.clone(), window.starts_at_ms);
+            let known_since_ms = *self.known_since_ms.entry(occurrence).or_insert(now_ms);
+            if window.starts_at_ms > now_ms || known_since_ms + notice_ms > window.starts_at_ms {
+                continue;
+            }
+            let intruder = state.allocations.iter().find(|(_, allocation)| {
+                state.jobs[allocation.job].workspace != window.workspace
+                    && allocation.nodes().any(|node| reservation.nodes.contains(&node))
+            });
+            require(intruder.is_none(), "reservation_on_time", || {
+                format!("{name} has begun, but its nodes still run {intruder:?}")
+            })?;
+            recorder.count("reservation began on time", usize::from(window.starts_at_ms == now_ms));
+        }
+        Ok(())
+    }
+}
