@@ -275,6 +275,7 @@ fn node_of(command: &NodeCommand, reply: &Reply) -> Option<NodeId> {
         | NodeCommand::UndrainGpu { node, .. }
         | NodeCommand::ForgetHistory { node, .. }
         | NodeCommand::RequestHealthCheck(node)
+        | NodeCommand::KillStoppingAttempts(node)
         | NodeCommand::Undrain(node)
         | NodeCommand::ConfirmDead(node)
         | NodeCommand::Remove(node) => Some(*node),

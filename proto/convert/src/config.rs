@@ -94,6 +94,7 @@ pub fn queue_config_from_proto(
         preemptible: settings.preemptible,
         capacity_order: None,
         policy: None,
+        rules: None,
     })
 }
 

@@ -95,12 +95,13 @@ fn describe_job_command(command: &JobCommand, reply: Option<&Reply>) -> AuditRec
         JobCommand::Replace { job, .. } => job_record("replace", job, ""),
         JobCommand::Adjust {
             job,
-            adjustment: JobAdjustment { priority, time_limit_ms, running_max },
+            adjustment: JobAdjustment { priority, time_limit_ms, running_max, force_marker },
         } => {
             let changes = [
                 priority.map(|priority| format!("priority: {priority}")),
                 time_limit_ms.map(|limit_ms| format!("time limit: {}", format_duration(limit_ms))),
                 running_max.map(|running_max| format!("max running: {running_max}")),
+                force_marker.map(|_| "forced".to_string()),
             ];
             job_record("set", job, &changes.into_iter().flatten().collect::<Vec<_>>().join(", "))
         }
@@ -110,6 +111,7 @@ fn describe_job_command(command: &JobCommand, reply: Option<&Reply>) -> AuditRec
         JobCommand::Cancel { job, reason, .. } => {
             job_record("cancel-tasks", job, &reason_detail(reason))
         }
+        JobCommand::Kill { job, .. } => job_record("kill", job, ""),
         JobCommand::Requeue { job, .. } => job_record("requeue", job, ""),
         JobCommand::Hold { job, reason } => job_record("hold", job, &reason_detail(reason)),
         JobCommand::Release(job) => job_record("release", job, ""),
@@ -302,6 +304,7 @@ fn describe_node_command(state: &State, command: &NodeCommand) -> Option<AuditRe
         NodeCommand::UndrainGpu { node, gpu_uuid } => {
             node_record("undrain", *node, &format!("GPU {gpu_uuid}"))
         }
+        NodeCommand::KillStoppingAttempts(node) => node_record("kill-jobs", *node, ""),
         NodeCommand::ConfirmDead(node) => node_record("confirm-dead", *node, ""),
         NodeCommand::Remove(node) => node_record("remove", *node, ""),
         NodeCommand::RequestHealthCheck(node) => node_record("check", *node, ""),
@@ -416,6 +419,16 @@ fn describe_sharing_command(state: &State, command: &SharingCommand) -> Option<A
         }
         SharingCommand::Unreserve(name) => {
             audit_record("remove", &format!("reservation {name}"), "")
+        }
+        SharingCommand::EnableRecommendedRules => {
+            audit_record("set", "scheduler", "recommended rules")
+        }
+        SharingCommand::SetModelGuarantee { workspace, gpu_model, .. } => {
+            let detail = format!("GPU model: {gpu_model}");
+            audit_record("set-share", &state.name_of(Object::Workspace(*workspace)), &detail)
+        }
+        SharingCommand::SetModelQuota { gpu_model, .. } => {
+            audit_record("set", "quota", &format!("GPU model: {gpu_model}"))
         }
         SharingCommand::MarkIdle(..) | SharingCommand::StopIdle(_) => return None,
     })

@@ -204,6 +204,7 @@ impl Api {
             node_count: request.nodes,
             start_wall_ms: request.from_wall_ms,
             duration_ms: request.for_ms,
+            later_starts_wall_ms: None,
         };
         let command = Command::Sharing(SharingCommand::Reserve(new_reservation.into()));
         self.write_and_acknowledge(caller, &request.request_id, command).await
@@ -257,7 +258,7 @@ fn fair_share_message(view: &View, key @ (workspace, user): AccountKey) -> v1::F
 /// caller cannot see.
 fn reservation_message(
     view: &View,
-    Reservation { request, window, nodes }: &Reservation,
+    Reservation { request, window, nodes, .. }: &Reservation,
 ) -> v1::Reservation {
     let state = &view.state;
     let reserved_nodes = || nodes.iter().filter_map(|id| state.nodes.get(*id));

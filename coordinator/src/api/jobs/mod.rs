@@ -335,6 +335,7 @@ impl Api {
             priority: request.priority,
             time_limit_ms: request.time_limit_ms,
             running_max: request.running_max,
+            force_marker: None,
         };
         let command = Command::Job(JobCommand::Adjust { job: job_id, adjustment });
         let outcome = self.write_as_user(caller, &request.request_id, command).await?;

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use yard_common::id::{JobId, TaskIndex};
 use yard_convert::TaskIndices;
 use yard_core::job::TaskShape;
-use yard_core::sharing::{PreemptionProfile, Preemptor};
+use yard_core::sharing::{Preemptor, ResourceKind};
 use yard_core::state::{Allocation, Job, QuotaUsage, QuotaUsageKey, State, TaskStatus};
 use yard_present::text;
 use yard_present::view::remark;
@@ -24,7 +24,9 @@ pub(super) fn start_estimate(
         EstimateBasis::ResourcesFree => (v1::StartBasis::Free, &[][..]),
         EstimateBasis::TimeLimits => (v1::StartBasis::TimeLimits, &[][..]),
         EstimateBasis::Preemption => (v1::StartBasis::Preemption, &[][..]),
-        EstimateBasis::NoHoldYet => (v1::StartBasis::Behind, &[][..]),
+        EstimateBasis::NoHoldYet | EstimateBasis::Reservation(_) => {
+            (v1::StartBasis::Behind, &[][..])
+        }
         EstimateBasis::NoTimeLimit(jobs) => (v1::StartBasis::NoTimeLimit, &jobs[..]),
     };
     let to_victim = |allocation: &Allocation| {
@@ -159,12 +161,10 @@ fn preemption_obstacles(state: &State, job: &Job, now_ms: u64) -> Option<String>
     let waiting_profile = job.preemption_profile();
     let queue = &state.queues[job.queue];
     let usage_of = |workspace| state.quota_table.usage(QuotaUsageKey::Workspace(workspace));
-    let is_within_guarantee = |profile: PreemptionProfile, usage: &QuotaUsage| {
-        state.sharing.entitlement(profile.workspace).covers(usage, profile.uses_gpus)
-    };
     let usage_with_job =
         usage_of(waiting_profile.workspace).plus_resources(&minimum_resources(&job.compiled.shape));
-    let is_guaranteed = is_within_guarantee(waiting_profile, &usage_with_job);
+    let kind = ResourceKind::new(waiting_profile.uses_gpus, None);
+    let is_guaranteed = state.is_within_guarantee(waiting_profile, kind, &usage_with_job);
     if !queue.settings.policy().may_preempt {
         let name = &queue.name;
         return is_guaranteed.then(|| {
@@ -176,13 +176,17 @@ fn preemption_obstacles(state: &State, job: &Job, now_ms: u64) -> Option<String>
     let running_allocations =
         state.allocations.iter().filter(|(_, allocation)| allocation.stop_cause.is_none());
     for (_, allocation) in running_allocations {
-        let running_profile = state.jobs[allocation.job].preemption_profile();
-        let usage = usage_of(running_profile.workspace);
+        let running_profile = state.victim_profile(allocation);
+        let usage = usage_of(running_profile.job.workspace);
         let obstacle = match state.preemptible_at_ms(allocation) {
             None => "not preemptible",
             Some(_)
-                if running_profile.workspace != waiting_profile.workspace
-                    && is_within_guarantee(running_profile, &usage) =>
+                if running_profile.job.workspace != waiting_profile.workspace
+                    && state.is_within_guarantee(
+                        running_profile.job,
+                        running_profile.resource_kind,
+                        &usage,
+                    ) =>
             {
                 "within another workspace's guarantee"
             }
