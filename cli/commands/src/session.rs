@@ -46,7 +46,7 @@ impl Session {
 
     /// Prints a list.
     pub(crate) fn print_list(&self, listing: &Listing) -> Result<(), Failure> {
-        print_to_stdout(&listing.render(self.format))
+        print_to_stdout(&listing.render_with_numbers(self.format))
     }
 
     /// Prints one object.

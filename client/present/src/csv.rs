@@ -1,10 +1,92 @@
 //! CSV that is safe to open in a spreadsheet: text stays text, and numbers stay numbers.
 
+use crate::output::{Format, Listing, column};
 use crate::text::NONE;
+use serde_json::Value;
 
 /// The characters that start a formula, and the full-width forms that some locales accept.
 const FORMULA_STARTS: [char; 8] =
     ['=', '+', '-', '@', '\u{ff1d}', '\u{ff0b}', '\u{ff0d}', '\u{ff20}'];
+
+/// For each kind of row, the JSON values behind its formatted cells, such as `64GiB` and `1h30m`.
+/// Each becomes a column, whose title is its path with `_` in place of `/`.
+pub(crate) const NUMBER_PATHS: [(&str, &[&str]); 14] = [
+    ("Attempt", &["started/wall_ms", "ended/wall_ms"]),
+    ("Budget", &["warn_percent"]),
+    ("Cost", &["time/busy_ms", "time/idle_ms", "time/boot_ms"]),
+    ("FairShare", &["guaranteed_gpus", "guaranteed_cpus"]),
+    ("File", &["size_bytes"]),
+    ("Image", &["size_bytes", "used_wall_ms"]),
+    ("Job", &["nodes", "gpus", "submitted/wall_ms", "ended/wall_ms", "time_limit_ms"]),
+    ("Machine", &["ordered_wall_ms", "idle_ms"]),
+    ("Member", &["flush_p99_us", "certificate_expires_wall_ms"]),
+    (
+        "Node",
+        &[
+            "gpus_free",
+            "gpus_bad",
+            "amounts/cpu_milli",
+            "used/cpu_milli",
+            "amounts/memory_bytes",
+            "silent_ms",
+        ],
+    ),
+    ("Pool", &["floor/memory_bytes", "lease_ms"]),
+    ("Queue", &["time_limit_max_ms"]),
+    ("Result", &["duration_ms"]),
+    (
+        "Sample",
+        &[
+            "cpu_milli",
+            "granted_cpu_milli",
+            "memory_bytes",
+            "granted_memory_bytes",
+            "memory_peak_bytes",
+            "gpu_busy_percent",
+            "gpu_memory_bytes",
+            "read_bytes_per_s",
+            "write_bytes_per_s",
+            "net_bytes_per_s",
+            "log_bytes_per_s",
+            "silent_ms",
+        ],
+    ),
+];
+
+impl Listing {
+    /// Like [`Listing::render`], but CSV is fit for calculations: a missing number is an empty
+    /// cell, a bar is replaced by its value, and further columns have formatted amounts as numbers.
+    pub fn render_with_numbers(&self, format: Format) -> String {
+        if format != Format::Csv {
+            return self.render(format);
+        }
+        let entry = NUMBER_PATHS.iter().find(|(kind, _)| *kind == self.kind);
+        let paths = entry.map_or(&[][..], |(_, paths)| paths);
+        let mut listing = self.clone();
+        listing.columns.extend(paths.iter().map(|path| column(path.replace('/', "_"))));
+        for row in &mut listing.rows {
+            let cell_at = |path: &str| value_cell(row.value.pointer(&format!("/{path}")));
+            for (cell, column) in row.cells.iter_mut().zip(&self.columns) {
+                if let Some(path) = column.bar_value_path {
+                    *cell = cell_at(path);
+                } else if column.is_right_aligned() && cell == NONE {
+                    cell.clear();
+                }
+            }
+            row.cells.extend(paths.iter().map(|path| cell_at(path)));
+        }
+        listing.render(format)
+    }
+}
+
+/// The cell of a JSON value; empty if the value is null or absent.
+pub(crate) fn value_cell(value: Option<&Value>) -> String {
+    match value {
+        Some(Value::String(text)) => text.clone(),
+        Some(Value::Null) | None => String::new(),
+        Some(non_string) => non_string.to_string(),
+    }
+}
 
 /// Formats one RFC 4180 record, with a trailing newline.
 pub(crate) fn csv_line(cells: &[String]) -> String {
@@ -37,8 +119,36 @@ fn is_formula(text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::output::{Format, Item, Listing, Row, column};
+    use crate::output::{Item, Row};
+    use crate::view;
     use serde_json::json;
+    use yard_proto::v1;
+
+    #[test]
+    fn numeric_columns_have_numbers_instead_of_bars_and_dashes() {
+        let workspace = v1::FairShare {
+            workspace: "a".into(),
+            weight: 2,
+            running_milli: 3_000,
+            ..Default::default()
+        };
+        let user = v1::FairShare { user: "ann".into(), weight: 1, ..workspace.clone() };
+        assert_eq!(
+            view::scheduling::fair_share_listing(&[workspace, user])
+                .render_with_numbers(Format::Csv),
+            "workspace,user,weight,guarantee,running,average,usage/weight,guaranteed_gpus,\
+             guaranteed_cpus\na,-,2,-,3.00,0.00,1.5,0.0,0.0\na,ann,,-,3.00,0.00,3.0,0.0,0.0\n"
+        );
+    }
+
+    #[test]
+    fn formatted_amounts_are_kept_and_followed_by_numbers() {
+        let kind = v1::FileKind::File.into();
+        let file =
+            v1::FileEntry { name: "a".into(), kind, size_bytes: 2_048, ..Default::default() };
+        let csv = view::file::listing(&[file]).render_with_numbers(Format::Csv);
+        assert_eq!(csv, "name,kind,size,changed,size_bytes\na,file,2KiB,-,2048\n");
+    }
 
     #[test]
     fn formulas_become_text_and_numbers_are_unchanged() {

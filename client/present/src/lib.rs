@@ -6,7 +6,7 @@
 //! - [`json`] has the types of the stable JSON, with their schemas.
 //! - [`view`] has a module for each kind of object, which builds its rows and its text.
 //! - [`output`] renders those rows as a table, JSON, YAML or CSV. The private module `csv` escapes
-//!   cells that a spreadsheet would evaluate as formulas.
+//!   cells that a spreadsheet would evaluate as formulas, and adds columns of plain numbers.
 //! - [`problems`] formats the problems of a job file.
 //! - [`text`] formats amounts, times and enums.
 //! - `former_names` has the former names of methods, which released programs use.

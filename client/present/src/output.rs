@@ -1,7 +1,7 @@
 //! Renders the results of commands (the `-o` flag): as tables for people, or as JSON, YAML and CSV
 //! for programs.
 
-use crate::csv::csv_line;
+use crate::csv::{csv_line, value_cell};
 use crate::json;
 use crate::text::sanitize;
 use serde_json::{Map, Value};
@@ -69,6 +69,8 @@ pub struct Column {
     has_exit_causes: bool,
     /// Whether the title is a name that a user chose, whose case CSV must keep.
     is_user_named: bool,
+    /// For a column of bars: the path of their values in the JSON of a row.
+    pub(crate) bar_value_path: Option<&'static str>,
 }
 
 /// Creates a left-aligned column that every table shows.
@@ -79,6 +81,7 @@ pub fn column(title: impl Into<Cow<'static, str>>) -> Column {
         is_right_aligned: false,
         has_exit_causes: false,
         is_user_named: false,
+        bar_value_path: None,
     }
 }
 
@@ -101,6 +104,11 @@ impl Column {
     /// Marks the cells as exit causes: tables show signals by name, while CSV keeps their numbers.
     pub fn with_exit_causes(self) -> Column {
         Column { has_exit_causes: true, ..self }
+    }
+
+    /// Marks the cells as bars, which CSV replaces by the value at this path of the row's JSON.
+    pub(crate) fn with_bars_of(self, path: &'static str) -> Column {
+        Column { bar_value_path: Some(path), ..self }
     }
 
     /// The column's heading.
@@ -306,12 +314,7 @@ pub fn render_object(kind: &'static str, row: &Row, text: &str, format: Format) 
             let empty = Map::new();
             let fields = row.value.as_object().unwrap_or(&empty);
             let keys: Vec<String> = fields.keys().cloned().collect();
-            let to_cell = |value: &Value| match value {
-                Value::String(text) => text.clone(),
-                Value::Null => String::new(),
-                non_string => non_string.to_string(),
-            };
-            csv_line(&keys) + &csv_line(&fields.values().map(to_cell).collect::<Vec<String>>())
+            csv_line(&keys) + &csv_line(&Vec::from_iter(fields.values().map(Some).map(value_cell)))
         }
     }
 }

@@ -58,7 +58,7 @@ fn results_list_every_task_with_its_exit_code() {
     assert_eq!(lines.len(), 21, "{csv}");
     let task_7_row = lines[8];
     assert!(task_7_row.starts_with("7,Failed,Exited(7),1,"), "{csv}");
-    assert!(task_7_row.ends_with(&format!(",yard logs {job}[7]")), "{csv}");
+    assert!(task_7_row.contains(&format!(",yard logs {job}[7],")), "{csv}");
 }
 
 #[test]

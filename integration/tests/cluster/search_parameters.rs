@@ -51,7 +51,7 @@ fn a_sweep_keeps_its_types_even_in_a_retry() {
     }
     let csv = cluster.yard(&["results", &job, "-ocsv"]).run_ok().stdout;
     let header = csv.lines().next().unwrap();
-    assert!(header.starts_with("task,C,lr,state,") && header.ends_with(",mAP"), "{csv}");
+    assert!(header.starts_with("task,C,lr,state,") && header.contains(",mAP,"), "{csv}");
 }
 
 #[test]

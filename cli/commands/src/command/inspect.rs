@@ -53,7 +53,7 @@ pub(crate) async fn ls(session: &Session, args: &LsArgs) -> Result<u8, Failure> 
             view::metrics::add_summary_columns(&mut listing, &row_metrics);
         }
     }
-    print_to_stdout(&listing.render(format))?;
+    print_to_stdout(&listing.render_with_numbers(format))?;
     Ok(0)
 }
 

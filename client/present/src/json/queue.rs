@@ -313,6 +313,8 @@ pub struct FairShare {
     pub running: f64,
     /// The average of past usage, in GPUs, weighted by the fair-share half-life.
     pub average: f64,
+    /// `running` plus `average`, divided by the weight.
+    pub usage_per_weight: Option<f64>,
 }
 
 impl From<&v1::FairShare> for FairShare {
@@ -325,6 +327,9 @@ impl From<&v1::FairShare> for FairShare {
             guaranteed_cpus: share.guaranteed_cpu_milli as f64 / MILLI_PER_UNIT,
             running: share.running_milli as f64 / MILLI_PER_UNIT,
             average: share.average_milli as f64 / MILLI_PER_UNIT,
+            usage_per_weight: (share.running_milli + share.average_milli)
+                .checked_div(share.weight.into())
+                .map(|milli| milli as f64 / MILLI_PER_UNIT),
         }
     }
 }

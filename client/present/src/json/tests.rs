@@ -90,6 +90,28 @@ fn released_keys_keep_their_names_and_types() {
 }
 
 #[test]
+fn the_number_columns_of_csv_are_json_keys() {
+    let schemas = schemas();
+    for (kind, paths) in crate::csv::NUMBER_PATHS {
+        let schema_name = match kind {
+            "Image" => "NodeImage",
+            "Member" => "Coordinator",
+            "Node" => "NodeDetails",
+            "Result" => "TaskResult",
+            same_name => same_name,
+        };
+        for path in paths {
+            let mut value_type = schema_name.to_string();
+            for key in path.split('/') {
+                let property = &schemas[&value_type]["properties"][key];
+                assert!(property.is_object(), "{kind} has no {path}");
+                value_type = type_name(property).replace("|null", "");
+            }
+        }
+    }
+}
+
+#[test]
 fn pool_setup_without_its_script_has_no_script_keys() {
     let setup = v1::PoolSetup { revision: 2, ..Default::default() };
     let text = to_value(PoolSetup::from(&setup)).to_string();

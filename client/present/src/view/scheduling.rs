@@ -80,7 +80,7 @@ pub fn fair_share_listing(fair_shares: &[v1::FairShare]) -> Listing {
         column("GUARANTEE"),
         column("RUNNING").right(),
         column("AVERAGE").right(),
-        column("USAGE/WEIGHT"),
+        column("USAGE/WEIGHT").with_bars_of("usage_per_weight"),
     ];
     // The current and the average usage are given in thousandths of a GPU, with CPUs converted to
     // GPUs.
