@@ -6,7 +6,8 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use yard_proto::v1;
 use yard_sdk::pages::{Rows, all_pages};
-use yard_sdk::{Notice, inspect};
+use yard_sdk::spec::time::{Direction, Time};
+use yard_sdk::{Notice, inspect, usage};
 
 pub(crate) const DAY_MS: u64 = 86_400_000;
 pub(crate) const DEFAULT_PAGE_SIZE: u32 = 50;
@@ -200,44 +201,67 @@ pub(crate) async fn experiments(
     Ok(response)
 }
 
-pub(crate) const USAGE_GROUPS: [&str; 5] = ["workspace", "owner", "queue", "pool", "experiment"];
-
 #[derive(Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct UsageFilter {
-    /// The attribute by which usage is grouped.
-    #[schemars(extend("enum" = USAGE_GROUPS))]
+    /// The keys by which usage is grouped, separated by commas: `workspace`, `owner` (or `user`),
+    /// `queue`, `pool`, `experiment` and `day`.
     #[serde(rename = "by")]
     pub(crate) group_by: String,
-    /// The number of days to report, in UTC, including today.
+    /// The number of days to report, including today. `since` overrides it.
     pub(crate) days: u16,
+    /// The start of the period: a date such as `2027-01-31`, a time, or a duration before now.
+    pub(crate) since: String,
+    /// The end of the period, which is not included. Empty: now.
+    pub(crate) until: String,
+    /// The time zone of days, and of times without an offset, such as `Europe/Berlin`. Empty: UTC.
+    pub(crate) time_zone: String,
 }
 
 impl Default for UsageFilter {
     fn default() -> UsageFilter {
-        UsageFilter { group_by: USAGE_GROUPS[0].into(), days: 30 }
+        UsageFilter {
+            group_by: "workspace".into(),
+            days: 30,
+            since: String::new(),
+            until: String::new(),
+            time_zone: String::new(),
+        }
+    }
+}
+
+impl UsageFilter {
+    pub(crate) fn to_query(&self, now_wall_ms: u64) -> Result<usage::Query> {
+        let zone: usage::Zone = if self.time_zone.is_empty() {
+            usage::Zone::default()
+        } else {
+            self.time_zone.parse()?
+        };
+        let resolve = |field: &str, text: &str| -> Result<Option<u64>> {
+            if text.is_empty() {
+                return Ok(None);
+            }
+            let time = Time::parse(text, Direction::Past)
+                .map_err(|fix| WebError::invalid(format!("invalid {field}: {text:?}"), &fix))?;
+            Ok(Some(zone.resolve(time, now_wall_ms)?))
+        };
+        let since_wall_ms = resolve("since", &self.since)?
+            .unwrap_or_else(|| zone.start_of_earlier_day(now_wall_ms, self.days.saturating_sub(1)));
+        let until_wall_ms = resolve("until", &self.until)?;
+        if until_wall_ms.is_some_and(|until_wall_ms| until_wall_ms <= since_wall_ms) {
+            let message = format!("until ({:?}) is not after the period's start", self.until);
+            return Err(WebError::invalid(message, "give an earlier since"));
+        }
+        let keys = self.group_by.split(',').map(String::from).collect();
+        Ok(usage::Query { keys, since_wall_ms, until_wall_ms, workspace: String::new(), zone })
     }
 }
 
 pub(crate) async fn usage(
     user: &AuthenticatedUser,
-    UsageFilter { group_by, days }: &UsageFilter,
+    query: &usage::Query,
 ) -> Result<v1::UsageReportResponse> {
-    let group = v1::UsageGroup::from_str_name(&format!("USAGE_GROUP_{}", group_by.to_uppercase()));
-    let invalid_group_error = || {
-        WebError::invalid(
-            format!("cannot sum by {group_by:?}"),
-            &format!("use one of: {}", USAGE_GROUPS.join(", ")),
-        )
-    };
-    let since_wall_ms =
-        yard_sdk::now_wall_ms().saturating_sub(u64::from(days.saturating_sub(1)) * DAY_MS);
-    let request = v1::UsageReportRequest {
-        group: group.ok_or_else(invalid_group_error)?.into(),
-        since_wall_ms,
-        ..Default::default()
-    };
-    let response = user.client.usage_report(request).await?;
+    let response = usage::report(user, query).await?;
     user.add_warnings(response.warnings.clone());
     Ok(response)
 }
@@ -277,4 +301,26 @@ pub(crate) async fn require_task_if_array(
         ));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_usage_period_starts_at_midnight_unless_since_is_given() {
+        let period_of = |since: &str, until: &str| {
+            let filter = UsageFilter {
+                days: 2,
+                since: since.into(),
+                until: until.into(),
+                ..Default::default()
+            };
+            let query = filter.to_query(9 * DAY_MS + 5).ok()?;
+            Some((query.since_wall_ms, query.until_wall_ms))
+        };
+        assert_eq!(period_of("", ""), Some((8 * DAY_MS, None)));
+        assert_eq!(period_of("1970-01-02", "1d"), Some((DAY_MS, Some(8 * DAY_MS + 5))));
+        assert_eq!([period_of("soon", ""), period_of("1d", "2d")], [None, None]);
+    }
 }

@@ -15,6 +15,7 @@
 //! - [`follow`] and [`wait`] track a job, [`hints`] explains common failures, and [`files`]
 //!   downloads its files. [`inspect`] reads its details, and [`retry`] submits it again.
 //! - [`stacks`] shows what the ranks of a job are doing, and finds the straggler of a gang.
+//! - [`usage`] reads usage reports for periods and days in a time zone.
 //! - [`batchai`] translates the files of Azure Batch AI.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
@@ -49,6 +50,7 @@ pub mod stacks;
 pub mod submit;
 mod submit_context;
 pub mod tasks;
+pub mod usage;
 pub mod wait;
 
 pub use cluster::{Cluster, ConnectOptions, now_wall_ms};

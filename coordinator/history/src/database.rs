@@ -112,6 +112,11 @@ impl Database {
         if !database.read_transaction(&lock(&database.writer_connection)).is_schema_current()? {
             database.write(|transaction| transaction.migrate(database_id))?;
         }
+        let unindexed_days =
+            database.read_transaction(&lock(&database.writer_connection)).unindexed_usage_days()?;
+        if !unindexed_days.is_empty() {
+            database.write(|transaction| transaction.index_usage_days(unindexed_days))?;
+        }
         Ok(database)
     }
 
@@ -192,8 +197,11 @@ impl ReadTransaction<'_> {
     }
 
     fn is_schema_current(&self) -> Result<bool> {
-        // `extension.sql` and `goodput.sql` add tables without raising the schema version.
-        Ok(self.schema_version()? > 0 && self.has_table("gaps")? && self.has_table("goodput")?)
+        // The files other than `schema.sql` add tables without raising the schema version.
+        Ok(self.schema_version()? > 0
+            && self.has_table("gaps")?
+            && self.has_table("goodput")?
+            && self.has_table("waits")?)
     }
 
     fn has_table(&self, name: &str) -> Result<bool> {
@@ -241,6 +249,7 @@ impl WriteTransaction<'_> {
             self.connection.execute_batch(include_str!("extension.sql"))?;
         }
         self.connection.execute_batch(include_str!("goodput.sql"))?;
+        self.connection.execute_batch(include_str!("usage.sql"))?;
         // The table `cursors` stores how far the changes of each other coordinator were copied. The
         // special row with the id 0 stores the id of this database instead.
         self.execute("INSERT OR IGNORE INTO cursors VALUES (0, ?, 0)", [database_id.cast_signed()])

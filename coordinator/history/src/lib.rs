@@ -10,7 +10,7 @@
 //! | module | contents |
 //! |---|---|
 //! | [`service`] | the recorder, the synchronization with other coordinators, and maintenance |
-//! | `database`, `schema.sql`, `extension.sql`, `goodput.sql` | connections and the schema |
+//! | `database`, `schema.sql`, `extension.sql`, `goodput.sql`, `usage.sql` | connections, schema |
 //! | `records` | storing records, reading changes, and retention |
 //! | [`jobs`], [`audit`], [`usage`], [`metrics`] | the kinds of records, and their queries |
 //! | [`goodput`] | how the time of jobs divides into training and overhead |

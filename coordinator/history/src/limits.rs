@@ -35,8 +35,14 @@ pub const PAGE_POINTS_MAX: usize = 100_000;
 /// Values in one page of latest metric values. A page may exceed this by the values of its last
 /// task.
 pub const PAGE_VALUES_MAX: usize = 20_000;
-/// Rows of a usage report. Further rows are omitted, with a warning.
+/// Rows of a usage report. Further rows are omitted, with a warning. A request with more days is
+/// rejected.
 pub const USAGE_REPORT_ROWS_MAX: usize = 50_000;
+/// Bytes of the date of a day in the request for a usage report. A longer one is rejected.
+pub const USAGE_DATE_BYTES_MAX: usize = 32;
+/// Lines in the goodput record of one job. Above this, the phases of each day are merged, and count
+/// as spread evenly over the job's part of that day.
+pub const GOODPUT_LINES_MAX: usize = 256;
 /// Bytes of one text field in an audit record. Longer text is truncated.
 pub const AUDIT_TEXT_BYTES_MAX: usize = 512;
 /// Idle SQLite connections that stay open for later reads.

@@ -6,6 +6,7 @@
 
 use crate::database::{ReadTransaction, Result, WriteTransaction, saturating_i64};
 use crate::limits::{CHANGE_PAGE_BYTES_MAX, EXPIRED_RECORDS_PER_TRANSACTION_MAX};
+use crate::usage;
 use prost::Message;
 use rusqlite::{Params, Row, params};
 use yard_common::id::{JobId, MemberId};
@@ -167,6 +168,7 @@ impl WriteTransaction<'_> {
             ],
         )?;
         let seq = self.connection.last_insert_rowid();
+        self.index_usage_days(usage::days_of(seq, record))?;
         match payload {
             RecordPayload::Job(job) => self.index_job(seq, job),
             RecordPayload::RemovedJobId(job_id) => self.delete_metrics(JobId(*job_id)),

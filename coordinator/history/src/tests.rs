@@ -6,6 +6,7 @@ mod progress;
 
 use crate::jobs::{self, JobQuery, WorkspaceScopes};
 use crate::limits::EXPIRED_RECORDS_PER_TRANSACTION_MAX;
+use crate::usage::UsageQuery;
 use crate::{DAY_MS, Database, HistoryError, Quotas};
 use yard_common::id::{JobId, MemberId};
 use yard_metrics::recording::Recorder;
@@ -98,8 +99,9 @@ fn read_metrics(database: &Database, job_id: u64, cursor: &str) -> v1::ReadMetri
 }
 
 fn gpu_hours(database: &Database, running_job_usage: &[HistoryRecord]) -> Vec<f64> {
-    let rows = database
-        .read(|db| db.usage_report(v1::UsageGroup::Pool, 3..4, &ALL_WORKSPACES, running_job_usage));
+    let request = v1::UsageReportRequest::default();
+    let query = UsageQuery::new(&request, ALL_WORKSPACES, u64::MAX).unwrap();
+    let rows = database.read(|db| db.usage_report(&query, running_job_usage));
     rows.unwrap().iter().map(|row| row.amounts.unwrap().gpu_hours).collect()
 }
 

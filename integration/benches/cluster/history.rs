@@ -92,7 +92,9 @@ fn job_and_usage_records(id: u64, now_wall_ms: u64) -> [HistoryRecord; 2] {
         pool: format!("p{}", id % 5),
         gpu_model: format!("g{}", id % 3),
         amounts: Some(v1::UsageAmounts { gpu_hours: 1.5, cpu_hours: 12.0, ..Default::default() }),
-        phase_times: None,
+        start_ms: (ended_wall_ms % DAY_MS) as u32,
+        duration_ms: 1,
+        ..Default::default()
     };
     let usage = Some(Payload::Usage(UsageRecord {
         scope: workspace_id_and_name,

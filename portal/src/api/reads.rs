@@ -283,6 +283,7 @@ async fn usage(
     (): (),
     filter: UsageFilter,
 ) -> Result<Page<json::Usage>> {
-    let report = queries::usage(&caller, &filter).await?;
-    Ok(Page::new(&caller, "Usage", convert_all(view::history::sort_largest_first(&report.rows))))
+    let query = filter.to_query(yard_sdk::now_wall_ms())?;
+    let report = queries::usage(&caller, &query).await?;
+    Ok(Page::new(&caller, "Usage", view::usage::items(&report, query.zone.name())))
 }

@@ -112,9 +112,11 @@ impl SystemSeries {
             attempt,
             first_rank,
             since_wall_ms: wall_ms,
+            until_wall_ms: wall_ms,
             idle_ms: 0,
             gpu_uuid,
         });
+        idle_time.until_wall_ms = wall_ms;
         idle_time.idle_ms += (wall_ms - previous_sample.sampled_wall_ms)
             .min(IDLE_MS_PER_SAMPLE_MAX)
             * sample.idle_gpus.len() as u64;

@@ -141,16 +141,21 @@ pub struct ExperimentArgs {
 
 #[derive(Debug, Args)]
 pub struct UsageArgs {
-    /// Attribute by which jobs are grouped
-    #[arg(long, default_value = "owner", value_name = "GROUP")]
-    #[arg(value_parser = ["owner", "workspace", "queue", "pool", "experiment"])]
-    pub by: String,
-    /// Start of the period: a date in UTC (2027-01-31), or a duration before now
+    /// Keys by which usage is grouped, separated by commas; `user` is an alias of `owner`
+    #[arg(long, default_value = "owner", value_name = "KEYS", value_delimiter = ',')]
+    #[arg(value_parser = yard_sdk::usage::KEYS)]
+    pub by: Vec<String>,
+    /// Start of the period: a date (2027-01-31), a time, or a duration before now
     #[arg(long, value_name = "TIME", default_value = "30d")]
-    pub since: PastTime,
+    #[arg(value_parser = |text: &str| Time::parse(text, Direction::Past))]
+    pub since: Time,
     /// End of the period, which is not included [default: now]
     #[arg(long, value_name = "TIME")]
-    pub until: Option<PastTime>,
+    #[arg(value_parser = |text: &str| Time::parse(text, Direction::Past))]
+    pub until: Option<Time>,
+    /// Time zone of days, and of times without an offset, e.g. Europe/Berlin or `local`
+    #[arg(long, value_name = "NAME", default_value = "UTC")]
+    pub time_zone: String,
     /// Count only the jobs of this workspace
     #[arg(long)]
     pub workspace: Option<String>,

@@ -9,6 +9,7 @@ use yard_present::view;
 use yard_proto::v1;
 use yard_sdk::pages::Rows;
 use yard_sdk::select::resolve_one;
+use yard_sdk::usage;
 
 /// The most jobs that are listed without `--limit`.
 const JOBS_MAX: usize = 200_000;
@@ -35,32 +36,37 @@ pub(super) fn resolve_period(
 /// Warns if `--since` is in the future, because the empty result would be misleading. A user east
 /// of Greenwich makes this mistake by typing a local time.
 pub(super) fn warn_if_in_future(since_wall_ms: u64) {
+    warn_if_in_future_of_zone(since_wall_ms, "UTC");
+}
+
+fn warn_if_in_future_of_zone(since_wall_ms: u64, zone: &str) {
     if since_wall_ms > yard_sdk::now_wall_ms() {
         let since_text = yard_present::text::timestamp(since_wall_ms);
         print_message(&format!(
-            "warning: --since ({since_text}) is in the future; a time without an offset is in UTC"
+            "warning: --since ({since_text}) is in the future; a time without an offset is in \
+             {zone}"
         ));
     }
 }
 
 /// Runs `yard usage`.
 pub(crate) async fn usage(session: &Session, args: &UsageArgs) -> Result<u8, Failure> {
-    let (since_wall_ms, until_wall_ms) = resolve_period(Some(args.since), args.until)?;
-    warn_if_in_future(since_wall_ms);
-    let group = v1::UsageGroup::from_str_name(&format!("USAGE_GROUP_{}", args.by.to_uppercase()));
-    let group = group.unwrap_or_default().into();
+    let zone: usage::Zone = args.time_zone.parse()?;
+    let now_wall_ms = yard_sdk::now_wall_ms();
+    let resolve = |time| zone.resolve(time, now_wall_ms).map(PastTime::At);
+    let (since_wall_ms, until_wall_ms) =
+        resolve_period(Some(resolve(args.since)?), args.until.map(resolve).transpose()?)?;
+    warn_if_in_future_of_zone(since_wall_ms, zone.name());
     let workspace = args.workspace.clone().unwrap_or_default();
-    let report = session
-        .client
-        .usage_report(v1::UsageReportRequest { group, since_wall_ms, until_wall_ms, workspace })
-        .await?;
-    let to_listing =
-        if args.goodput { view::goodput::usage_listing } else { view::history::usage_listing };
-    session.print_list(&to_listing(&args.by, &report.rows, session.format))?;
+    let query =
+        usage::Query { keys: args.by.clone(), since_wall_ms, until_wall_ms, workspace, zone };
+    let report = usage::report(session, &query).await?;
+    let to_listing = if args.goodput { view::usage::goodput_listing } else { view::usage::listing };
+    session.print_list(&to_listing(&report, query.zone.name(), session.format))?;
     if args.goodput {
         print_message("note: only jobs with a progress signal are counted");
     }
-    view::history::usage_notes(&report).iter().for_each(|note| print_message(note));
+    usage::notes(&report, &query.zone).iter().for_each(|note| print_message(note));
     print_warnings(&report.warnings);
     Ok(0)
 }

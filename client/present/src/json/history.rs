@@ -54,8 +54,19 @@ impl From<&v1::AuditRecord> for AuditRecord {
 /// The resources that a group of jobs used, on one GPU model.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct Usage {
-    /// The group, such as a user or a workspace.
+    /// The group, such as a user or a workspace. The names of several keys are joined by `/`.
     pub name: String,
+    /// The name or date for each key by which the report is grouped, such as `owner` or `day`.
+    pub keys: BTreeMap<String, String>,
+    /// The start of the period that was summed.
+    pub since_wall_ms: u64,
+    /// The end of that period, which is not included.
+    pub until_wall_ms: u64,
+    /// The time zone of the days, and of requested times without an offset.
+    pub time_zone: String,
+    /// Whether the period was rounded to the nearest midnight in UTC for usage that a version
+    /// before 0.17.0 recorded.
+    pub is_rounded: bool,
     /// The GPU model; empty for jobs without GPUs.
     pub gpu_model: String,
     /// The allocated GPU-hours.
@@ -72,16 +83,31 @@ pub struct Usage {
     pub cost: Option<f64>,
     /// The CPU-hours on VMs whose price is known.
     pub priced_cpu_hours: f64,
+    /// The number of attempts that got their resources in the period.
+    pub wait_count: u64,
+    /// How long those attempts waited in total, since the submission or their previous attempt.
+    pub wait_total_ms: u64,
+    /// The longest of those waits; null if there is none.
+    pub wait_max_ms: Option<u64>,
     /// Only if some of the jobs have a progress signal.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub goodput: Option<UsageGoodput>,
 }
 
+/// Has no `keys`, and the time zone UTC: only the report and its request have the actual ones.
 impl From<&v1::UsageReportRow> for Usage {
     fn from(row: &v1::UsageReportRow) -> Self {
         let amounts = row.amounts.unwrap_or_default();
         Self {
             name: row.name.clone(),
+            keys: BTreeMap::new(),
+            since_wall_ms: row.since_wall_ms,
+            until_wall_ms: row.until_wall_ms,
+            time_zone: "UTC".into(),
+            is_rounded: row.is_rounded,
+            wait_count: row.waits.map_or(0, |waits| waits.count),
+            wait_total_ms: row.waits.map_or(0, |waits| waits.total_ms),
+            wait_max_ms: row.waits.map(|waits| waits.max_ms),
             gpu_model: row.gpu_model.clone(),
             gpu_hours: amounts.gpu_hours,
             cpu_hours: amounts.cpu_hours,

@@ -34,14 +34,17 @@ pub fn audit_listing(records: &[v1::AuditRecord]) -> Listing {
     Listing { kind: "AuditRecord", columns, rows: records.iter().map(to_row).collect() }
 }
 
-/// The rows of a usage report, in descending order of GPU-hours and then of CPU-hours.
+/// The rows of a usage report, by day, and then in descending order of GPU-hours and CPU-hours.
 #[must_use]
 pub fn sort_largest_first(rows: &[v1::UsageReportRow]) -> Vec<&v1::UsageReportRow> {
     let mut rows = Vec::from_iter(rows);
     rows.sort_by(|left, right| {
+        let day_order = left.since_wall_ms.cmp(&right.since_wall_ms);
         let left = left.amounts.unwrap_or_default();
         let right = right.amounts.unwrap_or_default();
-        right.gpu_hours.total_cmp(&left.gpu_hours).then(right.cpu_hours.total_cmp(&left.cpu_hours))
+        day_order
+            .then(right.gpu_hours.total_cmp(&left.gpu_hours))
+            .then(right.cpu_hours.total_cmp(&left.cpu_hours))
     });
     rows
 }
@@ -52,11 +55,11 @@ pub fn sort_largest_first(rows: &[v1::UsageReportRow]) -> Vec<&v1::UsageReportRo
 #[must_use]
 pub fn usage_listing(group_title: &str, rows: &[v1::UsageReportRow], format: Format) -> Listing {
     let sorted_rows = sort_largest_first(rows);
-    let largest_amounts = sorted_rows.first().and_then(|row| row.amounts).unwrap_or_default();
-    // The bars compare GPU-hours, or CPU-hours if no row has used a GPU.
-    let bar_hours = |amounts: v1::UsageAmounts| {
-        if largest_amounts.gpu_hours > 0.0 { amounts.gpu_hours } else { amounts.cpu_hours }
+    let largest = |hours_of: fn(v1::UsageAmounts) -> f64| {
+        rows.iter().filter_map(|row| row.amounts).map(hours_of).fold(0.0, f64::max)
     };
+    let gpu_hours_max = largest(|amounts| amounts.gpu_hours);
+    let cpu_hours_max = largest(|amounts| amounts.cpu_hours);
     let is_csv = format == Format::Csv;
     let shows_goodput = !is_csv && rows.iter().any(|row| row.phase_times.is_some());
     let bar_column_index = 7 + usize::from(shows_goodput);
@@ -91,8 +94,10 @@ pub fn usage_listing(group_title: &str, rows: &[v1::UsageReportRow], format: For
         ];
         let goodput = row.phase_times.as_ref().map(super::goodput::training_fraction);
         cells.extend(shows_goodput.then(|| fraction_cell(goodput)));
-        let bar_fraction =
-            fraction_of(bar_hours(amounts), bar_hours(largest_amounts)).unwrap_or(0.0);
+        // The bars compare GPU-hours, or CPU-hours if no row has used a GPU.
+        let bar_fraction = fraction_of(amounts.gpu_hours, gpu_hours_max)
+            .or(fraction_of(amounts.cpu_hours, cpu_hours_max))
+            .unwrap_or(0.0);
         let bar_length = (bar_fraction * BAR_WIDTH_MAX).round() as usize;
         cells.extend((!is_csv).then(|| "█".repeat(bar_length)));
         let value = to_value(json::Usage::from(row));
@@ -112,15 +117,18 @@ pub fn usage_listing(group_title: &str, rows: &[v1::UsageReportRow], format: For
 pub fn usage_notes(report: &v1::UsageReportResponse) -> Vec<String> {
     let since = text::timestamp(report.since_wall_ms);
     let until = text::timestamp(report.until_wall_ms);
-    let mut notes = vec![format!("from {since} to {until}")];
+    std::iter::once(format!("from {since} to {until}")).chain(price_note(report)).collect()
+}
+
+/// A note if only some of a row's usage has a price.
+#[must_use]
+pub fn price_note(report: &v1::UsageReportResponse) -> Option<String> {
     // The factor 0.999 allows for rounding errors in the sums.
     let is_partly_priced = |amounts: v1::UsageAmounts| {
         amounts.priced_cpu_hours > 0.0 && amounts.priced_cpu_hours < 0.999 * amounts.cpu_hours
     };
-    if report.rows.iter().filter_map(|row| row.amounts).any(is_partly_priced) {
-        notes.push("note: the cost leaves out nodes without a price; see --by pool".into());
-    }
-    notes
+    let needs_note = report.rows.iter().filter_map(|row| row.amounts).any(is_partly_priced);
+    needs_note.then(|| "note: the cost leaves out nodes without a price; see --by pool".into())
 }
 
 /// The listing of experiments.

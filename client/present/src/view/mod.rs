@@ -74,6 +74,7 @@ pub mod teardown;
 pub mod timeline;
 pub mod top;
 pub mod unsatisfiable;
+pub mod usage;
 pub mod utilization;
 pub mod vm;
 pub mod volume;

@@ -278,6 +278,15 @@ impl AttemptHistory {
         ids.filter_map(|id| Some((*id, tables.records.get(id)?.clone()))).collect()
     }
 
+    /// When the last attempt of a task before the allocation `id` finished, if its record remains.
+    pub fn previous_end(&self, job: JobId, task: TaskIndex, id: AllocationId) -> Option<Stamp> {
+        let tables = self.lock();
+        let ids = tables.allocations_by_job.get(&job)?;
+        let earlier_ids = &ids[..ids.partition_point(|other_id| *other_id < id)];
+        let end = earlier_ids.iter().rev().find_map(|id| tables.records.get(id)?.end_of(task));
+        end.map(|end| end.ended_at)
+    }
+
     /// Whether any record of a job remains.
     pub fn has_entries_of_job(&self, job: JobId) -> bool {
         self.lock().allocations_by_job.contains_key(&job)

@@ -170,7 +170,7 @@ fn times_to_proto(times: PhaseTimes) -> v1::PhaseTimes {
 }
 
 /// The fields of a message, in the order of [`Phase::ALL`] and of the table `goodput`.
-fn phase_fields(times: &mut v1::PhaseTimes) -> [&mut u64; Phase::ALL.len()] {
+pub(crate) fn phase_fields(times: &mut v1::PhaseTimes) -> [&mut u64; Phase::ALL.len()] {
     [
         &mut times.waiting_ms,
         &mut times.preparing_ms,

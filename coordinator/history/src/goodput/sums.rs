@@ -4,32 +4,33 @@
 //! its GPUs or, on nodes without any, its CPUs. Tasks without a progress signal are left out.
 
 use super::{GoodputSources, MeasuredTask, phase_fields};
+use crate::DAY_MS;
 use crate::database::{ReadTransaction, Result, WriteTransaction, saturating_i64};
 use crate::jobs::{WorkspaceScopes, workspace_scope};
-use crate::limits::GOODPUT_RUNNING_ATTEMPTS_MAX;
-use crate::usage::{self, GROUPINGS, HOUR_MS, LostWork, group_name, split_days};
+use crate::limits::{GOODPUT_LINES_MAX, GOODPUT_RUNNING_ATTEMPTS_MAX};
+use crate::usage::{self, GROUPINGS, HOUR_MS, LineKey, LostWork, group_name, split_days};
 use rusqlite::{ToSql, params};
 use std::collections::BTreeMap;
-use std::ops::Range;
 use yard_common::id::{AllocationId, JobId};
 use yard_core::command::Stamp;
 use yard_proto::internal::history_record::Payload;
 use yard_proto::internal::{HistoryRecord, UsageLine, UsageRecord};
-use yard_proto::v1::{self, UsageGroup, UsageReportRow};
+use yard_proto::v1;
 use yard_watchdog::goodput::{Phase, Segment};
 
 /// The goodput of the unfinished jobs so far.
 #[derive(Debug, Default)]
 pub struct RunningGoodput {
-    records: Vec<HistoryRecord>,
+    /// A provisional record for each job.
+    pub records: Vec<HistoryRecord>,
     /// Whether jobs were left out because of [`GOODPUT_RUNNING_ATTEMPTS_MAX`].
     pub is_incomplete: bool,
 }
 
 /// The mean number of GPUs or CPUs of an allocation, by pool and GPU model.
 type Weights = BTreeMap<(String, String), f64>;
-/// Weighted times, by day, pool and GPU model.
-type DailyTimes = BTreeMap<(u32, String, String), v1::PhaseTimes>;
+/// The weighted times of each line of a record.
+type LineTimes = BTreeMap<LineKey, v1::PhaseTimes>;
 
 impl ReadTransaction<'_> {
     /// Measures the unfinished jobs of these workspaces.
@@ -58,49 +59,6 @@ impl ReadTransaction<'_> {
         Ok(running)
     }
 
-    /// Sets the goodput of the rows of a [`ReadTransaction::usage_report`] with the same arguments.
-    pub fn add_goodput_to_rows(
-        &self,
-        rows: &mut [UsageReportRow],
-        (group, days, scopes): (UsageGroup, Range<u32>, &WorkspaceScopes),
-        running: &RunningGoodput,
-    ) -> Result<()> {
-        let mut sums: BTreeMap<(String, String), v1::PhaseTimes> = BTreeMap::new();
-        let sql = "SELECT scope, name, model, waiting, preparing, starting, training, saving,
-                   repeated, hung, recovering, unknown
-                   FROM goodput WHERE grouping = ? AND day >= ? AND day < ?";
-        let selection = params![group.max(UsageGroup::Owner) as i32, days.start, days.end];
-        self.query_rows(sql, selection, |row| {
-            if scopes.contains(&row.get::<_, String>(0)?) {
-                let sum = sums.entry((row.get(1)?, row.get(2)?)).or_default();
-                for (column_index, field) in (3usize..).zip(phase_fields(sum)) {
-                    // An overflow makes SQLite continue with floating-point numbers.
-                    *field = field.saturating_add(row.get::<_, f64>(column_index)? as u64);
-                }
-            }
-            Ok(())
-        })?;
-        for HistoryRecord { key, payload, .. } in &running.records {
-            let Some(Payload::Goodput(record)) = payload else { continue };
-            // The job may have finished in the meantime.
-            if self.record_version(key)?.is_some() {
-                continue;
-            }
-            for line in record.lines.iter().filter(|line| days.contains(&line.day)) {
-                let row_key = (group_name(group, record, line).into(), line.gpu_model.clone());
-                let mut times = line.phase_times.unwrap_or_default();
-                let totals = phase_fields(sums.entry(row_key).or_default());
-                for (total, field) in totals.into_iter().zip(phase_fields(&mut times)) {
-                    *total = total.saturating_add(*field);
-                }
-            }
-        }
-        for row in rows {
-            row.phase_times = sums.remove(&(row.name.clone(), row.gpu_model.clone()));
-        }
-        Ok(())
-    }
-
     /// A job's contribution to the sums; `None` if it has no progress signal.
     pub(super) fn goodput_record(
         &self,
@@ -109,7 +67,7 @@ impl ReadTransaction<'_> {
         tasks: &[MeasuredTask],
         unstored_records: &[HistoryRecord],
     ) -> Result<Option<HistoryRecord>> {
-        let mut daily_times = DailyTimes::new();
+        let mut line_times = LineTimes::new();
         // Any usage record of the job names its workspace, owner, queue and experiment.
         let mut latest_usage = None;
         for task in tasks.iter().filter(|task| task.timeline.has_progress_signal) {
@@ -125,18 +83,11 @@ impl ReadTransaction<'_> {
                     continue;
                 };
                 let weights = weights_of(&usage, granted_at, cluster_ms);
-                add_segments(&mut daily_times, attempt_segments, &weights);
+                add_segments(&mut line_times, attempt_segments, &weights);
                 latest_usage = Some(usage);
             }
         }
-        let to_line = |((day, pool, gpu_model), times)| UsageLine {
-            day,
-            pool,
-            gpu_model,
-            amounts: None,
-            phase_times: Some(times),
-        };
-        let lines = daily_times.into_iter().map(to_line).collect();
+        let lines = to_lines(line_times);
         Ok(latest_usage.map(|usage| HistoryRecord {
             key: format!("goodput/{id}"),
             payload: Some(Payload::Goodput(UsageRecord { lines, ..usage })),
@@ -150,8 +101,9 @@ impl ReadTransaction<'_> {
         id: AllocationId,
         unstored_records: &[HistoryRecord],
     ) -> Result<Option<HistoryRecord>> {
+        let GoodputSources { state, attempts, now } = sources;
         let key = usage::record_key(id);
-        let record = usage::allocation_record(sources.state, id, sources.now, LostWork::default())
+        let record = usage::allocation_record(state, attempts, id, now, LostWork::default())
             .or_else(|| unstored_records.iter().rfind(|record| record.key == key).cloned());
         if record.is_some() { Ok(record) } else { self.record(&key) }
     }
@@ -199,12 +151,12 @@ fn weights_of(usage: &UsageRecord, granted_at: Stamp, until_ms: u64) -> Weights 
     weights
 }
 
-fn add_segments(daily_times: &mut DailyTimes, segments: &[Segment], weights: &Weights) {
+fn add_segments(line_times: &mut LineTimes, segments: &[Segment], weights: &Weights) {
     for segment in segments {
-        for (day, period) in split_days(segment.period.clone()) {
+        for period in split_days(segment.period.clone()) {
             let times = segment.phase_times_within(&period);
             for ((pool, model), weight) in weights {
-                let sum = daily_times.entry((day, pool.clone(), model.clone())).or_default();
+                let sum = line_times.entry(LineKey::new(period.clone(), pool, model)).or_default();
                 for (field, phase) in phase_fields(sum).into_iter().zip(Phase::ALL) {
                     *field = field.saturating_add((times[phase] as f64 * weight).round() as u64);
                 }
@@ -213,10 +165,36 @@ fn add_segments(daily_times: &mut DailyTimes, segments: &[Segment], weights: &We
     }
 }
 
+/// Above [`GOODPUT_LINES_MAX`], merges the lines of each pool, GPU model and day.
+fn to_lines(line_times: LineTimes) -> Vec<UsageLine> {
+    let must_merge = line_times.len() > GOODPUT_LINES_MAX;
+    let entries = Vec::from_iter(line_times);
+    let groups = entries.chunk_by(|(left, _), (right, _)| {
+        must_merge
+            && (&left.pool, &left.gpu_model, left.since_wall_ms / DAY_MS)
+                == (&right.pool, &right.gpu_model, right.since_wall_ms / DAY_MS)
+    });
+    let to_line = |group: &[(LineKey, v1::PhaseTimes)]| {
+        let mut merged_key = group[0].0.clone();
+        let mut sum = v1::PhaseTimes::default();
+        for &(ref key, mut times) in group {
+            merged_key.until_wall_ms = merged_key.until_wall_ms.max(key.until_wall_ms);
+            for (total, time_ms) in phase_fields(&mut sum).into_iter().zip(phase_fields(&mut times))
+            {
+                *total = total.saturating_add(*time_ms);
+            }
+        }
+        UsageLine { phase_times: Some(sum), ..merged_key.empty_line() }
+    };
+    groups.map(to_line).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{DAY_MS, Database, Quotas};
+    use crate::usage::UsageQuery;
+    use crate::{Database, Quotas};
+    use std::ops::Range;
     use yard_watchdog::goodput::{Attempt, Task, Timeline};
 
     /// The record of a job that waits for 8 GPUs from 23:00 until 02:00.
@@ -230,35 +208,47 @@ mod tests {
             UsageLine { gpu_model: "H100".into(), amounts: Some(amounts), ..Default::default() };
         let usage = UsageRecord { lines: vec![line], ..UsageRecord::default() };
         let weights = weights_of(&usage, Stamp::default(), hour_ms / 2);
-        let mut daily_times = DailyTimes::new();
-        add_segments(&mut daily_times, &timeline.segments, &weights);
-        let lines = daily_times.into_iter().map(|((day, pool, gpu_model), times)| UsageLine {
-            day,
-            pool,
-            gpu_model,
-            amounts: None,
-            phase_times: Some(times),
-        });
-        let payload = Payload::Goodput(UsageRecord { lines: lines.collect(), ..usage });
+        let mut line_times = LineTimes::new();
+        add_segments(&mut line_times, &timeline.segments, &weights);
+        let payload = Payload::Goodput(UsageRecord { lines: to_lines(line_times), ..usage });
         HistoryRecord { key: key.into(), version, cluster_ms: 1, payload: Some(payload) }
     }
 
     #[test]
     fn each_job_counts_once_on_the_days_of_the_report_weighted_by_its_gpus() {
         let database = Database::open(None, 1, Quotas::default()).unwrap();
-        let waiting_gpu_hours = |days: Range<u32>, running_keys: &[&str]| {
-            let records = running_keys.iter().map(|key| waiting_job_record(key, 0)).collect();
-            let running = RunningGoodput { records, is_incomplete: false };
-            let mut rows = [UsageReportRow { gpu_model: "H100".into(), ..Default::default() }];
-            let selection = (UsageGroup::Owner, days, &WorkspaceScopes(None));
-            database.read(|db| db.add_goodput_to_rows(&mut rows, selection, &running)).unwrap();
-            rows[0].phase_times.map(|times| times.waiting_ms / HOUR_MS as u64)
+        let hour_ms = HOUR_MS as u64;
+        let waiting_gpu_hours = |hours: Range<u64>, running_keys: &[&str]| {
+            let running = Vec::from_iter(running_keys.iter().map(|key| waiting_job_record(key, 0)));
+            let request = v1::UsageReportRequest {
+                since_wall_ms: hours.start * hour_ms,
+                until_wall_ms: Some(hours.end * hour_ms),
+                ..Default::default()
+            };
+            let query = UsageQuery::new(&request, WorkspaceScopes(None), u64::MAX).unwrap();
+            let rows = database.read(|db| db.usage_report(&query, &running)).unwrap();
+            Some(rows.first()?.phase_times?.waiting_ms / hour_ms)
         };
         let versions = [waiting_job_record("goodput/1", 1), waiting_job_record("goodput/1", 2)];
         database.write(|db| db.put(&versions)).unwrap();
-        assert_eq!(waiting_gpu_hours(0..1, &[]), Some(8));
-        assert_eq!(waiting_gpu_hours(1..2, &["goodput/1", "goodput/2"]), Some(2 * 16));
+        assert_eq!(waiting_gpu_hours(0..24, &[]), Some(8));
+        assert_eq!(waiting_gpu_hours(25..30, &[]), Some(8));
+        assert_eq!(waiting_gpu_hours(24..48, &["goodput/1", "goodput/2"]), Some(2 * 16));
         database.write(|db| db.delete_expired(2, |_| false)).unwrap();
-        assert_eq!(waiting_gpu_hours(0..2, &[]), None);
+        assert_eq!(waiting_gpu_hours(0..48, &[]), None);
+    }
+
+    #[test]
+    fn too_many_lines_are_merged() {
+        let lines_of = |count: usize| {
+            let times = v1::PhaseTimes { training_ms: 1, ..Default::default() };
+            let key_at = |wall_ms| LineKey::new(wall_ms..wall_ms + 1, "pool", "H100");
+            to_lines((0..count as u64).map(|wall_ms| (key_at(wall_ms), times)).collect())
+        };
+        assert_eq!(lines_of(GOODPUT_LINES_MAX).len(), GOODPUT_LINES_MAX);
+        let count = GOODPUT_LINES_MAX + 1;
+        let [line] = &lines_of(count)[..] else { panic!("the lines were not merged") };
+        assert_eq!(line.duration_ms as usize, count);
+        assert_eq!(line.phase_times.unwrap().training_ms as usize, count);
     }
 }

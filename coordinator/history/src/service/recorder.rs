@@ -407,6 +407,7 @@ fn derive_records(host: &dyn HostCoordinator, entry: &AppliedEntry) -> Vec<Histo
                     });
                     usage::allocation_record(
                         state_before,
+                        host.attempts(),
                         *id,
                         envelope.stamp,
                         lost_work.unwrap_or_default(),

@@ -1,5 +1,6 @@
 //! Builds usage records: the resource usage and cost of an allocation, and the idle time of GPUs.
 
+use super::{LineKey, add_waits};
 use crate::DAY_MS;
 use crate::database::saturating_i64;
 use crate::jobs::workspace_scope;
@@ -8,11 +9,12 @@ use std::ops::Range;
 use yard_common::cause::Fault;
 use yard_common::gpu::{GpuGrant, WHOLE_GPU_PARTS};
 use yard_common::id::{AllocationId, JobId, NodeId};
+use yard_coordinator_files::attempts::AttemptHistory;
 use yard_core::command::Stamp;
 use yard_core::state::{Allocation, Job, Node, State};
 use yard_proto::internal::history_record::Payload as RecordPayload;
 use yard_proto::internal::{GpuIdleTime, HistoryRecord, UsageLine, UsageRecord};
-use yard_proto::v1::UsageAmounts;
+use yard_proto::v1::{UsageAmounts, WaitTimes};
 
 pub(crate) const HOUR_MS: f64 = 3_600_000.0;
 
@@ -72,6 +74,7 @@ pub fn record_key(id: AllocationId) -> String {
 #[must_use]
 pub fn allocation_record(
     state: &State,
+    attempts: &AttemptHistory,
     id: AllocationId,
     ended_at: Stamp,
     lost_work: LostWork,
@@ -89,12 +92,13 @@ pub fn allocation_record(
         gpus: spare.gpus,
         granted_at_ms: spare.since_ms,
     });
-    // Durations come from the cluster's clock. The wall clock only assigns them to days.
+    // Durations come from the cluster's clock. The wall clock only places them in time.
     let to_wall_ms = |cluster_ms: u64| {
         ended_at.wall_ms.saturating_sub(ended_at.cluster_ms.saturating_sub(cluster_ms))
     };
-    // Keyed by (day, pool, GPU model).
-    let mut sums: BTreeMap<(u32, &str, &str), UsageAmounts> = BTreeMap::new();
+    let checkpoint_wall_ms = to_wall_ms(lost_work.checkpoint_at_ms);
+    let mut waits = wait_times(state, attempts, id, allocation);
+    let mut lines: BTreeMap<LineKey, UsageLine> = BTreeMap::new();
     for resources in assignments.chain(spares) {
         let node = state.nodes.get(resources.node);
         let device = node
@@ -105,14 +109,24 @@ pub fn allocation_record(
         let model =
             device.map_or(if gpu_count > 0.0 { "unknown" } else { "" }, |device| &device.model);
         let price_per_hour = node.and_then(|node| hourly_price(state, node, cpu_count, gpu_count));
-        for (day, period) in split_days(to_wall_ms(resources.granted_at_ms)..ended_at.wall_ms) {
-            let hours_since = |start_wall_ms: u64| {
-                period.end.saturating_sub(start_wall_ms.max(period.start)) as f64 / HOUR_MS
-            };
-            let hours = hours_since(period.start);
-            let lost_hours =
-                hours_since(to_wall_ms(lost_work.checkpoint_at_ms)) * lost_work.lost_fraction;
-            let sum = sums.entry((day, pool_name(state, node), model)).or_default();
+        let held = to_wall_ms(resources.granted_at_ms)..ended_at.wall_ms;
+        // A line's amounts are spread evenly, so the lost work needs lines of its own.
+        let lost_since_wall_ms = if lost_work.lost_fraction > 0.0 {
+            checkpoint_wall_ms.clamp(held.start, held.end)
+        } else {
+            held.end
+        };
+        for period in split_days(held.start..lost_since_wall_ms)
+            .chain(split_days(lost_since_wall_ms..held.end))
+        {
+            let hours = (period.end - period.start) as f64 / HOUR_MS;
+            let is_lost = period.start >= lost_since_wall_ms;
+            let lost_hours = if is_lost { hours * lost_work.lost_fraction } else { 0.0 };
+            let key = LineKey::new(period, pool_name(state, node), model);
+            let line = lines.entry(key).or_insert_with_key(LineKey::empty_line);
+            // The first line starts with the grant, which ends the waits.
+            line.waits = line.waits.or(waits.take());
+            let sum = line.amounts.get_or_insert_default();
             sum.gpu_hours += gpu_count * hours;
             sum.cpu_hours += cpu_count * hours;
             sum.lost_gpu_hours += gpu_count * lost_hours;
@@ -121,15 +135,7 @@ pub fn allocation_record(
             sum.priced_cpu_hours += price_per_hour.map_or(0.0, |_| cpu_count * hours);
         }
     }
-    let to_usage_line = |((day, pool, model), sum): ((u32, &str, &str), _)| UsageLine {
-        day,
-        pool: pool.into(),
-        gpu_model: model.into(),
-        amounts: Some(sum),
-        phase_times: None,
-    };
-    let lines = sums.into_iter().map(to_usage_line).collect();
-    let payload = usage_payload(state, allocation.job, lines)?;
+    let payload = usage_payload(state, allocation.job, lines.into_values().collect())?;
     Some(HistoryRecord {
         key: record_key(id),
         version: 0,
@@ -142,25 +148,13 @@ pub fn allocation_record(
 /// record's version, so that a later, larger measurement replaces an earlier one.
 #[must_use]
 pub fn idle_record(state: &State, node: NodeId, idle_time: &GpuIdleTime) -> Option<HistoryRecord> {
-    let GpuIdleTime { job_id, task, attempt, first_rank: rank, since_wall_ms, idle_ms, gpu_uuid } =
+    let GpuIdleTime { job_id, task, attempt, first_rank: rank, since_wall_ms, idle_ms, .. } =
         idle_time;
     let node = state.nodes.get(node)?;
-    let line = UsageLine {
-        day: u32::try_from(since_wall_ms / DAY_MS).ok()?,
-        pool: pool_name(state, Some(node)).into(),
-        gpu_model: node
-            .inventory
-            .devices
-            .iter()
-            .find(|device| device.uuid == *gpu_uuid)?
-            .model
-            .clone(),
-        amounts: Some(UsageAmounts {
-            idle_gpu_hours: *idle_ms as f64 / HOUR_MS,
-            ..Default::default()
-        }),
-        phase_times: None,
-    };
+    let device = node.inventory.devices.iter().find(|device| device.uuid == idle_time.gpu_uuid)?;
+    let key = LineKey::new(idle_period(idle_time), pool_name(state, Some(node)), &device.model);
+    let amounts = UsageAmounts { idle_gpu_hours: *idle_ms as f64 / HOUR_MS, ..Default::default() };
+    let line = UsageLine { amounts: Some(amounts), ..key.empty_line() };
     Some(HistoryRecord {
         key: format!("idle/{job_id}/{task}/{attempt}/{rank}/{since_wall_ms}"),
         version: saturating_i64(*idle_ms),
@@ -177,6 +171,36 @@ pub(crate) fn record_at_version(record: &UsageRecord, version: i64) -> UsageReco
         amounts.idle_gpu_hours = version as f64 / HOUR_MS;
     }
     earlier_record
+}
+
+/// The period of a measurement, within its day. It is empty if the agent did not report its end.
+fn idle_period(idle_time: &GpuIdleTime) -> Range<u64> {
+    let since_wall_ms = idle_time.since_wall_ms;
+    let midnight_wall_ms = (since_wall_ms / DAY_MS + 1).saturating_mul(DAY_MS);
+    let end_wall_ms = idle_time.until_wall_ms.saturating_add(1);
+    since_wall_ms..end_wall_ms.clamp(since_wall_ms, midnight_wall_ms)
+}
+
+/// How long the attempts of an allocation waited for it. A later attempt of a task is left out if
+/// the record of the previous one was evicted.
+fn wait_times(
+    state: &State,
+    attempts: &AttemptHistory,
+    id: AllocationId,
+    allocation: &Allocation,
+) -> Option<WaitTimes> {
+    let submitted_at = state.jobs.get(allocation.job)?.submitted_at;
+    let mut waits = None;
+    for (task, attempt) in allocation.chain.slice(0, allocation.unrecalled_chain_len).tasks() {
+        let waiting_since = match attempt.0 {
+            ..=1 => Some(submitted_at),
+            _ => attempts.previous_end(allocation.job, task, id),
+        };
+        let Some(waiting_since) = waiting_since else { continue };
+        let wait_ms = allocation.granted_at_ms.saturating_sub(waiting_since.cluster_ms);
+        add_waits(&mut waits, WaitTimes { count: 1, total_ms: wait_ms, max_ms: wait_ms });
+    }
+    waits
 }
 
 fn usage_payload(state: &State, job: JobId, lines: Vec<UsageLine>) -> Option<RecordPayload> {
@@ -208,13 +232,13 @@ fn hourly_price(state: &State, node: &Node, cpu_count: f64, gpu_count: f64) -> O
     Some(state.machine_of(node)?.hourly_price_micros? as f64 / 1e6 * fraction.min(1.0))
 }
 
-/// Splits a period at each midnight in UTC, into (day since 1970, part of the period) pairs.
-pub(crate) fn split_days(period: Range<u64>) -> impl Iterator<Item = (u32, Range<u64>)> {
-    (period.start / DAY_MS..period.end.div_ceil(DAY_MS)).map(move |day| {
-        let start_wall_ms = period.start.max(day * DAY_MS);
-        let end_wall_ms = period.end.min((day + 1).saturating_mul(DAY_MS));
-        (day as u32, start_wall_ms..end_wall_ms)
-    })
+/// Splits a period at each midnight in UTC. No part is empty.
+pub(crate) fn split_days(period: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+    (period.start / DAY_MS..period.end.div_ceil(DAY_MS))
+        .map(move |day| {
+            period.start.max(day * DAY_MS)..period.end.min((day + 1).saturating_mul(DAY_MS))
+        })
+        .filter(|part| !part.is_empty())
 }
 
 #[cfg(test)]
@@ -224,6 +248,15 @@ mod tests {
     #[test]
     fn a_period_is_split_at_midnight() {
         let days: Vec<_> = split_days(DAY_MS - 5..2 * DAY_MS).collect();
-        assert_eq!(days, [(0, DAY_MS - 5..DAY_MS), (1, DAY_MS..2 * DAY_MS)]);
+        assert_eq!(days, [DAY_MS - 5..DAY_MS, DAY_MS..2 * DAY_MS]);
+        assert_eq!(split_days(5..5).count(), 0);
+    }
+
+    #[test]
+    fn an_idle_period_includes_its_last_sample_and_stays_within_its_day() {
+        let period_until = |until_wall_ms| {
+            idle_period(&GpuIdleTime { since_wall_ms: 7, until_wall_ms, ..Default::default() })
+        };
+        assert_eq!([0, 7, u64::MAX].map(period_until), [7..7, 7..8, 7..DAY_MS]);
     }
 }

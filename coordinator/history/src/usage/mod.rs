@@ -1,22 +1,88 @@
-//! Resource usage: records of allocations and of idle GPU time, and the daily sums from which
-//! reports are computed.
+//! Resource usage: records of allocations and of idle GPU time, their daily sums, and the reports
+//! that are computed from both.
 //!
-//! A record has a *line* of amounts for each day, pool and GPU model. Its *scope* identifies its
-//! workspace, by id and name.
+//! A record has *lines* of amounts, each for one pool, one GPU model and a period within one day in
+//! UTC. Its *scope* identifies its workspace, by id and name.
 
 mod charge;
+mod query;
+mod report;
+#[cfg(test)]
+mod tests;
 
 pub(crate) use charge::{HOUR_MS, record_at_version, split_days};
 pub use charge::{LostWork, allocation_record, idle_record, record_key};
+pub use query::{InvalidUsageQuery, UsageQuery};
 
-use crate::database::{ReadTransaction, Result, WriteTransaction};
-use crate::jobs::{WorkspaceScopes, workspace_name};
-use rusqlite::params;
-use std::collections::BTreeMap;
+use crate::DAY_MS;
+use crate::database::{ReadTransaction, Result, WriteTransaction, saturating_i64};
+use crate::jobs::workspace_name;
+use crate::records::decode_record;
+use rusqlite::{ToSql, params};
+use std::collections::BTreeSet;
 use std::ops::Range;
 use yard_proto::internal::history_record::Payload as RecordPayload;
 use yard_proto::internal::{HistoryRecord, UsageLine, UsageRecord};
-use yard_proto::v1::{UsageAmounts, UsageGroup, UsageReportRow};
+use yard_proto::v1::{UsageAmounts, UsageGroup, WaitTimes};
+
+/// Identifies a line within its record.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LineKey {
+    pub(crate) pool: String,
+    pub(crate) gpu_model: String,
+    pub(crate) since_wall_ms: u64,
+    pub(crate) until_wall_ms: u64,
+}
+
+impl LineKey {
+    /// `period` must be within one day in UTC.
+    pub(crate) fn new(period: Range<u64>, pool: &str, gpu_model: &str) -> LineKey {
+        LineKey {
+            pool: pool.into(),
+            gpu_model: gpu_model.into(),
+            since_wall_ms: period.start,
+            until_wall_ms: period.end,
+        }
+    }
+
+    pub(crate) fn empty_line(&self) -> UsageLine {
+        UsageLine {
+            day: u32::try_from(self.since_wall_ms / DAY_MS).unwrap_or(u32::MAX),
+            start_ms: (self.since_wall_ms % DAY_MS) as u32,
+            duration_ms: (self.until_wall_ms - self.since_wall_ms) as u32,
+            pool: self.pool.clone(),
+            gpu_model: self.gpu_model.clone(),
+            ..UsageLine::default()
+        }
+    }
+}
+
+/// A row of the table `usage_days`.
+pub(crate) struct RecordDay {
+    day: u32,
+    seq: i64,
+}
+
+/// The days of a stored record; none unless it is a usage or goodput record.
+pub(crate) fn days_of(seq: i64, record: &HistoryRecord) -> impl Iterator<Item = RecordDay> + use<> {
+    let lines = usage_of(record).into_iter().flat_map(|usage| &usage.lines);
+    let days: BTreeSet<u32> = lines.map(|line| line.day).collect();
+    days.into_iter().map(move |day| RecordDay { day, seq })
+}
+
+fn usage_of(record: &HistoryRecord) -> Option<&UsageRecord> {
+    let Some(RecordPayload::Usage(usage) | RecordPayload::Goodput(usage)) = &record.payload else {
+        return None;
+    };
+    Some(usage)
+}
+
+fn add_waits(sum: &mut Option<WaitTimes>, waits: WaitTimes) {
+    let sum = sum.get_or_insert_default();
+    sum.count = sum.count.saturating_add(waits.count);
+    sum.total_ms = sum.total_ms.saturating_add(waits.total_ms);
+    sum.max_ms = sum.max_ms.max(waits.max_ms);
+}
 
 pub(crate) const GROUPINGS: [UsageGroup; 5] = [
     UsageGroup::Owner,
@@ -52,6 +118,8 @@ pub(crate) fn group_name<'a>(
         UsageGroup::Queue => &record.queue,
         UsageGroup::Pool => &line.pool,
         UsageGroup::Experiment => &record.experiment,
+        // Only a report knows the caller's days.
+        UsageGroup::Day => "",
     }
 }
 
@@ -76,72 +144,54 @@ impl WriteTransaction<'_> {
                     line.gpu_model
                 ];
                 let mut values = [key, params![sign]].concat();
-                values.extend(amounts.iter().map(|amount| amount as &dyn rusqlite::ToSql));
+                values.extend(amounts.iter().map(|amount| amount as &dyn ToSql));
                 self.execute(ADD_SQL, &*values)?;
                 if sign < 0 {
                     self.execute(PRUNE_EMPTY_SQL, key)?;
+                }
+                if let Some(waits) = line.waits {
+                    self.update_wait_sums(key, waits, sign)?;
                 }
             }
         }
         Ok(())
     }
+
+    fn update_wait_sums(&self, key: &[&dyn ToSql], waits: WaitTimes, sign: i32) -> Result<()> {
+        const ADD_SQL: &str = "INSERT INTO waits VALUES (?, ?, ?, ?, ?, ?, ?, ?)
+            ON CONFLICT DO UPDATE SET count = count + ?6, total_ms = total_ms + ?7,
+            max_ms = max(max_ms, ?8)";
+        const PRUNE_EMPTY_SQL: &str = "DELETE FROM waits
+            WHERE (grouping, day, scope, name, model) = (?, ?, ?, ?, ?) AND count <= 0";
+        let signed = |number: u64| saturating_i64(number) * i64::from(sign);
+        let values = params![signed(waits.count), signed(waits.total_ms), signed(waits.max_ms)];
+        self.execute(ADD_SQL, &*[key, values].concat())?;
+        if sign < 0 {
+            self.execute(PRUNE_EMPTY_SQL, key)?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn index_usage_days(&self, days: impl IntoIterator<Item = RecordDay>) -> Result<()> {
+        days.into_iter().try_for_each(|RecordDay { day, seq }| {
+            self.execute("INSERT OR IGNORE INTO usage_days VALUES (?, ?)", params![day, seq])
+        })
+    }
 }
 
 impl ReadTransaction<'_> {
-    /// Sums the usage of a range of days. `running_records` are provisional records of running
-    /// allocations; each counts unless its final record has been stored in the meantime.
-    pub fn usage_report(
-        &self,
-        group: UsageGroup,
-        days: Range<u32>,
-        scopes: &WorkspaceScopes,
-        running_records: &[HistoryRecord],
-    ) -> Result<Vec<UsageReportRow>> {
-        let mut sums: BTreeMap<(String, String), UsageAmounts> = BTreeMap::new();
-        let sql =
-            "SELECT gpu, cpu, lost_gpu, lost_cpu, idle_gpu, cost, priced_cpu, scope, name, model
-                   FROM usage WHERE grouping = ? AND day >= ? AND day < ?";
-        self.query_rows(
-            sql,
-            // `max` replaces `Unspecified` with the default grouping, `Owner`.
-            params![group.max(UsageGroup::Owner) as i32, days.start, days.end],
-            |row| {
-                let scope: String = row.get(7)?;
-                if scopes.contains(&scope) {
-                    let name: String = row.get(8)?;
-                    let gpu_model: String = row.get(9)?;
-                    let sum = sums.entry((name, gpu_model)).or_default();
-                    for (column_index, column) in amount_columns(sum).into_iter().enumerate() {
-                        // Subtracting records may leave a slightly negative rounding error.
-                        *column += row.get::<_, f64>(column_index)?.max(0.0);
-                    }
-                }
-                Ok(())
-            },
-        )?;
-        for HistoryRecord { key, payload, .. } in running_records {
-            let Some(RecordPayload::Usage(record)) = payload else { continue };
-            if !scopes.contains(&record.scope) || self.record_version(key)?.is_some() {
-                continue;
-            }
-            for line in record.lines.iter().filter(|line| days.contains(&line.day)) {
-                let sum = sums
-                    .entry((group_name(group, record, line).into(), line.gpu_model.clone()))
-                    .or_default();
-                let mut amounts = line.amounts.unwrap_or_default();
-                for (total, amount) in
-                    amount_columns(sum).into_iter().zip(amount_columns(&mut amounts))
-                {
-                    *total += *amount;
-                }
-            }
-        }
-        let to_report_row = |((name, gpu_model), amounts)| UsageReportRow {
-            name,
-            gpu_model,
-            amounts: Some(amounts),
-            phase_times: None,
-        };
-        Ok(sums.into_iter().map(to_report_row).collect())
+    /// The days of the records that an earlier version stored, before an upgrade or after a
+    /// rollback. Those records follow the last indexed one.
+    pub(crate) fn unindexed_usage_days(&self) -> Result<Vec<RecordDay>> {
+        let sql = "SELECT body, seq FROM records NOT INDEXED
+                   WHERE seq > (SELECT coalesce(max(seq), 0) FROM usage_days)
+                   AND (key GLOB 'usage/*' OR key GLOB 'idle/*' OR key GLOB 'goodput/*')";
+        let mut days = Vec::new();
+        self.query_rows(sql, [], |row| {
+            // A damaged record is indexed when it is replaced.
+            days.extend(days_of(row.get(1)?, &decode_record(row).unwrap_or_default()));
+            Ok(())
+        })?;
+        Ok(days)
     }
 }

@@ -36,6 +36,9 @@ serve!(HistoryService [] {
 /// The workspace name that selects every workspace visible to the caller.
 const ALL_WORKSPACES: &str = "";
 
+const ROUNDING_WARNING: &str = "some usage was recorded before version 0.17.0, without times of \
+    day; for that usage, each period starts and ends at the nearest midnight in UTC";
+
 impl From<HistoryError> for Refusal {
     fn from(error: HistoryError) -> Refusal {
         Refusal::without_error_code(Code::DataLoss, format!("cannot read the job history: {error}"))
@@ -146,30 +149,29 @@ impl Api {
         let view = self.view(caller, None).await?;
         let scopes = view.history_scopes(&request.workspace)?;
         let now = self.now(&view.state);
-        let group = v1::UsageGroup::try_from(request.group)
-            .map_err(|_| Refusal::invalid("group", "unknown value"))?;
-        let clamp_day = |day: u64| u32::try_from(day).unwrap_or(u32::MAX);
-        let first_day = request.since_wall_ms / DAY_MS;
-        let end_day = request.until_wall_ms.unwrap_or(u64::MAX).div_ceil(DAY_MS);
-        let days = clamp_day(first_day)..clamp_day(end_day);
+        let usage_query = usage::UsageQuery::new(&request, scopes.clone(), now.wall_ms)
+            .map_err(|error| Refusal::invalid(error.field, &error.problem))?;
+        let period = usage_query.effective_period();
+        let groups = usage_query.groups.iter().map(|group| *group as i32).collect();
         let backlog_warning = self.history.flush().await;
         let coordinator = Arc::clone(&self.0);
         let query = self.history.read(move |db| {
+            let state = &view.state;
+            let attempts = &coordinator.attempts;
+            let goodput = db.running_goodput(GoodputSources { state, attempts, now }, &scopes)?;
             // The database has no records yet of the allocations that are still running.
             let usage_so_far = |(id, _)| {
-                usage::allocation_record(&view.state, id, now, usage::LostWork::default())
+                usage::allocation_record(state, attempts, id, now, usage::LostWork::default())
             };
-            let running_records: Vec<_> =
-                view.state.allocations.iter().filter_map(usage_so_far).collect();
-            let mut rows = db.usage_report(group, days.clone(), &scopes, &running_records)?;
-            let sources =
-                GoodputSources { state: &view.state, attempts: &coordinator.attempts, now };
-            let running_goodput = db.running_goodput(sources, &scopes)?;
-            db.add_goodput_to_rows(&mut rows, (group, days, &scopes), &running_goodput)?;
-            Ok((rows, running_goodput.is_incomplete))
+            let mut running_records = goodput.records;
+            running_records.extend(state.allocations.iter().filter_map(usage_so_far));
+            Ok((db.usage_report(&usage_query, &running_records)?, goodput.is_incomplete))
         });
         let (mut rows, is_goodput_incomplete) = query.await?;
-        let mut warnings = self.period_warnings(first_day * DAY_MS, backlog_warning);
+        let mut warnings = self.period_warnings(period.start, backlog_warning);
+        if rows.iter().any(|row| row.is_rounded) {
+            warnings.push(ROUNDING_WARNING.into());
+        }
         if is_goodput_incomplete {
             warnings.push(format!(
                 "goodput covers only {GOODPUT_RUNNING_ATTEMPTS_MAX} attempts of unfinished jobs; \
@@ -182,11 +184,11 @@ impl Api {
                 "only {USAGE_REPORT_ROWS_MAX} rows are shown; choose a shorter period"
             ));
         }
-        let until_wall_ms = end_day.saturating_mul(DAY_MS).min(now.wall_ms);
         Ok(v1::UsageReportResponse {
             rows,
-            since_wall_ms: first_day * DAY_MS,
-            until_wall_ms,
+            groups,
+            since_wall_ms: period.start,
+            until_wall_ms: period.end,
             warnings,
         })
     }

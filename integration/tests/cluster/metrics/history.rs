@@ -7,7 +7,7 @@ use super::{json_items, metric_points, run_script_job, submit_script_job};
 use crate::exit_code;
 use crate::user::{User, invite};
 use crate::world::gate::Gate;
-use crate::world::{Cluster, await_true};
+use crate::world::{Cluster, await_some, await_true};
 use serde_json::{Value, json};
 use std::fs;
 use yard_client::{Client, Options};
@@ -189,6 +189,37 @@ fn full_database_evicts_jobs_and_metrics_but_keeps_audit_records() {
     yard_from_line(&cluster, "ls --all").run_ok().assert_stderr_has(&["evicted"]);
     let audit = cluster.yard(&["audit", "job", &oldest_job]).run_ok();
     assert!(audit.stdout.contains("submit") && !audit.stderr.contains("warning"), "{audit}");
+}
+
+#[test]
+fn usage_splits_a_job_between_adjacent_periods_and_has_its_waits() {
+    let cluster = Cluster::start(1);
+    let fields = "retry: {user: 1, backoff: 300ms..300ms}";
+    let job = submit_script_job(&cluster, fields, "sleep 0.2; [ $YARD_ATTEMPT = 2 ]");
+    cluster.yard(&["wait", &job]).run_ok();
+    let ended_wall_ms = cluster.json(&["show", &job])["ended"]["wall_ms"].as_u64().unwrap();
+    // This is within the second attempt.
+    let boundary_wall_ms = ended_wall_ms - 100;
+    let boundary = yard_common::spec::time::format_rfc3339(boundary_wall_ms);
+    let usage = |arguments: &[&str]| {
+        json_items(&cluster, &[&["usage", "--by", "workspace,user"], arguments].concat()).remove(0)
+    };
+    let whole = await_some("the release of the second attempt", || {
+        Some(usage(&[])).filter(|whole| whole["cpu_hours"] == usage(&[])["cpu_hours"])
+    });
+    let before = usage(&["--until", &boundary]);
+    let after = usage(&["--since", &boundary, "--time-zone", "local"]);
+    let hours = |row: &Value| row["cpu_hours"].as_f64().unwrap();
+    assert!(hours(&before) > 0.0 && hours(&after) > 0.0, "{before} {after}");
+    assert!((hours(&before) + hours(&after) - hours(&whole)).abs() < 1e-12, "{before} {after}");
+    assert_eq!([&before["until_wall_ms"], &after["since_wall_ms"]], [boundary_wall_ms; 2]);
+    // Only the first attempt failed.
+    assert_eq!(after["lost_cpu_hours"], 0.0);
+    assert_eq!([&before["wait_count"], &after["wait_count"]], [2, 0]);
+    assert!(whole["wait_max_ms"].as_u64() >= Some(300), "{whole}");
+    assert_eq!(whole["name"], "default/admin");
+    let by_day = cluster.yard(&["usage", "--by", "day", "--time-zone", "Asia/Kathmandu"]).run_ok();
+    by_day.assert_stderr_has(&["+05:45 (Asia/Kathmandu)"]);
 }
 
 #[test]

@@ -218,8 +218,11 @@ fn damaged_records_are_fetched_from_another_coordinator_as_root() {
     trio.yard(&command).run_ok();
     // The next coordinator after the leader; the ids are 1, 2 and 3.
     let follower = trio.await_leader() % 3 + 1;
+    // The period is part of the CSV, so it must not depend on the time of the query.
+    let until = yard_common::spec::time::format_rfc3339(yard_sdk::now_wall_ms());
+    let usage_command = format!("usage -o csv --since 2020-01-01 --until {until}");
     let run_history_queries = |trio: &Trio| -> [CommandResult; 3] {
-        ["audit -o csv", "metrics last -o csv", "usage -o csv"]
+        ["audit -o csv", "metrics last -o csv", usage_command.as_str()]
             .map(|line| trio.yard_at(follower, line).run())
     };
     await_true("the follower has the metrics", || {

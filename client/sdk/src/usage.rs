@@ -1,0 +1,256 @@
+//! Reads usage reports for periods and days in a time zone. Coordinators know no time zones: the
+//! client sends the start of each day.
+
+use crate::cluster::Cluster;
+use crate::error::{Error, ErrorKind};
+use jiff::tz::TimeZone;
+use jiff::{Timestamp, ZonedDateTime};
+use std::str::FromStr;
+use yard_common::spec::time::{Direction, Time};
+use yard_present::view;
+use yard_proto::v1::{self, UsageGroup};
+
+/// The keys by which a report can be grouped. `user` is an alias of `owner`.
+pub const KEYS: [&str; 7] = ["workspace", "owner", "user", "queue", "pool", "experiment", "day"];
+
+/// A time zone, parsed from a name such as `Europe/Berlin`, or from `local`. The default is UTC.
+#[derive(Clone, Debug)]
+pub struct Zone(TimeZone);
+
+/// Selects and groups usage.
+#[derive(Clone, Debug, Default)]
+pub struct Query {
+    /// The keys of a row, from [`KEYS`].
+    pub keys: Vec<String>,
+    /// The start of the period.
+    pub since_wall_ms: u64,
+    /// The end of the period, which is not included; `None` means now.
+    pub until_wall_ms: Option<u64>,
+    /// The only workspace to count; empty for all that the user can see.
+    pub workspace: String,
+    /// The time zone of the key `day`.
+    pub zone: Zone,
+}
+
+/// Reads a report. Reports of adjacent periods add up to that of the whole period.
+///
+/// # Errors
+/// If a key is unknown or repeated, the coordinator is too old for the keys, or the call fails.
+pub async fn report(cluster: &Cluster, query: &Query) -> Result<v1::UsageReportResponse, Error> {
+    let groups = parse_keys(&query.keys)?;
+    let mut days = Vec::new();
+    if groups.contains(&UsageGroup::Day) {
+        let until_wall_ms = query.until_wall_ms.unwrap_or(u64::MAX).min(crate::now_wall_ms());
+        days = query.zone.days(query.since_wall_ms, until_wall_ms);
+    }
+    let request = v1::UsageReportRequest {
+        // A coordinator before 0.17.0 reads only this field.
+        group: groups.iter().find(|group| **group != UsageGroup::Day).map_or(0, |key| *key as i32),
+        groups: groups.iter().map(|group| *group as i32).collect(),
+        since_wall_ms: query.since_wall_ms,
+        until_wall_ms: query.until_wall_ms,
+        workspace: query.workspace.clone(),
+        days,
+    };
+    let report = cluster.client.usage_report(request).await?;
+    if report.groups.is_empty() { complete_old_report(report, &groups) } else { Ok(report) }
+}
+
+/// The lines below a report: its period in the time zone, and a note on missing prices.
+#[must_use]
+pub fn notes(report: &v1::UsageReportResponse, zone: &Zone) -> Vec<String> {
+    let since = zone.format(report.since_wall_ms);
+    let until = zone.format(report.until_wall_ms);
+    let period = format!("from {since} to {until} ({})", zone.name());
+    std::iter::once(period).chain(view::history::price_note(report)).collect()
+}
+
+impl Default for Zone {
+    fn default() -> Zone {
+        Zone(TimeZone::UTC)
+    }
+}
+
+impl FromStr for Zone {
+    type Err = Error;
+
+    fn from_str(name: &str) -> Result<Zone, Error> {
+        let zone = match name {
+            "UTC" => Ok(TimeZone::UTC),
+            "local" => TimeZone::try_system(),
+            _ => TimeZone::get(name),
+        };
+        zone.map(Zone).map_err(|_| {
+            let fix = "write a name such as Europe/Berlin; check TZ, and that tzdata is installed";
+            Error::invalid(format!("cannot find the time zone {name:?}"), fix)
+        })
+    }
+}
+
+impl Zone {
+    /// The zone's name, or `local` if the system's zone has none.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        self.0.iana_name().unwrap_or("local")
+    }
+
+    /// Converts a time to milliseconds since 1970. A time without an offset is in this zone.
+    ///
+    /// # Errors
+    /// If the time is a delay, or a time of day without a date.
+    pub fn resolve(&self, time: Time, now_wall_ms: u64) -> Result<u64, Error> {
+        match time {
+            Time::At(wall_ms) => Ok(wall_ms),
+            Time::Civil(civil_ms) => {
+                let date_and_time = Zone::default().at(civil_ms).datetime();
+                Ok(to_wall_ms(self.0.to_timestamp(date_and_time).unwrap_or(Timestamp::MAX)))
+            }
+            Time::Ago(age_ms) => Ok(now_wall_ms.saturating_sub(age_ms)),
+            Time::After(delay) if delay.ms() == 0 => Ok(now_wall_ms),
+            Time::After(_) | Time::OfDay { .. } => Err(Error::invalid(
+                "a period cannot start or end at a delay or a time of day",
+                Direction::Past.accepted_forms(),
+            )),
+        }
+    }
+
+    /// The start of the day that is `day_count` days before the one that includes `wall_ms`.
+    #[must_use]
+    pub fn start_of_earlier_day(&self, wall_ms: u64, day_count: u16) -> u64 {
+        let date = self.at(wall_ms).date().saturating_sub(jiff::Span::new().days(day_count));
+        date.to_zoned_datetime(self.0.clone()).map_or(0, |start| to_wall_ms(start.timestamp()))
+    }
+
+    /// The day that includes `since_wall_ms`, and the later ones that start before `until_wall_ms`.
+    fn days(&self, since_wall_ms: u64, until_wall_ms: u64) -> Vec<v1::UsageDay> {
+        let first_date = self.at(since_wall_ms).date();
+        let later_dates =
+            std::iter::successors(first_date.tomorrow().ok(), |date| date.tomorrow().ok());
+        let later_days = later_dates.map_while(|date| {
+            let start_wall_ms =
+                to_wall_ms(date.to_zoned_datetime(self.0.clone()).ok()?.timestamp());
+            let day = v1::UsageDay { date: date.to_string(), since_wall_ms: start_wall_ms };
+            (start_wall_ms < until_wall_ms).then_some(day)
+        });
+        // The coordinator clips the first day to the period.
+        let first_day = v1::UsageDay { date: first_date.to_string(), since_wall_ms: 0 };
+        std::iter::once(first_day).chain(later_days).collect()
+    }
+
+    /// Formats a time as in RFC 3339, truncated to the second.
+    fn format(&self, wall_ms: u64) -> String {
+        self.at(wall_ms).strftime("%FT%T%:z").to_string().replace("+00:00", "Z")
+    }
+
+    fn at(&self, wall_ms: u64) -> ZonedDateTime {
+        let timestamp = Timestamp::from_millisecond(wall_ms.try_into().unwrap_or(i64::MAX));
+        timestamp.unwrap_or(Timestamp::MAX).to_zoned_datetime(self.0.clone())
+    }
+}
+
+fn to_wall_ms(timestamp: Timestamp) -> u64 {
+    timestamp.as_millisecond().max(0).unsigned_abs()
+}
+
+fn parse_keys(keys: &[String]) -> Result<Vec<UsageGroup>, Error> {
+    let mut groups = Vec::new();
+    for key in keys {
+        let name = if key.eq_ignore_ascii_case("user") { "owner" } else { key };
+        let group = UsageGroup::from_str_name(&format!("USAGE_GROUP_{}", name.to_uppercase()))
+            .ok_or_else(|| {
+                let fix = format!("use one or more of: {}", KEYS.join(", "));
+                Error::invalid(format!("cannot sum by {key:?}"), fix)
+            })?;
+        if groups.contains(&group) {
+            return Err(Error::invalid(
+                format!("cannot sum by {name} twice"),
+                "list each key once",
+            ));
+        }
+        groups.push(group);
+    }
+    Ok(groups)
+}
+
+/// Fills in the fields that a coordinator before 0.17.0 does not send.
+fn complete_old_report(
+    mut report: v1::UsageReportResponse,
+    groups: &[UsageGroup],
+) -> Result<v1::UsageReportResponse, Error> {
+    if groups.len() > 1 || groups == [UsageGroup::Day] {
+        let message = "cannot sum by day or by several keys: the coordinator is older than 0.17.0";
+        return Err(Error::new(ErrorKind::Refused, message, "upgrade the coordinators"));
+    }
+    report.push_groups(groups.first().copied().unwrap_or(UsageGroup::Owner));
+    for row in &mut report.rows {
+        row.names = vec![row.name.clone()];
+        row.since_wall_ms = report.since_wall_ms;
+        row.until_wall_ms = report.until_wall_ms;
+    }
+    let warning = "the coordinator is older than 0.17.0: it extends the period to whole days in \
+                   UTC, and reports no waiting times";
+    report.warnings.push(warning.into());
+    Ok(report)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MINUTE_MS: u64 = 60_000;
+
+    fn resolve(zone: &Zone, text: &str) -> u64 {
+        zone.resolve(Time::parse(text, Direction::Past).unwrap(), 0).unwrap()
+    }
+
+    #[test]
+    fn days_start_at_local_midnight_even_if_the_offset_changes() {
+        // The rules of Kathmandu, Berlin, Lord Howe Island, and Havana, which skips a midnight.
+        for (rule, date, start, minutes) in [
+            ("<+0545>-5:45", "2027-03-28", "2027-03-28T00:00:00+05:45", 1_440),
+            ("CET-1CEST,M3.5.0,M10.5.0/3", "2027-03-28", "2027-03-28T00:00:00+01:00", 1_380),
+            (
+                "<+1030>-10:30<+11>-11,M10.1.0,M4.1.0",
+                "2027-04-04",
+                "2027-04-04T00:00:00+11:00",
+                1_470,
+            ),
+            ("CST5CDT,M3.2.0/0,M11.1.0/1", "2027-03-14", "2027-03-14T01:00:00-04:00", 1_380),
+        ] {
+            let zone = Zone(TimeZone::posix(rule).unwrap());
+            let start_wall_ms = resolve(&zone, date);
+            assert_eq!(start_wall_ms, resolve(&Zone::default(), start), "{rule}");
+            assert_eq!(zone.format(start_wall_ms), start);
+            let end_wall_ms = start_wall_ms + minutes * MINUTE_MS;
+            let days = zone.days(start_wall_ms - 1, end_wall_ms + 1);
+            let starts = Vec::from_iter(days.iter().map(|day| day.since_wall_ms));
+            assert_eq!((&*days[1].date, starts), (date, vec![0, start_wall_ms, end_wall_ms]));
+            assert_eq!(zone.start_of_earlier_day(end_wall_ms, 1), start_wall_ms);
+        }
+    }
+
+    #[test]
+    fn user_is_an_alias_of_owner_and_mistakes_are_named() {
+        let parse = |text: &str| {
+            parse_keys(&Vec::from_iter(text.split(',').map(String::from)))
+                .map_err(|error| error.message)
+        };
+        assert_eq!(parse("day,user"), Ok(vec![UsageGroup::Day, UsageGroup::Owner]));
+        assert_eq!(parse("owner,user"), Err("cannot sum by owner twice".into()));
+        assert_eq!(parse("team"), Err("cannot sum by \"team\"".into()));
+        assert!("Europe/Berln".parse::<Zone>().unwrap_err().message.contains("Berln"));
+    }
+
+    #[test]
+    fn an_old_coordinator_serves_one_key_with_a_warning() {
+        let rows = vec![v1::UsageReportRow { name: "ann".into(), ..Default::default() }];
+        let old_report = v1::UsageReportResponse { rows, until_wall_ms: 7, ..Default::default() };
+        assert!(complete_old_report(old_report.clone(), &[UsageGroup::Day]).is_err());
+        let report = complete_old_report(old_report, &[UsageGroup::Owner]).unwrap();
+        let item = &view::usage::items(&report, "UTC")[0];
+        assert_eq!(
+            (&*item.keys["owner"], item.until_wall_ms, report.warnings.len()),
+            ("ann", 7, 1)
+        );
+    }
+}
