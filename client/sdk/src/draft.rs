@@ -11,6 +11,7 @@
 use crate::code::GeneratedFiles;
 use crate::error::Error;
 use crate::input;
+use crate::local_time::WrittenTime;
 use crate::submit_context::SubmitContext;
 use flags::{apply_flags, split_name_and_value};
 use inherit::InheritedVariables;
@@ -21,6 +22,7 @@ use yard_common::image::{FileImage, Reference};
 use yard_common::limits::JOB_FILE_BYTES_MAX;
 use yard_common::spec::gang::Nodes;
 use yard_common::spec::run::InheritEnv;
+use yard_common::spec::time::{Direction, NotBefore, Time, format_rfc3339};
 use yard_common::spec::tree::{Location, Origin};
 use yard_common::spec::{Draft, Feature, Features, JobSpec, Problems, Warning};
 use yard_present::problems;
@@ -262,6 +264,7 @@ impl UncheckedJob {
     /// the directory in which the job starts.
     fn apply_submit_context(mut self, context: SubmitContext) -> Result<UncheckedJob, Error> {
         self.draft.text("checkpoint").map_or(Ok(()), crate::checkpoint_advice::check_short_form)?;
+        self.resolve_local_start_time()?;
         // With `code`, `workdir` is relative to the root of the code, so it stays as it is.
         let path_fields = if self.draft.has("code") {
             &["checkpoint.dir", "logs.dir", "batch.output"][..]
@@ -297,6 +300,25 @@ impl UncheckedJob {
         }
         self.context = context;
         Ok(self)
+    }
+
+    /// Replaces a `not_before` in the user's time zone, which the cluster does not know, with a
+    /// time in UTC. Leaves a malformed one to the validation, which reports its line.
+    fn resolve_local_start_time(&mut self) -> Result<(), Error> {
+        let is_resolved = |text: &&str| {
+            matches!(Time::parse(text, Direction::Future), Ok(Time::At(_) | Time::After(_)))
+        };
+        let Some(text) = self.draft.text("not_before").filter(|text| !is_resolved(text)) else {
+            return Ok(());
+        };
+        let Ok(time) = WrittenTime::parse(text, Direction::Future) else { return Ok(()) };
+        let to_error = |problem| Error::invalid(format!("not_before {text:?}: {problem}"), "");
+        let resolved_text = match time.resolve().map_err(to_error)? {
+            NotBefore::At(wall_ms) => format_rfc3339(wall_ms),
+            NotBefore::After(delay) => format!("+{delay}"),
+        };
+        self.draft.set_text("not_before", &resolved_text, SUBMIT_CONTEXT_ORIGIN);
+        Ok(())
     }
 
     /// Reads a shell script that the job's command refers to, if it exists on this machine.

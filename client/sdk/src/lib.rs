@@ -15,6 +15,7 @@
 //! - [`follow`] and [`wait`] track a job, [`hints`] explains common failures, and [`files`]
 //!   downloads its files. [`inspect`] reads its details, and [`retry`] submits it again.
 //! - [`stacks`] shows what the ranks of a job are doing, and finds the straggler of a gang.
+//! - [`local_time`] resolves times such as `mon 09:00` in the user's time zone.
 //! - [`batchai`] translates the files of Azure Batch AI.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
@@ -38,6 +39,7 @@ pub mod hints;
 pub mod input;
 pub mod inspect;
 mod job;
+pub mod local_time;
 pub mod metrics;
 mod notice;
 pub mod pages;

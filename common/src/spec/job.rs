@@ -56,7 +56,8 @@ record! {
         /// Wall-clock limit per attempt, from the start of its ranks. Defaults to the queue's
         /// default, or else no limit.
         time_limit: Option<DurationMs> = None,
-        /// Earliest start time. `+2h` counts from submission.
+        /// Earliest start time. `+2h` counts from submission, and `mon 09:00` or `9am` is in the
+        /// submitter's time zone.
         not_before: Option<NotBefore> = None,
         /// Up to 64 jobs that must finish first. `after: 812` is short for `after.ok`.
         after: After = After::NONE,

@@ -406,9 +406,9 @@ impl Scalar for NotBefore {
         match Time::parse_normalized(text, Direction::Future)? {
             Time::At(wall_ms) => Ok(NotBefore::At(wall_ms)),
             Time::After(delay) => Ok(NotBefore::After(delay)),
-            // A date without an offset (`Civil`) or a time of day needs a time zone, which a job
-            // file lacks. A relative time in the past (`Ago`) is not accepted either. Parsing the
-            // text as RFC 3339 yields the error, which names any missing part.
+            // A date without an offset (`Civil`) or a time of day needs a time zone, so the client
+            // must have resolved it. A relative time in the past (`Ago`) is not accepted either.
+            // Parsing the text as RFC 3339 yields the error, which names any missing part.
             Time::Civil(_) | Time::OfDay { .. } | Time::Ago(_) => {
                 parse_rfc3339(text).map(NotBefore::At)
             }

@@ -72,7 +72,7 @@ fn jobs_are_suspended_requeued_and_moved_off_a_node() {
     drain(&["--at", "2020-01-01T08:00Z"])
         .run_expecting(exit_code::USAGE)
         .assert_stderr_has(&["2020-01-01T08:00:00Z is in the past"]);
-    drain(&["--at", "8am"])
+    drain(&["--at", "soon"])
         .run_expecting(exit_code::USAGE)
         .assert_stderr_has(&["such as 2027-01-31T08:00Z"]);
     let now_s = std::time::UNIX_EPOCH.elapsed().expect("the clock is after the epoch").as_secs();

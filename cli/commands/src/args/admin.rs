@@ -9,7 +9,8 @@
 use super::{ProvisioningArgs, ScaleArgs, StopPoolsArgs};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
-use yard_common::spec::time::{Direction, DurationMs, Time};
+use yard_common::spec::time::{Direction, DurationMs, NotBefore};
+use yard_sdk::local_time::WrittenTime;
 
 #[derive(Debug, Subcommand)]
 pub enum NodeCommand {
@@ -117,10 +118,10 @@ pub struct DrainArgs {
     /// Start the drain after this delay, e.g. 2h [default: now]
     #[arg(long = "in", value_name = "DURATION")]
     pub after: Option<DurationMs>,
-    /// Start the drain at this time, e.g. 2027-01-31T08:00+01:00, or "mon 09:00" in your time
-    /// zone; until then, only jobs that will finish in time start
+    /// Start the drain at this time, in your time zone: 9am, "mon 09:00", "2027-01-31 09:00" or
+    /// +2h; until then, only jobs that will finish in time start
     #[arg(long, value_name = "TIME", conflicts_with = "after", value_parser = parse_start_time)]
-    pub at: Option<Time>,
+    pub at: Option<NotBefore>,
     /// Evict jobs that still run this long after the drain starts [default: let them finish]
     #[arg(long, value_name = "DURATION")]
     pub deadline: Option<DurationMs>,
@@ -132,9 +133,9 @@ pub struct DrainArgs {
     pub wait: bool,
 }
 
-/// Parses the start time of a drain or a reservation, ignoring case.
-pub(crate) fn parse_start_time(text: &str) -> Result<Time, String> {
-    Time::parse(&text.to_lowercase(), Direction::Future)
+/// Parses the start time of a drain or a reservation, in the user's time zone.
+pub(crate) fn parse_start_time(text: &str) -> Result<NotBefore, String> {
+    WrittenTime::parse(text, Direction::Future)?.resolve()
 }
 
 #[derive(Debug, Subcommand)]

@@ -1,7 +1,7 @@
 //! The arguments for queue policies, fair share, reservations and scheduler settings.
 
 use clap::{Args, Subcommand, value_parser};
-use yard_common::spec::time::{DurationMs, Time};
+use yard_common::spec::time::{DurationMs, NotBefore};
 
 #[derive(Debug, Args)]
 pub struct QueuePolicyArgs {
@@ -66,9 +66,9 @@ pub struct ReserveArgs {
     /// Number of nodes
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     pub nodes: u32,
-    /// Start time, in your time zone: "mon 09:00", "tomorrow 9:00", "2027-01-31 09:00", +2h or now
+    /// Start time, in your time zone: "mon 09:00", "tomorrow 9am", "2027-01-31 09:00", +2h or now
     #[arg(long, value_name = "TIME", value_parser = super::parse_start_time)]
-    pub from: Time,
+    pub from: NotBefore,
     /// Duration of the reservation, e.g. 4h
     #[arg(long = "for", value_name = "DURATION", value_parser = parse_positive_duration)]
     pub length: DurationMs,

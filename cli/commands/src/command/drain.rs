@@ -7,7 +7,7 @@ use crate::failure::{Failure, exit};
 use crate::output::print_message;
 use crate::session::Session;
 use std::time::Duration;
-use yard_common::spec::time::Time;
+use yard_common::spec::time::NotBefore;
 use yard_present::{text, view};
 use yard_proto::v1;
 
@@ -19,7 +19,7 @@ pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Fai
     let local_now = jiff::ZonedDateTime::now();
     for node in &args.nodes {
         let delay_ms = match args.at {
-            Some(Time::After(delay)) => delay.ms(),
+            Some(NotBefore::After(delay)) => delay.ms(),
             Some(time) => {
                 let start_wall_ms =
                     local_time::to_wall_ms(&local_time::resolve("--at", time, &local_now)?);

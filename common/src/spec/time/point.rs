@@ -1,7 +1,7 @@
 //! Parses points in time as users write them. A result may be relative, or lack a time zone; the
 //! caller resolves it with its own clock and time zone.
 
-use super::{DurationMs, HOUR_MS, MINUTE_MS, SECOND_MS};
+use super::{DAY_MS, DurationMs, HOUR_MS, MINUTE_MS, SECOND_MS};
 use super::{parse_duration_with_units, parse_rfc3339, rfc3339_to_wall_ms, too_long_issue};
 use crate::ErrorCode;
 use crate::spec::problem::Issue;
@@ -9,7 +9,7 @@ use crate::spec::typography::normalize_typography;
 use crate::spec::walk::Scalar;
 
 const WEEKDAYS: [&str; 7] =
-    ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
+    ["Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday"];
 
 /// A point in time, as it was written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub enum Time {
     /// A date and time without a time zone: `2027-01-31 08:00`, `2027-01-31` or `2027-01`. The
     /// value is in milliseconds since 1970, as if the text were in UTC.
     Civil(u64),
-    /// A time of day without a date: `mon 09:00`, `tomorrow 14:30` or `9:30`.
+    /// A time of day without a date: `mon 09:00`, `tomorrow 14:30`, `9:30` or `9am`.
     OfDay {
         /// The day, relative to today.
         day: Day,
@@ -67,7 +67,7 @@ impl Direction {
             }
             Direction::Future => {
                 "write a time such as 2027-01-31T08:00Z, \"2027-01-31 09:00\", \"mon 09:00\", \
-                 \"tomorrow 14:30\", +2h or now"
+                 \"tomorrow 14:30\", 9am, +2h or now"
             }
         }
     }
@@ -93,6 +93,7 @@ impl Time {
         if text == "now" {
             return Ok(Time::After(DurationMs(0)));
         }
+        let text = strip_weekday_of_date(text)?;
         let rest = text.strip_prefix("now").map_or(text, str::trim_start);
         if let Some(delay) = rest.strip_prefix('+').or_else(|| rest.strip_prefix("in ")) {
             return DurationMs::parse(delay.trim_start()).map(Time::After);
@@ -105,6 +106,30 @@ impl Time {
             Direction::Future => parse_delay_or_time_of_day(text),
         }
     }
+}
+
+/// Removes the weekday from a text such as `Mon 2027-01-04 09:00`. Fails if the date is on another
+/// day of the week.
+fn strip_weekday_of_date(text: &str) -> Result<&str, Issue> {
+    let Some((name, rest)) = text.split_once(' ') else { return Ok(text) };
+    let date = rest.get(.."YYYY-MM-DD".len()).unwrap_or_default();
+    let Some(weekday) = parse_weekday(name) else { return Ok(text) };
+    let Some(midnight_ms) = rfc3339_to_wall_ms(&format!("{date}T00:00Z")) else { return Ok(text) };
+    // 1970-01-01 was a Thursday.
+    let actual_weekday = ((midnight_ms / DAY_MS + 3) % 7) as usize;
+    if weekday != actual_weekday {
+        let message = format!("{date} is a {}", WEEKDAYS[actual_weekday]);
+        return Err(Issue::new(ErrorCode::OutOfRange, message, "correct the weekday or the date"));
+    }
+    Ok(rest)
+}
+
+/// Parses the name of a weekday, or at least its first three letters. Monday is 0.
+fn parse_weekday(name: &str) -> Option<usize> {
+    let has_prefix = |weekday: &&str| {
+        weekday.get(..name.len()).is_some_and(|prefix| prefix.eq_ignore_ascii_case(name))
+    };
+    WEEKDAYS.iter().position(has_prefix).filter(|_| name.len() >= 3)
 }
 
 /// Parses a timestamp without an offset, a date, or a month, by completing it to RFC 3339.
@@ -149,11 +174,17 @@ fn parse_delay_or_time_of_day(text: &str) -> Result<Time, Issue> {
     }
 }
 
-/// Parses a time of day that may be preceded by a day: `mon 9:30`, `tomorrow 9:30` or
+/// Parses a time of day that may be preceded by a day: `mon 9:30`, `tomorrow 9am` or
 /// `2027-01-31t9:30`. `text` must be in lower case.
 fn parse_day_and_time(text: &str) -> Option<Time> {
-    let (day, time_text) = text.rsplit_once([' ', 't']).unwrap_or(("", text));
-    let time_of_day_ms = parse_time_of_day_ms(time_text)?;
+    let twelve_hour_text = text.strip_suffix("am").or_else(|| text.strip_suffix("pm"));
+    let day_and_time = twelve_hour_text.map_or(text, str::trim_end);
+    let (day, time_text) = day_and_time.rsplit_once([' ', 't']).unwrap_or(("", day_and_time));
+    let time_of_day_ms = match twelve_hour_text {
+        None => parse_time_of_day_ms(time_text)?,
+        Some(_) if text.ends_with("am") => parse_twelve_hour_time_ms(time_text)?,
+        Some(_) => parse_twelve_hour_time_ms(time_text)? + 12 * HOUR_MS,
+    };
     let day = match day.trim() {
         "" => Day::Next,
         "today" => Day::Today,
@@ -162,12 +193,16 @@ fn parse_day_and_time(text: &str) -> Option<Time> {
             let midnight_ms = rfc3339_to_wall_ms(&format!("{date}T00:00Z"))?;
             return Some(Time::Civil(midnight_ms + time_of_day_ms));
         }
-        name if name.len() >= 3 => {
-            Day::Weekday(WEEKDAYS.iter().position(|weekday| weekday.starts_with(name))?)
-        }
-        _ => return None,
+        name => Day::Weekday(parse_weekday(name)?),
     };
     Some(Time::OfDay { day, clock_ms: time_of_day_ms })
+}
+
+/// Parses `9` or `12:30` on a 12-hour clock into milliseconds after 12:00.
+fn parse_twelve_hour_time_ms(text: &str) -> Option<u64> {
+    let clock_ms =
+        parse_time_of_day_ms(text).or_else(|| parse_time_of_day_ms(&format!("{text}:00")))?;
+    (HOUR_MS..13 * HOUR_MS).contains(&clock_ms).then_some(clock_ms % (12 * HOUR_MS))
 }
 
 /// Parses `9:30` or `09:30:15` into milliseconds after 00:00.
