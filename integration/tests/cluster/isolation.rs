@@ -50,7 +50,7 @@ fn job_isolation_defaults_to_that_of_its_pool() {
     cluster
         .yard(&["pool", "set", "default", "--fence", "1s"])
         .run()
-        .assert_stderr_has(&["fence_ms", "10s"]);
+        .assert_stderr_has(&["--fence", "10s"]);
 }
 
 /// The suffix `_as_root` marks a test that needs root.

@@ -27,11 +27,45 @@ fn grpc_code(rejection: &Rejection) -> Code {
     }
 }
 
+/// The fields that users set with a flag, each with the name that messages show. A rejection cannot
+/// use that name itself, because coordinators hash its field.
+const DISPLAYED_FIELD_NAMES: [(&str, &str); 19] = [
+    ("aging_ms", "--aging"),
+    ("backfill_depth", "--backfill-depth"),
+    ("boot_timeout_ms", "--boot-timeout"),
+    ("fence_ms", "--fence"),
+    ("for_ms", "--for"),
+    ("half_life_ms", "--half-life"),
+    ("idle_gpu_below_percent", "--idle-gpu-below"),
+    ("idle_gpu_stop_ms", "--idle-gpu-stop"),
+    ("idle_gpu_warn", "--idle-gpu-warn"),
+    ("idle_gpu_warn_ms", "--idle-gpu-warn"),
+    ("idle_ms", "--idle"),
+    ("job_priority_max", "--job-priority-max"),
+    ("keep_ms_max", "--keep-at-most"),
+    ("lease_ms", "--lease"),
+    ("life_ms", "--life"),
+    ("min_run_ms", "--min-run"),
+    ("time_limit", "time_limit (--time-limit)"),
+    ("time_limit_default_ms", "--time-limit-default"),
+    ("time_limit_max_ms", "--time-limit-max"),
+];
+
+/// The message of a rejection for users.
+fn message(rejection: &Rejection) -> String {
+    if let Rejection::InvalidArgument { field, problem } = rejection
+        && let Some((_, name)) = DISPLAYED_FIELD_NAMES.iter().find(|(key, _)| key == field)
+    {
+        return Rejection::invalid(name, problem.clone()).to_string();
+    }
+    rejection.to_string()
+}
+
 impl ToProto for Rejection {
     type Proto = ErrorStatus;
 
     fn to_proto(&self) -> ErrorStatus {
-        let status = ErrorStatus::new(grpc_code(self), self.code(), self.to_string());
+        let status = ErrorStatus::new(grpc_code(self), self.code(), message(self));
         match self {
             Rejection::NotFound(object)
             | Rejection::AlreadyExists(object)

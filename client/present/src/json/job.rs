@@ -13,6 +13,7 @@ use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
+use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_proto::v1;
 
 /// A job.
@@ -48,8 +49,10 @@ pub struct Job {
     pub cut_off_ms: u64,
     /// The minimum number of nodes per task.
     pub nodes: u32,
-    /// The GPUs per task, as a decimal number such as `8` or `0.5`.
+    /// The GPUs per task, on all of its nodes together, as a decimal number such as `8` or `0.5`.
     pub gpus: String,
+    /// The GPUs per node, as in the column `NODESxGPU`; the mean if the job's roles differ.
+    pub gpus_per_node: f64,
     /// Whether the job's tasks have indices.
     pub is_array: bool,
     /// Whether the job remains only in the history, without its logs, outputs and code.
@@ -125,6 +128,8 @@ impl From<&v1::Job> for Job {
             cut_off_ms: job.cut_off_ms,
             nodes: job.nodes,
             gpus: text::gpus(job.gpu_parts),
+            gpus_per_node: (job.gpu_parts / u64::from(job.nodes.max(1))) as f64
+                / f64::from(WHOLE_GPU_PARTS),
             is_array: job.is_array,
             archived: job.archived,
             task_count: job.task_count,

@@ -547,6 +547,7 @@ pub(crate) mod tests {
         assert_eq!(value["id"], 812);
         assert_eq!(value["state"], "Running");
         assert_eq!(value["gpus"], "32");
+        assert_eq!(value["gpus_per_node"], 8.0);
         assert_eq!(value["reason"], Value::Null);
         assert_eq!(value["cause"], Value::Null);
     }

@@ -245,6 +245,8 @@ fn cluster_counts(state: &State) -> v1::ClusterCounts {
         counts.gpus += node.inventory.devices.len() as u64;
         if node.state == NodeState::Up {
             counts.nodes_up += 1;
+        }
+        if node.accepts_work(state.now_ms()) {
             counts.gpus_free += node.free_devices().positions().count() as u64;
         }
     }
