@@ -5,10 +5,12 @@
 //! [`yard_core::stall`] decides whether an attempt has stalled. TCP traffic is sampled only while
 //! an assignment shows no other activity, or shortly after its usage was queried.
 
+mod fake_load;
 mod processes;
 mod progress;
 mod sockets;
 
+pub use fake_load::FakeGpuLoad;
 pub use progress::ProbeTarget;
 pub use yard_watchdog::probe::ProgressHistory;
 
@@ -54,6 +56,7 @@ const DEFAULT_STALL_THRESHOLD_MS: u64 = 600_000;
 #[derive(Clone, Debug, Default)]
 pub struct UsageSampler {
     state: Arc<SamplerState>,
+    fake_gpu_load: Option<FakeGpuLoad>,
 }
 
 #[derive(Debug, Default)]
@@ -129,6 +132,8 @@ struct AssignmentInfo {
     first_rank: u32,
     rank_count: u32,
     gpu_uuids: Vec<String>,
+    /// The constant usage of the assignment's GPUs, if they are fake and simulate a load.
+    fake_gpus: Option<GpuSamples>,
     /// Whether the assignment shares its GPUs with no other assignment.
     has_exclusive_gpus: bool,
     /// The idle time after which a stall is reported; `None` if stalls are not reported.
@@ -207,6 +212,11 @@ pub struct UsageRates {
 }
 
 impl UsageSampler {
+    /// A sampler without samples. `fake_gpu_load` is only for a node whose GPUs are fake.
+    pub fn new(fake_gpu_load: Option<FakeGpuLoad>) -> UsageSampler {
+        UsageSampler { state: Arc::default(), fake_gpu_load }
+    }
+
     /// Samples the running task of each of these assignments, and forgets all other assignments.
     pub fn sample_all(
         &self,
@@ -234,11 +244,8 @@ impl UsageSampler {
                 history.ignore_next_usage();
             }
             let known_info = old_history.as_ref().map(|history| history.info.clone());
-            let Some(info) =
-                known_info.or_else(|| read_assignment_info(paths, assignment.id).map(Arc::new))
-            else {
-                continue;
-            };
+            let read_info = || read_assignment_info(paths, assignment.id, self.fake_gpu_load);
+            let Some(info) = known_info.or_else(|| read_info().map(Arc::new)) else { continue };
             let mut history = SampleHistory::take_sample(
                 paths,
                 info,
@@ -284,11 +291,12 @@ impl UsageSampler {
     /// TCP traffic.
     pub fn latest_reports(&self, gpus: &GpuSamples) -> Vec<UsageReport> {
         let now_ms = boot_clock_ms();
-        let is_idle = |uuid: &&String| {
-            gpus.get(*uuid).is_some_and(|gpu| !gpu.is_partition && gpu.busy_percent == 0)
-        };
         let mut progress_histories = self.state.progress.histories();
         let build_report = |(id, history): (&AssignmentId, &SampleHistory)| {
+            let gpus = history.info.fake_gpus.as_ref().unwrap_or(gpus);
+            let is_idle = |uuid: &&String| {
+                gpus.get(*uuid).is_some_and(|gpu| !gpu.is_partition && gpu.busy_percent == 0)
+            };
             let exclusive_gpus =
                 history.info.gpu_uuids.iter().filter(|_| history.info.has_exclusive_gpus);
             Some(UsageReport {
@@ -498,12 +506,19 @@ fn rates_between(earlier: &Sample, later: &Sample) -> Option<UsageRates> {
     })
 }
 
-fn read_assignment_info(paths: &Paths, id: AssignmentId) -> Option<AssignmentInfo> {
+fn read_assignment_info(
+    paths: &Paths,
+    id: AssignmentId,
+    fake_gpu_load: Option<FakeGpuLoad>,
+) -> Option<AssignmentInfo> {
     let shim_input_bytes_max = 2 * ASSIGNMENT_DETAIL_BYTES_MAX;
     let bytes =
         files::read(&paths.shim_dir(id).join(SHIM_INPUT_FILE), shim_input_bytes_max).ok()?;
     let shim_input = ShimInput::from_bytes(&bytes).ok()?;
     let assignment = &shim_input.assignment;
+    let launch = assignment.launch_spec().ok();
+    let env = launch.as_ref().map_or(&[][..], |launch| &launch.env);
+    let gpu_uuids: Vec<String> = assignment.gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
     Some(AssignmentInfo {
         job: assignment.job,
         is_array: assignment.task_count > 1,
@@ -513,18 +528,17 @@ fn read_assignment_info(paths: &Paths, id: AssignmentId) -> Option<AssignmentInf
         cgroup: shim_input.settings.cgroups().cgroup_named(&assignment_tag(id)),
         environment_marker: assignment_marker(&shim_input.settings, &assignment_tag(id)),
         rank_count: assignment.this_node().map_or(1, |node| node.rank_count),
-        gpu_uuids: assignment.gpus.iter().map(|gpu| gpu.uuid.clone()).collect(),
+        fake_gpus: fake_gpu_load.map(|load| load.samples(assignment.job, env, &gpu_uuids)),
+        gpu_uuids,
         has_exclusive_gpus: assignment.gpu_parts >= WHOLE_GPU_PARTS,
-        stall_threshold_ms: assignment
-            .launch_spec()
-            .ok()
-            .and_then(|launch| launch.stall_threshold_ms),
+        stall_threshold_ms: launch.and_then(|launch| launch.stall_threshold_ms),
     })
 }
 
 /// The GPU usage of an assignment, and whether any of its GPUs is busy. The load of a shared GPU
 /// cannot be attributed, so it counts as activity of every assignment that uses the GPU.
 fn summarize_gpus(info: &AssignmentInfo, gpus: &GpuSamples) -> (Option<GpuUsage>, bool) {
+    let gpus = info.fake_gpus.as_ref().unwrap_or(gpus);
     let assigned_gpus: Vec<&GpuSample> =
         info.gpu_uuids.iter().filter_map(|uuid| gpus.get(uuid)).collect();
     let Ok(count @ 1..) = u32::try_from(assigned_gpus.len()) else { return (None, false) };

@@ -24,10 +24,11 @@ use yard_agent_data::packages;
 use yard_agent_images as images;
 use yard_agent_images::ImageManager;
 use yard_agent_shim::launch::AssignmentDetails;
+use yard_agent_shim::samples::FakeGpuLoad;
 use yard_agent_volumes::proxy::Proxy;
 use yard_common::Bytes;
 use yard_common::id::{BootId, Sequence};
-use yard_common::spec::text::{AbsPath, LabelKey, LabelValue, Name};
+use yard_common::spec::text::{AbsPath, Name, NodeLabel};
 use yard_runtime::config::{self, ConfigError, Section, Setting};
 use yard_runtime::identity::Identity;
 
@@ -70,6 +71,8 @@ pub struct Options {
     pub resource_overrides: inventory::ResourceOverrides,
     /// The number of fake GPUs to report, which may be zero; `None`: detect the real ones.
     pub fake_gpu_count: Option<u16>,
+    /// The utilization of a job's fake GPUs; `None`: they report none.
+    pub fake_gpu_load: Option<FakeGpuLoad>,
     /// `PATH` of jobs.
     pub job_search_path: String,
     /// The directory in which the shims of a gang find each other, if all nodes share this machine.
@@ -136,6 +139,7 @@ impl Options {
             memory_reserve: None,
             resource_overrides: inventory::ResourceOverrides::default(),
             fake_gpu_count: None,
+            fake_gpu_load: None,
             job_search_path: driver::DriverOptions::DEFAULT_JOB_SEARCH_PATH.into(),
             gang_dir: None,
             shared_dir: None,
@@ -208,7 +212,7 @@ impl Options {
             root.value_or("listen", default_listen, "an address such as \"0.0.0.0:7101\"");
         options.listen_address = listen_address;
         root.describe_next_key("Labels of the node, for place.labels of jobs");
-        let labels = root.list::<Label>("labels", LABELS_MAX, "\"key=value\"");
+        let labels = root.list::<NodeLabel>("labels", LABELS_MAX, "\"key=value\"");
         options.labels = labels.into_iter().map(|label| (label.key, label.value)).collect();
         options.labels.sort();
         root.describe_next_key(
@@ -216,6 +220,8 @@ impl Options {
         );
         options.memory_reserve = root.optional("memory_reserve", "an amount such as \"8GiB\"");
         options.fake_gpu_count = read_fake_gpu_count(root);
+        options.fake_gpu_load =
+            read_fake_gpu_load(root).filter(|_| options.fake_gpu_count.is_some());
         root.describe_next_key("PATH of jobs");
         options.job_search_path =
             root.value_or("job_path", options.job_search_path, "\"/usr/bin:/bin\"");
@@ -458,6 +464,11 @@ fn read_volume_programs(root: &mut Section<'_>) -> Vec<(String, String)> {
     programs
 }
 
+fn read_fake_gpu_load(root: &mut Section<'_>) -> Option<FakeGpuLoad> {
+    root.describe_next_key("Utilization of a job's fake GPUs in percent, for testing");
+    root.optional("gpus_fake_load", "a percentage such as \"90\"")
+}
+
 /// Reads `gpus_fake` and `gpus`, and returns the number of fake GPUs. Returns `None` if the node
 /// should detect its GPUs, and `Some(0)` if it should report none.
 fn read_fake_gpu_count(root: &mut Section<'_>) -> Option<u16> {
@@ -635,33 +646,6 @@ impl std::str::FromStr for HostPort {
         // An IPv6 address is enclosed in brackets.
         let ipv6_host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
         ipv6_host.unwrap_or(host).parse::<Host>().map(|_| HostPort(text.into()))
-    }
-}
-
-/// A node label, which a job can select with `place.labels`.
-struct Label {
-    key: String,
-    value: String,
-}
-
-impl std::str::FromStr for Label {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Label, String> {
-        let (key, value) = text.split_once('=').ok_or("missing =")?;
-        let key: LabelKey = key.trim().parse()?;
-        let value: LabelValue = value.trim().parse()?;
-        let key = key.to_string();
-        let value = value.to_string();
-        if let Some((first_value, second_label)) =
-            value.split_once(',').filter(|(_, rest)| rest.contains('='))
-        {
-            let second_label = second_label.trim();
-            return Err(format!(
-                "these are two labels: \"{key}={first_value}\", \"{second_label}\""
-            ));
-        }
-        Ok(Label { key, value })
     }
 }
 

@@ -147,7 +147,7 @@ impl AgentDaemon {
             checkpoints: NodeCheckpoints::new(&paths),
             paths,
             agent_executable: options.yard_executable.clone(),
-            usage_sampler: UsageSampler::default(),
+            usage_sampler: UsageSampler::new(options.fake_gpu_load),
             cache: Arc::new(options.create_cache_manager()),
             images: options.create_image_manager(&startup.cgroups),
             stack_collections: Arc::new(Semaphore::new(STACK_COLLECTIONS_MAX)),

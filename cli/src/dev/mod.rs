@@ -3,6 +3,7 @@
 
 mod down;
 mod layout;
+mod node_config;
 mod process;
 mod providers;
 mod up;

@@ -2,7 +2,7 @@
 //! and agents), and starts the stopped ones.
 
 use super::layout::{FIRST_COORDINATOR, Layout, coordinator_name, write_config};
-use super::{CONTEXT_NAME, process, providers};
+use super::{CONTEXT_NAME, node_config, process, providers};
 use crate::daemon::{agent, coordinator};
 use serde::Serialize;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
@@ -31,8 +31,6 @@ const HEARTBEAT_AGE_MS_MAX: u64 = 1_000;
 /// How long to wait for the capabilities of nodes that are up. At early feature levels the cluster
 /// does not store them, so they never appear.
 const CAPABILITIES_TIMEOUT: Duration = Duration::from_secs(2);
-/// The node that gets the real GPUs of this machine.
-const GPU_NODE: &str = "n1";
 /// The time between two polls during startup.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The lifetime of the tokens that `yard dev` creates and uses immediately.
@@ -49,30 +47,14 @@ struct CoordinatorConfig {
     longest_lease_ms: Option<u64>,
 }
 
-/// The configuration file of a node's agent. The field names are its keys.
-#[derive(Serialize)]
-struct AgentConfig {
-    directory: PathBuf,
-    coordinators: Vec<String>,
-    address: String,
-    gang_dir: PathBuf,
-    cgroup: String,
-    /// The number of fake GPUs.
-    gpus_fake: u16,
-    /// Whether the node offers GPUs.
-    gpus: bool,
-    /// Whether jobs run under the agent's own Unix account.
-    jobs_as_agent: bool,
-    /// Whether jobs are pinned to their CPUs.
-    cpus_bound: bool,
-}
-
 /// Starts the cluster, and waits until its nodes are up.
 pub(super) async fn start(
     layout: &Layout,
     args: &DevArgs,
     build: BuildInfo,
 ) -> Result<(), Failure> {
+    let nodes = node_names(layout, args);
+    node_config::check_labeled_nodes(args, &nodes)?;
     let environment = Environment::from_process();
     let config_dir = environment.config_directory()?;
     if !layout.exists() {
@@ -108,24 +90,17 @@ pub(super) async fn start(
         }
         contexts.save(&config_dir)?;
     }
-    let existing_nodes = layout.nodes();
-    let requested_node_count =
-        args.nodes.unwrap_or(if existing_nodes.is_empty() { DEFAULT_NODE_COUNT } else { 0 });
-    let requested_nodes = (1..=requested_node_count).map(|number| format!("n{number}"));
-    let new_nodes: Vec<String> =
-        requested_nodes.filter(|name| !existing_nodes.contains(name)).collect();
     let mut already_running_count = 0;
-    for node in existing_nodes.iter().chain(&new_nodes) {
+    for node in &nodes {
         let is_running = process::find_running(&layout.pid_file(node)).is_some();
         if is_running {
             already_running_count += 1;
         } else {
-            write_node_config(layout, node, &addresses, args.gpus_fake)?;
+            node_config::write(layout, node, &addresses, args)?;
             ensure_joined(layout, node, &client).await?;
         }
         ensure_running(layout, node, &["agent", "run"])?;
     }
-    let nodes: Vec<String> = existing_nodes.into_iter().chain(new_nodes).collect();
     wait_for_nodes(layout, &client, &nodes).await?;
     providers::resume(layout, &client).await?;
     note_ignored_flags(args, nodes.len(), already_running_count);
@@ -137,6 +112,14 @@ pub(super) async fn start(
     Ok(())
 }
 
+/// The names of the existing nodes, followed by those that `--nodes` adds.
+fn node_names(layout: &Layout, args: &DevArgs) -> Vec<String> {
+    let existing_count = layout.nodes().len();
+    let default_count = if existing_count == 0 { DEFAULT_NODE_COUNT } else { 0 };
+    let count = existing_count.max(args.nodes.unwrap_or(default_count).into());
+    (1..=count).map(|number| format!("n{number}")).collect()
+}
+
 /// Prints a note for each flag that cannot be applied to the existing cluster.
 fn note_ignored_flags(args: &DevArgs, node_count: usize, already_running_count: usize) {
     if args.nodes.is_some_and(|requested| usize::from(requested) < node_count) {
@@ -145,10 +128,15 @@ fn note_ignored_flags(args: &DevArgs, node_count: usize, already_running_count: 
              reset` first"
         ));
     }
-    if args.gpus_fake.is_some() && already_running_count > 0 {
-        print_message(
-            "note: running nodes keep their GPUs; to change them, run `yard dev stop` first",
-        );
+    for (setting, is_given) in
+        [("GPUs", args.gpus_fake.is_some()), ("labels", !args.labels.is_empty())]
+    {
+        if is_given && already_running_count > 0 {
+            print_message(&format!(
+                "note: running nodes keep their {setting}; to change them, run `yard dev stop` \
+                 first"
+            ));
+        }
     }
 }
 
@@ -261,38 +249,6 @@ fn ensure_running(layout: &Layout, component: &str, arguments: &[&str]) -> Resul
         process::start(layout, component, arguments)?;
     }
     Ok(())
-}
-
-/// Writes the configuration of a node. An existing one is kept unless `fake_gpu_count` is given.
-fn write_node_config(
-    layout: &Layout,
-    node: &str,
-    addresses: &[String],
-    fake_gpu_count: Option<u16>,
-) -> Result<(), Failure> {
-    let config_path = layout.config_file(node);
-    if fake_gpu_count.is_none() && config_path.exists() {
-        return Ok(());
-    }
-    // Cgroup names are global, and other development clusters may run on this machine.
-    let cluster_hash = layout.root_hash();
-    write_config(
-        &config_path,
-        &AgentConfig {
-            directory: layout.data_dir(node),
-            coordinators: addresses.to_vec(),
-            address: "127.0.0.1".into(),
-            gang_dir: layout.gang_dir(),
-            cgroup: format!("yard-dev-{cluster_hash:016x}-{node}"),
-            gpus_fake: fake_gpu_count.unwrap_or(0),
-            // All nodes share this machine, so only one of them may offer its real GPUs.
-            gpus: node == GPU_NODE || fake_gpu_count.is_some_and(|count| count > 0),
-            // The cluster has one user, and an agent without root cannot switch accounts anyway.
-            jobs_as_agent: true,
-            // Do not pin jobs to CPUs: every node offers all CPUs of this machine.
-            cpus_bound: false,
-        },
-    )
 }
 
 /// Joins a node to the cluster, unless it has already joined.

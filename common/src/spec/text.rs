@@ -187,6 +187,36 @@ impl UserKey for Ident {
     }
 }
 
+/// A node label, which a job can select with `place.labels`. Parsed from `KEY=VALUE`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct NodeLabel {
+    /// The label's key.
+    pub key: String,
+    /// The label's value.
+    pub value: String,
+}
+
+impl std::str::FromStr for NodeLabel {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<NodeLabel, String> {
+        let (key, value) = text.split_once('=').ok_or("missing =")?;
+        let key: LabelKey = key.trim().parse()?;
+        let value: LabelValue = value.trim().parse()?;
+        let key = key.to_string();
+        let value = value.to_string();
+        if let Some((first_value, second_label)) =
+            value.split_once(',').filter(|(_, rest)| rest.contains('='))
+        {
+            let second_label = second_label.trim();
+            return Err(format!(
+                "these are two labels: \"{key}={first_value}\", \"{second_label}\""
+            ));
+        }
+        Ok(NodeLabel { key, value })
+    }
+}
+
 impl UserKey for LabelKey {
     const MAP_MAX: usize = LABELS_MAX;
 

@@ -2,7 +2,7 @@
 
 use crate::exit_code;
 use crate::world::gate::Gate;
-use crate::world::{COORDINATOR, Cluster, Home, process, require_root};
+use crate::world::{COORDINATOR, Cluster, Home, await_true, process, require_root};
 use serde_json::Value;
 
 /// The name of each daemon, and whether it runs, according to `yard dev status`. That command must
@@ -119,4 +119,41 @@ fn reset_removes_the_cgroup_of_an_agent_that_runs_as_root() {
     assert_ne!(find_cgroups(), "", "this test needs a writable /sys/fs/cgroup: {log}");
     cluster.yard(&["dev", "reset", "--yes"]).run_ok();
     assert_eq!(find_cgroups(), "");
+}
+
+#[test]
+fn labels_place_a_gang_in_one_rack_and_survive_a_change_of_gpus() {
+    let cluster = Cluster::start_with_flags(3, &["--label=rack=b", "--label=n1:rack=a"]);
+    let yard = |line: &str| cluster.yard(&line.split(' ').collect::<Vec<_>>());
+    yard("dev --detach --label n4:rack=a")
+        .run_expecting(exit_code::USAGE)
+        .assert_stderr_has(&["there is no node \"n4\""]);
+    yard("dev --detach --label rack=c").run_ok().assert_stderr_has(&["keep their labels"]);
+    yard("dev stop").run_ok();
+    yard("dev --detach --gpus-fake 1").run_ok();
+    yard("run --nodes 2 --gpus 1 --cpus 0.1 --set place.within=rack -- true").run_ok();
+    let events = yard("events last").run_ok().stdout;
+    assert!(events.contains("on n2,n3") || events.contains("on n3,n2"), "{events}");
+
+    yard("node drain n1").run_ok();
+    await_true("only the GPUs of n2 and n3 are free", || {
+        yard("cluster status").run_ok().stdout.contains("2 free of 3")
+    });
+}
+
+#[test]
+fn a_fake_load_decides_which_job_is_stopped_as_idle() {
+    let cluster = Cluster::start_with_flags(1, &["--gpus-fake=2", "--gpus-fake-load=90"]);
+    cluster.yard(&["queue", "set", "default", "--idle-gpu-stop=1s"]).run_ok();
+    // A short stall threshold makes the node take a sample every second.
+    let submit = |flags: &[&str]| {
+        let command = ["--gpus=1", "--set=stall.warn=9s", "--", "sleep", "600"];
+        cluster.submit(&[flags, &command].concat()).to_string()
+    };
+    let busy_job = submit(&[]);
+    let idle_job = submit(&["--env=FAKE_GPU_LOAD=0"]);
+    let stdout_of = |subcommand, job: &str| cluster.yard(&[subcommand, job]).run_ok().stdout;
+    await_true("the idle job is held", || stdout_of("why", &idle_job).contains("GPUs were idle"));
+    await_true("the load is shown", || stdout_of("show", &busy_job).contains("90% of 1 GPU"));
+    assert_eq!(cluster.json(&["show", &busy_job])["state"], "Running");
 }

@@ -22,6 +22,7 @@ fn assignment_info() -> AssignmentInfo {
         environment_marker: String::new(),
         rank_count: 8,
         gpu_uuids: vec!["a".into(), "b".into()],
+        fake_gpus: None,
         has_exclusive_gpus: true,
         stall_threshold_ms: Some(600_000),
     }

@@ -7,6 +7,7 @@ use clap::{Args, Subcommand};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use yard_common::limits::NODE_DEVICES_MAX;
+use yard_common::spec::text::NodeLabel;
 use yard_common::spec::time::DurationMs;
 
 #[derive(Debug, Subcommand)]
@@ -362,6 +363,34 @@ pub struct DevArgs {
         value_parser = clap::value_parser!(u16).range(0..=NODE_DEVICES_MAX as i64)
     )]
     pub gpus_fake: Option<u16>,
+    /// Utilization that a job's fake GPUs report, 0 to 100; a job overrides it with --env
+    /// FAKE_GPU_LOAD=PERCENT [default: none, so no job counts as idle]
+    #[arg(long, value_name = "PERCENT", requires = "gpus_fake")]
+    #[arg(value_parser = clap::value_parser!(u32).range(0..=100))]
+    pub gpus_fake_load: Option<u32>,
+    /// Label of these nodes, or of all, e.g. n1,n2:rack=a; may be repeated, and replaces all
+    /// earlier labels
+    #[arg(long = "label", value_name = "[NODES:]KEY=VALUE", value_parser = parse_dev_label)]
+    pub labels: Vec<DevLabel>,
+}
+
+/// A label for nodes of the development cluster.
+#[derive(Clone, Debug)]
+pub struct DevLabel {
+    /// The names of the nodes; empty means all nodes.
+    pub nodes: Vec<String>,
+    pub label: NodeLabel,
+}
+
+fn parse_dev_label(text: &str) -> Result<DevLabel, String> {
+    // A colon after the `=` is part of the value.
+    match text.split_once(':').filter(|(nodes, _)| !nodes.contains('=')) {
+        Some((nodes, label)) => Ok(DevLabel {
+            nodes: nodes.split(',').map(Into::into).collect(),
+            label: label.parse()?,
+        }),
+        None => Ok(DevLabel { nodes: Vec::new(), label: text.parse()? }),
+    }
 }
 
 /// Parses the number of coordinators, which must be 1, 3 or 5.
