@@ -9,12 +9,14 @@ use super::recent_events::EntryEvents;
 use crate::batch_copies;
 use crate::proposer::{Subscription, SubscriptionError};
 use crate::raft::{AppliedEntry, Update};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
-use yard_common::id::{MachineId, NodeId};
+use yard_common::ExitCause;
+use yard_common::id::{AllocationId, MachineId, NodeId};
 use yard_core::command::{ClusterCommand, Command, JobCommand, NodeCommand, Object, Reply, Stamp};
 use yard_core::event::{ApplyResult, Event};
+use yard_core::sharing::Preemptor;
 use yard_core::state::State;
 
 /// Dispatches entries until `stop` is cancelled or Raft has stopped.
@@ -71,15 +73,42 @@ fn record_new_allocations(coordinator: &LocalCoordinator, entry: &AppliedEntry) 
     }
 }
 
+fn events_for_watches(entry: &AppliedEntry) -> EntryEvents {
+    let all_events = entry.commands.iter().flat_map(|(_, _, result)| &result.events);
+    let events: Vec<Event> =
+        all_events.filter(|event| is_sent_to_watches(event)).cloned().collect();
+    let preemptors: BTreeMap<AllocationId, Preemptor> =
+        events.iter().filter_map(|event| find_preemptor(entry, event)).collect();
+    let stamp = entry.commands.last().map_or(Stamp::default(), |(envelope, ..)| envelope.stamp);
+    EntryEvents { index: entry.index, stamp, events, preemptors }
+}
+
+/// If `event` reports that a preempted attempt has finished: its allocation, and the job or
+/// reservation that displaced it. Events are hashed and cannot gain that field, so it is read from
+/// the states around the entry. A replay of the log has no such states.
+fn find_preemptor(entry: &AppliedEntry, event: &Event) -> Option<(AllocationId, Preemptor)> {
+    let Event::AttemptEnded { job, tasks, allocation, cause: ExitCause::Preempted, .. } = event
+    else {
+        return None;
+    };
+    let states = entry.states.as_ref()?;
+    let mut holds = [&states.before, &states.after]
+        .into_iter()
+        .flat_map(|state| state.sharing.preemptions.iter().map(|(_, hold)| hold));
+    if let Some(hold) = holds.find(|hold| hold.victims.contains(allocation)) {
+        return Some((*allocation, Preemptor::Job(hold.job)));
+    }
+    // A job records only its last preempted task, but a reservation stops its victims together.
+    let record = states.after.jobs.get(*job)?.last_preemption.as_ref()?;
+    let applies =
+        tasks.contains(record.task) || matches!(record.preemptor, Preemptor::Reservation(_));
+    applies.then(|| (*allocation, record.preemptor.clone()))
+}
+
 fn dispatch_entry(coordinator: &LocalCoordinator, entry: &AppliedEntry) {
     let mut effects = EntryEffects::default();
-    let mut entry_events =
-        EntryEvents { index: entry.index, stamp: Stamp::default(), events: Vec::new() };
+    let entry_events = events_for_watches(entry);
     for (envelope, command, result) in &entry.commands {
-        entry_events.stamp = envelope.stamp;
-        entry_events
-            .events
-            .extend(result.events.iter().filter(|event| is_sent_to_watches(event)).cloned());
         coordinator.attempts.record_applied(envelope, command, result);
         effects.add_command(command, result);
         if let Command::Job(job_command) = command

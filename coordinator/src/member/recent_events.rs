@@ -4,12 +4,13 @@
 //! Its size is limited. A watch that requests evicted events gets [`Page::Compacted`].
 
 use crate::limits::RECENT_EVENTS_MAX;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
-use yard_common::id::LogIndex;
+use yard_common::id::{AllocationId, LogIndex};
 use yard_core::command::Stamp;
 use yard_core::event::Event;
+use yard_core::sharing::Preemptor;
 
 /// The events of one log entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -20,6 +21,8 @@ pub(crate) struct EntryEvents {
     pub(crate) stamp: Stamp,
     /// Its events, in order.
     pub(crate) events: Vec<Event>,
+    /// The job or reservation for which each attempt that finished in this entry was preempted.
+    pub(crate) preemptors: BTreeMap<AllocationId, Preemptor>,
 }
 
 /// The latest events. One Tokio task writes them, and all watches read them.
@@ -119,11 +122,15 @@ impl RecentEvents {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use yard_common::id::AllocationId;
 
     fn entry_events(index: u64, event_count: usize) -> EntryEvents {
         let events = vec![Event::AllocationReleased(AllocationId(index)); event_count];
-        EntryEvents { index: LogIndex(index), stamp: Stamp::default(), events }
+        EntryEvents {
+            index: LogIndex(index),
+            stamp: Stamp::default(),
+            events,
+            preemptors: BTreeMap::new(),
+        }
     }
 
     /// The log indices of a page's entries, and the index from which to continue.

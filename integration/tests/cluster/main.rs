@@ -37,6 +37,7 @@ mod diagnosis;
 mod doctor;
 mod documents;
 mod drained_gang;
+mod events;
 mod exec;
 mod faults;
 mod follower_reads;

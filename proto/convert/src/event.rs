@@ -52,6 +52,8 @@ pub fn event_to_proto(state: &State, event: &Event) -> Vec<EventBody> {
                     attempt: attempt.0,
                     cause: Some((*cause).into()),
                     allocation_id: allocation.0,
+                    // The event does not name a preemptor, so the coordinator adds it.
+                    ..v1::AttemptEnded::default()
                 })
             };
             return user_index_ranges(state, *job, *tasks).into_iter().map(to_body).collect();

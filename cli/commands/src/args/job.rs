@@ -7,7 +7,8 @@ use std::num::NonZeroUsize;
 use std::path::PathBuf;
 use std::str::FromStr;
 use yard_common::spec::policy::Priority;
-use yard_common::spec::time::DurationMs;
+use yard_common::spec::time::{Direction, DurationMs, NotBefore};
+use yard_sdk::local_time::WrittenTime;
 
 /// The source of a job, and the flags that override its fields.
 #[derive(Clone, Debug, Default, Args)]
@@ -316,10 +317,10 @@ pub struct LsArgs {
     /// List only these jobs, by id, name or `last`
     #[arg(value_name = "JOB")]
     pub jobs: Vec<String>,
-    /// Include the jobs of all users
+    /// Include the jobs of all users; for older jobs, add --all
     #[arg(long, short)]
     pub all_users: bool,
-    /// Include all finished jobs in the history
+    /// Include all finished jobs in the history; for other users' jobs, add -a
     #[arg(long)]
     pub all: bool,
     /// List only jobs in these states, e.g. queued,running
@@ -540,13 +541,32 @@ pub struct ResultsArgs {
 
 #[derive(Debug, Args)]
 pub struct EventsArgs {
+    /// Print only the events of these jobs, by id, name or `last`
+    #[arg(value_name = "JOB")]
+    pub jobs: Vec<String>,
+    /// Print only events from this time on, in your time zone: 9am, "mon 09:00", 2027-01-31, or an
+    /// age such as 2h
+    #[arg(long = "since", value_name = "TIME", value_parser = parse_event_wall_ms)]
+    pub since_wall_ms: Option<u64>,
+    /// Print only events before this time, written as for --since
+    #[arg(long = "until", value_name = "TIME", value_parser = parse_event_wall_ms)]
+    #[arg(conflicts_with = "follow")]
+    pub until_wall_ms: Option<u64>,
     /// Start at this index of the replicated log [default: the oldest retained event; with
-    /// --follow, now]
+    /// --follow and without --since, now]
     #[arg(long, value_name = "INDEX")]
     pub from: Option<u64>,
     /// Stream new events until interrupted
     #[arg(long, short)]
     pub follow: bool,
+}
+
+/// Parses a time in the user's time zone into milliseconds since the Unix epoch.
+fn parse_event_wall_ms(text: &str) -> Result<u64, String> {
+    Ok(match WrittenTime::parse(text, Direction::Past)?.resolve()? {
+        NotBefore::At(wall_ms) => wall_ms,
+        NotBefore::After(delay) => yard_sdk::now_wall_ms().saturating_add(delay.ms()),
+    })
 }
 
 #[derive(Debug, clap::Subcommand)]

@@ -19,6 +19,12 @@ pub struct Event {
     pub event: &'static str,
     /// A description for people.
     pub text: String,
+    /// The job that the event names.
+    pub job_id: Option<u64>,
+    /// The job for which the attempt was preempted.
+    pub preempted_for_job_id: Option<u64>,
+    /// The reservation for which the attempt was preempted.
+    pub preempted_for_reservation: Option<String>,
 }
 
 /// An action of a user.

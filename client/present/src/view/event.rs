@@ -8,7 +8,7 @@ use crate::output::Item;
 use crate::text;
 use yard_common::id::TaskRange;
 use yard_proto::v1::event::What;
-use yard_proto::v1::{Event, ExitCause};
+use yard_proto::v1::{AttemptEnded, Event, ExitCause, ObjectKind};
 
 /// Returns the event's kind and its description.
 fn kind_and_description(event: &Event) -> (&'static str, String) {
@@ -35,7 +35,8 @@ fn kind_and_description(event: &Event) -> (&'static str, String) {
         }
         Some(What::AttemptEnded(attempt_end)) => {
             let tasks = task_range_suffix(attempt_end.tasks.as_ref());
-            let cause_text = cause_suffix(attempt_end.cause.as_ref());
+            let cause_text =
+                cause_suffix(attempt_end.cause.as_ref()) + &preemptor_suffix(attempt_end);
             (
                 "ended",
                 format!(
@@ -95,18 +96,48 @@ fn cause_suffix(cause: Option<&ExitCause>) -> String {
     cause.map_or(String::new(), |cause| format!(": {}", text::cause_code(cause)))
 }
 
+fn preemptor_suffix(attempt_end: &AttemptEnded) -> String {
+    match (attempt_end.preempted_for_job_id, &attempt_end.preempted_for_reservation) {
+        (Some(job_id), _) => format!(" for job {job_id}"),
+        (None, Some(name)) => format!(" for reservation {name}"),
+        (None, None) => String::new(),
+    }
+}
+
+/// The job that an event names.
+fn job_id(what: &What) -> Option<u64> {
+    match what {
+        What::Changed(change) if change.kind() == ObjectKind::Job => change.id.parse().ok(),
+        What::Job(transition) => Some(transition.job_id),
+        What::Tasks(transition) => Some(transition.job_id),
+        What::Granted(grant) => Some(grant.job_id),
+        What::AttemptEnded(attempt_end) => Some(attempt_end.job_id),
+        What::Silence(stall) => Some(stall.job_id),
+        What::Checkpoint(checkpoint) => Some(checkpoint.job_id),
+        What::Forgotten(removal) => Some(removal.job_id),
+        What::Changed(_) | What::Freed(_) | What::Node(_) | What::Budget(_) => None,
+    }
+}
+
 /// Converts an event to a line of text and a JSON object.
 pub fn to_item(event: &Event) -> Item {
     let (kind, description) = kind_and_description(event);
     let timestamp = event.at.as_ref().map_or(String::new(), |stamp| text::timestamp(stamp.wall_ms));
     let displayed_description = text::with_signal_name(&description);
     let line = format!("{timestamp}  {:>8}  {kind:<9}  {displayed_description}\n", event.index);
+    let attempt_end = match &event.what {
+        Some(What::AttemptEnded(attempt_end)) => attempt_end.clone(),
+        _ => AttemptEnded::default(),
+    };
     let value = to_value(json::Event {
         index: event.index,
         position: event.position,
         at: event.at.as_ref().map(json::Stamp::from),
         event: kind,
         text: description,
+        job_id: event.what.as_ref().and_then(job_id),
+        preempted_for_job_id: attempt_end.preempted_for_job_id,
+        preempted_for_reservation: attempt_end.preempted_for_reservation,
     });
     let name = format!("{}.{}", event.index, event.position);
     Item::new("Event", name, value, line)
@@ -133,7 +164,7 @@ mod tests {
         let cause =
             Some(ExitCause { kind: v1::ExitKind::OutOfMemory.into(), ..Default::default() });
         let attempt_ended =
-            v1::AttemptEnded { job_id: 8, tasks, attempt: 2, cause, allocation_id: 1 };
+            v1::AttemptEnded { job_id: 8, tasks, attempt: 2, cause, ..Default::default() };
         let item = to_item(&event(What::AttemptEnded(attempt_ended)));
         assert_eq!(
             item.text,

@@ -16,8 +16,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::Status;
 use yard_common::id::{AllocationId, JobId, LogIndex, PrincipalId, WorkspaceId};
-use yard_core::command::Object;
+use yard_core::command::{Object, Role};
 use yard_core::event::Event;
+use yard_core::sharing::Preemptor;
 use yard_proto::v1;
 use yard_proto::v1::watch_response::What as WatchMessage;
 
@@ -235,6 +236,7 @@ impl Watch {
                 for mut payload in yard_convert::event_to_proto(&view.state, event) {
                     if is_selected {
                         self.add_node_names(&view, &mut payload);
+                        add_preemptor(&view, entry, &mut payload);
                         let event = yard_convert::event_message(
                             entry.index,
                             position,
@@ -298,6 +300,27 @@ impl Watch {
                 });
                 is_requested && is_visible
             }
+        }
+    }
+}
+
+/// Adds the preemptor to the `AttemptEnded` event of a preempted attempt, if the user may see it.
+fn add_preemptor(view: &View, entry: &EntryEvents, payload: &mut v1::event::What) {
+    let v1::event::What::AttemptEnded(attempt_end) = payload else { return };
+    let Some(preemptor) = entry.preemptors.get(&AllocationId(attempt_end.allocation_id)) else {
+        return;
+    };
+    let is_preempted = attempt_end.cause.unwrap_or_default().kind() == v1::ExitKind::Preempted;
+    let sees_cluster = view.has_cluster_role(Role::Viewer);
+    match preemptor {
+        // The same entry can also finish earlier tasks of the allocation's chain.
+        _ if !is_preempted => {}
+        Preemptor::Job(id) => {
+            let is_visible = sees_cluster || view.can_see_job(*id);
+            attempt_end.preempted_for_job_id = is_visible.then_some(id.0);
+        }
+        Preemptor::Reservation(name) => {
+            attempt_end.preempted_for_reservation = sees_cluster.then(|| name.to_string());
         }
     }
 }
