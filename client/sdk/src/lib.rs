@@ -16,6 +16,7 @@
 //!   downloads its files. [`inspect`] reads its details, and [`retry`] submits it again.
 //! - [`stacks`] shows what the ranks of a job are doing, and finds the straggler of a gang.
 //! - [`usage`] reads usage reports for periods and days in a time zone.
+//! - [`local_time`] resolves times such as `mon 09:00` in the user's time zone.
 //! - [`batchai`] translates the files of Azure Batch AI.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
@@ -39,6 +40,7 @@ pub mod hints;
 pub mod input;
 pub mod inspect;
 mod job;
+pub mod local_time;
 pub mod metrics;
 mod notice;
 pub mod pages;
