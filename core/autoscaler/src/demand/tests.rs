@@ -287,6 +287,10 @@ fn a_gang_blocked_by_the_pool_maximum_orders_nothing_and_is_not_overtaken() {
     let oversized_job = fixture.cluster.submit(gang_of(4, 4));
     let expected = (Some(PendingReason::Unsatisfiable), vec![WaitCause::GangTooLarge(4)]);
     assert_eq!(fixture.explain_wait(oversized_job), expected);
+    // A larger pool would not help a gang that does not fit the machines.
+    let unfit_job = fixture.cluster.submit(gang_of(4, 64));
+    let causes = fixture.wait_causes(unfit_job);
+    assert!(matches!(causes[..], [WaitCause::ShapeMismatch(_)]), "{causes:?}");
 }
 
 #[test]

@@ -108,12 +108,6 @@ pub(crate) fn assess_shapes<'a>(
     if fit::check_spot(task_shape, managed_pool.settings.capacity_type).is_err() {
         return vec![Err(WaitCause::CapacityTypeMismatch)];
     }
-    // Groups may share nodes, so the gang needs at least as many as its largest group.
-    let largest_group_size =
-        task_shape.groups.iter().map(|group| group.nodes_min).max().unwrap_or(0);
-    if largest_group_size > managed_pool.settings.machines_max.min(ORDER_MACHINES_MAX as u32) {
-        return vec![Err(WaitCause::GangTooLarge(largest_group_size))];
-    }
     let machine_shapes = managed_pool.settings.shapes.iter().zip(&managed_pool.shape_infos);
     let primary_assessments = machine_shapes.map(|(choice, shape_info)| {
         let name = &*choice.name;
@@ -152,6 +146,15 @@ pub(crate) fn assess_shapes<'a>(
         }
     });
     let mut assessments: Vec<_> = primary_assessments.collect();
+    // Groups may share nodes, so the gang needs at least as many as its largest group.
+    let largest_group_size =
+        task_shape.groups.iter().map(|group| group.nodes_min).max().unwrap_or(0);
+    // The pool's size is the cause only if a larger pool could run the job.
+    if largest_group_size > managed_pool.settings.machines_max.min(ORDER_MACHINES_MAX as u32)
+        && !assessments.iter().all(|shape| shape.as_ref().is_err_and(WaitCause::is_permanent))
+    {
+        return vec![Err(WaitCause::GangTooLarge(largest_group_size))];
+    }
     let fallback_capacity_type = managed_pool
         .settings
         .fallback_capacity_type
