@@ -11,7 +11,7 @@ use crate::node_index::accepts_tasks;
 use crate::order::{Tier, TurnOrder};
 use crate::placement_request::PlacementRequest;
 use crate::repair::repair_precedence;
-use crate::round::Round;
+use crate::round::{Round, WaitReason};
 use crate::turn::TurnEnd;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{JobId, NodeId, TaskId};
@@ -35,6 +35,12 @@ impl DryRun<'_> {
         round.select_tasks();
         let repair_shortage = round.repair_shortages.remove(&task);
         let wait_reason = match turn_end {
+            // A task with a hold waits for nodes. These reasons stop only the job's later tasks.
+            TurnEnd::Waiting(WaitReason::ArrayThrottle | WaitReason::QuotaClaimedBy(_))
+                if self.find_task_hold(&round).is_some() =>
+            {
+                Some(WaitReason::NoFreeResources)
+            }
             TurnEnd::Waiting(wait_reason) => Some(wait_reason),
             TurnEnd::Done | TurnEnd::Yielded => {
                 repair_shortage.as_ref().map(|repair_shortage| repair_shortage.reason)

@@ -70,7 +70,9 @@ impl DryRun<'_> {
             let nodes = placement.assignments.iter().map(|assignment| assignment.node).collect();
             return build_estimate(Some(self.now_ms), EstimateBasis::ResourcesFree, nodes);
         }
-        let options = round.pool_options(request).allowed;
+        // Ignore claims: the task's own claim may have taken the rest of a quota.
+        let options =
+            request.pool_options(view, &round.ledger.node_kinds, &round.quota_used).allowed;
         let waits_for_resources = matches!(
             wait_reason,
             None | Some(
@@ -185,7 +187,7 @@ impl DryRun<'_> {
     /// The task's hold. Holds do not record their task: the job's nth hold belongs to its nth
     /// queued task without a placement. A hold without assignments has been removed, and does not
     /// count.
-    fn find_task_hold<'r>(&self, round: &'r Round<'_>) -> Option<&'r Hold> {
+    pub(super) fn find_task_hold<'r>(&self, round: &'r Round<'_>) -> Option<&'r Hold> {
         let ranges = self.job().tasks.queued().map(|(range, _)| range);
         let earlier_task_counts =
             ranges.map(|range| range.end().min(self.task.index).saturating_sub(range.first));
