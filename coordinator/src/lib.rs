@@ -71,6 +71,9 @@ mod sealing_keys;
 mod secrets;
 mod service;
 mod sessions;
+#[cfg(test)]
+#[path = "../../core/tests/support/mod.rs"]
+mod support;
 mod volumes;
 
 use yard_coordinator_consensus::{timeouts, version};

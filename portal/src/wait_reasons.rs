@@ -12,8 +12,9 @@ use yard_client::Client;
 use yard_present::{text, view};
 use yard_proto::v1;
 
-/// How many lines of a constraint a reason's `detail` includes.
-const DETAIL_LINES_MAX: usize = 2;
+/// How many lines of a constraint a reason's `detail` includes. In the node counts, the third line
+/// says why the nodes are not free.
+const DETAIL_LINES_MAX: usize = 3;
 /// A cached reason that is older than this is fetched again, but is still shown in the meantime.
 const REFRESH_AGE: Duration = Duration::from_secs(3);
 /// A cached reason is dropped at this age.

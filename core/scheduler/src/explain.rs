@@ -10,6 +10,7 @@
 use crate::repair::RepairShortage;
 use crate::round::WaitReason;
 use crate::{PoolWait, SchedulerInputs};
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use yard_common::gpu::GpuQuantity;
 use yard_common::id::{AttemptNumber, JobId, NodeId, QueueId, TaskId, TaskIndex};
@@ -96,6 +97,11 @@ pub enum Constraint {
         running: u32,
         /// The limit.
         max: u32,
+    },
+    /// The search has not started the task's trial, or has paused it.
+    Search {
+        /// Whether early stopping has paused the trial. Otherwise it has no parameters yet.
+        is_paused: bool,
     },
     /// The task would exceed a quota.
     QuotaExceeded(QuotaExcess),
@@ -192,12 +198,12 @@ impl GroupNodeCounts {
 }
 
 /// A job that uses resources of the nodes that a waiting task could use.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct OccupyingJob {
     /// The job.
     pub job: JobId,
-    /// The number of those nodes on which the job has resources.
-    pub node_count: u32,
+    /// Those of the nodes on which the job has resources.
+    pub nodes: Vec<NodeId>,
     /// The GPUs that the job has there, in ten-thousandths.
     pub gpu_parts: u64,
 }
@@ -321,14 +327,8 @@ fn non_resource_constraints(
     if !view.queues[job.queue].settings.starts_tasks {
         constraints.push(Constraint::QueueClosed(job.queue));
     }
-    // A hyperparameter search that blocks a trial is reported as an array's concurrency limit.
     if constraints.is_empty() && job.is_blocked_by_search(task_index) {
-        let running_count = job.tasks.counts().active_count();
-        let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
-        constraints.push(Constraint::Throttle {
-            running: running_count,
-            max: running_max.unwrap_or(running_count),
-        });
+        constraints.push(Constraint::Search { is_paused: job.trial(task_index).is_some() });
     }
     constraints
 }
@@ -357,7 +357,7 @@ impl Constraint {
             Constraint::NotBefore(_) => PendingReason::NotBefore,
             Constraint::Backoff(_) => PendingReason::Backoff,
             Constraint::QueueClosed(_) => PendingReason::QueueClosed,
-            Constraint::Throttle { .. } => PendingReason::ArrayThrottle,
+            Constraint::Throttle { .. } | Constraint::Search { .. } => PendingReason::ArrayThrottle,
             Constraint::QuotaExceeded(excess) => excess.reason,
             Constraint::JobsAhead(_) => PendingReason::Priority,
             Constraint::NodesInDoubt { .. } => PendingReason::NodesInDoubt,
@@ -437,6 +437,11 @@ impl DryRun<'_> {
 }
 
 impl DryRunResult {
+    fn is_preempting(&self) -> bool {
+        let estimate = self.start_estimate.as_ref();
+        estimate.is_some_and(|estimate| estimate.basis == EstimateBasis::Preemption)
+    }
+
     /// Whether the task starts, or else its pending reason.
     fn outlook(&self, dry_run: &DryRun<'_>) -> Outlook {
         if self.would_start {
@@ -527,19 +532,44 @@ impl DryRun<'_> {
         let occupying_jobs = self.occupying_jobs(result);
         let occupying_jobs_constraint =
             (!occupying_jobs.is_empty()).then_some(Constraint::OccupyingJobs(occupying_jobs));
+        let reservations = self.reservation_constraint();
+        let are_reservations_the_cause =
+            reservations.is_some() && self.is_blocked_only_by_reservations(result);
         let mut constraints: Vec<_> = [
             self.in_doubt_constraint(),
             jobs_ahead,
-            self.reservation_constraint(),
             Some(too_few_nodes),
+            reservations,
             self.cordon_constraint(),
             occupying_jobs_constraint,
         ]
         .into_iter()
         .flatten()
         .collect();
-        // The sort is stable, so the other constraints keep their order.
-        constraints.sort_by_key(|constraint| Outlook::Waits(constraint.reason()) != outlook);
+        // Lists of jobs show only the first constraint, so it must be the cause. The node counts
+        // explain the reasons that have no constraint of their own, such as `Unsatisfiable`. The
+        // sort is stable, so the other constraints keep their order.
+        let has_own_constraint = matches!(
+            outlook,
+            Outlook::Waits(PendingReason::Priority | PendingReason::NodesInDoubt)
+        );
+        constraints.sort_by_key(|constraint| {
+            let matches_reason = Outlook::Waits(constraint.reason()) == outlook;
+            let is_cause = if are_reservations_the_cause {
+                matches!(constraint, Constraint::Reservations(_))
+            } else {
+                matches!(constraint, Constraint::TooFewNodes(_))
+            };
+            Reverse((matches_reason, is_cause && !has_own_constraint))
+        });
         constraints
+    }
+
+    /// Whether the task would start, or begin to preempt, if there were no reservations.
+    fn is_blocked_only_by_reservations(&self, result: &DryRunResult) -> bool {
+        let unreserved_view = what_if::without_reservations(self.view);
+        let unreserved_result = DryRun { view: &unreserved_view, ..*self }.run();
+        unreserved_result.would_start
+            || unreserved_result.is_preempting() && !result.is_preempting()
     }
 }

@@ -105,6 +105,15 @@ pub fn describe(constraint: &Kind, now_cluster_ms: u64) -> String {
     }
 }
 
+/// Describes a trial that its search has paused, or has not started yet.
+pub fn describe_search_wait(is_paused: bool) -> &'static str {
+    if is_paused {
+        "early stopping has paused the trial; it continues if it is promoted"
+    } else {
+        "the search has not started this trial yet; it runs at most search.max_running at a time"
+    }
+}
+
 /// Describes a change that would let a task start immediately.
 pub fn describe_change(change: &v1::change::What) -> String {
     use v1::change::What as Change;

@@ -11,7 +11,6 @@ use crate::json::{self, to_value};
 use crate::text;
 use serde_json::Value;
 use yard_proto::v1;
-use yard_proto::v1::constraint::What;
 
 /// The maximum number of lines of stderr that a failure report shows.
 const TAIL_LINES_MAX: usize = 20;
@@ -94,7 +93,7 @@ fn build_blocks(response: &v1::ExplainResponse) -> Vec<Block> {
         Ok(v1::Outlook::Starts) => {
             blocks.push(Block::Statement("the job starts in the next scheduling round".into()))
         }
-        Ok(v1::Outlook::Waits) => push_pending_reason(&mut blocks, &job, &explanation, now),
+        Ok(v1::Outlook::Waits) => push_pending_reason(&mut blocks, &explanation, now),
         Ok(v1::Outlook::NotPending | v1::Outlook::Unspecified) | Err(_) => {}
     }
     for remark in super::remark::classified(&explanation).task {
@@ -136,23 +135,10 @@ fn build_blocks(response: &v1::ExplainResponse) -> Vec<Block> {
     blocks
 }
 
-fn push_pending_reason(
-    blocks: &mut Vec<Block>,
-    job: &v1::Job,
-    explanation: &v1::Explanation,
-    now: v1::Stamp,
-) {
+fn push_pending_reason(blocks: &mut Vec<Block>, explanation: &v1::Explanation, now: v1::Stamp) {
     blocks.push(Block::Statement(format!("pending reason: {}", text::reason(explanation.reason))));
     for constraint in &explanation.constraints {
         blocks.push(sanitized_item(&constraint::display_text(constraint, now.cluster_ms)));
-    }
-    let constraint_kinds =
-        || explanation.constraints.iter().flat_map(|constraint| &constraint.what);
-    let has_node_counts = constraint_kinds().any(|kind| matches!(kind, What::Nodes(_)));
-    let is_in_repair = constraint_kinds().any(|kind| matches!(kind, What::Repair(_)));
-    let node_counts_include_spares = has_node_counts && !is_in_repair;
-    if job.spares > 0 && node_counts_include_spares {
-        blocks.push(sanitized_item(&format!("the requested nodes include spares: {}", job.spares)));
     }
 }
 

@@ -1,6 +1,7 @@
 //! The pending reasons in job lists, limited to those that are cheap to compute.
 
 use super::explain::pool_waits::pool_waits_to_proto;
+use super::submit::quota_warning::minimum_resources;
 use super::submit::unsatisfiable::find_group_with_too_few_nodes;
 use crate::limits::{CHECKED_TASK_SHAPES_MAX, LIST_FORECAST_JOBS_MAX};
 use std::collections::BTreeMap;
@@ -11,7 +12,7 @@ use yard_core::state::{Job, State};
 use yard_proto::v1;
 use yard_scheduler::{Forecast, check_pools_can_provide, forecast};
 
-/// Determines whether a queued job can never run, or waits for a managed pool.
+/// Determines whether a queued job exceeds a quota, can never run, or waits for a managed pool.
 pub(crate) struct PendingReasonFinder<'a> {
     state: &'a State,
     /// For each task shape and queue that was checked, whether such a job can never run. Has at
@@ -27,19 +28,23 @@ impl<'a> PendingReasonFinder<'a> {
         PendingReasonFinder { state, unsatisfiable_cache: BTreeMap::new(), now_ms, forecast: None }
     }
 
-    /// Sets the pending reason in `job_proto`, if the job can never run or waits for a managed
-    /// pool. Other reasons, such as a job with higher precedence or an exceeded quota, need a dry
-    /// run of the scheduler for each job, so only `explain` reports them.
+    /// Sets the pending reason in `job_proto`, if it follows from the state or the forecast. Other
+    /// reasons, such as a job with higher precedence, need a dry run of the scheduler for each job,
+    /// so only `explain` reports them. The checks are in the same order as there.
     pub(crate) fn set_reason(&mut self, id: JobId, job: &Job, job_proto: &mut v1::Job) {
-        let is_queued =
-            job.state == JobState::Queued && job.tasks.counts().in_state(TaskState::Queued) > 0;
         let lacks_reason = job_proto.reason() == v1::PendingReason::Unspecified;
-        if !is_queued || !lacks_reason {
+        if job.state != JobState::Queued || !lacks_reason {
             return;
         }
         let state = self.state;
         let has_single_task_shape = job.compiled.other_shapes.is_empty();
-        if has_single_task_shape && self.is_unsatisfiable(job) {
+        if job.tasks.counts().in_state(TaskState::Queued) == 0 {
+            if !job.compiled.dependencies.per_index.is_empty() {
+                job_proto.set_reason(PendingReason::Dependency.into());
+            }
+        } else if let Some(reason) = exceeded_quota_reason(state, id, job) {
+            job_proto.set_reason(reason.into());
+        } else if has_single_task_shape && self.is_unsatisfiable(job) {
             job_proto.set_reason(PendingReason::Unsatisfiable.into());
         } else if !state.managed_pools.is_empty()
             && state.pending_jobs.len() <= LIST_FORECAST_JOBS_MAX
@@ -72,4 +77,17 @@ impl<'a> PendingReasonFinder<'a> {
         self.unsatisfiable_cache.insert(key, is_unsatisfiable);
         is_unsatisfiable
     }
+}
+
+/// The reason for a quota that even the smallest of a job's task shapes would exceed now.
+fn exceeded_quota_reason(state: &State, id: JobId, job: &Job) -> Option<PendingReason> {
+    // Repairs, and retries of a job with spares, need less than the task shape.
+    let has_run = || job.tasks.iter().any(|(_, status)| status.attempt.0 > 0);
+    if state.repairs_of(id).next().is_some() || job.compiled.sizing().spare_count > 0 && has_run() {
+        return None;
+    }
+    let subjects = State::quota_subjects(job);
+    let excess_of = |shape| state.quota_table.first_excess(&subjects, &minimum_resources(shape));
+    let excess = excess_of(&job.compiled.shape)?;
+    job.compiled.alternatives().all(|shape| excess_of(shape).is_some()).then_some(excess.reason)
 }

@@ -90,7 +90,7 @@ fn compute_round(
 
 /// The command that starts a search's next trials. If the search must be aborted instead, the
 /// command has no trial parameters. Returns `None` if neither is needed now.
-fn advance_command(state: &State, id: JobId, now_ms: u64) -> Option<Command> {
+pub(crate) fn advance_command(state: &State, id: JobId, now_ms: u64) -> Option<Command> {
     let job = &state.jobs[id];
     let mut trial_parameters = Vec::new();
     if state.due_abort_reason(job, now_ms).is_none() {

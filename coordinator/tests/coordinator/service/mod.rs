@@ -11,6 +11,7 @@ mod job_lifecycle;
 mod logs_and_files;
 mod members;
 mod old_agents;
+mod plan;
 mod pools;
 mod user_limits;
 mod volumes;

@@ -190,7 +190,7 @@ impl DryRun<'_> {
     }
 
     /// The jobs that use resources of the eligible nodes, starting with those that use the most
-    /// GPUs. At most [`LISTED_JOBS_OR_RESERVATIONS_MAX`] are returned.
+    /// GPUs.
     pub(super) fn occupying_jobs(&self, result: &DryRunResult) -> Vec<OccupyingJob> {
         let eligible_nodes: BTreeSet<NodeId> =
             self.eligible_nodes().map(|(node_id, _)| node_id).collect();
@@ -218,20 +218,19 @@ impl DryRun<'_> {
                 assignment.gpu_parts;
         }
         let mut occupants_by_job: BTreeMap<JobId, OccupyingJob> = BTreeMap::new();
-        for ((job, _), gpu_parts) in used_gpu_parts {
+        for ((job, node_id), gpu_parts) in used_gpu_parts {
             let occupant = occupants_by_job.entry(job).or_insert(OccupyingJob {
                 job,
-                node_count: 0,
+                nodes: Vec::new(),
                 gpu_parts: 0,
             });
-            occupant.node_count += 1;
+            occupant.nodes.push(node_id);
             occupant.gpu_parts += gpu_parts;
         }
         let mut occupants: Vec<_> = occupants_by_job.into_values().collect();
         occupants.sort_by_key(|occupant| {
-            (Reverse((occupant.gpu_parts, occupant.node_count)), occupant.job)
+            (Reverse((occupant.gpu_parts, occupant.nodes.len())), occupant.job)
         });
-        occupants.truncate(LISTED_JOBS_OR_RESERVATIONS_MAX);
         occupants
     }
 
@@ -276,19 +275,22 @@ impl DryRun<'_> {
             // spares, which a smaller gang would lose.
             Some(
                 WaitReason::NoFreeResources | WaitReason::NoFurtherHolds | WaitReason::NeverFits,
-            ) if result.repair_shortage.is_some()
-                || self.job().compiled.sizing().spare_count > 0 =>
+            )
+            | None
+                if result.repair_shortage.is_some()
+                    || self.job().compiled.sizing().spare_count > 0 =>
             {
                 Vec::new()
             }
             Some(
                 WaitReason::NoFreeResources | WaitReason::NoFurtherHolds | WaitReason::NeverFits,
-            ) => self
+            )
+            | None => self
                 .suggest_shorter_time_limit(result)
                 .into_iter()
                 .chain(self.suggest_smaller_task_shapes(result))
                 .collect(),
-            Some(WaitReason::ArrayThrottle | WaitReason::QuotaClaimedBy(_)) | None => Vec::new(),
+            Some(WaitReason::ArrayThrottle | WaitReason::QuotaClaimedBy(_)) => Vec::new(),
         }
     }
 

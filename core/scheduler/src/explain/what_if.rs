@@ -56,6 +56,13 @@ pub(super) fn without_planned_drains(view: &State, now_ms: u64) -> State {
     copy
 }
 
+/// The state without reservations.
+pub(super) fn without_reservations(view: &State) -> State {
+    let mut copy = view.clone();
+    copy.sharing.reservations = OrderedMap::default();
+    copy
+}
+
 /// The state in which a queue is open.
 pub(super) fn with_open_queue(view: &State, queue: QueueId) -> State {
     let mut copy = view.clone();

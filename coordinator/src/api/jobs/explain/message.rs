@@ -1,6 +1,7 @@
 //! Converts the scheduler's explanation of why a task waits to its protobuf message.
 
 use super::pool_waits::pool_waits_to_proto;
+use std::collections::BTreeSet;
 use yard_common::gpu::{GpuQuantity, WHOLE_GPU_PARTS};
 use yard_common::id::{JobId, NodeId};
 use yard_convert::{
@@ -14,6 +15,9 @@ use yard_scheduler::{
     AvoidedNode, Constraint, Explanation, GroupNodeCounts, IncapableNodes, OccupyingJob, Outlook,
     SuggestedChange,
 };
+
+/// The maximum number of occupying jobs that are named. Users would not read more.
+const LISTED_JOBS_MAX: usize = 8;
 
 /// Converts the scheduler's explanation of a task. The caller adds the failure report and the
 /// status of the current attempt.
@@ -64,6 +68,10 @@ fn constraint_to_proto<'a>(
     let kind = match constraint {
         Constraint::Reservations(reservations) => {
             return super::policies::reservation_constraint(state, reservations);
+        }
+        Constraint::Search { is_paused } => {
+            let text = wording::describe_search_wait(*is_paused).into();
+            return v1::Constraint { text, what: None };
         }
         Constraint::Held(reason) => ConstraintKind::Held(reason.to_string()),
         Constraint::Suspended(reason) => ConstraintKind::Suspended(reason.to_string()),
@@ -206,10 +214,12 @@ fn jobs_ahead_constraint(
         jobs.iter().copied().partition(|(job, _)| is_visible(*job));
     let to_claim = |(job, node_count): (JobId, u32)| v1::Claim { job_id: job.0, nodes: node_count };
     let claims = visible_jobs.into_iter().map(to_claim).collect();
-    // Only the nodes of the jobs ahead are counted, not their GPUs.
-    let gpu_parts = 0;
-    let hidden_jobs =
-        sum_hidden_jobs(hidden_jobs.into_iter().map(|(_, node_count)| (node_count, gpu_parts)));
+    let hidden_jobs = (!hidden_jobs.is_empty()).then(|| v1::HiddenJobs {
+        jobs: saturating_count(hidden_jobs.len()),
+        // Each held node is counted for only one job.
+        nodes: hidden_jobs.iter().map(|(_, node_count)| node_count).sum(),
+        gpu_parts: 0,
+    });
     ConstraintKind::Claimed(v1::Claims { claims, hidden: hidden_jobs })
 }
 
@@ -220,10 +230,16 @@ fn occupying_jobs_constraint(
 ) -> ConstraintKind {
     let (visible_jobs, hidden_jobs): (Vec<&OccupyingJob>, Vec<_>) =
         jobs.iter().partition(|occupant| is_visible(occupant.job));
-    let jobs = visible_jobs.into_iter().map(occupying_job_to_proto).collect();
-    let hidden_jobs =
-        hidden_jobs.into_iter().map(|occupant| (occupant.node_count, occupant.gpu_parts));
-    ConstraintKind::HeldBy(v1::Holders { holders: jobs, hidden: sum_hidden_jobs(hidden_jobs) })
+    let jobs = visible_jobs.into_iter().take(LISTED_JOBS_MAX).map(occupying_job_to_proto).collect();
+    // Several jobs may share a node.
+    let hidden_nodes: BTreeSet<&NodeId> =
+        hidden_jobs.iter().flat_map(|occupant| &occupant.nodes).collect();
+    let hidden_jobs = (!hidden_jobs.is_empty()).then(|| v1::HiddenJobs {
+        jobs: saturating_count(hidden_jobs.len()),
+        nodes: saturating_count(hidden_nodes.len()),
+        gpu_parts: hidden_jobs.iter().map(|occupant| occupant.gpu_parts).sum(),
+    });
+    ConstraintKind::HeldBy(v1::Holders { holders: jobs, hidden: hidden_jobs })
 }
 
 fn cordoned_nodes_constraint(state: &State, nodes: &[NodeId]) -> ConstraintKind {
@@ -260,19 +276,6 @@ fn saturating_count(len: usize) -> u32 {
     u32::try_from(len).unwrap_or(u32::MAX)
 }
 
-/// Sums the `(node_count, gpu_parts)` of the jobs that the user may not see. `None` if there are
-/// none.
-fn sum_hidden_jobs(hidden_jobs: impl Iterator<Item = (u32, u64)>) -> Option<v1::HiddenJobs> {
-    hidden_jobs.fold(None, |total, (node_count, gpu_parts)| {
-        let total: v1::HiddenJobs = total.unwrap_or_default();
-        Some(v1::HiddenJobs {
-            jobs: total.jobs.saturating_add(1),
-            nodes: total.nodes.saturating_add(node_count),
-            gpu_parts: total.gpu_parts.saturating_add(gpu_parts),
-        })
-    })
-}
-
 /// Converts a group's node counts: how many nodes the group needs, how many could ever run it, and
 /// how many can run it now.
 pub(crate) fn group_node_counts_to_proto(group: &GroupNodeCounts) -> v1::GroupNumbers {
@@ -307,7 +310,11 @@ pub(crate) fn group_node_counts_to_proto(group: &GroupNodeCounts) -> v1::GroupNu
 }
 
 fn occupying_job_to_proto(occupant: &OccupyingJob) -> v1::Holder {
-    v1::Holder { job_id: occupant.job.0, nodes: occupant.node_count, gpu_parts: occupant.gpu_parts }
+    v1::Holder {
+        job_id: occupant.job.0,
+        nodes: saturating_count(occupant.nodes.len()),
+        gpu_parts: occupant.gpu_parts,
+    }
 }
 
 fn suggested_change_to_proto(suggestion: &SuggestedChange) -> v1::Change {

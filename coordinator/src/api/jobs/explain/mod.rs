@@ -16,6 +16,7 @@ mod failure_report;
 mod findings;
 mod leases;
 pub(super) mod message;
+mod plan;
 mod policies;
 pub(super) mod pool_waits;
 mod reported_metrics;
@@ -52,6 +53,12 @@ use yard_proto::v1;
 use yard_proto::v1::constraint::What as ConstraintKind;
 use yard_scheduler::{Explanation, SchedulerInputs, explain};
 
+/// The scheduler's explanation of a task, and its form for the user.
+struct SchedulingExplanation {
+    explanation: Explanation,
+    message: v1::Explanation,
+}
+
 impl Api {
     /// Explains one task of a job. The explanation is complete only on the leader, which has the
     /// nodes' reports.
@@ -77,33 +84,7 @@ impl Api {
         let status = job.tasks.get(task).copied();
         let status = status.ok_or_else(|| Refusal::not_found("task", task))?;
         let now_ms = self.raft.local_cluster_ms().max(view.state.now_ms());
-        let state = view.state.clone();
-        // The explanation runs scheduling rounds, which may take a while.
-        let permit = self.dry_runs.acquire().await?;
-        let inputs =
-            SchedulerInputs { locality: self.sessions.locality(), ..SchedulerInputs::default() };
-        let dry_run = move || -> io::Result<Option<Explanation>> {
-            let _permit = permit;
-            Ok(explain(&state, now_ms, &inputs, id, task))
-        };
-        let scheduler_explanation =
-            run_blocking(&*self.env, dry_run).await.unwrap_or_else(|error| {
-                tracing::error!(%error, job = %id, task, "cannot explain a job");
-                None
-            });
-        let scheduler_explanation = scheduler_explanation.ok_or_else(|| {
-            Refusal::without_error_code(
-                tonic::Code::Internal,
-                "cannot explain the job; see the coordinator's log",
-            )
-        })?;
-        let mut explanation = message::explanation_to_proto(
-            &view.state,
-            &scheduler_explanation,
-            view.now_ms(),
-            &|job| view.can_see_job(job),
-        );
-        self.add_memory_reserves(&view.state, &mut explanation);
+        let mut explanation = self.explain_scheduling(&view, id, task).await?.message;
         explanation.failure = self.failure_report(&view, (id, job), task, &status);
         if let Some(failure) = &mut explanation.failure {
             let tail = self.add_diagnosis(&view.state, (id, job), task, failure).await;
@@ -115,10 +96,8 @@ impl Api {
             attempt_status.hang = self.describe_hang(&view.state, (id, job), (task, &status)).await;
             self.add_cached_straggler(attempt_status, &view, job, task);
         }
-        explanation.classified_remarks = Some(v1::ClassifiedRemarks {
-            task: Vec::new(),
-            failure: explanation.failure.iter().flat_map(remark::from_failure_report).collect(),
-        });
+        explanation.classified_remarks.get_or_insert_default().failure =
+            explanation.failure.iter().flat_map(remark::from_failure_report).collect();
         let covers_whole_job = request.task_index.is_none();
         self.add_remarks(&view, (id, job), (task, &status), covers_whole_job, &mut explanation)
             .await;
@@ -128,6 +107,43 @@ impl Api {
             applied_index: view.applied_index(),
             now: view.now_proto(),
         })
+    }
+
+    /// Explains whether a task waits, and why. Both `yard why` and `yard plan` begin with this.
+    async fn explain_scheduling(
+        &self,
+        view: &View,
+        id: JobId,
+        task: TaskIndex,
+    ) -> Result<SchedulingExplanation, Refusal> {
+        let state = view.state.clone();
+        let now_ms = view.now_ms();
+        // The explanation runs scheduling rounds, which may take a while.
+        let permit = self.dry_runs.acquire().await?;
+        let inputs =
+            SchedulerInputs { locality: self.sessions.locality(), ..SchedulerInputs::default() };
+        let dry_run = move || -> io::Result<Option<Explanation>> {
+            let _permit = permit;
+            Ok(explain(&state, now_ms, &inputs, id, task))
+        };
+        let explanation = run_blocking(&*self.env, dry_run).await.unwrap_or_else(|error| {
+            tracing::error!(%error, job = %id, task, "cannot explain a job");
+            None
+        });
+        let explanation = explanation.ok_or_else(|| {
+            Refusal::without_error_code(
+                tonic::Code::Internal,
+                "cannot explain the job; see the coordinator's log",
+            )
+        })?;
+        let is_visible = |job| view.can_see_job(job);
+        let mut message =
+            message::explanation_to_proto(&view.state, &explanation, now_ms, &is_visible);
+        self.add_memory_reserves(&view.state, &mut message);
+        if let Some(note) = policies::spares_note(&view.state.jobs[id], &message) {
+            remark::append(&mut message, note);
+        }
+        Ok(SchedulingExplanation { explanation, message })
     }
 
     /// Adds the status of a task's managed checkpoints, and all remarks. `covers_whole_job` is true
@@ -323,11 +339,13 @@ impl Api {
         let state = &view.state;
         let cause = status.cause.filter(|cause| !cause.is_success())?;
         let mut report = v1::FailureReport { cause: Some(cause.into()), ..Default::default() };
+        // The job of `yard plan` may fail this way. Its id can belong to a real job by now.
+        let has_never_started = cause == ExitCause::DependencyFailed && status.attempt.0 == 0;
         let history_entry = self
             .attempts
             .entries_of_job(id)
             .into_iter()
-            .find(|(_, record)| record.end_of(task).is_some());
+            .find(|(_, record)| !has_never_started && record.end_of(task).is_some());
         if let Some((_, record)) = &history_entry {
             report.attempt = record.attempt_of(task).map_or(0, |attempt| attempt.0);
             report.ended = record.end_of(task).map(|end| end.ended_at.to_proto());

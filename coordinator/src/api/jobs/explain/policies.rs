@@ -11,6 +11,7 @@ use yard_core::state::{Allocation, Job, QuotaUsage, QuotaUsageKey, State, TaskSt
 use yard_present::text;
 use yard_present::view::remark;
 use yard_proto::v1;
+use yard_proto::v1::constraint::What as ConstraintKind;
 use yard_scheduler::{EstimateBasis, StartEstimate};
 
 /// Converts the scheduler's estimate of a task's start. It names only jobs that the user may see.
@@ -71,6 +72,16 @@ pub(super) fn reservation_constraint(
         ))
     });
     v1::Constraint { text: lines.collect::<Vec<_>>().join("\n"), what: None }
+}
+
+/// A note if the node counts in `explanation` include the job's spares.
+pub(super) fn spares_note(job: &Job, explanation: &v1::Explanation) -> Option<v1::Remark> {
+    let kinds = || explanation.constraints.iter().flat_map(|constraint| &constraint.what);
+    let has_node_counts = kinds().any(|kind| matches!(kind, ConstraintKind::Nodes(_)));
+    let is_in_repair = kinds().any(|kind| matches!(kind, ConstraintKind::Repair(_)));
+    let spare_count = job.compiled.sizing().spare_count;
+    (spare_count > 0 && has_node_counts && !is_in_repair)
+        .then(|| remark::note(format!("the requested nodes include spares: {spare_count}")))
 }
 
 /// The remarks about a task: its last preemption, which of the job's alternative task shapes

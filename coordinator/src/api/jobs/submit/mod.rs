@@ -7,7 +7,7 @@ mod input_binding;
 mod old_agents;
 mod parameter_types;
 mod prices;
-mod quota_warning;
+pub(super) mod quota_warning;
 mod repeated_trials;
 mod spec_checks;
 mod unknown_names;
@@ -35,9 +35,7 @@ use yard_common::spec::each::Each;
 use yard_common::spec::run::InheritEnv;
 use yard_common::spec::{Draft, Features, JobSpec};
 use yard_convert::ToProto;
-use yard_core::command::{
-    Actor, Command, Envelope, JobCommand, JobSubmission, Rejection, Reply, Role,
-};
+use yard_core::command::{Actor, Command, JobCommand, JobSubmission, Reply, Role};
 use yard_core::compile::{CompileContext, compile};
 use yard_core::feature;
 use yard_core::job::CodeRef;
@@ -47,7 +45,6 @@ use yard_core::state::{Job, RequestOutcome, State};
 use yard_proto::v1::{SpecFormat, SubmitRequest, SubmitResponse, Warning};
 use yard_proto::{convert, v1};
 use yard_runtime::digest::Hash;
-use yard_scheduler::{Explanation, SchedulerInputs, explain};
 
 /// The maximum length of a job file's name in messages.
 const FILE_NAME_BYTES_MAX: usize = 4_096;
@@ -202,19 +199,6 @@ impl Api {
             parsed.spec = spec;
         }
         Ok(())
-    }
-
-    /// Serves a dry run: validates and simulates the submission, and commits nothing.
-    async fn validate_only(
-        &self,
-        caller: &ApiCaller,
-        parsed: ParsedJob,
-    ) -> Result<SubmitResponse, Refusal> {
-        let (view, submission) = self.resolve_job_with_refresh(caller, &parsed).await?;
-        let response = submit_response(&view.state, view.user, &submission, &parsed);
-        let response = self.simulate_submission(view, submission, response).await?;
-        let resolved_spec = parsed.draft.resolved_yaml(&parsed.spec);
-        Ok(SubmitResponse { resolved_spec, ..response })
     }
 
     /// Commits a new job.
@@ -495,61 +479,21 @@ impl Api {
         })
     }
 
-    /// Submits a job to a copy of the state, and adds the scheduler's explanation to `response`, in
-    /// its field `plan`. Fails if `State::apply` would reject the job, and adds a warning if the
-    /// job could never start.
-    async fn simulate_submission(
+    /// Serves a dry run: validates and simulates the submission, and commits nothing. Fails if
+    /// `State::apply` would reject the job, and adds a warning if the job could never start.
+    async fn validate_only(
         &self,
-        view: View,
-        submission: JobSubmission,
-        mut response: SubmitResponse,
+        caller: &ApiCaller,
+        parsed: ParsedJob,
     ) -> Result<SubmitResponse, Refusal> {
-        let random_bits = u128::from(self.env.random()) << 64 | u128::from(self.env.random());
-        let state = view.state.clone();
-        let user = view.user;
-        let now_ms = view.now_ms();
-        let inputs =
-            SchedulerInputs { locality: self.sessions.locality(), ..SchedulerInputs::default() };
-        let Some(leader) = state.leader else { return Ok(response) };
-        let envelope = Envelope {
-            actor: Actor::User(user),
-            leader,
-            stamp: self.now(&state),
-            request_id: Some(RequestId::from_u128(random_bits)),
-        };
-        let permit = self.dry_runs.acquire().await?;
-        let simulate = move || -> io::Result<Result<Option<(Explanation, State)>, Rejection>> {
-            let _permit = permit;
-            let mut simulated_state = Arc::unwrap_or_clone(state);
-            let command = Command::Job(JobCommand::Submit(Box::new(submission)));
-            let reply =
-                simulated_state.apply(simulated_state.applied_index, &envelope, &command).reply;
-            Ok(reply.map(|reply| match reply {
-                Reply::Job(job) => {
-                    let first_task = simulated_state.jobs[job].tasks.range().first;
-                    explain(&simulated_state, simulated_state.now_ms(), &inputs, job, first_task)
-                        .zip(Some(simulated_state))
-                }
-                _ => None,
-            }))
-        };
-        let result = run_blocking(&*self.env, simulate).await;
-        let result = result.map_err(|error| {
-            tracing::error!(%error, "dry run failed");
-            Refusal::without_error_code(
-                tonic::Code::Internal,
-                "cannot complete the dry run; see the coordinator's log",
-            )
-        })?;
-        let Some((explanation, simulated_state)) = result? else { return Ok(response) };
-        let is_visible = |job| view.can_see_job(job);
-        response.plan = Some(super::explain::message::explanation_to_proto(
-            &simulated_state,
-            &explanation,
-            now_ms,
-            &is_visible,
-        ));
-        if let Some(warning) = unsatisfiable::dry_run_warning(&simulated_state, &explanation) {
+        // As in `yard why`, the view must reflect every acknowledged write.
+        let view = self.view(caller, None).await?;
+        let submission = self.resolve_job(&view, view.user, &parsed)?;
+        let mut response = submit_response(&view.state, view.user, &submission, &parsed);
+        response.resolved_spec = parsed.draft.resolved_yaml(&parsed.spec);
+        let Some(plan) = self.plan_job(&view, submission).await? else { return Ok(response) };
+        response.plan = Some(plan.message);
+        if let Some(warning) = unsatisfiable::dry_run_warning(&plan.state, &plan.explanation) {
             // Keep only the warnings that apply regardless of the nodes on which the job runs.
             let retained_fields = [
                 GPUS_FIELD,

@@ -40,7 +40,7 @@ pub(super) fn exceeded_quota_warning(
 }
 
 /// The minimum resources of one task. Default amounts depend on the node, and count as 0.
-fn minimum_resources(shape: &TaskShape) -> QuotaUsage {
+pub(crate) fn minimum_resources(shape: &TaskShape) -> QuotaUsage {
     let explicit_or_zero = |amount: RequestedAmount| match amount {
         RequestedAmount::Exactly(amount) => amount,
         RequestedAmount::Auto => 0,

@@ -62,7 +62,7 @@ fn format_constraint(constraint: &Constraint) -> String {
                 format!(
                     "{}{}",
                     occupant.job,
-                    format_nodes_and_gpus(occupant.node_count, occupant.gpu_parts)
+                    format_nodes_and_gpus(occupant.nodes.len() as u32, occupant.gpu_parts)
                 )
             });
             format!("held by job {}", join_with_commas(jobs))
@@ -81,6 +81,7 @@ fn format_constraint(constraint: &Constraint) -> String {
             format!("avoids {descriptions}, unless nothing else is free")
         }
         Constraint::AvoidedNodes(_)
+        | Constraint::Search { .. }
         | Constraint::MissingCapabilities(_)
         | Constraint::MissingPaths(_)
         | Constraint::ManagedPoolWaits(_) => {

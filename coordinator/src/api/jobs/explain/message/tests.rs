@@ -121,13 +121,17 @@ fn unsatisfiable_job_is_explained_with_node_counts_and_queue_name() {
 fn hidden_jobs_are_counted_but_not_named() {
     let mut state = new_cluster();
     let id = submit(&mut state, "command: train\n");
-    let occupant =
-        |job, node_count, gpu_parts| OccupyingJob { job: JobId(job), node_count, gpu_parts };
+    let occupant = |job, nodes: &[_], gpu_parts| OccupyingJob {
+        job: JobId(job),
+        nodes: nodes.iter().copied().map(NodeId).collect(),
+        gpu_parts,
+    };
     let constraints = vec![
+        // The hidden jobs share node 1, which must be counted once.
         Constraint::OccupyingJobs(vec![
-            occupant(7, 2, 10),
-            occupant(id.0, 1, 0),
-            occupant(8, 1, 5),
+            occupant(7, &[0, 1], 10),
+            occupant(id.0, &[2], 0),
+            occupant(8, &[1], 5),
         ]),
         Constraint::JobsAhead(vec![(JobId(7), 2), (id, 1)]),
         Constraint::Dependency(vec![JobId(7)]),
@@ -147,7 +151,7 @@ fn hidden_jobs_are_counted_but_not_named() {
     let visible_ids: Vec<u64> = occupants.holders.iter().map(|occupant| occupant.job_id).collect();
     let hidden_jobs = occupants.hidden.unwrap();
     assert_eq!(visible_ids, vec![id.0]);
-    assert_eq!((hidden_jobs.jobs, hidden_jobs.nodes, hidden_jobs.gpu_parts), (2, 3, 15));
+    assert_eq!((hidden_jobs.jobs, hidden_jobs.nodes, hidden_jobs.gpu_parts), (2, 2, 15));
     let Some(ConstraintKind::Claimed(claims)) = &jobs_ahead.what else { panic!("{jobs_ahead:?}") };
     assert_eq!((claims.claims.len(), claims.hidden.unwrap().nodes), (1, 2));
     let Some(ConstraintKind::Dependency(jobs)) = &dependency.what else { panic!("{dependency:?}") };
