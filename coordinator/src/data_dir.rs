@@ -32,6 +32,8 @@ use thiserror::Error;
 use yard_common::id::{ClusterId, Incarnation, MemberId, PrincipalId};
 use yard_common::limits::CONFIG_FILE_BYTES_MAX;
 use yard_core::command::{ClusterCommand, Command, Rejection};
+use yard_core::feature;
+use yard_core::sharing::SharingCommand;
 use yard_runtime::files::{self, FileError};
 use yard_runtime::identity::{
     Authority, CERTIFICATE_LIFETIME_MS, Identity, IdentityError, KeyWithCsr, Principal, Trust,
@@ -219,7 +221,12 @@ async fn bootstrap_cluster(
         unix_login: admin_unix_login,
     };
     let peer = Peer { address: address.to_string() };
-    let init_outcome = handle.init_cluster(peer, &Command::Cluster(initialize)).await;
+    let mut init_outcome = handle.init_cluster(peer, &Command::Cluster(initialize)).await;
+    // Only here, since the rules would refuse jobs that an upgraded or restored cluster accepts.
+    if matches!(init_outcome, Ok(Ok(_))) && build.feature_level_max >= feature::GUARANTEES {
+        let enable_rules = Command::Sharing(SharingCommand::EnableRecommendedRules);
+        init_outcome = handle.propose_when_leader(&enable_rules).await;
+    }
     handle.shutdown();
     service.wait().await.map_err(InitError::Fatal)?;
     init_outcome?.map_err(InitError::Rejected)?;

@@ -1,6 +1,7 @@
 //! Converts queues, pools, workspaces, experiments, quotas and usage to and from API messages.
 
 use crate::names::{pool_id, queue_id, user_id, workspace_id};
+use crate::sharing::{guarantee_to_proto, model_quotas_to_proto, queue_rules_to_proto};
 use crate::{FromProto, FromProtoEnum, ToProto};
 use yard_common::Amounts;
 use yard_common::egress::Policy as EgressPolicy;
@@ -32,7 +33,10 @@ pub fn queue_to_proto(state: &State, id: QueueId, queue: &Queue) -> v1::Queue {
             .quota_table
             .quota(QuotaScope::EachOwnerInQueue(id))
             .map(ToProto::to_proto),
+        model_limits: model_quotas_to_proto(state, QuotaScope::Queue(id)),
+        model_limits_each_owner: model_quotas_to_proto(state, QuotaScope::EachOwnerInQueue(id)),
         policy: Some(queue_policy_to_proto(queue.settings.policy())),
+        rules: Some(queue_rules_to_proto(state, queue.settings.rules())),
         capacity_order: queue.settings.capacity_order.unwrap_or_default().to_proto().into(),
     }
 }
@@ -57,8 +61,8 @@ fn queue_policy_to_proto(policy: &QueuePolicy) -> v1::QueuePolicy {
     }
 }
 
-/// Converts a queue's settings, without its scheduling policy and its preference among spot and
-/// dedicated capacity (`capacity_order`).
+/// Converts a queue's settings, without its scheduling policy, its rules, and its preference among
+/// spot and dedicated capacity (`capacity_order`).
 #[must_use]
 pub fn queue_settings_to_proto(state: &State, config: &QueueConfig) -> v1::QueueSettings {
     v1::QueueSettings {
@@ -158,6 +162,8 @@ pub fn workspace_to_proto(state: &State, id: WorkspaceId, workspace: &Workspace)
         holds: workspace.object_count,
         held: Some(state.quota_table.usage(QuotaUsageKey::Workspace(id)).to_proto()),
         limit: state.quota_table.quota(QuotaScope::Workspace(id)).map(ToProto::to_proto),
+        model_limits: model_quotas_to_proto(state, QuotaScope::Workspace(id)),
+        guarantee: Some(guarantee_to_proto(state, id)),
     }
 }
 

@@ -9,6 +9,7 @@ use yard_core::fit::Unfit;
 use yard_core::job::IsolationClass;
 use yard_core::notice::NoticeKind;
 use yard_core::provision::{BudgetLevel, BudgetPeriod, CapacityOrder, CapacityType, DrainPolicy};
+use yard_core::sharing::ForcedPreemption;
 use yard_proto::convert::ConvertError;
 use yard_proto::v1;
 
@@ -71,5 +72,6 @@ same_variants! {
     CapacityType = v1::Capacity { Reserved, Dedicated, Spot }
     CapacityOrder = v1::CapacityOrder { DedicatedFirst, SpotFirst }
     DrainPolicy = v1::RunningJobs { Requeue, Wait, Terminate }
+    ForcedPreemption = v1::ForcedPreemption { Never, BeyondGuarantee, Always }
     SetupStage = v1::SetupStage { Running, Failed, Done, Refused }
 }

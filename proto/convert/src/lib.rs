@@ -34,6 +34,7 @@ mod page;
 mod progress;
 mod rejection;
 mod setup;
+mod sharing;
 mod spending;
 mod stamp;
 mod task;
@@ -71,6 +72,7 @@ pub use setup::{
     SetupCounts, image_to_check, pool_setup_to_proto, setup_counts, setup_from_proto,
     setup_message_for_agent,
 };
+pub use sharing::{guarantee_to_proto, model_quotas_to_proto, updated_queue_rules};
 pub use spending::{
     budget_change_to_proto, budget_period, budget_to_proto, budgets_with_spending, cost_report,
 };

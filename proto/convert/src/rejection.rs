@@ -29,7 +29,7 @@ fn grpc_code(rejection: &Rejection) -> Code {
 
 /// The fields that users set with a flag, each with the name that messages show. A rejection cannot
 /// use that name itself, because coordinators hash its field.
-const DISPLAYED_FIELD_NAMES: [(&str, &str); 19] = [
+const DISPLAYED_FIELD_NAMES: [(&str, &str); 21] = [
     ("aging_ms", "--aging"),
     ("backfill_depth", "--backfill-depth"),
     ("boot_timeout_ms", "--boot-timeout"),
@@ -46,6 +46,8 @@ const DISPLAYED_FIELD_NAMES: [(&str, &str); 19] = [
     ("lease_ms", "--lease"),
     ("life_ms", "--life"),
     ("min_run_ms", "--min-run"),
+    ("prepare_max_ms", "--prepare-max"),
+    ("stop_max_ms", "--stop-max"),
     ("time_limit", "time_limit (--time-limit)"),
     ("time_limit_default_ms", "--time-limit-default"),
     ("time_limit_max_ms", "--time-limit-max"),

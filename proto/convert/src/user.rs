@@ -30,6 +30,7 @@ pub fn user_to_proto(state: &State, id: PrincipalId, user: &Principal) -> v1::Us
             || state.has_other_issuer(user),
         held: Some(state.quota_table.usage(QuotaUsageKey::Owner(id)).to_proto()),
         limit: state.quota_table.quota(QuotaScope::Owner(id)).map(ToProto::to_proto),
+        model_limits: crate::model_quotas_to_proto(state, QuotaScope::Owner(id)),
     }
 }
 

@@ -3,8 +3,11 @@
 //! The API keeps its released names: the gRPC service is `HolderService`, a quota is a "limit", and
 //! a workspace's fair share is a "share".
 
+mod gpu_models;
+mod guarantee_warnings;
 mod managed;
 mod pool_setup;
+mod queue_rules;
 mod references;
 mod scheduling;
 
@@ -33,6 +36,11 @@ serve!(HolderService [] {
     set_queue_capacity_order: v1::SetQueueCapacityOrderRequest => v1::Changed
         = set_queue_capacity_order;
     set_queue_policy: v1::SetQueuePolicyRequest => v1::Changed = set_queue_policy;
+    set_queue_rules: v1::SetQueueRulesRequest => v1::Changed = set_queue_rules;
+    enable_recommended_rules: v1::EnableRecommendedRulesRequest => v1::Changed
+        = enable_recommended_rules;
+    set_model_guarantee: v1::SetModelGuaranteeRequest => v1::GpuModelChanged = set_model_guarantee;
+    set_model_limit: v1::SetModelLimitRequest => v1::GpuModelChanged = set_model_quota;
     get_scheduling: v1::GetSchedulingRequest => v1::GetSchedulingResponse = get_scheduling;
     set_scheduler: v1::SetSchedulerRequest => v1::Changed = configure_scheduler;
     set_share: v1::SetShareRequest => v1::Changed = set_fair_share;
@@ -73,8 +81,7 @@ impl Api {
         let queues = view.state.queues.iter();
         let queues_after_id =
             queues.filter(|(id, _)| after_id.is_none_or(|after_id| id.0 > after_id));
-        let rows = queues_after_id
-            .map(|(id, queue)| (id, yard_convert::queue_to_proto(&view.state, id, queue)));
+        let rows = queues_after_id.map(|(id, queue)| (id, view.redacted_queue(id, queue)));
         let (queues, next_key) = collect_page(rows, request.page.as_ref());
         Ok(v1::ListQueuesResponse { queues, page: Some(view.page_info(next_key)) })
     }
@@ -86,9 +93,21 @@ impl Api {
     ) -> Result<v1::GetQueueResponse, Refusal> {
         let view = self.view(caller, None).await?;
         let id = yard_convert::queue_id(&view.state, &request.queue)?;
-        let queue = view.state.queues.get(id);
-        let queue = queue.map(|queue| yard_convert::queue_to_proto(&view.state, id, queue));
-        Ok(v1::GetQueueResponse { queue, applied_index: view.applied_index() })
+        let queue = &view.state.queues[id];
+        let mut response = v1::GetQueueResponse {
+            queue: Some(view.redacted_queue(id, queue)),
+            applied_index: view.applied_index(),
+            ..Default::default()
+        };
+        let time_limit_max_ms = queue.settings.time_limit_max_ms.unwrap_or(u64::MAX);
+        let jobs = view.state.jobs.iter().map(|(_, job)| job);
+        for job in jobs.filter(|job| job.queue == id && !job.state.is_terminal()) {
+            response.jobs_above_priority_max +=
+                u64::from(job.compiled.priority > queue.settings.job_priority_max);
+            response.jobs_above_time_limit_max +=
+                u64::from(job.compiled.time_limit_ms.unwrap_or(u64::MAX) > time_limit_max_ms);
+        }
+        Ok(response)
     }
 
     async fn create_queue(
@@ -128,7 +147,8 @@ impl Api {
         let view = self.view(caller, None).await?;
         let id = yard_convert::queue_id(&view.state, &request.queue)?;
         let capacity_order = Some(CapacityOrder::from_number("order", request.order)?);
-        let config = QueueConfig { capacity_order, ..view.state.queues[id].settings.clone() };
+        let settings = view.state.queues[id].settings.clone();
+        let config = QueueConfig { capacity_order, rules: None, ..settings };
         self.write_and_acknowledge(
             caller,
             &request.request_id,
@@ -336,8 +356,9 @@ impl Api {
         let first_position = after_position.map_or(0, |position| position.saturating_add(1));
         let quotas = view.state.quota_table.quotas().enumerate().skip(first_position);
         let rows = quotas.map(|(position, (scope, quota))| {
+            let model_limits = yard_convert::model_quotas_to_proto(&view.state, *scope);
             let scope = Some(yard_convert::quota_scope_to_proto(&view.state, *scope));
-            (position, v1::Limit { scope, limit: Some(quota.to_proto()) })
+            (position, v1::Limit { scope, limit: Some(quota.to_proto()), model_limits })
         });
         let (limits, next_key) = collect_page(rows, request.page.as_ref());
         Ok(v1::ListLimitsResponse { limits, page: Some(view.page_info(next_key)) })

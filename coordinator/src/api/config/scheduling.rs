@@ -1,12 +1,12 @@
 //! Queue policies, scheduler settings, fair share and reservations.
 
+use super::guarantee_warnings::guarantee_warnings;
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::limits::{FAIR_SHARE_USERS_MAX, LABEL_BYTES_MAX};
 use std::collections::BTreeSet;
-use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_common::id::PoolId;
 use yard_common::spec::text::LabelKey;
 use yard_core::command::{Command, ConfigCommand, QueueConfig, Role};
@@ -68,7 +68,8 @@ impl Api {
                     .unwrap_or(current_policy.idle_gpus.stop_timeout_ms),
             },
         });
-        let command = ConfigCommand::SetQueue(id, QueueConfig { policy, ..settings.clone() });
+        let config = QueueConfig { policy, rules: None, ..settings.clone() };
+        let command = ConfigCommand::SetQueue(id, config);
         self.write_and_acknowledge(caller, &request.request_id, Command::Config(command)).await
     }
 
@@ -115,12 +116,13 @@ impl Api {
                 .map(|(_, reservation)| reservation_message(&view, reservation))
                 .collect(),
             warnings: if view.has_cluster_role(Role::Viewer) {
-                entitlement_warnings(state)
+                guarantee_warnings(state)
             } else {
                 Vec::new()
             },
             // Whether users were omitted from `shares`.
             more: user_keys.next().is_some(),
+            recommended_rules: Some(sharing.recommended_rules_marker.is_some()),
         })
     }
 
@@ -247,6 +249,7 @@ fn fair_share_message(view: &View, key @ (workspace, user): AccountKey) -> v1::F
         weight: entitlement.map_or(0, |entitlement| entitlement.weight),
         guaranteed_gpu_parts: entitlement.map_or(0, |entitlement| entitlement.gpu_parts),
         guaranteed_cpu_milli: entitlement.map_or(0, |entitlement| entitlement.cpu_milli),
+        guarantee: entitlement.map(|_| yard_convert::guarantee_to_proto(state, workspace)),
         running_milli: to_milli_gpus(account.running_cost),
         average_milli: to_milli_gpus(
             account.average_cost(view.now_ms(), sharing.settings.half_life_ms),
@@ -278,50 +281,4 @@ fn reservation_message(
         active: window.starts_at_ms <= view.now_ms(),
         conflicting_job_ids: jobs.map(|job| job.0).collect::<BTreeSet<_>>().into_iter().collect(),
     }
-}
-
-/// Warnings about weights and guarantees that cannot take effect.
-fn entitlement_warnings(state: &State) -> Vec<String> {
-    let entitlements = || state.sharing.entitlements.iter().map(|(_, entitlement)| entitlement);
-    let sum_of =
-        |amount: fn(&Entitlement) -> u64| entitlements().map(amount).fold(0, u64::saturating_add);
-    let guaranteed_gpu_parts = sum_of(|entitlement| entitlement.gpu_parts);
-    let guaranteed_cpu_milli = sum_of(|entitlement| entitlement.cpu_milli);
-    let no_queue_has = |has_option: fn(&QueueConfig) -> bool| {
-        !state.queues.iter().any(|(_, queue)| has_option(&queue.settings))
-    };
-    let cluster_gpus: u64 =
-        state.nodes.iter().map(|(_, node)| node.grantable_devices().count() as u64).sum();
-    let cluster_cpu_milli: u64 =
-        state.nodes.iter().map(|(_, node)| node.inventory.amounts.cpu_milli).sum();
-    let conditional_warnings = [
-        (
-            entitlements().any(|entitlement| entitlement.weight != 1)
-                && no_queue_has(|settings| settings.policy().uses_fair_share),
-            "weights have no effect yet; run yard queue set QUEUE --fair-share true".into(),
-        ),
-        (
-            guaranteed_gpu_parts.max(guaranteed_cpu_milli) > 0
-                && no_queue_has(|settings| settings.policy().may_preempt),
-            "borrowed capacity is not reclaimed yet; run yard queue set QUEUE --preemption true \
-             --preemptible true"
-                .into(),
-        ),
-        (
-            guaranteed_gpu_parts > cluster_gpus * u64::from(WHOLE_GPU_PARTS),
-            format!(
-                "{} GPUs are guaranteed, but the cluster has {cluster_gpus}",
-                text::gpus(guaranteed_gpu_parts)
-            ),
-        ),
-        (
-            guaranteed_cpu_milli > cluster_cpu_milli,
-            format!(
-                "{} CPUs are guaranteed, but the cluster has {}",
-                text::cpus(guaranteed_cpu_milli),
-                text::cpus(cluster_cpu_milli)
-            ),
-        ),
-    ];
-    conditional_warnings.into_iter().filter_map(|(applies, text)| applies.then_some(text)).collect()
 }

@@ -19,7 +19,8 @@ use yard_core::compile::{CompileContext, compile};
 use yard_core::event::Event;
 use yard_core::job::CompiledJob;
 use yard_core::launch::{Interface, LaunchSpec, StartMode};
-use yard_core::state::State;
+use yard_core::sharing::{Charge, GpusAndCpus, QueueRules, SharingCommand};
+use yard_core::state::{QuotaUsage, QuotaUsageKey, State};
 use yard_proto::convert::{ConvertError, page};
 use yard_proto::{internal, v1};
 use yard_scheduler::{Cache, SchedulerInputs, WorkBudget, plan};
@@ -264,13 +265,7 @@ fn an_assignment_detail_has_its_job_launch_spec_gpus_and_gang() {
 
 #[test]
 fn ranks_use_the_network_that_all_their_nodes_are_on() {
-    let mut cluster = TestCluster::new();
-    for level in 1..=FEATURE_LEVEL_MAX.0 {
-        let level = FeatureLevel(level);
-        let supported_by = Default::default();
-        let raise = FeatureLevelRaise { level, version: "0.1.0".into(), supported_by };
-        cluster.apply_ok(Actor::Leader, Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise)));
-    }
+    let mut cluster = cluster_at_the_highest_level();
     let nodes = [cluster.join_node("n1", 4), cluster.join_node("n2", 4)];
     for (node, address) in nodes.into_iter().zip(["10.1.0.1", "10.1.0.2"]) {
         let address = address.parse().unwrap();
@@ -534,4 +529,89 @@ fn pages_have_a_size_limit_and_a_continuation_key() {
     let cluster = TestCluster::new();
     let info = yard_convert::page_info(&cluster.state, Some("812".into()));
     assert_eq!((info.applied_index, &*info.next_key), (cluster.state.applied_index.0, "812"));
+}
+
+fn cluster_at_the_highest_level() -> TestCluster {
+    let mut cluster = TestCluster::new();
+    for level in 1..=FEATURE_LEVEL_MAX.0 {
+        let level = FeatureLevel(level);
+        let supported_by = Default::default();
+        let raise = FeatureLevelRaise { level, version: "0.1.0".into(), supported_by };
+        cluster.apply_ok(Actor::Leader, Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise)));
+    }
+    cluster
+}
+
+#[test]
+fn queue_rules_survive_other_changes_and_the_removal_of_a_listed_workspace() {
+    let mut cluster = cluster_at_the_highest_level();
+    let admin = Actor::User(PrincipalId(0));
+    let queue = QueueId(0);
+    let message_of =
+        |state: &State| yard_convert::queue_to_proto(state, queue, &state.queues[queue]);
+    let access_list = |name: &str| Some(v1::AccessList { names: vec![name.into()], hidden: 0 });
+    cluster.apply_ok(admin, Command::Config(ConfigCommand::AddWorkspace("vision".into())));
+    let recommended = QueueRules::NONE.with_recommended_values();
+    let update = v1::QueueRules {
+        stop_max: Some(v1::DurationLimit { limit_ms: None }),
+        allowed_workspaces: access_list("vision"),
+        ..Default::default()
+    };
+    let rules = yard_convert::updated_queue_rules(&cluster.state, &recommended, &update).unwrap();
+    let allowed_workspaces = vec![WorkspaceId(1)];
+    assert_eq!(rules, QueueRules { stop_ms_max: None, allowed_workspaces, ..recommended });
+
+    let config = QueueConfig { rules: Some(rules.clone().into()), ..QueueConfig::default() };
+    cluster.apply_ok(admin, Command::Config(ConfigCommand::SetQueue(queue, config)));
+    cluster.apply_ok(admin, Command::Config(ConfigCommand::RemoveWorkspace(WorkspaceId(1))));
+    // An older client sends only the settings.
+    let settings = message_of(&cluster.state).settings.unwrap();
+    let config = yard_convert::queue_config_from_proto(&cluster.state, &settings).unwrap();
+    cluster.apply_ok(admin, Command::Config(ConfigCommand::SetQueue(queue, config)));
+    let message = message_of(&cluster.state).rules.unwrap();
+    assert_eq!(message.allowed_workspaces, access_list("removed#1"));
+    let updated =
+        |update: v1::QueueRules| yard_convert::updated_queue_rules(&cluster.state, &rules, &update);
+    assert_eq!(updated(message), Ok(rules.clone()));
+    assert_eq!(updated(v1::QueueRules::default()), Ok(rules.clone()));
+    let unknown_user = v1::QueueRules { allowed_users: access_list("eve"), ..Default::default() };
+    assert_eq!(
+        updated(unknown_user),
+        Err(ConvertError::NoSuch { what: "user", name: "eve".into() })
+    );
+}
+
+#[test]
+fn guarantees_show_charged_usage_and_quotas_show_allocated_gpus() {
+    let mut cluster = cluster_at_the_highest_level();
+    let workspace = WorkspaceId(0);
+    let one_gpu = u64::from(WHOLE_GPU_PARTS);
+    let scope = QuotaScope::Workspace(workspace);
+    for command in [
+        SharingCommand::SetModelGuarantee {
+            workspace,
+            gpu_model: "h100".into(),
+            gpu_parts: one_gpu,
+        },
+        SharingCommand::SetModelQuota { scope, gpu_model: "h100".into(), gpu_parts: Some(one_gpu) },
+    ] {
+        cluster.apply_ok(Actor::User(PrincipalId(0)), Command::Sharing(command));
+    }
+    // One GPU, with as much memory as four GPUs have.
+    let charge = Charge {
+        gpu_model: cluster.state.sharing.gpu_model_slot("h100"),
+        is_outside_guarantee: false,
+        extra: GpusAndCpus { gpu_parts: 3 * one_gpu, cpu_milli: 0 },
+    };
+    let usage = QuotaUsage { gpu_parts: one_gpu, task_count: 1, ..QuotaUsage::default() };
+    let state = &mut cluster.state;
+    state.quota_table.add_to(QuotaUsageKey::Workspace(workspace), &charge.applied_to(usage));
+
+    let message = yard_convert::workspace_to_proto(state, workspace, &state.workspaces[workspace]);
+    let guarantee = message.guarantee.unwrap();
+    assert_eq!(guarantee.charged_gpu_parts, 0, "the model's guarantee is charged instead");
+    assert_eq!(guarantee.models[0].charged_gpu_parts, 4 * one_gpu);
+    let quota =
+        v1::ModelLimit { gpu_model: "h100".into(), gpu_parts: one_gpu, held_gpu_parts: one_gpu };
+    assert_eq!(message.model_limits, [quota]);
 }

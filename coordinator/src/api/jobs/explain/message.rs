@@ -96,6 +96,10 @@ fn constraint_to_proto<'a>(
             limit: excess.limit,
             held: excess.used,
             asked: excess.requested,
+            gpu_model: excess
+                .gpu_model
+                .map_or("", |slot| state.sharing.gpu_model_name(slot))
+                .into(),
         }),
         Constraint::TooFewNodes(groups) => ConstraintKind::Nodes(v1::GroupNumbersList {
             groups: groups.iter().map(group_node_counts_to_proto).collect(),

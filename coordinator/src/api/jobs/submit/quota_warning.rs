@@ -3,6 +3,7 @@
 use yard_common::id::PrincipalId;
 use yard_core::command::JobSubmission;
 use yard_core::job::{RequestedAmount, TaskShape};
+use yard_core::sharing::Charge;
 use yard_core::state::{QuotaSubjects, QuotaUsage, State};
 use yard_present::view::constraint;
 use yard_proto::v1;
@@ -21,7 +22,9 @@ pub(super) fn exceeded_quota_warning(
         QuotaSubjects { queue: submission.queue, workspace: submission.workspace, owner };
     let quotas_without_usage = state.quota_table.without_usage();
     let excess_of = |shape: &TaskShape| {
-        quotas_without_usage.first_excess(&quota_subjects, &minimum_resources(shape))
+        let gpu_model = only_gpu_model(shape).and_then(|model| state.sharing.gpu_model_slot(model));
+        let usage = Charge { gpu_model, ..Charge::default() }.applied_to(minimum_resources(shape));
+        quotas_without_usage.first_excess(&quota_subjects, &usage)
     };
     let excess_of_first_choice = excess_of(&submission.compiled.shape)?;
     if submission.compiled.other_shapes.iter().any(|shape| excess_of(shape).is_none()) {
@@ -34,9 +37,21 @@ pub(super) fn exceeded_quota_warning(
         // The amount that other jobs use.
         held: 0,
         asked: excess_of_first_choice.requested,
+        gpu_model: excess_of_first_choice
+            .gpu_model
+            .map_or("", |slot| state.sharing.gpu_model_name(slot))
+            .into(),
     };
     let (message, fix) = constraint::request_exceeds_quota_warning(&exceeded_limit);
     Some(v1::Warning { field: QUOTA_FIELD.into(), message, fix })
+}
+
+/// The GPU model that a task must have, if it accepts only one. All GPUs of a gang have one model.
+fn only_gpu_model(shape: &TaskShape) -> Option<&str> {
+    shape.groups.iter().find_map(|group| match group.gpus.models.as_slice() {
+        [model] => Some(model.as_str()),
+        _ => None,
+    })
 }
 
 /// The minimum resources of one task. Default amounts depend on the node, and count as 0.

@@ -1,0 +1,157 @@
+//! Warnings about fair-share weights and guarantees that cannot take effect.
+
+use std::collections::BTreeMap;
+use yard_common::gpu::WHOLE_GPU_PARTS;
+use yard_common::id::WorkspaceId;
+use yard_core::command::QueueConfig;
+use yard_core::sharing::{ForcedPreemption, GpuModelSlot, Reservation, ReservationWindow};
+use yard_core::state::{Node, State};
+use yard_present::text;
+
+/// The warnings about weights and guarantees, each with its fix if there is a command for it.
+pub(super) fn guarantee_warnings(state: &State) -> Vec<String> {
+    let entitlements = || state.sharing.entitlements.iter().map(|(_, entitlement)| entitlement);
+    let mut warnings = Vec::new();
+    if entitlements().any(|entitlement| entitlement.weight != 1)
+        && !any_queue(state, |queue| queue.policy().uses_fair_share)
+    {
+        let warning = "weights have no effect yet; run yard queue set QUEUE --fair-share true";
+        warnings.push(warning.to_string());
+    }
+    warnings.extend(enforcement_warning(state).map(String::from));
+    let models = state.sharing.gpu_models.iter().map(|(slot, _)| Some(*slot));
+    warnings.extend([None].into_iter().chain(models).filter_map(|model| gpu_warning(state, model)));
+    let guaranteed_cpu_milli =
+        entitlements().map(|entitlement| entitlement.cpu_milli).fold(0, u64::saturating_add);
+    let node_cpu_milli = state.nodes.iter().map(|(_, node)| node.inventory.amounts.cpu_milli);
+    let cluster_cpu_milli = node_cpu_milli.fold(0, u64::saturating_add);
+    if guaranteed_cpu_milli > cluster_cpu_milli {
+        warnings.push(format!(
+            "{} CPUs are guaranteed, but the cluster has {}",
+            text::cpus(guaranteed_cpu_milli),
+            text::cpus(cluster_cpu_milli)
+        ));
+    }
+    warnings
+}
+
+fn any_queue(state: &State, has_option: impl Fn(&QueueConfig) -> bool) -> bool {
+    state.queues.iter().any(|(_, queue)| has_option(&queue.settings))
+}
+
+/// A warning if there are guarantees, and no queue enforces them.
+fn enforcement_warning(state: &State) -> Option<&'static str> {
+    let has_guarantees = state.sharing.workspaces_with_guarantee().next().is_some();
+    let forces_preemption =
+        |queue: &QueueConfig| queue.rules().forced_preemption == ForcedPreemption::BeyondGuarantee;
+    if !has_guarantees || any_queue(state, QueueConfig::enforces_guarantees) {
+        None
+    } else if any_queue(state, |queue| queue.policy().may_preempt) {
+        Some(
+            "no queue enforces guarantees; run yard queue set QUEUE --preemption true \
+             --force-preemptible beyond-guarantee",
+        )
+    } else if any_queue(state, forces_preemption) {
+        Some(
+            "no queue enforces guarantees, so borrowed capacity is not reclaimed yet; run yard \
+             queue set QUEUE --preemption true",
+        )
+    } else {
+        Some(
+            "no queue enforces guarantees, so borrowed capacity is not reclaimed yet; run yard \
+             queue set QUEUE --preemption true --force-preemptible beyond-guarantee",
+        )
+    }
+}
+
+/// A warning if the guarantees on one GPU model, or on all GPUs for `None`, exceed those of the
+/// cluster, or those that reservations leave.
+fn gpu_warning(state: &State, model: Option<GpuModelSlot>) -> Option<String> {
+    let guaranteed_parts_of = |workspace| {
+        let guarantee = state.sharing.guarantee(workspace);
+        let by_model = guarantee.gpu_parts_by_model;
+        let all_models = by_model.iter().map(|(_, parts)| parts);
+        let all_gpus = all_models.fold(guarantee.gpu_parts, u64::saturating_add);
+        (workspace, model.map_or(all_gpus, |slot| by_model.get(slot)))
+    };
+    let guarantees: BTreeMap<WorkspaceId, u64> =
+        state.sharing.workspaces_with_guarantee().map(guaranteed_parts_of).collect();
+    let guaranteed_parts = guarantees.values().copied().fold(0, u64::saturating_add);
+    if guaranteed_parts == 0 {
+        return None;
+    }
+    let model_name = model.map(|slot| state.sharing.gpu_model_name(slot));
+    let parts_of = |node: &Node| {
+        let gpus = node.grantable_devices();
+        let gpus = gpus.filter(|(_, gpu)| model_name.is_none_or(|name| gpu.model == name));
+        gpus.count() as u64 * u64::from(WHOLE_GPU_PARTS)
+    };
+    let noun = model_name.map_or("GPUs".into(), |name| format!("{name} GPUs"));
+    let cluster_parts: u64 = state.nodes.iter().map(|(_, node)| parts_of(node)).sum();
+    if guaranteed_parts > cluster_parts {
+        return Some(format!(
+            "{} {noun} are guaranteed, but the cluster has {}",
+            text::gpus(guaranteed_parts),
+            text::gpus(cluster_parts)
+        ));
+    }
+    let reservations = || state.sharing.reservations.iter().map(|(_, reservation)| reservation);
+    let reserved_gpus_of = |reservation: &Reservation| {
+        let nodes = reservation.nodes.iter().filter_map(|id| state.nodes.get(*id));
+        ReservedGpus { window: reservation.window, parts: nodes.map(parts_of).sum() }
+    };
+    let reserved: Vec<ReservedGpus> = reservations().map(reserved_gpus_of).collect();
+    reservations().find_map(|reservation| {
+        let withheld_parts =
+            withheld_parts_at(reservation.window.starts_at_ms, &reserved, &guarantees);
+        let usable_parts = cluster_parts.saturating_sub(withheld_parts);
+        (guaranteed_parts > usable_parts).then(|| {
+            format!(
+                "{} {noun} are guaranteed, but only {} are left for them during reservation {}",
+                text::gpus(guaranteed_parts),
+                text::gpus(usable_parts),
+                reservation.request.name
+            )
+        })
+    })
+}
+
+/// The GPUs of a reservation, in ten-thousandths.
+struct ReservedGpus {
+    window: ReservationWindow,
+    parts: u64,
+}
+
+/// The reserved GPU parts that serve no guarantee at a cluster time. A workspace's reservations
+/// serve its own guarantee.
+fn withheld_parts_at(
+    at_ms: u64,
+    reserved: &[ReservedGpus],
+    guarantees: &BTreeMap<WorkspaceId, u64>,
+) -> u64 {
+    let mut parts_by_workspace: BTreeMap<WorkspaceId, u64> = BTreeMap::new();
+    for gpus in reserved.iter().filter(|gpus| gpus.window.overlaps(at_ms, at_ms + 1)) {
+        *parts_by_workspace.entry(gpus.window.workspace).or_default() += gpus.parts;
+    }
+    let beyond_guarantee = |(workspace, parts): (WorkspaceId, u64)| {
+        parts.saturating_sub(guarantees.get(&workspace).copied().unwrap_or(0))
+    };
+    parts_by_workspace.into_iter().map(beyond_guarantee).sum()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn concurrent_reservations_withhold_the_gpus_beyond_their_own_guarantees() {
+        let reserved_gpus = |workspace, starts_at_ms, parts| ReservedGpus {
+            window: ReservationWindow { workspace, starts_at_ms, ends_at_ms: starts_at_ms + 10 },
+            parts,
+        };
+        let reserved = [reserved_gpus(WorkspaceId(1), 0, 8), reserved_gpus(WorkspaceId(2), 5, 4)];
+        let guarantees = BTreeMap::from([(WorkspaceId(1), 6)]);
+        let withheld = [0, 5, 10, 15].map(|at_ms| withheld_parts_at(at_ms, &reserved, &guarantees));
+        assert_eq!(withheld, [2, 6, 4, 0]);
+    }
+}
