@@ -136,8 +136,9 @@ mod tests {
         assert_eq!(
             view::scheduling::fair_share_listing(&[workspace, user])
                 .render_with_numbers(Format::Csv),
-            "workspace,user,weight,guarantee,running,average,usage/weight,guaranteed_gpus,\
-             guaranteed_cpus\na,-,2,-,3.00,0.00,1.5,0.0,0.0\na,ann,,-,3.00,0.00,3.0,0.0,0.0\n"
+            "workspace,user,weight,guarantee,running,average,usage/weight,guarantee used,\
+             guaranteed_gpus,guaranteed_cpus\n\
+             a,-,2,-,3.00,0.00,1.5,-,0.0,0.0\na,ann,,-,3.00,0.00,3.0,-,0.0,0.0\n"
         );
     }
 

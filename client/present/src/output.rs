@@ -69,6 +69,8 @@ pub struct Column {
     has_exit_causes: bool,
     /// Whether the title is a name that a user chose, whose case CSV must keep.
     is_user_named: bool,
+    /// The title in CSV, for a column that was released under another name.
+    csv_title: Option<&'static str>,
     /// For a column of bars: the path of their values in the JSON of a row.
     pub(crate) bar_value_path: Option<&'static str>,
 }
@@ -81,6 +83,7 @@ pub fn column(title: impl Into<Cow<'static, str>>) -> Column {
         is_right_aligned: false,
         has_exit_causes: false,
         is_user_named: false,
+        csv_title: None,
         bar_value_path: None,
     }
 }
@@ -104,6 +107,11 @@ impl Column {
     /// Marks the cells as exit causes: tables show signals by name, while CSV keeps their numbers.
     pub fn with_exit_causes(self) -> Column {
         Column { has_exit_causes: true, ..self }
+    }
+
+    /// Keeps the title in CSV under which the column was released.
+    pub(crate) fn with_csv_title(self, title: &'static str) -> Column {
+        Column { csv_title: Some(title), ..self }
     }
 
     /// Marks the cells as bars, which CSV replaces by the value at this path of the row's JSON.
@@ -254,7 +262,7 @@ impl Listing {
             let mut title = if column.is_user_named {
                 column.title.to_string()
             } else {
-                column.title.to_lowercase()
+                column.csv_title.map_or_else(|| column.title.to_lowercase(), String::from)
             };
             while titles.contains(&title) {
                 title.push('_');

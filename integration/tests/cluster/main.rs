@@ -69,6 +69,7 @@ mod packages;
 mod planned_events;
 mod progress;
 mod provisioning;
+mod queue_rules;
 mod recovery_runbook;
 mod relay;
 mod removal;

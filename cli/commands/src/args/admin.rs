@@ -237,28 +237,31 @@ pub struct SetupArgs {
 pub enum QueueCommand {
     /// List queues
     Ls,
-    /// Show a queue's settings, quotas and usage
+    /// Show a queue's settings, rules, quotas and usage
     Show {
         /// Queue name
         queue: String,
     },
     /// Create a queue
-    Create(QueueArgs),
-    /// Change a queue's settings or quotas; settings that you omit are kept
-    Set {
-        #[command(flatten)]
-        queue: QueueArgs,
-        #[command(flatten)]
-        quotas: QuotaArgs,
-        /// Apply the quotas to each user's jobs in the queue instead of the whole queue
-        #[arg(long)]
-        each_user: bool,
-    },
+    Create(Box<QueueAndQuotaArgs>),
+    /// Change a queue's settings, rules or quotas; settings that you omit are kept
+    Set(Box<QueueAndQuotaArgs>),
     /// Delete a queue that has no jobs
     Rm {
         /// Queue name
         queue: String,
     },
+}
+
+#[derive(Debug, Args)]
+pub struct QueueAndQuotaArgs {
+    #[command(flatten)]
+    pub queue: QueueArgs,
+    #[command(flatten)]
+    pub quotas: QuotaArgs,
+    /// Apply the quotas to each user's jobs in the queue instead of the whole queue
+    #[arg(long, help_heading = "Quotas")]
+    pub each_user: bool,
 }
 
 #[derive(Debug, Args)]
@@ -277,8 +280,10 @@ pub struct QueueArgs {
     /// Whether the queue starts pending jobs [new queue: true]
     #[arg(long, value_name = "true|false")]
     pub starts: Option<bool>,
-    /// Highest priority that a job in the queue may request [new queue: 1000]
+    /// Highest priority that a job in the queue may request: -1000 to 1000, low, normal or high
+    /// [new queue: 1000]
     #[arg(long, allow_hyphen_values = true, value_name = "PRIORITY")]
+    #[arg(value_parser = super::job::parse_priority)]
     pub job_priority_max: Option<i32>,
     /// Time limit for jobs that specify none, e.g. 1d, or `none` [new queue: none]
     #[arg(long, value_name = "DURATION")]
@@ -292,10 +297,13 @@ pub struct QueueArgs {
     pub prefer: Option<String>,
     #[command(flatten)]
     pub policy: super::QueuePolicyArgs,
+    #[command(flatten)]
+    pub rules: super::QueueRulesArgs,
 }
 
 /// Quotas of a user, queue or workspace.
 #[derive(Debug, Default, Args)]
+#[command(next_help_heading = "Quotas")]
 pub struct QuotaArgs {
     /// Quota on the number of unfinished jobs; `none` restores the default
     #[arg(long, value_name = "N")]
@@ -303,19 +311,22 @@ pub struct QuotaArgs {
     /// Quota on the total size of unfinished jobs' specs, e.g. 1GiB; `none` restores the default
     #[arg(long, value_name = "SIZE")]
     pub job_bytes_max: Option<String>,
-    /// Quota on the number of tasks running concurrently; `none` removes the quota
+    /// Quota on the number of tasks running concurrently; `none` or `unlimited` removes it
     #[arg(long, value_name = "N")]
     pub tasks_max: Option<String>,
-    /// Quota on the number of GPUs in use concurrently; `none` removes the quota
+    /// Quota on the number of GPUs in use concurrently; `none` or `unlimited` removes it
     #[arg(long, value_name = "N")]
     pub gpus_max: Option<String>,
+    /// Apply --gpus-max only to GPUs of this model, e.g. h100; the quota on all GPUs is kept
+    #[arg(long, value_name = "MODEL", requires = "gpus_max")]
+    pub gpu_model: Option<String>,
 }
 
 #[derive(Debug, Subcommand)]
 pub enum WorkspaceCommand {
     /// List workspaces
     Ls,
-    /// Show a workspace's quotas and usage
+    /// Show a workspace's quotas, guarantee and usage
     Show {
         /// Workspace name [default: default, or your only workspace]
         workspace: Option<String>,
@@ -324,6 +335,8 @@ pub enum WorkspaceCommand {
     Create {
         /// Workspace name
         workspace: String,
+        #[command(flatten)]
+        quotas: QuotaArgs,
     },
     /// Change a workspace's quotas; quotas that you omit are kept
     Set {

@@ -493,7 +493,7 @@ pub struct SetArgs {
 
 /// Parses a priority: a number, or a name such as `high` as in a job file. The coordinator checks
 /// the range of a number.
-fn parse_priority(text: &str) -> Result<i32, String> {
+pub(super) fn parse_priority(text: &str) -> Result<i32, String> {
     let parse_name = |_not_a_number| text.parse::<Priority>().map(|priority| priority.get().into());
     text.parse().or_else(parse_name)
 }

@@ -2,8 +2,10 @@
 
 use clap::{Args, Subcommand, value_parser};
 use yard_common::spec::time::{DurationMs, NotBefore};
+use yard_proto::v1::DurationLimit;
 
 #[derive(Debug, Args)]
+#[command(next_help_heading = "Scheduling")]
 pub struct QueuePolicyArgs {
     /// How jobs may start ahead of a waiting job without delaying it [default: easy]
     #[arg(long, value_name = "MODE", value_parser = ["easy", "shortest-first", "off"])]
@@ -40,6 +42,42 @@ pub struct QueuePolicyArgs {
     pub auto_resume: Option<bool>,
 }
 
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Rules")]
+pub struct QueueRulesArgs {
+    /// Limit on a job's checkpoint wait plus its grace period, or unlimited; a limit is also capped
+    /// by --time-limit-max [recommended: 15m]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_limit)]
+    pub stop_max: Option<DurationLimit>,
+    /// Limit on a job's prepare_timeout, or unlimited; a limit is also capped by --time-limit-max
+    /// [recommended: 2h]
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration_limit)]
+    pub prepare_max: Option<DurationLimit>,
+    /// When jobs are preemptible even if they opt out; with always, they use up no guarantee
+    /// [recommended: beyond-guarantee]
+    #[arg(long, value_name = "WHEN", value_parser = ["never", "beyond-guarantee", "always"])]
+    pub force_preemptible: Option<String>,
+    /// Keep owners from undoing an operator's changes, and from extending a time limit into another
+    /// job's hold [recommended: true]
+    #[arg(long, value_name = "true|false")]
+    pub restrict_owners: Option<bool>,
+    /// Count a job's largest share of a node's GPUs, CPUs, memory or disk in guarantees and fair
+    /// share [recommended: true]
+    #[arg(long, value_name = "true|false")]
+    pub charge_largest_share: Option<bool>,
+    /// Whether jobs may request a fraction of a GPU [new queue: true]
+    #[arg(long, value_name = "true|false")]
+    pub fractional_gpus: Option<bool>,
+    /// Accept jobs only from these workspaces and from --allow-users; replaces the list, and ''
+    /// clears it
+    #[arg(long, value_name = "WORKSPACE,...", value_delimiter = ',')]
+    pub allow_workspaces: Option<Vec<String>>,
+    /// Accept jobs only from these users and from --allow-workspaces; replaces the list, and ''
+    /// clears it
+    #[arg(long, value_name = "USER,...", value_delimiter = ',')]
+    pub allow_users: Option<Vec<String>>,
+}
+
 #[derive(Debug, Subcommand)]
 pub enum FairShareCommand {
     /// List the usage of workspaces and users, in GPUs; 16 CPUs count as one GPU
@@ -55,6 +93,9 @@ pub enum FairShareCommand {
         /// Number of guaranteed GPUs, or none
         #[arg(long, group = "change", value_parser = parse_guarantee)]
         gpus: Option<u32>,
+        /// Apply --gpus to this GPU model, e.g. h100; the guarantee on other GPUs is kept
+        #[arg(long, value_name = "MODEL", requires = "gpus")]
+        gpu_model: Option<String>,
         /// Number of guaranteed CPUs, or none
         #[arg(long, group = "change", value_parser = parse_guarantee)]
         cpus: Option<u32>,
@@ -111,6 +152,10 @@ pub enum SchedulerCommand {
         /// Up to four node labels, tightest level first, or none [default: nvlink,rack,block]
         #[arg(long, group = "change", value_name = "LABELS", value_delimiter = ',')]
         topology: Option<Vec<String>>,
+        /// Turn on the recommended rules in all present and future queues, as in a new cluster; see
+        /// `yard queue set --help`
+        #[arg(long, group = "change")]
+        recommended_rules: bool,
     },
 }
 
@@ -133,6 +178,18 @@ fn parse_positive_duration_ms_or_none(text: &str) -> Result<u64, String> {
     }
 }
 
+/// Parses a duration, which may be 0, or `unlimited`.
+fn parse_duration_limit(text: &str) -> Result<DurationLimit, String> {
+    let limit_ms = match text {
+        "unlimited" | "none" => None,
+        "0" | "0s" => Some(0),
+        _ => {
+            Some(text.parse::<DurationMs>().map_err(|error| format!("{error}, or unlimited"))?.ms())
+        }
+    };
+    Ok(DurationLimit { limit_ms })
+}
+
 /// Parses a duration of at least 1s.
 fn parse_positive_duration(text: &str) -> Result<DurationMs, String> {
     let duration: DurationMs = text.parse()?;
@@ -147,7 +204,7 @@ fn parse_weight(text: &str) -> Result<u32, &'static str> {
 /// Parses a guaranteed number of GPUs or CPUs. `none` yields 0.
 fn parse_guarantee(text: &str) -> Result<u32, &'static str> {
     let number = if text == "none" { Ok(0) } else { text.parse() };
-    number.map_err(|_| "write a whole number without a model or unit, or none")
+    number.map_err(|_| "write a whole number or none; to name a GPU model, add --gpu-model")
 }
 
 fn parse_percent(text: &str) -> Result<u32, &'static str> {

@@ -8,7 +8,7 @@ use crate::input::read_stdin_text;
 use crate::output::{print_message, print_to_stdout};
 use crate::session::note_coordinator_wait;
 use std::path::Path;
-use yard_client::{Client, Options};
+use yard_client::{Client, ClientError, Options, UNIMPLEMENTED};
 use yard_portal::device::Approval;
 use yard_present::view::doctor::{
     EXPIRY_WARNING_MS, Finding, certificate_expiry_finding, cluster_findings, coordinator_findings,
@@ -306,7 +306,20 @@ async fn run_doctor_checks(
         findings.extend(check_sole_administrator(&users, own_user_id, certificate_remaining_ms));
         findings.extend(view::sso::findings(&users));
     }
+    check_scheduling(&client, findings).await;
     Ok(())
+}
+
+/// Checks the reservations, the guarantees and the rules of queues.
+async fn check_scheduling(client: &Client, findings: &mut Vec<Finding>) {
+    let scheduling = match client.scheduling(v1::GetSchedulingRequest {}).await {
+        Err(ClientError::Refused(refusal)) if refusal.status == UNIMPLEMENTED => return,
+        result => result.map_err(Failure::from),
+    };
+    if let Some(scheduling) = ok_or_add_finding("scheduling", scheduling, findings) {
+        findings.extend(view::doctor::reservation_findings(&scheduling.reservations));
+        view::doctor::scheduling_notes(&scheduling).iter().for_each(|note| print_message(note));
+    }
 }
 
 /// Returns the data that a check needs. If fetching it failed, adds a finding that `subject` could

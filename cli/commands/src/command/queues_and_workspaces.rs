@@ -1,7 +1,7 @@
 //! `yard queue` and `yard workspace`: list, show, create, change and remove queues and workspaces.
 
-use super::quotas;
-use crate::args::{QueueArgs, QueueCommand, QuotaArgs, WorkspaceCommand};
+use super::{quotas, scheduling};
+use crate::args::{QueueAndQuotaArgs, QueueArgs, QueueCommand, QuotaArgs, WorkspaceCommand};
 use crate::failure::Failure;
 use crate::output::print_message;
 use crate::session::{Session, fetch_all_pages};
@@ -38,57 +38,11 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
         }
         QueueCommand::Show { queue } => {
             let details = get_queue(session, queue).await?;
-            let v1::Queue { limit: quota, limit_each_owner: per_user_quota, held: usage, .. } =
-                &details;
-            let per_user_line = view::quota::quota_line("per-user quota", per_user_quota.as_ref());
-            let detail_lines = view::quota::quota_and_usage_lines(quota.as_ref(), usage.as_ref())
-                + &per_user_line
-                + view::admin::capacity_order_line(&details)
-                + &view::scheduling::policy_lines(&details);
+            let detail_lines = view::queue::detail_lines(&details);
             print_single_row(session, view::admin::queue_listing(&[details]), &detail_lines)?;
         }
-        QueueCommand::Create(args) => {
-            let request = v1::CreateQueueRequest {
-                queue: args.queue.clone(),
-                settings: Some(apply_queue_flags(default_queue_settings(), args)?),
-                ..v1::CreateQueueRequest::default()
-            };
-            session.client.create_queue(request).await?;
-            set_capacity_preference(session, args).await?;
-            if let Err(failure) = super::scheduling::set_policy(session, args).await {
-                // Undo the creation, so that no queue remains without the requested policy.
-                let request =
-                    v1::RemoveQueueRequest { queue: args.queue.clone(), ..Default::default() };
-                session.client.remove_queue(request).await?;
-                return Err(failure);
-            }
-            print_message(&format!("queue {} created", args.queue));
-        }
-        QueueCommand::Set { queue: args, quotas: quota_args, each_user } => {
-            if *each_user {
-                check_per_user_flags(args, quota_args)?;
-            }
-            let queue = get_queue(session, &args.queue).await?;
-            let current_settings = queue.settings.unwrap_or_default();
-            let name = args.queue.clone();
-            let settings = apply_queue_flags(current_settings.clone(), args)?;
-            super::scheduling::set_policy(session, args).await?;
-            // Send the settings, unless the command changes only quotas.
-            if settings != current_settings || !quotas::has_quota_flag(quota_args) {
-                let queue = name.clone();
-                let settings = Some(settings);
-                let request = v1::SetQueueRequest { queue, settings, ..Default::default() };
-                session.client.set_queue(request).await?;
-            }
-            set_capacity_preference(session, args).await?;
-            let (scope, current_quota) = if *each_user {
-                (QuotaScope::EachOwnerInQueue(name), queue.limit_each_owner)
-            } else {
-                (QuotaScope::Queue(name), queue.limit)
-            };
-            quotas::update_quota(session, scope, current_quota, quota_args).await?;
-            print_message(&format!("queue {} updated", args.queue));
-        }
+        QueueCommand::Create(args) => create_queue(session, args).await?,
+        QueueCommand::Set(args) => set_queue(session, args).await?,
         QueueCommand::Rm { queue } => {
             let request = v1::RemoveQueueRequest { queue: queue.clone(), ..Default::default() };
             session.client.remove_queue(request).await?;
@@ -98,8 +52,90 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
     Ok(0)
 }
 
-/// Rejects `--each-user` together with a setting of the whole queue, or without a quota flag.
-fn check_per_user_flags(args: &QueueArgs, quota_args: &QuotaArgs) -> Result<(), Failure> {
+/// Creates a queue. The cluster gives it the default rules, which the flags then change.
+async fn create_queue(session: &Session, all_args: &QueueAndQuotaArgs) -> Result<(), Failure> {
+    check_quota_flags(all_args)?;
+    let args = &all_args.queue;
+    let request = v1::CreateQueueRequest {
+        queue: args.queue.clone(),
+        settings: Some(apply_queue_flags(default_queue_settings(), args)?),
+        ..v1::CreateQueueRequest::default()
+    };
+    session.client.create_queue(request).await?;
+    let configure = async {
+        scheduling::set_rules(session, args).await?;
+        scheduling::set_policy(session, args).await?;
+        update_queue_quota(session, &v1::Queue::default(), all_args).await
+    };
+    if let Err(failure) = configure.await {
+        // Undo the creation, so that no queue remains without the requested restrictions.
+        let request = v1::RemoveQueueRequest { queue: args.queue.clone(), ..Default::default() };
+        session.client.remove_queue(request).await?;
+        return Err(failure);
+    }
+    set_capacity_preference(session, args).await?;
+    print_message(&format!("queue {} created", args.queue));
+    Ok(())
+}
+
+async fn set_queue(session: &Session, all_args: &QueueAndQuotaArgs) -> Result<(), Failure> {
+    let args = &all_args.queue;
+    if all_args.each_user {
+        check_per_user_flags(args)?;
+    }
+    check_quota_flags(all_args)?;
+    let queue = get_queue(session, &args.queue).await?;
+    let current_settings = queue.settings.clone().unwrap_or_default();
+    let settings = apply_queue_flags(current_settings.clone(), args)?;
+    // The rules go first, so that nothing changes in a cluster that does not support them.
+    scheduling::set_rules(session, args).await?;
+    scheduling::set_policy(session, args).await?;
+    // Send the settings, unless the command changes only quotas.
+    if settings != current_settings || !quotas::has_quota_flag(&all_args.quotas) {
+        let queue = args.queue.clone();
+        let request = v1::SetQueueRequest { queue, settings: Some(settings), ..Default::default() };
+        session.client.set_queue(request).await?;
+    }
+    set_capacity_preference(session, args).await?;
+    update_queue_quota(session, &queue, all_args).await?;
+    print_message(&format!("queue {} updated", args.queue));
+    if args.job_priority_max.is_some() || args.time_limit_max.is_some() {
+        let request = v1::GetQueueRequest { queue: args.queue.clone() };
+        let response = session.client.queue(request).await?;
+        let priority_warning = args.job_priority_max.and(view::queue::priority_warning(&response));
+        let time_limit_warning =
+            args.time_limit_max.as_ref().and(view::queue::time_limit_warning(&response));
+        scheduling::print_warnings(priority_warning.into_iter().chain(time_limit_warning));
+    }
+    Ok(())
+}
+
+/// Applies the quota flags to the quota of the whole `queue`, or to its per-user quota.
+async fn update_queue_quota(
+    session: &Session,
+    queue: &v1::Queue,
+    args: &QueueAndQuotaArgs,
+) -> Result<(), Failure> {
+    let name = args.queue.queue.clone();
+    if args.each_user {
+        let scope = QuotaScope::EachOwnerInQueue(name);
+        quotas::update_quota(session, scope, queue.limit_each_owner, &args.quotas).await
+    } else {
+        quotas::update_quota(session, QuotaScope::Queue(name), queue.limit, &args.quotas).await
+    }
+}
+
+/// Rejects an invalid quota, and `--each-user` without a quota.
+fn check_quota_flags(args: &QueueAndQuotaArgs) -> Result<(), Failure> {
+    if args.each_user && !quotas::has_quota_flag(&args.quotas) {
+        let fix = "add --gpus-max, --tasks-max, --jobs-max or --job-bytes-max";
+        return Err(Failure::usage("--each-user needs a quota", fix));
+    }
+    quotas::check_quota_flags(&args.quotas)
+}
+
+/// Rejects the settings of the whole queue, for `yard queue set --each-user`.
+fn check_per_user_flags(args: &QueueArgs) -> Result<(), Failure> {
     let QueueArgs {
         queue,
         priority,
@@ -111,6 +147,7 @@ fn check_per_user_flags(args: &QueueArgs, quota_args: &QuotaArgs) -> Result<(), 
         time_limit_max,
         prefer,
         policy: _,
+        rules: _,
     } = args;
     let flags = [
         ("--priority", priority.is_some()),
@@ -121,17 +158,14 @@ fn check_per_user_flags(args: &QueueArgs, quota_args: &QuotaArgs) -> Result<(), 
         ("--time-limit-default", time_limit_default.is_some()),
         ("--time-limit-max", time_limit_max.is_some()),
         ("--prefer", prefer.is_some()),
-        ("a scheduling flag", super::scheduling::policy_from_flags(args).is_some()),
+        ("a scheduling flag", scheduling::policy_from_flags(args).is_some()),
+        ("a rule flag", scheduling::rules_from_flags(args).is_some()),
     ];
     if let Some((flag, _)) = flags.iter().find(|(_, is_given)| *is_given) {
         return Err(Failure::usage(
             format!("--each-user applies only to quotas, and {flag} changes the whole queue"),
             format!("to change all of {queue}, use a separate command without --each-user"),
         ));
-    }
-    if !quotas::has_quota_flag(quota_args) {
-        let fix = "add --gpus-max, --tasks-max, --jobs-max or --job-bytes-max";
-        return Err(Failure::usage("--each-user needs a quota", fix));
     }
     Ok(())
 }
@@ -154,15 +188,12 @@ pub(crate) async fn workspace(
         WorkspaceCommand::Show { workspace } => {
             let workspace = session.workspace(workspace.as_deref()).await?;
             let details = get_workspace(session, &workspace).await?;
-            let quota = details.limit.as_ref();
-            let usage = details.held.as_ref();
-            let quota_lines = view::quota::quota_and_usage_lines(quota, usage);
-            print_single_row(session, view::admin::workspace_listing(&[details]), &quota_lines)?;
+            let lines = view::quota::Quotas::of_workspace(&details).lines_with_usage()
+                + &view::guarantee::lines(&details);
+            print_single_row(session, view::admin::workspace_listing(&[details]), &lines)?;
         }
-        WorkspaceCommand::Create { workspace } => {
-            let name = workspace.clone();
-            let request = v1::CreateWorkspaceRequest { workspace: name, ..Default::default() };
-            session.client.create_workspace(request).await?;
+        WorkspaceCommand::Create { workspace, quotas: quota_args } => {
+            create_workspace(session, workspace, quota_args).await?;
             print_message(&format!(
                 "workspace {workspace} created; to add a member: yard user add NAME --workspace \
                  {workspace} --role user"
@@ -186,6 +217,24 @@ pub(crate) async fn workspace(
         }
     }
     Ok(0)
+}
+
+async fn create_workspace(
+    session: &Session,
+    name: &str,
+    quota_args: &QuotaArgs,
+) -> Result<(), Failure> {
+    quotas::check_quota_flags(quota_args)?;
+    let request = v1::CreateWorkspaceRequest { workspace: name.into(), ..Default::default() };
+    session.client.create_workspace(request).await?;
+    let scope = QuotaScope::Workspace(name.into());
+    let result = quotas::update_quota(session, scope, None, quota_args).await;
+    if result.is_err() {
+        // Undo the creation, so that no workspace remains without the requested quota.
+        let request = v1::RemoveWorkspaceRequest { workspace: name.into(), ..Default::default() };
+        session.client.remove_workspace(request).await?;
+    }
+    result
 }
 
 /// Applies `--prefer`, if it is given: whether the queue's jobs use spot or dedicated pools first.
@@ -264,7 +313,7 @@ fn apply_time_limit_flag(
 ) -> Result<Option<u64>, Failure> {
     match flag_value {
         None => Ok(current_ms),
-        Some("none") => Ok(None),
+        Some("none" | "unlimited") => Ok(None),
         Some(flag_value) => match flag_value.parse::<DurationMs>() {
             Ok(limit) => Ok(Some(limit.ms())),
             Err(error) => Err(Failure::usage(
@@ -285,11 +334,28 @@ mod tests {
     fn parse_queue_args(line: &str) -> QueueArgs {
         let cli = Cli::try_parse_from(line.split_whitespace()).unwrap();
         match cli.command {
-            Command::Queue(QueueCommand::Set { queue: args, .. } | QueueCommand::Create(args)) => {
-                args
-            }
+            Command::Queue(QueueCommand::Set(args) | QueueCommand::Create(args)) => args.queue,
             other => panic!("{other:?}"),
         }
+    }
+
+    #[test]
+    fn only_the_given_rules_are_sent() {
+        let rules_of = |line| scheduling::rules_from_flags(&parse_queue_args(line));
+        assert_eq!(rules_of("yard queue set gpu --preemption true"), None);
+        let expected = v1::QueueRules {
+            stop_max: Some(v1::DurationLimit { limit_ms: None }),
+            allowed_users: Some(v1::AccessList::default()),
+            ..Default::default()
+        };
+        let line = "yard queue create gpu --stop-max unlimited --allow-users=";
+        assert_eq!(rules_of(line), Some(expected));
+    }
+
+    #[test]
+    fn the_maximum_priority_can_be_a_name() {
+        let args = parse_queue_args("yard queue set gpu --job-priority-max high");
+        assert_eq!(args.job_priority_max, Some(500));
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 use crate::args::QuotaArgs;
 use crate::failure::Failure;
+use crate::output::print_message;
 use crate::session::Session;
 use yard_common::Bytes;
 use yard_common::gpu::WHOLE_GPU_PARTS;
@@ -17,7 +18,19 @@ pub(super) async fn update_quota(
     args: &QuotaArgs,
 ) -> Result<(), Failure> {
     let current = current.unwrap_or_default();
-    let quota = apply_quota_flags(current, args)?;
+    let mut quota = apply_quota_flags(current, args)?;
+    let scope = Some(v1::LimitScope { what: Some(scope) });
+    if let Some(gpu_model) = &args.gpu_model {
+        // `--gpus-max` is then the quota on that model, and not the one on all GPUs.
+        let gpu_parts = std::mem::replace(&mut quota.gpu_parts, current.gpu_parts);
+        let request = v1::SetModelLimitRequest {
+            scope: scope.clone(),
+            gpu_model: gpu_model.clone(),
+            gpu_parts,
+            ..Default::default()
+        };
+        note_resolved_model(gpu_model, &session.client.call(request).await?);
+    }
     if quota == current {
         return Ok(());
     }
@@ -25,7 +38,7 @@ pub(super) async fn update_quota(
     let amounts = quota.amounts.filter(|amounts| *amounts != v1::ResourceAmounts::default());
     let has_any_limit = Quota { amounts, ..quota } != Quota::default();
     let request = v1::SetLimitRequest {
-        scope: Some(v1::LimitScope { what: Some(scope) }),
+        scope,
         limit: has_any_limit.then_some(quota),
         ..v1::SetLimitRequest::default()
     };
@@ -33,15 +46,29 @@ pub(super) async fn update_quota(
     Ok(())
 }
 
+/// Prints a note if nodes report a GPU model under another name than the user wrote.
+pub(super) fn note_resolved_model(written_model: &str, response: &v1::GpuModelChanged) {
+    let model = &response.gpu_model;
+    if !model.eq_ignore_ascii_case(written_model) {
+        print_message(&format!("note: the change applies to all GPUs of the model {model}"));
+    }
+}
+
+/// Checks the values of the quota flags, so that a command can fail before it changes anything.
+pub(super) fn check_quota_flags(args: &QuotaArgs) -> Result<(), Failure> {
+    apply_quota_flags(Quota::default(), args).map(drop)
+}
+
 /// Returns whether any quota flag is given.
 pub(super) fn has_quota_flag(args: &QuotaArgs) -> bool {
-    let QuotaArgs { jobs_max, job_bytes_max, tasks_max, gpus_max } = args;
+    let QuotaArgs { jobs_max, job_bytes_max, tasks_max, gpus_max, gpu_model: _ } = args;
     [jobs_max, job_bytes_max, tasks_max, gpus_max].into_iter().any(Option::is_some)
 }
 
 /// Returns the `current` quota with the given flags applied.
 fn apply_quota_flags(current: Quota, args: &QuotaArgs) -> Result<Quota, Failure> {
-    let parse_count = |text: &str| text.parse::<u64>().map_err(|error| error.to_string());
+    let parse_count =
+        |text: &str| text.parse::<u64>().map_err(|_| "not a whole number".to_string());
     let parse_bytes = |text: &str| match text.parse::<Bytes>() {
         Ok(Bytes(size_bytes)) => Ok(size_bytes),
         Err(error) => Err(error.to_string()),
@@ -57,18 +84,24 @@ fn apply_quota_flags(current: Quota, args: &QuotaArgs) -> Result<Quota, Failure>
         },
         tasks: apply_limit_flag(
             "--tasks-max",
-            args.tasks_max.as_deref(),
+            args.tasks_max.as_deref().map(unlimited_as_none),
             current.tasks,
             parse_count,
         )?,
         gpu_parts: apply_limit_flag(
             "--gpus-max",
-            args.gpus_max.as_deref(),
+            args.gpus_max.as_deref().map(unlimited_as_none),
             current.gpu_parts,
             parse_gpu_parts,
         )?,
         ..current
     })
+}
+
+/// Accepts `unlimited` for `none`. That is not for the quotas on jobs, where `none` restores a
+/// user's default limit.
+fn unlimited_as_none(flag_value: &str) -> &str {
+    if flag_value == "unlimited" { "none" } else { flag_value }
 }
 
 /// Returns one limit after applying its flag: the parsed value, no limit for `none`, or `current`
@@ -105,12 +138,14 @@ mod tests {
         let args = QuotaArgs {
             jobs_max: flag_value("none"),
             job_bytes_max: flag_value("1GiB"),
-            tasks_max: None,
             gpus_max: flag_value("8"),
+            ..QuotaArgs::default()
         };
         let quota = apply_quota_flags(current, &args).unwrap();
         assert_eq!((quota.jobs, quota.job_bytes, quota.tasks), (None, Some(1 << 30), Some(7)));
         assert_eq!(quota.gpu_parts, Some(8 * u64::from(WHOLE_GPU_PARTS)));
+        let unlimited = QuotaArgs { gpus_max: flag_value("unlimited"), ..QuotaArgs::default() };
+        assert_eq!(apply_quota_flags(quota, &unlimited).unwrap().gpu_parts, None);
         let invalid_args = QuotaArgs { jobs_max: flag_value("many"), ..QuotaArgs::default() };
         assert_eq!(apply_quota_flags(current, &invalid_args).unwrap_err().exit_code, exit::USAGE);
     }

@@ -14,7 +14,7 @@ async fn fetch_scheduling_config(session: &Session) -> Result<v1::GetSchedulingR
     Ok(session.client.scheduling(v1::GetSchedulingRequest {}).await?)
 }
 
-fn print_warnings(warnings: impl IntoIterator<Item = String>) {
+pub(super) fn print_warnings(warnings: impl IntoIterator<Item = String>) {
     warnings.into_iter().for_each(|text| print_message(&format!("warning: {text}")));
 }
 
@@ -64,20 +64,71 @@ pub(super) async fn set_policy(session: &Session, queue_args: &QueueArgs) -> Res
     Ok(())
 }
 
+/// The rules that the flags of `queue create` or `queue set` specify; `None` if no such flag is
+/// given.
+pub(super) fn rules_from_flags(queue_args: &QueueArgs) -> Option<v1::QueueRules> {
+    let args = &queue_args.rules;
+    let forced_preemption = match args.force_preemptible.as_deref() {
+        None => v1::ForcedPreemption::Unspecified,
+        Some("beyond-guarantee") => v1::ForcedPreemption::BeyondGuarantee,
+        Some("always") => v1::ForcedPreemption::Always,
+        Some(_) => v1::ForcedPreemption::Never,
+    };
+    let access_list = |names: &[String]| v1::AccessList {
+        names: names.iter().filter(|name| !name.is_empty()).cloned().collect(),
+        hidden: 0,
+    };
+    let rules = v1::QueueRules {
+        stop_max: args.stop_max,
+        prepare_max: args.prepare_max,
+        force_preemptible: forced_preemption.into(),
+        restrict_owners: args.restrict_owners,
+        charge_largest_share: args.charge_largest_share,
+        fractional_gpus: args.fractional_gpus,
+        allowed_workspaces: args.allow_workspaces.as_deref().map(access_list),
+        allowed_users: args.allow_users.as_deref().map(access_list),
+    };
+    Some(rules).filter(|rules| *rules != v1::QueueRules::default())
+}
+
+/// Sets the rules of a queue, if any such flag is given. Older coordinators refuse the call.
+pub(super) async fn set_rules(session: &Session, queue_args: &QueueArgs) -> Result<(), Failure> {
+    let Some(rules) = rules_from_flags(queue_args) else { return Ok(()) };
+    let request = v1::SetQueueRulesRequest {
+        queue: queue_args.queue.clone(),
+        rules: Some(rules),
+        ..Default::default()
+    };
+    session.client.call(request).await?;
+    Ok(())
+}
+
 /// Runs a subcommand of `yard share`, which manages fair share.
 pub(super) async fn fair_share(
     session: &Session,
     command: &FairShareCommand,
 ) -> Result<u8, Failure> {
-    if let FairShareCommand::Set { workspace, weight, gpus, cpus } = command {
-        let request = v1::SetShareRequest {
-            workspace: workspace.clone(),
-            weight: *weight,
-            guaranteed_gpu_parts: gpus.map(|gpus| u64::from(gpus) * u64::from(WHOLE_GPU_PARTS)),
-            guaranteed_cpu_milli: cpus.map(|cpus| u64::from(cpus) * 1_000),
-            ..Default::default()
-        };
-        session.client.set_share(request).await?;
+    if let FairShareCommand::Set { workspace, weight, gpus, gpu_model, cpus } = command {
+        let mut gpu_parts = gpus.map(|gpus| u64::from(gpus) * u64::from(WHOLE_GPU_PARTS));
+        if let Some(gpu_model) = gpu_model {
+            let request = v1::SetModelGuaranteeRequest {
+                workspace: workspace.clone(),
+                gpu_model: gpu_model.clone(),
+                gpu_parts: gpu_parts.take().unwrap_or(0),
+                ..Default::default()
+            };
+            super::quotas::note_resolved_model(gpu_model, &session.client.call(request).await?);
+        }
+        if weight.is_some() || gpu_parts.is_some() || cpus.is_some() {
+            let request = v1::SetShareRequest {
+                workspace: workspace.clone(),
+                weight: *weight,
+                guaranteed_gpu_parts: gpu_parts,
+                guaranteed_cpu_milli: cpus.map(|cpus| u64::from(cpus) * 1_000),
+                ..Default::default()
+            };
+            session.client.set_share(request).await?;
+        }
         print_message(&format!("share of workspace {workspace} updated"));
     }
     let scheduling = fetch_scheduling_config(session).await?;
@@ -150,7 +201,12 @@ pub(super) async fn scheduler(
     session: &Session,
     command: &SchedulerCommand,
 ) -> Result<u8, Failure> {
-    if let SchedulerCommand::Set { half_life, topology } = command {
+    if let SchedulerCommand::Set { recommended_rules: true, .. } = command {
+        session.client.call(v1::EnableRecommendedRulesRequest::default()).await?;
+    }
+    if let SchedulerCommand::Set { half_life, topology, .. } = command
+        && (half_life.is_some() || topology.is_some())
+    {
         let request = v1::SetSchedulerRequest {
             half_life_ms: half_life.map(|duration| duration.ms()),
             topology: topology.clone().filter(|labels| *labels != ["none"]).unwrap_or_default(),

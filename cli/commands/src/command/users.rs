@@ -97,8 +97,7 @@ async fn show(session: &Session, name: Option<&str>) -> Result<(), Failure> {
         Some(name) => get_user(session, name).await?,
         None => session.client.who_am_i(v1::WhoAmIRequest {}).await?.user.unwrap_or_default(),
     };
-    let (quota, usage) = (user.limit.as_ref(), user.held.as_ref());
-    let quota_lines = view::quota::quota_and_usage_lines(quota, usage);
+    let quota_lines = view::quota::Quotas::of_user(&user).lines_with_usage();
     let details = view::sso::user_lines(&user) + &quota_lines;
     print_single_row(session, view::admin::user_listing(std::slice::from_ref(&user)), &details)
 }

@@ -52,6 +52,12 @@ pub struct Queue {
     pub limit: Option<Quota>,
     /// The quota of each user's jobs in it.
     pub limit_each_user: Option<Quota>,
+    /// The quotas of all its jobs together on GPU models.
+    pub model_limits: Vec<ModelQuota>,
+    /// The quotas of each user's jobs in it on GPU models.
+    pub model_limits_each_user: Vec<ModelQuota>,
+    /// What its users may request and do.
+    pub rules: Option<QueueRules>,
 }
 
 impl From<&v1::Queue> for Queue {
@@ -76,6 +82,13 @@ impl From<&v1::Queue> for Queue {
             held: QuotaUsage::from(&queue.held.unwrap_or_default()),
             limit: queue.limit.as_ref().map(Quota::from),
             limit_each_user: queue.limit_each_owner.as_ref().map(Quota::from),
+            model_limits: convert_all(&queue.model_limits),
+            model_limits_each_user: queue
+                .model_limits_each_owner
+                .iter()
+                .map(|limit| ModelQuota { held_gpus: None, ..ModelQuota::from(limit) })
+                .collect(),
+            rules: queue.rules.as_ref().map(QueueRules::from),
         }
     }
 }
@@ -120,6 +133,121 @@ impl From<&v1::QueuePolicy> for QueuePolicy {
             auto_resume: policy.auto_resume,
         }
     }
+}
+
+/// What the users of a queue may request and do.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct QueueRules {
+    /// The limit on a job's checkpoint wait plus its grace period; null for none. If there is one,
+    /// the queue's maximum time limit caps it.
+    pub stop_max_ms: Option<u64>,
+    /// The limit on a job's `prepare_timeout`, which is capped in the same way; null for none.
+    pub prepare_max_ms: Option<u64>,
+    /// When jobs cannot opt out of preemption: `never`, `beyond-guarantee` or `always`.
+    pub force_preemptible: &'static str,
+    /// Whether owners are kept from undoing an operator's changes, and from delaying other jobs.
+    pub restrict_owners: bool,
+    /// Whether guarantees and fair share count a job's largest share of a node.
+    pub charge_largest_share: bool,
+    /// Whether jobs may request a fraction of a GPU.
+    pub fractional_gpus: bool,
+    /// The workspaces in the access list. If the list has no entries, all jobs are accepted.
+    pub allow_workspaces: Vec<String>,
+    /// The users in the access list.
+    pub allow_users: Vec<String>,
+    /// The number of further entries in the access list, which you may not see.
+    pub allow_hidden: u32,
+}
+
+impl From<&v1::QueueRules> for QueueRules {
+    fn from(rules: &v1::QueueRules) -> Self {
+        let workspaces = rules.allowed_workspaces.clone().unwrap_or_default();
+        let users = rules.allowed_users.clone().unwrap_or_default();
+        Self {
+            stop_max_ms: rules.stop_max.and_then(|limit| limit.limit_ms),
+            prepare_max_ms: rules.prepare_max.and_then(|limit| limit.limit_ms),
+            force_preemptible: view::queue::forced_preemption_name(rules),
+            restrict_owners: rules.restrict_owners(),
+            charge_largest_share: rules.charge_largest_share(),
+            fractional_gpus: rules.fractional_gpus(),
+            allow_workspaces: workspaces.names,
+            allow_users: users.names,
+            allow_hidden: workspaces.hidden.saturating_add(users.hidden),
+        }
+    }
+}
+
+/// A quota on one GPU model.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct ModelQuota {
+    /// The model, as nodes report it.
+    pub gpu_model: String,
+    /// The limit on the allocated GPUs.
+    pub gpus: f64,
+    /// The allocated GPUs; null for a quota that applies to each user.
+    pub held_gpus: Option<f64>,
+}
+
+impl From<&v1::ModelLimit> for ModelQuota {
+    fn from(limit: &v1::ModelLimit) -> Self {
+        Self {
+            gpu_model: limit.gpu_model.clone(),
+            gpus: gpu_count(limit.gpu_parts),
+            held_gpus: Some(gpu_count(limit.held_gpu_parts)),
+        }
+    }
+}
+
+/// The guaranteed resources of a workspace, and the usage that is charged to them.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct Guarantee {
+    /// The guaranteed GPUs of any model that is not in `models`; 0 for none.
+    pub gpus: f64,
+    /// The usage that is charged to `gpus`.
+    pub charged_gpus: f64,
+    /// The guaranteed CPUs; 0 for none.
+    pub cpus: f64,
+    /// The usage that is charged to `cpus`.
+    pub charged_cpus: f64,
+    /// The guarantees on GPU models, in addition to `gpus`.
+    pub models: Vec<ModelGuarantee>,
+}
+
+impl From<&v1::Guarantee> for Guarantee {
+    fn from(guarantee: &v1::Guarantee) -> Self {
+        Self {
+            gpus: gpu_count(guarantee.gpu_parts),
+            charged_gpus: gpu_count(guarantee.charged_gpu_parts),
+            cpus: guarantee.cpu_milli as f64 / MILLI_PER_UNIT,
+            charged_cpus: guarantee.charged_cpu_milli as f64 / MILLI_PER_UNIT,
+            models: convert_all(&guarantee.models),
+        }
+    }
+}
+
+/// A guarantee on one GPU model.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct ModelGuarantee {
+    /// The model, as nodes report it.
+    pub gpu_model: String,
+    /// The guaranteed GPUs.
+    pub gpus: f64,
+    /// The usage that is charged to them.
+    pub charged_gpus: f64,
+}
+
+impl From<&v1::ModelGuarantee> for ModelGuarantee {
+    fn from(guarantee: &v1::ModelGuarantee) -> Self {
+        Self {
+            gpu_model: guarantee.gpu_model.clone(),
+            gpus: gpu_count(guarantee.gpu_parts),
+            charged_gpus: gpu_count(guarantee.charged_gpu_parts),
+        }
+    }
+}
+
+fn gpu_count(gpu_parts: u64) -> f64 {
+    gpu_parts as f64 / f64::from(WHOLE_GPU_PARTS)
 }
 
 /// The limits on the jobs of a queue, a workspace or a user. Null means no limit.
@@ -188,6 +316,10 @@ pub struct Workspace {
     pub usage: QuotaUsage,
     /// The quota of all its jobs together.
     pub limit: Option<Quota>,
+    /// Its quotas on GPU models.
+    pub model_limits: Vec<ModelQuota>,
+    /// Its guaranteed resources.
+    pub guarantee: Option<Guarantee>,
 }
 
 impl From<&v1::Workspace> for Workspace {
@@ -197,6 +329,8 @@ impl From<&v1::Workspace> for Workspace {
             name: workspace.name.clone(),
             usage: QuotaUsage::from(&workspace.held.unwrap_or_default()),
             limit: workspace.limit.as_ref().map(Quota::from),
+            model_limits: convert_all(&workspace.model_limits),
+            guarantee: workspace.guarantee.as_ref().map(Guarantee::from),
         }
     }
 }
@@ -225,6 +359,8 @@ pub struct User {
     pub usage: QuotaUsage,
     /// The quota of all the user's jobs together.
     pub limit: Option<Quota>,
+    /// The user's quotas on GPU models.
+    pub model_limits: Vec<ModelQuota>,
 }
 
 impl From<&v1::User> for User {
@@ -245,6 +381,7 @@ impl From<&v1::User> for User {
             sso_needs_link: user.sso_needs_link,
             usage: QuotaUsage::from(&user.held.unwrap_or_default()),
             limit: user.limit.as_ref().map(Quota::from),
+            model_limits: convert_all(&user.model_limits),
         }
     }
 }
@@ -271,11 +408,17 @@ pub struct Scheduler {
     pub half_life_ms: u64,
     /// The levels of the network topology.
     pub topology: Vec<TopologyLevel>,
+    /// Whether new queues get the recommended rules.
+    pub recommended_rules: Option<bool>,
 }
 
 impl From<&v1::GetSchedulingResponse> for Scheduler {
     fn from(response: &v1::GetSchedulingResponse) -> Self {
-        Self { half_life_ms: response.half_life_ms, topology: convert_all(&response.topology) }
+        Self {
+            half_life_ms: response.half_life_ms,
+            topology: convert_all(&response.topology),
+            recommended_rules: response.recommended_rules,
+        }
     }
 }
 
@@ -315,6 +458,8 @@ pub struct FairShare {
     pub average: f64,
     /// `running` plus `average`, divided by the weight.
     pub usage_per_weight: Option<f64>,
+    /// The workspace's whole guarantee and its usage; null for a user.
+    pub guarantee: Option<Guarantee>,
 }
 
 impl From<&v1::FairShare> for FairShare {
@@ -323,13 +468,14 @@ impl From<&v1::FairShare> for FairShare {
             workspace: share.workspace.clone(),
             user: none_if_empty(&share.user),
             weight: share.user.is_empty().then_some(share.weight),
-            guaranteed_gpus: share.guaranteed_gpu_parts as f64 / f64::from(WHOLE_GPU_PARTS),
+            guaranteed_gpus: gpu_count(share.guaranteed_gpu_parts),
             guaranteed_cpus: share.guaranteed_cpu_milli as f64 / MILLI_PER_UNIT,
             running: share.running_milli as f64 / MILLI_PER_UNIT,
             average: share.average_milli as f64 / MILLI_PER_UNIT,
             usage_per_weight: (share.running_milli + share.average_milli)
                 .checked_div(share.weight.into())
                 .map(|milli| milli as f64 / MILLI_PER_UNIT),
+            guarantee: share.guarantee.as_ref().map(Guarantee::from),
         }
     }
 }

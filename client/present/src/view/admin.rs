@@ -4,7 +4,8 @@
 //! In the API's types, `held` is the usage that counts toward a quota, and a pool's `floor` is the
 //! smallest amount of each resource on any of its nodes.
 
-use super::{managed_pool, quota};
+use super::managed_pool;
+use super::quota::Quotas;
 use crate::json::{self, to_value};
 use crate::output::{Item, Listing, Row, Tone, column};
 use crate::text::{self, NONE};
@@ -25,7 +26,7 @@ pub fn queue_listing(queues: &[v1::Queue]) -> Listing {
     let columns = vec![
         column("NAME"),
         column("PRIO").right(),
-        column("TAKES"),
+        column("ACCEPTS").with_csv_title("takes"),
         column("STARTS"),
         column("PENDING").right(),
         column("RUNNING").right(),
@@ -34,11 +35,14 @@ pub fn queue_listing(queues: &[v1::Queue]) -> Listing {
         column("POOLS"),
         column("QUOTA").wide(),
         column("QUOTA PER USER").wide(),
+        column("PREEMPTION").wide(),
+        column("FAIR SHARE").wide(),
     ];
     let to_row = |queue: &v1::Queue| {
         let settings = queue.settings.clone().unwrap_or_default();
         let usage = queue.held.unwrap_or_default();
         let pools = settings.pools.join(",");
+        let policy = queue.policy.unwrap_or_default();
         Row {
             cells: vec![
                 queue.name.clone(),
@@ -50,8 +54,10 @@ pub fn queue_listing(queues: &[v1::Queue]) -> Listing {
                 text::gpus(usage.gpu_parts),
                 time_limit_cell(settings.time_limit_max_ms),
                 if pools.is_empty() { "any".into() } else { pools },
-                quota::cell(queue.limit.as_ref(), Some(&usage)),
-                quota::cell(queue.limit_each_owner.as_ref(), None),
+                Quotas::of_queue(queue).cell(),
+                Quotas::of_each_user(queue).cell(),
+                yes_or_no(policy.preemption()),
+                yes_or_no(policy.fair_share()),
             ],
             value: to_value(json::Queue::from(queue)),
             name: queue.name.clone(),
@@ -86,7 +92,7 @@ pub fn workspace_listing(workspaces: &[v1::Workspace]) -> Listing {
                 usage.jobs.to_string(),
                 usage.tasks.to_string(),
                 text::gpus(usage.gpu_parts),
-                quota::cell(workspace.limit.as_ref(), Some(&usage)),
+                Quotas::of_workspace(workspace).cell(),
             ],
             value: to_value(json::Workspace::from(workspace)),
             name: workspace.name.clone(),
@@ -215,7 +221,7 @@ pub fn user_listing(users: &[v1::User]) -> Listing {
                 usage.jobs.to_string(),
                 text::gpus(usage.gpu_parts),
                 usage.tasks.to_string(),
-                quota::cell(user.limit.as_ref(), Some(&usage)),
+                Quotas::of_user(user).cell(),
             ],
             value: to_value(json::User::from(user)),
             name: user.name.clone(),
@@ -328,7 +334,8 @@ mod tests {
             ..v1::Queue::default()
         };
         let text = queue_listing(&[queue]).render(Format::Csv);
-        assert_eq!(text.lines().nth(1), Some("gpu,3,yes,no,4,2,1.5,1d,any,-,-"));
+        assert!(text.starts_with("name,prio,takes,starts,"), "{text}");
+        assert_eq!(text.lines().nth(1), Some("gpu,3,yes,no,4,2,1.5,1d,any,-,-,no,no"));
     }
 
     #[test]

@@ -241,9 +241,10 @@ fn describe_exceeded_quota(excess: &v1::LimitPassed) -> String {
     let used = format_quantity(resource, excess.held);
     let requested = format_quantity(resource, excess.asked);
     let allowed = format_quantity(resource, excess.limit);
+    let model = gpu_model_prefix(excess);
     let scope = quota_scope_suffix(excess);
     let line = format!(
-        "limit on {resource}{scope}: {used} in use, {requested} requested, {allowed} allowed"
+        "limit on {model}{resource}{scope}: {used} in use, {requested} requested, {allowed} allowed"
     );
     if excess.asked <= excess.limit {
         return line;
@@ -257,12 +258,17 @@ pub fn request_exceeds_quota_warning(excess: &v1::LimitPassed) -> (String, Strin
     let resource = &excess.what;
     let requested = format_quantity(resource, excess.asked);
     let allowed = format_quantity(resource, excess.limit);
+    let model = gpu_model_prefix(excess);
     let scope = quota_scope_suffix(excess);
     let message = format!(
-        "the job can never start: the quota on {resource}{scope} is {allowed}, and the job alone \
-         needs {requested}"
+        "the job can never start: the quota on {model}{resource}{scope} is {allowed}, and the job \
+         alone needs {requested}"
     );
     (message, raise_quota_hint(excess))
+}
+
+fn gpu_model_prefix(excess: &v1::LimitPassed) -> String {
+    if excess.gpu_model.is_empty() { String::new() } else { format!("{} ", excess.gpu_model) }
 }
 
 fn quota_scope_suffix(excess: &v1::LimitPassed) -> String {
@@ -292,7 +298,12 @@ fn quota_command(excess: &v1::LimitPassed) -> Option<String> {
         Scope::EachOwnerInQueue(name) => format!("queue set {name} --each-user"),
     };
     let resource = excess.what.as_str();
-    matches!(resource, "gpus" | "tasks").then(|| format!("yard {subcommand} --{resource}-max N"))
+    let model_flag = match excess.gpu_model.as_str() {
+        "" => String::new(),
+        model => format!(" --gpu-model {model}"),
+    };
+    matches!(resource, "gpus" | "tasks")
+        .then(|| format!("yard {subcommand} --{resource}-max N{model_flag}"))
 }
 
 /// Formats the amount of a limited resource in its usual unit.

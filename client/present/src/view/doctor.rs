@@ -131,6 +131,41 @@ pub fn lease_notes(pools: &[v1::Pool]) -> Vec<String> {
     pools.iter().filter_map(note_for).take(FINDINGS_PER_KIND_MAX).collect()
 }
 
+/// Findings for reservations that have fewer nodes than requested.
+pub fn reservation_findings(reservations: &[v1::Reservation]) -> Vec<Finding> {
+    let finding_for = |reservation: &v1::Reservation| {
+        let node_count = reservation.nodes.len();
+        let requested_count = reservation.nodes_requested as usize;
+        // The name is empty if the caller may not see the workspace.
+        let name =
+            if reservation.name.is_empty() { "of another workspace" } else { &reservation.name };
+        (node_count < requested_count).then(|| {
+            finding(
+                format!("reservation {name} has only {node_count} of {requested_count} nodes"),
+                format!(
+                    "add nodes to pool {} or return its nodes to service; or reserve fewer nodes",
+                    reservation.pool
+                ),
+            )
+        })
+    };
+    reservations.iter().filter_map(finding_for).take(FINDINGS_PER_KIND_MAX).collect()
+}
+
+/// Notes about the rules of queues and about guarantees. They are not findings: a cluster works
+/// without the rules, and one that scales to zero has fewer GPUs than it guarantees.
+pub fn scheduling_notes(scheduling: &v1::GetSchedulingResponse) -> Vec<String> {
+    let mut notes: Vec<String> =
+        scheduling.warnings.iter().map(|warning| format!("note: {warning}")).collect();
+    if scheduling.recommended_rules == Some(false) {
+        let note = "note: the recommended queue rules are off, so a job's settings can defeat \
+                    preemption, guarantees and time limits. Once the cluster is at feature level \
+                    22, run: yard scheduler set --recommended-rules";
+        notes.push(note.into());
+    }
+    notes
+}
+
 /// The commands that make a cloned machine, which shares a node's identity, join as a new node.
 const REJOIN_CLONE_COMMANDS: &str = "on the copy: systemctl stop yard-agent; \
                                mv /var/lib/yard/agent /var/lib/yard/agent.copy; \
@@ -306,6 +341,25 @@ mod tests {
             "node n1 is reachable only through coordinator 2; jobs are not affected"
         );
         assert_eq!(findings[0].fix, "repair the network between n1 (a1) and coordinator 3");
+    }
+
+    #[test]
+    fn reservation_that_lacks_nodes_is_reported() {
+        let empty =
+            v1::Reservation { name: "lab".into(), nodes_requested: 1, ..Default::default() };
+        let complete = v1::Reservation { nodes: vec!["n1".into()], ..empty.clone() };
+        let findings = reservation_findings(&[complete, empty]);
+        assert_eq!(findings.len(), 1);
+        assert_eq!(findings[0].problem, "reservation lab has only 0 of 1 nodes");
+    }
+
+    #[test]
+    fn rules_are_recommended_only_if_the_coordinator_reports_that_they_are_off() {
+        let notes = |recommended_rules| {
+            scheduling_notes(&v1::GetSchedulingResponse { recommended_rules, ..Default::default() })
+        };
+        assert!(notes(Some(false))[0].ends_with("yard scheduler set --recommended-rules"));
+        assert!(notes(Some(true)).is_empty() && notes(None).is_empty());
     }
 
     #[test]

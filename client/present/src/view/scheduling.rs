@@ -1,5 +1,6 @@
 //! Queue policies, scheduler settings, fair shares and reservations.
 
+use super::guarantee::{charged_amounts, guaranteed_amounts};
 use super::start::abbreviated_list;
 use crate::json::{self, to_value};
 use crate::output::{Item, Listing, Row, column};
@@ -66,6 +67,9 @@ pub fn settings_item(response: &v1::GetSchedulingResponse) -> Item {
         let domains = text::count((*domains).into(), "domain");
         out += &format!("topology level {}: {nodes} in {domains}\n", text::sanitize(label));
     }
+    if let Some(is_on) = response.recommended_rules {
+        out += &format!("recommended rules: {}\n", if is_on { "on" } else { "off" });
+    }
     Item::new("Scheduler", "scheduler".into(), to_value(json::Scheduler::from(response)), out)
 }
 
@@ -81,6 +85,7 @@ pub fn fair_share_listing(fair_shares: &[v1::FairShare]) -> Listing {
         column("RUNNING").right(),
         column("AVERAGE").right(),
         column("USAGE/WEIGHT").with_bars_of("usage_per_weight"),
+        column("GUARANTEE USED"),
     ];
     // The current and the average usage are given in thousandths of a GPU, with CPUs converted to
     // GPUs.
@@ -90,12 +95,13 @@ pub fn fair_share_listing(fair_shares: &[v1::FairShare]) -> Listing {
     let highest_usage = fair_shares.iter().filter_map(usage_per_weight).max().unwrap_or(0).max(1);
     let or_dash = |text: String| if text.is_empty() { NONE.into() } else { text };
     let to_row = |fair_share: &v1::FairShare| {
-        let gpus = text::gpus(fair_share.guaranteed_gpu_parts);
-        let cpus = text::cpus(fair_share.guaranteed_cpu_milli);
-        let guarantees = [
-            (fair_share.guaranteed_gpu_parts > 0).then(|| format!("{gpus} GPUs")),
-            (fair_share.guaranteed_cpu_milli > 0).then(|| format!("{cpus} CPUs")),
-        ];
+        // Coordinators before 0.17.0 report only the amounts.
+        let guarantee = fair_share.guarantee.clone().unwrap_or_else(|| v1::Guarantee {
+            gpu_parts: fair_share.guaranteed_gpu_parts,
+            cpu_milli: fair_share.guaranteed_cpu_milli,
+            ..Default::default()
+        });
+        let charged = fair_share.guarantee.as_ref().map(charged_amounts).unwrap_or_default();
         let running_usage = fair_share.running_milli as f64 / 1e3;
         let average_usage = fair_share.average_milli as f64 / 1e3;
         let is_workspace_row = fair_share.user.is_empty();
@@ -108,10 +114,11 @@ pub fn fair_share_listing(fair_shares: &[v1::FairShare]) -> Listing {
                 fair_share.workspace.clone(),
                 or_dash(fair_share.user.clone()),
                 weight_cell,
-                or_dash(abbreviated_list(guarantees.into_iter().flatten())),
+                or_dash(guaranteed_amounts(&guarantee).join(", ")),
                 format!("{running_usage:.2}"),
                 format!("{average_usage:.2}"),
                 "#".repeat(bar_length as usize),
+                or_dash(charged.join(", ")),
             ],
             value: to_value(json::FairShare::from(fair_share)),
             name: format!("{}/{}", fair_share.workspace, fair_share.user)

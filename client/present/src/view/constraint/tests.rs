@@ -45,14 +45,25 @@ fn group_description_has_request_node_counts_and_free_resources() {
 fn request_above_the_whole_quota_shows_the_command_to_raise_it() {
     let workspace = Some(v1::limit_scope::What::Workspace("vision".into()));
     let scope = Some(v1::LimitScope { what: workspace });
-    let mut exceeded_quota =
-        v1::LimitPassed { scope, what: "tasks".into(), limit: 2, held: 2, asked: 2 };
+    let mut exceeded_quota = v1::LimitPassed {
+        scope,
+        what: "tasks".into(),
+        limit: 2,
+        held: 2,
+        asked: 2,
+        ..Default::default()
+    };
     let expected = "limit on tasks of workspace vision: 2 in use, 2 requested, 2 allowed";
     assert_eq!(describe_exceeded_quota(&exceeded_quota), expected);
     exceeded_quota.asked = 4;
     let description = describe_exceeded_quota(&exceeded_quota);
     assert!(description.contains("it can never start"), "{description}");
     assert!(description.ends_with(": yard workspace set vision --tasks-max N"), "{description}");
+    exceeded_quota.what = "gpus".into();
+    exceeded_quota.gpu_model = "h100".into();
+    let description = describe_exceeded_quota(&exceeded_quota);
+    assert!(description.starts_with("limit on h100 gpus of workspace vision"), "{description}");
+    assert!(description.ends_with("--gpus-max N --gpu-model h100"), "{description}");
 }
 
 /// Without nodes, a default request is the smallest valid amount: a thousandth of a CPU and no

@@ -1,0 +1,70 @@
+//! The rules of queues, and guarantees and quotas on GPU models, through the CLI.
+
+use crate::exit_code;
+use crate::world::gate::Gate;
+use crate::world::{Cluster, await_true};
+
+#[test]
+fn a_new_cluster_has_the_recommended_rules_and_queues_refuse_what_theirs_forbid() {
+    let cluster = Cluster::start_with_flags(1, &["--gpus-fake", "1"]);
+    let yard = |line: &str| cluster.yard(&line.split(' ').collect::<Vec<_>>());
+    yard("scheduler show").run_ok().assert_stdout_has(&["recommended rules: on"]);
+    yard("workspace create vision --gpus-max 4").run_ok();
+    yard("queue create team --allow-workspaces vision --fractional-gpus false --tasks-max 9")
+        .run_ok();
+    yard("queue set team --priority 1").run_ok();
+    yard("queue show team").run_ok().assert_stdout_has(&[
+        "quota: running tasks 9",
+        "force preemptible: beyond-guarantee",
+        "maximum stop time: 15m",
+        "restrict owners: on",
+        "access: only workspaces: vision",
+    ]);
+
+    let submit = |flags: &str| yard(&format!("submit --hold --queue team {flags} -- true"));
+    submit("--workspace default")
+        .run_expecting(exit_code::DENIED)
+        .assert_stderr_has(&["access list of queue team"]);
+    let refusal = submit("--workspace vision --gpus 0.5").run();
+    assert_ne!(refusal.exit_code, 0, "{refusal}");
+    refusal.assert_stderr_has(&["does not allow fractions"]);
+    yard("queue set team --allow-workspaces=").run_ok();
+    submit("--workspace default --priority high").run_ok();
+    yard("queue set team --job-priority-max normal")
+        .run_ok()
+        .assert_stderr_has(&["1 unfinished job above it"]);
+}
+
+#[test]
+fn a_borrower_cannot_keep_guaranteed_gpus_and_a_model_quota_blocks_a_job() {
+    let cluster = Cluster::start_with_flags(1, &["--gpus-fake", "1"]);
+    let yard = |line: &str| cluster.yard(&line.split(' ').collect::<Vec<_>>());
+    yard("workspace create vision --gpus-max 0 --gpu-model FAKE").run_ok();
+    yard("share set vision --gpus 1 --gpu-model h100")
+        .run_expecting(exit_code::REJECTED)
+        .assert_stderr_has(&["choose from fake"]);
+    yard("share set vision --gpus 2 --gpu-model fake").run_ok().assert_stderr_has(&[
+        "no queue enforces guarantees",
+        "2 fake GPUs are guaranteed, but the cluster has 1",
+    ]);
+    yard("queue set default --preemption true --min-run none --stop-max 1s").run_ok();
+    // The borrower ignores SIGTERM, and the test never opens its gate.
+    let borrower_gate = Gate::new(&cluster, "borrower");
+    let script = format!("trap '' TERM; {}", borrower_gate.script());
+    let flags = ["--gpus=1", "--set=preemptible=false", "--set=stop.grace=30d"];
+    cluster.submit(&[&flags[..], &["--", "bash", "-c", &script]].concat());
+    let rank = 0;
+    borrower_gate.await_rank_starts(rank, 1);
+
+    let gate = Gate::new(&cluster, "guaranteed");
+    let job = gate.submit(&cluster, &["--workspace=vision", "--gpus=1"]);
+    await_true("the quota blocks the job", || {
+        let why = yard(&format!("why {job}")).run_ok().stdout;
+        why.contains("limit on fake gpus of workspace vision")
+    });
+    yard("workspace set vision --gpus-max unlimited --gpu-model fake").run_ok();
+    gate.await_rank_starts(rank, 1);
+    yard("workspace show vision")
+        .run_ok()
+        .assert_stdout_has(&["guarantee: 2 fake GPUs", "guarantee used: 1 fake GPUs"]);
+}
