@@ -633,6 +633,7 @@ macro_rules! node_service {
 node_service! {
     list: ListNodesRequest -> ListNodesResponse;
     get: GetNodeRequest -> GetNodeResponse;
+    kill_attempts: KillAttemptsRequest -> Changed;
     drain: DrainRequest -> Changed;
     undrain: UndrainRequest -> Changed;
     confirm_dead: ConfirmDeadRequest -> Changed;

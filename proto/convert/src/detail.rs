@@ -13,7 +13,7 @@ use yard_common::limits::{INTERNAL_MESSAGE_BYTES_MAX, PAYLOAD_BYTES_MAX};
 use yard_common::spec::JobSpec;
 use yard_core::agent::{self, AssignmentId, Chain};
 use yard_core::command::capability;
-use yard_core::job::TaskShape;
+use yard_core::job::{CompiledJob, TaskShape};
 use yard_core::launch::{
     self, DataSources, LaunchSpec, MountSpec, Network, NodeNetworkInfo, Route,
 };
@@ -263,8 +263,27 @@ fn compile_launch_spec(
     launch.map(|launch| LaunchSpec {
         locality: job.compiled.locality.clone(),
         auto_resume_marker: job.compiled.auto_resume_marker,
-        ..launch::with_pool_volumes(launch, pool_volumes)
+        ..launch::with_pool_volumes(with_timeouts_of(launch, &job.compiled), pool_volumes)
     })
+}
+
+/// Replaces the timeouts of the job's spec by those of the compiled job, which its queue may have
+/// shortened.
+fn with_timeouts_of(mut launch: LaunchSpec, compiled: &CompiledJob) -> LaunchSpec {
+    launch.stop.grace_ms = compiled.grace_ms;
+    launch.prepare_timeout_ms = Some(compiled.prepare_timeout_ms);
+    if let Some(prepare) = &mut launch.prepare {
+        prepare.timeout_ms = compiled.prepare_timeout_ms;
+    }
+    if let Some(checkpoint) = &mut launch.checkpoint
+        && let Some(policy) = compiled.checkpoint
+    {
+        checkpoint.time_limit_lead_ms = policy.wait_ms;
+        if let Some(managed) = &mut checkpoint.managed {
+            managed.copy_timeout_ms = policy.total_wait_ms_max;
+        }
+    }
+    launch
 }
 
 /// Adds the parameters of the chain's trial to a launch spec, if the job is a search.

@@ -37,6 +37,8 @@ pub fn job_to_proto(state: &State, id: JobId, job: &Job) -> v1::Job {
         cause: summary.exit_cause.map(Into::into),
         priority: compiled.priority,
         time_limit_ms: compiled.time_limit_ms,
+        grace_ms: Some(compiled.grace_ms),
+        prepare_timeout_ms: Some(compiled.prepare_timeout_ms),
         preemptible: compiled.preemptible,
         groups: (0..compiled.shape.groups.len())
             .map(|group_index| group_to_proto(compiled, group_index))
@@ -138,7 +140,7 @@ struct TaskSummary {
     highest_attempt: u32,
     /// When the oldest current allocation was granted, in cluster time.
     granted_at_ms: Option<u64>,
-    /// The earliest deadline of the current allocations, in cluster time.
+    /// When the first running attempt reaches its time limit, in cluster time.
     deadline_at_ms: Option<u64>,
     nodes: BTreeSet<NodeId>,
     spare_nodes: BTreeSet<NodeId>,
@@ -168,6 +170,8 @@ impl TaskSummary {
             granted_at_ms: allocations.iter().map(|allocation| allocation.granted_at_ms).min(),
             deadline_at_ms: allocations
                 .iter()
+                // Before the start, the deadline is that of the preparation.
+                .filter(|allocation| allocation.started_task_count > 0)
                 .filter_map(|allocation| allocation.deadline_at_ms)
                 .min(),
             nodes: assignments.map(|assignment| assignment.node).collect(),

@@ -56,6 +56,10 @@ impl Shim {
             }
             ToShim::TimeLimit(limit_ms) => {
                 self.time_limit_ms = *limit_ms;
+                // Later tasks of the chain get their `YARD_END_TIME` from the assignment.
+                if let Some(sandbox) = &mut self.sandbox {
+                    sandbox.shim_input.assignment.time_limit_ms = *limit_ms;
+                }
                 Ok(())
             }
             ToShim::CheckpointBeforeStop(cause, stop_signal_at_ms) => {

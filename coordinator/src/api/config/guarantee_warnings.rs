@@ -20,7 +20,7 @@ pub(super) fn guarantee_warnings(state: &State) -> Vec<String> {
     }
     warnings.extend(enforcement_warning(state).map(String::from));
     let models = state.sharing.gpu_models.iter().map(|(slot, _)| Some(*slot));
-    warnings.extend([None].into_iter().chain(models).filter_map(|model| gpu_warning(state, model)));
+    warnings.extend([None].into_iter().chain(models).flat_map(|model| gpu_warnings(state, model)));
     let guaranteed_cpu_milli =
         entitlements().map(|entitlement| entitlement.cpu_milli).fold(0, u64::saturating_add);
     let node_cpu_milli = state.nodes.iter().map(|(_, node)| node.inventory.amounts.cpu_milli);
@@ -64,9 +64,9 @@ fn enforcement_warning(state: &State) -> Option<&'static str> {
     }
 }
 
-/// A warning if the guarantees on one GPU model, or on all GPUs for `None`, exceed those of the
-/// cluster, or those that reservations leave.
-fn gpu_warning(state: &State, model: Option<GpuModelSlot>) -> Option<String> {
+/// Warnings if the guarantees on one GPU model, or on all GPUs for `None`, exceed those of the
+/// cluster, or those that a reservation leaves.
+fn gpu_warnings(state: &State, model: Option<GpuModelSlot>) -> Vec<String> {
     let guaranteed_parts_of = |workspace| {
         let guarantee = state.sharing.guarantee(workspace);
         let by_model = guarantee.gpu_parts_by_model;
@@ -78,7 +78,7 @@ fn gpu_warning(state: &State, model: Option<GpuModelSlot>) -> Option<String> {
         state.sharing.workspaces_with_guarantee().map(guaranteed_parts_of).collect();
     let guaranteed_parts = guarantees.values().copied().fold(0, u64::saturating_add);
     if guaranteed_parts == 0 {
-        return None;
+        return Vec::new();
     }
     let model_name = model.map(|slot| state.sharing.gpu_model_name(slot));
     let parts_of = |node: &Node| {
@@ -89,11 +89,11 @@ fn gpu_warning(state: &State, model: Option<GpuModelSlot>) -> Option<String> {
     let noun = model_name.map_or("GPUs".into(), |name| format!("{name} GPUs"));
     let cluster_parts: u64 = state.nodes.iter().map(|(_, node)| parts_of(node)).sum();
     if guaranteed_parts > cluster_parts {
-        return Some(format!(
+        return vec![format!(
             "{} {noun} are guaranteed, but the cluster has {}",
             text::gpus(guaranteed_parts),
             text::gpus(cluster_parts)
-        ));
+        )];
     }
     let reservations = || state.sharing.reservations.iter().map(|(_, reservation)| reservation);
     let reserved_gpus_of = |reservation: &Reservation| {
@@ -101,7 +101,7 @@ fn gpu_warning(state: &State, model: Option<GpuModelSlot>) -> Option<String> {
         ReservedGpus { window: reservation.window, parts: nodes.map(parts_of).sum() }
     };
     let reserved: Vec<ReservedGpus> = reservations().map(reserved_gpus_of).collect();
-    reservations().find_map(|reservation| {
+    let warning_for = |reservation: &Reservation| {
         let withheld_parts =
             withheld_parts_at(reservation.window.starts_at_ms, &reserved, &guarantees);
         let usable_parts = cluster_parts.saturating_sub(withheld_parts);
@@ -113,7 +113,8 @@ fn gpu_warning(state: &State, model: Option<GpuModelSlot>) -> Option<String> {
                 reservation.request.name
             )
         })
-    })
+    };
+    reservations().filter_map(warning_for).collect()
 }
 
 /// The GPUs of a reservation, in ten-thousandths.

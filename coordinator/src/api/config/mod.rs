@@ -45,6 +45,8 @@ serve!(HolderService [] {
     set_scheduler: v1::SetSchedulerRequest => v1::Changed = configure_scheduler;
     set_share: v1::SetShareRequest => v1::Changed = set_fair_share;
     create_reservation: v1::CreateReservationRequest => v1::Changed = create_reservation;
+    create_recurring_reservation: v1::CreateRecurringReservationRequest => v1::Changed
+        = create_recurring_reservation;
     remove_reservation: v1::RemoveReservationRequest => v1::Changed = remove_reservation;
     remove_queue: v1::RemoveQueueRequest => v1::Changed = remove_queue;
     list_pools: v1::ListPoolsRequest => v1::ListPoolsResponse = list_pools;

@@ -6,7 +6,7 @@ use crate::api::auth::ApiCaller;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::limits::{FAIR_SHARE_USERS_MAX, LABEL_BYTES_MAX};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::PoolId;
 use yard_common::spec::text::LabelKey;
 use yard_core::command::{Command, ConfigCommand, QueueConfig, Role};
@@ -179,6 +179,26 @@ impl Api {
         caller: &ApiCaller,
         request: v1::CreateReservationRequest,
     ) -> Result<v1::Changed, Refusal> {
+        let later_starts_wall_ms = Vec::new();
+        self.reserve(caller, request, later_starts_wall_ms).await
+    }
+
+    pub(super) async fn create_recurring_reservation(
+        &self,
+        caller: &ApiCaller,
+        request: v1::CreateRecurringReservationRequest,
+    ) -> Result<v1::Changed, Refusal> {
+        let first = request.first.unwrap_or_default();
+        let first = v1::CreateReservationRequest { request_id: request.request_id, ..first };
+        self.reserve(caller, first, request.later_from_wall_ms).await
+    }
+
+    async fn reserve(
+        &self,
+        caller: &ApiCaller,
+        request: v1::CreateReservationRequest,
+        later_starts_wall_ms: Vec<u64>,
+    ) -> Result<v1::Changed, Refusal> {
         let view = self.view(caller, None).await?;
         let parse_label = |text: &String| {
             let parts = text.split_once('=').filter(|_| text.len() <= 2 * LABEL_BYTES_MAX);
@@ -206,7 +226,7 @@ impl Api {
             node_count: request.nodes,
             start_wall_ms: request.from_wall_ms,
             duration_ms: request.for_ms,
-            later_starts_wall_ms: None,
+            later_starts_wall_ms: Some(later_starts_wall_ms).filter(|starts| !starts.is_empty()),
         };
         let command = Command::Sharing(SharingCommand::Reserve(new_reservation.into()));
         self.write_and_acknowledge(caller, &request.request_id, command).await
@@ -259,14 +279,11 @@ fn fair_share_message(view: &View, key @ (workspace, user): AccountKey) -> v1::F
 
 /// A reservation as the caller may see it: without the names and job ids of workspaces that the
 /// caller cannot see.
-fn reservation_message(
-    view: &View,
-    Reservation { request, window, nodes, .. }: &Reservation,
-) -> v1::Reservation {
+fn reservation_message(view: &View, reservation: &Reservation) -> v1::Reservation {
+    let Reservation { request, window, nodes, .. } = reservation;
     let state = &view.state;
     let reserved_nodes = || nodes.iter().filter_map(|id| state.nodes.get(*id));
-    let conflicts = reserved_nodes().flat_map(|node| state.reservation_conflicts(*window, node));
-    let jobs = conflicts.map(|id| state.allocations[id].job).filter(|job| view.can_see_job(*job));
+    let stops = reservation_stops(view, reservation);
     let name_if_visible = |name: &str| {
         if view.can_see_workspace(request.workspace) { name.into() } else { String::new() }
     };
@@ -279,6 +296,36 @@ fn reservation_message(
         nodes_requested: request.node_count,
         nodes: reserved_nodes().map(|node| node.name.to_string()).collect(),
         active: window.starts_at_ms <= view.now_ms(),
-        conflicting_job_ids: jobs.map(|job| job.0).collect::<BTreeSet<_>>().into_iter().collect(),
+        conflicting_job_ids: stops.iter().map(|stop| stop.job_id).collect(),
+        later_from_wall_ms: request.later_starts_wall_ms.clone().unwrap_or_default(),
+        stops,
     }
+}
+
+/// The jobs that must stop for a reservation, if the caller may see them, ordered by id.
+fn reservation_stops(view: &View, reservation: &Reservation) -> Vec<v1::ReservationStop> {
+    let state = &view.state;
+    let now_ms = view.now_ms();
+    let window = reservation.window;
+    let nodes = reservation.nodes.iter().filter_map(|id| state.nodes.get(*id));
+    let mut stops = BTreeMap::new();
+    for id in nodes.flat_map(|node| state.reservation_conflicts(window, node)) {
+        let allocation = &state.allocations[id];
+        if !view.can_see_job(allocation.job) {
+            continue;
+        }
+        let compiled = &state.jobs[allocation.job].compiled;
+        let mut release_at_ms = allocation.release_at_ms(compiled);
+        let mut stop_at_ms = now_ms;
+        if allocation.stop_cause.is_none() {
+            stop_at_ms = state.reservation_stop_at_ms(reservation, id, now_ms).max(now_ms);
+            release_at_ms = release_at_ms.min(stop_at_ms + compiled.stop_duration_ms());
+        }
+        let job_id = allocation.job.0;
+        let new_stop = v1::ReservationStop { job_id, in_ms: u64::MAX, late_ms: 0 };
+        let stop = stops.entry(job_id).or_insert(new_stop);
+        stop.in_ms = stop.in_ms.min(stop_at_ms - now_ms);
+        stop.late_ms = stop.late_ms.max(release_at_ms.saturating_sub(window.starts_at_ms));
+    }
+    stops.into_values().collect()
 }

@@ -3,6 +3,7 @@
 //! A task has two numbers. Its *user index* is the array index that users see. Its *position* among
 //! the job's tasks is counted without gaps; the state uses it, and its type is `TaskIndex`.
 
+mod adjust;
 mod batch_results;
 mod checkpoint_advice;
 mod explain;
@@ -10,6 +11,7 @@ pub(super) mod files;
 mod logs;
 mod managed_checkpoint_advice;
 mod pending_reasons;
+mod queue_rules;
 mod remove;
 mod submit;
 mod suspend_warning;
@@ -32,7 +34,7 @@ use yard_common::id::{AllocationId, JobId, TaskIndex, TaskRange};
 use yard_common::spec::JobSpec;
 use yard_common::state::{JobState, TaskState};
 use yard_convert::{TaskIndices, ToProto};
-use yard_core::command::{Command, JobAdjustment, JobCommand, Reply};
+use yard_core::command::{Command, JobCommand, Reply};
 use yard_core::state::{Job, State, TaskStatus};
 use yard_proto::convert::page;
 use yard_proto::v1::job_service_server::JobService;
@@ -52,11 +54,13 @@ serve!(JobService [
     explain: v1::ExplainRequest => v1::ExplainResponse = explain_job;
     cancel: v1::CancelRequest => v1::JobChanged = cancel_job;
     requeue: v1::RequeueRequest => v1::JobChanged = requeue_job;
+    kill: v1::KillRequest => v1::JobChanged = kill_job;
     hold: v1::HoldRequest => v1::JobChanged = hold_job;
     release: v1::ReleaseRequest => v1::JobChanged = release_job;
     suspend: v1::SuspendRequest => v1::JobChanged = suspend_job;
     resume: v1::ResumeRequest => v1::JobChanged = resume_job;
     adjust: v1::AdjustRequest => v1::AdjustResponse = adjust_job;
+    force_adjust: v1::ForceAdjustRequest => v1::AdjustResponse = force_adjust_job;
     replace: v1::ReplaceRequest => v1::SubmitResponse = replace_job;
     remove: v1::RemoveJobRequest => v1::RemoveJobResponse = remove_job;
     watch: v1::WatchJobsRequest => WatchStream = watch_jobs;
@@ -248,7 +252,22 @@ impl Api {
         let (job_id, job) = view.job(request.job_id)?;
         let tasks = task_positions(job, request.tasks.as_ref())?;
         let command = JobCommand::Cancel { job: job_id, tasks, reason: request.reason };
-        self.change_job(caller, &request.request_id, command).await
+        let response = self.change_job(caller, &request.request_id, command).await?;
+        let view = self.local_view(caller)?;
+        let killed_within_ms = last_kill_at_ms(&view.state, job_id, tasks)
+            .map(|kill_at_ms| kill_at_ms.saturating_sub(view.now_ms()));
+        Ok(v1::JobChanged { killed_within_ms, ..response })
+    }
+
+    async fn kill_job(
+        &self,
+        caller: &ApiCaller,
+        request: v1::KillRequest,
+    ) -> Result<v1::JobChanged, Refusal> {
+        let view = self.view(caller, None).await?;
+        let (job_id, job) = view.job(request.job_id)?;
+        let tasks = task_positions(job, request.tasks.as_ref())?;
+        self.change_job(caller, &request.request_id, JobCommand::Kill { job: job_id, tasks }).await
     }
 
     async fn requeue_job(
@@ -319,35 +338,18 @@ impl Api {
         Ok(v1::JobChanged {
             tasks: changed_task_count,
             applied_index: outcome.index.0,
-            warnings: Vec::new(),
+            ..v1::JobChanged::default()
         })
     }
+}
 
-    async fn adjust_job(
-        &self,
-        caller: &ApiCaller,
-        request: v1::AdjustRequest,
-    ) -> Result<v1::AdjustResponse, Refusal> {
-        let view = self.view(caller, None).await?;
-        let (job_id, job) = view.job(request.job_id)?;
-        let job_before = Some(yard_convert::job_to_proto(&view.state, job_id, job));
-        let adjustment = JobAdjustment {
-            priority: request.priority,
-            time_limit_ms: request.time_limit_ms,
-            running_max: request.running_max,
-            force_marker: None,
-        };
-        let command = Command::Job(JobCommand::Adjust { job: job_id, adjustment });
-        let outcome = self.write_as_user(caller, &request.request_id, command).await?;
-        let (_, state) = self.raft.state();
-        let job_after =
-            state.jobs.get(job_id).map(|job| yard_convert::job_to_proto(&state, job_id, job));
-        Ok(v1::AdjustResponse {
-            before: job_before,
-            after: job_after,
-            applied_index: outcome.index.0,
-        })
-    }
+/// The cluster time by which those of a job's `tasks` that are stopping have been killed.
+fn last_kill_at_ms(state: &State, id: JobId, tasks: Option<TaskRange>) -> Option<u64> {
+    let job = state.jobs.get(id)?;
+    let statuses = job.tasks.within(tasks.unwrap_or(job.tasks.range()));
+    let allocations =
+        statuses.filter_map(|(_, status)| state.allocations.get(status.phase.allocation()?));
+    allocations.filter_map(|allocation| allocation.killed_by_ms).max()
 }
 
 /// A job's spec as the view's user may see it: values that look like secrets are shown only to the

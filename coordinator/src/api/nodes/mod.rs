@@ -30,6 +30,7 @@ serve!(NodeService [SetupLogStream = v1::SetupLogResponse] {
     list: v1::ListNodesRequest => v1::ListNodesResponse = list_nodes;
     get: v1::GetNodeRequest => v1::GetNodeResponse = get_node;
     drain: v1::DrainRequest => v1::Changed = drain_node;
+    kill_attempts: v1::KillAttemptsRequest => v1::Changed = kill_stopping_attempts;
     undrain: v1::UndrainRequest => v1::Changed = undrain_node;
     confirm_dead: v1::ConfirmDeadRequest => v1::Changed = confirm_dead;
     remove: v1::RemoveNodeRequest => v1::Changed = remove_node;
@@ -179,6 +180,16 @@ impl Api {
             NodeCommand::DrainGpu { node, gpu_uuid: gpu, reason }
         };
         self.write_and_acknowledge(caller, &request_id, Command::Node(command)).await
+    }
+
+    async fn kill_stopping_attempts(
+        &self,
+        caller: &ApiCaller,
+        request: v1::KillAttemptsRequest,
+    ) -> Result<v1::Changed, Refusal> {
+        let node = self.resolve_node_id(caller, &request.node).await?;
+        let command = Command::Node(NodeCommand::KillStoppingAttempts(node));
+        self.write_and_acknowledge(caller, &request.request_id, command).await
     }
 
     async fn undrain_node(

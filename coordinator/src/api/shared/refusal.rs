@@ -34,6 +34,11 @@ impl Refusal {
         self.0.code == Code::NotFound
     }
 
+    /// Whether a field of the request is invalid.
+    pub(crate) fn is_invalid(&self) -> bool {
+        self.0.code == Code::InvalidArgument
+    }
+
     /// A refusal with a stable Trainyard error code.
     pub(crate) fn new(code: Code, error_code: ErrorCode, message: impl Into<String>) -> Refusal {
         ErrorStatus::new(code, error_code, message).into()
@@ -53,7 +58,12 @@ impl Refusal {
 
     /// Converts the rejection of a command. The message shows names from `state` instead of ids.
     pub(crate) fn from_rejection(rejection: &Rejection, state: &State) -> Refusal {
-        ErrorStatus { message: rejection.describe(state), ..rejection.to_proto() }.into()
+        let status = rejection.to_proto();
+        // This rejection names no object, and the status has replaced its field by the flag.
+        if matches!(rejection, Rejection::InvalidArgument { .. }) {
+            return status.into();
+        }
+        ErrorStatus { message: rejection.describe(state), ..status }.into()
     }
 
     /// The object does not exist, or the caller may not see it.

@@ -615,3 +615,25 @@ fn guarantees_show_charged_usage_and_quotas_show_allocated_gpus() {
         v1::ModelLimit { gpu_model: "h100".into(), gpu_parts: one_gpu, held_gpu_parts: one_gpu };
     assert_eq!(message.model_limits, [quota]);
 }
+
+#[test]
+fn agents_and_users_get_the_timeouts_that_the_queue_has_shortened() {
+    let mut cluster = cluster_at_the_highest_level();
+    let enable_rules = Command::Sharing(SharingCommand::EnableRecommendedRules);
+    cluster.apply_ok(Actor::Leader, enable_rules);
+    let node = cluster.join_node("n1", 0);
+    let id =
+        cluster.submit("{command: x, prepare: make, prepare_timeout: 30d, stop: {grace: 30d}}");
+    let assignment = AssignmentId { allocation: cluster.schedule()[0], group_index: 0 };
+    let detail = cluster.unpacked_detail(node, assignment).unwrap();
+    let launch = LaunchSpec::from_payload(&detail.launch_spec).unwrap();
+    let grace_ms = 15 * 60_000;
+    let prepare_timeout_ms = 120 * 60_000;
+    assert_eq!(launch.stop.grace_ms, grace_ms);
+    assert_eq!(launch.prepare_timeout_ms, Some(prepare_timeout_ms));
+    assert_eq!(launch.prepare.unwrap().timeout_ms, prepare_timeout_ms);
+    let job = cluster.job_message(id);
+    assert_eq!(job.grace_ms, Some(grace_ms));
+    assert_eq!(job.prepare_timeout_ms, Some(prepare_timeout_ms));
+    assert_eq!(job.deadline_cluster_ms, None, "the time limit has not begun");
+}

@@ -17,8 +17,9 @@ mod findings;
 mod leases;
 pub(super) mod message;
 mod plan;
-mod policies;
+pub(super) mod policies;
 pub(super) mod pool_waits;
+mod preemption_obstacles;
 mod reported_metrics;
 mod saving;
 mod stderr_tail;
@@ -502,6 +503,7 @@ fn attempt_status_from_state(allocation: &Allocation, status: &TaskStatus) -> v1
         .iter()
         .filter(|assignment| assignment.state >= AssignmentState::Ready);
     let saturating_u32 = |number: usize| u32::try_from(number).unwrap_or(u32::MAX);
+    let has_live_ranks = allocation.assignments.iter().any(|assignment| !assignment.is_over());
     let mut report = v1::ProgressReport {
         attempt: status.attempt.0,
         granted_cluster_ms: Some(allocation.granted_at_ms),
@@ -513,6 +515,7 @@ fn attempt_status_from_state(allocation: &Allocation, status: &TaskStatus) -> v1
             .checkpoint_wait()
             .map(|wait| wait.latest_expiry_at_ms),
         stop_cause: allocation.stop_cause.map(Into::into),
+        killed_by_cluster_ms: allocation.killed_by_ms.filter(|_| has_live_ranks),
         ..v1::ProgressReport::default()
     };
     report.set_state(allocation.state.into());

@@ -1,18 +1,18 @@
 //! The parts of an explanation that come from scheduling policies: the estimated start,
-//! reservations, preemption and idle GPUs.
+//! reservations, preemption, charges, operator locks and idle GPUs.
 
+use super::preemption_obstacles::{self, TaskOption};
+use crate::api::jobs::queue_rules::describe_forced_preemption;
 use crate::api::shared::read::View;
-use std::collections::BTreeMap;
-use yard_common::id::{JobId, TaskIndex};
+use yard_common::id::{AllocationId, JobId, TaskIndex};
 use yard_convert::TaskIndices;
-use yard_core::job::TaskShape;
-use yard_core::sharing::{Preemptor, ResourceKind};
-use yard_core::state::{Allocation, Job, QuotaUsage, QuotaUsageKey, State, TaskStatus};
+use yard_core::sharing::Preemptor;
+use yard_core::state::{Allocation, Job, QuotaUsage, State, TaskPhase, TaskStatus};
 use yard_present::text;
 use yard_present::view::remark;
 use yard_proto::v1;
 use yard_proto::v1::constraint::What as ConstraintKind;
-use yard_scheduler::{EstimateBasis, StartEstimate};
+use yard_scheduler::{Commitment, EstimateBasis, StartEstimate};
 
 /// Converts the scheduler's estimate of a task's start. It names only jobs that the user may see.
 pub(super) fn start_estimate(
@@ -25,10 +25,19 @@ pub(super) fn start_estimate(
         EstimateBasis::ResourcesFree => (v1::StartBasis::Free, &[][..]),
         EstimateBasis::TimeLimits => (v1::StartBasis::TimeLimits, &[][..]),
         EstimateBasis::Preemption => (v1::StartBasis::Preemption, &[][..]),
-        EstimateBasis::NoHoldYet | EstimateBasis::Reservation(_) => {
-            (v1::StartBasis::Behind, &[][..])
-        }
+        EstimateBasis::NoHoldYet => (v1::StartBasis::Behind, &[][..]),
+        EstimateBasis::Reservation(_) => (v1::StartBasis::Reservation, &[][..]),
         EstimateBasis::NoTimeLimit(jobs) => (v1::StartBasis::NoTimeLimit, &jobs[..]),
+    };
+    let reservation = if let EstimateBasis::Reservation(name) = &start.basis {
+        name.to_string()
+    } else {
+        String::new()
+    };
+    let commitment = match start.commitment {
+        Commitment::None => v1::StartCommitment::None,
+        Commitment::Promised => v1::StartCommitment::Promised,
+        Commitment::Firm => v1::StartCommitment::Firm,
     };
     let to_victim = |allocation: &Allocation| {
         let compiled = &state.jobs[allocation.job].compiled;
@@ -45,6 +54,8 @@ pub(super) fn start_estimate(
     v1::StartEstimate {
         in_ms: start.at_ms.map(|start_at_ms| start_at_ms.saturating_sub(now_ms)),
         basis: basis.into(),
+        commitment: commitment.into(),
+        reservation,
         nodes: start.nodes.iter().map(|id| state.nodes[*id].name.to_string()).collect(),
         alternative: start.shape_index.into(),
         hidden_victims: (start.victims.len() - victims.len()) as u32,
@@ -87,7 +98,7 @@ pub(super) fn spares_note(job: &Job, explanation: &v1::Explanation) -> Option<v1
 }
 
 /// The remarks about a task: its last preemption, which of the job's alternative task shapes
-/// (`any_of`) it uses, idle GPUs, reservations and fair share.
+/// (`any_of`) it uses, idle GPUs, reservations, its queue's rules and fair share.
 pub(super) fn policy_remarks(
     view: &View,
     job: &Job,
@@ -133,100 +144,90 @@ pub(super) fn policy_remarks(
             "GPU utilization has been below {percent}% for {idle_duration}{stop_warning}"
         )));
     }
-    let compiled = &job.compiled;
-    let deadline_at_ms = current_allocation.map(|allocation| {
-        allocation.started_at_ms().saturating_add(compiled.time_limit_ms.unwrap_or(u64::MAX))
-    });
-    let nodes = current_allocation
-        .into_iter()
-        .filter(|allocation| allocation.stop_cause.is_none())
-        .flat_map(Allocation::nodes);
-    let overlapping_reservations =
-        nodes.flat_map(|node| state.reservations_of(node)).filter(|reservation| {
-            reservation.window.workspace != job.workspace
-                && Some(reservation.window.starts_at_ms) < deadline_at_ms
-        });
-    if let Some(start_text) = overlapping_reservations
-        .map(|reservation| reservation.request.start_wall_ms)
-        .min()
-        .map(text::timestamp)
-    {
-        remarks.push(remark::warning(format!(
-            "the attempt will be preempted at {start_text} for a reservation"
-        )));
-    }
-    let policy = state.queues[job.queue].settings.policy();
-    let is_queued = status.phase == yard_core::state::TaskPhase::Queued;
-    if is_queued && policy.uses_fair_share {
-        remarks.push(remark::note("the queue is ordered by fair share; see yard share ls"));
-    }
-    if is_queued {
-        remarks.extend(preemption_obstacles(state, job, view.now_ms()).map(remark::note));
+    let reservation_warning =
+        status.phase.allocation().and_then(|id| reservation_stop_warning(view, id));
+    remarks.extend(reservation_warning.map(remark::warning));
+    remarks.extend(rule_notes(state, job, current_allocation).into_iter().map(remark::note));
+    if status.phase == TaskPhase::Queued {
+        remarks.extend(waiting_notes(state, job, view.now_ms()).into_iter().map(remark::note));
     }
     remarks
 }
 
-/// Why a waiting job cannot preempt running tasks, although its queue's policy or its workspace's
-/// guarantee suggests that it could.
-fn preemption_obstacles(state: &State, job: &Job, now_ms: u64) -> Option<String> {
-    let waiting_profile = job.preemption_profile();
-    let queue = &state.queues[job.queue];
-    let usage_of = |workspace| state.quota_table.usage(QuotaUsageKey::Workspace(workspace));
-    let usage_with_job =
-        usage_of(waiting_profile.workspace).plus_resources(&minimum_resources(&job.compiled.shape));
-    let kind = ResourceKind::new(waiting_profile.uses_gpus, None);
-    let is_guaranteed = state.is_within_guarantee(waiting_profile, kind, &usage_with_job);
-    if !queue.settings.policy().may_preempt {
-        let name = &queue.name;
-        return is_guaranteed.then(|| {
-            format!("the job fits its workspace's guarantee, but queue {name} does not preempt")
-        });
-    }
-    let mut obstacle_counts: BTreeMap<&str, u64> = BTreeMap::new();
-    // An allocation with a stop cause is already stopping.
-    let running_allocations =
-        state.allocations.iter().filter(|(_, allocation)| allocation.stop_cause.is_none());
-    for (_, allocation) in running_allocations {
-        let running_profile = state.victim_profile(allocation);
-        let usage = usage_of(running_profile.job.workspace);
-        let obstacle = match state.preemptible_at_ms(allocation) {
-            None => "not preemptible",
-            Some(_)
-                if running_profile.job.workspace != waiting_profile.workspace
-                    && state.is_within_guarantee(
-                        running_profile.job,
-                        running_profile.resource_kind,
-                        &usage,
-                    ) =>
-            {
-                "within another workspace's guarantee"
-            }
-            Some(_)
-                if !state.may_preempt(waiting_profile, is_guaranteed, running_profile, &usage) =>
-            {
-                "of equal or higher priority"
-            }
-            Some(preemptible_at_ms) if preemptible_at_ms > now_ms => "within the minimum run time",
-            Some(_) => continue,
-        };
-        *obstacle_counts.entry(obstacle).or_default() += 1;
-    }
-    let parts: Vec<_> = obstacle_counts
-        .iter()
-        .map(|(obstacle_text, count)| format!("{count} {obstacle_text}"))
-        .collect();
-    (!parts.is_empty())
-        .then(|| format!("running tasks that the job may not preempt: {}", parts.join(", ")))
+/// When an attempt will be stopped for another workspace's reservation; `None` if it will not be.
+pub(in crate::api::jobs) fn reservation_stop_warning(
+    view: &View,
+    id: AllocationId,
+) -> Option<String> {
+    let state = &view.state;
+    let allocation = state.allocations.get(id).filter(|attempt| attempt.stop_cause.is_none())?;
+    let conflicting_reservations = allocation.nodes().flat_map(|node_id| {
+        state.reservations_of(node_id).filter(move |reservation| {
+            let node = &state.nodes[node_id];
+            state.reservation_conflicts(reservation.window, node).any(|other| other == id)
+        })
+    });
+    let now = view.now_stamp();
+    let stop_at_ms = conflicting_reservations
+        .map(|reservation| state.reservation_stop_at_ms(reservation, id, now.cluster_ms))
+        .min()?;
+    let stop_time = text::timestamp(now.wall_ms + stop_at_ms.saturating_sub(now.cluster_ms));
+    Some(format!(
+        "the attempt will be preempted at {stop_time} for a reservation, unless another node is \
+         free by then"
+    ))
 }
 
-/// The GPUs and CPUs of the smallest gang that a task shape allows, ignoring the default amounts of
-/// pools.
-fn minimum_resources(shape: &TaskShape) -> QuotaUsage {
-    shape.groups.iter().fold(QuotaUsage::default(), |mut sum, group| {
-        let node_count = u64::from(group.nodes_min);
-        sum.gpu_parts += node_count * group.gpus.parts();
-        let no_node_sizes = &[];
-        sum.amounts.cpu_milli += node_count * group.auto_amounts(no_node_sizes).cpu_milli;
-        sum
-    })
+/// How the rules of its queue affect an unfinished job.
+fn rule_notes(state: &State, job: &Job, allocation: Option<&Allocation>) -> Vec<String> {
+    if job.state.is_terminal() {
+        return Vec::new();
+    }
+    let locks = job.operator_locks.unwrap_or_default();
+    let locked_changes = [
+        (locks.hold, "held the job; only an operator can release it"),
+        (locks.suspension, "suspended the job; only an operator can resume it"),
+        (locks.priority, "lowered the job's priority; only an operator can raise it"),
+        (locks.time_limit, "lowered the job's time limit; only an operator can raise it"),
+        (locks.running_max, "lowered the job's max_running; only an operator can raise it"),
+    ];
+    let mut notes: Vec<String> = locked_changes
+        .iter()
+        .filter(|(lock, _)| lock.is_some())
+        .map(|(_, change)| format!("an operator has {change}"))
+        .collect();
+    notes.extend(describe_forced_preemption(state, job.queue, job.workspace, &job.compiled));
+    notes.extend(allocation.and_then(|allocation| charge_note(&allocation.quota_usage())));
+    notes
+}
+
+/// The notes about a task that waits for resources.
+fn waiting_notes(state: &State, job: &Job, now_ms: u64) -> Vec<String> {
+    let mut notes = Vec::new();
+    if state.queues[job.queue].settings.policy().uses_fair_share {
+        notes.push("the queue is ordered by fair share; see yard share ls".into());
+    }
+    let options = TaskOption::list(state, job);
+    let usages = options.iter().map(|option| &option.usage);
+    let lowest_usage = usages.min_by_key(|usage| usage.charged_total().gpu_parts);
+    notes.extend(lowest_usage.and_then(charge_note));
+    notes.extend(preemption_obstacles::describe(state, job, &options, now_ms));
+    notes
+}
+
+/// A note if a task is charged for more GPUs than it requests or, without GPUs, for more CPUs.
+fn charge_note(usage: &QuotaUsage) -> Option<String> {
+    let total = usage.charged_total();
+    let amounts = if usage.charged.extra.gpu_parts > 0 {
+        format!("{} GPUs instead of {}", text::gpus(total.gpu_parts), text::gpus(usage.gpu_parts))
+    } else if usage.charged.extra.cpu_milli > 0 {
+        let requested_cpus = text::cpus(usage.amounts.cpu_milli);
+        format!("{} CPUs instead of {requested_cpus}", text::cpus(total.cpu_milli))
+    } else {
+        return None;
+    };
+    Some(format!(
+        "guarantees and fair share count the task as {amounts}, for its share of a node's CPUs, \
+         memory or disk"
+    ))
 }

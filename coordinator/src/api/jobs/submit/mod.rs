@@ -500,6 +500,11 @@ impl Api {
                 "checkpoint.dir",
                 "workdir",
                 "place.within",
+                "preemptible",
+                "prepare_timeout",
+                "checkpoint.notice",
+                "checkpoint.max_grace",
+                "stop.grace",
                 quota_warning::QUOTA_FIELD,
             ];
             response.warnings.retain(|existing_warning| {
@@ -574,6 +579,7 @@ fn submit_response(
     let mut warnings = spec_warnings(state, submission, &parsed.spec);
     warnings.extend(quota_warning::exceeded_quota_warning(state, owner, submission));
     warnings.extend(unsatisfiable::topology_warning(state, submission));
+    warnings.extend(super::queue_rules::submission_warnings(state, submission, &parsed.draft));
     warnings.extend(vm_paths::missing_workdir_warning(
         state,
         submission,

@@ -115,6 +115,7 @@ fn job_cases(&Target { job, .. }: &Target) -> Vec<Case> {
             request_id: fresh_request_id(), job_id: job
         }),
         case!(Hidden "JobService/Hold" HoldRequest { request_id: fresh_request_id(), job_id: job }),
+        case!(Hidden "JobService/Kill" KillRequest { request_id: fresh_request_id(), job_id: job }),
         case!(Hidden "JobService/Release" ReleaseRequest {
             request_id: fresh_request_id(), job_id: job
         }),
