@@ -184,6 +184,8 @@ enum_name_functions! {
     capacity_order(CapacityOrder, "CAPACITY_ORDER_");
     /// What the estimate of a task's start time is based on, such as the time limits of other jobs.
     start_basis(StartBasis, "START_BASIS_");
+    /// How reliable the estimate of a task's start time is.
+    start_commitment(StartCommitment, "START_COMMITMENT_");
     /// The policy for the running jobs of a machine that is removed.
     running_jobs(RunningJobs, "RUNNING_JOBS_");
     /// The class of a provider's error.

@@ -80,6 +80,36 @@ impl WrittenTime {
     }
 }
 
+/// The starts of the `week_count` weeks after `first_wall_ms`, in Unix milliseconds. Each has the
+/// same time of day in the user's time zone.
+///
+/// # Errors
+/// Returns a message with the problem and its fix if one of them is not exactly one instant.
+pub fn weekly_repeats(first_wall_ms: u64, week_count: u32) -> Result<Vec<u64>, String> {
+    weekly_repeats_in(&system_zone()?, first_wall_ms, week_count)
+}
+
+fn weekly_repeats_in(
+    zone: &TimeZone,
+    first_wall_ms: u64,
+    week_count: u32,
+) -> Result<Vec<u64>, String> {
+    const WEEK_MS: u64 = 7 * 24 * 3_600_000;
+    let first_ms = i64::try_from(first_wall_ms).map_err(|_| OUT_OF_RANGE)?;
+    let first = zone.to_datetime(Timestamp::from_millisecond(first_ms).map_err(|_| OUT_OF_RANGE)?);
+    let start_of_week = |week: u32| -> Result<u64, String> {
+        let datetime = add_ms(first, u64::from(week) * WEEK_MS).ok_or(OUT_OF_RANGE)?;
+        let instant = unique_instant(datetime, zone, None).map_err(|_| {
+            format!(
+                "the clocks of your time zone skip or repeat {}; choose another time of day",
+                datetime.strftime("%F %H:%M")
+            )
+        })?;
+        Ok(to_wall_ms(instant))
+    };
+    (1..=week_count).map(start_of_week).collect()
+}
+
 /// Parses a date or a time of day that has no UTC offset. These take precedence in both
 /// directions, so `12:00:00` is never a duration.
 fn parse_wall_clock_time(text: &str) -> Option<Time> {
@@ -202,6 +232,17 @@ mod tests {
             NotBefore::At(wall_ms) => format_rfc3339(wall_ms)[5..16].replace('T', " "),
             NotBefore::After(delay) => format!("+{delay}"),
         })
+    }
+
+    #[test]
+    fn weekly_repeats_keep_their_local_time_across_daylight_saving() {
+        let zone = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
+        let repeats = |first: &str| weekly_repeats_in(&zone, to_wall_ms(first.parse().unwrap()), 2);
+        let starts = repeats("2027-03-15T08:00Z").unwrap();
+        let starts: Vec<String> = starts.into_iter().map(format_rfc3339).collect();
+        assert_eq!(starts, ["2027-03-22T08:00:00Z", "2027-03-29T07:00:00Z"]);
+        let error = repeats("2027-03-21T01:30Z").unwrap_err();
+        assert!(error.contains("skip or repeat 2027-03-28 02:30"), "{error}");
     }
 
     #[test]

@@ -46,6 +46,7 @@ mod images;
 mod inputs;
 mod invalid_traffic;
 mod isolation;
+mod job_control;
 mod launch_warnings;
 #[path = "../shared/log_converter.rs"]
 mod log_converter;

@@ -128,6 +128,9 @@ pub struct DrainArgs {
     /// Checkpoint, stop and requeue running jobs when the drain starts
     #[arg(long, conflicts_with = "deadline")]
     pub evict: bool,
+    /// Kill the evicted jobs immediately, without a checkpoint or a grace period
+    #[arg(long, requires = "evict", conflicts_with_all = ["after", "at", "deadline", "gpu"])]
+    pub force: bool,
     /// Wait until no job runs on the nodes
     #[arg(long)]
     pub wait: bool,

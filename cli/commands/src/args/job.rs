@@ -462,6 +462,18 @@ pub struct CancelArgs {
     /// Reason to record, which the job's owner can see
     #[arg(long, default_value = "", hide_default_value = true)]
     pub reason: String,
+    /// Kill the ranks immediately, without a grace period, even if they are already stopping
+    #[arg(long)]
+    pub force: bool,
+}
+
+#[derive(Debug, Args)]
+pub struct RequeueArgs {
+    #[command(flatten)]
+    pub jobs: JobSelectionArgs,
+    /// Kill the ranks immediately, without a checkpoint or a grace period
+    #[arg(long)]
+    pub force: bool,
 }
 
 #[derive(Debug, Args)]
@@ -489,6 +501,9 @@ pub struct SetArgs {
     /// Maximum number of array tasks that run concurrently; 0 removes the limit
     #[arg(long, value_name = "COUNT")]
     pub max_running: Option<u32>,
+    /// Exceed the queue's maximums, even if that delays waiting jobs; for cluster operators
+    #[arg(long)]
+    pub force: bool,
 }
 
 /// Parses a priority: a number, or a name such as `high` as in a job file. The coordinator checks

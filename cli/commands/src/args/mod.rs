@@ -157,7 +157,7 @@ pub enum Command {
     /// Allow suspended jobs to start again
     Resume(JobSelectionArgs),
     /// Checkpoint and stop running jobs, and queue them again at the same position
-    Requeue(JobSelectionArgs),
+    Requeue(RequeueArgs),
     /// Change the time limit, priority or concurrency of an unfinished job
     Set(SetArgs),
     /// Wait for jobs to finish, and exit with their exit code

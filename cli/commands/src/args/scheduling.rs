@@ -113,6 +113,9 @@ pub struct ReserveArgs {
     /// Duration of the reservation, e.g. 4h
     #[arg(long = "for", value_name = "DURATION", value_parser = parse_positive_duration)]
     pub length: DurationMs,
+    /// Number of weeks in a row, at the same local time, including the first [default: 1]
+    #[arg(long, value_name = "WEEKS", value_parser = value_parser!(u32).range(1..=105))]
+    pub weekly: Option<u32>,
     /// Workspace whose jobs may use the nodes
     #[arg(long)]
     pub workspace: String,
@@ -131,7 +134,14 @@ pub struct ReserveArgs {
 pub enum ReservationCommand {
     /// List current and future reservations
     Ls,
-    /// Remove a reservation; running jobs continue
+    /// Show a reservation's nodes and occurrences
+    Show {
+        /// Reservation name
+        name: String,
+    },
+    /// Reserve nodes for a workspace, as `yard reserve` does
+    Create(ReserveArgs),
+    /// Remove a reservation with all of its occurrences; running jobs continue
     Rm {
         /// Reservation name
         name: String,

@@ -1,5 +1,6 @@
 //! `yard node drain` and `yard node undrain`.
 
+use super::job_control::SLOW_STOP_MS;
 use super::nodes::sole_copy_warnings;
 use super::{file_servers, local_time};
 use crate::args::DrainArgs;
@@ -53,13 +54,18 @@ pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Fai
                  drain"
             ));
         }
-        let job_ids = get_node(session, node).await?.node.unwrap_or_default().job_ids;
-        if !job_ids.is_empty() {
+        let response = get_node(session, node).await?;
+        let now = response.now.unwrap_or_default();
+        let details = response.node.unwrap_or_default();
+        if !details.job_ids.is_empty() {
             print_message(&format!(
                 "{node}: {}: {}",
-                view::vm::describe_jobs(&job_ids),
+                view::vm::describe_jobs(&details.job_ids),
                 describe_effect_on_jobs(delay_ms, evict_after_ms)
             ));
+        }
+        if args.evict && delay_ms == 0 {
+            kill_or_report_stopping_jobs(session, &details, &now, args.force).await?;
         }
         let served_volumes = file_servers::volumes_served_by(session, node).await;
         if !served_volumes.is_empty() {
@@ -79,6 +85,31 @@ pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Fai
         for warning in sole_copy_warnings(session, node, advice).await {
             print_message(&format!("warning: {warning}"));
         }
+    }
+    Ok(())
+}
+
+/// Kills the jobs that are stopping on a node or, without `is_forced`, reports a slow stop.
+async fn kill_or_report_stopping_jobs(
+    session: &Session,
+    node: &v1::Node,
+    now: &v1::Stamp,
+    is_forced: bool,
+) -> Result<(), Failure> {
+    let name = &node.name;
+    let kill_times_ms = node.shares.iter().filter_map(|assignment| assignment.killed_by_cluster_ms);
+    let killed_within_ms = kill_times_ms.max().unwrap_or(0).saturating_sub(now.cluster_ms);
+    if is_forced {
+        let request = v1::KillAttemptsRequest { node: name.clone(), ..Default::default() };
+        session.client.call(request).await?;
+        if !node.job_ids.is_empty() {
+            print_message(&format!("{name}: its jobs are killed"));
+        }
+    } else if killed_within_ms > SLOW_STOP_MS {
+        print_message(&format!(
+            "{name}: its jobs may take up to {} to stop; to kill them now, add --force",
+            text::duration(killed_within_ms)
+        ));
     }
     Ok(())
 }

@@ -1,7 +1,7 @@
 //! The commands that change submitted jobs: `cancel`, `hold`, `release`, `suspend`, `resume`,
 //! `requeue`, `set` and `checkpoint`.
 
-use crate::args::{CancelArgs, HoldOrSuspendArgs, JobSelectionArgs, SetArgs};
+use crate::args::{CancelArgs, HoldOrSuspendArgs, JobSelectionArgs, RequeueArgs, SetArgs};
 use crate::failure::{Failure, exit};
 use crate::input::confirm_if_many_jobs;
 use crate::output::print_message;
@@ -11,6 +11,9 @@ use yard_common::spec::time::DurationMs;
 use yard_present::{text, view};
 use yard_proto::v1;
 use yard_sdk::select::{SelectedJob, resolve, resolve_one};
+
+/// If a kill is further away than this, the commands that stop jobs mention `--force`.
+pub(super) const SLOW_STOP_MS: u64 = 60_000;
 
 /// Resolves the job selectors. If they select many jobs, asks the user to confirm `action`.
 async fn select_jobs(
@@ -108,6 +111,7 @@ pub(crate) async fn checkpoint(session: &Session, args: &JobSelectionArgs) -> Re
 pub(crate) async fn cancel(session: &Session, args: &CancelArgs) -> Result<u8, Failure> {
     for_each_job(select_jobs(session, &args.jobs, "cancel").await?, async |selected| {
         let mut task_count = 0;
+        let mut killed_within_ms: u64 = 0;
         for range in task_ranges(selected) {
             let request = v1::CancelRequest {
                 job_id: selected.job,
@@ -115,13 +119,36 @@ pub(crate) async fn cancel(session: &Session, args: &CancelArgs) -> Result<u8, F
                 reason: args.reason.clone(),
                 ..v1::CancelRequest::default()
             };
-            task_count += session.client.cancel(request).await?.tasks;
+            let response = session.client.cancel(request).await?;
+            task_count += response.tasks;
+            killed_within_ms = killed_within_ms.max(response.killed_within_ms());
         }
         let suffix = if task_count == 0 { "" } else { " cancelled" };
         print_message(&format!("{selected}: {}{suffix}", describe_task_count(task_count)));
+        if args.force {
+            kill_stopping_tasks(session, selected).await?;
+        } else if killed_within_ms > SLOW_STOP_MS {
+            print_message(&format!(
+                "{selected}: may take up to {} to stop; to kill it now, add --force",
+                text::duration(killed_within_ms)
+            ));
+        }
         Ok(0)
     })
     .await
+}
+
+/// Kills those of the selected tasks that are being stopped.
+async fn kill_stopping_tasks(session: &Session, selected: &SelectedJob) -> Result<(), Failure> {
+    let mut task_count = 0;
+    for range in task_ranges(selected) {
+        let request = v1::KillRequest { job_id: selected.job, tasks: range, ..Default::default() };
+        task_count += session.client.call(request).await?.tasks;
+    }
+    if task_count > 0 {
+        print_message(&format!("{selected}: {} killed", describe_task_count(task_count)));
+    }
+    Ok(())
 }
 
 fn describe_task_count(task_count: u32) -> String {
@@ -190,8 +217,8 @@ pub(crate) async fn resume(session: &Session, args: &JobSelectionArgs) -> Result
 }
 
 /// Stops the selected tasks that are running, and queues them again.
-pub(crate) async fn requeue(session: &Session, args: &JobSelectionArgs) -> Result<u8, Failure> {
-    for_each_job(select_jobs(session, args, "requeue").await?, async |selected| {
+pub(crate) async fn requeue(session: &Session, args: &RequeueArgs) -> Result<u8, Failure> {
+    for_each_job(select_jobs(session, &args.jobs, "requeue").await?, async |selected| {
         let mut task_count = 0;
         for range in task_ranges(selected) {
             let request =
@@ -205,6 +232,9 @@ pub(crate) async fn requeue(session: &Session, args: &JobSelectionArgs) -> Resul
                 "{selected}: {} stopped and requeued",
                 describe_task_count(task_count)
             )),
+        }
+        if args.force {
+            kill_stopping_tasks(session, selected).await?;
         }
         Ok(0)
     })
@@ -239,7 +269,12 @@ pub(crate) async fn set(session: &Session, args: &SetArgs) -> Result<u8, Failure
         running_max: args.max_running,
         ..v1::AdjustRequest::default()
     };
-    let response = session.client.adjust(request).await?;
+    let response = if args.force {
+        let request = v1::ForceAdjustRequest { adjustment: Some(request), ..Default::default() };
+        session.client.call(request).await?
+    } else {
+        session.client.adjust(request).await?
+    };
     let old_job = response.before.unwrap_or_default();
     let new_job = response.after.unwrap_or_default();
     let mut changes = describe_changes(&old_job, &new_job);
@@ -254,6 +289,9 @@ pub(crate) async fn set(session: &Session, args: &SetArgs) -> Result<u8, Failure
     }
     session
         .print_item(&view::job_details::adjusted_job_item(job_id, &old_job, &new_job, changes))?;
+    for warning in &response.warnings {
+        print_message(&format!("warning: {}", view::submission::format_warning(warning)));
+    }
     Ok(0)
 }
 

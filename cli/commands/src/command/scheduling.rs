@@ -2,7 +2,7 @@
 
 use super::local_time;
 use crate::args::{FairShareCommand, QueueArgs, ReservationCommand, ReserveArgs, SchedulerCommand};
-use crate::failure::Failure;
+use crate::failure::{Failure, exit};
 use crate::output::print_message;
 use crate::session::Session;
 use yard_common::gpu::WHOLE_GPU_PARTS;
@@ -162,13 +162,29 @@ pub(super) async fn reserve(session: &Session, args: &ReserveArgs) -> Result<u8,
         for_ms: duration_ms,
         ..Default::default()
     };
-    session.client.create_reservation(request).await?;
-    let mut reservations = fetch_scheduling_config(session).await?.reservations;
+    match args.weekly {
+        None | Some(1) => session.client.create_reservation(request).await?,
+        Some(week_count) => {
+            let later_from_wall_ms =
+                yard_sdk::local_time::weekly_repeats(start_wall_ms, week_count - 1)
+                    .map_err(|problem| Failure::usage(format!("--weekly: {problem}"), ""))?;
+            let request = v1::CreateRecurringReservationRequest {
+                first: Some(request),
+                later_from_wall_ms,
+                ..Default::default()
+            };
+            session.client.call(request).await?
+        }
+    };
+    let v1::GetSchedulingResponse { mut reservations, warnings, .. } =
+        fetch_scheduling_config(session).await?;
     reservations.retain(|reservation| reservation.name == name);
     let listing = view::reservation_listing(&reservations, local_time::format_wall_ms);
     let text_below_table = "";
     super::queues_and_workspaces::print_single_row(session, listing, text_below_table)?;
     print_warnings(reservations.iter().flat_map(view::reservation_warnings));
+    // These include the guarantees for which the reservation leaves too few GPUs.
+    print_warnings(warnings);
     Ok(0)
 }
 
@@ -187,6 +203,18 @@ pub(super) async fn reservation(
             ))?;
             print_warnings(reservations.iter().flat_map(view::reservation_warnings));
         }
+        ReservationCommand::Show { name } => {
+            let reservations = fetch_scheduling_config(session).await?.reservations;
+            // The reservations of workspaces that the user may not see have an empty name.
+            let is_requested = |other: &&v1::Reservation| other.name == *name && !name.is_empty();
+            let reservation = reservations.iter().find(is_requested).ok_or_else(|| {
+                let message = format!("reservation {name} does not exist");
+                Failure::new(exit::NOT_FOUND, message, "`yard reservation ls` lists them")
+            })?;
+            session.print_item(&view::reservation_item(reservation, local_time::format_wall_ms))?;
+            print_warnings(view::reservation_warnings(reservation));
+        }
+        ReservationCommand::Create(args) => return reserve(session, args).await,
         ReservationCommand::Rm { name } => {
             let request = v1::RemoveReservationRequest { name: name.clone(), ..Default::default() };
             session.client.remove_reservation(request).await?;

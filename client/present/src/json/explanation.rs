@@ -175,6 +175,8 @@ pub struct ProgressReport {
     /// The latest time to which the job can extend that wait, by reporting that it is still saving
     /// a checkpoint.
     pub checkpoint_until_max_cluster_ms: Option<u64>,
+    /// When the ranks of a stopping attempt are killed at the latest.
+    pub killed_by_cluster_ms: Option<u64>,
     /// The nodes whose ranks are all stalled, while others are not.
     pub silent_nodes: Vec<String>,
     /// The ranks that behave differently from the rest.
@@ -204,6 +206,7 @@ impl From<&v1::ProgressReport> for ProgressReport {
             stop_cause: progress.stop_cause.as_ref().map(Cause::from),
             checkpoint_until_cluster_ms: progress.checkpoint_until_cluster_ms,
             checkpoint_until_max_cluster_ms: progress.checkpoint_until_max_cluster_ms,
+            killed_by_cluster_ms: progress.killed_by_cluster_ms,
             silent_nodes: progress.silent_nodes.clone(),
             contrast: progress.contrast.as_ref().map(RankContrast::from),
             hang: progress.hang.as_ref().map(Into::into),
@@ -290,6 +293,11 @@ pub struct StartEstimate {
     pub in_ms: Option<u64>,
     /// The basis of the estimate, such as `Free`, `TimeLimits` or `Preemption`.
     pub basis: String,
+    /// `Firm` if only an operator or a failure can delay the task, `Promised` if it keeps its place
+    /// when the fair-share order changes, or else `None`.
+    pub commitment: Option<String>,
+    /// The reservation that the task waits for, if the basis is `Reservation`.
+    pub reservation: Option<String>,
     /// The names of the expected nodes.
     pub nodes: Vec<String>,
     /// The `any_of` entry that the task would use, counted from 1; 0 for the job's own `nodes` and
@@ -308,6 +316,8 @@ impl From<&v1::StartEstimate> for StartEstimate {
         Self {
             in_ms: start.in_ms,
             basis: text::start_basis(start.basis),
+            commitment: (start.commitment != 0).then(|| text::start_commitment(start.commitment)),
+            reservation: super::none_if_empty(&start.reservation),
             nodes: start.nodes.clone(),
             alternative: start.alternative,
             victims: convert_all(&start.victims),

@@ -43,6 +43,10 @@ pub struct Job {
     pub priority: i32,
     /// The wall-clock limit per attempt.
     pub time_limit_ms: Option<u64>,
+    /// The grace period of a stop, after the queue's limit was applied.
+    pub grace_ms: Option<u64>,
+    /// The preparation timeout, after the queue's limit was applied.
+    pub prepare_timeout_ms: Option<u64>,
     /// The isolation class, which decides what happens to ranks on an unreachable node.
     pub isolation: String,
     /// How long ranks may keep running on an unreachable node.
@@ -124,6 +128,8 @@ impl From<&v1::Job> for Job {
             cause: job.cause.as_ref().map(Cause::from),
             priority: job.priority,
             time_limit_ms: job.time_limit_ms,
+            grace_ms: job.grace_ms,
+            prepare_timeout_ms: job.prepare_timeout_ms,
             isolation: text::isolation(job.isolation),
             cut_off_ms: job.cut_off_ms,
             nodes: job.nodes,

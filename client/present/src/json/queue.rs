@@ -501,6 +501,8 @@ pub struct Reservation {
     pub nodes: Vec<String>,
     /// The jobs that may still run on them at the start.
     pub conflicting_job_ids: Vec<u64>,
+    /// The starts of the later occurrences, as in RFC 3339.
+    pub later_starts: Vec<String>,
 }
 
 impl From<&v1::Reservation> for Reservation {
@@ -515,6 +517,12 @@ impl From<&v1::Reservation> for Reservation {
             nodes_requested: reservation.nodes_requested,
             nodes: reservation.nodes.clone(),
             conflicting_job_ids: reservation.conflicting_job_ids.clone(),
+            later_starts: reservation
+                .later_from_wall_ms
+                .iter()
+                .copied()
+                .map(text::timestamp)
+                .collect(),
         }
     }
 }

@@ -196,6 +196,7 @@ fn push_attempt_status(blocks: &mut Vec<Block>, progress: &v1::ProgressReport, n
         }
         blocks.push(Block::Detail(line));
     }
+    blocks.extend(progress.killed_by_cluster_ms.map(|at_ms| kill_time_block(at_ms, now)));
     for preparing_step in &progress.preparing {
         blocks.push(Block::Detail(describe_slow_step(preparing_step, now)));
     }
@@ -216,6 +217,18 @@ fn push_attempt_status(blocks: &mut Vec<Block>, progress: &v1::ProgressReport, n
             delayed_export.node
         )));
     }
+}
+
+/// When the ranks of a stopping attempt are killed at the latest. `kill_at_ms` is a cluster time.
+fn kill_time_block(kill_at_ms: u64, now: v1::Stamp) -> Block {
+    Block::Detail(match kill_at_ms.saturating_sub(now.cluster_ms) {
+        0..1_000 => "its ranks are being killed".into(),
+        remaining_ms => format!(
+            "its ranks are killed in {} at the latest, at {}",
+            text::duration(remaining_ms),
+            text::timestamp(now.wall_ms.saturating_add(remaining_ms))
+        ),
+    })
 }
 
 /// Adds a line if the attempt has fewer nodes than its job could use, and one for its spares.

@@ -9,6 +9,7 @@ use crate::json::{self, to_value};
 use crate::output::{Listing, Row, Tone, column};
 use crate::text::{self, NONE};
 use serde_json::Value;
+use yard_common::format_duration;
 use yard_common::id::TaskRange;
 use yard_common::spec::confidential::{HIDDEN, is_confidential};
 use yard_proto::v1;
@@ -158,7 +159,7 @@ pub fn age(job: &v1::Job, now: &v1::Stamp) -> String {
         .map_or(NONE.into(), |stamp| text::duration(now.wall_ms.saturating_sub(stamp.wall_ms)))
 }
 
-/// The remaining time until the earliest deadline of the job's attempts, if it has one.
+/// The time until the first of the job's running attempts reaches its time limit.
 pub fn time_left(job: &v1::Job, now: &v1::Stamp) -> Option<String> {
     let deadline_at_ms = job.deadline_cluster_ms?;
     Some(text::duration(deadline_at_ms.saturating_sub(now.cluster_ms)))
@@ -277,6 +278,7 @@ pub fn describe(
         ("cancelled", describe_cancellation(job)),
         ("submitted", format_stamp(&job.submitted)),
         ("granted", allocation_age.map_or(String::new(), |age| format!("{age} ago"))),
+        ("timeouts", describe_timeouts(job).unwrap_or_default()),
         ("time left", time_left(job, now).unwrap_or_default()),
         ("ended", format_stamp(&job.ended)),
         (
@@ -294,6 +296,12 @@ pub fn describe(
         }
     }
     out
+}
+
+/// The job's preparation timeout and grace period, which its queue may have shortened.
+fn describe_timeouts(job: &v1::Job) -> Option<String> {
+    let preparation = format_duration(job.prepare_timeout_ms?);
+    Some(format!("preparation {preparation}, grace {}", format_duration(job.grace_ms?)))
 }
 
 /// How often `auto_resume` has restarted the job's tasks; empty if it never has.

@@ -136,7 +136,9 @@ pub fn reservation_listing(
     reservations: &[v1::Reservation],
     format_time: impl Fn(u64) -> String,
 ) -> Listing {
-    let columns = ["NAME", "WORKSPACE", "STATE", "FROM", "FOR", "POOL", "NODES"].map(column).into();
+    let columns = ["NAME", "WORKSPACE", "STATE", "FROM", "FOR", "POOL", "NODES", "REPEATS"]
+        .map(column)
+        .into();
     // The name and the workspace are empty if the caller may not see the workspace.
     let or_dash = |name: &str| if name.is_empty() { NONE.into() } else { name.to_string() };
     let to_row = |reservation: &v1::Reservation| Row {
@@ -150,6 +152,10 @@ pub fn reservation_listing(
             ),
             reservation.pool.clone(),
             abbreviated_list(&reservation.nodes),
+            match reservation.later_from_wall_ms.len() {
+                0 => NONE.into(),
+                count => text::count(count as u64, "more time"),
+            },
         ],
         value: to_value(json::Reservation::from(reservation)),
         name: reservation.name.clone(),
@@ -158,20 +164,63 @@ pub fn reservation_listing(
     Listing { kind: "Reservation", columns, rows: reservations.iter().map(to_row).collect() }
 }
 
-/// Warnings that a reservation has fewer nodes than requested, or will preempt running jobs.
+/// A reservation with all of its nodes and occurrences. `format_time` formats a time in Unix
+/// milliseconds.
+#[must_use]
+pub fn reservation_item(
+    reservation: &v1::Reservation,
+    format_time: impl Fn(u64) -> String,
+) -> Item {
+    let duration_ms = reservation.until_wall_ms.saturating_sub(reservation.from_wall_ms);
+    let mut out = super::format_fields(&[
+        ("reservation", reservation.name.clone()),
+        ("workspace", reservation.workspace.clone()),
+        ("state", if reservation.active { "Active" } else { "Planned" }.into()),
+        ("pool", reservation.pool.clone()),
+        ("size", text::count(reservation.nodes_requested.into(), "node")),
+        ("nodes", reservation.nodes.join(", ")),
+    ]);
+    out += "\noccurrences\n";
+    for start_wall_ms in
+        [&reservation.from_wall_ms].into_iter().chain(&reservation.later_from_wall_ms)
+    {
+        let end = format_time(start_wall_ms.saturating_add(duration_ms));
+        out += &format!("  {} to {end}\n", format_time(*start_wall_ms));
+    }
+    let value = to_value(json::Reservation::from(reservation));
+    Item::new("Reservation", reservation.name.clone(), value, out)
+}
+
+/// Warnings that a reservation has fewer nodes than requested, will preempt running jobs, or may
+/// begin late.
 pub fn reservation_warnings(reservation: &v1::Reservation) -> impl Iterator<Item = String> {
     let name = &reservation.name;
     let reserved_count = reservation.nodes.len();
     let requested_count = reservation.nodes_requested as usize;
     let name = if name.is_empty() { "of another workspace" } else { name };
-    let jobs = abbreviated_list(&reservation.conflicting_job_ids);
     let shortage = (reserved_count < requested_count).then(|| {
         format!("reservation {name} has only {reserved_count} of {requested_count} nodes")
     });
-    let preemption = (!jobs.is_empty()).then(|| {
-        format!("reservation {name} preempts these jobs if they run at its start: {jobs}")
+    let describe_job = |job_id: &u64| {
+        // Coordinators before 0.17.0 send no stops.
+        match reservation.stops.iter().find(|stop| stop.job_id == *job_id).map(|stop| stop.in_ms) {
+            None => format!("job {job_id} at its start"),
+            Some(0..1_000) => format!("job {job_id} now"),
+            Some(in_ms) => format!("job {job_id} in {}", text::duration(in_ms)),
+        }
+    };
+    let jobs = abbreviated_list(reservation.conflicting_job_ids.iter().map(describe_job));
+    let preemption = (!jobs.is_empty()).then(|| format!("reservation {name} preempts {jobs}"));
+    let late_stops = reservation.stops.iter().filter(|stop| stop.late_ms >= 1_000);
+    let delay = late_stops.clone().map(|stop| stop.late_ms).max().map(|late_ms| {
+        format!(
+            "reservation {name} may get its nodes up to {} late, because of the time that these \
+             jobs may take to stop: {}; `yard requeue --force JOB` kills a job",
+            text::duration(late_ms),
+            abbreviated_list(late_stops.map(|stop| stop.job_id))
+        )
     });
-    shortage.into_iter().chain(preemption)
+    shortage.into_iter().chain(preemption).chain(delay)
 }
 
 // Former names, which released programs use.

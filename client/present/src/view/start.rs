@@ -4,7 +4,7 @@ use super::report::{self, Block};
 use crate::json::{self, to_value};
 use crate::output::Item;
 use crate::text;
-use yard_proto::v1::{self, StartBasis};
+use yard_proto::v1::{self, StartBasis, StartCommitment};
 
 /// The maximum number of items, such as nodes or preempted jobs, that a text lists. The JSON has
 /// all of them.
@@ -32,8 +32,16 @@ pub(super) fn abbreviated_list(items: impl IntoIterator<Item = impl ToString>) -
 /// Describes a start estimate: its time, its nodes, and the jobs that it would preempt.
 pub(super) fn estimate_blocks(start: &v1::StartEstimate) -> Vec<Block> {
     let wait = start.in_ms.map(text::duration);
+    // The jobs ahead are past their deadlines, but have not released their resources yet.
+    let is_due = start.in_ms.is_some_and(|in_ms| in_ms < 1_000);
     let start_time = match (start.basis(), wait) {
         (StartBasis::Free, _) => "now".into(),
+        (StartBasis::TimeLimits | StartBasis::Preemption, _) if is_due => {
+            "once the jobs that are stopping have exited".into()
+        }
+        (StartBasis::Reservation, Some(wait)) => {
+            format!("in {wait}, when reservation {} begins", text::sanitize(&start.reservation))
+        }
         (StartBasis::TimeLimits, Some(wait)) => {
             format!("within {wait}, by the time limits of the jobs ahead")
         }
@@ -57,6 +65,7 @@ pub(super) fn estimate_blocks(start: &v1::StartEstimate) -> Vec<Block> {
         _ => "unknown; it depends on jobs that have no time limit or have not started".into(),
     };
     let mut blocks = vec![Block::Statement(format!("estimated start: {start_time}"))];
+    blocks.extend(describe_commitment(start.commitment()).map(|text| Block::Detail(text.into())));
     if !start.nodes.is_empty() {
         blocks.push(Block::Detail(format!("nodes: {}", abbreviated_list(&start.nodes))));
     }
@@ -77,6 +86,16 @@ pub(super) fn estimate_blocks(start: &v1::StartEstimate) -> Vec<Block> {
         blocks.push(Block::Detail(format!("preempts: {victims}")));
     }
     blocks
+}
+
+fn describe_commitment(commitment: StartCommitment) -> Option<&'static str> {
+    match commitment {
+        StartCommitment::Firm => Some("firm: only an operator or a failure can delay the job"),
+        StartCommitment::Promised => {
+            Some("promised: the job keeps its place, except to a higher priority or a guarantee")
+        }
+        StartCommitment::None | StartCommitment::Unspecified => None,
+    }
 }
 
 /// The result of `yard plan`: what would happen to the first task of a job that is submitted now.
@@ -101,3 +120,31 @@ pub use self::{
     plan_command_item as plan, shorter_time_limit_advice as shorter_limit,
     shorter_time_limit_advice as shorter_limit_advice,
 };
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn render(basis: StartBasis, commitment: StartCommitment, in_ms: u64) -> String {
+        report::render(&estimate_blocks(&v1::StartEstimate {
+            in_ms: Some(in_ms),
+            basis: basis.into(),
+            commitment: commitment.into(),
+            reservation: "lab".into(),
+            ..v1::StartEstimate::default()
+        }))
+    }
+
+    #[test]
+    fn an_estimate_names_its_reservation_and_commitment_and_is_never_within_0s() {
+        assert_eq!(
+            render(StartBasis::Reservation, StartCommitment::None, 60_000),
+            "estimated start: in 1m, when reservation lab begins\n"
+        );
+        assert_eq!(
+            render(StartBasis::TimeLimits, StartCommitment::Firm, 0),
+            "estimated start: once the jobs that are stopping have exited\n  firm: only an \
+             operator or a failure can delay the job\n"
+        );
+    }
+}
