@@ -1,5 +1,5 @@
 //! Authorization of commands for every kind of actor, and the rejections that actors receive.
-//! Sharing and portal commands are tested in `sharing.rs` and `portal.rs` instead.
+//! Portal commands and the other sharing commands are tested in `portal.rs` and `sharing.rs`.
 
 use crate::support::*;
 use std::collections::BTreeSet;
@@ -117,6 +117,9 @@ fn allowed_actors(command: &Command) -> &'static [ActorKey] {
         Command::Report(_) => &[NODE_AGENT],
         Command::Provision(command) => allowed_provision_actors(command),
         Command::Sharing(SharingCommand::MarkIdle(..) | SharingCommand::StopIdle(_)) => &[LEADER],
+        Command::Sharing(SharingCommand::EnableRecommendedRules) => {
+            &[LEADER, CLUSTER_ADMIN, CLUSTER_OPERATOR]
+        }
         Command::Sharing(_) => &[CLUSTER_ADMIN, CLUSTER_OPERATOR],
         Command::Portal(PortalCommand::SetSso(..) | PortalCommand::LinkSubject(..)) => {
             &[CLUSTER_ADMIN]
@@ -191,6 +194,9 @@ fn allowed_job_actors(command: &JobCommand) -> &'static [ActorKey] {
             JOB_OWNER,
             WORKSPACE_USER,
         ],
+        JobCommand::Adjust { adjustment, .. } if adjustment.force_marker.is_some() => {
+            &[CLUSTER_ADMIN, CLUSTER_OPERATOR]
+        }
         JobCommand::Replace { .. }
         | JobCommand::Adjust { .. }
         | JobCommand::Cancel { .. }
@@ -389,6 +395,7 @@ fn node_commands(fixture: &Fixture) -> Vec<Command> {
         NodeCommand::DrainGpu { node, gpu_uuid: "g".into(), reason: String::new() },
         NodeCommand::UndrainGpu { node, gpu_uuid: "g".into() },
         NodeCommand::RequestHealthCheck(node),
+        NodeCommand::KillStoppingAttempts(node),
         NodeCommand::ForgetHistory { node, forgets_incidents: true, forgets_links: true },
         NodeCommand::PinImage { node, allocation: AllocationId(0), digest: Digest([0; 32]) },
         NodeCommand::ReportCheckpointEvent {
@@ -410,6 +417,7 @@ fn job_commands(fixture: &Fixture, job: JobId) -> Vec<Command> {
         JobCommand::Adjust { job, adjustment: JobAdjustment::default() },
         JobCommand::Cancel { job, tasks: None, reason: no_reason() },
         JobCommand::Requeue { job, tasks: None },
+        JobCommand::Kill { job, tasks: None },
         JobCommand::Hold { job, reason: no_reason() },
         JobCommand::Release(job),
         JobCommand::Suspend { job, reason: no_reason() },
@@ -421,12 +429,25 @@ fn job_commands(fixture: &Fixture, job: JobId) -> Vec<Command> {
     commands.into_iter().map(Command::Job).collect()
 }
 
+fn sharing_commands(fixture: &Fixture) -> Vec<Command> {
+    let workspace = fixture.job_workspace;
+    let scope = QuotaScope::Workspace(workspace);
+    let commands = vec![
+        SharingCommand::EnableRecommendedRules,
+        SharingCommand::SetModelGuarantee { workspace, gpu_model: "h100".into(), gpu_parts: 1 },
+        SharingCommand::SetModelQuota { scope, gpu_model: "h100".into(), gpu_parts: None },
+    ];
+    commands.into_iter().map(Command::Sharing).collect()
+}
+
 fn sample_commands(fixture: &Fixture) -> Vec<Command> {
     let voters = BTreeSet::from([MemberId(1)]);
     let cluster_id = ClusterId::from_u128(1);
     let admin_name = "x".to_string();
     let node = fixture.node;
+    let forced_adjustment = JobAdjustment { force_marker: Some(true), ..JobAdjustment::default() };
     let mut commands = vec![
+        Command::Job(JobCommand::Adjust { job: fixture.job, adjustment: forced_adjustment }),
         Command::Plan(Plan::default()),
         Command::Watchdog(Box::new(yard_core::watchdog::WatchdogCommand {
             job: fixture.job,
@@ -462,6 +483,7 @@ fn sample_commands(fixture: &Fixture) -> Vec<Command> {
     commands.extend(config_commands(fixture));
     commands.extend(node_commands(fixture));
     commands.extend(provision_commands());
+    commands.extend(sharing_commands(fixture));
     commands.extend(job_commands(fixture, fixture.job));
     commands
 }

@@ -15,6 +15,7 @@ mod chain_loss;
 mod checkpoints;
 mod config;
 mod crash_regressions;
+mod guarantees;
 mod health;
 mod images;
 mod isolation;

@@ -5,6 +5,7 @@
 //! Ids, chains, counts and times are a mix of existing and arbitrary values. This covers an agent
 //! whose disk was rolled back, and third-party clients.
 
+use crate::guarantees::arbitrary as arbitrary_sharing;
 use crate::provisioning::arbitrary;
 use crate::support::{self, *};
 use proptest::collection::vec;
@@ -69,6 +70,7 @@ impl Scenario {
         if level >= feature::PROVISIONING {
             arbitrary::add_pools(&mut cluster);
         }
+        arbitrary_sharing::add_reserving_workspace(&mut cluster);
         Scenario { cluster, last_boot_number: 9 }
     }
 
@@ -101,6 +103,11 @@ impl Scenario {
         let [variant_seed, time_seed, .., actor_seed] = seeds;
         let command = match selector % 32 {
             0..=3 => return self.submit_job(first_seeds(seeds)),
+            9 | 30 if actor_seed >= 96 => {
+                let (actor, command) =
+                    arbitrary_sharing::sharing_command(&self.cluster, first_seeds(seeds));
+                return self.apply_ignoring_rejection(actor, command);
+            }
             4..=9 => self.plan_command(first_seeds(seeds)),
             20 if !self.cluster.state.checkpoints.tasks.is_empty() => {
                 return self.cluster.report_arbitrary_checkpoint_event(first_seeds(seeds));
@@ -332,11 +339,12 @@ impl Scenario {
             running_max: second_value_seed
                 .is_multiple_of(3)
                 .then_some(u32::from(first_value_seed % 3)),
-            force_marker: None,
+            force_marker: first_value_seed.is_multiple_of(5).then_some(true),
         };
         Command::Job(match kind_seed / 4 % 8 {
             0 if first_value_seed > 200 => JobCommand::Remove(job),
             0 => JobCommand::Cancel { job, tasks, reason },
+            2 if first_value_seed > 128 => JobCommand::Kill { job, tasks },
             1 | 2 => JobCommand::Requeue { job, tasks },
             3 if first_value_seed < 90 => JobCommand::Hold { job, reason },
             3 | 4 => JobCommand::Release(job),

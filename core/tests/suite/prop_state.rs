@@ -2,6 +2,7 @@
 //! all indexes and counters. A state restored from a snapshot must behave exactly like the
 //! original, and rejected commands must change nothing.
 
+use crate::guarantees::arbitrary as arbitrary_sharing;
 use crate::provisioning::arbitrary as arbitrary_provisioning;
 use crate::support::*;
 use proptest::collection::vec;
@@ -28,6 +29,7 @@ enum Operation {
     ChangeJob { job_seed: u8, variant_seed: u8, task_seed: u8 },
     ChangeNode { node_seed: u8, variant_seed: u8 },
     Provision([u8; 4]),
+    ChangeSharing([u8; 4]),
     ReportCheckpointEvent([u8; 4]),
     Conclude { job_seed: u8, node_seed: u8, kind_seed: u8 },
     Wait { seconds: u16 },
@@ -52,6 +54,7 @@ fn any_operation() -> impl Strategy<Value = Operation> {
             Operation::ChangeNode { node_seed, variant_seed }
         }),
         5 => any::<[u8; 4]>().prop_map(Operation::Provision),
+        4 => any::<[u8; 4]>().prop_map(Operation::ChangeSharing),
         4 => any::<[u8; 4]>().prop_map(Operation::ReportCheckpointEvent),
         5 => any::<(u8, u8, u8)>().prop_map(|(job_seed, node_seed, kind_seed)| {
             Operation::Conclude { job_seed, node_seed, kind_seed }
@@ -108,6 +111,8 @@ fn job_from_seed(seed: u8) -> CompiledJob {
 /// A cluster to which random operations are applied.
 struct Scenario {
     cluster: TestCluster,
+    /// An operator who owns no job.
+    operator: Actor,
     nodes: Vec<NodeId>,
     jobs: Vec<JobId>,
     last_boot_number: u128,
@@ -121,7 +126,10 @@ impl Scenario {
             .collect();
         nodes.iter().for_each(|node| cluster.support_managed_checkpoints(*node));
         arbitrary_provisioning::add_pools(&mut cluster);
-        Scenario { cluster, nodes, jobs: Vec::new(), last_boot_number: 10 }
+        arbitrary_sharing::add_reserving_workspace(&mut cluster);
+        let grants = vec![RoleGrant { workspace: None, role: Role::Operator }];
+        let operator = cluster.add_user("operator", grants);
+        Scenario { cluster, operator, nodes, jobs: Vec::new(), last_boot_number: 10 }
     }
 
     fn allocations(&self) -> Vec<AllocationId> {
@@ -151,6 +159,10 @@ impl Scenario {
             Operation::Provision(seeds) => {
                 let (actor, command) =
                     arbitrary_provisioning::provisioning_command(&self.cluster, seeds);
+                self.apply_and_check_rejection(actor, command);
+            }
+            Operation::ChangeSharing(seeds) => {
+                let (actor, command) = arbitrary_sharing::sharing_command(&self.cluster, seeds);
                 self.apply_and_check_rejection(actor, command);
             }
             Operation::ReportCheckpointEvent(seeds) => {
@@ -333,10 +345,11 @@ impl Scenario {
             priority: Some(i32::from(task_seed % 9) - 4),
             time_limit_ms: Some(u64::from(task_seed) * 1_000 + 1),
             running_max: None,
-            force_marker: None,
+            force_marker: task_seed.is_multiple_of(5).then_some(true),
         };
         let command = match variant_seed / 2 % 8 {
             0 if variant_seed >= 128 => JobCommand::Remove(job),
+            1 if variant_seed >= 128 => JobCommand::Kill { job, tasks },
             0 | 1 => JobCommand::Cancel { job, tasks, reason },
             2 => JobCommand::Requeue { job, tasks },
             3 => JobCommand::Hold { job, reason },
@@ -345,8 +358,8 @@ impl Scenario {
             6 => JobCommand::Resume(job),
             _ => JobCommand::Adjust { job, adjustment },
         };
-        let admin = self.cluster.admin_actor();
-        self.apply_and_check_rejection(admin, Command::Job(command));
+        let actor = if job_seed < 128 { self.cluster.admin_actor() } else { self.operator };
+        self.apply_and_check_rejection(actor, Command::Job(command));
     }
 
     fn change_node(&mut self, node_seed: u8, variant_seed: u8) {

@@ -93,6 +93,9 @@ fn sample_state(level: FeatureLevel) -> State {
     if level >= feature::AUTO_RESUME {
         crate::auto_resume::add_sample_records(&mut cluster);
     }
+    if level >= feature::GUARANTEES {
+        crate::guarantees::add_sample_records(&mut cluster);
+    }
     // The state contains a digest of its own records, and each tick hashes a few more records into
     // it. Tick until the digest has covered all of them.
     for _ in 0..50 {

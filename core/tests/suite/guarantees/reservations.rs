@@ -1,0 +1,199 @@
+//! Reservations choose their nodes again before they stop a job, begin on time, and repeat.
+
+use super::*;
+use yard_core::limits::{
+    DURATION_MS_MAX, RESERVATION_OCCURRENCES_MAX, RESERVATION_REPLACEMENT_SETTLE_MS,
+    RESERVATION_STOP_MARGIN_MS,
+};
+
+/// Reserves nodes for a new workspace for an hour.
+fn reserve(cluster: &mut TestCluster, node_count: u32, starts_in_ms: u64) {
+    let course = add_workspace(cluster, "course");
+    let request =
+        NewReservation { node_count, ..weekly_reservation(cluster, course, starts_in_ms, 0) };
+    apply_sharing_command(cluster, SharingCommand::Reserve(request.into()));
+}
+
+fn only_reservation(cluster: &TestCluster) -> &Reservation {
+    cluster.state.sharing.reservations.iter().map(|(_, reservation)| reservation).next().unwrap()
+}
+
+fn start_new_job(cluster: &mut TestCluster, compiled: CompiledJob, node: NodeId) -> AllocationId {
+    let job = cluster.submit(compiled);
+    start(cluster, job, node)
+}
+
+/// Asserts that an attempt is preempted exactly when `delay_ms` has passed.
+#[track_caller]
+fn assert_preempted_after(cluster: &mut TestCluster, allocation: AllocationId, delay_ms: u64) {
+    cluster.advance_time(delay_ms - 1);
+    assert_eq!(cluster.state.allocations[allocation].stop_cause, None);
+    cluster.advance_time(1);
+    assert_eq!(cluster.state.allocations[allocation].stop_cause, Some(ExitCause::Preempted));
+}
+
+#[test]
+fn a_reservation_exchanges_a_busy_node_for_one_that_has_become_idle() {
+    let mut cluster = TestCluster::new();
+    let nodes = ["a", "b"].map(|name| cluster.join_node(name, NODE_CPU_COUNT, NO_GPUS));
+    let [kept, cancelled] = nodes.map(|node| start_new_job(&mut cluster, single_task_job(), node));
+    reserve(&mut cluster, 1, 12_000);
+    assert_eq!(only_reservation(&cluster).nodes, [nodes[0]]);
+    cluster.advance_time(3_000);
+    cluster.cancel(cluster.state.allocations[cancelled].job, None);
+    finish(&mut cluster, cancelled, ExitCause::Cancelled);
+    for _ in 0..10 {
+        cluster.advance_time(1_000);
+    }
+    assert_eq!(only_reservation(&cluster).nodes, [nodes[1]]);
+    assert_eq!(cluster.state.allocations[kept].stop_cause, None);
+}
+
+#[test]
+fn a_reservation_takes_the_idle_ones_of_the_nodes_that_return_together() {
+    let mut cluster = TestCluster::new();
+    let admin = cluster.admin_actor();
+    let nodes = ["a", "b", "c"].map(|name| cluster.join_node(name, NODE_CPU_COUNT, NO_GPUS));
+    let allocation = start_new_job(&mut cluster, single_task_job(), nodes[1]);
+    reserve(&mut cluster, 2, 0);
+    for node in [nodes[1], nodes[0], nodes[2]] {
+        let schedule = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
+        cluster.apply_ok(admin, Command::Node(NodeCommand::Drain { node, schedule }));
+    }
+    cluster.advance_time(MINUTE_MS);
+    assert!(only_reservation(&cluster).nodes.is_empty());
+    for node in nodes {
+        cluster.apply_ok(admin, Command::Node(NodeCommand::Undrain(node)));
+        cluster.advance_time(100);
+    }
+    cluster.advance_time(RESERVATION_REPLACEMENT_SETTLE_MS);
+    assert_eq!(only_reservation(&cluster).nodes, [nodes[0], nodes[2]]);
+    assert_eq!(cluster.state.allocations[allocation].stop_cause, None);
+}
+
+#[test]
+fn a_job_is_stopped_early_enough_for_its_checkpoint_and_its_grace_period() {
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
+    cluster.set_only_capability(node, capability::CHECKPOINT);
+    let checkpoint = Some(CheckpointPolicy { wait_ms: 15_000, total_wait_ms_max: MINUTE_MS });
+    let compiled = CompiledJob { checkpoint, grace_ms: 30_000, ..single_task_job() };
+    let allocation = start_new_job(&mut cluster, compiled, node);
+    reserve(&mut cluster, 1, HOUR_MS);
+    let lead_ms = MINUTE_MS + 30_000 + RESERVATION_STOP_MARGIN_MS;
+    assert_preempted_after(&mut cluster, allocation, HOUR_MS - lead_ms);
+    let killed_by_ms = cluster.state.allocations[allocation].killed_by_ms.unwrap();
+    assert!(killed_by_ms <= only_reservation(&cluster).window.starts_at_ms);
+}
+
+#[test]
+fn a_job_that_is_placed_or_extended_after_the_reservation_is_stopped_early_too() {
+    for is_extended in [false, true] {
+        let mut cluster = TestCluster::new();
+        let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
+        reserve(&mut cluster, 1, HOUR_MS);
+        let time_limit_ms = is_extended.then_some(MINUTE_MS);
+        let job = cluster.submit(CompiledJob {
+            time_limit_ms,
+            preemptible: Some(true),
+            ..single_task_job()
+        });
+        let allocation = start(&mut cluster, job, node);
+        if is_extended {
+            cluster.apply_ok(cluster.admin_actor(), adjust(job, time_limit(DAY_MS)));
+        }
+        let lead_ms = 30_000 + RESERVATION_STOP_MARGIN_MS;
+        assert_preempted_after(&mut cluster, allocation, HOUR_MS - lead_ms);
+    }
+}
+
+#[test]
+fn a_job_that_ends_in_time_is_not_stopped() {
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
+    let time_limit_ms = HOUR_MS - 30_000;
+    let compiled = CompiledJob { time_limit_ms: Some(time_limit_ms), ..single_task_job() };
+    let allocation = start_new_job(&mut cluster, compiled, node);
+    reserve(&mut cluster, 1, HOUR_MS);
+    cluster.advance_time(time_limit_ms - 1);
+    assert_eq!(cluster.state.allocations[allocation].stop_cause, None);
+}
+
+#[test]
+fn below_the_feature_level_a_job_is_stopped_at_the_start() {
+    let mut cluster = TestCluster::at_level(feature::AUTO_RESUME);
+    let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
+    let allocation = start_new_job(&mut cluster, single_task_job(), node);
+    reserve(&mut cluster, 1, HOUR_MS);
+    cluster.join_node("idle", NODE_CPU_COUNT, NO_GPUS);
+    assert_preempted_after(&mut cluster, allocation, HOUR_MS);
+}
+
+#[test]
+fn a_weekly_reservation_repeats_skips_missed_weeks_and_ends() {
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
+    let course = add_workspace(&mut cluster, "course");
+    let request = weekly_reservation(&cluster, course, HOUR_MS, 3);
+    apply_sharing_command(&mut cluster, SharingCommand::Reserve(request.into()));
+    let first_start_ms = cluster.now_ms + HOUR_MS;
+    cluster.advance_time(2 * HOUR_MS);
+    assert_eq!(only_reservation(&cluster).window.starts_at_ms, first_start_ms + WEEK_MS);
+    assert_eq!(only_reservation(&cluster).nodes, [node]);
+    let allocation = start_new_job(&mut cluster, single_task_job(), node);
+    let lead_ms = 30_000 + RESERVATION_STOP_MARGIN_MS;
+    assert_preempted_after(&mut cluster, allocation, WEEK_MS - HOUR_MS - lead_ms);
+    finish(&mut cluster, allocation, ExitCause::Preempted);
+    cluster.advance_time(WEEK_MS + DAY_MS);
+    assert_eq!(only_reservation(&cluster).window.starts_at_ms, first_start_ms + 3 * WEEK_MS);
+    cluster.advance_time(WEEK_MS);
+    assert!(cluster.state.sharing.reservations.is_empty());
+}
+
+#[test]
+fn occurrences_must_be_in_order_and_not_too_many() {
+    let mut cluster = TestCluster::new();
+    let admin = cluster.admin_actor();
+    cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
+    let later_count_max = RESERVATION_OCCURRENCES_MAX as u64 - 1;
+    let longest = weekly_reservation(&cluster, cluster.workspace, HOUR_MS, later_count_max);
+    let start_ms = longest.start_wall_ms;
+    let with_later_start =
+        |at_ms| NewReservation { later_starts_wall_ms: Some(vec![at_ms]), ..longest.clone() };
+    let too_long = weekly_reservation(&cluster, cluster.workspace, HOUR_MS, later_count_max + 1);
+    let initial_state = cluster.state.clone();
+    for (request, is_valid) in [
+        (longest.clone(), true),
+        (too_long, false),
+        (with_later_start(start_ms + HOUR_MS), true),
+        (with_later_start(start_ms + HOUR_MS - 1), false),
+        (with_later_start(start_ms - WEEK_MS), false),
+        (with_later_start(start_ms + DURATION_MS_MAX + 1), false),
+        (with_later_start(u64::MAX), false),
+    ] {
+        cluster.state = initial_state.clone();
+        let command = Command::Sharing(SharingCommand::Reserve(request.clone().into()));
+        assert_eq!(cluster.apply(admin, None, command).reply.is_ok(), is_valid, "{request:?}");
+    }
+}
+
+#[test]
+fn a_later_occurrence_and_another_reservation_cannot_both_have_the_only_node() {
+    for is_weekly_first in [true, false] {
+        let mut cluster = TestCluster::new();
+        let admin = cluster.admin_actor();
+        cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
+        let weekly = weekly_reservation(&cluster, cluster.workspace, HOUR_MS, 3);
+        let exam = NewReservation {
+            name: "exam".into(),
+            ..weekly_reservation(&cluster, cluster.workspace, HOUR_MS + 2 * WEEK_MS, 0)
+        };
+        let [first, second] = if is_weekly_first { [weekly, exam] } else { [exam, weekly] };
+        let expected_text = format!("overlaps reservation {}", first.name);
+        apply_sharing_command(&mut cluster, SharingCommand::Reserve(first.into()));
+        let command = Command::Sharing(SharingCommand::Reserve(second.into()));
+        assert_refused(&mut cluster, admin, command.clone(), &expected_text);
+        cluster.join_node("b", NODE_CPU_COUNT, NO_GPUS);
+        cluster.apply_ok(admin, command);
+    }
+}
