@@ -291,7 +291,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(24))]
 
     #[test]
-    fn plans_are_valid_with_every_policy_enabled(steps in any_steps()) {
+    fn plans_are_valid_with_every_policy_enabled(steps in any_steps(), has_rules in any::<bool>()) {
         let mut script = ScriptRunner::new();
         let policies = [
             "policy default preempts fair aging=5m depth=2",
@@ -300,6 +300,11 @@ proptest! {
             "reserve team in=15m for=10m",
         ];
         SETUP_COMMANDS.iter().chain(&policies).for_each(|line| drop(script.run(line)));
+        if has_rules {
+            for line in ["rules default", "rules high", "rules old-only always"] {
+                script.run(line);
+            }
+        }
         for step in steps {
             let Some(line) = command_for(step, &script) else { continue };
             let [_, workspace_choice, _] = step.choices;
@@ -308,7 +313,7 @@ proptest! {
             script.run(&line.replacen("priority=", &fields, 1));
             let commit_output = script.run("commit");
             prop_assert!(!commit_output.contains("refused"), "{}", script.history.join("\n"));
-            }
+        }
     }
 }
 
@@ -472,10 +477,15 @@ impl ReasonOracle<'_> {
 
     /// The pending jobs ahead of `job_id` that have tasks which the plan does not place.
     fn waiting_jobs_ahead(&self, job_id: JobId) -> Vec<JobId> {
-        let precedence = |job_id: JobId| {
-            let job = &self.state.jobs[job_id];
+        // Another job's promise is ahead of the jobs with its priorities. The explained task may
+        // lack a promise even if its own job has one.
+        let precedence = |id: JobId| {
+            let job = &self.state.jobs[id];
             let queue_priority = self.state.queues[job.queue].settings.priority;
-            (std::cmp::Reverse(queue_priority), std::cmp::Reverse(job.compiled.priority), job_id)
+            let mut promises = self.state.sharing.promises().iter();
+            let has_promise = id != job_id && promises.any(|promise| promise.job == id);
+            let rank = (queue_priority, job.compiled.priority, has_promise);
+            (std::cmp::Reverse(rank), job.queue_position(id))
         };
         let is_queue_open = |job: &Job| self.state.queues[job.queue].settings.starts_tasks;
         let has_waiting_tasks = |job_id: JobId, job: &Job| {

@@ -5,11 +5,14 @@
 //! pool NAME                              adds a pool
 //! queue NAME priority=5 pools=a,b [stopped]
 //! policy QUEUE depth=1 aging=1h min_run=1m [fair] [preempts] [shortest] [strict]
+//! rules QUEUE stop=5m [always]           sets the recommended rules; `always` preemptible
 //! close QUEUE, open QUEUE                stops or resumes the starting of the queue's tasks
 //! workspace NAME weight=2 gpus=8         adds a workspace with a weight and a guarantee
+//! workspace NAME gpus=8 model=h100       adds a workspace with a guarantee on one GPU model
 //! reserve WORKSPACE nodes=2 in=1h for=4h
 //! limit queue=Q|owner=U|workspace=W|each=Q gpus=8 tasks=4 cpus=16 [none]
 //!        sets a quota, or removes it with `none`; `each=Q` limits each user of a queue
+//! limit SCOPE gpus=8 model=h100          sets a quota on one GPU model
 //!
 //! join NAMES.. cpus=8 memory=64GiB gpus=h100:8,a100:2 pool=P rack=r1 labels=k:v
 //! keep NODE [ITEM=200GiB ..]             sets the contents of the node's cache
@@ -20,10 +23,12 @@
 //! submit NAME nodes=2..4 cpus=4 memory=1GiB gpus=h100:8 array=0-99%4 priority=5 limit=1h
 //!        queue=Q owner=U workspace=W pool=P within=rack prefer=rack only=a,b exclude=c
 //!        labels=k:v after=JOB retry=2 reads=ITEM,.. spares=1 regrow=10m
+//!        grace=30s notice=1m max_grace=1h prepare=10m backoff=0s
 //!        [exclusive] [hold] [preemptible]
 //! submit NAME / ps cpus=2 / worker gpus=8      submits a job with several groups
 //! submit NAME .. | main nodes=2 gpus=a100:8    submits a job with an alternative task shape
 //! cancel JOB, hold JOB, release JOB
+//! requeue JOB, extend JOB limit=2h [force]     as the job's owner
 //!
 //! plan                                   shows the next plan
 //! commit                                 shows and applies the next plan
@@ -36,6 +41,8 @@
 //! end ALLOCATION.. [code=1] [tasks=2]    runs its next tasks to completion
 //!
 //! explain JOB [TASK]                     shows why the task waits
+//! reason JOB [TASK]                      shows only the first line of that
+//! promises                               shows the stored promises
 //! estimate JOB                           shows the job's estimated start time
 //! jobs, nodes, events                    shows the jobs, the nodes, or the last events
 //! ```
@@ -54,6 +61,7 @@ use yard_core::job::{
     CheckpointPolicy, CompiledJob, GangSizing, Group, RequestedAmount, TaskArray, TaskShape,
 };
 use yard_core::locality::{CacheEntry, LocalityIndex, LocalityKey, LocalityKeys};
+use yard_core::sharing::SharingCommand;
 use yard_core::state::Allocation;
 use yard_scheduler::{Cache, RoundResult, SchedulerInputs, WorkBudget};
 
@@ -90,6 +98,8 @@ impl ScriptRunner {
             }
             "queue" => self.add_queue(first_arg, &args),
             "policy" => self.set_queue_policy(first_arg, &args),
+            "rules" => self.set_queue_rules(first_arg, &args),
+            "requeue" | "extend" => return self.run_owner_command(command, &args),
             "workspace" | "reserve" => self.run_sharing_command(command, first_arg, &args),
             "estimate" => return self.format_estimate(JobId(first_arg.parse().expect("a number"))),
             "unprepared" => self.fail_preparation(
@@ -125,6 +135,8 @@ impl ScriptRunner {
             "cancel" | "hold" | "release" => self.run_job_command(command, first_arg),
             "close" | "open" => self.set_queue_starts_tasks(first_arg, command == "open"),
             "explain" => return self.explain(&args),
+            "reason" => return self.explain(&args).split_inclusive('\n').take(1).collect(),
+            "promises" => return show::format_promises(&self.cluster.state, self.cluster.now_ms),
             "jobs" => return show::format_jobs(&self.cluster.state),
             "nodes" => return show::format_nodes(&self.cluster.state),
             "events" => return show::format_events(self.cluster.last_events()),
@@ -192,6 +204,13 @@ impl ScriptRunner {
             jobs: None,
             job_bytes: None,
         };
+        if let Some(model) = args.get("model") {
+            let gpu_parts = quota.gpu_parts;
+            let command =
+                SharingCommand::SetModelQuota { scope, gpu_model: model.into(), gpu_parts };
+            self.cluster.apply_ok(self.cluster.admin_actor(), Command::Sharing(command));
+            return;
+        }
         let quota = (!args.has_flag("none")).then_some(quota);
         self.apply_config(ConfigCommand::SetQuota(scope, quota));
     }
@@ -281,6 +300,19 @@ impl ScriptRunner {
         if args.has_flag("preemptible") {
             compiled.preemptible = Some(true);
             compiled.checkpoint = Some(CheckpointPolicy { wait_ms: 60_000, total_wait_ms_max: 0 });
+        }
+        if let Some(wait_ms) = args.duration_ms("notice") {
+            let total_wait_ms_max = args.duration_ms("max_grace").unwrap_or(0);
+            compiled.checkpoint = Some(CheckpointPolicy { wait_ms, total_wait_ms_max });
+        }
+        compiled.grace_ms = args.duration_ms("grace").unwrap_or(compiled.grace_ms);
+        if let Some(timeout_ms) = args.duration_ms("prepare") {
+            compiled.prepare_timeout_ms = timeout_ms;
+            compiled.slow_preparation_marker = Some(true);
+        }
+        if let Some(backoff_ms) = args.duration_ms("backoff") {
+            compiled.retry.backoff_min_ms = backoff_ms;
+            compiled.retry.backoff_max_ms = backoff_ms;
         }
         compiled.starts_held = args.has_flag("hold");
         compiled.retry.user = args.number_or("retry", 0) as u16;

@@ -1,13 +1,19 @@
-//! The commands of scenario scripts that set queue policies, fair shares and reservations, print a
-//! start estimate, or make a node's preparation fail. `script.rs` lists their syntax.
+//! The commands of scenario scripts that set queue policies and rules, fair shares and
+//! reservations, print a start estimate, act as a job's owner, or make a node's preparation fail.
+//! `script.rs` lists their syntax.
 
 use super::args::Args;
 use super::script::ScriptRunner;
+use super::show::format_minutes_until;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::id::{AllocationId, JobId};
-use yard_core::command::{Command, ConfigCommand, QueueConfig};
-use yard_core::sharing::{Backfill, Entitlement, NewReservation, QueuePolicy, SharingCommand};
+use yard_core::command::{Actor, Command, ConfigCommand, JobAdjustment, JobCommand, QueueConfig};
+use yard_core::sharing::{
+    Backfill, Entitlement, ForcedPreemption, NewReservation, QueuePolicy, QueueRules,
+    SharingCommand,
+};
+use yard_scheduler::Commitment;
 
 impl ScriptRunner {
     pub(super) fn set_queue_policy(&mut self, name: &str, args: &Args<'_>) {
@@ -32,6 +38,41 @@ impl ScriptRunner {
         );
     }
 
+    /// Gives a queue the recommended rules, except for those in `args`.
+    pub(super) fn set_queue_rules(&mut self, name: &str, args: &Args<'_>) {
+        let mut rules = QueueRules { stop_ms_max: args.duration_ms("stop"), ..QueueRules::NONE };
+        if args.has_flag("always") {
+            rules.forced_preemption = ForcedPreemption::Always;
+        }
+        let rules = Some(rules.with_recommended_values().into());
+        let queue_id = self.cluster.state.queues.find(name).expect(name);
+        let config = QueueConfig { rules, ..self.cluster.state.queues[queue_id].settings.clone() };
+        self.cluster.apply_ok(
+            self.cluster.admin_actor(),
+            Command::Config(ConfigCommand::SetQueue(queue_id, config)),
+        );
+    }
+
+    /// Runs the script command `requeue` or `extend` as the job's owner. Prints `refused` if the
+    /// state refuses it.
+    pub(super) fn run_owner_command(&mut self, script_command: &str, args: &Args<'_>) -> String {
+        let job = JobId(args.positional[0].parse().expect("a number"));
+        let adjustment = JobAdjustment {
+            time_limit_ms: args.duration_ms("limit"),
+            force_marker: args.has_flag("force").then_some(true),
+            ..JobAdjustment::default()
+        };
+        let command = match script_command {
+            "requeue" => JobCommand::Requeue { job, tasks: None },
+            _ => JobCommand::Adjust { job, adjustment },
+        };
+        let owner = Actor::User(self.cluster.state.jobs[job].owner);
+        match self.cluster.apply(owner, None, Command::Job(command)).reply {
+            Ok(_) => String::new(),
+            Err(_) => "refused\n".into(),
+        }
+    }
+
     /// Runs the script command `workspace`, which creates a workspace with a fair-share weight and
     /// guaranteed GPUs, or `reserve`, which reserves nodes for a workspace. `name` is that of the
     /// workspace.
@@ -51,8 +92,11 @@ impl ScriptRunner {
         let workspace = cluster.state.workspaces.find(name).expect(name);
         let weight = args.number_or("weight", 1) as u32;
         let gpu_parts = args.number_or("gpus", 0) * u64::from(yard_common::gpu::WHOLE_GPU_PARTS);
-        let sharing_command = match script_command {
-            "workspace" => SharingCommand::SetEntitlement(
+        let sharing_command = match (script_command, args.get("model")) {
+            ("workspace", Some(model)) => {
+                SharingCommand::SetModelGuarantee { workspace, gpu_model: model.into(), gpu_parts }
+            }
+            ("workspace", None) => SharingCommand::SetEntitlement(
                 workspace,
                 Entitlement { weight, gpu_parts, cpu_milli: 0 },
             ),
@@ -76,12 +120,12 @@ impl ScriptRunner {
         let now_ms = self.cluster.now_ms;
         let estimate = yard_scheduler::explain(state, now_ms, &self.inputs, job, 0)
             .and_then(|explanation| explanation.start_estimate);
-        let estimate = estimate.expect("the job waits for resources");
+        let Some(estimate) = estimate else { return "no estimate\n".into() };
         let nodes: Vec<_> = estimate.nodes.iter().map(|id| &*state.nodes[*id].name).collect();
-        let minutes_until_start = estimate
-            .at_ms
-            .map_or("?".into(), |starts_at_ms| ((starts_at_ms - now_ms) / 60_000).to_string());
-        format!("starts in {minutes_until_start}m on [{}]: {:?}\n", nodes.join(" "), estimate.basis)
+        let minutes = format_minutes_until(estimate.at_ms, now_ms);
+        let firm_suffix = if estimate.commitment == Commitment::Firm { ", firm" } else { "" };
+        let nodes = nodes.join(" ");
+        format!("starts in {minutes}m on [{nodes}]: {:?}{firm_suffix}\n", estimate.basis)
     }
 
     /// Reports that the node `name` failed to prepare an attempt, and that the gang's other nodes

@@ -4,6 +4,7 @@ use yard_common::gpu::{GpuGrant, WHOLE_GPU_PARTS};
 use yard_common::id::{AllocationId, NodeId};
 use yard_core::command::{Placement, Rejection};
 use yard_core::event::Event;
+use yard_core::sharing::Promise;
 use yard_core::state::State;
 use yard_scheduler::RoundResult;
 
@@ -44,15 +45,35 @@ fn format_placement(state: &State, placement: &Placement) -> String {
 }
 
 pub(crate) fn format_plan(state: &State, result: &RoundResult) -> String {
-    if result.plan.is_empty() {
-        return "nothing\n".into();
-    }
     let placements = result
         .plan
         .placements
         .iter()
         .map(|placement| format!("{}\n", format_placement(state, placement)));
-    placements.chain(format_other_decisions(state, result)).collect()
+    or_nothing(placements.chain(format_other_decisions(state, result)).collect())
+}
+
+/// A plan that only changes promises prints `nothing` too; `promises` shows those.
+fn or_nothing(text: String) -> String {
+    if text.is_empty() { "nothing\n".into() } else { text }
+}
+
+/// The stored promises, each with its nodes and the whole minutes until its start.
+pub(crate) fn format_promises(state: &State, now_ms: u64) -> String {
+    let format_line = |promise: &Promise| {
+        let mut nodes: Vec<_> = promise.assignments.iter().map(|held| held.node).collect();
+        nodes.sort_unstable();
+        let nodes = format_node_names(state, nodes.into_iter());
+        let minutes = format_minutes_until(promise.starts_at_ms, now_ms);
+        let firm_suffix = if promise.is_firm { ", firm" } else { "" };
+        let name = &state.jobs[promise.job].compiled.name;
+        format!("{name} is promised [{nodes}] in {minutes}m: {:?}{firm_suffix}\n", promise.rank)
+    };
+    or_nothing(state.sharing.promises().iter().map(format_line).collect())
+}
+
+pub(crate) fn format_minutes_until(at_ms: Option<u64>, now_ms: u64) -> String {
+    at_ms.map_or("?".into(), |at_ms| (at_ms.saturating_sub(now_ms) / 60_000).to_string())
 }
 
 fn format_node_names(state: &State, nodes: impl Iterator<Item = NodeId>) -> String {
@@ -96,9 +117,6 @@ pub(crate) fn format_committed_plan(
     result: &RoundResult,
     replies: &[Result<AllocationId, Rejection>],
 ) -> String {
-    if result.plan.is_empty() {
-        return "nothing\n".into();
-    }
     let placements_with_replies = result.plan.placements.iter().zip(replies);
     let format_line =
         |(placement, reply): (&Placement, &Result<AllocationId, Rejection>)| match reply {
@@ -113,7 +131,8 @@ pub(crate) fn format_committed_plan(
                 format!("refused ({rejection}): {}\n", format_placement(state, placement))
             }
         };
-    placements_with_replies.map(format_line).chain(format_other_decisions(state, result)).collect()
+    let placements = placements_with_replies.map(format_line);
+    or_nothing(placements.chain(format_other_decisions(state, result)).collect())
 }
 
 /// Every job with the states of its tasks.
