@@ -331,6 +331,11 @@ pub const MUTANTS: &[Mutant] = &[
     ),
     mutant("usage_ignored", "fair share sorts jobs by submission time", "fair_share_respected"),
     mutant("victims_not_spared", "unnecessary victims are preempted", "victims_needed"),
+    mutant(
+        "blocked_reclaim_goes_first",
+        "a guaranteed job that cannot start blocks all others",
+        "guaranteed_start_bounded",
+    ),
     mutant("borrower_opts_out", "a borrower may refuse preemption", "guaranteed_start_bounded"),
     mutant("stop_not_limited", "a job chooses its own grace period", "guaranteed_start_bounded"),
     mutant(

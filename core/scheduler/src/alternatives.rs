@@ -64,7 +64,9 @@ impl Round<'_> {
         }
         let start_times_ms = allowed_options.iter().filter_map(|option| {
             if !self.could_start_on_idle_cluster(&request, option) {
-                return None;
+                return self
+                    .earliest_fit_after_reservations(job_id, &request, option)
+                    .map(|_| u64::MAX);
             }
             let may_get_hold = self.is_within_backfill_depth(job_id, option);
             let fit = if may_get_hold { self.earliest_fit(job_id, &request, option) } else { None };

@@ -3,15 +3,17 @@
 
 use crate::job_classes::JobDuration;
 use crate::order::Turn;
+use crate::placement_request::{PlacementRequest, PoolOption};
 use crate::precedence::Tier;
 use crate::round::{Round, WaitReason};
 use crate::turn::TurnEnd;
 use yard_common::id::JobId;
+use yard_core::mutant;
 use yard_core::state::QuotaUsageKey;
 
 impl Round<'_> {
     pub(crate) fn take_early_turn(&mut self, turn: Turn) {
-        if turn.is_promised {
+        if turn.is_promised() {
             self.take_promised_turn(turn);
         } else if turn.tier == Tier::Reclaim {
             self.take_reclaim_turn(turn);
@@ -32,11 +34,50 @@ impl Round<'_> {
         } else {
             self.take_turn(turn)
         };
-        if self.promises.unserved_count(job_id) == unserved_count {
-            // The task got no hold. If that is only because of the holds ahead, it keeps its place.
-            let is_blocked_by_holds = turn_end == TurnEnd::Waiting(WaitReason::NoFurtherHolds);
-            self.promises.serve_without_hold(job_id, is_blocked_by_holds);
+        if self.promises.unserved_count(job_id) < unserved_count {
+            return;
         }
+        if turn.tier == Tier::Reclaim {
+            return self.turn_order.demote_promise(turn);
+        }
+        // The task got no hold. It keeps its place if it still waits for nodes, which other holds
+        // or a reservation may have taken for a while.
+        let waits_for_quota = matches!(
+            turn_end,
+            TurnEnd::Waiting(WaitReason::QuotaExceeded(_) | WaitReason::QuotaClaimedBy(_))
+        );
+        let waits_for_nodes = self.backlog(job_id).waiting_count() > 0 && !waits_for_quota;
+        self.promises.serve_without_hold(job_id, waits_for_nodes);
+    }
+
+    /// Whether a task that fits its guarantee has to wait for attempts that it may not preempt,
+    /// and for longer than a preemption takes. It then waits among the queues, or its hold would
+    /// block the tasks that can reclaim their guarantees. A task behind another one's hold is
+    /// judged when it gets to the front.
+    pub(crate) fn is_reclaim_blocked(
+        &mut self,
+        job_id: JobId,
+        request: &PlacementRequest<'_>,
+        options: &[PoolOption<'_>],
+    ) -> bool {
+        let has_firm_start = self.promises.next_of(job_id).is_some_and(|stored| stored.is_firm);
+        if has_firm_start
+            || self.promises.has_reclaiming_hold()
+            || mutant!("blocked_reclaim_goes_first")
+            || self.find_victims(job_id, request, options, u64::MAX).is_some()
+        {
+            return false;
+        }
+        let deadline_ms = self.reclaim_deadline_ms(job_id);
+        let mut fits =
+            options.iter().filter_map(|option| self.earliest_fit(job_id, request, option));
+        !fits.any(|fit| fit.start_moment.at_ms <= deadline_ms)
+    }
+
+    /// When a preemption for a job would be complete at the latest, by the limits of its queue.
+    pub(crate) fn reclaim_deadline_ms(&self, job_id: JobId) -> u64 {
+        let queue = &self.view.queues[self.view.jobs[job_id].queue].settings;
+        self.now_ms + queue.policy().min_run_ms + queue.stop_ms_max().unwrap_or(0)
     }
 
     /// Runs the turn of a job that aging has promoted.

@@ -19,8 +19,8 @@ use yard_core::sharing::{Promise, PromiseRank};
 use yard_core::{fit, mutant};
 
 impl Round<'_> {
-    /// Whether a new hold in `pool`, whose start time is known, is firm.
-    pub(crate) fn is_start_firm(&self, pool: PoolId, hold: &Hold) -> bool {
+    /// Whether a new hold in `pool`, whose resources are free at `starts_at_ms`, is firm.
+    pub(crate) fn is_start_firm(&self, pool: PoolId, hold: &Hold, starts_at_ms: u64) -> bool {
         // Only a stored promise keeps others off the held resources while they are still in use.
         let Some(stored) = self.promises.next_of(hold.job) else { return false };
         let job = &self.view.jobs[hold.job];
@@ -36,13 +36,13 @@ impl Round<'_> {
             && job.compiled.other_shapes.is_empty()
             && job.tasks.counts().in_state(TaskState::Queued) > 0
             && !jobs_ahead.any(may_use_pool)
-            && (mutant!("estimate_always_firm") || self.cannot_be_overtaken(hold.job))
+            && (mutant!("estimate_always_firm") || self.cannot_be_overtaken(hold.job, starts_at_ms))
             && self.are_releases_firm(hold.nodes())
     }
 
     /// Whether no job can go ahead of a promised task, and no owner can extend a time limit beyond
     /// its start.
-    fn cannot_be_overtaken(&self, job_id: JobId) -> bool {
+    fn cannot_be_overtaken(&self, job_id: JobId, starts_at_ms: u64) -> bool {
         let view = self.view;
         let job = &view.jobs[job_id];
         let queues = || view.queues.iter().map(|(_, queue)| &queue.settings);
@@ -50,7 +50,8 @@ impl Round<'_> {
             return false;
         }
         if self.promises.rank_of(job_id) == PromiseRank::Reclaim {
-            return true;
+            // A task that waits for longer may have to let other guarantees go first.
+            return starts_at_ms <= self.reclaim_deadline_ms(job_id);
         }
         let queue_priority = view.queues[job.queue].settings.priority;
         let has_guarantees = view.sharing.workspaces_with_guarantee().next().is_some();

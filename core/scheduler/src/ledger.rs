@@ -240,8 +240,8 @@ impl<'a> Ledger<'a> {
     }
 
     /// The resources that no hold needs, if the allocations that match `is_stopped` and those that
-    /// are stopping promptly had exited. Even a distant hold applies, since the victims' stop delays
-    /// the start, and so the end, of the task that gets these resources.
+    /// are stopping promptly had exited. Even a distant hold applies, since the victims' stop
+    /// delays the start, and so the end, of the task that gets these resources.
     pub(crate) fn available_without(
         &self,
         node_id: NodeId,

@@ -5,13 +5,13 @@
 //! order. So the next turn is chosen only after the previous one has finished.
 
 use crate::job_classes::{ClassKey, FamilyHead, JobClasses, JobDuration, LaneKey, LanePosition};
-use crate::precedence::{Precedence, Stage, Standing, Tier};
+use crate::precedence::{Precedence, Stage, Standing, Tier, without_reclaim};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, btree_map};
 use std::ops::Bound;
 use yard_common::id::{JobId, WorkspaceId};
 use yard_core::mutant;
-use yard_core::sharing::{AccountKey, QueuePosition, fair_share_cost};
+use yard_core::sharing::{AccountKey, PromiseRank, QueuePosition, fair_share_cost};
 use yard_core::state::{QuotaSubjects, QuotaUsage, QuotaUsageKey, State};
 
 /// Scales a workspace's usage before the integer division by its weight, to keep precision.
@@ -23,8 +23,8 @@ pub(crate) struct Turn {
     pub(crate) position: QueuePosition,
     pub(crate) class: ClassKey,
     pub(crate) tier: Tier,
-    /// Whether this is the turn of a promise.
-    pub(crate) is_promised: bool,
+    /// For the turn of a promise, the index of that promise.
+    promise_index: Option<u32>,
     /// Whether the turn ends after one gang: either it is an early turn, or each placement can
     /// change the order of jobs.
     pub(crate) is_for_one_gang: bool,
@@ -35,9 +35,13 @@ impl Turn {
         self.position.job
     }
 
+    pub(crate) fn is_promised(&self) -> bool {
+        self.promise_index.is_some()
+    }
+
     /// Whether the turn is for a single task, ahead of the job's regular turn.
     pub(crate) fn is_early(&self) -> bool {
-        self.is_promised || matches!(self.tier, Tier::Reclaim | Tier::Promoted)
+        self.is_promised() || matches!(self.tier, Tier::Reclaim | Tier::Promoted)
     }
 
     /// How many of the job's tasks the turn may serve.
@@ -192,7 +196,8 @@ impl<'a> TurnOrder<'a> {
         for (index, promise) in (0u32..).zip(state.sharing.promises()) {
             let class = ClassKey::for_job(promise.job, &state.jobs[promise.job]);
             if !mutant!("promise_loses_its_place") {
-                turn_order.extra_turns.insert(Precedence::of_promise(state, index), (class, None));
+                let precedence = Precedence::of_promise(state, index, promise.rank);
+                turn_order.extra_turns.insert(precedence, (class, None));
             }
         }
         turn_order
@@ -389,19 +394,21 @@ impl<'a> TurnOrder<'a> {
             });
             let is_for_one_gang = lane.is_reclaim
                 || (lane.uses_fair_share || tier == Tier::Guaranteed) && !self.ranking.is_empty();
-            return Some(Turn { position, class, tier, is_promised: false, is_for_one_gang });
+            return Some(Turn { position, class, tier, promise_index: None, is_for_one_gang });
         }
     }
 
     /// The turn for an entry of `extra_turns`; `None` if the job's owner has had a promotion.
     fn to_extra_turn(&self, precedence: Precedence, class: ClassKey) -> Option<Turn> {
-        let Precedence { position, tier, standing, .. } = precedence;
+        let Precedence { stage, position, tier, standing, .. } = precedence;
         let is_for_one_gang = tier == Tier::Promoted;
-        let turn = Turn { position, class, tier, is_promised: false, is_for_one_gang };
+        let turn = Turn { position, class, tier, promise_index: None, is_for_one_gang };
         match standing {
             Standing::Promised(index) => {
-                let tier = self.state.sharing.promises()[index as usize].rank.into();
-                Some(Turn { tier, is_promised: true, is_for_one_gang: true, ..turn })
+                let rank = self.state.sharing.promises()[index as usize].rank;
+                let rank = if stage == Stage::Queues { without_reclaim(rank) } else { rank };
+                let promise_index = Some(index);
+                Some(Turn { tier: rank.into(), promise_index, is_for_one_gang: true, ..turn })
             }
             Standing::Unpromised if tier == Tier::Promoted && self.has_had_promotion(turn) => None,
             Standing::Unpromised => Some(turn),
@@ -421,6 +428,14 @@ impl<'a> TurnOrder<'a> {
             // The job still has its regular turn ahead.
             None if turn.is_early() => {}
             None => self.push_extra_turn(turn.job(), turn.class, turn.tier, None),
+        }
+    }
+
+    /// Repeats the turn of a promise among the queues, because its task cannot reclaim anything.
+    pub(crate) fn demote_promise(&mut self, turn: Turn) {
+        if let Some(index) = turn.promise_index {
+            let precedence = Precedence::of_promise(self.state, index, PromiseRank::Guaranteed);
+            self.extra_turns.insert(precedence, (turn.class, None));
         }
     }
 

@@ -99,16 +99,16 @@ impl Precedence {
     /// The precedence of the promise with this index. With fair share, it is ahead of all jobs of
     /// its queue's priority, so that no user can pass it by choosing a job priority. Otherwise it
     /// is first among the jobs of its tier and priority.
-    pub(crate) fn of_promise(state: &State, index: u32) -> Precedence {
+    pub(crate) fn of_promise(state: &State, index: u32, rank: PromiseRank) -> Precedence {
         let promise = &state.sharing.promises()[index as usize];
         let base = Precedence::without_policies(state, promise.job);
         let Reverse(queue_priority) = base.queue_priority;
-        let precedence = match promise.rank {
+        let precedence = match rank {
             PromiseRank::Reclaim => Precedence { stage: Stage::PromisedReclaim(index), ..base },
             PromiseRank::Guaranteed | PromiseRank::Normal
                 if !uses_fair_share(state, queue_priority) =>
             {
-                Precedence { tier: promise.rank.into(), ..base }
+                Precedence { tier: rank.into(), ..base }
             }
             PromiseRank::Promoted | PromiseRank::Guaranteed | PromiseRank::Normal => {
                 Precedence::in_tier(state, promise.job, Tier::Promoted)
@@ -116,6 +116,11 @@ impl Precedence {
         };
         Precedence { standing: Standing::Promised(index), ..precedence }
     }
+}
+
+/// The rank of a promise whose task cannot reclaim its guarantee.
+pub(crate) fn without_reclaim(rank: PromiseRank) -> PromiseRank {
+    if rank == PromiseRank::Reclaim { PromiseRank::Guaranteed } else { rank }
 }
 
 /// Whether the queues with this priority use fair share. All of them do if one does.

@@ -1,5 +1,5 @@
-//! Preemption: when a task may stop running attempts, its **victims**, and the hold on the resources
-//! that this frees.
+//! Preemption: when a task may stop running attempts, its **victims**, and the hold on the
+//! resources that this frees.
 //!
 //! - A workspace's **guarantee** is the amount of resources that it may reclaim from other
 //!   workspaces.
@@ -13,7 +13,7 @@ use crate::placement_request::{PlacementRequest, PoolOption};
 use crate::promise::NewHold;
 use crate::round::Round;
 use crate::select::VictimSet;
-use crate::timeline::is_overdue;
+use crate::timeline::overdue_at_ms;
 use std::cell::Cell;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use yard_common::id::{AllocationId, JobId, PoolId, WorkspaceId};
@@ -97,6 +97,9 @@ impl Round<'_> {
         if victim_set.loss > 0 {
             return false;
         }
+        if let Some(at_ms) = overdue_at_ms(victim_set.freed_at_ms.max(self.now_ms)) {
+            self.preemptions.wake_at(at_ms);
+        }
         let usage = quota_usage_of(option, &victim_set.assignments);
         let hold = Hold::new(job_id, HoldKind::Preemption, victim_set.assignments);
         let new_hold = NewHold::new(hold, Some(victim_set.freed_at_ms));
@@ -108,7 +111,7 @@ impl Round<'_> {
     /// Whether a task would start no later through a preemption than its promise says.
     fn improves_on_promise(&self, job_id: JobId, victim_set: &VictimSet) -> bool {
         let Some(promise) = self.promises.next_of(job_id) else { return true };
-        let is_reliable = |at_ms: &u64| !is_overdue(*at_ms, self.now_ms);
+        let is_reliable = |at_ms: &u64| overdue_at_ms(*at_ms) > Some(self.now_ms);
         let Some(starts_at_ms) = promise.starts_at_ms.filter(is_reliable) else { return true };
         let nodes = victim_set.assignments.iter().map(|assignment| assignment.node);
         victim_set.freed_at_ms <= starts_at_ms
@@ -444,8 +447,8 @@ impl Round<'_> {
     }
 
     /// The attempts that a task may preempt now, by profile, each with the time since which its
-    /// work is unsaved. As a side effect, iterating updates `wake_at_ms` from the
-    /// attempts that have not reached their minimum run time.
+    /// work is unsaved. As a side effect, iterating updates `wake_at_ms` from the attempts that
+    /// have not reached their minimum run time.
     fn preemptible_attempts_by_profile(
         &self,
         rights: PreemptionRights,

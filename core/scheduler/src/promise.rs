@@ -14,7 +14,7 @@ use crate::hold::{HeldAssignment, Hold};
 use crate::ledger::HoldId;
 use crate::node_index::FreeResourcesKey;
 use crate::placement_request::PoolOption;
-use crate::precedence::uses_fair_share;
+use crate::precedence::{uses_fair_share, without_reclaim};
 use crate::round::Round;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use yard_common::id::{JobId, PoolId};
@@ -25,6 +25,9 @@ use yard_core::{feature, mutant};
 /// On a node without free GPUs, a hold counts as idling only if this many CPUs are free, in
 /// thousandths. A full node usually has a remainder that no job could use.
 const IDLE_CPU_MILLI_MIN: u64 = 1_000;
+
+/// A promised start that is not firm is stored again once it has moved this much later.
+const START_DRIFT_MS_MAX: u64 = 5_000;
 
 /// A pool and a GPU model.
 pub(crate) type Line = (PoolId, Option<String>);
@@ -103,7 +106,14 @@ impl<'a> RoundPromises<'a> {
 
     /// The rank that the hold of the job's next task gets.
     pub(crate) fn rank_of(&self, job_id: JobId) -> PromiseRank {
-        self.next_of(job_id).map_or(self.turn_rank, |stored| stored.rank.min(self.turn_rank))
+        let Some(stored) = self.next_of(job_id) else { return self.turn_rank };
+        without_reclaim(stored.rank).min(self.turn_rank)
+    }
+
+    /// Whether a task that reclaims a guarantee has got a hold in this round.
+    pub(crate) fn has_reclaiming_hold(&self) -> bool {
+        let mut held = self.candidates.iter().filter(|candidate| candidate.hold.is_some());
+        held.any(|candidate| candidate.promise.rank == PromiseRank::Reclaim)
     }
 
     /// The promise for a hold, if the hold is promised so far.
@@ -133,7 +143,8 @@ impl Round<'_> {
     /// false, and adds nothing, if the hold would keep resources idle without being promised.
     pub(crate) fn try_add_waiting_hold(&mut self, option: &PoolOption<'_>, new: NewHold) -> bool {
         let job_id = new.hold.job;
-        let is_firm = new.free_at_ms.is_some() && self.is_start_firm(option.pool, &new.hold);
+        let is_firm =
+            new.free_at_ms.is_some_and(|at_ms| self.is_start_firm(option.pool, &new.hold, at_ms));
         let holds = std::iter::once(new.hold).chain(new.additional_holds);
         let mut is_idling = false;
         let mut hold_ids = Vec::new();
@@ -175,7 +186,7 @@ impl Round<'_> {
         true
     }
 
-    /// The promises to store; `None` if they equal the stored ones.
+    /// The promises to store; `None` if the stored ones still hold.
     pub(crate) fn changed_promises(&self) -> Option<Vec<Promise>> {
         let mut promises = Vec::new();
         let mut lines_with_later_promise = BTreeSet::new();
@@ -200,8 +211,21 @@ impl Round<'_> {
             unserved.any(|unserved| std::ptr::eq(*unserved, *stored))
         };
         promises.extend(stored_promises.iter().filter(is_unserved).cloned());
-        (promises != stored_promises).then_some(promises)
+        let is_unchanged = promises.len() == stored_promises.len()
+            && promises.iter().zip(stored_promises).all(|(new, stored)| is_close_to(new, stored));
+        (!is_unchanged).then_some(promises)
     }
+}
+
+/// Whether a promise need not be stored again. A start that follows another hold's end can move
+/// with the clock, and would otherwise cause a commit, and so a new round, in every round.
+fn is_close_to(new: &Promise, stored: &Promise) -> bool {
+    let has_drifted = !new.is_firm
+        && new.starts_at_ms.zip(stored.starts_at_ms).is_some_and(|(new_ms, stored_ms)| {
+            (stored_ms..stored_ms + START_DRIFT_MS_MAX).contains(&new_ms)
+        });
+    let starts_at_ms = if has_drifted { stored.starts_at_ms } else { new.starts_at_ms };
+    Promise { starts_at_ms, ..new.clone() } == *stored
 }
 
 /// Whether an assignment of a hold keeps free resources from other jobs, given the free and unheld

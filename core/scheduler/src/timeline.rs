@@ -142,7 +142,11 @@ pub(crate) fn releases_of(state: &State, node_id: NodeId) -> Vec<Release> {
     // Leftovers are the assignments of finished attempts that are not reaped yet. One may still run
     // if its node was marked `Lost`, and its end is then unknown.
     releases.extend(node.leftover_assignments.iter().map(|(assignment_id, leftover)| Release {
-        moment: if leftover.may_still_run { Moment::LAST } else { Moment::SOON },
+        moment: if leftover.may_still_run {
+            Moment::LAST
+        } else {
+            leftover.due_at_ms.map_or(Moment::SOON, Moment::at)
+        },
         allocation: assignment_id.allocation,
         is_stopping: !leftover.may_still_run,
         amounts: leftover.amounts,

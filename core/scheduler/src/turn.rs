@@ -71,7 +71,7 @@ impl<'a> Round<'a> {
             .with_required_paths_and_avoided_nodes(view, self.now_ms, job);
         request.avoided_nodes.extend(&self.cache.at_risk_nodes);
         let mut options = self.pool_options(&request);
-        if turn.tier == Tier::Reclaim && !turn.is_promised {
+        if turn.tier == Tier::Reclaim && !turn.is_promised() {
             let option_count = options.allowed.len();
             options.allowed.retain(|option| self.fits_guarantee(job_id, &request, option));
             request.has_restricted_options = options.allowed.len() < option_count;
@@ -170,6 +170,12 @@ impl<'a> Round<'a> {
             waiting_count -=
                 (tasks_awaiting_machines..startable_count).take_while(try_preempt).count() as u32;
         }
+        if turn.tier == Tier::Reclaim
+            && waiting_count > 0
+            && self.is_reclaim_blocked(turn.job(), request, &options.allowed)
+        {
+            return WaitReason::NoFurtherHolds;
+        }
         self.hold_or_claim_quota(turn.job(), waiting_count, &turn.class, request, options)
     }
 
@@ -189,9 +195,9 @@ impl<'a> Round<'a> {
                 return self.claim_blocking_quota(job_id, request, &over_quota);
             }
             // Let the round skip similar jobs, except in two cases in which they might still fit.
-            // One: this job excludes some options, or a node on which it keeps failing. Two: the class has
-            // alternative task shapes (`alternatives_key` is not 0) and is subject to a quota,
-            // which may allow those shapes in other pools.
+            // One: this job excludes some options, or a node on which it keeps failing. Two: the
+            // class has alternative task shapes (`alternatives_key` is not 0) and is subject to a
+            // quota, which may allow those shapes in other pools.
             (HoldOutcome::PartlyHeld | HoldOutcome::NeverFits, None)
                 if request.failing_node_name.is_none()
                     && !request.has_restricted_options

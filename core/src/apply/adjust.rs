@@ -54,9 +54,8 @@ impl State {
         }
         let old_limit_ms = job.compiled.time_limit_ms;
         self.pending_jobs.remove(&job.pending_key(id));
-        let job = &mut self.jobs[id];
-        job.revision += 1;
-        job.compiled = compiled.into();
+        self.jobs[id].compiled = compiled.into();
+        self.increment_revision(id);
         for (setting, change) in changes {
             match change {
                 Ordering::Less => self.lock(context.actor, id, setting),

@@ -187,7 +187,7 @@ impl State {
         let allocation = self.allocations.get_mut(allocation_id);
         let runtime_ms = allocation
             .as_ref()
-            .map_or(0, |allocation| allocation.current_task_runtime_ms(context.now_ms));
+            .map_or(0, |allocation| context.now_ms.saturating_sub(allocation.started_at_ms()));
         let hang = allocation.and_then(|allocation| allocation.hang.take());
         let hang = hang.as_deref();
         let mut is_retried = false;
@@ -412,7 +412,11 @@ impl State {
             let gpus = assignment.gpus;
             let job = allocation.job;
             let chain = allocation.chain.clone();
-            let leftover = Leftover { amounts, gpus, may_still_run: is_in_doubt, job, chain };
+            let saving_ms = self.jobs.get(job).map_or(0, |job| job.compiled.saving_duration_ms());
+            let due_at_ms =
+                (self.feature_level >= feature::GUARANTEES).then(|| context.now_plus_ms(saving_ms));
+            let leftover =
+                Leftover { amounts, gpus, may_still_run: is_in_doubt, job, chain, due_at_ms };
             node.leftover_assignments.insert(assignment_id, leftover);
         }
         context.bump_generation(assignment.node, node);

@@ -82,7 +82,7 @@ impl State {
             };
             let is_blocked = |held: &AssignmentChoice| {
                 allocation.nodes().any(|node| node == held.node)
-                    && !self.fits_next_to(promise, held, id)
+                    && !self.fits_next_to(promise, held, allocation.job, changed)
             };
             promise.job != allocation.job
                 && overruns_start
@@ -90,17 +90,27 @@ impl State {
         })
     }
 
-    /// Whether a promised assignment fits at its start, if the attempt `id` is still there.
-    fn fits_next_to(&self, promise: &Promise, held: &AssignmentChoice, id: AllocationId) -> bool {
-        let node = &self.nodes[held.node];
+    /// Whether a promised assignment fits at its start, if a job is changed to `changed`.
+    fn fits_next_to(
+        &self,
+        promise: &Promise,
+        held: &AssignmentChoice,
+        changed_job: JobId,
+        changed: &CompiledJob,
+    ) -> bool {
+        let Some(node) = self.nodes.get(held.node) else { return true };
         let outlasts_start = |allocation: &Allocation| {
-            let release_at_ms = allocation.release_at_ms(&self.jobs[allocation.job].compiled);
-            promise.starts_at_ms.is_some_and(|at_ms| release_at_ms > at_ms)
+            let is_changed = allocation.job == changed_job;
+            let compiled: &CompiledJob =
+                if is_changed { changed } else { &self.jobs[allocation.job].compiled };
+            promise
+                .starts_at_ms
+                .map_or(is_changed, |at_ms| allocation.release_at_ms(compiled) > at_ms)
         };
         let mut free = FreeResources::when_empty(node);
         for other_id in node.allocations.iter().map(|(id, ())| id).chain(node.spare_of()) {
             let other = &self.allocations[*other_id];
-            if *other_id != id && !outlasts_start(other) {
+            if !outlasts_start(other) {
                 continue;
             }
             for assignment in other.assignments.iter().filter(|other| other.node == held.node) {

@@ -143,7 +143,8 @@ impl CompiledJob {
     #[must_use]
     pub fn exceeds_limits_of(&self, queue: &QueueConfig) -> bool {
         let stop_ms = self.checkpoint_wait_ms_max().saturating_add(self.grace_ms);
-        queue.stop_ms_max().is_some_and(|max_ms| stop_ms > max_ms)
+        let total_wait_ms = self.checkpoint.map_or(0, |checkpoint| checkpoint.total_wait_ms_max);
+        queue.stop_ms_max().is_some_and(|max_ms| stop_ms.max(total_wait_ms) > max_ms)
             || queue.prepare_ms_max().is_some_and(|max_ms| self.prepare_timeout_ms > max_ms)
     }
 
@@ -158,9 +159,8 @@ impl CompiledJob {
         let grace_ms_max = after_checkpoint_ms.max(stop_ms_max / GRACE_FRACTION_DIVISOR);
         self.grace_ms = self.grace_ms.min(grace_ms_max);
         let wait_ms_max = stop_ms_max - self.grace_ms;
-        if self.checkpoint_wait_ms_max() > wait_ms_max
-            && let Some(checkpoint) = &mut self.checkpoint
-        {
+        // `total_wait_ms_max` also limits the copy of a managed checkpoint after the stop.
+        if let Some(checkpoint) = &mut self.checkpoint {
             checkpoint.wait_ms = checkpoint.wait_ms.min(wait_ms_max);
             checkpoint.total_wait_ms_max = checkpoint.total_wait_ms_max.min(wait_ms_max);
         }

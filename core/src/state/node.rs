@@ -198,6 +198,10 @@ pub struct Leftover {
     /// The tasks and attempt numbers of the assignment.
     #[n(4)]
     pub chain: Chain,
+    /// When the node should have reported the assignment as reaped, in cluster time. Always `None`
+    /// below `feature::GUARANTEES`.
+    #[n(5)]
+    pub due_at_ms: Option<u64>,
 }
 
 /// A current or planned drain of a node.

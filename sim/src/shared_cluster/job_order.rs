@@ -84,9 +84,14 @@ impl OrderChecker {
             round.result.plan.policy_decisions.iter().flat_map(|decisions| &decisions.promoted_jobs)
         {
             let job = &round.state.jobs[*id];
-            require(self.is_promotion_due(round, job), "priority_respected", || {
-                format!("job {id} was promoted early")
-            })?;
+            let was_promoted =
+                |promise: &Promise| promise.job == *id && promise.rank == PromiseRank::Promoted;
+            let has_promise = round.state.sharing.promises().iter().any(was_promoted);
+            require(
+                has_promise || self.is_promotion_due(round, job),
+                "priority_respected",
+                || format!("job {id} was promoted early"),
+            )?;
             self.last_promoted_at_ms.insert(user_account(job), round.now_ms);
         }
         Ok(())

@@ -150,8 +150,8 @@ impl DryRun<'_> {
         let mut jobs_ahead = BTreeSet::new();
         let mut turn_order = TurnOrder::new(&classes, self.view, self.now_ms, None);
         while let Some(turn) = turn_order.next_turn() {
-            // Only a round can determine which tasks fit their guarantee. It promises those a start.
-            if turn.tier == Tier::Reclaim && !turn.is_promised {
+            // Only a round can determine which tasks fit their guarantee. Those get a promise.
+            if turn.tier == Tier::Reclaim && !turn.is_promised() {
                 continue;
             }
             if turn.job() == self.task.job {

@@ -125,6 +125,7 @@ pub(super) fn could_ever_start(dry_run: &DryRun<'_>) -> bool {
     emptied_view.repairs = OrderedMap::default();
     emptied_view.sharing.reservations = OrderedMap::default();
     emptied_view.sharing.preemptions = OrderedMap::default();
+    emptied_view.sharing.promises = None;
     emptied_view.quota_table = QuotaTable::default();
     emptied_view.pending_jobs = PendingIndex::default();
     // Clear the timers too: they list the tasks in backoff, which would get holds on nodes.

@@ -80,7 +80,7 @@ impl<'a> Forecaster<'a> {
         }
         while let Some(turn) = self.round.turn_order.next_turn() {
             // Who reclaims a guarantee first decides which jobs run, not how many machines do.
-            let is_skipped = if turn.is_promised {
+            let is_skipped = if turn.is_promised() {
                 self.round.promises.next_of(turn.job()).is_none()
             } else {
                 turn.tier == Tier::Reclaim

@@ -458,8 +458,8 @@ impl<'a> Round<'a> {
 
     /// The open nodes (those that accept tasks now) on which an assignment of a group may fit.
     /// Nodes that are reserved for the job come first. Next are nodes that are free only until a
-    /// hold starts, since longer jobs cannot use them. The others follow by best fit. Nodes that another
-    /// workspace has reserved for a time at which the attempt may still run come last.
+    /// hold starts, since longer jobs cannot use them. The others follow by best fit. Nodes that
+    /// another workspace has reserved for a time at which the attempt may still run come last.
     pub(crate) fn candidate_nodes<'r>(
         &'r self,
         request: &PlacementRequest<'_>,

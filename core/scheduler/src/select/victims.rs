@@ -2,8 +2,8 @@
 //! work, and every one of them must be necessary.
 //!
 //! The exact problem is weighted set cover. This heuristic computes the **loss**, the work that a
-//! preemption would discard and the time that it takes, for a sample of nodes, and takes the cheapest nodes. It then drops
-//! each victim that the task can do without, most expensive first.
+//! preemption would discard and the time that it takes, for a sample of nodes, and takes the
+//! cheapest nodes. It then drops each victim that the task can do without, most expensive first.
 //!
 //! An *option* is a pool, zone and GPU model that a gang could use. A *group* is those of a gang's
 //! nodes that share one resource request.
@@ -84,8 +84,8 @@ struct VictimSelector<'t> {
     option: &'t PoolOption<'t>,
     rights: PreemptionRights,
     /// The *current victims*: those chosen for this task, including attempts that are stopping
-    /// slowly, for which it would wait. The victims that the round has already
-    /// chosen for other tasks are in `round.preemptions.victims`.
+    /// slowly, for which it would wait. The victims that the round has already chosen for other
+    /// tasks are in `round.preemptions.victims`.
     victims: BTreeSet<AllocationId>,
     /// The current victims, by workspace.
     victims_by_workspace: BTreeMap<WorkspaceId, WorkspaceVictims>,
@@ -348,8 +348,8 @@ impl<'t> VictimSelector<'t> {
     }
 
     /// The cost of preempting an attempt: by default, the time since its last checkpoint plus the
-    /// times for its stop and its restart, weighted by its resources. If it is already stopping, only
-    /// the remaining time of that stop counts.
+    /// times for its stop and its restart, weighted by its resources. If it is already stopping,
+    /// only the remaining time of that stop counts.
     fn loss(&self, allocation_id: AllocationId) -> u128 {
         let allocation = &self.round.view.allocations[allocation_id];
         let now_ms = self.round.now_ms;
@@ -432,6 +432,19 @@ impl<'t> VictimSelector<'t> {
     fn is_eligible(&self, node_id: NodeId, group_index: usize) -> bool {
         self.round.is_candidate(node_id, self.request, self.option, group_index)
             && self.request.allows_node(&self.round.view.nodes[node_id])
+            && !self.is_reserved_too_soon(node_id)
+    }
+
+    /// Whether another workspace's reservation may keep the task off a node by the time that the
+    /// victims have stopped.
+    fn is_reserved_too_soon(&self, node_id: NodeId) -> bool {
+        let view = self.round.view;
+        let profile = self.rights.profile;
+        view.reservations_of(node_id).any(|reservation| {
+            let stop_ms = view.queues[profile.queue].settings.stop_ms_max().unwrap_or(0);
+            let clearance_ms = self.request.reservation_clearance_ms.saturating_add(stop_ms);
+            reservation.window.excludes(profile.workspace, self.round.now_ms, clearance_ms)
+        })
     }
 
     /// The resources of a node that would be available without the victims.

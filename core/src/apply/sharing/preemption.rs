@@ -7,9 +7,9 @@ use crate::apply::Context;
 use crate::command::{AssignmentChoice, Object, Placement};
 use crate::fit::Demand;
 use crate::limits::{PREEMPTION_HOLD_MS, PREEMPTIONS_MAX};
-use crate::mutant;
 use crate::sharing::{Preemption, PreemptionRecord, Preemptor, ResourceKind};
 use crate::state::{Assignment, Job, QuotaUsage, QuotaUsageKey, State, Timer};
+use crate::{feature, mutant};
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, JobId};
 use yard_common::state::TaskState;
@@ -92,6 +92,21 @@ impl State {
             Some(Assignment::preparing(choice, demand.amounts_on(node)))
         };
         preemption.assignments.iter().map(to_assignment).collect()
+    }
+
+    /// Increments the revision of a job whose resources are unchanged, so that it keeps the holds
+    /// of its preemptions.
+    pub(in crate::apply) fn increment_revision(&mut self, id: JobId) {
+        self.jobs[id].revision += 1;
+        if self.feature_level < feature::GUARANTEES {
+            return;
+        }
+        let revision = self.jobs[id].revision;
+        for (key, hold) in
+            self.sharing.preemptions.clone().iter().filter(|(_, hold)| hold.job == id)
+        {
+            self.sharing.preemptions.insert(*key, Preemption { revision, ..hold.clone() });
+        }
     }
 
     /// Whether a job has a task that can use this hold. Each hold needs a queued task of its own,

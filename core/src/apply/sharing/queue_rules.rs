@@ -74,9 +74,8 @@ impl State {
             job.queue == id && !job.state.is_terminal() && job.compiled.exceeds_limits_of(&queue)
         });
         for job_id in jobs_over_limits.map(|(job_id, _)| job_id).collect::<Vec<_>>() {
-            let job = &mut self.jobs[job_id];
-            job.compiled.make_mut().shorten_to_limits_of(&queue);
-            job.revision += 1;
+            self.jobs[job_id].compiled.make_mut().shorten_to_limits_of(&queue);
+            self.increment_revision(job_id);
             context.emit_changed(Object::Job(job_id));
             let Some(stop_ms_max) = queue.stop_ms_max() else { continue };
             for allocation in self.allocations_of(job_id) {

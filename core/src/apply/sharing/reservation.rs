@@ -58,8 +58,8 @@ impl State {
     }
 
     /// Checks that the occurrences of a reservation are in order, and that the pool has enough
-    /// nodes for each. Only the next occurrence of a reservation has chosen its nodes, so the others
-    /// are checked by counting.
+    /// nodes for each. Only the next occurrence of a reservation has chosen its nodes, so the
+    /// others are checked by counting.
     fn check_occurrences(&self, request: &NewReservation) -> Result<(), Rejection> {
         let starts: Vec<u64> = request.starts_wall_ms().collect();
         check_range("occurrences", starts.len(), 1, RESERVATION_OCCURRENCES_MAX)?;

@@ -64,7 +64,8 @@ impl State {
             return starts_at_ms.max(settles_at_ms);
         }
         let compiled = &self.jobs[self.allocations[id].job].compiled;
-        let before_start = |ms: u64| starts_at_ms.saturating_sub(ms + RESERVATION_STOP_MARGIN_MS);
+        let before_start =
+            |ms: u64| starts_at_ms.saturating_sub(ms).saturating_sub(RESERVATION_STOP_MARGIN_MS);
         let notice_ms = compiled.checkpoint.map_or(0, |checkpoint| checkpoint.wait_ms);
         before_start(compiled.stop_duration_ms()).max(settles_at_ms.min(before_start(notice_ms)))
     }

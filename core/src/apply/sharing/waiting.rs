@@ -2,20 +2,29 @@
 
 use crate::feature;
 use crate::sharing::WaitClock;
-use crate::state::{Job, State};
+use crate::state::{Job, State, TaskPhase, TaskStatus};
 use yard_common::ExitCause;
 use yard_common::cause::Fault;
 use yard_common::id::JobId;
+use yard_common::limits::RETRY_HOLD_LEAD_TIME_MS;
 use yard_common::state::TaskState;
 
 /// Whether none of a job's remaining tasks could start, whatever resources were free.
-fn is_blocked(job: &Job) -> bool {
+fn is_blocked(job: &Job, now_ms: u64) -> bool {
     let counts = job.tasks.counts();
+    if counts.in_state(TaskState::Queued) > 0 {
+        return false;
+    }
     // A search blocks its trials briefly while it chooses their parameters.
     let awaits_other_arrays = job.allocation_count == 0 && job.search.is_none();
-    counts.in_state(TaskState::Queued) == 0
-        && counts.in_state(TaskState::Blocked) > 0
-        && (job.blockers.is_blocking() || awaits_other_arrays)
+    if counts.in_state(TaskState::Blocked) > 0 {
+        return job.blockers.is_blocking() || awaits_other_arrays;
+    }
+    // A short backoff counts as waiting, since a gang keeps its holds during it.
+    let is_retry_near = |(_, status): (_, TaskStatus)| matches!(status.phase, TaskPhase::Backoff(at_ms) if at_ms <= now_ms + RETRY_HOLD_LEAD_TIME_MS);
+    job.allocation_count == 0
+        && counts.in_state(TaskState::Backoff) > 0
+        && !job.tasks.iter().any(is_retry_near)
 }
 
 impl State {
@@ -27,7 +36,7 @@ impl State {
         let now_ms = self.now_ms();
         let job = &self.jobs[id];
         let blocked_at_ms = job.wait_clock.as_ref().and_then(|clock| clock.blocked_at_ms);
-        match (blocked_at_ms, is_blocked(job)) {
+        match (blocked_at_ms, is_blocked(job, now_ms)) {
             (None, true) => self.jobs[id].wait_clock_mut().blocked_at_ms = Some(now_ms),
             (Some(blocked_at_ms), false) => {
                 let clock = self.jobs[id].wait_clock_mut();
@@ -41,7 +50,7 @@ impl State {
     /// Pauses the waiting time of the blocked jobs, when the feature level is raised to
     /// `GUARANTEES`. They count as blocked since their submission.
     pub(in crate::apply) fn begin_wait_clocks(&mut self) {
-        let blocked_jobs = self.jobs.iter().filter(|(_, job)| is_blocked(job));
+        let blocked_jobs = self.jobs.iter().filter(|(_, job)| is_blocked(job, self.now_ms()));
         for id in blocked_jobs.map(|(id, _)| id).collect::<Vec<_>>() {
             let clock = self.jobs[id].wait_clock_mut();
             clock.blocked_at_ms = Some(clock.since_ms);

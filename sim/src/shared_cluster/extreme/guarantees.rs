@@ -116,11 +116,15 @@ fn demand_of(state: &State, workspace: WorkspaceId) -> u64 {
     jobs.map(demand_of_job).sum()
 }
 
-/// Whether enough unreserved nodes could be emptied for the job.
+/// Whether enough unreserved nodes could be emptied for the job, apart from a node on which it
+/// keeps failing.
 fn fits_beside_protected_attempts(round: &Round<'_>, job: &Job) -> bool {
     let state = round.state;
     let nodes = state.nodes.iter().filter(|(id, node)| {
-        state.reservations_of(*id).next().is_none() && node.spare_of().is_empty()
+        state.reservations_of(*id).next().is_none()
+            && node.accepts_work(round.now_ms)
+            && node.spare_of().is_empty()
+            && job.failing_node(round.now_ms) != Some(*id)
     });
     let nodes: Vec<NodeId> = nodes.map(|(id, _)| id).collect();
     // Each bit of a mask selects one node.

@@ -51,9 +51,10 @@ impl Attempt {
     fn observe_stop(&mut self, now_ms: u64, allocation: &Allocation, compiled: &CompiledJob) {
         let mut stops_at_ms = now_ms;
         if self.ignores_stop && self.starts_at_ms.is_none() {
-            let signal_at_ms =
-                allocation.stop_times().map_or(now_ms, |times| times.signal_at_ms_max());
-            stops_at_ms = signal_at_ms + allocation.grace_ms(compiled.grace_ms);
+            stops_at_ms = match allocation.stop_times() {
+                Some(times) => times.signal_at_ms_max() + times.grace_ms(compiled.grace_ms),
+                None => now_ms + compiled.grace_ms,
+            };
         }
         self.starts_at_ms = None;
         self.exits_at_ms = self.exits_at_ms.min(stops_at_ms);

@@ -4,8 +4,8 @@
 //! - `idling_hold_kept`: once a hold keeps a GPU idle, it remains until its task starts. Its start
 //!   moves later only for a job that the documented order puts first.
 //!
-//! Neither applies to a job after its owner has changed it, or after the operator has made a
-//! reservation.
+//! Neither applies to a job after its owner has changed it, after the operator has made a
+//! reservation, or while failures keep the job off a node.
 
 use crate::invariants::Violation;
 use crate::shared_cluster::oracle::Round;
@@ -59,6 +59,14 @@ impl PromiseChecker {
         recorder: &mut Recorder,
     ) -> Result<(), Violation> {
         let plan = &round.result.plan;
+        let state = round.state;
+        if state.nodes.iter().any(|(_, node)| !node.accepts_work(round.now_ms)) {
+            *self = PromiseChecker::default();
+            return Ok(());
+        }
+        let failing_jobs =
+            state.jobs.iter().filter(|(_, job)| job.failing_node(round.now_ms).is_some());
+        failing_jobs.for_each(|(id, _)| self.forget(id));
         for (job, starts_at_ms) in &self.firm_starts_ms {
             let is_on_time =
                 round.now_ms < *starts_at_ms || round.now_ms == *starts_at_ms && !plan.is_empty();

@@ -88,6 +88,7 @@ fn accepts_overtaking_after_a_node_gains_disk_or_reaps_a_lost_assignment() {
         may_still_run: true,
         job: JobId(0),
         chain: Default::default(),
+        due_at_ms: None,
     };
     assert_eq!(
         observe_overtaken_gang(NodeId(1), |node| _ =
