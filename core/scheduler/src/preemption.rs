@@ -30,7 +30,7 @@ const PARTS_PER_MACHINE: usize = 720_720;
 /// The properties of a task that decide which attempts it may preempt.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct PreemptionRights {
-    profile: PreemptionProfile,
+    pub(crate) profile: PreemptionProfile,
     /// Whether the task fits within its workspace's guarantee.
     is_guaranteed: bool,
     /// Whether attempts of the task's own workspace must not be preempted.

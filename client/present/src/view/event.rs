@@ -71,13 +71,8 @@ fn kind_and_description(event: &Event) -> (&'static str, String) {
             let job_id = checkpoint.job_id;
             let tasks = task_range_suffix(checkpoint.tasks.as_ref());
             let attempt = checkpoint.attempt;
-            (
-                "saved",
-                format!(
-                    "{job_id}{tasks} attempt {attempt}: checkpoint of step {}",
-                    checkpoint.step
-                ),
-            )
+            let step = checkpoint.step;
+            ("saved", format!("{job_id}{tasks} attempt {attempt}: checkpoint of step {step}"))
         }
         Some(What::Budget(change)) => ("budget", super::budget::describe_change(change)),
         // A finished job was removed from the replicated state.

@@ -2,7 +2,7 @@
 
 use crate::feature;
 use crate::sharing::WaitClock;
-use crate::state::{Job, State, TaskPhase, TaskStatus};
+use crate::state::{Job, State, TaskPhase};
 use yard_common::ExitCause;
 use yard_common::cause::Fault;
 use yard_common::id::JobId;
@@ -21,10 +21,12 @@ fn is_blocked(job: &Job, now_ms: u64) -> bool {
         return job.blockers.is_blocking() || awaits_other_arrays;
     }
     // A short backoff counts as waiting, since a gang keeps its holds during it.
-    let is_retry_near = |(_, status): (_, TaskStatus)| matches!(status.phase, TaskPhase::Backoff(at_ms) if at_ms <= now_ms + RETRY_HOLD_LEAD_TIME_MS);
+    let near_until_ms = now_ms + RETRY_HOLD_LEAD_TIME_MS;
+    let is_retry_near =
+        |phase| matches!(phase, TaskPhase::Backoff(at_ms) if at_ms <= near_until_ms);
     job.allocation_count == 0
         && counts.in_state(TaskState::Backoff) > 0
-        && !job.tasks.iter().any(is_retry_near)
+        && !job.tasks.iter().any(|(_, status)| is_retry_near(status.phase))
 }
 
 impl State {
