@@ -102,7 +102,7 @@ impl UsageSampler {
 
     /// Finds the processes of a running task; `None` if the assignment is unknown.
     pub fn probe_target(&self, paths: &Paths, running: RunningAssignment) -> Option<ProbeTarget> {
-        let info = read_assignment_info(paths, running.id)?;
+        let info = read_assignment_info(paths, running.id, self.fake_gpu_load)?;
         let (task, attempt) = *info.tasks.get(running.chain_position as usize)?;
         let AssignmentInfo { job, node_rank, first_rank, rank_count, .. } = info;
         Some(ProbeTarget {
@@ -118,7 +118,9 @@ impl UsageSampler {
 
     /// Observes a running task now. Returns a probe that has only its progress and output ages.
     pub fn probe_progress(&self, paths: &Paths, running: RunningAssignment) -> Probe {
-        let Some(info) = read_assignment_info(paths, running.id) else { return Probe::default() };
+        let Some(info) = read_assignment_info(paths, running.id, self.fake_gpu_load) else {
+            return Probe::default();
+        };
         let mut trackers = lock(&self.state.progress.by_assignment);
         let task = self.state.progress.observe_locked(&mut trackers, paths, &info, running);
         let now_ms = task.observed_at_ms.unwrap_or_default();
