@@ -105,6 +105,7 @@ fn cluster_with(load: Load) -> TestCluster {
             node_count: NODE_COUNT,
             start_wall_ms: cluster.state.clock.wall_ms + 3 * HOUR_MS,
             duration_ms: HOUR_MS,
+            later_starts_wall_ms: None,
         };
         cluster.apply_ok(admin, Command::Sharing(SharingCommand::Reserve(Box::new(reservation))));
     }
