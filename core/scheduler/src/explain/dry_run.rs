@@ -35,9 +35,15 @@ impl DryRun<'_> {
         };
         round.select_tasks();
         let repair_shortage = round.repair_shortages.remove(&task);
+        let decisions = round.job_decisions.get(&task.job);
+        let has_holds = decisions.is_some_and(|decisions| decisions.held_task_count > 0);
         let wait_reason = match turn_end {
-            // A task with a hold waits for nodes. These reasons stop only the job's later tasks.
-            TurnEnd::Waiting(WaitReason::ArrayThrottle | WaitReason::QuotaClaimedBy(_))
+            // Holds count toward the array's throttle, but their tasks wait for nodes.
+            TurnEnd::Waiting(WaitReason::ArrayThrottle) if has_holds => {
+                Some(WaitReason::NoFreeResources)
+            }
+            // So does a task with a hold. The quota stops only the job's later tasks.
+            TurnEnd::Waiting(WaitReason::QuotaClaimedBy(_))
                 if self.find_task_hold(&round).is_some() =>
             {
                 Some(WaitReason::NoFreeResources)

@@ -47,10 +47,8 @@ impl Api {
         let permit = self.dry_runs.acquire().await?;
         let submit = move || {
             let _permit = permit;
-            let mut state = Arc::unwrap_or_clone(original_state);
-            io::Result::Ok(
-                simulate_submission(&mut state, envelope, submission).map(|id| (state, id)),
-            )
+            let copy = Arc::unwrap_or_clone(original_state);
+            io::Result::Ok(simulate_submission(copy, envelope, submission))
         };
         let result = run_blocking(&*self.env, submit).await.map_err(|error| {
             tracing::error!(%error, "dry run failed");
@@ -76,21 +74,22 @@ impl Api {
     }
 }
 
-/// Applies a submission, and the command with which the leader then starts a search's first trials.
+/// Applies a submission to a copy of the state, and then the command with which the leader starts a
+/// search's first trials. Returns that copy.
 fn simulate_submission(
-    state: &mut State,
+    mut state: State,
     envelope: Envelope,
     submission: JobSubmission,
-) -> Result<JobId, Rejection> {
+) -> Result<(State, JobId), Rejection> {
     let command = Command::Job(JobCommand::Submit(Box::new(submission)));
     let Reply::Job(id) = state.apply(state.applied_index, &envelope, &command).reply? else {
         unreachable!("the reply to a submission with a new request id names the job")
     };
-    if let Some(command) = advance_command(state, id, state.now_ms()) {
+    if let Some(command) = advance_command(&state, id, state.now_ms()) {
         let envelope = Envelope { actor: Actor::Leader, request_id: None, ..envelope };
         state.apply(state.applied_index, &envelope, &command).reply?;
     }
-    Ok(id)
+    Ok((state, id))
 }
 
 #[cfg(test)]

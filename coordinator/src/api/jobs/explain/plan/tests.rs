@@ -144,9 +144,9 @@ fn plan_and_submit(cluster: &mut TestCluster, user: Actor, fields: &str) -> Answ
     let request_id = Some(cluster.next_request_id());
     let inputs = SchedulerInputs::default();
 
-    let mut copy = cluster.state.clone();
     let envelope = Envelope { actor: user, leader: cluster.leader, stamp, request_id };
-    let id = simulate_submission(&mut copy, envelope, submission.clone()).unwrap();
+    let (copy, id) =
+        simulate_submission(cluster.state.clone(), envelope, submission.clone()).unwrap();
     let task = most_relevant_task(&copy.jobs[id]);
     let plan = explain(&copy, now_ms, &inputs, id, task).unwrap();
 
