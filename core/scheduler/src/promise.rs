@@ -11,13 +11,13 @@
 //! *served* once its job has got a placement, a hold or a preemption for it.
 
 use crate::hold::{HeldAssignment, Hold};
-use crate::ledger::HoldId;
+use crate::ledger::{HoldId, Ledger};
 use crate::node_index::FreeResourcesKey;
 use crate::placement_request::PoolOption;
 use crate::precedence::{uses_fair_share, without_reclaim};
 use crate::round::Round;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use yard_common::id::{JobId, PoolId};
+use yard_common::id::{JobId, NodeId, PoolId};
 use yard_core::sharing::{Promise, PromiseRank};
 use yard_core::state::State;
 use yard_core::{feature, mutant};
@@ -122,6 +122,20 @@ impl<'a> RoundPromises<'a> {
             candidate.is_promised && candidate.hold.as_ref().is_some_and(|(id, _)| *id == hold_id)
         };
         self.candidates.iter().find(is_for_hold).map(|candidate| &candidate.promise)
+    }
+
+    /// The firm start times of this round's holds on a node.
+    pub(crate) fn firm_starts_on(
+        &self,
+        node_id: NodeId,
+        ledger: &Ledger<'_>,
+    ) -> impl Iterator<Item = u64> {
+        let firm_candidates = self.candidates.iter().filter(|candidate| candidate.promise.is_firm);
+        firm_candidates.filter_map(move |candidate| {
+            let (hold_id, _) = candidate.hold.as_ref()?;
+            let is_on_node = ledger.holds[*hold_id].nodes().any(|node| node == node_id);
+            candidate.promise.starts_at_ms.filter(|_| is_on_node)
+        })
     }
 
     /// Whether a task that does not reclaim a guarantee has a hold in a line.

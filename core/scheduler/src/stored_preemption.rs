@@ -2,6 +2,7 @@
 //! victims have stopped. If they are overdue or slow, it may take other victims.
 
 use crate::hold::{HeldAssignment, Hold, HoldKind};
+use crate::ledger::HoldId;
 use crate::limits::PROMPT_STOP_MS_MAX;
 use crate::placement_request::{PlacementRequest, PoolOption};
 use crate::preemption::{quota_usage_of, uncharged_usage_of};
@@ -24,20 +25,24 @@ impl Round<'_> {
         if view.sharing.preemptions.is_empty() {
             return;
         }
-        let stored_preemptions =
-            || view.sharing.preemptions.iter().map(|(_, preemption)| preemption);
         // Add the holds of all preemptions first, so that no task takes resources that were freed
         // for a later one. Each hold is then removed just before its own task is placed.
-        let add_hold = |preemption: &Preemption| {
-            let assignments = self.held_assignments(preemption.job, &preemption.assignments);
-            self.ledger.add_hold(Hold::new(preemption.job, HoldKind::Preemption, assignments))
-        };
-        let hold_ids: Vec<_> = stored_preemptions().map(add_hold).collect();
+        let stored_preemptions = view.sharing.preemptions.iter().map(|(_, preemption)| preemption);
+        let held_preemptions: Vec<_> = stored_preemptions
+            .map(|preemption| (preemption, self.hold_freed_part(preemption)))
+            .collect();
         let promise_hold_ids = self.protect_firm_promises();
-        for (preemption, hold_id) in stored_preemptions().zip(hold_ids) {
-            let assignments = self.ledger.remove_hold(hold_id);
+        let mut waiting_preemptions = Vec::new();
+        for (preemption, hold_id) in held_preemptions {
+            self.ledger.remove_hold(hold_id);
+            if self.backlog(preemption.job).startable_count() > 0 && !self.try_start(preemption) {
+                waiting_preemptions.push((preemption, self.hold_freed_part(preemption)));
+            }
+        }
+        for (preemption, hold_id) in waiting_preemptions {
+            self.ledger.remove_hold(hold_id);
             if self.backlog(preemption.job).startable_count() > 0 {
-                self.resume_preemption(preemption, assignments);
+                self.continue_waiting(preemption);
             }
         }
         for hold_id in promise_hold_ids {
@@ -45,21 +50,45 @@ impl Round<'_> {
         }
     }
 
-    fn resume_preemption(&mut self, preemption: &Preemption, assignments: Vec<HeldAssignment>) {
+    /// Holds a preemption's GPUs, and the amounts that its victims do not occupy anyway. Counting
+    /// those twice would keep another preempting task from starting on the same node.
+    fn hold_freed_part(&mut self, preemption: &Preemption) -> HoldId {
+        let mut assignments = self.held_assignments(preemption.job, &preemption.assignments);
+        let victims = preemption.victims.iter().filter_map(|id| self.view.allocations.get(*id));
+        for occupied in victims.flat_map(|victim| &victim.assignments) {
+            if let Some(held) = assignments.iter_mut().find(|held| held.node == occupied.node) {
+                held.amounts = held.amounts.saturating_sub(&occupied.amounts);
+            }
+        }
+        self.ledger.add_hold(Hold::new(preemption.job, HoldKind::Preemption, assignments))
+    }
+
+    /// Places a preempting task if it fits now, preferably on the nodes that were freed for it.
+    fn try_start(&mut self, preemption: &Preemption) -> bool {
+        let view = self.view;
+        let job = &view.jobs[preemption.job];
+        let shape = self.next_task_shape(preemption.job);
+        let mut request = PlacementRequest::for_shape(view, job, &shape, self.now_ms)
+            .with_required_paths(view, job);
+        let assignments = self.held_assignments(preemption.job, &preemption.assignments);
+        request.preferred_nodes =
+            assignments.iter().map(|held| (held.node, held.group_index)).collect();
+        let mut options = self.pool_options(&request);
+        let Some(gang) = self.choose_gang(&request, &mut options) else { return false };
+        self.add_placement(preemption.job, &request, &options.allowed[gang.option_index], gang);
+        true
+    }
+
+    /// Holds the resources of a preempting task that does not fit yet, or takes other victims.
+    fn continue_waiting(&mut self, preemption: &Preemption) {
         let view = self.view;
         let job_id = preemption.job;
         let job = &view.jobs[job_id];
         let shape = self.next_task_shape(job_id);
-        let mut request = PlacementRequest::for_shape(view, job, &shape, self.now_ms)
+        let request = PlacementRequest::for_shape(view, job, &shape, self.now_ms)
             .with_required_paths(view, job);
-        request.preferred_nodes = assignments
-            .iter()
-            .map(|assignment| (assignment.node, assignment.group_index))
-            .collect();
-        let mut options = self.pool_options(&request);
-        if let Some(gang) = self.choose_gang(&request, &mut options) {
-            return self.add_placement(job_id, &request, &options.allowed[gang.option_index], gang);
-        }
+        let options = self.pool_options(&request);
+        let assignments = self.held_assignments(job_id, &preemption.assignments);
         if self.try_replace_victims(preemption, &request, &options.allowed) {
             return;
         }

@@ -99,12 +99,11 @@ impl State {
             return Ok(());
         }
         let mut allocations = self.allocations_of(id).into_iter();
-        match allocations.find_map(|allocation| self.promise_delayed_by(allocation, adjusted)) {
-            Some(promise) => {
-                Err(Rejection::invalid("time_limit", detail::delays_promised_job(promise.job)))
-            }
-            None => Ok(()),
+        if allocations.any(|allocation| self.promise_delayed_by(allocation, adjusted).is_some()) {
+            // The message does not name that job, which may be in another workspace.
+            return Err(Rejection::invalid("time_limit", detail::delays_promised_job()));
         }
+        Ok(())
     }
 
     /// Moves the deadlines of a job's running attempts to its new time limit, and sends that limit

@@ -731,9 +731,9 @@ catalog! {
         key "lowered_by_operator {field}"
         message "limited by an operator, who lowered its {field}; only an operator can raise \
                  that, or change the job's resources";
-    delays_promised_job(job)
-        key "delays_promised_job {job}"
-        message "a longer limit would delay job {job}, which is waiting for these resources; an \
+    delays_promised_job()
+        key "delays_promised_job"
+        message "a longer limit would delay a job that is waiting for these resources; an \
                  operator can extend it with `yard set --force`";
     too_many_gpu_models()
         key "too_many_gpu_models"

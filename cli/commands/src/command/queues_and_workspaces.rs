@@ -56,9 +56,13 @@ pub(crate) async fn queue(session: &Session, command: &QueueCommand) -> Result<u
 async fn create_queue(session: &Session, all_args: &QueueAndQuotaArgs) -> Result<(), Failure> {
     check_quota_flags(all_args)?;
     let args = &all_args.queue;
+    let settings = apply_queue_flags(default_queue_settings(), args)?;
+    // The queue accepts no jobs until it has its access list.
+    let has_access_list = args.rules.allow_users.is_some() || args.rules.allow_workspaces.is_some();
+    let accepts = settings.accepts && !has_access_list;
     let request = v1::CreateQueueRequest {
         queue: args.queue.clone(),
-        settings: Some(apply_queue_flags(default_queue_settings(), args)?),
+        settings: Some(v1::QueueSettings { accepts, ..settings.clone() }),
         ..v1::CreateQueueRequest::default()
     };
     session.client.create_queue(request).await?;
@@ -72,6 +76,11 @@ async fn create_queue(session: &Session, all_args: &QueueAndQuotaArgs) -> Result
         let request = v1::RemoveQueueRequest { queue: args.queue.clone(), ..Default::default() };
         session.client.remove_queue(request).await?;
         return Err(failure);
+    }
+    if accepts != settings.accepts {
+        let queue = args.queue.clone();
+        let request = v1::SetQueueRequest { queue, settings: Some(settings), ..Default::default() };
+        session.client.set_queue(request).await?;
     }
     set_capacity_preference(session, args).await?;
     print_message(&format!("queue {} created", args.queue));

@@ -109,6 +109,8 @@ fn parse_groups(request: &UsageReportRequest) -> Result<Vec<UsageGroup>, Invalid
 }
 
 fn check_days(days: &[UsageDay], since_wall_ms: u64) -> Result<(), InvalidUsageQuery> {
+    let is_too_short =
+        |pair: &[UsageDay]| pair[1].since_wall_ms - pair[0].since_wall_ms < DAY_MS / 2;
     let problem = if days.len() > USAGE_REPORT_ROWS_MAX {
         format!(
             "{} days exceed the limit of {USAGE_REPORT_ROWS_MAX}; shorten the period",
@@ -118,6 +120,8 @@ fn check_days(days: &[UsageDay], since_wall_ms: u64) -> Result<(), InvalidUsageQ
         format!("a date exceeds {USAGE_DATE_BYTES_MAX} bytes; write dates such as 2027-01-31")
     } else if !days.is_sorted_by_key(|day| day.since_wall_ms) {
         "the days are out of order; sort them by since_wall_ms".into()
+    } else if days[1..].windows(2).any(is_too_short) {
+        "a day is shorter than 12 hours; list each date once".into()
     } else if days[0].since_wall_ms > since_wall_ms {
         format!("the first day starts after the period; add the day that includes {since_wall_ms}")
     } else {

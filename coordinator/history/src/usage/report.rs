@@ -12,6 +12,7 @@ use crate::DAY_MS;
 use crate::database::{ReadTransaction, Result};
 use crate::goodput::phase_fields;
 use crate::jobs::workspace_name;
+use crate::limits::USAGE_REPORT_ROWS_MAX;
 use rusqlite::{Row, params};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -149,6 +150,10 @@ impl Report<'_> {
         let names = self.query.groups.iter().map(|&group| {
             if group == UsageGroup::Day { date.clone() } else { name_of(group).to_string() }
         });
+        // Bound the memory. The caller keeps only the first rows, and their sums stay complete.
+        if self.rows.len() > USAGE_REPORT_ROWS_MAX + 1 {
+            self.rows.pop_last();
+        }
         self.rows.entry(RowKey { period_index, names: names.collect(), gpu_model }).or_default()
     }
 

@@ -154,8 +154,10 @@ fn repeated_keys_and_invalid_days_are_rejected() {
         UsageQuery::new(&request, WorkspaceScopes(None), 0).err().map(|error| error.field)
     };
     assert_eq!(invalid_field(&[Owner, UsageGroup::Unspecified], &[]), Some("groups"));
-    assert_eq!(invalid_field(&[Day], &vec![0; USAGE_REPORT_ROWS_MAX]), None);
-    for starts in [vec![6], vec![0, 7, 6], vec![0; USAGE_REPORT_ROWS_MAX + 1]] {
+    let whole_days =
+        |count: usize| (0..count as u64).map(|day| day * crate::DAY_MS).collect::<Vec<_>>();
+    assert_eq!(invalid_field(&[Day], &whole_days(USAGE_REPORT_ROWS_MAX)), None);
+    for starts in [vec![6], vec![0, 7, 6], vec![0, 6, 7], whole_days(USAGE_REPORT_ROWS_MAX + 1)] {
         assert_eq!(invalid_field(&[Day], &starts), Some("days"));
     }
 }

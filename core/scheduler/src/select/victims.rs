@@ -433,6 +433,18 @@ impl<'t> VictimSelector<'t> {
         self.round.is_candidate(node_id, self.request, self.option, group_index)
             && self.request.allows_node(&self.round.view.nodes[node_id])
             && !self.is_reserved_too_soon(node_id)
+            && !self.may_delay_firm_start(node_id)
+    }
+
+    /// Whether an attempt on a node might still be stopping when a firm promise is due there. The
+    /// preemption's hold would then keep the promised task from starting.
+    fn may_delay_firm_start(&self, node_id: NodeId) -> bool {
+        let round = self.round;
+        let mut due_times_ms = round.promises.firm_starts_on(node_id, &round.ledger);
+        due_times_ms.any(|due_at_ms| {
+            let mut attempts = round.view.nodes[node_id].allocations.iter();
+            attempts.any(|(id, ())| round.release_if_stopped_at(*id, round.now_ms) > due_at_ms)
+        })
     }
 
     /// Whether another workspace's reservation may keep the task off a node by the time that the

@@ -15,7 +15,7 @@ struct NodeCost {
     non_preemptible_count: usize,
     /// All conflicts that must be stopped.
     running_count: usize,
-    /// Whether a waiting job has a firm estimate of its start on the node.
+    /// Whether a waiting job has a firm estimate of its start on the node, or preempts there.
     is_promised: bool,
     /// The conflicts that are stopping already, but too slowly.
     stopping_count: usize,
@@ -155,7 +155,11 @@ impl State {
 
     fn reserved_node_cost(&self, window: ReservationWindow, node: NodeId) -> NodeCost {
         let mut promises = self.sharing.promises().iter();
-        let is_promised = promises.any(|promise| promise.is_firm && promise.includes(node));
+        let preemptions = self.sharing.preemptions.iter();
+        let mut freed_assignments = preemptions.flat_map(|(_, preemption)| &preemption.assignments);
+        let is_promised = self.feature_level >= feature::GUARANTEES
+            && (promises.any(|promise| promise.is_firm && promise.includes(node))
+                || freed_assignments.any(|assignment| assignment.node == node));
         let mut cost = NodeCost { is_promised, ..NodeCost::default() };
         for id in self.reservation_conflicts(window, &self.nodes[node]) {
             let allocation = &self.allocations[id];

@@ -18,12 +18,12 @@ fn add_backfilled_job(cluster: &mut TestCluster, cpu_count: u64) -> [JobId; 2] {
 fn an_extension_that_delays_a_promised_start_must_be_forced() {
     let mut cluster = cluster_with_recommended_rules();
     let admin = cluster.admin_actor();
-    let [job, waiting_job] = add_backfilled_job(&mut cluster, NODE_CPU_COUNT);
+    let [job, _] = add_backfilled_job(&mut cluster, NODE_CPU_COUNT);
     // The grace period of 30 s must end in time too.
     cluster.apply_ok(admin, adjust(job, time_limit(70_000)));
-    let expected_text = format!("would delay job {waiting_job}");
+    let expected_text = "would delay a job that is waiting";
     for limit_ms in [70_001, WEEK_MS, 0] {
-        assert_refused(&mut cluster, admin, adjust(job, time_limit(limit_ms)), &expected_text);
+        assert_refused(&mut cluster, admin, adjust(job, time_limit(limit_ms)), expected_text);
     }
     cluster.apply_ok(admin, adjust(job, forced(time_limit(WEEK_MS))));
 }

@@ -21,7 +21,9 @@ use nodes::Nodes;
 use promises::PromiseChecker;
 use reservations::ReservationChecker;
 use users::Users;
+use yard_common::id::NodeId;
 use yard_core::command::{Actor, ClusterCommand, Command};
+use yard_core::sharing::ReservationWindow;
 use yard_scheduler::{Cache, SchedulerInputs, WorkBudget, plan};
 
 const SECOND_MS: u64 = 1_000;
@@ -42,6 +44,8 @@ struct World<'r> {
     scheduler_cache: Cache,
     users: Users,
     nodes: Nodes,
+    /// The nodes of each reservation in the last round.
+    reserved_nodes: Vec<(ReservationWindow, Vec<NodeId>)>,
     guarantee_checker: GuaranteeChecker,
     promise_checker: PromiseChecker,
     reservation_checker: ReservationChecker,
@@ -64,6 +68,7 @@ pub(super) fn run(seed: u64, recorder: &mut Recorder) -> Result<(), Violation> {
         scheduler_cache: Cache::default(),
         users,
         nodes: Nodes::default(),
+        reserved_nodes: Vec::new(),
         guarantee_checker: GuaranteeChecker::default(),
         promise_checker: PromiseChecker::default(),
         reservation_checker: ReservationChecker::default(),
@@ -113,12 +118,26 @@ impl World<'_> {
         }
     }
 
+    /// A reservation that takes a node is the operator's intervention, which may delay any job.
+    fn restart_checks_if_nodes_were_reserved(&mut self) {
+        let reservations = self.cluster.state.sharing.reservations.iter();
+        let reserved_nodes: Vec<_> = reservations
+            .map(|(_, reservation)| (reservation.window, reservation.nodes.clone()))
+            .collect();
+        if reserved_nodes.iter().any(|entry| !self.reserved_nodes.contains(entry)) {
+            self.promise_checker = PromiseChecker::default();
+            self.guarantee_checker = GuaranteeChecker::default();
+        }
+        self.reserved_nodes = reserved_nodes;
+    }
+
     /// Lets the nodes report and the scheduler plan, until neither has anything to do now. Returns
     /// when the scheduler wants its next round.
     fn run_rounds(&mut self) -> Result<Option<u64>, Violation> {
         let now_ms = self.cluster.now_ms;
         for _ in 0..ROUNDS_PER_STEP_MAX {
             self.nodes.report(&mut self.cluster, &mut self.rng, self.recorder);
+            self.restart_checks_if_nodes_were_reserved();
             let state = &self.cluster.state;
             let inputs = SchedulerInputs { chain_len_max: 1, ..SchedulerInputs::default() };
             let result =

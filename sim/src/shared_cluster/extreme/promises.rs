@@ -19,7 +19,7 @@ use yard_scheduler::{Commitment, HeldAssignment, Hold, HoldKind, SchedulerInputs
 pub(super) struct PromiseChecker {
     /// The firm estimate of each job's next task.
     firm_starts_ms: BTreeMap<JobId, u64>,
-    /// The jobs whose holds have kept a GPU idle, in the order in which they began to.
+    /// The jobs whose holds have kept a GPU idle.
     idling_holds: Vec<IdlingHold>,
 }
 
@@ -27,13 +27,27 @@ struct IdlingHold {
     job: JobId,
     /// The expected start; `u64::MAX` if it is unknown.
     starts_at_ms: u64,
-    /// Whether a job that may go first has got resources since `starts_at_ms` was recorded.
+    /// Whether another hold was ahead when `starts_at_ms` was recorded, or a job that may go first
+    /// has got resources since.
     may_be_delayed: bool,
+}
+
+impl IdlingHold {
+    fn observe(round: &Round<'_>, job: JobId) -> IdlingHold {
+        let hold = first_hold_of(round, job);
+        let mut holds = round.result.withheld.holds.iter();
+        let first_hold = holds.find(|other| !other.assignments.is_empty());
+        IdlingHold {
+            job,
+            starts_at_ms: hold.map_or(u64::MAX, expected_start_ms),
+            may_be_delayed: hold.is_none() || first_hold != hold,
+        }
+    }
 }
 
 impl PromiseChecker {
     pub(super) fn observe_command(&mut self, command: &Command) {
-        let Command::Job(command) = command else { return *self = PromiseChecker::default() };
+        let Command::Job(command) = command else { return };
         match command {
             JobCommand::Replace { job, .. }
             | JobCommand::Adjust { job, .. }
@@ -44,13 +58,10 @@ impl PromiseChecker {
         }
     }
 
-    /// Ends the checks of a job. The tasks behind it may have expected other nodes to be taken.
+    /// Ends the checks of a job.
     fn forget(&mut self, job: JobId) {
         self.firm_starts_ms.remove(&job);
-        if let Some(index) = self.idling_holds.iter().position(|hold| hold.job == job) {
-            self.idling_holds.remove(index);
-            self.idling_holds[index..].iter_mut().for_each(|hold| hold.may_be_delayed = true);
-        }
+        self.idling_holds.retain(|hold| hold.job != job);
     }
 
     pub(super) fn check(
@@ -111,21 +122,20 @@ impl PromiseChecker {
     }
 
     /// Marks the holds that a job in this round may delay: one that is in a higher queue, has a
-    /// guarantee, is being repaired or preempts, or whose hold idled first.
+    /// guarantee, is being repaired or preempts.
     fn note_jobs_that_go_first(&mut self, round: &Round<'_>) {
         let state = round.state;
         let queue_priority = |job: JobId| state.queues[state.jobs[job].queue].settings.priority;
         let placed_jobs = round.result.plan.placements.iter().map(|placement| placement.job);
         let held_jobs = round.result.withheld.holds.iter().map(|hold| hold.job);
         let served_jobs: Vec<JobId> = placed_jobs.chain(held_jobs).collect();
-        for (index, hold) in self.idling_holds.iter_mut().enumerate() {
+        for hold in &mut self.idling_holds {
             let may_go_first = |other: &JobId| {
                 queue_priority(*other) > queue_priority(hold.job)
                     || round.has_unused_guarantee(state.jobs[*other].workspace)
                     || state.preemptions_for(*other).next().is_some()
             };
-            hold.may_be_delayed |= index > 0
-                || !state.repairs.is_empty()
+            hold.may_be_delayed |= !state.repairs.is_empty()
                 || !state.sharing.reservations.is_empty()
                 || served_jobs.iter().filter(|other| **other != hold.job).any(may_go_first);
         }
@@ -150,7 +160,7 @@ impl PromiseChecker {
                 "idling_hold_kept",
                 || format!("job {job} moved from {} to {starts_at_ms}", idling.starts_at_ms),
             )?;
-            *idling = IdlingHold { job, starts_at_ms, may_be_delayed: false };
+            *idling = IdlingHold::observe(round, job);
         }
         Ok(())
     }
@@ -163,8 +173,7 @@ impl PromiseChecker {
                 && hold.assignments.iter().any(|held| keeps_gpu_idle(round, hold, held))
                 && self.idling_holds.iter().all(|idling| idling.job != job)
             {
-                let starts_at_ms = expected_start_ms(hold);
-                self.idling_holds.push(IdlingHold { job, starts_at_ms, may_be_delayed: false });
+                self.idling_holds.push(IdlingHold::observe(round, job));
             }
         }
         self.note_jobs_that_go_first(round);
