@@ -197,8 +197,20 @@ impl DryRun<'_> {
         });
         let (name, reservation) =
             reservations.min_by_key(|(_, reservation)| reservation.window.starts_at_ms)?;
-        Some(StartEstimate {
-            at_ms: Some(reservation.window.starts_at_ms),
+        // On short notice, the attempts of other workspaces may leave after the start.
+        let view = self.view;
+        let nodes = reservation.nodes.iter().map(|node_id| &view.nodes[*node_id]);
+        let conflicts = nodes.flat_map(|node| view.reservation_conflicts(reservation.window, node));
+        let releases_ms = conflicts.map(|id| {
+            let allocation = &view.allocations[id];
+            let compiled = &view.jobs[allocation.job].compiled;
+            let stop_at_ms = view.reservation_stop_at_ms(reservation, id, self.now_ms);
+            let stopped_at_ms = stop_at_ms.max(self.now_ms) + compiled.stop_duration_ms();
+            allocation.release_at_ms(compiled).min(stopped_at_ms)
+        });
+        let at_ms = releases_ms.fold(reservation.window.starts_at_ms, u64::max);
+        earlier_period.contains(&at_ms).then(|| StartEstimate {
+            at_ms: Some(at_ms),
             basis: EstimateBasis::Reservation(name.clone()),
             nodes: Vec::new(),
             commitment: current_estimate.commitment.without_time(),

@@ -67,7 +67,8 @@ impl State {
         let before_start =
             |ms: u64| starts_at_ms.saturating_sub(ms).saturating_sub(RESERVATION_STOP_MARGIN_MS);
         let notice_ms = compiled.checkpoint.map_or(0, |checkpoint| checkpoint.wait_ms);
-        before_start(compiled.stop_duration_ms()).max(settles_at_ms.min(before_start(notice_ms)))
+        let notice_due_at_ms = if notice_ms > 0 { before_start(notice_ms) } else { u64::MAX };
+        before_start(compiled.stop_duration_ms()).max(settles_at_ms.min(notice_due_at_ms))
     }
 
     /// Replaces the nodes of a reservation that are unusable, or on which it is about to do harm
