@@ -162,7 +162,8 @@ pub enum SchedulerCommand {
         /// Up to four node labels, tightest level first, or none [default: nvlink,rack,block]
         #[arg(long, group = "change", value_name = "LABELS", value_delimiter = ',')]
         topology: Option<Vec<String>>,
-        /// Turn on the recommended rules in all present and future queues, as in a new cluster; see
+        /// Turn on the recommended rules in all present and future queues, as in a new cluster;
+        /// this shortens the stops (15m) and preparations (2h) of existing jobs; see
         /// `yard queue set --help`
         #[arg(long, group = "change")]
         recommended_rules: bool,

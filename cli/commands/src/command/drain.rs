@@ -40,6 +40,8 @@ pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Fai
             gpu: args.gpu.clone().unwrap_or_default(),
             ..v1::DrainRequest::default()
         };
+        // After an eviction, all jobs are stopping.
+        let node_before = get_node(session, node).await?.node.unwrap_or_default();
         session.client.drain(request).await?;
         if let Some(gpu) = &args.gpu {
             print_message(&format!("{node}: accepts no new jobs on {gpu}"));
@@ -57,10 +59,16 @@ pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Fai
         let response = get_node(session, node).await?;
         let now = response.now.unwrap_or_default();
         let details = response.node.unwrap_or_default();
-        if !details.job_ids.is_empty() {
+        let (stopping_ids, running_ids): (Vec<u64>, Vec<u64>) =
+            details.job_ids.iter().copied().partition(|id| is_stopping_on(&node_before, *id));
+        if !stopping_ids.is_empty() {
+            let jobs = view::vm::describe_jobs(&stopping_ids);
+            print_message(&format!("{node}: {jobs}: already stopping"));
+        }
+        if !running_ids.is_empty() {
             print_message(&format!(
                 "{node}: {}: {}",
-                view::vm::describe_jobs(&details.job_ids),
+                view::vm::describe_jobs(&running_ids),
                 describe_effect_on_jobs(delay_ms, evict_after_ms)
             ));
         }
@@ -87,6 +95,13 @@ pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Fai
         }
     }
     Ok(())
+}
+
+/// Whether a job has attempts on a node, and all of them are being stopped.
+fn is_stopping_on(node: &v1::Node, job_id: u64) -> bool {
+    let assignments = || node.shares.iter().filter(|assignment| assignment.job_id == job_id);
+    assignments().next().is_some()
+        && assignments().all(|assignment| assignment.killed_by_cluster_ms.is_some())
 }
 
 /// Kills the jobs that are stopping on a node or, without `is_forced`, reports a slow stop.

@@ -15,7 +15,8 @@ use yard_sdk::select;
 pub(crate) async fn events(session: &Session, args: &EventsArgs) -> Result<u8, Failure> {
     let (since_wall_ms, until_wall_ms) =
         resolve_period(args.since_wall_ms.map(PastTime::At), args.until_wall_ms.map(PastTime::At))?;
-    let period = since_wall_ms..until_wall_ms.unwrap_or(u64::MAX);
+    // The first event of a cluster has no time, and would otherwise precede every `--until`.
+    let period = until_wall_ms.map_or(since_wall_ms..u64::MAX, |end| since_wall_ms.max(1)..end);
     let jobs = select::resolve(session, &args.jobs).await?;
     let job_ids: Vec<u64> =
         jobs.iter().map(|job| job.whole_job_id("events")).collect::<Result<_, _>>()?;

@@ -143,7 +143,13 @@ async fn kill_stopping_tasks(session: &Session, selected: &SelectedJob) -> Resul
     let mut task_count = 0;
     for range in task_ranges(selected) {
         let request = v1::KillRequest { job_id: selected.job, tasks: range, ..Default::default() };
-        task_count += session.client.call(request).await?.tasks;
+        let response = session.client.call(request).await.map_err(|error| {
+            let mut failure = Failure::from(error);
+            failure.message =
+                format!("the job was stopped, and only the kill failed: {}", failure.message);
+            failure
+        })?;
+        task_count += response.tasks;
     }
     if task_count > 0 {
         print_message(&format!("{selected}: {} killed", describe_task_count(task_count)));

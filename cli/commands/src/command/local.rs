@@ -306,19 +306,20 @@ async fn run_doctor_checks(
         findings.extend(check_sole_administrator(&users, own_user_id, certificate_remaining_ms));
         findings.extend(view::sso::findings(&users));
     }
-    check_scheduling(&client, findings).await;
+    check_scheduling(&client, status.feature_level, findings).await;
     Ok(())
 }
 
 /// Checks the reservations, the guarantees and the rules of queues.
-async fn check_scheduling(client: &Client, findings: &mut Vec<Finding>) {
+async fn check_scheduling(client: &Client, feature_level: u32, findings: &mut Vec<Finding>) {
     let scheduling = match client.scheduling(v1::GetSchedulingRequest {}).await {
         Err(ClientError::Refused(refusal)) if refusal.status == UNIMPLEMENTED => return,
         result => result.map_err(Failure::from),
     };
     if let Some(scheduling) = ok_or_add_finding("scheduling", scheduling, findings) {
         findings.extend(view::doctor::reservation_findings(&scheduling.reservations));
-        view::doctor::scheduling_notes(&scheduling).iter().for_each(|note| print_message(note));
+        let notes = view::doctor::scheduling_notes(&scheduling, feature_level);
+        notes.iter().for_each(|note| print_message(note));
     }
 }
 

@@ -231,6 +231,10 @@ pub(super) async fn scheduler(
 ) -> Result<u8, Failure> {
     if let SchedulerCommand::Set { recommended_rules: true, .. } = command {
         session.client.call(v1::EnableRecommendedRulesRequest::default()).await?;
+        crate::output::print_message(
+            "the recommended rules now apply to all queues, and to existing jobs: stops are \
+             shortened to 15m and preparations to 2h, unless a queue sets its own limits",
+        );
     }
     if let SchedulerCommand::Set { half_life, topology, .. } = command
         && (half_life.is_some() || topology.is_some())

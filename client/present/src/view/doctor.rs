@@ -152,16 +152,25 @@ pub fn reservation_findings(reservations: &[v1::Reservation]) -> Vec<Finding> {
     reservations.iter().filter_map(finding_for).take(FINDINGS_PER_KIND_MAX).collect()
 }
 
+/// The feature level that `yard scheduler set --recommended-rules` needs.
+const RECOMMENDED_RULES_FEATURE_LEVEL: u32 = 22;
+
 /// Notes about the rules of queues and about guarantees. They are not findings: a cluster works
 /// without the rules, and one that scales to zero has fewer GPUs than it guarantees.
-pub fn scheduling_notes(scheduling: &v1::GetSchedulingResponse) -> Vec<String> {
+pub fn scheduling_notes(scheduling: &v1::GetSchedulingResponse, feature_level: u32) -> Vec<String> {
     let mut notes: Vec<String> =
         scheduling.warnings.iter().map(|warning| format!("note: {warning}")).collect();
     if scheduling.recommended_rules == Some(false) {
-        let note = "note: the recommended queue rules are off, so a job's settings can defeat \
-                    preemption, guarantees and time limits. Once the cluster is at feature level \
-                    22, run: yard scheduler set --recommended-rules";
-        notes.push(note.into());
+        let advice = if feature_level < RECOMMENDED_RULES_FEATURE_LEVEL {
+            format!("Once the cluster is at feature level {RECOMMENDED_RULES_FEATURE_LEVEL}, run")
+        } else {
+            "Run".to_string()
+        };
+        notes.push(format!(
+            "note: the recommended queue rules are off, so a job's settings can defeat \
+             preemption, guarantees and time limits. {advice}: yard scheduler set \
+             --recommended-rules"
+        ));
     }
     notes
 }
@@ -355,11 +364,13 @@ mod tests {
 
     #[test]
     fn rules_are_recommended_only_if_the_coordinator_reports_that_they_are_off() {
-        let notes = |recommended_rules| {
-            scheduling_notes(&v1::GetSchedulingResponse { recommended_rules, ..Default::default() })
+        let notes = |recommended_rules, feature_level| {
+            let scheduling = v1::GetSchedulingResponse { recommended_rules, ..Default::default() };
+            scheduling_notes(&scheduling, feature_level)
         };
-        assert!(notes(Some(false))[0].ends_with("yard scheduler set --recommended-rules"));
-        assert!(notes(Some(true)).is_empty() && notes(None).is_empty());
+        assert!(notes(Some(false), 21)[0].contains("at feature level 22, run: yard"));
+        assert!(notes(Some(false), 22)[0].ends_with("Run: yard scheduler set --recommended-rules"));
+        assert!(notes(Some(true), 22).is_empty() && notes(None, 22).is_empty());
     }
 
     #[test]

@@ -157,7 +157,16 @@ pub(crate) fn change_text(change: &v1::Change) -> String {
 }
 
 fn push_attempt_status(blocks: &mut Vec<Block>, progress: &v1::ProgressReport, now: v1::Stamp) {
-    let state = text::attempt_state(progress.state).to_lowercase();
+    // An attempt on a single node is `Running` while that node still prepares it.
+    let is_preparing = progress.state() == v1::AttemptState::Preparing
+        || (progress.state() == v1::AttemptState::Running
+            && progress.shares == 1
+            && progress.ready == 0);
+    let state = if is_preparing {
+        "preparing".to_string()
+    } else {
+        text::attempt_state(progress.state).to_lowercase()
+    };
     let age_ms = progress
         .granted_cluster_ms
         .map(|granted_at_ms| now.cluster_ms.saturating_sub(granted_at_ms));
@@ -174,11 +183,7 @@ fn push_attempt_status(blocks: &mut Vec<Block>, progress: &v1::ProgressReport, n
     }
     if let Some(deadline_at_ms) = progress.deadline_cluster_ms {
         let remaining_time = text::duration(deadline_at_ms.saturating_sub(now.cluster_ms));
-        let limit_name = if progress.state() == v1::AttemptState::Preparing {
-            "preparation timeout"
-        } else {
-            "time limit"
-        };
+        let limit_name = if is_preparing { "preparation timeout" } else { "time limit" };
         blocks.push(Block::Detail(format!("{remaining_time} left until its {limit_name}")));
     }
     let unreachable_nodes = &progress.unheard;

@@ -1,6 +1,6 @@
 //! Warnings about fair-share weights and guarantees that cannot take effect.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_common::id::WorkspaceId;
 use yard_core::command::QueueConfig;
@@ -21,6 +21,7 @@ pub(super) fn guarantee_warnings(state: &State) -> Vec<String> {
     warnings.extend(enforcement_warning(state).map(String::from));
     let models = state.sharing.gpu_models.iter().map(|(slot, _)| Some(*slot));
     warnings.extend([None].into_iter().chain(models).flat_map(|model| gpu_warnings(state, model)));
+    warnings.extend(unusable_guarantee_warnings(state));
     let guaranteed_cpu_milli =
         entitlements().map(|entitlement| entitlement.cpu_milli).fold(0, u64::saturating_add);
     let node_cpu_milli = state.nodes.iter().map(|(_, node)| node.inventory.amounts.cpu_milli);
@@ -117,6 +118,36 @@ fn gpu_warnings(state: &State, model: Option<GpuModelSlot>) -> Vec<String> {
     reservations().filter_map(warning_for).collect()
 }
 
+/// A warning for each workspace whose general GPU guarantee no job can use: jobs on a model with
+/// its own guarantee count only toward that one.
+fn unusable_guarantee_warnings(state: &State) -> Vec<String> {
+    let mut cluster_models = BTreeSet::new();
+    for (_, node) in state.nodes.iter() {
+        let gpus = node.grantable_devices();
+        cluster_models.extend(gpus.map(|(_, gpu)| state.sharing.gpu_model_slot(&gpu.model)));
+    }
+    let warning_for = |id: WorkspaceId| {
+        let guarantee = state.sharing.guarantee(id);
+        let parts_by_model = cluster_models
+            .iter()
+            .map(|model| model.map_or(0, |slot| guarantee.gpu_parts_by_model.get(slot)));
+        let name = &state.workspaces.get(id)?.name;
+        is_general_guarantee_unusable(guarantee.gpu_parts, parts_by_model.collect()).then(|| {
+            format!(
+                "the general GPU guarantee of workspace {name} has no effect, because each GPU \
+                 model of the cluster has its own guarantee; run yard share set {name} --gpus 0, \
+                 or remove a model's guarantee"
+            )
+        })
+    };
+    state.sharing.entitlements.iter().filter_map(|(id, _)| warning_for(*id)).collect()
+}
+
+/// `parts_by_model` has a workspace's guarantee on each GPU model of the cluster, or 0.
+fn is_general_guarantee_unusable(general_parts: u64, parts_by_model: Vec<u64>) -> bool {
+    general_parts > 0 && parts_by_model.into_iter().min().is_some_and(|parts| parts > 0)
+}
+
 /// The GPUs of a reservation, in ten-thousandths.
 struct ReservedGpus {
     window: ReservationWindow,
@@ -143,6 +174,14 @@ fn withheld_parts_at(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_general_guarantee_is_unusable_only_if_every_model_has_its_own() {
+        assert!(is_general_guarantee_unusable(2, vec![1]));
+        assert!(!is_general_guarantee_unusable(2, vec![1, 0]));
+        assert!(!is_general_guarantee_unusable(2, vec![]));
+        assert!(!is_general_guarantee_unusable(0, vec![1]));
+    }
 
     #[test]
     fn concurrent_reservations_withhold_the_gpus_beyond_their_own_guarantees() {

@@ -72,6 +72,21 @@ fn a_reservation_takes_the_idle_ones_of_the_nodes_that_return_together() {
 }
 
 #[test]
+fn a_reservation_that_moves_to_a_busy_node_stops_the_job_only_once_the_choice_has_settled() {
+    let mut cluster = TestCluster::new();
+    let [idle, busy] = ["a", "b"].map(|name| cluster.join_node(name, NODE_CPU_COUNT, NO_GPUS));
+    let allocation = start_new_job(&mut cluster, single_task_job(), busy);
+    reserve(&mut cluster, 1, 2_000);
+    assert_eq!(only_reservation(&cluster).nodes, [idle]);
+    let schedule = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
+    let drain = Command::Node(NodeCommand::Drain { node: idle, schedule });
+    cluster.apply_ok(cluster.admin_actor(), drain);
+    assert_eq!(only_reservation(&cluster).nodes, [busy]);
+    assert_eq!(cluster.state.allocations[allocation].stop_cause, None);
+    assert_preempted_after(&mut cluster, allocation, RESERVATION_REPLACEMENT_SETTLE_MS);
+}
+
+#[test]
 fn a_job_is_stopped_early_enough_for_its_checkpoint_and_its_grace_period() {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
