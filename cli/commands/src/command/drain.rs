@@ -59,19 +59,8 @@ pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Fai
         let response = get_node(session, node).await?;
         let now = response.now.unwrap_or_default();
         let details = response.node.unwrap_or_default();
-        let (stopping_ids, running_ids): (Vec<u64>, Vec<u64>) =
-            details.job_ids.iter().copied().partition(|id| is_stopping_on(&node_before, *id));
-        if !stopping_ids.is_empty() {
-            let jobs = view::vm::describe_jobs(&stopping_ids);
-            print_message(&format!("{node}: {jobs}: already stopping"));
-        }
-        if !running_ids.is_empty() {
-            print_message(&format!(
-                "{node}: {}: {}",
-                view::vm::describe_jobs(&running_ids),
-                describe_effect_on_jobs(delay_ms, evict_after_ms)
-            ));
-        }
+        let effect = describe_effect_on_jobs(delay_ms, evict_after_ms);
+        print_effect_on_jobs(&node_before, &details.job_ids, &effect);
         if args.evict && delay_ms == 0 {
             kill_or_report_stopping_jobs(session, &details, &now, args.force).await?;
         }
@@ -95,6 +84,18 @@ pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Fai
         }
     }
     Ok(())
+}
+
+/// Prints a drain's effect on the jobs that were not already stopping before it.
+fn print_effect_on_jobs(node_before: &v1::Node, job_ids: &[u64], effect: &str) {
+    let (stopping_ids, running_ids): (Vec<u64>, Vec<u64>) =
+        job_ids.iter().copied().partition(|id| is_stopping_on(node_before, *id));
+    for (ids, effect) in [(stopping_ids, "already stopping"), (running_ids, effect)] {
+        if !ids.is_empty() {
+            let jobs = view::vm::describe_jobs(&ids);
+            print_message(&format!("{}: {jobs}: {effect}", node_before.name));
+        }
+    }
 }
 
 /// Whether a job has attempts on a node, and all of them are being stopped.
