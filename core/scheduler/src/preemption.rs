@@ -172,8 +172,7 @@ impl Round<'_> {
         new_hold: &mut NewHold,
     ) {
         let job_id = new_hold.hold.job;
-        if self.cache.victim_index.has_no_preemptible_attempts() || mutant!("young_victims_ignored")
-        {
+        if self.cache.victim_index.has_no_preemptible_attempts() {
             return;
         }
         // Keep to the time of the previous round, or the choice would follow the newest attempts.
