@@ -48,6 +48,8 @@ pub(super) fn compile_job(yaml: &str) -> CompiledJob {
     let mut compiled = compile(&spec, &CompileContext::EMPTY);
     // The simulated nodes have no agents that could report capabilities.
     compiled.shape.selector.required_capabilities = None;
+    // Some scenarios run at a feature level that predates this marker.
+    compiled.slow_preparation_marker = None;
     compiled
 }
 

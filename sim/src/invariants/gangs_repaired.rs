@@ -185,8 +185,10 @@ fn check_survivors_are_reserved(
             fit_result.is_ok() && node.drain_at_ms().is_none()
         })
     };
-    let is_repair = |placement: &Placement| {
+    // Jobs for which a preemption is in progress are placed before the repairs.
+    let may_go_first = |placement: &Placement| {
         state.repairs.contains(&TaskId { job: placement.job, index: placement.tasks[0].first })
+            || state.preemptions_for(placement.job).next().is_some()
     };
     for (id, group_index) in surviving_assignments.iter().filter(is_usable) {
         let node = &state.nodes[*id];
@@ -220,7 +222,7 @@ fn check_survivors_are_reserved(
                     &assignment.gpus,
                 );
             }
-            had_capacity && !has_capacity(&free) && !is_repair(placement)
+            had_capacity && !has_capacity(&free) && !may_go_first(placement)
         };
         if let Some(placement) = plan.placements.iter().find(takes_reserved_capacity) {
             return Err(format!(
