@@ -78,11 +78,8 @@ impl Invariant for QueueHeadNotOvertaken {
         }
         self.latest_log_index = state.applied_index.0;
         let precedence = |(id, job): &(JobId, &Job)| {
-            (
-                Reverse(state.queues[job.queue].settings.priority),
-                Reverse(job.compiled.priority),
-                job.queue_position(*id),
-            )
+            let queue_priority = state.queues[job.queue].settings.priority;
+            (Reverse(queue_priority), Reverse(job.compiled.priority), job.queue_position(*id))
         };
         let queued_count = |job: &Job| job.tasks.counts().in_state(TaskState::Queued);
         let is_waiting = |(_, job): &(JobId, &Job)| {

@@ -8,7 +8,7 @@ use yard_convert::{
     TaskIndices, ToProto, mig_profile, node_name, queue_name, quota_scope_to_proto, task_checkpoint,
 };
 use yard_core::command::{MissingCapabilityReason, capability};
-use yard_core::state::State;
+use yard_core::state::{QuotaExcess, State};
 use yard_present::view::constraint::{self as wording, CapabilityCause, MissingCapability};
 use yard_proto::v1::{self, change, constraint::What as ConstraintKind};
 use yard_scheduler::{
@@ -90,17 +90,7 @@ fn constraint_to_proto<'a>(
         Constraint::Throttle { running, max } => {
             ConstraintKind::Throttle(v1::Throttle { running: *running, max: *max })
         }
-        Constraint::QuotaExceeded(excess) => ConstraintKind::Limit(v1::LimitPassed {
-            scope: Some(quota_scope_to_proto(state, excess.scope)),
-            what: excess.resource.to_string(),
-            limit: excess.limit,
-            held: excess.used,
-            asked: excess.requested,
-            gpu_model: excess
-                .gpu_model
-                .map_or("", |slot| state.sharing.gpu_model_name(slot))
-                .into(),
-        }),
+        Constraint::QuotaExceeded(excess) => quota_constraint(state, excess),
         Constraint::TooFewNodes(groups) => ConstraintKind::Nodes(v1::GroupNumbersList {
             groups: groups.iter().map(group_node_counts_to_proto).collect(),
         }),
@@ -142,6 +132,17 @@ fn constraint_to_proto<'a>(
         }
     };
     v1::Constraint { text: constraint_text(state, constraint, &kind, now_ms), what: Some(kind) }
+}
+
+fn quota_constraint(state: &State, excess: &QuotaExcess) -> ConstraintKind {
+    ConstraintKind::Limit(v1::LimitPassed {
+        scope: Some(quota_scope_to_proto(state, excess.scope)),
+        what: excess.resource.to_string(),
+        limit: excess.limit,
+        held: excess.used,
+        asked: excess.requested,
+        gpu_model: excess.gpu_model.map_or("", |slot| state.sharing.gpu_model_name(slot)).into(),
+    })
 }
 
 /// The text of a constraint. It includes details that the protobuf form, `kind`, has no field for.
