@@ -96,12 +96,16 @@ fn sample_state(level: FeatureLevel) -> State {
     if level >= feature::GUARANTEES {
         crate::guarantees::add_sample_records(&mut cluster);
     }
-    // The state contains a digest of its own records, and each tick hashes a few more records into
-    // it. Tick until the digest has covered all of them.
+    complete_digest(&mut cluster);
+    cluster.state
+}
+
+/// The state contains a digest of its own records, and each tick hashes a few more records into it.
+/// Ticks until the digest has covered all of them.
+fn complete_digest(cluster: &mut TestCluster) {
     for _ in 0..50 {
         cluster.advance_time(100);
     }
-    cluster.state
 }
 
 /// Adds a spot pool with an error and a back-off, and machines that are draining, lost and deleted.
