@@ -47,7 +47,7 @@ pub const INVARIANTS: &[&str] = &[
     "guaranteed_start_bounded",
     // No task starts later than a firm estimate.
     "firm_estimate_kept",
-    // No GPU idles for a hold that is then given up.
+    // No GPU idles for a hold that is then abandoned.
     "idling_hold_kept",
 ];
 

@@ -32,7 +32,7 @@ const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 /// The commands of users and the operator in a run.
 const ACTION_COUNT: u32 = 90;
-/// Jobs that fail and restart at once need many steps, so a run may end before its last action.
+/// Jobs that restart immediately need many steps, so a run may end before its last action.
 const STEPS_MAX: u32 = 400;
 /// More rounds than this at one instant are a livelock.
 const ROUNDS_PER_STEP_MAX: u32 = 50;
