@@ -15,6 +15,7 @@ use crate::hold::{HeldAssignment, Hold, HoldKind};
 use crate::limits::RESERVATION_END_TRIES_MAX;
 use crate::limits::{HOLD_EXTENSION_INTERVAL_MS, HOLD_EXTENSION_NODES_MAX};
 use crate::placement_request::{PlacementRequest, PoolOption};
+use crate::precedence::uses_fair_share;
 use crate::promise::NewHold;
 use crate::round::Round;
 use crate::select::EarliestFit;
@@ -210,8 +211,7 @@ impl Round<'_> {
         // count at most the time that remains until then: the extension cannot save more than that.
         let capped_wait_ms =
             starts_at_ms.map_or(waited_ms, |at_ms| waited_ms.min(at_ms - self.now_ms));
-        let node_count =
-            (capped_wait_ms / HOLD_EXTENSION_INTERVAL_MS).min(HOLD_EXTENSION_NODES_MAX) as usize;
+        let node_count = self.extension_node_count(hold, capped_wait_ms);
         if node_count == 0 || mutant!("hold_never_extends") {
             return None;
         }
@@ -239,6 +239,23 @@ impl Round<'_> {
             ..Hold::new(hold.job, HoldKind::Extension, assignments.collect())
         };
         (!extension.assignments.is_empty()).then_some(extension)
+    }
+
+    /// How many nodes the extension of `hold` may cover after its task has waited this long.
+    ///
+    /// With fair share, a promised hold is ahead of all users, even of those who have used less.
+    /// One waiting task must not close the pool to them. So once the extension is as large as the
+    /// hold, it gains only one node each time the wait doubles.
+    fn extension_node_count(&self, hold: &Hold, waited_ms: u64) -> usize {
+        let queue = &self.view.queues[self.view.jobs[hold.job].queue].settings;
+        let is_reclaiming = self.promises.rank_of(hold.job) == PromiseRank::Reclaim;
+        let interval_count = waited_ms / HOLD_EXTENSION_INTERVAL_MS;
+        let node_count = interval_count.min(HOLD_EXTENSION_NODES_MAX) as usize;
+        if is_reclaiming || !uses_fair_share(self.view, queue.priority) {
+            return node_count;
+        }
+        let doubling_count = interval_count.checked_ilog2().unwrap_or(0) as usize;
+        node_count.min(hold.assignments.len() + doubling_count)
     }
 
     /// Nodes for the task's group that is hardest to place, which needs at least `nodes_min` of

@@ -220,8 +220,7 @@ fn check_first_job_waiting(
     let waited_ms = round.now_ms - job.submitted_at.cluster_ms;
     // No time limit frees enough resources for the job, and its hold has by now extended to every
     // node. So no other job may start on a node where the job does not fit yet.
-    if starts_at_ms.is_none() && waited_ms >= HOLD_EXTENSION_INTERVAL_MS * state.nodes.len() as u64
-    {
+    if starts_at_ms.is_none() && waited_ms >= time_to_hold_all_nodes_ms(state, job) {
         let mut assignments =
             round.result.plan.placements.iter().flat_map(|placement| &placement.assignments);
         let placed_on_needed_node = assignments
@@ -231,4 +230,17 @@ fn check_first_job_waiting(
         })?;
     }
     Ok(starts_at_ms)
+}
+
+/// How long the first job waits at most before its hold has extended to every node.
+fn time_to_hold_all_nodes_ms(state: &State, job: &Job) -> u64 {
+    let priority = state.queues[job.queue].settings.priority;
+    let mut queues = state.queues.iter().map(|(_, queue)| &queue.settings);
+    let node_count = state.nodes.len() as u32;
+    let mut interval_count = node_count;
+    if queues.any(|queue| queue.priority == priority && queue.policy().uses_fair_share) {
+        // The hold has a node, its extension another, and each doubling of the wait adds one.
+        interval_count = interval_count.max(2u32.pow(node_count.saturating_sub(2)));
+    }
+    HOLD_EXTENSION_INTERVAL_MS * u64::from(interval_count)
 }
