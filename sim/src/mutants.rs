@@ -343,8 +343,8 @@ pub const MUTANTS: &[Mutant] = &[
         "a job that can be passed gets a firm estimate",
         "firm_estimate_kept",
     ),
-    mutant("extension_delays_promise", "owners extend time limits at will", "firm_estimate_kept"),
-    mutant("preparation_not_counted", "backfill ignores preparation", "firm_estimate_kept"),
+    mutant("extension_delays_promise", "owners extend time limits at will", "idling_hold_kept"),
+    mutant("preparation_not_counted", "backfill ignores preparation", "idling_hold_kept"),
     mutant("promise_loses_its_place", "fair share reorders promised tasks", "idling_hold_kept"),
     mutant("unpromised_hold_idles", "a hold idles GPUs without a promise", "idling_hold_kept"),
     mutant(
