@@ -277,10 +277,12 @@ async fn coordinator_restarted_from_a_snapshot_knows_the_running_attempts() {
     assert_eq!((failure.attempt, failure.rank, failure.node.as_str()), (1, Some(0), "n1"));
     let request = v1::LogsRequest { job_id: job.job_id, ..Default::default() };
     let logs_call = tokio::spawn(async move { admin.jobs.logs(request).await });
-    // The `explain` request above sent a data call for the log's tail. That data call has timed
-    // out, so skip it.
-    wait_for_data_call(&mut stream).await;
-    let call = wait_for_data_call(&mut stream).await;
+    // The coordinator has itself asked for the log's tail, to explain and to diagnose the failure.
+    // It may have retried, and its tickets have expired. Only the user's call has a user id.
+    let mut call = wait_for_data_call(&mut stream).await;
+    while call.user_id.is_none() {
+        call = wait_for_data_call(&mut stream).await;
+    }
     let (_frame_tx, data_request, _inbound_stream) =
         open_data_stream(&cluster, &agent, call.ticket).await.unwrap();
     let coordinator_data_message::Payload::Log(log_request) = data_request else {
