@@ -125,6 +125,7 @@ impl World<'_> {
             .map(|(_, reservation)| (reservation.window, reservation.nodes.clone()))
             .collect();
         if reserved_nodes.iter().any(|entry| !self.reserved_nodes.contains(entry)) {
+            self.recorder.trace(self.cluster.now_ms, || format!("reserved: {reserved_nodes:?}"));
             self.promise_checker = PromiseChecker::default();
             self.guarantee_checker = GuaranteeChecker::default();
         }

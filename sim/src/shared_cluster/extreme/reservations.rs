@@ -1,17 +1,25 @@
 //! The invariant `reservation_on_time`: if a reservation is known for longer than any stop takes,
-//! no other workspace's attempt is on its nodes when it begins.
+//! no other workspace's attempt is on its nodes when it begins. The notice begins again if one of
+//! its nodes is cordoned after failures, since the replacement must be emptied first.
 
 use super::MINUTE_MS;
 use crate::invariants::Violation;
 use crate::shared_cluster::{Recorder, require};
 use std::collections::BTreeMap;
-use yard_common::id::QueueId;
+use yard_common::id::{NodeId, QueueId};
 use yard_core::state::State;
 
 #[derive(Default)]
 pub(super) struct ReservationChecker {
-    /// When each occurrence of a reservation had all its nodes, by its name and its start.
-    known_since_ms: BTreeMap<(Box<str>, u64), u64>,
+    /// The occurrences of reservations, by name and start.
+    occurrences: BTreeMap<(Box<str>, u64), Occurrence>,
+}
+
+struct Occurrence {
+    /// Since when it has had all its nodes.
+    known_since_ms: u64,
+    /// Its nodes at the last check.
+    nodes: Vec<NodeId>,
 }
 
 impl ReservationChecker {
@@ -28,8 +36,16 @@ impl ReservationChecker {
             if reservation.nodes.len() < reservation.request.node_count as usize {
                 continue;
             }
-            let occurrence = (name.clone(), window.starts_at_ms);
-            let known_since_ms = *self.known_since_ms.entry(occurrence).or_insert(now_ms);
+            let occurrence = self
+                .occurrences
+                .entry((name.clone(), window.starts_at_ms))
+                .or_insert(Occurrence { known_since_ms: now_ms, nodes: Vec::new() });
+            let previous_nodes =
+                std::mem::replace(&mut occurrence.nodes, reservation.nodes.clone());
+            if previous_nodes.iter().any(|node| state.nodes[*node].is_cordoned) {
+                occurrence.known_since_ms = now_ms;
+            }
+            let known_since_ms = occurrence.known_since_ms;
             if window.starts_at_ms > now_ms || known_since_ms + notice_ms > window.starts_at_ms {
                 continue;
             }
