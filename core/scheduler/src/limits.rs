@@ -14,6 +14,8 @@ pub(crate) const HOLD_EXTENSION_NODES_MAX: u64 = 256;
 pub(crate) const PACKING_CANDIDATES_MAX: usize = 16;
 /// When victims are chosen for a preemption: how many more nodes are sampled than the task needs.
 pub(crate) const VICTIM_SAMPLE_EXTRA_NODES: usize = 64;
+/// In how many orders the sampled nodes are tried, if taking the cheapest first frees too few.
+pub(crate) const VICTIM_ORDERS_MAX: usize = 4;
 /// How many nodes one round may examine for preemption victims. After that, tasks get holds instead
 /// of preempting.
 pub(crate) const VICTIM_EXAMINED_NODES_MAX: usize = 50_000;

@@ -13,7 +13,7 @@ use crate::gpus::NodeAvailability;
 use crate::hold::HeldAssignment;
 use crate::limits::{
     OPT_OUT_COST_MS, PROMPT_STOP_MS_MAX, RESTART_COST_MS, VICTIM_EXAMINED_NODES_MAX,
-    VICTIM_SAMPLE_EXTRA_NODES,
+    VICTIM_ORDERS_MAX, VICTIM_SAMPLE_EXTRA_NODES,
 };
 use crate::placement_request::{PlacementRequest, PoolOption};
 use crate::preemption::PreemptionRights;
@@ -126,10 +126,32 @@ impl Round<'_> {
             fitting_nodes: vec![BTreeSet::new(); option.demands.len()],
         };
         let costs_by_domain = selector_for(None).sample_node_costs().into_iter();
-        let victim_sets = costs_by_domain
-            .filter_map(|(domain, node_costs)| selector_for(domain).choose_victims(node_costs));
+        let victim_sets = costs_by_domain.filter_map(|(domain, node_costs)| {
+            let mut orders = node_orders(node_costs, request.shape.nodes_min() as usize);
+            orders.find_map(|node_costs| selector_for(domain).choose_victims(&node_costs))
+        });
         victim_sets.min_by_key(|victim_set| victim_set.loss)
     }
+}
+
+/// The orders in which to take victims on nodes, until one succeeds. The first is by loss.
+///
+/// A cheap victim can use up all that its workspace may lose, and so protect a larger one that
+/// would free more nodes. So each further order moves one more of the cheapest nodes to the end.
+fn node_orders(
+    mut node_costs: Vec<NodeCost>,
+    needed_node_count: usize,
+) -> impl Iterator<Item = Vec<NodeCost>> {
+    node_costs.sort_unstable();
+    let free_count = node_costs.partition_point(|cost| cost.loss == 0);
+    let occupied_count = node_costs.len() - free_count;
+    let has_enough_nodes = node_costs.len() >= needed_node_count;
+    let order_count = if has_enough_nodes { occupied_count.clamp(1, VICTIM_ORDERS_MAX) } else { 1 };
+    (0..order_count).map(move |moved_count| {
+        let mut order = node_costs.clone();
+        order[free_count..].rotate_left(moved_count);
+        order
+    })
 }
 
 impl<'t> VictimSelector<'t> {
@@ -188,12 +210,10 @@ impl<'t> VictimSelector<'t> {
         costs_by_domain
     }
 
-    /// Takes victims on the cheapest nodes until the gang fits, and then drops the unnecessary
-    /// ones.
-    fn choose_victims(mut self, mut node_costs: Vec<NodeCost>) -> Option<VictimSet> {
+    /// Takes victims on these nodes in order until the gang fits, and drops the unnecessary ones.
+    fn choose_victims(mut self, node_costs: &[NodeCost]) -> Option<VictimSet> {
         let view = self.round.view;
-        node_costs.sort_unstable();
-        for &NodeCost { loss, node: node_id, group_index } in &node_costs {
+        for &NodeCost { loss, node: node_id, group_index } in node_costs {
             // A node without loss needs no new victims, so it is always taken.
             if loss == 0
                 || self.fitting_nodes[group_index].len() < self.needed_node_count(group_index)
