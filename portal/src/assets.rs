@@ -31,11 +31,32 @@ macro_rules! asset {
 }
 
 static ASSETS: [Asset; 3] = [
-    asset!("portal.css", "text/css; charset=utf-8", ["vendor/uPlot.min.css", "portal.css"]),
+    asset!(
+        "portal.css",
+        "text/css; charset=utf-8",
+        [
+            "vendor/uPlot.min.css",
+            "portal.css",
+            "admin.css",
+            "charts.css",
+            "editor.css",
+            "job.css",
+            "logs.css",
+            "previews.css",
+            "tables.css"
+        ]
+    ),
     asset!(
         "portal.js",
         "text/javascript; charset=utf-8",
-        ["vendor/uPlot.iife.min.js", "vendor/idiomorph.min.js", "charts.js", "portal.js"]
+        [
+            "vendor/uPlot.iife.min.js",
+            "vendor/idiomorph.min.js",
+            "charts.js",
+            "editor.js",
+            "tables.js",
+            "portal.js"
+        ]
     ),
     asset!("icon.svg", "image/svg+xml", ["icon.svg"]),
 ];
