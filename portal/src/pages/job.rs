@@ -2,10 +2,9 @@
 
 use super::job_frame::JobFrame;
 use super::runs::{self, RunQuery};
-use super::{goodput_card, jobs, outputs, stacks_card, timeline};
+use super::{goodput_card, jobs, outputs, stacks_card, task_charts, timeline};
 use crate::app::AuthenticatedUser;
 use crate::error::Result;
-use crate::html::chart::Chart;
 use crate::html::{self, card};
 use crate::input::Query;
 use crate::queries;
@@ -14,12 +13,9 @@ use axum::response::Response;
 use maud::{Markup, html};
 use yard_present::view::explain::Report;
 use yard_present::view::report::Block;
-use yard_present::{output, text, view};
+use yard_present::{output, view};
 use yard_proto::v1;
 
-/// The number of points to which each curve is downsampled.
-const POINTS_MAX: u32 = 1_000;
-const METRIC_CHARTS_MAX: usize = 12;
 const ATTEMPTS_SHOWN_MAX: u32 = 12;
 
 pub(super) async fn summary_page(
@@ -34,7 +30,7 @@ pub(super) async fn summary_page(
             // The `runs` module shows an array as a table with one "run" per task.
             runs::render_array(&viewer, &frame, &query).await
         } else {
-            render_task(&viewer, &frame, &query.metric).await
+            render_task(&viewer, &frame).await
         }
     };
     let (status, stacks, goodput, content, ()) = tokio::join!(
@@ -158,59 +154,21 @@ fn render_details(frame: &JobFrame) -> Markup {
     ])
 }
 
-/// The metrics, resource use, timeline and ranks of one task. Of the job's own metrics, only those
-/// whose name starts with `metric_prefix` are shown.
-async fn render_task(
-    viewer: &AuthenticatedUser,
-    frame: &JobFrame,
-    metric_prefix: &str,
-) -> Result<Markup> {
-    let job_id = frame.job.id;
-    let task = frame.task.unwrap_or(0);
-    let pattern = format!("{metric_prefix}*");
+/// The metrics, resource use, timeline and ranks of one task.
+async fn render_task(viewer: &AuthenticatedUser, frame: &JobFrame) -> Result<Markup> {
     let request = v1::AttemptsRequest {
-        job_id,
+        job_id: frame.job.id,
         tasks: frame.task.map(|first| v1::TaskRange { first, len: 1 }),
         page: Some(v1::Page { size: ATTEMPTS_SHOWN_MAX, ..Default::default() }),
     };
-    let metric_names = [&*pattern, "system/*"];
-    let (attempts, series) = tokio::join!(
-        viewer.client.attempts(request),
-        queries::metric_series(viewer, job_id, task, &metric_names, POINTS_MAX)
-    );
-    let series = series.inspect_err(|error| {
-        viewer.add_warnings([format!("cannot show metrics: {}", error.message_with_fix())])
-    });
-    // Only the charts of resource use have a time axis.
-    let (resource_charts, metric_charts): (Vec<_>, Vec<_>) =
-        Chart::for_task_metrics(&series.unwrap_or_default())
-            .into_iter()
-            .partition(|chart| chart.has_time_axis);
+    let (attempts, charts) =
+        tokio::join!(viewer.client.attempts(request), task_charts::render(viewer, frame));
     let attempts = attempts?.attempts;
-    let shown_metrics_text = format!(
-        "{} of {}",
-        metric_charts.len().min(METRIC_CHARTS_MAX),
-        text::count(metric_charts.len() as u64, "metric")
-    );
     Ok(html! {
-        @if metric_charts.len() > METRIC_CHARTS_MAX || !metric_prefix.is_empty() {
-            form #filters .filters action={ "jobs/" (job_id) } {
-                input type="hidden" name="task" value=[frame.task];
-                @let label = format!("Showing {shown_metrics_text}");
-                (html::input(&label, "metric", metric_prefix, "Start of a name"))
-                button { "Filter" }
-            }
-        }
-        div #curves .charts {
-            @for chart in metric_charts.iter().take(METRIC_CHARTS_MAX) { (chart) }
-        }
+        (charts.metrics)
         @if let Some(latest_attempt) = attempts.first() {
             (card("Timeline", timeline::render(frame, &attempts)))
-            // The API calls an attempt's per-node assignments `shares`.
-            @if !resource_charts.is_empty() && latest_attempt.shares.len() > 1 {
-                h2 { "Resource use on the first node" }
-            }
-            div #resources .charts.small { @for chart in resource_charts { (chart) } }
+            (charts.resources)
             @let ranks_title = format!("Ranks of attempt {}", latest_attempt.attempt);
             (card(&ranks_title, timeline::render_ranks(frame, latest_attempt)))
         }

@@ -16,6 +16,7 @@ mod pools;
 mod runs;
 mod stacks_card;
 mod submit;
+mod task_charts;
 mod timeline;
 mod usage;
 
