@@ -9,6 +9,9 @@ use maud::{Markup, html};
 use yard_present::text;
 use yard_proto::v1::{self, Role};
 
+#[allow(unused_imports)]
+pub(super) use super::job_focus::Focus;
+
 /// Each tab as the suffix of its URL, and its label.
 const TABS: [(&str, &str); 4] =
     [("", "Summary"), ("/logs", "Logs"), ("/outputs", "Outputs"), ("/spec", "Spec")];

@@ -6,6 +6,7 @@ mod compare;
 mod experiments;
 mod goodput_card;
 mod job;
+mod job_focus;
 mod job_frame;
 mod jobs;
 mod logs;
