@@ -4,7 +4,7 @@ use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind};
 use crate::metrics;
 use crate::pages::{Rows, all_pages};
-use crate::select::resolve_one;
+use crate::select::{SelectedJob, resolve_one};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -266,6 +266,32 @@ pub async fn read_comparison_side(
     let selected_job = resolve_one(cluster, selector).await?;
     let job_id = selected_job.job;
     let task_index = selected_job.only_task()?;
+    let mut side = read_comparison_side_without_metrics(cluster, &selected_job).await?;
+    let is_array = side.details.job.as_ref().is_some_and(|job| job.is_array);
+    if is_array && task_index.is_none() {
+        cluster
+            .emit_note(format!("to compare the metrics of an array, select a task: '{job_id}[N]'"));
+    }
+    for task_metrics in metrics::latest_values_or_warn(cluster, &[job_id]).await {
+        side.packages.extend(task_metrics.packages);
+        if !is_array || task_index == Some(task_metrics.task) {
+            side.values = task_metrics.values;
+        }
+    }
+    Ok(side)
+}
+
+/// Like [`read_comparison_side`], but without metric values and packages, which take long to read
+/// for a large array.
+///
+/// # Errors
+/// If the job or the task is unknown, several tasks are selected, or no coordinator answers.
+pub async fn read_comparison_side_without_metrics(
+    cluster: &Cluster,
+    selected_job: &SelectedJob,
+) -> Result<ComparisonSide, Error> {
+    let job_id = selected_job.job;
+    let task_index = selected_job.only_task()?;
     let details = cluster.client.job(v1::GetJobRequest { job_id }).await?;
     let mut side =
         ComparisonSide { label: selected_job.to_string(), details, ..ComparisonSide::default() };
@@ -278,17 +304,6 @@ pub async fn read_comparison_side(
         let no_such_task =
             || Error::new(ErrorKind::NotFound, format!("there is no task {selected_job}"), "");
         side.task = Some(cluster.client.tasks(request).await?.runs.pop().ok_or_else(no_such_task)?);
-    }
-    let is_array = side.details.job.as_ref().is_some_and(|job| job.is_array);
-    if is_array && task_index.is_none() {
-        cluster
-            .emit_note(format!("to compare the metrics of an array, select a task: '{job_id}[N]'"));
-    }
-    for task_metrics in metrics::latest_values_or_warn(cluster, &[job_id]).await {
-        side.packages.extend(task_metrics.packages);
-        if !is_array || task_index == Some(task_metrics.task) {
-            side.values = task_metrics.values;
-        }
     }
     Ok(side)
 }

@@ -176,7 +176,8 @@ pub fn parse_all(
 }
 
 /// Splits a list of selectors at white space and commas, except for the commas in task ranges.
-fn split_selectors(list: &str) -> Vec<&str> {
+#[must_use]
+pub fn split_selectors(list: &str) -> Vec<&str> {
     let mut is_in_brackets = false;
     let is_separator = |c: char| {
         is_in_brackets = (is_in_brackets || c == '[') && c != ']' && c != '\n';

@@ -1,4 +1,4 @@
-//! Compares two jobs or tasks, for `yard diff`.
+//! Compares jobs or tasks, for `yard diff` and the portal.
 
 use super::job;
 use crate::json::{self, to_value};
@@ -12,6 +12,9 @@ use yard_proto::v1;
 
 /// The maximum length of a value in the table. A longer value is shown as a patch.
 const CELL_CHARS_MAX: usize = 50;
+/// The number of groups of fields; see [`field_sections`].
+const SECTION_COUNT: usize = 6;
+const PARAMETER_PREFIX: &str = "parameters.";
 
 /// One side of a comparison: a job, or one of its tasks.
 #[derive(Clone, Debug, Default)]
@@ -53,27 +56,59 @@ impl Difference {
     }
 }
 
+/// A field whose value is not the same on all sides.
+#[derive(Clone, Debug)]
+pub struct DifferingField {
+    /// Such as `spec.env.LR` or `parameters.lr`.
+    pub name: String,
+    /// The value on each side; `None` if the field is not set there.
+    pub values: Vec<Option<String>>,
+}
+
+impl DifferingField {
+    /// Whether the field is a parameter of a task of an array or a search.
+    #[must_use]
+    pub fn is_parameter(&self) -> bool {
+        self.name.starts_with(PARAMETER_PREFIX)
+    }
+
+    /// A unified diff, if there are two sides and a value is long.
+    #[must_use]
+    pub fn patch(&self) -> Option<String> {
+        let [left, right] = &self.values[..] else { return None };
+        let texts = [patch_input(left.as_ref()), patch_input(right.as_ref())];
+        let needs_patch = self.values.iter().flatten().any(|value| is_too_long_for_cell(value));
+        needs_patch.then(|| unified_diff(&self.name, &texts))
+    }
+}
+
 /// Compares the two sides, except for the files of their code. The caller compares those, with
 /// [`Difference::of_file`].
 #[must_use]
 pub fn compare(sides: &[ComparisonSide; 2]) -> Vec<Difference> {
-    let [left, right] = sides;
-    let mut differences = Vec::new();
-    for (left_fields, right_fields) in field_sections(left).iter().zip(&field_sections(right)) {
-        let field_paths: BTreeSet<_> = left_fields.keys().chain(right_fields.keys()).collect();
-        for field in field_paths {
-            let left_value = left_fields.get(field);
-            let right_value = right_fields.get(field);
-            if left_value != right_value {
-                let values = [left_value.cloned(), right_value.cloned()];
-                let texts = [patch_input(left_value), patch_input(right_value)];
-                let needs_patch = values.iter().flatten().any(|value| is_too_long_for_cell(value));
-                let patch = needs_patch.then(|| unified_diff(field, &texts));
-                differences.push(Difference { field: field.clone(), values, patch });
+    let to_difference = |field: DifferingField| Difference {
+        patch: field.patch(),
+        values: [field.values[0].clone(), field.values[1].clone()],
+        field: field.name,
+    };
+    differing_fields(sides).into_iter().map(to_difference).collect()
+}
+
+/// Compares any number of sides, except for the files of their code.
+#[must_use]
+pub fn differing_fields(sides: &[ComparisonSide]) -> Vec<DifferingField> {
+    let sections_by_side: Vec<_> = sides.iter().map(field_sections).collect();
+    let mut fields = Vec::new();
+    for section_index in 0..SECTION_COUNT {
+        let sections = || sections_by_side.iter().map(|sections| &sections[section_index]);
+        for name in sections().flat_map(FieldValues::keys).collect::<BTreeSet<_>>() {
+            let values: Vec<_> = sections().map(|section| section.get(name).cloned()).collect();
+            if values.iter().any(|value| *value != values[0]) {
+                fields.push(DifferingField { name: name.clone(), values });
             }
         }
     }
-    differences
+    fields
 }
 
 /// A value with exactly one trailing newline, as a line diff expects; empty if it is not set.
@@ -86,7 +121,7 @@ type FieldValues = BTreeMap<String, String>;
 
 /// The fields of one side, in display order: spec, parameters, code and image, packages, result,
 /// and metrics.
-fn field_sections(side: &ComparisonSide) -> [FieldValues; 6] {
+fn field_sections(side: &ComparisonSide) -> [FieldValues; SECTION_COUNT] {
     let job = side.details.job.clone().unwrap_or_default();
     let mut spec_value = serde_json::from_str(&side.details.spec).unwrap_or_default();
     job::hide_confidential(&mut spec_value);
@@ -100,7 +135,7 @@ fn field_sections(side: &ComparisonSide) -> [FieldValues; 6] {
         parameter_fields.extend(
             super::results::parameters(&side.details, Some(&spec), task_range.first)
                 .into_iter()
-                .map(|(name, value)| (format!("parameters.{name}"), value)),
+                .map(|(name, value)| (format!("{PARAMETER_PREFIX}{name}"), value)),
         );
     }
 

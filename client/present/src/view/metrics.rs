@@ -79,7 +79,8 @@ pub fn describe_step_progress(task: &TaskMetrics) -> String {
 }
 
 /// A sort key that puts `loss` first, then other common quality metrics, then the rest.
-fn display_sort_key(name: &str) -> (bool, bool) {
+#[must_use]
+pub fn display_sort_key(name: &str) -> (bool, bool) {
     let name = name.to_lowercase();
     let is_loss = name == "loss";
     let is_quality_metric =
