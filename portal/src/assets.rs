@@ -52,6 +52,8 @@ static ASSETS: [Asset; 3] = [
         [
             "vendor/uPlot.iife.min.js",
             "vendor/idiomorph.min.js",
+            "chart_axes.js",
+            "chart_data.js",
             "charts.js",
             "editor.js",
             "tables.js",

@@ -55,6 +55,19 @@ pub(crate) fn with_query(url: &str, changes: &[(&str, &str)]) -> String {
     if query.is_empty() { path.into() } else { format!("{path}?{query}") }
 }
 
+/// The query parameters of `url`, each as its name and value. As in a form, a parameter that was
+/// left empty counts as absent.
+pub(crate) fn query_pairs(url: &str) -> impl Iterator<Item = (String, String)> {
+    let (_path, query) = url.split_once('?').unwrap_or_default();
+    let pairs = form_urlencoded::parse(query.as_bytes()).into_owned();
+    pairs.filter(|(_, value)| !value.trim().is_empty())
+}
+
+/// All values of the query parameter `name`, which may be repeated.
+pub(crate) fn query_values(url: &str, name: &str) -> Vec<String> {
+    query_pairs(url).filter(|(key, _)| key == name).map(|(_, value)| value).collect()
+}
+
 /// Percent-encodes a path segment.
 pub(crate) fn encode_segment(text: &str) -> String {
     form_urlencoded::byte_serialize(text.as_bytes())

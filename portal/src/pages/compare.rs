@@ -1,49 +1,39 @@
-//! `/compare`: the differences and the curves of two jobs or tasks.
+//! `/compare`: the curves and the differences of 2 to 8 runs. A run is a job or a task.
+//!
+//! Each `run` parameter holds one or more selectors of the CLI, such as `812` or `812[3-5]`. `a`
+//! and `b` are older names of the parameter.
 
+use super::compare_table;
+use super::metric_browser::MetricBrowser;
+use super::metric_curves::{self, LatestValues, PlottedRun};
 use crate::app::AuthenticatedUser;
 use crate::error::Result;
-use crate::html::chart::{Chart, Series};
-use crate::html::{self, card, layout::Page};
-use crate::input::Query;
-use crate::queries;
+use crate::html::{self, COLOR_COUNT, card, layout::Page};
+use crate::input::query_values;
 use axum::response::Response;
+use futures_util::future::try_join_all;
 use maud::{Markup, html};
-use serde::Deserialize;
-use std::collections::BTreeSet;
+use yard_common::id::TaskRange;
 use yard_present::output::Tone;
-use yard_present::view::diff::{self, ComparisonSide};
+use yard_present::view::diff::ComparisonSide;
 use yard_proto::v1;
-use yard_sdk::inspect::read_comparison_side;
+use yard_sdk::inspect;
+use yard_sdk::select::{self, SelectedJob};
 
-/// The number of points to which each curve is downsampled.
-const POINTS_MAX: u32 = 1_000;
-const CHARTS_MAX: usize = 12;
+/// Each run has its own color.
+const RUNS_MAX: usize = COLOR_COUNT;
+const SELECTOR_HINT: &str = "Name 2 to 8 jobs or tasks, separated by spaces, such as `812`, \
+    `812[3]`, `812[0-3]`, `812:best` or the name of a job.";
 
-/// The two jobs or tasks to compare, each as a selector of the CLI, such as `812[3]`.
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct CompareQuery {
-    #[serde(rename = "a")]
-    first: String,
-    #[serde(rename = "b")]
-    second: String,
-}
-
-pub(super) async fn page(
-    viewer: AuthenticatedUser,
-    Query(CompareQuery { first, second }): Query<CompareQuery>,
-) -> Response {
-    let content = if first.is_empty() || second.is_empty() {
-        html::empty_state("Name two jobs or tasks, such as `812`, `812[3]` or `812:best`.")
-    } else {
-        render_comparison(&viewer, first.trim(), second.trim())
-            .await
-            .unwrap_or_else(|error| html::banner(Tone::Bad, &error.message_with_fix()))
-    };
+pub(super) async fn page(viewer: AuthenticatedUser) -> Response {
+    let lists = ["a", "b", "run"].map(|name| query_values(&viewer.relative_url, name));
+    let selector_list = lists.concat().join(" ");
+    let content = render_comparison(&viewer, &selector_list)
+        .await
+        .unwrap_or_else(|error| html::banner(Tone::Bad, &error.message_with_fix()));
     let body = html! {
-        form #filters .filters action="compare" {
-            (html::input("First job", "a", &first, ""))
-            (html::input("Second job", "b", &second, ""))
+        form #filters .filters.compared-runs action="compare" {
+            (html::input("Jobs or tasks", "run", &selector_list, "812 813[3] 814:best"))
             button { "Compare" }
         }
         (content)
@@ -51,63 +41,114 @@ pub(super) async fn page(
     Page::new("Compare", body).respond(&viewer)
 }
 
-async fn read_series(
-    viewer: &AuthenticatedUser,
-    side: &ComparisonSide,
-) -> Result<Vec<v1::MetricSeries>> {
-    let task_range = side.task.as_ref().and_then(|selected_task| selected_task.tasks);
-    let task = task_range.map_or(0, |range| range.first);
-    // `side.values` has the latest value of each metric. If it is empty, there are no series to
-    // read.
-    let Some(job) = side.details.job.as_ref().filter(|_| !side.values.is_empty()) else {
-        return Ok(Vec::new());
-    };
-    let no_name_filter = &[];
-    queries::metric_series(viewer, job.id, task, no_name_filter, POINTS_MAX).await
+async fn render_comparison(viewer: &AuthenticatedUser, selector_list: &str) -> Result<Markup> {
+    let selected_runs = resolve_runs(viewer, selector_list).await?;
+    if selected_runs.len() < 2 {
+        return Ok(html::empty_state(SELECTOR_HINT));
+    }
+    let mut requests = Vec::new();
+    for selected_run in &selected_runs {
+        requests.push(read_run(viewer, selected_run));
+    }
+    let mut sides = Vec::new();
+    let mut runs = Vec::new();
+    let mut values_by_run = Vec::new();
+    for ComparedRun { side, run, values } in try_join_all(requests).await? {
+        sides.push(side);
+        runs.push(run);
+        values_by_run.push(values);
+    }
+    let search = sides.iter().find_map(|side| side.details.search.as_ref());
+    let objective = search.map_or("", |search| &search.metric);
+    let browser = MetricBrowser::new(&viewer.relative_url, &values_by_run, objective);
+    let metrics = browser.render(viewer, &runs).await?;
+    let table = compare_table::render(&sides, &browser.matching_names, &values_by_run);
+    Ok(html! { (metrics) (card("Differences", table)) })
 }
 
-async fn render_comparison(
-    viewer: &AuthenticatedUser,
-    first_selector: &str,
-    second_selector: &str,
-) -> Result<Markup> {
-    let sides: [ComparisonSide; 2] = tokio::try_join!(
-        read_comparison_side(viewer, first_selector),
-        read_comparison_side(viewer, second_selector)
-    )?
-    .into();
-    let [first_side, second_side] = &sides;
-    let series_by_side =
-        [read_series(viewer, first_side).await?, read_series(viewer, second_side).await?];
-    let metric_names: BTreeSet<&String> =
-        series_by_side.iter().flatten().map(|series| &series.name).collect();
-    if metric_names.len() > CHARTS_MAX {
-        viewer
-            .add_warnings([format!("{CHARTS_MAX} of {} metrics have a chart", metric_names.len())]);
+/// The first [`RUNS_MAX`] distinct runs of the list. Warns if there are more.
+async fn resolve_runs(viewer: &AuthenticatedUser, selector_list: &str) -> Result<Vec<SelectedJob>> {
+    let selectors = select::split_selectors(selector_list);
+    let mut requests = Vec::new();
+    for selector in selectors.iter().take(RUNS_MAX) {
+        requests.push(select::resolve_one(viewer, selector));
     }
-    let chart_for = |metric: &String| {
-        let series = sides.iter().zip(&series_by_side).map(|(side, side_series)| {
-            let attempt_series = side_series.iter().filter(|series| series.name == *metric);
-            Series::from_attempts(side.label.clone(), attempt_series)
-        });
-        Chart { title: metric.clone(), series: series.collect(), ..Default::default() }
-    };
-    let rows = html! {
-        @for difference in diff::compare(&sides) { tr {
-            td { (difference.field) }
-            @if let Some(patch) = difference.patch { td colspan="2" { pre { (patch) } } }
-            @else { @for value in difference.values { td.wrap { (value.unwrap_or("-".into())) } } }
-        } }
-    };
-    let table = if html::is_empty(&rows) {
-        html::empty_state("No differences.")
-    } else {
-        html::table("Differences", &["Field", &first_side.label, &second_side.label], rows)
-    };
-    Ok(html! {
-        div #curves .charts {
-            @for metric in metric_names.into_iter().take(CHARTS_MAX) { (chart_for(metric)) }
+    let mut runs = distinct_runs(&try_join_all(requests).await?, RUNS_MAX + 1);
+    if selectors.len().max(runs.len()) > RUNS_MAX {
+        viewer.add_warnings([format!("only the first {RUNS_MAX} jobs or tasks are compared")]);
+    }
+    runs.truncate(RUNS_MAX);
+    Ok(runs)
+}
+
+/// Splits each range of tasks into single tasks, and omits repeated runs.
+fn distinct_runs(jobs: &[SelectedJob], count_max: usize) -> Vec<SelectedJob> {
+    let mut runs = Vec::new();
+    for SelectedJob { job, tasks } in jobs {
+        let indexes = tasks.iter().flat_map(|range| range.first..range.end()).take(count_max);
+        let single_tasks = indexes.map(|index| vec![TaskRange::one(index)]);
+        for tasks in single_tasks.chain(tasks.is_empty().then(Vec::new)) {
+            let run = SelectedJob { job: *job, tasks };
+            if runs.len() < count_max && !runs.contains(&run) {
+                runs.push(run);
+            }
         }
-        (card("Differences", table))
-    })
+    }
+    runs
+}
+
+struct ComparedRun {
+    /// The job and its packages. The label includes the job's name.
+    side: ComparisonSide,
+    run: PlottedRun,
+    values: LatestValues,
+}
+
+async fn read_run(viewer: &AuthenticatedUser, selected_run: &SelectedJob) -> Result<ComparedRun> {
+    let job_id = selected_run.job;
+    let task = selected_run.only_task()?;
+    let side = inspect::read_comparison_side_without_metrics(viewer, selected_run).await?;
+    let job = side.details.job.clone().unwrap_or_default();
+    let label = format!("{} #{selected_run}", job.name);
+    let run = PlottedRun { job_id, task: task.unwrap_or(0), label: label.clone() };
+    let (values, packages) = tokio::join!(
+        metric_curves::read_latest_values(viewer, &run),
+        read_packages(viewer, job_id)
+    );
+    let values = values.unwrap_or_else(|error| {
+        viewer.add_warnings([format!("cannot show metrics: {}", error.message_with_fix())]);
+        LatestValues::new()
+    });
+    if job.is_array && task.is_none() {
+        let fix = format!("to compare another task, write `{job_id}[N]`");
+        viewer.add_warnings([format!("the metrics of array {job_id} are those of task 0; {fix}")]);
+    }
+    Ok(ComparedRun { side: ComparisonSide { label, packages, ..side }, run, values })
+}
+
+/// The Python packages of a job, which are recorded with the metrics of its first task. An error is
+/// ignored, because reading the metrics reports it too.
+async fn read_packages(viewer: &AuthenticatedUser, job_id: u64) -> Vec<String> {
+    let page = Some(v1::Page { size: 1, ..Default::default() });
+    let request = v1::LatestMetricsRequest { job_ids: vec![job_id], page };
+    let tasks = viewer.client.latest_metrics(request).await.unwrap_or_default().tasks;
+    tasks.into_iter().flat_map(|task| task.packages).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ranges_are_split_and_repeated_runs_are_omitted() {
+        let job = |job, tasks: &[TaskRange]| SelectedJob { job, tasks: tasks.into() };
+        let jobs = [
+            job(3, &[]),
+            job(5, &[TaskRange::one(1)]),
+            job(3, &[]),
+            job(5, &[TaskRange::between(0, 100_000)]),
+        ];
+        let runs: Vec<_> = distinct_runs(&jobs, 4).iter().map(ToString::to_string).collect();
+        assert_eq!(runs, ["3", "5[1]", "5[0]", "5[2]"]);
+    }
 }

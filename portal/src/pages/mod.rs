@@ -3,6 +3,7 @@
 
 mod checkpoint_card;
 mod compare;
+mod compare_table;
 mod experiments;
 mod goodput_card;
 mod job;
@@ -10,6 +11,10 @@ mod job_focus;
 mod job_frame;
 mod jobs;
 mod logs;
+mod metric_browser;
+mod metric_csv;
+mod metric_curves;
+mod metric_names;
 mod nodes;
 mod outputs;
 mod overview;
@@ -35,6 +40,7 @@ pub(crate) fn routes() -> Router<Arc<App>> {
         .route("/jobs/{id}/outputs", get(outputs::page))
         .route("/jobs/{id}/spec", get(job::spec_page))
         .route("/submit", get(submit::page).post(submit::handle_post))
+        .route("/jobs/metrics.csv", get(metric_csv::download))
         .route("/compare", get(compare::page))
         .route("/experiments", get(experiments::list_page))
         .route("/experiments/{name}", get(experiments::detail_page))

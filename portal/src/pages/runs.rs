@@ -2,13 +2,13 @@
 //! run is one task of an array, or a job that is not an array.
 
 use super::job_frame::{JobFrame, job_selector, job_url};
+use super::metric_curves::{self, PlottedRun};
 use crate::app::AuthenticatedUser;
 use crate::error::Result;
-use crate::html::chart::{Chart, Series};
+use crate::html::chart::Chart;
 use crate::html::parallel_coordinates::{self, Axis};
 use crate::html::{self, COLOR_COUNT, card, select};
-use crate::queries::{self, DEFAULT_PAGE_SIZE};
-use futures_util::future::try_join_all;
+use crate::queries::DEFAULT_PAGE_SIZE;
 use maud::{Markup, html};
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,8 +17,6 @@ use yard_present::{text, view};
 use yard_proto::v1;
 
 const RUNS_MAX: usize = 2_000;
-/// The number of points to which each curve is downsampled.
-const POINTS_MAX: u32 = 500;
 const METRIC_COLUMNS_MAX: usize = 4;
 const PARAMETER_AXES_MAX: usize = 8;
 /// By default, a metric whose name contains one of these is ranked highest first.
@@ -223,6 +221,7 @@ async fn render_runs(
     let page_end = query.offset.saturating_add(DEFAULT_PAGE_SIZE as usize);
     let next_key = if page_end < runs.len() { page_end.to_string() } else { String::new() };
     Ok(html! {
+        @if chart.has_curve() { (html::chart::settings_bar()) }
         div #curves .charts {
             @if !scored_runs.is_empty() {
                 (chart)
@@ -254,29 +253,13 @@ async fn best_runs_chart(
     scored_runs: &[&Run],
     metric: &str,
 ) -> Result<Chart> {
-    let best_runs = &scored_runs[..scored_runs.len().min(COLOR_COUNT)];
-    let names = [metric];
-    let mut series_requests = Vec::new();
-    for run in best_runs {
-        series_requests.push(queries::metric_series(
-            viewer,
-            run.job_id,
-            run.task.unwrap_or(0),
-            &names,
-            POINTS_MAX,
-        ));
-    }
-    let attempt_series_by_run = try_join_all(series_requests).await?;
-    let series = best_runs
-        .iter()
-        .zip(&attempt_series_by_run)
-        .map(|(run, attempt_series)| Series::from_attempts(run.label.clone(), attempt_series))
-        .collect();
-    Ok(Chart {
-        title: format!("{metric} of the best {}", text::count(best_runs.len() as u64, "run")),
-        series,
-        ..Default::default()
-    })
+    let to_plotted_run = |run: &&Run| PlottedRun {
+        job_id: run.job_id,
+        task: run.task.unwrap_or(0),
+        label: run.label.clone(),
+    };
+    let best_runs: Vec<_> = scored_runs.iter().take(COLOR_COUNT).map(to_plotted_run).collect();
+    metric_curves::read_chart_of_best_runs(viewer, &best_runs, metric).await
 }
 
 fn parallel_coordinates_card(scored_runs: &[&Run], metric: &str) -> Markup {

@@ -1,0 +1,126 @@
+//! `/jobs/metrics.csv`: all stored points of the metrics of some runs. The file has the columns of
+//! `yard metrics -o csv`, after a column with the job's id.
+//!
+//! | Parameter | Meaning |
+//! |---|---|
+//! | `run` | A job or a task, such as `812[3]`. Can be repeated. |
+//! | `rank` | A rank to read. Can be repeated. By default, the lowest rank of each metric. |
+//! | `name` | The name of one metric. By default, all but those of resource use. |
+//! | `contains` | Words that the name of each metric must contain. |
+
+use super::metric_curves::PlottedRun;
+use super::metric_names;
+use crate::app::AuthenticatedUser;
+use crate::error::{Result, WebError};
+use crate::html::COLOR_COUNT;
+use crate::input::{encode_segment, query_values, with_query};
+use axum::http::StatusCode;
+use axum::http::header::{CONTENT_DISPOSITION, CONTENT_TYPE};
+use axum::response::{IntoResponse, Response};
+use yard_present::output::Format;
+use yard_present::view::metrics::point_listing;
+use yard_proto::v1;
+use yard_sdk::select;
+
+/// The most runs times ranks in one file: as many as a chart has curves.
+const CURVES_MAX: usize = COLOR_COUNT;
+
+/// The relative URL of the points of `runs`, with further query `parameters`.
+pub(super) fn url(runs: &[PlottedRun], parameters: &[(&str, &str)]) -> String {
+    let selectors: Vec<_> =
+        runs.iter().map(|run| format!("{}[{}]", run.job_id, run.task)).collect();
+    let run_parameters = selectors.iter().map(|selector| ("run", selector.as_str()));
+    let all_parameters: Vec<_> = run_parameters.chain(parameters.iter().copied()).collect();
+    with_query("jobs/metrics.csv", &all_parameters)
+}
+
+pub(super) async fn download(viewer: AuthenticatedUser) -> Result<Response> {
+    let url = &viewer.relative_url;
+    let name = query_values(url, "name").pop();
+    let filter = query_values(url, "contains").pop().unwrap_or_default();
+    let selectors = query_values(url, "run");
+    let ranks = parse_ranks(&query_values(url, "rank"))?;
+    let curve_count = selectors.len() * ranks.len();
+    if !(1..=CURVES_MAX).contains(&curve_count) {
+        let message = format!("cannot export the metrics of {curve_count} runs or ranks");
+        let fix = format!("give 1 to {CURVES_MAX} of them, such as run=812[3]");
+        return Err(WebError::invalid(message, &fix));
+    }
+    let mut all_series = Vec::new();
+    for selector in &selectors {
+        let run = select::resolve_one(&viewer, selector).await?;
+        let tasks = Some(v1::TaskRange { first: run.only_task()?.unwrap_or(0), len: 1 });
+        for &rank in &ranks {
+            let names = Vec::from_iter(name.clone());
+            let request = v1::ReadMetricsRequest {
+                job_id: run.job,
+                tasks,
+                names,
+                rank,
+                ..Default::default()
+            };
+            let response = viewer.client.metrics(request).await?;
+            all_series.extend(response.series.into_iter().map(|series| (run.job, series)));
+        }
+    }
+    // The coordinator treats a name that ends with `*` as a prefix.
+    all_series.retain(|(_, series)| {
+        name.as_ref().is_none_or(|name| *name == series.name)
+            && metric_names::matches_filter(&series.name, &filter)
+    });
+    let Some((first_job_id, _)) = all_series.first() else {
+        let message = format!("{} has no matching metrics", selectors.join(", "));
+        return Err(WebError::new(StatusCode::NOT_FOUND, message, "check the task and the name"));
+    };
+    let stem = name.as_deref().unwrap_or("metrics").replace('/', "-");
+    let file_name = encode_segment(&format!("job-{first_job_id}-{stem}.csv"));
+    let disposition = format!("attachment; filename*=UTF-8''{file_name}");
+    // A file can have several hundred thousand rows.
+    let csv = tokio::task::spawn_blocking(move || render_csv(&all_series)).await;
+    let headers = [(CONTENT_TYPE, "text/csv; charset=utf-8"), (CONTENT_DISPOSITION, &disposition)];
+    Ok((headers, csv.expect("rendering does not panic")).into_response())
+}
+
+/// Without any rank, returns one entry that selects the default.
+fn parse_ranks(texts: &[String]) -> Result<Vec<Option<u32>>> {
+    if texts.is_empty() {
+        return Ok(vec![None]);
+    }
+    let parse = |text: &String| {
+        let invalid_rank = |_| WebError::invalid(format!("invalid rank {text:?}"), "use a number");
+        text.parse().map(Some).map_err(invalid_rank)
+    };
+    texts.iter().map(parse).collect()
+}
+
+/// Renders each series, given with its job's id. A metric's name has no line break, so each line of
+/// the CLI's output is one row.
+fn render_csv(all_series: &[(u64, v1::MetricSeries)]) -> String {
+    let mut csv = format!("job,{}", point_listing(&[]).render(Format::Csv));
+    for (job_id, series) in all_series {
+        let lines = point_listing(std::slice::from_ref(series)).render(Format::Csv);
+        csv.extend(lines.lines().skip(1).map(|row| format!("{job_id},{row}\n")));
+    }
+    csv
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn values_are_exact_and_names_are_not_formulas() {
+        let point = |value| v1::MetricPoint { index: 0, step: 3, wall_ms: 9, value };
+        let series = v1::MetricSeries {
+            name: "=a,b".into(),
+            points: vec![point(0.1 + 0.2), point(f64::NEG_INFINITY)],
+            ..Default::default()
+        };
+        assert_eq!(
+            render_csv(&[(7, series)]),
+            "job,task,attempt,rank,name,step,wall_ms,value\n\
+             7,0,0,0,\"'=a,b\",3,9,0.30000000000000004\n\
+             7,0,0,0,\"'=a,b\",3,9,-Infinity\n"
+        );
+    }
+}
