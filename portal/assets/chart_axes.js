@@ -12,6 +12,11 @@ const chartAxes = (() => {
     ...[1, 2, 3, 6, 12].map((count) => count * HOUR_S),
     ...WHOLE_STEPS.slice(0, 18).map((count) => count * DAY_S),
   ];
+  // uPlot treats 30 days as a month, and 365 days as a year.
+  const CLOCK_STEPS = [
+    ...DURATION_STEPS.filter((seconds) => seconds >= 1 && seconds <= 10 * DAY_S),
+    ...[15, 30, 60, 90, 180, 365, 730, 1825, 3650, 9125].map((count) => count * DAY_S),
+  ];
 
   function range(length, first = 0) {
     return Array.from({ length }, (_, at) => first + at);
@@ -53,15 +58,15 @@ const chartAxes = (() => {
     if (isMidnight) return date.toLocaleString([], { month: "short", day: "numeric" });
     const style = { hour: "2-digit", minute: "2-digit", hourCycle: "h23" };
     if (stepSeconds < 60) style.second = "2-digit";
-    if (stepSeconds < 1) style.fractionalSecondDigits = 3;
     return date.toLocaleString([], style);
   }
 
-  // For each kind of x axis: the text of a position, and the axis options of uPlot. `space` is the
-  // minimum distance between labels, in pixels.
+  // For each kind of x axis: the text of a position, the narrowest range that has several labels,
+  // and the axis options of uPlot. `space` is the minimum distance between labels, in pixels.
   const x = {
     step: {
       describe: (step) => `step ${step}`,
+      spanMin: 1,
       options: {
         incrs: WHOLE_STEPS,
         // Zooming in lengthens the labels.
@@ -71,6 +76,7 @@ const chartAxes = (() => {
     },
     elapsed: {
       describe: (seconds) => `after ${formatDuration(seconds)}`,
+      spanMin: 0.002,
       options: {
         incrs: DURATION_STEPS,
         space: 50,
@@ -79,8 +85,10 @@ const chartAxes = (() => {
     },
     wall: {
       describe: (seconds) => new Date(seconds * 1000).toLocaleString(),
+      spanMin: 3,
       options: {
-        space: (_, __, min, max) => (max - min < 15 ? 80 : 56),
+        incrs: CLOCK_STEPS,
+        space: 58,
         values: (_, ticks, __, ___, step) => ticks.map((tick) => formatClock(tick, step)),
       },
     },

@@ -167,8 +167,8 @@ const drawCharts = (() => {
     const font = `11px ${css("font")}`;
     const axis = { stroke: () => css("muted"), font, ticks: { show: false } };
     const yOptions = chartAxes.yOptions(chart, view.isLog, (at) => state.scale.toValue(at));
-    // A single x value needs a range around it.
-    const xRange = (_, min, max) => (min === max ? [min - 1, max + 1] : [min, max]);
+    const xAxis = chartAxes.x[view.axisKind];
+    const xRange = (_, min, max) => [min, Math.max(max, min + xAxis.spanMin)];
     const yRange = (_, min, max) =>
       chartAxes.yRange(min, max, { isLog: view.isLog, startsAtZero: chart.is_time });
     const options = {
@@ -177,7 +177,7 @@ const drawCharts = (() => {
       cursor: { y: false },
       scales: { x: { time: view.axisKind === "wall", range: xRange }, y: { range: yRange } },
       axes: [
-        { ...axis, ...chartAxes.x[view.axisKind].options, size: 24, grid: { show: false } },
+        { ...axis, ...xAxis.options, size: 24, grid: { show: false } },
         { ...axis, ...yOptions, space: 24, grid: { stroke: () => css("line"), width: 1 } },
       ],
       series: seriesOptions(state),

@@ -87,6 +87,12 @@ def test_csv_has_all_points_although_the_chart_is_downsampled(page, training):
     expect(chart(page, "train/loss")).to_contain_text("The chart is downsampled")
     rows = download_rows(page, page.get_by_role("link", name="CSV of train/loss"))
     assert [float(row["value"]) for row in rows] == [1 / step for step in range(1, 2001)]
+    for query, status in (
+        ("", 400),
+        (f"run={training}&rank=x", 400),
+        (f"run={training}&name=a", 404),
+    ):
+        assert page.request.get(f"jobs/metrics.csv?{query}").status == status
 
 
 def test_a_narrow_chart_has_several_x_labels(page, training):

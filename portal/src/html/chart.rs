@@ -12,7 +12,6 @@ use serde::Serialize;
 use yard_present::{text, view};
 
 /// The SVG paths of the icons of a chart's buttons.
-const LOG_SCALE_ICON: &str = "M3 3.5h14M3 6h14M3 10h14M3 16.5h14";
 const LARGER_VIEW_ICON: &str = "M12 3h5v5M17 3l-5.5 5.5M8 17H3v-5M3 17l5.5-5.5";
 const DOWNLOAD_ICON: &str = "M10 3v10M6 9.5l4 4 4-4M4 17h12";
 
@@ -123,16 +122,16 @@ impl Chart {
 
     fn render_buttons(&self) -> Markup {
         let icon = |path| html! { svg viewBox="0 0 20 20" aria-hidden="true" { path d=(path) {} } };
-        let toggle = |setting, label, path| {
+        let toggle = |setting, label, content: Markup| {
             html! {
                 button type="button" data-chart-toggle=(setting) aria-pressed="false" title=(label)
-                    aria-label={ (label) " of " (self.title) } { (icon(path)) }
+                    aria-label={ (label) " of " (self.title) } { (content) }
             }
         };
         html! {
             div.chart-buttons {
-                @if !self.has_time_axis { (toggle("log", "Log scale", LOG_SCALE_ICON)) }
-                (toggle("large", "Larger view", LARGER_VIEW_ICON))
+                @if !self.has_time_axis { (toggle("log", "Log scale", html! { "log" })) }
+                (toggle("large", "Larger view", icon(LARGER_VIEW_ICON)))
                 @if let Some(url) = &self.csv_url {
                     a.button href=(url) title="Download all stored points as CSV"
                         aria-label={ "CSV of " (self.title) } { (icon(DOWNLOAD_ICON)) }
@@ -180,8 +179,10 @@ impl Chart {
                 }
             }
             @if self.series.iter().any(|series| series.is_downsampled) {
-                p { "The chart is downsampled, and keeps the extremes. "
-                    @if self.csv_url.is_some() { "The CSV file has all stored points." } }
+                p {
+                    "The chart is downsampled, and keeps the extremes. "
+                    @if self.csv_url.is_some() { "The CSV file has all stored points." }
+                }
             }
         }
     }
