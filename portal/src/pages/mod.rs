@@ -1,5 +1,9 @@
 //! The web pages and their routes. Three modules render only parts of pages: `job_frame` (a job's
 //! title and tabs), `runs` (leaderboards and curves) and `timeline` (a task's attempts).
+//!
+//! Charts: `task_charts` (the metrics and resource use of a task), `metric_browser` (a filtered
+//! page of charts), `metric_curves` (reads curves), `metric_names` (their order and groups),
+//! `metric_csv` (their export) and `compare_table` (the differences between runs).
 
 mod checkpoint_card;
 mod compare;
