@@ -95,6 +95,7 @@ def test_csv_has_all_points_although_the_chart_is_downsampled(page, training):
         assert page.request.get(f"jobs/metrics.csv?{query}").status == status
 
 
+@pytest.mark.slow
 def test_a_narrow_chart_has_several_x_labels(page, training):
     page.add_init_script(RECORD_LABELS)
     for width in 1366, 390:
