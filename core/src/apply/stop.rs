@@ -8,16 +8,13 @@
 use super::Context;
 use crate::command::{Object, Rejection, Reply, capability};
 use crate::feature;
+use crate::sharing::GRACE_FRACTION_DIVISOR;
 use crate::state::{Allocation, Assignment, CheckpointWait, State, StopTimes, Timer};
 use yard_common::ExitCause;
 use yard_common::cause::Fault;
 use yard_common::id::{AllocationId, JobId, NodeId, TaskRange};
 use yard_common::limits::CHECKPOINT_WAIT_MS_MAX;
 use yard_common::state::AssignmentState;
-
-/// When a job that reports checkpoints must stop by a deadline, its grace period gets at most a
-/// quarter of the remaining time. The rest is left for the checkpoint.
-const GRACE_FRACTION_DIVISOR: u64 = 4;
 
 /// Whether a stop is planned: the ranks are healthy, and the work resumes later.
 fn is_planned_stop(cause: ExitCause) -> bool {

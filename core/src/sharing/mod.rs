@@ -33,6 +33,7 @@ pub use policy::{Backfill, IdleGpuPolicy, QueuePolicy};
 pub use preemption::{Preemption, PreemptionProfile, PreemptionRecord, Preemptor, VictimProfile};
 pub use promise::{Promise, PromiseRank};
 pub use reservation::{NewReservation, Reservation, ReservationWindow};
+pub(crate) use rules::GRACE_FRACTION_DIVISOR;
 pub use rules::{ForcedPreemption, QueueRules};
 pub use waiting::{QueuePosition, WaitClock};
 

@@ -7,9 +7,9 @@ use crate::mutant;
 use minicbor::{Decode, Encode};
 use yard_common::id::{PrincipalId, WorkspaceId};
 
-/// If a job's checkpoint wait and grace period do not fit the queue's limit together, the grace
-/// period keeps at least this fraction of the limit.
-const GRACE_FRACTION_DIVISOR: u64 = 4;
+/// If a job's checkpoint wait and grace period must share a limited time, such as a queue's limit
+/// or the time until a deadline, this fraction of it is set aside for the grace period.
+pub(crate) const GRACE_FRACTION_DIVISOR: u64 = 4;
 
 /// What the users of a queue may request and do.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
