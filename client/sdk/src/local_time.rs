@@ -67,7 +67,7 @@ impl WrittenTime {
             Time::After(delay) => return Ok(NotBefore::After(delay)),
             Time::Ago(age_ms) => return Ok(NotBefore::At(to_wall_ms(now).saturating_sub(age_ms))),
             Time::Civil(civil_ms) => {
-                let datetime = add_ms(DateTime::constant(1970, 1, 1, 0, 0, 0, 0), civil_ms);
+                let datetime = civil_datetime(civil_ms);
                 unique_instant(datetime.ok_or(OUT_OF_RANGE)?, &zone()?, abbreviation)?
             }
             Time::OfDay { day, clock_ms } => {
@@ -118,7 +118,7 @@ fn parse_wall_clock_time(text: &str) -> Option<Time> {
 }
 
 /// The user's time zone. A machine that configures none uses UTC.
-fn system_zone() -> Result<TimeZone, String> {
+pub(crate) fn system_zone() -> Result<TimeZone, String> {
     TimeZone::try_system().or_else(|_| match std::env::var_os("TZ") {
         Some(name) => Err(format!(
             "TZ={} is not a known time zone; set it to a name such as Europe/Berlin, or write \
@@ -211,11 +211,17 @@ fn unique_instant(
     }
 }
 
+/// The date and time of a [`Time::Civil`]; `None` if it is out of range.
+pub(crate) fn civil_datetime(civil_ms: u64) -> Option<DateTime> {
+    add_ms(DateTime::constant(1970, 1, 1, 0, 0, 0, 0), civil_ms)
+}
+
 fn add_ms(datetime: DateTime, ms: u64) -> Option<DateTime> {
     datetime.checked_add(SignedDuration::from_millis(ms.try_into().ok()?)).ok()
 }
 
-fn to_wall_ms(instant: Timestamp) -> u64 {
+/// Converts an instant to milliseconds since 1970; 0 if it is earlier.
+pub(crate) fn to_wall_ms(instant: Timestamp) -> u64 {
     instant.as_millisecond().max(0).unsigned_abs()
 }
 

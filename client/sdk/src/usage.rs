@@ -3,6 +3,7 @@
 
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind};
+use crate::local_time::{civil_datetime, system_zone, to_wall_ms};
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, ZonedDateTime};
 use std::str::FromStr;
@@ -76,11 +77,11 @@ impl FromStr for Zone {
 
     fn from_str(name: &str) -> Result<Zone, Error> {
         let zone = match name {
-            "UTC" => Ok(TimeZone::UTC),
-            "local" => TimeZone::try_system(),
-            _ => TimeZone::get(name),
+            "UTC" => Some(TimeZone::UTC),
+            "local" => system_zone().ok(),
+            _ => TimeZone::get(name).ok(),
         };
-        zone.map(Zone).map_err(|_| {
+        zone.map(Zone).ok_or_else(|| {
             let fix = "write a name such as Europe/Berlin; check TZ, and that tzdata is installed";
             Error::invalid(format!("cannot find the time zone {name:?}"), fix)
         })
@@ -102,8 +103,10 @@ impl Zone {
         match time {
             Time::At(wall_ms) => Ok(wall_ms),
             Time::Civil(civil_ms) => {
-                let date_and_time = Zone::default().at(civil_ms).datetime();
-                Ok(to_wall_ms(self.0.to_timestamp(date_and_time).unwrap_or(Timestamp::MAX)))
+                // Unlike a `WrittenTime`, a skipped time is accepted: some days have no midnight.
+                let instant = civil_datetime(civil_ms)
+                    .and_then(|datetime| self.0.to_timestamp(datetime).ok());
+                Ok(to_wall_ms(instant.unwrap_or(Timestamp::MAX)))
             }
             Time::Ago(age_ms) => Ok(now_wall_ms.saturating_sub(age_ms)),
             Time::After(delay) if delay.ms() == 0 => Ok(now_wall_ms),
@@ -146,10 +149,6 @@ impl Zone {
         let timestamp = Timestamp::from_millisecond(wall_ms.try_into().unwrap_or(i64::MAX));
         timestamp.unwrap_or(Timestamp::MAX).to_zoned_datetime(self.0.clone())
     }
-}
-
-fn to_wall_ms(timestamp: Timestamp) -> u64 {
-    timestamp.as_millisecond().max(0).unsigned_abs()
 }
 
 fn parse_keys(keys: &[String]) -> Result<Vec<UsageGroup>, Error> {
