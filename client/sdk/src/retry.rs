@@ -292,7 +292,11 @@ async fn submit_retry(
     let workspace = original_job.workspace.clone();
     let request =
         v1::SubmitRequest { request_id, workspace, spec, format, code, ..Default::default() };
-    let response = code::submit(cluster, request, new_bundle).await?;
+    let response = match code::submit(cluster, request, new_bundle).await {
+        Ok(response) => response,
+        Err(error) if new_bundle.is_some() => return Err(error),
+        Err(error) => return Err(explain_private_code(cluster, original_job, error).await),
+    };
     crate::submit::report_prices(|notice| cluster.notify(notice), &response);
     for warning in &response.warnings {
         cluster.warn(view::submission::format_warning(warning));
@@ -307,6 +311,24 @@ async fn submit_retry(
         original_job.name, original_job.id
     );
     Ok(SubmittedRetry { response, of: original_job.id, summary })
+}
+
+/// Replaces the error about missing code if another user owns the job. The attempt is still worth
+/// making: it succeeds if this user has uploaded the same files.
+async fn explain_private_code(cluster: &Cluster, job: &v1::Job, error: Error) -> Error {
+    if error.code.as_deref() != Some(code::BUNDLE_MISSING_ERROR) {
+        return error;
+    }
+    let response = cluster.client.who_am_i(v1::WhoAmIRequest {}).await;
+    let user = response.ok().and_then(|response| response.user);
+    if user.is_none_or(|user| user.name == job.owner) {
+        return error;
+    }
+    let owner = &job.owner;
+    let message =
+        format!("cannot run job {} again: only {owner} can use its uploaded code", job.id);
+    let fix = format!("ask {owner} to run the job again, or upload your own copy of the code");
+    Error { code: error.code, ..Error::new(ErrorKind::Denied, message, fix) }
 }
 
 /// The tasks that `--failed` selects. Fails if there are none.

@@ -38,7 +38,7 @@ const CHUNK_BYTES_MAX: usize = 1 << 20;
 /// The pause before a failed upload is retried.
 const UPLOAD_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The error code for "job code not uploaded or expired".
-const BUNDLE_MISSING_ERROR: &str = "Y2016";
+pub(crate) const BUNDLE_MISSING_ERROR: &str = "Y2016";
 
 /// Submits a job. If the cluster lacks the job's code bundle, uploads the missing files and submits
 /// the job again.

@@ -538,7 +538,8 @@ pub(crate) async fn next_upload_message<T>(
 }
 
 fn code_missing_error() -> Refusal {
-    let message = "the job's code was not uploaded, or has expired; submit the job again";
+    let message = "the job's code has expired, or the job's owner has not uploaded it: uploaded \
+                   code is private to each user; submit the job again from its source directory";
     Refusal::new(Code::FailedPrecondition, ErrorCode::CodeMissing, message)
 }
 

@@ -246,4 +246,9 @@ fn only_the_owner_downloads_the_code_of_a_finished_job_or_uses_its_output() {
     ann.yard(&submit_args)
         .run_expecting(exit_code::DENIED)
         .assert_stderr_has(&["inputs.m", "only the owner"]);
+    let job = cluster.json(&["show", "mine"])["id"].to_string();
+    ann.yard(&["retry", &job])
+        .run_expecting(exit_code::DENIED)
+        .assert_stderr_has(&["can use its uploaded code", "your own copy"]);
+    ann.yard(&["retry", &job, "--code", "project"]).run_ok();
 }
