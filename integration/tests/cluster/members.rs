@@ -1,6 +1,7 @@
 //! Clusters of several coordinators: joining, removal, and leaders that are killed or restarted.
 
 use crate::exit_code;
+use crate::user::{User, invite};
 use crate::world::gate::Gate;
 use crate::world::yard::RunningCommand;
 use crate::world::{COORDINATOR, Cluster, Port, await_some, await_true};
@@ -150,6 +151,18 @@ fn a_rolling_restart_fails_no_command() {
     }
     let log = fs::read_to_string(cluster.dev_path("coordinator.log")).expect("there is a log");
     assert!(log.contains("before shutdown"), "the first leader must hand over: {log}");
+}
+
+#[test]
+fn a_new_login_survives_the_loss_of_its_coordinator() {
+    let replicated = ReplicatedCluster::start(1);
+    let cluster = &replicated.cluster;
+    cluster.yard(&["user", "add", "ann"]).run_ok();
+    let ann = User::new(cluster, "ann");
+    ann.login(&invite(cluster, "ann")).run_ok();
+    cluster.kill(COORDINATOR);
+    replicated.await_leader();
+    ann.yard(&["ls"]).run_ok();
 }
 
 #[test]

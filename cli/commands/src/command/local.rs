@@ -8,6 +8,7 @@ use crate::input::read_stdin_text;
 use crate::output::{print_message, print_to_stdout};
 use crate::session::note_coordinator_wait;
 use std::path::Path;
+use std::time::Duration;
 use yard_client::{Client, ClientError, Options, UNIMPLEMENTED};
 use yard_portal::device::Approval;
 use yard_present::view::doctor::{
@@ -19,11 +20,13 @@ use yard_present::{json, text, view};
 use yard_proto::v1;
 use yard_runtime::files;
 use yard_sdk::context::{Contexts, Environment, SelectedContext, check_name};
-use yard_sdk::now_wall_ms;
 use yard_sdk::ssh_tunnel::{self, SshTunnel};
+use yard_sdk::{Cluster, ConnectOptions, now_wall_ms};
 
 /// A context name that is derived from a host name is truncated to this many characters.
 const CONTEXT_NAME_LEN_MAX: usize = 63;
+/// How long a login waits for the list of coordinators.
+const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Logs in to a cluster, and saves the login as a context.
 pub(crate) async fn login(args: &LoginArgs) -> Result<u8, Failure> {
@@ -53,12 +56,17 @@ pub(crate) async fn login(args: &LoginArgs) -> Result<u8, Failure> {
     let login_tunnel = tunnel.clone().map(SshTunnel::without_shared_logins);
     let login_result =
         yard_client::login_through(login_tunnel.as_ref(), &coordinators, &token).await?;
+    let address_list = coordinators.join(",");
     let context_directory = contexts.add(&config_directory, &name, coordinators);
     login_result.identity.save(&context_directory).map_err(|error| Failure::local(&error, ""))?;
     if let Some(tunnel) = &tunnel {
         ssh_tunnel::save(&context_directory, tunnel)?;
     }
     contexts.save(&config_directory)?;
+    // Through a tunnel, the call would need a second SSH login, which may prompt the user again.
+    if tunnel.is_none() {
+        cache_coordinators(&name, address_list).await;
+    }
     print_message(&format!(
         "logged in as {} at {}; the context is {name}",
         login_result.name, args.address
@@ -71,6 +79,22 @@ pub(crate) async fn login(args: &LoginArgs) -> Result<u8, Failure> {
         ));
     }
     Ok(0)
+}
+
+/// Caches the addresses of all coordinators, so that a new context survives the loss of the one at
+/// which the user logged in. Errors are ignored, since every later command does the same.
+async fn cache_coordinators(context_name: &str, address_list: String) {
+    let options = ConnectOptions {
+        context: Some(context_name.into()),
+        // `YARD_ADDR` may refer to another cluster.
+        address: Some(address_list),
+        ..ConnectOptions::default()
+    };
+    let Ok(cluster) = Cluster::connect_with(options).await else { return };
+    // The client discovers the coordinators during its first successful call.
+    let call = cluster.client.who_am_i(v1::WhoAmIRequest {});
+    let _ = tokio::time::timeout(DISCOVERY_TIMEOUT, call).await;
+    cluster.cache_coordinators();
 }
 
 fn requested_ssh_tunnel(args: &LoginArgs) -> Result<Option<SshTunnel>, Failure> {
