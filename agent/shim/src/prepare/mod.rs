@@ -22,6 +22,7 @@ mod library_state;
 mod limits;
 mod log_directory;
 mod metrics;
+mod metrics_link;
 mod mounts;
 mod namespaces;
 mod network_check;
@@ -56,6 +57,7 @@ use yard_core::locality::LocalityKey;
 pub(crate) const PREPARE_STEPS: &[&dyn Step] = &[
     &limits::ApplyLimits,
     &scratch::CreateScratch,
+    &metrics_link::LinkMetricsSocket,
     &workdir::ChooseWorkdir,
     &namespaces::CreateNamespaces,
     &mounts::MountVolumes,

@@ -391,3 +391,16 @@ fn check_backup_includes_evacuated_copies(cluster: &Cluster, job: u64) {
     let show_result = yard_line(cluster, &format!("show {job}")).run_ok();
     assert!(show_result.stdout.contains("on 1 coordinator until"), "{show_result}");
 }
+
+/// The data directory of a local VM has a longer path than a socket address can hold.
+#[test]
+fn a_job_on_a_local_vm_connects_to_its_metrics_socket_by_path() {
+    let cluster = Cluster::start(1);
+    create_pool(&cluster, "--max 1");
+    let program = "import os, socket; path = os.environ['YARD_METRICS_SOCKET']; \
+                   socket.socket(socket.AF_UNIX).connect(path); \
+                   assert len(os.path.realpath(path)) > 107; print(path)";
+    let args = [&["run"][..], &WHOLE_MACHINE_FLAGS, &["--", "python3", "-c", program]].concat();
+    let link = cluster.yard(&args).run_ok().stdout;
+    await_true("the link is removed", || fs::symlink_metadata(link.trim()).is_err());
+}
