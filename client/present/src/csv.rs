@@ -14,7 +14,7 @@ pub(crate) const NUMBER_PATHS: [(&str, &[&str]); 14] = [
     ("Attempt", &["started/wall_ms", "ended/wall_ms"]),
     ("Budget", &["warn_percent"]),
     ("Cost", &["time/busy_ms", "time/idle_ms", "time/boot_ms"]),
-    ("FairShare", &["guaranteed_gpus", "guaranteed_cpus"]),
+    ("FairShare", &["guaranteed_gpus", "guaranteed_cpus", "guaranteed_model_gpus"]),
     ("File", &["size_bytes"]),
     ("Image", &["size_bytes", "used_wall_ms"]),
     ("Job", &["nodes", "gpus", "submitted/wall_ms", "ended/wall_ms", "time_limit_ms"]),
@@ -137,9 +137,24 @@ mod tests {
             view::scheduling::fair_share_listing(&[workspace, user])
                 .render_with_numbers(Format::Csv),
             "workspace,user,weight,guarantee,running,average,usage/weight,guarantee used,\
-             guaranteed_gpus,guaranteed_cpus\n\
-             a,-,2,-,3.00,0.00,1.5,-,0.0,0.0\na,ann,,-,3.00,0.00,3.0,-,0.0,0.0\n"
+             guaranteed_gpus,guaranteed_cpus,guaranteed_model_gpus\n\
+             a,-,2,-,3.00,0.00,1.5,-,0.0,0.0,0.0\na,ann,,-,3.00,0.00,3.0,-,0.0,0.0,0.0\n"
         );
+    }
+
+    #[test]
+    fn guarantees_on_gpu_models_have_their_own_column() {
+        let model = |name: &str, gpu_parts| v1::ModelGuarantee {
+            gpu_model: name.into(),
+            gpu_parts,
+            ..Default::default()
+        };
+        let models = vec![model("a100", 20_000), model("h100", 80_000)];
+        let guarantee = Some(v1::Guarantee { models, ..Default::default() });
+        let workspace = v1::FairShare { guarantee, ..Default::default() };
+        let listing = view::scheduling::fair_share_listing(&[workspace]);
+        let csv = listing.render_with_numbers(Format::Csv);
+        assert!(csv.ends_with(",0.0,0.0,10.0\n"), "{csv}");
     }
 
     #[test]

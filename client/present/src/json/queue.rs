@@ -448,8 +448,10 @@ pub struct FairShare {
     pub user: Option<String>,
     /// The workspace's weight.
     pub weight: Option<u32>,
-    /// The guaranteed number of GPUs.
+    /// The guaranteed number of GPUs, without those in `guaranteed_model_gpus`.
     pub guaranteed_gpus: f64,
+    /// The sum of the guarantees on specific GPU models.
+    pub guaranteed_model_gpus: f64,
     /// The guaranteed number of CPUs.
     pub guaranteed_cpus: f64,
     /// The current usage, in GPUs; 16 CPUs count as one GPU.
@@ -464,11 +466,14 @@ pub struct FairShare {
 
 impl From<&v1::FairShare> for FairShare {
     fn from(share: &v1::FairShare) -> Self {
+        let models = share.guarantee.iter().flat_map(|guarantee| &guarantee.models);
+        let model_gpu_parts = models.map(|model| model.gpu_parts).fold(0, u64::saturating_add);
         Self {
             workspace: share.workspace.clone(),
             user: none_if_empty(&share.user),
             weight: share.user.is_empty().then_some(share.weight),
             guaranteed_gpus: gpu_count(share.guaranteed_gpu_parts),
+            guaranteed_model_gpus: gpu_count(model_gpu_parts),
             guaranteed_cpus: share.guaranteed_cpu_milli as f64 / MILLI_PER_UNIT,
             running: share.running_milli as f64 / MILLI_PER_UNIT,
             average: share.average_milli as f64 / MILLI_PER_UNIT,
