@@ -108,6 +108,11 @@ async fn set_queue(session: &Session, all_args: &QueueAndQuotaArgs) -> Result<()
     set_capacity_preference(session, args).await?;
     update_queue_quota(session, &queue, all_args).await?;
     print_message(&format!("queue {} updated", args.queue));
+    if let Some(limit) = args.rules.prepare_max
+        && let Some(note) = view::queue::prepare_limit_note(&queue, limit)
+    {
+        print_message(&format!("note: {note}"));
+    }
     if args.job_priority_max.is_some() || args.time_limit_max.is_some() {
         let request = v1::GetQueueRequest { queue: args.queue.clone() };
         let response = session.client.queue(request).await?;

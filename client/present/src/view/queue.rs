@@ -28,6 +28,16 @@ pub fn detail_lines(queue: &v1::Queue) -> String {
     .concat()
 }
 
+/// A note if `new_limit` lowers the maximum preparation time of `old_queue`.
+pub fn prepare_limit_note(old_queue: &v1::Queue, new_limit: v1::DurationLimit) -> Option<String> {
+    let old_limit_ms = old_queue.rules.as_ref().and_then(|rules| rules.prepare_max?.limit_ms);
+    (new_limit.limit_ms? < old_limit_ms.unwrap_or(u64::MAX)).then(|| {
+        "attempts that are already preparing keep their deadline; to restart one with the lower \
+         limit: yard requeue JOB"
+            .into()
+    })
+}
+
 /// A warning if unfinished jobs have a higher priority than the queue now allows.
 pub fn priority_warning(response: &v1::GetQueueResponse) -> Option<String> {
     jobs_above_warning(response.jobs_above_priority_max, "priority", "--priority")
@@ -101,6 +111,18 @@ fn describe_access(rules: &v1::QueueRules) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_lower_prepare_limit_gets_a_note() {
+        let has_note = |old_limit_ms, limit_ms| {
+            let prepare_max = Some(v1::DurationLimit { limit_ms: old_limit_ms });
+            let rules = Some(v1::QueueRules { prepare_max, ..Default::default() });
+            let queue = v1::Queue { rules, ..Default::default() };
+            prepare_limit_note(&queue, v1::DurationLimit { limit_ms }).is_some()
+        };
+        assert!(has_note(Some(2_000), Some(1_000)) && has_note(None, Some(1_000)));
+        assert!(!has_note(Some(1_000), Some(1_000)) && !has_note(Some(1_000), None));
+    }
 
     #[test]
     fn rules_show_effective_limits_and_hidden_entries() {
