@@ -117,9 +117,11 @@ fn job_id(what: &What) -> Option<u64> {
 /// Converts an event to a line of text and a JSON object.
 pub fn to_item(event: &Event) -> Item {
     let (kind, description) = kind_and_description(event);
-    let timestamp = event.at.as_ref().map_or(String::new(), |stamp| text::timestamp(stamp.wall_ms));
+    // The first event of a cluster precedes every log entry that has a time.
+    let stamp = event.at.as_ref().filter(|stamp| stamp.wall_ms > 0);
+    let timestamp = stamp.map_or(text::NONE.into(), |stamp| text::timestamp(stamp.wall_ms));
     let displayed_description = text::with_signal_name(&description);
-    let line = format!("{timestamp}  {:>8}  {kind:<9}  {displayed_description}\n", event.index);
+    let line = format!("{timestamp:<20}  {:>8}  {kind:<9}  {displayed_description}\n", event.index);
     let attempt_end = match &event.what {
         Some(What::AttemptEnded(attempt_end)) => attempt_end.clone(),
         _ => AttemptEnded::default(),
@@ -127,7 +129,7 @@ pub fn to_item(event: &Event) -> Item {
     let value = to_value(json::Event {
         index: event.index,
         position: event.position,
-        at: event.at.as_ref().map(json::Stamp::from),
+        at: stamp.map(json::Stamp::from),
         event: kind,
         text: description,
         job_id: event.what.as_ref().and_then(job_id),
@@ -146,6 +148,13 @@ pub use self::to_item as item;
 mod tests {
     use super::*;
     use yard_proto::v1;
+
+    #[test]
+    fn an_event_without_a_time_is_not_dated_to_1970() {
+        let item = to_item(&Event { index: 1, at: Some(v1::Stamp::default()), ..Event::default() });
+        assert!(item.text.starts_with("-                            1  "), "{}", item.text);
+        assert!(item.row.value["at"].is_null());
+    }
 
     #[test]
     fn events_are_one_line_each() {
