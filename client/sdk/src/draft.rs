@@ -35,6 +35,7 @@ mod rows;
 mod script;
 mod source;
 mod terminal;
+mod timeouts;
 
 pub use rows::ROWS_DIRECTORY;
 pub use source::{JobFields, JobSource};
@@ -106,11 +107,12 @@ pub struct PreparedJob {
 impl PreparedJob {
     /// The canonical JSON that is sent to the coordinator.
     pub fn canonical_json(&self) -> String {
-        if self.has_explicit_isolation {
+        let json = if self.has_explicit_isolation {
             self.spec.to_json_with_isolation()
         } else {
             self.spec.to_json()
-        }
+        };
+        timeouts::with_explicit_timeouts(json, &self.spec, &self.unchecked.draft)
     }
 
     /// The workspace, if the job names one. Otherwise the coordinator uses the user's default.

@@ -33,6 +33,12 @@ fn a_new_cluster_has_the_recommended_rules_and_queues_refuse_what_theirs_forbid(
     yard("queue set team --job-priority-max normal")
         .run_ok()
         .assert_stderr_has(&["1 unfinished job above it"]);
+
+    yard("queue set team --prepare-max 1m").run_ok().assert_stderr_has(&["keep their deadline"]);
+    // 15 minutes is also the default.
+    submit("--workspace default --set prepare_timeout=15m")
+        .run_ok()
+        .assert_stderr_has(&["shortens it from 15m to 1m"]);
 }
 
 #[test]
