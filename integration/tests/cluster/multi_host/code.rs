@@ -2,6 +2,8 @@
 
 use super::hosts::{COORDINATOR_MACHINE, MultiHostCluster};
 use crate::world::await_some;
+use crate::world::process::Process;
+use std::collections::BTreeSet;
 use std::fs;
 use yard_runtime::archive::hash_file;
 use yard_runtime::digest::hex;
@@ -36,22 +38,16 @@ fn download_counts(cluster: &MultiHostCluster) -> [u64; 2] {
         .map(|source| cluster.metric(&format!("yard_code_reads_total{{from=\"{source}\"}}")))
 }
 
-/// Waits until a host serves code to another, and returns the number of the serving host.
-fn await_serving_host(cluster: &MultiHostCluster) -> u8 {
-    let agent_pids: Vec<i32> = cluster.host_numbers().map(|host| cluster.agent(host).pid).collect();
-    await_some("a node reads from another one", || {
-        (1..=HOST_COUNT).find(|host| {
-            let pid = agent_pids[usize::from(*host) - 1];
-            let tcp_table = fs::read_to_string(format!("/proc/{pid}/net/tcp")).unwrap_or_default();
-            tcp_table.lines().any(|line| {
-                let mut columns = line.split_whitespace().skip(1);
-                let local_address = columns.next();
-                let state = columns.nth(1);
-                local_address.is_some_and(|address| address.ends_with(AGENT_PORT_SUFFIX))
-                    && state == Some(TCP_ESTABLISHED)
-            })
-        })
-    })
+/// The remote addresses of the open connections from other nodes to an agent.
+fn peer_connections(agent: &Process) -> BTreeSet<String> {
+    let tcp_table = fs::read_to_string(format!("/proc/{}/net/tcp", agent.pid)).unwrap_or_default();
+    let peer_address = |line: &str| {
+        let columns: Vec<&str> = line.split_whitespace().collect();
+        let [_, local_address, remote_address, state, ..] = columns[..] else { return None };
+        (local_address.ends_with(AGENT_PORT_SUFFIX) && state == TCP_ESTABLISHED)
+            .then(|| remote_address.to_string())
+    };
+    tcp_table.lines().filter_map(peer_address).collect()
 }
 
 #[test]
@@ -68,9 +64,17 @@ fn nodes_fetch_code_from_each_other_even_if_a_serving_agent_dies() {
     let checksum = write_random_file(&cluster, 2);
     fs::write(cluster.home.work_dir().join("job.yaml"), CHECKSUM_JOB_YAML)
         .expect("a file can be written");
+    // The agent must die during its download. Finding the agents is slow on a busy machine, so it
+    // is done first, and the downloads are slowed to 12 seconds until the agent is dead.
+    let agents: Vec<Process> = cluster.host_numbers().map(|host| cluster.agent(host)).collect();
+    let old_connections: BTreeSet<String> = agents.iter().flat_map(peer_connections).collect();
+    cluster.network.limit_bandwidth(COORDINATOR_MACHINE, 4);
     let yard_run_process = cluster.yard(&["run", "job.yaml"]).spawn();
-    let agent = cluster.agent(await_serving_host(&cluster));
-    agent.kill();
+    let serving_agent = await_some("a node reads from another one", || {
+        agents.iter().find(|agent| !peer_connections(agent).is_subset(&old_connections)).copied()
+    });
+    serving_agent.kill();
+    cluster.network.limit_bandwidth(COORDINATOR_MACHINE, 24);
     let result = yard_run_process.wait();
     assert_eq!(
         (result.exit_code, result.stdout.matches(&checksum).count()),
