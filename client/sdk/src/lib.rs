@@ -40,6 +40,7 @@ pub mod hints;
 pub mod input;
 pub mod inspect;
 mod job;
+mod key_order;
 pub mod local_time;
 pub mod metrics;
 mod notice;

@@ -8,6 +8,7 @@ use crate::code::{self, CodeBundle, GeneratedFiles};
 use crate::draft::ROWS_DIRECTORY;
 use crate::error::{Error, ErrorKind};
 use crate::hints::edit_command;
+use crate::key_order;
 use crate::select::{resolve, resolve_one};
 use crate::submit::check_python_package_list;
 use serde_json::{Value, json};
@@ -108,15 +109,8 @@ pub async fn retry(
     if let Some(bundle) = &new_bundle {
         trials::warn_of_other_code(cluster, &spec, response.code.as_ref(), &bundle.code);
     }
-    if !tasks.is_empty()
-        && search.is_none()
-        && JobSpec::from_json(&spec).is_ok_and(|parsed_spec| !parsed_spec.outputs.0.is_empty())
-    {
-        cluster.emit_note(format!(
-            "the name {} will refer to the new job, which has only the repeated tasks; the \
-             outputs of the others stay in job {job_id}: yard files get {job_id}",
-            job.name
-        ));
+    if !tasks.is_empty() && search.is_none() {
+        note_partial_outputs(cluster, &job, &spec);
     }
     for (mut spec, range_chunk) in specs?.into_iter().zip(range_chunks) {
         if response.batch.is_some() {
@@ -124,12 +118,24 @@ pub async fn retry(
             spec = batch::continue_job(cluster, &response, &spec, options, new_code).await?;
         }
         let submit = |spec: String| {
+            let spec = key_order::restore(spec, &response.spec);
             let code = response.code.clone();
             submit_retry(cluster, spec, code, new_bundle.as_ref(), &job, range_chunk)
         };
         on_submitted(submit_from_checkpoint(cluster, &job, spec, submit).await?);
     }
     Ok(())
+}
+
+/// Notes that a retry of some tasks has only their outputs, if the job declares any.
+fn note_partial_outputs(cluster: &Cluster, job: &v1::Job, spec: &str) {
+    if JobSpec::from_json(spec).is_ok_and(|parsed_spec| !parsed_spec.outputs.0.is_empty()) {
+        let v1::Job { id: job_id, name, .. } = job;
+        cluster.emit_note(format!(
+            "the name {name} will refer to the new job, which has only the repeated tasks; the \
+             outputs of the others stay in job {job_id}: yard files get {job_id}"
+        ));
+    }
 }
 
 /// Submits `spec` with `submit`. If the original job did not succeed and has a managed checkpoint,

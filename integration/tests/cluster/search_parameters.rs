@@ -55,6 +55,17 @@ fn a_sweep_keeps_its_types_even_in_a_retry() {
 }
 
 #[test]
+fn a_retry_of_a_sweep_gives_each_task_the_same_parameters() {
+    let cluster = Cluster::start(1);
+    let job = run_script_job(&cluster, "sweep: {seed: [1, 2], batch: [8, 16]}", "true");
+    let retry = cluster.json(&["retry", &job])["id"].to_string();
+    let parameters_of_task_1 =
+        |job: &str| json_items(&cluster, &["results", job])[1]["typed_parameters"].clone();
+    assert!(parameters_of_task_1(&job).is_object());
+    assert_eq!(parameters_of_task_1(&retry), parameters_of_task_1(&job));
+}
+
+#[test]
 fn parameters_that_would_not_reach_the_program_get_a_warning() {
     let cluster = Cluster::start(1);
     for (name, text) in [

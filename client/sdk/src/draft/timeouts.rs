@@ -3,6 +3,7 @@
 //! The canonical form omits default values, and a coordinator warns that a queue shortens a timeout
 //! only if the job sets it.
 
+use crate::key_order;
 use serde_json::Value;
 use yard_common::spec::time::DurationMs;
 use yard_common::spec::{Draft, JobSpec};
@@ -24,7 +25,7 @@ pub(super) fn with_explicit_timeouts(
         let field = path.split('.').fold(&mut fields, |record, key| &mut record[key]);
         *field = timeout.to_string().into();
     }
-    fields.to_string()
+    key_order::restore(fields.to_string(), &canonical_json)
 }
 
 /// The timeouts that a queue can shorten and that `draft` sets, each with the path of its field.
@@ -53,7 +54,7 @@ mod tests {
             ("stop: {signal: INT, grace: 30s}, array: {each: [{z: 1, a: 2}]}", &["stop.grace"]),
             ("prepare_timeout: 15m, checkpoint: /c", &["prepare_timeout"]),
             ("checkpoint: {dir: /c, notice: 2m}", &["checkpoint.notice"]),
-            ("checkpoint: {max_grace: 10m}", &["checkpoint.max_grace"]),
+            ("checkpoint: {dir: /c, max_grace: 10m}", &["checkpoint.max_grace"]),
         ] {
             let yaml = format!("{{command: x, {fields}}}");
             let spec = JobSpec::from_yaml(&yaml).unwrap();
