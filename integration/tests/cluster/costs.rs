@@ -103,11 +103,13 @@ fn cheapest_task(trace: &str) -> Option<TaskCost> {
 fn a_task_of_an_array_costs_its_shim_few_system_calls_and_no_flush() {
     let cluster = Cluster::start(1);
     let trace = Trace::start(&cluster, &[]);
-    let task_range = format!("1-{}", 50 * std::thread::available_parallelism().unwrap().get());
+    // One task runs at a time. Concurrent shims would wait for the one `strace`, and tasks that
+    // take half a second are not chained, so no shim would run a second task.
+    let task_range = "1-100%1";
     // On a busy machine a shim runs shorter chains of tasks, so even the cheapest task may include
     // the shim's start-up work. The array therefore runs up to four times.
     let is_cheap = (0..4).any(|_| {
-        assert_eq!(cluster.wait(cluster.submit(&["--array", &task_range, "--", "/bin/true"])), 0);
+        assert_eq!(cluster.wait(cluster.submit(&["--array", task_range, "--", "/bin/true"])), 0);
         matches!(
             cheapest_task(&trace.text()),
             Some(TaskCost { flush_count: 0, system_call_count: ..=66, journal_bytes: ..=100 })
