@@ -5,15 +5,13 @@
 //! attempt. The API uses `silent` for stalled, `unheard` for unreachable, `granted` for scheduled,
 //! and `shares` for assignments.
 
-use super::report::{self, Block};
-use super::{constraint, diagnosis};
+use super::constraint;
+use super::failure_summary::FailureSummary;
+use super::report::{self, Block, Section, Topic};
 use crate::json::{self, to_value};
 use crate::text;
 use serde_json::Value;
 use yard_proto::v1;
-
-/// The maximum number of lines of stderr that a failure report shows.
-const TAIL_LINES_MAX: usize = 20;
 
 /// An explanation for people.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,12 +53,16 @@ pub fn render(response: &v1::ExplainResponse) -> String {
     format!("{headline}\n{}", report::render(&blocks))
 }
 
+/// The number of an array's failed tasks, apart from the explained one.
+pub fn other_failed_count(job: &v1::Job, explanation: &v1::Explanation) -> u32 {
+    let failed_count = job.counts.filter(|_| job.is_array).map_or(0, |counts| counts.failed);
+    failed_count.saturating_sub(u32::from(explanation.state() == v1::TaskState::Failed))
+}
+
 /// A line about the other failed tasks of an array, if there are any.
 fn other_failures_line(job: &v1::Job, explanation: &v1::Explanation) -> Option<String> {
-    let failed_count = job.counts.as_ref().map_or(0, |counts| counts.failed);
-    let is_failed = explanation.state == v1::TaskState::Failed as i32;
-    let other_failed_count = failed_count.saturating_sub(u32::from(is_failed));
-    if !job.is_array || other_failed_count == 0 {
+    let other_failed_count = other_failed_count(job, explanation);
+    if other_failed_count == 0 {
         return None;
     }
     let id = job.id;
@@ -84,42 +86,83 @@ pub fn render_without_headline(response: &v1::ExplainResponse) -> String {
     report::render(&build_blocks(response))
 }
 
-fn build_blocks(response: &v1::ExplainResponse) -> Vec<Block> {
+/// The explanation without its headline, by topic, in the order of the text.
+pub fn sections(response: &v1::ExplainResponse) -> Vec<Section> {
     let explanation = response.explanation.clone().unwrap_or_default();
     let now = response.now.unwrap_or_default();
     let job = response.job.clone().unwrap_or_default();
-    let mut blocks = Vec::new();
-    match v1::Outlook::try_from(explanation.outlook) {
-        Ok(v1::Outlook::Starts) => {
-            blocks.push(Block::Statement("the job starts in the next scheduling round".into()))
+    let task_label = task_label(&job, &explanation);
+    let mut sections = Vec::new();
+    let mut add = |topic, blocks: Vec<Block>| {
+        if !blocks.is_empty() {
+            sections.push(Section { topic, blocks });
         }
-        Ok(v1::Outlook::Waits) => push_pending_reason(&mut blocks, &explanation, now),
-        Ok(v1::Outlook::NotPending | v1::Outlook::Unspecified) | Err(_) => {}
+    };
+    add(Topic::PendingReason, pending_reason_blocks(&explanation, now));
+    let remarks = super::remark::classified(&explanation).task;
+    add(Topic::Remarks, remarks.iter().map(remark_block).collect());
+    if let Some(start) = &explanation.start {
+        add(Topic::StartEstimate, super::start::estimate_blocks(start));
     }
-    for remark in super::remark::classified(&explanation).task {
-        blocks.push(if remark.kind() == v1::RemarkKind::Warning {
-            Block::Warning(text::sanitize(&remark.text))
-        } else {
-            sanitized_item(&remark.text)
-        });
-    }
-    blocks.extend(explanation.start.iter().flat_map(super::start::estimate_blocks));
     // The suggested changes are listed after the remarks. In the other order, the remarks would
     // read as further suggestions.
-    if explanation.outlook == v1::Outlook::Waits as i32 && !explanation.changes.is_empty() {
-        blocks.push(Block::Statement("any of these would let it start immediately:".into()));
-        for change in &explanation.changes {
-            blocks.push(sanitized_item(&change_text(change)));
-        }
-    }
+    add(Topic::Changes, change_blocks(&explanation));
     if let Some(progress) = &explanation.progress {
+        let mut blocks = Vec::new();
         push_attempt_status(&mut blocks, progress, now);
         push_size_and_spares(&mut blocks, &job, progress);
-        blocks.extend(super::hang::blocks(progress, now, &task_label(&job, &explanation)));
+        add(Topic::Attempt, blocks);
+        add(Topic::Hang, super::hang::blocks(progress, now, &task_label));
         if let Some(straggler) = &progress.straggler {
-            blocks.extend(super::straggler::blocks(straggler, now));
+            add(Topic::Straggler, super::straggler::blocks(straggler, now));
         }
     }
+    add(Topic::Checkpoints, checkpoint_blocks(&job, &explanation, now));
+    if let Some(failure) = &explanation.failure {
+        add(Topic::Failure, FailureSummary::new(failure, now, &task_label).into_blocks());
+    }
+    sections
+}
+
+fn build_blocks(response: &v1::ExplainResponse) -> Vec<Block> {
+    sections(response).into_iter().flat_map(|section| section.blocks).collect()
+}
+
+fn pending_reason_blocks(explanation: &v1::Explanation, now: v1::Stamp) -> Vec<Block> {
+    match explanation.outlook() {
+        v1::Outlook::Starts => {
+            vec![Block::Statement("the job starts in the next scheduling round".into())]
+        }
+        v1::Outlook::Waits => {
+            let reason = format!("pending reason: {}", text::reason(explanation.reason));
+            let to_item =
+                |constraint| sanitized_item(&constraint::display_text(constraint, now.cluster_ms));
+            let items = explanation.constraints.iter().map(to_item);
+            [Block::Statement(reason)].into_iter().chain(items).collect()
+        }
+        v1::Outlook::NotPending | v1::Outlook::Unspecified => Vec::new(),
+    }
+}
+
+fn remark_block(remark: &v1::Remark) -> Block {
+    if remark.kind() == v1::RemarkKind::Warning {
+        Block::Warning(text::sanitize(&remark.text))
+    } else {
+        sanitized_item(&remark.text)
+    }
+}
+
+fn change_blocks(explanation: &v1::Explanation) -> Vec<Block> {
+    if explanation.outlook() != v1::Outlook::Waits || explanation.changes.is_empty() {
+        return Vec::new();
+    }
+    let statement = Block::Statement("any of these would let it start immediately:".into());
+    let items = explanation.changes.iter().map(|change| sanitized_item(&change_text(change)));
+    [statement].into_iter().chain(items).collect()
+}
+
+fn checkpoint_blocks(job: &v1::Job, explanation: &v1::Explanation, now: v1::Stamp) -> Vec<Block> {
+    let mut blocks = Vec::new();
     if let Some(checkpoint) = &explanation.checkpoint {
         let should_show_task = false;
         let description = super::checkpoint::describe(checkpoint, should_show_task, &now);
@@ -129,17 +172,7 @@ fn build_blocks(response: &v1::ExplainResponse) -> Vec<Block> {
         blocks.push(Block::Statement("managed checkpoints:".into()));
         blocks.extend(super::checkpoint_status::lines(status).into_iter().map(Block::Detail));
     }
-    if let Some(failure) = &explanation.failure {
-        push_failure(&mut blocks, failure, now, &task_label(&job, &explanation));
-    }
     blocks
-}
-
-fn push_pending_reason(blocks: &mut Vec<Block>, explanation: &v1::Explanation, now: v1::Stamp) {
-    blocks.push(Block::Statement(format!("pending reason: {}", text::reason(explanation.reason))));
-    for constraint in &explanation.constraints {
-        blocks.push(sanitized_item(&constraint::display_text(constraint, now.cluster_ms)));
-    }
 }
 
 fn sanitized_item(text: &str) -> Block {
@@ -308,91 +341,6 @@ fn push_stall_details(blocks: &mut Vec<Block>, progress: &v1::ProgressReport, no
 fn describe_outlier_rank(rank: &v1::SilentRank) -> String {
     let duration = text::duration(rank.silent_ms);
     format!("rank {} on {} (stalled for {duration})", rank.rank, text::sanitize(&rank.node))
-}
-
-fn push_failure(
-    blocks: &mut Vec<Block>,
-    failure: &v1::FailureReport,
-    now: v1::Stamp,
-    task_label: &str,
-) {
-    let cause = failure.cause.unwrap_or_default();
-    let has_never_started =
-        cause.kind == v1::ExitKind::DependencyFailed as i32 || failure.attempt == 0;
-    let subject = if has_never_started {
-        "the task never started".to_string()
-    } else {
-        format!("attempt {} ended", failure.attempt)
-    };
-    let mut line = format!("{subject}: {}", text::cause(&cause));
-    line += &diagnosis::origin_suffix(failure);
-    if let Some(ended_at) = &failure.ended {
-        let age = text::duration(now.wall_ms.saturating_sub(ended_at.wall_ms));
-        line += &format!(", {age} ago");
-    }
-    blocks.push(Block::Statement(line));
-    blocks.push(Block::Detail(format!("whose fault: {}", diagnosis::responsible_party(failure))));
-    for fact in &failure.facts {
-        blocks.push(Block::Detail(text::sanitize(fact)));
-    }
-    if let Some(peak_bytes) = failure.memory_peak_bytes {
-        let limit = failure.memory_limit_bytes.map(text::bytes);
-        let limit_suffix = limit.map_or(String::new(), |limit| format!(" of {limit}"));
-        let peak = text::bytes(peak_bytes);
-        blocks.push(Block::Detail(format!("memory at its peak: {peak}{limit_suffix}")));
-    }
-    let stderr_tail = String::from_utf8_lossy(&failure.stderr_tail);
-    let lines: Vec<&str> = stderr_tail.lines().collect();
-    let last_lines = &lines[lines.len().saturating_sub(TAIL_LINES_MAX)..];
-    if !last_lines.is_empty() {
-        let is_preparation = cause.kind() == v1::ExitKind::PrepareFailed;
-        let log_name = if is_preparation {
-            "the preparation log"
-        } else if failure.is_stderr_of_waiting_rank {
-            "the standard error of a rank that waited for it"
-        } else {
-            "its standard error"
-        };
-        blocks.push(Block::Detail(format!("the last lines of {log_name}:")));
-        for line in last_lines {
-            blocks.push(Block::Log(text::sanitize(line)));
-        }
-    }
-    blocks.extend(next_step(failure, now).map(|step| Block::Detail(format!("next: {step}"))));
-    match failure.hint.as_str() {
-        "" if has_never_started => {}
-        "" => {
-            let task_label = text::shell_quote(task_label);
-            let attempt = failure.attempt;
-            blocks.push(Block::Detail(format!(
-                "try: yard logs {task_label} --stderr --attempt {attempt}"
-            )));
-        }
-        hint => {
-            blocks.push(Block::Detail(format!("try: {}", text::sanitize(hint))));
-        }
-    }
-}
-
-/// What happens to a task after a failed attempt; `None` if the coordinator did not say.
-fn next_step(failure: &v1::FailureReport, now: v1::Stamp) -> Option<String> {
-    let awaits_diagnosis =
-        failure.resume.unwrap_or_default().decision() == v1::ResumeDecision::Pending;
-    match failure.next() {
-        v1::NextStep::Retry if awaits_diagnosis => {
-            Some("the task is restarted if the error is transient".into())
-        }
-        v1::NextStep::Retry => {
-            let delay_ms = failure
-                .retry_cluster_ms
-                .map(|retry_at_ms| retry_at_ms.saturating_sub(now.cluster_ms));
-            let delay_suffix = delay_ms
-                .map_or(String::new(), |delay_ms| format!(" in {}", text::duration(delay_ms)));
-            Some(format!("the task is retried{delay_suffix}"))
-        }
-        v1::NextStep::None => Some("nothing; the task is not retried".into()),
-        v1::NextStep::Unspecified => None,
-    }
 }
 
 /// The explanation as JSON.

@@ -29,6 +29,7 @@ pub mod escapes;
 pub mod event;
 pub mod explain;
 pub mod failure;
+pub mod failure_summary;
 pub mod file;
 pub mod file_servers;
 pub mod goodput;

@@ -123,7 +123,8 @@ fn failure_limit_warning(response: &GetJobResponse) -> Option<String> {
 }
 
 /// The estimated time until a batch scoring job has scored all items; `None` unless it is running.
-pub(crate) fn remaining_ms(response: &GetJobResponse) -> Option<u64> {
+#[must_use]
+pub fn remaining_ms(response: &GetJobResponse) -> Option<u64> {
     let batch =
         response.batch.filter(|batch| batch.items_per_second > 0.0 && batch.done < batch.items)?;
     let seconds = f64::from(batch.items - batch.done) / batch.items_per_second;

@@ -17,6 +17,39 @@ pub enum Block {
     Log(String),
 }
 
+/// The subject of a [`Section`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Topic {
+    /// Why the task waits.
+    PendingReason,
+    /// The coordinator's notes and warnings.
+    Remarks,
+    /// When and where the task is expected to start.
+    StartEstimate,
+    /// The changes that would let the task start immediately.
+    Changes,
+    /// The status of the unfinished attempt.
+    Attempt,
+    /// A hang, or ranks that have stalled.
+    Hang,
+    /// The rank that slows the gang down.
+    Straggler,
+    /// The last checkpoint, and the managed checkpoints.
+    Checkpoints,
+    /// The last attempt that did not succeed.
+    Failure,
+}
+
+/// The blocks of an explanation that have the same topic.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Section {
+    /// The subject of the blocks.
+    pub topic: Topic,
+    /// At least one block.
+    pub blocks: Vec<Block>,
+}
+
 /// The blocks as indented text.
 pub fn render(blocks: &[Block]) -> String {
     let render_block = |block: &Block| match block {

@@ -24,6 +24,31 @@ pub enum Detail {
     Full,
 }
 
+/// A group of ranks with the same stack, for a page that can fold it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FoldedGroup {
+    /// The ranks, and where they are.
+    pub heading: String,
+    /// Whether the odd rank is among the ranks.
+    pub has_odd_rank: bool,
+    /// The compact stacks of all threads of the group's first rank.
+    pub lines: Vec<String>,
+}
+
+/// Up to `groups_max` groups of ranks, starting with that of the odd rank.
+pub fn folded_groups(response: &v1::GetStacksResponse, groups_max: usize) -> Vec<FoldedGroup> {
+    let culprit = response.culprit.as_ref();
+    let fold = |group: &v1::StackGroup| {
+        let odd_rank = culprit.filter(|_| has_culprit(group, culprit));
+        FoldedGroup {
+            heading: heading(group, odd_rank, Detail::Compact),
+            has_odd_rank: odd_rank.is_some(),
+            lines: thread_lines(&group.threads, /* has_all_threads */ true, Detail::Compact),
+        }
+    };
+    groups_with_culprit_first(response).into_iter().take(groups_max).map(fold).collect()
+}
+
 /// The stacks as text and as JSON. The JSON is always complete.
 pub fn item(response: &v1::GetStacksResponse, detail: Detail) -> Item {
     let value = to_value(json::Stacks::from(response));
@@ -42,8 +67,7 @@ pub fn render(response: &v1::GetStacksResponse, detail: Detail) -> String {
         lines.push(format!("task {}[{task}]", response.job_id));
     }
     lines.extend(response.problems.iter().map(|text| format!("warning: {}", single_line(text))));
-    let mut groups: Vec<&v1::StackGroup> = response.groups.iter().collect();
-    groups.sort_by_key(|group| !has_culprit(group, culprit));
+    let groups = groups_with_culprit_first(response);
     let shown_count = match detail {
         Detail::Compact => groups.len().min(COMPACT_GROUPS_MAX),
         Detail::Full => groups.len(),
@@ -107,6 +131,12 @@ pub(super) fn describe_other_ranks(
         parts.push(format!("{} elsewhere", text::count(unnamed_count, "rank")));
     }
     parts
+}
+
+fn groups_with_culprit_first(response: &v1::GetStacksResponse) -> Vec<&v1::StackGroup> {
+    let mut groups: Vec<&v1::StackGroup> = response.groups.iter().collect();
+    groups.sort_by_key(|group| !has_culprit(group, response.culprit.as_ref()));
+    groups
 }
 
 /// The job or task as commands name it: `8`, or `8[6]` in an array.

@@ -1,0 +1,152 @@
+//! The parts of a failure report, which the CLI prints as text and the portal lays out as a page.
+
+use super::diagnosis;
+use super::report::Block;
+use crate::text;
+use yard_proto::v1;
+
+/// The maximum number of lines of stderr that a failure report shows.
+const TAIL_LINES_MAX: usize = 20;
+
+/// A failure report for people. Only `log_lines` may have control characters.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct FailureSummary {
+    /// Such as "attempt 2 ended: Exited(3), first at rank 5 on n1, 1m ago".
+    pub headline: String,
+    /// Whose fault the failure is, addressed to the job's owner.
+    pub responsible_party: &'static str,
+    /// The diagnosis, and other facts such as the peak memory use.
+    pub facts: Vec<String>,
+    /// The log that `log_lines` come from, such as "its standard error".
+    pub log_name: &'static str,
+    /// The last lines of that log, as the job wrote them.
+    pub log_lines: Vec<String>,
+    /// What happens to the task next.
+    pub next_step: Option<String>,
+    /// What to try.
+    pub hint: Option<String>,
+}
+
+impl FailureSummary {
+    /// Summarizes `failure`. `task_label` is the task as commands name it: `8`, or `8[6]`.
+    pub fn new(failure: &v1::FailureReport, now: v1::Stamp, task_label: &str) -> FailureSummary {
+        let stderr_tail = String::from_utf8_lossy(&failure.stderr_tail);
+        let lines: Vec<&str> = stderr_tail.lines().collect();
+        let last_lines = &lines[lines.len().saturating_sub(TAIL_LINES_MAX)..];
+        let facts = failure.facts.iter().map(|fact| text::sanitize(fact));
+        FailureSummary {
+            headline: headline(failure, now),
+            responsible_party: diagnosis::responsible_party(failure),
+            facts: facts.chain(describe_peak_memory(failure)).collect(),
+            log_name: log_name(failure),
+            log_lines: last_lines.iter().map(ToString::to_string).collect(),
+            next_step: next_step(failure, now),
+            hint: hint(failure, task_label),
+        }
+    }
+
+    /// Whose fault the failure is, for a reader who need not own the job.
+    pub fn responsible_party_for_any_reader(&self) -> String {
+        self.responsible_party.replace("yours", "the job's").replace("your ", "the job's ")
+    }
+
+    pub(super) fn into_blocks(self) -> Vec<Block> {
+        let mut blocks = vec![
+            Block::Statement(self.headline),
+            Block::Detail(format!("whose fault: {}", self.responsible_party)),
+        ];
+        blocks.extend(self.facts.into_iter().map(Block::Detail));
+        if !self.log_lines.is_empty() {
+            blocks.push(Block::Detail(format!("the last lines of {}:", self.log_name)));
+        }
+        blocks.extend(self.log_lines.iter().map(|line| Block::Log(text::sanitize(line))));
+        blocks.extend(self.next_step.map(|step| Block::Detail(format!("next: {step}"))));
+        blocks.extend(self.hint.map(|hint| Block::Detail(format!("try: {hint}"))));
+        blocks
+    }
+}
+
+fn has_never_started(failure: &v1::FailureReport) -> bool {
+    let kind = failure.cause.unwrap_or_default().kind();
+    kind == v1::ExitKind::DependencyFailed || failure.attempt == 0
+}
+
+fn headline(failure: &v1::FailureReport, now: v1::Stamp) -> String {
+    let subject = if has_never_started(failure) {
+        "the task never started".to_string()
+    } else {
+        format!("attempt {} ended", failure.attempt)
+    };
+    let mut line = format!("{subject}: {}", text::cause(&failure.cause.unwrap_or_default()));
+    line += &diagnosis::origin_suffix(failure);
+    if let Some(ended_at) = &failure.ended {
+        let age = text::duration(now.wall_ms.saturating_sub(ended_at.wall_ms));
+        line += &format!(", {age} ago");
+    }
+    line
+}
+
+fn describe_peak_memory(failure: &v1::FailureReport) -> Option<String> {
+    let peak = text::bytes(failure.memory_peak_bytes?);
+    let limit = failure.memory_limit_bytes.map(text::bytes);
+    let limit_suffix = limit.map_or(String::new(), |limit| format!(" of {limit}"));
+    Some(format!("memory at its peak: {peak}{limit_suffix}"))
+}
+
+fn log_name(failure: &v1::FailureReport) -> &'static str {
+    if failure.cause.unwrap_or_default().kind() == v1::ExitKind::PrepareFailed {
+        "the preparation log"
+    } else if failure.is_stderr_of_waiting_rank {
+        "the standard error of a rank that waited for it"
+    } else {
+        "its standard error"
+    }
+}
+
+fn hint(failure: &v1::FailureReport, task_label: &str) -> Option<String> {
+    match failure.hint.as_str() {
+        "" if has_never_started(failure) => None,
+        "" => {
+            let task_label = text::shell_quote(task_label);
+            Some(format!("yard logs {task_label} --stderr --attempt {}", failure.attempt))
+        }
+        hint => Some(text::sanitize(hint)),
+    }
+}
+
+/// What happens to a task after a failed attempt; `None` if the coordinator did not say.
+fn next_step(failure: &v1::FailureReport, now: v1::Stamp) -> Option<String> {
+    let awaits_diagnosis =
+        failure.resume.unwrap_or_default().decision() == v1::ResumeDecision::Pending;
+    match failure.next() {
+        v1::NextStep::Retry if awaits_diagnosis => {
+            Some("the task is restarted if the error is transient".into())
+        }
+        v1::NextStep::Retry => {
+            let delay_ms = failure
+                .retry_cluster_ms
+                .map(|retry_at_ms| retry_at_ms.saturating_sub(now.cluster_ms));
+            let delay_suffix = delay_ms
+                .map_or(String::new(), |delay_ms| format!(" in {}", text::duration(delay_ms)));
+            Some(format!("the task is retried{delay_suffix}"))
+        }
+        v1::NextStep::None => Some("nothing; the task is not retried".into()),
+        v1::NextStep::Unspecified => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_fault_can_be_stated_without_addressing_the_reader() {
+        for fault in [v1::Fault::User, v1::Fault::Infra] {
+            let cause = Some(v1::ExitCause { fault: fault.into(), ..Default::default() });
+            let failure = v1::FailureReport { cause, ..Default::default() };
+            let summary = FailureSummary::new(&failure, v1::Stamp::default(), "8");
+            assert!(summary.responsible_party.contains("your"));
+            assert!(!summary.responsible_party_for_any_reader().contains("you"));
+        }
+    }
+}
