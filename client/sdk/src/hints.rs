@@ -99,7 +99,7 @@ fn has_uploaded_code(spec: &JobSpec) -> bool {
 }
 
 /// For a waiting job, which version of its files it will run. For a running job, how to edit them.
-fn file_version_note(
+pub fn file_version_note(
     spec: &JobSpec,
     explanation: &v1::Explanation,
     job: &v1::Job,

@@ -14,6 +14,7 @@
 //!   [`code`] scans and uploads the job's files, and [`submit`] sends the job.
 //! - [`follow`] and [`wait`] track a job, [`hints`] explains common failures, and [`files`]
 //!   downloads its files. [`inspect`] reads its details, and [`retry`] submits it again.
+//! - [`adjust`] parses and describes changes to the limits of an unfinished job.
 //! - [`stacks`] shows what the ranks of a job are doing, and finds the straggler of a gang.
 //! - [`usage`] reads usage reports for periods and days in a time zone.
 //! - [`local_time`] resolves times such as `mon 09:00` in the user's time zone.
@@ -22,6 +23,7 @@
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
 
+pub mod adjust;
 mod batch_manifest;
 pub mod batchai;
 mod checkpoint_advice;
@@ -65,6 +67,9 @@ pub use yard_client as client;
 pub use yard_common::spec;
 pub use yard_present as present;
 pub use yard_proto::v1;
+
+/// The label that marks a job that `yard notebook` has submitted.
+pub const NOTEBOOK_LABEL: &str = "yard-notebook";
 
 /// Runs a future on a new single-threaded Tokio runtime, for programs that have none.
 ///

@@ -19,9 +19,8 @@ use tokio::net::TcpListener;
 use yard_common::spec::Features;
 use yard_present::text::shell_quote;
 use yard_proto::v1::{self, exec_output};
+use yard_sdk::NOTEBOOK_LABEL;
 
-/// The job label that marks a job as a notebook.
-const NOTEBOOK_LABEL: &str = "yard-notebook";
 /// How long to wait for JupyterLab to listen on its port.
 const PORT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The size at which reading Jupyter's server info file stops.
