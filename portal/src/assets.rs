@@ -56,6 +56,7 @@ static ASSETS: [Asset; 3] = [
             "chart_data.js",
             "charts.js",
             "editor.js",
+            "job.js",
             "tables.js",
             "portal.js"
         ]

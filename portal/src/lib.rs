@@ -11,6 +11,7 @@
 //!   `device`: the OAuth device flow of `yard login`
 //! - `pages`, `html`, `assets`: the web pages; `api`: the REST API and its OpenAPI document
 //! - `queries`, `actions`, `submit`, `logs`, `files`: the operations that pages and the API share
+//! - `adjust`: changing the limits and the priority of a job
 //! - `wait_reasons`: cached explanations of queued jobs
 //! - `notify`: webhooks
 
@@ -19,6 +20,7 @@
 #![cfg_attr(not(target_os = "linux"), allow(dead_code))]
 
 mod actions;
+mod adjust;
 mod api;
 mod app;
 mod assets;

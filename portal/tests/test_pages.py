@@ -13,7 +13,7 @@ PAGES = {
     "job": ("jobs/{training}", "attempt 2 begins at step 131", "Ranks of attempt 2", "Memory"),
     "goodput": ("jobs/{training}", "Goodput", "training "),
     "failed": ("jobs/{failed}", "ValueError: empty shard", "rank 1"),
-    "queued": ("jobs/{queued}", "pending reason: Resources", "in queue", "estimated start"),
+    "queued": ("jobs/{queued}", "Waiting for free resources", "in queue", "Estimated start"),
     "search": ("jobs/{search}", "Leaderboard (24)", "loss of the best 8 runs", "momentum"),
     "trial": ("jobs/{search}?task=3", "Task 3", "batch="),
     "logs": ("jobs/{training}/logs", "INFO step"),

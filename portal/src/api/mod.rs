@@ -59,6 +59,7 @@ fn register_operations() -> ApiBuilder {
     api.register_post_and_form("/jobs/{id}/release", "Release a job", actions::release_job);
     api.register_post_and_form("/jobs/{id}/suspend", "Suspend a job", actions::suspend_job);
     api.register_post_and_form("/jobs/{id}/resume", "Resume a job", actions::resume_job);
+    api.register_post_and_form("/jobs/{id}/set", "Change a job", crate::adjust::set_job);
     api.register_post_and_form("/jobs/{id}/rerun", "Rerun a job", actions::rerun_job);
     api.register_post_and_form("/nodes/{name}/drain", "Drain a node", actions::drain_node);
     api.register_post_and_form("/nodes/{name}/undrain", "Undrain a node", actions::undrain_node);

@@ -8,18 +8,24 @@ use yard_present::text;
 use yard_present::view::goodput;
 use yard_proto::v1;
 
-/// Renders the card. It is empty for a job without goodput, and for a single task of an array.
-pub(super) async fn render(
-    viewer: &AuthenticatedUser,
-    JobFrame { job, task, .. }: &JobFrame,
-) -> Markup {
-    if job.is_array && task.is_some() {
-        return html! {};
+/// The job's goodput; `None` for a job without any, and for a single task of an array.
+pub(super) async fn load(viewer: &AuthenticatedUser, frame: &JobFrame) -> Option<v1::Goodput> {
+    if frame.task.is_some() {
+        return None;
     }
     let mut warnings = Vec::new();
-    let measured = yard_sdk::inspect::goodput(viewer, job.id, &mut warnings).await;
+    let measured = yard_sdk::inspect::goodput(viewer, frame.job.id, &mut warnings).await;
     viewer.add_warnings(warnings);
-    let Some(measured) = measured else { return html! {} };
+    measured
+}
+
+/// Renders the card. Most jobs without a progress signal are not trainings, so their card is empty
+/// unless they have hung or restarted.
+pub(super) fn render(job: &v1::Job, measured: &v1::Goodput) -> Markup {
+    let has_hung = measured.times.is_some_and(|times| times.hung_ms > 0);
+    if !measured.has_progress_signal && !has_hung && job.attempt < 2 {
+        return html! {};
+    }
     let mut shares = goodput::shares(&measured.times.unwrap_or_default());
     shares.retain(|share| share.duration_ms > 0);
     let percent = |permille: u64| html::format_percent(permille as f64 / 1e3);
@@ -32,7 +38,7 @@ pub(super) async fn render(
     // For other jobs, the Status card has the advice.
     let advice = measured.checkpoint_advice.filter(|_| job.archived || job.is_array || is_stopped);
     let body = html! {
-        p.lead { (goodput::headline(&measured, job)) }
+        p.lead { (goodput::headline(measured, job)) }
         svg.timeline.goodput aria-hidden="true" {
             @for (share, offset) in shares.iter().zip(offsets) {
                 rect.(share.name) x=(percent(offset)) width=(percent(share.permille))

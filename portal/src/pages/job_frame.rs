@@ -1,13 +1,14 @@
 //! The title, actions and tabs that all pages of a job share.
 
+use super::job_buttons;
 use crate::app::AuthenticatedUser;
-use crate::error::Result;
+use crate::error::{Result, WebError};
 use crate::html::layout::{Page, RefreshInterval};
-use crate::html::{self, action_button, badge};
-use crate::input::with_query;
+use crate::html::{self, badge};
+use axum::http::StatusCode;
 use maud::{Markup, html};
-use yard_present::text;
-use yard_proto::v1::{self, Role};
+use yard_present::{text, view};
+use yard_proto::v1::{self, TaskState};
 
 #[allow(unused_imports)]
 pub(super) use super::job_focus::Focus;
@@ -25,6 +26,8 @@ pub(super) struct JobFrame {
     pub(super) details: v1::GetJobResponse,
     /// The selected task of an array.
     pub(super) task: Option<u32>,
+    /// The status of `task`; `None` for a whole job, and for a task of an archived job.
+    pub(super) task_status: Option<v1::TaskRun>,
 }
 
 /// The selector of a job or a task in the CLI's syntax, such as `812` or `812[3]`.
@@ -46,8 +49,17 @@ impl JobFrame {
         job_id: u64,
         task: Option<u32>,
     ) -> Result<JobFrame> {
-        let details = viewer.client.job(v1::GetJobRequest { job_id }).await?;
-        Ok(JobFrame { job: details.job.clone().unwrap_or_default(), details, task })
+        let (details, task_status) = tokio::join!(
+            viewer.client.job(v1::GetJobRequest { job_id }),
+            load_task_status(viewer, job_id, task)
+        );
+        let details = details?;
+        let job = details.job.clone().unwrap_or_default();
+        if !job.is_array {
+            return Ok(JobFrame { job, details, task: None, task_status: None });
+        }
+        let task_status = if job.archived { None } else { task_status? };
+        Ok(JobFrame { job, details, task, task_status })
     }
 
     /// Loads the frame for a page that can show only one task of an array. If `task` is `None`,
@@ -75,6 +87,43 @@ impl JobFrame {
         self.details.now.unwrap_or_default()
     }
 
+    pub(super) fn is_whole_array(&self) -> bool {
+        self.job.is_array && self.task.is_none()
+    }
+
+    /// Whether the selected task, or else any task of the job, is running.
+    pub(super) fn is_running(&self) -> bool {
+        match &self.task_status {
+            Some(status) => status.state() == TaskState::Running,
+            None => self.job.counts.is_some_and(|counts| counts.running > 0),
+        }
+    }
+
+    /// Whether the selected task, or else the whole job, has finished.
+    pub(super) fn has_finished(&self) -> bool {
+        let state = self.task_status.as_ref().map(v1::TaskRun::state);
+        self.job.ended.is_some()
+            || matches!(
+                state,
+                Some(TaskState::Succeeded | TaskState::Failed | TaskState::Cancelled)
+            )
+    }
+
+    /// The latest attempt of the selected task, or else of any task; 0 before the first one.
+    pub(super) fn latest_attempt_number(&self) -> u32 {
+        self.task_status.as_ref().map_or(self.job.attempt, |status| status.attempt)
+    }
+
+    /// The state of the selected trial or task, or else of the job.
+    fn state_name(&self) -> String {
+        let mut trials = self.details.search.iter().flat_map(|search| &search.trials);
+        let trial =
+            trials.find(|trial| trial.job_id == self.job.id && Some(trial.task) == self.task);
+        let task_state = self.task_status.as_ref().map(|status| text::task_state(status.state));
+        let state = trial.map(view::search::state_name).or(task_state);
+        state.unwrap_or_else(|| text::job_state(self.job.state))
+    }
+
     /// The form fields that choose a task and an attempt. Each is omitted if the job has only one.
     /// An `attempt` of 0 means the latest.
     pub(super) fn task_and_attempt_fields(&self, attempt: u32) -> Markup {
@@ -96,8 +145,9 @@ impl JobFrame {
     ) -> Page {
         let JobFrame { job, task, .. } = self;
         let subtitle = html! {
-            span.muted { "#" (job.id) }
-            (badge(&text::job_state(job.state)))
+            span.muted { "#" (job_selector(job.id, *task)) }
+            (badge(&self.state_name()))
+            @if job.hang.is_some() && task.is_none() { (badge("Hung")) }
             @if job.held.is_some() && job.ended.is_none() { (badge("Held")) }
             @if job.suspended.is_some() && job.ended.is_none() { (badge("Suspended")) }
         };
@@ -119,55 +169,24 @@ impl JobFrame {
         Page {
             title: job.name.clone(),
             subtitle,
-            actions: self.action_buttons(viewer),
+            actions: job_buttons::render(viewer, self),
             body,
             refresh_interval: refresh,
         }
     }
+}
 
-    fn action_buttons(&self, viewer: &AuthenticatedUser) -> Markup {
-        let job = &self.job;
-        let array_prefix = if job.is_array { "all of " } else { "" };
-        let url = format!("jobs/{}", job.id);
-        let target_text = format!("{array_prefix}job {}", job.id);
-        let action_without_fields =
-            |action, effect| action_button(&url, &target_text, action, effect, html! {});
-        let action_with_reason = |action, effect| {
-            action_button(
-                &url,
-                &target_text,
-                action,
-                effect,
-                html::input("Reason", "reason", "", "Optional"),
-            )
-        };
-        let required_role = if job.owner == viewer.user.name { Role::User } else { Role::Operator };
-        let rerun_fields = html! {
-            @if job.is_array && job.counts.is_some_and(|counts| counts.failed > 0) {
-                (html::select("Tasks", "failed", "", &[("", "All"), ("true", "Only failed ones")]))
-            }
-        };
-        let compare_url = with_query("compare", &[("a", &job_selector(job.id, self.task))]);
-        html! {
-            a.button href=(compare_url) { "Compare" }
-            @if job.ended.is_some() && viewer.has_role(Role::User, &job.workspace) {
-                @let effect = "Submits a new job with the same spec and code.";
-                (action_button(&url, &format!("job {}", job.id), "Rerun", effect, rerun_fields))
-            }
-            @if job.ended.is_none() && viewer.has_role(required_role, &job.workspace) {
-                @if job.held.is_some() {
-                    (action_without_fields("Release", "Its tasks can start again."))
-                } @else {
-                    @let effect = "No further attempt starts. Running ones continue.";
-                    (action_with_reason("Hold", effect))
-                }
-                @if job.suspended.is_some() {
-                    (action_without_fields("Resume", "The job returns to its queue."))
-                } @else {
-                    (action_with_reason("Suspend", "Stops the job until you resume it."))
-                }
-                (action_with_reason("Cancel", "Stops the job permanently."))
-            }
-        }
-    }
+async fn load_task_status(
+    viewer: &AuthenticatedUser,
+    job_id: u64,
+    task: Option<u32>,
+) -> Result<Option<v1::TaskRun>> {
+    let Some(first) = task else { return Ok(None) };
+    let tasks = Some(v1::TaskRange { first, len: 1 });
+    let request = v1::ListTasksRequest { job_id, tasks, ..Default::default() };
+    let status = viewer.client.tasks(request).await?.runs.pop().ok_or_else(|| {
+        let message = format!("job {job_id} has no task {first}");
+        WebError::new(StatusCode::NOT_FOUND, message, "choose a task on the job's page")
+    })?;
+    Ok(Some(status))
 }

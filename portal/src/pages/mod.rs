@@ -7,6 +7,7 @@ mod compare_table;
 mod experiments;
 mod goodput_card;
 mod job;
+mod job_buttons;
 mod job_focus;
 mod job_frame;
 mod jobs;

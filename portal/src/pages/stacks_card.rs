@@ -1,21 +1,23 @@
 //! The card on a job's page with the stacks that were kept when an attempt hung or failed.
 
-use super::job_frame::JobFrame;
+use super::job::copyable_command;
+use super::job_buttons::Permissions;
+use super::job_frame::{JobFrame, job_selector};
 use crate::app::AuthenticatedUser;
-use crate::html::card;
+use crate::html::{self, card};
 use maud::{Markup, html};
-use yard_present::view::stacks::{self, Detail};
-use yard_proto::v1::{self, Role};
+use yard_present::text;
+use yard_present::view::stacks;
+use yard_proto::v1;
+
+const GROUPS_SHOWN_MAX: usize = 16;
 
 /// Renders the card; empty if no stacks were kept, or if the viewer may not run commands in the
 /// job. It never samples the running ranks, since the page refreshes itself.
-pub(super) async fn render(
-    viewer: &AuthenticatedUser,
-    JobFrame { job, task, .. }: &JobFrame,
-) -> Markup {
-    let required_role = if job.owner == viewer.user.name { Role::User } else { Role::Admin };
+pub(super) async fn render(viewer: &AuthenticatedUser, frame: &JobFrame) -> Markup {
+    let JobFrame { job, task, .. } = frame;
     let has_hung_or_failed = job.hang.is_some() || job.cause.is_some() || job.attempt > 1;
-    if !has_hung_or_failed || !viewer.has_role(required_role, &job.workspace) {
+    if !has_hung_or_failed || !Permissions::of(viewer, job).may_exec {
         return html! {};
     }
     let request =
@@ -23,5 +25,50 @@ pub(super) async fn render(
     // Most attempts that ended have no stacks, which the coordinator reports as an error.
     let Ok(response) = viewer.client.call(request).await else { return html! {} };
     let title = format!("Stacks of attempt {}", response.attempt);
-    card(&title, html! { pre #stacks { (stacks::render(&response, Detail::Compact)) } })
+    let is_current = match job.state() {
+        v1::JobState::Failed => response.attempt == frame.latest_attempt_number(),
+        _ => job.hang.is_some(),
+    };
+    if is_current {
+        return card(&title, render_stacks(&response));
+    }
+    html! { details #earlier-stacks .card { summary { (title) } (render_stacks(&response)) } }
+}
+
+/// Only the stack of the odd rank, or the only stack, is unfolded.
+fn render_stacks(response: &v1::GetStacksResponse) -> Markup {
+    let groups = stacks::folded_groups(response, GROUPS_SHOWN_MAX);
+    let omitted_count = response.groups.len() - groups.len();
+    let selector = job_selector(response.job_id, response.task);
+    let command = |subcommand: &str, argument: &str, flags: &str| {
+        let argument = text::shell_quote(argument);
+        let attempt = response.attempt;
+        copyable_command(&format!("yard {subcommand} {argument} --attempt {attempt}{flags}"))
+    };
+    html! {
+        div #stacks .topic {
+            p.statement.capitalized {
+                (stacks::summary(&response.groups, response.culprit.as_ref()))
+            }
+            @for problem in &response.problems { p.danger { (text::sanitize(problem)) } }
+            @for (index, group) in groups.iter().enumerate() {
+                details id={ "stack-" (index) } open[group.has_odd_rank || groups.len() == 1] {
+                    summary.danger[group.has_odd_rank] { (group.heading) }
+                    pre { (group.lines.join("\n")) }
+                }
+            }
+            p.muted {
+                @if omitted_count > 0 {
+                    "Not shown: " (text::count(omitted_count as u64, "more group")) ". "
+                }
+                "Kept " @if let Some(task) = response.task { "from task " (task) " " }
+                "on " (html::timestamp(response.at_wall_ms)) ". All frames: "
+                (command("stacks", &selector, " --full"))
+            }
+            @for file in &response.kept_files {
+                @let location = format!("{selector}:{}", text::sanitize(file));
+                p.muted { "Kept file: " (command("files get", &location, "")) }
+            }
+        }
+    }
 }

@@ -1,5 +1,6 @@
 //! The attempts of a task on a time axis, and the ranks of one attempt.
 
+use super::job::copyable_command;
 use super::job_frame::{JobFrame, job_url};
 use crate::html::{self, format_percent};
 use crate::input::with_query;
@@ -8,11 +9,13 @@ use yard_present::text;
 use yard_proto::v1;
 
 const PHASES: [&str; 3] = ["waiting", "preparing", "running"];
+const ATTEMPTS_SHOWN_MAX: usize = 12;
 const NODES_SHOWN_MAX: usize = 128;
 
 /// Renders the phases of each attempt as a bar. `attempts` must be sorted newest first, and must
 /// not be empty.
 pub(super) fn render(frame: &JobFrame, attempts: &[v1::Attempt]) -> Markup {
+    let attempts = &attempts[..attempts.len().min(ATTEMPTS_SHOWN_MAX)];
     let to_cluster_ms = |stamp: Option<v1::Stamp>| stamp.map(|stamp| stamp.cluster_ms);
     let job_end_at_ms = to_cluster_ms(frame.job.ended).unwrap_or(frame.now().cluster_ms);
     let includes_first_attempt = attempts.last().is_some_and(|oldest| oldest.attempt <= 1);
@@ -68,7 +71,8 @@ pub(super) fn render(frame: &JobFrame, attempts: &[v1::Attempt]) -> Markup {
         div.legend {
             @for phase in PHASES { span.(phase) { (phase) } }
             @if !includes_first_attempt {
-                "Earlier attempts: yard show " (frame.job.id) " --attempts"
+                "Earlier attempts: "
+                (copyable_command(&format!("yard show {} --attempts", frame.job.id)))
             }
         }
     }
@@ -82,6 +86,7 @@ pub(super) fn render_ranks(frame: &JobFrame, attempt: &v1::Attempt) -> Markup {
         .iter()
         .any(|assignment| assignment.amounts.is_some_and(|amounts| amounts.cpu_milli > 0));
     let logs_url = job_url(frame.job.id, "/logs", frame.task);
+    let logs_url = with_query(&logs_url, &[("attempt", &attempt.attempt.to_string())]);
     let rows = html! {
         @for assignment in attempt.shares.iter().take(NODES_SHOWN_MAX) {
             @let first_rank = assignment.first_rank;
@@ -99,7 +104,7 @@ pub(super) fn render_ranks(frame: &JobFrame, attempt: &v1::Attempt) -> Markup {
                         @else if assignment.silent_cluster_ms.is_some() { (html::badge("Stalled")) }
                         @else { (html::badge(&text::assignment_state(assignment.state))) }
                     }
-                    td.num { (assignment.gpu_uuids.len()) }
+                    td.num { (text::gpus(assigned_gpu_parts(&frame.job, assignment))) }
                     td.num { (text::cpus(amounts.cpu_milli)) }
                     td.num { (text::bytes(amounts.memory_bytes)) }
                 }
@@ -122,4 +127,14 @@ pub(super) fn render_ranks(frame: &JobFrame, attempt: &v1::Attempt) -> Markup {
         }
         @if !attempt.spares.is_empty() { p.muted { "Spare nodes: " (attempt.spares.join(", ")) } }
     }
+}
+
+/// The GPUs of an assignment, in ten-thousandths. The record of a finished attempt does not list
+/// them, so they are then taken from the job's request.
+pub(super) fn assigned_gpu_parts(job: &v1::Job, assignment: &v1::AttemptShare) -> u64 {
+    if !assignment.gpu_uuids.is_empty() {
+        return assignment.gpu_uuids.len() as u64 * u64::from(assignment.gpu_parts_each);
+    }
+    let group = job.groups.iter().find(|group| group.name == assignment.group);
+    group.or(job.groups.first()).and_then(|group| group.gpus.as_ref()).map_or(0, |gpus| gpus.parts)
 }

@@ -1,0 +1,144 @@
+//! The `yard` commands that an explanation suggests: where they are in a text, and which page of
+//! the portal does the same.
+//!
+//! Coordinators send their advice as text, so a command is recognized by its syntax. A mistake
+//! changes only how the text is styled.
+
+use crate::input::{encode_segment, with_query};
+use crate::pages::job_frame::job_url;
+use maud::{Markup, html};
+
+const PROGRAM: &str = "yard ";
+/// Words that continue the sentence around a command, and are never among its arguments.
+const PROSE_WORDS: [&str; 16] = [
+    "again", "and", "for", "has", "if", "in", "is", "lists", "once", "or", "prints", "runs",
+    "shows", "then", "to", "until",
+];
+
+/// A page that replaces a command.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct PageLink {
+    pub(super) url: String,
+    pub(super) label: String,
+}
+
+/// A command to run in a terminal, with a button that copies it.
+pub(in crate::pages) fn copyable_command(command: &str) -> Markup {
+    html! {
+        span.command {
+            code { (command) }
+            button type="button" data-copy-command aria-label={ "Copy " (command) } { "Copy" }
+        }
+    }
+}
+
+/// The command with which `text` begins, if any. It has no characters with which a shell would run
+/// further commands.
+pub(super) fn leading_command(text: &str) -> Option<&str> {
+    let is_safe = |c: char| c.is_ascii_alphanumeric() || " -_./:=+@%[]'".contains(c);
+    let candidate = text.strip_prefix(PROGRAM)?.split(|c| !is_safe(c)).next()?;
+    let is_argument = |word: &&str| !word.is_empty() && !PROSE_WORDS.contains(word);
+    let arguments = candidate.split(' ').take_while(is_argument);
+    let arguments_len: usize = arguments.map(|word| word.len() + 1).sum();
+    let command = &text[..PROGRAM.len() + arguments_len.checked_sub(1)?];
+    Some(command.trim_end_matches(['.', ':']))
+}
+
+/// The page that shows the same as `command`. A command without a job refers to `job_id`.
+pub(super) fn page_for(command: &str, job_id: u64) -> Option<PageLink> {
+    let words: Vec<&str> = command.split(' ').skip(1).collect();
+    let link = |url: String, label: String| Some(PageLink { url, label });
+    let is_name = |word: &str| word.chars().any(char::is_lowercase);
+    match words[..] {
+        ["logs", ref arguments @ ..] => logs_page(arguments, job_id),
+        ["why" | "show" | "results", selector] => {
+            let job = JobSelector::parse(selector)?;
+            link(job.url(""), job.name())
+        }
+        ["node", "ls"] => link("nodes".into(), "the node list".into()),
+        ["node", "show", name] if is_name(name) => {
+            link(format!("nodes/{}", encode_segment(name)), format!("the page of node {name}"))
+        }
+        [kind @ ("pool" | "queue"), "show", name] if is_name(name) => {
+            link(format!("{kind}s/{}", encode_segment(name)), format!("the page of {kind} {name}"))
+        }
+        ["share", "ls"] => link("quotas".into(), "quotas and fair share".into()),
+        _ => None,
+    }
+}
+
+fn logs_page(arguments: &[&str], job_id: u64) -> Option<PageLink> {
+    let job = match arguments.first().filter(|word| !word.starts_with('-')) {
+        Some(selector) => JobSelector::parse(selector)?,
+        None => JobSelector { job_id, task: None },
+    };
+    let attempt = arguments.iter().skip_while(|word| **word != "--attempt").nth(1);
+    let stream = arguments.iter().find(|word| matches!(**word, "--stderr" | "--prepare"));
+    let stream = stream.map_or("", |flag| flag.trim_start_matches('-'));
+    let parameters = [("attempt", attempt.copied().unwrap_or_default()), ("stream", stream)];
+    let url = with_query(&job.url("/logs"), &parameters);
+    Some(PageLink { url, label: format!("the logs of {}", job.name()) })
+}
+
+/// A job or a task as commands name it: `8`, or `8[6]`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct JobSelector {
+    pub(super) job_id: u64,
+    task: Option<u32>,
+}
+
+impl JobSelector {
+    pub(super) fn parse(word: &str) -> Option<JobSelector> {
+        let word = word.trim_matches('\'');
+        let Some((job_id, task)) = word.split_once('[') else {
+            return Some(JobSelector { job_id: word.parse().ok()?, task: None });
+        };
+        let task = Some(task.strip_suffix(']')?.parse().ok()?);
+        Some(JobSelector { job_id: job_id.parse().ok()?, task })
+    }
+
+    pub(super) fn url(self, tab_suffix: &str) -> String {
+        job_url(self.job_id, tab_suffix, self.task)
+    }
+
+    fn name(self) -> String {
+        self.task.map_or(format!("job {}", self.job_id), |task| format!("task {task}"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_ends_where_the_sentence_continues() {
+        for (text, command) in [
+            ("yard logs '8[6]' --stderr; or raise it", Some("yard logs '8[6]' --stderr")),
+            ("yard node confirm-dead once the node is off", Some("yard node confirm-dead")),
+            ("yard share ls.", Some("yard share ls")),
+            ("yard ls $(reboot)", Some("yard ls")),
+            ("yard to see the cause", None),
+            ("yard ", None),
+        ] {
+            assert_eq!(leading_command(text), command);
+        }
+    }
+
+    #[test]
+    fn commands_that_only_read_have_pages() {
+        for (command, url) in [
+            (
+                "yard logs '8[6]' --stderr --attempt 2",
+                Some("jobs/8/logs?task=6&attempt=2&stream=stderr"),
+            ),
+            ("yard logs", Some("jobs/3/logs")),
+            ("yard why 7", Some("jobs/7")),
+            ("yard why 'JOB[INDEX]'", None),
+            ("yard pool show burst", Some("pools/burst")),
+            ("yard node show NODE", None),
+            ("yard pool set burst --max 4", None),
+        ] {
+            assert_eq!(page_for(command, 3).map(|page| page.url).as_deref(), url, "{command}");
+        }
+    }
+}

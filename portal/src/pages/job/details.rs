@@ -1,0 +1,143 @@
+//! The Details card: a job's properties, and the commands that connect to it while it runs.
+
+use super::commands::copyable_command;
+use crate::app::AuthenticatedUser;
+use crate::html;
+use crate::input::{encode_segment, with_query};
+use crate::pages::job_buttons::Permissions;
+use crate::pages::job_frame::{JobFrame, job_selector, job_url};
+use crate::pages::jobs;
+use maud::{Markup, html};
+use serde_json::Value;
+use yard_common::spec::JobSpec;
+use yard_present::{text, view};
+use yard_proto::v1;
+
+const COMMAND_LINES_MAX: usize = 6;
+const COMMAND_CHARS_MAX: usize = 400;
+
+pub(super) fn render(
+    viewer: &AuthenticatedUser,
+    frame: &JobFrame,
+    spec: Option<&JobSpec>,
+) -> Markup {
+    let JobFrame { job, details, task, .. } = frame;
+    let fields: Value = serde_json::from_str(&details.spec).unwrap_or_default();
+    let owner_url = with_query("jobs", &[("owner", &job.owner)]);
+    let queue_url = format!("queues/{}", encode_segment(&job.queue));
+    let pool_url = format!("pools/{}", encode_segment(&job.pool));
+    let time_limit = job.time_limit_ms.map(text::duration).unwrap_or_default();
+    let time_left = view::job::time_left(job, &frame.now());
+    let parameters = task.map(|task| view::results::parameters(details, spec, task));
+    let submitted = job.submitted.map(|stamp| html::timestamp(stamp.wall_ms));
+    let image = fields["image"].as_str().or(fields["image"]["ref"].as_str());
+    let properties = html::description_list(&[
+        ("Owner", &html! { (html::link(&owner_url, &job.owner)) " / " (job.workspace) }),
+        ("Size", &jobs::size_text(job)),
+        ("Per node", &describe_node_resources(job)),
+        ("Queue", &html! { (html::link(&queue_url, &job.queue)) ", priority " (job.priority) }),
+        ("Pool", &html! { @if !job.pool.is_empty() { (html::link(&pool_url, &job.pool)) } }),
+        ("Experiment", &html::experiment_link(&job.experiment, &job.workspace)),
+        ("Submitted", &submitted.unwrap_or_default()),
+        ("Time limit", &time_limit),
+        ("Time left", &time_left.filter(|_| !job.is_array).unwrap_or_default()),
+        ("Resumed", &view::job::describe_resumes(job)),
+        ("Image", &image.unwrap_or_default()),
+        ("Code", &details.code.as_ref().map(view::job::describe_code).unwrap_or_default()),
+        ("Labels", &render_labels(&fields["labels"])),
+        (
+            "Parameters",
+            &html! {
+                @for (name, value) in parameters.iter().flatten() {
+                    span.chip { (name) "=" (value) } " "
+                }
+            },
+        ),
+    ]);
+    html! {
+        (render_command(frame, &fields))
+        (properties)
+        (connect_commands(frame, &fields, Permissions::of(viewer, job)))
+    }
+}
+
+/// The CPUs and the memory that the job requests explicitly.
+fn describe_node_resources(job: &v1::Job) -> String {
+    let [group] = &job.groups[..] else { return String::new() };
+    let cpus = group.cpu_milli.map(|cpu_milli| format!("{} CPUs", text::cpus(cpu_milli)));
+    cpus.into_iter().chain(group.memory_bytes.map(text::bytes)).collect::<Vec<_>>().join(", ")
+}
+
+/// Each label links to the jobs that have it.
+fn render_labels(labels: &Value) -> Markup {
+    html! {
+        @for (key, value) in labels.as_object().into_iter().flatten() {
+            @let label = format!("{key}={}", value.as_str().unwrap_or_default());
+            a.chip href=(with_query("jobs", &[("q", &label)])) { (label) } " "
+        }
+    }
+}
+
+fn render_command(frame: &JobFrame, fields: &Value) -> Markup {
+    let command = command_text(fields);
+    let first_lines = command.lines().take(COMMAND_LINES_MAX).collect::<Vec<_>>().join("\n");
+    let shown: String = first_lines.chars().take(COMMAND_CHARS_MAX).collect();
+    html! {
+        @if !command.is_empty() { pre.job-command { (shown) } }
+        @if shown.len() < command.len() {
+            p { a href=(job_url(frame.job.id, "/spec", frame.task)) { "Show the whole command" } }
+        }
+    }
+}
+
+/// The command of a job or a role with its arguments, or a line for each role.
+fn command_text(fields: &Value) -> String {
+    if let Some(roles) = fields["roles"].as_array() {
+        let describe_role = |role: &Value| {
+            format!("{}: {}", role["name"].as_str().unwrap_or_default(), command_text(role))
+        };
+        return roles.iter().map(describe_role).collect::<Vec<_>>().join("\n");
+    }
+    let shell_line = fields["command"].as_str().map(|line| line.trim_end().to_string());
+    let lists = ["command", "args"].into_iter().filter_map(|key| fields[key].as_array());
+    let arguments = lists.flatten().filter_map(Value::as_str).map(text::shell_quote);
+    text::sanitize(&shell_line.into_iter().chain(arguments).collect::<Vec<_>>().join(" "))
+}
+
+fn connect_commands(frame: &JobFrame, fields: &Value, permissions: Permissions) -> Markup {
+    if !frame.is_running() {
+        return html! {};
+    }
+    let selector = text::shell_quote(&job_selector(frame.job.id, frame.task));
+    let command = |subcommand: &str, arguments: &str, is_offered: bool| {
+        let line = format!("yard {subcommand} {selector}{arguments}");
+        html! { @if is_offered { (copyable_command(&line)) } }
+    };
+    let may_connect = permissions.may_exec && !frame.is_whole_array();
+    let is_notebook = !fields["labels"][yard_sdk::NOTEBOOK_LABEL].is_null();
+    html! {
+        details #connect open[is_notebook] {
+            summary { "Connect from your terminal" }
+            (html::description_list(&[
+                ("Notebook", &command("notebook", "", may_connect && is_notebook)),
+                ("Shell", &command("exec", "", may_connect)),
+                ("Metrics in TensorBoard", &command("tensorboard", "", true)),
+                ("A port of the job", &command("forward", " 6006", may_connect)),
+            ]))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn arguments_are_quoted_and_roles_are_named() {
+        let fields = json!({"command": ["echo", "a b"], "args": ["c"]});
+        assert_eq!(command_text(&fields), "echo 'a b' c");
+        let fields = json!({"roles": [{"name": "ps", "command": "serve $PORT\n"}]});
+        assert_eq!(command_text(&fields), "ps: serve $PORT");
+    }
+}

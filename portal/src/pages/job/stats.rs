@@ -1,0 +1,229 @@
+//! The numbers at the top of a job's page: progress, finish, duration, usage and goodput.
+
+use super::progress::Steps;
+use super::usage::{ATTEMPTS_MAX, History, Usage};
+use crate::html::{self, stat_card};
+use crate::pages::job_frame::JobFrame;
+use maud::{Markup, html};
+use yard_present::view::metrics::format_number;
+use yard_present::{text, view};
+use yard_proto::v1;
+
+const UNKNOWN: &str = "–";
+
+/// The responses from which the numbers are computed, in addition to the job itself.
+pub(super) struct Measurements<'a> {
+    pub(super) history: &'a History,
+    pub(super) steps: Option<Steps>,
+    pub(super) goodput: Option<&'a v1::Goodput>,
+    pub(super) start_in_ms: Option<u64>,
+}
+
+/// A count of finished steps, tasks, trials or items.
+struct Progress {
+    done: u64,
+    total: u64,
+    noun: &'static str,
+}
+
+pub(super) fn render(frame: &JobFrame, measurements: &Measurements<'_>) -> Markup {
+    let usage = measurements.history.usage(frame);
+    html! {
+        div #job-stats .stats {
+            (progress_card(frame, measurements.steps))
+            (finish_card(frame, measurements, &usage))
+            (duration_card(frame, measurements.history, &usage))
+            (usage_card(frame, measurements.history, &usage))
+            (goodput_card(frame, measurements.goodput))
+        }
+    }
+}
+
+fn progress(frame: &JobFrame, steps: Option<Steps>) -> Option<Progress> {
+    if !frame.is_whole_array() {
+        return Some(Progress { done: steps?.current, total: steps?.total?, noun: "step" });
+    }
+    if let Some(batch) = frame.details.batch {
+        let progress =
+            Progress { done: batch.done.into(), total: batch.items.into(), noun: "item" };
+        return (batch.items > 0).then_some(progress);
+    }
+    let counts = frame.job.counts?;
+    Some(Progress {
+        done: u64::from(counts.succeeded) + u64::from(counts.failed) + u64::from(counts.cancelled),
+        total: frame.job.task_count.max(1).into(),
+        noun: if frame.details.search.is_some() { "trial" } else { "task" },
+    })
+}
+
+fn progress_card(frame: &JobFrame, steps: Option<Steps>) -> Markup {
+    let Some(Progress { done, total, noun }) = progress(frame, steps) else {
+        return match steps {
+            Some(steps) => stat_card("Progress", steps.current, "steps; no total is reported"),
+            None if frame.job.attempt == 0 => stat_card("Progress", UNKNOWN, "not started"),
+            None => stat_card("Progress", UNKNOWN, "no steps are known"),
+        };
+    };
+    let percent = (u128::from(done) * 100 / u128::from(total)).min(100);
+    let detail = html! {
+        (done) " of " (text::count(total, noun))
+        (html::meter(done as f64 / total as f64))
+    };
+    stat_card("Progress", format!("{percent}%"), detail)
+}
+
+fn finish_card(frame: &JobFrame, measurements: &Measurements<'_>, usage: &Usage) -> Markup {
+    let now = frame.now();
+    let time_in = |delay_ms: u64| html::timestamp(now.wall_ms.saturating_add(delay_ms));
+    let latest_attempt = measurements.history.attempts.first();
+    if frame.has_finished() {
+        let task_end = frame.task.and(latest_attempt).and_then(|attempt| attempt.ended);
+        let Some(ended) = task_end.or(frame.job.ended) else {
+            return stat_card("Finished", UNKNOWN, "");
+        };
+        let age = text::duration(now.wall_ms.saturating_sub(ended.wall_ms));
+        return stat_card(
+            "Finished",
+            html! { (age) small { " ago" } },
+            html::timestamp(ended.wall_ms),
+        );
+    }
+    if !frame.is_running() {
+        return match measurements.start_in_ms {
+            Some(delay_ms) => stat_card("Estimated start", in_time(delay_ms), time_in(delay_ms)),
+            None => stat_card("Estimated finish", UNKNOWN, "not running"),
+        };
+    }
+    let deadline_at_ms = latest_attempt.and_then(|attempt| attempt.deadline_cluster_ms);
+    let limit_in_ms = deadline_at_ms
+        .filter(|_| !frame.is_whole_array())
+        .map(|deadline_at_ms| deadline_at_ms.saturating_sub(now.cluster_ms));
+    let is_stalled = match &frame.task_status {
+        Some(status) => status.silent_cluster_ms.is_some(),
+        None => !frame.job.is_array && view::job::is_stalled(&frame.job),
+    };
+    let remaining_ms = remaining_ms(frame, measurements.steps, usage).filter(|_| !is_stalled);
+    match (remaining_ms, limit_in_ms) {
+        (Some(remaining_ms), Some(limit_in_ms)) if remaining_ms > limit_in_ms => {
+            let limit = text::duration(limit_in_ms);
+            let warning = html! { span.danger { "but its time limit is in " (limit) } };
+            stat_card("Estimated finish", in_time(remaining_ms), warning)
+        }
+        (Some(remaining_ms), _) => {
+            stat_card("Estimated finish", in_time(remaining_ms), time_in(remaining_ms))
+        }
+        (None, Some(limit_in_ms)) => {
+            stat_card("Time limit", in_time(limit_in_ms), time_in(limit_in_ms))
+        }
+        (None, None) if is_stalled => stat_card("Estimated finish", UNKNOWN, "no progress"),
+        (None, None) => stat_card("Estimated finish", UNKNOWN, "no speed or total is known"),
+    }
+}
+
+fn in_time(delay_ms: u64) -> Markup {
+    html! { small { "in " } (text::duration(delay_ms)) }
+}
+
+/// For an array, assumes that its tasks continue to finish at their average rate so far.
+fn remaining_ms(frame: &JobFrame, steps: Option<Steps>, usage: &Usage) -> Option<u64> {
+    if !frame.is_whole_array() {
+        return steps?.remaining_ms();
+    }
+    if frame.details.batch.is_some() {
+        return view::progress::remaining_ms(&frame.details);
+    }
+    let Progress { done, total, .. } = progress(frame, None).filter(|tasks| tasks.done > 0)?;
+    let elapsed_ms = array_duration_ms(frame, usage);
+    Some((elapsed_ms as f64 * total.saturating_sub(done) as f64 / done as f64) as u64)
+}
+
+/// The time since an array's first attempt or, if that is not known, since its submission.
+fn array_duration_ms(frame: &JobFrame, usage: &Usage) -> u64 {
+    let submitted_at_ms = frame.job.submitted.unwrap_or_default().cluster_ms;
+    let end_at_ms = frame.job.ended.unwrap_or(frame.now()).cluster_ms;
+    end_at_ms.saturating_sub(usage.first_granted_at_ms.unwrap_or(submitted_at_ms))
+}
+
+fn duration_card(frame: &JobFrame, history: &History, usage: &Usage) -> Markup {
+    let submitted_at_ms = frame.job.submitted.unwrap_or_default().cluster_ms;
+    let Some(first_granted_at_ms) = usage.first_granted_at_ms else {
+        let since_submission = text::duration(array_duration_ms(frame, usage));
+        return match frame.latest_attempt_number() {
+            0 if frame.has_finished() => stat_card("Duration", UNKNOWN, "never started"),
+            0 => stat_card("Waiting for", since_submission, "since its submission"),
+            _ if frame.task.is_some() => stat_card("Duration", UNKNOWN, "no longer recorded"),
+            _ => stat_card("Duration", since_submission, "since its submission"),
+        };
+    };
+    let wait = text::duration(first_granted_at_ms.saturating_sub(submitted_at_ms));
+    let is_shared = |attempt: &v1::Attempt| attempt.tasks.is_some_and(|tasks| tasks.len > 1);
+    let detail = match frame.latest_attempt_number() {
+        _ if history.is_partial => "without the earliest attempts".into(),
+        _ if frame.task.is_some() && history.attempts.iter().any(is_shared) => {
+            "together with neighboring tasks".into()
+        }
+        count @ 2.. if !frame.is_whole_array() => format!("in {count} attempts"),
+        _ => format!("after waiting {wait}"),
+    };
+    let duration_ms =
+        if frame.is_whole_array() { array_duration_ms(frame, usage) } else { usage.held_ms };
+    stat_card("Duration", text::duration(duration_ms), detail)
+}
+
+fn usage_card(frame: &JobFrame, history: &History, usage: &Usage) -> Markup {
+    let has_gpus = frame.job.gpu_parts > 0;
+    let label = if has_gpus { "GPU-hours" } else { "CPU-hours" };
+    let search = frame.details.search.as_ref().filter(|_| has_gpus && frame.is_whole_array());
+    if search.is_none() && history.is_partial && history.attempts.is_empty() {
+        return stat_card(label, UNKNOWN, format!("not added up above {ATTEMPTS_MAX} tasks"));
+    }
+    let own_hours = if has_gpus { usage.gpu_hours } else { usage.cpu_hours };
+    let hours = match search.map_or(own_hours, |search| search.gpu_hours) {
+        0.0 => "0".into(),
+        ..0.01 => "< 0.01".into(),
+        hours @ ..100.0 => format!("{hours:.2}"),
+        hours => format_number(hours),
+    };
+    let detail = match usage.cost_micros {
+        Some(micros) => format!("estimated cost {}", text::cost(micros as u64)),
+        None if history.attempts.is_empty() => String::new(),
+        None => "no price is known".into(),
+    };
+    let is_lower_bound = history.is_partial && search.is_none();
+    stat_card(label, html! { @if is_lower_bound { small { "at least " } } (hours) }, detail)
+}
+
+fn goodput_card(frame: &JobFrame, goodput: Option<&v1::Goodput>) -> Markup {
+    let measured = goodput.filter(|goodput| goodput.has_progress_signal);
+    let shares = measured.map(|goodput| view::goodput::shares(&goodput.times.unwrap_or_default()));
+    match shares.iter().flatten().find(|share| share.name == "training") {
+        Some(training) => stat_card("Goodput", training.percent_text(), "of the time is training"),
+        None if frame.task.is_some() => stat_card("Goodput", UNKNOWN, "see the whole job"),
+        None => stat_card("Goodput", UNKNOWN, "no progress was recorded"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_estimate_beyond_the_time_limit_is_flagged() {
+        let counts = Some(v1::TaskCounts { running: 1, ..Default::default() });
+        let job = v1::Job { attempt: 1, counts, ..Default::default() };
+        let frame = JobFrame { job, details: Default::default(), task: None, task_status: None };
+        let render_with_limit = |limit_ms| {
+            let mut history = History::default();
+            let deadline_cluster_ms = Some(limit_ms);
+            history.attempts.push(v1::Attempt { deadline_cluster_ms, ..Default::default() });
+            let steps = Some(Steps { current: 40, total: Some(100), step_ms: Some(1_000.0) });
+            let measurements =
+                Measurements { history: &history, steps, goodput: None, start_in_ms: None };
+            render(&frame, &measurements).into_string()
+        };
+        let in_time = render_with_limit(90_000);
+        assert!(in_time.contains("40 of 100 steps") && in_time.contains("in </small>1m<"));
+        assert!(!in_time.contains("time limit"));
+        assert!(render_with_limit(30_000).contains("but its time limit is in 30s"));
+    }
+}

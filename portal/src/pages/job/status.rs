@@ -1,0 +1,200 @@
+//! The Status card: the explanation that `yard why` prints, laid out by topic.
+
+use super::prose::Prose;
+use super::{failure, waiting};
+use crate::app::AuthenticatedUser;
+use crate::html;
+use crate::pages::job_buttons::Permissions;
+use crate::pages::job_frame::{JobFrame, job_url};
+use crate::queries;
+use maud::{Markup, html};
+use yard_common::spec::JobSpec;
+use yard_present::view::report::{Block, Section, Topic};
+use yard_present::{text, view};
+use yard_proto::v1::{self, TaskState};
+
+pub(super) struct Status {
+    pub(super) body: Markup,
+    /// The estimated time until a waiting task starts.
+    pub(super) start_in_ms: Option<u64>,
+}
+
+/// The explanation of one task, and its context.
+pub(super) struct Explained<'a> {
+    pub(super) frame: &'a JobFrame,
+    pub(super) explanation: &'a v1::Explanation,
+    pub(super) now: v1::Stamp,
+    pub(super) prose: Prose,
+    pub(super) permissions: Permissions,
+}
+
+impl Explained<'_> {
+    /// The explained task, if the job is an array.
+    pub(super) fn task(&self) -> Option<u32> {
+        self.frame.job.is_array.then_some(self.explanation.task_index)
+    }
+}
+
+/// Renders the card's content, and adds the explanation's warnings to the page.
+pub(super) async fn render(
+    viewer: &AuthenticatedUser,
+    frame: &JobFrame,
+    spec: Option<&JobSpec>,
+) -> Status {
+    let job = &frame.job;
+    let drain_and_notice_warnings = frame.details.leaving.clone();
+    viewer.add_warnings(drain_and_notice_warnings);
+    let without_explanation = |note: &str| {
+        let body = html! { p.lead { (view::job::summary(job)) } p.muted { (note) } };
+        Status { body, start_in_ms: None }
+    };
+    if job.archived {
+        return without_explanation("Its logs, outputs and code have expired.");
+    }
+    let (response, workspace) = tokio::join!(
+        queries::explain(viewer, job.id, frame.task),
+        waiting::load_workspace(viewer, job)
+    );
+    let response = match response {
+        Ok(response) => response,
+        Err(error) => return without_explanation(&error.message_with_fix()),
+    };
+    let sections = view::explain::sections(&response);
+    let blocks = sections.iter().flat_map(|section| &section.blocks);
+    viewer.add_warnings(blocks.filter_map(|block| match block {
+        Block::Warning(text) => Some(text.clone()),
+        _ => None,
+    }));
+    let explanation = &response.explanation.unwrap_or_default();
+    let permissions = Permissions::of(viewer, job);
+    let prose = prose_with_dialogs(job, explanation, permissions);
+    let now = response.now.unwrap_or_default();
+    let explained = Explained { frame, explanation, now, prose, permissions };
+    let files_note =
+        spec.and_then(|spec| yard_sdk::hints::file_version_note(spec, explanation, job));
+    let task_body = html! {
+        @for section in &sections { (render_section(&explained, section, workspace.as_ref())) }
+        @if let Some(note) = files_note { p.muted { (explained.prose.sentence(&note)) } }
+        (other_failures(&explained))
+    };
+    let body = if frame.is_whole_array() {
+        render_array(&explained, task_body)
+    } else {
+        html! { p.lead { (headline(explanation)) } (task_body) }
+    };
+    let start_in_ms = explanation.start.as_ref().and_then(|start| start.in_ms);
+    Status { body: html! { div.explanation { (body) } }, start_in_ms }
+}
+
+fn prose_with_dialogs(
+    job: &v1::Job,
+    explanation: &v1::Explanation,
+    permissions: Permissions,
+) -> Prose {
+    let mut prose = Prose::new(job, explanation);
+    let may_control = permissions.may_control && job.ended.is_none();
+    if permissions.may_submit && job.ended.is_some() {
+        prose.add_dialog("retry", "rerun");
+    }
+    if may_control && job.held.is_some() {
+        prose.add_dialog("release", "release");
+    }
+    if may_control && job.suspended.is_some() {
+        prose.add_dialog("resume", "resume");
+    }
+    prose
+}
+
+/// The summary of a whole array, followed by the explanation of its most relevant task. That is
+/// folded unless the task needs attention.
+fn render_array(explained: &Explained<'_>, task_body: Markup) -> Markup {
+    let Explained { frame, explanation, prose, .. } = explained;
+    let JobFrame { job, details, .. } = frame;
+    let summary =
+        view::progress::summary(details).unwrap_or_else(|| view::job::describe_task_counts(job));
+    let needs_attention = job.state() == v1::JobState::Queued
+        || job.counts.is_some_and(|counts| counts.failed > 0)
+        || view::job::is_stalled(job)
+        || explanation.start.is_some();
+    let task_name = format!("Task {}", explanation.task_index);
+    let task_link = html::link(&job_url(job.id, "", explained.task()), &task_name);
+    html! {
+        p.lead { (summary) }
+        @if let Some(line) = view::progress::result_line(details) { p { (prose.sentence(&line)) } }
+        @if let Some(best) = details.search.as_ref().and_then(view::search::best_trial) {
+            div.row {
+                a.button href=(job_url(best.job_id, "", Some(best.task))) { "Best trial" }
+                a.button href=(job_url(best.job_id, "/outputs", Some(best.task))) { "Its outputs" }
+            }
+        }
+        @if needs_attention {
+            h3 { (task_link) ": " (headline(explanation)) }
+            (task_body)
+        } @else if !html::is_empty(&task_body) {
+            details #explained-task {
+                summary { (task_name) ": " (headline(explanation)) }
+                div.explanation { (task_body) }
+            }
+        }
+    }
+}
+
+/// The task's state and its cause, in plain words.
+fn headline(explanation: &v1::Explanation) -> String {
+    let status = explanation.progress.clone().unwrap_or_default();
+    let cause = explanation.failure.as_ref().and_then(|failure| failure.cause.as_ref());
+    match (explanation.state(), cause.map(failure::describe_cause)) {
+        _ if explanation.outlook() == v1::Outlook::Starts => "About to start".into(),
+        _ if explanation.outlook() == v1::Outlook::Waits => {
+            format!("Waiting {}", waiting::describe_reason(explanation.reason()))
+        }
+        (TaskState::Failed, Some(cause)) => format!("Failed: {cause}"),
+        (TaskState::Running, _) if status.hang.is_some() => "Hung: no progress".into(),
+        (TaskState::Running, _) if status.silent_ms.is_some() => "Stalled: no activity".into(),
+        (TaskState::Running, _) if status.unheard.is_some() => {
+            "Running, but nodes are unreachable".into()
+        }
+        _ => text::task_state(explanation.state),
+    }
+}
+
+fn render_section(
+    explained: &Explained<'_>,
+    Section { topic, blocks }: &Section,
+    workspace: Option<&v1::Workspace>,
+) -> Markup {
+    let Explained { explanation, prose, .. } = explained;
+    let is_problem = matches!(topic, Topic::Hang | Topic::Straggler);
+    let content = match (topic, &explanation.failure) {
+        (Topic::Failure, Some(report)) => return failure::render(explained, report),
+        (Topic::PendingReason, _) if explanation.outlook() == v1::Outlook::Waits => {
+            waiting::render(explained, workspace)
+        }
+        _ => prose.blocks(blocks),
+    };
+    html! { @if !html::is_empty(&content) { div.topic.attention[is_problem] { (content) } } }
+}
+
+fn other_failures(explained: &Explained<'_>) -> Markup {
+    let job = &explained.frame.job;
+    let count = view::explain::other_failed_count(job, explained.explanation);
+    let label = format!("{} failed", text::count(count.into(), "other task"));
+    html! { @if count > 0 { p { (html::link(&format!("jobs/{}?state=Failed", job.id), label)) } } }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_headline_names_the_cause_only_while_it_is_current() {
+        let kind = v1::ExitKind::OutOfMemory.into();
+        let cause = Some(v1::ExitCause { kind, ..Default::default() });
+        let headline_in = |state: TaskState| {
+            let failure = Some(v1::FailureReport { cause, ..Default::default() });
+            headline(&v1::Explanation { state: state.into(), failure, ..Default::default() })
+        };
+        assert_eq!(headline_in(TaskState::Failed), "Failed: the job exceeded its memory limit");
+        assert_eq!(headline_in(TaskState::Running), "Running");
+    }
+}

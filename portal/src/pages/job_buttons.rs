@@ -1,0 +1,212 @@
+//! The buttons next to the title of a job's pages, with their dialogs.
+
+use super::job_frame::{JobFrame, job_selector};
+use crate::app::AuthenticatedUser;
+use crate::html::{self, action_button};
+use crate::input::with_query;
+use maud::{Markup, html};
+use yard_present::text;
+use yard_proto::v1::{self, Role};
+
+/// What the viewer may do with a job.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Permissions {
+    /// Submit jobs to the job's workspace.
+    pub(super) may_submit: bool,
+    /// Hold, suspend, change or cancel the job.
+    pub(super) may_control: bool,
+    /// Run commands in the job, and read its stacks.
+    pub(super) may_exec: bool,
+}
+
+impl Permissions {
+    pub(super) fn of(viewer: &AuthenticatedUser, job: &v1::Job) -> Permissions {
+        let may_submit = viewer.has_role(Role::User, &job.workspace);
+        let is_owner = may_submit && job.owner == viewer.user.name;
+        Permissions {
+            may_submit,
+            may_control: is_owner || viewer.has_role(Role::Operator, &job.workspace),
+            may_exec: is_owner || viewer.has_role(Role::Admin, &job.workspace),
+        }
+    }
+}
+
+pub(super) fn render(viewer: &AuthenticatedUser, frame: &JobFrame) -> Markup {
+    let job = &frame.job;
+    let permissions = Permissions::of(viewer, job);
+    let compare_url = with_query("compare", &[("a", &job_selector(job.id, frame.task))]);
+    html! {
+        a.button href=(compare_url) { "Compare" }
+        @if permissions.may_submit {
+            a.button href=(clone_url(&frame.details, frame.task)) { "Clone and edit" }
+            @if job.ended.is_some() { (rerun_button(job, &viewer.user.name)) }
+        }
+        @if job.ended.is_none() && permissions.may_control {
+            (change_button(job, viewer.is_operator()))
+            (control_buttons(job))
+            (cancel_button(frame))
+        }
+    }
+}
+
+/// The editor with a copy of one task, of the failed tasks of an array, or else of the whole job.
+pub(super) fn clone_url(details: &v1::GetJobResponse, task: Option<u32>) -> String {
+    let Some(job) = &details.job else { return "submit".into() };
+    let has_failed_tasks = job.is_array && job.counts.is_some_and(|counts| counts.failed > 0);
+    let selection = match task {
+        // The workers of a batch scoring job have no parameters of their own.
+        _ if details.batch.is_some() => String::new(),
+        Some(task) => format!("&task={task}"),
+        None if has_failed_tasks && details.search.is_none() => "&failed=true".into(),
+        None => String::new(),
+    };
+    format!("submit?clone={}{selection}", job.id)
+}
+
+fn rerun_button(job: &v1::Job, viewer_name: &str) -> Markup {
+    let mut effect = format!(
+        "Submits a new job with the same spec and code. The new job belongs to you, {viewer_name}"
+    );
+    if job.owner != viewer_name {
+        effect += &format!(", not to {}, and runs with your account and quota", job.owner);
+    }
+    effect.push('.');
+    let fields = html! {
+        @if job.is_array && job.counts.is_some_and(|counts| counts.failed > 0) {
+            (html::select("Tasks", "failed", "", &[("", "All"), ("true", "Only failed ones")]))
+        }
+    };
+    let url = format!("jobs/{}", job.id);
+    action_button(&url, &format!("job {}", job.id), "Rerun", &effect, fields)
+}
+
+fn whole_job_name(job: &v1::Job) -> String {
+    format!("{}job {}", if job.is_array { "all of " } else { "" }, job.id)
+}
+
+fn reason_field() -> Markup {
+    html::input("Reason", "reason", "", "Optional")
+}
+
+fn control_buttons(job: &v1::Job) -> Markup {
+    let url = format!("jobs/{}", job.id);
+    let name = whole_job_name(job);
+    let button = |action, effect, fields| action_button(&url, &name, action, effect, fields);
+    html! {
+        @if job.held.is_some() {
+            (button("Release", "Its tasks can start again.", html! {}))
+        } @else {
+            (button("Hold", "No further attempt starts. Running ones continue.", reason_field()))
+        }
+        @if job.suspended.is_some() {
+            (button("Resume", "The job returns to its queue.", html! {}))
+        } @else {
+            (button("Suspend", "Stops the job until you resume it.", reason_field()))
+        }
+    }
+}
+
+/// On the page of a task, the button cancels only that task.
+fn cancel_button(frame: &JobFrame) -> Markup {
+    let job = &frame.job;
+    let url = format!("jobs/{}", job.id);
+    let Some(task) = frame.task else {
+        let effect = "Stops the job permanently.";
+        return action_button(&url, &whole_job_name(job), "Cancel", effect, reason_field());
+    };
+    if frame.has_finished() {
+        return html! {};
+    }
+    let dialog = Dialog {
+        url: format!("{url}/cancel"),
+        button_label: "Cancel task",
+        title: format!("Cancel task {task} of job {}", job.id),
+        is_dangerous: true,
+    };
+    dialog.render(html! {
+        p { "Stops this task permanently. The other tasks continue." }
+        input type="hidden" name="task" value=(task);
+        (reason_field())
+    })
+}
+
+fn change_button(job: &v1::Job, is_operator: bool) -> Markup {
+    let time_limit = job.time_limit_ms.map_or("none".into(), text::duration);
+    let running_max = job.running_max.map_or("no limit".into(), |max| max.to_string());
+    let dialog = Dialog {
+        url: format!("jobs/{}/set", job.id),
+        button_label: "Change",
+        title: format!("Change job {}", job.id),
+        is_dangerous: false,
+    };
+    dialog.render(html! {
+        p { "A change also applies to running attempts. An empty field keeps its value." }
+        @let label = format!("Time limit per attempt (now {time_limit})");
+        (html::input(&label, "time_limit", "", "2d, +12h, -1h or none"))
+        label {
+            span { "Priority (now " (job.priority) ")" }
+            input type="number" name="priority" min="-1000" max="1000" placeholder="-1000 to 1000";
+        }
+        @if job.is_array {
+            label {
+                span { "Tasks at a time (now " (running_max) ")" }
+                input type="number" name="max_running" min="0" placeholder="0 for no limit";
+            }
+        }
+        @if is_operator {
+            @let options = [("", "Apply"), ("true", "Exceed, even if that delays other jobs")];
+            (html::select("The queue's maximums", "force", "", &options))
+        }
+    })
+}
+
+/// A button with a dialog whose labels differ from the name of its action.
+struct Dialog {
+    /// The relative URL to which the dialog posts; also its id.
+    url: String,
+    button_label: &'static str,
+    title: String,
+    is_dangerous: bool,
+}
+
+impl Dialog {
+    fn render(&self, content: Markup) -> Markup {
+        let Dialog { url, button_label, title, is_dangerous } = self;
+        html! {
+            button.danger[*is_dangerous] id={ "open-" (url) } data-opens=(url) { (button_label) }
+            dialog id=(url) aria-label=(title) {
+                form.stack method="post" action=(url) {
+                    h2 { (title) "?" }
+                    (content)
+                    div.row {
+                        button.primary.danger[*is_dangerous] { (title) }
+                        button formmethod="dialog" formnovalidate { "Close" }
+                    }
+                }
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_clone_selects_the_task_or_the_failed_tasks() {
+        let counts = Some(v1::TaskCounts { failed: 1, ..Default::default() });
+        let job = Some(v1::Job { id: 7, is_array: true, counts, ..Default::default() });
+        let array = v1::GetJobResponse { job, ..Default::default() };
+        assert_eq!(clone_url(&array, Some(4)), "submit?clone=7&task=4");
+        assert_eq!(clone_url(&array, None), "submit?clone=7&failed=true");
+        let search = v1::GetJobResponse { search: Some(Default::default()), ..array };
+        assert_eq!(clone_url(&search, None), "submit?clone=7");
+    }
+
+    #[test]
+    fn the_rerun_dialog_names_the_owner_of_the_new_job() {
+        let job = v1::Job { owner: "ann".into(), ..Default::default() };
+        assert!(rerun_button(&job, "ann").0.contains("belongs to you, ann."));
+        assert!(rerun_button(&job, "root").0.contains("belongs to you, root, not to ann,"));
+    }
+}
