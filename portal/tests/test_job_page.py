@@ -104,3 +104,13 @@ def test_a_job_on_a_priced_vm_has_a_cost(page):
     finally:
         yard("pool stop page-priced --yes")
         yard("pool rm page-priced")
+
+
+def test_rerun_is_absent_for_the_code_of_another_user(page, tmp_path):
+    (tmp_path / "train.txt").write_text("code")
+    for fields, count in ({}, 1), ({"code": str(tmp_path)}, 0):
+        job = submit("page-rerun", "true", "ann", hold=True, **fields)
+        yard(f"cancel {job}")
+        page.goto(f"jobs/{job}")
+        expect(page.locator("#title .badge")).to_have_text("Cancelled")
+        expect(page.get_by_role("button", name="Rerun")).to_have_count(count)

@@ -4,9 +4,10 @@
 //! - `stats`: the numbers at the top, from `progress` and `usage`
 //! - `status`: the explanation of `yard why`, with `failure` and `waiting` for those two topics
 //! - `prose`, `commands`: turn the names and the commands in an explanation into links
-//! - `details`: the job's properties, and the commands that connect to it
+//! - `details`: the job's properties; `connect`: the commands that connect to it
 
 mod commands;
+mod connect;
 mod details;
 mod failure;
 mod progress;
@@ -68,11 +69,13 @@ pub(super) async fn summary_page(
         start_in_ms: status.start_in_ms,
     };
     let attempts = if frame.is_whole_array() { &[] } else { &history.attempts[..] };
+    let connect_commands = connect::render(&frame, Permissions::of(&viewer, &frame));
     let body = html! {
+        (status.warnings)
         (stats::render(&frame, &measurements))
         div #summary .split {
-            (card("Status", status.body))
-            (card("Details", details::render(&viewer, &frame, spec.as_ref())))
+            (card("Status", html! { (status.body) (connect_commands) }))
+            (card("Details", details::render(&frame, spec.as_ref())))
         }
         (stacks)
         (content.metrics)
@@ -91,7 +94,7 @@ pub(super) async fn spec_page(
     let frame = JobFrame::load(&viewer, job_id, query.task).await?;
     let mut spec = serde_json::from_str(&frame.details.spec).unwrap_or_default();
     view::job::hide_confidential(&mut spec);
-    let may_clone_all = frame.job.is_array && Permissions::of(&viewer, &frame.job).may_submit;
+    let may_clone_all = frame.job.is_array && Permissions::of(&viewer, &frame).may_submit;
     let content = html! {
         pre { (output::render_yaml(&spec)) }
         @if may_clone_all {

@@ -13,6 +13,8 @@ use yard_proto::v1::{self, Role};
 pub(super) struct Permissions {
     /// Submit jobs to the job's workspace.
     pub(super) may_submit: bool,
+    /// Submit the finished job again. Uploaded code is private to its owner.
+    pub(super) may_rerun: bool,
     /// Hold, suspend, change or cancel the job.
     pub(super) may_control: bool,
     /// Run commands in the job, and read its stacks.
@@ -20,11 +22,13 @@ pub(super) struct Permissions {
 }
 
 impl Permissions {
-    pub(super) fn of(viewer: &AuthenticatedUser, job: &v1::Job) -> Permissions {
+    pub(super) fn of(viewer: &AuthenticatedUser, frame: &JobFrame) -> Permissions {
+        let JobFrame { job, details, .. } = frame;
         let may_submit = viewer.has_role(Role::User, &job.workspace);
         let is_owner = may_submit && job.owner == viewer.user.name;
         Permissions {
             may_submit,
+            may_rerun: job.ended.is_some() && (is_owner || may_submit && details.code.is_none()),
             may_control: is_owner || viewer.has_role(Role::Operator, &job.workspace),
             may_exec: is_owner || viewer.has_role(Role::Admin, &job.workspace),
         }
@@ -33,14 +37,15 @@ impl Permissions {
 
 pub(super) fn render(viewer: &AuthenticatedUser, frame: &JobFrame) -> Markup {
     let job = &frame.job;
-    let permissions = Permissions::of(viewer, job);
-    let compare_url = with_query("compare", &[("a", &job_selector(job.id, frame.task))]);
+    let permissions = Permissions::of(viewer, frame);
+    let task = frame.title_task();
+    let compare_url = with_query("compare", &[("a", &job_selector(job.id, task))]);
     html! {
         a.button href=(compare_url) { "Compare" }
         @if permissions.may_submit {
-            a.button href=(clone_url(&frame.details, frame.task)) { "Clone and edit" }
-            @if job.ended.is_some() { (rerun_button(job, &viewer.user.name)) }
+            a.button href=(clone_url(&frame.details, task)) { "Clone and edit" }
         }
+        @if permissions.may_rerun { (rerun_button(job, &viewer.user.name)) }
         @if job.ended.is_none() && permissions.may_control {
             (change_button(job, viewer.is_operator()))
             (control_buttons(job))
@@ -110,7 +115,7 @@ fn control_buttons(job: &v1::Job) -> Markup {
 fn cancel_button(frame: &JobFrame) -> Markup {
     let job = &frame.job;
     let url = format!("jobs/{}", job.id);
-    let Some(task) = frame.task else {
+    let Some(task) = frame.title_task() else {
         let effect = "Stops the job permanently.";
         return action_button(&url, &whole_job_name(job), "Cancel", effect, reason_field());
     };

@@ -10,9 +10,6 @@ use maud::{Markup, html};
 use yard_present::{text, view};
 use yard_proto::v1::{self, TaskState};
 
-#[allow(unused_imports)]
-pub(super) use super::job_focus::Focus;
-
 /// Each tab as the suffix of its URL, and its label.
 const TABS: [(&str, &str); 4] =
     [("", "Summary"), ("/logs", "Logs"), ("/outputs", "Outputs"), ("/spec", "Spec")];
@@ -91,6 +88,12 @@ impl JobFrame {
         self.job.is_array && self.task.is_none()
     }
 
+    /// The task that the title and its buttons refer to. A task that a tab has opened by default
+    /// does not count, since the user has selected the whole job.
+    pub(super) fn title_task(&self) -> Option<u32> {
+        self.task.filter(|_| self.task_status.is_some() || self.job.archived)
+    }
+
     /// Whether the selected task, or else any task of the job, is running.
     pub(super) fn is_running(&self) -> bool {
         match &self.task_status {
@@ -117,8 +120,8 @@ impl JobFrame {
     /// The state of the selected trial or task, or else of the job.
     fn state_name(&self) -> String {
         let mut trials = self.details.search.iter().flat_map(|search| &search.trials);
-        let trial =
-            trials.find(|trial| trial.job_id == self.job.id && Some(trial.task) == self.task);
+        let trial = trials
+            .find(|trial| trial.job_id == self.job.id && Some(trial.task) == self.title_task());
         let task_state = self.task_status.as_ref().map(|status| text::task_state(status.state));
         let state = trial.map(view::search::state_name).or(task_state);
         state.unwrap_or_else(|| text::job_state(self.job.state))
@@ -145,9 +148,9 @@ impl JobFrame {
     ) -> Page {
         let JobFrame { job, task, .. } = self;
         let subtitle = html! {
-            span.muted { "#" (job_selector(job.id, *task)) }
+            span.muted { "#" (job_selector(job.id, self.title_task())) }
             (badge(&self.state_name()))
-            @if job.hang.is_some() && task.is_none() { (badge("Hung")) }
+            @if job.hang.is_some() && self.title_task().is_none() { (badge("Hung")) }
             @if job.held.is_some() && job.ended.is_none() { (badge("Held")) }
             @if job.suspended.is_some() && job.ended.is_none() { (badge("Suspended")) }
         };

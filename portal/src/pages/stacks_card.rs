@@ -17,7 +17,7 @@ const GROUPS_SHOWN_MAX: usize = 16;
 pub(super) async fn render(viewer: &AuthenticatedUser, frame: &JobFrame) -> Markup {
     let JobFrame { job, task, .. } = frame;
     let has_hung_or_failed = job.hang.is_some() || job.cause.is_some() || job.attempt > 1;
-    if !has_hung_or_failed || !Permissions::of(viewer, job).may_exec {
+    if !has_hung_or_failed || !Permissions::of(viewer, frame).may_exec {
         return html! {};
     }
     let request =

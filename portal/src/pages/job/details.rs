@@ -1,11 +1,8 @@
-//! The Details card: a job's properties, and the commands that connect to it while it runs.
+//! The Details card: a job's properties.
 
-use super::commands::copyable_command;
-use crate::app::AuthenticatedUser;
 use crate::html;
 use crate::input::{encode_segment, with_query};
-use crate::pages::job_buttons::Permissions;
-use crate::pages::job_frame::{JobFrame, job_selector, job_url};
+use crate::pages::job_frame::{JobFrame, job_url};
 use crate::pages::jobs;
 use maud::{Markup, html};
 use serde_json::Value;
@@ -16,18 +13,13 @@ use yard_proto::v1;
 const COMMAND_LINES_MAX: usize = 6;
 const COMMAND_CHARS_MAX: usize = 400;
 
-pub(super) fn render(
-    viewer: &AuthenticatedUser,
-    frame: &JobFrame,
-    spec: Option<&JobSpec>,
-) -> Markup {
+pub(super) fn render(frame: &JobFrame, spec: Option<&JobSpec>) -> Markup {
     let JobFrame { job, details, task, .. } = frame;
     let fields: Value = serde_json::from_str(&details.spec).unwrap_or_default();
     let owner_url = with_query("jobs", &[("owner", &job.owner)]);
     let queue_url = format!("queues/{}", encode_segment(&job.queue));
     let pool_url = format!("pools/{}", encode_segment(&job.pool));
     let time_limit = job.time_limit_ms.map(text::duration).unwrap_or_default();
-    let time_left = view::job::time_left(job, &frame.now());
     let parameters = task.map(|task| view::results::parameters(details, spec, task));
     let submitted = job.submitted.map(|stamp| html::timestamp(stamp.wall_ms));
     let image = fields["image"].as_str().or(fields["image"]["ref"].as_str());
@@ -40,7 +32,6 @@ pub(super) fn render(
         ("Experiment", &html::experiment_link(&job.experiment, &job.workspace)),
         ("Submitted", &submitted.unwrap_or_default()),
         ("Time limit", &time_limit),
-        ("Time left", &time_left.filter(|_| !job.is_array).unwrap_or_default()),
         ("Resumed", &view::job::describe_resumes(job)),
         ("Image", &image.unwrap_or_default()),
         ("Code", &details.code.as_ref().map(view::job::describe_code).unwrap_or_default()),
@@ -57,7 +48,6 @@ pub(super) fn render(
     html! {
         (render_command(frame, &fields))
         (properties)
-        (connect_commands(frame, &fields, Permissions::of(viewer, job)))
     }
 }
 
@@ -102,30 +92,6 @@ fn command_text(fields: &Value) -> String {
     let lists = ["command", "args"].into_iter().filter_map(|key| fields[key].as_array());
     let arguments = lists.flatten().filter_map(Value::as_str).map(text::shell_quote);
     text::sanitize(&shell_line.into_iter().chain(arguments).collect::<Vec<_>>().join(" "))
-}
-
-fn connect_commands(frame: &JobFrame, fields: &Value, permissions: Permissions) -> Markup {
-    if !frame.is_running() {
-        return html! {};
-    }
-    let selector = text::shell_quote(&job_selector(frame.job.id, frame.task));
-    let command = |subcommand: &str, arguments: &str, is_offered: bool| {
-        let line = format!("yard {subcommand} {selector}{arguments}");
-        html! { @if is_offered { (copyable_command(&line)) } }
-    };
-    let may_connect = permissions.may_exec && !frame.is_whole_array();
-    let is_notebook = !fields["labels"][yard_sdk::NOTEBOOK_LABEL].is_null();
-    html! {
-        details #connect open[is_notebook] {
-            summary { "Connect from your terminal" }
-            (html::description_list(&[
-                ("Notebook", &command("notebook", "", may_connect && is_notebook)),
-                ("Shell", &command("exec", "", may_connect)),
-                ("Metrics in TensorBoard", &command("tensorboard", "", true)),
-                ("A port of the job", &command("forward", " 6006", may_connect)),
-            ]))
-        }
-    }
 }
 
 #[cfg(test)]

@@ -85,7 +85,7 @@ impl Prose {
 
     /// Renders `text` with a capital first letter, unless it begins with a name.
     pub(super) fn sentence(&self, text: &str) -> Markup {
-        let first_word = text.split([' ', ':', ',']).next().unwrap_or_default();
+        let first_word = text.split([' ', ':', ';', ',']).next().unwrap_or_default();
         let is_plain_word = first_word.chars().all(|c| c.is_ascii_lowercase());
         let mut markup = self.inline(text);
         // Markup such as a link begins with `<`, which has no capital.

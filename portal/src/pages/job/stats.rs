@@ -167,7 +167,7 @@ fn duration_card(frame: &JobFrame, history: &History, usage: &Usage) -> Markup {
     };
     let duration_ms =
         if frame.is_whole_array() { array_duration_ms(frame, usage) } else { usage.held_ms };
-    stat_card("Duration", text::duration(duration_ms), detail)
+    stat_card("Duration", text::precise_duration(duration_ms), detail)
 }
 
 fn usage_card(frame: &JobFrame, history: &History, usage: &Usage) -> Markup {

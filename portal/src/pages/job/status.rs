@@ -13,7 +13,10 @@ use yard_present::view::report::{Block, Section, Topic};
 use yard_present::{text, view};
 use yard_proto::v1::{self, TaskState};
 
+#[derive(Default)]
 pub(super) struct Status {
+    /// Banners for the top of the page.
+    pub(super) warnings: Markup,
     pub(super) body: Markup,
     /// The estimated time until a waiting task starts.
     pub(super) start_in_ms: Option<u64>,
@@ -35,7 +38,7 @@ impl Explained<'_> {
     }
 }
 
-/// Renders the card's content, and adds the explanation's warnings to the page.
+/// Renders the card's content, and the explanation's warnings.
 pub(super) async fn render(
     viewer: &AuthenticatedUser,
     frame: &JobFrame,
@@ -46,7 +49,7 @@ pub(super) async fn render(
     viewer.add_warnings(drain_and_notice_warnings);
     let without_explanation = |note: &str| {
         let body = html! { p.lead { (view::job::summary(job)) } p.muted { (note) } };
-        Status { body, start_in_ms: None }
+        Status { body, ..Status::default() }
     };
     if job.archived {
         return without_explanation("Its logs, outputs and code have expired.");
@@ -60,13 +63,8 @@ pub(super) async fn render(
         Err(error) => return without_explanation(&error.message_with_fix()),
     };
     let sections = view::explain::sections(&response);
-    let blocks = sections.iter().flat_map(|section| &section.blocks);
-    viewer.add_warnings(blocks.filter_map(|block| match block {
-        Block::Warning(text) => Some(text.clone()),
-        _ => None,
-    }));
     let explanation = &response.explanation.unwrap_or_default();
-    let permissions = Permissions::of(viewer, job);
+    let permissions = Permissions::of(viewer, frame);
     let prose = prose_with_dialogs(job, explanation, permissions);
     let now = response.now.unwrap_or_default();
     let explained = Explained { frame, explanation, now, prose, permissions };
@@ -83,7 +81,16 @@ pub(super) async fn render(
         html! { p.lead { (headline(explanation)) } (task_body) }
     };
     let start_in_ms = explanation.start.as_ref().and_then(|start| start.in_ms);
-    Status { body: html! { div.explanation { (body) } }, start_in_ms }
+    let warnings = render_warnings(&explained.prose, &sections);
+    Status { warnings, body: html! { div.explanation { (body) } }, start_in_ms }
+}
+
+fn render_warnings(prose: &Prose, sections: &[Section]) -> Markup {
+    html! {
+        @for block in sections.iter().flat_map(|section| &section.blocks) {
+            @if let Block::Warning(text) = block { p.banner.warn.linked { (prose.sentence(text)) } }
+        }
+    }
 }
 
 fn prose_with_dialogs(
@@ -93,7 +100,7 @@ fn prose_with_dialogs(
 ) -> Prose {
     let mut prose = Prose::new(job, explanation);
     let may_control = permissions.may_control && job.ended.is_none();
-    if permissions.may_submit && job.ended.is_some() {
+    if permissions.may_rerun {
         prose.add_dialog("retry", "rerun");
     }
     if may_control && job.held.is_some() {
@@ -128,11 +135,11 @@ fn render_array(explained: &Explained<'_>, task_body: Markup) -> Markup {
             }
         }
         @if needs_attention {
-            h3 { (task_link) ": " (headline(explanation)) }
+            h3 { (task_link) " · " (headline(explanation)) }
             (task_body)
         } @else if !html::is_empty(&task_body) {
             details #explained-task {
-                summary { (task_name) ": " (headline(explanation)) }
+                summary { (task_name) " · " (headline(explanation)) }
                 div.explanation { (task_body) }
             }
         }
@@ -169,6 +176,11 @@ fn render_section(
         (Topic::Failure, Some(report)) => return failure::render(explained, report),
         (Topic::PendingReason, _) if explanation.outlook() == v1::Outlook::Waits => {
             waiting::render(explained, workspace)
+        }
+        (Topic::Hang, _) => {
+            // The Logs tab opens the odd rank by default.
+            let logs_url = job_url(explained.frame.job.id, "/logs", explained.task());
+            html! { (prose.blocks(blocks)) div.row { a.button href=(logs_url) { "Open the log" } } }
         }
         _ => prose.blocks(blocks),
     };
