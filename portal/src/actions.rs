@@ -10,8 +10,9 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use yard_common::spec::time::DurationMs;
 use yard_present::output::Tone;
-use yard_present::view::{managed_pool, vm};
+use yard_present::view::{managed_pool, state, vm};
 use yard_proto::v1;
+use yard_sdk::remove::JobToRemove;
 use yard_sdk::retry::{self, RetryOptions};
 
 /// The result of an action.
@@ -23,12 +24,15 @@ pub(crate) struct Outcome {
     pub(crate) job_ids: Vec<u64>,
     /// Problems that did not prevent the action.
     pub(crate) warnings: Vec<String>,
+    /// The page that a form leads to, if the action has deleted the object of the form's own page.
+    #[serde(skip)]
+    pub(crate) next_page_url: Option<String>,
 }
 
 /// An outcome with this message, the warnings that the request has collected, and no submitted
 /// jobs.
 pub(crate) fn success_outcome(caller: &AuthenticatedUser, message: String) -> Outcome {
-    Outcome { message, job_ids: Vec::new(), warnings: caller.warnings() }
+    Outcome { message, warnings: caller.warnings(), ..Default::default() }
 }
 
 // The body or query of a request that takes no parameters. Any parameter is an error.
@@ -45,17 +49,69 @@ pub(crate) struct ReasonBody {
     reason: String,
 }
 
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+#[schemars(rename = "Cancel")]
+pub(crate) struct CancelBody {
+    /// Shown to the job's owner.
+    reason: String,
+    /// The index of the only task or trial to cancel. By default, the whole job is canceled.
+    task: Option<u32>,
+}
+
 pub(crate) async fn cancel_job(
     caller: AuthenticatedUser,
     job_id: u64,
-    ReasonBody { reason }: ReasonBody,
+    CancelBody { reason, task }: CancelBody,
 ) -> Result<Outcome> {
-    let response =
-        caller.client.cancel(v1::CancelRequest { job_id, reason, ..Default::default() }).await?;
-    let canceled_task_count = response.tasks;
-    let result_text =
-        if canceled_task_count == 0 { "had no tasks left to cancel" } else { "canceled" };
-    Ok(success_outcome(&caller, format!("job {job_id} {result_text}")))
+    let tasks = task.map(|first| v1::TaskRange { first, len: 1 });
+    if let Some(task) = task {
+        require_task(&caller, job_id, task).await?;
+    }
+    let request = v1::CancelRequest { job_id, tasks, reason, ..Default::default() };
+    let message = match (task, caller.client.cancel(request).await?.tasks) {
+        (None, 0) => format!("job {job_id} had no tasks left to cancel"),
+        (None, _) => format!("job {job_id} canceled"),
+        (Some(task), 0) => format!("task {task} of job {job_id} had already finished"),
+        (Some(task), _) => format!("task {task} of job {job_id} canceled"),
+    };
+    Ok(success_outcome(&caller, message))
+}
+
+async fn require_task(caller: &AuthenticatedUser, job_id: u64, task: u32) -> Result<()> {
+    let tasks = Some(v1::TaskRange { first: task, len: 1 });
+    let request = v1::ListTasksRequest { job_id, tasks, ..Default::default() };
+    if caller.client.tasks(request).await?.runs.is_empty() {
+        let message = format!("job {job_id} has no task {task}");
+        return Err(WebError::new(StatusCode::NOT_FOUND, message, ""));
+    }
+    Ok(())
+}
+
+pub(crate) async fn delete_job(
+    caller: AuthenticatedUser,
+    job_id: u64,
+    _: NoParameters,
+) -> Result<Outcome> {
+    delete_finished_job(&caller, job_id).await?;
+    let outcome = success_outcome(&caller, format!("job {job_id} deleted"));
+    Ok(Outcome { next_page_url: Some("jobs".into()), ..outcome })
+}
+
+/// Deletes a job with its logs and stored outputs, as `yard rm` does. Adds a warning about files
+/// that remain.
+pub(crate) async fn delete_finished_job(caller: &AuthenticatedUser, job_id: u64) -> Result<()> {
+    let details = caller.client.job(v1::GetJobRequest { job_id }).await?;
+    let job = details.job.unwrap_or_default();
+    if !state::has_ended(&job) {
+        let message = format!("job {job_id} has not finished");
+        return Err(WebError::new(StatusCode::CONFLICT, message, "cancel it before you delete it"));
+    }
+    let request = v1::RemoveJobRequest { job_id, ..Default::default() };
+    let response = caller.client.remove_job(request).await?;
+    let notes = JobToRemove::new(&job, &details.spec).remaining_file_notes(&response);
+    caller.add_warnings(notes.iter().map(|note| format!("job {job_id}: {note}")));
+    Ok(())
 }
 
 pub(crate) async fn hold_job(
@@ -101,6 +157,8 @@ pub(crate) struct RerunBody {
     /// Runs only the tasks that failed.
     #[serde(rename = "failed")]
     only_failed: bool,
+    /// Any unique text. Repeating a request with the same `request_id` returns the same jobs.
+    request_id: Option<String>,
 }
 
 pub(crate) async fn rerun_job(
@@ -109,12 +167,13 @@ pub(crate) async fn rerun_job(
     body: RerunBody,
 ) -> Result<Outcome> {
     let mut new_jobs = Vec::new();
-    let result = retry::retry(
-        &caller,
-        &RetryOptions { job: job_id.to_string(), failed: body.only_failed, ..Default::default() },
-        |new_job| new_jobs.push(new_job),
-    )
-    .await;
+    let options = RetryOptions {
+        job: job_id.to_string(),
+        failed: body.only_failed,
+        request_id: body.request_id,
+        ..Default::default()
+    };
+    let result = retry::retry(&caller, &options, |new_job| new_jobs.push(new_job)).await;
     match result {
         Err(error) if new_jobs.is_empty() => return Err(error.into()),
         Err(error) => caller.add_warnings([format!("the other tasks were not submitted: {error}")]),
@@ -233,11 +292,11 @@ pub(crate) async fn resize_pool(
 
 impl Outcome {
     /// Stores the message and the warnings as the session's flash messages, which its next page
-    /// shows. Returns the relative URL of the first submitted job, if there is one.
+    /// shows. Returns the relative URL of the first submitted job, or else `next_page_url`.
     pub(crate) fn flash_and_get_job_url(self, session: &Session) -> Option<String> {
         let warnings = self.warnings.into_iter().map(|text| (Tone::Plain, text));
         *lock(&session.flash_messages) =
             [(Tone::Good, self.message)].into_iter().chain(warnings).collect();
-        self.job_ids.first().map(|id| format!("jobs/{id}"))
+        self.job_ids.first().map(|id| format!("jobs/{id}")).or(self.next_page_url)
     }
 }

@@ -15,6 +15,7 @@
 //! - [`follow`] and [`wait`] track a job, [`hints`] explains common failures, and [`files`]
 //!   downloads its files. [`inspect`] reads its details, and [`retry`] submits it again.
 //! - [`adjust`] parses and describes changes to the limits of an unfinished job.
+//! - [`remove`] lists the files that the removal of a job deletes, and those that remain.
 //! - [`stacks`] shows what the ranks of a job are doing, and finds the straggler of a gang.
 //! - [`usage`] reads usage reports for periods and days in a time zone.
 //! - [`local_time`] resolves times such as `mon 09:00` in the user's time zone.
@@ -48,6 +49,7 @@ pub mod metrics;
 mod notice;
 pub mod pages;
 mod parameter_advice;
+pub mod remove;
 pub mod retry;
 pub mod select;
 pub mod ssh_tunnel;

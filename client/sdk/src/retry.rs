@@ -11,6 +11,7 @@ use crate::hints::edit_command;
 use crate::key_order;
 use crate::select::{resolve, resolve_one};
 use crate::submit::check_python_package_list;
+use bytes::Bytes;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -24,6 +25,7 @@ use yard_present::view::state::has_ended;
 use yard_present::{text, view};
 use yard_proto::convert::request_id_to_bytes;
 use yard_proto::v1;
+use yard_runtime::digest::Sha256;
 
 /// The arguments of [`retry`].
 #[derive(Clone, Debug, Default)]
@@ -38,6 +40,8 @@ pub struct RetryOptions {
     pub code: Option<PathBuf>,
     /// Adds this many trials to a search, instead of repeating it.
     pub trials: Option<u32>,
+    /// Any unique text. Repeating a retry with the same text returns the same new jobs.
+    pub request_id: Option<String>,
 }
 
 /// A new job that repeats an old one.
@@ -120,7 +124,7 @@ pub async fn retry(
         let submit = |spec: String| {
             let spec = key_order::restore(spec, &response.spec);
             let code = response.code.clone();
-            submit_retry(cluster, spec, code, new_bundle.as_ref(), &job, range_chunk)
+            submit_retry(cluster, options, spec, code, new_bundle.as_ref(), &job, range_chunk)
         };
         on_submitted(submit_from_checkpoint(cluster, &job, spec, submit).await?);
     }
@@ -287,6 +291,7 @@ fn check_no_hidden_values(spec: &str, job: &v1::Job) -> Result<(), Error> {
 /// Submits one new job as a retry of `original_job`.
 async fn submit_retry(
     cluster: &Cluster,
+    options: &RetryOptions,
     spec: String,
     code: Option<v1::CodeRef>,
     new_bundle: Option<&Arc<CodeBundle>>,
@@ -294,7 +299,10 @@ async fn submit_retry(
     tasks: &[TaskRange],
 ) -> Result<SubmittedRetry, Error> {
     let format = v1::SpecFormat::Json.into();
-    let request_id = request_id_to_bytes(new_request_id());
+    let request_id = match &options.request_id {
+        Some(text) => derive_request_id(text, original_job.id, &spec),
+        None => request_id_to_bytes(new_request_id()),
+    };
     let workspace = original_job.workspace.clone();
     let request =
         v1::SubmitRequest { request_id, workspace, spec, format, code, ..Default::default() };
@@ -335,6 +343,14 @@ async fn explain_private_code(cluster: &Cluster, job: &v1::Job, error: Error) ->
         format!("cannot run job {} again: only {owner} can use its uploaded code", job.id);
     let fix = format!("ask {owner} to run the job again, or upload your own copy of the code");
     Error { code: error.code, ..Error::new(ErrorKind::Denied, message, fix) }
+}
+
+/// The request id of one submission of a retry. It depends on the spec, because a retry may submit
+/// several jobs.
+fn derive_request_id(text: &str, original_job_id: u64, spec: &str) -> Bytes {
+    let mut hasher = Sha256::default();
+    hasher.update(json!([text, original_job_id, spec]).to_string().as_bytes());
+    Bytes::copy_from_slice(&hasher.finish()[..size_of::<u128>()])
 }
 
 /// The tasks that `--failed` selects. Fails if there are none.

@@ -55,6 +55,7 @@ fn register_operations() -> ApiBuilder {
         submit::submit(&user, job).await
     });
     api.register_post_and_form("/jobs/{id}/cancel", "Cancel a job", actions::cancel_job);
+    api.register_post_and_form("/jobs/{id}/delete", "Delete a job", actions::delete_job);
     api.register_post_and_form("/jobs/{id}/hold", "Hold a job", actions::hold_job);
     api.register_post_and_form("/jobs/{id}/release", "Release a job", actions::release_job);
     api.register_post_and_form("/jobs/{id}/suspend", "Suspend a job", actions::suspend_job);

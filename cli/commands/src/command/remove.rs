@@ -5,51 +5,11 @@ use crate::failure::{Failure, exit};
 use crate::input::{JOBS_WITHOUT_CONFIRMATION_MAX, confirm};
 use crate::output::print_message;
 use crate::session::Session;
-use yard_common::spec::JobSpec;
-use yard_common::spec::storage::Output;
 use yard_present::text;
 use yard_present::view::state::has_ended;
 use yard_proto::v1;
+use yard_sdk::remove::JobToRemove;
 use yard_sdk::select::{SelectedJob, resolve};
-
-/// A job that is about to be removed.
-#[derive(Debug, Default)]
-struct JobToRemove {
-    id: u64,
-    name: String,
-    /// The names of the outputs that the cluster stores. They are deleted with the job.
-    stored_outputs: Vec<String>,
-    /// The paths outside the cluster's storage that the job could write to. They are not deleted.
-    external_paths: Vec<String>,
-}
-
-impl JobToRemove {
-    fn new(job: &v1::Job, spec_json: &str) -> JobToRemove {
-        // If the spec cannot be parsed, a later version wrote it. Remove the job anyway.
-        let Ok(spec) = JobSpec::from_json(spec_json) else {
-            return JobToRemove { id: job.id, name: job.name.clone(), ..JobToRemove::default() };
-        };
-        let mut stored_outputs = Vec::new();
-        let mut external_paths = Vec::new();
-        for (name, output) in &spec.outputs.0 {
-            match output {
-                Output::Default | Output::Workdir(_) => stored_outputs.push(name.to_string()),
-                Output::Under { under: parent_dir, .. } => {
-                    external_paths.push(parent_dir.to_string())
-                }
-                Output::Path(path) => external_paths.push(path.to_string()),
-            }
-        }
-        external_paths.extend(spec.logs.dir.as_ref().map(|dir| dir.to_string()));
-        let batch_with_directory = spec.batch.as_ref().filter(|batch| !batch.is_managed());
-        external_paths.extend(batch_with_directory.map(|batch| batch.output.to_string()));
-        let writable_mounts = spec.mounts.iter().filter(|mount| !mount.read_only);
-        external_paths.extend(writable_mounts.map(|mount| mount.path.to_string()));
-        external_paths.sort();
-        external_paths.dedup();
-        JobToRemove { id: job.id, name: job.name.clone(), stored_outputs, external_paths }
-    }
-}
 
 /// The question to confirm before `jobs` are removed; `None` if they are few and have no stored
 /// outputs.
@@ -147,25 +107,15 @@ async fn fetch_finished_job(
 
 fn report_removal(job: &JobToRemove, response: &v1::RemoveJobResponse) {
     print_message(&format!("{}: removed", job.id));
-    let nodes_with_remaining_files = &response.missing_nodes;
-    if !nodes_with_remaining_files.is_empty() {
-        let nodes = nodes_with_remaining_files.join(", ");
-        print_message(&format!(
-            "{}: its logs remain on {nodes} until they expire (logs.keep): {}",
-            job.id, response.problem
-        ));
-    } else if !response.problem.is_empty() {
-        print_message(&format!("{}: {}", job.id, response.problem));
-    }
-    if !job.external_paths.is_empty() {
-        let paths = job.external_paths.join(", ");
-        print_message(&format!("{}: the files that it wrote to {paths} are not deleted", job.id));
+    for note in job.remaining_file_notes(response) {
+        print_message(&format!("{}: {note}", job.id));
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use yard_common::spec::JobSpec;
 
     fn job(id: u64, yaml: &str) -> JobToRemove {
         let job = v1::Job { id, name: "a".into(), ..v1::Job::default() };
@@ -193,15 +143,5 @@ mod tests {
         let many_jobs: Vec<JobToRemove> =
             (0..=JOBS_WITHOUT_CONFIRMATION_MAX as u64).map(without_outputs).collect();
         assert_eq!(question_for(&many_jobs), "remove 11 jobs with their logs?");
-    }
-
-    #[test]
-    fn external_paths_are_listed_apart_from_stored_outputs() {
-        let yaml = "command: x\noutputs: {a: {under: /runs}, b: {path: /data/b}, c: }\n\
-                    mounts: [{name: sets, path: /sets, read_only: true}, {name: w, path: /w}]\n\
-                    logs: {dir: /runs}";
-        let job = job(1, yaml);
-        assert_eq!(job.external_paths, ["/data/b", "/runs", "/w"]);
-        assert_eq!(job.stored_outputs, ["c"]);
     }
 }
