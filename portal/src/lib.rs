@@ -12,7 +12,7 @@
 //! - `pages`, `html`, `assets`: the web pages; `api`: the REST API and its OpenAPI document
 //! - `queries`, `actions`, `submit`, `logs`, `files`: the operations that pages and the API share
 //! - `adjust`: changing the limits and the priority of a job
-//! - `wait_reasons`: cached explanations of queued jobs
+//! - `wait_reasons`, `row_details`: cached details of table rows, fetched in the background
 //! - `notify`: webhooks
 
 #![forbid(unsafe_code)]
@@ -39,6 +39,7 @@ mod outbound;
 mod pages;
 mod queries;
 mod routes;
+mod row_details;
 mod server;
 #[cfg(target_os = "linux")]
 pub mod service;

@@ -9,12 +9,14 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use yard_client::Client;
-use yard_present::{text, view};
-use yard_proto::v1;
+use yard_present::view;
+use yard_proto::v1::{self, constraint::What as Kind};
 
 /// How many lines of a constraint a reason's `detail` includes. In the node counts, the third line
 /// says why the nodes are not free.
 const DETAIL_LINES_MAX: usize = 3;
+/// The further lines of a quota constraint have a command for administrators.
+const QUOTA_LINES_MAX: usize = 2;
 /// A cached reason that is older than this is fetched again, but is still shown in the meantime.
 const REFRESH_AGE: Duration = Duration::from_secs(3);
 /// A cached reason is dropped at this age.
@@ -27,8 +29,8 @@ const PAUSE_FACTOR: u32 = 3;
 /// Why a job is waiting.
 #[derive(Clone)]
 pub(crate) struct WaitReason {
-    /// The short name of the reason, such as `Resources`.
-    pub(crate) name: String,
+    /// `None` if the job is about to start, or has started.
+    pub(crate) kind: Option<v1::PendingReason>,
     /// The first constraint that blocks the job, on one line; empty if there is none.
     pub(crate) detail: String,
     /// The job's `reason` code in the job listing that led to this fetch. If a later listing has
@@ -53,9 +55,9 @@ impl WaitReasonCache {
         self: &Arc<Self>,
         client: &Client,
         explain_lock: &Arc<Mutex<()>>,
-        jobs: &[v1::Job],
+        jobs: &[&v1::Job],
     ) -> HashMap<u64, WaitReason> {
-        let queued_jobs = || jobs.iter().filter(|job| job.state() == v1::JobState::Queued);
+        let queued_jobs = || jobs.iter().copied().filter(|job| job.state() == v1::JobState::Queued);
         let mut reason_by_job = self.reason_by_job.lock().await;
         reason_by_job.retain(|_, reason| reason.fetched_at.elapsed() < EVICTION_AGE);
         let is_stale = |job: &&v1::Job| {
@@ -95,31 +97,60 @@ impl WaitReasonCache {
     }
 }
 
+/// A pending reason in plain words.
+pub(crate) fn reason_label(reason: v1::PendingReason) -> &'static str {
+    use v1::PendingReason as Reason;
+    match reason {
+        Reason::Unspecified => "Waiting to start",
+        Reason::Resources => "Resources not available",
+        Reason::Priority => "Behind other jobs",
+        Reason::QueueLimit => "Over the queue's quota",
+        Reason::OwnerLimit => "Over the owner's quota",
+        Reason::WorkspaceLimit => "Over the workspace's quota",
+        Reason::QueueClosed => "Queue closed",
+        Reason::Held => "Held",
+        Reason::Suspended => "Suspended",
+        Reason::Dependency => "Waiting for other jobs",
+        Reason::NotBefore => "Waiting for its start time",
+        Reason::Backoff => "Waiting to retry",
+        Reason::ArrayThrottle => "At its limit of running tasks",
+        Reason::NodesInDoubt => "Nodes not released yet",
+        Reason::PlannedDrain => "Nodes due to be drained",
+        Reason::Unsatisfiable => "Does not fit the cluster",
+    }
+}
+
 async fn fetch_reason(client: &Client, job: &v1::Job) -> Option<WaitReason> {
     let response =
         client.explain(v1::ExplainRequest { job_id: job.id, task_index: None }).await.ok()?;
     let explanation = response.explanation?;
     let now_cluster_ms = response.now?.cluster_ms;
-    // If a job can never start, the cause may be in any line, so keep them all.
-    let lines_max = if explanation.reason() == v1::PendingReason::Unsatisfiable {
-        usize::MAX
-    } else {
-        DETAIL_LINES_MAX
-    };
+    let kind = (explanation.outlook() == v1::Outlook::Waits).then(|| explanation.reason());
     let detail = explanation
         .constraints
         .first()
-        .map(|constraint| view::constraint::display_text(constraint, now_cluster_ms));
-    let detail = detail.map(|text| text.lines().take(lines_max).collect::<Vec<_>>().join("; "));
-    let name = match explanation.outlook() {
-        v1::Outlook::Waits => text::reason(explanation.reason),
-        // The job is about to start or has started, so show the reason from the list of jobs.
-        _ => view::job::reason_cell(job, None),
-    };
+        .map(|constraint| one_line_detail(constraint, explanation.reason(), now_cluster_ms));
     Some(WaitReason {
-        name,
+        kind,
         detail: detail.unwrap_or_default(),
         listed_reason_code: job.reason,
         fetched_at: Instant::now(),
     })
+}
+
+fn one_line_detail(
+    constraint: &v1::Constraint,
+    reason: v1::PendingReason,
+    now_cluster_ms: u64,
+) -> String {
+    let lines_max = match &constraint.what {
+        // The label already says that the job is held or suspended.
+        Some(Kind::Held(text) | Kind::Suspended(text)) => return text.clone(),
+        Some(Kind::Limit(_)) => QUOTA_LINES_MAX,
+        // If a job can never start, the cause may be in any line, so keep them all.
+        _ if reason == v1::PendingReason::Unsatisfiable => usize::MAX,
+        _ => DETAIL_LINES_MAX,
+    };
+    let text = view::constraint::display_text(constraint, now_cluster_ms);
+    text.lines().take(lines_max).collect::<Vec<_>>().join("; ")
 }

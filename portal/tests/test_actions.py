@@ -33,7 +33,7 @@ def test_job_actions(page):
 
 def test_the_keyboard_alone_finds_and_cancels_a_job(page):
     def press_on(text):
-        for _ in range(30):
+        for _ in range(60):
             page.keyboard.press("Tab")
             if page.evaluate("document.activeElement.textContent").startswith(text):
                 return page.keyboard.press("Enter")

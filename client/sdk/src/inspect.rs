@@ -330,7 +330,7 @@ pub async fn runs_with_parameters<'a>(
             job.id
         ));
     }
-    for same_state_tasks in list_task_ranges(cluster, job.id, &[]).await? {
+    for same_state_tasks in first_task_ranges(cluster, job.id, count_max).await? {
         let range = same_state_tasks.tasks.unwrap_or_default();
         for task_index in
             (range.first..range.first.saturating_add(range.len)).take(count_max - runs.len())
@@ -344,6 +344,28 @@ pub async fn runs_with_parameters<'a>(
         cluster.emit_note(format!("{omitted_count} further tasks of job {} are not shown", job.id));
     }
     Ok(runs)
+}
+
+/// The ranges of at least the first `count_min` tasks of a job, or of all if it has fewer.
+async fn first_task_ranges(
+    cluster: &Cluster,
+    job_id: u64,
+    count_min: usize,
+) -> Result<Vec<v1::TaskRun>, Error> {
+    let mut task_count = 0;
+    let mut task_ranges = Vec::new();
+    let mut request = v1::ListTasksRequest { job_id, ..Default::default() };
+    while task_count < count_min {
+        let response = cluster.client.tasks(request.clone()).await?;
+        let ranges = response.runs.iter().filter_map(|same_state_tasks| same_state_tasks.tasks);
+        task_count += ranges.map(|range| range.len as usize).sum::<usize>();
+        task_ranges.extend(response.runs);
+        request.page = metrics::next_page_request(response.page);
+        if request.page.is_none() {
+            break;
+        }
+    }
+    Ok(task_ranges)
 }
 
 /// Lists the outputs of a job's last attempt, and the undeclared files of all attempts. For an

@@ -138,7 +138,7 @@ pub async fn latest_values_or_warn(cluster: &Cluster, job_ids: &[u64]) -> Vec<v1
     response.tasks
 }
 
-fn next_page_request(page_info: Option<v1::PageInfo>) -> Option<v1::Page> {
+pub(crate) fn next_page_request(page_info: Option<v1::PageInfo>) -> Option<v1::Page> {
     let page_info = page_info.filter(|page_info| !page_info.next_key.is_empty())?;
     Some(v1::Page {
         after_key: page_info.next_key,

@@ -6,9 +6,12 @@ pub(crate) mod ansi;
 pub(crate) mod chart;
 pub(crate) mod layout;
 pub(crate) mod parallel_coordinates;
+pub(crate) mod selection;
+pub(crate) mod sorting;
 
 use crate::input::{encode_segment, with_query};
 use maud::{Markup, PreEscaped, Render, html};
+use yard_common::spec::time::rfc3339_to_wall_ms;
 use yard_present::output::{Listing, Row, Tone};
 use yard_present::text::{self, NONE};
 
@@ -39,11 +42,26 @@ pub(crate) fn badge(state: &str) -> Markup {
     html! { span.badge.(class) { (state) } }
 }
 
-/// Renders a message in the CLI's style: text in backticks becomes `<code>`.
+/// Renders a message in the CLI's style: text in backticks becomes `<code>`, and other timestamps
+/// are shown in the browser's time zone.
 pub(crate) fn with_inline_code(text: &str) -> Markup {
     html! {
         @for (index, part) in text::sanitize(text).split('`').enumerate() {
-            @if index % 2 == 1 { code { (part) } } @else { (part) }
+            @if index % 2 == 1 { code { (part) } } @else { (with_local_times(part)) }
+        }
+    }
+}
+
+/// Renders a text whose UTC timestamps, in the format of [`text::timestamp`], are shown in the
+/// browser's time zone.
+pub(crate) fn with_local_times(text: &str) -> Markup {
+    html! {
+        @for word in text.split_inclusive(char::is_whitespace) {
+            @let candidate = word.split_at_checked("2027-01-31T09:00:00Z".len());
+            @let parsed = candidate
+                .filter(|(head, _)| head.ends_with('Z'))
+                .and_then(|(head, tail)| Some((rfc3339_to_wall_ms(head)?, tail)));
+            @if let Some((wall_ms, tail)) = parsed { (timestamp(wall_ms)) (tail) } @else { (word) }
         }
     }
 }
@@ -111,16 +129,23 @@ pub(crate) fn experiment_link(name: &str, workspace: &str) -> Markup {
 
 /// A table that scrolls sideways on a narrow screen. Start a title with `>` to right-align it.
 pub(crate) fn table(label: &str, titles: &[impl AsRef<str>], rows: Markup) -> Markup {
+    table_with_header(label, header_cells(titles), rows)
+}
+
+/// The `th` elements for these titles. Start a title with `>` to right-align it.
+pub(crate) fn header_cells(titles: &[impl AsRef<str>]) -> Markup {
+    html! {
+        @for title in titles.iter().map(AsRef::as_ref) {
+            th.num[title.starts_with('>')] { (title.trim_start_matches('>')) }
+        }
+    }
+}
+
+/// Like [`table`], for a header that has controls.
+pub(crate) fn table_with_header(label: &str, header_cells: Markup, rows: Markup) -> Markup {
     html! {
         div.scroll tabindex="0" role="group" aria-label=(label) {
-            table {
-                thead { tr {
-                    @for title in titles.iter().map(AsRef::as_ref) {
-                        th.num[title.starts_with('>')] { (title.trim_start_matches('>')) }
-                    }
-                } }
-                tbody { (rows) }
-            }
+            table { thead { tr { (header_cells) } } tbody { (rows) } }
         }
     }
 }
@@ -149,7 +174,7 @@ pub(crate) fn listing_table(
             @for (index, column) in shown_columns() { td.num[column.is_right_aligned()] {
                 @if index == 0 { (render_first_cell(row)) }
                 @else if column.title() == "STATE" { (badge(&row.cells[index])) }
-                @else { (column.display(&row.cells[index])) }
+                @else { (with_local_times(&column.display(&row.cells[index]))) }
             } }
         } }
     };
@@ -169,6 +194,25 @@ pub(crate) fn pager(url: &str, next_key: &str) -> Markup {
             }
         }
     }
+}
+
+/// The page of `rows` that follows the first `offset`, and the key of the next page for [`pager`].
+pub(crate) fn page_at<T>(rows: &[T], offset: usize, size: usize) -> (&[T], String) {
+    let end = offset.saturating_add(size).min(rows.len());
+    let next_key = if end < rows.len() { end.to_string() } else { String::new() };
+    (&rows[offset.min(end)..end], next_key)
+}
+
+/// A form field that keeps a query parameter. It is omitted if `value` is empty.
+pub(crate) fn hidden_input(name: &str, value: &str) -> Markup {
+    html! { @if !value.is_empty() { input type="hidden" name=(name) value=(value); } }
+}
+
+/// The options of a [`select`] that filters by name: "All", and then each of `names`.
+pub(crate) fn options_with_all<'a>(
+    names: impl IntoIterator<Item = &'a str>,
+) -> Vec<(&'a str, &'a str)> {
+    [("", "All")].into_iter().chain(names.into_iter().map(|name| (name, name))).collect()
 }
 
 pub(crate) fn input(label: &str, name: &str, value: &str, placeholder: &str) -> Markup {
@@ -209,7 +253,7 @@ pub(crate) fn action_button(
     fields: Markup,
 ) -> Markup {
     let url = format!("{object_url}/{}", action.to_lowercase());
-    let is_dangerous = action == "Cancel";
+    let is_dangerous = matches!(action, "Cancel" | "Delete");
     html! {
         button.danger[is_dangerous] id={ "open-" (url) } data-opens=(url) { (action) }
         dialog id=(url) aria-label={ (action) " " (object_name) } {
@@ -223,5 +267,27 @@ pub(crate) fn action_button(
                 }
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_valid_timestamps_outside_code_become_local_times() {
+        let time = "2027-01-31T09:00:00Z";
+        let element = format!("<time datetime=\"{time}\">{time}</time>");
+        let text = format!("<from> {time}, `--at {time}` 2027-99-31T09:00:00Z");
+        let expected =
+            format!("&lt;from&gt; {element}, <code>--at {time}</code> 2027-99-31T09:00:00Z");
+        assert_eq!(with_inline_code(&text).into_string(), expected);
+    }
+
+    #[test]
+    fn a_page_beyond_the_last_row_is_empty() {
+        assert_eq!(page_at(&[1, 2, 3], 0, 2), (&[1, 2][..], "2".into()));
+        assert_eq!(page_at(&[1, 2, 3], 2, 2), (&[3][..], String::new()));
+        assert_eq!(page_at(&[1, 2, 3], usize::MAX, 2), (&[][..], String::new()));
     }
 }

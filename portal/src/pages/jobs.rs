@@ -1,56 +1,69 @@
 //! `/jobs`: current and past jobs, with the reason why each queued job waits.
+//!
+//! - `table`: the rows, which other pages show too
+//! - `selected`: the actions on the selected jobs
+
+mod selected;
+mod table;
+
+pub(super) use selected::change_selected_jobs;
+pub(super) use table::job_table;
 
 use crate::app::AuthenticatedUser;
-use crate::error::Result;
+use crate::error::{Result, WebError};
 use crate::html::layout::Page;
-use crate::html::{self, badge, input, select};
-use crate::input::Query;
-use crate::queries::{self, JobFilter};
-use crate::wait_reasons::WaitReason;
+use crate::html::sorting::Sorting;
+use crate::html::{self, input, select};
+use crate::input::{Query, parse_form, with_query};
+use crate::queries::{self, DEFAULT_PAGE_SIZE, JobFilter, JobPage};
 use axum::response::Response;
 use maud::{Markup, html};
-use yard_present::{text, view};
+use table::JobRow;
+use yard_present::text;
 use yard_proto::v1;
 
 /// The value of the state filter that selects the jobs with an allocation.
 pub(super) const ACTIVE_STATES: &str = "preparing,running,stopping";
-const STATE_OPTIONS: [(&str, &str); 6] = [
+pub(super) const UNFINISHED_STATES: &str = "queued,preparing,running,stopping";
+const STATE_OPTIONS: [(&str, &str); 7] = [
     ("", "All"),
+    (UNFINISHED_STATES, "Unfinished"),
     ("queued", "Queued"),
     (ACTIVE_STATES, "Running"),
     ("succeeded", "Succeeded"),
     ("failed", "Failed"),
     ("cancelled", "Cancelled"),
 ];
-const METRICS_SHOWN_MAX: usize = 2;
+/// The API lists jobs only by age, so other orders cover only this many of the newest matches.
+const SORTED_JOBS_MAX: u32 = 1_000;
+
+/// The rows of one page of the list.
+struct ListPage {
+    rows: Vec<JobRow>,
+    now: v1::Stamp,
+    next_key: String,
+}
 
 pub(super) async fn page(
     viewer: AuthenticatedUser,
-    Query(filter): Query<JobFilter>,
+    Query(sorting): Query<Sorting>,
 ) -> Result<Response> {
-    let (mut job_page, workspaces, queues) = tokio::try_join!(
-        queries::first_nonempty_job_page(&viewer, filter.clone().into_request()?),
-        queries::workspaces(&viewer),
-        queries::queues(&viewer)
-    )?;
-    // If the search text is a job id, put that job at the top of the first page.
-    let is_first_page = filter.after.is_empty();
-    if is_first_page
-        && let Ok(job_id) = filter.search_text.trim().trim_start_matches('#').parse()
-        && let Ok(response) = viewer.client.job(v1::GetJobRequest { job_id }).await
-    {
-        job_page.jobs.retain(|job| job.id != job_id);
-        job_page.jobs.splice(0..0, response.job);
-    }
-    let table = job_table(&viewer, &job_page.jobs, &job_page.now).await;
-    let workspace_options: Vec<_> = [("", "All")]
-        .into_iter()
-        .chain(workspaces.iter().map(|workspace| (&*workspace.name, &*workspace.name)))
-        .collect();
-    let queue_options: Vec<_> = [("", "All")]
-        .into_iter()
-        .chain(queues.iter().map(|queue| (&*queue.name, &*queue.name)))
-        .collect();
+    // The REST API has the same filter, but no sorting.
+    let unsorted_url = with_query(&viewer.relative_url, &[("sort", ""), ("reverse", "")]);
+    let filter: JobFilter =
+        parse_form(unsorted_url.split_once('?').unwrap_or_default().1.as_bytes())?;
+    let read_list = async {
+        if sorting.is_default() {
+            read_newest_first(&viewer, &filter).await
+        } else {
+            read_sorted(&viewer, &filter, &sorting).await
+        }
+    };
+    let (list, workspaces, queues) =
+        tokio::try_join!(read_list, queries::workspaces(&viewer), queries::queues(&viewer))?;
+    let table = table::selectable_table(&viewer, &list.rows, &list.now, &sorting).await;
+    let workspace_options = html::options_with_all(workspaces.iter().map(|entry| &*entry.name));
+    let queue_options = html::options_with_all(queues.iter().map(|queue| &*queue.name));
     let body = html! {
         form #filters .filters action="jobs" role="search" {
             (input("Search", "q", &filter.search_text, "Name, experiment, id or label=value"))
@@ -58,23 +71,43 @@ pub(super) async fn page(
             (input("Owner", "owner", &filter.owner, "All"))
             (select("Workspace", "workspace", &filter.workspace, &workspace_options))
             (select("Queue", "queue", &filter.queue, &queue_options))
+            @if !filter.experiment.is_empty() {
+                (input("Experiment", "experiment", &filter.experiment, "All"))
+            }
+            (sorting.hidden_inputs())
             button { "Filter" }
         }
-        section.card {
-            @if job_page.jobs.is_empty() { (html::empty_state("No jobs match.")) } @else { (table) }
-            (html::pager(&viewer.relative_url, &job_page.next_key))
+        section #job-list .card {
+            @if list.rows.is_empty() { (html::empty_state("No jobs match.")) } @else {
+                (table)
+                p.footnote { "A job's duration includes its time in the queue." }
+            }
+            (html::pager(&viewer.relative_url, &list.next_key))
         }
+        (selected::toolbar_and_dialogs(&viewer))
     };
-    let my_jobs_url = crate::input::with_query("jobs", &[("owner", &viewer.user.name)]);
-    Ok(Page {
-        actions: html! { a.button href=(my_jobs_url) { "My jobs" } },
-        ..Page::new("Jobs", body)
-    }
-    .respond(&viewer))
+    let my_jobs_url = with_query("jobs", &[("owner", &viewer.user.name)]);
+    let actions = html! {
+        @if !sorting.is_default() {
+            a.button href=(with_query(&unsorted_url, &[("after", "")])) { "Newest first" }
+        }
+        a.button href=(my_jobs_url) { "My jobs" }
+    };
+    Ok(Page { actions, ..Page::new("Jobs", body) }.respond(&viewer))
 }
 
 pub(super) fn job_link(job: &v1::Job) -> Markup {
-    html! { a.job href={ "jobs/" (job.id) } { (job.name) " " span.muted { "#" (job.id) } } }
+    link_with_name(job.id, &job.name)
+}
+
+/// A link to a job. `name` is empty if it is not known.
+pub(super) fn link_with_name(job_id: u64, name: &str) -> Markup {
+    html! {
+        a.job href={ "jobs/" (job_id) } {
+            @if name.is_empty() { "Job " (job_id) }
+            @else { (name) " " span.muted { "#" (job_id) } }
+        }
+    }
 }
 
 /// A job's nodes and GPUs, such as `2 nodes, 16 GPUs`.
@@ -88,68 +121,49 @@ pub(super) fn size_text(job: &v1::Job) -> String {
     }
 }
 
-pub(super) async fn job_table(
-    viewer: &AuthenticatedUser,
-    jobs: &[v1::Job],
-    now: &v1::Stamp,
-) -> Markup {
-    let should_show_metrics = |job: &&v1::Job| {
-        !job.is_array && matches!(job.state(), v1::JobState::Running | v1::JobState::Succeeded)
-    };
-    let job_ids: Vec<u64> = jobs.iter().filter(should_show_metrics).map(|job| job.id).collect();
-    let (reasons, latest_metrics) = tokio::join!(
-        viewer.session.reason_cache.get_and_refresh(&viewer.client, &viewer.app.explain_lock, jobs),
-        yard_sdk::metrics::latest_values_or_warn(viewer, &job_ids),
-    );
-    let rows = html! {
-        @for job in jobs {
-            @let metrics = latest_metrics
-                .iter()
-                .find(|metrics| metrics.job_id == job.id && !metrics.values.is_empty());
-            tr id={ "job-" (job.id) } {
-                td { (job_link(job)) }
-                td { (badge(&text::job_state(job.state))) }
-                td.wrap { (status_cell(job, reasons.get(&job.id), metrics, now)) }
-                td { (job.owner) span.muted { " / " (job.workspace) } }
-                td { (size_text(job)) }
-                td.num { (view::job::age(job, now)) }
-            }
-        }
-    };
-    // A leading `>` right-aligns a column.
-    html! {
-        div.jobs {
-            (html::table("Jobs", &["Job", "State", "Status", "Owner", "Size", ">Age"], rows))
-        }
-    }
+async fn read_newest_first(viewer: &AuthenticatedUser, filter: &JobFilter) -> Result<ListPage> {
+    let JobPage { jobs, now, next_key } = read_matches(viewer, filter.clone()).await?;
+    let rows = jobs.into_iter().map(|job| JobRow::new(job, &now)).collect();
+    Ok(ListPage { rows, now, next_key })
 }
 
-fn status_cell(
-    job: &v1::Job,
-    wait_reason: Option<&WaitReason>,
-    metrics: Option<&v1::TaskMetrics>,
-    now: &v1::Stamp,
-) -> Markup {
-    let counts = job.counts.unwrap_or_default();
-    let finished_count = f64::from(counts.succeeded + counts.failed + counts.cancelled);
-    let completed_fraction = if job.is_array {
-        Some(finished_count / f64::from(job.task_count))
-    } else {
-        metrics.and_then(|metrics| Some(metrics.step as f64 / metrics.total_steps? as f64))
-    };
-    let state_reason = view::job::reason_cell(job, Some(now));
-    let is_stalled = view::job::is_stalled(job);
-    html! {
-        @if let Some(reason) = wait_reason { (reason.name) p.muted { (reason.detail) } }
-        @else if is_stalled || job.state() == v1::JobState::Queued { (state_reason) }
-        @else if job.is_array { (view::job::describe_task_counts(job)) }
-        @else if let Some(metrics) = metrics {
-            (view::metrics::summarize_values(metrics, METRICS_SHOWN_MAX))
-        }
-        @else if job.ended.is_some() { (state_reason) }
-        @else { span.muted { "on " (view::job::nodes_cell(job)) } }
-        @if let (Some(fraction), v1::JobState::Running) = (completed_fraction, job.state()) {
-            (html::meter(fraction))
-        }
+/// Sorts the newest matches. The key of a page is the number of jobs on earlier pages.
+async fn read_sorted(
+    viewer: &AuthenticatedUser,
+    filter: &JobFilter,
+    sorting: &Sorting,
+) -> Result<ListPage> {
+    let invalid_key =
+        |_| WebError::invalid(format!("invalid after {:?}", filter.after), "open the first page");
+    let offset = if filter.after.is_empty() { Ok(0) } else { filter.after.parse() };
+    let offset = offset.map_err(invalid_key)?;
+    let first_page = JobFilter { after: String::new(), ..filter.clone() };
+    let newest =
+        read_newest_first(viewer, &JobFilter { limit: Some(SORTED_JOBS_MAX), ..first_page })
+            .await?;
+    let mut rows = newest.rows;
+    if !newest.next_key.is_empty() {
+        viewer.add_warnings([format!(
+            "only the newest {} are sorted; narrow the filter to include older ones",
+            text::count(rows.len() as u64, "matching job")
+        )]);
     }
+    sorting.apply(&table::COLUMNS, &mut rows)?;
+    let page_size = filter.limit.unwrap_or(DEFAULT_PAGE_SIZE).max(1) as usize;
+    let (shown_rows, next_key) = html::page_at(&rows, offset, page_size);
+    Ok(ListPage { rows: shown_rows.into(), now: newest.now, next_key })
+}
+
+/// One page of matching jobs. If the search text is a job id, the first page starts with that job.
+async fn read_matches(viewer: &AuthenticatedUser, filter: JobFilter) -> Result<JobPage> {
+    let searched_id = filter.search_text.trim().trim_start_matches('#').parse().ok();
+    let searched_id = searched_id.filter(|_| filter.after.is_empty());
+    let mut job_page = queries::first_nonempty_job_page(viewer, filter.into_request()?).await?;
+    if let Some(job_id) = searched_id
+        && let Ok(response) = viewer.client.job(v1::GetJobRequest { job_id }).await
+    {
+        job_page.jobs.retain(|job| job.id != job_id);
+        job_page.jobs.splice(0..0, response.job);
+    }
+    Ok(job_page)
 }

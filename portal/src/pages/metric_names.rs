@@ -1,5 +1,6 @@
 //! Orders, filters and groups the names of metrics.
 
+use crate::html::sorting::natural_sort_key;
 use std::collections::BTreeMap;
 use yard_present::view::metrics::display_sort_key;
 
@@ -33,19 +34,6 @@ pub(super) fn group_by_prefix<'a>(names: &[&'a str]) -> Vec<(&'a str, Vec<&'a st
     let mut groups = Vec::from_iter(groups);
     groups.sort_by_cached_key(|(prefix, _)| natural_sort_key(prefix));
     groups
-}
-
-/// Pads each number with zeros, so that `layer2` sorts before `layer10`.
-fn natural_sort_key(name: &str) -> Vec<u8> {
-    const NUMBER_WIDTH: usize = 10;
-    let mut key = Vec::new();
-    for part in name.as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit()) {
-        if part[0].is_ascii_digit() {
-            key.resize(key.len() + NUMBER_WIDTH.saturating_sub(part.len()), b'0');
-        }
-        key.extend(part.to_ascii_lowercase());
-    }
-    key
 }
 
 #[cfg(test)]

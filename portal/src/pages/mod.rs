@@ -39,7 +39,7 @@ use std::sync::Arc;
 pub(crate) fn routes() -> Router<Arc<App>> {
     Router::new()
         .route("/", get(overview::page))
-        .route("/jobs", get(jobs::page))
+        .route("/jobs", get(jobs::page).post(jobs::change_selected_jobs))
         .route("/jobs/{id}", get(job::summary_page))
         .route("/jobs/{id}/logs", get(logs::page))
         .route("/jobs/{id}/outputs", get(outputs::page))

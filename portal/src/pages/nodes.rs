@@ -1,158 +1,21 @@
-//! `/nodes` and `/nodes/NAME`: the nodes, and the jobs, load and health of each GPU.
+//! `/nodes` and `/nodes/NAME`. This file has the parts that several pages show.
+//!
+//! - `list`: the table of nodes; `grid`: a cell for each node
+//! - `detail`: the page of one node; `inventory`: its hardware and software
 
-use super::jobs;
-use crate::app::AuthenticatedUser;
-use crate::error::Result;
-use crate::html::{self, action_button, badge, card, layout::Page, meter};
-use crate::input::{Query, encode_segment};
-use crate::queries;
-use axum::extract::Path;
-use axum::response::Response;
-use futures_util::future::join_all;
+mod detail;
+mod grid;
+mod inventory;
+mod list;
+
+pub(super) use detail::page as detail_page;
+pub(super) use list::page as list_page;
+
+use crate::html::{self, meter};
+use crate::input::encode_segment;
 use maud::{Markup, html};
-use serde::Deserialize;
-use std::collections::BTreeSet;
-use yard_present::{text, view};
+use yard_present::text;
 use yard_proto::v1;
-
-const NODES_PER_PAGE: usize = 24;
-/// The most jobs that are fetched to show their names and owners.
-const FETCHED_JOBS_MAX: usize = 200;
-const SORT_OPTIONS: [(&str, &str); 2] = [("", "Default"), ("incidents", "Most incidents first")];
-const DRAIN_DEADLINE_OPTIONS: [(&str, &str); 4] = [
-    ("", "Let them finish"),
-    ("0s", "Requeue them now"),
-    ("15m", "Requeue them in 15 minutes"),
-    ("1h", "Requeue them in an hour"),
-];
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-pub(super) struct NodeFilter {
-    #[serde(rename = "q")]
-    search_text: String,
-    /// `incidents` puts the nodes with the most incidents first.
-    sort: String,
-    /// The number of nodes on earlier pages.
-    #[serde(rename = "after")]
-    offset: usize,
-}
-
-pub(super) async fn list_page(
-    viewer: AuthenticatedUser,
-    Query(filter): Query<NodeFilter>,
-) -> Result<Response> {
-    // Only the leader has the nodes' current load.
-    viewer.client.prefer_leader().await?;
-    let mut nodes = queries::nodes(&viewer).await?;
-    let search_text = filter.search_text.trim().to_lowercase();
-    nodes.retain(|node| {
-        [&*node.name, &node.pool, &state_label(node), gpu_model(node)]
-            .iter()
-            .any(|field| field.to_lowercase().contains(&search_text))
-    });
-    if filter.sort == "incidents" {
-        view::incident::sort_worst_first(&mut nodes);
-    }
-    let page_end = filter.offset.saturating_add(NODES_PER_PAGE);
-    let next_page_offset =
-        if page_end < nodes.len() { page_end.to_string() } else { String::new() };
-    let nodes: Vec<_> = nodes.into_iter().skip(filter.offset).take(NODES_PER_PAGE).collect();
-    let requests: Vec<_> = nodes
-        .iter()
-        .map(|node| viewer.client.node(v1::GetNodeRequest { node: node.name.clone() }))
-        .collect();
-    let (responses, jobs) = tokio::join!(join_all(requests), fetch_jobs_on_nodes(&viewer, &nodes));
-    let body = html! {
-        form #filters .filters action="nodes" role="search" {
-            (html::input("Search", "q", &filter.search_text, "Name, pool, state or GPU model"))
-            (html::select("Order", "sort", &filter.sort, &SORT_OPTIONS))
-            button { "Filter" }
-        }
-        @if nodes.is_empty() { (html::empty_state("No nodes match.")) }
-        div.nodes {
-            @for (node, response) in nodes.iter().zip(responses) {
-                @let details = response.unwrap_or_default();
-                @let node = details.node.as_ref().unwrap_or(node);
-                section.card id={ "node-" (node.name) } {
-                    div.row {
-                        h2.grow { (html::node_link(&node.name)) }
-                        (badge(&state_label(node)))
-                    }
-                    (resource_summary(node, details.facts.as_ref(), &jobs))
-                }
-            }
-        }
-        (html::pager(&viewer.relative_url, &next_page_offset))
-    };
-    Ok(Page::new("Nodes", body).respond(&viewer))
-}
-
-pub(super) async fn detail_page(
-    viewer: AuthenticatedUser,
-    Path(name): Path<String>,
-) -> Result<Response> {
-    viewer.client.prefer_leader().await?;
-    let details = viewer.client.node(v1::GetNodeRequest { node: name.clone() }).await?;
-    let node = details.node.clone().unwrap_or_default();
-    let jobs = fetch_jobs_on_nodes(&viewer, std::slice::from_ref(&node)).await;
-    let table = jobs::job_table(&viewer, &jobs, &details.now.unwrap_or_default()).await;
-    let url = format!("nodes/{}", encode_segment(&name));
-    let object_name = format!("node {name}");
-    let drain_fields = html! {
-        (html::input("Reason", "reason", "", "Optional"))
-        (html::select("Running jobs", "deadline", "", &DRAIN_DEADLINE_OPTIONS))
-    };
-    let actions = html! {
-        @if viewer.is_operator() {
-            @if node.drain.is_some() || node.cordoned {
-                @let effect = "The node accepts jobs again.";
-                (action_button(&url, &object_name, "Undrain", effect, html! {}))
-            }
-            @let effect = "The node accepts no new jobs.";
-            (action_button(&url, &object_name, "Drain", effect, drain_fields))
-        }
-    };
-    let body = html! {
-        (card("Resources", resource_summary(&node, details.facts.as_ref(), &jobs)))
-        @if !jobs.is_empty() { (card("Jobs", table)) }
-        @if !node.incidents.is_empty() { (card("Incidents", incident_table(&node))) }
-        (card("Inventory", html! { pre { (view::node::details(details).text) } }))
-    };
-    Ok(Page { subtitle: badge(&state_label(&node)), actions, ..Page::new(name, body) }
-        .respond(&viewer))
-}
-
-/// A node's incidents, newest first.
-fn incident_table(node: &v1::Node) -> Markup {
-    let rows = html! {
-        @for incident in node.incidents.iter().rev() {
-            tr {
-                td { (html::timestamp(incident.at_wall_ms)) }
-                td.wrap { (view::incident::describe(incident)) }
-                td {
-                    @if let Some(job_id) = incident.job_id {
-                        a href={ "jobs/" (job_id) } { "#" (job_id) }
-                    } @else { (text::NONE) }
-                }
-            }
-        }
-    };
-    html::table("Incidents", &["Time", "Incident", "Job"], rows)
-}
-
-/// The jobs that have an allocation on these nodes. Jobs that cannot be fetched are omitted.
-async fn fetch_jobs_on_nodes(viewer: &AuthenticatedUser, nodes: &[v1::Node]) -> Vec<v1::Job> {
-    let job_ids: BTreeSet<u64> = nodes.iter().flat_map(|node| node.job_ids.clone()).collect();
-    let results = join_all(
-        job_ids
-            .into_iter()
-            .take(FETCHED_JOBS_MAX)
-            .map(|job_id| viewer.client.job(v1::GetJobRequest { job_id })),
-    )
-    .await;
-    results.into_iter().filter_map(|result| result.ok()?.job).collect()
-}
 
 pub(super) fn state_label(node: &v1::Node) -> String {
     match node.conditions().next() {
@@ -160,6 +23,7 @@ pub(super) fn state_label(node: &v1::Node) -> String {
         Some(v1::NodeCondition::Draining) if node.used.is_none_or(|used| used.cpu_milli == 0) => {
             "Drained".into()
         }
+        Some(v1::NodeCondition::DrainPlanned) => "Drain planned".into(),
         Some(condition) => text::node_condition(condition.into()),
         // `gpus_bad` is the number of unhealthy GPUs, and `health` lists the node's health
         // problems.
@@ -230,65 +94,7 @@ pub(super) fn overview_tile(node: &v1::Node, jobs: &[v1::Job]) -> Markup {
     }
 }
 
-fn resource_summary(
-    node: &v1::Node,
-    node_facts: Option<&v1::NodeFacts>,
-    jobs: &[v1::Job],
-) -> Markup {
-    let used = node.used.unwrap_or_default();
-    let capacity = node.amounts.unwrap_or_default();
-    let format_ratio = |used: u64, total: u64, format: fn(u64) -> String| {
-        html! { (format(used)) " / " (format(total)) }
-    };
-    let allocated_cpus = format_ratio(used.cpu_milli, capacity.cpu_milli, text::cpus);
-    let allocated_memory = format_ratio(used.memory_bytes, capacity.memory_bytes, text::bytes);
-    let incident_count = match node.incidents.len() {
-        0 => String::new(),
-        count => count.to_string(),
-    };
-    let rows = html! {
-        @for (index, gpu) in node.gpus.iter().enumerate() {
-            @let load = node_facts
-                .iter()
-                .flat_map(|facts| &facts.gpus)
-                .find(|load| load.uuid == gpu.uuid);
-            tr {
-                td { i.(gpu_class(node, gpu)) {} " " (index) }
-                td.wrap {
-                    @for job_id in job_ids_on_gpu(node, gpu) {
-                        @if let Some(job) = jobs.iter().find(|job| job.id == job_id) {
-                            p { (jobs::job_link(job)) " " (job.owner) }
-                        } @else { p { a href={ "jobs/" (job_id) } { "#" (job_id) } } }
-                    }
-                    @if job_ids_on_gpu(node, gpu).next().is_none() {
-                        span.muted { @if gpu.parts_used > 0 { "In use" } @else { "Free" } }
-                    }
-                }
-                td.num {
-                    @if let Some(load) = load {
-                        (load.busy_percent) "% · " (text::bytes(load.memory_used_bytes))
-                        (meter(f64::from(load.busy_percent) / 100.0))
-                    } @else { (text::NONE) }
-                }
-                td {
-                    @if !gpu.healthy { (badge("Unhealthy")) }
-                    @else if gpu.held_back { (badge("Drained")) }
-                    @else { "OK" @if let Some(load) = load { " · " (load.temperature_c) " °C" } }
-                }
-            }
-        }
-    };
-    html! {
-        (html::description_list(&[
-            ("Pool", &super::pools::pool_link(&node.pool)),
-            ("GPU model", &gpu_model(node)),
-            ("CPUs allocated", &allocated_cpus),
-            ("Memory allocated", &allocated_memory),
-            ("Reason", &condition_reasons(node)),
-            ("Incidents in 28 days", &incident_count),
-        ]))
-        @if !node.gpus.is_empty() {
-            (html::table("GPUs", &["GPU", "Job", ">Load", "Health"], rows))
-        }
-    }
+/// An allocated amount and the node's capacity, such as `6 / 64`.
+fn format_allocation(used: u64, total: u64, format: fn(u64) -> String) -> String {
+    format!("{} / {}", format(used), format(total))
 }

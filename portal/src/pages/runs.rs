@@ -1,27 +1,34 @@
-//! The runs of a search, a sweep or an experiment: leaderboard, curves and parallel coordinates. A
-//! run is one task of an array, or a job that is not an array.
+//! The runs of an array, a search or an experiment. A run is one task of an array, or a job that is
+//! not an array. This file chooses the view, and draws the curves and the parallel coordinates.
+//!
+//! - `ranking`: reads runs with their metrics, and ranks them; `leaderboard`: their table
+//! - `task_list`: reads an array's tasks, failures first; `task_table`: their table
+//! - `row_actions`: the links and the cancel button of a row in either table
 
-use super::job_frame::{JobFrame, job_selector, job_url};
+mod leaderboard;
+mod ranking;
+mod row_actions;
+mod task_list;
+mod task_table;
+
+use super::job_frame::JobFrame;
 use super::metric_curves::{self, PlottedRun};
 use crate::app::AuthenticatedUser;
 use crate::error::Result;
 use crate::html::chart::Chart;
 use crate::html::parallel_coordinates::{self, Axis};
-use crate::html::{self, COLOR_COUNT, card, select};
-use crate::queries::DEFAULT_PAGE_SIZE;
+use crate::html::{self, COLOR_COUNT, card, selection};
+use crate::input::with_query;
+use crate::queries;
 use maud::{Markup, html};
+use ranking::{Ranking, Run};
 use serde::Deserialize;
-use std::collections::{BTreeMap, BTreeSet};
-use yard_present::view::metrics::format_number;
-use yard_present::{text, view};
+use std::collections::BTreeSet;
 use yard_proto::v1;
 
-const RUNS_MAX: usize = 2_000;
-const METRIC_COLUMNS_MAX: usize = 4;
 const PARAMETER_AXES_MAX: usize = 8;
-/// By default, a metric whose name contains one of these is ranked highest first.
-const HIGHER_IS_BETTER_KEYWORDS: [&str; 7] =
-    ["acc", "auc", "bleu", "f1", "recall", "reward", "score"];
+/// An array has a leaderboard if one of this many of its first tasks has reported a metric.
+const PROBED_TASKS_MAX: u32 = 200;
 
 /// The URL query parameters of a job's page or an experiment's page.
 #[derive(Default, Deserialize)]
@@ -29,31 +36,23 @@ const HIGHER_IS_BETTER_KEYWORDS: [&str; 7] =
 pub(super) struct RunQuery {
     pub(super) task: Option<u32>,
     pub(super) workspace: String,
-    /// The metric to rank by. On the page of a single task, a prefix of the metrics to show.
-    pub(super) metric: String,
+    view: View,
+    /// The metric to rank by.
+    metric: String,
     /// `min` or `max`: which value of the metric is best. If empty, it is chosen automatically.
     goal: String,
     state: String,
-    /// The number of runs on earlier pages.
-    #[serde(rename = "after")]
-    offset: usize,
+    /// The key of the page of the table.
+    after: String,
 }
 
-struct Run {
-    job_id: u64,
-    task: Option<u32>,
-    label: String,
-    state: String,
-    step: u64,
-    parameters: BTreeMap<String, String>,
-    /// The latest value of each metric.
-    metric_values: BTreeMap<String, f64>,
-}
-
-impl Run {
-    fn finite_value(&self, metric: &str) -> Option<f64> {
-        self.metric_values.get(metric).copied().filter(|value| value.is_finite())
-    }
+#[derive(Clone, Copy, Default, PartialEq, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum View {
+    /// An array without metrics shows its tasks instead.
+    #[default]
+    Leaderboard,
+    Tasks,
 }
 
 /// Renders the runs of an array job: the trials of a search, or else its tasks.
@@ -62,164 +61,93 @@ pub(super) async fn render_array(
     frame: &JobFrame,
     query: &RunQuery,
 ) -> Result<Markup> {
-    let Some(search) = &frame.details.search else {
-        return render_jobs(viewer, std::slice::from_ref(&frame.job), query).await;
+    let has_leaderboard = frame.details.search.is_some() || has_metrics(viewer, frame).await;
+    let view_switch = html! { @if has_leaderboard { (view_switch(viewer, query.view)) } };
+    let content = if has_leaderboard && query.view == View::Leaderboard {
+        let render_leaderboard = async {
+            let ranking = Ranking::of_array(viewer, frame, query).await?;
+            render_ranking(viewer, &ranking, query, Some(&frame.job), view_switch).await
+        };
+        let (failures, leaderboard) =
+            tokio::try_join!(task_table::first_failures(viewer, frame), render_leaderboard)?;
+        html! { (failures) (leaderboard) }
+    } else {
+        task_table::render(viewer, frame, query, view_switch).await?
     };
-    let to_run = |trial: &v1::Trial| Run {
-        job_id: trial.job_id,
-        task: Some(trial.task),
-        label: job_selector(trial.job_id, Some(trial.task)),
-        state: view::search::state_name(trial),
-        step: trial.step,
-        parameters: search.parameters.iter().cloned().zip(trial.values.clone()).collect(),
-        metric_values: trial
-            .value
-            .map(|value| (search.metric.clone(), value))
-            .into_iter()
-            .collect(),
-    };
-    render_runs(viewer, search.trials.iter().map(to_run).collect(), Some(search), query).await
+    Ok(html! {
+        (content)
+        (selection::toolbar(Markup::default()))
+        (row_actions::cancel_dialog(viewer, &frame.job))
+    })
 }
 
-/// Renders the runs of `jobs`, up to `RUNS_MAX` of them.
+/// Renders the runs of the jobs of an experiment.
 pub(super) async fn render_jobs(
     viewer: &AuthenticatedUser,
     jobs: &[v1::Job],
     query: &RunQuery,
 ) -> Result<Markup> {
-    let mut runs = Vec::new();
-    for job in jobs {
-        if runs.len() >= RUNS_MAX {
-            viewer.add_warnings([format!("job {} and older ones are not shown", job.id)]);
-            break;
-        }
-        for run in
-            yard_sdk::inspect::runs_with_parameters(viewer, job, RUNS_MAX - runs.len()).await?
-        {
-            let task = run.task.map(|(task, _)| task);
-            let name = if jobs.len() > 1 { &*job.name } else { "" };
-            runs.push(Run {
-                job_id: job.id,
-                task,
-                label: format!("{} {name}", job_selector(job.id, task)),
-                state: run
-                    .task
-                    .map_or(text::job_state(job.state), |(_, state)| text::task_state(state)),
-                step: 0,
-                parameters: run.parameters,
-                metric_values: BTreeMap::new(),
-            });
-        }
-    }
-    render_runs(viewer, runs, None, query).await
+    let ranking = Ranking::of_jobs(viewer, jobs, query).await?;
+    let content = render_ranking(viewer, &ranking, query, None, Markup::default()).await?;
+    Ok(html! { (content) (selection::toolbar(Markup::default())) })
 }
 
-/// Fills in each run's latest step and metric values. Stops reading a job at its first task that is
-/// not in `runs`, so that a large array is not read in full.
-async fn load_latest_metrics(viewer: &AuthenticatedUser, runs: &mut [Run]) -> Result<()> {
-    let job_ids = Vec::from_iter(runs.iter().map(|run| run.job_id).collect::<BTreeSet<_>>());
-    let mut run_by_task: BTreeMap<_, _> =
-        runs.iter_mut().map(|run| ((run.job_id, run.task.unwrap_or(0)), run)).collect();
-    let mut request = v1::LatestMetricsRequest {
-        job_ids,
-        page: Some(v1::Page { size: 1_000, ..Default::default() }),
-    };
-    while !request.job_ids.is_empty() {
-        let response = viewer.client.latest_metrics(request.clone()).await?;
-        viewer.add_warnings(
-            response.warnings.into_iter().chain(view::metrics::warnings(&response.tasks)),
-        );
-        for task_metrics in response.tasks {
-            match run_by_task.get_mut(&(task_metrics.job_id, task_metrics.task)) {
-                Some(run) => {
-                    run.step = task_metrics.step;
-                    run.metric_values.extend(
-                        task_metrics.values.into_iter().map(|metric| (metric.name, metric.value)),
-                    );
-                }
-                None => request.job_ids.retain(|id| *id != task_metrics.job_id),
+impl RunQuery {
+    /// The number of rows on earlier pages, for a table whose rows are all in memory.
+    fn offset(&self) -> usize {
+        self.after.parse().unwrap_or(0)
+    }
+}
+
+async fn has_metrics(viewer: &AuthenticatedUser, frame: &JobFrame) -> bool {
+    if frame.details.batch.is_some() {
+        return false;
+    }
+    let page = Some(v1::Page { size: PROBED_TASKS_MAX, ..Default::default() });
+    let request = v1::LatestMetricsRequest { job_ids: vec![frame.job.id], page };
+    match viewer.client.latest_metrics(request).await {
+        Ok(response) => response.tasks.iter().any(|task| !task.values.is_empty()),
+        Err(error) => {
+            let cause = yard_sdk::Error::from(error).message;
+            viewer.add_warnings([format!("cannot show metrics: {cause}")]);
+            false
+        }
+    }
+}
+
+fn view_switch(viewer: &AuthenticatedUser, current_view: View) -> Markup {
+    let views = [(View::Leaderboard, "", "Leaderboard"), (View::Tasks, "tasks", "Tasks")];
+    html! {
+        nav.chips aria-label="View" {
+            @for (view, value, label) in views {
+                @let changes = [("view", value), ("state", ""), ("after", "")];
+                a href=(with_query(&viewer.relative_url, &changes))
+                    aria-current=[(view == current_view).then_some("true")] { (label) }
             }
         }
-        let Some(page_info) = response.page.filter(|page| !page.next_key.is_empty()) else { break };
-        request.page.get_or_insert_default().after_key = page_info.next_key;
     }
-    Ok(())
 }
 
-/// The metric to rank by: the user's choice, or else the search's metric, or else the last metric
-/// with `loss` in its name, or else the first metric.
-fn ranking_metric<'a>(
-    query: &'a RunQuery,
-    search: Option<&'a v1::SearchStatus>,
-    metric_names: &'a [String],
-) -> &'a str {
-    if !query.metric.is_empty() {
-        return &query.metric;
-    }
-    let search_metric = search.map(|search| &search.metric);
-    let loss_metric = metric_names.iter().rfind(|name| name.contains("loss"));
-    search_metric.or(loss_metric).or(metric_names.first()).map_or("", String::as_str)
-}
-
-/// Sorts the runs best first. Those without a finite value of the metric come last.
-fn sort_best_first(runs: &mut [Run], metric: &str, is_higher_better: bool) {
-    let sort_key = |run: &Run| match run.finite_value(metric) {
-        Some(value) if is_higher_better => -value,
-        Some(value) => value,
-        None => f64::INFINITY,
-    };
-    runs.sort_by(|a, b| sort_key(a).total_cmp(&sort_key(b)));
-}
-
-/// Renders the charts and the leaderboard.
-async fn render_runs(
+/// Renders the charts and the leaderboard. `array` is the job whose page this is, if any.
+async fn render_ranking(
     viewer: &AuthenticatedUser,
-    mut runs: Vec<Run>,
-    search: Option<&v1::SearchStatus>,
+    ranking: &Ranking,
     query: &RunQuery,
+    array: Option<&v1::Job>,
+    view_switch: Markup,
 ) -> Result<Markup> {
-    load_latest_metrics(viewer, &mut runs).await?;
-    let metric_names: BTreeSet<&String> =
-        runs.iter().flat_map(|run| run.metric_values.keys()).collect();
-    let metric_names: Vec<String> = metric_names.into_iter().cloned().collect();
-    let states: BTreeSet<String> = runs.iter().map(|run| run.state.clone()).collect();
-    let metric = ranking_metric(query, search, &metric_names);
-    // A search ranks its trials itself, by their rungs as well as their values, and sends them in
-    // that order. Keep that order, unless the user chooses another metric or a goal.
-    let search_with_own_ranking =
-        search.filter(|search| search.metric == metric && query.goal.is_empty());
-    let is_higher_better = if !query.goal.is_empty() {
-        query.goal == "max"
-    } else if let Some(search) = search_with_own_ranking {
-        search.maximizes
-    } else {
-        HIGHER_IS_BETTER_KEYWORDS.iter().any(|keyword| metric.to_lowercase().contains(keyword))
-    };
-    runs.retain(|run| query.state.is_empty() || run.state == query.state);
-    if search_with_own_ranking.is_none() {
-        sort_best_first(&mut runs, metric, is_higher_better);
-    }
-    let scored_runs: Vec<&Run> =
-        runs.iter().filter(|run| run.finite_value(metric).is_some()).collect();
-    let chart = best_runs_chart(viewer, &scored_runs, metric).await?;
-    let automatic_label = if is_higher_better { "Automatic: highest" } else { "Automatic: lowest" };
-    let goal_options = [
-        ("", if query.goal.is_empty() { automatic_label } else { "Automatic" }),
-        ("min", "Lowest"),
-        ("max", "Highest"),
-    ];
-    let metric_options: Vec<_> =
-        metric_names.iter().map(|name| (name.as_str(), name.as_str())).collect();
-    let state_options: Vec<_> = [("", "All")]
-        .into_iter()
-        .chain(states.iter().map(|state| (state.as_str(), state.as_str())))
+    let metric = &ranking.metric;
+    let runs: Vec<&Run> = ranking
+        .runs
+        .iter()
+        .filter(|run| query.state.is_empty() || run.state == query.state)
         .collect();
-    // The ranking metric gets the first column.
-    let mut shown_metrics: Vec<&str> = metric_names.iter().map(String::as_str).collect();
-    shown_metrics.sort_by_key(|name| *name != metric);
-    shown_metrics.truncate(METRIC_COLUMNS_MAX);
-    let page_end = query.offset.saturating_add(DEFAULT_PAGE_SIZE as usize);
-    let next_key = if page_end < runs.len() { page_end.to_string() } else { String::new() };
+    let scored_runs: Vec<&Run> =
+        runs.iter().copied().filter(|run| run.finite_value(metric).is_some()).collect();
+    let chart = best_runs_chart(viewer, &scored_runs, metric).await?;
+    let (shown_runs, next_key) =
+        html::page_at(&runs, query.offset(), queries::DEFAULT_PAGE_SIZE as usize);
+    let cancelable_job = array.filter(|job| row_actions::may_cancel(viewer, job));
     Ok(html! {
         @if chart.has_curve() { (html::chart::settings_bar()) }
         div #curves .charts {
@@ -229,20 +157,15 @@ async fn render_runs(
             }
         }
         section #leaderboard .card {
-            h2 {
-                @if metric_names.is_empty() { "Tasks" } @else { "Leaderboard" }
-                " (" (runs.len()) ")"
-            }
-            form #filters .filters action=[viewer.relative_url.split('?').next()] {
-                input type="hidden" name="workspace" value=(query.workspace);
-                @if !metric_names.is_empty() {
-                    (select("Metric", "metric", metric, &metric_options))
-                    (select("Best value", "goal", &query.goal, &goal_options))
+            div.row {
+                h2.grow {
+                    @if ranking.metric_names.is_empty() { "Runs" } @else { "Leaderboard" }
+                    " (" (runs.len()) ")"
                 }
-                (select("State", "state", &query.state, &state_options))
-                button { "Apply" }
+                (view_switch)
             }
-            (leaderboard(&runs, query.offset, &shown_metrics))
+            (leaderboard::filters(&viewer.relative_url, ranking, query))
+            (leaderboard::table(ranking, shown_runs, cancelable_job.map(|job| job.id)))
             (html::pager(&viewer.relative_url, &next_key))
         }
     })
@@ -285,42 +208,4 @@ fn parallel_coordinates_card(scored_runs: &[&Run], metric: &str) -> Markup {
     html! {
         @if !parameter_names.is_empty() { (card(&title, parallel_coordinates::render(&axes))) }
     }
-}
-
-fn leaderboard(runs: &[Run], offset: usize, metrics: &[&str]) -> Markup {
-    let shown_runs = || runs.iter().enumerate().skip(offset).take(DEFAULT_PAGE_SIZE as usize);
-    let parameters: BTreeSet<&String> =
-        shown_runs().flat_map(|(_, run)| run.parameters.keys()).collect();
-    let metric_titles = metrics.iter().copied().chain((!metrics.is_empty()).then_some("Step"));
-    let parameter_titles = parameters.iter().map(|name| name.as_str());
-    let mut titles = Vec::from(["#", "Run", "State"].map(String::from));
-    // The prefix `>` right-aligns a column.
-    titles.extend(metric_titles.chain(parameter_titles).map(|name| format!(">{name}")));
-    titles.push(">Compare".into());
-    let compare_with_best_url = |run: &Run| {
-        let best_run = &runs[0];
-        let best_selector = job_selector(best_run.job_id, best_run.task);
-        let run_selector = job_selector(run.job_id, run.task);
-        crate::input::with_query("compare", &[("a", &best_selector), ("b", &run_selector)])
-    };
-    let no_tab = "";
-    let rows = html! {
-        @for (index, run) in shown_runs() {
-            tr id={ "run-" (run.job_id) "-" (run.task.unwrap_or(0)) } {
-                td.muted { (index + 1) }
-                td { a href=(job_url(run.job_id, no_tab, run.task)) { (run.label) } }
-                td { (html::badge(&run.state)) }
-                @for name in metrics {
-                    @let value = run.metric_values.get(*name).copied();
-                    td.num { (value.map_or(text::NONE.into(), format_number)) }
-                }
-                @if !metrics.is_empty() { td.num { (run.step) } }
-                @for name in &parameters {
-                    td.num { (run.parameters.get(*name).map_or("", String::as_str)) }
-                }
-                td.num { @if index > 0 { a href=(compare_with_best_url(run)) { "with #1" } } }
-            }
-        }
-    };
-    html::table("Runs", &titles, rows)
 }

@@ -110,13 +110,13 @@ pub fn describe(facts: &v1::NodeFacts) -> String {
 
 /// A matrix of the connections between GPUs, which are numbered by their position in the list.
 /// `NV18` means 18 NVLinks; without NVLinks, a cell names the closest common ancestor in the PCI
-/// topology. MIG instances are omitted, and the table is empty for a single GPU.
-fn topology_table(gpus: &[v1::GpuFacts]) -> String {
+/// topology. MIG instances are omitted, and the matrix is empty for a single GPU.
+pub fn gpu_connections(gpus: &[v1::GpuFacts]) -> Vec<Vec<String>> {
     let physical_gpus: Vec<_> = gpus.iter().filter(|gpu| gpu.parent_uuid.is_empty()).collect();
     if !(2..=TOPOLOGY_GPUS_MAX).contains(&physical_gpus.len())
         || physical_gpus.iter().all(|gpu| gpu.peers.is_empty())
     {
-        return String::new();
+        return Vec::new();
     }
     let connection = |from: &v1::GpuFacts, to: &v1::GpuFacts| {
         if from.uuid == to.uuid {
@@ -128,12 +128,21 @@ fn topology_table(gpus: &[v1::GpuFacts]) -> String {
             Some(_) | None => "?".to_string(),
         }
     };
+    let to_row = |from| physical_gpus.iter().map(|to| connection(from, to)).collect();
+    physical_gpus.iter().copied().map(to_row).collect()
+}
+
+/// The matrix of [`gpu_connections`] as text.
+fn topology_table(gpus: &[v1::GpuFacts]) -> String {
+    let connections = gpu_connections(gpus);
+    if connections.is_empty() {
+        return String::new();
+    }
     // The top left cell is the table's title: the ways in which GPUs are connected.
     let mut header = vec!["ways".to_string()];
-    header.extend((0..physical_gpus.len()).map(|index| index.to_string()));
+    header.extend((0..connections.len()).map(|index| index.to_string()));
     let mut rows = vec![header];
-    for (index, from) in physical_gpus.iter().enumerate() {
-        let cells = physical_gpus.iter().map(|to| connection(from, to));
+    for (index, cells) in connections.into_iter().enumerate() {
         rows.push(std::iter::once(index.to_string()).chain(cells).collect());
     }
     let width = rows.iter().flatten().map(String::len).max().unwrap_or(0);

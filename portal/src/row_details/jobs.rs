@@ -1,0 +1,67 @@
+//! The names of jobs, and the progress of searches and batch scoring jobs. A list of jobs counts
+//! only tasks: it shows a trial that was stopped early as cancelled, and has no items.
+
+use crate::app::AuthenticatedUser;
+use futures_util::{StreamExt, stream};
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+use yard_present::view;
+use yard_proto::v1;
+
+const CONCURRENT_CALLS_MAX: usize = 8;
+const PROGRESS_LIFETIME: Duration = Duration::from_secs(1);
+/// A job that has not started can be replaced, and so change its name and kind.
+const NAME_LIFETIME: Duration = Duration::from_secs(60);
+
+#[derive(Clone)]
+pub(crate) struct JobSummary {
+    pub(crate) name: String,
+    pub(crate) owner: String,
+    /// The counts of a search's trials, or of a batch scoring job's items.
+    pub(crate) progress: Option<String>,
+    /// The finished fraction of a batch scoring job's items.
+    pub(crate) item_fraction: Option<f64>,
+    has_finished: bool,
+}
+
+/// The summaries that have arrived, by job id.
+pub(crate) async fn summaries(
+    viewer: &AuthenticatedUser,
+    job_ids: &[u64],
+) -> HashMap<u64, JobSummary> {
+    let cache = &viewer.session.row_details.jobs;
+    let stale_ids = cache.stale_keys(job_ids, JobSummary::lifetime);
+    if !stale_ids.is_empty() {
+        let client = viewer.client.clone();
+        let shared_cache = Arc::clone(cache);
+        let fetch = move |job_id| {
+            let client = client.clone();
+            let cache = Arc::clone(&shared_cache);
+            async move {
+                // After a failure, the next request for the page tries again.
+                if let Ok(details) = client.job(v1::GetJobRequest { job_id }).await {
+                    cache.insert(job_id, JobSummary::new(details));
+                }
+            }
+        };
+        let fetch_all = stream::iter(stale_ids).for_each_concurrent(CONCURRENT_CALLS_MAX, fetch);
+        cache.refresh(fetch_all).await;
+    }
+    job_ids.iter().filter_map(|&job_id| Some((job_id, cache.get(job_id)?))).collect()
+}
+
+impl JobSummary {
+    fn new(details: v1::GetJobResponse) -> JobSummary {
+        let progress = view::progress::summary(&details);
+        let item_fraction =
+            details.batch.map(|batch| f64::from(batch.done) / f64::from(batch.items));
+        let v1::Job { name, owner, ended, .. } = details.job.unwrap_or_default();
+        JobSummary { name, owner, progress, item_fraction, has_finished: ended.is_some() }
+    }
+
+    fn lifetime(&self) -> Duration {
+        let can_progress = self.progress.is_some() && !self.has_finished;
+        if can_progress { PROGRESS_LIFETIME } else { NAME_LIFETIME }
+    }
+}
