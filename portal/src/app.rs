@@ -146,12 +146,6 @@ impl AuthenticatedUser {
         role_in(&self.user.grants, workspace) >= role
     }
 
-    /// Whether the user's role allows canceling, holding and deleting this job.
-    pub(crate) fn may_change_job(&self, job: &v1::Job) -> bool {
-        let required_role = if job.owner == self.user.name { Role::User } else { Role::Operator };
-        self.has_role(required_role, &job.workspace)
-    }
-
     /// Whether the user is at least an operator of the whole cluster, not only of a workspace.
     pub(crate) fn is_operator(&self) -> bool {
         self.user

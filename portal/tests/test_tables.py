@@ -36,6 +36,9 @@ def test_a_failed_task_comes_first_with_its_exit_code_node_and_log(page):
     expect(log_link).to_have_attribute("href", f"jobs/{job}/logs?task=7")
     page.get_by_role("link", name="Succeeded 2").click()
     expect(page.locator("#tasks tbody tr")).to_contain_text([f"{job}[5]", f"{job}[6]"])
+    page.get_by_role("button", name="Delete", exact=True).click()
+    confirm(page, "Delete")
+    expect(page.locator("h1")).to_have_text("Jobs")
 
 
 def test_one_task_of_a_large_array_is_canceled(page, ui: Api, unfinished_jobs):
@@ -77,6 +80,7 @@ def test_a_selection_survives_updates_and_each_failure_is_named(page, unfinished
     expect(page.locator("main")).to_contain_text("No jobs match")
 
 
+@pytest.mark.slow
 def test_jobs_are_sorted_and_experiments_name_their_latest_job(page, unfinished_jobs):
     for name in "sorted-9", "sorted-10", "sorted-2":
         unfinished_jobs.append(submit(name, "true", hold=True, experiment="sorting"))
@@ -103,6 +107,7 @@ def test_a_rerun_is_idempotent_and_only_a_finished_job_is_deleted(ui: Api):
     assert new_jobs[0] == new_jobs[1] != new_jobs[2]
 
 
+@pytest.mark.slow
 def test_nodes_show_their_jobs_and_planned_reservations(page, unfinished_jobs):
     unfinished_jobs.append(submit("cpu-only", "sleep 600", place={"only_nodes": ["n3"]}))
     page.goto("nodes?q=n3")

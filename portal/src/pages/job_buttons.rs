@@ -15,7 +15,7 @@ pub(super) struct Permissions {
     pub(super) may_submit: bool,
     /// Submit the finished job again. Uploaded code is private to its owner.
     pub(super) may_rerun: bool,
-    /// Hold, suspend, change or cancel the job.
+    /// Hold, suspend, change, cancel or delete the job.
     pub(super) may_control: bool,
     /// Run commands in the job, and read its stacks.
     pub(super) may_exec: bool,
@@ -50,6 +50,11 @@ pub(super) fn render(viewer: &AuthenticatedUser, frame: &JobFrame) -> Markup {
             (change_button(job, viewer.is_operator()))
             (control_buttons(job))
             (cancel_button(frame))
+        }
+        @if job.ended.is_some() && permissions.may_control && frame.task.is_none() {
+            @let effect = "Deletes the job with its logs and stored outputs.";
+            @let url = format!("jobs/{}", job.id);
+            (action_button(&url, &whole_job_name(job), "Delete", effect, html! {}))
         }
     }
 }

@@ -65,3 +65,18 @@ impl JobSummary {
         if can_progress { PROGRESS_LIFETIME } else { NAME_LIFETIME }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_batch_scoring_job_counts_items_instead_of_tasks() {
+        let job = Some(v1::Job { task_count: 2, ..Default::default() });
+        let batch =
+            Some(v1::BatchStatus { items: 1_000, done: 500, failed: 1, ..Default::default() });
+        let summary = JobSummary::new(v1::GetJobResponse { job, batch, ..Default::default() });
+        assert!(summary.progress.unwrap().starts_with("500 of 1000 items (50%), 1 failed"));
+        assert_eq!(summary.item_fraction, Some(0.5));
+    }
+}

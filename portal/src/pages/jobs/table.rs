@@ -132,7 +132,7 @@ async fn render(
                 td.status.wrap { (status_cell(job, &details_of(job.id), now)) }
                 td.minor { (job.owner) span.muted { " / " (job.workspace) } }
                 td.minor { (size_text(job)) }
-                td.minor.num data-title="Duration" {
+                td.minor.num.absent[duration_ms.is_none()] data-title="Duration" {
                     (duration_ms.map_or(text::NONE.into(), text::duration))
                 }
                 td.minor.num data-title="Age" { (text::duration(*age_ms)) }

@@ -115,7 +115,8 @@ fn gpu_tables(node: &v1::Node, facts: &v1::NodeFacts) -> Markup {
 fn gpu_fact_cells(gpu: &v1::GpuFacts) -> [Option<String>; 7] {
     let v1::GpuFacts { pci_address, pcie_generation, pcie_width, .. } = gpu;
     let foreign_pids: Vec<String> = gpu.foreign_pids.iter().map(u32::to_string).collect();
-    let ecc_errors = || format!("{} corrected, {} not", gpu.ecc_corrected, gpu.ecc_uncorrected);
+    let ecc_errors =
+        || format!("{} corrected, {} uncorrected", gpu.ecc_corrected, gpu.ecc_uncorrected);
     [
         (gpu.pcie_width_max > 0).then(|| {
             format!(
@@ -179,8 +180,11 @@ fn storage_table(facts: &v1::NodeFacts) -> Markup {
     html::table("Disks and volumes", &["Location", "Kind", ">Free", "Problem"], rows)
 }
 
+/// Missing capabilities come first.
 fn capability_table(capabilities: &[v1::NodeCapability]) -> Markup {
     // `lacks` is why the capability is missing, and `found` names the programs that provide it.
+    let mut capabilities = Vec::from_iter(capabilities);
+    capabilities.sort_by_key(|capability| capability.lacks.is_empty());
     let rows = html! {
         @for v1::NodeCapability { name, found, lacks } in capabilities {
             tr {

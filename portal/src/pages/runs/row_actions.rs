@@ -2,12 +2,13 @@
 
 use crate::app::AuthenticatedUser;
 use crate::html;
+use crate::pages::job_buttons::Permissions;
 use crate::pages::job_frame::job_url;
 use maud::{Markup, html};
 use yard_proto::v1;
 
 pub(super) fn may_cancel(viewer: &AuthenticatedUser, job: &v1::Job) -> bool {
-    job.ended.is_none() && viewer.may_change_job(job)
+    job.ended.is_none() && Permissions::of(viewer, job).may_control
 }
 
 /// Links to the logs and the outputs of a run that has started.
