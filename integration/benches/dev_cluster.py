@@ -18,9 +18,9 @@ def figure(name: str, value: float, unit: str) -> None:
 def dev_cluster(program: str, nodes: int) -> Iterator[Callable[..., str]]:
     """Changes to that directory. Yields a function that runs `yard` and returns its stdout."""
 
-    def yard(*arguments: str) -> str:
+    def yard(*arguments: str, check: bool = True) -> str:
         ran = subprocess.run([program, *arguments], capture_output=True, text=True, check=False)
-        if ran.returncode != 0:
+        if check and ran.returncode != 0:
             sys.exit(f"yard {' '.join(arguments)} failed:\n{ran.stderr}")
         return ran.stdout.strip()
 
