@@ -29,10 +29,16 @@ impl Permissions {
         Permissions {
             may_submit,
             may_rerun: job.ended.is_some() && (is_owner || may_submit && details.code.is_none()),
-            may_control: is_owner || viewer.has_role(Role::Operator, &job.workspace),
+            may_control: may_control(viewer, job),
             may_exec: is_owner || viewer.has_role(Role::Admin, &job.workspace),
         }
     }
+}
+
+/// See [`Permissions::may_control`].
+pub(super) fn may_control(viewer: &AuthenticatedUser, job: &v1::Job) -> bool {
+    let required_role = if job.owner == viewer.user.name { Role::User } else { Role::Operator };
+    viewer.has_role(required_role, &job.workspace)
 }
 
 pub(super) fn render(viewer: &AuthenticatedUser, frame: &JobFrame) -> Markup {
@@ -51,7 +57,7 @@ pub(super) fn render(viewer: &AuthenticatedUser, frame: &JobFrame) -> Markup {
             (control_buttons(job))
             (cancel_button(frame))
         }
-        @if job.ended.is_some() && permissions.may_control && frame.task.is_none() {
+        @if job.ended.is_some() && permissions.may_control && task.is_none() {
             @let effect = "Deletes the job with its logs and stored outputs.";
             @let url = format!("jobs/{}", job.id);
             (action_button(&url, &whole_job_name(job), "Delete", effect, html! {}))

@@ -6,7 +6,7 @@ use crate::app::AuthenticatedUser;
 use crate::error::{Result, WebError};
 use crate::html::{self, selection};
 use crate::input::parse_form;
-use crate::pages::job_buttons::Permissions;
+use crate::pages::job_buttons::may_control;
 use crate::sessions::lock;
 use axum::response::Response;
 use bytes::Bytes;
@@ -75,7 +75,7 @@ pub(in crate::pages) async fn change_selected_jobs(
 
 /// The cell that selects a job, with the operations that the viewer may apply to it.
 pub(super) fn checkbox_cell(viewer: &AuthenticatedUser, job: &v1::Job) -> Markup {
-    let may_change = Permissions::of(viewer, job).may_control;
+    let may_change = may_control(viewer, job);
     let operations = Operation::ALL.into_iter().filter(|operation| operation.applies_to(job));
     let names: Vec<_> = operations.filter(|_| may_change).map(Operation::name).collect();
     selection::cell(&job.id.to_string(), &format!("{} #{}", job.name, job.id), &names)

@@ -2,13 +2,13 @@
 
 use crate::app::AuthenticatedUser;
 use crate::html;
-use crate::pages::job_buttons::Permissions;
+use crate::pages::job_buttons::may_control;
 use crate::pages::job_frame::job_url;
 use maud::{Markup, html};
 use yard_proto::v1;
 
 pub(super) fn may_cancel(viewer: &AuthenticatedUser, job: &v1::Job) -> bool {
-    job.ended.is_none() && Permissions::of(viewer, job).may_control
+    job.ended.is_none() && may_control(viewer, job)
 }
 
 /// Links to the logs and the outputs of a run that has started.
