@@ -18,6 +18,7 @@
 //! - [`stacks`] shows what the ranks of a job are doing, and finds the straggler of a gang.
 //! - [`usage`] reads usage reports for periods and days in a time zone.
 //! - [`local_time`] resolves times such as `mon 09:00` in the user's time zone.
+//! - [`pools`] checks changes to managed pools, and [`money`] parses prices and budgets.
 //! - [`batchai`] translates the files of Azure Batch AI.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
@@ -45,9 +46,11 @@ mod job;
 mod key_order;
 pub mod local_time;
 pub mod metrics;
+pub mod money;
 mod notice;
 pub mod pages;
 mod parameter_advice;
+pub mod pools;
 pub mod retry;
 pub mod select;
 pub mod ssh_tunnel;

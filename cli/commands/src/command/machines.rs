@@ -102,7 +102,7 @@ async fn remove(session: &Session, args: &MachineRmArgs) -> Result<(), Failure> 
             print_message(&format!("{name}: deleting"));
         } else {
             let effect_on_jobs =
-                scale::describe_effect_on_jobs(&machine.job_ids, running_jobs_action);
+                yard_sdk::pools::describe_effect_on_jobs(&machine.job_ids, running_jobs_action);
             print_message(&format!(
                 "{name}: draining and saving its outputs and logs; {effect_on_jobs}"
             ));
@@ -173,7 +173,7 @@ async fn note_replacements_and_missing_provider(
 ) -> Result<(), Failure> {
     let pool = get_pool(session, pool_name).await?.managed.unwrap_or_default();
     let size_min = pool.settings.as_ref().map_or(0, |settings| settings.min);
-    if size_min > 0 && scale::count_staying_machines(&pool) <= size_min {
+    if size_min > 0 && yard_sdk::pools::count_staying_machines(&pool) <= size_min {
         let minimum_text = text::count(size_min.into(), "machine");
         print_message(&format!(
             "note: pool {pool_name} keeps at least {minimum_text}, and orders replacements"

@@ -26,7 +26,6 @@ mod local_time;
 mod logs;
 mod machines;
 mod metrics;
-mod money;
 mod nodes;
 mod notebook;
 mod notebook_idle;

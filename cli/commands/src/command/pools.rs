@@ -13,15 +13,14 @@ use yard_present::text;
 use yard_present::view::access::DEFAULT_WORKSPACE;
 use yard_present::view::{self, managed_pool};
 use yard_proto::v1;
+use yard_sdk::pools::{
+    changes_affecting_only_new_machines, count_staying_machines, has_undescribed_shape,
+    rejected_shape, removal_candidates, wait_for_shape_descriptions,
+};
 
-/// How long to wait for a connected provider to describe the shapes.
-const SHAPE_DESCRIPTION_TIMEOUT: Duration = Duration::from_secs(10);
-/// Replaces [`SHAPE_DESCRIPTION_TIMEOUT`] while no provider is connected, since one may be
-/// starting.
-const PROVIDER_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long to wait for the first node's check of a new default image.
 const IMAGE_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
-/// The time between two requests for the pool during these waits.
+/// The time between two requests for the pool during that wait.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Returns all pools of the cluster.
@@ -265,11 +264,9 @@ async fn update(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
         print_message(&format!("pool {pool} updated"));
         return Ok(());
     };
-    let machine_count = managed.as_ref().map_or(0, scale::count_staying_machines);
+    let machine_count = managed.as_ref().map_or(0, count_staying_machines);
     let removal_candidates = match managed.as_ref().filter(|_| args.provisioning.max.is_some()) {
-        Some(managed) => {
-            scale::removal_candidates(session, pool, managed, new_provisioning.max).await?
-        }
+        Some(managed) => removal_candidates(session, pool, managed, new_provisioning.max).await?,
         None => Vec::new(),
     };
     let remaining_initial_count =
@@ -287,7 +284,7 @@ async fn update(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     print_message(&format!("pool {pool} updated"));
     let changed_settings = old_provisioning
         .map(|old_provisioning| {
-            provisioning::changes_affecting_only_new_machines(old_provisioning, &new_provisioning)
+            changes_affecting_only_new_machines(old_provisioning, &new_provisioning)
         })
         .unwrap_or_default();
     if machine_count > 0 && !changed_settings.is_empty() {
@@ -344,18 +341,11 @@ async fn report_provisioning(session: &Session, args: &PoolArgs) -> Result<(), F
     }
     let has_shape_or_provider_flag =
         args.provisioning.shape.is_some() || args.provisioning.provider.is_some();
-    let mut shapes = settings.shapes.iter().zip(&pool.shapes);
-    let rejected_shape = shapes.find(|(configured_shape, status)| {
-        configured_shape.resources.is_none() && status.error.is_some()
-    });
-    match rejected_shape.filter(|_| has_shape_or_provider_flag) {
+    match rejected_shape(&pool).filter(|_| has_shape_or_provider_flag) {
         None => Ok(()),
-        Some((configured_shape, _)) => Err(Failure::new(
+        Some((shape_name, _)) => Err(Failure::new(
             exit::FAILED,
-            format!(
-                "provider {} cannot describe the shape {:?}",
-                settings.provider, configured_shape.name
-            ),
+            format!("provider {} cannot describe the shape {shape_name:?}", settings.provider),
             format!(
                 "the settings were saved; correct them with `yard pool set {name} --shape SHAPE`, \
                  or describe the shape with --resources"
@@ -372,35 +362,6 @@ fn has_provisioning_failures(pool: &v1::ManagedPool) -> bool {
         .as_ref()
         .is_some_and(|waste| waste.cause != i32::from(v1::BreakerCause::Unspecified));
     pool.failures > 0 || is_breaker_tripped || !pool.failed_gangs.is_empty()
-}
-
-/// Returns whether the provider still has to describe a shape.
-fn has_undescribed_shape(pool: &v1::ManagedPool) -> bool {
-    let configured_shapes = pool.settings.iter().flat_map(|settings| &settings.shapes);
-    configured_shapes.zip(&pool.shapes).any(|(configured_shape, status)| {
-        configured_shape.resources.is_none() && status.described.is_none() && status.error.is_none()
-    })
-}
-
-/// Returns the pool once its provider has described all shapes, or after a timeout.
-async fn wait_for_shape_descriptions(
-    session: &Session,
-    name: &str,
-) -> Result<v1::ManagedPool, Failure> {
-    let started_at = Instant::now();
-    loop {
-        let pool = get_pool(session, name).await?.managed.unwrap_or_default();
-        let has_connected_provider = pool.instance.is_some();
-        let timeout = if has_connected_provider {
-            SHAPE_DESCRIPTION_TIMEOUT
-        } else {
-            PROVIDER_CONNECT_TIMEOUT
-        };
-        if !has_undescribed_shape(&pool) || started_at.elapsed() >= timeout {
-            return Ok(pool);
-        }
-        sleep(POLL_INTERVAL).await;
-    }
 }
 
 async fn remove_pool(session: &Session, pool: &str) -> Result<(), Failure> {

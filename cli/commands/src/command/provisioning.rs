@@ -1,25 +1,16 @@
 //! Applies the flags of a managed pool to its settings. These are pure functions that send no
 //! requests.
 
-use super::money;
 use crate::args::{MachineRetentionLimit, ProvisioningArgs, RunningJobsAction};
 use crate::failure::Failure;
-use std::ops::RangeInclusive;
 use yard_common::gpu::model_name;
 use yard_common::spec::closest_match;
 use yard_common::{Bytes, Cpus};
 use yard_present::text::shell_quote;
 use yard_proto::v1;
+use yard_sdk::money::{self, split_prices};
+use yard_sdk::pools::{BOOT_TIMEOUT_MS_RANGE, default_provisioning};
 
-/// The default of `--max` for a new pool, unless `--min` or `--initial` is larger.
-const POOL_SIZE_MAX_DEFAULT: u32 = 4;
-/// The idle time after which a new pool removes a machine.
-const IDLE_TIMEOUT_MS_DEFAULT: u64 = 10 * 60_000;
-/// The boot timeout of a new pool: five minutes to boot, plus the setup script's default time
-/// limit.
-const BOOT_TIMEOUT_MS_DEFAULT: u64 = 20 * 60_000;
-/// The boot timeouts that coordinators accept: one second to one day.
-const BOOT_TIMEOUT_MS_RANGE: RangeInclusive<u64> = 1_000..=24 * 3_600_000;
 /// The keys of `--resources`.
 const RESOURCE_KEYS: [&str; 6] = ["cpus", "memory", "disk", "gpus", "gpu-model", "gpu-memory"];
 
@@ -99,29 +90,6 @@ pub(super) fn running_jobs_to_proto(action: RunningJobsAction) -> v1::RunningJob
     }
 }
 
-/// Returns the names of the changed settings that apply only to new machines.
-pub(super) fn changes_affecting_only_new_machines(
-    old: &v1::Provisioning,
-    new: &v1::Provisioning,
-) -> Vec<&'static str> {
-    let is_repriced = |shape: &v1::ShapeChoice| {
-        old.shapes.iter().any(|old_shape| {
-            old_shape.name == shape.name && old_shape.price_micros != shape.price_micros
-        })
-    };
-    let has_same_shapes =
-        old.shapes.iter().map(|shape| &shape.name).eq(new.shapes.iter().map(|shape| &shape.name));
-    let changes = [
-        (!has_same_shapes, "shape"),
-        (old.zones != new.zones, "zone"),
-        (old.capacity != new.capacity, "capacity"),
-        (new.shapes.iter().any(is_repriced), "price"),
-        (old.vm_image != new.vm_image, "VM image"),
-        (old.create_accounts != new.create_accounts, "account creation"),
-    ];
-    changes.into_iter().filter(|(is_changed, _)| *is_changed).map(|(_, name)| name).collect()
-}
-
 /// Returns a warning for each added shape without a price, if the pool had prices before.
 pub(super) fn unpriced_shape_warnings(
     pool: &str,
@@ -187,14 +155,7 @@ fn default_settings(
             "add --provider NAME and --shape SHAPE; `yard service ls` lists the providers",
         ));
     }
-    Ok(v1::Provisioning {
-        capacity: v1::Capacity::Dedicated.into(),
-        max: POOL_SIZE_MAX_DEFAULT.max(args.min.max(args.initial).unwrap_or(0)),
-        running: v1::RunningJobs::Requeue.into(),
-        idle_ms: IDLE_TIMEOUT_MS_DEFAULT,
-        boot_timeout_ms: BOOT_TIMEOUT_MS_DEFAULT,
-        ..v1::Provisioning::default()
-    })
+    Ok(default_provisioning(args.min.max(args.initial).unwrap_or(0)))
 }
 
 fn check_machine_counts(
@@ -305,22 +266,13 @@ fn select_shapes<'a>(
     Ok(shapes.iter_mut().filter(move |shape| name.is_none_or(|name| shape.name == name)))
 }
 
-/// Splits `a=1,b=2` into shapes and amounts. Any other text is one amount for all shapes.
-fn split_prices(text: &str) -> Vec<(Option<&str>, &str)> {
-    let pairs = text.split(',').map(|part| part.rsplit_once('='));
-    let shape_prices =
-        pairs.map(|pair| pair.map(|(shape, amount)| (Some(shape.trim()), amount.trim())));
-    shape_prices.collect::<Option<_>>().unwrap_or_else(|| vec![(None, text.trim())])
-}
-
 /// Parses an hourly price such as `3.06`, `$3.06` or `3.06 EUR/h` into millionths.
 fn parse_hourly_price_micros(flag: &str, text: &str) -> Result<u64, Failure> {
     let invalid_price =
         |reason: &str, fix: &str| Failure::usage(format!("{flag} {text:?}: {reason}"), fix);
-    let (amount, period) = text.split_once('/').unwrap_or((text, "h"));
-    if !["h", "hr", "hour"].contains(&period.trim().to_lowercase().as_str()) {
-        return Err(invalid_price("not a price per hour", "give the price of one machine-hour"));
-    }
+    let amount = money::hourly_amount(text).ok_or_else(|| {
+        invalid_price("not a price per hour", "give the price of one machine-hour")
+    })?;
     money::parse_micros(amount).map_err(|error| match error {
         money::ParseAmountError::Comma => invalid_price(
             "not a price",

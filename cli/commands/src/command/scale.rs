@@ -6,18 +6,16 @@ use crate::args::{MachineWaitArgs, ScaleArgs};
 use crate::failure::{Failure, exit};
 use crate::output::print_message;
 use crate::session::{Session, fetch_all_pages};
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use yard_client::Client;
 use yard_present::text;
 use yard_present::view::{managed_pool, vm};
 use yard_proto::v1::{self, MachineState};
+use yard_sdk::pools::{count_staying_machines, removal_candidates, wait_for_removals};
 
 /// The time between two requests while waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long to wait for the autoscaler to choose the machines that it removes.
-const REMOVAL_CHOICE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a pool may be too large without removing a machine before `--wait` fails. The
 /// autoscaler pauses while a leader is elected.
 const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
@@ -68,35 +66,6 @@ pub(super) async fn scale(session: &Session, args: &ScaleArgs) -> Result<(), Fai
     Ok(())
 }
 
-/// The number of machines that stay in the pool: they are neither draining nor being deleted.
-pub(super) fn count_staying_machines(pool: &v1::ManagedPool) -> u32 {
-    managed_pool::count_machines(pool, |state| !vm::is_being_removed(state))
-}
-
-/// The machines that lowering the pool's maximum to `max` may affect, by removing them or by
-/// stopping their jobs. Empty if the pool is already within that maximum.
-pub(super) async fn removal_candidates(
-    session: &Session,
-    name: &str,
-    pool: &v1::ManagedPool,
-    max: u32,
-) -> Result<Vec<v1::Machine>, Failure> {
-    // A draining machine is a candidate only if its jobs were allowed to finish. Otherwise they are
-    // already being stopped.
-    let lets_jobs_finish =
-        pool.settings.as_ref().is_some_and(|settings| settings.running() == v1::RunningJobs::Wait);
-    let is_candidate = |state| {
-        !vm::is_being_removed(state) || (lets_jobs_finish && state == MachineState::Draining)
-    };
-    if managed_pool::count_machines(pool, is_candidate) <= max {
-        return Ok(Vec::new());
-    }
-    let include_deleted = false;
-    let mut machines = list_machines(&session.client, name, include_deleted).await?.rows;
-    machines.retain(|machine| is_candidate(machine.state()));
-    Ok(machines)
-}
-
 /// Lists the machines of a pool, or of all pools if `pool` is empty. The result also has the
 /// cluster's time at the listing.
 pub(super) async fn list_machines(
@@ -125,76 +94,16 @@ pub(super) async fn report_removals(
     settings: &v1::Provisioning,
     machines_before: &[v1::Machine],
 ) -> Result<(), Failure> {
-    if machines_before.is_empty() {
-        return Ok(());
+    let removals = wait_for_removals(session, pool, settings, machines_before).await?;
+    if let Some(summary) = &removals.summary {
+        print_message(summary);
     }
-    let deadline = Instant::now() + REMOVAL_CHOICE_TIMEOUT;
-    let include_deleted = false;
-    let (machines_after, is_within_max) = loop {
-        let machines = list_machines(&session.client, pool, include_deleted).await?.rows;
-        let staying_count =
-            machines.iter().filter(|machine| !vm::is_being_removed(machine.state())).count();
-        let is_within_max = staying_count <= settings.max as usize;
-        if is_within_max || Instant::now() >= deadline {
-            break (machines, is_within_max);
-        }
-        sleep(POLL_INTERVAL / 5).await;
-    };
-    let removed_machines = removed_by_resize(machines_before, &machines_after);
-    if !removed_machines.is_empty() {
-        let job_ids: BTreeSet<u64> =
-            removed_machines.iter().flat_map(|machine| &machine.job_ids).copied().collect();
-        let effect =
-            describe_effect_on_jobs(&job_ids.into_iter().collect::<Vec<_>>(), settings.running());
-        print_message(&format!(
-            "removing {}; {effect}",
-            text::count(removed_machines.len() as u64, "machine")
-        ));
-    }
-    if !is_within_max {
+    if !removals.is_within_max {
         print_message(&format!(
             "note: the pool is still above its maximum; see `yard pool show {pool}`"
         ));
     }
     Ok(())
-}
-
-/// The machines in `machines_before` that the resize removes.
-fn removed_by_resize<'a>(
-    machines_before: &'a [v1::Machine],
-    machines_after: &[v1::Machine],
-) -> Vec<&'a v1::Machine> {
-    let current_by_name: BTreeMap<&str, &v1::Machine> =
-        machines_after.iter().map(|machine| (&*machine.name, machine)).collect();
-    let is_removed = |old_machine: &&v1::Machine| match current_by_name.get(&*old_machine.name) {
-        Some(current_machine) => {
-            vm::is_being_removed(current_machine.state())
-                && current_machine.reason() == v1::MachineReason::Resized
-        }
-        None => !vm::is_being_removed(old_machine.state()),
-    };
-    machines_before.iter().filter(is_removed).collect()
-}
-
-/// Describes what happens to the jobs on machines that are being removed.
-pub(super) fn describe_effect_on_jobs(
-    job_ids: &[u64],
-    running_jobs_action: v1::RunningJobs,
-) -> String {
-    if job_ids.is_empty() {
-        return "no job is affected".into();
-    }
-    let effect = match running_jobs_action {
-        v1::RunningJobs::Requeue | v1::RunningJobs::Unspecified => {
-            "will get a checkpoint request, and be stopped and requeued"
-        }
-        v1::RunningJobs::Wait => "will finish first",
-        v1::RunningJobs::Terminate => {
-            "will get a checkpoint request, and be cancelled; of an array, only the tasks on these \
-             machines"
-        }
-    };
-    format!("{} {effect}", vm::describe_jobs(job_ids))
 }
 
 /// Waits until the pool has exactly the requested number of machines, and all of them accept jobs.
@@ -329,27 +238,6 @@ impl WaitStatusPrinter {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_machines_that_the_resize_removes_are_reported() {
-        use v1::MachineReason::{Idle, Resized, Unspecified};
-        let machine = |name: &str, state: MachineState, reason: v1::MachineReason| v1::Machine {
-            name: name.into(),
-            state: state.into(),
-            reason: reason.into(),
-            ..v1::Machine::default()
-        };
-        let busy = |name| machine(name, MachineState::Busy, Unspecified);
-        let idle_machine = machine("idle", MachineState::Draining, Idle);
-        let machines_before = [busy("stays"), busy("drains"), busy("gone"), idle_machine.clone()];
-        let machines_after =
-            [busy("stays"), machine("drains", MachineState::Draining, Resized), idle_machine];
-        let names: Vec<&str> = removed_by_resize(&machines_before, &machines_after)
-            .iter()
-            .map(|machine| &*machine.name)
-            .collect();
-        assert_eq!(names, ["drains", "gone"]);
-    }
 
     #[test]
     fn waiting_fails_if_the_size_changes_or_every_offering_is_rejected() {

@@ -1,6 +1,6 @@
 //! `yard service`: manages the identities of services, such as providers and portals.
 
-use super::unknown_vms::{self, LeftoverVms};
+use super::unknown_vms;
 use crate::args::{ServiceCommand, ServiceKindName, ServiceTokenArgs};
 use crate::failure::{Failure, exit};
 use crate::output::print_message;
@@ -8,6 +8,7 @@ use crate::session::Session;
 use yard_present::{text, view};
 use yard_proto::v1;
 use yard_runtime::files;
+use yard_sdk::pools::{LeftoverVms, find_leftover_vms};
 use zeroize::Zeroizing;
 
 /// Runs a subcommand of `yard service`.
@@ -103,7 +104,7 @@ async fn remove(session: &Session, name: &str, force: bool) -> Result<(), Failur
     });
     // As in `yard doctor`, a finding is a problem with its fix.
     let LeftoverVms { has_vms, findings } = if is_unused_provider {
-        unknown_vms::find_leftover_vms(session, name).await?
+        find_leftover_vms(session, name).await?
     } else {
         LeftoverVms::default()
     };

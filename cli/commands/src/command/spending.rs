@@ -1,6 +1,6 @@
 //! `yard cost` and `yard budget`.
 
-use super::{history, money, pools};
+use super::{history, pools};
 use crate::args::{
     BudgetCommand, BudgetPeriod, BudgetScopeArgs, BudgetSetArgs, CostArgs, CostGroup,
     OverBudgetAction,
@@ -11,6 +11,8 @@ use crate::session::Session;
 use yard_client::{ClientError, UNIMPLEMENTED};
 use yard_present::view::{budget, cost};
 use yard_proto::v1;
+use yard_sdk::money;
+use yard_sdk::pools::{MissingPrice, missing_price};
 
 /// The feature level that introduced budgets.
 const BUDGETS_FEATURE_LEVEL: u32 = 18;
@@ -215,14 +217,9 @@ fn missing_price_warnings(key: &v1::BudgetKey, pools: &[v1::Pool]) -> Vec<String
     let pools_in_scope = pools.iter().filter(|pool| key.pool.is_empty() || pool.name == key.pool);
     let to_warning = |pool: &v1::Pool| {
         let settings = pool.managed.as_ref()?.settings.as_ref()?;
-        let flag = if settings.shapes.iter().any(|shape| shape.price_micros.is_none()) {
-            "--price"
-        } else if settings.on_demand_fallback
-            && settings.shapes.iter().any(|shape| shape.fallback_price_micros.is_none())
-        {
-            "--fallback-price"
-        } else {
-            return None;
+        let flag = match missing_price(settings)? {
+            MissingPrice::Regular => "--price",
+            MissingPrice::Fallback => "--fallback-price",
         };
         Some(format!(
             "warning: the budget does not count VMs of pool {0} that have no price\n  fix: yard \
@@ -265,11 +262,7 @@ fn parse_limit(text: &str) -> Result<(u64, BudgetPeriod), Failure> {
             "omit the $, which your shell expands",
         ));
     }
-    let decimal_places = amount
-        .split_once('.')
-        .map_or(0, |(_, fraction)| fraction.matches(char::is_numeric).count());
-    // In some locales, `5.000` means five thousand.
-    if decimal_places == 3 && micros >= 1_000_000 {
+    if money::may_separate_thousands(amount, micros) {
         let fix = "omit the dot if it separates thousands, or write two decimal places";
         return Err(invalid_limit("the amount is ambiguous", fix));
     }

@@ -4,7 +4,7 @@
 //! **Invariant:** the command succeeds only if, after the last machine was deleted, no provider
 //! lists a VM of these pools.
 
-use super::{machines, pools, provisioning, scale, unknown_vms};
+use super::{machines, pools, provisioning, scale};
 use crate::args::StopPoolsArgs;
 use crate::failure::{Failure, exit};
 use crate::input::confirm;
@@ -117,7 +117,7 @@ fn print_planned_changes(
         let job_ids: BTreeSet<u64> =
             machines_to_delete.iter().flat_map(|machine| &machine.job_ids).copied().collect();
         if !job_ids.is_empty() {
-            print_message(&scale::describe_effect_on_jobs(
+            print_message(&yard_sdk::pools::describe_effect_on_jobs(
                 &Vec::from_iter(job_ids),
                 provisioning::running_jobs_to_proto(args.running),
             ));
@@ -188,7 +188,7 @@ async fn wait_until_empty(
             // With `--all`, the list of providers stays empty, which selects all of them.
             let providers = pools.iter().filter_map(provisioning_settings).filter(|_| !args.all);
             let providers = providers.map(|settings| settings.provider.clone()).collect();
-            let vm_lists = unknown_vms::list_vms(session, providers).await?;
+            let vm_lists = yard_sdk::pools::list_vms(session, providers).await?;
             obstacles.add_listed_vms(&vm_lists, |vm| is_selected(args, vm));
             if vm_lists.is_empty() {
                 print_message(

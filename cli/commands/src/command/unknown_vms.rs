@@ -7,10 +7,10 @@ use crate::output::print_message;
 use crate::session::Session;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use yard_client::ClientError;
 use yard_present::view::doctor::Finding;
 use yard_present::view::teardown::TeardownObstacles;
 use yard_proto::v1;
+use yard_sdk::pools::{find_leftover_vms, list_vms};
 
 /// How long a provider may take to report an unknown VM to the cluster, after its cloud has listed
 /// the VM.
@@ -26,67 +26,11 @@ pub(super) struct UnknownVm {
     pub(super) provider: String,
 }
 
-/// Lists all VMs of `providers`, or of every provider if that is empty. If the coordinators are too
-/// old for the `ListVms` RPC, returns only the unknown VMs that were reported earlier.
-pub(super) async fn list_vms(
-    session: &Session,
-    providers: Vec<String>,
-) -> Result<Vec<v1::ProviderVms>, Failure> {
-    match session.client.vms(v1::ListVmsRequest { providers: providers.clone() }).await {
-        Ok(response) => return Ok(response.providers),
-        Err(ClientError::Refused(refusal)) if refusal.status == yard_client::UNIMPLEMENTED => {}
-        Err(error) => return Err(error.into()),
-    }
-    let mut services = session.client.services(v1::ListServicesRequest {}).await?.services;
-    services.retain(|service| {
-        service.kind() == v1::ServiceKind::Provider
-            && (providers.is_empty() || providers.contains(&service.name))
-    });
-    let unknown_vm = |name| v1::Vm { name, unknown: true, ..Default::default() };
-    let vm_lists = services.into_iter().map(|service| v1::ProviderVms {
-        provider: service.name,
-        vms: service.unknown_machines.into_iter().map(unknown_vm).collect(),
-        error: "the coordinators cannot ask it before version 0.11.0".into(),
-    });
-    Ok(vm_lists.collect())
-}
-
-/// The VMs of a provider that no existing pool accounts for.
-#[derive(Default)]
-pub(super) struct LeftoverVms {
-    /// Whether at least one such VM is known to exist.
-    pub(super) has_vms: bool,
-    /// Findings that name these VMs, or explain why the list may be incomplete.
-    pub(super) findings: Vec<Finding>,
-}
-
-/// Queries a provider for its leftover VMs.
-pub(super) async fn find_leftover_vms(
-    session: &Session,
-    provider: &str,
-) -> Result<LeftoverVms, Failure> {
-    let mut vm_lists = list_vms(session, vec![provider.into()]).await?;
-    // That request also makes the provider recheck the VMs that the cluster has a record of, but
-    // that the cloud no longer lists. If there are any, wait for the recheck, and list again.
-    let is_missing_from_cloud = |vm: &v1::Vm| !vm.listed;
-    if vm_lists
-        .iter()
-        .any(|vm_list| vm_list.error.is_empty() && vm_list.vms.iter().any(is_missing_from_cloud))
-    {
-        sleep(CLOUD_POLL_INTERVAL).await;
-        vm_lists = list_vms(session, vec![provider.into()]).await?;
-    }
-    let mut obstacles = TeardownObstacles::default();
-    obstacles.add_listed_vms(&vm_lists, |vm| vm.pool.is_empty());
-    let has_vms = vm_lists.iter().flat_map(|vm_list| &vm_list.vms).any(|vm| vm.pool.is_empty());
-    Ok(LeftoverVms { has_vms, findings: obstacles.findings() })
-}
-
 /// Prints a warning about each leftover VM of a provider.
 pub(super) async fn warn_about_leftover_vms(session: &Session, provider: &str) {
     match find_leftover_vms(session, provider).await {
         Ok(leftovers) => print_findings(&leftovers.findings),
-        Err(Failure { message, .. }) => {
+        Err(yard_sdk::Error { message, .. }) => {
             print_message(&format!(
                 "warning: cannot check which VMs provider {provider} has: {message}"
             ));

@@ -1,6 +1,7 @@
 use super::*;
 use crate::args::{Cli, Command, PoolCommand};
 use clap::Parser;
+use yard_sdk::pools::changes_affecting_only_new_machines;
 
 /// Applies the flags of `yard pool set` to a pool's settings; `current` is `None` for a new pool.
 fn apply_flags(
