@@ -1,5 +1,6 @@
 //! The state that all requests share, and the authentication of each request's user.
 
+use crate::coordinator_check::CoordinatorCheck;
 use crate::error::{Result, WebError};
 use crate::oidc::OidcClient;
 use crate::sessions::{Session, SessionSecret, Sessions, lock, sha256};
@@ -30,6 +31,7 @@ pub(crate) struct App {
     /// Locked while the explanation of a queued job is fetched, so that the whole portal fetches
     /// only one at a time.
     pub(crate) explain_lock: Arc<tokio::sync::Mutex<()>>,
+    pub(crate) coordinator_check: Arc<CoordinatorCheck>,
 }
 
 /// Which of the two programs serves the portal.
@@ -52,7 +54,13 @@ pub(crate) struct MultiUserPortal {
 
 impl App {
     pub(crate) fn new(site: Site, mode: Mode) -> Arc<App> {
-        Arc::new(App { site, mode, sessions: Arc::default(), explain_lock: Arc::default() })
+        Arc::new(App {
+            site,
+            mode,
+            sessions: Arc::default(),
+            explain_lock: Arc::default(),
+            coordinator_check: Arc::default(),
+        })
     }
 
     /// The site that serves signed-in browsers. With `yard ui`, its path is a secret.

@@ -13,18 +13,22 @@
 //! - `queries`, `actions`, `submit`, `logs`, `files`: the operations that pages and the API share
 //! - `adjust`: changing the limits and the priority of a job
 //! - `wait_reasons`: cached explanations of queued jobs
+//! - `pools`: creating, editing and deleting pools; `quotas`: the GPUs that quotas still allow
+//! - `access`: the roles that pages need; `coordinator_check`: which coordinators respond
 //! - `notify`: webhooks
 
 #![forbid(unsafe_code)]
 // `yard portal` runs only on Linux, so the code that only it uses is dead on other systems.
 #![cfg_attr(not(target_os = "linux"), allow(dead_code))]
 
+mod access;
 mod actions;
 mod adjust;
 mod api;
 mod app;
 mod assets;
 pub mod config;
+mod coordinator_check;
 pub mod device;
 mod error;
 mod files;
@@ -37,7 +41,9 @@ mod notify;
 mod oidc;
 mod outbound;
 mod pages;
+mod pools;
 mod queries;
+mod quotas;
 mod routes;
 mod server;
 #[cfg(target_os = "linux")]

@@ -79,6 +79,7 @@ fn router(public_site: Site, token: &str, session: &Arc<Session>) -> Router {
         mode: mode(),
         sessions: Arc::clone(&public_app.sessions),
         explain_lock: Arc::clone(&public_app.explain_lock),
+        coordinator_check: Arc::clone(&public_app.coordinator_check),
     });
     let rewrite_uri = move |mut request: Request| {
         let target = request.uri().path_and_query().map_or("/", |target| target.as_str());

@@ -129,7 +129,7 @@ pub(crate) async fn explain(
 }
 
 /// A callback that adds a message of the SDK (a `Notice`) to the response's warnings.
-fn warning_callback(user: &AuthenticatedUser) -> impl FnOnce(Notice) {
+pub(crate) fn warning_callback(user: &AuthenticatedUser) -> impl FnOnce(Notice) {
     |notice| user.add_warnings([notice.to_string()])
 }
 
@@ -163,6 +163,11 @@ pub(crate) async fn workspaces(user: &AuthenticatedUser) -> Result<Vec<v1::Works
         user.client.workspaces(request).await.map(|response| (response.workspaces, response.page))
     };
     Ok(all_pages(warning_callback(user), fetch_page).await?.rows)
+}
+
+/// The scheduler's settings, fair shares and reservations.
+pub(crate) async fn scheduling(user: &AuthenticatedUser) -> Result<v1::GetSchedulingResponse> {
+    Ok(user.client.scheduling(v1::GetSchedulingRequest {}).await?)
 }
 
 pub(crate) async fn machines(

@@ -10,8 +10,9 @@ use std::str::FromStr;
 use url::Url;
 
 const URL_BYTES_MAX: usize = 512;
-/// The first path segments of the routes. A proxy may or may not remove the portal's path prefix,
-/// so a prefix that began with one of these would be ambiguous.
+/// The first path segments with which the portal's path prefix must not begin. A proxy may or may
+/// not remove the prefix, so it would be ambiguous. Do not add to this list: that would refuse a
+/// released configuration.
 const ROUTE_SEGMENTS: [&str; 12] = [
     "api",
     "assets",
@@ -25,6 +26,21 @@ const ROUTE_SEGMENTS: [&str; 12] = [
     "pools",
     "submit",
     "usage",
+];
+
+/// The first path segments of the other pages. A path prefix may be one of them, so
+/// [`Site::relative_url`] must distinguish the page from the prefix.
+const SHARED_SEGMENTS: [&str; 10] = [
+    "audit",
+    "cluster",
+    "events",
+    "queues",
+    "quotas",
+    "reservations",
+    "token",
+    "users",
+    "volumes",
+    "workspaces",
 ];
 
 /// The URL that users open. It ends with a slash.
@@ -88,6 +104,22 @@ fn is_loopback(host: &str) -> bool {
             .is_ok_and(|address| address.is_loopback())
 }
 
+/// Whether a request that begins with the path prefix is for a page of the same name, because a
+/// proxy has already removed the prefix. With the prefix `/cluster`, the start page is `/cluster/`,
+/// so `/cluster` is the page of that name. `rest` is the path and query after the prefix.
+fn is_page_named_like_prefix(prefix: &str, rest: &str) -> bool {
+    let segment = prefix.trim_start_matches('/');
+    let path = rest.split('?').next().unwrap_or_default();
+    let is_queue_name = |name: &str| {
+        let is_page = ROUTE_SEGMENTS.contains(&name) || SHARED_SEGMENTS.contains(&name);
+        yard_common::name::is_name(name) && !is_page && name != "healthz"
+    };
+    match path.strip_prefix('/') {
+        None => SHARED_SEGMENTS.contains(&segment) && !rest.starts_with("?token="),
+        Some(name) => segment == "queues" && is_queue_name(name),
+    }
+}
+
 pub(crate) fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name)?.to_str().ok()
 }
@@ -144,8 +176,11 @@ impl Site {
     /// Converts the path and query of a request to a relative URL: removes the site's path prefix
     /// and any leading slashes.
     pub(crate) fn relative_url<'a>(&self, path_and_query: &'a str) -> &'a str {
-        let rest = path_and_query.strip_prefix(self.base_path().trim_end_matches('/'));
-        rest.filter(|rest| rest.is_empty() || rest.starts_with(['/', '?']))
+        let prefix = self.base_path().trim_end_matches('/');
+        path_and_query
+            .strip_prefix(prefix)
+            .filter(|rest| rest.is_empty() || rest.starts_with(['/', '?']))
+            .filter(|rest| !is_page_named_like_prefix(prefix, rest))
             .unwrap_or(path_and_query)
             .trim_start_matches('/')
     }
@@ -224,6 +259,25 @@ mod tests {
             ["https://example.com/jobs", "http://example.com", "example.com", "https://a/?b"]
         {
             assert!(invalid_url.parse::<PublicUrl>().is_err(), "{invalid_url}");
+        }
+    }
+
+    #[test]
+    fn path_prefix_may_have_the_name_of_a_page() {
+        for (prefix, target, expected) in [
+            ("cluster", "/cluster/", ""),
+            ("cluster", "/cluster/jobs", "jobs"),
+            ("cluster", "/cluster/cluster", "cluster"),
+            ("cluster", "/cluster", "cluster"),
+            ("cluster", "/cluster?token=a", "?token=a"),
+            ("cluster/a", "/cluster/a", ""),
+            ("quotas", "/quotas?workspace=a", "quotas?workspace=a"),
+            ("queues", "/queues/jobs", "jobs"),
+            ("queues", "/queues/gpu", "queues/gpu"),
+            ("queues", "/queues/queues/gpu", "queues/gpu"),
+        ] {
+            let site = site(&format!("https://example.com/{prefix}"));
+            assert_eq!(site.relative_url(target), expected, "{target} below /{prefix}");
         }
     }
 

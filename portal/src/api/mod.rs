@@ -1,6 +1,7 @@
 //! The REST API. Registering an operation adds both its route and its OpenAPI description.
 
 mod openapi;
+mod pools;
 mod reads;
 
 use crate::actions::{self, NoParameters, Outcome};
@@ -64,6 +65,7 @@ fn register_operations() -> ApiBuilder {
     api.register_post_and_form("/nodes/{name}/drain", "Drain a node", actions::drain_node);
     api.register_post_and_form("/nodes/{name}/undrain", "Undrain a node", actions::undrain_node);
     api.register_post_and_form("/pools/{name}/resize", "Resize a pool", actions::resize_pool);
+    pools::register(&mut api);
     api
 }
 

@@ -5,6 +5,7 @@
 pub(crate) mod ansi;
 pub(crate) mod chart;
 pub(crate) mod layout;
+mod navigation;
 pub(crate) mod parallel_coordinates;
 
 use crate::input::{encode_segment, with_query};

@@ -5,6 +5,7 @@
 //! page of charts), `metric_curves` (reads curves), `metric_names` (their order and groups),
 //! `metric_csv` (their export) and `compare_table` (the differences between runs).
 
+mod admin;
 mod checkpoint_card;
 mod compare;
 mod compare_table;
@@ -23,7 +24,6 @@ mod metric_names;
 mod nodes;
 mod outputs;
 mod overview;
-mod pools;
 mod runs;
 mod stacks_card;
 mod submit;
@@ -51,7 +51,6 @@ pub(crate) fn routes() -> Router<Arc<App>> {
         .route("/experiments/{name}", get(experiments::detail_page))
         .route("/nodes", get(nodes::list_page))
         .route("/nodes/{name}", get(nodes::detail_page))
-        .route("/pools", get(pools::list_page))
-        .route("/pools/{name}", get(pools::detail_page))
+        .merge(admin::routes())
         .route("/usage", get(usage::page))
 }

@@ -280,7 +280,7 @@ fn resource_summary(
     };
     html! {
         (html::description_list(&[
-            ("Pool", &super::pools::pool_link(&node.pool)),
+            ("Pool", &super::admin::pool_link(&node.pool)),
             ("GPU model", &gpu_model(node)),
             ("CPUs allocated", &allocated_cpus),
             ("Memory allocated", &allocated_memory),

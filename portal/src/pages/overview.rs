@@ -1,5 +1,6 @@
 //! `/`: the GPUs in use, the running and queued jobs, and the problems that need attention.
 
+use super::admin::pool_link;
 use super::{jobs, nodes};
 use crate::app::AuthenticatedUser;
 use crate::error::Result;
@@ -44,7 +45,7 @@ pub(super) async fn page(viewer: AuthenticatedUser) -> Result<Response> {
         ),
         queries::first_nonempty_job_page(&viewer, queued_request),
         queries::first_nonempty_job_page(&viewer, failed_request),
-        async { Ok(viewer.client.status(v1::StatusRequest { brief: true }).await?) },
+        viewer.app.coordinator_check.status(&viewer.client),
     )?;
     // Assignments (`shares` in the API) are fetched only for the nodes that get a tile.
     let page = Some(v1::Page { size: NODES_SHOWN_MAX, ..Default::default() });
@@ -163,17 +164,21 @@ fn cluster_problems(
     nodes: &[v1::Node],
     pools: &[v1::Pool],
 ) -> Vec<Markup> {
+    let coordinator_findings = doctor::coordinator_findings(status);
+    let coordinator_problems = coordinator_findings.iter().map(|finding| {
+        problem_item("Coordinator", link("cluster", &finding.problem), &finding.fix)
+    });
     let alarms = status.alarms.iter().map(doctor::finding_from_alarm);
-    let mut problems: Vec<_> = alarms
-        .map(|alarm| problem_item("Alarm", with_inline_code(&alarm.problem), &alarm.fix))
-        .collect();
+    let alarm_problems =
+        alarms.map(|alarm| problem_item("Alarm", with_inline_code(&alarm.problem), &alarm.fix));
+    let mut problems: Vec<_> = coordinator_problems.chain(alarm_problems).collect();
     for pool in pools {
         let scaling_problems = pool
             .managed
             .iter()
             .flat_map(|managed| managed_pool::problems_with_fixes(&pool.name, managed));
         for (cause, _fix) in scaling_problems {
-            problems.push(problem_item("Pool", super::pools::pool_link(&pool.name), &cause));
+            problems.push(problem_item("Pool", pool_link(&pool.name), &cause));
         }
     }
     for node in nodes {

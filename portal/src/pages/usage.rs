@@ -8,9 +8,10 @@ use crate::input::Query;
 use crate::queries::{self, UsageFilter};
 use axum::response::Response;
 use maud::{Markup, html};
+use std::collections::BTreeMap;
 use yard_present::output::Format;
 use yard_present::view;
-use yard_proto::v1::UsageAmounts;
+use yard_proto::v1::{self, UsageAmounts};
 
 const PERIOD_OPTIONS: [(&str, &str); 5] =
     [("1", "Today"), ("7", "7 days"), ("30", "30 days"), ("90", "90 days"), ("365", "365 days")];
@@ -23,7 +24,8 @@ pub(super) async fn page(
     Query(filter): Query<UsageFilter>,
 ) -> Result<Response> {
     let query = filter.to_query(yard_sdk::now_wall_ms())?;
-    let report = queries::usage(&user, &query).await?;
+    let mut report = queries::usage(&user, &query).await?;
+    report.rows = merge_gpu_models(report.rows);
     let sum_rows = |amount_of: fn(UsageAmounts) -> f64| {
         report
             .rows
@@ -73,25 +75,99 @@ pub(super) async fn page(
     Ok(Page { refresh_interval: RefreshInterval::Slow, ..Page::new("Usage", body) }.respond(&user))
 }
 
-fn filter_form(filter: &UsageFilter) -> Markup {
-    let mut groups = Vec::from(GROUP_OPTIONS.map(|keys| (keys, keys)));
-    let selected_keys = filter.group_by.as_str();
-    if !GROUP_OPTIONS.contains(&selected_keys) {
-        groups.push((selected_keys, selected_keys));
+/// Merges the rows that differ only in their GPU model, so that each group has one row.
+fn merge_gpu_models(rows: Vec<v1::UsageReportRow>) -> Vec<v1::UsageReportRow> {
+    let mut rows_by_group: BTreeMap<Vec<String>, Vec<v1::UsageReportRow>> = BTreeMap::new();
+    for row in rows {
+        rows_by_group.entry(row.names.clone()).or_default().push(row);
     }
-    let text_field = |label: &str, name: &str, value: &str, placeholder: &str| {
-        html! {
-            label { span { (label) } input name=(name) value=(value) placeholder=(placeholder); }
-        }
+    rows_by_group.values().map(|rows| merge_rows(rows)).collect()
+}
+
+/// Sums the rows of one group. With several GPU models, the row names each with its GPU-hours.
+fn merge_rows(rows: &[v1::UsageReportRow]) -> v1::UsageReportRow {
+    let sum = |amount_of: fn(UsageAmounts) -> f64| {
+        rows.iter().filter_map(|row| row.amounts).map(amount_of).sum()
     };
+    let gpu_rows: Vec<_> = rows.iter().filter(|row| !row.gpu_model.is_empty()).collect();
+    let describe_model = |row: &&v1::UsageReportRow| match gpu_rows.len() {
+        1 => row.gpu_model.clone(),
+        _ => format!("{} ({:.2})", row.gpu_model, row.amounts.unwrap_or_default().gpu_hours),
+    };
+    let waits = rows.iter().filter_map(|row| row.waits).reduce(|total, waits| v1::WaitTimes {
+        count: total.count + waits.count,
+        total_ms: total.total_ms + waits.total_ms,
+        max_ms: total.max_ms.max(waits.max_ms),
+    });
+    // Phase times are weighted by GPUs, or else by CPUs, so the two kinds cannot be added.
+    let weighted_rows = rows.iter().filter(|row| gpu_rows.is_empty() || !row.gpu_model.is_empty());
+    v1::UsageReportRow {
+        gpu_model: gpu_rows.iter().map(describe_model).collect::<Vec<_>>().join(", "),
+        amounts: Some(UsageAmounts {
+            gpu_hours: sum(|usage| usage.gpu_hours),
+            cpu_hours: sum(|usage| usage.cpu_hours),
+            lost_gpu_hours: sum(|usage| usage.lost_gpu_hours),
+            lost_cpu_hours: sum(|usage| usage.lost_cpu_hours),
+            idle_gpu_hours: sum(|usage| usage.idle_gpu_hours),
+            cost: sum(|usage| usage.cost),
+            priced_cpu_hours: sum(|usage| usage.priced_cpu_hours),
+        }),
+        phase_times: weighted_rows.filter_map(|row| row.phase_times).reduce(add_phase_times),
+        waits,
+        ..rows[0].clone()
+    }
+}
+
+fn add_phase_times(left: v1::PhaseTimes, right: v1::PhaseTimes) -> v1::PhaseTimes {
+    let sum = |time_of: fn(v1::PhaseTimes) -> u64| time_of(left).saturating_add(time_of(right));
+    v1::PhaseTimes {
+        waiting_ms: sum(|times| times.waiting_ms),
+        preparing_ms: sum(|times| times.preparing_ms),
+        starting_ms: sum(|times| times.starting_ms),
+        training_ms: sum(|times| times.training_ms),
+        saving_ms: sum(|times| times.saving_ms),
+        repeated_ms: sum(|times| times.repeated_ms),
+        hung_ms: sum(|times| times.hung_ms),
+        recovering_ms: sum(|times| times.recovering_ms),
+        unknown_ms: sum(|times| times.unknown_ms),
+    }
+}
+
+fn filter_form(filter: &UsageFilter) -> Markup {
+    let groups = GROUP_OPTIONS.map(|keys| (keys, keys));
     html! {
         form #filters .filters action="usage" {
-            (select("Group by", "by", selected_keys, &groups))
+            (select("Group by", "by", &filter.group_by, &groups))
             (select("Period", "days", &filter.days.to_string(), &PERIOD_OPTIONS))
-            (text_field("Or since", "since", &filter.since, "YYYY-MM-DD"))
-            (text_field("Until", "until", &filter.until, "now"))
-            (text_field("Time zone", "time_zone", &filter.time_zone, "UTC"))
+            (html::input("Or since", "since", &filter.since, "YYYY-MM-DD"))
+            (html::input("Until", "until", &filter.until, "now"))
+            (html::input("Time zone", "time_zone", &filter.time_zone, "UTC"))
             button { "Apply" }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_group_has_one_row_for_all_gpu_models() {
+        let row = |name: &str, gpu_model: &str, gpu_hours| v1::UsageReportRow {
+            names: vec![name.into()],
+            gpu_model: gpu_model.into(),
+            amounts: Some(UsageAmounts { gpu_hours, cpu_hours: 1.0, ..Default::default() }),
+            ..Default::default()
+        };
+        let rows = merge_gpu_models(vec![
+            row("speech", "h100", 1.0),
+            row("vision", "", 0.0),
+            row("vision", "a100", 2.0),
+            row("vision", "h100", 3.0),
+        ]);
+        let models: Vec<&str> = rows.iter().map(|row| &*row.gpu_model).collect();
+        assert_eq!(models, ["h100", "a100 (2.00), h100 (3.00)"]);
+        let amounts = rows[1].amounts.unwrap();
+        assert_eq!([amounts.gpu_hours, amounts.cpu_hours], [5.0, 3.0]);
     }
 }

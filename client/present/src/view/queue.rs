@@ -49,7 +49,7 @@ pub fn time_limit_warning(response: &v1::GetQueueResponse) -> Option<String> {
 }
 
 /// The value of `--force-preemptible`.
-pub(crate) fn forced_preemption_name(rules: &v1::QueueRules) -> &'static str {
+pub fn forced_preemption_name(rules: &v1::QueueRules) -> &'static str {
     match rules.force_preemptible() {
         v1::ForcedPreemption::Never | v1::ForcedPreemption::Unspecified => "never",
         v1::ForcedPreemption::BeyondGuarantee => "beyond-guarantee",
@@ -84,7 +84,8 @@ fn rule_lines(rules: &v1::QueueRules, time_limit_max_ms: Option<u64>) -> String 
     .concat()
 }
 
-fn describe_limit(limit: Option<v1::DurationLimit>, time_limit_max_ms: Option<u64>) -> String {
+/// The limit on a phase of a job, which the queue's maximum time limit may cap.
+pub fn describe_limit(limit: Option<v1::DurationLimit>, time_limit_max_ms: Option<u64>) -> String {
     let Some(limit_ms) = limit.and_then(|limit| limit.limit_ms) else { return "unlimited".into() };
     let configured = format_duration(limit_ms);
     match time_limit_max_ms.filter(|cap_ms| *cap_ms < limit_ms) {
@@ -95,7 +96,8 @@ fn describe_limit(limit: Option<v1::DurationLimit>, time_limit_max_ms: Option<u6
     }
 }
 
-fn describe_access(rules: &v1::QueueRules) -> String {
+/// The workspaces and users whose jobs a queue accepts.
+pub fn describe_access(rules: &v1::QueueRules) -> String {
     let describe_list = |label: &str, list: Option<&v1::AccessList>| {
         let list = list?;
         let hidden = (list.hidden > 0).then(|| format!("{} not visible to you", list.hidden));

@@ -11,7 +11,7 @@ use yard_proto::v1;
 const BAR_WIDTH_MAX: u64 = 20;
 
 /// The name of a queue's backfill algorithm. `easy` is EASY backfilling, the default.
-pub(crate) fn backfill_name(policy: &v1::QueuePolicy) -> &'static str {
+pub fn backfill_name(policy: &v1::QueuePolicy) -> &'static str {
     match policy.backfill() {
         v1::Backfill::Easy | v1::Backfill::Unspecified => "easy",
         v1::Backfill::ShortestFirst => "shortest-first",

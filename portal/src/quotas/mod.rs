@@ -1,0 +1,116 @@
+//! The quotas that apply to a workspace's jobs, and the number of GPUs that they still allow.
+//! GPU amounts are in *parts*: ten-thousandths of a GPU.
+//!
+//! - `allowance`: fetches and selects the quotas and the GPUs that are open to a workspace
+//! - `supply`: the GPUs that the pools have or can create, and the GPUs that a user holds
+//! - `headroom`: combines all quotas into one number
+
+mod allowance;
+mod headroom;
+mod supply;
+
+pub(crate) use allowance::{Allowance, Resources};
+pub(crate) use headroom::{Route, gpus_left, gpus_left_on, tightest_quota};
+pub(crate) use supply::{GpuSupply, OwnUsage};
+
+use yard_proto::v1;
+
+/// The jobs that count against a quota.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Scope {
+    Workspace,
+    Queue(String),
+    /// The viewer's jobs in all workspaces.
+    User,
+    /// The viewer's jobs in one queue.
+    UserInQueue(String),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Resource {
+    Gpus,
+    GpusOfModel(String),
+    RunningTasks,
+    UnfinishedJobs,
+    JobBytes,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Quota {
+    pub(crate) scope: Scope,
+    pub(crate) resource: Resource,
+    pub(crate) limit: u64,
+    /// `None` if the API does not report it. That happens only for quotas that limit no GPUs.
+    pub(crate) used: Option<u64>,
+}
+
+impl Quota {
+    /// The unused part of the quota. A quota can be lowered below its usage, and then has none.
+    pub(crate) fn remaining(&self) -> u64 {
+        self.limit.saturating_sub(self.used.unwrap_or(0))
+    }
+}
+
+pub(crate) fn of_workspace(workspace: &v1::Workspace) -> Vec<Quota> {
+    collect(Scope::Workspace, workspace.limit, workspace.held, &workspace.model_limits)
+}
+
+pub(crate) fn of_queue(queue: &v1::Queue) -> Vec<Quota> {
+    collect(Scope::Queue(queue.name.clone()), queue.limit, queue.held, &queue.model_limits)
+}
+
+pub(crate) fn of_user(user: &v1::User) -> Vec<Quota> {
+    collect(Scope::User, user.limit, user.held, &user.model_limits)
+}
+
+/// A queue's per-user quotas. Their usage is `None` without `usage`.
+pub(crate) fn of_user_in_queue(queue: &v1::Queue, usage: Option<&OwnUsage>) -> Vec<Quota> {
+    let scope = Scope::UserInQueue(queue.name.clone());
+    let mut quotas = collect(scope, queue.limit_each_owner, None, &queue.model_limits_each_owner);
+    for quota in &mut quotas {
+        quota.used = usage.and_then(|usage| usage.amount(&queue.name, &quota.resource));
+    }
+    quotas
+}
+
+pub(crate) fn queue_uses_pool(queue: &v1::Queue, pool: &str) -> bool {
+    let pools = queue.settings.as_ref().map_or(&[][..], |settings| &settings.pools);
+    pools.is_empty() || pools.iter().any(|name| name == pool)
+}
+
+/// Whether a queue accepts and starts the jobs that `user` submits to `workspace`.
+pub(crate) fn is_queue_usable(queue: &v1::Queue, workspace: &str, user: &str) -> bool {
+    let rules = queue.rules.clone().unwrap_or_default();
+    let workspaces = rules.allowed_workspaces.unwrap_or_default();
+    let users = rules.allowed_users.unwrap_or_default();
+    let is_empty = |list: &v1::AccessList| list.names.is_empty() && list.hidden == 0;
+    let is_allowed = is_empty(&workspaces) && is_empty(&users)
+        || workspaces.names.iter().any(|name| name == workspace)
+        || users.names.iter().any(|name| name == user);
+    is_allowed
+        && queue.settings.as_ref().is_some_and(|settings| settings.accepts && settings.starts)
+}
+
+fn collect(
+    scope: Scope,
+    limit: Option<v1::HolderLimit>,
+    usage: Option<v1::Holding>,
+    model_limits: &[v1::ModelLimit],
+) -> Vec<Quota> {
+    let limit = limit.unwrap_or_default();
+    let usage = usage.unwrap_or_default();
+    let quota = |resource, limit: Option<u64>, used| {
+        Some(Quota { scope: scope.clone(), resource, limit: limit?, used: Some(used) })
+    };
+    let model_quotas = model_limits.iter().map(|model| {
+        let resource = Resource::GpusOfModel(model.gpu_model.clone());
+        quota(resource, Some(model.gpu_parts), model.held_gpu_parts)
+    });
+    let count_quotas = [
+        quota(Resource::RunningTasks, limit.tasks, usage.tasks),
+        quota(Resource::UnfinishedJobs, limit.jobs, usage.jobs),
+        quota(Resource::JobBytes, limit.job_bytes, usage.job_bytes),
+    ];
+    let gpu_quota = quota(Resource::Gpus, limit.gpu_parts, usage.gpu_parts);
+    [gpu_quota].into_iter().chain(model_quotas).chain(count_quotas).flatten().collect()
+}

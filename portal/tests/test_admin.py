@@ -1,0 +1,179 @@
+"""The pages for pools, quotas, users and the cluster."""
+
+import os
+import signal
+import subprocess
+import tempfile
+
+import pytest
+import requests
+from playwright.sync_api import Page, expect
+from support import YARD, Api, add_user, running, shared_portal, shown, sign_in, submit, yard
+
+
+@pytest.fixture(scope="module")
+def local_provider() -> None:
+    """`yard dev` starts the provider `local` only when the CLI first creates a pool with it."""
+    yard("pool create first --provider local --shape 1cpu-512mb")
+    yard("pool rm first")
+
+
+def fill(page: Page, **values: str) -> None:
+    for label, value in values.items():
+        page.get_by_label(label.replace("_", " "), exact=True).fill(value)
+
+
+def press(page: Page, name: str) -> None:
+    with page.expect_navigation():
+        page.get_by_role("button", name=name).click()
+
+
+@pytest.mark.usefixtures("local_provider")
+def test_a_spot_pool_with_a_budget_is_created_used_and_deleted(page: Page) -> None:
+    page.goto("pools")
+    page.get_by_role("link", name="New pool").click()
+    page.get_by_label("Provider").select_option("local")
+    page.get_by_label("Capacity").select_option("Spot")
+    fill(page, Name="cheap", Shapes="huge", Maximum_VMs="2", Daily_budget="20")
+    page.get_by_label("Price per VM-hour").fill("1.50")
+    press(page, "Create pool")
+    expect(page.get_by_label("Shapes")).to_be_focused()
+    assert "cheap" not in yard("pool ls")
+    fill(page, Shapes="1cpu-512mb")
+    press(page, "Create pool")
+    expect(page.get_by_role("status")).to_contain_text("up to 3.00 per hour")
+    expect(page.locator("#budgets")).to_contain_text("of 20.00 per day")
+
+    job = submit("on-cheap", "sleep 600", pool="cheap")
+    expect(page.locator("main")).to_contain_text("VMs11 busy")
+    page.get_by_role("link", name="Delete").click()
+    expect(page.locator("#vms")).to_contain_text(f"job {job}")
+    expect(page.get_by_role("button", name="Delete pool")).to_be_disabled()
+    page.get_by_label("Running jobs").select_option("Cancel them")
+    press(page, "Stop pool")
+    press(page, "Delete pool")
+    expect(page.get_by_role("status")).to_contain_text("its budget was removed too")
+    assert "cheap" not in yard("pool ls")
+
+
+def test_an_edit_changes_only_the_edited_fields(page: Page, ui: Api) -> None:
+    yard(
+        "pool create kept --provider local --shape 1cpu-512mb --max 3 --price 2 --lease 2s"
+        " --keep-at-most 1h --create-accounts --deny-networks 10.0.0.0/8 --setup-command true"
+    )
+    yard("budget set --pool kept 9/month --running requeue")
+    page.goto("pools/kept/edit")
+    yard("pool set kept --max 2")
+    expected = shown("pool show kept")
+    fill(page, Description="<b>new</b>", Idle_time="soon")
+    press(page, "Save pool")
+    expect(page.get_by_label("Idle time")).to_have_attribute("aria-invalid", "true")
+    fill(page, Idle_time="1m")
+    press(page, "Save pool")
+    expected["description"] = "<b>new</b>"
+    expected["managed"]["idle_ms"] = 60_000
+    assert ui("pools/kept") == shown("pool show kept") == expected
+    ui("pools/kept/delete", {})
+
+
+@pytest.mark.usefixtures("local_provider")
+def test_rest_creates_edits_and_deletes_a_pool(ui: Api) -> None:
+    body = {"provider": "local", "shapes": ["1cpu-512mb"], "daily_budget": {"limit": "5.000"}}
+    assert ui("pools/rest/create", body, 400)["problems"][0]["field"] == "daily_budget.limit"
+    budget = {"daily_budget": {"limit": "5"}}
+    assert ui("pools/rest/create", body | budget, 400)["problems"][0]["field"] == "price"
+    del body["daily_budget"]
+    assert "no price" in ui("pools/rest/create", body)["warnings"][0]
+    ui("pools/rest/create", body, 409)
+    assert ui("pools/rest/edit", budget | {"price": "1"})["warnings"] == []
+    assert "rest" in yard("budget ls")
+    ui("pools/rest/edit", {"daily_budget": {"limit": ""}})
+    assert "rest" not in yard("budget ls")
+    ui("pools/rest/stop", {})
+    ui("pools/rest/delete", {})
+    ui("pools/rest", status=404)
+
+
+@pytest.mark.slow
+def test_a_user_sees_the_quotas_of_the_team_and_no_other_users(guest: Page) -> None:
+    yard("workspace create robots")
+    yard("workspace set robots --gpus-max 6")
+    add_user("rita", "--role user --workspace robots")
+    yard("queue create robots")
+    yard("queue set robots --allow-workspaces robots")
+    yard("queue set robots --each-user --gpus-max 3")
+    job = submit("quota", "sleep 600", "rita", 2, queue="robots")
+    with shared_portal() as (url, _):
+        sign_in(guest, "rita")
+        guest.get_by_role("link", name="Quotas").click()
+        expect(guest.locator("#answer")).to_contain_text("robots may still use 4 GPUs")
+        expect(guest.locator("main")).to_contain_text("queue robots: 2 of 3 GPUs in use")
+        yard("user set rita --gpus-max 3")
+        expect(guest.locator("#answer")).to_contain_text("You may still use 1 GPU.")
+        guest.get_by_role("link", name="Cluster").click()
+        for name in "Users", "Events":
+            expect(guest.get_by_role("link", name=name)).to_have_count(0)
+        for path in "users", "events", "pools/_new", "pools/default/edit":
+            assert guest.goto(url + path).status == 403
+            expect(guest.locator("main")).to_contain_text("you need the role")
+        for path in "pools/default", "queues/robots", "reservations", "audit", "volumes":
+            assert guest.goto(url + path).status == 200
+    yard(f"cancel {job}")
+
+
+@pytest.mark.slow
+def test_events_and_the_audit_log_have_filters_and_pages(page: Page, ui: Api) -> None:
+    body = {"spec": {"command": "true", "hold": True}}
+    jobs = [ui("jobs", body)["job_ids"][0] for _ in range(55)]
+    yard(f"cancel --yes {' '.join(map(str, jobs))}")
+    rows = page.locator("tbody tr")
+    for path, size in ("events", 100), ("audit", 50):
+        page.goto(path)
+        expect(rows).to_have_count(size)
+        page.get_by_role("link", name="Next page").click()
+        expect(page.get_by_role("link", name="First page")).to_be_visible()
+        expect(rows.first).to_be_visible()
+    page.goto(f"events?job={jobs[0]}&q=cancelled&kind=jobs")
+    expect(rows).to_contain_text([f"{jobs[0]} is Cancelled"])
+    page.goto(f"audit?object=job+{jobs[0]}&since=1h")
+    expect(rows).to_contain_text(["cancel", "submit"])
+
+
+def test_secrets_are_listed_without_their_values(page: Page) -> None:
+    yard("secret set hub --workspace vision", stdin="classified")
+    page.goto("workspaces?q=vis")
+    page.locator("tbody").get_by_role("link", name="Volumes and secrets").click()
+    expect(page.locator("tbody")).to_contain_text("hub")
+    assert "classified" not in page.content()
+    yard("secret rm hub --workspace vision")
+
+
+def test_an_api_token_is_shown_once(page: Page, ui: Api) -> None:
+    page.goto("token")
+    press(page, "Create token")
+    token = page.locator("#token-text").inner_text()
+    assert Api(ui.url, token)("user") == ui("user")
+    headers = {"Authorization": f"Bearer {token}"}
+    assert token not in requests.get(f"{ui.url}token", headers=headers, timeout=60).text
+
+
+@pytest.mark.slow
+def test_the_overview_names_a_coordinator_that_is_down(
+    guest: Page, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Uses a cluster of its own, since the shared one has a single coordinator."""
+    with tempfile.TemporaryDirectory(prefix="yard-") as home:
+        for name in "HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME":
+            monkeypatch.setenv(name, home)
+        try:
+            yard("dev --detach --nodes 1 --coordinators 3")
+            members = shown("cluster status")["members"]
+            follower = next(member for member in members if member["role"] == "Follower")
+            pids = {process["address"]: process["pid"] for process in shown("dev status")["items"]}
+            os.kill(pids[follower["address"]], signal.SIGKILL)
+            with running(YARD, "ui", "--port=0", "--no-browser", stdout=subprocess.PIPE) as portal:
+                guest.goto(portal.stdout.readline().strip())
+                guest.get_by_role("link", name=f"{follower['address']} is unreachable").click()
+                expect(guest.locator("main")).to_contain_text("Coordinators up2 / 3")
+        finally:
+            yard("dev stop")
