@@ -7,17 +7,20 @@ use crate::html::layout;
 use crate::{api, assets, pages, sign_in, site};
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, Request, State};
-use axum::http::header::{ALLOW, WWW_AUTHENTICATE};
-use axum::http::{HeaderValue, StatusCode};
+use axum::http::header::{ALLOW, CONTENT_RANGE, WWW_AUTHENTICATE};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::get;
 use std::sync::Arc;
 use std::time::Duration;
 use yard_common::limits::JOB_FILE_BYTES_MAX;
+use yard_present::text;
 
 /// The time limit for receiving a request and beginning its response.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Percent-encoding can triple the size of a job file, and the request has other fields too.
+const BODY_BYTES_MAX: usize = 4 * JOB_FILE_BYTES_MAX;
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
     img-src 'self'; connect-src 'self'; form-action 'self'; base-uri 'self'; \
     frame-ancestors 'none'";
@@ -34,8 +37,7 @@ const DEFAULT_HEADERS: [(&str, &str); 6] = [
 pub(crate) fn router(app: Arc<App>) -> Router {
     let routes = pages::routes()
         .merge(api::routes())
-        // Percent-encoding can triple the size of a job file, and the request has other fields too.
-        .layer(DefaultBodyLimit::max(4 * JOB_FILE_BYTES_MAX))
+        .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
         .merge(sign_in::routes())
         .route("/assets/{version}/{name}", get(assets::serve))
         .route("/healthz", get("ok\n"))
@@ -57,12 +59,15 @@ async fn handle_request(State(app): State<Arc<App>>, request: Request, next: Nex
     } else {
         ""
     };
-    // An error response is replaced by a rendered one below, which must keep the router's `Allow`
-    // header.
-    let mut allowed_methods = None;
+    // An error response is replaced by a rendered one below, which must keep the headers that
+    // explain the error.
+    let mut kept_headers = Vec::new();
     let result =
         check_and_route(&app, &relative_url, request, next).await.and_then(|mut response| {
-            allowed_methods = response.headers_mut().remove(ALLOW);
+            for name in [ALLOW, CONTENT_RANGE] {
+                kept_headers
+                    .extend(response.headers_mut().remove(&name).map(|value| (name, value)));
+            }
             take_error(&mut response).map_or(Ok(response), Err)
         });
     let mut response = result.unwrap_or_else(|error| {
@@ -79,15 +84,15 @@ async fn handle_request(State(app): State<Arc<App>>, request: Request, next: Nex
     if response.status() == StatusCode::UNAUTHORIZED {
         response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
     }
-    response.headers_mut().extend(allowed_methods.map(|methods| (ALLOW, methods)));
+    response.headers_mut().extend(kept_headers);
     for (name, value) in DEFAULT_HEADERS {
         response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
     }
     response
 }
 
-/// Checks the host and the origin. Then passes the request to its route, without the path prefix
-/// and with a timeout. In local mode (`yard ui`), a `?token=` URL signs the user in instead.
+/// Checks the host, the size and the origin. Then passes the request to its route, without the path
+/// prefix and with a timeout. In local mode (`yard ui`), a `?token=` URL signs the user in instead.
 async fn check_and_route(
     app: &App,
     relative_url: &str,
@@ -109,6 +114,7 @@ async fn check_and_route(
             fix,
         ));
     }
+    check_content_length(headers)?;
     let is_login_or_logout =
         relative_url.starts_with("login") || relative_url.starts_with("logout");
     let uses_cookie =
@@ -130,6 +136,18 @@ async fn check_and_route(
     let message = "the cluster did not answer in time";
     let timeout_error = |_| WebError::new(StatusCode::GATEWAY_TIMEOUT, message, "try again");
     tokio::time::timeout(RESPONSE_TIMEOUT, next.run(request)).await.map_err(timeout_error)
+}
+
+/// Refuses a request that announces too large a body. The server sends `100 Continue` only when the
+/// body is first read, so a client that waits for it uploads nothing.
+fn check_content_length(headers: &HeaderMap) -> Result<()> {
+    let announced_bytes = site::header(headers, "content-length").and_then(|len| len.parse().ok());
+    let Some(size_bytes) = announced_bytes.filter(|len| *len > BODY_BYTES_MAX as u64) else {
+        return Ok(());
+    };
+    let message = format!("the request is too large: {}", text::bytes(size_bytes));
+    let fix = format!("a job file may have up to {}", text::bytes(JOB_FILE_BYTES_MAX as u64));
+    Err(WebError::new(StatusCode::PAYLOAD_TOO_LARGE, message, &fix))
 }
 
 /// Removes a handler's error from the response, and returns it. If axum itself rejected the
