@@ -7,7 +7,7 @@ use yard_proto::v1::GetJobResponse;
 
 /// Where the results of a batch scoring job are.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum ResultsLocation {
+pub enum ResultsLocation {
     /// In the output `results` of the job with this id.
     Output(u64),
     /// The output `results` has been deleted.
@@ -19,7 +19,8 @@ pub(super) enum ResultsLocation {
 }
 
 impl ResultsLocation {
-    pub(super) fn of(response: &GetJobResponse) -> ResultsLocation {
+    /// The location for the job in `response`.
+    pub fn of(response: &GetJobResponse) -> ResultsLocation {
         let spec = JobSpec::from_json(&response.spec).ok();
         let batch = spec.as_ref().and_then(|spec| spec.batch.as_ref());
         let Some((batch, job)) = batch.zip(response.job.as_ref()) else {
@@ -50,7 +51,7 @@ impl ResultsLocation {
     }
 
     /// Where the merged results are, or why they no longer exist.
-    pub(super) fn results(&self) -> String {
+    pub fn results(&self) -> String {
         let reason = match self {
             ResultsLocation::DeletedWithVms => {
                 "deleted with the job's VMs, because batch.output was not on a volume; omit \

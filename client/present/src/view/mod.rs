@@ -14,7 +14,7 @@
 
 pub mod access;
 pub mod admin;
-mod batch_results;
+pub mod batch_results;
 pub mod budget;
 pub mod chart;
 mod checkpoint;

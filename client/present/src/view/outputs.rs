@@ -29,18 +29,9 @@ pub fn render(
         if spec.has_managed_batch() && name == Batch::RESULTS_OUTPUT {
             continue;
         }
-        let mut lines = match output {
-            Output::Path(path) => vec![format!("{path}, the path set in the job")],
-            Output::Under { under, suffix } => {
-                let suffix = suffix.as_ref().map_or(String::new(), |suffix| format!("/{suffix}"));
-                vec![format!(
-                    "{}/{name}{suffix}, the path set in the job",
-                    job_directory(job, under.as_str())
-                )]
-            }
-            Output::Default | Output::Workdir(_) => {
-                stored_output_lines(job, (name, output), &response.outputs)
-            }
+        let mut lines = match path_set_in_job(job, None, name, output) {
+            Some(path) => vec![format!("{path}, the path set in the job")],
+            None => stored_output_lines(job, (name, output), &response.outputs),
         };
         if lines.is_empty() && has_ended(job) {
             lines.push(missing_output_reason(job, spec, now_wall_ms));
@@ -56,6 +47,24 @@ pub fn render(
         text.extend(undeclared.lines().map(|line| format!("  {line}\n")));
     }
     text::sanitize(&text)
+}
+
+/// The directory of an output that the cluster does not store; `None` for a stored one. Without
+/// `task`, the path of an array's output has the placeholder `TASK`.
+pub fn path_set_in_job(
+    job: &v1::Job,
+    task: Option<u32>,
+    name: &str,
+    output: &Output,
+) -> Option<String> {
+    match output {
+        Output::Path(path) => Some(path.to_string()),
+        Output::Under { under, suffix } => {
+            let suffix = suffix.as_ref().map_or(String::new(), |suffix| format!("/{suffix}"));
+            Some(format!("{}/{name}{suffix}", job_directory(job, task, under.as_str())))
+        }
+        Output::Default | Output::Workdir(_) => None,
+    }
 }
 
 /// The lines for an output that the cluster stores, as opposed to one at a path of the user's
@@ -105,7 +114,7 @@ fn stored_output_lines(
 }
 
 /// Explains why no node has an output of a job that has ended.
-fn missing_output_reason(job: &v1::Job, spec: &JobSpec, now_wall_ms: u64) -> String {
+pub fn missing_output_reason(job: &v1::Job, spec: &JobSpec, now_wall_ms: u64) -> String {
     // Outputs have the same retention period as logs.
     let retention = spec.logs.keep;
     match job.ended.map(|ended| ended.wall_ms.saturating_add(retention.ms())) {
@@ -121,9 +130,13 @@ fn missing_output_reason(job: &v1::Job, spec: &JobSpec, now_wall_ms: u64) -> Str
 
 /// The job's directory below `prefix`, as the nodes name it. `prefix` is the output's `under`
 /// setting.
-fn job_directory(job: &v1::Job, prefix: &str) -> String {
+fn job_directory(job: &v1::Job, task: Option<u32>, prefix: &str) -> String {
     let experiment = if job.experiment.is_empty() { "_" } else { &job.experiment };
-    let task = if job.is_array && job.task_count > 1 { "/TASK" } else { "" };
+    let task = match task {
+        _ if !job.is_array || job.task_count <= 1 => String::new(),
+        Some(index) => format!("/{index}"),
+        None => "/TASK".into(),
+    };
     let prefix = prefix.trim_end_matches('/');
     format!("{prefix}/{}/{experiment}/{}-{}{task}", job.workspace, job.name, job.id)
 }
