@@ -98,6 +98,8 @@ def test_notifications_are_signed_retried_limited_and_survive_the_portal(receive
         (_, first, _, _), (_, headers, body, _) = received.get(timeout=60), received.get(timeout=60)
         event = Webhook(SECRET).verify(body, headers)
         assert (event["type"], event["data"]["url"]) == ("job.failed", f"{url}jobs/{job}")
+        failure = event["data"]["failure"]
+        assert failure["logs_url"] == f"{url}jobs/{job}/logs" and "stderr" in failure["hint"]
         assert first["webhook-id"] == headers["webhook-id"]
 
         job = submit("moved", "true", notify=[{"on": ["ended"], "webhook": "moved"}])

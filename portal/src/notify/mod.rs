@@ -3,7 +3,12 @@
 //! A notification stays in the replicated state until the portal reports to the leader that its
 //! delivery has succeeded or finally failed. So a restart can repeat a notification, but cannot
 //! lose one.
+//!
+//! - `webhook`: sends to one webhook; `message`: builds the body, whose types are in `payload`
+//! - `failure`: the diagnosis in the message about a failed job
 
+mod failure;
+mod message;
 pub(crate) mod payload;
 mod webhook;
 

@@ -29,6 +29,24 @@ pub(crate) struct JobEvent {
     /// For `job.stalled`: the rank that the others wait for, if one stands out.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) culprit: Option<json::Culprit>,
+    /// For `job.failed` and `job.retried`: why the job or its attempt failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) failure: Option<JobFailure>,
+}
+
+/// Why a job failed. The texts are for people; their wording may change.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct JobFailure {
+    /// What happened, such as which limit the job reached.
+    pub(super) facts: Vec<String>,
+    /// Whose fault the failure is, from the point of view of the job's owner.
+    pub(super) responsible: String,
+    /// What to try; may be empty.
+    pub(super) hint: String,
+    /// The kind of error and its rank, if the logs were diagnosed.
+    pub(super) diagnosis: Option<json::Diagnosis>,
+    /// The page with the log of the task and the rank that failed.
+    pub(super) logs_url: String,
 }
 
 /// An event of a budget.

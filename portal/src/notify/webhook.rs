@@ -1,19 +1,15 @@
-//! One webhook: its payload, its signature (Standard Webhooks), its rate limit and its retries.
+//! One webhook: its signature (Standard Webhooks), its rate limit and its retries.
 
-use super::payload::{BudgetEvent, JobEvent, Payload, SlackMessage};
+use super::message;
 use crate::config::{WebhookConfig, read_secret};
 use crate::outbound;
 use crate::site::{self, PublicUrl};
 use data_encoding::BASE64;
 use ring::hmac;
-use serde_json::Value;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use url::Url;
-use yard_present::json::to_value;
-use yard_present::{text, view};
 use yard_proto::internal::Notification;
-use yard_proto::v1::BudgetChanged;
 use yard_runtime::backoff::Backoff;
 use yard_sdk::now_wall_ms;
 
@@ -106,7 +102,7 @@ impl Webhook {
                 format!("msg_{}_{wall_ms}_{}_{}", key.job_id, key.log_index, key.subscription_index)
             }
         };
-        let body = payload(notification, &self.portal_url, self.config.is_slack).to_string();
+        let body = message::build(notification, &self.portal_url, self.config.is_slack).to_string();
         let now_wall_s = now_wall_ms() / 1_000;
         let mut request =
             self.http.post(self.url.clone()).header("content-type", "application/json");
@@ -127,74 +123,4 @@ fn parse_signing_key(secret: &str) -> Result<hmac::Key, String> {
         .filter(|bytes| bytes.len() >= SECRET_BYTES_MIN);
     let fix = "secret_file needs at least 24 bytes in Base64: openssl rand -base64 32";
     Ok(hmac::Key::new(hmac::HMAC_SHA256, &bytes.ok_or(fix)?))
-}
-
-fn payload(notification: &Notification, portal_url: &PublicUrl, is_slack: bool) -> Value {
-    if let Some(change) = &notification.budget {
-        return budget_payload(notification, change, portal_url, is_slack);
-    }
-    let job = notification.job.clone().unwrap_or_default();
-    let event = notification.event.as_str();
-    let url = format!("{portal_url}jobs/{}", job.id);
-    let title = format!("Job {} ({})", job.id, job.name);
-    let cause = job.cause.as_ref().filter(|_| matches!(event, "failed" | "retried"));
-    let diagnosis = notification.diagnosis.as_ref().filter(|_| cause.is_some());
-    let mut cause = cause.map_or(String::new(), |cause| format!(": {}", text::cause(cause)));
-    if let Some(description) = diagnosis.and_then(view::diagnosis::describe) {
-        cause += &format!(": {description}");
-    }
-    let verb = match event {
-        "retried" => "is being retried",
-        "cancelled" => "was canceled",
-        other => other,
-    };
-    // The culprit may have become known only after the event.
-    let current_culprit = job.hang.as_ref().and_then(|hang| hang.culprit.as_ref());
-    let culprit = notification.culprit.as_ref().or(current_culprit).filter(|_| event == "stalled");
-    let culprit_suffix = culprit
-        .map_or(String::new(), |culprit| format!(": {}", view::hang::describe_culprit(culprit)));
-    let owner_and_event = format!("of {} {verb}{cause}{culprit_suffix}", job.owner);
-    if is_slack {
-        return to_value(SlackMessage {
-            text: format!(
-                "<{url}|{}> {}",
-                escape_for_slack(&title),
-                escape_for_slack(&owner_and_event)
-            ),
-        });
-    }
-    to_value(Payload {
-        event: format!("job.{event}"),
-        timestamp: text::timestamp(notification.wall_ms),
-        data: JobEvent {
-            url,
-            text: format!("{title} {owner_and_event}"),
-            job: (&job).into(),
-            culprit: culprit.or_else(|| diagnosis?.culprit.as_ref()).map(Into::into),
-        },
-    })
-}
-
-fn budget_payload(
-    notification: &Notification,
-    change: &BudgetChanged,
-    portal_url: &PublicUrl,
-    is_slack: bool,
-) -> Value {
-    let message = view::budget::describe_change(change);
-    if is_slack {
-        return to_value(SlackMessage {
-            text: format!("<{portal_url}|Trainyard>: {}", escape_for_slack(&message)),
-        });
-    }
-    to_value(Payload {
-        event: format!("budget.{}", notification.event),
-        timestamp: text::timestamp(notification.wall_ms),
-        data: BudgetEvent { url: portal_url.to_string(), text: message, budget: change.into() },
-    })
-}
-
-/// Escapes the characters that Slack reads as markup.
-fn escape_for_slack(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }

@@ -1,0 +1,154 @@
+//! Builds the body of a notification, as JSON or as a Slack message.
+
+use super::failure::{self, one_line};
+use super::payload::{BudgetEvent, JobEvent, JobFailure, Payload, SlackMessage};
+use crate::site::PublicUrl;
+use serde_json::Value;
+use yard_present::json::to_value;
+use yard_present::{text, view};
+use yard_proto::internal::Notification;
+use yard_proto::v1::BudgetChanged;
+
+pub(super) fn build(notification: &Notification, portal_url: &PublicUrl, is_slack: bool) -> Value {
+    if let Some(change) = &notification.budget {
+        return budget_payload(notification, change, portal_url, is_slack);
+    }
+    let job = notification.job.clone().unwrap_or_default();
+    let event = notification.event.as_str();
+    let url = format!("{portal_url}jobs/{}", job.id);
+    let title = format!("Job {} ({})", job.id, job.name);
+    // A job that has finished since its retry has the cause of its last attempt instead.
+    let is_failure = event == "failed" || event == "retried" && job.ended.is_none();
+    let cause = job.cause.as_ref().filter(|_| is_failure);
+    let diagnosis = notification.diagnosis.as_ref().filter(|_| cause.is_some());
+    let mut cause = cause.map_or(String::new(), |cause| format!(": {}", text::cause(cause)));
+    if let Some(description) = diagnosis.and_then(view::diagnosis::describe) {
+        cause += &format!(": {description}");
+    }
+    let verb = match event {
+        "retried" => "is being retried",
+        "cancelled" => "was canceled",
+        other => other,
+    };
+    // The culprit may have become known only after the event.
+    let current_culprit = job.hang.as_ref().and_then(|hang| hang.culprit.as_ref());
+    let culprit = notification.culprit.as_ref().or(current_culprit).filter(|_| event == "stalled");
+    let culprit_suffix = culprit
+        .map_or(String::new(), |culprit| format!(": {}", view::hang::describe_culprit(culprit)));
+    let owner_and_event = format!("of {} {verb}{cause}{culprit_suffix}", job.owner);
+    let failure = failure::describe(&job, diagnosis, &url).filter(|_| is_failure);
+    if is_slack {
+        let headline =
+            format!("<{url}|{}> {}", escape_for_slack(&title), escape_for_slack(&owner_and_event));
+        let lines = [headline].into_iter().chain(failure.iter().flat_map(slack_lines));
+        return to_value(SlackMessage { text: lines.collect::<Vec<_>>().join("\n") });
+    }
+    to_value(Payload {
+        event: format!("job.{event}"),
+        timestamp: text::timestamp(notification.wall_ms),
+        data: JobEvent {
+            url,
+            text: one_line(&format!("{title} {owner_and_event}")),
+            job: (&job).into(),
+            culprit: culprit.or_else(|| diagnosis?.culprit.as_ref()).map(Into::into),
+            failure,
+        },
+    })
+}
+
+fn budget_payload(
+    notification: &Notification,
+    change: &BudgetChanged,
+    portal_url: &PublicUrl,
+    is_slack: bool,
+) -> Value {
+    let message = view::budget::describe_change(change);
+    if is_slack {
+        return to_value(SlackMessage {
+            text: format!("<{portal_url}|Trainyard>: {}", escape_for_slack(&message)),
+        });
+    }
+    to_value(Payload {
+        event: format!("budget.{}", notification.event),
+        timestamp: text::timestamp(notification.wall_ms),
+        data: BudgetEvent { url: portal_url.to_string(), text: message, budget: change.into() },
+    })
+}
+
+fn slack_lines(failure: &JobFailure) -> Vec<String> {
+    let mut lines = failure.facts.clone();
+    lines.push(format!("Whose fault: {}", failure.responsible));
+    lines.extend((!failure.hint.is_empty()).then(|| format!("Try: {}", failure.hint)));
+    let quoted_lines = lines.iter().map(|line| format!("> {}", escape_for_slack(line)));
+    quoted_lines.chain([format!("<{}|Open the logs>", failure.logs_url)]).collect()
+}
+
+/// Makes one line of limited length, and escapes the characters with which Slack writes links and
+/// mentions.
+fn escape_for_slack(text: &str) -> String {
+    one_line(text).replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use yard_common::ExitCause;
+    use yard_proto::v1;
+
+    fn failed(cause: ExitCause) -> Notification {
+        let job = v1::Job {
+            id: 16,
+            name: "train".into(),
+            owner: "ann".into(),
+            ended: Some(v1::Stamp::default()),
+            cause: Some(cause.into()),
+            groups: vec![v1::Group { memory_bytes: Some(1 << 30), ..Default::default() }],
+            ..Default::default()
+        };
+        Notification { event: "failed".into(), job: Some(job), ..Default::default() }
+    }
+
+    fn body(notification: &Notification, is_slack: bool) -> Value {
+        build(notification, &PublicUrl("https://portal/".parse().unwrap()), is_slack)
+    }
+
+    #[test]
+    fn a_failure_has_its_facts_its_fix_and_a_link_to_the_logs() {
+        let notification = failed(ExitCause::OutOfMemory);
+        let expected = "<https://portal/jobs/16|Job 16 (train)> of ann failed: OutOfMemory\n\
+                        > the job reached its per-node memory limit: 1GiB\n\
+                        > Whose fault: yours: the code failed, or exceeded a limit\n\
+                        > Try: ask for more memory: resources.memory\n\
+                        <https://portal/jobs/16/logs|Open the logs>";
+        assert_eq!(body(&notification, true)["text"], expected);
+        let data = &body(&notification, false)["data"];
+        assert_eq!(data["text"], "Job 16 (train) of ann failed: OutOfMemory");
+        assert_eq!(data["failure"]["hint"], "ask for more memory: resources.memory");
+        for event in ["started", "retried"] {
+            let late_event = Notification { event: event.into(), ..notification.clone() };
+            assert_eq!(body(&late_event, false)["data"].get("failure"), None);
+        }
+    }
+
+    #[test]
+    fn text_from_a_job_cannot_mention_users_or_flood_a_channel() {
+        let function = format!("<!channel>\n{}", "é".repeat(100_000));
+        let culprit = v1::Culprit { function, ..Default::default() };
+        let kind = v1::FailureKind::Gpu.into();
+        let diagnosis = Some(v1::Diagnosis { kind, culprit: Some(culprit), step: None });
+        let notification = Notification { diagnosis, ..failed(ExitCause::Exited(1)) };
+        let message = body(&notification, true);
+        let text = message["text"].as_str().unwrap();
+        assert!(text.contains("a GPU error in rank 0") && text.contains("&lt;!channel&gt;"));
+        assert!(text.contains("Whose fault: probably not yours"), "{text}");
+        assert!(text.len() < 2_000 && text.lines().count() == 4, "{text}");
+        assert_eq!(body(&notification, false)["data"]["failure"]["diagnosis"]["kind"], "Gpu");
+    }
+
+    #[test]
+    fn a_cause_of_a_later_version_is_still_delivered() {
+        let mut notification = failed(ExitCause::Exited(1));
+        notification.job.as_mut().unwrap().cause.as_mut().unwrap().kind = 9_999;
+        assert!(body(&notification, true)["text"].as_str().unwrap().contains("of ann failed"));
+    }
+}
