@@ -12,6 +12,7 @@
 //! - `pages`, `html`, `assets`: the web pages; `api`: the REST API and its OpenAPI document
 //! - `queries`, `actions`, `submit`, `logs`, `files`: the operations that pages and the API share
 //! - `adjust`: changing the limits and the priority of a job
+//! - `preview`: turns the start of a file into text or a table
 //! - `wait_reasons`: cached explanations of queued jobs
 //! - `notify`: webhooks
 
@@ -37,6 +38,7 @@ mod notify;
 mod oidc;
 mod outbound;
 mod pages;
+mod preview;
 mod queries;
 mod routes;
 mod server;

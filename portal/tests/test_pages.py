@@ -106,7 +106,7 @@ def test_outputs_are_downloaded_and_never_displayed(page):
     page.goto(f"jobs/{job}/outputs")
     page.get_by_role("link", name="out", exact=True).click()
     with page.expect_download() as file:
-        page.get_by_role("link", name=name).click()
+        page.get_by_role("link", name=f"Download {name}").click()
     assert file.value.path().read_text() == "<script>\n"
     with page.expect_download() as file:
         page.get_by_role("link", name="Download as tar").click()

@@ -1,11 +1,16 @@
 """The REST API, and the checks of every request."""
 
+import json
+import os
+import re
+import socket
 import subprocess
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import pytest
 import requests
-from support import Api, shown, submit, yard
+from support import HERE, TARGET, Api, shown, submit, yard
 
 
 def test_reads_equal_the_json_of_the_cli(ui, scene):
@@ -61,6 +66,18 @@ def test_a_download_through_a_symlink_names_the_fix(ui: Api) -> None:
         assert "its target" in ui(f"jobs/{job}/download?path={path}", status=400)["fix"]
 
 
+@pytest.mark.parametrize("expectation", ["", "Expect: 100-continue\r\n"])
+def test_a_huge_request_is_refused_from_its_header(ui, expectation):
+    url = urlsplit(ui.url)
+    with socket.create_connection((url.hostname, url.port), timeout=10) as connection:
+        connection.sendall(
+            f"POST /api/v1/jobs HTTP/1.1\r\nHost: {url.netloc}\r\n{expectation}"
+            f"Authorization: Bearer {ui.token}\r\nContent-Length: 5000000000\r\n\r\n".encode()
+        )
+        response = connection.makefile().read()
+    assert response.startswith("HTTP/1.1 413") and "up to 1MiB" in response
+
+
 def test_foreign_requests_are_refused(ui, ui_home):
     Api(ui.url, "wrong")("jobs", status=401)
     job, browser = submit("protected", "true", hold=True), requests.Session()
@@ -114,8 +131,32 @@ def test_the_cookie_of_yard_ui_is_useless_elsewhere(ui: Api) -> None:
 
 
 @pytest.mark.slow
+def test_a_generated_client_has_our_type_names_and_runs_a_job(ui, tmp_path):
+    tools, package = TARGET / "generator/bin", tmp_path / "trainyard_client"
+    generate = [tools / "openapi-python-client", "generate", "--fail-on-warning", "--meta=none"]
+    subprocess.run(
+        [*generate, f"--url={ui.url}api/v1/openapi.json", f"--output-path={package}"],
+        env=os.environ | {"PATH": f"{tools}:{os.environ['PATH']}"},
+        check=True,
+    )
+    sources = "".join(path.read_text() for path in package.glob("models/*.py"))
+    class_names = set(re.findall(r"^class (\w+)", sources, re.MULTILINE))
+    assert not class_names - set(ui("openapi.json")["components"]["schemas"])
+    subprocess.run(
+        [tools / "python", HERE / "generated_client.py", f"{ui.url}api/v1"],
+        env=os.environ | {"PYTHONPATH": str(tmp_path)},
+        input=ui.token.encode(),
+        check=True,
+    )
+
+
+@pytest.mark.slow
 def test_schemathesis_finds_no_server_error_and_no_undocumented_response(ui, scene):
     checks = "not_a_server_error,content_type_conformance,response_schema_conformance,ignored_auth"
+    # With the schema of a job, the fuzzer would submit valid jobs with random commands and images.
+    document = ui("openapi.json")
+    document["components"]["schemas"]["JobSpec"] = {"type": "object"}
+    Path("openapi.json").write_text(json.dumps(document))
 
     def run(parameters, *options):
         # A followed log of a running job does not end.
@@ -123,7 +164,8 @@ def test_schemathesis_finds_no_server_error_and_no_undocumented_response(ui, sce
         words = [
             "schemathesis",
             "run",
-            f"{ui.url}api/v1/openapi.json",
+            "openapi.json",
+            f"--url={ui.url}api/v1",
             "--checks",
             checks,
             "--seed=1",

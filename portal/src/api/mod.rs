@@ -1,5 +1,6 @@
 //! The REST API. Registering an operation adds both its route and its OpenAPI description.
 
+mod named_schemas;
 mod openapi;
 mod reads;
 
@@ -10,6 +11,7 @@ use crate::input::{self, Query};
 use crate::{files, logs, submit};
 use axum::Router;
 use axum::extract::{Path, State};
+use axum::http::HeaderMap;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodRouter, get, post};
@@ -46,7 +48,7 @@ fn register_operations() -> ApiBuilder {
     let mut api = ApiBuilder { router: Router::new(), openapi: OpenApiBuilder::new() };
     reads::register(&mut api);
     api.register_download("/jobs/{id}/logs", "Download the log of a rank", logs::download);
-    api.register_download(
+    api.register_resumable_download(
         "/jobs/{id}/download",
         "Download an output file or directory",
         files::download,
@@ -108,7 +110,23 @@ impl ApiBuilder {
     {
         let handler = move |user, Path(id), Query(query)| operation(user, id, query);
         self.add_route(&format!("{PATH_PREFIX}{path}"), get(handler));
-        self.openapi.describe_get::<P, Q>(path, summary, json!({"application/octet-stream": {}}));
+        self.openapi.describe_get::<P, Q>(path, summary, openapi::binary_content());
+    }
+
+    /// Registers a GET that returns a file, or the part of it that the request's headers select.
+    fn register_resumable_download<P: RequestPart, Q: RequestPart, F>(
+        &mut self,
+        path: &str,
+        summary: &str,
+        operation: fn(AuthenticatedUser, P, Q, HeaderMap) -> F,
+    ) where
+        F: Future<Output = Result<Response>> + Send + 'static,
+    {
+        let handler =
+            move |user, Path(id), Query(query), headers| operation(user, id, query, headers);
+        self.add_route(&format!("{PATH_PREFIX}{path}"), get(handler));
+        self.openapi.describe_get::<P, Q>(path, summary, openapi::binary_content());
+        self.openapi.describe_ranges(path);
     }
 
     /// Registers a POST with the JSON body `B`.

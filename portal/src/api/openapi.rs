@@ -1,5 +1,6 @@
 //! Builds the OpenAPI document from the types of requests and responses.
 
+use super::named_schemas;
 use crate::error::WebError;
 use crate::notify::payload::{BudgetEvent, JobEvent, Payload};
 use schemars::generate::SchemaSettings;
@@ -43,6 +44,21 @@ impl OpenApiBuilder {
         self.paths[path]["get"] = self.operation_object(summary, parameters, content);
     }
 
+    /// Adds range requests to the description of a download.
+    pub(super) fn describe_ranges(&mut self, path: &str) {
+        let header = |name, description| {
+            let schema = json!({"type": "string"});
+            json!({"name": name, "in": "header", "description": description, "schema": schema})
+        };
+        let operation = &mut self.paths[path]["get"];
+        operation["parameters"].as_array_mut().expect("the operation was described").extend([
+            header("Range", "One range of a file, such as `bytes=1000-`. Archives have no ranges."),
+            header("If-Range", "The file's `ETag`. If it has changed, the whole file is returned."),
+        ]);
+        operation["responses"]["206"] =
+            json!({"description": "The requested range", "content": binary_content()});
+    }
+
     /// Describes a POST with the path parameter `P`, the body `B` and the response `R`.
     pub(super) fn describe_post<P: JsonSchema, B: JsonSchema, R: JsonSchema>(
         &mut self,
@@ -72,6 +88,8 @@ impl OpenApiBuilder {
             assert!(!schemas.contains_key(&name), "a request and a response are named {name}");
             schemas.insert(name, schema);
         }
+        named_schemas::name_maps(&mut schemas);
+        named_schemas::add_job_spec(&mut schemas);
         json!({
             "openapi": "3.1.0",
             "info": {"title": "Trainyard", "version": env!("CARGO_PKG_VERSION")},
@@ -97,6 +115,12 @@ impl OpenApiBuilder {
             },
         })
     }
+}
+
+/// The `content` object of a response that is a file. Without the schema, generated clients discard
+/// the body.
+pub(super) fn binary_content() -> Value {
+    json!({"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}})
 }
 
 /// Describes the `{name}` parameter of a path, if it has one.

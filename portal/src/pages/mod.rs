@@ -43,6 +43,8 @@ pub(crate) fn routes() -> Router<Arc<App>> {
         .route("/jobs/{id}", get(job::summary_page))
         .route("/jobs/{id}/logs", get(logs::page))
         .route("/jobs/{id}/outputs", get(outputs::page))
+        .route("/jobs/{id}/preview", get(outputs::page))
+        .route("/jobs/{id}/image", get(outputs::image))
         .route("/jobs/{id}/spec", get(job::spec_page))
         .route("/submit", get(submit::page).post(submit::handle_post))
         .route("/jobs/metrics.csv", get(metric_csv::download))

@@ -1,0 +1,41 @@
+//! Decodes the start of a file for display. Unlike the decoder of job files, it tolerates errors.
+
+use yard_present::text;
+use yard_present::view::escapes::EscapeFilter;
+
+/// Data is binary if more than one in this many characters cannot be shown.
+const CHARACTERS_PER_ERROR_MIN: usize = 5;
+
+/// Returns text with Unix line breaks, and without a byte-order mark, escape sequences and control
+/// characters; `None` for binary data.
+pub(super) fn to_text(bytes: &[u8], is_truncated: bool) -> Option<String> {
+    let decoded = match bytes {
+        [0xff, 0xfe, rest @ ..] => decode_utf16(rest, u16::from_le_bytes),
+        [0xfe, 0xff, rest @ ..] => decode_utf16(rest, u16::from_be_bytes),
+        _ => String::from_utf8_lossy(bytes).into_owned(),
+    };
+    let mut source = decoded.trim_start_matches('\u{feff}');
+    if is_truncated {
+        // The limit may have split the last character.
+        source = source.trim_end_matches(char::REPLACEMENT_CHARACTER);
+    }
+    if is_binary(source) {
+        return None;
+    }
+    let filtered = EscapeFilter::default().filter(source.as_bytes());
+    let unix_text = String::from_utf8_lossy(&filtered).replace("\r\n", "\n").replace('\r', "\n");
+    Some(text::sanitize(&unix_text))
+}
+
+fn decode_utf16(bytes: &[u8], to_unit: fn([u8; 2]) -> u16) -> String {
+    let units: Vec<u16> = bytes.as_chunks().0.iter().copied().map(to_unit).collect();
+    String::from_utf16_lossy(&units)
+}
+
+fn is_binary(source: &str) -> bool {
+    let is_error = |c: &char| {
+        *c == char::REPLACEMENT_CHARACTER || c.is_control() && !"\t\n\r\x08\x1b".contains(*c)
+    };
+    let error_count = source.chars().filter(is_error).count();
+    source.contains('\0') || error_count * CHARACTERS_PER_ERROR_MIN > source.chars().count()
+}
