@@ -8,8 +8,8 @@ use super::payload::JobFailure;
 use yard_common::cause::Fault;
 use yard_common::{Amounts, ExitCause};
 use yard_present::text;
-use yard_present::view::diagnosis;
 use yard_present::view::failure::{Failure, NextAction};
+use yard_present::view::failure_summary::FailureSummary;
 use yard_proto::v1;
 
 const LINE_CHARACTERS_MAX: usize = 500;
@@ -31,10 +31,11 @@ pub(super) fn describe(
     let what_happened = circumstances.as_ref().and_then(Failure::what_happened);
     let report =
         v1::FailureReport { cause: job.cause, diagnosis: diagnosis.cloned(), ..Default::default() };
+    let summary = FailureSummary::new(&report, v1::Stamp::default(), &job.id.to_string());
     let hint = circumstances.filter(|failure| has_reliable_hint(job, failure));
     Some(JobFailure {
         facts: task_counts.into_iter().chain(what_happened).map(|fact| one_line(&fact)).collect(),
-        responsible: diagnosis::responsible_party(&report).into(),
+        responsible: summary.responsible_party_for_any_reader(),
         hint: hint.map(|failure| one_line(&failure.hint())).unwrap_or_default(),
         diagnosis: diagnosis.map(Into::into),
         logs_url: format!("{job_url}/logs"),

@@ -117,7 +117,7 @@ mod tests {
         let notification = failed(ExitCause::OutOfMemory);
         let expected = "<https://portal/jobs/16|Job 16 (train)> of ann failed: OutOfMemory\n\
                         > the job reached its per-node memory limit: 1GiB\n\
-                        > Whose fault: yours: the code failed, or exceeded a limit\n\
+                        > Whose fault: the job's: the code failed, or exceeded a limit\n\
                         > Try: ask for more memory: resources.memory\n\
                         <https://portal/jobs/16/logs|Open the logs>";
         assert_eq!(body(&notification, true)["text"], expected);
@@ -140,7 +140,7 @@ mod tests {
         let message = body(&notification, true);
         let text = message["text"].as_str().unwrap();
         assert!(text.contains("a GPU error in rank 0") && text.contains("&lt;!channel&gt;"));
-        assert!(text.contains("Whose fault: probably not yours"), "{text}");
+        assert!(text.contains("Whose fault: probably not the job's"), "{text}");
         assert!(text.len() < 2_000 && text.lines().count() == 4, "{text}");
         assert_eq!(body(&notification, false)["data"]["failure"]["diagnosis"]["kind"], "Gpu");
     }

@@ -39,7 +39,7 @@ pub(crate) struct JobEvent {
 pub(crate) struct JobFailure {
     /// What happened, such as which limit the job reached.
     pub(super) facts: Vec<String>,
-    /// Whose fault the failure is, from the point of view of the job's owner.
+    /// Whose fault the failure is, such as the job's or a node's.
     pub(super) responsible: String,
     /// What to try; may be empty.
     pub(super) hint: String,

@@ -88,7 +88,7 @@ pub(super) fn origin_suffix(report: &v1::FailureReport) -> String {
 }
 
 /// The text after `whose fault:`.
-pub fn responsible_party(report: &v1::FailureReport) -> &'static str {
+pub(super) fn responsible_party(report: &v1::FailureReport) -> &'static str {
     let cause = report.cause.unwrap_or_default();
     let kind = report.diagnosis.as_ref().map_or(FailureKind::Unspecified, v1::Diagnosis::kind);
     match (kind, report.resume.unwrap_or_default().decision()) {
