@@ -12,6 +12,7 @@
 //! - `pages`, `html`, `assets`: the web pages; `api`: the REST API and its OpenAPI document
 //! - `queries`, `actions`, `submit`, `logs`, `files`: the operations that pages and the API share
 //! - `adjust`: changing the limits and the priority of a job
+//! - `preview`: turns the start of a file into text or a table
 //! - `wait_reasons`: cached explanations of queued jobs
 //! - `pools`: creating, editing and deleting pools; `quotas`: the GPUs that quotas still allow
 //! - `access`: the roles that pages need; `coordinator_check`: which coordinators respond
@@ -42,6 +43,7 @@ mod oidc;
 mod outbound;
 mod pages;
 mod pools;
+mod preview;
 mod queries;
 mod quotas;
 mod routes;
