@@ -76,6 +76,15 @@ def test_an_edit_changes_only_the_edited_fields(page: Page, ui: Api) -> None:
     ui("pools/kept/delete", {})
 
 
+def test_a_pool_without_a_provider_shows_its_nodes_and_is_edited(page: Page, ui: Api) -> None:
+    page.goto("pools/default/edit")
+    fill(page, Description="In the basement")
+    press(page, "Save pool")
+    for text in "In the basement", "GPUs in use", "n1":
+        expect(page.locator("main")).to_contain_text(text)
+    ui("pools/default/edit", {"description": ""})
+
+
 @pytest.mark.usefixtures("local_provider")
 def test_rest_creates_edits_and_deletes_a_pool(ui: Api) -> None:
     body = {"provider": "local", "shapes": ["1cpu-512mb"], "daily_budget": {"limit": "5.000"}}

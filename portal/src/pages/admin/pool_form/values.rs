@@ -134,13 +134,14 @@ fn parse_number(values: &Values, name: &str) -> Result<Option<u32>> {
     values.get(name).map(parse).transpose()
 }
 
+/// An empty choice is one whose input the form did not show.
 fn parse_choice<T: DeserializeOwned>(values: &Values, name: &str) -> Result<Option<T>> {
     let parse = |text: &String| {
         let to_error =
             |_: value::Error| invalid_field(name, text, "unknown", "choose from the list");
         T::deserialize(text.as_str().into_deserializer()).map_err(to_error)
     };
-    values.get(name).map(parse).transpose()
+    values.get(name).filter(|text| !text.is_empty()).map(parse).transpose()
 }
 
 /// One price if all shapes have the same, and otherwise `SHAPE=PRICE` for each priced shape.
@@ -165,6 +166,7 @@ mod tests {
     #[test]
     fn only_edited_fields_are_changed() {
         assert_eq!(changes_of("max=4&was.max=4&price=1&was.price=1"), PoolChanges::default());
+        assert_eq!(changes_of("was.running=requeue&was.capacity=spot"), PoolChanges::default());
         let cleared = changes_of("image=&was.image=a&was.on_demand_fallback=true");
         assert_eq!(cleared.image.as_deref(), Some(""));
         assert_eq!(cleared.on_demand_fallback, Some(false));
