@@ -95,14 +95,16 @@ def test_files_never_run_as_pages(page, ui, job):
     expect(page.locator("#preview")).to_contain_text(SCRIPT)
 
 
-@pytest.mark.parametrize("client", ["curl -sS -C - -H {0} -o {1}", "wget -qc --header {0} -O {1}"])
+@pytest.mark.parametrize("client", ["curl -v -C - -H {0} -o {1}", "wget -Sc --header {0} -O {1}"])
 def test_stock_clients_resume_a_download(ui, job, tmp_path, client):
     path, header = tmp_path / "model.bin", shlex.quote(f"Authorization: Bearer {ui.token}")
     url = f"{ui.url}api/v1/jobs/{job}/download?path=out/model.bin"
     # These bytes survive only if the client receives the rest alone.
     path.write_bytes(b"x" * 700_001)
-    for _ in "incomplete", "complete":
-        subprocess.run([*shlex.split(client.format(header, path)), url], check=True)
+    for status in 206, 416:
+        command = [*shlex.split(client.format(header, path)), url]
+        log = subprocess.run(command, check=True, capture_output=True, text=True).stderr
+        assert f"HTTP/1.1 {status}" in log
         assert path.read_bytes() == b"x" * 700_001 + WEIGHTS[700_001:]
 
 
