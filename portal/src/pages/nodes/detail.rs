@@ -8,7 +8,7 @@ use crate::app::AuthenticatedUser;
 use crate::error::Result;
 use crate::html::{self, action_button, badge, card, layout::Page, meter};
 use crate::input::encode_segment;
-use crate::pages::{jobs, pools};
+use crate::pages::{admin, jobs};
 use axum::extract::Path;
 use axum::response::Response;
 use futures_util::future::join_all;
@@ -116,7 +116,7 @@ fn resource_summary(
     let leftover_job_ids = node.leftovers.iter().map(|leftover| leftover.job_id);
     html! {
         (html::description_list(&[
-            ("Pool", &pools::pool_link(&node.pool)),
+            ("Pool", &admin::pool_link(&node.pool)),
             ("GPU model", &gpu_model(node)),
             ("CPUs allocated", &cpus),
             ("Memory allocated", &memory),

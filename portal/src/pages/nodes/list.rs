@@ -8,7 +8,7 @@ use crate::html::layout::{Page, RefreshInterval};
 use crate::html::sorting::{Column, Order, Sorting, natural_sort_key};
 use crate::html::{self, badge, meter};
 use crate::input::{Query, with_query};
-use crate::pages::{jobs, pools};
+use crate::pages::{admin, jobs};
 use crate::queries::{self, DEFAULT_PAGE_SIZE};
 use crate::row_details::{self, jobs::JobSummary};
 use axum::response::Response;
@@ -143,7 +143,7 @@ fn row(node: &v1::Node, jobs: &HashMap<u64, JobSummary>) -> Markup {
                 (badge(&state_label(node)))
                 @if !reasons.is_empty() { p.muted.wrap { (reasons) } }
             }
-            td { (pools::pool_link(&node.pool)) }
+            td { (admin::pool_link(&node.pool)) }
             @if node.gpus.is_empty() { td { (text::NONE) } } @else {
                 (allocation_cell(used_gpu_parts(node), gpu_parts, text::gpus, gpu_model(node)))
             }
