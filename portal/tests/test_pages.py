@@ -13,7 +13,7 @@ PAGES = {
     "job": ("jobs/{training}", "attempt 2 begins at step 131", "Ranks of attempt 2", "Memory"),
     "goodput": ("jobs/{training}", "Goodput", "training "),
     "failed": ("jobs/{failed}", "ValueError: empty shard", "rank 1"),
-    "queued": ("jobs/{queued}", "pending reason: Resources", "in queue", "estimated start"),
+    "queued": ("jobs/{queued}", "Waiting for free resources", "in queue", "Estimated start"),
     "search": ("jobs/{search}", "Leaderboard (24)", "loss of the best 8 runs", "momentum"),
     "trial": ("jobs/{search}?task=3", "Task 3", "batch="),
     "logs": ("jobs/{training}/logs", "INFO step"),
@@ -22,8 +22,8 @@ PAGES = {
     "experiments": ("experiments", "vit"),
     "experiment": ("experiments/vit", "vit-baseline", "vit-pretrain"),
     "compare": ("compare?a={search}[1]&b={search}[2]", "Differences", "lr"),
-    "nodes": ("nodes", "vit-pretrain", "ann", "41 °C", "Drained"),
-    "node": ("nodes/n1", "Inventory", "lr-search"),
+    "nodes": ("nodes", "vit-pretrain", "ann", "Drained"),
+    "node": ("nodes/n1", "Inventory", "lr-search", "41 °C"),
     "pools": ("pools", "Cost per hour3.06"),
     "pool": ("pools/burst", "1cpu-512mb"),
     "usage": ("usage", "vision", "speech"),
@@ -106,7 +106,7 @@ def test_outputs_are_downloaded_and_never_displayed(page):
     page.goto(f"jobs/{job}/outputs")
     page.get_by_role("link", name="out", exact=True).click()
     with page.expect_download() as file:
-        page.get_by_role("link", name=name).click()
+        page.get_by_role("link", name=f"Download {name}").click()
     assert file.value.path().read_text() == "<script>\n"
     with page.expect_download() as file:
         page.get_by_role("link", name="Download as tar").click()

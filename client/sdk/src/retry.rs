@@ -8,8 +8,10 @@ use crate::code::{self, CodeBundle, GeneratedFiles};
 use crate::draft::ROWS_DIRECTORY;
 use crate::error::{Error, ErrorKind};
 use crate::hints::edit_command;
+use crate::key_order;
 use crate::select::{resolve, resolve_one};
 use crate::submit::check_python_package_list;
+use bytes::Bytes;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -23,6 +25,7 @@ use yard_present::view::state::has_ended;
 use yard_present::{text, view};
 use yard_proto::convert::request_id_to_bytes;
 use yard_proto::v1;
+use yard_runtime::digest::Sha256;
 
 /// The arguments of [`retry`].
 #[derive(Clone, Debug, Default)]
@@ -37,6 +40,8 @@ pub struct RetryOptions {
     pub code: Option<PathBuf>,
     /// Adds this many trials to a search, instead of repeating it.
     pub trials: Option<u32>,
+    /// Any unique text. Repeating a retry with the same text returns the same new jobs.
+    pub request_id: Option<String>,
 }
 
 /// A new job that repeats an old one.
@@ -108,15 +113,8 @@ pub async fn retry(
     if let Some(bundle) = &new_bundle {
         trials::warn_of_other_code(cluster, &spec, response.code.as_ref(), &bundle.code);
     }
-    if !tasks.is_empty()
-        && search.is_none()
-        && JobSpec::from_json(&spec).is_ok_and(|parsed_spec| !parsed_spec.outputs.0.is_empty())
-    {
-        cluster.emit_note(format!(
-            "the name {} will refer to the new job, which has only the repeated tasks; the \
-             outputs of the others stay in job {job_id}: yard files get {job_id}",
-            job.name
-        ));
+    if !tasks.is_empty() && search.is_none() {
+        note_partial_outputs(cluster, &job, &spec);
     }
     for (mut spec, range_chunk) in specs?.into_iter().zip(range_chunks) {
         if response.batch.is_some() {
@@ -124,12 +122,24 @@ pub async fn retry(
             spec = batch::continue_job(cluster, &response, &spec, options, new_code).await?;
         }
         let submit = |spec: String| {
+            let spec = key_order::restore(spec, &response.spec);
             let code = response.code.clone();
-            submit_retry(cluster, spec, code, new_bundle.as_ref(), &job, range_chunk)
+            submit_retry(cluster, options, spec, code, new_bundle.as_ref(), &job, range_chunk)
         };
         on_submitted(submit_from_checkpoint(cluster, &job, spec, submit).await?);
     }
     Ok(())
+}
+
+/// Notes that a retry of some tasks has only their outputs, if the job declares any.
+fn note_partial_outputs(cluster: &Cluster, job: &v1::Job, spec: &str) {
+    if JobSpec::from_json(spec).is_ok_and(|parsed_spec| !parsed_spec.outputs.0.is_empty()) {
+        let v1::Job { id: job_id, name, .. } = job;
+        cluster.emit_note(format!(
+            "the name {name} will refer to the new job, which has only the repeated tasks; the \
+             outputs of the others stay in job {job_id}: yard files get {job_id}"
+        ));
+    }
 }
 
 /// Submits `spec` with `submit`. If the original job did not succeed and has a managed checkpoint,
@@ -281,6 +291,7 @@ fn check_no_hidden_values(spec: &str, job: &v1::Job) -> Result<(), Error> {
 /// Submits one new job as a retry of `original_job`.
 async fn submit_retry(
     cluster: &Cluster,
+    options: &RetryOptions,
     spec: String,
     code: Option<v1::CodeRef>,
     new_bundle: Option<&Arc<CodeBundle>>,
@@ -288,11 +299,18 @@ async fn submit_retry(
     tasks: &[TaskRange],
 ) -> Result<SubmittedRetry, Error> {
     let format = v1::SpecFormat::Json.into();
-    let request_id = request_id_to_bytes(new_request_id());
+    let request_id = match &options.request_id {
+        Some(text) => derive_request_id(text, original_job.id, &spec),
+        None => request_id_to_bytes(new_request_id()),
+    };
     let workspace = original_job.workspace.clone();
     let request =
         v1::SubmitRequest { request_id, workspace, spec, format, code, ..Default::default() };
-    let response = code::submit(cluster, request, new_bundle).await?;
+    let response = match code::submit(cluster, request, new_bundle).await {
+        Ok(response) => response,
+        Err(error) if new_bundle.is_some() => return Err(error),
+        Err(error) => return Err(explain_private_code(cluster, original_job, error).await),
+    };
     crate::submit::report_prices(|notice| cluster.notify(notice), &response);
     for warning in &response.warnings {
         cluster.warn(view::submission::format_warning(warning));
@@ -307,6 +325,32 @@ async fn submit_retry(
         original_job.name, original_job.id
     );
     Ok(SubmittedRetry { response, of: original_job.id, summary })
+}
+
+/// Replaces the error about missing code if another user owns the job. The attempt is still worth
+/// making: it succeeds if this user has uploaded the same files.
+async fn explain_private_code(cluster: &Cluster, job: &v1::Job, error: Error) -> Error {
+    if error.code.as_deref() != Some(code::BUNDLE_MISSING_ERROR) {
+        return error;
+    }
+    let response = cluster.client.who_am_i(v1::WhoAmIRequest {}).await;
+    let user = response.ok().and_then(|response| response.user);
+    if user.is_none_or(|user| user.name == job.owner) {
+        return error;
+    }
+    let owner = &job.owner;
+    let message =
+        format!("cannot run job {} again: only {owner} can use its uploaded code", job.id);
+    let fix = format!("ask {owner} to run the job again, or upload your own copy of the code");
+    Error { code: error.code, ..Error::new(ErrorKind::Denied, message, fix) }
+}
+
+/// The request id of one submission of a retry. It depends on the spec, because a retry may submit
+/// several jobs.
+fn derive_request_id(text: &str, original_job_id: u64, spec: &str) -> Bytes {
+    let mut hasher = Sha256::default();
+    hasher.update(json!([text, original_job_id, spec]).to_string().as_bytes());
+    Bytes::copy_from_slice(&hasher.finish()[..size_of::<u128>()])
 }
 
 /// The tasks that `--failed` selects. Fails if there are none.

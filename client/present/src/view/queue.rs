@@ -28,6 +28,16 @@ pub fn detail_lines(queue: &v1::Queue) -> String {
     .concat()
 }
 
+/// A note if `new_limit` lowers the maximum preparation time of `old_queue`.
+pub fn prepare_limit_note(old_queue: &v1::Queue, new_limit: v1::DurationLimit) -> Option<String> {
+    let old_limit_ms = old_queue.rules.as_ref().and_then(|rules| rules.prepare_max?.limit_ms);
+    (new_limit.limit_ms? < old_limit_ms.unwrap_or(u64::MAX)).then(|| {
+        "attempts that are already preparing keep their deadline; to restart one with the lower \
+         limit: yard requeue JOB"
+            .into()
+    })
+}
+
 /// A warning if unfinished jobs have a higher priority than the queue now allows.
 pub fn priority_warning(response: &v1::GetQueueResponse) -> Option<String> {
     jobs_above_warning(response.jobs_above_priority_max, "priority", "--priority")
@@ -39,7 +49,7 @@ pub fn time_limit_warning(response: &v1::GetQueueResponse) -> Option<String> {
 }
 
 /// The value of `--force-preemptible`.
-pub(crate) fn forced_preemption_name(rules: &v1::QueueRules) -> &'static str {
+pub fn forced_preemption_name(rules: &v1::QueueRules) -> &'static str {
     match rules.force_preemptible() {
         v1::ForcedPreemption::Never | v1::ForcedPreemption::Unspecified => "never",
         v1::ForcedPreemption::BeyondGuarantee => "beyond-guarantee",
@@ -74,7 +84,8 @@ fn rule_lines(rules: &v1::QueueRules, time_limit_max_ms: Option<u64>) -> String 
     .concat()
 }
 
-fn describe_limit(limit: Option<v1::DurationLimit>, time_limit_max_ms: Option<u64>) -> String {
+/// The limit on a phase of a job, which the queue's maximum time limit may cap.
+pub fn describe_limit(limit: Option<v1::DurationLimit>, time_limit_max_ms: Option<u64>) -> String {
     let Some(limit_ms) = limit.and_then(|limit| limit.limit_ms) else { return "unlimited".into() };
     let configured = format_duration(limit_ms);
     match time_limit_max_ms.filter(|cap_ms| *cap_ms < limit_ms) {
@@ -85,7 +96,8 @@ fn describe_limit(limit: Option<v1::DurationLimit>, time_limit_max_ms: Option<u6
     }
 }
 
-fn describe_access(rules: &v1::QueueRules) -> String {
+/// The workspaces and users whose jobs a queue accepts.
+pub fn describe_access(rules: &v1::QueueRules) -> String {
     let describe_list = |label: &str, list: Option<&v1::AccessList>| {
         let list = list?;
         let hidden = (list.hidden > 0).then(|| format!("{} not visible to you", list.hidden));
@@ -101,6 +113,18 @@ fn describe_access(rules: &v1::QueueRules) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_lower_prepare_limit_gets_a_note() {
+        let has_note = |old_limit_ms, limit_ms| {
+            let prepare_max = Some(v1::DurationLimit { limit_ms: old_limit_ms });
+            let rules = Some(v1::QueueRules { prepare_max, ..Default::default() });
+            let queue = v1::Queue { rules, ..Default::default() };
+            prepare_limit_note(&queue, v1::DurationLimit { limit_ms }).is_some()
+        };
+        assert!(has_note(Some(2_000), Some(1_000)) && has_note(None, Some(1_000)));
+        assert!(!has_note(Some(1_000), Some(1_000)) && !has_note(Some(1_000), None));
+    }
 
     #[test]
     fn rules_show_effective_limits_and_hidden_entries() {
