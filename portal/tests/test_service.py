@@ -92,14 +92,15 @@ def test_notifications_are_signed_retried_limited_and_survive_the_portal(receive
     with shared_portal(settings) as (url, _):
         to_chat = "submit --set 'notify=[{on: [ended], webhook: chat}]' -- true"
         until(lambda: "use one of: flaky, moved" in yard(to_chat, "ben", code=1))
-        job = submit(
-            "fails", "exit 3", retry="none", notify=[{"on": ["failed"], "webhook": "flaky"}]
-        )
+        fails = "[ $YARD_TASK_INDEX = 5 ] || exit 0; echo 'OSError: corrupt shard' >&2; exit 3"
+        notify = [{"on": ["failed"], "webhook": "flaky"}]
+        job = submit("fails", fails, retry="none", array="4-5", notify=notify)
         (_, first, _, _), (_, headers, body, _) = received.get(timeout=60), received.get(timeout=60)
         event = Webhook(SECRET).verify(body, headers)
         assert (event["type"], event["data"]["url"]) == ("job.failed", f"{url}jobs/{job}")
         failure = event["data"]["failure"]
-        assert failure["logs_url"] == f"{url}jobs/{job}/logs" and "stderr" in failure["hint"]
+        assert failure["logs_url"] == f"{url}jobs/{job}/logs?task=5&attempt=1&rank=0"
+        assert (failure["task"], failure["log_lines"]) == (5, ["OSError: corrupt shard"])
         assert first["webhook-id"] == headers["webhook-id"]
 
         job = submit("moved", "true", notify=[{"on": ["ended"], "webhook": "moved"}])

@@ -36,7 +36,7 @@ pub(super) fn build(notification: &Notification, portal_url: &PublicUrl, is_slac
     let culprit_suffix = culprit
         .map_or(String::new(), |culprit| format!(": {}", view::hang::describe_culprit(culprit)));
     let owner_and_event = format!("of {} {verb}{cause}{culprit_suffix}", job.owner);
-    let failure = failure::describe(&job, diagnosis, &url).filter(|_| is_failure);
+    let failure = failure::describe(notification, &url).filter(|_| is_failure);
     if is_slack {
         let headline =
             format!("<{url}|{}> {}", escape_for_slack(&title), escape_for_slack(&owner_and_event));
@@ -77,6 +77,8 @@ fn budget_payload(
 
 fn slack_lines(failure: &JobFailure) -> Vec<String> {
     let mut lines = failure.facts.clone();
+    // Slack has no escape for a backtick.
+    lines.extend(failure.log_lines.iter().map(|line| format!("`{}`", line.replace('`', "'"))));
     lines.push(format!("Whose fault: {}", failure.responsible));
     lines.extend((!failure.hint.is_empty()).then(|| format!("Try: {}", failure.hint)));
     let quoted_lines = lines.iter().map(|line| format!("> {}", escape_for_slack(line)));
@@ -102,10 +104,16 @@ mod tests {
             owner: "ann".into(),
             ended: Some(v1::Stamp::default()),
             cause: Some(cause.into()),
-            groups: vec![v1::Group { memory_bytes: Some(1 << 30), ..Default::default() }],
             ..Default::default()
         };
-        Notification { event: "failed".into(), job: Some(job), ..Default::default() }
+        let failure = Some(v1::FailureReport {
+            attempt: 2,
+            cause: job.cause,
+            rank: Some(1),
+            node: "n3".into(),
+            ..Default::default()
+        });
+        Notification { event: "failed".into(), job: Some(job), failure, ..Default::default() }
     }
 
     fn body(notification: &Notification, is_slack: bool) -> Value {
@@ -114,12 +122,16 @@ mod tests {
 
     #[test]
     fn a_failure_has_its_facts_its_fix_and_a_link_to_the_logs() {
-        let notification = failed(ExitCause::OutOfMemory);
+        let mut notification = failed(ExitCause::OutOfMemory);
+        let report = notification.failure.as_mut().unwrap();
+        report.stderr_tail = "loading `a`\n".into();
+        report.hint = "ask for more memory: resources.memory".into();
         let expected = "<https://portal/jobs/16|Job 16 (train)> of ann failed: OutOfMemory\n\
-                        > the job reached its per-node memory limit: 1GiB\n\
+                        > attempt 2 ended: OutOfMemory, first at rank 1 on n3\n\
+                        > `loading 'a'`\n\
                         > Whose fault: the job's: the code failed, or exceeded a limit\n\
                         > Try: ask for more memory: resources.memory\n\
-                        <https://portal/jobs/16/logs|Open the logs>";
+                        <https://portal/jobs/16/logs?attempt=2&rank=1|Open the logs>";
         assert_eq!(body(&notification, true)["text"], expected);
         let data = &body(&notification, false)["data"];
         assert_eq!(data["text"], "Job 16 (train) of ann failed: OutOfMemory");
@@ -136,12 +148,17 @@ mod tests {
         let culprit = v1::Culprit { function, ..Default::default() };
         let kind = v1::FailureKind::Gpu.into();
         let diagnosis = Some(v1::Diagnosis { kind, culprit: Some(culprit), step: None });
-        let notification = Notification { diagnosis, ..failed(ExitCause::Exited(1)) };
+        let mut notification = failed(ExitCause::Exited(1));
+        let report = notification.failure.as_mut().unwrap();
+        report.diagnosis.clone_from(&diagnosis);
+        report.stderr_tail = "<!here>\n".repeat(100).into();
+        notification.diagnosis = diagnosis;
         let message = body(&notification, true);
         let text = message["text"].as_str().unwrap();
         assert!(text.contains("a GPU error in rank 0") && text.contains("&lt;!channel&gt;"));
         assert!(text.contains("Whose fault: probably not the job's"), "{text}");
-        assert!(text.len() < 2_000 && text.lines().count() == 4, "{text}");
+        assert!(text.len() < 2_000 && !text.contains("<!"), "{text}");
+        assert_eq!(text.matches("&lt;!here&gt;").count(), 5);
         assert_eq!(body(&notification, false)["data"]["failure"]["diagnosis"]["kind"], "Gpu");
     }
 

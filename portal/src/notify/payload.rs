@@ -37,8 +37,12 @@ pub(crate) struct JobEvent {
 /// Why a job failed. The texts are for people; their wording may change.
 #[derive(Serialize, JsonSchema)]
 pub(crate) struct JobFailure {
-    /// What happened, such as which limit the job reached.
+    /// The task of an array that is described.
+    pub(super) task: Option<u32>,
+    /// What happened, such as which rank failed first, or which limit the job reached.
     pub(super) facts: Vec<String>,
+    /// The last lines of that rank's stderr, with the job's secrets masked.
+    pub(super) log_lines: Vec<String>,
     /// Whose fault the failure is, such as the job's or a node's.
     pub(super) responsible: String,
     /// What to try; may be empty.

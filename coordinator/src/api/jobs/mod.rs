@@ -6,7 +6,7 @@
 mod adjust;
 mod batch_results;
 mod checkpoint_advice;
-mod explain;
+pub(super) mod explain;
 pub(super) mod files;
 mod logs;
 mod managed_checkpoint_advice;

@@ -1,6 +1,7 @@
 //! The gRPC APIs for services (providers and portals): `ServiceService` manages them, and
 //! `InstanceService` serves the streams of their running instances.
 
+mod failure_reports;
 pub(super) mod portal;
 mod stream;
 

@@ -1,17 +1,21 @@
 //! Webhook notifications: sends the pending ones to the portal, commits the portal's delivery
 //! reports, and warns a job's owner about failed deliveries.
 
+use super::failure_reports::FailureReports;
+use crate::api::Api;
+use crate::api::jobs::explain::TaskFailure;
 use crate::api::shared::refusal::Refusal;
 use crate::instances::CloseReason;
 use crate::member::LocalCoordinator;
 use bytes::Bytes;
 use prost::Message;
 use std::collections::BTreeMap;
+use std::task::Poll;
 use yard_common::id::{JobId, LogIndex, PrincipalId};
 use yard_common::spec::JobSpec;
 use yard_convert::wire::Payload;
 use yard_core::command::{Actor, Command};
-use yard_core::portal::{NotificationId, PortalCommand, Webhook};
+use yard_core::portal::{NotificationId, NotificationTrigger, PortalCommand, Webhook};
 use yard_core::provision::{BudgetLevel, ProviderHello, ProvisionCommand, ServiceInstance};
 use yard_core::state::State;
 use yard_proto::internal::portal_report::Payload as ReportPayload;
@@ -60,8 +64,9 @@ fn missing_workspace_warning(state: &State, workspace: &ConfiguredWorkspace) -> 
 }
 
 /// Encodes the portal's work: the oldest job notification and the oldest budget alert of each
-/// webhook, so that an unreachable webhook delays no other.
-pub(super) fn encode_work(state: &State) -> Bytes {
+/// webhook, so that an unreachable webhook delays no other. A notification about a failure is left
+/// out until its report is ready.
+pub(super) fn encode_work(api: &Api, state: &State, failure_reports: &mut FailureReports) -> Bytes {
     let mut oldest_by_webhook = BTreeMap::new();
     for (id, notification) in state.outbox.pending.iter() {
         let oldest = oldest_by_webhook
@@ -72,7 +77,30 @@ pub(super) fn encode_work(state: &State) -> Bytes {
             *oldest = (id, notification);
         }
     }
-    let notifications = oldest_by_webhook.into_values().map(|(id, notification)| Notification {
+    failure_reports.retain_pending(state);
+    let mut notifications = Vec::new();
+    for (id, notification) in oldest_by_webhook.into_values() {
+        let is_about_failure = matches!(
+            notification.subscription.trigger,
+            NotificationTrigger::Failed | NotificationTrigger::Retried
+        );
+        let failure =
+            if is_about_failure { failure_reports.get(api, *id) } else { Poll::Ready(None) };
+        if let Poll::Ready(failure) = failure {
+            notifications.push(job_notification(state, *id, notification, failure));
+        }
+    }
+    PortalWork { notifications, budget_alerts: oldest_budget_alerts(state) }.encode_to_vec().into()
+}
+
+fn job_notification(
+    state: &State,
+    id: NotificationId,
+    notification: &yard_core::portal::Notification,
+    failure: Option<TaskFailure>,
+) -> Notification {
+    let culprit = notification.culprit.as_ref();
+    Notification {
         key: Some(NotificationKey {
             job_id: id.job.0,
             log_index: id.log_index.0,
@@ -85,16 +113,10 @@ pub(super) fn encode_work(state: &State) -> Bytes {
         job: Some(yard_convert::job_to_proto(state, id.job, &state.jobs[id.job])),
         budget: None,
         diagnosis: yard_convert::last_diagnosis_to_proto(state, &state.jobs[id.job]),
-        culprit: notification
-            .culprit
-            .as_ref()
-            .map(|culprit| yard_convert::culprit_to_proto(state, culprit)),
-    });
-    let work = PortalWork {
-        notifications: notifications.collect(),
-        budget_alerts: oldest_budget_alerts(state),
-    };
-    work.encode_to_vec().into()
+        culprit: culprit.map(|culprit| yard_convert::culprit_to_proto(state, culprit)),
+        failed_task: failure.as_ref().and_then(|failure| failure.array_index),
+        failure: failure.map(|failure| failure.report),
+    }
 }
 
 /// The oldest budget alert of each webhook.
@@ -110,10 +132,8 @@ fn oldest_budget_alerts(state: &State) -> Vec<Notification> {
             webhook: alert.webhook.to_string(),
             event: event.into(),
             wall_ms: alert.wall_ms,
-            job: None,
-            culprit: None,
-            diagnosis: None,
             budget: Some(yard_convert::budget_change_to_proto(state, &alert.change)),
+            ..Notification::default()
         });
     }
     oldest_by_webhook.into_values().collect()

@@ -7,6 +7,7 @@
 //! confirmed that this coordinator still leads. The caller's certificate is checked again before
 //! work or a query is sent, and whenever a message arrives.
 
+use super::failure_reports::FailureReports;
 use super::portal;
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -62,6 +63,8 @@ struct Session {
     /// The reply channels of the queries that await an answer, by query id.
     pending_queries: BTreeMap<u64, oneshot::Sender<Bytes>>,
     last_query_id: u64,
+    /// Used only for a portal.
+    failure_reports: FailureReports,
 }
 
 /// A session, its first replies, and the receiver of the reason for closing it.
@@ -178,6 +181,7 @@ impl Session {
             queries,
             pending_queries: BTreeMap::new(),
             last_query_id: 0,
+            failure_reports: FailureReports::default(),
         };
         Ok((session, first_replies, close_rx))
     }
@@ -230,6 +234,11 @@ impl Session {
                 // none.
                 biased;
                 Ok(()) = work_due => self.refresh_work().await?,
+                Some(()) = self.failure_reports.finish_next() => {
+                    // The work has changed, although the state has not.
+                    self.applied_index.mark_changed();
+                    None
+                }
                 Some(query) = self.queries.recv() => self.on_query(query)?,
                 message = self.inbound.message() => match message {
                     Ok(Some(message)) => self.on_message(message).await?,
@@ -295,7 +304,9 @@ impl Session {
         let (_, state) = self.api.raft.state();
         let work = match self.kind {
             ServiceKind::Provider => provider::encode_work(&self.api, &state, self.service)?,
-            ServiceKind::Portal => portal::encode_work(&state),
+            ServiceKind::Portal => {
+                portal::encode_work(&self.api, &state, &mut self.failure_reports)
+            }
         };
         self.next_recompute_at =
             Instant::now() + RECOMPUTE_PAUSE_MIN.max(started_at.elapsed() * RECOMPUTE_PAUSE_FACTOR);

@@ -54,6 +54,14 @@ use yard_proto::v1;
 use yard_proto::v1::constraint::What as ConstraintKind;
 use yard_scheduler::{Explanation, SchedulerInputs, explain};
 
+/// The last failure of one of a job's tasks.
+#[derive(Clone)]
+pub(crate) struct TaskFailure {
+    /// The task's index as users see it; `None` if the job is not an array.
+    pub(crate) array_index: Option<u32>,
+    pub(crate) report: v1::FailureReport,
+}
+
 /// The scheduler's explanation of a task, and its form for the user.
 struct SchedulingExplanation {
     explanation: Explanation,
@@ -86,11 +94,7 @@ impl Api {
         let status = status.ok_or_else(|| Refusal::not_found("task", task))?;
         let now_ms = self.raft.local_cluster_ms().max(view.state.now_ms());
         let mut explanation = self.explain_scheduling(&view, id, task).await?.message;
-        explanation.failure = self.failure_report(&view, (id, job), task, &status);
-        if let Some(failure) = &mut explanation.failure {
-            let tail = self.add_diagnosis(&view.state, (id, job), task, failure).await;
-            failure.stderr_tail = self.mask_secrets(&view.state, job, &tail).await.into();
-        }
+        explanation.failure = self.explain_failure(&view, (id, job), task, &status).await;
         explanation.progress = self.current_attempt_status(&view.state, job, &status, now_ms).await;
         if let Some(attempt_status) = &mut explanation.progress {
             self.add_node_reports(attempt_status, &view.state, (id, task), &status, now_ms);
@@ -108,6 +112,33 @@ impl Api {
             applied_index: view.applied_index(),
             now: view.now_proto(),
         })
+    }
+
+    /// The failure that `yard why` shows to a job's owner; `None` if it shows none.
+    pub(crate) async fn explain_job_failure(&self, id: JobId) -> Option<TaskFailure> {
+        let (_, state) = self.raft.state();
+        let owner = state.jobs.get(id)?.owner;
+        let view = self.view_from_state(state, owner);
+        let job = &view.state.jobs[id];
+        let task = most_relevant_task(job);
+        let report = self.explain_failure(&view, (id, job), task, job.tasks.get(task)?).await?;
+        let is_array = job.compiled.array.is_some();
+        let array_index = is_array.then(|| TaskIndices::for_job(&job.compiled).to_user_index(task));
+        Some(TaskFailure { array_index, report })
+    }
+
+    /// The report on a task's last failure, with its diagnosis and the masked end of its log.
+    async fn explain_failure(
+        &self,
+        view: &View,
+        (id, job): (JobId, &Job),
+        task: TaskIndex,
+        status: &TaskStatus,
+    ) -> Option<v1::FailureReport> {
+        let mut report = self.failure_report(view, (id, job), task, status)?;
+        let tail = self.add_diagnosis(&view.state, (id, job), task, &mut report).await;
+        report.stderr_tail = self.mask_secrets(&view.state, job, &tail).await.into();
+        Some(report)
     }
 
     /// Explains whether a task waits, and why. Both `yard why` and `yard plan` begin with this.

@@ -1,0 +1,54 @@
+//! The failure reports that a portal's notifications include. A report reads logs from nodes, so it
+//! is prepared in the background, while the portal's session keeps answering heartbeats.
+
+use crate::api::Api;
+use crate::api::jobs::explain::TaskFailure;
+use futures_util::future::BoxFuture;
+use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
+use std::collections::BTreeMap;
+use std::task::Poll;
+use std::time::Duration;
+use tokio::time::timeout;
+use yard_core::portal::NotificationId;
+use yard_core::state::State;
+
+/// After this time, the notification is sent without a report.
+const PREPARATION_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The reports of one portal session. A notification has at most one, which is prepared once.
+#[derive(Default)]
+pub(super) struct FailureReports {
+    reports: BTreeMap<NotificationId, Poll<Option<TaskFailure>>>,
+    preparations: FuturesUnordered<BoxFuture<'static, (NotificationId, Option<TaskFailure>)>>,
+}
+
+impl FailureReports {
+    /// The report for a notification; `Ready(None)` if there is none. The first call starts its
+    /// preparation.
+    pub(super) fn get(&mut self, api: &Api, id: NotificationId) -> Poll<Option<TaskFailure>> {
+        let report = self.reports.entry(id).or_insert_with(|| {
+            let api = api.clone();
+            let preparation = async move {
+                let result = timeout(PREPARATION_TIMEOUT, api.explain_job_failure(id.job)).await;
+                (id, result.ok().flatten())
+            };
+            self.preparations.push(preparation.boxed());
+            Poll::Pending
+        });
+        report.clone()
+    }
+
+    /// Advances the preparations until one has finished. Returns `None` immediately if none is in
+    /// progress. Cancelling the call loses nothing.
+    pub(super) async fn finish_next(&mut self) -> Option<()> {
+        let (id, failure) = self.preparations.next().await?;
+        self.reports.insert(id, Poll::Ready(failure));
+        Some(())
+    }
+
+    /// Forgets the reports of notifications that have left the outbox.
+    pub(super) fn retain_pending(&mut self, state: &State) {
+        self.reports.retain(|id, _| state.outbox.pending.contains(id));
+    }
+}
