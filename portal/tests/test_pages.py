@@ -92,9 +92,9 @@ def test_logs_are_live_searchable_and_text(page):
     expect(lines.last).to_have_text("1501")
     page.wait_for_load_state()
     page.keyboard.type("/ONERROR\n")
-    expect(page.locator("#log .a1")).to_have_text(markup)
+    expect(page.locator("#log .fg")).to_have_text(markup)
     lines.get_by_role("link").click()
-    page.get_by_role("link", name="Continue").click()
+    page.get_by_role("link", name="Later lines").click()
     expect(lines.first).to_have_text("500")
 
 

@@ -1,0 +1,217 @@
+//! The calls that read a window of a log, or search a log. Each has a time limit.
+
+use super::scan::Scan;
+use super::window::{Fill, Window, WindowBuilder};
+use super::{Position, Source};
+use crate::app::AuthenticatedUser;
+use crate::error::{Result, WebError};
+use aho_corasick::AhoCorasick;
+use axum::http::StatusCode;
+use std::collections::BTreeMap;
+use std::ops::ControlFlow;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+use yard_client::{LogItem, Logs};
+use yard_proto::v1;
+
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+/// How many bytes before its end are read to fill a window. If one amount has too few lines, as a
+/// progress bar does, the next is tried.
+const WINDOW_LOOKBACKS_BYTES: [u64; 4] = [64 << 10, 512 << 10, 4 << 20, 16 << 20];
+/// The same for finding the last match.
+const FIND_LOOKBACKS_BYTES: [u64; 3] = [1 << 20, 64 << 20, u64::MAX];
+/// Several ranks share a lookback, but each gets at least this much.
+const LOOKBACK_BYTES_MIN: u64 = 8 << 10;
+const CONTEXT_BYTES: u64 = 16 << 10;
+
+/// Which window of a log to read.
+pub(crate) enum Extent {
+    /// The last lines.
+    Tail,
+    /// The last lines before this offset.
+    Before(u64),
+    /// The first lines from these positions. Other streams are read from their start.
+    From(Vec<Position>),
+    /// The line at this offset, and the lines around it.
+    Around(u64),
+}
+
+/// The result of searching one log.
+pub(crate) struct SearchedLog {
+    pub(crate) scan: Scan,
+    pub(crate) has_timed_out: bool,
+    /// Why the log, or the rest of it, could not be read.
+    pub(crate) error: Option<WebError>,
+}
+
+/// Reads logs with the permissions of a user. All of its calls share one deadline.
+#[derive(Clone, Copy)]
+pub(crate) struct LogReader<'a> {
+    user: &'a AuthenticatedUser,
+    deadline: Instant,
+}
+
+#[derive(PartialEq)]
+enum Outcome {
+    Finished,
+    TimedOut,
+}
+
+impl<'a> LogReader<'a> {
+    pub(crate) fn new(user: &'a AuthenticatedUser) -> LogReader<'a> {
+        LogReader { user, deadline: Instant::now() + READ_TIMEOUT }
+    }
+
+    pub(crate) async fn window(self, request: &v1::LogsRequest, extent: &Extent) -> Result<Window> {
+        match *extent {
+            Extent::Tail => self.window_before(request, u64::MAX).await,
+            Extent::Before(offset) => self.window_before(request, offset).await,
+            Extent::From(ref starts) => {
+                self.fill(starting_at(request, starts), Fill::From(starts.clone())).await
+            }
+            Extent::Around(anchor) => {
+                let offset = anchor.saturating_sub(CONTEXT_BYTES);
+                self.fill(v1::LogsRequest { offset, ..request.clone() }, Fill::Around(anchor)).await
+            }
+        }
+    }
+
+    /// Searches a log from `starts` on, up to `matches_max` matches.
+    pub(crate) async fn search(
+        self,
+        request: v1::LogsRequest,
+        starts: &[Position],
+        matcher: &AhoCorasick,
+        matches_max: usize,
+    ) -> SearchedLog {
+        let mut scan = Scan::new(matcher.clone(), starts, matches_max);
+        // An unreachable node may have run thousands of tasks, so do not wait for it.
+        let logs = self.user.client.logs(starting_at(&request, starts)).without_retries();
+        let result = self.read(logs, |item| scan.add(item)).await;
+        let has_timed_out = matches!(result, Ok(Outcome::TimedOut));
+        SearchedLog { scan, has_timed_out, error: result.err() }
+    }
+
+    /// The position of the last line that has a match.
+    pub(crate) async fn find_last(
+        self,
+        request: &v1::LogsRequest,
+        matcher: &AhoCorasick,
+    ) -> Result<Option<Position>> {
+        let sizes = self.stream_sizes(request).await?;
+        for lookback_bytes in FIND_LOOKBACKS_BYTES {
+            let starts = starts_before(&sizes, lookback_bytes, request.ranks.len());
+            let mut scan = Scan::new(matcher.clone(), &starts, usize::MAX);
+            let keep_last_match = |item| {
+                let flow = scan.add(item);
+                scan.matches.drain(..scan.matches.len().saturating_sub(1));
+                flow
+            };
+            let logs = self.user.client.logs(starting_at(request, &starts));
+            let has_timed_out = self.read(logs, keep_last_match).await? == Outcome::TimedOut;
+            if has_timed_out {
+                self.warn_of_timeout();
+            }
+            if has_timed_out || !scan.matches.is_empty() || is_whole_log(&starts) {
+                return Ok(scan.matches.last().map(|found| found.position));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn window_before(self, request: &v1::LogsRequest, end_offset: u64) -> Result<Window> {
+        let mut ends = self.stream_sizes(request).await?;
+        ends.values_mut().for_each(|end| *end = end_offset.min(*end));
+        let mut window = Window::default();
+        for lookback_bytes in WINDOW_LOOKBACKS_BYTES {
+            let starts = starts_before(&ends, lookback_bytes, request.ranks.len());
+            let longer_window =
+                self.fill(starting_at(request, &starts), Fill::Until(ends.clone())).await?;
+            // A read that timed out lacks the last lines.
+            if Instant::now() >= self.deadline && !window.lines.is_empty() {
+                break;
+            }
+            window = longer_window;
+            if window.is_full || is_whole_log(&starts) {
+                break;
+            }
+        }
+        Ok(window)
+    }
+
+    async fn fill(self, request: v1::LogsRequest, fill: Fill) -> Result<Window> {
+        let mut builder = WindowBuilder::new(fill);
+        let outcome = self.read(self.user.client.logs(request), |item| builder.add(item)).await?;
+        let mut window = builder.finish();
+        if outcome == Outcome::TimedOut {
+            self.warn_of_timeout();
+            window.has_more = true;
+        }
+        Ok(window)
+    }
+
+    async fn stream_sizes(self, request: &v1::LogsRequest) -> Result<BTreeMap<Source, u64>> {
+        // No byte is this new, so only the end of each stream is sent. A replica has no write
+        // times, and sends its last line too.
+        let request = v1::LogsRequest { since_wall_ms: u64::MAX, tail_lines: 1, ..request.clone() };
+        let mut sizes = BTreeMap::new();
+        let record_size = |item| {
+            if let LogItem::End(end) = item {
+                sizes.insert(Source { rank: end.rank, stream: end.stream() }, end.offset);
+            }
+            ControlFlow::Continue(())
+        };
+        match self.read(self.user.client.logs(request), record_size).await? {
+            Outcome::Finished => Ok(sizes),
+            Outcome::TimedOut => Err(WebError::new(
+                StatusCode::GATEWAY_TIMEOUT,
+                "cannot read the log: its node did not respond within 10 seconds",
+                "check the node's state",
+            )),
+        }
+    }
+
+    /// Passes items to `consume` until it breaks, the log ends, or the deadline passes.
+    async fn read(
+        self,
+        mut logs: Logs,
+        mut consume: impl FnMut(LogItem) -> ControlFlow<()>,
+    ) -> Result<Outcome> {
+        // `timeout_at` returns a ready item even after the deadline.
+        while Instant::now() < self.deadline {
+            let Ok(item) = timeout_at(self.deadline, logs.next()).await else { break };
+            if item?.is_none_or(|item| consume(item).is_break()) {
+                return Ok(Outcome::Finished);
+            }
+            // Items take CPU time, and the next one is usually ready.
+            tokio::task::yield_now().await;
+        }
+        Ok(Outcome::TimedOut)
+    }
+
+    fn warn_of_timeout(self) {
+        self.user.add_warnings(["reading the log stopped after 10 seconds, before its end".into()]);
+    }
+}
+
+fn starts_before(
+    ends: &BTreeMap<Source, u64>,
+    total_bytes: u64,
+    rank_count: usize,
+) -> Vec<Position> {
+    let bytes = (total_bytes / rank_count.max(1) as u64).max(LOOKBACK_BYTES_MIN);
+    ends.iter().map(|(source, end)| source.at(end.saturating_sub(bytes))).collect()
+}
+
+fn is_whole_log(starts: &[Position]) -> bool {
+    starts.iter().all(|start| start.offset == 0)
+}
+
+fn starting_at(request: &v1::LogsRequest, starts: &[Position]) -> v1::LogsRequest {
+    let to_proto = |&Position { source, offset }: &Position| v1::LogPosition {
+        rank: source.rank,
+        stream: source.stream.into(),
+        offset,
+    };
+    v1::LogsRequest { positions: starts.iter().map(to_proto).collect(), ..request.clone() }
+}

@@ -1,0 +1,238 @@
+//! A terminal emulator for one stream of a log. `anstyle-parse` parses the escape sequences,
+//! `screen` applies them, and `style` decodes colors.
+//!
+//! It differs from a real terminal only to keep output visible: a newline ends an unterminated
+//! escape sequence, and clearing the screen moves the screen's rows to the scrollback.
+
+mod row;
+mod screen;
+mod style;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use row::StyledLine;
+pub(crate) use style::Style;
+
+use super::is_continuation_byte;
+use anstyle_parse::{Params, Parser, Perform};
+use screen::{Erase, Screen};
+
+/// The parser stores an operating system command, which can be a whole image. It receives only this
+/// many bytes of a sequence, and then only the control characters that can end it.
+const SEQUENCE_BYTES_MAX: u64 = 1 << 10;
+const CONTINUATION_BYTES_MAX: usize = 3;
+
+/// Turns the bytes of a stream into lines.
+pub(crate) struct Terminal {
+    parser: Parser,
+    screen: Screen,
+    /// Whether the next bytes may be the rest of a character that began before them.
+    may_start_inside_char: bool,
+    /// The offset in the stream of the next character.
+    offset: u64,
+    /// The first bytes of the next character.
+    partial_char: Vec<u8>,
+    /// The offset of the escape sequence that the parser is in.
+    sequence_offset: Option<u64>,
+}
+
+impl Terminal {
+    /// A terminal for the bytes from `offset` on.
+    pub(crate) fn new(offset: u64) -> Terminal {
+        Terminal {
+            parser: Parser::default(),
+            screen: Screen::new(offset),
+            may_start_inside_char: offset > 0,
+            offset,
+            partial_char: Vec::new(),
+            sequence_offset: None,
+        }
+    }
+
+    /// Interprets the next bytes. The lines that they change get `write_order`, which must be
+    /// positive.
+    pub(crate) fn feed(&mut self, mut data: &[u8], write_order: u64) {
+        if std::mem::take(&mut self.may_start_inside_char) {
+            let first_bytes = data.iter().take(CONTINUATION_BYTES_MAX);
+            let len = first_bytes.take_while(|byte| is_continuation_byte(byte)).count();
+            data = &data[len..];
+            self.offset += len as u64;
+            self.screen = Screen::new(self.offset);
+        }
+        self.screen.write_order = write_order;
+        let mut bytes = std::mem::take(&mut self.partial_char);
+        bytes.extend_from_slice(data);
+        let end_offset = self.offset + bytes.len() as u64;
+        // The parser's own decoder would drop the byte that follows an invalid sequence.
+        for chunk in bytes.utf8_chunks() {
+            for character in chunk.valid().chars() {
+                self.advance(character, character.len_utf8());
+            }
+            let invalid = chunk.invalid();
+            let may_continue = self.offset + invalid.len() as u64 == end_offset
+                && str::from_utf8(invalid).is_err_and(|error| error.error_len().is_none());
+            if may_continue {
+                self.partial_char = invalid.to_vec();
+            } else if !invalid.is_empty() {
+                self.advance(char::REPLACEMENT_CHARACTER, invalid.len());
+            }
+        }
+    }
+
+    /// Handles the final end of the stream, after which a partial character is invalid.
+    pub(crate) fn close(&mut self) {
+        let len = std::mem::take(&mut self.partial_char).len();
+        if len > 0 {
+            self.advance(char::REPLACEMENT_CHARACTER, len);
+        }
+    }
+
+    /// Moves all rows to the scrollback, so that later bytes cannot change them.
+    pub(crate) fn flush(&mut self) {
+        self.screen.offset = self.offset;
+        self.screen.clear();
+    }
+
+    /// Removes and returns the lines that have left the screen.
+    pub(crate) fn take_scrollback(&mut self) -> Vec<StyledLine> {
+        std::mem::take(&mut self.screen.scrollback)
+    }
+
+    /// The number of rows on the screen above its last row.
+    pub(crate) fn full_row_count(&self) -> usize {
+        self.screen.row_count() - 1
+    }
+
+    pub(crate) fn cell_count(&self) -> usize {
+        self.screen.cell_count()
+    }
+
+    /// The offset from which another terminal can continue. It is never inside a character or an
+    /// escape sequence.
+    pub(crate) fn resume_offset(&self) -> u64 {
+        self.sequence_offset.unwrap_or(self.offset)
+    }
+
+    fn advance(&mut self, character: char, len: usize) {
+        let char_offset = self.offset;
+        self.offset += len as u64;
+        let is_control = character.is_control();
+        if self.sequence_offset.is_none() && !is_control {
+            self.screen.offset = char_offset;
+            return self.screen.print(character);
+        }
+        if character == '\x1b' {
+            self.sequence_offset = Some(char_offset);
+        } else if character == '\n' && self.sequence_offset.take().is_some() {
+            self.parser = Parser::default();
+        }
+        let is_overlong =
+            self.sequence_offset.is_some_and(|offset| char_offset - offset > SEQUENCE_BYTES_MAX);
+        if character.is_ascii() && (is_control || !is_overlong) {
+            self.screen.offset = self.offset;
+            let mut controls =
+                Controls { screen: &mut self.screen, sequence_offset: &mut self.sequence_offset };
+            self.parser.advance(&mut controls, character as u8);
+        }
+    }
+}
+
+/// Applies the parser's results to the screen, and records the end of each escape sequence.
+struct Controls<'a> {
+    screen: &'a mut Screen,
+    sequence_offset: &'a mut Option<u64>,
+}
+
+impl Perform for Controls<'_> {
+    /// Called only after a malformed sequence, whose end the parser does not report.
+    fn print(&mut self, character: char) {
+        *self.sequence_offset = None;
+        if !character.is_control() {
+            self.screen.print(character);
+        }
+    }
+
+    fn execute(&mut self, byte: u8) {
+        match byte {
+            // A terminal's driver adds a carriage return to each newline.
+            b'\n' => self.screen.new_line(),
+            b'\r' => self.screen.move_to_column(0),
+            b'\t' => self.screen.tab(),
+            b'\x08' => self.screen.move_left(1),
+            b'\x0b' | b'\x0c' => self.screen.line_feed(),
+            _ => {}
+        }
+    }
+
+    fn osc_dispatch(&mut self, _params: &[&[u8]], is_bell_terminated: bool) {
+        // The other terminator is an escape sequence itself.
+        if is_bell_terminated {
+            *self.sequence_offset = None;
+        }
+    }
+
+    fn esc_dispatch(&mut self, intermediates: &[u8], _is_overlong: bool, action: u8) {
+        *self.sequence_offset = None;
+        match (intermediates, action) {
+            ([], b'7') => self.screen.save_cursor(),
+            ([], b'8') => self.screen.restore_cursor(),
+            ([], b'D') => self.screen.line_feed(),
+            ([], b'E') => self.screen.new_line(),
+            ([], b'M') => self.screen.move_up(1),
+            ([], b'c') => {
+                self.screen.style = Style::PLAIN;
+                self.screen.clear();
+            }
+            _ => {}
+        }
+    }
+
+    /// The actions are those of ECMA-48, section 8.3.
+    fn csi_dispatch(
+        &mut self,
+        params: &Params,
+        intermediates: &[u8],
+        is_overlong: bool,
+        action: u8,
+    ) {
+        *self.sequence_offset = None;
+        if is_overlong || !intermediates.is_empty() {
+            return;
+        }
+        let screen = &mut *self.screen;
+        let param = |index| params.iter().nth(index).map_or(0, |values| usize::from(values[0]));
+        let count = param(0).max(1);
+        let erase = match param(0) {
+            0 => Some(Erase::ToEnd),
+            1 => Some(Erase::ToStart),
+            2 => Some(Erase::All),
+            _ => None,
+        };
+        match (action, erase) {
+            (b'A' | b'F', _) => screen.move_up(count),
+            (b'B' | b'E', _) => screen.move_down(count),
+            (b'C', _) => screen.move_right(count),
+            (b'D', _) => screen.move_left(count),
+            (b'G', _) => screen.move_to_column(count - 1),
+            (b'H' | b'f', _) => screen.move_to(count - 1, param(1).max(1) - 1),
+            (b'J', Some(erase)) => screen.erase_in_display(erase),
+            (b'K', Some(erase)) => screen.erase_in_line(erase),
+            (b'X', _) => screen.erase_chars(count),
+            (b'm', _) => screen.style.apply(params),
+            (b's', _) => screen.save_cursor(),
+            (b'u', _) => screen.restore_cursor(),
+            _ => {}
+        }
+        if matches!(action, b'E' | b'F') {
+            screen.move_to_column(0);
+        }
+    }
+}
+
+/// The lines that a terminal shows for `bytes`, which start at `offset` in their stream.
+pub(crate) fn lines_of(bytes: &[u8], offset: u64) -> Vec<StyledLine> {
+    let mut terminal = Terminal::new(offset);
+    terminal.feed(bytes, 1);
+    terminal.flush();
+    terminal.take_scrollback()
+}

@@ -1,0 +1,118 @@
+//! One row of a screen, and the line that it becomes when it leaves the screen.
+
+use super::Style;
+use std::ops::Range;
+
+/// A line has at most this many changes of style. The rest of it is plain.
+const SPANS_MAX: usize = 256;
+/// Fills the second column of a wide character.
+const WIDE_CHAR_FILLER: char = '\0';
+
+/// A line as a terminal shows it.
+#[derive(Debug, Default)]
+pub(crate) struct StyledLine {
+    /// The offset in the stream at which the line began.
+    pub(crate) offset: u64,
+    /// Orders the lines of several streams by their last change.
+    pub(crate) write_order: u64,
+    pub(crate) text: String,
+    /// The parts of `text` that have a style, in order.
+    pub(crate) spans: Vec<Span>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Span {
+    pub(crate) bytes: Range<usize>,
+    pub(crate) style: Style,
+}
+
+pub(super) struct Row {
+    pub(super) offset: u64,
+    /// 0 if the row stands for one that was written before the first byte that was read.
+    pub(super) write_order: u64,
+    cells: Vec<Cell>,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+struct Cell {
+    character: char,
+    style: Style,
+}
+
+impl Cell {
+    const BLANK: Cell = Cell { character: ' ', style: Style::PLAIN };
+}
+
+impl Row {
+    pub(super) fn new(offset: u64, write_order: u64) -> Row {
+        Row { offset, write_order, cells: Vec::new() }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.cells.len()
+    }
+
+    pub(super) fn is_blank(&self) -> bool {
+        self.cells.iter().all(|cell| *cell == Cell::BLANK)
+    }
+
+    /// Writes a character that fills `columns`.
+    pub(super) fn put(&mut self, columns: Range<usize>, character: char, style: Style) {
+        if self.cells.len() < columns.end {
+            self.cells.resize(columns.end, Cell::BLANK);
+        }
+        self.erase_wide_char_across(columns.start);
+        self.erase_wide_char_across(columns.end);
+        self.cells[columns.end - 1] = Cell { character: WIDE_CHAR_FILLER, style };
+        self.cells[columns.start] = Cell { character, style };
+    }
+
+    pub(super) fn erase(&mut self, columns: Range<usize>) {
+        self.erase_wide_char_across(columns.start);
+        self.erase_wide_char_across(columns.end);
+        if columns.end >= self.cells.len() {
+            self.cells.truncate(columns.start);
+        } else {
+            self.cells[columns].fill(Cell::BLANK);
+        }
+    }
+
+    pub(super) fn into_line(self) -> StyledLine {
+        let Row { offset, write_order, cells } = self;
+        let len = cells.iter().rposition(|cell| *cell != Cell::BLANK).map_or(0, |last| last + 1);
+        let mut line = StyledLine { offset, write_order, ..Default::default() };
+        for run in cells[..len].chunk_by(|left, right| left.style == right.style) {
+            let start = line.text.len();
+            let characters = run.iter().map(|cell| cell.character);
+            line.text.extend(characters.filter(|character| *character != WIDE_CHAR_FILLER));
+            if run[0].style != Style::PLAIN && line.spans.len() < SPANS_MAX {
+                line.spans.push(Span { bytes: start..line.text.len(), style: run[0].style });
+            }
+        }
+        line
+    }
+
+    /// Erases the wide character whose second half is at `column`, if there is one.
+    fn erase_wide_char_across(&mut self, column: usize) {
+        if column < self.cells.len() && self.cells[column].character == WIDE_CHAR_FILLER {
+            self.cells[column - 1..=column].fill(Cell::BLANK);
+        }
+    }
+}
+
+/// The number of columns that a character fills: 2 in the main blocks of East Asian scripts and
+/// emoji (Unicode Standard Annex 11), and otherwise 1, even for a combining mark.
+pub(super) fn char_width(character: char) -> usize {
+    match u32::from(character) {
+        0x1100..=0x115f
+        | 0x2e80..=0xa4cf
+        | 0xac00..=0xd7a3
+        | 0xf900..=0xfaff
+        | 0xfe30..=0xfe6f
+        | 0xff00..=0xff60
+        | 0xffe0..=0xffe6
+        | 0x1_f300..=0x1_faff
+        | 0x2_0000..=0x3_fffd => 2,
+        _ => 1,
+    }
+}

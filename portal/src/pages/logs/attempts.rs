@@ -1,0 +1,100 @@
+//! The attempts of a task and their ranks, with their failures.
+
+use super::super::job_focus::{Focus, log_rank};
+use crate::app::AuthenticatedUser;
+use crate::error::Result;
+use std::collections::BTreeSet;
+use yard_common::limits::PAGE_ROWS_MAX;
+use yard_proto::v1;
+
+/// An attempt, as far as it matters for choosing a log.
+#[derive(Clone, Debug, Default)]
+pub(super) struct AttemptSummary {
+    pub(super) number: u32,
+    pub(super) rank_count: u32,
+    /// The first rank of each node, which has the node's prepare log.
+    pub(super) first_ranks: Vec<u32>,
+    /// `None` while the attempt runs, or if its record is missing.
+    pub(super) cause: Option<v1::ExitCause>,
+    /// The ranks that failed or hang, most certain first.
+    pub(super) failed_ranks: Vec<u32>,
+}
+
+impl AttemptSummary {
+    /// An attempt whose record is missing or not needed.
+    pub(super) fn with_one_rank(number: u32, cause: Option<v1::ExitCause>) -> AttemptSummary {
+        AttemptSummary { number, rank_count: 1, first_ranks: vec![0], cause, ..Default::default() }
+    }
+
+    pub(super) fn failure(&self) -> Option<v1::ExitCause> {
+        self.cause.filter(is_failure)
+    }
+
+    /// All ranks, the failed ones first.
+    pub(super) fn ranks(&self) -> impl Iterator<Item = u32> {
+        let failed_ranks: BTreeSet<_> = self.failed_ranks.iter().copied().collect();
+        let other_ranks = (0..self.rank_count).filter(move |rank| !failed_ranks.contains(rank));
+        self.failed_ranks.iter().copied().chain(other_ranks)
+    }
+
+    fn from_record(attempt: &v1::Attempt) -> AttemptSummary {
+        let culprit = attempt.diagnosis.as_ref().and_then(|diagnosis| diagnosis.culprit.as_ref());
+        // The API calls an attempt's per-node assignments `shares`. The exit cause of one with
+        // several ranks does not say which of them failed.
+        let assignments = || attempt.shares.iter();
+        let failed_assignments = assignments().filter(|assignment| {
+            assignment.ranks == 1 && assignment.exit.as_ref().is_some_and(is_failure)
+        });
+        let mut summary = AttemptSummary {
+            number: attempt.attempt,
+            rank_count: assignments().map(|assignment| assignment.ranks).sum::<u32>().max(1),
+            first_ranks: assignments().map(|assignment| assignment.first_rank).collect(),
+            cause: attempt.cause,
+            failed_ranks: failed_assignments.map(|assignment| assignment.first_rank).collect(),
+        };
+        summary.blame(culprit.and_then(|culprit| log_rank(culprit, attempt)));
+        summary
+    }
+
+    fn blame(&mut self, rank: Option<u32>) {
+        if let Some(rank) = rank.filter(|rank| *rank < self.rank_count) {
+            self.failed_ranks.retain(|other| *other != rank);
+            self.failed_ranks.insert(0, rank);
+        }
+    }
+}
+
+/// The recorded attempts of a task, newest first.
+pub(super) async fn fetch(
+    viewer: &AuthenticatedUser,
+    job_id: u64,
+    task: Option<u32>,
+    focus: &Focus,
+) -> Result<Vec<AttemptSummary>> {
+    let request = v1::AttemptsRequest {
+        job_id,
+        tasks: task.map(|first| v1::TaskRange { first, len: 1 }),
+        page: Some(v1::Page { size: PAGE_ROWS_MAX as u32, ..Default::default() }),
+    };
+    let records = viewer.client.attempts(request).await?.attempts;
+    let mut attempts: Vec<_> = records.iter().map(AttemptSummary::from_record).collect();
+    attempts.dedup_by_key(|attempt| attempt.number);
+    let is_focus = |attempt: &&mut AttemptSummary| {
+        task == focus.task && [0, attempt.number].contains(&focus.attempt)
+    };
+    if let Some(attempt) = attempts.iter_mut().find(is_focus) {
+        attempt.blame(focus.rank);
+    }
+    Ok(attempts)
+}
+
+/// The most ranks that an attempt of the job can have.
+pub(super) fn rank_count_max(job: &v1::Job) -> u32 {
+    let group_ranks = |group: &v1::Group| group.nodes_max.saturating_mul(group.ranks_per_node);
+    job.groups.iter().map(group_ranks).fold(0, u32::saturating_add)
+}
+
+fn is_failure(cause: &v1::ExitCause) -> bool {
+    matches!(cause.fault(), v1::Fault::User | v1::Fault::Infra)
+        && cause.kind() != v1::ExitKind::StoppedWithGang
+}

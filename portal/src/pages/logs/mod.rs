@@ -1,0 +1,157 @@
+//! `/jobs/ID/logs`: the live end of a log, any earlier part, or a search of all logs of a job.
+//!
+//! - `query`: the parameters; `filters`: the form; `attempts`: a task's attempts and ranks
+//! - `window`: a part of one log
+//! - `search`: the matches; `log_list`: the order in which logs are searched
+
+mod attempts;
+mod filters;
+mod log_list;
+mod query;
+mod search;
+mod window;
+
+use super::job_focus::Focus;
+use super::job_frame::JobFrame;
+use crate::app::AuthenticatedUser;
+use crate::error::Result;
+use crate::html;
+use crate::html::layout::RefreshInterval;
+use crate::input::Query;
+use attempts::AttemptSummary;
+use axum::extract::Path;
+use axum::response::Response;
+use filters::{Filters, fetch_task_choices};
+use maud::{Markup, html};
+use query::{LogAddress, LogQuery, Ranks};
+use yard_present::text;
+use yard_proto::v1;
+
+pub(super) async fn page(
+    viewer: AuthenticatedUser,
+    Path(job_id): Path<u64>,
+    Query(query): Query<LogQuery>,
+) -> Result<Response> {
+    let query = query.normalize();
+    let mut frame = JobFrame::load(&viewer, job_id, query.task).await?;
+    let body = if frame.job.archived {
+        html::empty_state("The logs of this job have expired.")
+    } else if query.is_search() {
+        render_search(&viewer, &frame.job, &query, &frame.focus(&viewer).await).await
+    } else {
+        let focus = frame.focus(&viewer).await;
+        frame.task = query.task.or(focus.task);
+        render_log(&viewer, &frame, &query, &focus).await?
+    };
+    let mut page = frame.wrap_in_page(&viewer, "/logs", body);
+    if !query.is_live() {
+        page.refresh_interval = RefreshInterval::Never;
+    }
+    Ok(page.respond(&viewer))
+}
+
+async fn render_search(
+    viewer: &AuthenticatedUser,
+    job: &v1::Job,
+    query: &LogQuery,
+    focus: &Focus,
+) -> Markup {
+    let attempts = async {
+        if job.is_array && query.task.is_none() {
+            return Vec::new();
+        }
+        attempts::fetch(viewer, job.id, query.task, focus).await.unwrap_or_default()
+    };
+    let (tasks, attempts, results) = tokio::join!(
+        fetch_task_choices(viewer, job, query.task),
+        attempts,
+        search::render(viewer, job, query, focus)
+    );
+    html! {
+        (Filters { job, query, tasks: &tasks, attempts: &attempts, shown_log: None }.render())
+        (content_or_error(results))
+    }
+}
+
+async fn render_log(
+    viewer: &AuthenticatedUser,
+    JobFrame { job, task, .. }: &JobFrame,
+    query: &LogQuery,
+    focus: &Focus,
+) -> Result<Markup> {
+    let (tasks, attempts) = tokio::join!(
+        fetch_task_choices(viewer, job, *task),
+        attempts::fetch(viewer, job.id, *task, focus)
+    );
+    // Without the records, the log may still be readable. If not, reading it reports why.
+    let attempts = attempts.unwrap_or_default();
+    let address_of = |number: u32| {
+        let attempt = attempts.iter().find(|attempt| [0, attempt.number].contains(&number));
+        let failed_rank = attempt.and_then(|attempt| attempt.failed_ranks.first().copied());
+        LogAddress {
+            job_id: job.id,
+            task: *task,
+            attempt: attempt.map_or(number, |attempt| attempt.number),
+            ranks: Ranks::One(failed_rank.unwrap_or(0)),
+            stream: "",
+        }
+    };
+    let default_log = address_of(if query.attempt == 0 { focus.attempt } else { query.attempt });
+    let ranks = query.ranks()?.unwrap_or(default_log.ranks);
+    let log = LogAddress { ranks, stream: &query.stream, ..default_log };
+    let attempt = attempts.iter().find(|attempt| attempt.number == log.attempt);
+    let content = if job.attempt == 0 && job.ended.is_none() {
+        html::empty_state("The job has not started yet. Its log will appear here.")
+    } else {
+        let rank_count = attempt.map_or(1, |attempt| attempt.rank_count);
+        content_or_error(window::render(viewer, query, log, rank_count).await)
+    };
+    Ok(html! {
+        @if let Some(notice) = choose_notice(job, focus, &attempts) {
+            (notice.render(address_of(notice.attempt), log))
+        }
+        (Filters { job, query, tasks: &tasks, attempts: &attempts, shown_log: Some(log) }.render())
+        (content)
+    })
+}
+
+fn content_or_error(content: Result<Markup>) -> Markup {
+    content.unwrap_or_else(|error| html! { p.banner.bad { (error.message_with_fix()) } })
+}
+
+/// A sentence about the log that matters most.
+struct Notice {
+    text: String,
+    /// The attempt that the sentence is about; 0 means the latest.
+    attempt: u32,
+    /// The CSS class of the banner.
+    tone: &'static str,
+}
+
+/// The reason for the focus, or else the last failure of a task that has run again.
+fn choose_notice(job: &v1::Job, focus: &Focus, attempts: &[AttemptSummary]) -> Option<Notice> {
+    if let Some(text) = focus.reason.clone() {
+        // Only the focus on a failure names its attempt.
+        let is_problem = focus.attempt > 0 || job.hang.is_some();
+        let tone = if is_problem { "bad" } else { "busy" };
+        return Some(Notice { text, attempt: focus.attempt, tone });
+    }
+    attempts.iter().find_map(|attempt| {
+        let text =
+            format!("Attempt {} failed: {}.", attempt.number, text::cause(&attempt.failure()?));
+        Some(Notice { text, attempt: attempt.number, tone: "warn" })
+    })
+}
+
+impl Notice {
+    fn render(&self, subject: LogAddress<'_>, shown_log: LogAddress<'_>) -> Markup {
+        let is_shown = subject.attempt == shown_log.attempt && subject.ranks == shown_log.ranks;
+        html! {
+            p #log-notice .banner.(self.tone) {
+                (self.text) " "
+                @if is_shown { "This is its log." }
+                @else { a href=(subject.url(&[])) { "Open its log" } }
+            }
+        }
+    }
+}
