@@ -1,6 +1,8 @@
 """The Logs tab: which log it opens, how the log looks, and the search."""
 
 import shlex
+import shutil
+from pathlib import Path
 
 import pytest
 from playwright.sync_api import expect
@@ -39,6 +41,10 @@ def test_progress_bars_and_colors_look_as_in_a_terminal(page):
     expect(lines).to_have_text(["start", bar, "epoch 1", "batch 899", "done"], timeout=5000)
     expect(lines.get_by_text("start")).to_have_css("color", "rgb(255, 136, 0)")
 
+    # An offset beyond the end must not reach the agent, which would record a truncation.
+    for position in "at=999999999", "from=0.2.999999999", "from=0.2.999999999&q=a":
+        page.goto(f"jobs/{job}/logs?{position}")
+        expect(page.locator("main")).not_to_contain_text("missing", timeout=5000)
     page.goto(f"jobs/{job}/logs?q=train")
     expect(lines).to_contain_text(["and 2999 earlier updates"])
     page.goto(f"jobs/{job}/logs?find=train+15")
@@ -52,7 +58,8 @@ def test_the_tab_opens_the_rank_that_failed(page):
     page.goto(f"jobs/{finished('gang', fails, nodes=2)}/logs")
     expect(page.locator("#log")).to_contain_text("boom", timeout=5000)
     expect(page.locator("#log-notice")).to_have_text("Rank 1 failed: Exited(1). This is its log.")
-    expect(page.locator("[name=rank] :checked")).to_have_text("1 ✕ Failed")
+    expect(page.locator("[name=rank] :checked")).to_have_text("1 · Failed")
+    expect(page.locator("[name=rank] [value='0']")).to_have_text("0")
     page.locator("[name=rank]").select_option("0")
     page.get_by_role("button", name="Show").click()
     expect(page.locator("#log")).to_have_text("hello")
@@ -61,8 +68,9 @@ def test_the_tab_opens_the_rank_that_failed(page):
 
 def test_a_search_covers_all_tasks_with_failures_first(page):
     command = "seq 900; echo shard $YARD_TASK_INDEX; seq 900; [ $YARD_TASK_INDEX != 2 ]"
-    page.goto(f"jobs/{finished('shards', command, array='0-3')}/logs")
-    expect(page.locator("[name=task] :checked")).to_have_text("2 ✕ Exited(1)", timeout=5000)
+    job = finished("shards", command, array="0-3")
+    page.goto(f"jobs/{job}/logs")
+    expect(page.locator("[name=task] :checked")).to_have_text("2 · Failed: Exited(1)", timeout=5000)
     search(page, "SHARD")
     lines = page.locator("#log > div")
     expect(lines).to_contain_text(["shard 2", "shard 0", "shard 1", "shard 3"])
@@ -72,6 +80,11 @@ def test_a_search_covers_all_tasks_with_failures_first(page):
     search(page, "absent")
     expect(page.locator("#log")).to_contain_text("No line in the searched logs contains")
     expect(page.locator("#log-bar")).to_contain_text("4 searched logs")
+
+    for directory in list(Path.home().glob(f"data/yard/dev/*/logs/{job}/1.1")):
+        shutil.rmtree(directory)
+    page.reload()
+    expect(page.locator("#unread-logs")).to_contain_text("Task 1, attempt 1, rank 0: ")
 
 
 @pytest.mark.slow

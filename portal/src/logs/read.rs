@@ -67,11 +67,13 @@ impl<'a> LogReader<'a> {
             Extent::Tail => self.window_before(request, u64::MAX).await,
             Extent::Before(offset) => self.window_before(request, offset).await,
             Extent::From(ref starts) => {
-                self.fill(starting_at(request, starts), Fill::From(starts.clone())).await
+                let starts = self.within_streams(request, starts).await?;
+                self.fill(starting_at(request, &starts), Fill::From(starts)).await
             }
             Extent::Around(anchor) => {
-                let offset = anchor.saturating_sub(CONTEXT_BYTES);
-                self.fill(v1::LogsRequest { offset, ..request.clone() }, Fill::Around(anchor)).await
+                let ends = self.stream_ends(request, anchor).await?;
+                let starts = starts_before(&ends, CONTEXT_BYTES, request.ranks.len());
+                self.fill(starting_at(request, &starts), Fill::Around(anchor)).await
             }
         }
     }
@@ -84,10 +86,15 @@ impl<'a> LogReader<'a> {
         matcher: &AhoCorasick,
         matches_max: usize,
     ) -> SearchedLog {
-        let mut scan = Scan::new(matcher.clone(), starts, matches_max);
-        // An unreachable node may have run thousands of tasks, so do not wait for it.
-        let logs = self.user.client.logs(starting_at(&request, starts)).without_retries();
-        let result = self.read(logs, |item| scan.add(item)).await;
+        let starts = self.within_streams(&request, starts).await;
+        let mut scan =
+            Scan::new(matcher.clone(), starts.as_deref().unwrap_or_default(), matches_max);
+        let search = async {
+            // An unreachable node may have run thousands of tasks, so do not wait for it.
+            let logs = self.user.client.logs(starting_at(&request, &starts?)).without_retries();
+            self.read(logs, |item| scan.add(item)).await
+        };
+        let result = search.await;
         let has_timed_out = matches!(result, Ok(Outcome::TimedOut));
         SearchedLog { scan, has_timed_out, error: result.err() }
     }
@@ -98,7 +105,7 @@ impl<'a> LogReader<'a> {
         request: &v1::LogsRequest,
         matcher: &AhoCorasick,
     ) -> Result<Option<Position>> {
-        let sizes = self.stream_sizes(request).await?;
+        let sizes = self.stream_ends(request, u64::MAX).await?;
         for lookback_bytes in FIND_LOOKBACKS_BYTES {
             let starts = starts_before(&sizes, lookback_bytes, request.ranks.len());
             let mut scan = Scan::new(matcher.clone(), &starts, usize::MAX);
@@ -120,8 +127,7 @@ impl<'a> LogReader<'a> {
     }
 
     async fn window_before(self, request: &v1::LogsRequest, end_offset: u64) -> Result<Window> {
-        let mut ends = self.stream_sizes(request).await?;
-        ends.values_mut().for_each(|end| *end = end_offset.min(*end));
+        let ends = self.stream_ends(request, end_offset).await?;
         let mut window = Window::default();
         for lookback_bytes in WINDOW_LOOKBACKS_BYTES {
             let starts = starts_before(&ends, lookback_bytes, request.ranks.len());
@@ -150,14 +156,37 @@ impl<'a> LogReader<'a> {
         Ok(window)
     }
 
-    async fn stream_sizes(self, request: &v1::LogsRequest) -> Result<BTreeMap<Source, u64>> {
+    /// Limits positions from a URL to the sizes of their streams. An agent takes a greater offset
+    /// for a sign that the job has truncated its log, and permanently shifts the log's offsets.
+    async fn within_streams(
+        self,
+        request: &v1::LogsRequest,
+        positions: &[Position],
+    ) -> Result<Vec<Position>> {
+        if positions.is_empty() {
+            return Ok(Vec::new());
+        }
+        let sizes = self.stream_ends(request, u64::MAX).await?;
+        let limit = |&Position { source, offset }: &Position| {
+            Some(source.at(offset.min(*sizes.get(&source)?)))
+        };
+        Ok(positions.iter().filter_map(limit).collect())
+    }
+
+    /// The size of each stream, or `offset_max` if that is less.
+    async fn stream_ends(
+        self,
+        request: &v1::LogsRequest,
+        offset_max: u64,
+    ) -> Result<BTreeMap<Source, u64>> {
         // No byte is this new, so only the end of each stream is sent. A replica has no write
         // times, and sends its last line too.
         let request = v1::LogsRequest { since_wall_ms: u64::MAX, tail_lines: 1, ..request.clone() };
         let mut sizes = BTreeMap::new();
         let record_size = |item| {
             if let LogItem::End(end) = item {
-                sizes.insert(Source { rank: end.rank, stream: end.stream() }, end.offset);
+                let source = Source { rank: end.rank, stream: end.stream() };
+                sizes.insert(source, end.offset.min(offset_max));
             }
             ControlFlow::Continue(())
         };

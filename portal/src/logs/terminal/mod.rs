@@ -15,7 +15,8 @@ pub(crate) use style::Style;
 
 use super::is_continuation_byte;
 use anstyle_parse::{Params, Parser, Perform};
-use screen::{Erase, Screen};
+use row::char_width;
+use screen::{COLUMNS_MAX, Erase, Screen};
 
 /// The parser stores an operating system command, which can be a whole image. It receives only this
 /// many bytes of a sequence, and then only the control characters that can end it.
@@ -65,9 +66,7 @@ impl Terminal {
         let end_offset = self.offset + bytes.len() as u64;
         // The parser's own decoder would drop the byte that follows an invalid sequence.
         for chunk in bytes.utf8_chunks() {
-            for character in chunk.valid().chars() {
-                self.advance(character, character.len_utf8());
-            }
+            self.advance_text(chunk.valid());
             let invalid = chunk.invalid();
             let may_continue = self.offset + invalid.len() as u64 == end_offset
                 && str::from_utf8(invalid).is_err_and(|error| error.error_len().is_none());
@@ -113,6 +112,24 @@ impl Terminal {
         self.sequence_offset.unwrap_or(self.offset)
     }
 
+    /// A progress bar writes megabytes of *frames*, each of which ends with a carriage return. A
+    /// frame is skipped if the next one overwrites all of it.
+    fn advance_text(&mut self, text: &str) {
+        let mut frames = text.split_inclusive('\r').map(|frame| (frame, plain_width(frame)));
+        let mut next = frames.next();
+        while let Some((frame, width)) = next {
+            next = frames.next();
+            let next_width = next.and_then(|(_, width)| width);
+            let is_overwritten = width.is_some() && width <= next_width;
+            if is_overwritten && self.sequence_offset.is_none() && self.screen.is_in_first_column()
+            {
+                self.offset += frame.len() as u64;
+            } else {
+                frame.chars().for_each(|character| self.advance(character, character.len_utf8()));
+            }
+        }
+    }
+
     fn advance(&mut self, character: char, len: usize) {
         let char_offset = self.offset;
         self.offset += len as u64;
@@ -135,6 +152,14 @@ impl Terminal {
             self.parser.advance(&mut controls, character as u8);
         }
     }
+}
+
+/// The columns that a frame fills, if it fits in a row and has no other control character than the
+/// carriage return at its end.
+fn plain_width(frame: &str) -> Option<usize> {
+    let add =
+        |width, character: char| (!character.is_control()).then(|| width + char_width(character));
+    frame.strip_suffix('\r')?.chars().try_fold(0, add).filter(|width| *width <= COLUMNS_MAX)
 }
 
 /// Applies the parser's results to the screen, and records the end of each escape sequence.

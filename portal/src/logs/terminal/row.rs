@@ -104,6 +104,7 @@ impl Row {
 /// emoji (Unicode Standard Annex 11), and otherwise 1, even for a combining mark.
 pub(super) fn char_width(character: char) -> usize {
     match u32::from(character) {
+        ..0x1100 => 1,
         0x1100..=0x115f
         | 0x2e80..=0xa4cf
         | 0xac00..=0xd7a3

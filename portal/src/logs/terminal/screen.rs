@@ -66,6 +66,10 @@ impl Screen {
         self.rows.iter().map(Row::len).sum()
     }
 
+    pub(super) fn is_in_first_column(&self) -> bool {
+        self.cursor.column == 0
+    }
+
     pub(super) fn print(&mut self, character: char) {
         let width = char_width(character);
         if self.cursor.column + width > COLUMNS_MAX {

@@ -1,4 +1,4 @@
-use super::screen::{COLUMNS_MAX, ROWS_MAX};
+use super::screen::ROWS_MAX;
 use super::*;
 use anstyle::{Effects, RgbColor};
 
@@ -20,6 +20,7 @@ fn control_characters_and_sequences_act_as_in_a_terminal() {
     for (log, expected) in [
         ("a\r\n\nb\n", "a||b"),
         ("long line\rab", "abng line"),
+        ("a\x1b[5Cb\r1\r234\r56\r7\r训\r", "训4   b"),
         ("abc\x08\x08X\x07\0\x7f", "aXc"),
         ("a\tb\t\tc", "a       b               c"),
         ("abcd\x1b[2D\x1b[K", "ab"),
@@ -71,14 +72,16 @@ fn hostile_sizes_are_limited() {
 #[test]
 fn random_sequences_never_panic() {
     let pieces = "\x1b[,\x1b,\x1b],;,:,0,1,2,38,5,999,A,B,C,D,H,J,K,X,m,s,u,7,8,\n,\r,\t,\x08,训,x";
-    let pieces: Vec<_> = pieces.split(',').chain(["\x1b["; 6]).collect();
+    let pieces: Vec<_> = pieces.split(',').chain(["\x1b[", "\rab"].repeat(4)).collect();
     let mut state = 1_u64;
-    for offset in 0..200 {
+    for offset in 0..100 {
         let next_piece = || {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             pieces[(state >> 33) as usize % pieces.len()]
         };
-        let log: String = std::iter::repeat_with(next_piece).take(1_000).collect();
+        let log: String = std::iter::repeat_with(next_piece).take(500).collect();
+        // Chunks of one byte have no frames to skip, so this also checks that shortcut.
+        shown(&log);
         let lines = lines_of(log.as_bytes(), offset % 2);
         assert!(lines.iter().all(|line| !line.text.contains(char::is_control)));
     }

@@ -39,11 +39,12 @@ impl AttemptSummary {
 
     fn from_record(attempt: &v1::Attempt) -> AttemptSummary {
         let culprit = attempt.diagnosis.as_ref().and_then(|diagnosis| diagnosis.culprit.as_ref());
-        // The API calls an attempt's per-node assignments `shares`. The exit cause of one with
-        // several ranks does not say which of them failed.
+        // The API calls an attempt's per-node assignments `shares`. Those that were stopped after
+        // the failure have another exit cause. With several ranks, the failed one is unknown.
         let assignments = || attempt.shares.iter();
+        let failure = attempt.cause.filter(is_failure);
         let failed_assignments = assignments().filter(|assignment| {
-            assignment.ranks == 1 && assignment.exit.as_ref().is_some_and(is_failure)
+            assignment.ranks == 1 && failure.is_some() && assignment.exit == failure
         });
         let mut summary = AttemptSummary {
             number: attempt.attempt,
@@ -96,5 +97,4 @@ pub(super) fn rank_count_max(job: &v1::Job) -> u32 {
 
 fn is_failure(cause: &v1::ExitCause) -> bool {
     matches!(cause.fault(), v1::Fault::User | v1::Fault::Infra)
-        && cause.kind() != v1::ExitKind::StoppedWithGang
 }

@@ -12,7 +12,6 @@ use yard_proto::v1;
 
 /// A list has at most this many failures, and this many entries around the selected one.
 const OPTIONS_MAX: u32 = 100;
-const FAILURE_MARK: &str = "✕";
 const STREAM_OPTIONS: [(&str, &str); 4] = [
     ("", "stdout and stderr"),
     ("stdout", "stdout"),
@@ -139,7 +138,8 @@ impl Filters<'_> {
 impl Choice {
     fn new(number: u32, has_failed: bool, detail: &str) -> Choice {
         let label = match (has_failed, detail) {
-            (true, _) => format!("{number} {FAILURE_MARK} {detail}"),
+            (true, "") => format!("{number} · Failed"),
+            (true, _) => format!("{number} · Failed: {detail}"),
             (false, "") => number.to_string(),
             (false, _) => format!("{number} · {detail}"),
         };
@@ -191,10 +191,7 @@ fn task_choices(ranges: &[v1::TaskRun]) -> impl Iterator<Item = Choice> {
 }
 
 fn rank_choices(rank_count: u32, failed_ranks: &[u32], selected: u32) -> Vec<Choice> {
-    let choice = |rank: u32| {
-        let has_failed = failed_ranks.contains(&rank);
-        Choice::new(rank, has_failed, if has_failed { "Failed" } else { "" })
-    };
+    let choice = |rank: u32| Choice::new(rank, failed_ranks.contains(&rank), "");
     let failed = failed_ranks.iter().copied().take(OPTIONS_MAX as usize);
     let nearby = (first_listed(selected, rank_count)..rank_count).take(OPTIONS_MAX as usize);
     without_duplicates(failed.chain(nearby).map(choice))
@@ -213,7 +210,7 @@ mod tests {
     fn a_long_list_has_the_failures_and_the_neighbors_of_the_selected_entry() {
         let choices = rank_choices(1_000, &[999, 460], 500);
         let labels: Vec<_> = choices.iter().map(|choice| choice.label.as_str()).collect();
-        assert_eq!(labels[..3], ["999 ✕ Failed", "460 ✕ Failed", "450"]);
+        assert_eq!(labels[..3], ["999 · Failed", "460 · Failed", "450"]);
         assert_eq!((labels.len(), labels.last()), (101, Some(&"549")));
         let tasks = Some(v1::TaskRange { first: 0, len: 100_000 });
         assert_eq!(task_choices(&[v1::TaskRun { tasks, ..Default::default() }]).count(), 100);

@@ -40,7 +40,9 @@ pub(super) async fn page(
         render_search(&viewer, &frame.job, &query, &frame.focus(&viewer).await).await
     } else {
         let focus = frame.focus(&viewer).await;
-        frame.task = query.task.or(focus.task);
+        if frame.task.is_none() && focus.task.is_some() {
+            frame = JobFrame::load(&viewer, job_id, focus.task).await?;
+        }
         render_log(&viewer, &frame, &query, &focus).await?
     };
     let mut page = frame.wrap_in_page(&viewer, "/logs", body);
@@ -75,10 +77,11 @@ async fn render_search(
 
 async fn render_log(
     viewer: &AuthenticatedUser,
-    JobFrame { job, task, .. }: &JobFrame,
+    frame: &JobFrame,
     query: &LogQuery,
     focus: &Focus,
 ) -> Result<Markup> {
+    let JobFrame { job, task, .. } = frame;
     let (tasks, attempts) = tokio::join!(
         fetch_task_choices(viewer, job, *task),
         attempts::fetch(viewer, job.id, *task, focus)
@@ -100,8 +103,12 @@ async fn render_log(
     let ranks = query.ranks()?.unwrap_or(default_log.ranks);
     let log = LogAddress { ranks, stream: &query.stream, ..default_log };
     let attempt = attempts.iter().find(|attempt| attempt.number == log.attempt);
-    let content = if job.attempt == 0 && job.ended.is_none() {
-        html::empty_state("The job has not started yet. Its log will appear here.")
+    let content = if frame.latest_attempt_number() == 0 {
+        html::empty_state(if frame.has_finished() {
+            "There is no log, because no attempt was started."
+        } else {
+            "No attempt has started yet. The log will appear here."
+        })
     } else {
         let rank_count = attempt.map_or(1, |attempt| attempt.rank_count);
         content_or_error(window::render(viewer, query, log, rank_count).await)

@@ -164,8 +164,12 @@ fn render_log(
     html! {
         h2 {
             a href=(log.address.url(&[])) { (log.address.title()) }
-            @if log.is_failed_rank { span.failure { "this rank failed" } }
-            @if let Some(cause) = &log.failure { span.failure { (text::cause(cause)) } }
+            @if let Some(cause) = &log.failure {
+                span.failure {
+                    @if log.is_failed_rank { "This rank" } @else { "The attempt" }
+                    " failed: " (text::cause(cause))
+                }
+            }
         }
         @for found in &searched.scan.matches {
             @let Position { source, offset } = found.position;
