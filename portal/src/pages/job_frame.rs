@@ -3,8 +3,8 @@
 use super::job_buttons;
 use crate::app::AuthenticatedUser;
 use crate::error::{Result, WebError};
+use crate::html::badge;
 use crate::html::layout::{Page, RefreshInterval};
-use crate::html::{self, badge};
 use axum::http::StatusCode;
 use maud::{Markup, html};
 use yard_present::{text, view};
@@ -59,26 +59,6 @@ impl JobFrame {
         Ok(JobFrame { job, details, task, task_status })
     }
 
-    /// Loads the frame for a page that can show only one task of an array. If `task` is `None`,
-    /// sets it to the array's first task.
-    pub(super) async fn load_with_default_task(
-        viewer: &AuthenticatedUser,
-        job_id: u64,
-        task: &mut Option<u32>,
-    ) -> Result<JobFrame> {
-        let frame = JobFrame::load(viewer, job_id, *task).await?;
-        if frame.job.is_array && task.is_none() {
-            let page = Some(v1::Page { size: 1, ..Default::default() });
-            let request = v1::ListTasksRequest { job_id, page, ..Default::default() };
-            // The call fails for an archived job. Ignore the error: the page's own request fails
-            // too, and reports it.
-            let response = viewer.client.tasks(request).await.ok();
-            // Each of `runs` describes a range of consecutive tasks.
-            *task = response.and_then(|response| Some(response.runs.first()?.tasks?.first));
-        }
-        Ok(JobFrame { task: *task, ..frame })
-    }
-
     /// The coordinator's time when the job was read.
     pub(super) fn now(&self) -> v1::Stamp {
         self.details.now.unwrap_or_default()
@@ -125,17 +105,6 @@ impl JobFrame {
         let task_state = self.task_status.as_ref().map(|status| text::task_state(status.state));
         let state = trial.map(view::search::state_name).or(task_state);
         state.unwrap_or_else(|| text::job_state(self.job.state))
-    }
-
-    /// The form fields that choose a task and an attempt. Each is omitted if the job has only one.
-    /// An `attempt` of 0 means the latest.
-    pub(super) fn task_and_attempt_fields(&self, attempt: u32) -> Markup {
-        let task = self.task.map(|task| task.to_string()).unwrap_or_default();
-        let attempt = if attempt == 0 { String::new() } else { attempt.to_string() };
-        html! {
-            @if self.job.is_array { (html::input("Task", "task", &task, "First")) }
-            @if self.job.attempt > 1 { (html::input("Attempt", "attempt", &attempt, "Latest")) }
-        }
     }
 
     /// Wraps the content of one tab in the frame. The tab is identified by its URL suffix in
