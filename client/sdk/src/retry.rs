@@ -1,7 +1,11 @@
-//! Submits a finished job again, or those of its tasks that failed.
+//! Submits a finished job again, or those of its tasks that failed. [`clone_job`] prepares such a
+//! job for editing instead.
 
 mod batch;
+mod clone;
 mod trials;
+
+pub use clone::{CloneScope, CloneSelection, ClonedJob, clone_job};
 
 use crate::cluster::Cluster;
 use crate::code::{self, CodeBundle, GeneratedFiles};
