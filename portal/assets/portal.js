@@ -3,6 +3,7 @@
 // merges the answer. No connection stays busy, so the number of tabs is not limited.
 (() => {
   const HIDDEN_MS = 15000;
+  const SIGN_IN_POLL_MS = 1500;
   const TIMEOUT_MS = 20000;
   // A page waits this many times as long as its last request took, so a slow cluster gets fewer.
   const REST = 3;
@@ -80,11 +81,18 @@
     }
   }
 
-  function selectLine(number) {
-    const lines = byId("spec").value.split("\n").slice(0, number);
-    const end = lines.join("\n").length;
-    byId("spec").focus();
-    byId("spec").setSelectionRange(end - lines.at(-1).length, end);
+  // The sign-in page continues once another tab has signed in, unless it holds a token itself.
+  async function waitForSignIn() {
+    const url = document.querySelector("[data-resume]")?.dataset.resume;
+    let isLeaving = false;
+    addEventListener("beforeunload", () => (isLeaving = true));
+    addEventListener("pageshow", () => (isLeaving = false));
+    while (url) {
+      await new Promise((resolve) => setTimeout((wake = resolve), SIGN_IN_POLL_MS));
+      const response = await fetch(url, { redirect: "manual" }).catch(() => null);
+      const isSignedIn = response?.type === "opaqueredirect";
+      if (isSignedIn && !isLeaving && !byId("token").value) return location.replace(url);
+    }
   }
 
   function takeToken() {
@@ -96,7 +104,6 @@
 
   addEventListener("click", ({ target }) => {
     if (target.dataset.opens) byId(target.dataset.opens).showModal();
-    if (target.dataset.line) selectLine(Number(target.dataset.line));
   });
   addEventListener("keydown", (event) => {
     const search = document.querySelector("[name=q]");
@@ -107,10 +114,10 @@
   addEventListener("input", ({ target }) => target.form && edited.add(target.form));
   addEventListener("visibilitychange", () => wake());
   addEventListener("hashchange", takeToken);
-  document.querySelector("[data-line]")?.click();
   takeToken();
   localizeTimes(document);
   scrollToEnd();
   drawCharts();
   follow();
+  waitForSignIn();
 })();

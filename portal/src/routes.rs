@@ -52,11 +52,7 @@ async fn handle_request(State(app): State<Arc<App>>, request: Request, next: Nex
     let should_send_json =
         ["api/", "auth/device"].iter().any(|prefix| relative_url.starts_with(prefix))
             || is_poll_from_open_page;
-    let url_after_sign_in = if request.method().is_safe() && !relative_url.starts_with("auth/") {
-        &relative_url
-    } else {
-        ""
-    };
+    let url_after_sign_in = sign_in::destination(request.method(), &relative_url);
     // An error response is replaced by a rendered one below, which must keep the router's `Allow`
     // header.
     let mut allowed_methods = None;

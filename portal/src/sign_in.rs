@@ -1,25 +1,25 @@
 //! Signing in and out. Every way of signing in produces a token, which a browser exchanges for a
 //! session and the CLI for a certificate.
 
+mod flow_cookies;
+
 use crate::api;
-use crate::app::{App, Mode, MultiUserPortal, SESSION_COOKIE};
+use crate::app::{App, AuthenticatedUser, Mode, MultiUserPortal, SESSION_COOKIE};
 use crate::device::{Approval, PollResponse};
 use crate::error::{Result, WebError};
 use crate::html::{self, layout};
 use crate::input::{self, Query, with_query};
-use crate::oidc::{
-    FlowSecrets, OidcClient, ProviderResponse, UNVERIFIED_EMAIL_MESSAGE, sign_in_refused,
-};
-use crate::sessions::{SessionSecret, lock, new_secret, sha256};
+use crate::oidc::{OidcClient, ProviderResponse, UNVERIFIED_EMAIL_MESSAGE, sign_in_refused};
+use crate::sessions::{SessionSecret, lock, new_secret};
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, State};
 use axum::http::header::SET_COOKIE;
-use axum::http::{HeaderMap, StatusCode};
-use axum::response::{IntoResponse, Redirect, Response};
+use axum::http::{HeaderMap, Method, StatusCode};
+use axum::response::{AppendHeaders, IntoResponse, Redirect, Response};
 use axum::routing::{get, post};
 use bytes::Bytes;
-use data_encoding::BASE64URL_NOPAD;
-use maud::html;
+use flow_cookies::Flow;
+use maud::{Markup, html};
 use serde::Deserialize;
 use std::sync::Arc;
 use yard_client::{Client, ClientError, INVALID_ARGUMENT};
@@ -28,9 +28,6 @@ use yard_present::output::Tone;
 use yard_proto::v1;
 use yard_runtime::identity::{Token, TokenError, TokenKind};
 
-/// The cookie that identifies a single sign-on flow while the user is at the identity provider.
-const FLOW_COOKIE: &str = "sign-in";
-const FLOW_LIFETIME_MS: u64 = 900_000;
 const BODY_BYTES_MAX: usize = 16 << 10;
 
 /// The fields of the sign-in form, and the query parameters of the identity provider's callback.
@@ -55,20 +52,49 @@ pub(crate) fn routes() -> Router<Arc<App>> {
         .route("/logout", post(sign_out))
         .route("/auth/start", get(start_sso))
         .route("/auth/callback", get(finish_sso))
+        .route("/auth/resume", get(resume))
         .route("/auth/device", post(start_device_flow))
         .route("/auth/device/token", post(poll_device_flow))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
 }
 
-/// The sign-in page. A sign-in link has its token in the URL's fragment, and `portal.js` copies it
-/// into the form. So the token reaches neither a proxy's log nor a chat program's link preview.
+/// The page to open after the sign-in that interrupts a request. For an action, such as
+/// `jobs/7/cancel`, it is the page of the action's object.
+pub(crate) fn destination<'a>(method: &Method, relative_url: &'a str) -> &'a str {
+    if relative_url.starts_with("auth/") {
+        ""
+    } else if method.is_safe() {
+        relative_url
+    } else {
+        let path = relative_url.split('?').next().unwrap_or_default();
+        path.rsplit_once('/').map_or("", |(object_url, _action)| object_url)
+    }
+}
+
+/// The sign-in page for a browser that has no session.
 pub(crate) fn page(app: &App, next_url: &str, problem: &str) -> Response {
+    page_with_notice(app, next_url, html::banner(Tone::Plain, problem))
+}
+
+/// Like [`page`]. `portal.js` polls the URL in `data-resume`, and so the page continues to
+/// `next_url` once another tab has signed in.
+pub(crate) fn page_with_notice(app: &App, next_url: &str, notice: Markup) -> Response {
+    render_page(app, next_url, html! { (notice) div hidden data-resume=(resume_url(next_url)) {} })
+}
+
+fn resume_url(next_url: &str) -> String {
+    with_query("auth/resume", &[("next", next_url)])
+}
+
+/// A sign-in link has its token in the URL's fragment, and `portal.js` copies it into the form. So
+/// the token reaches neither a proxy's log nor a chat program's link preview.
+fn render_page(app: &App, next_url: &str, notice: Markup) -> Response {
     let command =
         if matches!(app.mode, Mode::Local { .. }) { "yard ui" } else { "yard portal link" };
     let has_sso = require_sso(app).is_ok();
     let sso_url = with_query("auth/start", &[("next", next_url)]);
     let body = html! {
-        @if !problem.is_empty() { (html::banner(Tone::Plain, problem)) }
+        (notice)
         @if has_sso { a.button.primary href=(sso_url) { "Sign in with single sign-on" } }
         form.stack method="post" action="login" {
             input type="hidden" name="next" value=(next_url);
@@ -82,31 +108,72 @@ pub(crate) fn page(app: &App, next_url: &str, problem: &str) -> Response {
     layout::page_without_navigation(&app.site, "Sign in to Trainyard", body)
 }
 
-async fn show_form(
-    State(app): State<Arc<App>>,
-    Query(parameters): Query<SignInParameters>,
-) -> Response {
-    page(&app, &parameters.next_url, "")
+/// The sign-in page for a browser that may already have a session. Such a browser does not continue
+/// automatically: its user may want to read the notice, or to sign in as another user.
+fn page_for_browser(app: &App, headers: &HeaderMap, next_url: &str, notice: Markup) -> Response {
+    let session = app.session_cookie(headers).and_then(|secret| app.sessions.get_and_touch(secret));
+    if session.is_none_or(|session| session.expires_wall_ms <= yard_sdk::now_wall_ms()) {
+        return page_with_notice(app, next_url, notice);
+    }
+    let link = html! { a.button href=(resume_url(next_url)) { "Continue with your session" } };
+    render_page(app, next_url, html! { (notice) (link) })
 }
 
-async fn handle_sign_in_form(State(app): State<Arc<App>>, body: Bytes) -> Result<Response> {
+/// Shows why a sign-in has failed, on a sign-in page that still leads to `next_url`.
+fn offer_retry(app: &App, headers: &HeaderMap, next_url: &str, error: WebError) -> Response {
+    if error.status != StatusCode::UNAUTHORIZED && !error.status.is_server_error() {
+        return error.into_response();
+    }
+    let notice = html::banner(Tone::Plain, &error.message_with_fix());
+    (error.status, page_for_browser(app, headers, next_url, notice)).into_response()
+}
+
+/// Redirects a browser that is signed in, and leaves any other on its current page.
+async fn resume(
+    user: Result<AuthenticatedUser>,
+    Query(parameters): Query<SignInParameters>,
+) -> Response {
+    match user {
+        Ok(user) => user.app.site.redirect(&parameters.next_url),
+        Err(_) => StatusCode::NO_CONTENT.into_response(),
+    }
+}
+
+async fn show_form(
+    State(app): State<Arc<App>>,
+    headers: HeaderMap,
+    Query(parameters): Query<SignInParameters>,
+) -> Response {
+    page_for_browser(&app, &headers, &parameters.next_url, html! {})
+}
+
+async fn handle_sign_in_form(
+    State(app): State<Arc<App>>,
+    headers: HeaderMap,
+    body: Bytes,
+) -> Result<Response> {
     let SignInParameters { token, next_url, .. } = input::parse_form(&body)?;
     // The user may have pasted a whole link, which ends with the token.
     let token = token.trim().rsplit(['#', '=']).next().unwrap_or_default();
-    match Token::parse_for(TokenKind::Sso, token) {
-        Ok(_) => show_account_link_confirmation(&app, token).await,
+    let result = match Token::parse_for(TokenKind::Sso, token) {
+        Ok(_) => show_account_link_confirmation(&app, &headers, Flow::new(&next_url, token)).await,
         Err(error @ (TokenError::Parts(_) | TokenError::Damaged(_))) => {
             Err(WebError::unauthenticated(error.to_string(), ""))
         }
         Err(_) => sign_in_with_token(&app, token, &next_url, Vec::new()).await,
-    }
+    };
+    Ok(result.unwrap_or_else(|error| offer_retry(&app, &headers, &next_url, error)))
 }
 
 /// Starts a sign-in with a token from `yard user sso`, which links an account at the identity
 /// provider to an existing user. The user must click once more, because the content security policy
 /// does not let a form redirect to the identity provider.
-async fn show_account_link_confirmation(app: &App, token: &str) -> Result<Response> {
-    let (cookie, url) = begin_flow(app, "", token).await?;
+async fn show_account_link_confirmation(
+    app: &App,
+    headers: &HeaderMap,
+    flow: Flow,
+) -> Result<Response> {
+    let url = authorization_url(app, &flow).await?;
     let body = html! {
         p {
             "The account with which you sign in next is linked to the Trainyard user for whom this "
@@ -115,7 +182,7 @@ async fn show_account_link_confirmation(app: &App, token: &str) -> Result<Respon
         a.button.primary href=(url) { "Sign in with single sign-on" }
     };
     let page = layout::page_without_navigation(&app.site, "Link your account", body);
-    Ok(([(SET_COOKIE, cookie)], page).into_response())
+    Ok(with_cookies(flow.store(&app.site, headers), page))
 }
 
 /// Exchanges a token for a browser session, and redirects to `next_url`. That page shows
@@ -160,24 +227,30 @@ async fn sign_out(State(app): State<Arc<App>>, headers: HeaderMap) -> Response {
     ([(SET_COOKIE, expired_cookie)], app.site.redirect("login")).into_response()
 }
 
-async fn start_sso(
-    State(app): State<Arc<App>>,
-    Query(parameters): Query<SignInParameters>,
-) -> Result<Response> {
-    let (cookie, url) = begin_flow(&app, &parameters.next_url, "").await?;
-    Ok(([(SET_COOKIE, cookie)], Redirect::to(&url)).into_response())
+fn with_cookies(
+    cookies: impl IntoIterator<Item = String>,
+    response: impl IntoResponse,
+) -> Response {
+    let headers = cookies.into_iter().map(|cookie| (SET_COOKIE, cookie));
+    (AppendHeaders(headers), response).into_response()
 }
 
-/// Starts a single sign-on. Returns the `Set-Cookie` value and the identity provider's
-/// authorization URL. The cookie's value is the *seed* from which the flow's secrets are derived.
-/// It has three parts: a random value, `next_url`, and `link_token`, which is a token from `yard
-/// user sso`. The last two may be empty.
-async fn begin_flow(app: &App, next_url: &str, link_token: &str) -> Result<(String, String)> {
-    let seed =
-        format!("{}.{}.{link_token}", new_secret(), BASE64URL_NOPAD.encode(next_url.as_bytes()));
+async fn start_sso(
+    State(app): State<Arc<App>>,
+    headers: HeaderMap,
+    Query(parameters): Query<SignInParameters>,
+) -> Response {
+    let no_link_token = "";
+    let flow = Flow::new(&parameters.next_url, no_link_token);
+    match authorization_url(&app, &flow).await {
+        Ok(url) => with_cookies(flow.store(&app.site, &headers), Redirect::to(&url)),
+        Err(error) => offer_retry(&app, &headers, &parameters.next_url, error),
+    }
+}
+
+async fn authorization_url(app: &App, flow: &Flow) -> Result<String> {
     let (_, oidc) = require_sso(app)?;
-    let url = oidc.authorization_url(&FlowSecrets::new(&seed)).await?;
-    Ok((app.site.set_cookie_header(FLOW_COOKIE, &seed, FLOW_LIFETIME_MS), url))
+    oidc.authorization_url(&flow.secrets()).await
 }
 
 /// Completes a single sign-on when the identity provider redirects the browser back.
@@ -185,13 +258,25 @@ async fn finish_sso(
     State(app): State<Arc<App>>,
     headers: HeaderMap,
     Query(parameters): Query<SignInParameters>,
+) -> Response {
+    let stored = flow_cookies::find(&app.site, &headers, &parameters.state);
+    let flow = stored.as_ref().map(|stored| &stored.flow);
+    let next_url = flow.map_or("", |flow| &flow.next_url);
+    match redeem_callback(&app, flow, parameters).await {
+        Ok(response) => {
+            with_cookies(stored.map(|stored| stored.deletion_header(&app.site)), response)
+        }
+        Err(error) => offer_retry(&app, &headers, next_url, error),
+    }
+}
+
+async fn redeem_callback(
+    app: &App,
+    flow: Option<&Flow>,
+    parameters: SignInParameters,
 ) -> Result<Response> {
-    let (portal, oidc) = require_sso(&app)?;
-    let seed = app
-        .site
-        .cookie_value(&headers, FLOW_COOKIE)
-        .filter(|seed| sha256(FlowSecrets::new(seed).state) == sha256(&parameters.state));
-    let seed = seed.ok_or_else(|| {
+    let (portal, oidc) = require_sso(app)?;
+    let flow = flow.filter(|flow| !flow.has_expired(yard_sdk::now_wall_ms())).ok_or_else(|| {
         sign_in_refused("the sign-in took too long, or began elsewhere; try again".into())
     })?;
     if let Some(error) = parameters.error {
@@ -201,22 +286,13 @@ async fn finish_sso(
         }
         .into_result();
     }
-    let request = oidc.redeem_code(&FlowSecrets::new(seed), &parameters.code).await?;
-    // Skip the seed's random first part; see `begin_flow`.
-    let mut parts = seed.splitn(3, '.').skip(1);
-    let next_url = BASE64URL_NOPAD.decode(parts.next().unwrap_or_default().as_bytes());
+    let request = oidc.redeem_code(&flow.secrets(), &parameters.code).await?;
     let link_token =
-        parts.next().filter(|text| !text.is_empty()).map(|text| v1::Secret { text: text.into() });
+        (!flow.link_token.is_empty()).then(|| v1::Secret { text: flow.link_token.clone() });
     let request = v1::SignInRequest { link_token, ..request };
     let Approval { token, warnings, .. } =
         issue_token(portal, request, portal.session_lifetime_ms).await?;
-    sign_in_with_token(
-        &app,
-        &token,
-        &String::from_utf8_lossy(&next_url.unwrap_or_default()),
-        warnings,
-    )
-    .await
+    sign_in_with_token(app, &token, &flow.next_url, warnings).await
 }
 
 async fn start_device_flow(State(app): State<Arc<App>>) -> Result<Response> {
