@@ -139,7 +139,7 @@ impl AuthenticatedUser {
     }
 
     pub(crate) fn warnings(&self) -> Vec<String> {
-        lock(&self.warnings).iter().cloned().collect()
+        lock(&self.warnings).iter().map(|text| crate::portal_terms::reword(text)).collect()
     }
 
     pub(crate) fn has_role(&self, role: Role, workspace: &str) -> bool {

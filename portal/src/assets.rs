@@ -55,6 +55,7 @@ static ASSETS: [Asset; 3] = [
             "chart_axes.js",
             "chart_data.js",
             "charts.js",
+            "completion.js",
             "editor.js",
             "job.js",
             "tables.js",

@@ -1,11 +1,13 @@
 //! Errors with their HTTP status.
 
+use crate::portal_terms::reword;
 use axum::Extension;
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use yard_client::{ClientError, INVALID_ARGUMENT};
+use yard_common::ErrorCode;
 use yard_present::problems;
 use yard_sdk::{Error as SdkError, ErrorKind};
 
@@ -28,12 +30,16 @@ pub(crate) struct WebError {
 }
 
 /// A problem of a job file.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub(crate) struct Problem {
+    /// The stable error code, such as `Y1002`.
+    pub(crate) code: String,
     /// The field's path, such as `resources.memory`.
     pub(crate) field: String,
     /// The line in the job file, from 1; 0 if it is unknown.
     pub(crate) line: usize,
+    /// The column in that line, from 1; 0 if it is unknown.
+    pub(crate) column: usize,
     /// The rejected value.
     pub(crate) value: String,
     /// What is wrong.
@@ -54,7 +60,26 @@ impl WebError {
     }
 
     pub(crate) fn invalid(message: impl Into<String>, fix: &str) -> WebError {
-        WebError::new(StatusCode::BAD_REQUEST, message, fix)
+        let code = Some(ErrorCode::InvalidArgument.to_string());
+        WebError { code, ..WebError::new(StatusCode::BAD_REQUEST, message, fix) }
+    }
+
+    /// The error for a job with `problems`. Its code, message and fix are those of the first one.
+    pub(crate) fn invalid_job(problems: Vec<Problem>) -> WebError {
+        let Problem { code, field, value, message, fix, .. } =
+            problems.first().cloned().unwrap_or_default();
+        let subject = match (field.as_str(), value.as_str()) {
+            ("", _) => String::new(),
+            (field, "") => format!("{field}: "),
+            (field, value) => format!("{field} = {value}: "),
+        };
+        let remark = match problems.len() {
+            0 | 1 => String::new(),
+            count => format!(" (the first of {count} problems)"),
+        };
+        let message = format!("the job is invalid: {subject}{message}{remark}");
+        let code = Some(code).filter(|code| !code.is_empty());
+        WebError { code, problems, ..WebError::invalid(message, &fix) }
     }
 
     pub(crate) fn unauthenticated(message: impl Into<String>, fix: &str) -> WebError {
@@ -71,18 +96,40 @@ impl WebError {
     }
 }
 
+impl Problem {
+    /// A problem without a location or a value.
+    pub(crate) fn new(code: ErrorCode, field: &str, message: &str, fix: &str) -> Problem {
+        Problem {
+            code: code.to_string(),
+            field: field.into(),
+            message: message.into(),
+            fix: fix.into(),
+            ..Problem::default()
+        }
+    }
+}
+
 impl From<problems::Problem> for Problem {
     fn from(problem: problems::Problem) -> Problem {
-        let problems::Problem {
-            field, line, value, message, fix, nearest: closest_spelling, ..
-        } = problem;
-        let fix = closest_spelling.map_or(fix, |spelling| format!("did you mean {spelling}?"));
-        Problem { field, line, value, message, fix }
+        let problems::Problem { code, field, line, column, value, message, fix, nearest, .. } =
+            problem;
+        let fix = nearest.map_or(reword(&fix), |spelling| format!("did you mean {spelling}?"));
+        Problem { code, field, line, column, value, message: reword(&message), fix }
+    }
+}
+
+impl From<&yard_common::spec::Problems> for WebError {
+    fn from(problems: &yard_common::spec::Problems) -> WebError {
+        WebError::invalid_job(problems::from_parser(problems).into_iter().map(Into::into).collect())
     }
 }
 
 impl From<SdkError> for WebError {
     fn from(SdkError { kind, code, message, fix, problems }: SdkError) -> WebError {
+        // The message of an invalid job lists its problems as a terminal shows them.
+        if !problems.is_empty() {
+            return WebError::invalid_job(problems.into_iter().map(Into::into).collect());
+        }
         let status = match kind {
             ErrorKind::Invalid => StatusCode::BAD_REQUEST,
             ErrorKind::NotFound => StatusCode::NOT_FOUND,
@@ -93,13 +140,7 @@ impl From<SdkError> for WebError {
             ErrorKind::Unreachable => StatusCode::SERVICE_UNAVAILABLE,
             ErrorKind::Local => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        WebError {
-            status,
-            code,
-            message,
-            fix,
-            problems: problems.into_iter().map(Into::into).collect(),
-        }
+        WebError { code, ..WebError::new(status, reword(&message), &reword(&fix)) }
     }
 }
 
@@ -120,5 +161,30 @@ impl From<ClientError> for WebError {
 impl IntoResponse for WebError {
     fn into_response(self) -> Response {
         (self.status, Extension(self)).into_response()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use yard_proto::v1;
+
+    #[test]
+    fn problems_from_a_coordinator_give_one_line_and_a_code() {
+        let problem = v1::Problem {
+            code: "Y2001".into(),
+            field: "queue".into(),
+            value: "fats".into(),
+            message: "there is no such queue".into(),
+            nearest: "fast".into(),
+            ..Default::default()
+        };
+        let problems = v1::ProblemList { problems: vec![problem], left_out: 0 };
+        let error = WebError::from(ClientError::Problems { message: "1 problem".into(), problems });
+        assert_eq!(error.code.as_deref(), Some("Y2001"));
+        assert_eq!(
+            error.message_with_fix(),
+            "the job is invalid: queue = fats: there is no such queue; did you mean fast?"
+        );
     }
 }

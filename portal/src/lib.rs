@@ -12,6 +12,8 @@
 //! - `pages`, `html`, `assets`: the web pages; `api`: the REST API and its OpenAPI document
 //! - `queries`, `actions`, `submit`, `logs`, `files`: the operations that pages and the API share
 //! - `adjust`: changing the limits and the priority of a job
+//! - `job_file`: job files as YAML and as a form; `cloning`: editable copies of jobs
+//! - `portal_terms`: rewords the messages that were written for the CLI
 //! - `wait_reasons`: cached explanations of queued jobs
 //! - `notify`: webhooks
 
@@ -24,12 +26,14 @@ mod adjust;
 mod api;
 mod app;
 mod assets;
+mod cloning;
 pub mod config;
 pub mod device;
 mod error;
 mod files;
 mod html;
 mod input;
+mod job_file;
 pub mod local;
 mod logs;
 #[cfg(target_os = "linux")]
@@ -37,6 +41,7 @@ mod notify;
 mod oidc;
 mod outbound;
 mod pages;
+mod portal_terms;
 mod queries;
 mod routes;
 mod server;

@@ -4,12 +4,15 @@
 use crate::actions::{Outcome, success_outcome};
 use crate::app::AuthenticatedUser;
 use crate::error::{Problem, Result, WebError};
+use crate::job_file::{self, schema};
 use crate::sessions::sha256;
 use schemars::JsonSchema;
 use serde::Deserialize;
-use serde_json::{Map, Value};
+use yard_common::ErrorCode;
+use yard_common::spec::confidential::HIDDEN;
+use yard_common::spec::run::InheritEnv;
 use yard_common::spec::{Draft, Features, JobSpec};
-use yard_present::{problems, view};
+use yard_present::view;
 use yard_proto::v1;
 
 const REQUEST_ID_BYTES: usize = 16;
@@ -28,6 +31,8 @@ pub(crate) struct Submission {
     pub(crate) dry_run: bool,
     /// Any unique text. Repeating a request with the same `request_id` returns the same job.
     pub(crate) request_id: Option<String>,
+    /// The id of the job that provides the uploaded `code`, and the variables that are `***`.
+    pub(crate) clone: Option<u64>,
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -35,60 +40,199 @@ pub(crate) struct Submission {
 #[schemars(rename = "Spec")]
 pub(crate) enum JobFile {
     Text(String),
-    Fields(Map<String, Value>),
+    Fields(schema::JobFields),
 }
 
 /// Validates a job, and submits it as `user`.
 pub(crate) async fn submit(user: &AuthenticatedUser, submission: Submission) -> Result<Outcome> {
-    let Submission { spec: job_file, workspace, dry_run, request_id } = submission;
-    let job_file_text = match job_file {
+    let Submission { spec: job_file, workspace, dry_run, request_id, clone } = submission;
+    let text = match job_file {
         JobFile::Text(text) => text,
-        JobFile::Fields(fields) => Value::Object(fields).to_string(),
+        JobFile::Fields(fields) => fields.into_json(),
     };
-    if let Some(code_directory) = &validate(&Draft::read(job_file_text.as_bytes(), None))?.code {
-        return Err(invalid_job_error(vec![Problem {
-            field: "code".into(),
-            line: job_file_text
-                .lines()
-                .position(|line| line.starts_with("code:"))
-                .map_or(0, |index| index + 1),
-            value: code_directory.as_str().into(),
-            message: "the portal cannot upload a directory".into(),
-            fix: "use `yard submit`, or run code from an image or a volume".into(),
-        }]));
-    }
+    let spec = validate(&text, clone.is_some())?;
     let request_id =
         request_id.map(|text| sha256(text)[..REQUEST_ID_BYTES].to_vec()).unwrap_or_default().into();
-    let response = user
-        .client
-        .submit(v1::SubmitRequest {
-            request_id,
-            workspace,
-            spec: job_file_text,
-            dry_run,
-            ..Default::default()
-        })
-        .await?;
+    let mut request = v1::SubmitRequest {
+        request_id,
+        workspace,
+        spec: text.clone(),
+        dry_run,
+        ..Default::default()
+    };
+    if let Some(job_id) = clone {
+        let original = user.client.job(v1::GetJobRequest { job_id }).await?;
+        add_kept_parts(&mut request, &spec, original).map_err(|error| locate(error, &text))?;
+    }
+    let response = user.client.submit(request).await;
+    let response = response.map_err(|error| locate(with_field(error.into()), &text))?;
     user.add_warnings(view::price::notes(&response.prices));
     user.add_warnings(response.warnings.iter().map(view::submission::format_warning));
-    Ok(if dry_run {
-        success_outcome(user, "the job is valid; it was not submitted".into())
-    } else {
-        Outcome {
-            job_ids: vec![response.job_id],
-            ..success_outcome(user, format!("job {} submitted", response.job_id))
+    if dry_run {
+        return Ok(success_outcome(user, "the job is valid; it was not submitted".into()));
+    }
+    let origin = clone.map_or(String::new(), |job_id| format!(" as a clone of job {job_id}"));
+    let message = format!("job {} submitted{origin}", response.job_id);
+    Ok(Outcome { job_ids: vec![response.job_id], ..success_outcome(user, message) })
+}
+
+/// Checks a job file without the cluster. Only a clone may have `code`.
+pub(crate) fn validate(text: &str, is_clone: bool) -> Result<JobSpec> {
+    let draft = Draft::read(text.as_bytes(), None);
+    let spec = draft.validate(&Features::all()).map_err(|problems| WebError::from(&problems))?;
+    let mut problems = Vec::new();
+    if let Some(directory) = spec.code.as_ref().filter(|_| !is_clone) {
+        problems.push(upload_problem(directory.as_str()));
+    }
+    if spec.inherit_env != InheritEnv::NONE {
+        let message = "the portal cannot read the variables of your shell";
+        let fix = "set the variables in `env`";
+        problems.push(Problem::new(ErrorCode::InvalidArgument, "inherit_env", message, fix));
+    }
+    if let Some(path) = draft.parameter_file() {
+        let message = "the portal cannot read a parameter file";
+        let fix = "write the rows as a list, such as `[{lr: 0.1}, {lr: 0.2}]`";
+        let problem = Problem::new(ErrorCode::InvalidArgument, "array.each", message, fix);
+        problems.push(Problem { value: path.into(), ..problem });
+    }
+    if problems.is_empty() { Ok(spec) } else { Err(locate(WebError::invalid_job(problems), text)) }
+}
+
+/// The names of the variables whose values are replaced by [`HIDDEN`].
+fn hidden_variables(spec: &JobSpec) -> impl Iterator<Item = &str> {
+    spec.confidential_env_names().filter(|name| variable(spec, name) == Some(HIDDEN))
+}
+
+fn variable<'a>(spec: &'a JobSpec, name: &str) -> Option<&'a str> {
+    spec.env.iter().find(|(key, _)| key.as_str() == name).map(|(_, value)| value.as_str())
+}
+
+/// Adds the parts of the original job that the text of its clone cannot contain: the uploaded code,
+/// and the confidential values. A coordinator reveals those values only to the job's owner.
+fn add_kept_parts(
+    request: &mut v1::SubmitRequest,
+    spec: &JobSpec,
+    original: v1::GetJobResponse,
+) -> Result<()> {
+    let original_spec =
+        JobSpec::from_json(&original.spec).map_err(|problems| WebError::from(&problems))?;
+    let v1::Job { id, owner, .. } = original.job.unwrap_or_default();
+    let mut problems = Vec::new();
+    match (&spec.code, original.code) {
+        (None, _) => {}
+        (Some(path), _) if spec.code != original_spec.code => {
+            problems.push(upload_problem(path.as_str()));
         }
-    })
+        (Some(_), None) => problems.push(expired_code_problem()),
+        (Some(_), code) => request.code = code,
+    }
+    let mut restored_variables = Vec::new();
+    for name in hidden_variables(spec) {
+        let message = match variable(&original_spec, name) {
+            None => format!("job {id} has no value for this variable"),
+            Some(HIDDEN) => format!("only {owner} can use this value of job {id}"),
+            Some(value) => {
+                restored_variables.push((name, job_file::text(value)));
+                continue;
+            }
+        };
+        let fix = "write your own value, use a secret, or remove the variable";
+        problems.push(Problem::new(ErrorCode::NotAllowed, &format!("env.{name}"), &message, fix));
+    }
+    if !problems.is_empty() {
+        return Err(WebError::invalid_job(problems));
+    }
+    if !restored_variables.is_empty() {
+        let mut root = job_file::parse(&request.spec)?;
+        let variables = job_file::mapping(restored_variables);
+        job_file::merge(&mut root, job_file::mapping([("env", variables)]));
+        request.spec = job_file::to_yaml(&root);
+    }
+    Ok(())
 }
 
-pub(crate) fn validate(draft: &Draft) -> Result<JobSpec> {
-    draft.validate(&Features::all()).map_err(|parser_problems| {
-        invalid_job_error(
-            problems::from_parser(&parser_problems).into_iter().map(Into::into).collect(),
-        )
-    })
+fn upload_problem(directory: &str) -> Problem {
+    let message = "the portal cannot upload a directory";
+    let fix = "use `yard submit`, clone a job that has the code, or run code from an image or a \
+               volume";
+    let problem = Problem::new(ErrorCode::InvalidArgument, "code", message, fix);
+    Problem { value: directory.into(), ..problem }
 }
 
-fn invalid_job_error(problems: Vec<Problem>) -> WebError {
-    WebError { problems, ..WebError::invalid("the job is invalid", "") }
+fn expired_code_problem() -> Problem {
+    let message = "the cluster no longer has the code of the original job, or you may not use it";
+    let fix = "upload the code again with `yard submit`, or remove `code`";
+    Problem::new(ErrorCode::CodeMissing, "code", message, fix)
+}
+
+/// If a coordinator has refused one field of a job, adds that field as the error's problem. Such a
+/// message has the form `FIELD: PROBLEM`.
+fn with_field(error: WebError) -> WebError {
+    if error.code == Some(ErrorCode::CodeMissing.to_string()) {
+        return WebError {
+            status: error.status,
+            ..WebError::invalid_job(vec![expired_code_problem()])
+        };
+    }
+    let Some((field, message)) = error.message.split_once(": ") else { return error };
+    let top_level_field = field.split(['.', '[']).next().unwrap_or_default();
+    if !error.problems.is_empty() || !schema::is_field(top_level_field) {
+        return error;
+    }
+    let problem = Problem {
+        code: error.code.clone().unwrap_or_default(),
+        field: field.into(),
+        message: message.into(),
+        fix: error.fix.clone(),
+        ..Problem::default()
+    };
+    WebError { problems: vec![problem], ..error }
+}
+
+/// Adds the line in the job file to each problem that has only a field.
+fn locate(mut error: WebError, text: &str) -> WebError {
+    if let Ok(root) = job_file::parse(text) {
+        for problem in error.problems.iter_mut().filter(|problem| problem.line == 0) {
+            problem.line = job_file::line_of(&root, &problem.field);
+        }
+    }
+    error
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn clone_request(original_yaml: &str, has_code: bool, text: &str) -> Result<v1::SubmitRequest> {
+        let original = v1::GetJobResponse {
+            spec: JobSpec::from_yaml(original_yaml).unwrap().to_json(),
+            code: has_code.then(v1::CodeRef::default),
+            ..Default::default()
+        };
+        let mut request = v1::SubmitRequest { spec: text.into(), ..Default::default() };
+        add_kept_parts(&mut request, &validate(text, true)?, original).map(|()| request)
+    }
+
+    #[test]
+    fn a_clone_gets_the_code_and_the_hidden_values_that_it_has_not_changed() {
+        let original = "command: a\ncode: .\nenv: {A_TOKEN: one, B_TOKEN: two}";
+        let text = "command: b\ncode: .\nenv: {A_TOKEN: '***', B_TOKEN: new, STARS: '***'}";
+        let request = clone_request(original, true, text).unwrap();
+        let spec = JobSpec::from_yaml(&request.spec).unwrap();
+        let values = ["A_TOKEN", "B_TOKEN", "STARS"].map(|name| variable(&spec, name).unwrap());
+        assert_eq!(values, ["one", "new", "***"]);
+        assert!(request.code.is_some());
+        assert!(clone_request(original, true, "command: b").unwrap().code.is_none());
+    }
+
+    #[test]
+    fn a_clone_names_the_parts_that_it_cannot_keep() {
+        let original = "command: a\ncode: .\nenv: {A_TOKEN: '***'}";
+        let codes = |has_code, text| {
+            let problems = clone_request(original, has_code, text).unwrap_err().problems;
+            problems.into_iter().map(|problem| problem.code).collect::<Vec<_>>()
+        };
+        assert_eq!(codes(false, original), ["Y2016", "Y2003"]);
+        assert_eq!(codes(true, "command: a\ncode: src"), ["Y2006"]);
+    }
 }

@@ -90,7 +90,7 @@ def test_submission_shows_problems_at_their_field(page):
     page.goto("submit")
     page.get_by_label("Command").fill("true")
     page.get_by_label("Name").fill("from-yaml")
-    page.get_by_role("button", name="Continue in YAML").click()
+    page.get_by_role("button", name="YAML").click()
     editor = page.locator("#spec")
     valid = editor.input_value()
     editor.fill(valid + "nodez: 2")

@@ -54,6 +54,9 @@ fn register_operations() -> ApiBuilder {
     api.register_post("/jobs", "Submit a job", |user, (), job| async move {
         submit::submit(&user, job).await
     });
+    api.register_get("/job-schema", "Get the job file schema", crate::job_file::schema::get);
+    api.register_get("/jobs/{id}/clone", "Get a job clone", crate::cloning::get);
+    api.register_post("/jobs/{id}/clone", "Submit a job clone", crate::cloning::submit);
     api.register_post_and_form("/jobs/{id}/cancel", "Cancel a job", actions::cancel_job);
     api.register_post_and_form("/jobs/{id}/hold", "Hold a job", actions::hold_job);
     api.register_post_and_form("/jobs/{id}/release", "Release a job", actions::release_job);

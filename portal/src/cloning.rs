@@ -1,0 +1,314 @@
+//! Editable copies of jobs, with notes on the parts that a copy keeps and those that it cannot.
+//!
+//! The text of a clone never contains a confidential value. `submit` adds those values and the
+//! uploaded code, from the job that the submission names as its `clone`.
+
+use crate::actions::Outcome;
+use crate::app::AuthenticatedUser;
+use crate::error::{Result, WebError};
+use crate::job_file::{self, schema::JobFields};
+use crate::submit::{self, JobFile, Submission};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use yard_common::id::TaskRange;
+use yard_common::spec::JobSpec;
+use yard_common::spec::confidential::HIDDEN;
+use yard_common::spec::tree::Node;
+use yard_present::{text, view};
+use yard_proto::v1::{self, Role};
+use yard_sdk::retry::{self, CloneScope, CloneSelection, ClonedJob};
+
+/// The most tasks, parameters or jobs that a note lists.
+const LISTED_ITEMS_MAX: usize = 12;
+
+/// The tasks to clone; by default, all.
+#[derive(Clone, Copy, Default, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct CloneQuery {
+    /// Clones only this task or trial.
+    pub(crate) task: Option<u32>,
+    /// Without `task`, clones only the tasks, trials or batch items that failed.
+    pub(crate) failed: bool,
+}
+
+/// A copy of a job that has not been submitted.
+#[derive(Serialize, JsonSchema)]
+pub(crate) struct JobClone {
+    /// The job file, as YAML. Submit it with `clone` set to the id of the original job.
+    spec: String,
+    /// The parts of the original that the clone keeps.
+    notes: Vec<String>,
+    /// The parts that the clone cannot keep.
+    warnings: Vec<String>,
+}
+
+#[derive(Default, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct CloneSubmission {
+    /// Clones only this task or trial.
+    task: Option<u32>,
+    /// Without `task`, clones only the tasks, trials or batch items that failed.
+    failed: bool,
+    /// The fields to change. Mappings are merged, and other values are replaced.
+    changes: Option<JobFields>,
+    /// Only validates the clone.
+    dry_run: bool,
+    /// Any unique text. Repeating a request with the same `request_id` returns the same job.
+    request_id: Option<String>,
+}
+
+/// A clone for the editor.
+pub(crate) struct EditableClone {
+    pub(crate) original: v1::Job,
+    pub(crate) job_file: Node,
+    pub(crate) notes: Vec<String>,
+}
+
+/// Clones a job, and adds a warning for each part that cannot be kept.
+pub(crate) async fn load(
+    user: &AuthenticatedUser,
+    job_id: u64,
+    query: CloneQuery,
+) -> Result<EditableClone> {
+    let selection = match query.task {
+        Some(task) => CloneSelection::Task(task),
+        None if query.failed => CloneSelection::Failed,
+        None => CloneSelection::All,
+    };
+    let cloned = retry::clone_job(user, job_id, selection).await?;
+    let original = cloned.original.job.clone().unwrap_or_default();
+    let spec =
+        JobSpec::from_json(&cloned.spec_json).map_err(|problems| WebError::from(&problems))?;
+    let mut job_file = job_file::from_canonical(&cloned.spec_json)?;
+    let hidden_values = spec.confidential_env_names().map(|name| (name, job_file::text(HIDDEN)));
+    if let Some(variables) = job_file::get_mut(&mut job_file, &["env"]) {
+        job_file::merge(variables, job_file::mapping(hidden_values));
+    }
+    // The canonical form omits the workspace `default`, which may not be this user's default.
+    let workspace = job_file::text(&original.workspace);
+    job_file::merge(&mut job_file, job_file::mapping([("workspace", workspace)]));
+    let comparison =
+        Comparison { cloned: &cloned, original: &original, spec: &spec, user: &user.user };
+    user.add_warnings(comparison.warnings());
+    if !user.has_role(Role::User, &original.workspace) {
+        let workspace = &original.workspace;
+        user.add_warnings([format!("you may not submit to workspace {workspace}; choose another")]);
+    }
+    warn_of_expired_inputs(user, &spec).await;
+    let notes = comparison.notes();
+    Ok(EditableClone { original, job_file, notes })
+}
+
+pub(crate) async fn get(
+    user: AuthenticatedUser,
+    job_id: u64,
+    query: CloneQuery,
+) -> Result<JobClone> {
+    let EditableClone { job_file, notes, .. } = load(&user, job_id, query).await?;
+    Ok(JobClone { spec: job_file::to_yaml(&job_file), notes, warnings: user.warnings() })
+}
+
+pub(crate) async fn submit(
+    user: AuthenticatedUser,
+    job_id: u64,
+    CloneSubmission { task, failed, changes, dry_run, request_id }: CloneSubmission,
+) -> Result<Outcome> {
+    let mut clone = load(&user, job_id, CloneQuery { task, failed }).await?;
+    job_file::merge(
+        &mut clone.job_file,
+        job_file::parse(&changes.unwrap_or_default().into_json())?,
+    );
+    let spec = JobFile::Text(job_file::to_yaml(&clone.job_file));
+    let workspace = String::new();
+    submit::submit(&user, Submission { spec, workspace, dry_run, request_id, clone: Some(job_id) })
+        .await
+}
+
+/// Warns of inputs that are outputs of archived jobs. Submission checks the jobs beyond the limit.
+async fn warn_of_expired_inputs(user: &AuthenticatedUser, spec: &JobSpec) {
+    let producers =
+        spec.inputs.iter().filter_map(|(name, input)| Some((name, input.job.as_ref()?.id()?.0)));
+    let check = |(name, job_id)| async move {
+        let response = user.client.job(v1::GetJobRequest { job_id }).await.ok()?;
+        response.job?.archived.then(|| {
+            format!("input {name} cannot be kept: the outputs of job {job_id} have expired")
+        })
+    };
+    let checks: Vec<_> = producers.take(LISTED_ITEMS_MAX).map(check).collect();
+    user.add_warnings(futures_util::future::join_all(checks).await.into_iter().flatten());
+}
+
+/// A clone, its original, and the user who will own it.
+struct Comparison<'a> {
+    cloned: &'a ClonedJob,
+    original: &'a v1::Job,
+    spec: &'a JobSpec,
+    user: &'a v1::User,
+}
+
+impl Comparison<'_> {
+    fn is_own_job(&self) -> bool {
+        self.original.owner == self.user.name
+    }
+
+    fn confidential_names(&self) -> Option<String> {
+        Some(list(self.spec.confidential_env_names())).filter(|names| !names.is_empty())
+    }
+
+    fn has_failed_dependency(&self) -> bool {
+        self.original.cause.is_some_and(|cause| cause.kind() == v1::ExitKind::DependencyFailed)
+    }
+
+    fn notes(&self) -> Vec<String> {
+        let v1::Job { id, owner, .. } = self.original;
+        let user = &self.user.name;
+        let mut notes = vec![self.describe_scope()];
+        notes.push(match self.is_own_job() {
+            true => format!("You ({user}) will own the new job."),
+            false => format!(
+                "You ({user}) will own the new job, not {owner}. It runs under your account, with \
+                 your quota and your access to files."
+            ),
+        });
+        match &self.cloned.original.code {
+            Some(code) if !self.original.archived => notes.push(format!(
+                "The code that was uploaded for job {id} is kept ({}).",
+                view::job::describe_code(code)
+            )),
+            _ if self.spec.code.is_some() => {}
+            _ => notes.extend(self.spec.workdir.as_ref().map(|workdir| {
+                format!("No code was uploaded: the job uses the current files in `{workdir}`.")
+            })),
+        }
+        if !self.spec.env.is_empty() {
+            notes.push("Environment variables are kept, including inherited ones.".into());
+        }
+        notes.extend(self.confidential_names().filter(|_| self.is_own_job()).map(|names| {
+            format!("Hidden values are kept if you leave `{HIDDEN}` unchanged: {names}.")
+        }));
+        if !self.cloned.dropped_dependencies.is_empty() && !self.has_failed_dependency() {
+            let jobs = list(&self.cloned.dropped_dependencies);
+            notes.push(format!(
+                "`after` is removed, because job {id} has already waited for {jobs}."
+            ));
+        }
+        let checkpoint = self.spec.checkpoint.as_ref().filter(|_| self.spec.search.is_none());
+        notes.extend(checkpoint.map(|checkpoint| match checkpoint.is_managed() {
+            true => {
+                format!("To continue from a checkpoint of job {id}, set `checkpoint.from: {id}`.")
+            }
+            false => format!("The new job also uses the checkpoints in `{}`.", checkpoint.dir),
+        }));
+        notes
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        let v1::Job { id, owner, .. } = self.original;
+        let mut warnings = Vec::new();
+        if self.spec.code.is_some()
+            && (self.original.archived || self.cloned.original.code.is_none())
+        {
+            warnings.push(format!(
+                "the code of job {id} has expired, unless a current job has the same files; upload \
+                 it again with `yard submit`, or remove `code`"
+            ));
+        }
+        warnings.extend(self.confidential_names().filter(|_| !self.is_own_job()).map(|names| {
+            format!("only {owner} can use the values of {names}; replace `{HIDDEN}` with your own")
+        }));
+        if self.has_failed_dependency() {
+            warnings.push(format!(
+                "job {id} never ran, because one of its dependencies ({}) was not satisfied; the \
+                 new job waits for no job unless you set `after`",
+                list(&self.cloned.dropped_dependencies)
+            ));
+        }
+        warnings
+    }
+
+    fn describe_scope(&self) -> String {
+        let id = self.original.id;
+        match &self.cloned.scope {
+            CloneScope::WholeJob if self.spec.batch.is_some() => {
+                format!("The new job scores all items of job {id} again.")
+            }
+            CloneScope::WholeJob if self.original.is_array => {
+                let count = self.spec.task_count().unwrap_or(self.original.task_count);
+                format!(
+                    "The new job runs the whole of job {id}: {}.",
+                    text::count(count.into(), "task")
+                )
+            }
+            CloneScope::WholeJob => format!("The new job has the settings of job {id}."),
+            CloneScope::Tasks(tasks) => match tasks[..] {
+                [TaskRange { first: task, len: 1 }] => format!(
+                    "Only task {task} of job {id} runs again, with the same index{}.",
+                    self.describe_parameters(task)
+                ),
+                _ => format!(
+                    "Only these tasks of job {id} run again, with the same indices and parameters: \
+                     {}.",
+                    list(tasks)
+                ),
+            },
+            CloneScope::ParametersOf(task) => {
+                format!("The new job runs the parameters of {id}[{task}] once, as its task 0.")
+            }
+            CloneScope::Trials(trials) => {
+                format!("Only these trials of job {id} run again: {}.", list(trials))
+            }
+            CloneScope::UnscoredItems => {
+                format!("Only the items of job {id} that have no result are scored again.")
+            }
+        }
+    }
+
+    fn describe_parameters(&self, task: u32) -> String {
+        let parameters = self.spec.parameters(task);
+        if parameters.is_empty() {
+            return String::new();
+        }
+        format!(" and {}", list(parameters.iter().map(|(name, value)| format!("`{name}={value}`"))))
+    }
+}
+
+fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
+    let mut items = items.into_iter();
+    let listed: Vec<String> =
+        items.by_ref().take(LISTED_ITEMS_MAX).map(|item| item.to_string()).collect();
+    match items.count() {
+        0 => listed.join(", "),
+        omitted_count => format!("{} and {omitted_count} more", listed.join(", ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn warnings_for(original: v1::Job) -> Vec<String> {
+        let spec = JobSpec::from_yaml("command: a\ncode: .\nenv: {HF_TOKEN: x}").unwrap();
+        let cloned = ClonedJob {
+            original: v1::GetJobResponse { code: Some(Default::default()), ..Default::default() },
+            spec_json: spec.to_json(),
+            scope: CloneScope::WholeJob,
+            dropped_dependencies: vec![7],
+        };
+        let user = v1::User::default();
+        Comparison { cloned: &cloned, original: &original, spec: &spec, user: &user }.warnings()
+    }
+
+    #[test]
+    fn each_part_that_cannot_be_kept_has_a_warning() {
+        assert_eq!(warnings_for(v1::Job::default()), [""; 0]);
+        let kind = v1::ExitKind::DependencyFailed.into();
+        let cause = Some(v1::ExitCause { kind, ..Default::default() });
+        for (original, expected_text) in [
+            (v1::Job { archived: true, ..Default::default() }, "has expired"),
+            (v1::Job { owner: "ann".into(), ..Default::default() }, "only ann can use"),
+            (v1::Job { cause, ..Default::default() }, "dependencies (7)"),
+        ] {
+            assert!(warnings_for(original).concat().contains(expected_text), "{expected_text}");
+        }
+    }
+}

@@ -1,0 +1,297 @@
+//! Renders the editor, with each problem at its input or line.
+
+use super::{Content, EditorQuery, author_key};
+use crate::actions::Outcome;
+use crate::app::{App, AuthenticatedUser};
+use crate::cloning::EditableClone;
+use crate::error::{Problem, Result, WebError};
+use crate::html::layout::{Page, RefreshInterval};
+use crate::html::{banner, with_inline_code};
+use crate::job_file::form::{FormValues, Input, InputKind, OTHER_FIELDS, SECTIONS, WITHOUT_SHELL};
+use crate::job_file::schema;
+use crate::portal_terms::reword;
+use crate::sessions::new_secret;
+use crate::{queries, sign_in};
+use axum::http::StatusCode;
+use axum::response::{IntoResponse, Response};
+use maud::{Markup, html};
+use yard_common::spec::Warning;
+use yard_common::spec::problem::escaped_excerpt;
+use yard_present::output::Tone;
+
+/// A text area grows with its content up to this number of rows.
+const ROWS_MAX: usize = 24;
+
+pub(super) struct EditorPage {
+    pub(super) query: EditorQuery,
+    pub(super) clone: Option<EditableClone>,
+    pub(super) content: Content,
+    /// The result of the posted action. `None` for a page that was opened by its URL.
+    pub(super) result: Option<Result<Outcome>>,
+}
+
+impl EditorPage {
+    pub(super) async fn respond(self, user: &AuthenticatedUser) -> Response {
+        let error = self.result.as_ref().and_then(|result| result.as_ref().err());
+        let problems = error.map_or(&[][..], |error| &error.problems);
+        let is_yaml = matches!(self.content, Content::Yaml(_));
+        let suggestions = if is_yaml {
+            html! {}
+        } else {
+            render_suggestions(user).await
+        };
+        let body = html! {
+            @if let Some(clone) = &self.clone { (render_clone_notes(clone, &self.query)) }
+            div #draft .banner.warn.row hidden {
+                span.grow role="status" {}
+                button type="button" { "Discard draft" }
+            }
+            @match &self.result {
+                Some(Ok(outcome)) if !outcome.message.is_empty() => {
+                    (banner(Tone::Good, &outcome.message))
+                },
+                Some(Err(error)) if error.problems.is_empty() => {
+                    (banner(Tone::Bad, &error.message_with_fix()))
+                },
+                Some(Err(_)) => {
+                    (banner(Tone::Bad, "The job was not submitted. Correct the problems below."))
+                },
+                Some(Ok(_)) | None => {},
+            }
+            form #editor .stack method="post" action=(self.query.url())
+                data-posted[self.result.is_some()] {
+                // The Enter key presses a form's first button, which must not be a tab.
+                button hidden {}
+                input type="hidden" name="request" value=(new_secret());
+                input type="hidden" name="author" value=(author_key(user));
+                input type="hidden" name="mode" value=(if is_yaml { "yaml" } else { "form" });
+                nav.tabs aria-label="Editor" {
+                    button name="action" value="form"
+                        aria-current=[(!is_yaml).then_some("page")] { "Form" }
+                    button name="action" value="yaml"
+                        aria-current=[is_yaml.then_some("page")] { "YAML" }
+                }
+                @match &self.content {
+                    Content::Yaml(text) => (render_yaml_tab(text, problems)),
+                    Content::Form { values, commented_yaml } => {
+                        (FormTab { values, problems }.render(commented_yaml))
+                    },
+                }
+                div.row.editor-actions {
+                    button.primary { "Submit job" }
+                    button name="action" value="check" { "Validate" }
+                }
+            }
+            (suggestions)
+        };
+        let title = match self.query.clone {
+            Some(job_id) => format!("Clone of job {job_id}"),
+            None => "New job".into(),
+        };
+        Page { refresh_interval: RefreshInterval::Never, ..Page::new(title, body) }.respond(user)
+    }
+}
+
+/// The sign-in page for a job that was posted without a session. Without JavaScript there is no
+/// draft, so the page shows the job file to copy.
+pub(super) fn sign_in_page(
+    app: &App,
+    editor_url: &str,
+    error: &WebError,
+    job_file: Option<String>,
+) -> Response {
+    let message = format!(
+        "The job was not submitted: {}. Sign in to return to the editor.",
+        error.message_with_fix()
+    );
+    let notice = html! {
+        (banner(Tone::Plain, &message))
+        @if let Some(text) = job_file { noscript { label {
+            span { "Copy your job file first, and paste it into the YAML tab" }
+            textarea readonly rows="8" { "\n" (text) }
+        } } }
+    };
+    (StatusCode::UNAUTHORIZED, sign_in::page_with_notice(app, editor_url, notice)).into_response()
+}
+
+pub(super) fn render_problems_with_lines(text: &str, problems: &[Problem]) -> Markup {
+    html! {
+        @for problem in problems { div {
+            (render_line_button(text, problem.line, problem.column))
+            (render_problem(problem))
+        } }
+    }
+}
+
+pub(super) fn render_lint_warnings(text: &str, warnings: &[Warning]) -> Markup {
+    html! {
+        p.valid { "No errors. Validate also checks names and limits in the cluster." }
+        @for Warning { at, message, fix, .. } in warnings { div {
+            (render_line_button(text, at.line as usize, at.column as usize))
+            p.problem.warning {
+                "Warning: " (with_inline_code(&reword(message)))
+                span { (with_inline_code(&reword(fix))) }
+            }
+        } }
+    }
+}
+
+fn render_line_button(text: &str, line: usize, column: usize) -> Markup {
+    html! {
+        // An unknown line has the number 0.
+        @if let Some(source) = line.checked_sub(1).and_then(|index| text.lines().nth(index)) {
+            button.line type="button" data-line=(line) data-column=(column) {
+                "Line " (line) ": " (escaped_excerpt(source.trim()))
+            }
+        }
+    }
+}
+
+fn render_problem(Problem { code, field, message, fix, .. }: &Problem) -> Markup {
+    html! {
+        p.problem {
+            @if !field.is_empty() { code { (field) } ": " }
+            (with_inline_code(message))
+            @if !code.is_empty() { " (" (code) ")" }
+            span { (with_inline_code(fix)) }
+        }
+    }
+}
+
+fn render_clone_notes(clone: &EditableClone, query: &EditorQuery) -> Markup {
+    let job = &clone.original;
+    let is_whole_job = query.task.is_none() && !query.failed;
+    let has_failed_tasks = job.counts.as_ref().is_some_and(|counts| counts.failed > 0);
+    html! {
+        section #clone .card aria-label="About this clone" {
+            ul { @for note in &clone.notes { li { (with_inline_code(note)) } } }
+            div.row {
+                a href={ "jobs/" (job.id) } { "Open job " (job.id) }
+                @if job.is_array && !is_whole_job {
+                    a href={ "submit?clone=" (job.id) } { "Clone all tasks" }
+                }
+                @if job.is_array && has_failed_tasks && !query.failed {
+                    a href={ "submit?clone=" (job.id) "&failed=true" } { "Clone the failed tasks" }
+                }
+            }
+        }
+    }
+}
+
+async fn render_suggestions(user: &AuthenticatedUser) -> Markup {
+    // Errors are ignored: without suggestions, the form still works and keeps the user's input.
+    let (workspaces, queues, pools) =
+        tokio::join!(queries::workspaces(user), queries::queues(user), queries::pools(user));
+    let suggestions: [(&str, Vec<String>); 4] = [
+        ("workspace", workspaces.into_iter().flatten().map(|workspace| workspace.name).collect()),
+        ("queue", queues.into_iter().flatten().map(|queue| queue.name).collect()),
+        ("pool", pools.into_iter().flatten().map(|pool| pool.name).collect()),
+        ("launch", schema::launcher_names()),
+    ];
+    html! {
+        @for (path, names) in suggestions {
+            datalist id={ "list-" (path) } { @for name in names { option value=(name) {} } }
+        }
+    }
+}
+
+fn render_yaml_tab(text: &str, problems: &[Problem]) -> Markup {
+    html! {
+        div.card.yaml-tab {
+            div.completing {
+                label for="spec" { span { "Job file" } }
+                // HTML parsers drop one leading newline in a `textarea`. Add one, so that a leading
+                // newline of the job file survives.
+                textarea #spec name="spec" rows=(ROWS_MAX) wrap="off" spellcheck="false"
+                    autocapitalize="off" aria-describedby="problems"
+                    aria-invalid=(!problems.is_empty()) { "\n" (text) }
+            }
+            div #problems .stack aria-live="polite" { (render_problems_with_lines(text, problems)) }
+        }
+    }
+}
+
+struct FormTab<'a> {
+    values: &'a FormValues,
+    problems: &'a [Problem],
+}
+
+impl FormTab<'_> {
+    fn render(&self, commented_yaml: &str) -> Markup {
+        html! {
+            input type="hidden" name="commented_yaml" value=(commented_yaml);
+            @if !commented_yaml.is_empty() {
+                p.muted { "If you change the form, the comments in your YAML are removed." }
+            }
+            @for section in &SECTIONS {
+                @let inputs = html! {
+                    div.inputs { @for input in section.inputs { (self.render_input(input)) } }
+                };
+                @if section.title.is_empty() { div.card { (inputs) } } @else {
+                    details.card open[section.inputs.iter().any(|input| self.is_used(input.path))] {
+                        summary { (section.title) }
+                        (inputs)
+                    }
+                }
+            }
+            details.card open[self.is_used(OTHER_FIELDS)] {
+                summary { "Other fields" }
+                div.completing {
+                    (self.render_control(OTHER_FIELDS, "Any other job fields, as YAML", "", true))
+                }
+            }
+        }
+    }
+
+    fn problems_at<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Problem> {
+        self.problems.iter().filter(move |problem| self.values.input_of(problem) == name)
+    }
+
+    fn is_used(&self, name: &str) -> bool {
+        !self.values.get(name).is_empty() || self.problems_at(name).next().is_some()
+    }
+
+    fn render_input(&self, Input { path, label, placeholder, kind }: &Input) -> Markup {
+        let is_multiline = !matches!(kind, InputKind::SingleLine);
+        html! {
+            div.command[matches!(kind, InputKind::Command)] {
+                (self.render_control(path, label, placeholder, is_multiline))
+                @match kind {
+                    InputKind::Command => label.checkbox {
+                        input type="checkbox" name=(WITHOUT_SHELL) value="true"
+                            checked[!self.values.get(WITHOUT_SHELL).is_empty()];
+                        span { "Run as an argument list, without a shell" }
+                    },
+                    InputKind::Lines(format) => p.hint id={ "hint-" (path) } {
+                        "One per line: " (with_inline_code(format.syntax))
+                    },
+                    InputKind::SingleLine => {},
+                }
+            }
+        }
+    }
+
+    /// A labeled input with its problems. Browsers focus the first input that has `autofocus`.
+    fn render_control(&self, name: &str, label: &str, hint: &str, is_multiline: bool) -> Markup {
+        let id = format!("input-{name}");
+        let value = self.values.get(name);
+        let is_invalid = self.problems_at(name).next().is_some();
+        let description_ids = format!("problems-{name} hint-{name}");
+        html! {
+            label for=(id) { span { (label) } }
+            @if is_multiline {
+                textarea id=(id) name=(name) rows=((value.lines().count() + 1).clamp(3, ROWS_MAX))
+                    wrap=[(name == OTHER_FIELDS).then_some("off")] placeholder=(hint)
+                    spellcheck="false" autocapitalize="off" aria-invalid=(is_invalid)
+                    aria-describedby=(description_ids) autofocus[is_invalid] { "\n" (value) }
+            } @else {
+                input id=(id) name=(name) value=(value) placeholder=(hint) list={ "list-" (name) }
+                    autocapitalize="off" aria-invalid=(is_invalid)
+                    aria-describedby=(description_ids) autofocus[is_invalid];
+            }
+            div id={ "problems-" (name) } {
+                @for problem in self.problems_at(name) { (render_problem(problem)) }
+            }
+        }
+    }
+}
