@@ -61,6 +61,8 @@ pub(crate) struct CloneSubmission {
 pub(crate) struct EditableClone {
     pub(crate) original: v1::Job,
     pub(crate) job_file: Node,
+    /// Whether the original is an array with failed tasks, trials or batch items.
+    pub(crate) has_failures: bool,
     pub(crate) notes: Vec<String>,
 }
 
@@ -96,7 +98,9 @@ pub(crate) async fn load(
     }
     warn_of_expired_inputs(user, &spec).await;
     let notes = comparison.notes();
-    Ok(EditableClone { original, job_file, notes })
+    let has_failures = original.is_array && original.counts.is_some_and(|counts| counts.failed > 0)
+        || cloned.original.batch.is_some_and(|batch| batch.failed > 0);
+    Ok(EditableClone { original, job_file, has_failures, notes })
 }
 
 pub(crate) async fn get(
@@ -171,7 +175,7 @@ impl Comparison<'_> {
             ),
         });
         match &self.cloned.original.code {
-            Some(code) if !self.original.archived => notes.push(format!(
+            Some(code) if self.code_warning().is_none() => notes.push(format!(
                 "The code that was uploaded for job {id} is kept ({}).",
                 view::job::describe_code(code)
             )),
@@ -179,6 +183,9 @@ impl Comparison<'_> {
             _ => notes.extend(self.spec.workdir.as_ref().map(|workdir| {
                 format!("No code was uploaded: the job uses the current files in `{workdir}`.")
             })),
+        }
+        if matches!(self.cloned.scope, CloneScope::Tasks(_)) && !self.spec.outputs.0.is_empty() {
+            notes.push(format!("The outputs of the other tasks stay in job {id}."));
         }
         if !self.spec.env.is_empty() {
             notes.push("Environment variables are kept, including inherited ones.".into());
@@ -202,17 +209,27 @@ impl Comparison<'_> {
         notes
     }
 
+    /// Why the original's code cannot be kept. It is still usable if the same files were uploaded
+    /// for another job of this user.
+    fn code_warning(&self) -> Option<String> {
+        let v1::Job { id, owner, archived, .. } = self.original;
+        self.spec.code.as_ref()?;
+        let problem = if !self.is_own_job() {
+            format!("only {owner} can use the code of job {id}")
+        } else if *archived || self.cloned.original.code.is_none() {
+            format!("the code of job {id} has expired")
+        } else {
+            return None;
+        };
+        Some(format!(
+            "{problem}; unless another job of yours has the same files, upload them with `yard \
+             submit`, or remove `code`"
+        ))
+    }
+
     fn warnings(&self) -> Vec<String> {
         let v1::Job { id, owner, .. } = self.original;
-        let mut warnings = Vec::new();
-        if self.spec.code.is_some()
-            && (self.original.archived || self.cloned.original.code.is_none())
-        {
-            warnings.push(format!(
-                "the code of job {id} has expired, unless a current job has the same files; upload \
-                 it again with `yard submit`, or remove `code`"
-            ));
-        }
+        let mut warnings = Vec::from_iter(self.code_warning());
         warnings.extend(self.confidential_names().filter(|_| !self.is_own_job()).map(|names| {
             format!("only {owner} can use the values of {names}; replace `{HIDDEN}` with your own")
         }));
@@ -305,7 +322,8 @@ mod tests {
         let cause = Some(v1::ExitCause { kind, ..Default::default() });
         for (original, expected_text) in [
             (v1::Job { archived: true, ..Default::default() }, "has expired"),
-            (v1::Job { owner: "ann".into(), ..Default::default() }, "only ann can use"),
+            (v1::Job { owner: "ann".into(), ..Default::default() }, "ann can use the code"),
+            (v1::Job { owner: "ann".into(), ..Default::default() }, "values of HF_TOKEN"),
             (v1::Job { cause, ..Default::default() }, "dependencies (7)"),
         ] {
             assert!(warnings_for(original).concat().contains(expected_text), "{expected_text}");

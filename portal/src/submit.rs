@@ -123,7 +123,7 @@ fn add_kept_parts(
         (Some(path), _) if spec.code != original_spec.code => {
             problems.push(upload_problem(path.as_str()));
         }
-        (Some(_), None) => problems.push(expired_code_problem()),
+        (Some(_), None) => problems.push(unavailable_code_problem()),
         (Some(_), code) => request.code = code,
     }
     let mut restored_variables = Vec::new();
@@ -159,9 +159,9 @@ fn upload_problem(directory: &str) -> Problem {
     Problem { value: directory.into(), ..problem }
 }
 
-fn expired_code_problem() -> Problem {
-    let message = "the cluster no longer has the code of the original job, or you may not use it";
-    let fix = "upload the code again with `yard submit`, or remove `code`";
+fn unavailable_code_problem() -> Problem {
+    let message = "the original job's code has expired, or belongs to another user";
+    let fix = "upload the code with `yard submit`, or remove `code`";
     Problem::new(ErrorCode::CodeMissing, "code", message, fix)
 }
 
@@ -171,7 +171,7 @@ fn with_field(error: WebError) -> WebError {
     if error.code == Some(ErrorCode::CodeMissing.to_string()) {
         return WebError {
             status: error.status,
-            ..WebError::invalid_job(vec![expired_code_problem()])
+            ..WebError::invalid_job(vec![unavailable_code_problem()])
         };
     }
     let Some((field, message)) = error.message.split_once(": ") else { return error };

@@ -121,7 +121,14 @@ impl EditorQuery {
     async fn load_clone(&self, user: &AuthenticatedUser) -> Result<Option<EditableClone>> {
         let Some(job_id) = self.clone else { return Ok(None) };
         let query = CloneQuery { task: self.task, failed: self.failed };
-        cloning::load(user, job_id, query).await.map(Some)
+        match cloning::load(user, job_id, query).await {
+            // A job's page links to its failed tasks even if they can no longer be selected.
+            Err(error) if self.failed && error.status == StatusCode::CONFLICT => {
+                user.add_warnings([format!("{}; this clone has all tasks", error.message)]);
+                cloning::load(user, job_id, CloneQuery::default()).await.map(Some)
+            }
+            result => result.map(Some),
+        }
     }
 }
 

@@ -161,7 +161,6 @@ fn render_problem(Problem { code, field, message, fix, .. }: &Problem) -> Markup
 fn render_clone_notes(clone: &EditableClone, query: &EditorQuery) -> Markup {
     let job = &clone.original;
     let is_whole_job = query.task.is_none() && !query.failed;
-    let has_failed_tasks = job.counts.as_ref().is_some_and(|counts| counts.failed > 0);
     html! {
         section #clone .card aria-label="About this clone" {
             ul { @for note in &clone.notes { li { (with_inline_code(note)) } } }
@@ -170,8 +169,8 @@ fn render_clone_notes(clone: &EditableClone, query: &EditorQuery) -> Markup {
                 @if job.is_array && !is_whole_job {
                     a href={ "submit?clone=" (job.id) } { "Clone all tasks" }
                 }
-                @if job.is_array && has_failed_tasks && !query.failed {
-                    a href={ "submit?clone=" (job.id) "&failed=true" } { "Clone the failed tasks" }
+                @if clone.has_failures && !query.failed {
+                    a href={ "submit?clone=" (job.id) "&failed=true" } { "Clone only the failures" }
                 }
             }
         }
