@@ -14,6 +14,7 @@
 //! - `adjust`: changing the limits and the priority of a job
 //! - `job_file`: job files as YAML and as a form; `cloning`: editable copies of jobs
 //! - `portal_terms`: rewords the messages that were written for the CLI
+//! - `preview`: turns the start of a file into text or a table
 //! - `wait_reasons`: cached explanations of queued jobs
 //! - `notify`: webhooks
 
@@ -42,6 +43,7 @@ mod oidc;
 mod outbound;
 mod pages;
 mod portal_terms;
+mod preview;
 mod queries;
 mod routes;
 mod server;
