@@ -129,6 +129,7 @@
     const lineBottom = parseFloat(style.paddingTop) + lines.length * parseFloat(style.lineHeight);
     list.style.top = `${editor.offsetTop + lineBottom - editor.scrollTop + 2}px`;
     list.style.setProperty("--column", lines.at(-1).length - wordLength);
+    list.scrollIntoView({ block: "nearest" });
   }
 
   async function update(isRequested) {

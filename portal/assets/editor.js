@@ -25,7 +25,8 @@
     const key = sessionStorage.getItem(SUBMITTED_KEY);
     sessionStorage.removeItem(SUBMITTED_KEY);
     const wasRedirected = performance.getEntriesByType("navigation")[0]?.redirectCount > 0;
-    if (key && wasRedirected && /\/jobs\/\d+$/.test(location.pathname)) localStorage.removeItem(key);
+    const isJobPage = /\/jobs\/\d+$/.test(location.pathname);
+    if (key && wasRedirected && isJobPage) localStorage.removeItem(key);
   }
 
   function removeOldDrafts() {

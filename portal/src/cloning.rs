@@ -6,7 +6,7 @@
 use crate::actions::Outcome;
 use crate::app::AuthenticatedUser;
 use crate::error::{Result, WebError};
-use crate::job_file::{self, schema::JobFields};
+use crate::job_file;
 use crate::submit::{self, JobFile, Submission};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -50,7 +50,7 @@ pub(crate) struct CloneSubmission {
     /// Without `task`, clones only the tasks, trials or batch items that failed.
     failed: bool,
     /// The fields to change. Mappings are merged, and other values are replaced.
-    changes: Option<JobFields>,
+    changes: Option<JobFile>,
     /// Only validates the clone.
     dry_run: bool,
     /// Any unique text. Repeating a request with the same `request_id` returns the same job.
@@ -118,10 +118,9 @@ pub(crate) async fn submit(
     CloneSubmission { task, failed, changes, dry_run, request_id }: CloneSubmission,
 ) -> Result<Outcome> {
     let mut clone = load(&user, job_id, CloneQuery { task, failed }).await?;
-    job_file::merge(
-        &mut clone.job_file,
-        job_file::parse(&changes.unwrap_or_default().into_json())?,
-    );
+    if let Some(changes) = changes {
+        job_file::merge(&mut clone.job_file, job_file::parse(&changes.into_text())?);
+    }
     let spec = JobFile::Text(job_file::to_yaml(&clone.job_file));
     let workspace = String::new();
     submit::submit(&user, Submission { spec, workspace, dry_run, request_id, clone: Some(job_id) })

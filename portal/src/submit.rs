@@ -8,6 +8,7 @@ use crate::job_file::{self, schema};
 use crate::sessions::sha256;
 use schemars::JsonSchema;
 use serde::Deserialize;
+use serde_json::{Map, Value};
 use yard_common::ErrorCode;
 use yard_common::spec::confidential::HIDDEN;
 use yard_common::spec::run::InheritEnv;
@@ -40,16 +41,22 @@ pub(crate) struct Submission {
 #[schemars(rename = "Spec")]
 pub(crate) enum JobFile {
     Text(String),
-    Fields(schema::JobFields),
+    Fields(Map<String, Value>),
+}
+
+impl JobFile {
+    pub(crate) fn into_text(self) -> String {
+        match self {
+            JobFile::Text(text) => text,
+            JobFile::Fields(fields) => Value::Object(fields).to_string(),
+        }
+    }
 }
 
 /// Validates a job, and submits it as `user`.
 pub(crate) async fn submit(user: &AuthenticatedUser, submission: Submission) -> Result<Outcome> {
     let Submission { spec: job_file, workspace, dry_run, request_id, clone } = submission;
-    let text = match job_file {
-        JobFile::Text(text) => text,
-        JobFile::Fields(fields) => fields.into_json(),
-    };
+    let text = job_file.into_text();
     let spec = validate(&text, clone.is_some())?;
     let request_id =
         request_id.map(|text| sha256(text)[..REQUEST_ID_BYTES].to_vec()).unwrap_or_default().into();

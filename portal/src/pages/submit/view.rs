@@ -137,6 +137,8 @@ pub(super) fn render_lint_warnings(text: &str, warnings: &[Warning]) -> Markup {
 }
 
 fn render_line_button(text: &str, line: usize, column: usize) -> Markup {
+    // A syntax error may be found only after the last line.
+    let line = line.min(text.lines().count());
     html! {
         // An unknown line has the number 0.
         @if let Some(source) = line.checked_sub(1).and_then(|index| text.lines().nth(index)) {
@@ -253,7 +255,7 @@ impl FormTab<'_> {
     fn render_input(&self, Input { path, label, placeholder, kind }: &Input) -> Markup {
         let is_multiline = !matches!(kind, InputKind::SingleLine);
         html! {
-            div.command[matches!(kind, InputKind::Command)] {
+            div.full-row[matches!(kind, InputKind::Command)] {
                 (self.render_control(path, label, placeholder, is_multiline))
                 @match kind {
                     InputKind::Command => label.checkbox {
