@@ -14,14 +14,17 @@
 //! - `adjust`: changing the limits and the priority of a job
 //! - `job_file`: job files as YAML and as a form; `cloning`: editable copies of jobs
 //! - `portal_terms`: rewords the messages that were written for the CLI
+//! - `wait_reasons`, `row_details`: cached details of table rows, fetched in the background
 //! - `preview`: turns the start of a file into text or a table
-//! - `wait_reasons`: cached explanations of queued jobs
+//! - `pools`: creating, editing and deleting pools; `quotas`: the GPUs that quotas still allow
+//! - `access`: the roles that pages need; `coordinator_check`: which coordinators respond
 //! - `notify`: webhooks
 
 #![forbid(unsafe_code)]
 // `yard portal` runs only on Linux, so the code that only it uses is dead on other systems.
 #![cfg_attr(not(target_os = "linux"), allow(dead_code))]
 
+mod access;
 mod actions;
 mod adjust;
 mod api;
@@ -29,6 +32,7 @@ mod app;
 mod assets;
 mod cloning;
 pub mod config;
+mod coordinator_check;
 pub mod device;
 mod error;
 mod files;
@@ -42,10 +46,13 @@ mod notify;
 mod oidc;
 mod outbound;
 mod pages;
+mod pools;
 mod portal_terms;
 mod preview;
 mod queries;
+mod quotas;
 mod routes;
+mod row_details;
 mod server;
 #[cfg(target_os = "linux")]
 pub mod service;

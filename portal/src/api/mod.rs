@@ -2,6 +2,7 @@
 
 mod named_schemas;
 mod openapi;
+mod pools;
 mod reads;
 
 use crate::actions::{self, NoParameters, Outcome};
@@ -60,6 +61,7 @@ fn register_operations() -> ApiBuilder {
     api.register_get("/jobs/{id}/clone", "Get a job clone", crate::cloning::get);
     api.register_post("/jobs/{id}/clone", "Submit a job clone", crate::cloning::submit);
     api.register_post_and_form("/jobs/{id}/cancel", "Cancel a job", actions::cancel_job);
+    api.register_post_and_form("/jobs/{id}/delete", "Delete a job", actions::delete_job);
     api.register_post_and_form("/jobs/{id}/hold", "Hold a job", actions::hold_job);
     api.register_post_and_form("/jobs/{id}/release", "Release a job", actions::release_job);
     api.register_post_and_form("/jobs/{id}/suspend", "Suspend a job", actions::suspend_job);
@@ -69,6 +71,7 @@ fn register_operations() -> ApiBuilder {
     api.register_post_and_form("/nodes/{name}/drain", "Drain a node", actions::drain_node);
     api.register_post_and_form("/nodes/{name}/undrain", "Undrain a node", actions::undrain_node);
     api.register_post_and_form("/pools/{name}/resize", "Resize a pool", actions::resize_pool);
+    pools::register(&mut api);
     api
 }
 
