@@ -12,6 +12,8 @@
 //! - `pages`, `html`, `assets`: the web pages; `api`: the REST API and its OpenAPI document
 //! - `queries`, `actions`, `submit`, `logs`, `files`: the operations that pages and the API share
 //! - `adjust`: changing the limits and the priority of a job
+//! - `job_file`: job files as YAML and as a form; `cloning`: editable copies of jobs
+//! - `portal_terms`: rewords the messages that were written for the CLI
 //! - `wait_reasons`, `row_details`: cached details of table rows, fetched in the background
 //! - `preview`: turns the start of a file into text or a table
 //! - `pools`: creating, editing and deleting pools; `quotas`: the GPUs that quotas still allow
@@ -28,6 +30,7 @@ mod adjust;
 mod api;
 mod app;
 mod assets;
+mod cloning;
 pub mod config;
 mod coordinator_check;
 pub mod device;
@@ -35,6 +38,7 @@ mod error;
 mod files;
 mod html;
 mod input;
+mod job_file;
 pub mod local;
 mod logs;
 #[cfg(target_os = "linux")]
@@ -43,6 +47,7 @@ mod oidc;
 mod outbound;
 mod pages;
 mod pools;
+mod portal_terms;
 mod preview;
 mod queries;
 mod quotas;

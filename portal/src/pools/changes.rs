@@ -6,6 +6,7 @@ use super::budgets::BudgetChanges;
 use crate::error::{Problem, Result, WebError};
 use schemars::JsonSchema;
 use serde::Deserialize;
+use yard_common::ErrorCode;
 use yard_common::spec::time::DurationMs;
 use yard_proto::v1;
 use yard_sdk::money::{self, ParseAmountError};
@@ -96,13 +97,8 @@ impl From<ShrinkAction> for v1::RunningJobs {
 /// The error for a rejected field, which a form shows at that field's input.
 pub(crate) fn invalid_field(field: &str, value: &str, reason: &str, fix: &str) -> WebError {
     let message = format!("invalid {field} {value:?}: {reason}");
-    let problem = Problem {
-        field: field.into(),
-        line: 0,
-        value: value.into(),
-        message: reason.into(),
-        fix: fix.into(),
-    };
+    let problem = Problem::new(ErrorCode::InvalidArgument, field, reason, fix);
+    let problem = Problem { value: value.into(), ..problem };
     WebError { problems: vec![problem], ..WebError::invalid(message, fix) }
 }
 
