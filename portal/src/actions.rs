@@ -167,13 +167,11 @@ pub(crate) async fn rerun_job(
     body: RerunBody,
 ) -> Result<Outcome> {
     let mut new_jobs = Vec::new();
-    let options = RetryOptions {
-        job: job_id.to_string(),
-        failed: body.only_failed,
-        request_id: body.request_id,
-        ..Default::default()
-    };
-    let result = retry::retry(&caller, &options, |new_job| new_jobs.push(new_job)).await;
+    let options =
+        RetryOptions { job: job_id.to_string(), failed: body.only_failed, ..Default::default() };
+    let request_id = body.request_id.as_deref();
+    let add_job = |new_job| new_jobs.push(new_job);
+    let result = retry::retry_with_request_id(&caller, &options, request_id, add_job).await;
     match result {
         Err(error) if new_jobs.is_empty() => return Err(error.into()),
         Err(error) => caller.add_warnings([format!("the other tasks were not submitted: {error}")]),

@@ -44,8 +44,6 @@ pub struct RetryOptions {
     pub code: Option<PathBuf>,
     /// Adds this many trials to a search, instead of repeating it.
     pub trials: Option<u32>,
-    /// Any unique text. Repeating a retry with the same text returns the same new jobs.
-    pub request_id: Option<String>,
 }
 
 /// A new job that repeats an old one.
@@ -67,6 +65,20 @@ pub struct SubmittedRetry {
 pub async fn retry(
     cluster: &Cluster,
     options: &RetryOptions,
+    on_submitted: impl FnMut(SubmittedRetry),
+) -> Result<(), Error> {
+    retry_with_request_id(cluster, options, None, on_submitted).await
+}
+
+/// Like [`retry`]. `request_id` is any unique text: repeating a retry with the same text returns
+/// the same new jobs.
+///
+/// # Errors
+/// As for [`retry`].
+pub async fn retry_with_request_id(
+    cluster: &Cluster,
+    options: &RetryOptions,
+    request_id: Option<&str>,
     mut on_submitted: impl FnMut(SubmittedRetry),
 ) -> Result<(), Error> {
     let selected_job = resolve_one(cluster, &options.job).await?;
@@ -128,7 +140,7 @@ pub async fn retry(
         let submit = |spec: String| {
             let spec = key_order::restore(spec, &response.spec);
             let code = response.code.clone();
-            submit_retry(cluster, options, spec, code, new_bundle.as_ref(), &job, range_chunk)
+            submit_retry(cluster, request_id, spec, code, new_bundle.as_ref(), &job, range_chunk)
         };
         on_submitted(submit_from_checkpoint(cluster, &job, spec, submit).await?);
     }
@@ -295,7 +307,7 @@ fn check_no_hidden_values(spec: &str, job: &v1::Job) -> Result<(), Error> {
 /// Submits one new job as a retry of `original_job`.
 async fn submit_retry(
     cluster: &Cluster,
-    options: &RetryOptions,
+    request_id: Option<&str>,
     spec: String,
     code: Option<v1::CodeRef>,
     new_bundle: Option<&Arc<CodeBundle>>,
@@ -303,7 +315,7 @@ async fn submit_retry(
     tasks: &[TaskRange],
 ) -> Result<SubmittedRetry, Error> {
     let format = v1::SpecFormat::Json.into();
-    let request_id = match &options.request_id {
+    let request_id = match request_id {
         Some(text) => derive_request_id(text, original_job.id, &spec),
         None => request_id_to_bytes(new_request_id()),
     };

@@ -15,7 +15,6 @@ pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Fai
         after: args.after.clone(),
         code: args.code.clone(),
         trials: args.trials,
-        request_id: None,
     };
     let mut print_result = Ok(());
     let on_submitted = |SubmittedRetry { response, of: original_job_id, summary }| {
