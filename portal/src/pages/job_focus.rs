@@ -1,8 +1,5 @@
 //! Chooses the task, the attempt and the rank that a job's tabs open by default.
 
-// Each tab uses only a part of this module.
-#![allow(dead_code)]
-
 use super::job_frame::JobFrame;
 use crate::app::AuthenticatedUser;
 use yard_present::{text, view};
