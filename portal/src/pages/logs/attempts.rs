@@ -39,19 +39,14 @@ impl AttemptSummary {
 
     fn from_record(attempt: &v1::Attempt) -> AttemptSummary {
         let culprit = attempt.diagnosis.as_ref().and_then(|diagnosis| diagnosis.culprit.as_ref());
-        // The API calls an attempt's per-node assignments `shares`. Those that were stopped after
-        // the failure have another exit cause. With several ranks, the failed one is unknown.
+        // The API calls an attempt's per-node assignments `shares`.
         let assignments = || attempt.shares.iter();
-        let failure = attempt.cause.filter(is_failure);
-        let failed_assignments = assignments().filter(|assignment| {
-            assignment.ranks == 1 && failure.is_some() && assignment.exit == failure
-        });
         let mut summary = AttemptSummary {
             number: attempt.attempt,
             rank_count: assignments().map(|assignment| assignment.ranks).sum::<u32>().max(1),
             first_ranks: assignments().map(|assignment| assignment.first_rank).collect(),
             cause: attempt.cause,
-            failed_ranks: failed_assignments.map(|assignment| assignment.first_rank).collect(),
+            failed_ranks: only_failed_rank(attempt).into_iter().collect(),
         };
         summary.blame(culprit.and_then(|culprit| log_rank(culprit, attempt)));
         summary
@@ -93,6 +88,15 @@ pub(super) async fn fetch(
 pub(super) fn rank_count_max(job: &v1::Job) -> u32 {
     let group_ranks = |group: &v1::Group| group.nodes_max.saturating_mul(group.ranks_per_node);
     job.groups.iter().map(group_ranks).fold(0, u32::saturating_add)
+}
+
+/// The rank whose exit ended a failed attempt, if the record shows it. A rank that was only stopped
+/// with its gang can have the attempt's exit cause too.
+fn only_failed_rank(attempt: &v1::Attempt) -> Option<u32> {
+    let failure = attempt.cause.filter(is_failure)?;
+    let mut failed = attempt.shares.iter().filter(|assignment| assignment.exit == Some(failure));
+    let assignment = failed.next()?;
+    (assignment.ranks == 1 && failed.next().is_none()).then_some(assignment.first_rank)
 }
 
 fn is_failure(cause: &v1::ExitCause) -> bool {
