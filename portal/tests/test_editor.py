@@ -53,6 +53,7 @@ def test_rest_clones_a_queued_job_and_names_what_another_user_cannot_keep(ui: Ap
     clone = ui(f"jobs/{job}/clone?task=4")
     assert "hunter2" not in json.dumps(clone) and f"ok: [{first}]" in clone["spec"]
     assert "not ann" in "".join(clone["notes"]) and "only ann" in "".join(clone["warnings"])
+    assert "YARD_TASK_COUNT" in "".join(clone["warnings"])
     assert ui(f"jobs/{job}/clone", {}, 400)["problems"][0]["field"] == "env.A_KEY"
     [new] = ui(f"jobs/{job}/clone", {"task": 4, "changes": {"env": {"A_KEY": "b"}}})["job_ids"]
     assert shown(f"show {new}")["spec"]["array"] == {"indices": "4"}

@@ -131,6 +131,9 @@ pub async fn retry_with_request_id(
     }
     if !tasks.is_empty() && search.is_none() {
         note_partial_outputs(cluster, &job, &spec);
+        if let Ok(original_spec) = JobSpec::from_json(&response.spec) {
+            warn_of_task_count(cluster, &original_spec, &tasks);
+        }
     }
     for (mut spec, range_chunk) in specs?.into_iter().zip(range_chunks) {
         if response.batch.is_some() {
@@ -145,6 +148,20 @@ pub async fn retry_with_request_id(
         on_submitted(submit_from_checkpoint(cluster, &job, spec, submit).await?);
     }
     Ok(())
+}
+
+/// Warns that some tasks of an array get a lower `YARD_TASK_COUNT` than before. A program that
+/// divides its data by that count would process other data, and succeed.
+fn warn_of_task_count(cluster: &Cluster, original_spec: &JobSpec, tasks: &[TaskRange]) {
+    let has_only_indices = original_spec.parameters(0).is_empty() && original_spec.batch.is_none();
+    let selected_count: u32 = tasks.iter().map(|range| range.len).sum();
+    let original_count = original_spec.task_count().unwrap_or(0);
+    if has_only_indices && selected_count < original_count {
+        cluster.warn(format!(
+            "YARD_TASK_COUNT counts only the repeated tasks, and is no longer {original_count}; if \
+             the program divides its data by it, give it that number in another way"
+        ));
+    }
 }
 
 /// Notes that a retry of some tasks has only their outputs, if the job declares any.

@@ -9,6 +9,7 @@ use super::{bare, get_mut, is_keyword, mapping, merge, node, scalar_text, take, 
 use crate::error::{Problem, Result, WebError};
 use std::collections::BTreeMap;
 use yard_common::ErrorCode;
+use yard_common::limits::SPEC_ENTRIES_MAX;
 use yard_common::spec::split_shell_words;
 use yard_common::spec::tree::{Node, Style, Value};
 
@@ -218,7 +219,7 @@ impl Input {
             InputKind::SingleLine => Ok(bare(value.trim())),
             // The line is not quoted, because it may contain a secret.
             InputKind::Lines(format) => format.parse(value).map_err(|number| {
-                let fix = format!("write {}", format.syntax);
+                let fix = format!("write {}, on at most {SPEC_ENTRIES_MAX} lines", format.syntax);
                 syntax_problem(&format!("cannot read line {number}"), &fix)
             }),
         }

@@ -1,6 +1,7 @@
 //! The form's inputs that have one entry of a mapping or a list per line.
 
 use super::{mapping, node, scalar_text, text};
+use yard_common::limits::SPEC_ENTRIES_MAX;
 use yard_common::spec::tree::{Node, Value};
 
 /// How the entries of a field are written.
@@ -83,9 +84,12 @@ pub(super) const NOTIFICATIONS: LineFormat = LineFormat {
 };
 
 impl LineFormat {
-    /// Fails with the number of the first malformed line, from 1.
+    /// Fails with the number of the first line that is malformed or beyond the limit, from 1.
     pub(super) fn parse(&self, lines: &str) -> Result<Node, usize> {
         let filled_lines = lines.lines().zip(1..).filter(|(line, _)| !line.trim().is_empty());
+        if let Some((_, number)) = filled_lines.clone().nth(SPEC_ENTRIES_MAX) {
+            return Err(number);
+        }
         let entries: Vec<(&str, Node)> = filled_lines
             .map(|(line, number)| (self.parse_line)(line).ok_or(number))
             .collect::<Result<_, usize>>()?;

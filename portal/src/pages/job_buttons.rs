@@ -51,7 +51,8 @@ pub(super) fn render(viewer: &AuthenticatedUser, frame: &JobFrame) -> Markup {
         @if permissions.may_submit {
             a.button href=(clone_url(&frame.details, task)) { "Clone and edit" }
         }
-        @if permissions.may_rerun { (rerun_button(job, &viewer.user.name)) }
+        // A rerun repeats the whole job, which a user would not expect on a task's page.
+        @if permissions.may_rerun && task.is_none() { (rerun_button(job, &viewer.user.name)) }
         @if job.ended.is_none() && permissions.may_control {
             (change_button(job, viewer.is_operator()))
             (control_buttons(job))

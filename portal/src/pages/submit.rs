@@ -20,6 +20,9 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use view::EditorPage;
+
+/// A larger form is not converted for a user who is not signed in.
+const ANONYMOUS_FORM_BYTES_MAX: usize = 64 << 10;
 use yard_common::spec::Draft;
 
 const EXAMPLE_JOB_FILE: &str =
@@ -80,7 +83,9 @@ pub(super) async fn handle_post(
         Err(error) if error.status == StatusCode::UNAUTHORIZED => {
             // Another site must not be able to show its own job as the user's.
             let host = crate::site::header(&headers, "host").unwrap_or_default();
-            let text = content.to_yaml().ok().filter(|_| app.site.is_same_origin(&headers, host));
+            let may_show_job =
+                app.site.is_same_origin(&headers, host) && body.len() <= ANONYMOUS_FORM_BYTES_MAX;
+            let text = may_show_job.then(|| content.to_yaml().ok()).flatten();
             return Ok(view::sign_in_page(&app, &query.url(), &error, text));
         }
         user => user?,

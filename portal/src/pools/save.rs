@@ -62,7 +62,13 @@ pub(crate) async fn edit(
     }
     match (&pool.managed, &new_provisioning) {
         (_, None) => {}
-        (None, Some(settings)) => add_provider(caller, name, settings, budget_requests).await?,
+        (None, Some(settings)) => {
+            let result = add_provider(caller, name, settings, budget_requests).await;
+            result.map_err(|mut error| {
+                error.fix += "; the pool may now have a maximum of 0, so also set `max`";
+                error
+            })?;
+        }
         (Some(managed), Some(settings)) => {
             if !budget_requests.is_empty() {
                 set_first_prices(caller, name, managed, settings).await?;

@@ -1,12 +1,13 @@
 //! Prepares a copy of a job, or of some of its tasks, for the user to edit. Unlike a retry, a clone
 //! is not submitted here, and its original need not have finished.
 
-use super::{RetryOptions, batch, failed_tasks, retry_spec, trials, with_explicit_isolation};
+use super::{RetryOptions, batch, failed_tasks, retry_spec, trials};
+use super::{warn_of_task_count, with_explicit_isolation};
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind};
 use serde_json::{Map, Value, json};
 use yard_common::id::TaskRange;
-use yard_common::limits::SPEC_ENTRIES_MAX;
+use yard_common::limits::{SPEC_BYTES_MAX, SPEC_ENTRIES_MAX};
 use yard_common::spec::policy::After;
 use yard_common::spec::{JobFields, JobSpec};
 use yard_present::view::state::has_ended;
@@ -81,6 +82,9 @@ pub async fn clone_job(
             select_all(&original_spec)?
         }
     };
+    if let CloneScope::Tasks(tasks) = &scope {
+        warn_of_task_count(cluster, &original_spec, tasks);
+    }
     let is_queued = job.state() == v1::JobState::Queued;
     let fields = JobFields {
         after: if is_queued { original_spec.after.clone() } else { After::NONE },
@@ -145,14 +149,28 @@ fn select_task(spec: &JobSpec, job_id: u64, task: u32) -> Result<Selected, Error
 }
 
 fn select_tasks(spec: &JobSpec, tasks: Vec<TaskRange>) -> Result<Selected, Error> {
-    let no_dependencies = &[];
-    let json = retry_spec(&spec.to_json(), &tasks, no_dependencies)?;
-    let too_large_error = |_| {
+    let too_large_error = || {
         let message = "cannot select tasks: the sweep has too many combinations to list them";
         Error::new(ErrorKind::Refused, message, "clone one task, or the whole job")
     };
-    let spec = JobSpec::from_json(&json).map_err(too_large_error)?;
+    if is_too_large_to_list(spec) {
+        return Err(too_large_error());
+    }
+    let no_dependencies = &[];
+    let json = retry_spec(&spec.to_json(), &tasks, no_dependencies)?;
+    let spec = JobSpec::from_json(&json).map_err(|_| too_large_error())?;
     Ok(Selected { spec, scope: CloneScope::Tasks(tasks) })
+}
+
+/// Whether the parameters of a sweep's tasks exceed the size of a spec. It stops at that size,
+/// because all of them could take gigabytes.
+fn is_too_large_to_list(spec: &JobSpec) -> bool {
+    let task_count = spec.task_count().filter(|_| spec.sweep.is_some()).unwrap_or(0);
+    let mut total_bytes = 0;
+    (0..task_count).flat_map(|task| spec.typed_parameters(task)).any(|(name, value)| {
+        total_bytes += name.len() + value.to_text().len();
+        total_bytes > SPEC_BYTES_MAX
+    })
 }
 
 /// Makes a search of one trial, whose parameters the user can read and edit.

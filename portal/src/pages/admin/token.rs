@@ -51,6 +51,7 @@ fn render(viewer: &AuthenticatedUser, form_or_token: Markup) -> Response {
                 },
             }
             " Signing out does not revoke it."
+            " Only your 16 most recently used sign-ins and tokens stay valid."
         }
         (form_or_token)
     };

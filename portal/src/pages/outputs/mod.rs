@@ -191,7 +191,9 @@ async fn render_path(
 
 /// A card whose title is the requested path, with a link to each parent directory.
 fn path_card(job_id: u64, query: &FileQuery, buttons: Markup, body: Markup) -> Markup {
-    let parents = query.path.match_indices('/').map(|(len, _)| &query.path[..len]);
+    const PARENT_LINKS_MAX: usize = 64;
+    let separators = query.path.match_indices('/').take(PARENT_LINKS_MAX);
+    let parents = separators.map(|(len, _)| &query.path[..len]);
     html! {
         section #file .card {
             div.row {
