@@ -128,10 +128,20 @@ def guest(browser, ui_home):
 @pytest.fixture
 def page(guest, ui):
     """A tab of `yard ui`. An error in its console fails the test."""
-    errors = []
-    guest.context.on(
-        "console", lambda it: it.type in ("error", "warning") and errors.append(it.text)
-    )
+    errors, polled_urls = [], set()
+
+    def on_request(request):
+        if "yard-version" in request.headers:
+            polled_urls.add(request.url)
+
+    def on_console(message):
+        # A page may poll once more after its job or pool has been deleted.
+        is_late_poll = "404" in message.text and message.location["url"] in polled_urls
+        if message.type in ("error", "warning") and not is_late_poll:
+            errors.append(message.text)
+
+    guest.context.on("request", on_request)
+    guest.context.on("console", on_console)
     guest.context.on("weberror", lambda it: errors.append(it.error.stack))
     guest.goto(f"{ui.url}?token={ui.token}")
     yield guest

@@ -28,6 +28,10 @@ PAGES = {
     "pool": ("pools/burst", "1cpu-512mb"),
     "usage": ("usage", "vision", "speech"),
     "submit": ("submit", "GPUs per node"),
+    "login": ("login", "yard ui"),
+}
+# Only the slow tier opens these.
+MORE_PAGES = {
     "submit-yaml": ("submit?mode=yaml", "Job file"),
     "clone": ("submit?clone={failed}", "will own the new job"),
     "sorted-jobs": ("jobs?sort=duration", "Newest first"),
@@ -49,7 +53,6 @@ PAGES = {
     "workspaces": ("workspaces", "speech"),
     "volumes": ("volumes?workspace=vision", "Secrets"),
     "token": ("token", "Create token"),
-    "login": ("login", "yard ui"),
 }
 AXE = "async () => (await axe.run()).violations.map(it => [it.id, it.nodes[0].html, it.nodes[0].failureSummary])"
 LOOKS = [pytest.param(look, marks=pytest.mark.slow) for look in ("light", "dark", "phone")]
@@ -61,7 +64,8 @@ def test_pages_have_their_content_and_are_accessible(page, scene, look):
     if look == "phone":
         page.set_viewport_size({"width": 390, "height": 800})
     findings = []
-    for name, (address, *texts) in PAGES.items():
+    pages = PAGES if look == "short" else PAGES | MORE_PAGES
+    for name, (address, *texts) in pages.items():
         page.goto("./" + address.format(**vars(scene)))
         for text in texts:
             expect(page.locator("main")).to_contain_text(text)
