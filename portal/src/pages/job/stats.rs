@@ -177,6 +177,9 @@ fn usage_card(frame: &JobFrame, history: &History, usage: &Usage) -> Markup {
     if search.is_none() && history.is_partial && history.attempts.is_empty() {
         return stat_card(label, UNKNOWN, format!("not added up above {ATTEMPTS_MAX} tasks"));
     }
+    if usage.has_unknown_cpus && !has_gpus {
+        return stat_card(label, UNKNOWN, "a node that it ran on has been removed");
+    }
     let own_hours = if has_gpus { usage.gpu_hours } else { usage.cpu_hours };
     let hours = match search.map_or(own_hours, |search| search.gpu_hours) {
         0.0 => "0".into(),

@@ -46,6 +46,8 @@ pub(super) struct Usage {
     pub(super) held_ms: u64,
     pub(super) gpu_hours: f64,
     pub(super) cpu_hours: f64,
+    /// Whether the sums omit an assignment with automatic CPUs whose node has been removed.
+    pub(super) has_unknown_cpus: bool,
     /// In millionths of the currency; `None` if no node has a known price.
     pub(super) cost_micros: Option<f64>,
 }
@@ -107,7 +109,15 @@ impl History {
         hours: f64,
     ) {
         let gpus = assigned_gpu_parts(job, assignment) as f64 / f64::from(WHOLE_GPU_PARTS);
-        let cpu_milli = assignment.amounts.unwrap_or_default().cpu_milli as f64;
+        // The amounts are absent once the node is removed, as the VMs of a pool soon are.
+        let group = job.groups.iter().find(|group| group.name == assignment.group);
+        let cpu_milli = assignment.amounts.map(|amounts| amounts.cpu_milli);
+        let cpu_milli = cpu_milli.or(group.and_then(|group| group.cpu_milli));
+        if cpu_milli.is_none() && gpus == 0.0 {
+            usage.has_unknown_cpus = true;
+            return;
+        }
+        let cpu_milli = cpu_milli.unwrap_or(0) as f64;
         usage.gpu_hours += gpus * hours;
         usage.cpu_hours += cpu_milli / 1e3 * hours;
         let price = self.price_by_node.get(&assignment.node).or(self.price_by_node.values().next());
@@ -195,8 +205,22 @@ mod tests {
             held_ms: 3 * 3_600_000,
             gpu_hours: 6.0,
             cpu_hours: 0.0,
+            has_unknown_cpus: false,
             cost_micros: Some(30.0),
         };
         assert_eq!(history.usage(&frame), expected);
+    }
+
+    #[test]
+    fn an_assignment_on_a_removed_node_counts_its_requested_cpus() {
+        let usage_with = |cpu_milli| {
+            let groups = vec![v1::Group { cpu_milli, ..Default::default() }];
+            let job = v1::Job { groups, ..Default::default() };
+            let mut usage = Usage::default();
+            History::default().add_assignment(&mut usage, &job, &v1::AttemptShare::default(), 3.0);
+            usage
+        };
+        assert_eq!(usage_with(Some(2_000)), Usage { cpu_hours: 6.0, ..Usage::default() });
+        assert_eq!(usage_with(None), Usage { has_unknown_cpus: true, ..Usage::default() });
     }
 }
