@@ -111,11 +111,13 @@ def simulated_nodes(yard: Yard, program: str | None, server: str, count: int) ->
     if count == 0:
         yield
         return
+    assert program, "simulated nodes need --agents"
     with ThreadPoolExecutor(4) as pool:
         tokens = list(pool.map(lambda _: yard("node", "invite", "--pool=fleet"), range(count)))
     arguments = [program, "agents", server, f"{os.getcwd()}/agents"]
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with subprocess.Popen(arguments, text=True, **pipes) as agents:
+    pipe = subprocess.PIPE
+    with subprocess.Popen(arguments, text=True, stdin=pipe, stdout=pipe) as agents:
+        assert agents.stdin and agents.stdout
         try:
             agents.stdin.writelines(f"sim{n} {token}\n" for n, token in enumerate(tokens))
             agents.stdin.flush()
