@@ -45,7 +45,8 @@
 
   // The buttons named "action" hide the form's property of that name.
   const editorUrl = form.getAttribute("action");
-  const draftKey = `${DRAFT_PREFIX}${form.elements.author.value} ${editorUrl}`;
+  const draftKeyOf = (url) => `${DRAFT_PREFIX}${form.elements.author.value} ${url}`;
+  const draftKey = draftKeyOf(editorUrl);
   const mode = form.elements.mode.value;
 
   function urlOfTab(tab) {
@@ -134,9 +135,14 @@
 
   const draft = readDraft(draftKey);
   if ("posted" in form.dataset) {
+    // A clone of other tasks has another URL, and its draft moves with it.
+    const postedKey = draftKeyOf(`submit${location.search}`);
+    if (readDraft(postedKey)) {
+      localStorage.removeItem(postedKey);
+      saveDraft();
+    }
     // A reload must restore the draft, and not post the older values again.
     history.replaceState(null, "", urlOfTab(mode));
-    if (draft) saveDraft();
     form.querySelector("[data-line]")?.click();
   } else if (draft?.values) {
     restoreDraft(draft);

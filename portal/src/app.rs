@@ -146,6 +146,10 @@ impl AuthenticatedUser {
         lock(&self.warnings).extend(texts);
     }
 
+    pub(crate) fn clear_warnings(&self) {
+        lock(&self.warnings).clear();
+    }
+
     pub(crate) fn warnings(&self) -> Vec<String> {
         lock(&self.warnings).iter().map(|text| crate::portal_terms::reword(text)).collect()
     }

@@ -47,6 +47,25 @@ def test_one_failed_task_runs_again_with_more_memory(page, tmp_path: Path):
     assert page.evaluate("localStorage.length") == 0
 
 
+def test_edits_are_kept_when_a_clone_gets_all_tasks(page):
+    job = submit("some", "sleep 600", hold=True, array="0-39")
+    yard(f"cancel {job}")
+    page.goto(f"submit?clone={job}&task=4")
+    expect(page.locator("main")).to_contain_text("YARD_TASK_COUNT")
+    page.get_by_label("Memory per node").fill("300MiB")
+    with page.expect_navigation():
+        page.get_by_text("Clone all tasks").click()
+    assert "YARD_TASK_COUNT" not in page.content()
+    assert page.get_by_label("Memory per node").input_value() == "300MiB"
+    page.reload()
+    expect(page.get_by_label("Memory per node")).to_have_value("300MiB")
+    expect(page.get_by_label("Array tasks")).to_have_value("0-39")
+    with page.expect_navigation():
+        page.get_by_label("Array tasks").press("Enter")
+    yard(f"cancel {job_id(page)}")
+    assert page.evaluate("localStorage.length") == 0
+
+
 def test_rest_clones_a_queued_job_and_names_what_another_user_cannot_keep(ui: Api):
     first = submit("first", "true", "ann", hold=True)
     job = submit("second", "true", "ann", after=int(first), array="0-39", env={"A_KEY": "hunter2"})

@@ -258,7 +258,7 @@ fn quote_argument(argument: &str) -> String {
 }
 
 /// Whether two values are equal, except for quotes and the order of keys.
-fn is_same(left: &Node, right: &Node) -> bool {
+pub(super) fn is_same(left: &Node, right: &Node) -> bool {
     match (&left.value, &right.value) {
         (Value::Scalar(..), Value::Scalar(..)) => scalar_text(left) == scalar_text(right),
         (Value::List(left_items), Value::List(right_items)) => {

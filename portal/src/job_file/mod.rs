@@ -3,12 +3,15 @@
 //!
 //! - `yaml` prints a tree, and `form` converts between a tree and the inputs of the form.
 //! - `line_formats` has the inputs with one entry per line; `schema` serves the JSON Schema.
+//! - `rebase` moves a user's edits to another job file.
 
 pub(crate) mod form;
 pub(crate) mod line_formats;
+mod rebase;
 pub(crate) mod schema;
 mod yaml;
 
+pub(crate) use rebase::rebase;
 pub(crate) use yaml::to_yaml;
 
 use crate::error::{Problem, Result, WebError};

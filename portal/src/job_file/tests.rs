@@ -87,3 +87,22 @@ fn a_field_is_located_by_its_path() {
     let lines = ["mounts[1].path", "mounts[0].path", "queue"].map(|field| line_of(&root, field));
     assert_eq!(lines, [5, 3, 0]);
 }
+
+#[test]
+fn edits_are_kept_when_a_clone_gets_other_tasks() {
+    let rebased = |edited, old, new| {
+        let mut root = parse(edited).unwrap();
+        let replaced_paths = rebase(&mut root, &parse(old).unwrap(), &parse(new).unwrap());
+        (yaml::to_flow_style(&root), replaced_paths.join(" "))
+    };
+    let one_task = "{name: a, nodes: 1, array: {indices: 3}}";
+    assert_eq!(
+        rebased("{nodes: 2, array: {indices: 3}}", one_task, "{name: a, nodes: 1, sweep: {z: 1}}"),
+        ("{nodes: 2, sweep: {z: 1}}".into(), String::new())
+    );
+    let all_tasks = "{name: a, nodes: 1, array: {indices: 0-9}}";
+    assert_eq!(
+        rebased("{array: {indices: 4, max_running: 2}}", one_task, all_tasks),
+        ("{array: {max_running: 2, indices: 0-9}}".into(), "array.indices".into())
+    );
+}

@@ -20,11 +20,11 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use view::EditorPage;
+use yard_common::spec::Draft;
+use yard_common::spec::tree::Node;
 
 /// A larger form is not converted for a user who is not signed in.
 const ANONYMOUS_FORM_BYTES_MAX: usize = 64 << 10;
-use yard_common::spec::Draft;
-
 const EXAMPLE_JOB_FILE: &str =
     "name: hello\nnodes: 1\ncommand: echo \"hello from $YARD_NODE_NAME\"\n";
 
@@ -74,7 +74,7 @@ pub(super) async fn handle_post(
     State(app): State<Arc<App>>,
     user: Result<AuthenticatedUser>,
     headers: HeaderMap,
-    Query(query): Query<EditorQuery>,
+    Query(mut query): Query<EditorQuery>,
     body: Bytes,
 ) -> Result<Response> {
     let form: PostedForm = input::parse_form(&body)?;
@@ -99,6 +99,11 @@ pub(super) async fn handle_post(
         "lint" => return Ok(lint(&form.value("spec"), query.clone.is_some())),
         "yaml" => content.switch_to_yaml(),
         "form" => content.switch_to_form(),
+        action @ ("clone_all" | "clone_failed") => {
+            let failed = action == "clone_failed";
+            let new_query = EditorQuery { clone: query.clone, failed, ..EditorQuery::default() };
+            select_tasks(&user, &mut content, &mut query, new_query).await
+        }
         _ => submit_job(&user, &form, &content, query.clone).await,
     };
     Ok(match result {
@@ -160,9 +165,10 @@ impl Content {
             Content::Form { values, commented_yaml } => {
                 let is_unchanged = job_file::parse(commented_yaml)
                     .is_ok_and(|root| FormValues::from_job_file(root) == *values);
-                match is_unchanged {
-                    true => Ok(commented_yaml.clone()),
-                    false => Ok(job_file::to_yaml(&values.to_job_file()?)),
+                if is_unchanged {
+                    Ok(commented_yaml.clone())
+                } else {
+                    Ok(job_file::to_yaml(&values.to_job_file()?))
                 }
             }
         }
@@ -176,13 +182,48 @@ impl Content {
     fn switch_to_form(&mut self) -> Result<Outcome> {
         if let Content::Yaml(text) = self {
             let root = job_file::parse(text)?;
-            let count_hashes = |text: &str| text.matches('#').count();
-            let has_comments = count_hashes(text) > count_hashes(&job_file::to_yaml(&root));
-            let commented_yaml = if has_comments { text.clone() } else { String::new() };
+            let commented_yaml =
+                if has_comments(text, &root) { text.clone() } else { String::new() };
             *self = Content::Form { values: FormValues::from_job_file(root), commented_yaml };
         }
         Ok(Outcome::default())
     }
+}
+
+/// Whether `text`, which parses to `root`, has comments.
+fn has_comments(text: &str, root: &Node) -> bool {
+    text.matches('#').count() > job_file::to_yaml(root).matches('#').count()
+}
+
+/// Makes the editor's job a clone of the tasks that `new_query` selects, and keeps the user's
+/// edits. Changes nothing if it fails.
+async fn select_tasks(
+    user: &AuthenticatedUser,
+    content: &mut Content,
+    query: &mut EditorQuery,
+    new_query: EditorQuery,
+) -> Result<Outcome> {
+    let text = content.to_yaml()?;
+    let mut root = job_file::parse(&text)?;
+    let clones = tokio::try_join!(query.load_clone(user), new_query.load_clone(user));
+    // The page loads its clone again, and must not show the warnings about the other one.
+    user.clear_warnings();
+    let (Some(old), Some(new)) = clones? else { return Ok(Outcome::default()) };
+    if has_comments(&text, &root) {
+        user.add_warnings(["the comments in your YAML were removed".into()]);
+    }
+    let replaced_paths = job_file::rebase(&mut root, &old.job_file, &new.job_file);
+    user.add_warnings(replaced_paths.iter().map(|path| {
+        format!("your change of `{path}` was replaced, because that field selects the tasks")
+    }));
+    *content = match content {
+        Content::Yaml(_) => Content::Yaml(job_file::to_yaml(&root)),
+        Content::Form { .. } => {
+            Content::Form { values: FormValues::from_job_file(root), commented_yaml: String::new() }
+        }
+    };
+    *query = new_query;
+    Ok(Outcome::default())
 }
 
 /// Identifies the user who has typed a job.

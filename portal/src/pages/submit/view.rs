@@ -41,6 +41,8 @@ impl EditorPage {
             render_suggestions(user).await
         };
         let body = html! {
+            // The Enter key presses a form's first button, which must submit the job.
+            button form="editor" hidden {}
             @if let Some(clone) = &self.clone { (render_clone_notes(clone, &self.query)) }
             div #draft .banner.warn.row hidden {
                 span.grow role="status" {}
@@ -60,8 +62,6 @@ impl EditorPage {
             }
             form #editor .stack method="post" action=(self.query.url())
                 data-posted[self.result.is_some()] {
-                // The Enter key presses a form's first button, which must not be a tab.
-                button hidden {}
                 input type="hidden" name="request" value=(new_secret());
                 input type="hidden" name="author" value=(author_key(user));
                 input type="hidden" name="mode" value=(if is_yaml { "yaml" } else { "form" });
@@ -169,10 +169,12 @@ fn render_clone_notes(clone: &EditableClone, query: &EditorQuery) -> Markup {
             div.row {
                 a href={ "jobs/" (job.id) } { "Open job " (job.id) }
                 @if job.is_array && !is_whole_job {
-                    a href={ "submit?clone=" (job.id) } { "Clone all tasks" }
+                    button form="editor" name="action" value="clone_all" { "Clone all tasks" }
                 }
                 @if clone.has_failures && !query.failed {
-                    a href={ "submit?clone=" (job.id) "&failed=true" } { "Clone only the failures" }
+                    button form="editor" name="action" value="clone_failed" {
+                        "Clone only the failures"
+                    }
                 }
             }
         }
