@@ -78,6 +78,7 @@
     const time = new Date(savedMs).toLocaleString([], { dateStyle: "medium", timeStyle: "short" });
     showDraftNotice(`Your draft from ${time} was restored. This job was not submitted.`);
     if (mode === "yaml") check();
+    else byId("comments-warning").hidden = !values.commented_yaml;
   }
 
   let checkTimer;

@@ -136,6 +136,20 @@ def test_the_tabs_keep_each_others_content_without_javascript(browser, ui, ui_ho
         expect(page.locator("textarea")).to_have_value(expected)
 
 
+def test_the_form_warns_that_it_removes_comments(page):
+    warning = page.get_by_text("YAML's comments")
+    page.goto("submit?mode=yaml")
+    page.locator("#spec").fill("command: 'echo #1'\n")
+    press(page, "Form")
+    expect(warning).to_be_hidden()
+    press(page, "YAML")
+    page.locator("#spec").fill("command: a  # why\nretry: {user: 1}\n")
+    press(page, "Form")
+    page.reload()
+    page.get_by_label("Notifications").fill("team: failed")
+    expect(warning).to_be_in_viewport(timeout=5000)
+
+
 def test_the_editor_completes_and_checks_while_typing(page):
     page.goto("submit?mode=yaml")
     editor = page.locator("#spec")

@@ -80,6 +80,12 @@ impl EditorPage {
                 div.row.editor-actions {
                     button.primary { "Submit job" }
                     button name="action" value="check" { "Validate" }
+                    @if let Content::Form { commented_yaml, .. } = &self.content {
+                        span #comments-warning hidden[commented_yaml.is_empty()] {
+                            "A change in the form removes your YAML's comments. To keep them, edit \
+                             in the YAML tab."
+                        }
+                    }
                 }
             }
             (suggestions)
@@ -223,9 +229,6 @@ impl FormTab<'_> {
     fn render(&self, commented_yaml: &str) -> Markup {
         html! {
             input type="hidden" name="commented_yaml" value=(commented_yaml);
-            @if !commented_yaml.is_empty() {
-                p.muted { "If you change the form, the comments in your YAML are removed." }
-            }
             @for section in &SECTIONS {
                 @let inputs = html! {
                     div.inputs { @for input in section.inputs { (self.render_input(input)) } }
