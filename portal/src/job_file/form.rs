@@ -119,7 +119,10 @@ impl FormValues {
             let Some(field) = get_mut(&mut root, &path) else { continue };
             let is_argument_list =
                 matches!((&input.kind, &field.value), (InputKind::Command, Value::List(_)));
-            let Some(value) = input.format_exactly(field, is_argument_list) else { continue };
+            let Some(value) = input.format_exactly(field, is_argument_list) else {
+                values.extend(input.take_exact_entries(field).map(|value| (input.path, value)));
+                continue;
+            };
             values.insert(input.path, value);
             values.extend(is_argument_list.then(|| (WITHOUT_SHELL, "true".to_string())));
             take(&mut root, &path);
@@ -249,6 +252,20 @@ impl Input {
             && value.chars().all(is_typable)
             && self.parse(&value, is_without_shell).is_ok_and(|parsed| is_same(&parsed, field));
         is_exact.then_some(value)
+    }
+
+    /// Removes the entries of a mapping that fit on a line each, and returns them as the input's
+    /// value. The others, such as a variable with several lines, stay in `field`.
+    fn take_exact_entries(&self, field: &mut Node) -> Option<String> {
+        let (InputKind::Lines(_), Value::Map(entries)) = (&self.kind, &mut field.value) else {
+            return None;
+        };
+        let format = |entries| self.format_exactly(&node(Value::Map(entries)), false);
+        let (exact_entries, other_entries): (Vec<_>, Vec<_>) =
+            entries.iter().cloned().partition(|entry| format(vec![entry.clone()]).is_some());
+        let value = format(exact_entries)?;
+        *entries = other_entries;
+        Some(value)
     }
 }
 

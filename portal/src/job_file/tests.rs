@@ -67,6 +67,13 @@ fn only_fields_without_an_input_stay_yaml() {
 }
 
 #[test]
+fn only_a_variable_with_several_lines_stays_yaml() {
+    let values = FormValues::from_job_file(parse(r#"env: {A: a, B: "b\nX=x", C: c}"#).unwrap());
+    assert_eq!(values.get("env"), "A=a\nC=c");
+    assert_eq!(values.get(OTHER_FIELDS), "env:\n  B: |-\n    b\n    X=x\n");
+}
+
+#[test]
 fn malformed_and_conflicting_inputs_are_reported_at_their_input() {
     for (values, expected_input) in [
         (form(&[["env", "A=1\nhunter2"]]), "env"),
