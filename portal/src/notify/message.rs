@@ -19,7 +19,13 @@ pub(super) fn build(notification: &Notification, portal_url: &PublicUrl, is_slac
     let title = format!("Job {} ({})", job.id, job.name);
     // A job that has finished since its retry has the cause of its last attempt instead.
     let is_failure = event == "failed" || event == "retried" && job.ended.is_none();
-    let cause = job.cause.as_ref().filter(|_| is_failure);
+    // The cause of an array may be that of another task than the retried one.
+    let cause = if event == "retried" && job.is_array {
+        notification.failure.as_ref().and_then(|report| report.cause.as_ref())
+    } else {
+        job.cause.as_ref()
+    };
+    let cause = cause.filter(|_| is_failure);
     let diagnosis = notification.diagnosis.as_ref().filter(|_| cause.is_some());
     let mut cause = cause.map_or(String::new(), |cause| format!(": {}", text::cause(cause)));
     if let Some(description) = diagnosis.and_then(view::diagnosis::describe) {
@@ -37,9 +43,18 @@ pub(super) fn build(notification: &Notification, portal_url: &PublicUrl, is_slac
         .map_or(String::new(), |culprit| format!(": {}", view::hang::describe_culprit(culprit)));
     let owner_and_event = format!("of {} {verb}{cause}{culprit_suffix}", job.owner);
     let failure = failure::describe(notification, &url).filter(|_| is_failure);
+    let missing_report_note = if is_failure && failure.is_none() {
+        format!(
+            ". No diagnosis was available in time: see the job's page, or `yard why {}`",
+            job.id
+        )
+    } else {
+        String::new()
+    };
     if is_slack {
         let headline =
             format!("<{url}|{}> {}", escape_for_slack(&title), escape_for_slack(&owner_and_event));
+        let headline = headline + &missing_report_note;
         let lines = [headline].into_iter().chain(failure.iter().flat_map(slack_lines));
         return to_value(SlackMessage { text: lines.collect::<Vec<_>>().join("\n") });
     }
@@ -48,7 +63,7 @@ pub(super) fn build(notification: &Notification, portal_url: &PublicUrl, is_slac
         timestamp: text::timestamp(notification.wall_ms),
         data: JobEvent {
             url,
-            text: one_line(&format!("{title} {owner_and_event}")),
+            text: one_line(&format!("{title} {owner_and_event}")) + &missing_report_note,
             job: (&job).into(),
             culprit: culprit.or_else(|| diagnosis?.culprit.as_ref()).map(Into::into),
             failure,
@@ -140,6 +155,30 @@ mod tests {
             let late_event = Notification { event: event.into(), ..notification.clone() };
             assert_eq!(body(&late_event, false)["data"].get("failure"), None);
         }
+    }
+
+    #[test]
+    fn a_failure_without_a_report_says_where_to_find_the_diagnosis() {
+        let notification = Notification { failure: None, ..failed(ExitCause::OutOfMemory) };
+        let ending = "failed: OutOfMemory. No diagnosis was available in time: see the job's page, \
+                      or `yard why 16`";
+        for text in
+            [&body(&notification, true)["text"], &body(&notification, false)["data"]["text"]]
+        {
+            assert!(text.as_str().unwrap().ends_with(ending), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_retry_in_an_array_has_the_cause_of_the_retried_task() {
+        let mut notification =
+            Notification { event: "retried".into(), ..failed(ExitCause::OutOfMemory) };
+        let job = notification.job.as_mut().unwrap();
+        job.is_array = true;
+        job.ended = None;
+        job.cause = Some(ExitCause::Exited(1).into());
+        let expected = "Job 16 (train) of ann is being retried: OutOfMemory";
+        assert_eq!(body(&notification, false)["data"]["text"], expected);
     }
 
     #[test]

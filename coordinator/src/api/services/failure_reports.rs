@@ -10,10 +10,10 @@ use std::collections::BTreeMap;
 use std::task::Poll;
 use std::time::Duration;
 use tokio::time::timeout;
-use yard_core::portal::NotificationId;
+use yard_core::portal::{NotificationId, NotificationTrigger};
 use yard_core::state::State;
 
-/// After this time, the notification is sent without a report.
+/// After this time, the notification is sent without a report, and the portal's message says so.
 const PREPARATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The reports of one portal session. A notification has at most one, which is prepared once.
@@ -26,11 +26,17 @@ pub(super) struct FailureReports {
 impl FailureReports {
     /// The report for a notification; `Ready(None)` if there is none. The first call starts its
     /// preparation.
-    pub(super) fn get(&mut self, api: &Api, id: NotificationId) -> Poll<Option<TaskFailure>> {
+    pub(super) fn get(
+        &mut self,
+        api: &Api,
+        id: NotificationId,
+        trigger: NotificationTrigger,
+    ) -> Poll<Option<TaskFailure>> {
         let report = self.reports.entry(id).or_insert_with(|| {
             let api = api.clone();
             let preparation = async move {
-                let result = timeout(PREPARATION_TIMEOUT, api.explain_job_failure(id.job)).await;
+                let result =
+                    timeout(PREPARATION_TIMEOUT, api.explain_job_failure(id.job, trigger)).await;
                 (id, result.ok().flatten())
             };
             self.preparations.push(preparation.boxed());

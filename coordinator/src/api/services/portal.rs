@@ -80,12 +80,14 @@ pub(super) fn encode_work(api: &Api, state: &State, failure_reports: &mut Failur
     failure_reports.retain_pending(state);
     let mut notifications = Vec::new();
     for (id, notification) in oldest_by_webhook.into_values() {
-        let is_about_failure = matches!(
-            notification.subscription.trigger,
-            NotificationTrigger::Failed | NotificationTrigger::Retried
-        );
-        let failure =
-            if is_about_failure { failure_reports.get(api, *id) } else { Poll::Ready(None) };
+        let trigger = notification.subscription.trigger;
+        let is_about_failure =
+            matches!(trigger, NotificationTrigger::Failed | NotificationTrigger::Retried);
+        let failure = if is_about_failure {
+            failure_reports.get(api, *id, trigger)
+        } else {
+            Poll::Ready(None)
+        };
         if let Poll::Ready(failure) = failure {
             notifications.push(job_notification(state, *id, notification, failure));
         }

@@ -21,6 +21,7 @@ pub(super) mod policies;
 pub(super) mod pool_waits;
 mod preemption_obstacles;
 mod reported_metrics;
+mod retried_task;
 mod saving;
 mod stderr_tail;
 mod unavailable_mounts;
@@ -35,6 +36,7 @@ use crate::attempts::AllocationRecord;
 use crate::env::run_blocking;
 use failure_diagnosis::recorded_diagnosis_to_proto;
 use failure_report::FailedAttempt;
+use retried_task::last_retried_task;
 use std::io;
 use unreachable_nodes::unreachable_nodes_of;
 use yard_common::ExitCause;
@@ -47,6 +49,7 @@ use yard_common::spec::policy::Stall;
 use yard_common::state::{AssignmentState, AttemptState, TaskState};
 use yard_convert::{TaskIndices, ToProto};
 use yard_core::fit::Demand;
+use yard_core::portal::NotificationTrigger;
 use yard_core::stall::{Outliers, find_outliers};
 use yard_core::state::{Allocation, Job, State, TaskPhase, TaskStatus};
 use yard_present::view::{progress, remark, search};
@@ -114,15 +117,26 @@ impl Api {
         })
     }
 
-    /// The failure that `yard why` shows to a job's owner; `None` if it shows none.
-    pub(crate) async fn explain_job_failure(&self, id: JobId) -> Option<TaskFailure> {
+    /// The failure that a notification describes, as `yard why` shows it to the job's owner;
+    /// `None` if it shows none.
+    pub(crate) async fn explain_job_failure(
+        &self,
+        id: JobId,
+        trigger: NotificationTrigger,
+    ) -> Option<TaskFailure> {
         let (_, state) = self.raft.state();
         let owner = state.jobs.get(id)?.owner;
         let view = self.view_from_state(state, owner);
         let job = &view.state.jobs[id];
-        let task = most_relevant_task(job);
-        let report = self.explain_failure(&view, (id, job), task, job.tasks.get(task)?).await?;
         let is_array = job.compiled.array.is_some();
+        let task = if is_array && trigger == NotificationTrigger::Retried {
+            let entries = self.attempts.entries_of_job(id);
+            let attempt_ends = entries.iter().flat_map(|(_, record)| &record.attempt_ends);
+            last_retried_task(job.tasks.iter(), attempt_ends)?
+        } else {
+            most_relevant_task(job)
+        };
+        let report = self.explain_failure(&view, (id, job), task, job.tasks.get(task)?).await?;
         let array_index = is_array.then(|| TaskIndices::for_job(&job.compiled).to_user_index(task));
         Some(TaskFailure { array_index, report })
     }
