@@ -57,7 +57,9 @@ pub(crate) async fn run(
         }
         _ => {
             let check_registry_login = yard_agent_images::check_credentials;
-            yard_cli::run(cli, ProgramHooks { setting_names, check_registry_login }).await
+            let dev_providers = dev::providers_for_portal;
+            let hooks = ProgramHooks { setting_names, check_registry_login, dev_providers };
+            yard_cli::run(cli, hooks).await
         }
     }
 }

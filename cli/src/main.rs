@@ -15,6 +15,10 @@ fn main() -> ExitCode {
     let version = env!("CARGO_PKG_VERSION");
     let check_registry_login =
         |_: &[u8], _: &str| Err("can be checked only by yard on Linux".into());
-    let hooks = yard_cli::ProgramHooks { setting_names: &[], check_registry_login };
+    let hooks = yard_cli::ProgramHooks {
+        setting_names: &[],
+        check_registry_login,
+        dev_providers: |_| None,
+    };
     yard_cli::start(version, version, |cli| yard_cli::run(cli, hooks))
 }

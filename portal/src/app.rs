@@ -2,6 +2,7 @@
 
 use crate::coordinator_check::CoordinatorCheck;
 use crate::error::{Result, WebError};
+use crate::local::DevProviders;
 use crate::oidc::OidcClient;
 use crate::sessions::{Session, SessionSecret, Sessions, lock, sha256};
 use crate::site::{self, Site};
@@ -38,7 +39,12 @@ pub(crate) struct App {
 pub(crate) enum Mode {
     /// `yard ui`: anyone who has the token acts as the user who started the program.
     /// `signed_in_site` has a secret path; the session cookie is sent and accepted only below it.
-    Local { token: String, session: Arc<Session>, signed_in_site: Site },
+    Local {
+        token: String,
+        session: Arc<Session>,
+        signed_in_site: Site,
+        dev_providers: Option<DevProviders>,
+    },
     /// `yard portal`: a service for many users, each with their own certificate.
     MultiUser(Box<MultiUserPortal>),
 }
@@ -68,6 +74,14 @@ impl App {
         match &self.mode {
             Mode::Local { signed_in_site, .. } => signed_in_site,
             Mode::MultiUser(_) => &self.site,
+        }
+    }
+
+    /// `None` unless this is `yard ui` on a `yard dev` cluster.
+    pub(crate) fn dev_providers(&self) -> Option<&DevProviders> {
+        match &self.mode {
+            Mode::Local { dev_providers, .. } => dev_providers.as_ref(),
+            Mode::MultiUser(_) => None,
         }
     }
 

@@ -16,6 +16,7 @@ use crate::{routes, server};
 use axum::Router;
 use axum::extract::Request;
 use axum::middleware::map_request;
+use futures_util::future::BoxFuture;
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -27,6 +28,19 @@ const SECRET_SEGMENT_PREFIX: &str = "ui-";
 /// The port that is tried first. It is fixed, so that SSH tunnels keep working after a restart.
 const DEFAULT_PORT: u16 = 7180;
 
+/// The providers that a `yard dev` cluster starts when a pool first names them.
+#[derive(Clone)]
+pub struct DevProviders {
+    /// The names of the providers.
+    pub names: &'static [&'static str],
+    /// Starts one of them, unless it is running.
+    pub start: Arc<StartProvider>,
+}
+
+/// Starts the provider with this name, and waits until it is active.
+pub type StartProvider =
+    dyn Fn(&'static str) -> BoxFuture<'static, Result<(), Error>> + Send + Sync;
+
 /// Binds the port. Returns the sign-in URL, which includes the token, and the future that serves
 /// requests. `url` is the URL that users open, if it is not the loopback address.
 ///
@@ -36,6 +50,7 @@ pub async fn listen(
     cluster: &Cluster,
     port: Option<u16>,
     url: Option<PublicUrl>,
+    dev_providers: Option<DevProviders>,
 ) -> Result<(String, impl Future<Output = Infallible>), Error> {
     let listener =
         match TcpListener::bind((Ipv4Addr::LOCALHOST, port.unwrap_or(DEFAULT_PORT))).await {
@@ -60,18 +75,25 @@ pub async fn listen(
     let user_id = 0;
     let expires_wall_ms = u64::MAX;
     let session = Session::new(cluster.client.clone(), user_id, expires_wall_ms);
-    let router = router(Site { url, extra_hosts: Vec::new() }, &token, &session);
+    let router =
+        router(Site { url, extra_hosts: Vec::new() }, &token, &session, dev_providers.as_ref());
     Ok((sign_in_url, server::serve(listener, None, ConnectionLimits::behind_local_proxy(), router)))
 }
 
 /// Serves the public site and the signed-in site, each with its own `App`.
-fn router(public_site: Site, token: &str, session: &Arc<Session>) -> Router {
+fn router(
+    public_site: Site,
+    token: &str,
+    session: &Arc<Session>,
+    dev_providers: Option<&DevProviders>,
+) -> Router {
     let secret_segment = format!("{SECRET_SEGMENT_PREFIX}{:032x}", rand::random::<u128>());
     let signed_in_site = public_site.with_segment(&secret_segment);
     let mode = || Mode::Local {
         token: token.into(),
         session: Arc::clone(session),
         signed_in_site: signed_in_site.clone(),
+        dev_providers: dev_providers.cloned(),
     };
     let public_app = App::new(public_site.clone(), mode());
     let signed_in_app = Arc::new(App {

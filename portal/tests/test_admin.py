@@ -11,13 +11,6 @@ from playwright.sync_api import Page, expect
 from support import YARD, Api, add_user, running, shared_portal, shown, sign_in, submit, yard
 
 
-@pytest.fixture(scope="module")
-def local_provider() -> None:
-    """`yard dev` starts the provider `local` only when the CLI first creates a pool with it."""
-    yard("pool create first --provider local --shape 1cpu-512mb")
-    yard("pool rm first")
-
-
 def fill(page: Page, **values: str) -> None:
     for label, value in values.items():
         page.get_by_label(label.replace("_", " "), exact=True).fill(value)
@@ -28,7 +21,6 @@ def press(page: Page, name: str) -> None:
         page.get_by_role("button", name=name).click()
 
 
-@pytest.mark.usefixtures("local_provider")
 def test_a_spot_pool_with_a_budget_is_created_used_and_deleted(page: Page) -> None:
     page.goto("pools")
     page.get_by_role("link", name="New pool").click()
@@ -85,7 +77,6 @@ def test_a_pool_without_a_provider_shows_its_nodes_and_is_edited(page: Page, ui:
     ui("pools/default/edit", {"description": ""})
 
 
-@pytest.mark.usefixtures("local_provider")
 def test_rest_creates_edits_and_deletes_a_pool(ui: Api) -> None:
     body = {"provider": "local", "shapes": ["1cpu-512mb"], "daily_budget": {"limit": "5.000"}}
     assert ui("pools/rest/create", body, 400)["problems"][0]["field"] == "daily_budget.limit"

@@ -8,7 +8,7 @@ mod process;
 mod providers;
 mod up;
 
-pub(crate) use providers::start_provider_for_pool;
+pub(crate) use providers::{providers_for_portal, start_provider_for_pool};
 
 use layout::{FIRST_COORDINATOR, Layout};
 use schemars::JsonSchema;

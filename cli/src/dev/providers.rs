@@ -4,8 +4,10 @@
 use super::layout::{Layout, write_config};
 use super::{CONTEXT_NAME, process, up};
 use crate::daemon::provider;
+use futures_util::FutureExt;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use yard_cli::args::GlobalArgs;
@@ -13,12 +15,14 @@ use yard_cli::failure::{Failure, exit};
 use yard_cli::output::print_message;
 use yard_cli::session::Session;
 use yard_client::Client;
+use yard_portal::local::DevProviders;
 use yard_proto::v1;
 use yard_provider::driver::{VmKey, VmState};
 use yard_provider::host::VmStore;
 use yard_provider::local::AGENT_CONFIG_FILE;
 use yard_runtime::files::{self, DirectoryLock};
 use yard_sdk::context::{Contexts, Environment};
+use yard_sdk::{Error, ErrorKind};
 use yard_service::{TOKEN_FILE, has_identity};
 
 /// The names of the provider services, which are also the names of their drivers.
@@ -56,21 +60,7 @@ pub(crate) async fn start_provider_for_pool(
     let Some(name) = PROVIDER_NAMES.into_iter().find(|known_name| *known_name == name) else {
         return Ok(());
     };
-    let environment = Environment::from_process();
-    let Ok(layout) = Layout::for_current_user(&environment) else { return Ok(()) };
-    let contexts = Contexts::load(&environment.config_directory()?)?;
-    let context = global.context.as_deref();
-    let address = global.address.as_deref();
-    let selected = contexts.select(context, address, &environment)?;
-    let is_dev_cluster_selected = |dev_addresses: Vec<String>| {
-        selected.context.addresses.iter().any(|address| dev_addresses.contains(address))
-    };
-    if selected.name != CONTEXT_NAME
-        || !layout.exists()
-        || !layout.coordinator_addresses().is_ok_and(is_dev_cluster_selected)
-    {
-        return Ok(());
-    }
+    let Some(layout) = selected_dev_cluster(global)? else { return Ok(()) };
     let session = Session::open(global).await?;
     let _lock = wait_for_lock(&layout).await?;
     let service = find_service(&session.client, name).await?;
@@ -82,6 +72,21 @@ pub(crate) async fn start_provider_for_pool(
         start(&layout, &session.client, name, should_register).await?;
     }
     Ok(())
+}
+
+/// Lets `yard ui` start the providers, as `yard pool create` does. `None` unless the command
+/// targets the development cluster.
+pub(crate) fn providers_for_portal(global: &GlobalArgs) -> Option<DevProviders> {
+    selected_dev_cluster(global).ok().flatten()?;
+    let global = global.clone();
+    let start = move |name: &'static str| {
+        let global = global.clone();
+        let to_error = move |Failure { message, fix, .. }| {
+            Error::new(ErrorKind::Refused, format!("cannot start provider {name}: {message}"), fix)
+        };
+        async move { start_provider_for_pool(&global, name).await.map_err(to_error) }.boxed()
+    };
+    Some(DevProviders { names: &PROVIDER_NAMES, start: Arc::new(start) })
 }
 
 /// Restarts the providers that ran before, and the machines that `yard dev stop` stopped.
@@ -130,6 +135,23 @@ pub(super) async fn remove_machine_agents(layout: &Layout) -> Result<(), Failure
         clean_up_local_agent(vm.directory(), provider::remove_agent)?;
     }
     Ok(())
+}
+
+/// The layout of the development cluster, if the command targets that cluster.
+fn selected_dev_cluster(global: &GlobalArgs) -> Result<Option<Layout>, Failure> {
+    let environment = Environment::from_process();
+    let Ok(layout) = Layout::for_current_user(&environment) else { return Ok(None) };
+    let contexts = Contexts::load(&environment.config_directory()?)?;
+    let context = global.context.as_deref();
+    let address = global.address.as_deref();
+    let selected = contexts.select(context, address, &environment)?;
+    let is_dev_cluster_selected = |dev_addresses: Vec<String>| {
+        selected.context.addresses.iter().any(|address| dev_addresses.contains(address))
+    };
+    let is_selected = selected.name == CONTEXT_NAME
+        && layout.exists()
+        && layout.coordinator_addresses().is_ok_and(is_dev_cluster_selected);
+    Ok(is_selected.then_some(layout))
 }
 
 /// Starts a provider, and waits until it is active. With `should_register`, first adds its service

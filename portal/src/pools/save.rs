@@ -30,6 +30,7 @@ pub(crate) async fn create(
     let pool = v1::Pool { name: name.into(), ..Default::default() };
     let new_provisioning = changes.provisioning(None)?;
     let budget_requests = budgets::requests(&pool, &changes, new_provisioning.as_ref())?;
+    start_dev_provider(caller, &changes).await?;
     let settings = Some(changes.settings(&v1::PoolSettings::default()));
     let request = v1::CreatePoolRequest { pool: name.into(), settings, ..Default::default() };
     caller.client.create_pool(request).await?;
@@ -55,6 +56,7 @@ pub(crate) async fn edit(
     let pool = get(caller, name).await?;
     let new_provisioning = changes.provisioning(provisioning(&pool))?;
     let budget_requests = budgets::requests(&pool, &changes, new_provisioning.as_ref())?;
+    start_dev_provider(caller, &changes).await?;
     if changes.description.is_some() || changes.image.is_some() {
         let settings = Some(changes.settings(&pool.settings.clone().unwrap_or_default()));
         let request = v1::SetPoolRequest { pool: name.into(), settings, ..Default::default() };
@@ -103,6 +105,17 @@ pub(crate) fn missing_price_warning(settings: &v1::Provisioning) -> Option<Strin
         "costs and budgets do not count this pool's {vms} that have no price; edit the pool, and \
          give each shape a {field}"
     ))
+}
+
+/// Starts the pool's new provider, if a `yard dev` cluster runs it on demand.
+async fn start_dev_provider(caller: &AuthenticatedUser, changes: &PoolChanges) -> Result<()> {
+    let Some(providers) = caller.app.dev_providers() else { return Ok(()) };
+    let name =
+        providers.names.iter().copied().find(|name| changes.provider.as_deref() == Some(*name));
+    if let Some(name) = name {
+        (providers.start)(name).await?;
+    }
+    Ok(())
 }
 
 /// Makes a pool managed. Its maximum stays 0 until its budgets are set and its shapes are checked.

@@ -67,6 +67,7 @@ mod wait;
 use crate::args::{Cli, ClusterCommand, Command, GlobalArgs, PortalCommand, RunArgs, SubmitArgs};
 use crate::failure::Failure;
 use crate::session::Session;
+use yard_portal::local::DevProviders;
 
 /// The data and functions that the client commands need from the program that links them.
 #[derive(Clone, Copy, Debug)]
@@ -76,6 +77,8 @@ pub struct ProgramHooks {
     /// Checks that an agent can use the credentials (first argument) for the registry host (second
     /// argument).
     pub check_registry_login: fn(&[u8], &str) -> Result<(), String>,
+    /// The providers that `yard ui` can start; `None` unless the flags select a `yard dev` cluster.
+    pub dev_providers: fn(&GlobalArgs) -> Option<DevProviders>,
 }
 
 /// Runs a client command, and returns its exit code.
@@ -162,7 +165,7 @@ async fn run_on_cluster(
         Command::Metrics(args) => metrics::metrics(session, args, global.output).await,
         Command::Diff(args) => diff::diff(session, args).await,
         Command::Tensorboard(args) => tensorboard::tensorboard(session, args).await,
-        Command::Ui(args) => portal::ui(session, args).await,
+        Command::Ui(args) => portal::ui(session, args, (hooks.dev_providers)(global)).await,
         Command::Portal(args) => match &args.command {
             Some(PortalCommand::Link) => portal::link(session).await,
             Some(PortalCommand::Token { life: lifetime }) => {

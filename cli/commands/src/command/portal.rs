@@ -9,6 +9,7 @@ use serde::Serialize;
 use yard_common::limits::SESSION_LIFETIME_RANGE_MS;
 use yard_common::spec::time::DurationMs;
 use yard_portal::device::{self, Approval};
+use yard_portal::local::DevProviders;
 use yard_present::json::to_value;
 use yard_present::output::Item;
 use yard_present::{text, view};
@@ -29,9 +30,14 @@ struct PortalLink {
 }
 
 /// Runs `yard ui`: serves the portal on a local port until the user interrupts.
-pub(super) async fn ui(session: &Session, args: &UiArgs) -> Result<u8, Failure> {
+pub(super) async fn ui(
+    session: &Session,
+    args: &UiArgs,
+    dev_providers: Option<DevProviders>,
+) -> Result<u8, Failure> {
     let user = session.client.who_am_i(v1::WhoAmIRequest {}).await?.user.unwrap_or_default();
-    let (url, server) = yard_portal::local::listen(session, args.port, args.url.clone()).await?;
+    let (url, server) =
+        yard_portal::local::listen(session, args.port, args.url.clone(), dev_providers).await?;
     print_message(&format!(
         "this address signs you in as {}, so keep it private; Ctrl-C stops",
         user.name

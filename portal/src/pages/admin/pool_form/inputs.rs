@@ -16,8 +16,8 @@ const STOPS_JOBS_OPTIONS: [(&str, &str); 2] = [("", "Let them finish"), ("true",
 const BACKOFF_OPTIONS: [(&str, &str); 2] = [("", "Keep backing off"), ("true", "Retry now")];
 
 const NO_PROVIDER_NOTE: &str = "the cluster has no provider, so this pool cannot order VMs. An \
-    admin adds one with `yard service add NAME --kind provider`. A `yard dev` cluster starts the \
-    provider `local` with the first `yard pool create --provider local`.";
+    admin adds one with `yard service add NAME --kind provider`. On a `yard dev` cluster, use \
+    `yard ui`, which starts the provider `local`.";
 
 pub(super) struct Inputs<'a> {
     pub(super) values: &'a Values,

@@ -78,7 +78,8 @@ async fn render(
         None => v1::Pool::default(),
     };
     let services = user.client.services(v1::ListServicesRequest {}).await?.services;
-    let providers = provider_options(&pool, &services);
+    let dev_names = user.app.dev_providers().map(|providers| providers.names).unwrap_or_default();
+    let providers = provider_options(&pool, &services, dev_names);
     let original_values = values::of_pool(&pool);
     let mut values = original_values.clone();
     match &refusal {
@@ -113,14 +114,23 @@ async fn render(
 }
 
 /// The providers that a pool can get, connected ones first. A managed pool must keep one, and a
-/// pool with manually added nodes cannot get one.
-fn provider_options<'a>(pool: &v1::Pool, services: &'a [v1::Service]) -> Vec<(&'a str, &'a str)> {
+/// pool with manually added nodes cannot get one. `dev_names` need not be services yet.
+fn provider_options<'a>(
+    pool: &v1::Pool,
+    services: &'a [v1::Service],
+    dev_names: &[&'a str],
+) -> Vec<(&'a str, &'a str)> {
     let can_have_provider = pool.managed.is_some() || pool.nodes == 0;
     let mut providers: Vec<_> = services
         .iter()
         .filter(|service| can_have_provider && service.kind() == v1::ServiceKind::Provider)
         .collect();
     providers.sort_by_key(|service| service.active.is_none());
-    let options = providers.into_iter().map(|service| (&*service.name, &*service.name));
+    let unregistered_names = dev_names
+        .iter()
+        .copied()
+        .filter(|name| can_have_provider && services.iter().all(|service| service.name != *name));
+    let names = providers.into_iter().map(|service| &*service.name).chain(unregistered_names);
+    let options = names.map(|name| (name, name));
     options.chain(pool.managed.is_none().then_some(("", "None"))).collect()
 }
