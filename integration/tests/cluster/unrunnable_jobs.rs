@@ -2,7 +2,7 @@
 //! get.
 
 use crate::exit_code;
-use crate::world::{Cluster, Home};
+use crate::world::{Cluster, Home, await_true};
 use std::fs;
 
 #[test]
@@ -226,4 +226,16 @@ fn jobs_mount_only_from_servers_that_an_operator_allows() {
     cluster.kill("coordinator");
     cluster.start_stopped_daemons();
     submit().run_ok();
+}
+
+#[test]
+fn a_cancellation_between_attempts_is_not_shown_as_the_cause_of_an_attempt() {
+    let cluster = Cluster::start(1);
+    cluster.yard(&["submit", "--cpus", "0.1", "--", "sleep", "600"]).run_ok();
+    await_true("the job runs", || cluster.job(0)["state"] == "Running");
+    cluster.yard(&["node", "drain", "n1", "--deadline", "0s"]).run_ok();
+    await_true("the job is queued again", || cluster.job(0)["state"] == "Queued");
+    cluster.yard(&["cancel", "0"]).run_ok();
+    let parts = ["the task ended: Cancelled\n", "  attempt 1 had already ended: Drained\n"];
+    cluster.yard(&["why", "0"]).run_ok().assert_stdout_has(&parts);
 }

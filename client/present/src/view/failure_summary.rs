@@ -72,8 +72,12 @@ fn has_never_started(failure: &v1::FailureReport) -> bool {
 }
 
 fn headline(failure: &v1::FailureReport, now: v1::Stamp) -> String {
+    let is_cancelled = failure.cause.unwrap_or_default().kind() == v1::ExitKind::Cancelled;
     let subject = if has_never_started(failure) {
         "the task never started".to_string()
+    } else if is_cancelled && failure.ended.is_none() {
+        // No attempt is known to have ended with the cancellation.
+        "the task ended".to_string()
     } else {
         format!("attempt {} ended", failure.attempt)
     };

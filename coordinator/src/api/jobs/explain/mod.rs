@@ -52,6 +52,7 @@ use yard_core::fit::Demand;
 use yard_core::portal::NotificationTrigger;
 use yard_core::stall::{Outliers, find_outliers};
 use yard_core::state::{Allocation, Job, State, TaskPhase, TaskStatus};
+use yard_present::text;
 use yard_present::view::{progress, remark, search};
 use yard_proto::v1;
 use yard_proto::v1::constraint::What as ConstraintKind;
@@ -392,6 +393,12 @@ impl Api {
             .entries_of_job(id)
             .into_iter()
             .find(|(_, record)| !has_never_started && record.end_of(task).is_some());
+        // A task that is cancelled between two attempts has another cause than its last attempt.
+        let cause_before_cancellation = history_entry
+            .as_ref()
+            .and_then(|(_, record)| Some(record.end_of(task)?.cause))
+            .filter(|attempt_cause| cause == ExitCause::Cancelled && *attempt_cause != cause);
+        let history_entry = history_entry.filter(|_| cause_before_cancellation.is_none());
         if let Some((_, record)) = &history_entry {
             report.attempt = record.attempt_of(task).map_or(0, |attempt| attempt.0);
             report.ended = record.end_of(task).map(|end| end.ended_at.to_proto());
@@ -436,6 +443,9 @@ impl Api {
         let failure = failed_attempt.collect_details();
         report.facts =
             failure.what_happened().into_iter().chain(failure.old_agent_note()).collect();
+        report.facts.extend(cause_before_cancellation.map(|cause| {
+            format!("attempt {attempt} had already ended: {}", text::cause(&cause.into()))
+        }));
         report.hint = failure.hint();
         report.missing_program = failure.missing_program().unwrap_or_default().into();
         let is_infrastructure_fault =
