@@ -41,6 +41,8 @@ def test_a_spot_pool_with_a_budget_is_created_used_and_deleted(page: Page) -> No
     page.get_by_role("link", name="Delete").click()
     expect(page.locator("#vms")).to_contain_text(f"job {job}")
     expect(page.get_by_role("button", name="Delete pool")).to_be_disabled()
+    for form in page.locator("#stop"), page.locator("#delete"):
+        expect(form.get_by_role("link", name="Cancel")).to_have_attribute("href", "pools/cheap")
     page.get_by_label("Running jobs").select_option("Cancel them")
     press(page, "Stop pool")
     press(page, "Delete pool")

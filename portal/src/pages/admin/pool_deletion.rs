@@ -137,6 +137,8 @@ fn render_stop(pool: &v1::Pool, machines: &[v1::Machine]) -> Markup {
             div.filters {
                 (html::select("Running jobs", "running", "requeue", &RUNNING_JOBS_OPTIONS))
                 button.danger { "Stop pool" }
+                // Leaving the page does not undo a stop.
+                @if !is_stopped { a.button href=(pools::url(&pool.name)) { "Cancel" } }
             }
         }
     }
@@ -166,7 +168,7 @@ fn render_delete(pool: &v1::Pool, can_delete: bool) -> Markup {
         }
         form #delete .row method="post" action=(deletion_url(&pool.name)) {
             button.primary.danger disabled[!can_delete] { "Delete pool " (pool.name) }
-            a.button href=(pools::url(&pool.name)) { "Back" }
+            a.button href=(pools::url(&pool.name)) { "Cancel" }
         }
     }
 }

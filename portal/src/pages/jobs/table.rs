@@ -128,7 +128,7 @@ async fn render(
             tr id={ "job-" (job.id) } {
                 (leading_cell(job))
                 td.name { (job_link(job)) }
-                td { (badge(&text::job_state(job.state))) }
+                td { (state_cell(job)) }
                 td.status.wrap { (status_cell(job, &details_of(job.id), now)) }
                 td.minor { (job.owner) span.muted { " / " (job.workspace) } }
                 td.minor { (size_text(job)) }
@@ -140,6 +140,13 @@ async fn render(
         }
     };
     html! { div.job-table { (html::table_with_header("Jobs", header, body)) } }
+}
+
+fn state_cell(job: &v1::Job) -> Markup {
+    // The status of a queued job already names its hold.
+    let has_hidden_hold =
+        job.held.is_some() && job.ended.is_none() && job.state() != JobState::Queued;
+    html! { (badge(&text::job_state(job.state))) @if has_hidden_hold { " " (badge("Held")) } }
 }
 
 fn status_cell(job: &v1::Job, details: &StatusDetails<'_>, now: &v1::Stamp) -> Markup {
@@ -216,6 +223,18 @@ mod tests {
         assert_eq!(times(0, None), (None, 90));
         assert_eq!(times(1, None), (Some(90), 90));
         assert_eq!(times(1, Some(stamp(30))), (Some(20), 70));
+    }
+
+    #[test]
+    fn a_running_job_shows_its_hold() {
+        let is_marked = |held, ended| {
+            let job =
+                v1::Job { state: JobState::Running.into(), held, ended, ..Default::default() };
+            state_cell(&job).into_string().contains("Held")
+        };
+        assert!(is_marked(Some(String::new()), None));
+        assert!(!is_marked(None, None));
+        assert!(!is_marked(Some(String::new()), Some(v1::Stamp::default())));
     }
 
     #[test]
