@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
+import requests
 from playwright.sync_api import expect
 from support import Api, free_port, shared_portal, shown, sign_in, submit, until, yard
 
@@ -197,6 +198,18 @@ def test_a_draft_survives_a_restart_and_only_its_author_sees_it(guest):
         guest.goto(f"{url}submit")
         expect(guest.get_by_label("Command")).to_have_value("echo precious")
         expect(guest.locator("#draft")).to_contain_text("not submitted")
+
+
+def test_only_a_small_form_is_converted_without_a_session(ui: Api):
+    def shows_job(command):
+        headers = {"Origin": ui.url.rstrip("/")}
+        response = requests.post(
+            f"{ui.url}submit", {"command": command}, headers=headers, timeout=60
+        )
+        assert response.status_code == 401
+        return f"command: {command}" in response.text
+
+    assert shows_job("a" * 60_000) and not shows_job("a" * 70_000)
 
 
 def test_messages_use_the_terms_of_the_rest_api(ui: Api):

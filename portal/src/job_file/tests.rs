@@ -1,5 +1,6 @@
 use super::form::{FormValues, OTHER_FIELDS};
 use super::*;
+use yard_common::limits::SPEC_ENTRIES_MAX;
 
 const JOB_FILES: [&str; 12] = [
     include_str!("../../../common/tests/spec/recipes/alternatives.yaml"),
@@ -86,6 +87,15 @@ fn malformed_and_conflicting_inputs_are_reported_at_their_input() {
         assert_eq!(values.input_of(&error.problems[0]), expected_input);
         assert!(!error.message.contains("hunter2"));
     }
+}
+
+#[test]
+fn an_input_has_a_limited_number_of_lines() {
+    let variables = |count| (0..count).map(|index| format!("V{index}=1\n")).collect::<Vec<_>>();
+    let convert = |count| form(&[["env", &variables(count).concat()]]).to_job_file();
+    assert!(convert(SPEC_ENTRIES_MAX).is_ok());
+    let error = convert(SPEC_ENTRIES_MAX + 1).unwrap_err();
+    assert_eq!(error.problems[0].message, format!("cannot read line {}", SPEC_ENTRIES_MAX + 1));
 }
 
 #[test]

@@ -237,3 +237,19 @@ async fn select_failed(
     }
     select_tasks(spec, tasks)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_sweep_whose_parameters_exceed_a_spec_is_not_listed() {
+        let sweep = |value_len| {
+            let value = "x".repeat(value_len);
+            JobSpec::from_yaml(&format!("command: a\nsweep: {{a: 0..1999, b: [{value}]}}")).unwrap()
+        };
+        assert!(!is_too_large_to_list(&sweep(1)));
+        assert!(is_too_large_to_list(&sweep(200)));
+        assert_eq!(select_task(&sweep(200), 8, 5).unwrap().scope, CloneScope::ParametersOf(5));
+    }
+}

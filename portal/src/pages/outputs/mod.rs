@@ -219,3 +219,18 @@ fn path_card(job_id: u64, query: &FileQuery, buttons: Markup, body: Markup) -> M
 fn file_name(name: &str) -> Markup {
     html! { bdi { (text::sanitize(name).replace(['\n', '\t'], "\u{fffd}")) } }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_path_of_many_slashes_has_a_limited_number_of_links() {
+        let link_count = |depth| {
+            let query = FileQuery { path: "a/".repeat(depth) + "b", ..FileQuery::default() };
+            let card = path_card(1, &query, Markup::default(), Markup::default());
+            card.into_string().matches("<a ").count()
+        };
+        assert_eq!([2, 1_000].map(link_count), [3, 65]);
+    }
+}
