@@ -247,22 +247,51 @@ pub fn cause_code(cause: &v1::ExitCause) -> String {
 
 /// Describes who is responsible for an exit cause. The text follows the label `whose fault:`.
 pub fn describe_responsible_party(cause: &v1::ExitCause) -> &'static str {
+    responsible_party_for(Reader::Owner, cause)
+}
+
+/// The reader of a text about a job. Only its owner is addressed as "you".
+#[derive(Clone, Copy)]
+pub(crate) enum Reader {
+    Owner,
+    Anyone,
+}
+
+impl Reader {
+    pub(crate) fn choose(self, for_owner: &'static str, for_anyone: &'static str) -> &'static str {
+        match self {
+            Reader::Owner => for_owner,
+            Reader::Anyone => for_anyone,
+        }
+    }
+}
+
+pub(crate) fn responsible_party_for(reader: Reader, cause: &v1::ExitCause) -> &'static str {
     if cause.kind == v1::ExitKind::DependencyFailed as i32 {
         return "a dependency's";
     }
     match v1::Fault::try_from(cause.fault) {
         Ok(v1::Fault::None) => "none: the job succeeded",
         Ok(v1::Fault::User) => match ExitCause::try_from(cause) {
-            Ok(ExitCause::PrepareFailed(PrepareStep::ImageRefused)) => {
-                "yours: the image does not exist, is not accessible, or cannot run this job"
+            Ok(ExitCause::PrepareFailed(PrepareStep::ImageRefused)) => reader.choose(
+                "yours: the image does not exist, is not accessible, or cannot run this job",
+                "the job's: the image does not exist, is not accessible, or cannot run this job",
+            ),
+            Ok(ExitCause::PrepareFailed(PrepareStep::Setup)) => {
+                reader.choose("yours: the job's setup failed", "the job's: the job's setup failed")
             }
-            Ok(ExitCause::PrepareFailed(PrepareStep::Setup)) => "yours: the job's setup failed",
             Ok(
                 ExitCause::PrepareFailed(_)
                 | ExitCause::StartFailed(_)
                 | ExitCause::InputMissing(_),
-            ) => "yours: the job cannot start as submitted",
-            Ok(_) | Err(_) => "yours: the code failed, or exceeded a limit",
+            ) => reader.choose(
+                "yours: the job cannot start as submitted",
+                "the job's: the job cannot start as submitted",
+            ),
+            Ok(_) | Err(_) => reader.choose(
+                "yours: the code failed, or exceeded a limit",
+                "the job's: the code failed, or exceeded a limit",
+            ),
         },
         Ok(v1::Fault::Infra) => match ExitCause::try_from(cause) {
             Ok(ExitCause::PrepareFailed(PrepareStep::ImageCredentials)) => {
@@ -275,7 +304,10 @@ pub fn describe_responsible_party(cause: &v1::ExitCause) -> &'static str {
                 "the cluster's: no coordinator has the encryption key of one of the job's secrets"
             }
             Ok(cause) if cause.blames_node() => "the node's",
-            Ok(_) | Err(_) => "the cluster's: an infrastructure failure, not your code",
+            Ok(_) | Err(_) => reader.choose(
+                "the cluster's: an infrastructure failure, not your code",
+                "the cluster's: an infrastructure failure, not the job's code",
+            ),
         },
         Ok(v1::Fault::Reclaim) => "none: the cluster reclaimed the resources",
         Ok(v1::Fault::Request) => "none: the job was stopped on request",

@@ -88,21 +88,25 @@ pub(super) fn origin_suffix(report: &v1::FailureReport) -> String {
 }
 
 /// The text after `whose fault:`.
-pub(super) fn responsible_party(report: &v1::FailureReport) -> &'static str {
+pub(super) fn responsible_party(reader: text::Reader, report: &v1::FailureReport) -> &'static str {
     let cause = report.cause.unwrap_or_default();
     let kind = report.diagnosis.as_ref().map_or(FailureKind::Unspecified, v1::Diagnosis::kind);
     match (kind, report.resume.unwrap_or_default().decision()) {
         (_, ResumeDecision::Pending) => "not known yet",
-        (_, ResumeDecision::Repeated) => "probably yours: the failure repeats at the same step",
+        (_, ResumeDecision::Repeated) => reader.choose(
+            "probably yours: the failure repeats at the same step",
+            "probably the job's: the failure repeats at the same step",
+        ),
         (FailureKind::Unknown, _) => "unknown: the logs could not be read",
         (FailureKind::Hang | FailureKind::CollectiveTimeout, _) => {
             "unknown: a rank stopped making progress, which is often transient"
         }
-        (FailureKind::Gpu | FailureKind::Network | FailureKind::Storage, _) => {
-            "probably not yours: this kind of error is usually transient"
-        }
+        (FailureKind::Gpu | FailureKind::Network | FailureKind::Storage, _) => reader.choose(
+            "probably not yours: this kind of error is usually transient",
+            "probably not the job's: this kind of error is usually transient",
+        ),
         (FailureKind::Crash | FailureKind::Program | FailureKind::Unspecified, _) => {
-            text::describe_responsible_party(&cause)
+            text::responsible_party_for(reader, &cause)
         }
     }
 }

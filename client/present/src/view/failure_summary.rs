@@ -2,7 +2,7 @@
 
 use super::diagnosis;
 use super::report::Block;
-use crate::text;
+use crate::text::{self, Reader};
 use yard_proto::v1;
 
 /// The maximum number of lines of stderr that a failure report shows.
@@ -15,6 +15,7 @@ pub struct FailureSummary {
     pub headline: String,
     /// Whose fault the failure is, addressed to the job's owner.
     pub responsible_party: &'static str,
+    responsible_party_for_anyone: &'static str,
     /// The diagnosis, and other facts such as the peak memory use.
     pub facts: Vec<String>,
     /// The log that `log_lines` come from, such as "its standard error".
@@ -36,7 +37,8 @@ impl FailureSummary {
         let facts = failure.facts.iter().map(|fact| text::sanitize(fact));
         FailureSummary {
             headline: headline(failure, now),
-            responsible_party: diagnosis::responsible_party(failure),
+            responsible_party: diagnosis::responsible_party(Reader::Owner, failure),
+            responsible_party_for_anyone: diagnosis::responsible_party(Reader::Anyone, failure),
             facts: facts.chain(describe_peak_memory(failure)).collect(),
             log_name: log_name(failure),
             log_lines: last_lines.iter().map(ToString::to_string).collect(),
@@ -47,7 +49,7 @@ impl FailureSummary {
 
     /// Whose fault the failure is, for a reader who need not own the job.
     pub fn responsible_party_for_any_reader(&self) -> String {
-        self.responsible_party.replace("yours", "the job's").replace("your ", "the job's ")
+        self.responsible_party_for_anyone.into()
     }
 
     pub(super) fn into_blocks(self) -> Vec<Block> {
