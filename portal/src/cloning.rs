@@ -166,12 +166,13 @@ impl Comparison<'_> {
         let v1::Job { id, owner, .. } = self.original;
         let user = &self.user.name;
         let mut notes = vec![self.describe_scope()];
-        notes.push(match self.is_own_job() {
-            true => format!("You ({user}) will own the new job."),
-            false => format!(
+        notes.push(if self.is_own_job() {
+            format!("You ({user}) will own the new job.")
+        } else {
+            format!(
                 "You ({user}) will own the new job, not {owner}. It runs under your account, with \
                  your quota and your access to files."
-            ),
+            )
         });
         match &self.cloned.original.code {
             Some(code) if self.code_warning().is_none() => notes.push(format!(
@@ -199,11 +200,12 @@ impl Comparison<'_> {
             ));
         }
         let checkpoint = self.spec.checkpoint.as_ref().filter(|_| self.spec.search.is_none());
-        notes.extend(checkpoint.map(|checkpoint| match checkpoint.is_managed() {
-            true => {
+        notes.extend(checkpoint.map(|checkpoint| {
+            if checkpoint.is_managed() {
                 format!("To continue from a checkpoint of job {id}, set `checkpoint.from: {id}`.")
+            } else {
+                format!("The new job also uses the checkpoints in `{}`.", checkpoint.dir)
             }
-            false => format!("The new job also uses the checkpoints in `{}`.", checkpoint.dir),
         }));
         notes
     }

@@ -31,6 +31,11 @@ pub fn shell_quote(argument: &str) -> String {
     }
 }
 
+/// A job or one of its tasks, as commands name it: `812`, or `812[3]`.
+pub fn job_selector(job_id: u64, task: Option<u32>) -> String {
+    task.map_or(job_id.to_string(), |task| format!("{job_id}[{task}]"))
+}
+
 /// Formats a duration in its two largest units: `3d4h`, `12m5s`, `0s`.
 pub fn duration(duration_ms: u64) -> String {
     yard_common::format_rounded_duration(duration_ms)

@@ -17,7 +17,7 @@ pub(super) fn describe(notification: &Notification, job_url: &str) -> Option<Job
     let job = notification.job.as_ref()?;
     let report = notification.failure.as_ref()?;
     let task = notification.failed_task;
-    let task_label = task.map_or(job.id.to_string(), |task| format!("{}[{task}]", job.id));
+    let task_label = text::job_selector(job.id, task);
     // A message is read at any time, so it has no times that are relative to now.
     let timeless_report = v1::FailureReport { ended: None, ..report.clone() };
     let summary = FailureSummary::new(&timeless_report, v1::Stamp::default(), &task_label);

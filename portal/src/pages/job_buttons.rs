@@ -1,6 +1,6 @@
 //! The buttons next to the title of a job's pages, with their dialogs.
 
-use super::job_frame::{JobFrame, job_selector};
+use super::job_frame::JobFrame;
 use crate::app::AuthenticatedUser;
 use crate::html::{self, action_button};
 use crate::input::with_query;
@@ -45,7 +45,7 @@ pub(super) fn render(viewer: &AuthenticatedUser, frame: &JobFrame) -> Markup {
     let job = &frame.job;
     let permissions = Permissions::of(viewer, frame);
     let task = frame.title_task();
-    let compare_url = with_query("compare", &[("a", &job_selector(job.id, task))]);
+    let compare_url = with_query("compare", &[("a", &text::job_selector(job.id, task))]);
     html! {
         a.button href=(compare_url) { "Compare" }
         @if permissions.may_submit {

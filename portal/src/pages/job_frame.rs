@@ -27,11 +27,6 @@ pub(super) struct JobFrame {
     pub(super) task_status: Option<v1::TaskRun>,
 }
 
-/// The selector of a job or a task in the CLI's syntax, such as `812` or `812[3]`.
-pub(super) fn job_selector(job_id: u64, task: Option<u32>) -> String {
-    task.map_or(job_id.to_string(), |task| format!("{job_id}[{task}]"))
-}
-
 /// The relative URL of a tab of a job or a task.
 pub(super) fn job_url(job_id: u64, tab_suffix: &str, task: Option<u32>) -> String {
     format!(
@@ -117,7 +112,7 @@ impl JobFrame {
     ) -> Page {
         let JobFrame { job, task, .. } = self;
         let subtitle = html! {
-            span.muted { "#" (job_selector(job.id, self.title_task())) }
+            span.muted { "#" (text::job_selector(job.id, self.title_task())) }
             (badge(&self.state_name()))
             @if job.hang.is_some() && self.title_task().is_none() { (badge("Hung")) }
             @if job.held.is_some() && job.ended.is_none() { (badge("Held")) }

@@ -2,7 +2,7 @@
 
 use super::job::copyable_command;
 use super::job_buttons::Permissions;
-use super::job_frame::{JobFrame, job_selector};
+use super::job_frame::JobFrame;
 use crate::app::AuthenticatedUser;
 use crate::html::{self, card};
 use maud::{Markup, html};
@@ -39,7 +39,7 @@ pub(super) async fn render(viewer: &AuthenticatedUser, frame: &JobFrame) -> Mark
 fn render_stacks(response: &v1::GetStacksResponse) -> Markup {
     let groups = stacks::folded_groups(response, GROUPS_SHOWN_MAX);
     let omitted_count = response.groups.len() - groups.len();
-    let selector = job_selector(response.job_id, response.task);
+    let selector = text::job_selector(response.job_id, response.task);
     let command = |subcommand: &str, argument: &str, flags: &str| {
         let argument = text::shell_quote(argument);
         let attempt = response.attempt;

@@ -13,6 +13,7 @@ pub(crate) use allowance::{Allowance, Resources};
 pub(crate) use headroom::{Route, gpus_left, gpus_left_on, tightest_quota};
 pub(crate) use supply::{GpuSupply, OwnUsage};
 
+use crate::input::with_query;
 use yard_proto::v1;
 
 /// The jobs that count against a quota.
@@ -42,6 +43,11 @@ pub(crate) struct Quota {
     pub(crate) limit: u64,
     /// `None` if the API does not report it. That happens only for quotas that limit no GPUs.
     pub(crate) used: Option<u64>,
+}
+
+/// The relative URL of the page with a workspace's quotas.
+pub(crate) fn url(workspace: &str) -> String {
+    with_query("quotas", &[("workspace", workspace)])
 }
 
 impl Quota {

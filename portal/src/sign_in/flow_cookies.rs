@@ -140,9 +140,10 @@ mod tests {
         for flow in flows {
             for header in flow.store(&site(), &headers) {
                 let cookie = header.split(';').next().unwrap();
-                match cookie.ends_with('=') {
-                    true => cookies.retain(|old_cookie| !old_cookie.starts_with(cookie)),
-                    false => cookies.push(cookie.into()),
+                if cookie.ends_with('=') {
+                    cookies.retain(|old_cookie| !old_cookie.starts_with(cookie));
+                } else {
+                    cookies.push(cookie.into());
                 }
             }
             headers.insert(COOKIE, cookies.join("; ").parse().unwrap());

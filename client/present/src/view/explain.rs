@@ -74,11 +74,7 @@ fn other_failures_line(job: &v1::Job, explanation: &v1::Explanation) -> Option<S
 
 /// The explained job or task as commands name it: `8`, or `8[6]` in an array.
 fn task_label(job: &v1::Job, explanation: &v1::Explanation) -> String {
-    if job.is_array {
-        format!("{}[{}]", job.id, explanation.task_index)
-    } else {
-        job.id.to_string()
-    }
+    text::job_selector(job.id, job.is_array.then_some(explanation.task_index))
 }
 
 /// The explanation without its headline, for callers that have just printed the task's state.

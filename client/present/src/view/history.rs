@@ -175,7 +175,7 @@ pub fn run_listing(runs: &[Run<'_>]) -> Listing {
         runs.iter().flat_map(|run| run.parameters.keys()).collect();
     let to_row = |Run { job, task, parameters }: &Run<'_>| {
         let task_index = task.map(|(index, _)| index);
-        let name = task_index.map_or(job.id.to_string(), |index| format!("{}[{index}]", job.id));
+        let name = text::job_selector(job.id, task_index);
         let state = task.map_or(text::job_state(job.state), |(_, state)| text::task_state(state));
         let submitted_at = job.submitted.unwrap_or_default();
         let value = to_value(json::Run {

@@ -141,8 +141,7 @@ fn groups_with_culprit_first(response: &v1::GetStacksResponse) -> Vec<&v1::Stack
 
 /// The job or task as commands name it: `8`, or `8[6]` in an array.
 fn selector(response: &v1::GetStacksResponse) -> String {
-    let job_id = response.job_id;
-    response.task.map_or(job_id.to_string(), |task| format!("{job_id}[{task}]"))
+    text::job_selector(response.job_id, response.task)
 }
 
 fn rank_count(group: &v1::StackGroup) -> u64 {

@@ -3,7 +3,8 @@
 use crate::app::AuthenticatedUser;
 use crate::error::{Result, WebError};
 use crate::html::{self, banner};
-use crate::input::{encode_segment, with_query};
+use crate::input::encode_segment;
+use crate::quotas;
 use axum::http::StatusCode;
 use maud::{Markup, html};
 use yard_client::{ClientError, UNIMPLEMENTED};
@@ -58,7 +59,7 @@ pub(super) fn queue_link(name: &str) -> Markup {
 }
 
 pub(super) fn workspace_link(name: &str) -> Markup {
-    html::link(&with_query("quotas", &[("workspace", name)]), name)
+    html::link(&quotas::url(name), name)
 }
 
 /// Links, separated by commas.

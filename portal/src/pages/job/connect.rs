@@ -3,7 +3,7 @@
 use super::commands::copyable_command;
 use crate::html;
 use crate::pages::job_buttons::Permissions;
-use crate::pages::job_frame::{JobFrame, job_selector};
+use crate::pages::job_frame::JobFrame;
 use maud::{Markup, html};
 use serde_json::Value;
 use yard_present::text;
@@ -13,7 +13,7 @@ pub(super) fn render(frame: &JobFrame, permissions: Permissions) -> Markup {
     if !frame.is_running() {
         return html! {};
     }
-    let selector = text::shell_quote(&job_selector(frame.job.id, frame.task));
+    let selector = text::shell_quote(&text::job_selector(frame.job.id, frame.task));
     let command = |subcommand: &str, arguments: &str, is_offered: bool| {
         let line = format!("yard {subcommand} {selector}{arguments}");
         html! { @if is_offered { (copyable_command(&line)) } }

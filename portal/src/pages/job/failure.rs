@@ -4,7 +4,7 @@ use super::status::Explained;
 use crate::html;
 use crate::input::with_query;
 use crate::pages::job_buttons::clone_url;
-use crate::pages::job_frame::{job_selector, job_url};
+use crate::pages::job_frame::job_url;
 use maud::{Markup, html};
 use yard_present::text;
 use yard_present::view::escapes::EscapeFilter;
@@ -18,7 +18,7 @@ const FIND_CHARS_MAX: usize = 120;
 pub(super) fn render(explained: &Explained<'_>, report: &v1::FailureReport) -> Markup {
     let Explained { frame, explanation, now, prose, permissions } = explained;
     let job_id = frame.job.id;
-    let summary = FailureSummary::new(report, *now, &job_selector(job_id, explained.task()));
+    let summary = FailureSummary::new(report, *now, &text::job_selector(job_id, explained.task()));
     let lines: Vec<String> = summary.log_lines.iter().map(|line| visible_text(line)).collect();
     let logs_url = log_line_url(&job_url(job_id, "/logs", explained.task()), report, &lines);
     let has_failed = explanation.state() == TaskState::Failed;

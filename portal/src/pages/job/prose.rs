@@ -3,7 +3,8 @@
 
 use super::commands::{self, JobSelector, copyable_command};
 use crate::html;
-use crate::input::{encode_segment, with_query};
+use crate::input::encode_segment;
+use crate::quotas;
 use maud::{Markup, html};
 use std::collections::{BTreeMap, BTreeSet};
 use yard_present::view::report::Block;
@@ -33,7 +34,9 @@ impl Prose {
         let mut prose = Prose { job_id: job.id, ..Prose::default() };
         prose.add_object("queue", &job.queue);
         prose.add_object("pool", &job.pool);
-        prose.url_by_name.insert(format!("workspace {}", job.workspace), quota_url(job));
+        prose
+            .url_by_name
+            .insert(format!("workspace {}", job.workspace), quotas::url(&job.workspace));
         prose.add_nodes(job.nodes_held.iter().chain(&job.spares_held));
         prose.add_nodes(explanation.failure.iter().map(|failure| &failure.node));
         if let Some(start) = &explanation.start {
@@ -225,10 +228,6 @@ impl Prose {
         let straggler = status.straggler.iter().flat_map(|straggler| &straggler.culprit);
         self.add_nodes(hang_culprit.chain(straggler).map(|culprit| &culprit.node));
     }
-}
-
-pub(super) fn quota_url(job: &v1::Job) -> String {
-    with_query("quotas", &[("workspace", &job.workspace)])
 }
 
 /// The word, name or path with which `text` begins, without the period that ends a sentence.

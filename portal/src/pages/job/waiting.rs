@@ -1,9 +1,9 @@
 //! Why a task waits, and the quota of its workspace.
 
-use super::prose::quota_url;
 use super::status::Explained;
 use crate::app::AuthenticatedUser;
 use crate::input::encode_segment;
+use crate::quotas;
 use maud::{Markup, html};
 use yard_present::view::quota::Quotas;
 use yard_present::{text, view};
@@ -58,7 +58,7 @@ pub(super) fn render(explained: &Explained<'_>, workspace: Option<&v1::Workspace
         }
         @if let Some(workspace) = workspace { p { (describe_quota(workspace)) } }
         div.row {
-            a.button href=(quota_url(job)) { "Quota of " (job.workspace) }
+            a.button href=(quotas::url(&job.workspace)) { "Quota of " (job.workspace) }
             a.button href={ "queues/" (encode_segment(&job.queue)) } { "Queue " (job.queue) }
             span.muted { "Pending reason: " code { (text::reason(explanation.reason)) } }
         }

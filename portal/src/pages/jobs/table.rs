@@ -4,7 +4,8 @@ use super::{job_link, selected, size_text};
 use crate::app::AuthenticatedUser;
 use crate::html::sorting::{Column, Order, Sorting};
 use crate::html::{self, badge, selection};
-use crate::input::{encode_segment, with_query};
+use crate::input::encode_segment;
+use crate::quotas;
 use crate::row_details::{self, jobs::JobSummary};
 use crate::wait_reasons::{WaitReason, reason_label};
 use maud::{Markup, html};
@@ -171,7 +172,7 @@ fn wait_status(job: &v1::Job, explained: Option<&WaitReason>) -> Markup {
     let reason = explained.and_then(|explained| explained.kind).unwrap_or(job.reason());
     let page_with_details = match reason {
         PendingReason::WorkspaceLimit | PendingReason::OwnerLimit => {
-            Some(with_query("quotas", &[("workspace", &job.workspace)]))
+            Some(quotas::url(&job.workspace))
         }
         PendingReason::QueueLimit | PendingReason::QueueClosed => {
             Some(format!("queues/{}", encode_segment(&job.queue)))

@@ -3,7 +3,7 @@
 use super::RunQuery;
 use crate::app::AuthenticatedUser;
 use crate::error::Result;
-use crate::pages::job_frame::{JobFrame, job_selector};
+use crate::pages::job_frame::JobFrame;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use yard_present::{text, view};
@@ -48,7 +48,7 @@ impl Run {
     }
 
     pub(super) fn selector(&self) -> String {
-        job_selector(self.job_id, self.task)
+        text::job_selector(self.job_id, self.task)
     }
 }
 
@@ -65,7 +65,7 @@ impl Ranking {
         let to_run = |trial: &v1::Trial| Run {
             job_id: trial.job_id,
             task: Some(trial.task),
-            label: job_selector(trial.job_id, Some(trial.task)),
+            label: text::job_selector(trial.job_id, Some(trial.task)),
             state: view::search::state_name(trial),
             step: trial.step,
             parameters: search.parameters.iter().cloned().zip(trial.values.clone()).collect(),
@@ -107,7 +107,7 @@ impl Ranking {
             let state =
                 task.map_or(text::job_state(job.state), |(_, state)| text::task_state(state));
             let task = task.map(|(index, _)| index);
-            let selector = job_selector(job.id, task);
+            let selector = text::job_selector(job.id, task);
             let label = if jobs.len() > 1 { format!("{selector} {}", job.name) } else { selector };
             runs.push(Run { job_id: job.id, task, label, state, parameters, ..Run::default() });
         }

@@ -6,7 +6,7 @@ use crate::app::AuthenticatedUser;
 use crate::error::Result;
 use crate::html::{self, badge, selection};
 use crate::input::with_query;
-use crate::pages::job_frame::{JobFrame, job_selector, job_url};
+use crate::pages::job_frame::{JobFrame, job_url};
 use crate::row_details::attempts::{self, AttemptKey, AttemptSummary};
 use maud::{Markup, html};
 use std::collections::BTreeSet;
@@ -96,7 +96,7 @@ async fn table(
     let summary_tab = "";
     let rows = html! {
         @for (task, parameters) in tasks.iter().zip(&parameters_by_row) {
-            @let selector = job_selector(job.id, Some(task.index));
+            @let selector = text::job_selector(job.id, Some(task.index));
             tr id={ "task-" (task.index) } {
                 @if is_selectable { (selection::cell(&selector, &selector, &[])) }
                 td { a href=(job_url(job.id, summary_tab, Some(task.index))) { (selector) } }
