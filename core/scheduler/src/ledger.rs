@@ -106,7 +106,7 @@ impl<'a> Ledger<'a> {
     }
 
     pub(crate) fn is_held(&self, node_id: NodeId) -> bool {
-        self.get(node_id).is_some_and(|entry| !entry.holds.is_empty())
+        !self.holds_on(node_id).is_empty()
     }
 
     /// Whether nothing more can be placed: no node is open, and none has a backfill gap.
@@ -186,17 +186,18 @@ impl<'a> Ledger<'a> {
     /// The expected releases on a node: those of running attempts, then those of this round's
     /// placements.
     pub(crate) fn releases(&self, node_id: NodeId) -> impl Iterator<Item = &Release> {
-        let placement_releases =
-            self.get(node_id).into_iter().flat_map(|entry| &entry.placement_releases);
-        self.cache.timelines.releases(node_id).iter().chain(placement_releases)
+        self.cache.timelines.releases(node_id).iter().chain(self.placement_releases(node_id))
+    }
+
+    fn placement_releases(&self, node_id: NodeId) -> &[Release] {
+        self.get(node_id).map_or(&[], |entry| &entry.placement_releases)
     }
 
     /// When a node's free resources reach `minimum_free`, ignoring its holds.
     pub(crate) fn moment_when_free(&self, node_id: NodeId, minimum_free: MinimumFree) -> Moment {
         let Some((_, mut free_key)) = self.kind_and_free_key(node_id) else { return Moment::LAST };
         let mut running_releases = self.cache.timelines.releases(node_id).iter().peekable();
-        let mut placement_releases =
-            self.get(node_id).map_or(&[][..], |entry| &entry.placement_releases).iter().peekable();
+        let mut placement_releases = self.placement_releases(node_id).iter().peekable();
         let mut moment = Moment::NOW;
         while !minimum_free.is_met_by(&free_key) {
             let precedes_next_placement_release = |release: &&Release| {
@@ -217,17 +218,33 @@ impl<'a> Ledger<'a> {
         moment
     }
 
-    /// The moments at which [`Ledger::available_from`] may increase for a node, earliest first.
-    pub(crate) fn release_moments(&self, node_id: NodeId) -> Vec<Moment> {
-        let holds = self.get(node_id).into_iter().flat_map(|entry| &entry.holds);
-        let hold_ends =
-            holds.map(|hold| Moment::at(hold.ends_at_ms)).filter(|end| *end < Moment::LAST);
+    /// The moments after `after` at which [`Ledger::available_from`] may increase for a node,
+    /// earliest first.
+    pub(crate) fn release_moments_after(&self, node_id: NodeId, after: Moment) -> Vec<Moment> {
+        let hold_ends = self.holds_on(node_id).iter().map(|hold| Moment::at(hold.ends_at_ms));
+        let hold_ends = hold_ends.filter(|end| *end < Moment::LAST);
         let releases = self.releases(node_id).map(|release| release.moment);
         let mut moments: Vec<_> =
-            [Moment::NOW].into_iter().chain(releases).chain(hold_ends).collect();
+            releases.chain(hold_ends).filter(|moment| *moment > after).collect();
         moments.sort_unstable();
         moments.dedup();
         moments
+    }
+
+    fn holds_on(&self, node_id: NodeId) -> &[NodeHold] {
+        self.get(node_id).map_or(&[], |entry| &entry.holds)
+    }
+
+    /// The CPU, memory and disk of [`Ledger::available_from`]. Without the GPUs, they are much
+    /// cheaper to compute.
+    pub(crate) fn amounts_available_from(&self, node_id: NodeId, moment: Moment) -> Amounts {
+        let unreleased = self.releases(node_id).filter(|release| release.moment > moment);
+        let holds = self.holds_on(node_id).iter().filter(|hold| hold.ends_at_ms > moment.at_ms);
+        let taken_amounts = unreleased
+            .map(|release| &release.amounts)
+            .chain(holds.map(|hold| &hold.assignment.amounts));
+        let total = self.view.nodes[node_id].inventory.amounts;
+        taken_amounts.fold(total, |available, taken| available.saturating_sub(taken))
     }
 
     /// The resources that stay free and are not held from `moment` on.
@@ -265,12 +282,7 @@ impl<'a> Ledger<'a> {
         for release in self.releases(node_id).filter(|release| !is_released(release)) {
             available.subtract(&release.amounts, &release.gpus);
         }
-        for hold in self
-            .get(node_id)
-            .iter()
-            .flat_map(|entry| &entry.holds)
-            .filter(|hold| hold_applies(hold))
-        {
+        for hold in self.holds_on(node_id).iter().filter(|hold| hold_applies(hold)) {
             available.subtract(&hold.assignment.amounts, &hold.assignment.gpus);
         }
         available

@@ -7,7 +7,7 @@
 //! one group has, or would get, on one node.
 //!
 //! - **A round** (`round`) is one call of [`plan`]. It gives each job a **turn** (`turn`), a chance
-//!   to be placed, in order of precedence (`precedence`, `order`). A task may get an
+//!   to be placed, in order of precedence (`precedence`, `order`, `shares`). A task may get an
 //!   **early turn** ahead of its job's (`early_turn`). Node selection (`select`) finds where a task
 //!   fits: now, at the earliest time, or after preemptions.
 //! - **The ledger** (`ledger`, `timeline`) records availability over time. A waiting task gets a
@@ -66,6 +66,7 @@ mod quota;
 mod repair;
 mod round;
 mod select;
+mod shares;
 mod stored_preemption;
 mod task_selection;
 mod timeline;

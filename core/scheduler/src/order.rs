@@ -6,16 +6,15 @@
 
 use crate::job_classes::{ClassKey, FamilyHead, JobClasses, JobDuration, LaneKey, LanePosition};
 use crate::precedence::{Precedence, Stage, Standing, Tier, without_reclaim};
+use crate::shares::{ShareId, Shares};
 use std::cmp::Reverse;
+use std::collections::binary_heap::PeekMut;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, btree_map};
 use std::ops::Bound;
-use yard_common::id::{JobId, WorkspaceId};
+use yard_common::id::JobId;
 use yard_core::mutant;
-use yard_core::sharing::{AccountKey, PromiseRank, QueuePosition, fair_share_cost};
-use yard_core::state::{QuotaSubjects, QuotaUsage, QuotaUsageKey, State};
-
-/// Scales a workspace's usage before the integer division by its weight, to keep precision.
-const USAGE_SCALE: u64 = 1_024;
+use yard_core::sharing::{AccountKey, PromiseRank, QueuePosition};
+use yard_core::state::State;
 
 /// One job's chance to place tasks or to get holds.
 #[derive(Clone, Copy, Debug)]
@@ -54,7 +53,10 @@ impl Turn {
 #[derive(Clone)]
 struct Lane<'a> {
     key: LaneKey,
+    share_id: ShareId,
+    queue_priority: i32,
     uses_fair_share: bool,
+    uses_guarantees: bool,
     /// Whether these are the early turns of the lane's jobs, in which they reclaim their guarantee.
     is_reclaim: bool,
     /// The first family that has had no turn yet: the position of its first job, and that job's
@@ -83,6 +85,33 @@ impl Lane<'_> {
         }
         self.added_turns.remove(&position);
         Some(family_head)
+    }
+
+    /// Whether any of the guarantee that applies to the lane's jobs is unused.
+    fn is_below_guarantee(&self, shares: &Shares) -> bool {
+        self.uses_guarantees && shares.is_below_guarantee(self.share_id, self.key.uses_gpus)
+    }
+
+    /// The current precedence of the lane's first job; `None` if the lane has no more turns.
+    fn precedence(&self, shares: &Shares) -> Option<Precedence> {
+        let (&(priority, position), _) = self.peek()?;
+        let tier = match (self.is_reclaim, self.is_below_guarantee(shares)) {
+            (true, true) => Tier::Reclaim,
+            (true, false) => return None,
+            (false, true) => Tier::Guaranteed,
+            (false, false) => Tier::Normal,
+        };
+        let if_fair_share = |usage: u64| if self.uses_fair_share { usage } else { 0 };
+        Some(Precedence {
+            stage: if self.is_reclaim { Stage::Reclaim } else { Stage::Queues },
+            queue_priority: Reverse(self.queue_priority),
+            tier,
+            standing: Standing::Unpromised,
+            job_priority: if mutant!("priority_ignored") { Reverse(0) } else { priority },
+            workspace_usage: if_fair_share(shares.weighted_workspace_usage(self.share_id)),
+            user_usage: if_fair_share(shares.user_usage(self.share_id)),
+            position,
+        })
     }
 }
 
@@ -123,10 +152,7 @@ pub(crate) struct TurnOrder<'a> {
     family_remainder: Option<FamilyRemainder>,
     /// The users who have had their one promotion of this round.
     promoted_users: BTreeSet<AccountKey>,
-    /// The fair-share usage of workspaces and users, including this round's placements.
-    fair_share_usage: BTreeMap<AccountKey, u64>,
-    /// The usage of workspaces that have a guarantee, including this round's placements.
-    guarantee_usage: BTreeMap<WorkspaceId, QuotaUsage>,
+    pub(crate) shares: Shares,
     /// When aging next promotes a job, in cluster time.
     pub(crate) next_promotion_at_ms: Option<u64>,
 }
@@ -144,7 +170,6 @@ impl<'a> TurnOrder<'a> {
             state.queues.iter().filter(|(_, queue)| queue.settings.policy().uses_fair_share);
         let fair_share_priorities: BTreeSet<i32> =
             fair_share_queues.map(|(_, queue)| queue.settings.priority).collect();
-        let with_usage = |id| (id, state.quota_table.usage(QuotaUsageKey::Workspace(id)));
         let mut turn_order = TurnOrder {
             state,
             classes,
@@ -154,8 +179,7 @@ impl<'a> TurnOrder<'a> {
             extra_turns: BTreeMap::new(),
             family_remainder: None,
             promoted_users: BTreeSet::new(),
-            fair_share_usage: BTreeMap::new(),
-            guarantee_usage: state.sharing.workspaces_with_guarantee().map(with_usage).collect(),
+            shares: Shares::default(),
             next_promotion_at_ms: None,
         };
         let explained_job = explained_job.map(|id| (id, ClassKey::for_job(id, &state.jobs[id])));
@@ -166,12 +190,6 @@ impl<'a> TurnOrder<'a> {
             }
             let uses_fair_share =
                 fair_share_priorities.contains(&queue.priority) && !mutant!("usage_ignored");
-            for account in fair_share_accounts(key).into_iter().filter(|_| uses_fair_share) {
-                turn_order
-                    .fair_share_usage
-                    .entry(account)
-                    .or_insert_with(|| state.sharing.usage_score(account, now_ms));
-            }
             let explained_in_lane = explained_job.iter().filter(|(_, class)| class.lane == *key);
             let added_turns = explained_in_lane.map(|&(id, class)| {
                 let position = class.lane_position(state.jobs[id].queue_position(id));
@@ -180,13 +198,16 @@ impl<'a> TurnOrder<'a> {
             let mut later_families = family_heads.iter();
             let lane = Lane {
                 key: *key,
+                share_id: turn_order.shares.add_lane(state, key, now_ms),
+                queue_priority: queue.priority,
                 uses_fair_share,
+                uses_guarantees: queue.uses_guarantees(),
                 is_reclaim: false,
                 next_family: later_families.next(),
                 later_families,
                 added_turns: added_turns.collect(),
             };
-            if queue.enforces_guarantees() && turn_order.is_below_guarantee(key) {
+            if queue.enforces_guarantees() && lane.is_below_guarantee(&turn_order.shares) {
                 let added_turns = BTreeMap::new();
                 turn_order.add_lane(Lane { is_reclaim: true, added_turns, ..lane.clone() });
             }
@@ -206,19 +227,6 @@ impl<'a> TurnOrder<'a> {
     fn add_lane(&mut self, lane: Lane<'a>) {
         self.lanes.push(lane);
         self.add_to_ranking(self.lanes.len() - 1);
-    }
-
-    /// Whether any of the guarantee that applies to a lane's jobs is unused.
-    fn is_below_guarantee(&self, lane: &LaneKey) -> bool {
-        self.guarantee_usage.get(&lane.workspace).is_some_and(|usage| {
-            let smallest_gpu_parts = u64::from(lane.uses_gpus);
-            self.state.queues[lane.queue].settings.uses_guarantees()
-                && self
-                    .state
-                    .sharing
-                    .guarantee(lane.workspace)
-                    .has_unused(usage, smallest_gpu_parts)
-        })
     }
 
     /// Implements aging: adds a promoted turn for the first job of each class in a lane, if that
@@ -325,34 +333,8 @@ impl<'a> TurnOrder<'a> {
         });
     }
 
-    /// The current precedence of a lane's first job; `None` if the lane has no more turns.
-    fn lane_precedence(&self, lane_index: usize) -> Option<Precedence> {
-        let (&(priority, position), _) = self.lanes[lane_index].peek()?;
-        let Lane { key, uses_fair_share, is_reclaim, .. } = self.lanes[lane_index];
-        let entitlement = self.state.sharing.entitlement(key.workspace);
-        let tier = match (is_reclaim, self.is_below_guarantee(&key)) {
-            (true, true) => Tier::Reclaim,
-            (true, false) => return None,
-            (false, true) => Tier::Guaranteed,
-            (false, false) => Tier::Normal,
-        };
-        let [workspace_usage, user_usage] = fair_share_accounts(&key)
-            .map(|account| if uses_fair_share { self.fair_share_usage[&account] } else { 0 });
-        Some(Precedence {
-            stage: if is_reclaim { Stage::Reclaim } else { Stage::Queues },
-            queue_priority: Reverse(self.state.queues[key.queue].settings.priority),
-            tier,
-            standing: Standing::Unpromised,
-            job_priority: if mutant!("priority_ignored") { Reverse(0) } else { priority },
-            workspace_usage: workspace_usage.saturating_mul(USAGE_SCALE)
-                / u64::from(entitlement.weight),
-            user_usage,
-            position,
-        })
-    }
-
     fn add_to_ranking(&mut self, lane_index: usize) {
-        let precedence = self.lane_precedence(lane_index);
+        let precedence = self.lanes[lane_index].precedence(&self.shares);
         self.ranking.extend(precedence.map(|precedence| Reverse((precedence, lane_index))));
     }
 
@@ -376,11 +358,15 @@ impl<'a> TurnOrder<'a> {
                     None => continue,
                 }
             }
-            let Reverse((precedence, lane_index)) = self.ranking.pop()?;
-            let current_precedence = self.lane_precedence(lane_index);
-            if current_precedence != Some(precedence) {
-                self.ranking
-                    .extend(current_precedence.map(|current| Reverse((current, lane_index))));
+            let mut first_entry = self.ranking.peek_mut()?;
+            let Reverse((precedence, lane_index)) = *first_entry;
+            let current_precedence = self.lanes[lane_index].precedence(&self.shares);
+            if let Some(current) = current_precedence.filter(|current| *current != precedence) {
+                *first_entry = Reverse((current, lane_index));
+                continue;
+            }
+            PeekMut::pop(first_entry);
+            if current_precedence.is_none() {
                 continue;
             }
             self.current_lane = Some(lane_index);
@@ -469,22 +455,6 @@ impl<'a> TurnOrder<'a> {
     pub(crate) fn use_up_promotion(&mut self, turn: Turn) {
         self.promoted_users.insert(user_account(&turn.class.lane));
     }
-
-    /// Adds a placement's usage to the accounts of its workspace and its user.
-    pub(crate) fn charge_usage(&mut self, subjects: &QuotaSubjects, usage: &QuotaUsage) {
-        for account in [(subjects.workspace, None), (subjects.workspace, Some(subjects.owner))] {
-            self.fair_share_usage
-                .entry(account)
-                .and_modify(|sum| *sum = sum.saturating_add(fair_share_cost(usage)));
-        }
-        let workspace_usage = self.guarantee_usage.entry(subjects.workspace);
-        workspace_usage.and_modify(|sum| *sum = sum.plus_resources(usage));
-    }
-}
-
-/// The fair-share accounts of a lane's workspace and of its user.
-fn fair_share_accounts(lane: &LaneKey) -> [AccountKey; 2] {
-    [(lane.workspace, None), user_account(lane)]
 }
 
 fn user_account(lane: &LaneKey) -> AccountKey {

@@ -341,9 +341,15 @@ impl<'a> Round<'a> {
         gang: &Gang,
     ) {
         self.quota_used_or_claimed.add(&request.quota_subjects, &gang.quota_usage);
-        self.quota_used.add(&request.quota_subjects, &gang.quota_usage);
-        self.quota_projected.add(&request.quota_subjects, &gang.quota_usage);
-        self.turn_order.charge_usage(&request.quota_subjects, &gang.quota_usage);
+        for (key, scope, _) in request.quota_subjects.keys_scopes_and_reasons() {
+            // Guarantees read a workspace's total. Only quotas read the other totals.
+            if matches!(key, QuotaUsageKey::Workspace(_)) || self.quota_used.quota(scope).is_some()
+            {
+                self.quota_used.add_to(key, &gang.quota_usage);
+                self.quota_projected.add_to(key, &gang.quota_usage);
+            }
+        }
+        self.turn_order.shares.charge(&request.quota_subjects, &gang.quota_usage);
         let allocation_count = gang.quota_usage.task_count.max(1) as usize;
         self.ledger.add_placement(
             demands,

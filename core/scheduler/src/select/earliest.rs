@@ -258,7 +258,11 @@ impl<'a> Round<'a> {
         if !request.allows_node(node) || request.is_excluded(node_id, group_index) {
             return None;
         }
+        let amounts = option.demands[group_index].amounts_on(node);
         let fits = |moment: Moment| {
+            if !amounts.fits_in(&self.ledger.amounts_available_from(node_id, moment)) {
+                return false;
+            }
             let available = self.ledger.available_from(node_id, moment);
             NodeAvailability { node, free_override: Some(&available) }
                 .choose_gpus_for_group(option, group_index)
@@ -267,9 +271,8 @@ impl<'a> Round<'a> {
         let moment = if fits(not_before) {
             not_before
         } else {
-            let moments = self.ledger.release_moments(node_id);
-            *moments
-                .get(moments.partition_point(|moment| *moment <= not_before || !fits(*moment)))?
+            let moments = self.ledger.release_moments_after(node_id, not_before);
+            *moments.get(moments.partition_point(|moment| !fits(*moment)))?
         };
         let may_drain_first = moment > Moment::NOW && node.drain_at_ms().is_some();
         Some(if accepts_tasks(node, self.now_ms) && !may_drain_first {
