@@ -88,6 +88,11 @@ async fn logs_are_followed_to_the_end_and_read_again_later() {
     let (log, log_end) = assemble_log(&responses, line_len);
     assert_eq!(log, "line 2\nline 3\n");
     assert!(log_end.complete, "{log_end:?}");
+    // An offset beyond the end must not change the log for later readers.
+    let responses = cluster.request_data(leader_id, DataRequest::Log(stdout_request(1_000))).await;
+    let (log, log_end) = assemble_log(&responses, 0);
+    assert_eq!(log, "");
+    assert_eq!(log_end.offset, 3 * line_len);
     let last_line_request = ReadLogsRequest { tail_lines: 1, ..stdout_request(0) };
     let responses = cluster.request_data(leader_id, DataRequest::Log(last_line_request)).await;
     let (log, _) = assemble_log(&responses, 2 * line_len);

@@ -243,7 +243,10 @@ impl LogFollower {
             let is_new_file = has_opened_existing_files && fallback.is_none();
             let Some(reader) = fallback.or(requested_log) else { return Ok(None) };
             let start_offset = if is_new_file { 0 } else { start_filter.start_offset(&reader)? };
-            let offset = offset.max(start_offset);
+            // The reader takes an offset beyond the end as proof that the job has truncated its
+            // log, and records that for all readers. A client's offset proves nothing.
+            let size = reader.size().map_err(log_error_to_data_error)?;
+            let offset = offset.min(size).max(start_offset);
             Ok(Some((reader, offset)))
         });
         if let Some((reader, offset)) = open_reader.await? {
