@@ -206,3 +206,26 @@ fn dependencies_delay_or_fail_jobs() {
     ];
     cluster.yard(&wait_args).run_expecting(i32::from(failure_exit_code));
 }
+
+#[test]
+fn a_running_attempt_is_listed_after_a_thousand_tasks_with_mixed_results() {
+    let cluster = Cluster::start(1);
+    let gate = Gate::new(&cluster, "exit");
+    let last_task = 1_010;
+    let script = format!(
+        "[ $YARD_TASK_INDEX = {last_task} ] || exit $((YARD_TASK_INDEX % 2)); {}",
+        gate.script()
+    );
+    let indices = format!("0-{last_task}%1");
+    let job = cluster.submit(&["--array", &indices, "--", "bash", "-c", &script]);
+    let start_count = 1;
+    gate.await_rank_starts(FIRST_RANK, start_count);
+    await_true("the last task to have a running attempt", || {
+        let attempts = cluster.json(&["show", &job.to_string(), "--attempts"]);
+        let mut items = attempts["items"].as_array().into_iter().flatten();
+        items.any(|attempt| attempt["state"] == "Running")
+            && cluster.job(job)["counts"]["failed"] == last_task / 2
+    });
+    gate.open_with_exit_code(SUCCESS_EXIT_CODE);
+    assert_eq!(cluster.wait(job), 1);
+}

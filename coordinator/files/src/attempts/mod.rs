@@ -29,7 +29,7 @@ use minicbor::{Decode, Encode};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
-use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskIndex};
+use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskIndex, TaskRange};
 use yard_convert::wire::Payload;
 use yard_core::agent::{ChainLink, ReportKind};
 use yard_core::command::{
@@ -276,6 +276,26 @@ impl AttemptHistory {
         let tables = self.lock();
         let ids = tables.allocations_by_job.get(&job).into_iter().flatten().rev();
         ids.filter_map(|id| Some((*id, tables.records.get(id)?.clone()))).collect()
+    }
+
+    /// The allocations on which an attempt of any of `tasks` has finished, in ascending order.
+    pub fn allocations_with_ended_tasks(&self, job: JobId, tasks: TaskRange) -> Vec<AllocationId> {
+        let tables = self.lock();
+        let overlaps =
+            |end: &AttemptEnd| end.tasks.first < tasks.end() && tasks.first < end.tasks.end();
+        let has_ended_task = |id: &AllocationId| {
+            tables.records.get(id).is_some_and(|record| record.attempt_ends.iter().any(overlaps))
+        };
+        let ids = tables.allocations_by_job.get(&job).into_iter().flatten();
+        ids.copied().filter(has_ended_task).collect()
+    }
+
+    /// The record of the latest allocation on which an attempt of a task has finished.
+    pub fn latest_ended_record(&self, job: JobId, task: TaskIndex) -> Option<AllocationRecord> {
+        let tables = self.lock();
+        let ids = tables.allocations_by_job.get(&job)?.iter().rev();
+        let mut records = ids.filter_map(|id| tables.records.get(id));
+        records.find(|record| record.end_of(task).is_some()).cloned()
     }
 
     /// When the last attempt of a task before the allocation `id` finished, if its record remains.

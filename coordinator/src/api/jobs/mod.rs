@@ -4,6 +4,7 @@
 //! the job's tasks is counted without gaps; the state uses it, and its type is `TaskIndex`.
 
 mod adjust;
+mod attempts;
 mod batch_results;
 mod checkpoint_advice;
 pub(super) mod explain;
@@ -26,14 +27,13 @@ use crate::api::shared::drains;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
-use crate::attempts::AllocationRecord;
 use crate::limits::{FILTER_LABELS_MAX, LIST_SCAN_MAX, SUMMARY_TASK_RANGES_MAX};
 use pending_reasons::PendingReasonFinder;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{AllocationId, JobId, TaskIndex, TaskRange};
 use yard_common::spec::JobSpec;
 use yard_common::state::{JobState, TaskState};
-use yard_convert::{TaskIndices, ToProto};
+use yard_convert::TaskIndices;
 use yard_core::command::{Command, JobCommand, Reply};
 use yard_core::state::{Job, State, TaskStatus};
 use yard_proto::convert::page;
@@ -183,66 +183,6 @@ impl Api {
         Ok(v1::ListTasksResponse { runs, page: Some(page) })
     }
 
-    async fn list_attempts(
-        &self,
-        caller: &ApiCaller,
-        request: v1::AttemptsRequest,
-    ) -> Result<v1::AttemptsResponse, Refusal> {
-        let view = self.view(caller, request.page.as_ref()).await?;
-        if let Some(record) = self.find_archived_job(&view, request.job_id).await? {
-            return view.archived_attempts(record, &request);
-        }
-        let (id, job) = view.job(request.job_id)?;
-        let task_filter = convert::task_range_from_proto(request.tasks.as_ref())?;
-        let after_id = page::after_number::<u64>(request.page.as_ref())?;
-        let mut attempts_by_allocation: BTreeMap<AllocationId, Vec<v1::Attempt>> = BTreeMap::new();
-        let journal: BTreeMap<AllocationId, AllocationRecord> =
-            self.attempts.entries_of_job(id).into_iter().collect();
-        for (allocation, journal_record) in &journal {
-            attempts_by_allocation
-                .insert(*allocation, ended_attempts(&view.state, job, *allocation, journal_record));
-        }
-        let indices = TaskIndices::for_job(&job.compiled);
-        for allocation in allocations_of(job) {
-            let Some(live_allocation) = view.state.allocations.get(allocation) else { continue };
-            let mut current_attempts =
-                yard_convert::current_attempts(&view.state, allocation, live_allocation);
-            if let Some(journal_record) = journal.get(&allocation) {
-                for attempt in &mut current_attempts {
-                    attempt.started = attempt_started_at(attempt, journal_record, &indices);
-                    attempt.granted = Some(journal_record.granted_at.to_proto());
-                }
-            }
-            attempts_by_allocation.entry(allocation).or_default().extend(current_attempts);
-        }
-        let matches_filter = |attempt: &v1::Attempt| {
-            let tasks = attempt.tasks.unwrap_or_default();
-            task_filter.is_none_or(|task_filter| {
-                tasks.first < task_filter.end()
-                    && task_filter.first < tasks.first.saturating_add(tasks.len)
-            })
-        };
-        // Newest first. The attempts of one allocation stay on one page, whose key is the
-        // allocation's id.
-        let rows_max = page::rows_max(request.page.as_ref());
-        let mut attempts = Vec::new();
-        let mut last_key = None;
-        let mut next_key = None;
-        for (id, allocation_attempts) in attempts_by_allocation.into_iter().rev() {
-            if after_id.is_some_and(|after_id| id.0 >= after_id) {
-                continue;
-            }
-            if attempts.len() >= rows_max {
-                next_key = last_key;
-                break;
-            }
-            attempts.extend(allocation_attempts.into_iter().filter(matches_filter));
-            last_key = Some(id.to_string());
-        }
-        let page = Some(view.page_info(next_key));
-        Ok(v1::AttemptsResponse { attempts, page })
-    }
-
     async fn cancel_job(
         &self,
         caller: &ApiCaller,
@@ -372,17 +312,6 @@ pub(crate) fn hide_confidential(spec_json: &str) -> String {
         // A later version wrote this spec, so its confidential values are unknown. Hide all of it.
         Err(_) => "{}".into(),
     }
-}
-
-/// When a running attempt started, according to this coordinator's attempt journal.
-fn attempt_started_at(
-    attempt: &v1::Attempt,
-    record: &AllocationRecord,
-    indices: &TaskIndices,
-) -> Option<v1::Stamp> {
-    let user_range = convert::task_range_from_proto(attempt.tasks.as_ref()).ok()??;
-    let first_position = indices.to_positions(TaskRange::one(user_range.first))?.first;
-    record.start_of(first_position).as_ref().map(ToProto::to_proto)
 }
 
 /// The allocations of a job's tasks. Only the first [`SUMMARY_TASK_RANGES_MAX`] task runs (ranges

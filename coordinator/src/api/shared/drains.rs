@@ -27,15 +27,9 @@ impl Api {
     ) -> Vec<String> {
         let mut nodes: Vec<NodeId> = allocation_nodes(view, status.phase.allocation()).collect();
         if matches!(status.cause, Some(ExitCause::Drained | ExitCause::PlannedEvent)) {
-            let journal_entries = self.attempts.entries_of_job(id);
-            let ended_attempt =
-                journal_entries.iter().find(|(_, record)| record.end_of(task).is_some());
-            nodes.extend(
-                ended_attempt
-                    .iter()
-                    .flat_map(|(_, record)| &record.assignments)
-                    .map(|(node, _)| *node),
-            );
+            let record = self.attempts.latest_ended_record(id, task);
+            let assignments = record.into_iter().flat_map(|record| record.assignments);
+            nodes.extend(assignments.map(|(node, _)| node));
         }
         let mut undrain_hint = None;
         let mut repair_lines = Vec::new();

@@ -388,18 +388,15 @@ impl Api {
         let mut report = v1::FailureReport { cause: Some(cause.into()), ..Default::default() };
         // The job of `yard plan` may fail this way. Its id can belong to a real job by now.
         let has_never_started = cause == ExitCause::DependencyFailed && status.attempt.0 == 0;
-        let history_entry = self
-            .attempts
-            .entries_of_job(id)
-            .into_iter()
-            .find(|(_, record)| !has_never_started && record.end_of(task).is_some());
+        let history_record =
+            self.attempts.latest_ended_record(id, task).filter(|_| !has_never_started);
         // A task that is cancelled between two attempts has another cause than its last attempt.
-        let cause_before_cancellation = history_entry
+        let cause_before_cancellation = history_record
             .as_ref()
-            .and_then(|(_, record)| Some(record.end_of(task)?.cause))
+            .and_then(|record| Some(record.end_of(task)?.cause))
             .filter(|attempt_cause| cause == ExitCause::Cancelled && *attempt_cause != cause);
-        let history_entry = history_entry.filter(|_| cause_before_cancellation.is_none());
-        if let Some((_, record)) = &history_entry {
+        let history_record = history_record.filter(|_| cause_before_cancellation.is_none());
+        if let Some(record) = &history_record {
             report.attempt = record.attempt_of(task).map_or(0, |attempt| attempt.0);
             report.ended = record.end_of(task).map(|end| end.ended_at.to_proto());
             if let Some(root_failure) = record.root_failure_of(task) {
@@ -426,7 +423,7 @@ impl Api {
             | TaskPhase::Stopping(_) => report.set_next(v1::NextStep::Retry),
         }
         let root_failure =
-            history_entry.as_ref().and_then(|(_, record)| record.root_failure_of(task).copied());
+            history_record.as_ref().and_then(|record| record.root_failure_of(task).copied());
         let attempt = report.attempt;
         let is_retried = report.next() == v1::NextStep::Retry;
         let failed_attempt = FailedAttempt {
