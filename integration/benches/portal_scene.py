@@ -20,6 +20,11 @@ channel.connect(os.environ["YARD_METRICS_SOCKET"])
 line = b'{{"step":%d,"loss":%f}}\\n'
 channel.sendall(b"".join(line % (n, 1 / (1 + n * rate)) for n in range(1, {VALUES} + 1)))
 """
+# Nested progress bars, as tqdm prints them: 40 MB, which a terminal shows as two lines.
+PROGRESS_BARS = r"""
+for n in range(600_000):
+    print(f"\n\rbatch {n}/600000 |{'#' * (n // 20_000):30}| loss=0.123\x1b[A", end="")
+"""
 # A long lease keeps the simulated nodes up while the viewers use all cores.
 FLEET_LEASE_MS = 30_000
 GANG_NODES = 16
@@ -50,6 +55,7 @@ class FinishedJobs:
 
     search: str
     log: str
+    progress_bars: str
     array: str
     outputs: str
     failed: str
@@ -69,6 +75,7 @@ def allow_long_leases(yard: Yard) -> None:
 
 def run_jobs(yard: Yard, trials: int, tasks: int, log_size: str) -> FinishedJobs:
     Path("trial.py").write_text(TRIAL)
+    Path("progress_bars.py").write_text(PROGRESS_BARS)
     space = {"lr": "log 1e-4..1", "b": [1, 2, 4]}
     line = "step 1234 loss 0.1234 lr 0.0003 tokens 123456789"
     jobs = FinishedJobs(
@@ -79,6 +86,7 @@ def run_jobs(yard: Yard, trials: int, tasks: int, log_size: str) -> FinishedJobs
             resources={"cpus": 1},
         ),
         log=submit(yard, f"yes '{line}' | head -c {log_size}; echo needle"),
+        progress_bars=submit(yard, "/usr/bin/python3 -S progress_bars.py"),
         # The failures are spread over the whole array.
         array=submit(
             yard,
@@ -174,6 +182,7 @@ def page_addresses(
         "array_log": f"jobs/{array}/logs",
         "array_running": f"jobs/{running_array}",
         "log": f"jobs/{log}/logs",
+        "log_progress_bars": f"jobs/{finished.progress_bars}/logs",
         "log_failed": f"jobs/{finished.failed}/logs",
         "outputs": f"jobs/{finished.outputs}/outputs?path=out",
         "preview": f"jobs/{finished.outputs}/preview?path=out/table.csv",
