@@ -16,8 +16,8 @@ use yard_proto::v1;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many bytes before its end are read to fill a window. If one amount has too few lines, as a
-/// progress bar does, the next is tried.
-const WINDOW_LOOKBACKS_BYTES: [u64; 4] = [64 << 10, 512 << 10, 4 << 20, 16 << 20];
+/// progress bar does, the next is tried. The terminal takes about 20 ms for each MiB.
+const WINDOW_LOOKBACKS_BYTES: [u64; 3] = [64 << 10, 512 << 10, 4 << 20];
 /// The same for finding the last match.
 const FIND_LOOKBACKS_BYTES: [u64; 3] = [1 << 20, 64 << 20, u64::MAX];
 /// Several ranks share a lookback, but each gets at least this much.
