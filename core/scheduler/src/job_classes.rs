@@ -16,6 +16,10 @@ use yard_common::state::TaskState;
 use yard_core::sharing::{PreemptionProfile, QueuePosition};
 use yard_core::state::{Job, QuotaSubjects, State, Timer};
 
+/// A new index reads this many jobs before it groups them. Each job takes several cache misses, and
+/// the processor can overlap those of consecutive reads.
+const READ_BATCH_LEN: usize = 256;
+
 /// Identifies a lane: a set of jobs that fair share and workspace guarantees treat alike, so that
 /// their relative order is fixed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -122,6 +126,28 @@ pub(crate) struct Family {
 }
 
 impl Family {
+    fn new(mut jobs: Vec<(JobDuration, QueuePosition)>) -> Family {
+        jobs.sort();
+        let jobs_by_class = || jobs.chunk_by(|(duration, _), (next, _)| duration == next);
+        let to_class = |class_jobs: &[(JobDuration, QueuePosition)]| {
+            let (duration, _) = class_jobs[0];
+            (duration, class_jobs.iter().map(|(_, position)| *position).collect())
+        };
+        let heads = jobs_by_class().map(|class_jobs| class_jobs[0]);
+        Family {
+            classes: jobs_by_class().map(to_class).collect(),
+            heads: heads.map(|(duration, position)| (position, duration)).collect(),
+        }
+    }
+
+    /// The family's entry in its lane, given the key of any of its classes; `None` without jobs.
+    fn lane_entry(&self, key: ClassKey) -> Option<(LanePosition, FamilyHead)> {
+        let (&first_job, &duration) = self.heads.first_key_value()?;
+        let class = ClassKey { duration, ..key };
+        let head = FamilyHead { class, has_more_classes: self.heads.len() > 1 };
+        Some((key.lane_position(first_job), head))
+    }
+
     /// The head of each class, shortest class first, starting at the bound `min_duration`.
     pub(crate) fn heads_by_duration(
         &self,
@@ -152,19 +178,29 @@ pub(crate) struct JobClasses {
 impl JobClasses {
     /// Builds the classes of all pending jobs.
     pub(crate) fn from_state(state: &State) -> JobClasses {
-        let mut jobs_by_class: BTreeMap<ClassKey, Vec<QueuePosition>> = BTreeMap::new();
         let jobs_in_backoff = state.timers.iter().filter_map(|(_, timer)| {
             let Timer::Backoff(job_id, _) = timer else { return None };
             state.jobs.get(job_id).is_some_and(is_pending).then_some(job_id)
         });
-        for job_id in state.pending_jobs.iter().map(|(key, ())| key.job).chain(jobs_in_backoff) {
+        let job_ids: Vec<JobId> =
+            state.pending_jobs.iter().map(|(key, ())| key.job).chain(jobs_in_backoff).collect();
+        let read_job = |&job_id: &JobId| {
             let job = &state.jobs[job_id];
-            let class_jobs = jobs_by_class.entry(ClassKey::for_job(job_id, job)).or_default();
-            class_jobs.push(job.queue_position(job_id));
+            (ClassKey::for_job(job_id, job), job.queue_position(job_id))
+        };
+        let mut jobs_by_family: BTreeMap<ClassKey, Vec<_>> = BTreeMap::new();
+        for batch in job_ids.chunks(READ_BATCH_LEN) {
+            let jobs: Vec<_> = batch.iter().map(read_job).collect();
+            for (key, position) in jobs {
+                jobs_by_family.entry(key.family_key()).or_default().push((key.duration, position));
+            }
         }
         let mut classes = JobClasses::default();
-        for (key, jobs) in jobs_by_class {
-            classes.change_class(key, |class_jobs| *class_jobs = jobs.into_iter().collect());
+        for (family_key, jobs) in jobs_by_family {
+            let family = Family::new(jobs);
+            let lane_heads = classes.family_heads_by_lane.entry(family_key.lane).or_default();
+            lane_heads.extend(family.lane_entry(family_key));
+            classes.families.insert(family_key, family);
         }
         classes
     }
@@ -208,7 +244,8 @@ impl JobClasses {
 
     /// Applies `change` to the jobs of a class, and updates the heads of its family and its lane.
     fn change_class(&mut self, key: ClassKey, change: impl FnOnce(&mut BTreeSet<QueuePosition>)) {
-        let Family { classes, heads } = self.families.entry(key.family_key()).or_default();
+        let family = self.families.entry(key.family_key()).or_default();
+        let Family { classes, heads } = family;
         let lane_heads = self.family_heads_by_lane.entry(key.lane).or_default();
         if let Some((first_job, _)) = heads.first_key_value() {
             lane_heads.remove(&key.lane_position(*first_job));
@@ -222,12 +259,8 @@ impl JobClasses {
             Some(head) => _ = heads.insert(*head, key.duration),
             None => _ = classes.remove(&key.duration),
         }
-        if let Some((&first_job, &duration)) = heads.first_key_value() {
-            let head = FamilyHead {
-                class: ClassKey { duration, ..key },
-                has_more_classes: heads.len() > 1,
-            };
-            lane_heads.insert(key.lane_position(first_job), head);
+        if let Some((position, head)) = family.lane_entry(key) {
+            lane_heads.insert(position, head);
         } else {
             self.families.remove(&key.family_key());
         }
