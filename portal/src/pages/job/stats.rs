@@ -100,7 +100,7 @@ fn finish_card(frame: &JobFrame, measurements: &Measurements<'_>, usage: &Usage)
         .map(|deadline_at_ms| deadline_at_ms.saturating_sub(now.cluster_ms));
     let is_stalled = match &frame.task_status {
         Some(status) => status.silent_cluster_ms.is_some(),
-        None => !frame.job.is_array && view::job::is_stalled(&frame.job),
+        None => is_whole_job_stalled(&frame.job),
     };
     let remaining_ms = remaining_ms(frame, measurements.steps, usage).filter(|_| !is_stalled);
     match (remaining_ms, limit_in_ms) {
@@ -118,6 +118,12 @@ fn finish_card(frame: &JobFrame, measurements: &Measurements<'_>, usage: &Usage)
         (None, None) if is_stalled => stat_card("Estimated finish", UNKNOWN, "no progress"),
         (None, None) => stat_card("Estimated finish", UNKNOWN, "no speed or total is known"),
     }
+}
+
+/// An array makes progress as long as one of its running tasks does.
+fn is_whole_job_stalled(job: &v1::Job) -> bool {
+    let running_count = job.counts.unwrap_or_default().running;
+    view::job::is_stalled(job) && (!job.is_array || job.hung_attempts >= running_count.max(1))
 }
 
 fn in_time(delay_ms: u64) -> Markup {
@@ -228,5 +234,19 @@ mod tests {
         assert!(in_time.contains("40 of 100 steps") && in_time.contains("in </small>1m<"));
         assert!(!in_time.contains("time limit"));
         assert!(render_with_limit(30_000).contains("but its time limit is in 30s"));
+    }
+
+    #[test]
+    fn an_array_is_stalled_once_all_its_running_tasks_hang() {
+        let array = |running| v1::Job {
+            state: v1::JobState::Running as i32,
+            is_array: true,
+            counts: Some(v1::TaskCounts { running, ..Default::default() }),
+            hang: Some(Default::default()),
+            hung_attempts: 1,
+            ..Default::default()
+        };
+        assert!(is_whole_job_stalled(&array(1)));
+        assert!(!is_whole_job_stalled(&array(2)));
     }
 }
