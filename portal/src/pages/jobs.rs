@@ -75,7 +75,7 @@ pub(super) async fn page(
                 (input("Experiment", "experiment", &filter.experiment, "All"))
             }
             (sorting.hidden_inputs())
-            button { "Filter" }
+            button { "Apply" }
         }
         section #job-list .card {
             @if list.rows.is_empty() { (html::empty_state("No jobs match.")) } @else {

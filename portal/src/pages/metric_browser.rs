@@ -101,7 +101,7 @@ impl<'a> MetricBrowser<'a> {
                     input type="hidden" name=(name) value=(value);
                 }
                 (html::input("Filter metrics", FILTER_PARAMETER, &self.filter, "Part of a name"))
-                button { "Filter" }
+                button { "Apply" }
                 @if !self.filter.is_empty() { a.button href=(self.filter_url("")) { "Show all" } }
             }
         }

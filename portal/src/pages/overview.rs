@@ -55,7 +55,8 @@ pub(super) async fn page(viewer: AuthenticatedUser) -> Result<Response> {
     let mut problems = cluster_problems(&status, &nodes, &pools);
     let stalled_jobs = running_jobs.jobs.iter().filter(|job| view::job::is_stalled(job));
     problems.extend(stalled_jobs.chain(&failed_jobs.jobs).map(|job| {
-        let state = if job.ended.is_some() { "Failed" } else { "Stalled" };
+        let stall_label = if job.hang.is_some() { "Hung" } else { "Stalled" };
+        let state = if job.ended.is_some() { "Failed" } else { stall_label };
         let detail =
             format!("{} · {}", view::job::reason_cell(job, Some(&failed_jobs.now)), job.owner);
         problem_item(state, jobs::job_link(job), &detail)

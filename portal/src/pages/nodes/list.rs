@@ -104,7 +104,7 @@ impl NodeFilter {
                 (html::select("Pool", "pool", &self.pool, &html::options_with_all(pools)))
                 (html::hidden_input("status", self.status.map_or("", Status::name)))
                 (sorting.hidden_inputs())
-                button { "Filter" }
+                button { "Apply" }
             }
         }
     }

@@ -108,7 +108,7 @@ impl Ranking {
                 task.map_or(text::job_state(job.state), |(_, state)| text::task_state(state));
             let task = task.map(|(index, _)| index);
             let selector = text::job_selector(job.id, task);
-            let label = if jobs.len() > 1 { format!("{selector} {}", job.name) } else { selector };
+            let label = if jobs.len() > 1 { format!("{} #{selector}", job.name) } else { selector };
             runs.push(Run { job_id: job.id, task, label, state, parameters, ..Run::default() });
         }
         load_latest_metrics(viewer, &mut runs).await?;
