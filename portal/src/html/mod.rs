@@ -168,6 +168,7 @@ pub(crate) fn listing_table(
         let (initial, rest) = column.title().split_at(1);
         let title =
             format!("{initial}{}", rest.to_lowercase()).replace("Gpu", "GPU").replace("Cpu", "CPU");
+        let title = title.replace("Wait-mean", "Mean wait").replace("Wait-max", "Longest wait");
         if column.is_right_aligned() { format!(">{title}") } else { title }
     };
     let rows = html! {

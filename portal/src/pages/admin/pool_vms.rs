@@ -87,7 +87,7 @@ fn render_stats(managed: &v1::ManagedPool) -> Markup {
     });
     let cost_note = pools::cost_note(&settings).unwrap_or("a price is missing".into());
     let unpriced_note = if time.unpriced_ms > 0 { "; some have no price" } else { "" };
-    let vm_hours = format!("{:.1} VM-hours{unpriced_note}", time.total_ms as f64 / HOUR_MS);
+    let vm_hours = format!("{:.2} VM-hours{unpriced_note}", time.total_ms as f64 / HOUR_MS);
     html! {
         div.stats {
             (stat_card("VMs", vm_count, managed_pool::describe_machines(managed)))

@@ -243,7 +243,9 @@ fn render_settings(pool: &v1::Pool, queues: &[v1::Queue]) -> Markup {
 
 fn render_provisioning(managed: &v1::ManagedPool) -> Markup {
     let settings = managed.settings.clone().unwrap_or_default();
-    let shapes = html! { @for line in managed_pool::shape_lines(managed) { div { (line) } } };
+    let shapes = html! {
+        @for line in managed_pool::shape_lines(managed) { div { (html::with_local_times(&line)) } }
+    };
     description_list(&[
         ("Provider", &settings.provider),
         ("Capacity", &describe_capacity(&settings)),

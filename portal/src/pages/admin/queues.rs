@@ -149,12 +149,15 @@ fn render_policy(policy: &v1::QueuePolicy, settings: &v1::QueueSettings) -> Mark
         if settings.preemptible { "By default" } else { "On request" },
         text::duration(policy.min_run_ms())
     );
-    let idle_gpus = format!(
-        "Below {}%: warn {}, stop {}",
-        policy.idle_gpu_below_percent(),
-        delay(policy.idle_gpu_warn_ms()),
-        delay(policy.idle_gpu_stop_ms())
-    );
+    let idle_gpus = match (policy.idle_gpu_warn_ms(), policy.idle_gpu_stop_ms()) {
+        (0, 0) => "No warning or stop".into(),
+        (warn_ms, stop_ms) => format!(
+            "Below {}%: warn {}, stop {}",
+            policy.idle_gpu_below_percent(),
+            delay(warn_ms),
+            delay(stop_ms)
+        ),
+    };
     description_list(&[
         ("Backfill", &backfill),
         ("Fair share", &on_off(policy.fair_share())),
@@ -168,9 +171,14 @@ fn render_policy(policy: &v1::QueuePolicy, settings: &v1::QueueSettings) -> Mark
 
 fn render_rules(rules: &v1::QueueRules, settings: &v1::QueueSettings) -> Markup {
     let describe_limit = |limit| queue::describe_limit(limit, settings.time_limit_max_ms);
+    let forced_preemption = match rules.force_preemptible() {
+        v1::ForcedPreemption::Never | v1::ForcedPreemption::Unspecified => "Never",
+        v1::ForcedPreemption::BeyondGuarantee => "Beyond the guarantee",
+        v1::ForcedPreemption::Always => "Always",
+    };
     description_list(&[
         ("Access", &queue::describe_access(rules)),
-        ("Force preemptible", &queue::forced_preemption_name(rules)),
+        ("Force preemptible", &forced_preemption),
         ("Maximum stop time", &describe_limit(rules.stop_max)),
         ("Maximum preparation time", &describe_limit(rules.prepare_max)),
         ("Restrict owners", &on_off(rules.restrict_owners())),

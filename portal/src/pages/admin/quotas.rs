@@ -100,7 +100,7 @@ fn render_answer(workspace: &v1::Workspace, allowance: &Allowance) -> Markup {
                 "Workspace " (workspace.name)
                 @match team_left {
                     Some(parts) => { " may still use " strong { (describe_gpus(parts)) } },
-                    None => { " has " strong { "no limit" } " on its total of GPUs" },
+                    None => { " has " strong { "no limit" } " on its total GPUs" },
                 }
             }
             p { (explain(team_quotas, routes)) }

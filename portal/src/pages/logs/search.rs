@@ -177,7 +177,7 @@ fn render_log(
             @let parameters = [("at", &*offset_text), ("find", &query.search_text)];
             div.(source.stream_name()) {
                 a.place href=(log.address.only(source).url(&parameters)) {
-                    (source.stream_name()) " " (text::bytes(offset))
+                    (source.stream_name()) " at " (text::bytes(offset))
                 }
                 span {
                     (ansi::render_line(&found.line(matcher), Some(matcher)))

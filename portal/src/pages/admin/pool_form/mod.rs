@@ -100,8 +100,9 @@ async fn render(
             }
             (inputs.render())
             p.muted {
-                "The setup script, mounts, networks and other settings are not in this form, and \
-                 keep their values. Change them with " code { "yard pool set" } "."
+                "The setup script, mounts, networks and other settings are not in this form"
+                @if name.is_some() { ", and keep their values" }
+                ". Change them with " code { "yard pool set" } "."
             }
             div.row {
                 button.primary { @if name.is_some() { "Save pool" } @else { "Create pool" } }
