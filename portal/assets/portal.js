@@ -7,6 +7,7 @@
   const TIMEOUT_MS = 20000;
   // A page waits this many times as long as its last request took, so a slow cluster gets fewer.
   const REST = 3;
+  const WIDE_TABLE_COLUMNS_MIN = 5;
   const byId = (id) => document.getElementById(id);
   const edited = new WeakSet();
   let version = "none";
@@ -16,6 +17,22 @@
     const style = new Intl.DateTimeFormat([], { dateStyle: "medium", timeStyle: "short" });
     for (const time of root.querySelectorAll("time")) {
       time.textContent = style.format(new Date(time.dateTime));
+    }
+  }
+
+  // On a phone, tables.css shows each row of a wide table as a block, in which a cell needs its
+  // column's title. The job list has its own layout; comparisons and previews keep their columns.
+  function labelWideTables(root) {
+    for (const table of root.querySelectorAll(".scroll > table:not(.differences)")) {
+      const titles = [...table.querySelectorAll("th")].map((cell) => cell.textContent);
+      const isWide = titles.length >= WIDE_TABLE_COLUMNS_MIN || table.querySelector(".sentence");
+      if (!isWide || table.closest(".job-table, #preview")) continue;
+      table.classList.add("stacked");
+      for (const cell of table.querySelectorAll("td")) {
+        cell.dataset.title = titles[cell.cellIndex] ?? "";
+        const isAbsent = !cell.querySelector("svg, input") && /^-?$/.test(cell.textContent.trim());
+        cell.classList.toggle("absent", isAbsent);
+      }
     }
   }
 
@@ -41,6 +58,7 @@
   function merge(html) {
     const template = Object.assign(document.createElement("template"), { innerHTML: html });
     localizeTimes(template.content);
+    labelWideTables(template.content);
     const isPaused = document.body.classList.toggle("reading", !!byId("log") && isReading(byId("log")));
     Idiomorph.morph(byId("live"), template.content.firstChild, { callbacks: { beforeNodeMorphed } });
     if (isPaused) version = "none";
@@ -116,6 +134,7 @@
   addEventListener("hashchange", takeToken);
   takeToken();
   localizeTimes(document);
+  labelWideTables(document);
   scrollToEnd();
   drawCharts();
   follow();

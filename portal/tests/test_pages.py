@@ -79,6 +79,16 @@ def test_pages_have_their_content_and_are_accessible(page, scene, look):
     assert not findings, "\n".join(findings)
 
 
+def test_wide_tables_fit_on_a_phone(page, scene):
+    page.set_viewport_size({"width": 390, "height": 800})
+    for address in "events", "audit", "usage", "nodes":
+        page.goto(address)
+        overflow = page.locator(".scroll:has(.stacked)").first.evaluate(
+            "it => it.scrollWidth - it.clientWidth"
+        )
+        assert overflow == 0, address
+
+
 def test_eight_tabs_stay_live_and_keep_what_is_typed(page):
     tabs = [page.context.new_page() for _ in range(8)]
     for tab in tabs:
