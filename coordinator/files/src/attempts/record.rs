@@ -303,9 +303,23 @@ impl AllocationRecord {
                 && (failure.node, failure.group_index) == assignment
                 && failure.cause != ExitCause::NodeLost
         };
-        let reported_cause =
-            self.failures.iter().find(is_reported_exit).map(|failure| failure.cause);
-        reported_cause.or(end.cause.is_success().then_some(end.cause))
+        let Some(failure) = self.failures.iter().find(is_reported_exit) else {
+            return end.cause.is_success().then_some(end.cause);
+        };
+        // A stopped assignment reports the cause of its stop, which is the first rank's failure.
+        let is_failure_of_one_rank = matches!(
+            failure.cause,
+            ExitCause::Exited(_)
+                | ExitCause::Signaled(_)
+                | ExitCause::OutOfMemory
+                | ExitCause::StartFailed(_)
+                | ExitCause::GpuFault(_)
+        );
+        let repeats_root_failure = self
+            .root_failure_of(end.tasks.first)
+            .is_some_and(|root| root != failure && root.cause == failure.cause);
+        let was_stopped = is_failure_of_one_rank && repeats_root_failure;
+        Some(if was_stopped { ExitCause::StoppedWithGang } else { failure.cause })
     }
 
     /// The failure that ended the task's attempt: the first one whose cause is the attempt's exit

@@ -95,6 +95,10 @@ fn finished_attempt_records_its_first_failure() {
     let end = record.end_of(1).unwrap();
     assert_eq!(record.exit_cause_of((NODE, 0), end), Some(ExitCause::Exited(3)));
     assert_eq!(record.exit_cause_of((NODE, 1), end), None, "that assignment reported no exit");
+    let mut with_stopped_group = record.clone();
+    with_stopped_group.failures.push(AssignmentFailure { group_index: 1, ..record.failures[0] });
+    assert_eq!(with_stopped_group.exit_cause_of((NODE, 0), end), Some(ExitCause::Exited(3)));
+    assert_eq!(with_stopped_group.exit_cause_of((NODE, 1), end), Some(ExitCause::StoppedWithGang));
     let success = AttemptEnd { cause: ExitCause::Exited(0), ..*end };
     assert_eq!(record.exit_cause_of((NODE, 1), &success), Some(ExitCause::Exited(0)));
     assert_eq!(history.find_attempt(JOB, 1, AttemptNumber(2)), None);
