@@ -176,9 +176,9 @@ pub struct GroupNodeCounts {
     pub free_node_count: u32,
     /// The number of unsuitable nodes, by the first check that they fail.
     pub unfit_counts: BTreeMap<Unfit, u32>,
-    /// The largest free amounts of CPU, memory and disk on any node that is eligible for the group;
-    /// each may come from a different node. If no node is eligible, the nodes that are merely too
-    /// small are used instead.
+    /// The largest free amounts of CPU, memory and disk on any node that is eligible for the group
+    /// and in service; each may come from a different node. If no node is eligible, the nodes that
+    /// are merely too small are used instead.
     pub max_free_amounts: Option<Amounts>,
     /// The largest number of free whole GPUs that the group accepts, over the same nodes as
     /// `max_free_amounts`.

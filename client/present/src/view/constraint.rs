@@ -383,8 +383,8 @@ fn describe_group(group: &v1::GroupNumbers) -> String {
         parts.extend((most_free.disk_bytes > 0).then(|| format_disk(most_free.disk_bytes)));
         let free_gpu_parts = u64::from(group.most_free_gpus) * u64::from(WHOLE_GPU_PARTS);
         parts.extend((group.gpu_parts > 0).then(|| format_gpus(free_gpu_parts)));
-        // `most_free` is the maximum over the nodes that could ever run the group. If there are
-        // none, it is the maximum over the nodes that match except for their size.
+        // `most_free` is the maximum over the nodes in service that could run the group. If no node
+        // ever could, it is the maximum over the nodes that match except for their size.
         let node_phrase = if suitable_count > 0 { "one matching node" } else { "any one node" };
         out.push_str(&format!("\nat most {} are free on {node_phrase}", parts.join(", ")));
     }

@@ -177,6 +177,11 @@ impl DryRun<'_> {
             counts.max_free_gpu_count = 0;
         }
         counts.eligible_node_count += u32::from(is_eligible);
+        let is_out_of_service =
+            fit_result.is_err_and(|unfit| (Unfit::NotUp..=Unfit::PlannedDrain).contains(&unfit));
+        if is_out_of_service {
+            return;
+        }
         let most_free = counts.max_free_amounts.unwrap_or(Amounts::ZERO);
         counts.max_free_amounts = Some(Amounts {
             cpu_milli: most_free.cpu_milli.max(free.amounts.cpu_milli),
