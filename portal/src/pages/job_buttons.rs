@@ -51,11 +51,13 @@ pub(super) fn render(viewer: &AuthenticatedUser, frame: &JobFrame) -> Markup {
         @if permissions.may_submit {
             a.button href=(clone_url(&frame.details, task)) { "Clone and edit" }
         }
-        // A rerun repeats the whole job, which a user would not expect on a task's page.
+        // A task's page has no button that affects the whole job, which a user would not expect.
         @if permissions.may_rerun && task.is_none() { (rerun_button(job, &viewer.user.name)) }
         @if job.ended.is_none() && permissions.may_control {
-            (change_button(job, viewer.is_operator()))
-            (control_buttons(job))
+            @if task.is_none() {
+                (change_button(job, viewer.is_operator()))
+                (control_buttons(job))
+            }
             (cancel_button(frame))
         }
         @if job.ended.is_some() && permissions.may_control && task.is_none() {

@@ -147,7 +147,11 @@ fn state_cell(job: &v1::Job) -> Markup {
     // The status of a queued job already names its hold.
     let has_hidden_hold =
         job.held.is_some() && job.ended.is_none() && job.state() != JobState::Queued;
-    html! { (badge(&text::job_state(job.state))) @if has_hidden_hold { " " (badge("Held")) } }
+    html! {
+        (badge(&text::job_state(job.state)))
+        @if has_hidden_hold { " " (badge("Held")) }
+        @if job.hang.is_some() && view::job::is_stalled(job) { " " (badge("Hung")) }
+    }
 }
 
 fn status_cell(job: &v1::Job, details: &StatusDetails<'_>, now: &v1::Stamp) -> Markup {
