@@ -16,6 +16,8 @@ use connections::Connections;
 use roster::RosterStore;
 use std::sync::Arc;
 use tokio::sync::watch;
+use yard_common::id::MemberId;
+use yard_proto::internal::DataCall;
 use yard_runtime::tls::ClientTls;
 
 /// The addresses of the coordinators, and this node's connections to them.
@@ -59,6 +61,21 @@ impl Cluster {
         if lease_duration_ms > 0 {
             self.lease_duration_ms.send_replace(lease_duration_ms);
         }
+    }
+
+    /// A client for the coordinator that is waiting for the replies to a data request.
+    pub(crate) fn client_for_call(&self, call: &DataCall) -> Result<link::Client, String> {
+        let address = self.roster_store.effective_address(&call.address);
+        let member = MemberId(call.member_id);
+        let relay_address = self.relay_address_for(&address);
+        let client = if call.has_small_response
+            && self.connections.reachable_member_at(&address) == Some(member)
+        {
+            self.connections.persistent_client(member, &address)
+        } else {
+            link::client_for_member(relay_address.as_deref(), member, &address, &self.tls)
+        };
+        client.map_err(|error| error.to_string())
     }
 
     /// The address of a coordinator that can relay connections to `address`. Returns `None` if

@@ -2,8 +2,9 @@
 //!
 //! They use the real code for certificates, connections, lease renewal, leader discovery, the
 //! automaton and metric uploads. Hardware and processes are fake, and assignments are not
-//! persisted. A simulated node serves no logs, and accepts no connections from other nodes.
+//! persisted. A simulated node has no logs, and accepts no connections from other nodes.
 
+mod data;
 mod machine;
 mod stream;
 

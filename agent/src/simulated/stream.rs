@@ -1,5 +1,6 @@
 //! The control stream of a simulated agent, with the messages and intervals of a real one.
 
+use super::data;
 use super::machine::SimulatedMachine;
 use crate::cluster::{Cluster, link::Route};
 use crate::limits::{REPORTS_PER_BATCH_MAX, STREAM_QUEUE_LEN_MAX};
@@ -177,8 +178,13 @@ impl SimulatedStreamHandler<'_> {
                     .await?;
             }
             Inbound::Pong(pong) => self.cluster.record_lease_duration(pong.lease_ms),
+            Inbound::DataCall(call) => {
+                // After a failure, the request times out on the coordinator.
+                if let Ok(client) = self.cluster.client_for_call(&call) {
+                    tokio::spawn(data::answer(client, call));
+                }
+            }
             Inbound::Members(_)
-            | Inbound::DataCall(_)
             | Inbound::Setup(_)
             | Inbound::PreloadImages(_)
             | Inbound::Evacuate(_)

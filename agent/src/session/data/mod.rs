@@ -45,7 +45,6 @@ use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Streaming;
 use yard_agent_shim::exec_client::ExecError;
-use yard_common::id::MemberId;
 use yard_common::limits::STREAM_QUEUE_LEN_MAX;
 use yard_proto::internal::agent_data_message::Payload as Reply;
 use yard_proto::internal::coordinator_data_message::Payload as Request;
@@ -231,7 +230,7 @@ async fn connect_and_serve(
     (permit, reached_limit): (RequestPermit, Option<LimitReached>),
     interactive_limiter: &RequestLimiter,
 ) -> Result<(), String> {
-    let mut client = client_for(session, &call)?;
+    let mut client = session.cluster.client_for_call(&call)?;
     let (reply_tx, reply_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
     let replies = ReplySender { queue: reply_tx };
     let timeout_error = |_| "the coordinator does not respond".to_string();
@@ -306,22 +305,6 @@ async fn connect_and_serve(
     // pings detect a dead coordinator. Any remaining client input is discarded.
     while let Ok(Some(_)) = inputs.message().await {}
     Ok(())
-}
-
-/// A client for the coordinator that is waiting for the replies to a request.
-fn client_for(session: &SessionState, call: &DataCall) -> Result<link::Client, String> {
-    let address = session.cluster.roster_store.effective_address(&call.address);
-    let member = MemberId(call.member_id);
-    let relay_address = session.cluster.relay_address_for(&address);
-    let connections = &session.cluster.connections;
-    let client = if call.has_small_response
-        && connections.reachable_member_at(&address) == Some(member)
-    {
-        connections.persistent_client(member, &address)
-    } else {
-        link::client_for_member(relay_address.as_deref(), member, &address, &session.cluster.tls)
-    };
-    client.map_err(|error| error.to_string())
 }
 
 fn limit_reached_error(
