@@ -335,7 +335,9 @@ impl<'a> PlacementRequest<'a> {
         let orderable_models = machine_resources
             .filter(|resources| resources.gpu_count > 0)
             .map(|resources| &*resources.gpu_model);
-        let models: BTreeSet<&str> = present_models.chain(orderable_models).collect();
+        let mut models: Vec<&str> = present_models.chain(orderable_models).collect();
+        models.sort_unstable();
+        models.dedup();
         // The list begins with `None` in two cases:
         // - The job takes whole nodes and requests no GPUs, so it prefers nodes without them.
         // - No GPU model is available, but some option is needed. A repair needs one to hold the

@@ -340,11 +340,13 @@ impl<'a> Round<'a> {
         demands: &[Demand<'_>],
         gang: &Gang,
     ) {
-        self.quota_used_or_claimed.add(&request.quota_subjects, &gang.quota_usage);
         for (key, scope, _) in request.quota_subjects.keys_scopes_and_reasons() {
-            // Guarantees read a workspace's total. Only quotas read the other totals.
-            if matches!(key, QuotaUsageKey::Workspace(_)) || self.quota_used.quota(scope).is_some()
-            {
+            // Only a total with a quota is ever read, and a workspace's total for its guarantee.
+            let has_quota = self.quota_used.quota(scope).is_some();
+            if has_quota {
+                self.quota_used_or_claimed.add_to(key, &gang.quota_usage);
+            }
+            if has_quota || matches!(key, QuotaUsageKey::Workspace(_)) {
                 self.quota_used.add_to(key, &gang.quota_usage);
                 self.quota_projected.add_to(key, &gang.quota_usage);
             }
