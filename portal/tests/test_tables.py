@@ -113,7 +113,8 @@ def test_nodes_show_their_jobs_and_planned_reservations(page, unfinished_jobs):
     page.goto("nodes?q=n3")
     expect(page.locator("#node-n3")).to_contain_text("cpu-only")
     expect(page.locator(".node-grid a")).to_have_count(1)
-    yard("reserve --nodes 1 --from 'mon 09:00' --for 1h --workspace vision --name lab-session")
+    period = "--from 'mon 09:00' --for 1h"
+    yard(f"reserve --nodes 1 --pool default {period} --workspace vision --name lab-session")
     try:
         page.goto("nodes/" + shown("reservation show lab-session")["nodes"][0])
         expect(page.get_by_role("group", name="Reservations")).to_contain_text("lab-session")
