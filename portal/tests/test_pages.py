@@ -84,7 +84,7 @@ def test_wide_tables_fit_on_a_phone(page, scene):
     for address in "events", "audit", "usage", "nodes":
         page.goto(address)
         overflow = page.locator(".scroll:has(.stacked)").first.evaluate(
-            "it => it.scrollWidth - it.clientWidth"
+            "wrapper => wrapper.scrollWidth - wrapper.clientWidth"
         )
         assert overflow == 0, address
 

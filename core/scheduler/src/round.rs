@@ -341,7 +341,8 @@ impl<'a> Round<'a> {
         gang: &Gang,
     ) {
         for (key, scope, _) in request.quota_subjects.keys_scopes_and_reasons() {
-            // Only a total with a quota is ever read, and a workspace's total for its guarantee.
+            // Skip the totals that the round never reads. Quotas read their own totals, and
+            // guarantees read those of workspaces.
             let has_quota = self.quota_used.quota(scope).is_some();
             if has_quota {
                 self.quota_used_or_claimed.add_to(key, &gang.quota_usage);

@@ -16,7 +16,7 @@ use yard_proto::v1;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 /// How many bytes before its end are read to fill a window. If one amount has too few lines, as a
-/// progress bar does, the next is tried. The terminal takes about 20 ms for each MiB.
+/// progress bar does, the next is tried. The last amount limits how long a page takes.
 const WINDOW_LOOKBACKS_BYTES: [u64; 3] = [64 << 10, 512 << 10, 4 << 20];
 /// The same for finding the last match.
 const FIND_LOOKBACKS_BYTES: [u64; 3] = [1 << 20, 64 << 20, u64::MAX];
@@ -156,8 +156,8 @@ impl<'a> LogReader<'a> {
         Ok(window)
     }
 
-    /// Limits positions from a URL to the sizes of their streams. An agent takes a greater offset
-    /// for a sign that the job has truncated its log, and permanently shifts the log's offsets.
+    /// Limits positions from a URL to the sizes of their streams. An agent before 0.17.1 takes a
+    /// greater offset as proof that the job has truncated its log, and shifts the log's offsets.
     async fn within_streams(
         self,
         request: &v1::LogsRequest,

@@ -44,10 +44,7 @@ pub(super) fn build(notification: &Notification, portal_url: &PublicUrl, is_slac
     let owner_and_event = format!("of {} {verb}{cause}{culprit_suffix}", job.owner);
     let failure = failure::describe(notification, &url).filter(|_| is_failure);
     let missing_report_note = if is_failure && failure.is_none() {
-        format!(
-            ". No diagnosis was available in time: see the job's page, or `yard why {}`",
-            job.id
-        )
+        format!(". No diagnosis is available: see the job's page, or `yard why {}`", job.id)
     } else {
         String::new()
     };
@@ -160,7 +157,7 @@ mod tests {
     #[test]
     fn a_failure_without_a_report_says_where_to_find_the_diagnosis() {
         let notification = Notification { failure: None, ..failed(ExitCause::OutOfMemory) };
-        let ending = "failed: OutOfMemory. No diagnosis was available in time: see the job's page, \
+        let ending = "failed: OutOfMemory. No diagnosis is available: see the job's page, \
                       or `yard why 16`";
         for text in
             [&body(&notification, true)["text"], &body(&notification, false)["data"]["text"]]
