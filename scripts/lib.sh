@@ -268,6 +268,33 @@ need_debian() {
   mv "$archive.part" "$archive"
 }
 
+# need_slurm: Debian's Slurm, munge and MariaDB, unpacked in target/slurm/root. They are not
+# installed, because that would start services, and tools that find `srun` on PATH assume Slurm.
+need_slurm() {
+  local place="$PWD/target/slurm" package program
+  need_networks
+  need_packages "the reference Slurm cluster" python3 libaio1 libedit2 libhwloc15 libmariadb3 \
+    libmunge2 libncurses6 libnuma1 libpmix-dev libreadline8 liburing2
+  if [ -d "$place/root" ]; then return; fi
+  say "unpacking Slurm and MariaDB in target/slurm"
+  rm -rf "$place/part"
+  mkdir -p "$place/part"
+  local packages=(slurmctld slurmd slurmdbd slurm-client slurm-wlm-basic-plugins
+    slurm-wlm-mysql-plugin munge mariadb-server-core mariadb-client-core)
+  (cd "$place/part" && { apt-get download -qq "${packages[@]}" ||
+    { as_root apt-get update -qq && apt-get download -qq "${packages[@]}"; }; }) ||
+    die "cannot download Debian's packages: ${packages[*]}"
+  compgen -G "$place/part/slurmd_22.05.*" >/dev/null ||
+    die "the recordings are those of Slurm 22.05; run this on Debian 12"
+  for package in "$place"/part/*.deb; do dpkg-deb --extract "$package" "$place/part/root"; done
+  # An installation would create these links with update-alternatives.
+  for program in slurmctld slurmd slurmstepd; do
+    ln -s "$program-wlm" "$place/part/root/usr/sbin/$program"
+  done
+  mv "$place/part/root" "$place/root"
+  rm -r "$place/part"
+}
+
 # need_nextest: the test runner.
 need_nextest() {
   cargo nextest --version >/dev/null 2>&1 || cargo install --locked cargo-nextest
