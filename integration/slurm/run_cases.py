@@ -178,7 +178,11 @@ def record(client: Client, case: Case) -> tuple[str, bool]:
     wait_until_idle(client)
 
     names = Names(str(directory), client.user.pw_name, socket.gethostname(), client.nodes, job_ids)
-    return transcript(case, captures, Normalizer(names)), is_complete
+    recording = transcript(case, captures, Normalizer(names))
+    # A case can be named several times, to check that it is deterministic.
+    shutil.rmtree(directory)
+    shutil.rmtree(captures)
+    return recording, is_complete
 
 
 def wait_until_idle(client: Client) -> None:
