@@ -21,6 +21,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from case import Case, CaseError, read_case
+from differences import apply_differences, read_reasons, write_differences
 from normalize import Names, Normalizer
 
 SOURCE = Path(__file__).resolve().parent
@@ -28,6 +29,8 @@ NODE_COUNT = 4
 CASE_TIMEOUT_S = 300
 IDLE_TIMEOUT_S = 90
 JOBS_PER_CASE_MAX = 60
+# On Trainyard, task 3 of array 7 has the raw ID 7000000003.
+ARRAY_ID_FACTOR = 10**9
 
 
 @dataclass(frozen=True)
@@ -74,8 +77,10 @@ class Client:
         return stdout
 
     def job_ids(self, options: str = "") -> set[int]:
+        """The raw IDs of the listed jobs and array tasks, and the IDs of their arrays."""
         listing = self.shell(f'squeue -h -u "$USER" -o %A {options}', self.directory)
-        return set(map(int, listing.split()))
+        raw_ids = set(map(int, listing.split()))
+        return raw_ids | set(map(submitted_id, raw_ids))
 
     def create_directory(self, path: Path) -> None:
         path.mkdir()
@@ -93,7 +98,7 @@ def main() -> int:
         shutil.copytree(SOURCE / "bin", directory / "bin")
         if client.job_ids():
             raise CaseError(f"cannot run the cases: {arguments.user} has unfinished jobs")
-        failed = [case.name for case in cases if not process_case(client, case, arguments.mode)]
+        failed = [case.name for case in cases if not process_case(client, case, arguments)]
     finally:
         shutil.rmtree(directory, ignore_errors=True)
     print(f"{len(cases)} cases, {len(failed)} failed", *failed)
@@ -104,6 +109,8 @@ def parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("mode", choices=["check", "update"])
     parser.add_argument("cases", nargs="*", metavar="CASE", help="case names [default: all]")
+    meaning = "directory of CASE.diff files; `update` then writes these, not the recordings"
+    parser.add_argument("--differences", type=Path, metavar="DIR", help=meaning)
     for name, meaning in [
         ("directory", "directory that the login host and all nodes share"),
         ("nodes", f"{NODE_COUNT} comma-separated node names"),
@@ -113,42 +120,66 @@ def parse_arguments() -> argparse.Namespace:
         default = os.environ.get(variable)
         description = f"{meaning} [default: ${variable}]"
         parser.add_argument(f"--{name}", default=default, required=not default, help=description)
-    arguments = parser.parse_args()
+    arguments = parser.parse_intermixed_args()
     if len(arguments.nodes.split(",")) != NODE_COUNT:
         parser.error(f"--nodes needs {NODE_COUNT} names")
     return arguments
 
 
-def process_case(client: Client, case: Case, mode: str) -> bool:
+def process_case(client: Client, case: Case, arguments: argparse.Namespace) -> bool:
     """Runs a case, prints the result, and returns whether it passed."""
     started = time.monotonic()
     path = SOURCE / "recordings" / f"{case.name}.txt"
-    expected = path.read_text() if path.exists() else ""
-    skip_ambiguous_job_ids(client, expected)
+    expected = recording = path.read_text() if path.exists() else ""
+    diff = arguments.differences / f"{case.name}.diff" if arguments.differences else None
+    is_diff_stale = False
+    try:
+        expected = apply_differences(diff, recording) if diff else recording
+    except CaseError as error:
+        print(error)
+        is_diff_stale = True
+    skip_ambiguous_job_ids(client, recording + expected)
     actual, is_complete = record(client, case)
-    if actual == expected:
-        verdict = "ok"
-    elif mode == "update" and is_complete:
-        path.write_text(actual)
-        verdict = "updated"
-    else:
+    verdict = "ok" if actual == expected and not is_diff_stale else "FAILED"
+    if arguments.mode == "update" and is_complete:
+        if diff:
+            write_differences(diff, recording, actual)
+        else:
+            path.write_text(actual)
+        verdict = "ok" if verdict == "ok" else "updated"
+    if verdict == "FAILED":
         lines = expected.splitlines(keepends=True), actual.splitlines(keepends=True)
         sys.stdout.writelines(difflib.unified_diff(*lines, path.name, "this run"))
-        verdict = "FAILED"
+    if diff and diff.exists() and not any(read_reasons(diff)):
+        print(f"{diff} gives no reason; begin it with lines that start with `#`")
+        verdict = "FAILED" if arguments.mode == "check" else verdict
     print(f"{verdict:8}{case.name} ({time.monotonic() - started:.0f} s)", flush=True)
     return verdict != "FAILED"
 
 
+def submitted_id(raw_id: int) -> int:
+    """The ID that `sbatch` printed for a job or an array task of Trainyard."""
+    return raw_id // ARRAY_ID_FACTOR or raw_id
+
+
 def skip_ambiguous_job_ids(client: Client, recording: str) -> None:
-    """Submits empty jobs until the next IDs differ from all other numbers in a recording.
+    """Submits empty jobs until the next IDs differ from all other numbers in a recording's output.
 
     Otherwise the normalizer could not distinguish job 4 from a count of 4 nodes.
     """
-    numbers = set(map(int, re.findall(r"\d+", recording)))
-    last_id = max(client.job_ids("-t all"), default=None)
-    while last_id is None or any(0 < n - last_id <= JOBS_PER_CASE_MAX for n in numbers):
-        reply = client.shell("sbatch --parsable -o /dev/null --wrap true", client.directory)
-        last_id = int(reply.split(";")[0])
+    output = re.sub(r"^[$#] .*|<[\w:]+>|^\[exit code.*", "", recording, flags=re.MULTILINE)
+    numbers = sorted(map(int, re.findall(r"(?<![A-Za-z0-9])[1-9]\d*(?![A-Za-z0-9])", output)))
+    submit = "sbatch --parsable -o /dev/null --wrap true"
+    last_id = max(map(submitted_id, client.job_ids("-t all")), default=None)
+    if last_id is None:
+        last_id = int(client.shell(submit, client.directory).split(";")[0])
+    target_id = last_id
+    for number in numbers:
+        if 0 < number - target_id <= JOBS_PER_CASE_MAX:
+            target_id = number
+    if target_id > last_id:
+        script = f"for _ in $(seq {target_id - last_id}); do {submit} || exit; done"
+        client.shell(script, client.directory)
     wait_until_idle(client)
 
 
@@ -173,7 +204,7 @@ def record(client: Client, case: Case) -> tuple[str, bool]:
     except (subprocess.TimeoutExpired, CaseError):
         is_complete = False
     job_ids = client.job_ids("-t all") - earlier_ids
-    if unfinished := client.job_ids() & job_ids:
+    if unfinished := set(map(submitted_id, client.job_ids() & job_ids)):
         client.shell(f"scancel {' '.join(map(str, unfinished))} || true", client.directory)
     wait_until_idle(client)
 
