@@ -1,0 +1,447 @@
+//! Runs a step whose resources are reserved: prepares its nodes, starts its ranks, and follows them
+//! until all have exited.
+
+use super::input::RawMode;
+use super::mpi::MpiRouter;
+use super::output::OutputJob;
+use super::{Connection, Launch, Output, StepError, terminal_size};
+use crate::protocol::{
+    Event, Exit, FIRST_NODE, FromNode, Grant, JobInfo, Outcome, Prepared, Request, StepCommand,
+};
+use rustix::process::Signal as SignalNumber;
+use std::collections::{BTreeMap, BTreeSet};
+use std::future::poll_fn;
+use std::io;
+use std::task::Poll;
+use std::time::Duration;
+use tokio::signal::unix::{Signal, SignalKind, signal};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep_until};
+
+/// How long the other ranks may keep running after one has left its MPI program. Some programs
+/// never call `MPI_Finalize`, and succeed anyway.
+const UNFINALIZED_GRACE: Duration = Duration::from_secs(2);
+/// How long a node may take to confirm a termination. After that, the step does not wait for the
+/// node's ranks, so that a lost node does not delay the job's restart by the whole grace period.
+const TERMINATION_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// An occurrence that the user may want to see.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Notice<'a> {
+    /// The ranks are being started.
+    Started,
+    /// A rank has exited.
+    Exited {
+        /// The rank.
+        rank: u32,
+        /// The name of its node.
+        node: &'a str,
+        /// How it exited.
+        exit: Exit,
+    },
+    /// A node's message.
+    Note {
+        /// The name of the node.
+        node: &'a str,
+        /// The message.
+        text: &'a str,
+    },
+    /// The step has reached its time limit.
+    TimedOut,
+    /// The remaining ranks are killed, since they outlived the first one for too long.
+    WaitExpired {
+        /// How each rank has exited so far.
+        exits: &'a [Option<Exit>],
+    },
+}
+
+/// How a step has finished.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct StepResult {
+    /// How each rank exited.
+    pub exits: Vec<Exit>,
+    /// The outcome that was recorded. Its exit is that of the first rank that failed if the step
+    /// stops on a failure, and otherwise the worst one.
+    pub outcome: Outcome,
+}
+
+/// Runs a step. `describe` returns the line, if any, to write to stderr for a notice.
+///
+/// # Errors
+/// If a node cannot start the step, its output cannot be written, or the connection closes.
+pub async fn run(
+    connection: Connection,
+    (job, grant): (&JobInfo, &Grant),
+    launch: Launch,
+    output: Output,
+    describe: impl Fn(Notice<'_>) -> Option<String>,
+) -> Result<StepResult, StepError> {
+    let signals = Signals::new(&launch).map_err(StepError::Signals)?;
+    let (error_tx, output_errors) = mpsc::unbounded_channel();
+    let mut step = Step {
+        output: output.spawn(connection.requests.clone(), error_tx),
+        connection,
+        job,
+        nodes: grant.shares.iter().map(|share| share.node).collect(),
+        describe: &describe,
+        signals,
+        output_errors,
+        mpi: MpiRouter::new(grant.shares.len()),
+        exits: vec![None; launch.ranks.len()],
+        first_failure: None,
+        is_canceled: false,
+        output_error: None,
+        unwritten_input: BTreeSet::new(),
+        unconfirmed_terminations: None,
+        deadlines: BTreeSet::new(),
+    };
+    let run_result = step.prepare_and_follow(grant, launch).await;
+    let outcome = match &run_result {
+        Ok(exit) => Outcome { exit: Some(*exit), is_canceled: step.is_canceled },
+        Err(error) => Outcome { exit: None, is_canceled: matches!(error, StepError::Canceled) },
+    };
+    step.finish(outcome).await;
+    run_result?;
+    match step.output_error {
+        // A reader such as `head` may exit before the ranks do.
+        Some(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(StepError::Output(error)),
+        Some(_) | None => {
+            Ok(StepResult { exits: step.exits.into_iter().flatten().collect(), outcome })
+        }
+    }
+}
+
+struct Step<'a> {
+    connection: Connection,
+    job: &'a JobInfo,
+    /// The node ranks of the step's nodes, in ascending order.
+    nodes: Vec<u32>,
+    describe: &'a dyn Fn(Notice<'_>) -> Option<String>,
+    signals: Signals,
+    output: std::sync::mpsc::Sender<OutputJob>,
+    output_errors: mpsc::UnboundedReceiver<io::Error>,
+    mpi: MpiRouter,
+    exits: Vec<Option<Exit>>,
+    /// The failure for which the other ranks are terminated.
+    first_failure: Option<Exit>,
+    is_canceled: bool,
+    output_error: Option<io::Error>,
+    /// The nodes that have not confirmed the last chunk of stdin.
+    unwritten_input: BTreeSet<u32>,
+    /// The nodes that have not confirmed the termination; `None` until it is requested.
+    unconfirmed_terminations: Option<BTreeSet<u32>>,
+    deadlines: BTreeSet<(Instant, Deadline)>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Deadline {
+    TimeLimit,
+    WaitAfterFirstExit,
+    TerminationReply,
+    /// A rank on this node has left its MPI program; the text describes that.
+    Unfinalized(u32, String),
+}
+
+impl Step<'_> {
+    async fn prepare_and_follow(
+        &mut self,
+        grant: &Grant,
+        launch: Launch,
+    ) -> Result<Exit, StepError> {
+        let port = self.prepare(grant, &launch).await?;
+        let port_names = launch.port_variables.iter().cloned().chain(["YARD_MASTER_PORT".into()]);
+        let variables = port_names.filter_map(|name| Some((name, port?.to_string()))).collect();
+        self.notify(Notice::Started);
+        self.broadcast(&Request::Start(variables));
+        self.follow(launch).await?;
+        let worst_exit = self.exits.iter().flatten().copied().max_by_key(|exit| match exit {
+            Exit::Code(code) | Exit::NotStarted(code) => *code,
+            Exit::Signal(signal) => 128 + signal,
+        });
+        Ok(self.first_failure.or(worst_exit).unwrap_or(Exit::Code(0)))
+    }
+
+    /// Waits until all nodes can start their ranks. Returns a free port of the first one.
+    async fn prepare(&mut self, grant: &Grant, launch: &Launch) -> Result<Option<u16>, StepError> {
+        for (node, node_launch) in self.nodes.iter().zip(launch.node_launches(self.job, grant)) {
+            self.connection.send(*node, Request::Prepare(Box::new(node_launch)));
+        }
+        let mut prepared: BTreeMap<u32, Prepared> = BTreeMap::new();
+        while prepared.len() < self.nodes.len() {
+            let FromNode { node, event } = tokio::select! {
+                message = self.connection.receive() => message?,
+                signal = self.signals.next() => match signal {
+                    SignalNumber::TERM | SignalNumber::INT | SignalNumber::HUP => {
+                        return Err(StepError::Canceled);
+                    }
+                    _ => continue,
+                },
+            };
+            match event {
+                Event::Prepared(result) => drop(prepared.insert(node, result)),
+                Event::Failed(reason) => return Err(self.prepare_error(node, reason)),
+                Event::Note(text) => self.notify_note(node, &text),
+                Event::Command(StepCommand::Cancel) => return Err(StepError::Canceled),
+                _ => {}
+            }
+        }
+        let first = &prepared[&self.nodes[0]];
+        let other_image =
+            prepared.iter().find(|(_, other)| other.image_digest != first.image_digest);
+        if let Some((node, _)) = other_image {
+            let reason = "its image differs from the first node's; name the image by its digest";
+            return Err(self.prepare_error(*node, reason.into()));
+        }
+        Ok(first.free_port)
+    }
+
+    /// Relays streams and signals until all ranks have exited.
+    async fn follow(&mut self, mut launch: Launch) -> Result<(), StepError> {
+        let _raw_mode = launch.terminal.and_then(|_| RawMode::enable());
+        let readers = (0..).zip(&launch.ranks).filter(|(rank, _)| launch.input.is_read_by(*rank));
+        let mut input_nodes: BTreeSet<u32> =
+            readers.map(|(_, plan)| self.nodes[plan.position]).collect();
+        let mut input = std::mem::take(&mut launch.input).into_chunks();
+        self.set_deadline(launch.time_limit, Deadline::TimeLimit);
+        while self.exits.contains(&None) {
+            let wants_input = !input_nodes.is_empty() && self.unwritten_input.is_empty();
+            let deadline = self.deadlines.first().map(|(at, _)| *at);
+            tokio::select! {
+                message = self.connection.receive() => self.on_event(message?, &launch)?,
+                chunk = input.recv(), if wants_input => self.send_input(chunk, &mut input_nodes),
+                signal = self.signals.next() => self.on_signal(signal),
+                Some(error) = self.output_errors.recv() => {
+                    self.output_error.get_or_insert(error);
+                    self.terminate();
+                }
+                () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => {
+                    self.on_deadline(&launch);
+                }
+            }
+        }
+        self.synchronize_output().await;
+        Ok(())
+    }
+
+    fn on_event(&mut self, message: FromNode, launch: &Launch) -> Result<(), StepError> {
+        let FromNode { node, event } = message;
+        match event {
+            Event::Output(rank, stream, bytes) => {
+                self.queue_output(OutputJob::Write { node, rank, stream, bytes: bytes.into() });
+            }
+            Event::InputWritten => drop(self.unwritten_input.remove(&node)),
+            Event::Exited(rank, exit) => self.on_exit(node, rank, exit, launch),
+            Event::Command(StepCommand::Signal(signal)) => self.broadcast(&Request::Signal(signal)),
+            Event::Command(StepCommand::Cancel) => self.cancel(),
+            Event::Stopping => self.cancel(),
+            Event::Terminating => {
+                self.unconfirmed_terminations.as_mut().map(|nodes| nodes.remove(&node));
+            }
+            Event::Mpi(message) => {
+                let Ok(sender) = self.nodes.binary_search(&node) else { return Ok(()) };
+                for (recipient, message) in self.mpi.route(sender, message) {
+                    if let Some(node) = self.nodes.get(recipient) {
+                        self.connection.send(*node, Request::Mpi(message));
+                    }
+                }
+            }
+            Event::Note(text) => self.notify_note(node, &text),
+            Event::Aborted(reason, Some(code)) => {
+                self.notify_note(node, &reason);
+                self.fail(Exit::Code(code));
+            }
+            Event::Aborted(reason, None) => {
+                self.set_deadline(Some(UNFINALIZED_GRACE), Deadline::Unfinalized(node, reason));
+            }
+            Event::Failed(reason) => return Err(self.prepare_error(node, reason)),
+            Event::Job(_)
+            | Event::Waiting
+            | Event::Granted(_)
+            | Event::Finished
+            | Event::Controlled(_)
+            | Event::Prepared(_) => {}
+        }
+        Ok(())
+    }
+
+    fn on_exit(&mut self, node: u32, rank: u32, exit: Exit, launch: &Launch) {
+        if self.exits.iter().all(Option::is_none) {
+            self.set_deadline(launch.wait_after_first_exit, Deadline::WaitAfterFirstExit);
+        }
+        let Some(slot) = self.exits.get_mut(rank as usize) else { return };
+        *slot = Some(exit);
+        self.queue_output(OutputJob::Flush { rank });
+        self.notify(Notice::Exited { rank, node: self.node_name(node), exit });
+        // The other ranks of an MPI program would wait forever.
+        if !exit.is_success() && (launch.stops_on_failure || launch.mpi.is_some()) {
+            self.fail(exit);
+        }
+    }
+
+    fn on_signal(&mut self, signal: SignalNumber) {
+        match signal {
+            SignalNumber::TERM | SignalNumber::HUP => self.cancel(),
+            // A second Ctrl-C does not wait for ranks that handle the first.
+            SignalNumber::INT if self.is_canceled => self.kill(),
+            SignalNumber::WINCH => {
+                if let Some(size) = terminal_size() {
+                    self.broadcast(&Request::Resize(size));
+                }
+            }
+            _ => {
+                self.is_canceled |= signal == SignalNumber::INT;
+                self.broadcast(&Request::Signal(signal.as_raw()));
+            }
+        }
+    }
+
+    fn on_deadline(&mut self, launch: &Launch) {
+        match self.deadlines.pop_first().map(|(_, deadline)| deadline) {
+            Some(Deadline::TimeLimit) => {
+                self.notify(Notice::TimedOut);
+                self.cancel();
+            }
+            Some(Deadline::WaitAfterFirstExit) => {
+                self.notify(Notice::WaitExpired { exits: &self.exits });
+                self.is_canceled = true;
+                self.kill();
+            }
+            Some(Deadline::TerminationReply) => self.abandon_unreachable_nodes(launch),
+            Some(Deadline::Unfinalized(node, reason))
+                if self.first_failure.is_none() && !self.is_canceled =>
+            {
+                self.notify_note(node, &reason);
+                self.fail(Exit::Code(1));
+            }
+            Some(Deadline::Unfinalized(..)) | None => {}
+        }
+    }
+
+    fn abandon_unreachable_nodes(&mut self, launch: &Launch) {
+        let nodes = self.unconfirmed_terminations.clone().unwrap_or_default();
+        for node in &nodes {
+            self.notify_note(*node, "the node does not respond; not waiting for its ranks");
+        }
+        for (plan, exit) in launch.ranks.iter().zip(&mut self.exits) {
+            if nodes.contains(&self.nodes[plan.position]) {
+                // The node kills them when it learns that this client has disconnected.
+                exit.get_or_insert(Exit::Signal(SignalNumber::KILL.as_raw()));
+            }
+        }
+    }
+
+    /// Sends a chunk of stdin, or closes stdin if there is none.
+    fn send_input(&mut self, chunk: Option<Vec<u8>>, input_nodes: &mut BTreeSet<u32>) {
+        let Some(chunk) = chunk else {
+            for node in std::mem::take(input_nodes) {
+                self.connection.send(node, Request::CloseInput);
+            }
+            return;
+        };
+        for node in input_nodes.iter() {
+            self.connection.send(*node, Request::Input(chunk.clone().into()));
+        }
+        self.unwritten_input.clone_from(input_nodes);
+    }
+
+    /// Terminates the ranks because of a failure, unless they are being terminated already.
+    fn fail(&mut self, exit: Exit) {
+        if self.first_failure.is_none() && !self.is_canceled {
+            self.first_failure = Some(exit);
+            self.terminate();
+        }
+    }
+
+    fn cancel(&mut self) {
+        self.is_canceled = true;
+        self.terminate();
+    }
+
+    fn terminate(&mut self) {
+        if self.unconfirmed_terminations.is_none() {
+            self.unconfirmed_terminations = Some(self.nodes.iter().copied().collect());
+            self.set_deadline(Some(TERMINATION_REPLY_TIMEOUT), Deadline::TerminationReply);
+            self.broadcast(&Request::Terminate);
+        }
+    }
+
+    fn kill(&self) {
+        self.broadcast(&Request::Signal(SignalNumber::KILL.as_raw()));
+    }
+
+    /// Records the outcome, and waits until the step's resources are free for the next one.
+    async fn finish(&mut self, outcome: Outcome) {
+        self.connection.send(FIRST_NODE, Request::Finish(outcome));
+        while self.connection.receive().await.is_ok_and(|reply| reply.event != Event::Finished) {}
+        self.synchronize_output().await;
+    }
+
+    async fn synchronize_output(&mut self) {
+        let (done_tx, done_rx) = oneshot::channel();
+        self.queue_output(OutputJob::Synchronize(done_tx));
+        let _ = done_rx.await;
+        self.output_error = self.output_error.take().or(self.output_errors.try_recv().ok());
+    }
+
+    fn set_deadline(&mut self, delay: Option<Duration>, deadline: Deadline) {
+        let at = delay.and_then(|delay| Instant::now().checked_add(delay));
+        self.deadlines.extend(at.map(|at| (at, deadline)));
+    }
+
+    fn broadcast(&self, request: &Request) {
+        for node in &self.nodes {
+            self.connection.send(*node, request.clone());
+        }
+    }
+
+    fn queue_output(&self, job: OutputJob) {
+        // The thread runs for as long as this sender exists.
+        let _ = self.output.send(job);
+    }
+
+    fn notify(&self, notice: Notice<'_>) {
+        if let Some(line) = (self.describe)(notice) {
+            self.queue_output(OutputJob::Message(line + "\n"));
+        }
+    }
+
+    fn notify_note(&self, node: u32, text: &str) {
+        self.notify(Notice::Note { node: self.node_name(node), text });
+    }
+
+    fn node_name(&self, node: u32) -> &str {
+        self.job.nodes.get(node as usize).map_or("", |node| &node.name)
+    }
+
+    fn prepare_error(&self, node: u32, reason: String) -> StepError {
+        StepError::Prepare { node: self.node_name(node).into(), reason }
+    }
+}
+
+/// The signals that the client handles.
+struct Signals(Vec<(Signal, SignalNumber)>);
+
+impl Signals {
+    fn new(launch: &Launch) -> io::Result<Signals> {
+        let mut numbers =
+            vec![SignalNumber::TERM, SignalNumber::INT, SignalNumber::HUP, SignalNumber::QUIT];
+        if launch.forwards_user_signals {
+            numbers.extend([SignalNumber::USR1, SignalNumber::USR2]);
+        }
+        numbers.extend(launch.terminal.map(|_| SignalNumber::WINCH));
+        let listen =
+            |number: SignalNumber| Ok((signal(SignalKind::from_raw(number.as_raw()))?, number));
+        numbers.into_iter().map(listen).collect::<io::Result<_>>().map(Signals)
+    }
+
+    async fn next(&mut self) -> SignalNumber {
+        poll_fn(|context| {
+            let mut listeners = self.0.iter_mut();
+            let received = listeners.find_map(|(listener, number)| {
+                listener.poll_recv(context).is_ready().then_some(*number)
+            });
+            received.map_or(Poll::Pending, Poll::Ready)
+        })
+        .await
+    }
+}
