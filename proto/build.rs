@@ -8,7 +8,7 @@ use std::path::PathBuf;
 /// The root directory of the .proto files, relative to this crate.
 const PROTO_DIR: &str = "proto";
 /// The files of the public API, which gRPC reflection exposes.
-const PUBLIC_FILES: [&str; 27] = [
+const PUBLIC_FILES: [&str; 28] = [
     "yard/v1/checkpoint_status.proto",
     "yard/v1/cluster.proto",
     "yard/v1/code.proto",
@@ -32,6 +32,7 @@ const PUBLIC_FILES: [&str; 27] = [
     "yard/v1/secrets.proto",
     "yard/v1/services.proto",
     "yard/v1/spending.proto",
+    "yard/v1/steps.proto",
     "yard/v1/users.proto",
     "yard/v1/volumes.proto",
     "yard/v1/watchdog.proto",

@@ -51,6 +51,7 @@ pub fn run_subprogram(name: &OsStr, args: impl Iterator<Item = OsString>) -> Opt
         "secret-files" => secret_files::write_files_main(args),
         // Replaces `ssh`: runs a program on another node of the gang.
         "shim-dial" => helper::call::dial(args),
+        yard_steps::RELAY_SUBPROGRAM => yard_steps::client::relay_main(),
         // Deletes directory trees.
         "sweep" => tree::sweeper_main(args),
         "unpack" => code::unpack_main(args),

@@ -145,6 +145,12 @@ impl Client {
         })
     }
 
+    /// A client that shares this one's connections, and retries each call for `retry_timeout`.
+    #[must_use]
+    pub fn with_retry_timeout(&self, retry_timeout: Duration) -> Client {
+        Client { shared: Arc::clone(&self.shared), retry_timeout }
+    }
+
     /// Uses a renewed certificate for connections from now on.
     ///
     /// # Errors

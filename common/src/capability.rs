@@ -122,6 +122,7 @@ capabilities! {
     /// Without it, the node's ranks are missing from the stacks. Jobs with `auto_resume` require it
     /// if enough nodes have it.
     PROBE "probe" "0.15.0" Always "yard stacks and hang detection",
+    STEPS "steps" "0.18.0" Always "job steps and Slurm's commands",
 }
 
 /// The major, minor and patch number of a version such as `0.5.0` or `0.5.0-rc1`.

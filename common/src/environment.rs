@@ -144,8 +144,18 @@ pub const JOB_VARIABLES: &[VariableGroup] = &[
             ),
             (
                 "YARD_RSH",
-                "With `launch: mpi` or `custom`, a replacement for `ssh` between the job's \
-                 nodes.",
+                "With `launch: mpi`, `custom` or `steps`, a replacement for `ssh` between the \
+                 job's nodes.",
+            ),
+            ("YARD_STEP_SOCKET", "With `launch: steps`, the socket that `yard step` uses."),
+            (
+                "YARD_STEP YARD_STEP_NAME",
+                "In a [step](../steps.md), its number and name. The other variables of this table \
+                 then describe the step.",
+            ),
+            (
+                "YARD_SLURM_PID",
+                "In a job of `sbatch`, the process that copies its output to the logs.",
             ),
             ("YARD_HOSTFILE", "A file with a line `NODE slots=RANKS` for each node."),
             (

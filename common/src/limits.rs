@@ -43,6 +43,8 @@ pub const RETRY_RULES_MAX: usize = 8;
 pub const RETRIES_MAX: u16 = 10_000;
 /// Labels of a job, a node or a node selector.
 pub const LABELS_MAX: usize = 64;
+/// Size of all annotations of a job together.
+pub const ANNOTATIONS_BYTES_MAX: usize = 16 * 1024;
 /// Nodes that `exclude_nodes` or `only_nodes` may name.
 pub const NODE_LIST_MAX: usize = 1_024;
 /// Rows of `array.each`. More rows would not fit into a spec, even if they were very short.

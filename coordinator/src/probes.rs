@@ -85,6 +85,8 @@ async fn for_each_answer(
             };
             if let Ok(probe) = &mut probe
                 && request.sample_count > 0
+                // A node of such a job has ranks only while a step runs there.
+                && !job.compiled.has_steps()
             {
                 add_missing_ranks(probe, location.first_rank, location.rank_count);
             }
@@ -139,7 +141,9 @@ fn add_missing_ranks(probe: &mut Probe, first_rank: u32, rank_count: u32) {
     let processes = if probe.problems.is_empty() { Vec::new() } else { vec![Process::default()] };
     for rank in expected_ranks {
         if let Err(index) = probe.ranks.binary_search_by_key(&rank, |stacks| stacks.rank) {
-            probe.ranks.insert(index, RankStacks { rank, processes: processes.clone() });
+            probe
+                .ranks
+                .insert(index, RankStacks { rank, processes: processes.clone(), step: None });
         }
     }
 }

@@ -61,6 +61,7 @@ levels! {
         and conditions of network links.",
     22 GUARANTEES "0.17.0" "Promised holds, queue rules, guarantees and quotas per GPU model, \
         and reservations that repeat and begin on time.",
+    23 STEPS "0.18.0" "Job steps, annotations, and requeueing at the time limit.",
 }
 
 /// The highest feature level that this version supports.

@@ -189,7 +189,16 @@ impl AttemptLogs {
 
     /// Opens the attempt's findings for reading; `None` if there are none.
     pub fn open_findings(&self) -> Option<LogStreamReader> {
-        let path = self.directory.join(FINDINGS_FILE);
+        self.open_unlisted(FINDINGS_FILE)
+    }
+
+    /// Opens the records of the attempt's steps for reading; `None` if there are none.
+    pub fn open_step_records(&self) -> Option<LogStreamReader> {
+        self.open_unlisted(yard_steps::record::RECORDS_FILE)
+    }
+
+    fn open_unlisted(&self, name: &str) -> Option<LogStreamReader> {
+        let path = self.directory.join(name);
         let file = open_regular_file(&path, OpenOptions::new().read(true)).ok()?;
         Some(LogStreamReader { file, path })
     }

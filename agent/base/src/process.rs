@@ -8,7 +8,7 @@ mod may_hang;
 pub use may_hang::simulate_hang;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
@@ -168,6 +168,19 @@ pub fn descendants(root_pid: i32) -> Vec<i32> {
         .map(|(pid, _)| *pid)
         .filter(|pid| is_descendant(*pid))
         .collect()
+}
+
+/// These processes and all their descendants.
+pub fn with_descendants(root_pids: &[i32]) -> BTreeSet<i32> {
+    let mut found: BTreeSet<i32> = root_pids.iter().copied().collect();
+    let mut others = if found.is_empty() { BTreeMap::new() } else { all_processes() };
+    loop {
+        let other_count = others.len();
+        others.retain(|pid, stat| !(found.contains(&stat.parent_pid) && found.insert(*pid)));
+        if others.len() == other_count {
+            return found;
+        }
+    }
 }
 
 /// The direct children of a single-threaded process, including zombies.

@@ -23,6 +23,10 @@ pub const GANG_SOCKET: &str = "gang.sock";
 
 /// The socket to which the job writes its metrics.
 pub const METRICS_SOCKET: &str = "metrics";
+/// The socket on which the shim serves the clients of job steps.
+pub const STEP_SOCKET: &str = "step.sock";
+/// The socket on which the agent pulls the images of job steps for the shim.
+pub const STEP_IMAGE_SOCKET: &str = "step-image.sock";
 /// The socket on which a batch worker receives its work.
 pub const WORK_SOCKET: &str = "work.sock";
 /// The socket on which the agent stores and fetches the data of a batch worker.

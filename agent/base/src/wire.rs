@@ -110,6 +110,11 @@ impl FramedConnection {
         !self.send_queue.is_empty()
     }
 
+    /// The number of bytes that wait to be sent, or belong to an incomplete message.
+    pub fn buffered_len(&self) -> usize {
+        self.send_queue.len() + self.receive_buffer.len()
+    }
+
     /// Whether an incomplete message has been received.
     pub fn has_partial_message(&self) -> bool {
         !self.receive_buffer.is_empty()

@@ -587,6 +587,7 @@ impl Startup {
             volumes: session.volume_mounter.clone(),
             file_server: session.file_server.clone(),
             batch_servers: staging::BatchServers::adopt(session.clone()),
+            step_image_servers: staging::StepImageServers::default(),
         });
         let spare_rx = session.spare_assignments.subscribe();
         let prefetch = staging::prefetch::run(context.clone(), spare_rx, self.tasks.stop_token());

@@ -27,6 +27,15 @@ const PIN_REQUESTS_MAX: u32 = 6;
 
 pub(super) struct ImageStage;
 
+/// Who runs in an image.
+pub(super) enum ImageUser<'a> {
+    /// The job's ranks. Its nodes agree on one digest. The flag is set once the job is known to
+    /// have had access to the image.
+    Job(&'a mut bool),
+    /// One step, whose client compares the digests of its nodes.
+    Step,
+}
+
 impl Stage for ImageStage {
     fn name(&self) -> &'static str {
         "image"
@@ -50,8 +59,14 @@ impl Stage for ImageStage {
             let feature_level = staged.shim_input.assignment.feature_level;
             // A known digest shows that the image was resolved for this job before.
             let mut had_access = image.digest.or(image.previous_digest).is_some();
-            let pull_result = pull_image(staged, image, &account, &mut had_access).await;
-            pull_result.map_err(|failure| {
+            let pull_result =
+                pull_image(staged, image, &account, ImageUser::Job(&mut had_access)).await;
+            let record = |staged_image: StagedImage| {
+                let bytes =
+                    minicbor::to_vec(staged_image).expect("writing to memory does not fail");
+                Ok(std::fs::write(staged.shim_dir.join(STAGED_IMAGE_FILE), bytes)?)
+            };
+            pull_result.and_then(record).map_err(|failure| {
                 to_start_failure(&display_name, &failure, had_access, feature_level)
             })
         })
@@ -84,7 +99,7 @@ fn to_start_failure(
     StartFailure { step, reason }
 }
 
-async fn look_up_account(staged: &StagedAssignment) -> Result<Account, StartFailure> {
+pub(super) async fn look_up_account(staged: &StagedAssignment) -> Result<Account, StartFailure> {
     let settings = &staged.shim_input.settings;
     let login = staged.shim_input.assignment.login.clone();
     let node_name = settings.node_name.clone();
@@ -105,17 +120,15 @@ async fn look_up_account(staged: &StagedAssignment) -> Result<Account, StartFail
     }
 }
 
-/// Pulls the image, and records it for the shim. Sets `had_access` once the job is known to have
-/// had access to the image.
-async fn pull_image(
+/// Pulls an image for an assignment.
+pub(super) async fn pull_image(
     staged: &StagedAssignment,
     image: &ImageSpec,
     account: &Account,
-    had_access: &mut bool,
-) -> Result<(), ImageFailure> {
+    user: ImageUser<'_>,
+) -> Result<StagedImage, ImageFailure> {
     let reference = image.reference.parse::<Reference>();
     let reference = reference.map_err(|error| ImageFailure::job_error(error.to_string()))?;
-    let id = staged.shim_input.id;
     let assignment = &staged.shim_input.assignment;
     let settings = &staged.context.images.settings;
     // A job's own credentials take precedence over the node's credential helper.
@@ -149,8 +162,8 @@ async fn pull_image(
             }
         }
     };
-    let identity = account.identity.clone();
-    let peer = layer_source_peer(staged);
+    // The other nodes of the gang need not take part in a step.
+    let peer = layer_source_peer(staged).filter(|_| matches!(user, ImageUser::Job(_)));
     let volume = match &reference {
         Reference::File(file) => mounts::volume_of(staged, &file.path),
         Reference::Registry(_) => None,
@@ -163,7 +176,7 @@ async fn pull_image(
         grantee_name,
         workspace_grantee_name,
         fetch_credentials: Box::new(fetch_credentials),
-        identity,
+        identity: account.identity.clone(),
         volume,
         pull_policy: image.pull_policy,
         peer,
@@ -171,10 +184,16 @@ async fn pull_image(
     // The claims file lists the image cache entries that the assignment uses.
     let claims_file = staged.shim_dir.join(CacheKind::Images.name());
     let mut pull = ImagePull::new(&staged.context.images, reference, requester)
-        .for_assignment(id, claims_file);
+        .for_assignment(staged.shim_input.id, claims_file);
     let is_image_file = host.is_none();
-    let digest = agree_on_digest(staged, image, &mut pull, is_image_file).await?;
-    *had_access = true;
+    let digest = match user {
+        ImageUser::Job(had_access) => {
+            let digest = agree_on_digest(staged, image, &mut pull, is_image_file).await?;
+            *had_access = true;
+            digest
+        }
+        ImageUser::Step => pull.resolve().await?,
+    };
     if !is_image_file && reusable_digest(image) == Some(digest) {
         pull.reuse_previous_digest(digest).await;
     }
@@ -182,10 +201,7 @@ async fn pull_image(
     let cdi_dirs = settings.cdi_dirs.clone();
     let has_gpus = !assignment.gpus.is_empty();
     let devices = settings.matching_devices(has_gpus);
-    let staged_image =
-        StagedImage { image: pulled_image, note: pull.note.take(), cdi_dirs, devices };
-    let bytes = minicbor::to_vec(staged_image).expect("writing to memory does not fail");
-    Ok(std::fs::write(staged.shim_dir.join(STAGED_IMAGE_FILE), bytes)?)
+    Ok(StagedImage { image: pulled_image, note: pull.note.take(), cdi_dirs, devices })
 }
 
 /// The digest of the previous attempt, unless the job's pull policy resolves the tag for each

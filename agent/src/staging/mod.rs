@@ -20,9 +20,11 @@ mod outputs;
 pub(crate) mod prefetch;
 mod run;
 mod secrets;
+mod step_images;
 
 pub(crate) use batch::BatchServers;
 pub(crate) use run::run;
+pub(crate) use step_images::StepImageServers;
 
 use crate::accounts::AccountCreator;
 use crate::checkpoints::NodeCheckpoints;
@@ -56,6 +58,7 @@ pub(crate) static STAGES: &[&dyn Stage] = &[
     &code::CodeStage,
     &inputs::InputsStage,
     &batch::BatchStage,
+    &step_images::StepImageStage,
     &collect::CollectStage,
 ];
 
@@ -92,6 +95,7 @@ pub(crate) struct StageContext {
     pub(crate) volumes: Arc<VolumeMounter>,
     pub(crate) file_server: Arc<FileServer>,
     pub(crate) batch_servers: BatchServers,
+    pub(crate) step_image_servers: StepImageServers,
 }
 
 /// The assignment that a stage works on.

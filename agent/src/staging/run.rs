@@ -29,6 +29,7 @@ pub(crate) async fn run(
     mut request_rx: mpsc::Receiver<StageRequest>,
     stop: CancellationToken,
 ) {
+    super::step_images::adopt_servers(&context);
     let paths = context.paths.clone();
     let agent_executable = context.agent_executable.clone();
     let mut runner = StageRunner {
@@ -61,6 +62,7 @@ pub(crate) async fn run(
         }
     }
     runner.tokio_tasks.shutdown().await;
+    runner.context.step_image_servers.stop();
 }
 
 struct StageRunner {
@@ -194,7 +196,7 @@ async fn release(context: &Arc<StageContext>, id: AssignmentId) {
     }
 }
 
-fn load_assignment(
+pub(super) fn load_assignment(
     context: &Arc<StageContext>,
     id: AssignmentId,
 ) -> Result<StagedAssignment, StartFailure> {

@@ -113,6 +113,7 @@ pub(crate) fn sample(
         let descendants = rank.pids[1..].iter().filter_map(to_process);
         Some(RankStacks {
             rank: rank.rank,
+            step: rank.step.clone(),
             processes: [program].into_iter().chain(descendants).collect(),
         })
     };

@@ -107,7 +107,11 @@ mod tests {
         };
         let thread = Thread { stacks: (0..20).map(stack).collect(), ..Thread::default() };
         let processes = vec![Process { threads: vec![thread], ..Process::default() }];
-        let ranks = (0..rank_count).map(|rank| RankStacks { rank, processes: processes.clone() });
+        let ranks = (0..rank_count).map(|rank| RankStacks {
+            rank,
+            processes: processes.clone(),
+            step: None,
+        });
         CollectedStacks { ranks: ranks.collect(), problems: Vec::new() }
     }
 

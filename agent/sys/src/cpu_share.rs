@@ -3,11 +3,11 @@
 
 use nix::libc;
 
-/// One of several equal subsets of the allowed CPUs.
+/// Some of the equal subsets of the allowed CPUs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CpuShare {
-    /// The index of this share, from 0.
-    pub index: u32,
+    /// The indices of the process's shares, from 0.
+    pub indices: Vec<u32>,
     /// The number of shares.
     pub share_count: u32,
     /// Groups of CPU numbers, such as NUMA nodes. The process also gets the whole group that
@@ -26,12 +26,12 @@ pub(crate) fn to_cpu_set(numbers: &[u32]) -> libc::cpu_set_t {
     set
 }
 
-/// Selects the CPUs of share `share_index`, and those of its group; see [`CpuShare`]. Returns
+/// Selects the CPUs of these shares, and those of their groups; see [`CpuShare`]. Returns
 /// `None` if `groups` is empty and there are fewer CPUs than shares; the process then keeps all
 /// CPUs. Does not allocate, since it runs in a child that uses the parent's memory.
 pub(crate) fn select_cpus(
     allowed_set: &libc::cpu_set_t,
-    (share_index, share_count): (usize, usize),
+    (share_indices, share_count): (&[u32], usize),
     groups: &[libc::cpu_set_t],
 ) -> Option<libc::cpu_set_t> {
     // SAFETY: every CPU number that is passed is below `CPU_SETSIZE`.
@@ -41,18 +41,20 @@ pub(crate) fn select_cpus(
     if share_count == 0 || cpu_count < share_count && groups.is_empty() {
         return None;
     }
-    let first_index = cpu_count * share_index / share_count;
-    let end_index = cpu_count * (share_index + 1) / share_count;
-    let first_cpu = allowed_cpus().nth(first_index)?;
-    let group = groups.iter().find(|group| contains(group, first_cpu));
     // SAFETY: all zeros is an empty set.
     let mut selected_set: libc::cpu_set_t = unsafe { std::mem::zeroed() };
-    for (index, cpu) in allowed_cpus().enumerate() {
-        // A share has at least one CPU, even if there are fewer CPUs than shares.
-        let is_in_share = (first_index..end_index.max(first_index + 1)).contains(&index);
-        if is_in_share || group.is_some_and(|group| contains(group, cpu)) {
-            // SAFETY: the CPU number is below the capacity of the set.
-            unsafe { libc::CPU_SET(cpu, &mut selected_set) };
+    for share_index in share_indices.iter().map(|index| *index as usize) {
+        let first_index = cpu_count * share_index / share_count;
+        let end_index = cpu_count * (share_index + 1) / share_count;
+        let first_cpu = allowed_cpus().nth(first_index)?;
+        let group = groups.iter().find(|group| contains(group, first_cpu));
+        for (index, cpu) in allowed_cpus().enumerate() {
+            // A share has at least one CPU, even if there are fewer CPUs than shares.
+            let is_in_share = (first_index..end_index.max(first_index + 1)).contains(&index);
+            if is_in_share || group.is_some_and(|group| contains(group, cpu)) {
+                // SAFETY: the CPU number is below the capacity of the set.
+                unsafe { libc::CPU_SET(cpu, &mut selected_set) };
+            }
         }
     }
     Some(selected_set)
@@ -67,7 +69,7 @@ mod tests {
         let allowed_cpus = [1, 2, 3, 4, 5, 6, 7, 8];
         let numa_nodes = [to_cpu_set(&[0, 1, 2, 3, 4]), to_cpu_set(&[5, 6, 7, 8, 9])];
         let select = |share_index, share_count, groups: &[libc::cpu_set_t]| {
-            select_cpus(&to_cpu_set(&allowed_cpus), (share_index, share_count), groups)
+            select_cpus(&to_cpu_set(&allowed_cpus), (&[share_index], share_count), groups)
         };
         for (share_index, share_count, share_cpus, numa_node_cpus) in [
             (0, 2, &allowed_cpus[..4], &allowed_cpus[..4]),
@@ -86,6 +88,8 @@ mod tests {
                 "{share_index} of {share_count}"
             );
         }
+        let two_shares = select_cpus(&to_cpu_set(&allowed_cpus), (&[0, 2], 4), &[]);
+        assert_eq!(two_shares, Some(to_cpu_set(&[1, 2, 5, 6])));
         assert_eq!(select(15, 16, &[]), None);
         assert_eq!(select(15, 16, &numa_nodes), Some(to_cpu_set(&allowed_cpus[4..])));
     }

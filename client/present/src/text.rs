@@ -21,6 +21,11 @@ pub fn sanitize(text: &str) -> String {
     text.chars().map(replace_control).collect()
 }
 
+/// Like [`sanitize`], but also replaces newlines by spaces.
+pub fn single_line(text: &str) -> String {
+    sanitize(text).replace('\n', " ")
+}
+
 /// Quotes an argument for bash and zsh if necessary, for use in a printed command: `'8[6]'`.
 pub fn shell_quote(argument: &str) -> String {
     let is_shell_safe = |c: char| c.is_alphanumeric() || "-_./:,@%+=".contains(c);

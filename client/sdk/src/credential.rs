@@ -46,7 +46,8 @@ pub fn options(address: Option<&str>, on_wait: fn(&str)) -> Result<Option<Option
 }
 
 /// Whether the environment has a credential.
-pub(crate) fn is_set() -> bool {
+#[must_use]
+pub fn is_set() -> bool {
     [CREDENTIAL_VARIABLE, FILE_VARIABLE]
         .into_iter()
         .any(|variable| std::env::var_os(variable).is_some())

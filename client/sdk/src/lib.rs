@@ -17,6 +17,7 @@
 //! - [`adjust`] parses and describes changes to the limits of an unfinished job.
 //! - [`remove`] lists the files that the removal of a job deletes, and those that remain.
 //! - [`stacks`] shows what the ranks of a job are doing, and finds the straggler of a gang.
+//! - [`steps`] lists the steps of a job, and connects to it to run one.
 //! - [`usage`] reads usage reports for periods and days in a time zone.
 //! - [`local_time`] resolves times such as `mon 09:00` in the user's time zone.
 //! - [`pools`] checks changes to managed pools, and [`money`] parses prices and budgets.
@@ -57,6 +58,7 @@ pub mod retry;
 pub mod select;
 pub mod ssh_tunnel;
 pub mod stacks;
+pub mod steps;
 pub mod submit;
 mod submit_context;
 pub mod tasks;

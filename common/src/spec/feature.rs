@@ -202,6 +202,12 @@ features! {
     /// Restarts after hangs and transient errors.
     AutoResume = "automatic restarts" ["auto_resume"],
         "leave the field out, and set stall.kill and retry.user";
+    /// Steps, which a job's command starts.
+    LaunchSteps = "job steps" ["launch=steps"],
+        "write roles for programs that run together, or launch: custom";
+    /// Text that tools store with a job.
+    Annotations = "annotations" ["annotations"],
+        "leave the field out, or use labels";
 }
 
 const _: () = assert!(Feature::ALL.len() <= 64, "`Features` has only 64 bits");

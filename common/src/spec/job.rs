@@ -46,6 +46,9 @@ record! {
         experiment: Option<Name> = None,
         /// Up to 64 labels that are stored with the job.
         labels: BTreeMap<LabelKey, LabelValue> = BTreeMap::new(),
+        /// Up to 64 texts that tools store with the job, 16 KiB in total. Unlike labels, they
+        /// cannot select jobs.
+        annotations: BTreeMap<LabelKey, Text> = BTreeMap::new(),
         /// Queue in which the job waits.
         queue: Name = Name::default_name(),
         /// Pool in which the job runs. Defaults to any pool that the queue allows.

@@ -192,11 +192,12 @@ impl JobSpec {
     /// if they contained a key or a name that it does not know.
     #[must_use]
     pub fn to_json_for_agents(&self) -> String {
-        const COORDINATOR_ONLY_FIELDS: [&str; 10] = [
+        const COORDINATOR_ONLY_FIELDS: [&str; 11] = [
             "name",
             "workspace",
             "experiment",
             "labels",
+            "annotations",
             "queue",
             "pool",
             "after",

@@ -89,8 +89,7 @@ struct CommandCopies<'a> {
 /// Checks the job's command, and that of each role, for a launcher program that conflicts with
 /// `launch`.
 pub(super) fn check_nested_launchers(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
-    // The `custom` launcher exists for commands that start the other processes themselves.
-    if job.launch == Launch::Custom {
+    if job.launch.runs_command_once() {
         return;
     }
     if let (Some(command), Some(command_source)) = (&job.command, map.get("command")) {

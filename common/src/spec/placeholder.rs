@@ -61,6 +61,10 @@ pub const NON_PLACEHOLDER_VARIABLES: &[&str] = &[
     "YARD_ROLE_RANK",
     "YARD_RSH",
     "YARD_SEARCH_METRIC",
+    "YARD_SLURM_PID",
+    "YARD_STEP",
+    "YARD_STEP_NAME",
+    "YARD_STEP_SOCKET",
 ];
 
 /// The prefix of the variables for a job's parameters.

@@ -39,7 +39,8 @@ fn conflict_issue(message: impl Into<String>, fix: &str) -> Option<Issue> {
 /// cannot run roles, each of which has its own command.
 fn unsupported_launcher_issue(job: &JobFields) -> Option<Issue> {
     let launch = job.launch;
-    let runs_single_command = launch.uses_mpi() || matches!(launch, Launch::Custom | Launch::Ray);
+    let runs_single_command =
+        launch.uses_mpi() || launch.runs_command_once() || launch == Launch::Ray;
     if !runs_single_command {
         return None;
     }

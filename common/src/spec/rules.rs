@@ -25,7 +25,7 @@ use super::tree::{Location, Node, Value};
 use super::walk::{MapView, Walk};
 use crate::ErrorCode;
 use crate::gpu::GpuQuantity;
-use crate::limits::GANG_NODES_MAX;
+use crate::limits::{ANNOTATIONS_BYTES_MAX, GANG_NODES_MAX};
 
 /// Package files of tools other than pip and uv, each with the fix to suggest.
 const UNSUPPORTED_PACKAGE_FILES: [(&str, &str); 3] = [
@@ -61,6 +61,7 @@ pub(crate) fn check_job(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>)
     checker.check_relative_inputs();
     checker.check_durations();
     checker.check_auto_resume();
+    checker.check_annotations();
     roles::check_roles(job, map, walk);
     nested::check_nested_launchers(job, map, walk);
     lints::lint_job(job, map, walk);
@@ -147,6 +148,15 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
         if let Some(pair) = names.windows(2).find(|pair| pair[0] == pair[1]) {
             let message = format!("two roles are named {}", pair[0]);
             self.report_conflict("roles", message, "give each its own name");
+        }
+    }
+
+    fn check_annotations(&mut self) {
+        let texts = self.job.annotations.values();
+        let bytes: usize = texts.map(|text| text.as_str().len()).sum();
+        if bytes > ANNOTATIONS_BYTES_MAX {
+            let message = format!("{bytes} bytes in total; the limit is {ANNOTATIONS_BYTES_MAX}");
+            self.report_conflict("annotations", message, "shorten them");
         }
     }
 
@@ -250,7 +260,15 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
                 self.report_conflict("launch_options", message, fix);
             }
         }
-        if matches!(job.launch, Launch::Custom | Launch::Ray)
+        if job.launch == Launch::Steps && job.container_image().is_some() {
+            let message = "launch steps runs the command on the node, and not in an image";
+            self.report_conflict(
+                "image",
+                message,
+                "pass the image to each step: yard step --image",
+            );
+        }
+        if (job.launch.runs_command_once() || job.launch == Launch::Ray)
             && job.ranks_per_node.fixed().is_some_and(|ranks| ranks.get() > 1)
         {
             let message =

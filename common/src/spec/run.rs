@@ -52,6 +52,8 @@ keyword_enum! {
         Ray = "ray",
         /// The command runs once, on the first node, and starts the other processes itself.
         Custom = "custom",
+        /// Like `custom`, and the command can start groups of ranks with `yard step`.
+        Steps = "steps",
     }
 }
 
@@ -104,8 +106,8 @@ record! {
         /// CPU binding of MPI ranks; unbound by default. `core` gives each rank its own CPUs, and
         /// `socket` or `numa` all CPUs of the socket or NUMA node that contains them.
         bind: Option<Bind> = None,
-        /// Network interface, for all launchers except `plain` and `custom`. Defaults to the best
-        /// network that all nodes share.
+        /// Network interface, for all launchers except `plain`, `custom` and `steps`. Defaults to
+        /// the best network that all nodes share.
         interface: Option<Interface> = None,
         /// Backend that `torch` and `torchrun` pass to the script in `AZ_BATCHAI_PYTORCH_BACKEND`.
         backend: Option<Backend> = None,
@@ -148,7 +150,7 @@ impl Launch {
             | Launch::Tensorflow
             | Launch::Jax
             | Launch::Ray => &["interface", "port"],
-            Launch::Plain | Launch::Custom => &[],
+            Launch::Plain | Launch::Custom | Launch::Steps => &[],
         }
     }
 
@@ -166,8 +168,15 @@ impl Launch {
             | Launch::Caffe
             | Launch::Caffe2
             | Launch::Ray
-            | Launch::Custom => false,
+            | Launch::Custom
+            | Launch::Steps => false,
         }
+    }
+
+    /// Whether the command runs once, on the first node, and starts all other processes itself.
+    #[must_use]
+    pub fn runs_command_once(self) -> bool {
+        matches!(self, Launch::Custom | Launch::Steps)
     }
 
     /// Whether the launcher uses MPI, where a single program starts all ranks.
@@ -184,7 +193,8 @@ impl Launch {
             | Launch::Jax
             | Launch::Caffe2
             | Launch::Ray
-            | Launch::Custom => false,
+            | Launch::Custom
+            | Launch::Steps => false,
         }
     }
 }

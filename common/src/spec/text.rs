@@ -135,7 +135,8 @@ impl Name {
 
     /// Derives a valid name from arbitrary text: `Llama_FT v2` becomes `llama-ft-v2`. Returns
     /// `None` if the text has no ASCII letter or digit.
-    pub(crate) fn sanitized(text: &str) -> Option<Name> {
+    #[must_use]
+    pub fn sanitized(text: &str) -> Option<Name> {
         let mut name = String::new();
         for c in text.chars().flat_map(char::to_lowercase) {
             match c {

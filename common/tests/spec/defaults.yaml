@@ -3,6 +3,7 @@ name: train
 workspace: default
 experiment: null
 labels: {}
+annotations: {}
 queue: default
 pool: null
 priority: normal

@@ -38,6 +38,8 @@ fn example_for(feature: Feature) -> (&'static str, &'static str) {
         Feature::LaunchCaffe => ("launch: caffe2", "launch"),
         Feature::LaunchRay => ("launch: ray", "launch"),
         Feature::LaunchCustom => ("launch: custom", "launch"),
+        Feature::LaunchSteps => ("launch: steps", "launch"),
+        Feature::Annotations => ("annotations: {a: b}", "annotations"),
         Feature::Code => ("code: .", "code"),
         Feature::Packages => ("code: .\npython: uv.lock", "python"),
         Feature::InheritEnv => ("inherit_env: [all]", "inherit_env"),

@@ -50,6 +50,8 @@ fn job_file_using(feature: Feature) -> Option<String> {
         Feature::Alternatives => Some("command: a\nnodes: 2\nany_of: [{}]".into()),
         // The leader restarts the job, and can read the logs of any agent.
         Feature::AutoResume => None,
+        // Only clients read annotations.
+        Feature::Annotations => None,
         // The portal sends notifications.
         Feature::Notifications => None,
         // Agents of every version enforce the fencing deadline of this isolation class.

@@ -485,6 +485,9 @@ fn job_preconditions(command: &JobCommand) -> Preconditions {
 /// The feature level that introduced the newest feature that a job uses. The checks go from the
 /// newest features to the oldest.
 fn required_level_of_job(compiled: &CompiledJob) -> FeatureLevel {
+    if compiled.has_steps() {
+        return feature::STEPS;
+    }
     if compiled.slow_preparation_marker.is_some() {
         return feature::GUARANTEES;
     }

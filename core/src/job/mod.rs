@@ -239,6 +239,13 @@ impl CompiledJob {
             && required_capabilities.any(|name| **name == *capability::MANAGED_CHECKPOINTS)
     }
 
+    /// Whether its command starts steps.
+    #[must_use]
+    pub fn has_steps(&self) -> bool {
+        let mut required_capabilities = self.shape.selector.required_capabilities.iter().flatten();
+        required_capabilities.any(|name| **name == *capability::STEPS)
+    }
+
     /// Whether its tasks report progress to the leader: they are trials or batch workers.
     #[must_use]
     pub fn reports_progress(&self) -> bool {
@@ -286,6 +293,7 @@ impl CompiledJob {
     /// - the tasks write checkpoints: they run long, and each resumes from its own;
     /// - they run in an image, because each task must get an unmodified image;
     /// - they are trials or batch workers;
+    /// - they start steps, which a shim keeps for one task;
     /// - the job sets `metrics` or `tracker`, because a metric reader serves only one task.
     #[must_use]
     pub fn can_chain(&self) -> bool {
@@ -297,6 +305,7 @@ impl CompiledJob {
             && self.checkpoint.is_none()
             && !self.has_image()
             && !self.reports_progress()
+            && !self.has_steps()
             && !has_metric_sources
     }
 }

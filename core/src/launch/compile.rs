@@ -121,6 +121,7 @@ pub fn compile(
         worker: spec.batch.as_ref().map(search_and_batch::worker_spec),
         // The caller fills this in too, because it may come from the job's queue.
         auto_resume_marker: None,
+        steps_marker: (spec.launch == Launch::Steps).then_some(true),
     })
 }
 

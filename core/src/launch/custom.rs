@@ -3,10 +3,16 @@
 //! The program may call the `mpirun` or `mpiexec` of any MPI implementation. As with the `mpi`
 //! launcher, environment variables tell these commands where the hostfile is, and make them start
 //! processes on other nodes with `$YARD_RSH` instead of `ssh`.
+//!
+//! `steps` is the same, except that the shims also start steps for the program (docs/adr/0101).
 
 use super::mpi::open_mpi_variables;
 use super::{Launcher, LauncherSettings, StartMode, SuccessRule};
+use crate::command::capability;
 use yard_common::spec::run::Launch;
+
+pub(super) const STEPS: Launcher =
+    Launcher { launch: Launch::Steps, required_capabilities: &[capability::STEPS], ..CUSTOM };
 
 pub(super) const CUSTOM: Launcher = Launcher {
     launch: Launch::Custom,

@@ -98,6 +98,7 @@ pub const LAUNCHERS: &[Launcher] = &[
     over_mpi::CNTK,
     over_mpi::CAFFE,
     custom::CUSTOM,
+    custom::STEPS,
 ];
 
 /// The launcher for a job's `launch` field. `None` if this version lacks it, and so rejects jobs

@@ -132,9 +132,18 @@ pub struct LaunchSpec {
     /// `Some(true)` if the job has `auto_resume`. Never `Some(false)`.
     #[n(36)]
     pub auto_resume_marker: Option<bool>,
+    /// `Some(true)` if the job's command may start steps. Never `Some(false)`.
+    #[n(37)]
+    pub steps_marker: Option<bool>,
 }
 
 impl LaunchSpec {
+    /// Whether the job's command may start steps.
+    #[must_use]
+    pub fn has_steps(&self) -> bool {
+        self.steps_marker.is_some()
+    }
+
     /// The settings of the job's checkpoints, if the cluster manages them.
     #[must_use]
     pub fn managed_checkpoints(&self) -> Option<ManagedCheckpointSettings> {

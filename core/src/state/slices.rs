@@ -123,6 +123,7 @@ const SCHEMAS: &[(FeatureLevel, u16)] = &[
     (feature::EXPERIMENTS, 49),
     (feature::AUTO_RESUME, 49),
     (feature::GUARANTEES, 49),
+    (feature::STEPS, 49),
 ];
 
 /// How the state is hashed at a feature level.

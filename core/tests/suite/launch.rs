@@ -117,6 +117,7 @@ fn render_spec(launch_spec: &LaunchSpec) -> (String, Vec<String>) {
         trial: _,
         worker: _,
         auto_resume_marker: _,
+        steps_marker: _,
     } = launch_spec;
     let processes = render_processes(launch_spec);
     let python_options =

@@ -22,8 +22,9 @@ pub(crate) enum Reason {
 
 /// The culprit, if one stands out.
 pub(crate) fn find(observation: &Observation) -> Option<(&RankSummary, Reason)> {
+    let ranks = ranks_of_main_step(observation);
     let select = |predicate: fn(&RankSummary) -> bool| -> Vec<&RankSummary> {
-        observation.ranks.values().filter(|summary| predicate(summary)).collect()
+        ranks.iter().copied().filter(|summary| predicate(summary)).collect()
     };
     let stopped = select(|summary| summary.is_stopped);
     let communicating = select(RankSummary::is_communicating);
@@ -31,7 +32,7 @@ pub(crate) fn find(observation: &Observation) -> Option<(&RankSummary, Reason)> 
     let exited = select(|summary| summary.status == Status::Exited);
     let unknown = select(|summary| summary.status == Status::Unknown);
     if let Some(first) = stopped.first() {
-        let is_whole_gang = stopped.len() > 1 && stopped.len() == observation.ranks.len();
+        let is_whole_gang = stopped.len() > 1 && stopped.len() == ranks.len();
         return (!is_whole_gang).then_some((first, Reason::Stopped));
     }
     if communicating.is_empty() {
@@ -43,8 +44,9 @@ pub(crate) fn find(observation: &Observation) -> Option<(&RankSummary, Reason)> 
         return absent_rank(&local, communicating.len()).map(|summary| (summary, Reason::Absent));
     }
     let lagging_ranks = &observation.lagging_nccl_ranks;
-    let lagging = lagging_ranks.first().and_then(|rank| observation.ranks.get(rank));
-    if let Some(summary) = lagging.filter(|_| 2 * lagging_ranks.len() <= observation.ranks.len()) {
+    let lagging =
+        ranks.iter().copied().find(|summary| Some(&summary.rank) == lagging_ranks.first());
+    if let Some(summary) = lagging.filter(|_| 2 * lagging_ranks.len() <= ranks.len()) {
         return Some((summary, Reason::Mismatched));
     }
     // The culprit may be one of the ranks whose stacks are missing.
@@ -59,6 +61,18 @@ pub(crate) fn find(observation: &Observation) -> Option<(&RankSummary, Reason)> 
         return Some((last, Reason::Mismatched));
     }
     odd_one_out(&communicating).map(|summary| (summary, Reason::Mismatched))
+}
+
+/// The ranks of the job step in which most ranks wait for each other, or else of the largest one.
+/// The ranks of other steps, such as a server's, run other programs and cannot be compared with
+/// them. Without steps, these are all ranks.
+fn ranks_of_main_step(observation: &Observation) -> Vec<&RankSummary> {
+    let all_ranks: Vec<&RankSummary> = observation.ranks.values().collect();
+    let steps = all_ranks.chunk_by(|first, second| first.step == second.step);
+    let main_step = steps.max_by_key(|ranks| {
+        (ranks.iter().filter(|summary| summary.is_communicating()).count(), ranks.len())
+    });
+    main_step.unwrap_or_default().to_vec()
 }
 
 /// Chooses among the ranks that do not communicate while `communicating_count` others do.

@@ -39,6 +39,9 @@ pub struct StackGroup {
     /// The threads of the first rank, beginning with its main thread.
     #[n(4)]
     pub threads: Vec<ThreadStack>,
+    /// The job step that the ranks belong to.
+    #[n(5)]
+    pub step: Option<String>,
 }
 
 /// The most frequent stack of one thread.

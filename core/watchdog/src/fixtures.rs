@@ -70,7 +70,10 @@ pub(crate) fn frozen(stack: SampledStack) -> Vec<Process> {
 pub(crate) fn answers(ranks: impl IntoIterator<Item = Vec<Process>>) -> Vec<NodeProbe> {
     let answer = |(processes, rank)| NodeProbe {
         node: format!("n{rank}"),
-        probe: Ok(Probe { ranks: vec![RankStacks { rank, processes }], ..Probe::default() }),
+        probe: Ok(Probe {
+            ranks: vec![RankStacks { rank, processes, step: None }],
+            ..Probe::default()
+        }),
     };
     ranks.into_iter().zip(0..).map(answer).collect()
 }

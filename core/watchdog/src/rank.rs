@@ -21,6 +21,7 @@ const DEBUGGERS: [&str; 2] = ["/bdb.py", "/pydevd"];
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RankSummary {
     pub(crate) rank: u32,
+    pub(crate) step: Option<String>,
     pub(crate) node: String,
     pub(crate) status: Status,
     pub(crate) location: Location,
@@ -64,8 +65,12 @@ pub(crate) enum Status {
 
 impl RankSummary {
     pub(crate) fn new(node: &str, stacks: &RankStacks) -> RankSummary {
-        let mut summary =
-            RankSummary { rank: stacks.rank, node: node.to_string(), ..RankSummary::default() };
+        let mut summary = RankSummary {
+            rank: stacks.rank,
+            step: stacks.step.clone(),
+            node: node.to_string(),
+            ..RankSummary::default()
+        };
         let Some((program, children)) = stacks.processes.split_first() else {
             return RankSummary { status: Status::Exited, ..summary };
         };

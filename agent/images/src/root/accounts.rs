@@ -27,7 +27,8 @@ pub(super) fn write_etc_files(
 ) -> Result<(), ImageFailure> {
     info.shell = if tree.exists("/bin/bash") { "/bin/bash" } else { "/bin/sh" }.into();
     for path in NETWORK_FILES.map(Path::new) {
-        if let Ok(bytes) = std::fs::read(path) {
+        let replacement = request.hosts_file.as_deref().filter(|_| path.ends_with("hosts"));
+        if let Ok(bytes) = std::fs::read(replacement.map_or(path, Path::new)) {
             tree.write_file(path, &bytes)?;
         }
     }

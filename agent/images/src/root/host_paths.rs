@@ -5,11 +5,11 @@
 //! one node with a broken network share would fail each job that is placed on it, without a retry.
 
 use super::tree::{Bind, ImageTree};
-use super::{ImageFailure, ImageWorkdir, RootFsRequest, SetupError, accounts};
+use super::{ImageFailure, ImageWorkdir, MappedPath, RootFsRequest, SetupError, accounts};
 use rustix::io::Errno;
 use std::io;
 use std::os::unix::fs::MetadataExt;
-use std::path::Path;
+use std::path::{Component, Path};
 use yard_agent_sys::FsIdentityGuard;
 use yard_common::limits::IMAGE_NOTE_PREFIX;
 
@@ -45,7 +45,8 @@ pub(super) enum WorkdirMount {
 impl HostPaths {
     /// Opens the paths in the mount namespace of the calling thread.
     pub(super) fn open(request: &RootFsRequest) -> Result<HostPaths, SetupError> {
-        let mut binds = Vec::new();
+        // These come first, so that they replace any other bind with the same target.
+        let mut binds = open_mapped_paths(request)?;
         for path in request.host_paths.iter().map(Path::new) {
             if would_hide_image_directory(path) {
                 return Err(SetupError::Other(ImageFailure::job_error(format!(
@@ -63,7 +64,10 @@ impl HostPaths {
             matches!(request.image_workdir_if_default, Some(ImageWorkdir(Some(_))));
         let is_skipped = belongs_to_image(workdir_path)
             || starts_in_image_workdir && Path::new(&request.user.home).starts_with(workdir_path);
-        let workdir = if is_skipped {
+        let mut mapped_targets = request.mapped_paths.iter().map(|path| &path.target);
+        let workdir = if mapped_targets.any(|target| workdir_path.starts_with(target)) {
+            WorkdirMount::Mounted
+        } else if is_skipped {
             WorkdirMount::Skipped
         } else {
             match Bind::open_as_user(workdir_path, request.user.uid_and_gid) {
@@ -183,6 +187,54 @@ impl WorkdirMount {
             }
         }
     }
+}
+
+/// Opens the paths that the job maps to targets of its choice.
+fn open_mapped_paths(request: &RootFsRequest) -> Result<Vec<Bind>, SetupError> {
+    let mut binds = Vec::new();
+    for path in &request.mapped_paths {
+        if let Some(problem) = mapping_problem(path, request) {
+            let MappedPath { source, target, .. } = path;
+            let message = format!("cannot mount {source} at {target}: {problem}");
+            return Err(ImageFailure::job_error(message).into());
+        }
+        let bind = Bind::map_as_user(path, request.user.uid_and_gid);
+        binds
+            .push(bind.map_err(|error| host_path_error(request, Path::new(&path.source), &error))?);
+    }
+    Ok(binds)
+}
+
+/// Why a path cannot be mounted at its target. A mount below another one would be hidden, which is
+/// harmless only if the outer mount shows the same files there.
+fn mapping_problem(path: &MappedPath, request: &RootFsRequest) -> Option<String> {
+    let target = Path::new(&path.target);
+    if !target.is_absolute() || target.components().any(|part| part == Component::ParentDir) {
+        return Some("the target must be an absolute path without ..".into());
+    }
+    if would_hide_image_directory(target) {
+        return Some("it would hide that directory of the image; mount a subdirectory".into());
+    }
+    let is_mapped = |workdir: &&String| {
+        request.mapped_paths.iter().any(|path| Path::new(workdir).starts_with(&path.target))
+    };
+    let workdir = Some(&request.workdir)
+        .filter(|workdir| !is_mapped(workdir) && !belongs_to_image(Path::new(workdir)));
+    let same_paths = request.host_paths.iter().chain(workdir).map(|same_path| MappedPath {
+        source: same_path.clone(),
+        target: same_path.clone(),
+        is_read_only: false,
+    });
+    let hides_it = |outer: &MappedPath| match target.strip_prefix(&outer.target) {
+        Ok(below) if below.as_os_str().is_empty() => false,
+        Ok(below) => {
+            Path::new(&outer.source).join(below) != Path::new(&path.source)
+                || outer.is_read_only != path.is_read_only
+        }
+        Err(_) => false,
+    };
+    let outer = request.mapped_paths.iter().cloned().chain(same_paths).find(hides_it)?;
+    Some(format!("mounts cannot be nested, and {} is mounted too", outer.target))
 }
 
 /// Assigns the blame for a path that cannot be opened.

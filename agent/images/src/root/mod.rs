@@ -133,6 +133,27 @@ pub struct RootFsRequest {
     /// The image's `USER`; empty if it is unset.
     #[n(15)]
     pub image_user: String,
+    /// Paths of the node to mount at other paths, or read-only.
+    #[n(16)]
+    #[cbor(default)]
+    pub mapped_paths: Vec<MappedPath>,
+    /// The file to copy to `/etc/hosts`; `None` for the node's.
+    #[n(17)]
+    pub hosts_file: Option<String>,
+}
+
+/// A path of the node, and where the container sees it.
+#[derive(Clone, Debug, Encode, Decode)]
+pub struct MappedPath {
+    /// The absolute path on the node.
+    #[n(0)]
+    pub source: String,
+    /// The absolute path in the container.
+    #[n(1)]
+    pub target: String,
+    /// Whether the mount is read-only.
+    #[n(2)]
+    pub is_read_only: bool,
 }
 
 /// The `WORKDIR` of an image. It contains `None` if the image sets none.

@@ -1,7 +1,7 @@
 //! The mounts of a container: an overlay of the image's layers, the standard Linux file systems,
 //! and bind mounts from the node. *The user* is the job's user.
 
-use super::{ImageFailure, RootFsRequest, TMP_DIRECTORIES, to_node_error};
+use super::{ImageFailure, MappedPath, RootFsRequest, TMP_DIRECTORIES, to_node_error};
 use crate::unpack::open_in_root;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::unistd::{fchdir, pivot_root};
@@ -92,6 +92,16 @@ impl Bind {
         let second_target = (resolved_path != path).then_some(resolved_path);
         let targets = std::iter::once(path.into()).chain(second_target);
         targets.map(|target| Ok(Bind { mount: clone_mount(&source)?, target })).collect()
+    }
+
+    /// Creates a bind of a path that a job maps into its container. The source is opened as the
+    /// job's user.
+    pub(super) fn map_as_user(path: &MappedPath, user_ids: (u32, u32)) -> io::Result<Bind> {
+        let bind = Bind::open_as_user(Path::new(&path.source), user_ids)?.swap_remove(0);
+        if path.is_read_only {
+            sys::make_read_only(bind.mount.as_fd())?;
+        }
+        Ok(Bind { target: PathBuf::from(&path.target), ..bind })
     }
 }
 

@@ -5,8 +5,10 @@ use super::environment::Variables;
 use super::sandbox::Sandbox;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
+use yard_agent_base::account::Account;
 use yard_agent_images::ImageConfig;
 use yard_agent_images::root::ContainerRoot;
+use yard_core::launch::ImageSpec;
 
 /// The default `PATH` for an image that sets none, as in Docker.
 const DEFAULT_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
@@ -25,23 +27,20 @@ impl Container {
         let root = format!("/proc/self/fd/{}/", self.root.directory.as_raw_fd());
         Path::new(&root).join(path.strip_prefix("/").unwrap_or(path))
     }
-}
 
-impl Sandbox {
     /// Overrides the account's default variables with the image's, and sets `USER`, `LOGNAME` and
     /// `HOME` for the user that runs in the image.
-    pub(super) fn set_image_variables(&self, variables: &mut Variables) {
-        let (Some(Container { root, config }), Some(image)) = (&self.container, &self.launch.image)
-        else {
-            return;
-        };
+    pub(super) fn set_variables(
+        &self,
+        image: &ImageSpec,
+        account: &Account,
+        variables: &mut Variables,
+    ) {
+        let Container { root, config } = self;
         let mut set_variable =
             |name: &str, value: &str| drop(variables.insert(name.into(), value.into()));
-        let (user_name, user_home) = if image.runs_as_root {
-            ("root", "/root")
-        } else {
-            (&*self.account.name, &*self.account.home)
-        };
+        let (user_name, user_home) =
+            if image.runs_as_root { ("root", "/root") } else { (&*account.name, &*account.home) };
         set_variable("PATH", DEFAULT_PATH);
         set_variable("SHELL", &root.info.shell);
         config.env.iter().chain(&root.info.env).for_each(|(name, value)| set_variable(name, value));
@@ -49,21 +48,19 @@ impl Sandbox {
         set_variable("LOGNAME", user_name);
         // Override the image's `HOME`: it belongs to the user that the image was built for, and is
         // not writable by other users.
-        set_variable("HOME", if image.mounts_home { &self.account.home } else { user_home });
+        set_variable("HOME", if image.mounts_home { &account.home } else { user_home });
     }
 
     /// Adds the image's CUDA forward-compatibility libraries to `LD_LIBRARY_PATH`, if the node's
     /// older GPU driver needs them. They come first, unless the job sets that variable itself.
-    pub(super) fn add_cuda_compat_library_path(&self, variables: &mut Variables) {
-        let compat_directory = self
-            .container
-            .as_ref()
-            .and_then(|container| container.root.info.cuda_compat_directory.as_ref());
-        let Some(compat_directory) = compat_directory else { return };
+    pub(super) fn add_cuda_compat_library_path(
+        &self,
+        is_set_by_job: bool,
+        variables: &mut Variables,
+    ) {
+        let Some(compat_directory) = &self.root.info.cuda_compat_directory else { return };
         let existing_path =
             variables.get("LD_LIBRARY_PATH").filter(|existing_path| !existing_path.is_empty());
-        let is_set_by_job =
-            self.launch.env.iter().any(|variable| &*variable.name == "LD_LIBRARY_PATH");
         let path = match existing_path {
             Some(existing_path) if is_set_by_job => format!("{existing_path}:{compat_directory}"),
             Some(existing_path) => format!("{compat_directory}:{existing_path}"),
@@ -71,7 +68,9 @@ impl Sandbox {
         };
         variables.insert("LD_LIBRARY_PATH".into(), path);
     }
+}
 
+impl Sandbox {
     /// A hint to append to the error message of a process that failed to start.
     pub(crate) fn start_error_hint(&self, process: &Process, errno: i32) -> &'static str {
         let is_bash =

@@ -32,7 +32,7 @@ pub(super) fn rank_cpu_binding(
         (None, false) => return None,
     };
     let cpu_groups = cpu_groups.iter().map(|group| group.numbers().collect()).collect();
-    Some(CpuShare { index: local_rank, share_count: rank_count, cpu_groups })
+    Some(CpuShare { indices: vec![local_rank], share_count: rank_count, cpu_groups })
 }
 
 /// The CPUs of each socket, or of each NUMA node.

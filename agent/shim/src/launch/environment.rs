@@ -34,7 +34,9 @@ impl Sandbox {
     pub(super) fn environment(&self, context: &TaskContext, local_rank: Option<u32>) -> Variables {
         let mut env = Variables::new();
         self.set_account_and_default_variables(&mut env);
-        self.set_image_variables(&mut env);
+        if let (Some(container), Some(image)) = (&self.container, &self.launch.image) {
+            container.set_variables(image, &self.account, &mut env);
+        }
         self.set_job_variables(context, &mut env);
         self.set_experiment_tracker_variables(context.task, &mut env);
         self.set_gang_variables(&mut env);
@@ -71,7 +73,25 @@ impl Sandbox {
             }
         }
         self.add_library_state_variables(context, &mut env);
-        self.add_cuda_compat_library_path(&mut env);
+        if let Some(container) = &self.container {
+            let mut job_names = self.launch.env.iter().map(|variable| &*variable.name);
+            container.add_cuda_compat_library_path(
+                job_names.any(|name| name == "LD_LIBRARY_PATH"),
+                &mut env,
+            );
+        }
+        self.extend_search_paths(&mut env);
+        let marker = assignment_marker(
+            &self.shim_input.settings,
+            &yard_agent_base::paths::assignment_tag(self.shim_input.id),
+        );
+        let (name, value) = marker.split_once('=').unwrap_or_default();
+        set_variable(&mut env, name, value);
+        env
+    }
+
+    /// Adds Trainyard's own directories to `PATH` and `PYTHONPATH`.
+    fn extend_search_paths(&self, env: &mut Variables) {
         // Put `yard` on the `PATH`, for `yard report`. It comes last, so that it hides no program
         // of the job.
         if let Some(path) = env.get_mut("PATH") {
@@ -92,17 +112,10 @@ impl Sandbox {
         let module_directory = self.script_module_directory().map(str::to_string);
         let python_paths = [module_directory, job_python_path, Some(yard_package_path)];
         set_variable(
-            &mut env,
+            env,
             "PYTHONPATH",
             Vec::from_iter(python_paths.into_iter().flatten()).join(":"),
         );
-        let marker = assignment_marker(
-            &self.shim_input.settings,
-            &yard_agent_base::paths::assignment_tag(self.shim_input.id),
-        );
-        let (name, value) = marker.split_once('=').unwrap_or_default();
-        set_variable(&mut env, name, value);
-        env
     }
 
     fn set_account_and_default_variables(&self, env: &mut Variables) {
@@ -212,16 +225,9 @@ impl Sandbox {
                 .get(first_gpu..first_gpu_of(local_rank + 1).max(first_gpu + 1))
                 .unwrap_or_default();
         }
-        let device_names: Vec<String> = visible_gpus
-            .iter()
-            .map(|gpu| {
-                if self.launch.gpu_visibility.uses_indices {
-                    self.cuda_index_of(gpu).to_string()
-                } else {
-                    gpu.uuid.clone()
-                }
-            })
-            .collect();
+        let is_in_image = self.launch.image.is_some();
+        let device_names: Vec<String> =
+            visible_gpus.iter().map(|gpu| self.cuda_name_of(gpu, is_in_image)).collect();
         set_variable(env, "CUDA_VISIBLE_DEVICES", device_names.join(","));
         if self.launch.gpu_visibility.uses_indices {
             // By default, CUDA numbers the GPUs fastest first.
@@ -229,14 +235,23 @@ impl Sandbox {
         }
     }
 
+    /// A GPU's name in `CUDA_VISIBLE_DEVICES`.
+    pub(super) fn cuda_name_of(&self, gpu: &GrantedGpu, is_in_image: bool) -> String {
+        if self.launch.gpu_visibility.uses_indices {
+            self.cuda_index_of(gpu, is_in_image).to_string()
+        } else {
+            gpu.uuid.clone()
+        }
+    }
+
     /// The CUDA device index of a GPU. CUDA counts only the GPUs that the process can open.
-    fn cuda_index_of(&self, gpu: &GrantedGpu) -> usize {
+    fn cuda_index_of(&self, gpu: &GrantedGpu, is_in_image: bool) -> usize {
         let settings = &self.shim_input.settings;
         let granted_gpus = &self.shim_input.assignment.gpus;
         // The cgroup hides the other GPUs only if a device access rule exists for the granted ones.
         let are_other_gpus_hidden = settings.cgroups().isolates_gpus()
             && settings.gpu_device_files.device_rule(granted_gpus).is_some();
-        if are_other_gpus_hidden || self.launch.image.is_some() {
+        if are_other_gpus_hidden || is_in_image {
             granted_gpus.iter().filter(|other| other.index < gpu.index).count()
         } else {
             gpu.index as usize

@@ -12,6 +12,7 @@
 //! - `checkpoint`, `result_paths` and `metrics` set up the job's checkpoints, results and metrics.
 //! - `library_state` sets up NCCL's RAS server and PyTorch's flight recorder.
 //! - `tracker` configures an external experiment tracker, such as MLflow.
+//! - `step` builds the processes of a job step.
 //! - `worker` wraps the command of a batch scoring job.
 //!
 //! **Invariant:** values are never interpolated into text that a shell or another interpreter runs.
@@ -37,6 +38,7 @@ mod port;
 mod result_paths;
 mod sandbox;
 mod shim_input;
+mod step;
 mod task;
 mod tracker;
 mod virtual_env;
@@ -48,6 +50,8 @@ pub(crate) use container::Container;
 pub use environment::{assignment_marker, assignment_marker_prefix};
 pub(crate) use mpi::MpiBootstrapProtocol;
 pub(crate) use offer::GangOffer;
+pub(crate) use port::ReservedPort;
 pub(crate) use sandbox::Sandbox;
 pub use shim_input::{NodeSettings, ShimInput};
+pub(crate) use step::{StepContainer, image_spec};
 pub(crate) use task::{LogPipe, NodeRole, Process, TaskLaunch, c_string};

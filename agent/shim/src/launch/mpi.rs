@@ -146,7 +146,26 @@ impl Sandbox {
             return Err(self.shim_input.assignment.inconsistency_error());
         };
         let context = self.create_pre_start_context(task, attempt)?;
-        let job_env = self.environment(&context, None);
+        let assignment = &self.shim_input.assignment;
+        let nodes = assignment.nodes.iter().map(|node| (node.name.clone(), node.rank_count));
+        let namespace = PmixNamespace {
+            name: namespace_name.clone(),
+            nodes: nodes.collect(),
+            node_index: assignment.node_rank,
+            directory: String::new(),
+        };
+        self.pmix_server_process_for(&context, library, namespace, socket)
+    }
+
+    /// The process of a server that loads `library`. Also chooses the namespace's directory.
+    pub(super) fn pmix_server_process_for(
+        &self,
+        context: &TaskContext,
+        library: &Path,
+        mut namespace: PmixNamespace,
+        socket: File,
+    ) -> Result<(Process, PmixNamespace), PrepareError> {
+        let job_env = self.environment(context, None);
         let job_variable = |name: &str| Some((name.to_string(), job_env.get(name)?.clone()));
         let mut variables: Variables =
             ["LD_LIBRARY_PATH", "TMPDIR"].into_iter().filter_map(job_variable).collect();
@@ -162,17 +181,10 @@ impl Sandbox {
         let argv = ["yard".into(), "pmix-server".into(), library.to_string_lossy().into_owned()];
         let server =
             new_yard_process(&argv, &variables, context.log_files.stream_paths("prepare"))?;
-        let assignment = &self.shim_input.assignment;
-        let node_index = assignment.node_rank;
         let tmp_directory = job_env.get("TMPDIR").map_or("/tmp", String::as_str);
-        let nodes = assignment.nodes.iter().map(|node| (node.name.clone(), node.rank_count));
-        let namespace = PmixNamespace {
-            name: namespace_name.clone(),
-            nodes: nodes.collect(),
-            node_index,
-            // Include the node's index, since several nodes may share `tmp_directory`.
-            directory: format!("{tmp_directory}/{namespace_name}-{node_index}"),
-        };
+        // Include the node's index, since several nodes may share `tmp_directory`.
+        namespace.directory =
+            format!("{tmp_directory}/{}-{}", namespace.name, namespace.node_index);
         // Start in `/`: in the job's working directory, the server would keep a volume busy.
         let workdir = Some(c"/".into());
         Ok((Process { stdin: Some(socket), workdir, ..server }, namespace))
@@ -203,17 +215,38 @@ impl Sandbox {
         local_rank: u32,
         env: &mut Variables,
     ) {
+        let assignment = &self.shim_input.assignment;
+        let mpi_rank = MpiRank {
+            rank: assignment.first_rank().saturating_add(local_rank),
+            local_rank,
+            world_size: assignment.world_size(),
+            local_rank_count: assignment.this_node().map_or(0, |node| node.rank_count),
+        };
+        mpi_rank.set_variables(protocol, env);
+    }
+}
+
+/// The position of a rank in its MPI program.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct MpiRank {
+    pub(super) rank: u32,
+    pub(super) local_rank: u32,
+    pub(super) world_size: u32,
+    pub(super) local_rank_count: u32,
+}
+
+impl MpiRank {
+    /// Sets the variables that the rank's MPI library reads for the protocol.
+    pub(super) fn set_variables(self, protocol: MpiBootstrapProtocol, env: &mut Variables) {
         // Remove another launcher's variables, or the library would try to contact that launcher.
         let foreign_prefixes = ["PMI_", "PMIX_", "I_MPI_PMI", "HYDRA_", "HYDI_"];
         let is_pmix_setting = |name: &str| name.starts_with("PMIX_MCA_");
         env.retain(|name, _| {
             is_pmix_setting(name) || !foreign_prefixes.iter().any(|prefix| name.starts_with(prefix))
         });
-        let assignment = &self.shim_input.assignment;
-        let local_rank_count: i64 = assignment.this_node().map_or(0, |node| node.rank_count).into();
-        let rank = assignment.first_rank().saturating_add(local_rank).into();
-        let world_size = assignment.world_size().into();
-        let local_rank = local_rank.into();
+        let MpiRank { rank, local_rank, world_size, local_rank_count } = self;
+        let [rank, local_rank, world_size, local_rank_count] =
+            [rank, local_rank, world_size, local_rank_count].map(i64::from);
         let variables = match protocol {
             MpiBootstrapProtocol::Pmi => [
                 ("PMI_FD", i64::from(EXTRA_FD)),

@@ -78,6 +78,13 @@ pub(super) fn find_pmix_compatible_open_mpi(
         .then(|| PmixCompatibleOpenMpi { mpi_library: directory.join(MPI_LIBRARY), pmix_library })
 }
 
+/// The node's own PMIx library, if it has a supported one.
+pub(super) fn system_pmix_library() -> Option<PathBuf> {
+    let prefixes = ["/usr", "/usr/local"].map(Path::new);
+    let directories = prefixes.into_iter().flat_map(library_directories);
+    directories.map(|directory| directory.join(PMIX_LIBRARY)).find(|path| is_supported_pmix(path))
+}
+
 /// The installation prefix of the first `mpirun` on the job's `PATH`, or `/usr` if there is no
 /// `mpirun`. `None` if the search reaches a directory on a volume.
 fn installation_prefix(context: PathLookupContext<'_>) -> Option<PathBuf> {

@@ -20,14 +20,14 @@ const RESERVE_TRIES_MAX: usize = 64;
 /// A port that the kernel does not assign to other programs while this value exists. A program that
 /// sets `SO_REUSEADDR`, as servers do, can still listen on it.
 #[derive(Debug)]
-pub(super) struct ReservedPort {
-    pub(super) number: u16,
+pub(crate) struct ReservedPort {
+    pub(crate) number: u16,
     _socket: TcpSocket,
 }
 
 impl ReservedPort {
     /// Reserves a port; `None` if the node has no free port.
-    pub(super) fn reserve() -> Option<ReservedPort> {
+    pub(crate) fn reserve() -> Option<ReservedPort> {
         let try_reserve = |_| {
             let socket =
                 wildcard_addresses(0).into_iter().find_map(|address| bind(address).ok())?;

@@ -3,6 +3,7 @@
 //! A *launcher* here is a program, such as `mpirun`, that starts ranks in place of the shim.
 
 use super::command::expand_arguments;
+use super::container::Container;
 use super::environment::{self, Variables};
 use super::mpi::{self, MpiBootstrapProtocol};
 use super::mpi_kind::{self, DetectedMpi};
@@ -15,11 +16,12 @@ use std::ffi::CString;
 use std::fs::File;
 use std::io::Write;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 use std::time::{SystemTime, UNIX_EPOCH};
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::search_path;
 use yard_agent_base::task_files::{self, TaskLogFiles};
-use yard_agent_sys::CpuShare;
+use yard_agent_sys::{CpuShare, ProcessLimit};
 use yard_common::id::{AttemptNumber, TaskIndex};
 use yard_core::launch::{RANK_PIPES_DIR, StartMode, default_port};
 
@@ -62,6 +64,12 @@ pub(crate) struct Process {
     pub(crate) runs_outside_image: bool,
     /// Whether it gets the root directory of the job's image as the file descriptor `EXTRA_FD`.
     pub(crate) gets_image_root: bool,
+    /// The image of its job step, if that has one.
+    pub(crate) step_container: Option<Rc<Container>>,
+    /// Its umask; `None` for the job's.
+    pub(crate) umask: Option<u32>,
+    /// Its stack size limit; `None` for the job's.
+    pub(crate) stack_limit: Option<ProcessLimit>,
 }
 
 /// A named pipe for the stdout or stderr of a rank that a launcher starts.
@@ -101,7 +109,7 @@ pub(crate) struct TaskLaunch {
     pub(crate) log_pipes: Vec<LogPipe>,
     /// The pipes on which those ranks report their exit, each with its local rank.
     pub(crate) exit_pipes: Vec<(u32, PathBuf)>,
-    context: TaskContext,
+    pub(super) context: TaskContext,
     /// The variables of the gang's launcher and of its remote commands; `None` if the shim starts
     /// the ranks.
     launcher_variables: Option<Variables>,
@@ -672,6 +680,9 @@ pub(super) fn new_process(
         is_privileged: false,
         runs_outside_image: false,
         gets_image_root: false,
+        step_container: None,
+        umask: None,
+        stack_limit: None,
     })
 }
 

@@ -11,6 +11,7 @@ use super::{Step, scripts};
 use crate::launch::{GangNode, Sandbox};
 use std::fs;
 use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::shim_dir::STEP_SOCKET;
 use yard_core::launch::StartMode;
 
 pub(super) struct SetUpGangFiles;
@@ -34,6 +35,10 @@ impl Step for SetUpGangFiles {
         }
         if let Some(socket) = sandbox.job_socket_path() {
             sandbox.set_variable("YARD_SOCKET", socket.display());
+        }
+        if sandbox.launch.has_steps() {
+            let socket = sandbox.shim_dir.join(STEP_SOCKET);
+            sandbox.set_variable(yard_steps::SOCKET_VARIABLE, socket.display());
         }
         if sandbox.launch.start_mode != StartMode::Ranks {
             let path = sandbox.shim_dir.join("rsh");

@@ -2,8 +2,8 @@
 //! directories that earlier prepare steps created are bind-mounted into it, at the same paths as on
 //! the node. From then on, the job's own programs start in that namespace.
 
-use super::{Step, StepProgram, scratch, scripts};
-use crate::launch::{Container, Sandbox, c_string};
+use super::{Step, StepProgram, namespaces, scratch, scripts};
+use crate::launch::{Container, Sandbox, c_string, image_spec};
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
@@ -16,12 +16,13 @@ use yard_agent_base::python_package;
 use yard_agent_base::secret_files::SecretDirectory;
 use yard_agent_base::shim_dir::{STAGED_IMAGE_FILE, WRITABLE_LAYER_DIR};
 use yard_agent_images::root::{
-    ContainerGpus, ContainerRoot, ImageWorkdir, JobAccount, RootFsRequest, StagedImage,
+    ContainerGpus, ContainerRoot, ImageWorkdir, JobAccount, MappedPath, RootFsRequest, StagedImage,
 };
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
 use yard_common::limits::IMAGE_NOTE_PREFIX;
 use yard_core::launch::{ImageSpec, SHARED_TEMP_VARIABLE};
+use yard_steps::protocol;
 
 /// The timeout of the mount helper. It is long, since a bind-mounted path may be on a slow network
 /// file system, and GPU hooks take time.
@@ -42,16 +43,7 @@ impl Step for MountImage {
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         let Some(image) = sandbox.launch.image.clone() else { return Ok(()) };
-        // Install the small program that substitutes for `yard` inside the image.
-        scripts::write_executable(
-            &sandbox.yard_program_path(),
-            STANDALONE_HELPER_EXECUTABLE,
-            0o500,
-            &sandbox.account,
-        )?;
-        let path = sandbox.yard_program_directory();
-        python_package::install(&path)
-            .map_err(|source| PrepareError::FileAccess { path, source })?;
+        install_helper(sandbox, sandbox.yard_program_directory())?;
         let request = build_root_fs_request(sandbox, &image, read_staged_image(sandbox)?)?;
         let bytes = minicbor::to_vec(request).expect("writing to memory does not fail");
         let path = sandbox.shim_dir.join(ROOT_FS_REQUEST_FILE);
@@ -115,6 +107,42 @@ impl Step for ReceiveImageNamespace {
         sandbox.container = Some(Container { root, config: image.config });
         Ok(())
     }
+}
+
+/// Installs the small program that substitutes for `yard` inside an image, and its Python package.
+fn install_helper(sandbox: &Sandbox, directory: PathBuf) -> Result<(), PrepareError> {
+    let program = directory.join("yard");
+    scripts::write_executable(&program, STANDALONE_HELPER_EXECUTABLE, 0o500, &sandbox.account)?;
+    python_package::install(&directory)
+        .map_err(|source| PrepareError::FileAccess { path: directory, source })
+}
+
+/// Builds the input of the helper that mounts the image of a job step. `name` distinguishes its
+/// writable layer from those of other steps.
+pub(crate) fn build_step_root_fs_request(
+    sandbox: &Sandbox,
+    (image, staged_image): (&protocol::Image, StagedImage),
+    workdir: &str,
+    name: &str,
+) -> Result<RootFsRequest, PrepareError> {
+    let helper_directory = sandbox.step_helper_directory();
+    if !helper_directory.exists() {
+        install_helper(sandbox, helper_directory)?;
+    }
+    let to_mapped_path = |mount: &protocol::ImageMount| MappedPath {
+        source: mount.source.clone(),
+        target: mount.target.clone(),
+        is_read_only: mount.is_read_only,
+    };
+    let request = build_root_fs_request(sandbox, &image_spec(image), staged_image)?;
+    let hosts_file = Some(namespaces::hosts_file(sandbox)).filter(|path| path.exists());
+    Ok(RootFsRequest {
+        writable_layer_directory: format!("{}/{name}", request.writable_layer_directory),
+        workdir: workdir.into(),
+        mapped_paths: image.mounts.iter().map(to_mapped_path).collect(),
+        hosts_file: hosts_file.map(|path| path.to_string_lossy().into()),
+        ..request
+    })
 }
 
 fn read_staged_image(sandbox: &Sandbox) -> Result<StagedImage, PrepareError> {

@@ -36,6 +36,7 @@ mod shared_temp;
 mod workdir;
 mod wrappers;
 
+pub(crate) use image::build_step_root_fs_request;
 pub use namespaces::can_create_job_mount_namespace;
 
 use crate::launch::{Process, Sandbox, ShimInput};

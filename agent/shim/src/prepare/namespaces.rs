@@ -9,7 +9,11 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::stat::{Mode, fstat, stat};
 use nix::unistd::{chroot, fchdir, geteuid};
+use std::collections::BTreeMap;
+use std::fs::{self, Permissions};
+use std::net::IpAddr;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::log;
@@ -17,6 +21,8 @@ use yard_common::spec::policy::Checkpoint;
 
 /// The node's world-writable temporary directories. The first is the job's `TMPDIR`.
 const TEMP_DIRECTORIES: [&str; 2] = ["/tmp", "/var/tmp"];
+/// The table of host names.
+const HOSTS_FILE: &str = "/etc/hosts";
 /// POSIX shared memory.
 pub(super) const SHARED_MEMORY_DIRECTORY: &str = "/dev/shm";
 /// POSIX message queues.
@@ -45,6 +51,8 @@ struct PrivateMounts {
     tmp: Option<PathBuf>,
     /// The directory for managed checkpoints.
     checkpoint_dir: Option<PathBuf>,
+    /// Mounted over `/etc/hosts`.
+    hosts_file: Option<PathBuf>,
 }
 
 /// The mounts of a job.
@@ -87,7 +95,10 @@ impl Step for CreateNamespaces {
         let has_managed_checkpoints = sandbox.launch.managed_checkpoints().is_some();
         let checkpoint_dir =
             has_managed_checkpoints.then(|| Directories::root_on_node(&sandbox.shim_dir));
-        let mut mounts = PrivateMounts { tmp: private_tmp, checkpoint_dir };
+        let hosts_file =
+            sandbox.launch.has_steps().then(|| write_hosts_file(sandbox)).transpose()?;
+        let hosts_file = hosts_file.filter(|_| geteuid().is_root());
+        let mut mounts = PrivateMounts { tmp: private_tmp, checkpoint_dir, hosts_file };
         let is_checkpoint_dir_mounted =
             has_managed_checkpoints && geteuid().is_root() && set_up_mounts(sandbox, &mounts);
         if !is_checkpoint_dir_mounted {
@@ -97,12 +108,54 @@ impl Step for CreateNamespaces {
                 settings.dir = path.to_string_lossy().into();
             }
             // A read-only `/run` must not cost the job its private `/tmp` and its volumes.
-            if mounts.tmp.is_some() || has_mounts {
+            if mounts.tmp.is_some() || mounts.hosts_file.is_some() || has_mounts {
                 set_up_mounts(sandbox, &mounts);
             }
         }
         scratch::chown_to_job_user(&sandbox.scratch_dir, &sandbox.account)
     }
+}
+
+/// The job's version of `/etc/hosts`.
+pub(super) fn hosts_file(sandbox: &Sandbox) -> PathBuf {
+    sandbox.shim_dir.join("hosts")
+}
+
+/// Writes the node's `/etc/hosts` with the gang's nodes. Programs for Slurm connect to nodes by
+/// name, and the names of VMs that a pool has created are in no DNS.
+fn write_hosts_file(sandbox: &Sandbox) -> Result<PathBuf, PrepareError> {
+    let nodes = sandbox.shim_input.assignment.nodes.iter();
+    let nodes = nodes.filter(|node| node.address.parse::<IpAddr>().is_ok());
+    let addresses = nodes.map(|node| (node.name.as_str(), node.address.as_str())).collect();
+    let text = with_hosts(&fs::read_to_string(HOSTS_FILE).unwrap_or_default(), &addresses);
+    let path = hosts_file(sandbox);
+    let result = fs::write(&path, text)
+        .and_then(|()| fs::set_permissions(&path, Permissions::from_mode(0o644)));
+    result.map_err(|source| PrepareError::FileAccess { path: path.clone(), source })?;
+    Ok(path)
+}
+
+/// Edits a hosts file so that each name has exactly its address. A lookup returns all entries of a
+/// name, such as Debian's 127.0.1.1, and scripts expect one address from `hostname -i`.
+fn with_hosts(file: &str, addresses: &BTreeMap<&str, &str>) -> String {
+    let mut missing: BTreeMap<String, &str> =
+        addresses.iter().map(|(name, address)| (name.to_string(), *address)).collect();
+    let mut text = String::new();
+    for line in file.lines() {
+        let mut words = line.split('#').next().unwrap_or_default().split_whitespace();
+        let Some(address) = words.next() else { continue };
+        let is_kept = |name: &&str| {
+            addresses
+                .get(name)
+                .is_none_or(|expected| *expected == address && missing.remove(*name).is_some())
+        };
+        let names: Vec<&str> = words.filter(is_kept).collect();
+        if !names.is_empty() {
+            text += &format!("{address} {}\n", names.join(" "));
+        }
+    }
+    text.extend(missing.into_iter().map(|(name, address)| format!("{address} {name}\n")));
+    text
 }
 
 /// Whether the job needs a path in the node's temporary directories or `/dev/shm`. If so, the job
@@ -236,6 +289,10 @@ fn mount_private_directories(mounts: &PrivateMounts) -> nix::Result<Vec<OwnedFd>
         let _ = std::fs::create_dir(Checkpoint::MANAGED_DIR);
         mount(Some(checkpoint_dir), Checkpoint::MANAGED_DIR, NONE, MsFlags::MS_BIND, NONE)?;
     }
+    if let Some(hosts_file) = &mounts.hosts_file {
+        // A node without that file must not cost the job its other mounts.
+        let _ = mount(Some(hosts_file), HOSTS_FILE, NONE, MsFlags::MS_BIND, NONE);
+    }
     let mut ipc_directories = Vec::new();
     let Some(private_tmp) = mounts.tmp.as_deref() else { return Ok(ipc_directories) };
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
@@ -291,5 +348,15 @@ mod tests {
         let link = outside_directory.path().join("link");
         std::os::unix::fs::symlink(directory.path(), &link).unwrap();
         assert!(is_in_node_temp_directory(&link));
+    }
+
+    #[test]
+    fn each_node_has_one_entry_in_the_hosts_file() {
+        let file = "# comment\n127.0.0.1 localhost a\n127.0.1.1 b\n10.0.0.2 b.example b # b\n";
+        let addresses = BTreeMap::from([("a", "10.0.0.1"), ("b", "10.0.0.2")]);
+        assert_eq!(
+            with_hosts(file, &addresses),
+            "127.0.0.1 localhost\n10.0.0.2 b.example b\n10.0.0.1 a\n"
+        );
     }
 }

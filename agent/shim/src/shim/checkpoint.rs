@@ -166,7 +166,9 @@ impl Shim {
         let main_process_count = running_task.main_processes.len() as u32;
         let has_signal = requester.signal.is_some();
         let top_level_pids = match running_task.task_launch.role {
-            NodeRole::StartsRanks | NodeRole::StartsLauncher => running_task.live_main_pids(),
+            NodeRole::StartsRanks | NodeRole::StartsLauncher => {
+                [running_task.live_main_pids(), running_task.step_pids.clone()].concat()
+            }
             NodeRole::RunsRemoteCommands => self.remote_command_pids(),
         };
         if let Some(running_task) =

@@ -8,6 +8,7 @@
 //! samples.
 
 use super::run::Shim;
+use super::steps::Steps;
 use crate::launch::{Sandbox, TaskLaunch};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -144,7 +145,9 @@ impl Shim {
             now_ms + (age_ms / 8).clamp(SAMPLE_INTERVAL_MS_MIN, SAMPLE_INTERVAL_MS_MAX);
         // A finding is raised or cleared by a log line that starts with a fixed prefix. This
         // finding has no details, so the prefix is the whole line.
-        let finding_line = if self.remote_exec.has_used_other_nodes || watch.has_connected() {
+        let has_used_other_nodes = self.remote_exec.has_used_other_nodes
+            || self.steps.as_ref().is_some_and(Steps::has_used_other_nodes);
+        let finding_line = if has_used_other_nodes || watch.has_connected() {
             let was_finding_raised = watch.is_finding_raised;
             running_task.connection_watch = None;
             was_finding_raised.then_some(Finding::NODES_NOT_CONNECTED.cleared_prefix)

@@ -60,6 +60,7 @@ mod saved_report;
 mod signals;
 mod standby;
 mod startup;
+mod steps;
 mod task;
 mod time_limit;
 mod trial;

@@ -406,7 +406,7 @@ fn create_inotify(sandbox: &Sandbox) -> Option<OwnedFd> {
 }
 
 /// Changes the owner of a pipe, so that the job can reopen it.
-fn chown_to_job_user(pipe: impl AsFd, sandbox: &Sandbox) -> io::Result<()> {
+pub(super) fn chown_to_job_user(pipe: impl AsFd, sandbox: &Sandbox) -> io::Result<()> {
     if geteuid().is_root() {
         let (uid, gid) = sandbox.owner_ids();
         fchown(pipe, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))?;

@@ -67,7 +67,7 @@ impl PmiService {
     }
 
     /// `rank_counts` contains the number of ranks on each node of the gang.
-    fn new(rank_counts: &[u32], node_rank: usize) -> PmiService {
+    pub(super) fn new(rank_counts: &[u32], node_rank: usize) -> PmiService {
         let server = PmiServer::new(rank_counts, node_rank);
         PmiService {
             server,

@@ -5,7 +5,7 @@
 use super::rank_server::{RankServer, ShimAction};
 use super::run::Shim;
 use super::task::start_with_log_files;
-use crate::launch::Sandbox;
+use crate::launch::{Process, Sandbox};
 use crate::limits::PMI_BYTES_MAX;
 use crate::pmix::{FromServer, PmixAction, RankTracker, RankVariables, ToServer};
 use minicbor::bytes::ByteVec;
@@ -265,6 +265,79 @@ impl PmixServer {
         }
     }
 
+    /// Handles the exit of the server's process.
+    pub(super) fn on_process_exit(&mut self, status: WaitStatus, is_killing: bool) {
+        // The server's last message may give the reason for its exit.
+        self.serve();
+        self.pid = None;
+        self.kill_at_ms = None;
+        self.connection = None;
+        // Unblock the nodes that wait for a reply.
+        let incoming_requests = std::mem::take(&mut self.incoming_requests).into_values();
+        self.pending_actions
+            .extend(incoming_requests.map(|requester| reply_action(requester, None)));
+        let reason = match status {
+            WaitStatus::Exited(code) => format!("the process exited with code {code}"),
+            WaitStatus::Signaled(signal) => match yard_common::cause::signal_name(signal) {
+                Some(name) => format!("the process was killed by {name}"),
+                None => format!("the process was killed by signal {signal}"),
+            },
+        };
+        match self.state {
+            ServerState::Starting | ServerState::Ready(_) => {
+                self.state = ServerState::Failed(reason)
+            }
+            ServerState::Serving if !self.is_exit_requested && !is_killing => {
+                // The warning goes to the stderr of local rank 0.
+                self.pending_actions.push_back(ShimAction::Warn(
+                    0,
+                    format!("the PMIx server stopped unexpectedly: {reason}"),
+                ));
+            }
+            ServerState::Serving | ServerState::Failed(_) => {}
+        }
+    }
+
+    /// Handles another node's request for the data that a local rank has published. `requester` is
+    /// that node and the id of its request.
+    pub(super) fn on_request(&mut self, requester: (u32, u64), body: &[u8]) {
+        match minicbor::decode(body) {
+            Ok(rank) if self.connection.is_some() => {
+                self.last_request_id += 1;
+                self.incoming_requests.insert(self.last_request_id, requester);
+                self.send(&ToServer::Lookup(self.last_request_id, rank));
+            }
+            Ok(_) | Err(_) => self.pending_actions.push_back(reply_action(requester, None)),
+        }
+    }
+
+    /// Handles another node's reply to a request for a rank's data.
+    pub(super) fn on_reply(&mut self, request_id: u64, body: Option<Vec<u8>>) {
+        self.outgoing_request_count = self.outgoing_request_count.saturating_sub(1);
+        let data = body.and_then(|body| minicbor::decode::<Option<ByteVec>>(&body).ok()?);
+        self.send(&ToServer::LookupResult(request_id & !PMIX_REQUEST_BIT, data));
+    }
+
+    /// Whether the ranks can start.
+    ///
+    /// # Errors
+    /// Why the server has failed to start.
+    pub(super) fn is_ready(&mut self) -> Result<bool, String> {
+        self.fail_if_overdue();
+        match &self.state {
+            ServerState::Starting => Ok(false),
+            ServerState::Ready(_) | ServerState::Serving => Ok(true),
+            ServerState::Failed(reason) => Err(reason.clone()),
+        }
+    }
+
+    fn fail_if_overdue(&mut self) {
+        if matches!(self.state, ServerState::Starting) && self.kill_if_overdue() {
+            let reason = format!("not ready after {}", format_duration(READY_TIMEOUT_MS));
+            self.state = ServerState::Failed(reason);
+        }
+    }
+
     /// Closes the connection, so that the server cleans up and exits. Returns whether its process
     /// still exists.
     pub(super) fn request_exit(&mut self) -> bool {
@@ -339,12 +412,7 @@ impl Shim {
             })
         };
         if let Some(server) = self.rank_server.as_mut().and_then(RankServer::as_pmix_mut) {
-            if matches!(server.state, ServerState::Starting) && server.kill_if_overdue() {
-                server.state = ServerState::Failed(format!(
-                    "not ready after {}",
-                    format_duration(READY_TIMEOUT_MS)
-                ));
-            }
+            server.fail_if_overdue();
             match &server.state {
                 ServerState::Starting => return Ok(false),
                 ServerState::Ready(_) => return Ok(true),
@@ -363,7 +431,11 @@ impl Shim {
                 }
             }
         }
-        match start_server_process(sandbox, position, lease_expires_at_ms) {
+        let task = sandbox.shim_input.chain.tasks().nth(position as usize);
+        let build_process = |socket| {
+            sandbox.pmix_server_process(task.map_or_else(|| sandbox.first_task(), Ok)?, socket)
+        };
+        match start_server_process(sandbox, build_process, lease_expires_at_ms) {
             Ok(server) => self.rank_server = Some(RankServer::Pmix(server)),
             Err(StartFailure::Prepare(error)) => return Err(error),
             Err(StartFailure::Process(StartError { step: StartStep::Deadline, .. })) => {
@@ -380,47 +452,14 @@ impl Shim {
     pub(super) fn handle_pmix_server_exit(&mut self, pid: i32, status: WaitStatus) -> bool {
         let server = self.rank_server.as_mut().and_then(RankServer::as_pmix_mut);
         let Some(server) = server.filter(|server| server.has_pid(pid)) else { return false };
-        // The server's last message may give the reason for its exit.
-        server.serve();
-        server.pid = None;
-        server.kill_at_ms = None;
-        server.connection = None;
-        // Unblock the nodes that wait for a reply.
-        let incoming_requests = std::mem::take(&mut server.incoming_requests).into_values();
-        server
-            .pending_actions
-            .extend(incoming_requests.map(|requester| reply_action(requester, None)));
-        let reason = match status {
-            WaitStatus::Exited(code) => format!("the process exited with code {code}"),
-            WaitStatus::Signaled(signal) => match yard_common::cause::signal_name(signal) {
-                Some(name) => format!("the process was killed by {name}"),
-                None => format!("the process was killed by signal {signal}"),
-            },
-        };
-        match server.state {
-            ServerState::Starting | ServerState::Ready(_) => {
-                server.state = ServerState::Failed(reason)
-            }
-            ServerState::Serving if !server.is_exit_requested && !self.is_killing => {
-                // The warning goes to the stderr of local rank 0.
-                server.pending_actions.push_back(ShimAction::Warn(
-                    0,
-                    format!("the PMIx server stopped unexpectedly: {reason}"),
-                ));
-            }
-            ServerState::Serving | ServerState::Failed(_) => {}
-        }
+        server.on_process_exit(status, self.is_killing);
         true
     }
 
     /// Handles another node's request for the data that a local rank has published.
     pub(super) fn on_pmix_request(&mut self, node_rank: u32, request_id: u64, body: &[u8]) {
-        let server = self.rank_server.as_mut().and_then(RankServer::as_pmix_mut);
-        let server = server.filter(|server| server.connection.is_some());
-        if let (Some(server), Ok(rank)) = (server, minicbor::decode(body)) {
-            server.last_request_id += 1;
-            server.incoming_requests.insert(server.last_request_id, (node_rank, request_id));
-            server.send(&ToServer::Lookup(server.last_request_id, rank));
+        if let Some(server) = self.rank_server.as_mut().and_then(RankServer::as_pmix_mut) {
+            server.on_request((node_rank, request_id), body);
         } else if let ShimAction::SendReply(node_rank, request_id, empty_reply) =
             reply_action((node_rank, request_id), None)
         {
@@ -433,22 +472,21 @@ impl Shim {
     /// Handles another node's reply to a request for a rank's data.
     pub(super) fn on_pmix_reply(&mut self, request_id: u64, body: Option<Vec<u8>>) {
         if let Some(server) = self.rank_server.as_mut().and_then(RankServer::as_pmix_mut) {
-            server.outgoing_request_count = server.outgoing_request_count.saturating_sub(1);
-            let data = body.and_then(|body| minicbor::decode::<Option<ByteVec>>(&body).ok()?);
-            server.send(&ToServer::LookupResult(request_id & !PMIX_REQUEST_BIT, data));
+            server.on_reply(request_id, body);
         }
     }
 }
 
 /// Why the server cannot be started.
-enum StartFailure {
+pub(super) enum StartFailure {
     Prepare(PrepareError),
     Process(StartError),
 }
 
-fn start_server_process(
+/// Starts a server. `build_process` receives the socket that becomes the server's stdin.
+pub(super) fn start_server_process(
     sandbox: &Sandbox,
-    position: u32,
+    build_process: impl FnOnce(File) -> Result<(Process, PmixNamespace), PrepareError>,
     lease_expires_at_ms: u64,
 ) -> Result<PmixServer, StartFailure> {
     let setup_error = |error: std::io::Error| {
@@ -456,9 +494,7 @@ fn start_server_process(
         StartFailure::Process(StartError { step: StartStep::DescriptorSetup, errno })
     };
     let (shim_socket, server_socket) = UnixStream::pair().map_err(setup_error)?;
-    let task = sandbox.shim_input.chain.tasks().nth(position as usize);
-    let task = task.map_or_else(|| sandbox.first_task(), Ok).map_err(StartFailure::Prepare)?;
-    let process = sandbox.pmix_server_process(task, File::from(OwnedFd::from(server_socket)));
+    let process = build_process(File::from(OwnedFd::from(server_socket)));
     let (process, namespace) = process.map_err(StartFailure::Prepare)?;
     let pid = start_with_log_files(sandbox, &process, lease_expires_at_ms)
         .map_err(StartFailure::Process)?;

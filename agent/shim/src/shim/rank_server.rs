@@ -132,6 +132,14 @@ impl RankServer {
         }
     }
 
+    /// Handles a completed all-gather round, with the data of every node.
+    pub(super) fn on_round_complete(&mut self, parts: &[Vec<u8>]) {
+        match self {
+            RankServer::Pmi(pmi) => pmi.on_round_complete(parts),
+            RankServer::Pmix(pmix) => pmix.on_round_complete(parts),
+        }
+    }
+
     /// Requests the exit of the server's process, if it has one. Returns whether that process still
     /// exists.
     pub(super) fn request_exit(&mut self) -> bool {
@@ -139,7 +147,7 @@ impl RankServer {
     }
 
     /// Answers the ranks' requests. Returns whether actions are pending.
-    fn serve(&mut self) -> bool {
+    pub(super) fn serve(&mut self) -> bool {
         match self {
             RankServer::Pmi(pmi) => {
                 pmi.serve();
@@ -152,7 +160,7 @@ impl RankServer {
         }
     }
 
-    fn take_action(&mut self) -> Option<ShimAction> {
+    pub(super) fn take_action(&mut self) -> Option<ShimAction> {
         match self {
             RankServer::Pmi(pmi) => pmi.pending_actions.pop_front(),
             RankServer::Pmix(pmix) => pmix.pending_actions.pop_front(),
@@ -204,11 +212,7 @@ impl Shim {
 
     /// Passes a completed all-gather round, with the data of every node, to the server.
     pub(super) fn on_mpi_round_complete(&mut self, parts: &[Vec<u8>]) {
-        match &mut self.rank_server {
-            Some(RankServer::Pmi(pmi)) => pmi.on_round_complete(parts),
-            Some(RankServer::Pmix(pmix)) => pmix.on_round_complete(parts),
-            None => {}
-        }
+        self.rank_server.iter_mut().for_each(|server| server.on_round_complete(parts));
     }
 
     /// Fails the task, because its ranks would wait forever for an all-gather round whose data

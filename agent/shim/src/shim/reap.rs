@@ -89,13 +89,15 @@ impl Shim {
             || self.handle_metric_reader_exit(pid, status)
             || self.handle_pmix_server_exit(pid, status)
             || self.handle_sampling_exit(pid)
+            || self.steps.as_mut().is_some_and(|steps| steps.on_process_exit(pid, status))
         {
             return;
         }
         self.exec_sessions.on_process_exit(pid, status);
         if self.remote_exec.on_process_exited(pid, status) {
             let mut inherited_pids = self.live_children();
-            inherited_pids.retain(|pid| !self.is_auxiliary(*pid));
+            let step_pids = self.step_pids();
+            inherited_pids.retain(|pid| !self.is_auxiliary(*pid) && !step_pids.contains(pid));
             if let Some(running_task) = &mut self.running_task {
                 running_task.daemon_pids.extend(inherited_pids);
             }
@@ -218,7 +220,8 @@ impl Shim {
         let have_all_received_stop_signal = running_task.has_signalled_all_processes
             && (self.journal.recorded_state.has_sent_stop_signal || running_task.is_fenced);
         let is_in_grace_period = (have_all_received_stop_signal
-            || running_task.graceful_stop.is_waiting())
+            || running_task.graceful_stop.is_waiting()
+            || running_task.has_sent_stop_signal && !running_task.step_pids.is_empty())
             && self.journal.recorded_state.kill_reason.is_none();
         self.is_killing |=
             !is_in_grace_period && (is_stopping || self.advance_background_termination());

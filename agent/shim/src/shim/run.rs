@@ -17,6 +17,7 @@ use super::remote_exec::RemoteExec;
 use super::reports::CheckpointReports;
 use super::reuse::SandboxSnapshot;
 use super::startup::AssignmentResources;
+use super::steps::Steps;
 use super::task::RunningTask;
 use super::trial::Trial;
 use super::work::WorkSocket;
@@ -60,6 +61,8 @@ pub(super) struct Shim {
     pub(super) step_execution: Option<StepExecution>,
     /// The programs that the job's launcher starts on the nodes of its gang, in place of `ssh`.
     pub(super) remote_exec: RemoteExec,
+    /// The job's steps; `None` if it cannot start any.
+    pub(super) steps: Option<Steps>,
     /// The connections to the other nodes; `None` if this shim needs none.
     pub(super) gang: Option<GangNetwork>,
     /// Present while the shim waits for the other nodes to be prepared.
@@ -124,6 +127,7 @@ impl Shim {
             sandbox_snapshot: None,
             step_execution: None,
             remote_exec: RemoteExec::default(),
+            steps: None,
             gang: None,
             barrier: None,
             log_pipes: LogPipes::default(),
@@ -160,7 +164,9 @@ impl Shim {
             exec_listener,
             metrics_listener,
             work_listener,
+            step_listener,
         } = resources;
+        self.steps = step_listener.map(|listener| Steps::new(listener, &sandbox));
         self.work_socket.listener = work_listener;
         self.metrics = MetricsCollector::new(metrics_listener);
         self.remote_exec = RemoteExec::new(job_listener);
@@ -203,6 +209,7 @@ impl Shim {
             self.sample_rank_connections(is_final_sample);
             self.send_due_reports_and_replies();
             self.advance_assignment()?;
+            self.serve_steps();
             self.start_checkpoint_watcher();
             self.start_metric_reader();
             self.serve_metrics();
@@ -301,6 +308,7 @@ impl Shim {
         self.remote_exec.add_poll_fds(&mut fds);
         self.gang.iter().for_each(|gang| gang.add_poll_fds(&mut fds));
         self.exec_sessions.add_poll_fds(&mut fds);
+        self.steps.iter().for_each(|steps| steps.add_poll_fds(&mut fds));
         if let Some(running_task) = &self.running_task {
             running_task.rank_exit_pipes.add_poll_fds(&mut fds);
         }
@@ -350,6 +358,7 @@ impl Shim {
             self.journal.unsent_events.due_at_ms,
             self.log_check_at_ms,
             self.exec_sessions.due_at_ms(),
+            self.steps.as_ref().and_then(Steps::due_at_ms),
             self.checkpoint_due_at_ms(),
             self.time_limit_due_at_ms(),
             self.journal.flush_at_ms,

@@ -24,7 +24,7 @@ use yard_agent_base::paths::Paths;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::{
     AGENT_SOCKET, EXEC_SOCKET, GANG_SOCKET, METRICS_SOCKET, RECORD_FILE, SHIM_INPUT_FILE,
-    WORK_SOCKET,
+    STEP_SOCKET, WORK_SOCKET,
 };
 use yard_agent_base::task_files::write_prepare_error;
 use yard_agent_base::wire::{self, FramedConnection, short_socket_path};
@@ -151,6 +151,7 @@ pub(super) struct AssignmentResources {
     pub(super) exec_listener: UnixListener,
     pub(super) metrics_listener: UnixListener,
     pub(super) work_listener: Option<UnixListener>,
+    pub(super) step_listener: Option<UnixListener>,
 }
 
 pub(super) fn read_input(directory: &Path) -> Result<ShimInput, PrepareError> {
@@ -212,6 +213,8 @@ fn create_resources(
     let metrics_listener = listen_for_job(METRICS_SOCKET)?;
     let work_listener =
         sandbox.launch.worker.as_ref().map(|_| listen_for_job(WORK_SOCKET)).transpose()?;
+    let step_listener =
+        sandbox.launch.has_steps().then(|| listen_for_job(STEP_SOCKET)).transpose()?;
     Ok(AssignmentResources {
         sandbox,
         job_listener,
@@ -219,6 +222,7 @@ fn create_resources(
         exec_listener,
         metrics_listener,
         work_listener,
+        step_listener,
     })
 }
 

@@ -68,6 +68,10 @@ pub(super) struct RunningTask {
     pub(super) kill_at_ms: Option<u64>,
     /// Whether a remote command was run for the gang's launcher.
     pub(super) has_run_remote_command: bool,
+    /// The running ranks of the job's steps on this node. Each step stops its own.
+    pub(super) step_pids: Vec<i32>,
+    /// Whether the stop signal was sent, for any reason.
+    pub(super) has_sent_stop_signal: bool,
     /// Whether every process got the stop signal (`stop.to: all`).
     pub(super) has_signalled_all_processes: bool,
     /// Tracks the processes that the stop waits for, such as those that got the stop signal.
@@ -128,6 +132,8 @@ impl RunningTask {
             kill_at_ms: None,
             is_fenced: false,
             has_run_remote_command: false,
+            step_pids: Vec::new(),
+            has_sent_stop_signal: false,
             has_signalled_all_processes: false,
             background_processes: None,
             daemon_pids: BTreeSet::new(),
@@ -158,7 +164,11 @@ impl RunningTask {
     pub(super) fn send_stop_signal(&mut self, sandbox: &Sandbox) {
         self.failure_sampling.cancel();
         self.has_signalled_all_processes |= sandbox.launch.stop.signals_all_processes;
-        self.graceful_stop.begin(sandbox, self.task_launch.role, &self.live_main_pids());
+        self.has_sent_stop_signal = true;
+        let step_processes = process::with_descendants(&self.step_pids);
+        let is_outside_steps = |pid| !step_processes.contains(&pid);
+        let main_pids = self.live_main_pids();
+        self.graceful_stop.begin(sandbox, self.task_launch.role, &main_pids, is_outside_steps);
     }
 
     /// Writes a warning to the first process's stderr if background processes had to be terminated.
@@ -658,11 +668,9 @@ pub(super) fn start_with_stdio(
     session_kind: SessionKind,
     lease_expires_at_ms: u64,
 ) -> Result<i32, StartError> {
-    let image_root = sandbox
-        .container
-        .as_ref()
-        .filter(|_| !process.runs_outside_image)
-        .map(|container| &container.root);
+    let container = process.step_container.as_deref().or(sandbox.container.as_ref());
+    let image_root =
+        container.filter(|_| !process.runs_outside_image).map(|container| &container.root);
     let keeps_root_capabilities =
         image_root.is_none() && (process.is_privileged || sandbox.account.uid == 0);
     // The ranks' working directory may exist only in their image.
@@ -697,8 +705,8 @@ pub(super) fn start_with_stdio(
         user_namespace: image_root
             .and_then(|image_root| image_root.user_namespace.as_ref())
             .map(AsFd::as_fd),
-        limits: &sandbox.process_limits,
-        umask: sandbox.umask(),
+        limits: &[&sandbox.process_limits[..], process.stack_limit.as_slice()].concat(),
+        umask: process.umask.unwrap_or(sandbox.umask()),
         identity,
         keeps_root_capabilities,
         deadline_at_ms: lease_expires_at_ms,

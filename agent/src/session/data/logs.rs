@@ -216,6 +216,9 @@ impl LogFollower {
                 _ if is_prepare_log && local_rank == Finding::FINDINGS_FILE_LOCAL_RANK => {
                     logs.open_findings()
                 }
+                _ if is_prepare_log && local_rank == yard_steps::record::RECORDS_LOCAL_RANK => {
+                    logs.open_step_records()
+                }
                 _ if is_prepare_log && local_rank == FAILURE_STACKS_LOCAL_RANK => {
                     logs.open_failure_stacks(group_index)
                 }

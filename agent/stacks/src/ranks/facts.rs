@@ -30,7 +30,7 @@ pub(crate) fn read_facts(pids: &[i32]) -> Vec<ProcessFacts> {
         let text = |name: &str| {
             environment.split('\0').find_map(|entry| entry.strip_prefix(name)?.strip_prefix('='))
         };
-        let number = |name: &str| text(name)?.parse().ok();
+        let number = |name: &str| text(name)?.parse::<u32>().ok();
         let is_communication_thread = |tid| {
             let name = procfs::read_thread(pid, tid, "comm").unwrap_or_default();
             COMMUNICATION_THREADS.iter().any(|prefix| name.starts_with(prefix))
@@ -39,6 +39,11 @@ pub(crate) fn read_facts(pids: &[i32]) -> Vec<ProcessFacts> {
             pid,
             stat,
             executable_name: procfs::executable_name(pid),
+            step: number(yard_steps::NUMBER_VARIABLE).map(|step| {
+                let name = text(yard_steps::NAME_VARIABLE).unwrap_or_default();
+                let name: String = name.chars().take(yard_steps::limits::NAME_BYTES_MAX).collect();
+                format!("{step} ({name})")
+            }),
             variables: RankVariables {
                 yard_rank: number("YARD_RANK"),
                 mpi_rank: ["OMPI_COMM_WORLD_RANK", "PMIX_RANK", "PMI_RANK"]

@@ -75,6 +75,8 @@ pub(crate) struct ProcessFacts {
     pub(crate) stat: Stat,
     executable_name: String,
     variables: RankVariables,
+    /// The number and name of its job step.
+    step: Option<String>,
     is_exec_session: bool,
     /// Whether it is a launcher that is written in Python, such as `torchrun`.
     is_python_launcher: bool,
@@ -99,6 +101,7 @@ struct RankVariables {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RankProcesses {
     pub(crate) rank: u32,
+    pub(crate) step: Option<String>,
     /// The rank's program, followed by its descendants.
     pub(crate) pids: Vec<i32>,
 }
@@ -123,8 +126,25 @@ pub(crate) fn is_yard_executable(name: &str) -> bool {
     name == "yard" || name == crate::procfs::executable_name(std::process::id() as i32)
 }
 
-/// The ranks that have a process, sorted by rank. `first_rank` is the assignment's.
+/// The ranks that have a process, sorted by job step and rank. `first_rank` is the assignment's.
 pub(crate) fn find_ranks(processes: &[ProcessFacts], first_rank: u32) -> Vec<RankProcesses> {
+    let tree = ProcessTree::new(processes);
+    let mut processes_by_step: BTreeMap<Option<&String>, Vec<ProcessFacts>> = BTreeMap::new();
+    for process in &tree.processes {
+        let step = tree.lineage(process).find_map(|ancestor| ancestor.step.as_ref());
+        processes_by_step.entry(step).or_default().push((*process).clone());
+    }
+    let ranks_of_step = |(step, processes): (Option<&String>, Vec<ProcessFacts>)| {
+        find_ranks_of_step(&processes, first_rank, step)
+    };
+    processes_by_step.into_iter().flat_map(ranks_of_step).collect()
+}
+
+fn find_ranks_of_step(
+    processes: &[ProcessFacts],
+    first_rank: u32,
+    step: Option<&String>,
+) -> Vec<RankProcesses> {
     let tree = ProcessTree::new(processes);
     let groups = tree.groups();
     let has_ranks = groups.iter().any(|group| group.variables != RankVariables::default());
@@ -149,7 +169,7 @@ pub(crate) fn find_ranks(processes: &[ProcessFacts], first_rank: u32) -> Vec<Ran
     let to_rank = |(rank, program): (u32, &ProcessFacts)| {
         let mut pids = vec![program.pid];
         pids.extend(tree.descendants(program, &program_pids));
-        RankProcesses { rank, pids }
+        RankProcesses { rank, step: step.cloned(), pids }
     };
     let mut ranks: Vec<RankProcesses> = programs.into_iter().map(to_rank).collect();
     if let [rank] = &mut ranks[..] {

@@ -96,8 +96,8 @@ unsafe fn set_up_and_exec(args: &ChildArgs) -> (StartStep, i32) {
         if !inherit_descriptor(args.extra_fd) {
             return (StartStep::DescriptorSetup, errno());
         }
-        if let Some((share_index, share_count)) = args.cpu_binding {
-            bind_cpus(share_index as usize, share_count as usize, &args.cpu_groups);
+        if let Some((share_indices, share_count)) = &args.cpu_binding {
+            bind_cpus(share_indices, *share_count as usize, &args.cpu_groups);
         }
         // Check the deadline here rather than in the parent, since the node may have been paused
         // since the parent's `clone`.
@@ -310,14 +310,14 @@ unsafe fn inherit_descriptor(fd: Option<RawFd>) -> bool {
 /// # Safety
 /// Must be called only in the child.
 // SAFETY: callers must meet the requirements above.
-unsafe fn bind_cpus(share_index: usize, share_count: usize, cpu_groups: &[libc::cpu_set_t]) {
+unsafe fn bind_cpus(share_indices: &[u32], share_count: usize, cpu_groups: &[libc::cpu_set_t]) {
     // SAFETY: all zeros is an empty set, and the pointers are to local sets.
     unsafe {
         let mut allowed_cpus: libc::cpu_set_t = std::mem::zeroed();
         let size = size_of::<libc::cpu_set_t>();
         if libc::sched_getaffinity(0, size, &mut allowed_cpus) == 0
             && let Some(selected_cpus) =
-                select_cpus(&allowed_cpus, (share_index, share_count), cpu_groups)
+                select_cpus(&allowed_cpus, (share_indices, share_count), cpu_groups)
         {
             libc::sched_setaffinity(0, size, &selected_cpus);
         }

@@ -135,8 +135,8 @@ pub(crate) struct ChildArgs {
     pub(crate) directory: *const libc::c_char,
     pub(crate) stdio: [RawFd; 3],
     pub(crate) extra_fd: Option<RawFd>,
-    /// The index of the process's [`CpuShare`], and the number of shares.
-    pub(crate) cpu_binding: Option<(u32, u32)>,
+    /// The indices of the process's [`CpuShare`], and the number of shares.
+    pub(crate) cpu_binding: Option<(Vec<u32>, u32)>,
     /// The groups of CPUs, such as NUMA nodes; see [`CpuShare`].
     pub(crate) cpu_groups: Vec<libc::cpu_set_t>,
     pub(crate) session_kind: SessionKind,
@@ -175,7 +175,7 @@ pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
         directory: program.directory.as_ptr(),
         stdio: program.stdio.map(|fd| fd.as_raw_fd()),
         extra_fd: program.extra_fd.map(|fd| fd.as_raw_fd()),
-        cpu_binding: program.cpu_binding.map(|share| (share.index, share.share_count)),
+        cpu_binding: program.cpu_binding.map(|share| (share.indices.clone(), share.share_count)),
         cpu_groups: program
             .cpu_binding
             .iter()

@@ -148,6 +148,8 @@ pub struct StackGroup {
     pub is_communicating: bool,
     /// The threads of the first rank and of its child processes, beginning with its main thread.
     pub threads: Vec<ThreadStack>,
+    /// The number and name of the ranks' job step, such as `1 (train)`.
+    pub step: Option<String>,
 }
 
 impl From<&v1::StackGroup> for StackGroup {
@@ -161,6 +163,7 @@ impl From<&v1::StackGroup> for StackGroup {
             line: none_if_zero(group.line),
             is_communicating: group.is_communicating,
             threads: convert_all(&group.threads),
+            step: none_if_empty(&group.step),
         }
     }
 }

@@ -71,6 +71,7 @@ pub mod sso;
 pub mod stacks;
 pub mod start;
 pub mod state;
+pub mod steps;
 pub mod straggler;
 pub mod submission;
 pub mod teardown;
@@ -83,6 +84,7 @@ pub mod vm;
 pub mod volume;
 
 use crate::json::{self, to_value};
+use crate::text::single_line;
 use serde_json::Value;
 use yard_proto::v1;
 
@@ -115,14 +117,13 @@ fn proportional_bar(part: u64, whole: u64) -> String {
 pub fn format_fields(fields: &[(&str, String)]) -> String {
     let shown_fields = fields.iter().filter(|(_, value)| !value.is_empty());
     let width = shown_fields.clone().map(|(name, _)| name.len()).max().unwrap_or(0);
-    let to_single_line = |text: &str| crate::text::sanitize(text).replace('\n', " ");
-    shown_fields.map(|(name, text)| format!("{name:width$}  {}\n", to_single_line(text))).collect()
+    shown_fields.map(|(name, text)| format!("{name:width$}  {}\n", single_line(text))).collect()
 }
 
 /// Joins messages from a server, one per line. Control characters and line breaks within a message
 /// are replaced.
 pub fn sanitized_lines(lines: &[String]) -> String {
-    lines.iter().map(|line| crate::text::sanitize(line).replace('\n', " ") + "\n").collect()
+    lines.iter().map(|line| single_line(line) + "\n").collect()
 }
 
 // Former names, which released programs use.

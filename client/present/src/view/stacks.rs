@@ -153,16 +153,22 @@ fn has_culprit(group: &v1::StackGroup, culprit: Option<&v1::Culprit>) -> bool {
     let contains_culprit = |range: &v1::RankRange| {
         culprit.rank.checked_sub(range.first).is_some_and(|offset| offset < range.len)
     };
-    group.ranks.iter().any(contains_culprit)
+    // Each job step numbers its own ranks, so the number alone does not identify one.
+    let is_in_step = group.step.is_empty() || group.function == culprit.function;
+    group.ranks.iter().any(contains_culprit) && is_in_step
 }
 
 fn heading(group: &v1::StackGroup, odd_rank: Option<&v1::Culprit>, detail: Detail) -> String {
+    let step = match group.step.as_str() {
+        "" => String::new(),
+        step => format!("step {}: ", single_line(step)),
+    };
     let first_rank = group.ranks.first().map_or(0, |range| range.first);
     let example = format!("rank {first_rank} on {}", single_line(&group.node));
     let location = describe_location(&group.function, &group.file, group.line);
     if rank_count(group) == 1 {
         let mark = if odd_rank.is_some() { " (the odd rank)" } else { "" };
-        return format!("{example}{location}{mark}");
+        return format!("{step}{example}{location}{mark}");
     }
     let format_range = |range: &v1::RankRange| match range.len {
         0 | 1 => range.first.to_string(),
@@ -174,7 +180,7 @@ fn heading(group: &v1::StackGroup, odd_rank: Option<&v1::Culprit>, detail: Detai
         ranges.push("...".into());
     }
     let mark = odd_rank.map_or(String::new(), |odd| format!("; the odd rank is {}", odd.rank));
-    format!("ranks {}{location} (showing {example}{mark})", ranges.join(","))
+    format!("{step}ranks {}{location} (showing {example}{mark})", ranges.join(","))
 }
 
 fn thread_lines(threads: &[v1::ThreadStack], has_all_threads: bool, detail: Detail) -> Vec<String> {

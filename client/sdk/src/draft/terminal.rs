@@ -51,7 +51,7 @@ impl UncheckedJob {
 /// The program and arguments that run the job's command as its first rank would.
 fn exec_session_command(spec: &JobSpec) -> Result<Vec<String>, Error> {
     let is_single_task = !spec.is_array();
-    let has_launcher = !matches!(spec.launch, Launch::Plain | Launch::Custom);
+    let has_launcher = !matches!(spec.launch, Launch::Plain | Launch::Custom | Launch::Steps);
     let Some(command) = spec.command.as_ref().filter(|_| is_single_task && !has_launcher) else {
         let message = "--pty runs one process, and the job has a launcher, roles or several tasks";
         return Err(Error::invalid(message, "remove those fields, or submit it without --pty"));

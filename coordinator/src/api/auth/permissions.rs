@@ -177,6 +177,7 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.v1.JobService/List", AnyWorkspace(Viewer)),
     ("/yard.v1.JobService/ListFiles", AnyWorkspace(Role::User)),
     ("/yard.v1.JobService/ListOutputs", AnyWorkspace(Viewer)),
+    ("/yard.v1.JobService/ListSteps", AnyWorkspace(Viewer)),
     ("/yard.v1.JobService/ListTasks", AnyWorkspace(Viewer)),
     ("/yard.v1.JobService/Logs", AnyWorkspace(Viewer)),
     ("/yard.v1.JobService/ReadFile", AnyWorkspace(Role::User)),

@@ -14,6 +14,7 @@ mod managed_checkpoint_advice;
 mod pending_reasons;
 mod queue_rules;
 mod remove;
+mod steps;
 mod submit;
 mod suspend_warning;
 mod watch;
@@ -51,6 +52,7 @@ serve!(JobService [
     list: v1::ListJobsRequest => v1::ListJobsResponse = list_jobs;
     list_tasks: v1::ListTasksRequest => v1::ListTasksResponse = list_task_runs;
     attempts: v1::AttemptsRequest => v1::AttemptsResponse = list_attempts;
+    list_steps: v1::ListStepsRequest => v1::ListStepsResponse = list_job_steps;
     explain: v1::ExplainRequest => v1::ExplainResponse = explain_job;
     cancel: v1::CancelRequest => v1::JobChanged = cancel_job;
     requeue: v1::RequeueRequest => v1::JobChanged = requeue_job;
@@ -87,6 +89,7 @@ impl Api {
         let (id, job) = view.job(request.job_id)?;
         let mut message = yard_convert::job_to_proto(&view.state, id, job);
         PendingReasonFinder::new(&view.state, view.now_ms()).set_reason(id, job, &mut message);
+        message.annotations = job_annotations(job);
         Ok(v1::GetJobResponse {
             job: Some(message),
             spec: visible_spec(&view, job),
@@ -145,6 +148,9 @@ impl Api {
             }
             let mut message = yard_convert::job_to_proto(state, id, job);
             pending_reasons.set_reason(id, job, &mut message);
+            if request.annotations {
+                message.annotations = job_annotations(job);
+            }
             jobs.push(message);
         }
         let page = Some(view.page_info(next_key));
@@ -461,11 +467,26 @@ pub(crate) fn job_labels(job: &Job) -> Vec<String> {
     labels.iter().map(|(key, value)| format!("{key}={value}")).collect()
 }
 
+/// A job's annotations. Like [`job_labels`], this parses nothing else.
+fn job_annotations(job: &Job) -> Vec<v1::Parameter> {
+    #[derive(Default, serde::Deserialize)]
+    struct SpecAnnotations {
+        annotations: BTreeMap<String, String>,
+    }
+    let parsed =
+        job.spec.contains("\"annotations\":").then(|| serde_json::from_str(&job.spec).ok());
+    let SpecAnnotations { annotations } = parsed.flatten().unwrap_or_default();
+    annotations.into_iter().map(|(key, value)| v1::Parameter { key, value }).collect()
+}
+
 /// A job's details as of the state's own time, for no particular caller: nothing in the spec is
 /// hidden, and the pending reason and the drains of its nodes are omitted.
 pub(crate) fn job_details(state: &State, id: JobId, job: &Job) -> v1::GetJobResponse {
     v1::GetJobResponse {
-        job: Some(yard_convert::job_to_proto(state, id, job)),
+        job: Some(v1::Job {
+            annotations: job_annotations(job),
+            ..yard_convert::job_to_proto(state, id, job)
+        }),
         spec: job.spec.to_string(),
         search: yard_convert::search_status(state, job, state.now_ms()),
         batch: yard_convert::batch_status(job, state.now_ms()),

@@ -22,6 +22,7 @@ use yard_proto::internal::{
 };
 use yard_proto::v1::LogStream;
 use yard_proto::{EVACUATED_LOG_INDEX_FILE, EVACUATED_LOGS_OUTPUT_NAME};
+use yard_steps::record::{RECORDS_FILE, RECORDS_LOCAL_RANK};
 
 /// Produces the response messages for one log request.
 pub(crate) struct EvacuatedLogs {
@@ -188,6 +189,7 @@ fn select_log<'a>(
         // A request for the prepare log with this special rank asks for the node's findings
         // instead.
         (true, Finding::FINDINGS_FILE_LOCAL_RANK) => log_named("findings"),
+        (true, RECORDS_LOCAL_RANK) => log_named(RECORDS_FILE),
         (true, _) => log_of("prepare"),
         (false, 0) => {
             let rank_log = log_of(&first_rank.to_string()).filter(|log| log.size_bytes > 0);

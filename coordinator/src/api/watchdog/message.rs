@@ -16,6 +16,7 @@ pub(super) fn mask_evidence(masker: Option<&Masker>, evidence: &mut Evidence) {
     }
     for group in &mut evidence.groups {
         mask_texts(masker, [&mut group.location.function, &mut group.location.file]);
+        mask_texts(masker, &mut group.step);
         for thread in &mut group.threads {
             mask_texts(masker, [&mut thread.process_name, &mut thread.thread_name]);
             for frame in &mut thread.frames {
@@ -63,6 +64,7 @@ pub(super) fn group_to_proto(group: StackGroup) -> v1::StackGroup {
         file: group.location.file,
         line: group.location.line,
         is_communicating: group.is_communicating,
+        step: group.step.unwrap_or_default(),
         threads: group.threads.into_iter().map(thread_to_proto).collect(),
     }
 }

@@ -25,7 +25,8 @@ const EXITED_FUNCTION: &str = "exit";
 /// What the nodes of one attempt answered to one probe.
 #[derive(Clone, Debug, Default)]
 pub struct Observation {
-    pub(crate) ranks: BTreeMap<u32, RankSummary>,
+    /// The ranks, by their job step and their number.
+    pub(crate) ranks: BTreeMap<(Option<String>, u32), RankSummary>,
     /// The progress of all nodes together: the most recent one.
     pub(crate) progress: Option<Progress>,
     pub(crate) new_output_age_ms: Option<u64>,
@@ -40,8 +41,9 @@ pub struct Observation {
     problems: BTreeMap<String, (String, usize)>,
 }
 
-/// Ranks with equal keys are folded: their call path, and whether they are stopped or have exited.
-type GroupKey = (u64, bool, bool);
+/// Ranks with equal keys are folded: their job step, their call path, and whether they are stopped
+/// or have exited.
+type GroupKey = (Option<String>, u64, bool, bool);
 
 /// Folds the stacks of all ranks, and names the rank that the others wait for.
 #[must_use]
@@ -96,6 +98,7 @@ impl Observation {
                 location: shown_location(summary),
                 is_communicating: summary.is_communicating(),
                 threads: threads.cloned().unwrap_or_default(),
+                step: summary.step.clone(),
             });
             group.ranks.push(summary.rank);
         }
@@ -124,7 +127,8 @@ impl Observation {
         // another node.
         let is_observed =
             |known: &RankSummary| !matches!(known.status, Status::Exited | Status::Unknown);
-        if self.ranks.get(&summary.rank).is_some_and(is_observed) {
+        let rank_key = (summary.step.clone(), summary.rank);
+        if self.ranks.get(&rank_key).is_some_and(is_observed) {
             return;
         }
         let key = group_key(&summary);
@@ -135,7 +139,7 @@ impl Observation {
         if is_example {
             self.threads_by_group.insert(key, (summary.rank, thread_stacks(stacks)));
         }
-        self.ranks.insert(summary.rank, summary);
+        self.ranks.insert(rank_key, summary);
     }
 
     fn add_problem(&mut self, node: &str, problem: &str) {
@@ -151,7 +155,7 @@ impl Observation {
 }
 
 fn group_key(summary: &RankSummary) -> GroupKey {
-    (summary.call_path, summary.is_stopped, summary.status == Status::Exited)
+    (summary.step.clone(), summary.call_path, summary.is_stopped, summary.status == Status::Exited)
 }
 
 fn shown_location(summary: &RankSummary) -> Location {

@@ -107,6 +107,9 @@ impl Shim {
                 GangEvent::Reply { request_id, body } => {
                     self.on_remote_exec_reply(request_id, body)
                 }
+                GangEvent::Message { node_rank, body } => {
+                    self.steps.iter_mut().for_each(|steps| steps.on_message(node_rank, &body));
+                }
                 GangEvent::RoundTooLarge(total_bytes) => self.on_round_too_large(total_bytes),
             }
         }

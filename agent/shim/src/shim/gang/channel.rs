@@ -103,6 +103,11 @@ impl Channel {
         self.unacknowledged_frames.push_back(frame);
     }
 
+    /// The queued bytes that the peer has not acknowledged.
+    pub(super) fn unacknowledged_bytes(&self) -> u64 {
+        self.end_offset - self.start_offset
+    }
+
     /// Starts a new connection, and returns its first message.
     pub(super) fn begin_connection(&mut self) -> ChannelMessage {
         self.send_offset = None;

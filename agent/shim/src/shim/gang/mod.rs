@@ -71,6 +71,13 @@ pub enum GangEvent {
         /// The reply, or why there is none.
         body: Result<Vec<u8>, String>,
     },
+    /// A node's [`GangNetwork::send_message`].
+    Message {
+        /// The node rank of the sender.
+        node_rank: u32,
+        /// The message.
+        body: Vec<u8>,
+    },
     /// The parts of a round total this many bytes, which exceeds the limit. No node receives them.
     RoundTooLarge(usize),
 }
@@ -134,6 +141,17 @@ impl GangNetwork {
     pub fn send_reply(&mut self, node_rank: u32, request_id: u64, body: Vec<u8>) {
         self.protocol.update_tree(|tree| tree.send_reply(node_rank, request_id, body));
         self.send_queued();
+    }
+
+    /// Sends a message to another node, which receives it once, and after all earlier ones.
+    pub fn send_message(&mut self, node_rank: u32, body: Vec<u8>) {
+        self.protocol.update_tree(|tree| tree.send_message(node_rank, body));
+        self.send_queued();
+    }
+
+    /// The bytes that the neighbours have not acknowledged.
+    pub(crate) fn backlog_bytes(&self) -> u64 {
+        self.protocol.backlog_bytes()
     }
 
     /// Takes the events since the last call.

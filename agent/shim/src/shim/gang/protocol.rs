@@ -59,6 +59,11 @@ impl GangProtocol {
         events
     }
 
+    /// The bytes that the neighbours have not acknowledged.
+    pub(super) fn backlog_bytes(&self) -> u64 {
+        self.channels.values().map(Channel::unacknowledged_bytes).sum()
+    }
+
     /// Starts a new connection to a neighbour. Returns the first message to send on it, or `None`
     /// if that node is not a neighbour.
     pub(super) fn begin_connection(&mut self, neighbour: u32) -> Option<ChannelMessage> {
@@ -167,7 +172,7 @@ mod tests {
                         node.update_tree(|tree| tree.send_reply(requester, request_id, body));
                     }
                     GangEvent::Reply { .. } => self.replies[node_rank].push(event),
-                    GangEvent::RoundTooLarge(bytes) => panic!("{bytes} bytes"),
+                    GangEvent::RoundTooLarge(_) | GangEvent::Message { .. } => panic!("{event:?}"),
                 }
                 events.extend(node.take_events());
             }

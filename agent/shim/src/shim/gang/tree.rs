@@ -34,6 +34,9 @@ pub(super) enum Frame {
     /// A reply in transit.
     #[n(3)]
     Reply(#[n(0)] Envelope),
+    /// A message in transit, which gets no reply.
+    #[n(4)]
+    Message(#[n(0)] Envelope),
 }
 
 /// One node's contribution to a round.
@@ -46,7 +49,7 @@ pub(super) struct Part {
     bytes: Vec<u8>,
 }
 
-/// A request or reply from one node to another.
+/// A request, a reply or a message from one node to another.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct Envelope {
     #[n(0)]
@@ -156,6 +159,16 @@ impl Tree {
         }));
     }
 
+    /// Sends a message to a node. Messages to one node arrive in order.
+    pub(super) fn send_message(&mut self, recipient_node_rank: u32, body: Vec<u8>) {
+        self.route(Frame::Message(Envelope {
+            sender_node_rank: self.own_node_rank,
+            recipient_node_rank,
+            request_id: 0,
+            body,
+        }));
+    }
+
     /// Handles a frame from a neighbour.
     pub(super) fn on_frame(&mut self, neighbour: u32, frame: Frame) {
         match frame {
@@ -175,7 +188,7 @@ impl Tree {
                 self.finish_round(parts);
             }
             Frame::Up(..) | Frame::Down(..) => {}
-            Frame::Request(_) | Frame::Reply(_) => self.route(frame),
+            Frame::Request(_) | Frame::Reply(_) | Frame::Message(_) => self.route(frame),
         }
     }
 
@@ -221,9 +234,12 @@ impl Tree {
         self.advance_round();
     }
 
-    /// Delivers a request or reply to this node, or forwards it.
+    /// Delivers an envelope to this node, or forwards it.
     fn route(&mut self, frame: Frame) {
-        let (Frame::Request(envelope) | Frame::Reply(envelope)) = &frame else { return };
+        let (Frame::Request(envelope) | Frame::Reply(envelope) | Frame::Message(envelope)) = &frame
+        else {
+            return;
+        };
         if envelope.recipient_node_rank != self.own_node_rank {
             let next_hop = self.next_hop(envelope.recipient_node_rank);
             self.outgoing_frames.extend(next_hop.map(|neighbour| (vec![neighbour], frame)));
@@ -235,6 +251,9 @@ impl Tree {
             }
             Frame::Reply(Envelope { request_id, body, .. }) => {
                 GangEvent::Reply { request_id, body: Ok(body) }
+            }
+            Frame::Message(Envelope { sender_node_rank, body, .. }) => {
+                GangEvent::Message { node_rank: sender_node_rank, body }
             }
             Frame::Up(..) | Frame::Down(..) => return,
         });

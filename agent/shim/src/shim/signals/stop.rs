@@ -103,23 +103,28 @@ impl Target {
 
 impl GracefulStop {
     /// Sends the stop signal to a task. `main_pids` are its *main processes*: the ranks or the
-    /// launcher that the shim has started for it.
+    /// launcher that the shim has started for it. Of the shim's other descendants, only those that
+    /// `is_included` accepts may get the signal.
     pub(in crate::shim) fn begin(
         &mut self,
         sandbox: &Sandbox,
         node_role: NodeRole,
         main_pids: &[i32],
+        is_included: impl Fn(i32) -> bool,
     ) {
         let shim_pid = std::process::id() as i32;
+        let included =
+            |pids: Vec<i32>| Vec::from_iter(pids.into_iter().filter(|pid| is_included(*pid)));
         let stop_spec = sandbox.launch.stop;
         let read_trees = |root_pids: &[i32]| {
             tree::read_trees(root_pids, stop_spec.signal, &sandbox.launch.program)
         };
         let (stop_targets, pids_to_signal) = match node_role {
             _ if stop_spec.signals_all_processes => {
-                let stop_targets =
-                    targets::select_deferred_launchers(&read_trees(&process::children(shim_pid)));
-                let mut pids_to_signal = process::descendants(shim_pid);
+                let stop_targets = targets::select_deferred_launchers(&read_trees(&included(
+                    process::children(shim_pid),
+                )));
+                let mut pids_to_signal = included(process::descendants(shim_pid));
                 pids_to_signal.retain(|pid| {
                     stop_targets.launchers.iter().all(|launcher| launcher.process.pid != *pid)
                 });
@@ -140,7 +145,9 @@ impl GracefulStop {
             }
             // `mpirun` and its daemons forward the signal.
             NodeRole::StartsLauncher => (StopTargets::default(), main_pids.to_vec()),
-            NodeRole::RunsRemoteCommands => (StopTargets::default(), process::children(shim_pid)),
+            NodeRole::RunsRemoteCommands => {
+                (StopTargets::default(), included(process::children(shim_pid)))
+            }
         };
         pids_to_signal.into_iter().for_each(|pid| process::send_signal(pid, stop_spec.signal));
         // The shim gets SIGCHLD for the exits of main processes, so only other processes need

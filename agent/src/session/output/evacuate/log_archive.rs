@@ -25,6 +25,8 @@ pub(super) fn write_archive(logs: &AttemptLogs, output: &mut dyn Write) -> io::R
     }
     // The node's findings about the attempt are not listed as a stream, but are archived like one.
     readers.extend(logs.open_findings().map(|reader| (FINDINGS_FILE.to_string(), reader)));
+    let step_records_name = yard_steps::record::RECORDS_FILE;
+    readers.extend(logs.open_step_records().map(|reader| (step_records_name.to_string(), reader)));
     readers.extend(logs.open_library_state());
     let mut index = EvacuatedLogIndex::default();
     let mut entries = Vec::new();

@@ -63,7 +63,7 @@ impl Api {
             |findings: &str| Finding::NODES_NOT_CONNECTED.active_line_in(findings).is_some();
         if let Some(second_assignment) =
             assignments.get(1).copied().filter(|_| reports_unconnected(&first_node_findings))
-            && (spec.launch == Launch::Custom
+            && (spec.launch.runs_command_once()
                 || reports_unconnected(&read_findings(second_assignment).await))
         {
             let is_running = matches!(status.phase, TaskPhase::Running(_));
@@ -79,10 +79,12 @@ impl Api {
 /// The warning for nodes that have not connected to each other.
 fn unconnected_nodes_warning(launch: Launch, node_count: usize, is_running: bool) -> String {
     let problem = match (launch, is_running) {
-        (Launch::Custom, true) => {
+        (Launch::Custom | Launch::Steps, true) => {
             format!("only the first of {node_count} nodes has run anything so far")
         }
-        (Launch::Custom, false) => format!("only the first of {node_count} nodes ran anything"),
+        (Launch::Custom | Launch::Steps, false) => {
+            format!("only the first of {node_count} nodes ran anything")
+        }
         (_, true) => format!("the {node_count} nodes have not connected to each other so far"),
         (_, false) => {
             format!(
@@ -95,6 +97,9 @@ fn unconnected_nodes_warning(launch: Launch, node_count: usize, is_running: bool
         Launch::Custom => {
             "A script, or launch: custom, runs once: set the launcher of your framework, such as \
              launch: torch, or start the ranks with mpirun"
+        }
+        Launch::Steps => {
+            "The command runs once: start programs on the nodes with `yard step` or srun"
         }
         Launch::Torch => {
             "The program must call torch.distributed.init_process_group(); Lightning needs \

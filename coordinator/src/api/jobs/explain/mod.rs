@@ -275,6 +275,7 @@ impl Api {
             .extend(checkpoint_notes.iter().map(|note| remark::from_labeled_text(note)));
         remarks.retain(|remark| warnings_and_notes.iter().all(|other| other.text != remark.text));
         remarks.extend(warnings_and_notes);
+        remarks.extend(self.step_remarks(view, (id, job), (task, status)).await);
         remarks.extend(self.checkpoint_interval_note(view, (id, job)).await);
         remarks.extend(self.lease_warnings(&view.state, job, status).await);
         remarks.extend(self.auto_resume_remarks(&view.state, job, status, explanation).await);

@@ -3,7 +3,7 @@
 
 use crate::api::shared::refusal::Refusal;
 use yard_common::image::Reference;
-use yard_common::spec::run::Image;
+use yard_common::spec::run::{Image, Launch};
 use yard_common::spec::{JobFields, JobSpec};
 
 /// The spec with its image defaults applied, or `None` if the job runs without an image.
@@ -21,7 +21,9 @@ pub(crate) fn with_image_defaults(
     let pool_image = pool_image.and_then(|reference| reference.parse().ok()).map(Image::new);
     // `container_image()` is also `None` if the job explicitly asks for no image. The pool's image
     // applies only if the field `image` is absent.
-    let image = spec.container_image().cloned().or(pool_image.filter(|_| spec.image.is_none()));
+    // The command of a job with steps always runs on the node.
+    let uses_pool_image = spec.image.is_none() && spec.launch != Launch::Steps;
+    let image = spec.container_image().cloned().or(pool_image.filter(|_| uses_pool_image));
     let Some(mut image) = image else { return Ok(None) };
     if let Ok(Reference::File(file)) = image.reference.as_str().parse()
         && !file.path.starts_with('/')

@@ -428,6 +428,7 @@ impl Api {
             .map_err(|(field, problem)| Refusal::invalid(&field, &problem))?;
         super::managed_checkpoint_advice::check_feature_level(spec, state.feature_level)?;
         parameter_types::check_feature_level(spec, state.feature_level)?;
+        spec_checks::check_annotations_are_supported(spec, state.feature_level)?;
         let (workspace, queue, pool) = resolve_workspace_queue_and_pool(view, parsed)?;
         let pool_image = state.default_image(pool, queue);
         let spec_with_image = image_defaults::with_image_defaults(

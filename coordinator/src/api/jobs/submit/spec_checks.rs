@@ -1,9 +1,11 @@
 //! Checks of a job that need nothing but its spec, and that only the coordinator makes.
 
 use crate::api::shared::refusal::Refusal;
+use yard_common::id::FeatureLevel;
 use yard_common::spec::JobSpec;
 use yard_common::spec::confidential::HIDDEN;
 use yard_common::spec::storage::Output;
+use yard_core::feature;
 
 /// Refuses the placeholder of a hidden value, as copied from another user's job: the job would run
 /// with the placeholder as the value.
@@ -19,6 +21,22 @@ pub(super) fn check_no_hidden_placeholder(spec: &JobSpec) -> Result<(), Refusal>
          submit it, or write your own value"
     );
     Err(Refusal::invalid(&format!("env.{name}"), &problem))
+}
+
+/// Refuses annotations while the cluster may have coordinators that cannot read them.
+pub(super) fn check_annotations_are_supported(
+    spec: &JobSpec,
+    level: FeatureLevel,
+) -> Result<(), Refusal> {
+    if spec.annotations.is_empty() || level >= feature::STEPS {
+        return Ok(());
+    }
+    let problem = format!(
+        "annotations need feature level {}, but the cluster is at level {level}; upgrade all \
+         coordinators, then run `yard cluster raise-level`",
+        feature::STEPS
+    );
+    Err(Refusal::invalid("annotations", &problem))
 }
 
 /// Refuses mounts that overlap the default data directory of agents. Each agent also checks its

@@ -104,6 +104,7 @@ fn job_cases(&Target { job, .. }: &Target) -> Vec<Case> {
         case!(Hidden "HistoryService/GetGoodput" GetGoodputRequest { job_id: job }),
         case!(Hidden "JobService/ListTasks" ListTasksRequest { job_id: job }),
         case!(Hidden "JobService/Attempts" AttemptsRequest { job_id: job }),
+        case!(Hidden "JobService/ListSteps" ListStepsRequest { job_id: job }),
         case!(Hidden "JobService/Explain" ExplainRequest { job_id: job }),
         case!(Hidden "JobService/Logs" LogsRequest { job_id: job }),
         case!(Hidden "JobService/ListOutputs" ListOutputsRequest { job_id: job }),
