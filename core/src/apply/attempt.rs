@@ -94,6 +94,14 @@ impl State {
             allocation.cancelled_tasks.push(tasks);
         }
         if current_task.is_some_and(|current_task| tasks.contains(current_task)) {
+            // A script may requeue itself when it gets the stop signal at its time limit.
+            let overrides_timeout = cause == ExitCause::Requeued
+                && allocation.stop_cause == Some(ExitCause::TimedOut)
+                && self.feature_level >= feature::STEPS;
+            if overrides_timeout {
+                allocation.stop_cause = Some(cause);
+                self.bump_gang_generations(context, id);
+            }
             self.begin_stop(context, id, cause);
         } else if cause != ExitCause::Requeued {
             self.recall_tasks(context, id, RecallScope::BehindCurrent);

@@ -421,6 +421,24 @@ fn the_time_limit_counts_from_the_start() {
 }
 
 #[test]
+fn a_requeue_overrides_a_stop_at_the_time_limit() {
+    use yard_core::feature::{GUARANTEES, STEPS};
+    for (level, expected_states) in [(GUARANTEES, "0:Failed"), (STEPS, "0:Queued")] {
+        let mut cluster = TestCluster::at_level(level);
+        let node = cluster.join_node("a", 4, &[]);
+        let mut compiled = single_task_job();
+        compiled.time_limit_ms = Some(50_000);
+        let job = cluster.submit(compiled);
+        let allocation = cluster.place(job, FIRST_TASK, &[node]);
+        cluster.report_started(node, allocation, ONE_TASK);
+        cluster.advance_time(50_000);
+        cluster.apply_job_command(JobCommand::Requeue { job, tasks: None });
+        cluster.report_exited(node, allocation, ExitCause::TimedOut);
+        assert_eq!(cluster.task_states(job), expected_states);
+    }
+}
+
+#[test]
 fn a_time_limit_set_later_also_counts_from_the_start() {
     let mut cluster = TestCluster::at_level(FEATURE_LEVEL_MAX);
     let node = cluster.join_node("a", 4, &[]);
