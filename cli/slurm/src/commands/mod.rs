@@ -1,0 +1,145 @@
+//! The commands, and the handling of the options that all of them have.
+
+mod sacct;
+mod sacctmgr;
+mod salloc;
+mod sbatch;
+mod scancel;
+mod scontrol;
+mod scontrol_show;
+mod sinfo;
+mod squeue;
+mod srun;
+
+use crate::SLURM_VERSION;
+use crate::failure::Failure;
+use crate::options::Options;
+use crate::program::{Program, print};
+use crate::syntax::getopt::{self, CommandLine, GetoptError, OptionsEnd};
+use yard_steps::client::current_variables;
+use yard_steps::protocol::Variables;
+
+/// The options of all commands that list or change jobs.
+const COMMON_OPTIONS: &str = "clusters|cluster|M= help usage verbose|v version|V";
+/// The page of the manual about these commands.
+const MANUAL_PAGE: &str = "docs/reference/slurm.md";
+
+pub(crate) async fn run(program: Program, arguments: &[String]) -> Result<u8, Failure> {
+    let declarations = match program {
+        Program::Sbatch => return sbatch::run(arguments).await,
+        Program::Srun => return srun::run(arguments).await,
+        Program::Salloc => return salloc::run(arguments).await,
+        Program::Squeue => squeue::OPTIONS,
+        Program::Sacct => sacct::OPTIONS,
+        Program::Scancel => scancel::OPTIONS,
+        Program::Scontrol => scontrol::OPTIONS,
+        Program::Sinfo => sinfo::OPTIONS,
+        Program::Sacctmgr => sacctmgr::OPTIONS,
+    };
+    let declarations: Vec<&str> =
+        declarations.split_whitespace().chain(COMMON_OPTIONS.split(' ')).collect();
+    let line = getopt::parse(&declarations, arguments, OptionsEnd::Last)
+        .map_err(|error| usage_failure(program, &error))?;
+    if print_information(program, |name| line.has(name), &declarations) {
+        return Ok(0);
+    }
+    match program {
+        Program::Squeue => squeue::run(&line).await,
+        Program::Sacct => sacct::run(&line).await,
+        Program::Scancel => scancel::run(&line).await,
+        Program::Scontrol => scontrol::run(&line).await,
+        Program::Sinfo => sinfo::run(&line).await,
+        Program::Sacctmgr => sacctmgr::run(&line).await,
+        Program::Sbatch | Program::Srun | Program::Salloc => {
+            unreachable!("they have returned above")
+        }
+    }
+}
+
+/// The failure for an invalid command line.
+pub(crate) fn usage_failure(program: Program, error: &GetoptError) -> Failure {
+    let advice = format!("Try \"{} --help\" for more information", program.name());
+    Failure::prefixed(error.to_string()).followed_by(Failure::plain(advice))
+}
+
+/// Prints the help or the version if an option asks for it. Returns whether it did.
+fn print_information(
+    program: Program,
+    has_option: impl Fn(&str) -> bool,
+    declarations: &[&'static str],
+) -> bool {
+    if has_option("version") {
+        print(&format!("slurm {SLURM_VERSION}\n"));
+    } else if has_option("help") || has_option("usage") {
+        let mut declarations = declarations.to_vec();
+        declarations.sort_by_key(|declaration| getopt::name_of(declaration));
+        let options: String = declarations
+            .into_iter()
+            .map(|text| format!("  {}\n", getopt::usage_of(text)))
+            .collect();
+        print(&format!(
+            "Usage: {} [OPTIONS]{}\n\n\
+             This is Trainyard's version of the Slurm command. It supports these options of\n\
+             Slurm {SLURM_VERSION}. {MANUAL_PAGE} lists the differences.\n\n{options}",
+            program.name(),
+            operands_usage(program),
+        ));
+    } else {
+        return false;
+    }
+    true
+}
+
+fn operands_usage(program: Program) -> &'static str {
+    match program {
+        Program::Sbatch => " [SCRIPT [ARGUMENT...]]",
+        Program::Srun => " COMMAND [ARGUMENT...]",
+        Program::Salloc => " [COMMAND [ARGUMENT...]]",
+        Program::Scancel => " [JOB[_TASK][.STEP]...]",
+        Program::Scontrol => scontrol::OPERANDS_USAGE,
+        Program::Sacctmgr => " list user [NAME] format=account",
+        Program::Squeue | Program::Sacct | Program::Sinfo => "",
+    }
+}
+
+/// Parses the command line of `sbatch`, `srun` or `salloc`. Returns its options and its operands,
+/// or `None` if it only asks for information.
+fn parse_job_arguments(
+    program: Program,
+    arguments: &[String],
+) -> Result<Option<(Options, Vec<String>)>, Failure> {
+    let mut options = Options::new(program);
+    let operands = options.add_arguments(arguments)?;
+    if operands.first().is_some_and(|operand| operand == ":") {
+        return Err(Failure::invalid_option("hetjob is not supported")
+            .hint(crate::options::HETEROGENEOUS_HINT));
+    }
+    let is_done = print_information(program, |name| options.has(name), &options.supported());
+    Ok((!is_done).then_some((options, operands)))
+}
+
+/// Refuses unsupported options, and warns about ignored ones.
+fn check_support(program: Program, options: &Options) -> Result<(), Failure> {
+    options.check_support()?.iter().for_each(|warning| program.warn(warning));
+    let distribution = options.parse("distribution", crate::step::parse_distribution);
+    distribution.map_err(|failure| failure.hint("use block or cyclic"))?;
+    crate::step::requested_gpu_binding(options)?;
+    Ok(())
+}
+
+/// Refuses the options that Slurm has, and this command does not support.
+fn refuse_options(line: &CommandLine, names: &[&str], hint: &str) -> Result<(), Failure> {
+    match names.iter().find(|name| line.has(name)) {
+        Some(name) => Err(Failure::error(format!("--{name} is not supported")).hint(hint)),
+        None => Ok(()),
+    }
+}
+
+/// This process's environment.
+fn environment(program: Program) -> Variables {
+    let (variables, omitted_names) = current_variables();
+    for name in omitted_names {
+        program.warn(&format!("{name} is not exported, because it is not UTF-8"));
+    }
+    variables
+}

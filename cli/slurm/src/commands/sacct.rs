@@ -1,0 +1,174 @@
+//! `sacct`: lists jobs and their steps, including finished ones.
+
+use super::refuse_options;
+use crate::failure::Failure;
+use crate::program::{Program, print, unix_login};
+use crate::session::Session;
+use crate::status::accounting_fields::{self, Column, Entry, Style};
+use crate::status::{self, CONCURRENT_CALLS_MAX, Finished, Query, Record, RowChoice, State};
+use crate::syntax::getopt::CommandLine;
+use crate::syntax::job_id::JobRef;
+use crate::syntax::list;
+use crate::syntax::time::{Direction, parse_point};
+use futures_util::{StreamExt, stream};
+use std::io::IsTerminal;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+pub(super) const OPTIONS: &str = "account|accounts|A= allclusters|L allocations|X allusers|a \
+    array brief|b delimiter= duplicates|D endtime|E= format|fields|o= helpformat|e jobs|j= json \
+    local long|l name= noconvert nodelist|N= noheader|n parsable|p parsable2|P partition|r= \
+    starttime|S= state|s= units= user|uid|u= yaml";
+
+const PROGRAM: Program = Program::Sacct;
+const DEFAULT_FIELDS: &str = "JobID,JobName,Partition,Account,AllocCPUS,State,ExitCode";
+const BRIEF_FIELDS: &str = "JobID,State,ExitCode";
+/// How long steps are read. They come from the nodes, and clients poll for the states of jobs.
+const STEPS_TIMEOUT: Duration = Duration::from_secs(5);
+
+pub(super) async fn run(line: &CommandLine) -> Result<u8, Failure> {
+    refuse_options(line, &["json", "yaml"], "use --parsable2, or `yard ls --all -o json`")?;
+    refuse_options(line, &["long", "units"], "name the fields with --format")?;
+    if line.has("helpformat") {
+        print(&(accounting_fields::field_names().join("\n") + "\n"));
+        return Ok(0);
+    }
+    let columns = columns(line)?;
+    let has_steps = !line.has("allocations");
+    let period = Period::parse(line)?;
+    let mut query = build_query(line, &period)?;
+    query.needs_attempts =
+        has_steps || line.has("duplicates") || columns.iter().any(Column::needs_attempts);
+    let session = Session::open(PROGRAM, line.value("clusters")).await?;
+    status::resolve_raw_ids(&session, &mut query.jobs).await?;
+    let mut rows = status::read(&session, &query).await?;
+    rows.retain(|row| period.contains(row));
+    let entries = if has_steps {
+        with_steps(&session, &query, rows).await
+    } else {
+        rows.into_iter().map(|record| Entry { record, step: None }).collect()
+    };
+    let delimiter = line.value("delimiter").unwrap_or("|");
+    let style = match (line.has("parsable"), line.has("parsable2")) {
+        (false, false) => Style::Aligned,
+        (_, omits_final_delimiter) => {
+            Style::Delimited { delimiter, has_final_delimiter: !omits_final_delimiter }
+        }
+    };
+    print(&accounting_fields::render(&columns, &entries, style, !line.has("noheader")));
+    let unsampled_names: Vec<&str> = columns.iter().filter_map(Column::unsampled_name).collect();
+    // Some clients merge stderr into the output that they parse.
+    if !unsampled_names.is_empty() && std::io::stderr().is_terminal() {
+        PROGRAM.warn(&format!(
+            "{} are not recorded; see `yard top` and `yard usage`",
+            unsampled_names.join(", ")
+        ));
+    }
+    Ok(0)
+}
+
+fn columns(line: &CommandLine) -> Result<Vec<Column>, Failure> {
+    let from_environment = std::env::var("SACCT_FORMAT").ok();
+    let default_fields = if line.has("brief") {
+        BRIEF_FIELDS
+    } else {
+        from_environment.as_deref().unwrap_or(DEFAULT_FIELDS)
+    };
+    let names =
+        if line.has("format") { line.items("format") } else { list(default_fields).collect() };
+    let parse = |name: &str| {
+        let hint = "`sacct --helpformat` lists the supported fields";
+        Column::parse(name).ok_or_else(|| {
+            Failure::error(format!("Invalid field requested: \"{name}\"")).hint(hint)
+        })
+    };
+    names.into_iter().map(parse).collect()
+}
+
+fn build_query(line: &CommandLine, period: &Period) -> Result<Query, Failure> {
+    let parse_id = |id: &str| {
+        JobRef::parse(id).ok_or_else(|| Failure::fatal(format!("Bad job/step specified: {id}")))
+    };
+    let states = State::parse_list(&line.items("state"));
+    let mut states =
+        states.map_err(|word| Failure::fatal(format!("Unrecognized job state value: {word}")))?;
+    if states.contains(&State::Running) {
+        states.push(State::Completing);
+    }
+    let mut query = Query {
+        jobs: line.items("jobs").into_iter().map(parse_id).collect::<Result<_, _>>()?,
+        states: line.has("state").then_some(states),
+        finished: Finished::Since(period.start_wall_ms),
+        rows: RowChoice {
+            unfolds_pending: line.has("array"),
+            has_earlier_attempts: line.has("duplicates"),
+        },
+        ..Query::from_filters(line)?
+    };
+    if query.users.is_empty() && query.jobs.is_empty() && !line.has("allusers") {
+        query.users.push(unix_login());
+    }
+    Ok(query)
+}
+
+/// The time in which a job must have existed.
+struct Period {
+    start_wall_ms: u64,
+    end_wall_ms: u64,
+}
+
+impl Period {
+    /// The default is since midnight, or any time for jobs that are named.
+    fn parse(line: &CommandLine) -> Result<Period, Failure> {
+        let now = jiff::ZonedDateTime::now();
+        let parse = |text: &str| {
+            let failure = || Failure::plain(format!("Invalid time specification: {text}"));
+            parse_point(text, &now, Direction::Past).ok_or_else(failure)
+        };
+        let default_start = if line.has("jobs") { "1970-01-01" } else { "today" };
+        // The coordinator's clock may be ahead, and a new job must be listed anyway.
+        let end = line.value("endtime").filter(|text| !text.eq_ignore_ascii_case("now"));
+        Ok(Period {
+            start_wall_ms: parse(line.value("starttime").unwrap_or(default_start))?,
+            end_wall_ms: end.map_or(Ok(u64::MAX), parse)?,
+        })
+    }
+
+    fn contains(&self, row: &Record) -> bool {
+        row.submit_wall_ms() <= self.end_wall_ms
+            && row.end_wall_ms.is_none_or(|end_ms| end_ms >= self.start_wall_ms)
+    }
+}
+
+/// The rows of the jobs, each followed by those of its steps.
+async fn with_steps(session: &Session, query: &Query, rows: Vec<Record>) -> Vec<Entry> {
+    let deadline = Instant::now() + STEPS_TIMEOUT;
+    let read_steps = async |row: &Record| {
+        if row.first_assignment.is_none() || row.job().archived {
+            return Some(Vec::new());
+        }
+        let steps =
+            yard_sdk::steps::list(&session.cluster, row.job().id, row.index(), row.attempt_number);
+        timeout_at(deadline, steps).await.ok()?.ok()
+    };
+    let steps: Vec<_> =
+        stream::iter(&rows).map(read_steps).buffered(CONCURRENT_CALLS_MAX).collect().await;
+    let missing_count = steps.iter().filter(|steps| steps.is_none()).count();
+    if missing_count > 0 && std::io::stderr().is_terminal() {
+        PROGRAM.warn(&format!("cannot read the steps of {missing_count} jobs from their nodes"));
+    }
+    let mut entries = Vec::new();
+    for (record, steps) in rows.into_iter().zip(steps) {
+        let steps = steps.into_iter().flatten().filter_map(|step| Entry::of_step(&record, step));
+        let steps: Vec<Entry> = Entry::of_batch_script(&record).into_iter().chain(steps).collect();
+        let is_selected = |entry: &Entry| {
+            let step_id = entry.step.as_ref().map(|step| &step.id);
+            let mut references = query.references_to(entry.record.job().id);
+            query.jobs.is_empty()
+                || references
+                    .any(|reference| reference.step.is_none() || reference.step.as_ref() == step_id)
+        };
+        entries.extend([Entry { record, step: None }].into_iter().chain(steps).filter(is_selected));
+    }
+    entries
+}

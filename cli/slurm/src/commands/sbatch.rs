@@ -1,0 +1,193 @@
+//! `sbatch`: submits a script.
+
+use super::{check_support, environment, parse_job_arguments};
+use crate::failure::Failure;
+use crate::options::{Options, Resources, directives};
+use crate::program::{Program, print};
+use crate::session::Session;
+use crate::status::{self, Query, Record, State};
+use crate::submit::{Script, Submission, submit};
+use crate::syntax::job_id::JobRef;
+use crate::variables;
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::Path;
+use yard_proto::v1::ExitKind;
+use yard_steps::client::{Connection, portable_variables};
+use yard_steps::protocol::Variables;
+
+const PROGRAM: Program = Program::Sbatch;
+/// The most bytes that are read of a script. A job's own limit is lower, and is checked later.
+const SCRIPT_BYTES_MAX: u64 = 4 << 20;
+
+pub(super) async fn run(arguments: &[String]) -> Result<u8, Failure> {
+    let Some((command_line, operands)) = parse_job_arguments(PROGRAM, arguments)? else {
+        return Ok(0);
+    };
+    let file = operands.first().map(String::as_str);
+    let content = read_script(command_line.text("wrap"), file)?;
+    let variables = environment(PROGRAM);
+    let mut options =
+        script_options(&content, file.unwrap_or("stdin"), command_line.has("ignore-pbs"))?;
+    options.add_environment(&variables);
+    options.extend(&command_line);
+    check_support(PROGRAM, &options)?;
+    if options.text("kill-on-invalid-dep") == Some("no") {
+        PROGRAM
+            .warn("--kill-on-invalid-dep=no is ignored: a job whose dependency fails is canceled");
+    }
+    let session = Session::open(PROGRAM, options.text("clusters")).await?;
+    let script = Script {
+        content,
+        path: file
+            .and_then(|file| Some(std::path::absolute(file).ok()?.to_string_lossy().into_owned())),
+        arguments: operands.iter().skip(1).cloned().collect(),
+        variables: exported_variables(&session, &options, variables).await,
+    };
+    let default_name = match file {
+        Some(file) => file.rsplit('/').next().unwrap_or(file),
+        None if options.has("wrap") => "wrap",
+        None => "sbatch",
+    };
+    let job =
+        submit(&session, Submission { options: &options, default_name, script: Some(script) })
+            .await?;
+    for warning in job.description.path_warnings(|path| Path::new(path).is_dir()) {
+        PROGRAM.warn(&warning);
+    }
+    if options.has("test-only") {
+        PROGRAM.report("the job is valid, and was not submitted");
+        return Ok(0);
+    }
+    print(&reply(&options, job.id, session.cluster_name()));
+    if options.has("wait") { wait(&session, job.id).await } else { Ok(0) }
+}
+
+fn read_script(wrapped_command: Option<&str>, file: Option<&str>) -> Result<Vec<u8>, Failure> {
+    let read = |source: &mut dyn Read| {
+        let mut content = Vec::new();
+        source.take(SCRIPT_BYTES_MAX).read_to_end(&mut content).map(|_| content)
+    };
+    let content = match (wrapped_command, file) {
+        (Some(command), None) => {
+            return Ok(format!(
+                "#!/bin/sh\n# This script was created by sbatch --wrap.\n\n{command}\n"
+            )
+            .into());
+        }
+        (Some(_), Some(_)) => {
+            return Err(Failure::error("Script arguments not permitted with --wrap option"));
+        }
+        // A socket, which some programs use as stdin, cannot be opened by its path.
+        (None, None | Some("/dev/stdin")) => read(&mut io::stdin()),
+        (None, Some(file)) => File::open(file).and_then(|mut file| read(&mut file)),
+    };
+    let open_failure = |error: io::Error| {
+        Failure::error(format!("Unable to open file {}", file.unwrap_or("stdin")))
+            .hint(error.to_string())
+    };
+    let content = content.map_err(open_failure)?;
+    check_script(&content)?;
+    Ok(content)
+}
+
+fn check_script(content: &[u8]) -> Result<(), Failure> {
+    let lines: &[&str] = if content.trim_ascii().is_empty() {
+        &["Batch script is empty!"]
+    } else if !content.starts_with(b"#!") {
+        &[
+            "This does not look like a batch script.  The first",
+            "line must start with #! followed by the path to an interpreter.",
+            "For instance: #!/bin/sh",
+        ]
+    } else if content.contains(&0) {
+        &["The Slurm controller does not allow scripts that", "contain a NULL character '\\0'."]
+    } else if content.windows(2).any(|pair| pair == b"\r\n") {
+        &[
+            "Batch script contains DOS line breaks (\\r\\n)",
+            "instead of expected UNIX line breaks (\\n).",
+        ]
+    } else {
+        &[]
+    };
+    lines.iter().map(Failure::error).reduce(Failure::followed_by).map_or(Ok(()), Err)
+}
+
+/// The options in a script's directives.
+fn script_options(content: &[u8], file_name: &str, ignores_pbs: bool) -> Result<Options, Failure> {
+    let script = String::from_utf8_lossy(content);
+    let mut options = Options::new(PROGRAM);
+    let stray_words = options.add_arguments(&directives::words(&script, file_name)?)?;
+    // An invalid value, as in `--nodes = 2`, explains a stray word better.
+    Resources::parse(&options)?;
+    if let Some(word) = stray_words.first() {
+        return Err(Failure::invalid_option(format!(
+            "Invalid directive found in batch script: {word}"
+        )));
+    }
+    for warning in directives::warnings(&script, ignores_pbs || options.has("ignore-pbs")) {
+        PROGRAM.warn(&warning);
+    }
+    Ok(options)
+}
+
+/// The variables that the job inherits. If `sbatch` runs inside a job, those that describe that job
+/// and its node are left out.
+async fn exported_variables(
+    session: &Session,
+    options: &Options,
+    mut variables: Variables,
+) -> Variables {
+    let export = options.text("export");
+    for name in variables::unknown_exports(export.unwrap_or_default(), &variables) {
+        PROGRAM.warn(&format!(
+            "--export names {name}, which is not set; a value with a comma needs quotes"
+        ));
+    }
+    if let Ok(Some(mut connection)) = Connection::to_own_job()
+        && let Ok(job) = connection.describe().await
+    {
+        variables = portable_variables(&variables, &job.node_variables);
+    }
+    variables::remove_job_variables(&mut variables);
+    // The job's own commands must reach this cluster even if the user switches contexts meanwhile.
+    variables.extend(session.context.clone().map(|context| ("YARD_CONTEXT".into(), context)));
+    variables::export(export, &variables)
+}
+
+fn reply(options: &Options, job_id: u64, cluster_name: &str) -> String {
+    match (options.has("parsable"), options.has("clusters")) {
+        (true, false) => format!("{job_id}\n"),
+        (true, true) => format!("{job_id};{cluster_name}\n"),
+        (false, _) if options.has("quiet") => String::new(),
+        (false, false) => format!("Submitted batch job {job_id}\n"),
+        (false, true) => format!("Submitted batch job {job_id} on cluster {cluster_name}\n"),
+    }
+}
+
+/// Waits for the job. Returns its exit code, or the highest one of an array.
+async fn wait(session: &Session, job_id: u64) -> Result<u8, Failure> {
+    let return_on_any = false;
+    yard_sdk::wait::until_finished(&session.cluster, &[job_id], return_on_any).await?;
+    let query =
+        Query { jobs: vec![JobRef { job: job_id, tasks: None, step: None }], ..Query::default() };
+    let rows = status::read(session, &query).await?;
+    // The job's output file does not explain such a failure, and may not even exist.
+    let is_unexplained = |row: &&Record| {
+        let has_exit_status = matches!(row.cause.kind(), ExitKind::Exited | ExitKind::Signaled);
+        !has_exit_status && !matches!(row.state, State::Completed | State::Timeout)
+    };
+    if let Some(row) = rows.iter().find(is_unexplained) {
+        PROGRAM.report(&format!(
+            "hint: job {} is {}; see `yard why {job_id}`",
+            row.id(),
+            row.state.name()
+        ));
+    }
+    let exit_code = |row: &Record| match (row.state, row.cause.kind()) {
+        (State::Completed, _) => 0,
+        (State::Failed, ExitKind::Exited) => row.cause.number as u8,
+        _ => 1,
+    };
+    Ok(rows.iter().map(exit_code).max().unwrap_or(1))
+}

@@ -1,0 +1,144 @@
+//! `srun`: runs a step in the current job, in another job, or in a new one.
+
+use super::{check_support, environment, parse_job_arguments};
+use crate::failure::Failure;
+use crate::options::Options;
+use crate::program::{Program, print};
+use crate::session::Session;
+use crate::status;
+use crate::step::{self, Step, exit_code};
+use crate::submit::allocation::Allocation;
+use crate::syntax::job_id::JobRef;
+use crate::variables;
+use yard_proto::v1;
+use yard_steps::client::Connection;
+use yard_steps::protocol::{Exit, Variables};
+
+const PROGRAM: Program = Program::Srun;
+/// The options that apply to a new job, and not also to its step.
+const JOB_OPTIONS: [&str; 7] =
+    ["exclude", "exclusive", "immediate", "mem", "nodelist", "nodes", "time"];
+/// The options that have no effect on a step of an existing job.
+const SUBMISSION_OPTIONS: [&str; 5] = ["begin", "constraint", "dependency", "hold", "signal"];
+
+pub(super) async fn run(arguments: &[String]) -> Result<u8, Failure> {
+    let Some((options, command)) = parse_job_arguments(PROGRAM, arguments)? else { return Ok(0) };
+    if options.text("mpi") == Some("list") {
+        print(step::MPI_TYPES);
+        return Ok(0);
+    }
+    if command.is_empty() {
+        return Err(Failure::fatal("No command given to execute."));
+    }
+    check_support(PROGRAM, &options)?;
+    check_cpu_binding(&options);
+    let variables = environment(PROGRAM);
+    let job_id = options.text("jobid").or(variables.get("SLURM_JOB_ID").map(String::as_str));
+    let Some(job_id) = job_id else { return run_in_new_job(&options, &command, variables).await };
+    let mut job = JobRef::parse(job_id)
+        .ok_or_else(|| Failure::invalid_option(format!("Invalid job id {job_id}")))?;
+    for name in SUBMISSION_OPTIONS.into_iter().filter(|name| options.has(name)) {
+        PROGRAM.warn(&format!(
+            "--{name} is ignored: it applies to a job, and this is a step of job {job_id}"
+        ));
+    }
+    let is_current_job = variables.get("SLURM_JOB_ID").is_some_and(|current| current == job_id);
+    // Only a batch script and its steps have a raw id, whereas `salloc` may run in another job.
+    let runs_in_job = is_current_job
+        && (job.has_raw_id() || variables.get("YARD_JOB_ID") == Some(&job.job.to_string()));
+    let exit = match runs_in_job.then(Connection::to_own_job).transpose()?.flatten() {
+        Some(mut connection) => {
+            let job = connection.describe().await?;
+            Step { options: &options, command: &command, variables, job: &job }
+                .run(connection)
+                .await?
+        }
+        None => {
+            let session = Session::open(PROGRAM, options.text("clusters")).await?;
+            status::resolve_raw_ids(&session, std::slice::from_mut(&mut job)).await?;
+            let remote_step =
+                RemoteStep { session: &session, options: &options, command: &command };
+            remote_step.run(&job, variables, is_current_job).await?
+        }
+    };
+    Ok(exit_code(exit))
+}
+
+fn check_cpu_binding(options: &Options) {
+    let is_unbound = |word: &str| ["none", "no", "q", "quiet"].contains(&word);
+    if options.text("cpu-bind").is_some_and(|binding| !binding.split(',').all(is_unbound)) {
+        PROGRAM.warn("--cpu-bind is ignored: the tasks of a step share its CPUs");
+    }
+}
+
+async fn run_in_new_job(
+    options: &Options,
+    command: &[String],
+    variables: Variables,
+) -> Result<u8, Failure> {
+    let mut job_options = Options::new(PROGRAM);
+    job_options.add_environment(&variables);
+    job_options.extend(options);
+    let mut step_options = options.clone();
+    JOB_OPTIONS.into_iter().for_each(|name| step_options.remove(name));
+    let session = Session::open(PROGRAM, job_options.text("clusters")).await?;
+    let mut allocation =
+        Allocation::request(&session, &job_options, step::program_name(command)).await?;
+    let job = JobRef { job: allocation.job.id, tasks: None, step: None };
+    let remote_step = RemoteStep { session: &session, options: &step_options, command };
+    let has_job_variables = false;
+    let hold = async {
+        allocation.hold().await;
+        // The step reports how the job has stopped it.
+        std::future::pending().await
+    };
+    let result = tokio::select! {
+        result = remote_step.run(&job, variables, has_job_variables) => result,
+        result = hold => result,
+    };
+    allocation.release(*result.as_ref().unwrap_or(&Exit::Code(1))).await;
+    result.map(exit_code)
+}
+
+/// A step that is started from outside of its job, through a coordinator.
+struct RemoteStep<'a> {
+    session: &'a Session,
+    options: &'a Options,
+    command: &'a [String],
+}
+
+impl RemoteStep<'_> {
+    /// `has_job_variables` is true in the shell of `salloc`, where the user may have changed them.
+    async fn run(
+        &self,
+        reference: &JobRef,
+        mut variables: Variables,
+        has_job_variables: bool,
+    ) -> Result<Exit, Failure> {
+        let job_id = reference.job;
+        let data = status::get_job(self.session, job_id).await?;
+        let Some(data) = data.filter(|data| data.job.state() == v1::JobState::Running) else {
+            let hint =
+                "the job is not running; to request a new one, unset SLURM_JOB_ID and omit --jobid";
+            return Err(
+                Failure::error(format!("Unable to confirm allocation for job {job_id}")).hint(hint)
+            );
+        };
+        let task = reference.first_task().or(data.description.last_index);
+        let (connection, job) =
+            yard_sdk::steps::connect(&self.session.cluster, job_id, task).await?;
+        let mut job_variables = variables.clone();
+        job_variables.retain(|name, _| has_job_variables && name.starts_with("SLURM"));
+        variables::remove_job_variables(&mut variables);
+        variables.extend(if has_job_variables {
+            job_variables
+        } else {
+            variables::of_allocation(&data.description, job_id, &job)
+        });
+        variables
+            .extend(self.session.context.clone().map(|context| ("YARD_CONTEXT".into(), context)));
+        Step { options: self.options, command: self.command, variables, job: &job }
+            .run(connection)
+            .await
+    }
+}

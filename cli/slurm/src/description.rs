@@ -1,0 +1,111 @@
+//! What a Slurm job records about itself. It is stored as JSON in the job's annotation, so fields
+//! are only added.
+
+use crate::syntax::file_pattern::PatternValues;
+use crate::syntax::job_id::raw_id;
+use serde::{Deserialize, Serialize};
+use std::path::Path;
+use yard_proto::v1;
+use yard_steps::protocol::Variables;
+
+/// The key of the annotation.
+pub(crate) const ANNOTATION: &str = "slurm";
+
+/// The facts about a job that Slurm's commands show, and that Trainyard has no field for.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Description {
+    /// Unlike the name of a Trainyard job, it can be any text.
+    pub(crate) name: String,
+    pub(crate) comment: Option<String>,
+    /// The Unix login of the submitter.
+    pub(crate) user: String,
+    /// Whether the job runs a script. Otherwise, it holds resources for `salloc` or `srun`.
+    pub(crate) is_batch: bool,
+    pub(crate) command: Option<String>,
+    pub(crate) directory: String,
+    pub(crate) stdout_pattern: Option<String>,
+    pub(crate) stderr_pattern: Option<String>,
+    /// One item for each job that it depends on, such as `afterok:7`.
+    pub(crate) dependencies: Vec<String>,
+    pub(crate) may_requeue: bool,
+    /// The highest index of an array.
+    pub(crate) last_index: Option<u32>,
+    /// The requested number of tasks.
+    pub(crate) task_count: Option<u32>,
+    /// The CPUs of one task, which determine the number of tasks if none was requested.
+    pub(crate) cpus_per_task: u32,
+    /// The `SLURM_*` variables whose values are known at submission.
+    pub(crate) variables: Variables,
+}
+
+impl Description {
+    /// The description of any job; a job that no Slurm command has submitted gets a derived one.
+    pub(crate) fn of(job: &v1::Job) -> Description {
+        let annotation = job.annotations.iter().find(|annotation| annotation.key == ANNOTATION);
+        let stored = annotation.and_then(|annotation| serde_json::from_str(&annotation.value).ok());
+        stored.unwrap_or_else(|| Description {
+            name: job.name.clone(),
+            user: job.owner.clone(),
+            may_requeue: true,
+            cpus_per_task: 1,
+            ..Description::default()
+        })
+    }
+
+    /// The value of `SLURM_JOB_ID` for the job, or for one of its tasks.
+    pub(crate) fn raw_id(&self, job_id: u64, index: Option<u32>) -> u64 {
+        index.map_or(job_id, |index| raw_id(job_id, index, self.last_index.unwrap_or(u32::MAX)))
+    }
+
+    /// Warnings about the script's files that it probably cannot use as intended.
+    pub(crate) fn path_warnings(&self, is_directory: impl Fn(&str) -> bool) -> Vec<String> {
+        let mut warnings = Vec::new();
+        if !is_directory(&self.directory) {
+            warnings.push(format!(
+                "{} is no directory here; the job fails unless its nodes have it",
+                self.directory
+            ));
+        }
+        let is_temporary = |path: &str| {
+            ["/tmp", "/var/tmp"].iter().any(|temporary| Path::new(path).starts_with(temporary))
+        };
+        // A job whose working directory is there gets the node's own temporary directories.
+        let patterns = self.stdout_pattern.iter().chain(&self.stderr_pattern);
+        for pattern in
+            patterns.filter(|pattern| is_temporary(pattern) && !is_temporary(&self.directory))
+        {
+            warnings.push(format!(
+                "{pattern} is deleted with the job's private /tmp; `yard logs` has a copy"
+            ));
+        }
+        warnings
+    }
+
+    /// The values for the names of the batch script's files.
+    pub(crate) fn pattern_values<'a>(
+        &'a self,
+        job_id: u64,
+        array_index: Option<u32>,
+        node_name: &'a str,
+    ) -> PatternValues<'a> {
+        PatternValues {
+            raw_job_id: self.raw_id(job_id, array_index),
+            array_job_id: job_id,
+            array_index,
+            job_name: &self.name,
+            user: &self.user,
+            node_name,
+            ..PatternValues::default()
+        }
+    }
+}
+
+/// The name of the Trainyard job for a Slurm job's name.
+pub(crate) fn native_name(name: &str) -> String {
+    if yard_common::name::is_name(name) {
+        return name.into();
+    }
+    yard_common::spec::text::Name::sanitized(name)
+        .map_or_else(|| "job".into(), |name| name.to_string())
+}

@@ -1,0 +1,126 @@
+//! Runs a batch script, and forwards the job's signals to it.
+
+use super::output::{OutputFiles, Tail};
+use super::{
+    Payload, connect_to_shim, environment, exit_of, state_directory, time_limit, write_pid_file,
+};
+use crate::failure::Failure;
+use crate::syntax::time::format_local;
+use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process_group};
+use std::fs::{self, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::process::{Child, Command};
+use tokio::signal::unix::{SignalKind, signal};
+use yard_steps::protocol::{Exit, JobInfo};
+
+/// How often a stopped job checks whether the children of its script have exited.
+const GROUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A stop this shortly before the time limit is attributed to it: the clocks of the node and the
+/// coordinator start at slightly different times.
+const TIME_LIMIT_TOLERANCE_MS: u64 = 2_000;
+
+/// Runs the script until it exits. `warnings` are written to its stderr.
+pub(super) async fn supervise(
+    payload: Payload,
+    mut warnings: Vec<String>,
+) -> Result<Exit, Failure> {
+    let mut terminations =
+        signal(SignalKind::terminate()).map_err(|error| Failure::io("handle signals", &error))?;
+    let mut connection = connect_to_shim()?;
+    let job = connection.describe().await?;
+    let directory = state_directory()?;
+    let variables = environment::build(&payload, &job, &directory, &mut warnings).await?;
+    let settings = &payload.settings;
+    let node_name = job.nodes[0].name.as_str();
+    let number = |name: &str| variables.get(name).and_then(|value| value.parse::<u64>().ok());
+    let array_index = number("SLURM_ARRAY_TASK_ID").map(|index| index as u32);
+    let values = settings.description.pattern_values(
+        number("YARD_JOB_ID").unwrap_or(0),
+        array_index,
+        node_name,
+    );
+    let files = OutputFiles::open(settings, &values)?;
+    let _tail = Tail::start(&files);
+    let log =
+        |message: &str| drop(writeln!(&files.stderr, "{}-{node_name}: {message}", super::LOG_NAME));
+    let last_cause = job.node_variables.get("YARD_LAST_CAUSE").map_or("", String::as_str);
+    if !["", "Requeued"].contains(&last_cause) {
+        log(&format!(
+            "the job has restarted after {last_cause}; see `yard why {}`",
+            values.array_job_id
+        ));
+    }
+    warnings.iter().for_each(|warning| log(&format!("warning: {warning}")));
+
+    let script_path = write_script(&directory, &payload.script)
+        .map_err(|error| Failure::io("store the script", &error))?;
+    let mut command = Command::new(&script_path);
+    command.args(&settings.arguments).env_clear().envs(&variables).process_group(0);
+    let mut shell = match files.attach(&mut command).and_then(Command::spawn) {
+        Ok(shell) => shell,
+        Err(error) => {
+            let first_line = payload.script.split(|byte| *byte == b'\n').next().unwrap_or_default();
+            log(&format!(
+                "error: execve(): cannot run {}: {error}",
+                String::from_utf8_lossy(first_line)
+            ));
+            return Ok(Exit::Code(error.raw_os_error().unwrap_or(1)));
+        }
+    };
+    let pid = shell
+        .id()
+        .and_then(|pid| Pid::from_raw(pid as i32))
+        .expect("the shell has not been reaped");
+    write_pid_file(pid.as_raw_nonzero().get() as u32)?;
+    let signal_shell = |signal| kill_process(pid, signal).unwrap_or_default();
+    let signal_timer = time_limit::send_signal_when_due(connection, settings.signal, signal_shell);
+    tokio::select! {
+        exit = wait(&mut shell) => return exit,
+        never = signal_timer => match never {},
+        _ = terminations.recv() => {}
+    }
+    let reason = if has_reached_time_limit().await { " DUE TO TIME LIMIT" } else { "" };
+    let now = format_local(yard_sdk::now_wall_ms());
+    log(&format!(
+        "error: *** JOB {} ON {node_name} CANCELLED AT {now}{reason} ***",
+        values.raw_job_id
+    ));
+    stop(shell, pid).await
+}
+
+fn write_script(directory: &Path, content: &[u8]) -> io::Result<PathBuf> {
+    let path = directory.join("slurm_script");
+    // An attempt's command may be started again on the same node.
+    let _ = fs::remove_file(&path);
+    OpenOptions::new().write(true).create_new(true).mode(0o700).open(&path)?.write_all(content)?;
+    Ok(path)
+}
+
+async fn wait(shell: &mut Child) -> Result<Exit, Failure> {
+    shell.wait().await.map(exit_of).map_err(|error| Failure::io("wait for the script", &error))
+}
+
+async fn has_reached_time_limit() -> bool {
+    let Ok(mut connection) = connect_to_shim() else { return false };
+    let has_expired = |job: JobInfo| {
+        job.time_limit_ms
+            .is_some_and(|limit_ms| job.elapsed_ms + TIME_LIMIT_TOLERANCE_MS >= limit_ms)
+    };
+    connection.describe().await.is_ok_and(has_expired)
+}
+
+/// Terminates the script and its children, and waits for all of them. A shell without a trap dies
+/// first, and the node would then kill the programs that are still saving their state. The node
+/// kills everything after the job's grace period.
+async fn stop(mut shell: Child, pid: Pid) -> Result<Exit, Failure> {
+    let _ = kill_process_group(pid, Signal::CONT);
+    let _ = kill_process_group(pid, Signal::TERM);
+    let exit = wait(&mut shell).await;
+    while test_kill_process_group(pid).is_ok() {
+        tokio::time::sleep(GROUP_POLL_INTERVAL).await;
+    }
+    exit
+}

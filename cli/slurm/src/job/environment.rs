@@ -1,0 +1,126 @@
+//! The environment of a batch script: that of the node, then the exported one, then `SLURM_*`.
+
+use super::{PAYLOAD_VARIABLES, Payload, SUPERVISOR_PID_VARIABLE};
+use crate::failure::Failure;
+use crate::program::host_name;
+use crate::variables::{self, REMOTE_SHELL_VARIABLES};
+use std::io;
+use std::net::{IpAddr, ToSocketAddrs};
+use std::path::{Path, PathBuf};
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::process::Command;
+use tokio::time::timeout;
+use yard_steps::client::current_variables;
+use yard_steps::protocol::{JobInfo, Variables};
+
+/// How long a login shell may take to start.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// Separates the output of a user's profile from the variables.
+const LOGIN_MARKER: &str = "yard-login-environment";
+
+pub(super) async fn build(
+    payload: &Payload,
+    job: &JobInfo,
+    state_directory: &Path,
+    warnings: &mut Vec<String>,
+) -> Result<Variables, Failure> {
+    let (mut variables, _) = current_variables();
+    for name in PAYLOAD_VARIABLES.into_iter().chain(REMOTE_SHELL_VARIABLES) {
+        variables.remove(name);
+    }
+    if payload.settings.loads_login_environment {
+        match login_variables(&variables).await {
+            Ok(login_variables) => variables.extend(login_variables),
+            Err(error) => {
+                warnings.push(format!("cannot load the environment of a login shell: {error}"))
+            }
+        }
+    }
+    let mut exported = payload.variables.clone();
+    // Programs fail in obscure ways if this directory exists only on the submitter's machine.
+    exported.retain(|name, value| name != "TMPDIR" || Path::new(value).is_dir());
+    variables.extend(exported);
+    variables.extend(slurm_variables(payload, job, &variables));
+    let links = link_commands(state_directory)
+        .map_err(|error| Failure::io("link Slurm's commands", &error))?;
+    let search_path = variables.entry("PATH".into()).or_default();
+    *search_path = format!("{}:{search_path}", links.display());
+    if job.nodes.len() > 1 && !resolves_to_its_address(job) {
+        let first = &job.nodes[0];
+        variables.entry("MASTER_ADDR".into()).or_insert(first.address.clone());
+        warnings.push(format!(
+            "the node name {} does not resolve to {}, so programs cannot connect to the names in \
+             SLURM_JOB_NODELIST; MASTER_ADDR is set instead",
+            first.name, first.address
+        ));
+    }
+    Ok(variables)
+}
+
+fn slurm_variables(payload: &Payload, job: &JobInfo, inherited: &Variables) -> Variables {
+    let description = &payload.settings.description;
+    let node_variable = |name: &str| job.node_variables.get(name).cloned().unwrap_or_default();
+    let job_id = node_variable("YARD_JOB_ID").parse().unwrap_or(0);
+    let mut variables = variables::of_allocation(description, job_id, job);
+    variables.extend(variables::of_node(
+        &job.nodes[0].name,
+        0,
+        job.capacity.cpus,
+        job.capacity.gpus,
+    ));
+    variables.extend(variables::from_pairs([
+        ("ENVIRONMENT", "BATCH".into()),
+        ("HOSTNAME", host_name()),
+        ("PWD", description.directory.clone()),
+        ("SLURM_GTIDS", "0".into()),
+        ("SLURM_JOB_GID", rustix::process::getgid().as_raw().to_string()),
+        ("SLURM_JOB_UID", rustix::process::getuid().as_raw().to_string()),
+        ("SLURM_JOB_USER", node_variable("USER")),
+        ("SLURM_LOCALID", "0".into()),
+        ("SLURM_PROCID", "0".into()),
+        (SUPERVISOR_PID_VARIABLE, std::process::id().to_string()),
+    ]));
+    if let Some(gpus) = inherited.get("CUDA_VISIBLE_DEVICES").filter(|gpus| !gpus.is_empty()) {
+        variables.insert("SLURM_JOB_GPUS".into(), gpus.clone());
+    }
+    variables
+}
+
+/// The variables of a login shell, which define commands such as `module`.
+async fn login_variables(variables: &Variables) -> io::Result<Variables> {
+    let mut shell = Command::new(variables.get("SHELL").map_or("/bin/sh", String::as_str));
+    shell.args(["-l", "-c", &format!("echo {LOGIN_MARKER}; exec /usr/bin/env -0")]);
+    shell.env_clear().envs(variables).stdin(Stdio::null()).kill_on_drop(true);
+    let output = timeout(LOGIN_TIMEOUT, shell.output()).await??;
+    let output = String::from_utf8_lossy(&output.stdout);
+    let (_, listing) =
+        output.split_once(LOGIN_MARKER).ok_or(io::Error::other("the shell has failed"))?;
+    let pairs = listing.trim_start().split('\0').filter_map(|entry| entry.split_once('='));
+    Ok(variables::from_pairs(pairs.map(|(name, value)| (name, value.to_string()))))
+}
+
+/// Creates a directory with Slurm's commands, which need not be installed on the nodes.
+fn link_commands(state_directory: &Path) -> io::Result<PathBuf> {
+    let directory = state_directory.join("bin");
+    std::fs::create_dir_all(&directory)?;
+    // Unlike the path of this process, that on the job's `PATH` remains valid after an upgrade.
+    let program =
+        crate::links::find_on_search_path("yard").map_or_else(std::env::current_exe, Ok)?;
+    for link in crate::command_names().into_iter().map(|name| directory.join(name)) {
+        if !link.is_symlink() {
+            std::os::unix::fs::symlink(&program, link)?;
+        }
+    }
+    Ok(directory)
+}
+
+/// Whether the other nodes can probably reach the first one by its name.
+fn resolves_to_its_address(job: &JobInfo) -> bool {
+    let resolve = |host: &str| -> Vec<IpAddr> {
+        (host, 0).to_socket_addrs().into_iter().flatten().map(|address| address.ip()).collect()
+    };
+    let first = &job.nodes[0];
+    let is_local_cluster = resolve(&first.address).iter().all(IpAddr::is_loopback);
+    resolve(&first.name).iter().any(|address| is_local_cluster || !address.is_loopback())
+}

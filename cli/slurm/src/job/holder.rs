@@ -1,0 +1,86 @@
+//! The command of a job without a script, and the exec session with which its client holds it.
+//!
+//! A session holds a lock for as long as it runs. To release the job, it stores the client's exit
+//! status in a file, and wakes the holder with a signal.
+
+use super::{
+    Settings, connect_to_shim, read_pid_file, state_directory, time_limit, write_pid_file,
+};
+use crate::failure::Failure;
+use rustix::process::{Signal, kill_process};
+use std::fs::{self, File};
+use std::time::Duration;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{Instant, timeout};
+use yard_steps::protocol::Exit;
+
+const LOCK_FILE: &str = "client.lock";
+const STATUS_FILE: &str = "status";
+/// How long the job outlives its client.
+const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Waits until the job is released or stopped, and returns the status to exit with.
+pub(super) async fn hold(settings: &Settings) -> Result<Exit, Failure> {
+    let connection = connect_to_shim()?;
+    let signal_shell = |_| {};
+    let signal_timer = time_limit::send_signal_when_due(connection, settings.signal, signal_shell);
+    tokio::select! {
+        exit = wait_for_release(settings.needs_client) => exit,
+        never = signal_timer => match never {},
+    }
+}
+
+/// Holds the lock until stdin closes, or has a line with the job's exit status.
+pub(super) fn attach() -> Result<u8, Failure> {
+    let failure = |error: std::io::Error| Failure::io("hold the job", &error);
+    let directory = state_directory()?;
+    let lock = File::create(directory.join(LOCK_FILE)).map_err(failure)?;
+    lock.lock_shared().map_err(failure)?;
+    let mut status = String::new();
+    if std::io::stdin().read_line(&mut status).map_err(failure)? > 0 {
+        fs::write(directory.join(STATUS_FILE), status).map_err(failure)?;
+        // Without a pid file, the holder has not checked for the status yet.
+        let _ = read_pid_file().map(|pid| kill_process(pid, Signal::USR1));
+    }
+    Ok(0)
+}
+
+async fn wait_for_release(needs_client: bool) -> Result<Exit, Failure> {
+    let listen = |kind| signal(kind).map_err(|error| Failure::io("handle signals", &error));
+    let mut wakeups = listen(SignalKind::user_defined1())?;
+    let mut terminations = listen(SignalKind::terminate())?;
+    let directory = state_directory()?;
+    write_pid_file(std::process::id())?;
+    let mut last_seen = Instant::now();
+    let mut is_stopping = false;
+    loop {
+        let status = fs::read(directory.join(STATUS_FILE)).unwrap_or_default();
+        if let Ok(exit) = serde_json::from_slice(&status) {
+            return Ok(exit);
+        }
+        if File::open(directory.join(LOCK_FILE)).is_ok_and(|lock| lock.try_lock().is_err()) {
+            last_seen = Instant::now();
+        }
+        if needs_client && last_seen.elapsed() > CLIENT_TIMEOUT {
+            return Err(Failure::error(
+                "the salloc or srun that requested this job has disconnected",
+            ));
+        }
+        // The steps get the job's grace period only while this process runs.
+        if is_stopping && !has_running_steps().await {
+            return Ok(Exit::Signal(Signal::TERM.as_raw()));
+        }
+        let poll_interval = if is_stopping { LOCK_POLL_INTERVAL / 20 } else { LOCK_POLL_INTERVAL };
+        tokio::select! {
+            _ = timeout(poll_interval, wakeups.recv()) => {}
+            _ = terminations.recv() => is_stopping = true,
+        }
+    }
+}
+
+async fn has_running_steps() -> bool {
+    let Ok(mut connection) = connect_to_shim() else { return false };
+    let command = yard_steps::protocol::StepCommand::Cancel;
+    connection.control(None, command).await.is_ok_and(|step_count| step_count > 0)
+}

@@ -1,0 +1,209 @@
+//! Carries a batch script, its environment and its settings to the job, in variables of the job.
+//!
+//! Every member of the workspace can read those variables, and backups contain them. So the parts
+//! of the environment that look like secrets are encrypted, with a key in the user's configuration
+//! directory. The nodes read that directory anyway, for commands such as `scontrol requeue`.
+
+use crate::description::Description;
+use crate::failure::Failure;
+use crate::syntax::signal::TimeLimitSignal;
+use data_encoding::BASE64;
+use serde::{Deserialize, Serialize};
+use std::io::Write;
+use std::path::{Path, PathBuf};
+use yard_common::spec::confidential::is_confidential;
+use yard_runtime::files;
+use yard_runtime::seal::SealingKey;
+use yard_sdk::context::Environment;
+use yard_steps::protocol::Variables;
+
+const SETTINGS_VARIABLE: &str = "BATCH_SETTINGS";
+const SCRIPT_VARIABLE: &str = "BATCH_SCRIPT";
+/// Replaces [`SCRIPT_VARIABLE`] for a script that is not UTF-8.
+const ENCODED_SCRIPT_VARIABLE: &str = "BATCH_SCRIPT_BASE64";
+const ENVIRONMENT_VARIABLE: &str = "BATCH_ENV";
+const ENCRYPTED_ENVIRONMENT_VARIABLE: &str = "BATCH_ENCRYPTED_ENV";
+/// All of those variables, which neither the script nor its steps get.
+pub(crate) const PAYLOAD_VARIABLES: [&str; 5] = [
+    SETTINGS_VARIABLE,
+    SCRIPT_VARIABLE,
+    ENCODED_SCRIPT_VARIABLE,
+    ENVIRONMENT_VARIABLE,
+    ENCRYPTED_ENVIRONMENT_VARIABLE,
+];
+/// The longest value of a variable. Linux allows 128 KiB, and two long values must fit a job.
+const VALUE_BYTES_MAX: usize = 120 * 1024;
+const KEY_FILE: &str = "slurm.key";
+const KEY_FILE_BYTES_MAX: usize = 1_024;
+const SEALING_CONTEXT: &[u8] = b"slurm environment";
+
+/// Everything that the job needs from its submitter.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Payload {
+    pub(crate) settings: Settings,
+    /// Empty for a job without a script.
+    pub(crate) script: Vec<u8>,
+    /// The exported environment.
+    pub(crate) variables: Variables,
+}
+
+/// How the job runs. Jobs store it as JSON, so fields are only added.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct Settings {
+    pub(crate) description: Description,
+    /// The script's arguments.
+    pub(crate) arguments: Vec<String>,
+    pub(crate) stdin_pattern: Option<String>,
+    pub(crate) appends_output: bool,
+    pub(crate) signal: Option<TimeLimitSignal>,
+    /// Whether the script starts from the environment of a login shell on the node.
+    pub(crate) loads_login_environment: bool,
+    /// Whether a job without a script exits when its `salloc` or `srun` disconnects.
+    pub(crate) needs_client: bool,
+}
+
+/// The variables that look like secrets.
+#[derive(Debug, Serialize, Deserialize)]
+struct EncryptedVariables {
+    names: Vec<String>,
+    key_file: PathBuf,
+    /// Their JSON, sealed, in Base64.
+    sealed: String,
+}
+
+impl Payload {
+    /// The `env` of the job.
+    pub(crate) fn into_job_variables(self) -> Result<Variables, Failure> {
+        let (secrets, plain): (Variables, Variables) =
+            self.variables.into_iter().partition(|(name, value)| looks_like_secret(name, value));
+        let largest_name =
+            plain.iter().max_by_key(|(_, value)| value.len()).map(|(name, _)| name.as_str());
+        let environment_hint =
+            format!("unset {}, or use --export", largest_name.unwrap_or_default());
+        let script_hint = "submit a short script that runs this one";
+        let (script_variable, script) = match String::from_utf8(self.script) {
+            Ok(text) => (SCRIPT_VARIABLE, text),
+            Err(error) => (ENCODED_SCRIPT_VARIABLE, BASE64.encode(error.as_bytes())),
+        };
+        let encrypted =
+            if secrets.is_empty() { String::new() } else { to_json(&encrypt(&secrets)?) };
+        let mut variables = Variables::new();
+        for (name, value, subject, hint) in [
+            (
+                SETTINGS_VARIABLE,
+                to_json(&self.settings),
+                "the options and arguments",
+                "shorten them",
+            ),
+            (script_variable, script, "the script", script_hint),
+            (ENVIRONMENT_VARIABLE, to_json(&plain), "the environment", &environment_hint),
+            (ENCRYPTED_ENVIRONMENT_VARIABLE, encrypted, "the environment", "use --export"),
+        ] {
+            if value.len() > VALUE_BYTES_MAX {
+                let message = format!(
+                    "{} bytes for {subject} exceed the limit of {VALUE_BYTES_MAX}",
+                    value.len()
+                );
+                return Err(Failure::error(message).hint(hint));
+            }
+            variables
+                .extend(Some((name.to_string(), value)).filter(|(_, value)| !value.is_empty()));
+        }
+        Ok(variables)
+    }
+
+    /// Reads the payload inside the job. Also returns warnings for the user.
+    pub(super) fn from_job_variables() -> Result<(Payload, Vec<String>), Failure> {
+        let damaged =
+            |error: &dyn std::error::Error| Failure::io("read the settings of the job", error);
+        let read = |name| std::env::var(name).unwrap_or_default();
+        let settings =
+            serde_json::from_str(&read(SETTINGS_VARIABLE)).map_err(|error| damaged(&error))?;
+        let mut variables: Variables =
+            serde_json::from_str(&read(ENVIRONMENT_VARIABLE)).map_err(|error| damaged(&error))?;
+        let mut script = BASE64
+            .decode(read(ENCODED_SCRIPT_VARIABLE).as_bytes())
+            .map_err(|error| damaged(&error))?;
+        script.extend(read(SCRIPT_VARIABLE).into_bytes());
+        let mut warnings = Vec::new();
+        if let Ok(encrypted) =
+            serde_json::from_str::<EncryptedVariables>(&read(ENCRYPTED_ENVIRONMENT_VARIABLE))
+        {
+            match decrypt(&encrypted) {
+                Ok(secrets) => variables.extend(secrets),
+                Err(error) => warnings.push(format!(
+                    "the job does not get {}: such variables are encrypted, and this node does not \
+                     have the key {} ({error})",
+                    encrypted.names.join(", "),
+                    encrypted.key_file.display(),
+                )),
+            }
+        }
+        Ok((Payload { settings, script, variables }, warnings))
+    }
+}
+
+fn looks_like_secret(name: &str, value: &str) -> bool {
+    let authority = value.split_once("://").and_then(|(_, rest)| rest.split('/').next());
+    let has_password_in_url = authority.is_some_and(|authority| authority.contains('@'));
+    !value.is_empty() && (is_confidential(name) || name == "YARD_CREDENTIAL" || has_password_in_url)
+}
+
+fn to_json(value: &impl Serialize) -> String {
+    serde_json::to_string(value).expect("the values have only string keys and UTF-8 paths")
+}
+
+fn encrypt(secrets: &Variables) -> Result<EncryptedVariables, Failure> {
+    let key_file = Environment::from_process().config_directory()?.join(KEY_FILE);
+    let names: Vec<String> = secrets.keys().cloned().collect();
+    let key = read_or_create_key(&key_file).map_err(|error| {
+        let action = format!("encrypt {} with the key {}", names.join(", "), key_file.display());
+        Failure::io(&action, &*error).hint("unset those variables, or use --export")
+    })?;
+    let sealed = BASE64.encode(&key.seal(to_json(secrets).as_bytes(), SEALING_CONTEXT));
+    Ok(EncryptedVariables { names, key_file, sealed })
+}
+
+type AnyError = Box<dyn std::error::Error>;
+
+fn decrypt(encrypted: &EncryptedVariables) -> Result<Variables, AnyError> {
+    let sealed = BASE64.decode(encrypted.sealed.as_bytes())?;
+    Ok(serde_json::from_slice(&read_key(&encrypted.key_file)?.unseal(&sealed, SEALING_CONTEXT)?)?)
+}
+
+fn read_key(path: &Path) -> Result<SealingKey, AnyError> {
+    Ok(SealingKey::from_text(&files::read_private(path, KEY_FILE_BYTES_MAX)?)?)
+}
+
+fn read_or_create_key(path: &Path) -> Result<SealingKey, AnyError> {
+    if let (Some(directory), false) = (path.parent(), path.exists()) {
+        files::ensure_private_directory(directory)?;
+        let mut file = tempfile::NamedTempFile::new_in(directory)?;
+        file.write_all(SealingKey::generate().to_text().as_bytes())?;
+        file.as_file().sync_all()?;
+        // If another `sbatch` has just created the key, its jobs need that one.
+        let _ = file.persist_noclobber(path);
+    }
+    read_key(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tokens_and_urls_with_passwords_are_secrets() {
+        assert!(looks_like_secret("HF_TOKEN", "x"));
+        assert!(looks_like_secret("DATABASE_URL", "postgres://ann:x@db/runs"));
+        assert!(!looks_like_secret("INDEX", "https://example.org/@scope"));
+    }
+
+    #[test]
+    fn an_oversized_environment_is_refused_with_its_largest_variable() {
+        let variables =
+            Variables::from([("A".into(), "a".into()), ("BIG".into(), "b".repeat(200_000))]);
+        let failure = Payload { variables, ..Payload::default() }.into_job_variables().unwrap_err();
+        assert!(failure.render("sbatch").contains("unset BIG"));
+    }
+}

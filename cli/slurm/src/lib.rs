@@ -1,0 +1,95 @@
+//! Slurm's commands, translated to Trainyard's SDK (docs/adr/0102). `yard` runs as `sbatch`, `srun`
+//! and the others when it is invoked through a link of that name. The reference is Slurm 22.05,
+//! whose behavior is recorded in `integration/slurm`.
+//!
+//! ```text
+//!   sbatch --submits--> job with `launch: steps`
+//!                         `- supervisor --> batch script --> srun --> step
+//! ```
+//!
+//! - `commands` has one module per command, and [`links`] installs them.
+//! - `syntax` parses and formats Slurm's values, and `options` collects the options of `sbatch`,
+//!   `srun` and `salloc`.
+//! - `submit` turns those options into a job, and `job` runs inside that job.
+//! - `step` turns the options of `srun` into a step.
+//! - `status` turns jobs into the rows of `squeue`, `sacct` and `scontrol`.
+//! - `description` is what a job stores for those commands, and `variables` derives `SLURM_*`.
+//! - `session` connects to the cluster; `failure` and `program` report to the user.
+#![forbid(unsafe_code)]
+#![cfg_attr(not(test), deny(clippy::unwrap_used))]
+
+mod commands;
+mod description;
+mod failure;
+mod job;
+pub mod links;
+mod options;
+mod program;
+mod session;
+mod status;
+mod step;
+mod submit;
+mod syntax;
+mod variables;
+
+use failure::Failure;
+use program::Program;
+use std::ffi::{OsStr, OsString};
+use std::path::Path;
+use std::process::ExitCode;
+
+/// The version of Slurm whose behavior the commands follow. Clients compare it with known versions.
+const SLURM_VERSION: &str = "22.05.8";
+
+/// The names of the commands.
+#[must_use]
+pub fn command_names() -> Vec<&'static str> {
+    Program::ALL.iter().map(|program| program.name()).collect()
+}
+
+/// Whether a process with this `argv[0]` runs as one of the commands.
+#[must_use]
+pub fn is_slurm_command(program_path: &OsStr) -> bool {
+    find_program(program_path).is_some()
+}
+
+/// Runs the command that `argv[0]` names, or the sub-program for Slurm jobs that `argv[1]` names.
+/// Returns `None` for any other command line.
+pub fn run_if_invoked(arguments: impl Iterator<Item = OsString>) -> Option<ExitCode> {
+    let mut arguments = arguments.peekable();
+    let program = find_program(&arguments.next()?);
+    if program.is_none() {
+        arguments.next_if(|name| name == job::SUBPROGRAM)?;
+    }
+    let result = block_on(async {
+        let arguments = arguments.map(utf8_argument).collect::<Result<Vec<_>, _>>()?;
+        match program {
+            Some(program) => commands::run(program, &arguments).await,
+            None => job::run(&arguments).await,
+        }
+    });
+    let exit_code = result.unwrap_or_else(|failure| {
+        program::print_to_stderr(&failure.render(program.map_or(job::LOG_NAME, Program::name)));
+        failure.exit_code
+    });
+    Some(exit_code.into())
+}
+
+fn find_program(path: &OsStr) -> Option<Program> {
+    let name = Path::new(path).file_name()?;
+    Program::ALL.into_iter().find(|program| name == program.name())
+}
+
+fn utf8_argument(argument: OsString) -> Result<String, Failure> {
+    let invalid = |argument: OsString| format!("the argument {} is not UTF-8", argument.display());
+    argument.into_string().map_err(|argument| Failure::error(invalid(argument)))
+}
+
+fn block_on(command: impl Future<Output = Result<u8, Failure>>) -> Result<u8, Failure> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.map_err(|error| Failure::io("start the runtime", &error))?;
+    let result = runtime.block_on(command);
+    // Do not wait for a blocking Tokio task, such as a name lookup.
+    runtime.shutdown_background();
+    result
+}

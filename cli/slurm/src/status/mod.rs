@@ -1,0 +1,239 @@
+//! Reads jobs as the rows of `squeue`, `sacct` and `scontrol`. All of the cluster's jobs are shown,
+//! whichever command has submitted them.
+//!
+//! - `record` is a row, and `state` has Slurm's states.
+//! - `format` lays out the columns of `squeue` and `sinfo`.
+//! - `queue_fields` has the columns of `squeue`, and `accounting_fields` those of `sacct`.
+//! - `nodes` describes nodes and partitions.
+
+pub(crate) mod accounting_fields;
+pub(crate) mod format;
+pub(crate) mod nodes;
+pub(crate) mod queue_fields;
+mod record;
+mod state;
+
+pub(crate) use record::{Record, RowChoice};
+pub(crate) use state::{State, format_exit};
+
+use crate::description::{Description, native_name};
+use crate::failure::Failure;
+use crate::program::unix_login;
+use crate::session::Session;
+use crate::syntax::getopt::CommandLine;
+use crate::syntax::job_id::JobRef;
+use futures_util::{StreamExt, TryStreamExt, stream};
+use record::JobData;
+use std::cell::Cell;
+use std::collections::BTreeSet;
+use yard_proto::v1;
+use yard_sdk::{Error, ErrorKind};
+
+/// The most calls that a command has in flight.
+pub(crate) const CONCURRENT_CALLS_MAX: usize = 16;
+/// How long `squeue` lists a finished job on request: Slurm's `MinJobAge`.
+pub(crate) const RECENT_JOB_AGE_MS: u64 = 300_000;
+
+/// The rows to read. An empty list does not restrict them.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Query {
+    pub(crate) jobs: Vec<JobRef>,
+    /// Unix logins, or Trainyard's user names.
+    pub(crate) users: Vec<String>,
+    pub(crate) names: Vec<String>,
+    pub(crate) partitions: Vec<String>,
+    pub(crate) accounts: Vec<String>,
+    pub(crate) nodes: Vec<String>,
+    /// `None` for all.
+    pub(crate) states: Option<Vec<State>>,
+    /// Which finished jobs are read unless `jobs` names them.
+    pub(crate) finished: Finished,
+    /// Whether the rows need their nodes and their times.
+    pub(crate) needs_attempts: bool,
+    pub(crate) rows: RowChoice,
+}
+
+/// A selection of finished jobs.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Finished {
+    #[default]
+    None,
+    Recent,
+    Unarchived,
+    /// Those that finished at or after this time, in Unix milliseconds.
+    Since(u64),
+}
+
+impl Query {
+    /// The filters that `squeue`, `sacct` and `scancel` share.
+    pub(crate) fn from_filters(line: &CommandLine) -> Result<Query, Failure> {
+        let items = |name| Vec::from_iter(line.items(name).into_iter().map(String::from));
+        let node_list = line.items("nodelist").join(",");
+        let nodes = crate::syntax::hostlist::expand(&node_list);
+        Ok(Query {
+            users: if line.has("me") { vec![unix_login()] } else { items("user") },
+            names: items("name"),
+            partitions: items("partition"),
+            accounts: items("account"),
+            nodes: nodes
+                .ok_or_else(|| Failure::error(format!("Invalid node list: {node_list}")))?,
+            ..Query::default()
+        })
+    }
+
+    fn matches_job(&self, data: &JobData, is_own: bool) -> bool {
+        let allows = |list: &[String], value: &String| list.is_empty() || list.contains(value);
+        (is_own
+            || allows(&self.users, &data.description.user)
+            || allows(&self.users, &data.job.owner))
+            && allows(&self.names, &data.description.name)
+            && allows(&self.partitions, &data.job.queue)
+            && allows(&self.accounts, &data.job.workspace)
+    }
+
+    fn matches_row(&self, row: &Record) -> bool {
+        self.states.as_ref().is_none_or(|states| states.contains(&row.state))
+            && (self.nodes.is_empty() || row.nodes.iter().any(|node| self.nodes.contains(node)))
+    }
+
+    /// The references to a job in `jobs`.
+    pub(crate) fn references_to(&self, job_id: u64) -> impl Iterator<Item = &JobRef> {
+        self.jobs.iter().filter(move |reference| reference.job == job_id)
+    }
+}
+
+/// Reads the rows, ordered by job id. A job that does not exist has none.
+pub(crate) async fn read(session: &Session, query: &Query) -> Result<Vec<Record>, Failure> {
+    // The user's name in Trainyard may differ from their login.
+    let is_own = query.users == [unix_login()];
+    let mut jobs = if query.jobs.is_empty() {
+        list_jobs(session, query, is_own).await?
+    } else {
+        get_jobs(session, query).await?
+    };
+    jobs.retain(|data| query.matches_job(data, is_own));
+    jobs.sort_by_key(|data| data.job.id);
+    let needs_attempts = query.needs_attempts || !query.nodes.is_empty();
+    let jobs = stream::iter(jobs).map(|data| add_details(session, data, needs_attempts));
+    let jobs: Vec<JobData> = jobs.buffered(CONCURRENT_CALLS_MAX).try_collect().await?;
+    let rows = jobs.into_iter().flat_map(|data| {
+        let job_id = data.job.id;
+        let includes_task = |index| {
+            query.jobs.is_empty()
+                || query.references_to(job_id).any(|reference| reference.includes_task(index))
+        };
+        record::records(data, query.rows, includes_task)
+    });
+    Ok(rows.filter(|row| query.matches_row(row)).collect())
+}
+
+/// Replaces the raw ids of array tasks by their jobs and indices. The newest matching array wins.
+pub(crate) async fn resolve_raw_ids(
+    session: &Session,
+    references: &mut [JobRef],
+) -> Result<(), Error> {
+    if !references.iter().any(JobRef::has_raw_id) {
+        return Ok(());
+    }
+    let query = Query { finished: Finished::Unarchived, ..Query::default() };
+    let is_own = false;
+    for data in list_jobs(session, &query, is_own).await?.iter().rev() {
+        if let Some(last_index) = data.description.last_index.filter(|_| data.job.is_array) {
+            references
+                .iter_mut()
+                .for_each(|reference| reference.resolve_in(data.job.id, last_index));
+        }
+    }
+    Ok(())
+}
+
+/// Reads a job and its description; `None` if it does not exist.
+pub(crate) async fn get_job(session: &Session, job_id: u64) -> Result<Option<JobData>, Error> {
+    match session.cluster.client.job(v1::GetJobRequest { job_id }).await.map_err(Error::from) {
+        Ok(response) => Ok(response.job.map(|job| job_data(job, response.now.unwrap_or_default()))),
+        Err(error) if error.kind == ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+async fn get_jobs(session: &Session, query: &Query) -> Result<Vec<JobData>, Error> {
+    let job_ids: BTreeSet<u64> = query.jobs.iter().map(|reference| reference.job).collect();
+    let jobs = stream::iter(job_ids).map(|job_id| get_job(session, job_id));
+    let jobs: Vec<Option<JobData>> = jobs.buffered(CONCURRENT_CALLS_MAX).try_collect().await?;
+    Ok(jobs.into_iter().flatten().collect())
+}
+
+async fn list_jobs(session: &Session, query: &Query, is_own: bool) -> Result<Vec<JobData>, Error> {
+    let mut request = v1::ListJobsRequest { mine: is_own, annotations: true, ..Default::default() };
+    if let [name] = &query.names[..] {
+        request.name = native_name(name);
+    }
+    match query.finished {
+        Finished::None => request.ended_within_ms = Some(0),
+        Finished::Recent => request.ended_within_ms = Some(RECENT_JOB_AGE_MS),
+        Finished::Unarchived => {}
+        Finished::Since(wall_ms) => {
+            request.history = true;
+            request.ended_since_wall_ms = wall_ms;
+        }
+    }
+    let now = &Cell::new(v1::Stamp::default());
+    let list_page = |page| {
+        let request = v1::ListJobsRequest { page: Some(page), ..request.clone() };
+        async move {
+            let response = session.cluster.client.jobs(request).await?;
+            response.warnings.iter().for_each(|warning| session.program.warn(warning));
+            now.set(response.page.as_ref().and_then(|page| page.now).unwrap_or_default());
+            Ok((response.jobs, response.page))
+        }
+    };
+    let jobs = session.list(list_page).await?;
+    Ok(jobs.into_iter().map(|job| job_data(job, now.get())).collect())
+}
+
+fn job_data(job: v1::Job, now: v1::Stamp) -> JobData {
+    JobData { description: Description::of(&job), job, now, ..JobData::default() }
+}
+
+/// Reads an array's tasks, and the attempts if the job itself does not describe them.
+async fn add_details(
+    session: &Session,
+    mut data: JobData,
+    needs_attempts: bool,
+) -> Result<JobData, Error> {
+    let client = &session.cluster.client;
+    let job = &data.job;
+    let job_id = job.id;
+    if job.is_array {
+        let list_page = |page| async move {
+            let response = client
+                .tasks(v1::ListTasksRequest { job_id, page: Some(page), ..Default::default() })
+                .await?;
+            Ok((response.runs, response.page))
+        };
+        data.task_ranges = unless_removed(job, session.list(list_page).await)?;
+    }
+    if needs_attempts && job.attempt > 0 {
+        let list_page = |page| async move {
+            let response = client
+                .attempts(v1::AttemptsRequest { job_id, tasks: None, page: Some(page) })
+                .await?;
+            Ok((response.attempts, response.page))
+        };
+        data.attempts = unless_removed(job, session.list(list_page).await)?;
+    }
+    Ok(data)
+}
+
+/// No rows instead of an error if the job has been archived, or removed since it was listed.
+fn unless_removed<T>(job: &v1::Job, rows: Result<Vec<T>, Error>) -> Result<Vec<T>, Error> {
+    match rows {
+        Err(error)
+            if error.kind == ErrorKind::NotFound
+                || job.archived && error.kind == ErrorKind::Refused =>
+        {
+            Ok(Vec::new())
+        }
+        rows => rows,
+    }
+}

@@ -1,0 +1,306 @@
+//! A row of `squeue` or `sacct`: a job, a task of an array, or all pending tasks of one. No I/O.
+
+use super::state::{State, final_reason, pending_reason, task_state_of};
+use crate::description::Description;
+use crate::syntax::indices;
+use crate::syntax::memory::MIB_BYTES;
+use std::collections::BTreeMap;
+use std::rc::Rc;
+use yard_common::gpu::WHOLE_GPU_PARTS;
+use yard_proto::v1;
+
+/// A job, with what has been read about it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct JobData {
+    pub(crate) job: v1::Job,
+    pub(crate) description: Description,
+    /// The cluster's time when the job was read.
+    pub(crate) now: v1::Stamp,
+    /// The tasks of an array.
+    pub(crate) task_ranges: Vec<v1::TaskRun>,
+    /// Newest first; empty unless they are needed.
+    pub(crate) attempts: Vec<v1::Attempt>,
+}
+
+/// A row.
+#[derive(Clone, Debug)]
+pub(crate) struct Record {
+    pub(crate) data: Rc<JobData>,
+    /// Ascending; empty if the job is no array.
+    pub(crate) indices: Vec<u32>,
+    /// Whether the row stands for all pending tasks, even if there is only one.
+    pub(crate) is_folded: bool,
+    pub(crate) state: State,
+    pub(crate) reason: &'static str,
+    pub(crate) cause: v1::ExitCause,
+    /// The number of its attempt; 0 before the first.
+    pub(crate) attempt_number: u32,
+    pub(crate) nodes: Vec<String>,
+    pub(crate) start_wall_ms: Option<u64>,
+    pub(crate) end_wall_ms: Option<u64>,
+    /// The attempt's assignment on its first node, if the attempts have been read.
+    pub(crate) first_assignment: Option<v1::AttemptShare>,
+}
+
+/// Which rows an array and a restarted job get.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct RowChoice {
+    /// One row for each pending task.
+    pub(crate) unfolds_pending: bool,
+    /// A further row for each earlier attempt.
+    pub(crate) has_earlier_attempts: bool,
+}
+
+/// The rows of a job. `includes_task` selects the tasks of an array.
+pub(super) fn records(
+    data: JobData,
+    choice: RowChoice,
+    includes_task: impl Fn(u32) -> bool,
+) -> Vec<Record> {
+    let data = Rc::new(data);
+    let job = &data.job;
+    let mut attempts: BTreeMap<(u32, u32), &v1::Attempt> = BTreeMap::new();
+    for attempt in &data.attempts {
+        attempts
+            .extend(range_indices(attempt.tasks).map(|index| ((index, attempt.attempt), attempt)));
+    }
+    let whole_job = [v1::TaskRun {
+        tasks: Some(v1::TaskRange { first: 0, len: 1 }),
+        state: task_state_of(job).into(),
+        attempt: job.attempt,
+        cause: job.cause,
+        nodes: job.nodes_held.clone(),
+        ..v1::TaskRun::default()
+    }];
+    // The history keeps no tasks, so an archived array has one row.
+    let has_tasks = !data.task_ranges.is_empty();
+    let mut rows = Vec::new();
+    let mut pending_row: Option<Record> = None;
+    for range in if has_tasks { &data.task_ranges[..] } else { &whole_job } {
+        let template = Record::new(&data, range);
+        for index in range_indices(range.tasks).filter(|index| !has_tasks || includes_task(*index))
+        {
+            if has_tasks
+                && template.state == State::Pending
+                && range.attempt == 0
+                && !choice.unfolds_pending
+            {
+                pending_row
+                    .get_or_insert_with(|| Record { is_folded: true, ..template.clone() })
+                    .indices
+                    .push(index);
+                continue;
+            }
+            let row =
+                Record { indices: Vec::from_iter(has_tasks.then_some(index)), ..template.clone() };
+            let is_current = |number: u32| number == range.attempt && row.state != State::Pending;
+            let task_attempts =
+                attempts.range((index, 0)..=(index, range.attempt)).map(|(_, attempt)| *attempt);
+            let (current, earlier): (Vec<_>, Vec<_>) =
+                task_attempts.partition(|attempt| is_current(attempt.attempt));
+            rows.extend(
+                earlier
+                    .into_iter()
+                    .filter(|_| choice.has_earlier_attempts)
+                    .map(|attempt| row.for_earlier(attempt)),
+            );
+            rows.push(current.into_iter().fold(row, Record::with_attempt));
+        }
+    }
+    rows.extend(pending_row);
+    rows
+}
+
+fn range_indices(range: Option<v1::TaskRange>) -> std::ops::Range<u32> {
+    range.map_or(0..1, |range| range.first..range.first + range.len)
+}
+
+impl Record {
+    fn new(data: &Rc<JobData>, range: &v1::TaskRun) -> Record {
+        let job = &data.job;
+        let state = State::of_task(range.state(), range.cause);
+        let cause = range.cause.filter(|_| !state.is_active()).unwrap_or_default();
+        let granted_wall_ms = job.granted_cluster_ms.map(|cluster_ms| data.to_wall_ms(cluster_ms));
+        Record {
+            data: Rc::clone(data),
+            indices: Vec::new(),
+            is_folded: false,
+            state,
+            reason: if state == State::Pending {
+                pending_reason(job, range.state())
+            } else {
+                final_reason(state, cause)
+            },
+            cause,
+            attempt_number: range.attempt,
+            nodes: range.nodes.clone(),
+            start_wall_ms: granted_wall_ms.filter(|_| state.is_active() && state != State::Pending),
+            end_wall_ms: job.ended.map(|stamp| stamp.wall_ms),
+            first_assignment: None,
+        }
+    }
+
+    fn with_attempt(self, attempt: &v1::Attempt) -> Record {
+        let started = attempt.started.or(attempt.granted).map(|stamp| stamp.wall_ms);
+        let ended = attempt.ended.filter(|_| !self.state.is_active()).map(|stamp| stamp.wall_ms);
+        Record {
+            attempt_number: attempt.attempt,
+            nodes: attempt.shares.iter().map(|share| share.node.clone()).collect(),
+            start_wall_ms: started.or(self.start_wall_ms),
+            end_wall_ms: ended.or(self.end_wall_ms),
+            first_assignment: attempt.shares.first().cloned(),
+            ..self
+        }
+    }
+
+    fn for_earlier(&self, attempt: &v1::Attempt) -> Record {
+        let cause = attempt.cause.unwrap_or_default();
+        let state = State::of_failure(cause);
+        Record { state, reason: final_reason(state, cause), cause, ..self.clone() }
+            .with_attempt(attempt)
+    }
+
+    pub(crate) fn job(&self) -> &v1::Job {
+        &self.data.job
+    }
+
+    pub(crate) fn description(&self) -> &Description {
+        &self.data.description
+    }
+
+    /// The index of the row's only task.
+    pub(crate) fn index(&self) -> Option<u32> {
+        self.indices.first().copied().filter(|_| !self.is_folded)
+    }
+
+    /// `7`, `7_3` or `7_[4-9%2]`.
+    pub(crate) fn id(&self) -> String {
+        match self.indices_text() {
+            Some(indices) if self.is_folded => format!("{}_[{indices}]", self.job().id),
+            Some(index) => format!("{}_{index}", self.job().id),
+            None => self.job().id.to_string(),
+        }
+    }
+
+    pub(crate) fn raw_id(&self) -> u64 {
+        self.description().raw_id(self.job().id, self.index())
+    }
+
+    /// `3` or `4-9%2`; `None` if the job is no array.
+    pub(crate) fn indices_text(&self) -> Option<String> {
+        let limit =
+            self.job().running_max.filter(|_| self.is_folded).map(|limit| format!("%{limit}"));
+        (!self.indices.is_empty())
+            .then(|| indices::format(&self.indices) + &limit.unwrap_or_default())
+    }
+
+    pub(crate) fn submit_wall_ms(&self) -> u64 {
+        self.job().submitted.map_or(0, |stamp| stamp.wall_ms)
+    }
+
+    pub(crate) fn elapsed_ms(&self) -> u64 {
+        let end_wall_ms = self.end_wall_ms.unwrap_or(self.data.now.wall_ms);
+        self.start_wall_ms.map_or(0, |start_wall_ms| end_wall_ms.saturating_sub(start_wall_ms))
+    }
+
+    pub(crate) fn node_count(&self) -> u32 {
+        self.job().nodes.max(self.nodes.len() as u32)
+    }
+
+    pub(crate) fn cpus_per_node(&self) -> u64 {
+        let granted = self.first_assignment.as_ref().and_then(|assignment| assignment.amounts);
+        let requested = self.job().groups.first().and_then(|group| group.cpu_milli);
+        granted
+            .map(|amounts| amounts.cpu_milli)
+            .or(requested)
+            .map_or(1, |milli| milli.div_ceil(1_000))
+    }
+
+    pub(crate) fn cpu_count(&self) -> u64 {
+        self.cpus_per_node() * u64::from(self.node_count())
+    }
+
+    /// The requested memory, or else the granted one; 0 if neither is known.
+    pub(crate) fn memory_per_node_mib(&self) -> u64 {
+        let granted = self.first_assignment.as_ref().and_then(|assignment| assignment.amounts);
+        let requested = self.job().groups.first().and_then(|group| group.memory_bytes);
+        requested.or(granted.map(|amounts| amounts.memory_bytes)).unwrap_or(0) / MIB_BYTES
+    }
+
+    pub(crate) fn gpu_count(&self) -> u64 {
+        self.job().gpu_parts.div_ceil(WHOLE_GPU_PARTS.into())
+    }
+
+    /// The job's resources as Slurm's trackable resources: `cpu=4,gres/gpu=2,mem=8G,node=1`.
+    pub(crate) fn resources_text(&self) -> String {
+        let gpus = Some(self.gpu_count())
+            .filter(|count| *count > 0)
+            .map(|count| format!("gres/gpu={count},"));
+        let memory_mib = Some(self.memory_per_node_mib() * u64::from(self.node_count()))
+            .filter(|size| *size > 0);
+        let memory = memory_mib
+            .map(|size_mib| format!("mem={},", crate::syntax::memory::format_mib(size_mib)));
+        format!(
+            "cpu={},{}{}node={}",
+            self.cpu_count(),
+            gpus.unwrap_or_default(),
+            memory.unwrap_or_default(),
+            self.node_count()
+        )
+    }
+
+    /// The conditions that a pending job waits for; `None` if there are none.
+    pub(crate) fn dependencies_text(&self) -> Option<String> {
+        let items =
+            self.description().dependencies.iter().map(|item| format!("{item}(unfulfilled)"));
+        items.reduce(|all, item| format!("{all},{item}")).filter(|_| self.reason == "Dependency")
+    }
+
+    /// The absolute path of an output file of the batch script.
+    pub(crate) fn output_path(&self, pattern: Option<&String>) -> Option<String> {
+        let description = self.description();
+        let node_name = self.nodes.first().map_or("%N", String::as_str);
+        let values = description.pattern_values(self.job().id, self.index(), node_name);
+        let name = crate::syntax::file_pattern::expand(
+            pattern.or(description.stdout_pattern.as_ref())?,
+            &values,
+        );
+        Some(std::path::Path::new(&description.directory).join(name).to_string_lossy().into_owned())
+    }
+}
+
+impl JobData {
+    pub(crate) fn to_wall_ms(&self, cluster_ms: u64) -> u64 {
+        (self.now.wall_ms + cluster_ms).saturating_sub(self.now.cluster_ms)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use v1::TaskState;
+
+    #[test]
+    fn only_tasks_that_have_never_started_are_folded() {
+        let range = |first, len, state: TaskState, attempt| v1::TaskRun {
+            tasks: Some(v1::TaskRange { first, len }),
+            state: state.into(),
+            attempt,
+            ..v1::TaskRun::default()
+        };
+        let data = JobData {
+            job: v1::Job { id: 7, running_max: Some(2), ..v1::Job::default() },
+            task_ranges: vec![
+                range(0, 2, TaskState::Succeeded, 1),
+                range(2, 1, TaskState::Backoff, 1),
+                range(3, 3, TaskState::Queued, 0),
+                range(9, 1, TaskState::Queued, 0),
+            ],
+            ..JobData::default()
+        };
+        let rows = records(data, RowChoice::default(), |index| index > 0);
+        let rows =
+            Vec::from_iter(rows.iter().map(|row| format!("{} {}", row.id(), row.state.code())));
+        assert_eq!(rows, ["7_1 CD", "7_2 PD", "7_[3-5,9%2] PD"]);
+    }
+}

@@ -1,0 +1,273 @@
+//! Runs the command of an `srun` as a step of a running job.
+//!
+//! - `plan` chooses its nodes and resources.
+//! - `streams` connects its standard streams.
+//! - `container` translates the options for images, and `mpi` chooses the MPI protocol.
+
+mod container;
+mod mpi;
+mod plan;
+mod streams;
+
+pub(crate) use mpi::MPI_TYPES;
+pub(crate) use plan::{parse_distribution, requested_gpu_binding};
+
+use crate::failure::Failure;
+use crate::job::PAYLOAD_VARIABLES;
+use crate::options::Options;
+use crate::program::Program;
+use crate::submit::allocation::immediate_timeout;
+use crate::syntax::file_pattern::PatternValues;
+use crate::syntax::hostlist::format_counts;
+use crate::syntax::time::format_local;
+use crate::syntax::{number, signal};
+use crate::variables::{self, REMOTE_SHELL_VARIABLES};
+use plan::{StepPlan, StepRequest, step_failure};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+use yard_steps::client::{self, Connection, Launch, Notice, RankPlan, StepError};
+use yard_steps::protocol::{Exit, Grant, JobInfo, TerminalSize, Variables};
+
+/// As in a shell, a process that a signal killed has this exit code plus the signal's number.
+const SIGNAL_EXIT_BASE: i32 = 128;
+/// The terminal of `--pty` if `srun` has none.
+const DEFAULT_TERMINAL: TerminalSize = TerminalSize { columns: 80, rows: 24 };
+
+/// A step to run.
+#[derive(Debug)]
+pub(crate) struct Step<'a> {
+    /// The options of the command line.
+    pub(crate) options: &'a Options,
+    pub(crate) command: &'a [String],
+    /// The environment of `srun`, with the job's `SLURM_*` variables.
+    pub(crate) variables: Variables,
+    pub(crate) job: &'a JobInfo,
+}
+
+/// The exit code of a shell for a process's exit.
+pub(crate) fn exit_code(exit: Exit) -> u8 {
+    match exit {
+        Exit::Code(code) | Exit::NotStarted(code) => code as u8,
+        Exit::Signal(signal) => (SIGNAL_EXIT_BASE + signal) as u8,
+    }
+}
+
+/// The default name of a step: that of its program.
+pub(crate) fn program_name(command: &[String]) -> &str {
+    command[0].rsplit('/').next().unwrap_or_default()
+}
+
+impl Step<'_> {
+    /// Waits for the step's resources, and runs it. Returns the exit of the task with the highest
+    /// exit code.
+    pub(crate) async fn run(&self, mut connection: Connection) -> Result<Exit, Failure> {
+        let mut options = Options::new(Program::Srun);
+        options.add_environment(&self.variables);
+        options.extend(self.options);
+        let raw_job_id = self.number("SLURM_JOB_ID").unwrap_or(0);
+        let is_quiet = options.has("quiet");
+        let report = |line: &str| {
+            if !is_quiet {
+                Program::Srun.report(line);
+            }
+        };
+        let job_cpus_per_task = self.number("SLURM_CPUS_PER_TASK");
+        let request =
+            StepRequest { options: &options, job: self.job, raw_job_id, job_cpus_per_task };
+        let mut warnings = Vec::new();
+        let plan = plan::plan(&request, &mut warnings);
+        warnings.iter().for_each(|warning| report(warning));
+        let plan = plan?;
+        let mut launch = self.build_launch(&options, &plan)?;
+
+        let wait_max = immediate_timeout(&options)?;
+        let report_wait = || {
+            if wait_max.is_none() {
+                report(&format!(
+                    "Job {raw_job_id} step creation temporarily disabled, retrying \
+                     (Requested nodes are busy)"
+                ));
+            }
+        };
+        let grant =
+            connection.reserve(&launch.name, plan.demand.clone(), wait_max, report_wait).await;
+        let grant = grant.map_err(|error| match error {
+            StepError::Busy => step_failure(raw_job_id, "Requested nodes are busy"),
+            error => step_failure(raw_job_id, &error.to_string()),
+        })?;
+
+        launch.ranks = self.plan_tasks(&plan, &grant);
+        launch.variables.extend(self.step_variables(&options, &grant));
+        let tasks = self.pattern_values(&grant, &launch.ranks);
+        let directory = self.directory(&options)?;
+        launch.input = streams::input(&options, &tasks[0], &directory)?;
+        let output = streams::output(&options, &tasks, &directory)?;
+        let step_id = format!("{raw_job_id}.{}", grant.number);
+        let describe = |notice: Notice<'_>| describe_notice(notice, &step_id);
+        let result = client::run(connection, (self.job, &grant), launch, output, describe).await;
+        let result = result.map_err(|error| match error {
+            StepError::Disconnected => {
+                Failure::from(error).hint("`yard why last` explains a job that has stopped")
+            }
+            error => error.into(),
+        })?;
+        Ok(result.exits.into_iter().max_by_key(|exit| exit_code(*exit)).unwrap_or(Exit::Code(0)))
+    }
+
+    /// The parts of the step that do not depend on its nodes.
+    fn build_launch(&self, options: &Options, plan: &StepPlan) -> Result<Launch, Failure> {
+        let directory = self.directory(options)?;
+        let mpi = mpi::protocol(options, self.command, &directory)?;
+        if mpi.is_some() && plan.is_cyclic && plan.demand.nodes.len() > 1 {
+            let hint = "the MPI ranks of a node are consecutive; use --distribution=block";
+            return Err(Failure::invalid_option("--distribution=cyclic is not supported with MPI")
+                .hint(hint));
+        }
+        let workdir = options.text("container-workdir").map_or(directory.clone(), PathBuf::from);
+        let kills_on_bad_exit = options.parse("kill-on-bad-exit", |text| match text {
+            "" => Some(true),
+            _ => number::<u32>(text).map(|flag| flag > 0),
+        })?;
+        let wait_s = options.parse("wait", number::<u64>)?.filter(|seconds| *seconds > 0);
+        Ok(Launch {
+            name: self.options.text("job-name").unwrap_or(program_name(self.command)).into(),
+            arguments: self.command.to_vec(),
+            directory: workdir.to_string_lossy().into_owned(),
+            variables: variables::export(options.text("export"), &self.variables),
+            unset_variables: PAYLOAD_VARIABLES
+                .into_iter()
+                .chain(REMOTE_SHELL_VARIABLES)
+                .map(String::from)
+                .collect(),
+            program_aliases: crate::command_names().into_iter().map(String::from).collect(),
+            mpi,
+            image: container::image(options, &directory)?,
+            terminal: options
+                .has("pty")
+                .then(|| client::terminal_size().unwrap_or(DEFAULT_TERMINAL)),
+            stops_on_failure: kills_on_bad_exit.unwrap_or(false),
+            wait_after_first_exit: wait_s.map(Duration::from_secs),
+            time_limit: options.time_limit_ms()?.map(Duration::from_millis),
+            forwards_user_signals: true,
+            ..Launch::default()
+        })
+    }
+
+    fn directory(&self, options: &Options) -> Result<PathBuf, Failure> {
+        let current = std::env::current_dir()
+            .map_err(|error| Failure::io("read the current directory", &error))?;
+        Ok(current
+            .join(Path::new(options.text("chdir").unwrap_or_default()))
+            .components()
+            .collect())
+    }
+
+    /// The variables that all tasks share.
+    fn step_variables(&self, options: &Options, grant: &Grant) -> Variables {
+        let task_counts: Vec<u32> = grant.shares.iter().map(|share| share.rank_count).collect();
+        let task_count = task_counts.iter().sum::<u32>().to_string();
+        let node_count = grant.shares.len().to_string();
+        let names =
+            grant.shares.iter().map(|share| self.job.nodes[share.node as usize].name.as_str());
+        let mut variables = variables::from_pairs([
+            ("SLURM_STEP_ID", grant.number.to_string()),
+            ("SLURM_STEPID", grant.number.to_string()),
+            ("SLURM_STEP_NODELIST", Vec::from_iter(names).join(",")),
+            ("SLURM_STEP_NUM_NODES", node_count.clone()),
+            ("SLURM_STEP_NUM_TASKS", task_count.clone()),
+            ("SLURM_STEP_TASKS_PER_NODE", format_counts(&task_counts)),
+            ("SLURM_LAUNCH_NODE_IPADDR", self.job.nodes[0].address.clone()),
+            ("SLURM_SRUN_COMM_HOST", self.job.nodes[0].address.clone()),
+        ]);
+        if !options.has("preserve-env") {
+            variables.extend(variables::from_pairs([
+                ("SLURM_NNODES", node_count),
+                ("SLURM_NTASKS", task_count.clone()),
+                ("SLURM_NPROCS", task_count),
+                ("SLURM_TASKS_PER_NODE", format_counts(&task_counts)),
+            ]));
+        }
+        for (option, name) in
+            [("cpus-per-task", "SLURM_CPUS_PER_TASK"), ("ntasks-per-node", "SLURM_NTASKS_PER_NODE")]
+        {
+            variables.extend(options.text(option).map(|value| (name.into(), value.into())));
+        }
+        variables
+    }
+
+    fn plan_tasks(&self, plan: &StepPlan, grant: &Grant) -> Vec<RankPlan> {
+        let mut tasks = plan.ranks(self.job, grant);
+        let mut task_ids_by_node = vec![Vec::new(); grant.shares.len()];
+        for (task_id, task) in tasks.iter().enumerate() {
+            task_ids_by_node[task.position].push(task_id.to_string());
+        }
+        for (task_id, task) in tasks.iter_mut().enumerate() {
+            let share = &grant.shares[task.position];
+            let node_name = &self.job.nodes[share.node as usize].name;
+            let cpu_count = Some(share.cpus.len() as u32)
+                .filter(|count| *count > 0)
+                .unwrap_or(self.job.capacity.cpus);
+            let gpus = plan.node_gpus(self.job, &share.gpus);
+            task.variables =
+                variables::of_node(node_name, task.position, cpu_count, gpus.len() as u32);
+            task.variables.extend(variables::from_pairs([
+                ("SLURM_PROCID", task_id.to_string()),
+                ("SLURM_LOCALID", task.local_rank.to_string()),
+                ("SLURM_GTIDS", task_ids_by_node[task.position].join(",")),
+            ]));
+            if !gpus.is_empty() {
+                let positions = Vec::from_iter(gpus.iter().map(u32::to_string));
+                task.variables.insert("SLURM_STEP_GPUS".into(), positions.join(","));
+            }
+        }
+        tasks
+    }
+
+    /// The values for the file names of each task.
+    fn pattern_values(&self, grant: &Grant, tasks: &[RankPlan]) -> Vec<PatternValues<'_>> {
+        let text = |name| self.variables.get(name).map(String::as_str);
+        let raw_job_id = self.number("SLURM_JOB_ID").unwrap_or(0);
+        let values = |(task, plan): (usize, &RankPlan)| PatternValues {
+            raw_job_id,
+            array_job_id: self.number("SLURM_ARRAY_JOB_ID").unwrap_or(raw_job_id),
+            array_index: self.number("SLURM_ARRAY_TASK_ID"),
+            job_name: self.options.text("job-name").or(text("SLURM_JOB_NAME")).unwrap_or_default(),
+            user: text("SLURM_JOB_USER").or(text("USER")).unwrap_or_default(),
+            step: Some(grant.number),
+            node_name: &self.job.nodes[grant.shares[plan.position].node as usize].name,
+            node_index: plan.position,
+            task,
+        };
+        tasks.iter().enumerate().map(values).collect()
+    }
+
+    fn number<T: std::str::FromStr>(&self, variable: &str) -> Option<T> {
+        number(self.variables.get(variable)?)
+    }
+}
+
+fn describe_notice(notice: Notice<'_>, step_id: &str) -> Option<String> {
+    Some(match notice {
+        Notice::Started | Notice::Exited { exit: Exit::Code(0), .. } => return None,
+        Notice::Exited { rank, node, exit: Exit::Code(code) | Exit::NotStarted(code) } => {
+            format!("srun: error: {node}: task {rank}: Exited with exit code {code}")
+        }
+        Notice::Exited { rank, node, exit: Exit::Signal(number) } => {
+            format!("srun: error: {node}: task {rank}: {}", signal::describe(number))
+        }
+        Notice::Note { node, text } => {
+            format!("slurmstepd-{node}: {}", yard_present::text::single_line(text))
+        }
+        Notice::TimedOut => {
+            let now = format_local(yard_sdk::now_wall_ms());
+            format!("srun: error: *** STEP {step_id} CANCELLED AT {now} DUE TO TIME LIMIT ***")
+        }
+        Notice::WaitExpired { exits } => {
+            let running_count = exits.iter().filter(|exit| exit.is_none()).count();
+            format!(
+                "srun: StepId={step_id}: killing {running_count} of {} tasks after --wait",
+                exits.len()
+            )
+        }
+    })
+}

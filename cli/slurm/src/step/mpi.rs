@@ -1,0 +1,60 @@
+//! Chooses the protocol by which the tasks of an MPI program find each other.
+
+use crate::failure::Failure;
+use crate::options::Options;
+use aho_corasick::AhoCorasick;
+use std::fs::File;
+use std::io::Read;
+use std::path::Path;
+use yard_steps::protocol::MpiProtocol;
+
+/// The values of `--mpi`, as `--mpi=list` prints them.
+pub(crate) const MPI_TYPES: &str = "MPI plugin types are...\n\tnone\n\tpmi2\n\tpmix\n";
+/// How much of a program is searched. The names of its libraries are near the start of the file.
+const SEARCHED_BYTES_MAX: u64 = 2 << 20;
+/// How many words of a command are checked for such a program.
+const SEARCHED_WORDS_MAX: usize = 16;
+const LAUNCHERS: [&str; 4] = ["mpirun", "mpiexec", "mpiexec.hydra", "orterun"];
+/// The library names that identify Open MPI, and MPICH with its derivatives.
+const LIBRARIES: [(&str, MpiProtocol); 3] = [
+    ("libmpi.so.40\0", MpiProtocol::Pmix),
+    ("libmpi.so.12\0", MpiProtocol::Pmi),
+    ("libmpich.so.12\0", MpiProtocol::Pmi),
+];
+
+/// The protocol that `--mpi` names. Without that option, a program that is linked against MPI gets
+/// its library's protocol: many sites set such a default, and without one, every task of an MPICH
+/// program would silently run as a world of its own.
+pub(super) fn protocol(
+    options: &Options,
+    command: &[String],
+    directory: &Path,
+) -> Result<Option<MpiProtocol>, Failure> {
+    let requested = options.parse("mpi", |name| match name {
+        "none" => Some(None),
+        "pmi2" => Some(Some(MpiProtocol::Pmi)),
+        _ => name.starts_with("pmix").then_some(Some(MpiProtocol::Pmix)),
+    });
+    let requested = requested.map_err(|failure| failure.hint("use none, pmi2 or pmix"))?;
+    let is_on_nodes = !options.has("container-image");
+    // The program may follow a wrapper such as `env` or `numactl`. A launcher serves it itself.
+    let is_launcher = |word: &str| LAUNCHERS.iter().any(|launcher| word.ends_with(launcher));
+    let words = command.iter().take(SEARCHED_WORDS_MAX);
+    let mut words = words.take_while(|word| is_on_nodes && !is_launcher(word));
+    Ok(requested.unwrap_or_else(|| words.find_map(|word| linked_protocol(word, directory))))
+}
+
+fn linked_protocol(program: &str, directory: &Path) -> Option<MpiProtocol> {
+    let path = match program.contains('/') {
+        true => directory.join(program),
+        false => crate::links::find_on_search_path(program)?,
+    };
+    let mut file = path.is_file().then(|| File::open(path).ok())??;
+    let mut magic = [0; 4];
+    file.read_exact(&mut magic).ok().filter(|()| magic == *b"\x7fELF")?;
+    let mut head = Vec::new();
+    file.take(SEARCHED_BYTES_MAX).read_to_end(&mut head).ok()?;
+    let searcher = AhoCorasick::new(LIBRARIES.map(|(name, _)| name)).ok()?;
+    let found = searcher.find(&head)?;
+    Some(LIBRARIES[found.pattern().as_usize()].1)
+}

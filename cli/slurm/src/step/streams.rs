@@ -1,0 +1,124 @@
+//! Connects the standard streams of a step's tasks, as `--input`, `--output` and `--error` request.
+//! `srun` itself opens the files, so they need not be on storage that the tasks' nodes share.
+
+use crate::failure::Failure;
+use crate::job::{SUPERVISOR_PID_VARIABLE, open_output_file};
+use crate::options::Options;
+use crate::syntax::file_pattern::{PatternValues, expand};
+use crate::syntax::number;
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use std::collections::BTreeMap;
+use std::fs::{File, OpenOptions};
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use yard_steps::client::{Input, Output};
+
+pub(super) fn input(
+    options: &Options,
+    values: &PatternValues<'_>,
+    directory: &Path,
+) -> Result<Input, Failure> {
+    let pattern = options.text("input").unwrap_or(if options.has("pty") { "0" } else { "all" });
+    if let Some(task) = number(pattern) {
+        return Ok(Input { only_rank: Some(task), ..Input::stdin() });
+    }
+    let name = match pattern.to_ascii_lowercase().as_str() {
+        "all" => return Ok(Input::stdin()),
+        "none" => return Ok(Input::default()),
+        _ => expand(pattern, values),
+    };
+    let other_task = PatternValues { task: 1, node_index: 1, node_name: "", ..*values };
+    if name != expand(pattern, &other_task) {
+        let hint = "redirect stdin in the task: sh -c 'program <in.$SLURM_PROCID'";
+        return Err(
+            Failure::invalid_option("--input with a file per task is not supported").hint(hint)
+        );
+    }
+    let source = File::open(directory.join(&name))
+        .map_err(|error| Failure::io(&format!("open {name}"), &error))?;
+    Ok(Input { source: Some(source), only_rank: None })
+}
+
+/// Opens the files of all tasks. `tasks` has the values for each task's file names.
+pub(super) fn output(
+    options: &Options,
+    tasks: &[PatternValues<'_>],
+    directory: &Path,
+) -> Result<Output, Failure> {
+    let mut output = Output::standard_streams(tasks.len());
+    output.is_unbuffered |= options.has("unbuffered") || options.has("pty");
+    let mut files = Files {
+        output,
+        destinations: BTreeMap::new(),
+        keeps_content: options.appends_output()?,
+        directory,
+    };
+    let stdout_pattern = options.text("output");
+    let stderr_pattern = options.text("error").or(stdout_pattern);
+    if stderr_pattern.is_some() {
+        // Each task may have two files.
+        let limit = getrlimit(Resource::Nofile);
+        let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
+    }
+    let label_width = (tasks.len() - 1).to_string().len();
+    for (task, values) in tasks.iter().enumerate() {
+        files.output.ranks[task].stdout =
+            files.destination(stdout_pattern, values, Output::STDOUT)?;
+        files.output.ranks[task].stderr =
+            files.destination(stderr_pattern, values, Output::STDERR)?;
+        if options.has("label") {
+            files.output.ranks[task].label = format!("{task:label_width$}: ");
+        }
+    }
+    Ok(files.output)
+}
+
+struct Files<'a> {
+    output: Output,
+    destinations: BTreeMap<PathBuf, usize>,
+    keeps_content: bool,
+    directory: &'a Path,
+}
+
+impl Files<'_> {
+    /// The destination of a task's stream, whose default is `standard_stream`.
+    fn destination(
+        &mut self,
+        pattern: Option<&str>,
+        values: &PatternValues<'_>,
+        standard_stream: usize,
+    ) -> Result<usize, Failure> {
+        let pattern = pattern.unwrap_or("all");
+        let path = match (pattern, number::<usize>(pattern)) {
+            ("all", _) => return Ok(standard_stream),
+            (_, Some(task)) if task == values.task => return Ok(standard_stream),
+            ("none", _) | (_, Some(_)) => PathBuf::from("/dev/null"),
+            (_, None) => self.directory.join(expand(pattern, values)),
+        };
+        if let Some(destination) = self.destinations.get(&path) {
+            return Ok(*destination);
+        }
+        let file = open_output_file(&path, self.keeps_content)?;
+        let job_log = job_log_for(&file, standard_stream);
+        let destination = self.output.add_destination([file].into_iter().chain(job_log).collect());
+        self.destinations.insert(path, destination);
+        Ok(destination)
+    }
+}
+
+/// The job's log in Trainyard, if it would otherwise lack what is written to `file`.
+fn job_log_for(file: &File, standard_stream: usize) -> Option<File> {
+    // A step's tasks may run on other nodes, where the pid means nothing.
+    let is_in_batch_script = std::env::var_os(yard_steps::NUMBER_VARIABLE).is_none();
+    let pid: u32 =
+        std::env::var(SUPERVISOR_PID_VARIABLE).ok().filter(|_| is_in_batch_script)?.parse().ok()?;
+    let metadata = file.metadata().ok().filter(|metadata| metadata.is_file())?;
+    let is_same_file =
+        |other: std::fs::Metadata| (other.dev(), other.ino()) == (metadata.dev(), metadata.ino());
+    let mut supervisor_files = std::fs::read_dir(format!("/proc/{pid}/fd")).ok()?.flatten();
+    if supervisor_files.any(|entry| entry.path().metadata().is_ok_and(is_same_file)) {
+        return None;
+    }
+    let descriptor = if standard_stream == Output::STDOUT { 1 } else { 2 };
+    OpenOptions::new().append(true).open(format!("/proc/{pid}/fd/{descriptor}")).ok()
+}

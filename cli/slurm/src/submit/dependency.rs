@@ -1,0 +1,103 @@
+//! Translates `--dependency` to the job field `after`. No I/O.
+
+use super::Rejection;
+use crate::syntax::job_id::JobRef;
+use serde::Serialize;
+
+/// A parsed value of `--dependency`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Dependencies {
+    pub(super) after: After,
+    /// Whether the job waits for the user's earlier jobs with the same name.
+    pub(super) is_singleton: bool,
+    /// One item for each job, as `squeue` shows it.
+    pub(super) items: Vec<String>,
+}
+
+/// The job field.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
+pub(super) struct After {
+    ok: Vec<u64>,
+    pub(super) any: Vec<u64>,
+    failed: Vec<u64>,
+    each: Vec<u64>,
+}
+
+pub(super) fn parse(text: &str) -> Result<Dependencies, Rejection> {
+    let rejection =
+        |hint: &str| Rejection::new("Job dependency problem", format!("{text}: {hint}"));
+    if text.contains('?') {
+        return Err(rejection("alternatives with ? are not supported"));
+    }
+    let mut dependencies = Dependencies::default();
+    // A bare id continues the previous type, or else is the old form of `afterany`.
+    let mut kind = "afterany";
+    for condition in
+        text.split(',').map(str::trim).filter(|condition| !["", "0"].contains(condition))
+    {
+        if condition == "singleton" {
+            dependencies.is_singleton = true;
+            dependencies.items.push(condition.into());
+            continue;
+        }
+        let mut ids = condition;
+        if !condition.starts_with(|c: char| c.is_ascii_digit()) {
+            (kind, ids) = condition.split_once(':').unwrap_or((condition, ""));
+        }
+        let jobs = match kind {
+            "afterok" => &mut dependencies.after.ok,
+            "afterany" => &mut dependencies.after.any,
+            "afternotok" => &mut dependencies.after.failed,
+            "aftercorr" => &mut dependencies.after.each,
+            _ => {
+                return Err(rejection("use afterok, afterany, afternotok, aftercorr or singleton"));
+            }
+        };
+        for id in ids.split(':') {
+            match JobRef::parse(id) {
+                Some(reference @ JobRef { tasks: None, step: None, .. })
+                    if !reference.has_raw_id() =>
+                {
+                    jobs.push(reference.job)
+                }
+                Some(_) => {
+                    return Err(rejection("a job can wait for a whole array, but not for a task"));
+                }
+                None => return Err(rejection(&format!("\"{id}\" is not a job id"))),
+            }
+            dependencies.items.push(format!("{kind}:{id}"));
+        }
+    }
+    Ok(dependencies)
+}
+
+impl After {
+    /// The number of jobs in all lists.
+    pub(super) fn job_count(&self) -> usize {
+        self.ok.len() + self.any.len() + self.failed.len() + self.each.len()
+    }
+
+    /// Whether any list has this job.
+    pub(super) fn contains(&self, job: u64) -> bool {
+        [&self.ok, &self.any, &self.failed, &self.each].iter().any(|jobs| jobs.contains(&job))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn conditions_are_combined() {
+        let dependencies = parse("afterok:1:2,3,singleton,afternotok:4_*").unwrap();
+        let after = After { ok: vec![1, 2, 3], failed: vec![4], ..After::default() };
+        assert_eq!((dependencies.after, dependencies.is_singleton), (after, true));
+    }
+
+    #[test]
+    fn conditions_without_an_equivalent_are_rejected() {
+        for text in ["after:1", "afterok:1?afterok:2", "afterok:1_2", "afterok:", "afterok:1+5"] {
+            assert!(parse(text).unwrap_err().hint.starts_with(text));
+        }
+    }
+}

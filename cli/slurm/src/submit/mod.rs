@@ -1,0 +1,240 @@
+//! Submits a job for `sbatch`, `salloc` or `srun`.
+//!
+//! - `placement` finds the nodes that the job may use, and `layout` divides it among them.
+//! - `dependency` translates `--dependency`.
+//! - `spec` writes the job file.
+//! - `allocation` holds a job without a script, for as long as its client runs.
+
+pub(crate) mod allocation;
+mod dependency;
+mod layout;
+mod placement;
+mod spec;
+
+pub(crate) use layout::too_few_tasks_warning;
+pub(crate) use placement::feature_name;
+pub(crate) use spec::Script;
+
+use crate::description::{Description, native_name};
+use crate::failure::Failure;
+use crate::options::{Options, Resources};
+use crate::program::Program;
+use crate::session::{Inventory, Session};
+use crate::syntax::memory::{MIB_BYTES, format_mib};
+use dependency::Dependencies;
+use layout::{LayoutError, NodeSize};
+use yard_common::limits::DEPENDENCIES_MAX;
+use yard_present::view;
+use yard_proto::v1;
+
+/// Slurm's reason for a job that fits no node.
+const UNAVAILABLE: &str = "Requested node configuration is not available";
+
+/// A job to submit.
+#[derive(Debug)]
+pub(crate) struct Submission<'a> {
+    pub(crate) options: &'a Options,
+    /// The name if `--job-name` is not given.
+    pub(crate) default_name: &'a str,
+    /// `None` for a job that only holds resources.
+    pub(crate) script: Option<Script>,
+}
+
+/// A job that the cluster has accepted.
+#[derive(Debug)]
+pub(crate) struct SubmittedJob {
+    /// 0 with `--test-only`.
+    pub(crate) id: u64,
+    pub(crate) description: Description,
+}
+
+/// A request that Slurm's controller would refuse.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Rejection {
+    /// The message that Slurm prints before the reason, if any.
+    detail: Option<String>,
+    /// Slurm's text for the error.
+    reason: &'static str,
+    hint: String,
+}
+
+impl Rejection {
+    fn new(reason: &'static str, hint: impl Into<String>) -> Rejection {
+        Rejection { detail: None, reason, hint: hint.into() }
+    }
+
+    fn with_detail(self, detail: impl Into<String>) -> Rejection {
+        Rejection { detail: Some(detail.into()), ..self }
+    }
+
+    fn into_failure(self, program: Program) -> Failure {
+        let failure = submission_failure(program, self.reason).hint(self.hint);
+        match self.detail {
+            Some(detail) => Failure::error(detail).followed_by(failure),
+            None => failure,
+        }
+    }
+}
+
+pub(crate) async fn submit(
+    session: &Session,
+    submission: Submission<'_>,
+) -> Result<SubmittedJob, Failure> {
+    let Submission { options, default_name, script } = submission;
+    let program = session.program;
+    let reject = |rejection: Rejection| rejection.into_failure(program);
+    let mut resources = Resources::parse(options)?;
+    let name = options.text("job-name").unwrap_or(default_name);
+    let mut dependencies =
+        dependency::parse(options.text("dependency").unwrap_or_default()).map_err(reject)?;
+    if dependencies.is_singleton {
+        add_namesakes(session, name, &mut dependencies).await?;
+    }
+    let inventory = session.inventory().await?;
+    if inventory.pools.iter().any(|pool| pool.managed.is_some()) {
+        // An excluded machine may have been deleted since.
+        resources
+            .excluded_nodes
+            .retain(|name| inventory.nodes.iter().any(|node| node.name == *name));
+    }
+    let queue = find_queue(program, &inventory, options.text("partition")).map_err(reject)?;
+    let placement = placement::place(&inventory, queue, &resources, options.text("constraint"))
+        .map_err(reject)?;
+    let layout = layout::plan(&resources, &placement.sizes);
+    let layout = layout.map_err(|error| reject(layout_rejection(error, &placement.sizes)))?;
+    layout.warnings.iter().for_each(|warning| program.report(warning));
+    let plan = spec::Plan { name, queue: &queue.name, resources, placement, layout, dependencies };
+    let (job_file, description) = spec::build(session, options, &plan, script)?;
+    let request = v1::SubmitRequest {
+        workspace: options.text("account").unwrap_or_default().into(),
+        spec: job_file.to_string(),
+        format: v1::SpecFormat::Json.into(),
+        submit_dir: description.directory.clone(),
+        dry_run: options.has("test-only"),
+        ..v1::SubmitRequest::default()
+    };
+    let response = session.cluster.client.submit(request).await;
+    let response = response.map_err(|error| refusal_failure(program, error.into()))?;
+    for warning in &response.warnings {
+        program.warn(&view::submission::format_warning(warning));
+    }
+    yard_sdk::submit::report_prices(|notice| program.report(&notice.to_string()), &response);
+    Ok(SubmittedJob { id: response.job_id, description })
+}
+
+fn submission_failure(program: Program, reason: &str) -> Failure {
+    let summary = match program {
+        Program::Salloc => "Job submit/allocate failed",
+        Program::Srun => "Unable to allocate resources",
+        _ => "Batch job submission failed",
+    };
+    Failure::error(format!("{summary}: {reason}"))
+}
+
+/// The failure for a job that the coordinator has not accepted.
+fn refusal_failure(program: Program, error: yard_sdk::Error) -> Failure {
+    if let Some(problem) = error.problems.iter().find(|problem| problem.field == "workspace") {
+        let reason = "Invalid account or account/partition combination specified";
+        let hint = format!("--account names a workspace: {}", problem.message);
+        return submission_failure(program, reason).hint(hint).hint(&problem.fix);
+    }
+    // The lines of the job file would mean nothing to the user.
+    let problems =
+        error.problems.iter().map(|problem| format!("{}: {}", problem.field, problem.message));
+    let reason = problems.reduce(|all, next| format!("{all}; {next}")).unwrap_or(error.message);
+    submission_failure(program, &reason).hint(error.fix)
+}
+
+/// Makes the job wait for the user's unfinished jobs with the same name.
+async fn add_namesakes(
+    session: &Session,
+    name: &str,
+    dependencies: &mut Dependencies,
+) -> Result<(), Failure> {
+    let list_page = |page| async move {
+        let request = v1::ListJobsRequest {
+            page: Some(page),
+            mine: true,
+            name: native_name(name),
+            ended_within_ms: Some(0),
+            newest_first: true,
+            annotations: true,
+            ..v1::ListJobsRequest::default()
+        };
+        let response = session.cluster.client.jobs(request).await?;
+        Ok((response.jobs, response.page))
+    };
+    let mut jobs = session.list(list_page).await?;
+    let after = &mut dependencies.after;
+    jobs.retain(|job| {
+        !view::state::has_ended(job) && Description::of(job).name == name && !after.contains(job.id)
+    });
+    // In a chain that exceeds the limit, the older jobs finish before the newer ones.
+    after.any.extend(
+        jobs.iter().take(DEPENDENCIES_MAX.saturating_sub(after.job_count())).map(|job| job.id),
+    );
+    Ok(())
+}
+
+fn find_queue<'a>(
+    program: Program,
+    inventory: &'a Inventory,
+    partitions: Option<&str>,
+) -> Result<&'a v1::Queue, Rejection> {
+    let names: Vec<&str> = crate::syntax::list(partitions.unwrap_or_default()).collect();
+    if let [first, _, ..] = names[..] {
+        program.warn(&format!("a job waits in one partition, so only {first} is used"));
+    }
+    let is_requested = |queue: &&v1::Queue| names.first().is_none_or(|name| queue.name == *name);
+    inventory.queues.iter().find(is_requested).ok_or_else(|| {
+        let queues =
+            Vec::from_iter(inventory.queues.iter().map(|queue| queue.name.as_str())).join(", ");
+        Rejection::new(
+            "Invalid partition name specified",
+            format!("a partition is one of the queues: {queues}"),
+        )
+        .with_detail(format!("invalid partition specified: {}", partitions.unwrap_or_default()))
+    })
+}
+
+fn layout_rejection(error: LayoutError, sizes: &[NodeSize]) -> Rejection {
+    let share = match error {
+        LayoutError::TooLarge(share) => share,
+        LayoutError::TooManyTasks => {
+            return Rejection::new(
+                UNAVAILABLE,
+                "the nodes cannot hold the tasks; compare -N, -n and --ntasks-per-node",
+            );
+        }
+        LayoutError::UnknownTaskCount => {
+            let hint = "--gpus-per-task needs --ntasks, --ntasks-per-node or --gpus";
+            return Rejection::new("Invalid generic resource (gres) specification", hint);
+        }
+        LayoutError::NodeListTooShort => {
+            return Rejection::new(
+                UNAVAILABLE,
+                "--nodelist must name at least as many nodes as --nodes requests",
+            );
+        }
+    };
+    let largest = |amount: fn(&NodeSize) -> u64| sizes.iter().map(amount).max().unwrap_or(0);
+    let cpus_max = largest(|size| size.cpus.into());
+    let memory_mib_max = largest(|size| size.memory_bytes / MIB_BYTES);
+    let memory = share.memory_mib.map(|size_mib| format!(", {} of memory", format_mib(size_mib)));
+    let hint = format!(
+        "the job needs {} CPUs{} and {} GPUs per node; the partition's nodes have at most \
+         {cpus_max} CPUs, {memory_mib_max}M and {} GPUs of an acceptable model",
+        share.cpus,
+        memory.unwrap_or_default(),
+        share.gpus,
+        largest(|size| size.gpus.into()),
+    );
+    let rejection = Rejection::new(UNAVAILABLE, hint);
+    if u64::from(share.cpus) > cpus_max {
+        rejection.with_detail("CPU count per node can not be satisfied")
+    } else if share.memory_mib > Some(memory_mib_max) {
+        rejection.with_detail("Memory specification can not be satisfied")
+    } else {
+        rejection
+    }
+}

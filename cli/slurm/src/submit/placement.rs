@@ -1,0 +1,209 @@
+//! Translates the options that select nodes, and finds the sizes of those nodes. No I/O.
+
+use super::Rejection;
+use super::layout::NodeSize;
+use crate::options::Resources;
+use crate::session::Inventory;
+use std::collections::{BTreeMap, BTreeSet};
+use yard_proto::v1;
+
+/// The nodes that a job may use.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Placement {
+    pub(super) labels: BTreeMap<String, String>,
+    /// The acceptable GPU models; empty for any.
+    pub(super) gpu_models: Vec<String>,
+    /// The distinct sizes of the nodes, and of the machines that pools can create.
+    pub(super) sizes: Vec<NodeSize>,
+}
+
+pub(super) fn place(
+    inventory: &Inventory,
+    queue: &v1::Queue,
+    resources: &Resources,
+    constraint: Option<&str>,
+) -> Result<Placement, Rejection> {
+    check_node_names(inventory, resources)?;
+    let machines = machines(inventory, queue);
+    let mut placement = Placement::default();
+    placement.gpu_models.extend(resources.gpu_requests().find_map(|gpus| gpus.model.clone()));
+    for feature in constraint.unwrap_or_default().split(['&', ',']).filter(|text| !text.is_empty())
+    {
+        add_feature(
+            feature.trim_matches(['(', ')', '[', ']']),
+            &machines,
+            resources,
+            &mut placement,
+        )?;
+    }
+    let is_allowed = |machine: &&Machine<'_>| {
+        let is_listed =
+            |names: &[String]| names.iter().any(|name| Some(name.as_str()) == machine.name);
+        let has_label = |(key, value): (&String, &String)| {
+            machine.labels.iter().any(|label| label.key == *key && label.value == *value)
+        };
+        (resources.required_nodes.is_empty() || is_listed(&resources.required_nodes))
+            && !is_listed(&resources.excluded_nodes)
+            && placement.labels.iter().all(has_label)
+    };
+    let sizes =
+        machines.iter().filter(is_allowed).map(|machine| machine.size(&placement.gpu_models));
+    let sizes: BTreeSet<NodeSize> = sizes.collect();
+    // A pool whose provider has not described its machines yet may have any size.
+    let has_unknown_sizes = shapes(inventory, queue).any(|shape| shape.is_none());
+    Ok(Placement { sizes: sizes.into_iter().filter(|_| !has_unknown_sizes).collect(), ..placement })
+}
+
+/// A node, or a machine that a pool can create.
+struct Machine<'a> {
+    name: Option<&'a str>,
+    amounts: v1::ResourceAmounts,
+    /// The model of each GPU.
+    gpu_models: Vec<&'a str>,
+    labels: &'a [v1::Label],
+}
+
+impl Machine<'_> {
+    fn size(&self, gpu_models: &[String]) -> NodeSize {
+        let is_acceptable =
+            |model: &&&str| gpu_models.is_empty() || gpu_models.iter().any(|name| name == **model);
+        NodeSize {
+            cpus: (self.amounts.cpu_milli / 1_000) as u32,
+            memory_bytes: self.amounts.memory_bytes,
+            gpus: self.gpu_models.iter().filter(is_acceptable).count() as u32,
+        }
+    }
+}
+
+fn machines<'a>(inventory: &'a Inventory, queue: &'a v1::Queue) -> Vec<Machine<'a>> {
+    let nodes = inventory.nodes_of(queue).map(|node| {
+        let whole_gpus = node.gpus.iter().filter(|gpu| gpu.mig_profile.is_empty());
+        Machine {
+            name: Some(&node.name),
+            amounts: node.amounts.unwrap_or_default(),
+            gpu_models: whole_gpus.map(|gpu| gpu.model.as_str()).collect(),
+            labels: &node.labels,
+        }
+    });
+    let new_machines = shapes(inventory, queue).flatten().map(|shape| Machine {
+        name: None,
+        amounts: shape.amounts.unwrap_or_default(),
+        gpu_models: vec![&shape.gpu_model; shape.gpus as usize],
+        labels: &[],
+    });
+    nodes.chain(new_machines).collect()
+}
+
+/// The resources of each machine type of the queue's managed pools, if they are known.
+fn shapes<'a>(
+    inventory: &'a Inventory,
+    queue: &'a v1::Queue,
+) -> impl Iterator<Item = Option<&'a v1::ShapeResources>> {
+    inventory.pools_of(queue).flat_map(|pool| &pool.managed).flat_map(|pool| {
+        let choices = pool.settings.iter().flat_map(|settings| &settings.shapes);
+        choices.zip(&pool.shapes).map(|(choice, status)| {
+            status.measured.as_ref().or(choice.resources.as_ref()).or(status.described.as_ref())
+        })
+    })
+}
+
+fn check_node_names(inventory: &Inventory, resources: &Resources) -> Result<(), Rejection> {
+    let known_names: BTreeSet<&String> = inventory.nodes.iter().map(|node| &node.name).collect();
+    let mut names = resources.required_nodes.iter().chain(&resources.excluded_nodes);
+    let rejection = |hint| Err(Rejection::new("Invalid node name specified", hint));
+    if let Some(name) = names.find(|name| !known_names.contains(name)) {
+        return rejection(format!("there is no node {name}; `sinfo -N` lists the nodes"));
+    }
+    match resources.required_nodes.iter().find(|name| resources.excluded_nodes.contains(name)) {
+        Some(name) => rejection(format!("{name} is in both --nodelist and --exclude")),
+        None => Ok(()),
+    }
+}
+
+/// Adds a feature of `--constraint`: GPU models separated by `|`, or a node label.
+fn add_feature(
+    feature: &str,
+    machines: &[Machine<'_>],
+    resources: &Resources,
+    placement: &mut Placement,
+) -> Result<(), Rejection> {
+    let rejection = |hint: String| Rejection::new("Invalid feature specification", hint);
+    let known_models: BTreeSet<&str> =
+        machines.iter().flat_map(|machine| machine.gpu_models.clone()).collect();
+    let mut models: Vec<String> = feature.split('|').map(str::to_ascii_lowercase).collect();
+    models.retain(|model| known_models.contains(model.as_str()));
+    if !models.is_empty() {
+        if resources.gpu_requests().next().is_none() && !resources.is_exclusive {
+            return Err(rejection(format!("{feature} is a GPU model, so also request GPUs")));
+        }
+        if !placement.gpu_models.is_empty() {
+            models.retain(|model| placement.gpu_models.contains(model));
+        }
+        placement.gpu_models =
+            Some(models).filter(|models| !models.is_empty()).ok_or_else(|| {
+                rejection(format!("{feature} contradicts another GPU model of the job"))
+            })?;
+        return Ok(());
+    }
+    let labels = machines.iter().flat_map(|machine| machine.labels);
+    let labels = labels.filter(|label| feature == feature_name(label) || feature == label.value);
+    let labels: BTreeSet<(&String, &String)> =
+        labels.map(|label| (&label.key, &label.value)).collect();
+    let [(key, value)] = Vec::from_iter(labels)[..] else {
+        return Err(rejection(format!(
+            "{feature} is neither a GPU model nor one node label; `sinfo -o %f` lists the features"
+        )));
+    };
+    match placement.labels.insert(key.clone(), value.clone()) {
+        Some(other) if other != *value => {
+            Err(rejection(format!("{feature} contradicts {key}={other}")))
+        }
+        Some(_) | None => Ok(()),
+    }
+}
+
+/// The feature for a node label: `KEY=VALUE`, or only the key of a label that is a flag.
+pub(crate) fn feature_name(label: &v1::Label) -> String {
+    match label.value.as_str() {
+        "" | "true" | "yes" => label.key.clone(),
+        value => format!("{}={value}", label.key),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::options::Options;
+    use crate::program::Program;
+
+    fn place_text(text: &str) -> Result<Placement, Rejection> {
+        let node = |name: &str, model: &str, key: &str, value: &str| v1::Node {
+            name: name.into(),
+            gpus: vec![v1::GpuDevice { model: model.into(), ..Default::default() }],
+            labels: vec![v1::Label { key: key.into(), value: value.into() }],
+            ..v1::Node::default()
+        };
+        let nodes = vec![node("a", "a100", "cpu", "skylake"), node("b", "h100", "ib", "true")];
+        let options = Options::from_text(Program::Sbatch, text);
+        let resources = Resources::parse(&options).unwrap();
+        let inventory = Inventory { nodes, ..Inventory::default() };
+        place(&inventory, &v1::Queue::default(), &resources, options.text("constraint"))
+    }
+
+    #[test]
+    fn features_are_gpu_models_and_labels() {
+        let placement = place_text("-G1 -C ib&(H100|b200)").unwrap();
+        assert_eq!(placement.gpu_models, ["h100"]);
+        assert_eq!(Vec::from_iter(placement.labels), [("ib".into(), "true".into())]);
+        assert_eq!(place_text("-C skylake"), place_text("-C cpu=skylake"));
+        assert_eq!(place_text("-C skylake").unwrap().labels["cpu"], "skylake");
+    }
+
+    #[test]
+    fn unknown_and_contradicting_selections_are_rejected() {
+        for text in ["-C knl", "-C a100", "-G h100:1 -C a100", "-C ib|skylake", "-x c", "-w a -x a"]
+        {
+            assert!(place_text(text).is_err(), "{text}");
+        }
+    }
+}

@@ -1,0 +1,252 @@
+//! Writes the job file for a Slurm job.
+
+use super::Rejection;
+use super::dependency::Dependencies;
+use super::layout::Layout;
+use super::placement::Placement;
+use crate::description::{self, Description, native_name};
+use crate::failure::Failure;
+use crate::job::{self, Payload, Settings};
+use crate::options::{Memory, Options, Resources};
+use crate::program::{host_name, unix_login};
+use crate::session::Session;
+use crate::syntax::indices::{self, ARRAY_SIZE_MAX, Array};
+use crate::syntax::signal::TimeLimitSignal;
+use crate::syntax::time::{self, Direction};
+use crate::variables;
+use rustix::process::{Resource, getrlimit};
+use serde_json::{Value, json};
+use std::path::{Component, Path, PathBuf};
+use yard_steps::client::current_umask;
+use yard_steps::protocol::Variables;
+
+/// The adjustment of `--nice` without a value.
+const DEFAULT_NICE: i32 = 100;
+/// The magnitude of the highest and the lowest priority.
+const PRIORITY_MAX: i32 = 1_000;
+/// The usual limit on the stack size, on Linux and on macOS.
+const DEFAULT_STACK_BYTES: u64 = 8 << 20;
+/// The options whose text the job gets as a variable.
+const EXPORTED_OPTIONS: [(&str, &str); 11] = [
+    ("cpus-per-gpu", "SLURM_CPUS_PER_GPU"),
+    ("cpus-per-task", "SLURM_CPUS_PER_TASK"),
+    ("dependency", "SLURM_JOB_DEPENDENCY"),
+    ("distribution", "SLURM_DISTRIBUTION"),
+    ("gpu-bind", "SLURM_GPU_BIND"),
+    ("gpus", "SLURM_GPUS"),
+    ("gpus-per-node", "SLURM_GPUS_PER_NODE"),
+    ("gpus-per-task", "SLURM_GPUS_PER_TASK"),
+    ("ntasks-per-gpu", "SLURM_NTASKS_PER_GPU"),
+    ("ntasks-per-node", "SLURM_NTASKS_PER_NODE"),
+    ("open-mode", "SLURM_OPEN_MODE"),
+];
+
+/// A batch script, with its arguments and its environment.
+#[derive(Debug)]
+pub(crate) struct Script {
+    pub(crate) content: Vec<u8>,
+    /// The absolute path of its file, if it has one.
+    pub(crate) path: Option<String>,
+    pub(crate) arguments: Vec<String>,
+    pub(crate) variables: Variables,
+}
+
+/// The decisions about a job.
+#[derive(Debug)]
+pub(super) struct Plan<'a> {
+    pub(super) name: &'a str,
+    pub(super) queue: &'a str,
+    pub(super) resources: Resources,
+    pub(super) placement: Placement,
+    pub(super) layout: Layout,
+    pub(super) dependencies: Dependencies,
+}
+
+/// Returns the job file, and the description that it contains.
+pub(super) fn build(
+    session: &Session,
+    options: &Options,
+    plan: &Plan<'_>,
+    script: Option<Script>,
+) -> Result<(Value, Description), Failure> {
+    let array = options
+        .text("array")
+        .map(|text| parse_array(text).map_err(|error| error.into_failure(session.program)));
+    let array = array.transpose()?;
+    let description = describe(session, options, plan, (script.as_ref(), array.as_ref()))?;
+    let settings = Settings {
+        description: description.clone(),
+        arguments: script.as_ref().map(|script| script.arguments.clone()).unwrap_or_default(),
+        stdin_pattern: options.text("input").map(String::from),
+        appends_output: options.appends_output()?,
+        signal: options.parse("signal", TimeLimitSignal::parse)?,
+        needs_client: !options.has("no-shell"),
+        loads_login_environment: options.has("get-user-env")
+            || !variables::exports_all(options.text("export")),
+    };
+    let (content, variables) =
+        script.map(|script| (script.content, script.variables)).unwrap_or_default();
+    let share = plan.layout.share;
+    let memory =
+        share.memory_mib.map_or_else(|| "auto".into(), |size_mib| format!("{size_mib}MiB"));
+    let mut job_file = json!({
+        "name": native_name(plan.name),
+        "annotations": {description::ANNOTATION: json!(description).to_string()},
+        "queue": plan.queue,
+        "launch": "steps",
+        "image": "host",
+        "command": job::command(job::Action::Run),
+        "env": Payload { settings, script: content, variables }.into_job_variables()?,
+        // The client of an allocation may run on a machine that shares no directory with the nodes.
+        "workdir": if description.is_batch { description.directory.as_str() } else { "/" },
+        "umask": format!("{:04o}", current_umask()),
+        "nodes": plan.layout.node_count,
+        "exclusive": plan.layout.is_exclusive,
+        "resources": {"cpus": share.cpus, "memory": memory},
+        "place": {
+            "labels": plan.placement.labels,
+            "only_nodes": plan.resources.required_nodes,
+            "exclude_nodes": plan.resources.excluded_nodes,
+        },
+        "after": plan.dependencies.after,
+        "hold": options.has("hold"),
+        "priority": priority(options)?,
+    });
+    if share.gpus > 0 {
+        // Scripts compute with the numbers in `CUDA_VISIBLE_DEVICES`.
+        job_file["resources"]["gpus"] =
+            json!({"count": share.gpus, "model": plan.placement.gpu_models, "ids": "index"});
+    }
+    if !description.may_requeue {
+        job_file["retry"] = json!("none");
+        job_file["auto_resume"] = json!(false);
+    }
+    // Fortran programs need `ulimit -s unlimited`, which users set before they submit.
+    match getrlimit(Resource::Stack).current {
+        None => job_file["limits"]["stack"] = json!("max"),
+        Some(bytes) if bytes > DEFAULT_STACK_BYTES => {
+            job_file["limits"]["stack"] = json!(format!("{bytes}B"))
+        }
+        Some(_) => {}
+    }
+    add_times(options, &mut job_file)?;
+    if let Some(array) = array {
+        job_file["array"]["indices"] = json!(indices::format(&array.indices));
+        if let Some(running_max) = array.running_max {
+            job_file["array"]["max_running"] = json!(running_max);
+        }
+    }
+    Ok((job_file, description))
+}
+
+fn parse_array(text: &str) -> Result<Array, Rejection> {
+    let hint =
+        format!("--array={text}: write indices below {ARRAY_SIZE_MAX}, such as 0-99:2,150%4");
+    Array::parse(text).ok_or_else(|| Rejection::new("Invalid job array specification", hint))
+}
+
+fn priority(options: &Options) -> Result<i32, Failure> {
+    let parse_nice =
+        |text: &str| if text.is_empty() { Some(DEFAULT_NICE) } else { text.parse().ok() };
+    Ok(-options.parse("nice", parse_nice)?.unwrap_or(0).clamp(-PRIORITY_MAX, PRIORITY_MAX))
+}
+
+fn add_times(options: &Options, job_file: &mut Value) -> Result<(), Failure> {
+    if let Some(limit_ms) = options.time_limit_ms()? {
+        job_file["time_limit"] = json!(format!("{}m", limit_ms / time::MINUTE_MS));
+    }
+    if options.has("begin") {
+        let now = jiff::ZonedDateTime::now();
+        let begin_ms =
+            options.parse("begin", |text| time::parse_point(text, &now, Direction::Future))?;
+        let delay_s = begin_ms
+            .unwrap_or(0)
+            .saturating_sub(now.timestamp().as_millisecond() as u64)
+            .div_ceil(1_000);
+        if delay_s > 0 {
+            job_file["not_before"] = json!(format!("+{delay_s}s"));
+        }
+    }
+    Ok(())
+}
+
+fn describe(
+    session: &Session,
+    options: &Options,
+    plan: &Plan<'_>,
+    (script, array): (Option<&Script>, Option<&Array>),
+) -> Result<Description, Failure> {
+    let submit_directory = std::env::current_dir();
+    let submit_directory =
+        submit_directory.map_err(|error| Failure::io("read the current directory", &error))?;
+    let directory = normalize(&submit_directory.join(options.text("chdir").unwrap_or_default()));
+    let mut variables = variables::from_pairs([
+        ("SLURM_CLUSTER_NAME", session.cluster_name().into()),
+        ("SLURM_JOB_NAME", plan.name.into()),
+        ("SLURM_JOB_PARTITION", plan.queue.into()),
+        ("SLURM_JOB_QOS", "normal".into()),
+        ("SLURM_SUBMIT_DIR", submit_directory.to_string_lossy().into()),
+        ("SLURM_SUBMIT_HOST", host_name()),
+    ]);
+    variables.extend(option_variables(options, plan));
+    variables.extend(array.map(array_variables).unwrap_or_default());
+    let default_stdout = if array.is_some() { "slurm-%A_%a.out" } else { "slurm-%j.out" };
+    let batch_pattern = |name| script.and(options.text(name)).map(String::from);
+    Ok(Description {
+        name: plan.name.into(),
+        comment: options.text("comment").map(String::from),
+        user: unix_login(),
+        is_batch: script.is_some(),
+        command: script.and_then(|script| script.path.clone()),
+        directory: directory.to_string_lossy().into(),
+        stdout_pattern: batch_pattern("output").or(script.map(|_| default_stdout.into())),
+        stderr_pattern: batch_pattern("error"),
+        dependencies: plan.dependencies.items.clone(),
+        may_requeue: script.is_some() && !options.has("no-requeue"),
+        last_index: array.and_then(|array| array.indices.last().copied()),
+        task_count: plan.layout.task_count,
+        cpus_per_task: plan.resources.cpus_per_task.unwrap_or(1),
+        variables,
+    })
+}
+
+/// The variables from which the job's steps take their defaults.
+fn option_variables(options: &Options, plan: &Plan<'_>) -> Variables {
+    let exported = EXPORTED_OPTIONS
+        .iter()
+        .map(|(option, name)| (*name, options.text(option).map(String::from)));
+    let task_count = plan.layout.task_count.map(|count| count.to_string());
+    let memory = match plan.resources.memory {
+        Some(Memory::PerNode(size_mib)) => Some(("SLURM_MEM_PER_NODE", size_mib)),
+        Some(Memory::PerCpu(size_mib)) => Some(("SLURM_MEM_PER_CPU", size_mib)),
+        Some(Memory::PerGpu(size_mib)) => Some(("SLURM_MEM_PER_GPU", size_mib)),
+        Some(Memory::WholeNode) | None => None,
+    };
+    let export = options.text("export").filter(|list| !list.eq_ignore_ascii_case("ALL"));
+    let derived = [
+        ("SLURM_NTASKS", task_count.clone()),
+        ("SLURM_NPROCS", task_count),
+        ("SLURM_OVERCOMMIT", plan.resources.overcommits.then(|| "1".into())),
+        ("SLURM_EXPORT_ENV", export.map(variables::export_without_values)),
+    ];
+    let pairs = exported.chain(derived).filter_map(|(name, value)| Some((name, value?)));
+    variables::from_pairs(pairs.chain(memory.map(|(name, size_mib)| (name, size_mib.to_string()))))
+}
+
+fn array_variables(array: &Array) -> Variables {
+    let indices = &array.indices;
+    let numbers = [
+        ("SLURM_ARRAY_TASK_COUNT", indices.len() as u32),
+        ("SLURM_ARRAY_TASK_MIN", indices[0]),
+        ("SLURM_ARRAY_TASK_MAX", indices[indices.len() - 1]),
+        ("SLURM_ARRAY_TASK_STEP", indices::stride(indices).unwrap_or(1)),
+    ];
+    variables::from_pairs(numbers.map(|(name, number)| (name, number.to_string())))
+}
+
+/// Resolves `.` and `..`, which a job's `workdir` may not contain.
+fn normalize(path: &Path) -> PathBuf {
+    let has_parent_references = path.components().any(|part| part == Component::ParentDir);
+    let resolved = has_parent_references.then(|| path.canonicalize().ok()).flatten();
+    resolved.unwrap_or_else(|| path.components().collect())
+}

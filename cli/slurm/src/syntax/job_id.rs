@@ -1,0 +1,104 @@
+//! References to jobs, array tasks and steps: `7`, `7_3`, `7_[4-9]` and `7.0`.
+//!
+//! In Slurm, each task of an array also has a numeric id of its own, the *raw id*, and that of the
+//! last task is the array's. Trainyard has no such ids, so the raw id of any other task is
+//! computed. Scripts use it as a 32-bit seed, and derive ports from its last digits.
+
+use super::{indices, number};
+
+/// Raw ids are at least this number, and below twice this number.
+const RAW_ID_MIN: u64 = 1_000_000_000;
+/// The distance between the raw ids of consecutive jobs, modulo [`RAW_ID_MIN`]. Its ratio to that
+/// number has a continued fraction with small terms, which spreads the ids evenly: two arrays of N
+/// tasks share one only if their job ids differ by more than 200,000,000 / N.
+const RAW_ID_STRIDE: u64 = 617_902_731;
+
+/// A job, or a part of it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct JobRef {
+    /// Until it is resolved, this may be the raw id of a task.
+    pub(crate) job: u64,
+    /// The indices of array tasks, ascending; `None` for the whole job.
+    pub(crate) tasks: Option<Vec<u32>>,
+    /// A step's number, or `batch`.
+    pub(crate) step: Option<String>,
+}
+
+impl JobRef {
+    pub(crate) fn parse(text: &str) -> Option<JobRef> {
+        let (id, step) = match text.split_once('.') {
+            Some((id, step)) => (id, Some(step.to_string())),
+            None => (text, None),
+        };
+        let Some((job, tasks)) = id.split_once('_') else {
+            return Some(JobRef { job: number(id)?, tasks: None, step });
+        };
+        // `squeue` prints the limit on running tasks inside the brackets.
+        let tasks = match tasks.split('%').next()? {
+            "*" => None,
+            tasks => Some(indices::parse(tasks)?),
+        };
+        Some(JobRef { job: number(job)?, tasks, step })
+    }
+
+    pub(crate) fn has_raw_id(&self) -> bool {
+        (RAW_ID_MIN..2 * RAW_ID_MIN).contains(&self.job) && self.tasks.is_none()
+    }
+
+    /// Replaces a raw id by its job and its task, if it belongs to this array.
+    pub(crate) fn resolve_in(&mut self, array: u64, last_index: u32) {
+        let index = (self.job % RAW_ID_MIN + RAW_ID_MIN - first_raw_id(array)) % RAW_ID_MIN;
+        if self.has_raw_id() && index < u64::from(last_index) {
+            self.job = array;
+            self.tasks = Some(vec![index as u32]);
+        }
+    }
+
+    pub(crate) fn includes_task(&self, index: u32) -> bool {
+        self.tasks.as_ref().is_none_or(|tasks| tasks.binary_search(&index).is_ok())
+    }
+
+    /// The first of the selected tasks.
+    pub(crate) fn first_task(&self) -> Option<u32> {
+        self.tasks.as_ref().map(|tasks| tasks[0])
+    }
+}
+
+/// The raw id of a task in an array whose highest index is `last_index`.
+pub(crate) fn raw_id(job: u64, index: u32, last_index: u32) -> u64 {
+    if index == last_index {
+        job
+    } else {
+        RAW_ID_MIN + (first_raw_id(job) + u64::from(index)) % RAW_ID_MIN
+    }
+}
+
+/// The offset of the raw id of a job's task 0.
+fn first_raw_id(job: u64) -> u64 {
+    job % RAW_ID_MIN * RAW_ID_STRIDE % RAW_ID_MIN
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_raw_id_selects_its_task_among_many_arrays() {
+        for (job, index) in [(0, 0), (0, 3), (7, 998), (99_999, 500)] {
+            let mut reference = JobRef::parse(&raw_id(job, index, 999).to_string()).unwrap();
+            assert!(i32::try_from(reference.job).is_ok());
+            (0..100_000).rev().for_each(|array| reference.resolve_in(array, 999));
+            assert_eq!(Some(reference), JobRef::parse(&format!("{job}_{index}")));
+        }
+        assert_eq!(raw_id(7, 9, 9), 7);
+    }
+
+    #[test]
+    fn the_ids_that_squeue_prints_are_accepted() {
+        let expected = JobRef { job: 7, tasks: Some(vec![4, 5]), step: None };
+        assert_eq!(JobRef::parse("7_[4-5%2]"), Some(expected));
+        assert_eq!(JobRef::parse("7.batch").unwrap().step.unwrap(), "batch");
+        assert_eq!(JobRef::parse("7_"), None);
+        assert_eq!(JobRef::parse("-7"), None);
+    }
+}
