@@ -43,8 +43,12 @@ pub fn main_with_settings(build: BuildInfo, setting_names: &'static [&'static st
 /// launchers and package scripts start these. Call this before any thread starts: a shim must be
 /// single-threaded.
 fn run_internal_subprogram(build: BuildInfo) -> Option<ExitCode> {
-    let mut arguments = std::env::args_os().skip(1);
-    let name = arguments.next()?;
+    let mut arguments = std::env::args_os();
+    // The first argument of `sbatch` or `srun` may be a user's script with any name.
+    let name = arguments
+        .next()
+        .filter(|program| !yard_cli::is_slurm_command(program))
+        .and(arguments.next())?;
     if name == "package" {
         let result = install::package::run(&Vec::from_iter(arguments), build.version);
         return Some(

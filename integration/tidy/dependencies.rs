@@ -9,7 +9,7 @@ use toml::Table;
 /// The layers of the architecture, each with the layers that it may use; `*` allows all. A layer is
 /// a directory. A crate belongs to the deepest listed directory that contains it, and may also use
 /// the other crates of that layer.
-const LAYERS: [(&str, &[&str]); 20] = [
+const LAYERS: [(&str, &[&str]); 21] = [
     ("common", &[]),
     ("core", &["common"]),
     ("core/scheduler", &["common", "core"]),
@@ -23,9 +23,19 @@ const LAYERS: [(&str, &[&str]); 20] = [
     ("client/present", &["common", "proto"]),
     ("client", &["common", "proto", "runtime", "client/present"]),
     ("cli/deploy", &["common", "runtime", "client/present"]),
+    ("cli/slurm", &["common", "proto", "runtime", "client/present", "client"]),
     (
         "cli/commands",
-        &["common", "proto", "runtime", "client/present", "client", "portal", "cli/deploy"],
+        &[
+            "common",
+            "proto",
+            "runtime",
+            "client/present",
+            "client",
+            "portal",
+            "cli/deploy",
+            "cli/slurm",
+        ],
     ),
     ("portal", &["common", "proto", "runtime", "client/present", "client"]),
     ("agent", &["common", "core", "proto", "proto/convert", "runtime"]),

@@ -33,3 +33,4 @@ mod terminal;
 
 pub use command::{ProgramHooks, run};
 pub use start::{report_failure, start};
+pub use yard_slurm::is_slurm_command;

@@ -8,12 +8,15 @@ use std::path::Path;
 use std::process::ExitCode;
 
 /// Parses the command line, and passes it to `run`. Prints the failure, if any, and returns the
-/// exit code.
+/// exit code. Under the name of a Slurm command, such as `sbatch`, runs that command instead.
 pub fn start(
     version: &'static str,
     long_version: &'static str,
     run: impl AsyncFnOnce(Cli) -> Result<u8, Failure>,
 ) -> ExitCode {
+    if let Some(exit_code) = yard_slurm::run_if_invoked(std::env::args_os()) {
+        return exit_code;
+    }
     let arguments: Vec<String> =
         std::env::args_os().map(|argument| argument.to_string_lossy().into_owned()).collect();
     if let Err(failure) = typos::check_dashes(&arguments) {

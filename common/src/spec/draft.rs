@@ -164,7 +164,9 @@ impl Draft {
         for (prefix, at, count) in foreign_directives {
             let subject = if count == 1 { "line is" } else { "lines are" };
             let message = format!("{count} {prefix} {subject} ignored");
-            let fix = "write #YARD key=value lines".to_string();
+            let alternative =
+                if prefix == "#SBATCH" { ", or use sbatch: see `yard slurm install`" } else { "" };
+            let fix = format!("write #YARD key=value lines{alternative}");
             draft.directive_warnings.push(Warning { at, field: String::new(), message, fix });
         }
         draft

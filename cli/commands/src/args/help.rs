@@ -24,7 +24,7 @@ pub(super) const HELP_CATEGORIES: [(&str, &str); 6] = [
     (
         "Run jobs",
         "run submit plan wait cancel retry set hold release suspend resume requeue checkpoint \
-         report exec forward notebook ssh rm",
+         report exec step forward notebook ssh rm",
     ),
     (
         "Inspect jobs",
@@ -37,7 +37,7 @@ pub(super) const HELP_CATEGORIES: [(&str, &str); 6] = [
          cluster usage cost budget audit",
     ),
     ("Run daemons", "deploy dev coordinator agent provider portal"),
-    ("Set up and get help", "login config init import schema completion doctor explain help"),
+    ("Set up and get help", "login config init import slurm schema completion doctor explain help"),
 ];
 
 /// The examples of all commands. Blank lines separate the sections, one per command. A section has

@@ -24,6 +24,7 @@ mod scheduling;
 mod services;
 mod spending;
 mod ssh_tunnel;
+mod steps;
 pub mod typos;
 mod users;
 
@@ -42,6 +43,7 @@ pub use scheduling::*;
 pub use services::*;
 pub use spending::*;
 pub use ssh_tunnel::SshTunnelArgs;
+pub use steps::*;
 pub use users::*;
 
 use clap::builder::{PossibleValue, PossibleValuesParser, TypedValueParser};
@@ -136,6 +138,8 @@ pub enum Command {
     Stacks(StacksArgs),
     /// Run a command or an interactive shell inside a running job
     Exec(ExecArgs),
+    /// Start ranks on the nodes of a running job that has `launch: steps`
+    Step(StepArgs),
     /// Forward local ports to a running job, e.g. for TensorBoard or Jupyter
     Forward(ForwardArgs),
     /// Start JupyterLab on a node, and open it in your browser
@@ -258,6 +262,9 @@ pub enum Command {
     /// Translate the job files of another system
     #[command(subcommand)]
     Import(ImportCommand),
+    /// Provide Slurm's commands, such as sbatch and srun
+    #[command(subcommand)]
+    Slurm(SlurmCommand),
     /// Print every job file field with its default
     Schema {
         /// Print a JSON Schema of the job file, for editors that use yaml-language-server

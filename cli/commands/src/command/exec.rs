@@ -58,7 +58,7 @@ pub(crate) async fn exec(session: &Session, args: &ExecArgs) -> Result<u8, Failu
 
 /// Returns the command to execute. As in `yard run`, a single argument that contains whitespace is
 /// run by Bash.
-fn wrap_shell_line(command: &[String]) -> Vec<String> {
+pub(super) fn wrap_shell_line(command: &[String]) -> Vec<String> {
     match command {
         [line] if line.contains(char::is_whitespace) => {
             ["/bin/bash", "-c", line].map(String::from).into()

@@ -50,10 +50,12 @@ mod scheduling;
 mod secrets;
 mod services;
 mod setup;
+mod slurm;
 mod spending;
 mod ssh;
 mod sso;
 mod stacks;
+mod step;
 mod stop_pools;
 mod submit;
 mod tensorboard;
@@ -94,6 +96,8 @@ pub async fn run(cli: Cli, hooks: ProgramHooks) -> Result<u8, Failure> {
         Command::Doctor => return local::doctor(&global).await,
         Command::Init(init) => return local::init(&init.file),
         Command::Import(command) => return import::import(&global, command),
+        Command::Slurm(command) => return slurm::slurm(command),
+        Command::Step(args) => return step::step(&global, args).await,
         Command::Dev(_)
         | Command::Coordinator(_)
         | Command::Agent(_)
@@ -228,6 +232,8 @@ async fn run_on_cluster(
         | Command::Provider(_)
         | Command::Doctor
         | Command::Init(_)
+        | Command::Slurm(_)
+        | Command::Step(_)
         | Command::Import(_)
         | Command::Schema { .. }
         | Command::Report(_)
