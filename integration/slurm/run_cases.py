@@ -29,8 +29,10 @@ NODE_COUNT = 4
 CASE_TIMEOUT_S = 300
 IDLE_TIMEOUT_S = 90
 JOBS_PER_CASE_MAX = 60
-# On Trainyard, task 3 of array 7 has the raw ID 7000000003.
-ARRAY_ID_FACTOR = 10**9
+# On Trainyard, array tasks take no IDs from the sequence of jobs, but have IDs from this one up.
+TASK_ID_MIN = 10**9
+# Trainyard explains an error in such lines, after the message that Slurm prints.
+HINT = re.compile(r"s\w+: hint: ")
 
 
 @dataclass(frozen=True)
@@ -78,9 +80,8 @@ class Client:
 
     def job_ids(self, options: str = "") -> set[int]:
         """The raw IDs of the listed jobs and array tasks, and the IDs of their arrays."""
-        listing = self.shell(f'squeue -h -u "$USER" -o %A {options}', self.directory)
-        raw_ids = set(map(int, listing.split()))
-        return raw_ids | set(map(submitted_id, raw_ids))
+        listing = self.shell(f'squeue -h -u "$USER" -o "%A %F" {options}', self.directory)
+        return set(map(int, listing.split()))
 
     def create_directory(self, path: Path) -> None:
         path.mkdir()
@@ -132,6 +133,8 @@ def process_case(client: Client, case: Case, arguments: argparse.Namespace) -> b
     path = SOURCE / "recordings" / f"{case.name}.txt"
     expected = recording = path.read_text() if path.exists() else ""
     diff = arguments.differences / f"{case.name}.diff" if arguments.differences else None
+    if diff:
+        expected = recording = recording.replace("CANCELLED by <uid>", "CANCELLED")
     is_diff_stale = False
     try:
         expected = apply_differences(diff, recording) if diff else recording
@@ -157,9 +160,8 @@ def process_case(client: Client, case: Case, arguments: argparse.Namespace) -> b
     return verdict != "FAILED"
 
 
-def submitted_id(raw_id: int) -> int:
-    """The ID that `sbatch` printed for a job or an array task of Trainyard."""
-    return raw_id // ARRAY_ID_FACTOR or raw_id
+def sequential_ids(job_ids: set[int]) -> set[int]:
+    return {job_id for job_id in job_ids if job_id < TASK_ID_MIN}
 
 
 def skip_ambiguous_job_ids(client: Client, recording: str) -> None:
@@ -170,7 +172,7 @@ def skip_ambiguous_job_ids(client: Client, recording: str) -> None:
     output = re.sub(r"^[$#] .*|<[\w:]+>|^\[exit code.*", "", recording, flags=re.MULTILINE)
     numbers = sorted(map(int, re.findall(r"(?<![A-Za-z0-9])[1-9]\d*(?![A-Za-z0-9])", output)))
     submit = "sbatch --parsable -o /dev/null --wrap true"
-    last_id = max(map(submitted_id, client.job_ids("-t all")), default=None)
+    last_id = max(sequential_ids(client.job_ids("-t all")), default=None)
     if last_id is None:
         last_id = int(client.shell(submit, client.directory).split(";")[0])
     target_id = last_id
@@ -204,7 +206,7 @@ def record(client: Client, case: Case) -> tuple[str, bool]:
     except (subprocess.TimeoutExpired, CaseError):
         is_complete = False
     job_ids = client.job_ids("-t all") - earlier_ids
-    if unfinished := set(map(submitted_id, client.job_ids() & job_ids)):
+    if unfinished := sequential_ids(client.job_ids() & job_ids):
         client.shell(f"scancel {' '.join(map(str, unfinished))} || true", client.directory)
     wait_until_idle(client)
 
@@ -235,7 +237,8 @@ def transcript(case: Case, captures: Path, normalizer: Normalizer) -> str:
         for suffix, prefix in (("out", ""), ("err", "! ")):
             capture = captures / f"{index}.{suffix}"
             text = capture.read_text(errors="backslashreplace") if capture.exists() else ""
-            lines += [(prefix + normalizer.line(line)).rstrip(" ") for line in text.splitlines()]
+            kept = [line for line in text.splitlines() if not HINT.match(line)]
+            lines += [(prefix + normalizer.line(line)).rstrip(" ") for line in kept]
             if text and not text.endswith("\n"):
                 lines.append("[no final newline]")
         code = captures / f"{index}.code"

@@ -36,11 +36,10 @@ class YardCluster:
         for name in NODE_ADDRESSES:
             write_host_configuration(name)
             self.power_on(name)
+            # The scheduler prefers the nodes that joined first.
+            self.daemons.wait_until(name, partial(is_node_up, name))
         self.wait_until_healthy()
-        try:
-            run("yard", "slurm", "install", str(BIN))
-        except ClusterError as error:
-            print(f"warning: the cluster has no Slurm commands: {error}", file=sys.stderr)
+        run("yard", "slurm", "install", str(BIN))
         faults.serve(
             {"kill-leader": self.kill_leader, "power-off": self.power_off, "repair": self.repair}
         )
@@ -128,9 +127,9 @@ def install(program: Path) -> None:
 
 
 def create_queues_and_user() -> None:
-    """The queue `default` remains in addition to these, because a cluster cannot delete it."""
     for command in [
         f"pool set default --lease {LEASE_MS // 1000}s",
+        "queue set default --accepts false",
         "queue create main",
         "queue create short --time-limit-max 10m --time-limit-default 10m",
         f"workspace create {ACCOUNT}",
