@@ -23,7 +23,7 @@ const SYSTEM_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(150);
 
 /// The pages whose `yard` commands the argument parser must accept.
-const PAGES: [&str; 50] = [
+const PAGES: [&str; 52] = [
     "README.md",
     "docs/README.md",
     "docs/batch-scoring.md",
@@ -65,11 +65,13 @@ const PAGES: [&str; 50] = [
     "docs/reference/python-environments.md",
     "docs/reference/scheduling-rules.md",
     "docs/reference/search.md",
+    "docs/reference/slurm.md",
     "docs/reference/web-portal.md",
     "docs/running-jobs.md",
     "docs/scheduling.md",
     "docs/search.md",
     "docs/secrets.md",
+    "docs/steps.md",
     "docs/storage.md",
     "docs/sweeps.md",
     "docs/troubleshooting.md",
@@ -208,6 +210,11 @@ fn pytorch() {
 }
 
 #[test]
+fn steps() {
+    ManualReader::with_two_nodes().with_examples().run_page_examples("docs/steps.md");
+}
+
+#[test]
 #[ignore = "slow: needs PyTorch 2, transformers and Lightning"]
 fn huggingface_and_lightning() {
     let configured_environment = std::env::var_os("YARD_TRAINING");
@@ -247,6 +254,7 @@ guides! {
     budgets: "docs/operating/budgets.md",
     checkpoints: "docs/checkpoints.md",
     code: "docs/code.md",
+    coming_from_slurm: "docs/coming-from-slurm.md",
     concepts: "docs/concepts.md",
     downloads: "docs/downloads.md",
     elastic_jobs: "docs/elastic-jobs.md",
