@@ -42,9 +42,10 @@ impl DryRun<'_> {
             TurnEnd::Waiting(WaitReason::ArrayThrottle) if has_holds => {
                 Some(WaitReason::NoFreeResources)
             }
-            // So does a task with a hold. The quota stops only the job's later tasks.
-            TurnEnd::Waiting(WaitReason::QuotaClaimedBy(_))
-                if self.find_task_hold(&round).is_some() =>
+            // So does a task with a hold, and a task behind one of its own job: no other job is
+            // ahead of it.
+            TurnEnd::Waiting(WaitReason::QuotaClaimedBy(claimant))
+                if claimant == task.job || self.find_task_hold(&round).is_some() =>
             {
                 Some(WaitReason::NoFreeResources)
             }
