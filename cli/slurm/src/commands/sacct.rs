@@ -154,7 +154,7 @@ async fn with_steps(session: &Session, query: &Query, rows: Vec<Record>) -> Vec<
     let steps: Vec<_> =
         stream::iter(&rows).map(read_steps).buffered(CONCURRENT_CALLS_MAX).collect().await;
     let missing_count = steps.iter().filter(|steps| steps.is_none()).count();
-    if missing_count > 0 && std::io::stderr().is_terminal() {
+    if missing_count > 0 {
         PROGRAM.warn(&format!("cannot read the steps of {missing_count} jobs from their nodes"));
     }
     let mut entries = Vec::new();

@@ -107,7 +107,7 @@ impl Step<'_> {
         let result = client::run(connection, (self.job, &grant), launch, output, describe).await;
         let result = result.map_err(|error| match error {
             StepError::Disconnected => {
-                Failure::from(error).hint("`yard why last` explains a job that has stopped")
+                Failure::from(error).hint("`yard why JOB` explains a job that has stopped")
             }
             error => error.into(),
         })?;

@@ -92,10 +92,7 @@ pub(crate) async fn submit(
     }
     let inventory = session.inventory().await?;
     if inventory.pools.iter().any(|pool| pool.managed.is_some()) {
-        // An excluded machine may have been deleted since.
-        resources
-            .excluded_nodes
-            .retain(|name| inventory.nodes.iter().any(|node| node.name == *name));
+        drop_unknown_exclusions(program, &inventory, &mut resources);
     }
     let queue = find_queue(program, &inventory, options.text("partition")).map_err(reject)?;
     let placement = placement::place(&inventory, queue, &resources, options.text("constraint"))
@@ -120,6 +117,15 @@ pub(crate) async fn submit(
     }
     yard_sdk::submit::report_prices(|notice| program.report(&notice.to_string()), &response);
     Ok(SubmittedJob { id: response.job_id, description })
+}
+
+/// Removes the excluded nodes that do not exist, with a warning: a pool may have deleted them.
+fn drop_unknown_exclusions(program: Program, inventory: &Inventory, resources: &mut Resources) {
+    let exists = |name: &String| inventory.nodes.iter().any(|node| node.name == *name);
+    if let Some(name) = resources.excluded_nodes.iter().find(|name| !exists(name)) {
+        program.warn(&format!("--exclude ignores nodes that do not exist, such as {name}"));
+    }
+    resources.excluded_nodes.retain(exists);
 }
 
 fn submission_failure(program: Program, reason: &str) -> Failure {
