@@ -16,18 +16,13 @@ use yard_common::id::{
 use yard_common::state::{NodeState, TaskState};
 use yard_core::agent::{AssignmentId, Fence, ObservedExit, ReportKind};
 use yard_core::command::{
-    AccessCommand, Actor, ClusterCommand, Command, ConfigCommand, Envelope, FeatureLevelRaise,
-    JobCommand, NodeCommand, NodeReportBatch, PoolConfig, Rejection, Reply, Role, RoleGrant,
-    TokenScope,
+    AccessCommand, Actor, ClusterCommand, Command, ConfigCommand, Envelope, FEATURE_LEVEL_MAX,
+    FeatureLevelRaise, JobCommand, NodeCommand, NodeReportBatch, PoolConfig, Rejection, Reply,
+    Role, RoleGrant, TokenScope,
 };
 use yard_core::event::{ApplyResult, Event};
 use yard_core::state::State;
 use yard_scheduler::{RoundResult, SchedulerInputs};
-
-/// The highest feature level of these clusters. Each level adds a command, and so changes the
-/// schedule of every seed. With the latest level, seed 367 breaks `gangs_repaired`: a job gets a
-/// node that a repair has reserved. Use the latest level again once that is fixed.
-const SIMULATED_LEVEL: FeatureLevel = yard_core::feature::GUARANTEES;
 
 /// How far a coordinator's cluster time may lag behind the leader's, because of message delays.
 const CLOCK_LAG_MS_MAX: u64 = 500;
@@ -456,7 +451,7 @@ impl World {
         // unless their jobs need the latest level.
         let is_one_level_behind =
             self.scenario.seed % 2 == 1 && !self.scenario.has_managed_checkpoints;
-        for level in 1..=SIMULATED_LEVEL.0 - u32::from(is_one_level_behind) {
+        for level in 1..=FEATURE_LEVEL_MAX.0 - u32::from(is_one_level_behind) {
             let version = "0.1.0".into();
             let supported_by = voters.clone();
             let raise = FeatureLevelRaise { level: FeatureLevel(level), version, supported_by };
