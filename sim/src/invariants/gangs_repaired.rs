@@ -5,11 +5,11 @@
 use super::{ApplyStep, Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use std::collections::{BTreeMap, BTreeSet};
-use yard_common::ExitCause;
 use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_common::id::{AllocationId, JobId, NodeId, TaskId, TaskRange};
 use yard_common::limits::REPAIR_RESERVATION_MS;
 use yard_common::state::TaskState;
+use yard_common::{Amounts, ExitCause};
 use yard_core::agent::ReportKind;
 use yard_core::command::{Command, Placement, Plan};
 use yard_core::event::Event;
@@ -155,7 +155,7 @@ impl GangsRepaired {
 
 /// Checks a plan against a task that waits for its repair. Unless the plan starts the task, only
 /// other repairs may take the resources that the task needs on its surviving nodes. A task that may
-/// be blocked by its queue, its array's throttle or a quota is exempt.
+/// be blocked by its queue, its array's throttle or a quota is exempt, and so is a contested node.
 fn check_survivors_are_reserved(
     state: &State,
     plan: &Plan,
@@ -190,7 +190,11 @@ fn check_survivors_are_reserved(
         state.repairs.contains(&TaskId { job: placement.job, index: placement.tasks[0].first })
             || state.preemptions_for(placement.job).next().is_some()
     };
-    for (id, group_index) in surviving_assignments.iter().filter(is_usable) {
+    let reserved_assignments = surviving_assignments
+        .iter()
+        .filter(is_usable)
+        .filter(|(id, _)| !is_contested(state, task, *id));
+    for (id, group_index) in reserved_assignments {
         let node = &state.nodes[*id];
         let demand_of = |job: JobId, group_index: u8| {
             let shape = &state.jobs[job].compiled.shape;
@@ -232,4 +236,28 @@ fn check_survivors_are_reserved(
         }
     }
     Ok(())
+}
+
+/// Whether another repair has the same surviving node as `task`, and the node's free resources do
+/// not suffice for all of its repairs. The first repair then holds its resources there. The others
+/// cannot use the node, so they do not keep its remaining resources idle.
+fn is_contested(state: &State, task: TaskId, id: NodeId) -> bool {
+    let node = &state.nodes[id];
+    let mut has_other_repair = false;
+    let mut amounts = Amounts::default();
+    let mut gpu_parts = 0;
+    for (repaired_task, repair) in state.repairs.iter() {
+        let compiled = &state.jobs[repaired_task.job].compiled;
+        let survivors = repair.surviving_nodes(compiled.sizing().group_index);
+        for (_, group_index) in survivors.filter(|(survivor, _)| *survivor == id) {
+            let group = &compiled.shape.groups[usize::from(group_index)];
+            let demand = Demand::for_group(&compiled.shape, group, &state.pools[node.pool]);
+            has_other_repair |= *repaired_task != task;
+            amounts = amounts.saturating_add(&demand.amounts_on(node));
+            gpu_parts += demand.gpus.parts();
+        }
+    }
+    let free = FreeResources::current(node);
+    let free_gpu_parts: u64 = free.gpu_parts.iter().map(|parts| u64::from(*parts)).sum();
+    has_other_repair && !(amounts.fits_in(&free.amounts) && gpu_parts <= free_gpu_parts)
 }
