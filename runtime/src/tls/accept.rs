@@ -6,17 +6,19 @@
 //! old one has stalled. No error terminates the loop.
 
 use super::connection_limits::{ConnectionLimiter, ConnectionPermit, LimitReached};
+use super::deferral::{self, DeferralGate, DeferralPolicy};
 use super::stream::{AcceptedConnection, ConnectionInfo};
-use super::{ALPN_HTTP2, ServerTls};
+use super::{ALPN_HTTP2, ReadAhead, ServerTls};
 use crate::fd_limit;
 use crate::identity::CertificateInfo;
 use crate::limits::{
-    CONNECTIONS_MAX, CONNECTIONS_PER_PEER_MAX, HANDSHAKE_TIMEOUT_MS, HANDSHAKES_MAX,
-    UNAUTHENTICATED_CONNECTION_TIMEOUT_MS, UNAUTHENTICATED_CONNECTIONS_MAX,
-    UNAUTHENTICATED_CONNECTIONS_PER_ADDRESS_MAX,
+    CONNECTIONS_MAX, CONNECTIONS_PER_PEER_MAX, DEFERRABLE_HANDSHAKE_TIMEOUT_MS,
+    HANDSHAKE_TIMEOUT_MS, HANDSHAKES_MAX, UNAUTHENTICATED_CONNECTION_TIMEOUT_MS,
+    UNAUTHENTICATED_CONNECTIONS_MAX, UNAUTHENTICATED_CONNECTIONS_PER_ADDRESS_MAX,
 };
 use futures_util::{Stream, StreamExt};
 use rustix::net::sockopt;
+use rustls::server::{Acceptor, ServerConfig};
 use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -27,8 +29,10 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::{AbortHandle, JoinSet};
-use tokio::time::{Instant, Sleep, sleep, timeout};
-use tokio_rustls::TlsAcceptor;
+use tokio::time::{Instant, Sleep, sleep, timeout, timeout_at};
+use tokio_rustls::LazyConfigAcceptor;
+use tokio_rustls::server::TlsStream;
+use tokio_util::task::AbortOnDropHandle;
 use tracing::{debug, warn};
 
 /// The delay before a retry when no descriptor or connection permit is available.
@@ -163,6 +167,8 @@ pub struct Incoming<S, IO> {
     /// The source address and abort handle of each handshake, oldest first. Some may have finished.
     handshakes_by_age: VecDeque<(IpAddr, AbortHandle)>,
     limiter: ConnectionLimiter,
+    /// Without a gate, deferrable connections are treated like all others.
+    deferral_gate: Option<DeferralGate>,
     /// Set after a failed accept. No connection is accepted until it expires.
     accept_retry_timer: Option<Pin<Box<Sleep>>>,
 }
@@ -199,9 +205,17 @@ where
             handshakes: JoinSet::new(),
             handshakes_by_age: VecDeque::new(),
             limiter: ConnectionLimiter::new(limits),
+            deferral_gate: None,
             accept_retry_timer: None,
             limits,
         }
+    }
+
+    /// Lets `policy` decide about the connections that their clients mark as deferrable.
+    #[must_use]
+    pub fn with_deferral_policy(self, policy: DeferralPolicy) -> Self {
+        let gate = DeferralGate::new(policy, self.limits.handshakes_max / 2);
+        Incoming { deferral_gate: Some(gate), ..self }
     }
 
     fn start_handshake(&mut self, socket: IO, address: SocketAddr) {
@@ -224,9 +238,10 @@ where
                 oldest_handshake.abort();
             }
         }
-        let acceptor = TlsAcceptor::from(self.tls.config());
-        let handshake =
-            perform_handshake(acceptor, socket, address, self.limiter.clone(), self.limits);
+        let deadline = Instant::now() + Duration::from_millis(self.limits.handshake_timeout_ms);
+        let gate = self.deferral_gate.clone();
+        let handshake = handshake(socket, address, self.tls.config(), gate, deadline);
+        let handshake = finish_connection(handshake, address, self.limiter.clone(), self.limits);
         self.handshakes_by_age.push_back((address.ip(), self.handshakes.spawn(handshake)));
     }
 }
@@ -242,27 +257,49 @@ fn index_of_handshake_to_abort(source_addresses: &[IpAddr]) -> Option<usize> {
     source_addresses.iter().position(|address| count_by_address.get(address) == Some(count_max))
 }
 
-/// Performs one handshake. Returns `None` if it fails, or the connection is rejected.
-async fn perform_handshake<IO: AsyncRead + AsyncWrite + Unpin>(
-    acceptor: TlsAcceptor,
+/// A connection whose handshake has succeeded.
+struct Handshaken<IO> {
+    stream: TlsStream<ReadAhead<IO>>,
+    is_deferrable: bool,
+}
+
+/// Performs one handshake, unless the gate refuses the connection.
+async fn handshake<IO: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     socket: IO,
+    address: SocketAddr,
+    config: Arc<ServerConfig>,
+    gate: Option<DeferralGate>,
+    deadline: Instant,
+) -> io::Result<Handshaken<IO>> {
+    let acceptor = LazyConfigAcceptor::new(Acceptor::default(), ReadAhead::new(socket));
+    let start = timeout_at(deadline, acceptor).await??;
+    let is_deferrable = deferral::is_deferrable(&start.client_hello());
+    let Some(gate) = gate.filter(|_| is_deferrable) else {
+        let stream = timeout_at(deadline, start.into_stream(config)).await??;
+        return Ok(Handshaken { stream, is_deferrable });
+    };
+    let Some(permit) = gate.try_admit(address.ip()) else {
+        timeout_at(deadline, deferral::refuse(start.io)).await??;
+        return Err(io::Error::other("deferrable connections are at their limit"));
+    };
+    // `into_stream` computes a signature immediately, so it must be called on that runtime too.
+    let task = permit.runtime.spawn(async move { start.into_stream(config).await });
+    let extended_timeout = Duration::from_millis(DEFERRABLE_HANDSHAKE_TIMEOUT_MS);
+    let task_result = timeout(extended_timeout, AbortOnDropHandle::new(task)).await?;
+    Ok(Handshaken { stream: task_result??, is_deferrable })
+}
+
+/// Waits for a handshake, and checks the connection against the limits. Returns `None` if the
+/// handshake fails, or the connection is rejected.
+async fn finish_connection<IO>(
+    handshake: impl Future<Output = io::Result<Handshaken<IO>>>,
     address: SocketAddr,
     limiter: ConnectionLimiter,
     limits: ListenerLimits,
 ) -> Option<AcceptedConnection<IO>> {
     let handshake_timeout = Duration::from_millis(limits.handshake_timeout_ms);
-    let stream =
-        match timeout(handshake_timeout, acceptor.accept(super::ReadAhead::new(socket))).await {
-            Ok(Ok(stream)) => stream,
-            Ok(Err(error)) => {
-                debug!(%address, %error, "TLS handshake failed");
-                return None;
-            }
-            Err(_) => {
-                debug!(%address, "TLS handshake timed out");
-                return None;
-            }
-        };
+    let log_failure = |error| debug!(%address, %error, "TLS handshake failed");
+    let Handshaken { stream, is_deferrable } = handshake.await.map_err(log_failure).ok()?;
     let (_, connection) = stream.get_ref();
     // HTTP/1.1 has no pings that detect a dead peer. So only clients without a certificate may use
     // it, since their connections have a time limit.
@@ -288,7 +325,8 @@ async fn perform_handshake<IO: AsyncRead + AsyncWrite + Unpin>(
         };
     let start_timer = || Box::pin(sleep(Duration::from_millis(limits.unauthenticated_timeout_ms)));
     let expiry_timer = peer.is_none().then(start_timer);
-    Some(AcceptedConnection::new(stream, ConnectionInfo::new(peer, address), expiry_timer, permit))
+    let info = ConnectionInfo::new(peer, address, is_deferrable);
+    Some(AcceptedConnection::new(stream, info, expiry_timer, permit))
 }
 
 /// Acquires a connection permit. An authenticated peer waits up to `wait_max` for one instead of

@@ -1,8 +1,10 @@
 //! TLS settings of servers and clients, replaced in place when a certificate is renewed.
 
+use super::deferral::ALPN_DEFERRABLE;
 use super::verify::{ClusterClientVerifier, ClusterServerVerifier, PinnedServerVerifier};
 use super::{ALPN_HTTP1, ALPN_HTTP2, crypto_provider};
 use crate::identity::{Fingerprint, Identity, Trust};
+use crate::limits::{DEFERRABLE_HANDSHAKE_TIMEOUT_MS, HANDSHAKE_TIMEOUT_MS};
 use arc_swap::ArcSwap;
 use rustls::client::danger::ServerCertVerifier;
 use rustls::client::{ClientConfig, Resumption};
@@ -11,6 +13,7 @@ use rustls::server::{NoServerSessionStorage, ServerConfig};
 use rustls::version::TLS13;
 use std::fmt;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 /// Why an identity cannot be used for connections.
 #[derive(Debug, thiserror::Error)]
@@ -76,7 +79,9 @@ impl fmt::Debug for ServerTls {
 
 /// The TLS configuration of a client.
 pub struct ClientTls {
-    config: ArcSwap<ClientConfig>,
+    config: Arc<ArcSwap<ClientConfig>>,
+    /// Whether the client offers [`ALPN_DEFERRABLE`].
+    is_deferrable: bool,
     /// The CAs that the server presented. Set only for a client from [`ClientTls::pinned`].
     pinned_trust: Arc<OnceLock<Trust>>,
 }
@@ -87,8 +92,20 @@ impl ClientTls {
     /// # Errors
     /// If the identity cannot be used now.
     pub fn new(identity: &Identity) -> Result<Arc<ClientTls>, TlsError> {
-        let config = ArcSwap::from(client_config(identity)?);
-        Ok(Arc::new(ClientTls { config, pinned_trust: Arc::default() }))
+        let config = Arc::new(ArcSwap::from(client_config(identity)?));
+        Ok(Arc::new(ClientTls { config, is_deferrable: false, pinned_trust: Arc::default() }))
+    }
+
+    /// The same client, for connections that an overloaded server may refuse before it has spent
+    /// time on their handshake. Use it only for connections that are retried until they succeed.
+    /// [`ClientTls::replace`] affects both clients.
+    #[must_use]
+    pub fn deferrable(&self) -> Arc<ClientTls> {
+        Arc::new(ClientTls {
+            config: Arc::clone(&self.config),
+            is_deferrable: true,
+            pinned_trust: Arc::clone(&self.pinned_trust),
+        })
     }
 
     /// Creates the configuration of a client that has only a token. The server must present the CAs
@@ -101,8 +118,8 @@ impl ClientTls {
         let pinned_trust = Arc::new(OnceLock::new());
         let verifier = PinnedServerVerifier { fingerprint, pinned_trust: pinned_trust.clone() };
         let config = client_config_builder(Arc::new(verifier)).with_no_client_auth();
-        let config = ArcSwap::from(apply_common_client_settings(config));
-        Arc::new(ClientTls { config, pinned_trust })
+        let config = Arc::new(ArcSwap::from(apply_common_client_settings(config)));
+        Arc::new(ClientTls { config, is_deferrable: false, pinned_trust })
     }
 
     /// The CAs that the server presented to a [`ClientTls::pinned`] client, once a handshake has
@@ -123,6 +140,27 @@ impl ClientTls {
 
     pub(super) fn config(&self) -> Arc<ClientConfig> {
         self.config.load_full()
+    }
+
+    pub(super) fn is_deferrable(&self) -> bool {
+        self.is_deferrable
+    }
+
+    pub(super) fn handshake_timeout(&self) -> Duration {
+        Duration::from_millis(if self.is_deferrable {
+            DEFERRABLE_HANDSHAKE_TIMEOUT_MS
+        } else {
+            HANDSHAKE_TIMEOUT_MS
+        })
+    }
+
+    /// The protocols that the client offers in a handshake.
+    pub(super) fn alpn_protocols(&self) -> Vec<Vec<u8>> {
+        let mut protocols = vec![ALPN_HTTP2.to_vec()];
+        if self.is_deferrable {
+            protocols.push(ALPN_DEFERRABLE.to_vec());
+        }
+        protocols
     }
 }
 

@@ -1,6 +1,7 @@
 //! Outgoing connections. The peer's identity is checked before any application data is sent.
 
 use super::accept::set_socket_options;
+use super::deferral::explain_refusal;
 use super::{ALPN_HTTP2, ClientTls, ReadAhead};
 use crate::identity::{CertificateInfo, Principal, PrincipalKind};
 use crate::limits::{HANDSHAKE_TIMEOUT_MS, HTTP2_FRAME_BYTES_MAX};
@@ -29,6 +30,12 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// How long an answer to a ping may take.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
+/// Replaces `PING_INTERVAL` on a deferrable connection. It is longer than any heartbeat interval of
+/// agents, whose heartbeats make pings unnecessary.
+const DEFERRABLE_PING_INTERVAL: Duration = Duration::from_secs(30);
+/// Replaces `PING_TIMEOUT` on a deferrable connection. An overloaded server answers late, and a new
+/// connection would only add to its load.
+const DEFERRABLE_PING_TIMEOUT: Duration = Duration::from_secs(60);
 /// The size limit on the headers of one response. Errors are sent in headers. Those of this version
 /// are much smaller, but coordinators of the first release send up to 32 KiB of error details, in
 /// Base64.
@@ -148,6 +155,8 @@ where
     ) -> impl Future<Output = Result<TlsStream<S>, ConnectError>> + Send + use<D, F, IO, S> {
         // Load the configuration for each connection, to use the newest certificate.
         let connector = TlsConnector::from(self.tls.config());
+        let alpn_protocols = self.tls.alpn_protocols();
+        let handshake_timeout = self.tls.handshake_timeout();
         let expected = self.expected_server;
         let address = format!("{host}:{port}");
         // A URI puts brackets around an IPv6 address, but sockets and TLS need it without them.
@@ -162,13 +171,12 @@ where
                 Ok(socket) => wrap_socket(socket),
                 Err(error) => return Err(ConnectError::Dial(address, error)),
             };
-            let handshake_timeout = Duration::from_millis(HANDSHAKE_TIMEOUT_MS);
-            let stream =
-                match timeout(handshake_timeout, connector.connect(server_name, socket)).await {
-                    Ok(Ok(stream)) => stream,
-                    Ok(Err(error)) => return Err(handshake_error(address, error)),
-                    Err(_) => return Err(ConnectError::TimedOut(address)),
-                };
+            let handshake = connector.with_alpn(alpn_protocols).connect(server_name, socket);
+            let stream = match timeout(handshake_timeout, handshake).await {
+                Ok(Ok(stream)) => stream,
+                Ok(Err(error)) => return Err(handshake_error(address, error)),
+                Err(_) => return Err(ConnectError::TimedOut(address)),
+            };
             check_server(&stream, address, expected)?;
             Ok(stream)
         }
@@ -183,7 +191,7 @@ pub(super) fn handshake_error(address: String, error: io::Error) -> ConnectError
         Some(rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(reason)))) => {
             ConnectError::Distrusted(address, reason.clone())
         }
-        _ => ConnectError::Handshake(address, error),
+        _ => ConnectError::Handshake(address, explain_refusal(error)),
     }
 }
 
@@ -280,5 +288,11 @@ where
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let connector = Connector::new(tls.clone(), expected_server, dial);
-    Ok(endpoint(address)?.connect_with_connector_lazy(connector))
+    let mut endpoint = endpoint(address)?.connect_timeout(DIAL_TIMEOUT + tls.handshake_timeout());
+    if tls.is_deferrable() {
+        endpoint = endpoint
+            .http2_keep_alive_interval(DEFERRABLE_PING_INTERVAL)
+            .keep_alive_timeout(DEFERRABLE_PING_TIMEOUT);
+    }
+    Ok(endpoint.connect_with_connector_lazy(connector))
 }

@@ -7,6 +7,7 @@
 //! - [`Incoming`] accepts connections within limits. A client that stalls or does not speak TLS
 //!   occupies a handshake slot for a few seconds, and does not affect other clients. No peer can
 //!   take all connections, and users cannot take those reserved for agents and coordinators.
+//! - A [`DeferralPolicy`] limits the rate of the connections that their clients mark as deferrable.
 //! - [`Connector`] opens connections for tonic, and rejects any peer but the expected one before
 //!   application data is sent.
 //! - [`Tunnel`] carries a connection inside a streaming call, for peers that cannot reach each
@@ -18,6 +19,7 @@ mod bootstrap;
 mod config;
 mod connect;
 mod connection_limits;
+mod deferral;
 mod read_ahead;
 mod ssh;
 mod stream;
@@ -32,6 +34,7 @@ pub use config::{ClientPolicy, ClientTls, ServerTls, TlsError};
 pub use connect::{
     ConnectError, Connector, ExpectedServer, channel, channel_over, dial_tcp, endpoint,
 };
+pub use deferral::{DeferralPolicy, is_refused_for_overload};
 pub use read_ahead::ReadAhead;
 pub use ssh::{SshRoute, SshTunnel};
 pub use stream::{AcceptedConnection, ConnectionInfo};

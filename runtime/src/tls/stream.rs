@@ -21,13 +21,27 @@ pub struct ConnectionInfo {
     pub authenticated_peer: Option<Arc<CertificateInfo>>,
     /// The client's address, for audit records.
     pub address: SocketAddr,
+    /// Whether the client has marked the connection as deferrable.
+    is_deferrable: bool,
     /// The deadline that [`ConnectionInfo::extend_deadline`] set for the connection.
     extended_deadline: Arc<Mutex<Option<Instant>>>,
 }
 
 impl ConnectionInfo {
-    pub(super) fn new(peer: Option<Arc<CertificateInfo>>, address: SocketAddr) -> ConnectionInfo {
-        ConnectionInfo { authenticated_peer: peer, address, extended_deadline: Arc::default() }
+    pub(super) fn new(
+        authenticated_peer: Option<Arc<CertificateInfo>>,
+        address: SocketAddr,
+        is_deferrable: bool,
+    ) -> ConnectionInfo {
+        let extended_deadline = Arc::default();
+        ConnectionInfo { authenticated_peer, address, is_deferrable, extended_deadline }
+    }
+
+    /// Whether the client has connected with
+    /// [`ClientTls::deferrable`](super::ClientTls::deferrable).
+    #[must_use]
+    pub fn is_deferrable(&self) -> bool {
+        self.is_deferrable
     }
 
     /// If the client has presented no certificate, keeps its connection open until `deadline`, even

@@ -8,6 +8,7 @@ use crate::identity::{
 use futures_util::StreamExt;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -113,6 +114,34 @@ async fn both_sides_authenticate() {
             connect(address, &client_tls, ExpectedServer::Only(COORDINATOR)).await.unwrap();
         assert_eq!(read_line(&mut stream).await.unwrap(), principal.to_string());
     }
+}
+
+#[tokio::test]
+async fn a_policy_refuses_only_deferrable_connections() {
+    let authority = new_authority();
+    let server_tls =
+        ServerTls::new(&issue_identity(&authority, COORDINATOR), ClientPolicy::AuthenticatedOnly)
+            .unwrap();
+    let is_admitting = Arc::new(AtomicBool::new(false));
+    let policy_flag = Arc::clone(&is_admitting);
+    let policy = move || policy_flag.load(Ordering::Relaxed).then(tokio::runtime::Handle::current);
+    let (incoming, address) = listen(&server_tls, ListenerLimits::default()).await;
+    let accepted = incoming.with_deferral_policy(Arc::new(policy)).take(2);
+    let server = tokio::spawn(accepted.map(Result::unwrap).collect::<Vec<_>>());
+    let tls = ClientTls::new(&issue_identity(&authority, NODE)).unwrap();
+    let expected_server = ExpectedServer::Only(COORDINATOR);
+
+    // The refusal must be recognizable inside tonic's errors.
+    let connector = Connector::new(tls.deferrable(), expected_server, dial_tcp);
+    let endpoint = endpoint(&address.to_string()).unwrap();
+    let error = endpoint.connect_with_connector(connector).await.unwrap_err();
+    assert!(is_refused_for_overload(&tonic::Status::from_error(error.into())));
+
+    let _normal_stream = connect(address, &tls, expected_server).await.unwrap();
+    is_admitting.store(true, Ordering::Relaxed);
+    let _deferrable_stream = connect(address, &tls.deferrable(), expected_server).await.unwrap();
+    let connections = server.await.unwrap();
+    assert_eq!(connections.iter().filter(|accepted| accepted.info().is_deferrable()).count(), 1);
 }
 
 #[tokio::test]
