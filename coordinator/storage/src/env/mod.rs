@@ -7,13 +7,14 @@
 
 mod disk;
 mod memory;
+mod movable_stream;
 mod net;
 mod system;
 mod test;
 
 pub use memory::{Crash, MemoryDisk};
 pub use net::{Connection, Listener, Socket};
-pub use system::SystemEnv;
+pub use system::{ExtraRuntime, SystemEnv};
 pub use test::TestEnv;
 
 use futures_util::future::BoxFuture;
@@ -66,6 +67,15 @@ pub trait Env: Send + Sync + 'static {
         name: &'static str,
         work: BoxFuture<'static, ()>,
     ) -> io::Result<BoxFuture<'static, ()>>;
+
+    /// Starts a further Tokio runtime, whose threads have this name. `None` if all work must stay
+    /// on the current runtime.
+    ///
+    /// # Errors
+    /// If no thread can be spawned.
+    fn start_runtime(&self, _name: &'static str) -> io::Result<Option<ExtraRuntime>> {
+        Ok(None)
+    }
 
     /// Listens for connections.
     ///

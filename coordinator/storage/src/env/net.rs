@@ -1,5 +1,6 @@
 //! Byte-stream connections, over TCP or over a test's simulated network.
 
+use super::movable_stream::MovableStream;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, Stream, StreamExt};
 use std::io;
@@ -34,7 +35,8 @@ impl Stream for TcpAcceptor {
     type Item = io::Result<(Socket, SocketAddr)>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        let box_socket = |(socket, address)| (Box::new(socket) as Socket, address);
+        let box_socket =
+            |(socket, address)| (Box::new(MovableStream::new(socket)) as Socket, address);
         self.0
             .poll_next_unpin(cx)
             .map(|next_item| next_item.map(|accept_result| accept_result.map(box_socket)))

@@ -9,13 +9,38 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
-use tokio::runtime::Handle;
+use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 
 /// The clocks, disks, threads and network of the machine that runs this process. Must be used
 /// inside a Tokio runtime.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SystemEnv;
+
+/// A Tokio runtime in addition to the process's main one. Dropping it cancels its tasks without
+/// waiting for them, so it may be dropped in async code.
+#[derive(Debug)]
+pub struct ExtraRuntime {
+    handle: Handle,
+    /// `None` only while it is dropped.
+    runtime: Option<Runtime>,
+}
+
+impl ExtraRuntime {
+    /// The handle with which tasks are spawned on this runtime.
+    #[must_use]
+    pub fn handle(&self) -> &Handle {
+        &self.handle
+    }
+}
+
+impl Drop for ExtraRuntime {
+    fn drop(&mut self) {
+        if let Some(runtime) = self.runtime.take() {
+            runtime.shutdown_background();
+        }
+    }
+}
 
 /// Reads a clock in milliseconds. Negative values count as zero.
 fn read_clock_ms(clock: ClockId) -> u64 {
@@ -65,6 +90,11 @@ impl Env for SystemEnv {
         std::thread::Builder::new().name(name.into()).spawn(thread_main)?;
         // The sender is dropped when the thread exits, whether it returns or panics.
         Ok(exit_rx.map(|_| ()).boxed())
+    }
+
+    fn start_runtime(&self, name: &'static str) -> io::Result<Option<ExtraRuntime>> {
+        let runtime = Builder::new_multi_thread().thread_name(name).enable_all().build()?;
+        Ok(Some(ExtraRuntime { handle: runtime.handle().clone(), runtime: Some(runtime) }))
     }
 
     fn listen(&self, address: SocketAddr) -> BoxFuture<'static, io::Result<Box<dyn Listener>>> {
