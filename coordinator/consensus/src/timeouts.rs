@@ -25,7 +25,7 @@ impl Timeouts {
         Duration::from_millis(minimum_ms.max(round_trip_count * self.round_trip_ms))
     }
 
-    /// The heartbeat interval. A reply that takes longer than this counts as lost.
+    /// The heartbeat interval.
     pub fn heartbeat_interval_ms(self) -> u64 {
         (self.round_trip_ms * 5 / 4).max(HEARTBEAT_INTERVAL_MS_MIN)
     }

@@ -509,6 +509,13 @@ impl RaftHandle {
         }
     }
 
+    /// Lets this member start an election only if no leader has contacted it for `wait`, in
+    /// addition to Raft's own timeout. The decision holds until the next call, so call this
+    /// periodically.
+    pub fn postpone_elections(&self, wait: std::time::Duration) {
+        self.0.consensus.postpone_elections(wait);
+    }
+
     /// This member's durable promises not to renew node leases.
     #[must_use]
     pub fn lease_promises(&self) -> &Promises {

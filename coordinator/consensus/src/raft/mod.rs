@@ -84,6 +84,8 @@ pub(crate) struct Consensus {
     fsync_latency: FsyncLatency,
     log: LogView,
     current_snapshot: Arc<Mutex<Option<Snapshot>>>,
+    /// When a leader last sent entries or a heartbeat, or else when this member started.
+    leader_contact_at: Arc<Mutex<tokio::time::Instant>>,
 }
 
 /// This member's current Raft role.
@@ -164,9 +166,8 @@ fn not_leader_error(forward: &ForwardToLeader<Config>, own_id: MemberId) -> Oper
 
 /// The openraft settings for a network with this round-trip time.
 ///
-/// The heartbeat interval must exceed the round trip: a reply that takes longer than the interval
-/// counts as lost, and a leader without replies loses openraft's leader lease and commits nothing.
-/// Likewise, a vote request must be answered within the shortest election timeout.
+/// The heartbeat interval exceeds the round trip, since a heartbeat is sent only after the reply to
+/// the previous one. A leader without replies loses openraft's leader lease, and commits nothing.
 fn raft_config(round_trip_ms: u64) -> openraft::Config {
     let heartbeat_ms = Timeouts::new(round_trip_ms).heartbeat_interval_ms();
     openraft::Config {
@@ -250,6 +251,7 @@ impl Consensus {
             fsync_latency,
             log: log_view,
             current_snapshot,
+            leader_contact_at: Arc::new(Mutex::new(tokio::time::Instant::now())),
         })
     }
 
@@ -265,6 +267,13 @@ impl Consensus {
         let is_leader = matches!(self.watch_role().current(), Role::Leader(_));
         let is_sole_leader = is_leader && self.peers().into_keys().eq([self.own_id]);
         self.raft.runtime_config().tick(!is_sole_leader);
+    }
+
+    /// Lets this member start an election only if no leader has contacted it for `wait`, in
+    /// addition to Raft's own timeout. The decision holds until the next call.
+    pub(crate) fn postpone_elections(&self, wait: Duration) {
+        let contact_at = *self.leader_contact_at.lock().unwrap_or_else(PoisonError::into_inner);
+        self.raft.runtime_config().elect(contact_at.elapsed() >= wait);
     }
 
     /// Submits encoded commands as one entry. `leader` is this member's leader id, with which the
@@ -416,6 +425,10 @@ impl Consensus {
         kind: RpcKind,
         body: &[u8],
     ) -> Result<Bytes, InboundRpcError> {
+        if kind == RpcKind::Append {
+            *self.leader_contact_at.lock().unwrap_or_else(PoisonError::into_inner) =
+                tokio::time::Instant::now();
+        }
         inbound::handle_rpc(&self.raft, &self.snapshot_receiver, kind, body).await
     }
 

@@ -2,6 +2,7 @@
 
 use super::acks::Acks;
 use super::piggyback::piggyback_commit_index;
+use super::runtime::REQUEST_TIMEOUT_MIN;
 use super::transport::{Lane, OutboundRpc, RpcKind, Transport, TransportError};
 use super::types::{
     Config, entry_from_raft, position_from_raft, position_to_raft, vote_from_raft, vote_to_raft,
@@ -99,6 +100,7 @@ impl Link {
             | RpcKind::ConsistencyCheck => Lane::Control,
             RpcKind::Append | RpcKind::Snapshot => self.lane,
         };
+        let timeout = timeout.max(REQUEST_TIMEOUT_MIN);
         let target = self.target;
         let peer = self.peer.clone();
         let body = encode_message(rpc);

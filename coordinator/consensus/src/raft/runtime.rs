@@ -1,4 +1,4 @@
-//! The Tokio runtime for openraft, with randomness from [`Env`].
+//! The Tokio runtime for openraft, with randomness from [`Env`], and with longer timeouts.
 //!
 //! In tests, election timeouts must depend only on the seed. openraft requests random numbers
 //! without passing a context, so the environment is kept in a Tokio task-local variable.
@@ -12,6 +12,13 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// The shortest timeout of a Raft request: the leader lease on a fast network.
+///
+/// openraft cancels a heartbeat after one heartbeat interval, and has no setting for that. Between
+/// coordinators that are short of CPU, every heartbeat would then be cancelled, and no leader could
+/// commit. Waiting costs nothing, since the next heartbeat would use the same TCP connection.
+pub(super) const REQUEST_TIMEOUT_MIN: Duration = Duration::from_millis(400);
+
 tokio::task_local! {
     /// The environment of the member that owns the current Tokio task.
     static ENV: Arc<dyn Env>;
@@ -23,7 +30,7 @@ pub(super) async fn with_env<F: Future>(env: Arc<dyn Env>, future: F) -> F::Outp
     ENV.scope(env, future).await
 }
 
-/// openraft's Tokio runtime, except for its source of random numbers.
+/// openraft's Tokio runtime, except for its source of random numbers and its shortest timeout.
 #[derive(Debug)]
 pub(crate) struct Runtime(TokioRuntime);
 
@@ -97,7 +104,7 @@ impl AsyncRuntime for Runtime {
     where
         F: Future<Output = R> + OptionalSend,
     {
-        TokioRuntime::timeout(duration, future)
+        TokioRuntime::timeout(duration.max(REQUEST_TIMEOUT_MIN), future)
     }
 
     fn timeout_at<R, F>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F>
