@@ -134,6 +134,8 @@ codes! {
     MissingGpus = 3015, "VM image lacks GPUs";
     /// A budget is nearly or entirely spent, or cannot be enforced or reported.
     Budget = 3016, "Budget warning or limit reached";
+    /// A coordinator receives or handles the heartbeats of nodes too late.
+    CoordinatorOverloaded = 3017, "Coordinator overloaded";
 }
 
 impl fmt::Display for ErrorCode {

@@ -8,11 +8,10 @@
 /// The shortest interval. Small fleets use it, and it is assumed for agents that announce no
 /// interval.
 pub const INTERVAL_MS_MIN: u64 = 500;
-/// The longest interval. It must stay below the failure detector's `LEASE_REPORT_VALIDITY_MS`: the
-/// time for which the leader trusts a node's report that it has a valid lease.
-pub const INTERVAL_MS_MAX: u64 = 4_000;
+/// The longest interval. With it, the default lease is 40 s. Kubernetes uses the same two values.
+pub const INTERVAL_MS_MAX: u64 = 10_000;
 /// A fleet of up to this many nodes uses the shortest interval.
-const SMALL_FLEET_NODES_MAX: usize = 1_000;
+pub const SMALL_FLEET_NODES_MAX: usize = 1_000;
 /// A lease must last at least this many intervals: a connection is recognized as hung three
 /// intervals after its last response, and replacing it takes one more interval.
 const INTERVALS_PER_LEASE_MIN: u64 = 4;
@@ -55,11 +54,11 @@ mod tests {
     #[test]
     fn the_interval_grows_with_the_fleet_as_far_as_the_lease_allows() {
         assert_eq!(
-            [0, 1_000, 1_001, 10_000, 20_000].map(proposed_interval_ms),
-            [500, 500, 1_500, 4_000, 4_000]
+            [0, 1_000, 1_001, 4_000, 10_000, 20_000].map(proposed_interval_ms),
+            [500, 500, 1_500, 4_000, 10_000, 10_000]
         );
         let intervals_ms =
             [1_000, 3_000, 12_000, 60_000].map(|lease_ms| clamp_interval_ms(u64::MAX, lease_ms));
-        assert_eq!(intervals_ms, [500, 750, 3_000, 4_000]);
+        assert_eq!(intervals_ms, [500, 750, 3_000, 10_000]);
     }
 }

@@ -62,6 +62,7 @@ levels! {
     22 GUARANTEES "0.17.0" "Promised holds, queue rules, guarantees and quotas per GPU model, \
         and reservations that repeat and begin on time.",
     23 STEPS "0.18.0" "Job steps, annotations, and requeueing at the time limit.",
+    24 FLEET_LEASES "0.19.0" "A default lease that grows with the number of nodes.",
 }
 
 /// The highest feature level that this version supports.

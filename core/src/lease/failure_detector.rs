@@ -21,9 +21,10 @@ use yard_common::heartbeat;
 use yard_common::id::{LeaseId, MemberId, NodeId};
 use yard_common::state::NodeState;
 
-/// How long an agent's report that it holds its lease stays valid, in milliseconds.
+/// How long an agent's report that it holds its lease stays valid, in milliseconds. In a large
+/// fleet, it stays valid for at least `HEARTBEATS_PER_LEASE_REPORT` heartbeat intervals.
 pub const LEASE_REPORT_VALIDITY_MS: u64 = 5_000;
-const _: () = assert!(heartbeat::INTERVAL_MS_MAX < LEASE_REPORT_VALIDITY_MS);
+const HEARTBEATS_PER_LEASE_REPORT: u64 = 2;
 
 /// How long a coordinator may fail to reply before its last report about nodes is distrusted, in
 /// milliseconds. The leader queries each coordinator several times within this period.
@@ -43,7 +44,7 @@ const RECONNECT_GRACE_MS: u64 = 10_000;
 #[derive(Debug, Default)]
 pub struct FailureDetector {
     /// The time since each node's last heartbeat, as each coordinator reported it, in milliseconds.
-    /// Coordinators subtract an allowance for a long heartbeat interval: see [`unadjusted_age_ms`].
+    /// Coordinators subtract an allowance for a long heartbeat interval, and for their overload.
     heartbeat_ages_ms: BTreeMap<NodeId, BTreeMap<MemberId, u64>>,
     /// When each voter last replied, or was first queried, by the leader's boot clock.
     replied_at_ms: BTreeMap<MemberId, u64>,
@@ -187,10 +188,11 @@ impl FailureDetector {
         let mut verdict =
             DetectorVerdict { next_arbiter_set_command, ..DetectorVerdict::default() };
         let unresponsive_voters = self.update_unresponsive_voters(&state.membership, now_ms);
+        let report_validity_ms = lease_report_validity_ms(state);
         for (id, node) in monitored_nodes(state) {
             let lease = node.lease;
             let holds_lease = reported_lease(id).is_some_and(|(reported_lease_id, at_ms)| {
-                reported_lease_id == lease && now_ms <= at_ms + LEASE_REPORT_VALIDITY_MS
+                reported_lease_id == lease && now_ms <= at_ms + report_validity_ms
             });
             let heartbeat_ages_ms = self.heartbeat_ages_ms.entry(id).or_default();
             let is_unreachable = state.membership.is_majority(|member| {
@@ -389,8 +391,13 @@ impl FailureDetector {
     }
 }
 
-/// The true time since a node's last heartbeat. Coordinators report `adjusted_age_ms`, from which
-/// they have subtracted the allowance for a long heartbeat interval.
+fn lease_report_validity_ms(state: &State) -> u64 {
+    let interval_ms = heartbeat::proposed_interval_ms(state.nodes.len());
+    LEASE_REPORT_VALIDITY_MS.max(HEARTBEATS_PER_LEASE_REPORT * interval_ms)
+}
+
+/// The time since a node's last heartbeat that counts toward its loss. Coordinators report
+/// `adjusted_age_ms`, from which they have subtracted the allowance for a long heartbeat interval.
 fn unadjusted_age_ms(state: &State, node: &Node, adjusted_age_ms: u64) -> u64 {
     let interval_ms = heartbeat::proposed_interval_ms(state.nodes.len());
     adjusted_age_ms + heartbeat::extra_detection_delay_ms(interval_ms, state.lease_ms(node.pool))

@@ -4,6 +4,7 @@
 use crate::lease::loss_vote::SUSPECT_AFTER_MS;
 use crate::lease::membership::{Membership, MembershipId};
 use crate::lease::message::{Promise, PromiseRecord, Renewal, RenewalAck, RenewalRefusal};
+use crate::lease::overload::{OverloadMark, OverloadTracker};
 use crate::lease::times::LeaseTimes;
 use std::collections::BTreeMap;
 use yard_common::heartbeat;
@@ -39,6 +40,7 @@ pub struct LeaseGrantor {
     /// The latest membership entry of the log, applied or not.
     appended_membership: MembershipId,
     nodes: BTreeMap<NodeId, NodeRecord>,
+    overload: OverloadTracker,
 }
 
 /// A coordinator's record of one node.
@@ -52,6 +54,8 @@ struct NodeRecord {
     /// Missed heartbeats count from this time at the earliest: the node's join, or the end of a
     /// stall in which this coordinator received nothing.
     monitored_since_ms: u64,
+    /// The reading of the overload tracker when the count of missed heartbeats last restarted.
+    overload_mark: OverloadMark,
     /// The lease duration of the last renewal; `None` until the first one after a restart.
     lease_ms: Option<u64>,
     /// No new promise is made until this time: one lease duration after the last renewal, even a
@@ -138,7 +142,33 @@ impl LeaseGrantor {
             appended_membership: membership.id,
             membership,
             nodes: BTreeMap::new(),
+            overload: OverloadTracker::default(),
         }
+    }
+
+    /// The longest lease that this coordinator grants, in milliseconds.
+    #[must_use]
+    pub fn lease_limit_ms(&self) -> u64 {
+        self.longest_times.lease_ms()
+    }
+
+    /// Grants leases of up to `times` from now on, unless the limit is higher already. The waits
+    /// after this coordinator's start and after a membership change grow accordingly.
+    pub fn raise_lease_limit(&mut self, times: LeaseTimes) {
+        if times.lease_ms() > self.lease_limit_ms() {
+            self.longest_times = times;
+        }
+    }
+
+    /// Records that work of this coordinator has waited for `delay_ms`, until now.
+    pub fn record_own_delay(&mut self, delay_ms: u64, now_ms: u64) {
+        self.overload.record_delay(delay_ms, now_ms);
+    }
+
+    /// Whether and when this coordinator was overloaded.
+    #[must_use]
+    pub fn overload(&self) -> &OverloadTracker {
+        &self.overload
     }
 
     /// Loads the promises from disk. Call this before the first renewal is handled. Pass only
@@ -167,6 +197,22 @@ impl LeaseGrantor {
         self.last_alive_at_ms = Some(latest_at_ms);
     }
 
+    /// Records that this coordinator has accepted no renewals until now, because it is still
+    /// catching up after its start. Missed heartbeats count only from now on.
+    pub fn record_not_serving(&mut self, now_ms: u64) {
+        self.resumed_at_ms = now_ms;
+        for record in self.nodes.values_mut() {
+            record.monitored_since_ms = now_ms;
+            record.overload_mark = self.overload.mark(now_ms);
+        }
+    }
+
+    /// Whether a renewal of this node has arrived since this coordinator started.
+    #[must_use]
+    pub fn has_seen(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|record| record.last_renewal_at_ms.is_some())
+    }
+
     /// Handles a stall of this coordinator from `since_ms` to `now_ms`.
     fn on_stall(&mut self, since_ms: u64, now_ms: u64) {
         self.resumed_at_ms = now_ms;
@@ -180,6 +226,7 @@ impl LeaseGrantor {
                 <= suspect_threshold_ms
             {
                 record.monitored_since_ms = now_ms;
+                record.overload_mark = self.overload.mark(now_ms);
             }
         }
     }
@@ -211,6 +258,7 @@ impl LeaseGrantor {
         // `record_own_liveness` stands for the time of the join.
         let new_record_at = |joined_at_ms| NodeRecord {
             monitored_since_ms: joined_at_ms,
+            overload_mark: self.overload.mark(joined_at_ms),
             no_promise_until_ms: joined_at_ms + self.longest_times.lease_ms(),
             ..NodeRecord::default()
         };
@@ -243,13 +291,19 @@ impl LeaseGrantor {
         now_ms: u64,
     ) -> Result<RenewalAck, RenewalRefusal> {
         let is_membership_applied = self.is_latest_membership_applied();
+        let is_late = self.overdue_ms(renewal.node, now_ms) > SUSPECT_AFTER_MS;
+        let node_count = self.nodes.len();
         let Some(record) = self.nodes.get_mut(&renewal.node) else {
             return Err(RenewalRefusal::UnknownNode);
         };
         let Some(committed_lease) = record.committed_lease else {
             return Err(RenewalRefusal::UnknownNode);
         };
+        if is_late {
+            self.overload.record_late_heartbeat(renewal.node, node_count, now_ms);
+        }
         record.last_renewal_at_ms = record.last_renewal_at_ms.max(Some(now_ms));
+        record.overload_mark = self.overload.mark(now_ms);
         let lease_ms = renewal.lease_ms.min(self.longest_times.lease_ms());
         record.no_promise_until_ms =
             record.no_promise_until_ms.max(now_ms.saturating_add(lease_ms));
@@ -292,6 +346,7 @@ impl LeaseGrantor {
     ) -> PromiseResponse {
         let heartbeat_age_ms = self.adjusted_heartbeat_age_ms(node, now_ms);
         let wait_ends_at_ms = self.promise_wait_ends_at_ms(node);
+        let excused_ms = self.excused_ms(node, now_ms);
         let is_membership_applied = self.is_latest_membership_applied();
         let promise = Promise { member: self.member, node, lease, membership: self.membership.id };
         let Some(record) =
@@ -314,16 +369,18 @@ impl LeaseGrantor {
                 remaining_wait_ms: (wait_ends_at_ms - now_ms).saturating_add(1),
             };
         }
+        // If the node's last renewal was refused, the node may be about to switch to the next
+        // lease. A promise before its first renewal of that lease would force yet another lease,
+        // and so on forever.
+        let no_new_promise_until_ms =
+            wait_ends_at_ms.max(record.no_promise_until_ms).saturating_add(excused_ms);
         match record.promise {
             Some(existing) if existing.lease >= lease && existing.is_durable => {
                 PromiseResponse::Promised(promise)
             }
             Some(existing) if existing.lease >= lease => PromiseResponse::Persisting,
-            // If the node's last renewal was refused, the node may be about to switch to the next
-            // lease. A promise before its first renewal of that lease would force yet another
-            // lease, and so on forever.
-            Some(_) | None if now_ms <= record.no_promise_until_ms => {
-                let remaining_wait_ms = (record.no_promise_until_ms - now_ms).saturating_add(1);
+            Some(_) | None if now_ms <= no_new_promise_until_ms => {
+                let remaining_wait_ms = (no_new_promise_until_ms - now_ms).saturating_add(1);
                 PromiseResponse::Waiting { heartbeat_age_ms, remaining_wait_ms }
             }
             Some(_) | None => {
@@ -356,10 +413,21 @@ impl LeaseGrantor {
         now_ms.saturating_sub(unseen_since_ms)
     }
 
-    /// [`Self::heartbeat_age_ms`] minus the allowance for a long heartbeat interval. Suspicion
-    /// depends on this value.
+    /// [`Self::heartbeat_age_ms`] minus the allowance for a long heartbeat interval, and minus the
+    /// time that this coordinator's overload excuses. Suspicion depends on this value.
     #[must_use]
     pub fn adjusted_heartbeat_age_ms(&self, node: NodeId, now_ms: u64) -> u64 {
+        self.overdue_ms(node, now_ms).saturating_sub(self.excused_ms(node, now_ms))
+    }
+
+    /// How much of the time since the node's last heartbeat this coordinator's overload excuses.
+    fn excused_ms(&self, node: NodeId, now_ms: u64) -> u64 {
+        let Some(record) = self.nodes.get(&node) else { return 0 };
+        self.overload.excused_ms(record.overload_mark, self.nodes.len(), now_ms)
+    }
+
+    /// [`Self::heartbeat_age_ms`] minus the allowance for a long heartbeat interval.
+    fn overdue_ms(&self, node: NodeId, now_ms: u64) -> u64 {
         let record = self.nodes.get(&node).copied().unwrap_or_default();
         let allowance_ms =
             record.heartbeat_allowance_ms(self.proposed_interval_ms(), self.longest_times);

@@ -36,14 +36,16 @@ pub enum LeaseState {
 /// Invariants: the expiry of the lease never moves back. Deadlines count from when a renewal was
 /// *sent*, not from when its acknowledgment arrived: the node knows that the coordinator
 /// acknowledged it after the send time, but not how long the reply took. An acknowledgment counts
-/// only for a renewal that was really sent, within the last lease duration.
+/// only for a renewal that was really sent. If it arrives more than a lease duration later, it
+/// yields no valid lease, but still extends the other deadlines: slow coordinators must not kill
+/// `fenced` ranks.
 #[derive(Clone, Debug)]
 pub struct LeaseHolder {
     node: NodeId,
     lease: LeaseId,
     /// The lease times without the pool's fence times, which `times()` adds.
     base_times: LeaseTimes,
-    /// When the renewals of this lease were sent, within the last lease duration.
+    /// When the latest renewals of this lease were sent.
     send_times_ms: VecDeque<u64>,
     /// One tally of acknowledgments per membership, in ascending order of membership id.
     tallies: Vec<AckTally>,
@@ -102,7 +104,6 @@ impl LeaseHolder {
 
     /// Creates a renewal. The caller must send it to every coordinator before doing anything else.
     pub fn create_renewal(&mut self, now_ms: u64) -> Renewal {
-        self.drop_expired_send_times(now_ms);
         if !self.send_times_ms.contains(&now_ms) {
             self.send_times_ms.push_back(now_ms);
         }
@@ -118,10 +119,9 @@ impl LeaseHolder {
     }
 
     /// Records an acknowledgment, and returns whether it counts. It is ignored if it is for another
-    /// node or lease, from a non-voter, or for a renewal that was never sent or is older than the
-    /// lease duration.
-    pub fn on_ack(&mut self, ack: &RenewalAck, now_ms: u64) -> bool {
-        self.drop_expired_send_times(now_ms);
+    /// node or lease, from a non-voter, or for a renewal that is not among the last
+    /// [`RENEWALS_PER_LEASE_MAX`] that were sent.
+    pub fn on_ack(&mut self, ack: &RenewalAck) -> bool {
         let is_for_this_lease = ack.node == self.node && ack.lease == self.lease;
         if !is_for_this_lease
             || !self.send_times_ms.contains(&ack.sent_at_ms)
@@ -245,14 +245,6 @@ impl LeaseHolder {
         self.base_times = times;
     }
 
-    /// Forgets the renewals that are older than the lease duration. An acknowledgment that takes
-    /// that long would yield a strict deadline in the past, and shows that the network is too slow
-    /// to hold a lease.
-    fn drop_expired_send_times(&mut self, now_ms: u64) {
-        let lease_ms = self.base_times.lease_ms();
-        self.send_times_ms.retain(|sent_at_ms| sent_at_ms.saturating_add(lease_ms) > now_ms);
-    }
-
     /// Saves the deadlines, before the tallies that they derive from are dropped.
     fn save_deadlines(&mut self) {
         self.saved_deadlines_ms =
@@ -306,12 +298,12 @@ mod tests {
         let short_lease_ack = ack_of(holder.create_renewal(0));
         let longer_times = LeaseTimes::new(30_000, 500, 200).unwrap();
         holder.set_times(longer_times, 0);
-        assert!(holder.on_ack(&short_lease_ack, 0));
+        assert!(holder.on_ack(&short_lease_ack));
         holder.set_times(longer_times, 1);
-        assert!(!holder.on_ack(&short_lease_ack, 1));
+        assert!(!holder.on_ack(&short_lease_ack));
         assert_eq!(holder.deadline_ms(DeadlineKind::Strict), Some(3_000));
         let long_lease_ack = ack_of(holder.create_renewal(1));
-        assert!(holder.on_ack(&long_lease_ack, 2));
+        assert!(holder.on_ack(&long_lease_ack));
         assert_eq!(holder.deadline_ms(DeadlineKind::Strict), Some(30_001));
     }
 }

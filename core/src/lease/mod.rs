@@ -73,6 +73,8 @@
 //!
 //! Both sides must agree on L. Each renewal carries it, so a pool can change it at any time.
 //!
+//! An overloaded coordinator waits longer than these rules require: see [`overload`].
+//!
 //! # How long `fenced` ranks outlive a lost lease
 //!
 //! The next attempt does not wait for these ranks, so the *fence time* F, after which their node
@@ -104,6 +106,8 @@
 //!    as they are applied, in log order.
 //! 5. Commit the commands that `FailureDetector::evaluate` returns. Apply must call
 //!    [`MarkLost::next_lease`] and [`LiftPromises::next_lease`].
+//! 6. After a restart, request no promise from the grantor until it has been given the highest
+//!    limit that it may have had before (`LeaseGrantor::raise_lease_limit`).
 //!
 //! `core/tests/suite/lease_model` checks the rules in every state of small clusters, and
 //! `core/tests/suite/lease_random` under random schedules. Both also check that weakening any rule
@@ -112,6 +116,7 @@
 pub mod arbiter;
 pub mod arbiter_set;
 mod arbiter_tracker;
+mod duration;
 pub mod eviction_limit;
 pub mod failure_detector;
 pub mod grantor;
@@ -121,6 +126,7 @@ pub mod loss_vote;
 mod loss_wait;
 pub mod membership;
 pub mod message;
+pub mod overload;
 pub mod times;
 
 pub use arbiter::{
@@ -137,6 +143,7 @@ pub use membership::{Membership, MembershipId};
 pub use message::{
     LeaseVote, LiftPromises, MarkLost, Promise, PromiseRecord, Renewal, RenewalAck, RenewalRefusal,
 };
+pub use overload::OverloadTracker;
 pub use times::{DeadlineKind, LEASE_MS_MAX, LEASE_MS_MIN, LeaseTimes, LeaseTimesError};
 
 #[cfg(test)]

@@ -56,13 +56,13 @@ fn the_deadline_is_one_lease_after_the_latest_renewal_that_a_majority_acked() {
     let three_voters = membership(1, &[1, 2, 3]);
     let mut holder = holder_with_renewals(&[1_000, 1_500, 2_000]);
     assert_eq!(holder.state(2_100), LeaseState::Expired);
-    assert!(holder.on_ack(&ack(1, 2_000, &three_voters), 2_100));
+    assert!(holder.on_ack(&ack(1, 2_000, &three_voters)));
     assert!(!holder.has_valid_lease(2_100), "one of three");
-    assert!(holder.on_ack(&ack(2, 1_000, &three_voters), 2_100));
+    assert!(holder.on_ack(&ack(2, 1_000, &three_voters)));
     assert_eq!(holder.state(2_100), LeaseState::Held { until_ms: 4_000 });
-    assert!(holder.on_ack(&ack(3, 1_500, &three_voters), 2_100));
+    assert!(holder.on_ack(&ack(3, 1_500, &three_voters)));
     assert_eq!(holder.deadline_ms(DeadlineKind::Strict), Some(4_500));
-    assert!(holder.on_ack(&ack(3, 1_000, &three_voters), 2_100));
+    assert!(holder.on_ack(&ack(3, 1_000, &three_voters)));
     assert_eq!(
         holder.deadline_ms(DeadlineKind::Strict),
         Some(4_500),
@@ -76,11 +76,11 @@ fn the_fence_time_depends_on_the_number_of_coordinators() {
     let single_voter = membership(1, &[1]);
     let three_voters = membership(2, &[1, 2, 3]);
     let mut single_voter_holder = holder_with_renewals(&[1_000]);
-    single_voter_holder.on_ack(&ack(1, 1_000, &single_voter), 1_000);
+    single_voter_holder.on_ack(&ack(1, 1_000, &single_voter));
     assert_eq!(single_voter_holder.deadline_ms(DeadlineKind::Fenced), Some(3_601_000));
     let mut three_voter_holder = holder_with_renewals(&[1_000]);
-    three_voter_holder.on_ack(&ack(1, 1_000, &three_voters), 1_000);
-    three_voter_holder.on_ack(&ack(2, 1_000, &three_voters), 1_000);
+    three_voter_holder.on_ack(&ack(1, 1_000, &three_voters));
+    three_voter_holder.on_ack(&ack(2, 1_000, &three_voters));
     assert_eq!(three_voter_holder.deadline_ms(DeadlineKind::Fenced), Some(61_000));
     assert_eq!(three_voter_holder.deadline_ms(DeadlineKind::Tolerant), Some(1_000 + 6 * 3_600_000));
 }
@@ -99,9 +99,12 @@ fn acks_that_match_no_recent_renewal_do_not_count() {
         RenewalAck { lease: LeaseId(1), ..valid_ack.clone() },
         ack(1, 1_000, &membership(1, &[])),
     ] {
-        assert!(!holder.on_ack(&invalid_ack, 1_000), "{invalid_ack:?}");
+        assert!(!holder.on_ack(&invalid_ack), "{invalid_ack:?}");
     }
-    assert!(!holder.on_ack(&valid_ack, 4_000), "the renewal is one lease duration old");
+    for later_renewal in 1..=times::RENEWALS_PER_LEASE_MAX {
+        let _ = holder.create_renewal(1_000 + 500 * later_renewal);
+    }
+    assert!(!holder.on_ack(&valid_ack), "the renewal is forgotten");
     assert_eq!(holder.deadline_ms(DeadlineKind::Tolerant), None);
 }
 
@@ -111,51 +114,49 @@ fn majorities_do_not_mix_memberships() {
     let joint = joint_membership(2, &[1, 2, 3], &[3, 4, 5]);
     let new_membership = membership(3, &[3, 4, 5]);
     let mut holder = holder_with_renewals(&[1_000, 1_500]);
-    holder.on_ack(&ack(1, 1_000, &old_membership), 1_500);
-    holder.on_ack(&ack(2, 1_000, &joint), 1_500);
-    holder.on_ack(&ack(4, 1_000, &new_membership), 1_500);
+    holder.on_ack(&ack(1, 1_000, &old_membership));
+    holder.on_ack(&ack(2, 1_000, &joint));
+    holder.on_ack(&ack(4, 1_000, &new_membership));
     assert!(!holder.has_valid_lease(1_500));
-    holder.on_ack(&ack(3, 1_500, &joint), 1_500);
+    holder.on_ack(&ack(3, 1_500, &joint));
     assert!(!holder.has_valid_lease(1_500), "two of the old voters, but only one of the new");
-    holder.on_ack(&ack(5, 1_500, &joint), 1_500);
+    holder.on_ack(&ack(5, 1_500, &joint));
     assert_eq!(holder.deadline_ms(DeadlineKind::Strict), Some(4_000));
 }
 
 #[test]
 fn a_different_membership_with_the_same_id_is_ignored() {
     let mut holder = holder_with_renewals(&[1_000]);
-    holder.on_ack(&ack(1, 1_000, &membership(1, &[1, 2, 3])), 1_000);
-    assert!(!holder.on_ack(&ack(2, 1_000, &membership(1, &[2])), 1_000));
+    holder.on_ack(&ack(1, 1_000, &membership(1, &[1, 2, 3])));
+    assert!(!holder.on_ack(&ack(2, 1_000, &membership(1, &[2]))));
     assert!(!holder.has_valid_lease(1_000));
 }
 
 #[test]
 fn old_memberships_are_dropped_without_losing_a_deadline() {
     let mut holder = holder_with_renewals(&[1_000]);
-    holder.on_ack(&ack(1, 1_000, &membership(1, &[1])), 1_000);
+    holder.on_ack(&ack(1, 1_000, &membership(1, &[1])));
     for id in 2..50 {
-        assert!(holder.on_ack(&ack(1, 1_000, &membership(id, &[1, 2, 3])), 1_000));
+        assert!(holder.on_ack(&ack(1, 1_000, &membership(id, &[1, 2, 3]))));
     }
     assert_eq!(holder.deadline_ms(DeadlineKind::Strict), Some(4_000));
-    assert!(!holder.on_ack(&ack(1, 1_000, &membership(1, &[1])), 1_000), "no longer kept");
+    assert!(!holder.on_ack(&ack(1, 1_000, &membership(1, &[1]))), "no longer kept");
     let oldest_tallied_id = 50 - TALLIED_MEMBERSHIPS_MAX as u64;
-    assert!(holder.on_ack(&ack(2, 1_000, &membership(oldest_tallied_id, &[1, 2, 3])), 1_000));
+    assert!(holder.on_ack(&ack(2, 1_000, &membership(oldest_tallied_id, &[1, 2, 3]))));
 }
 
 #[test]
 fn the_next_lease_keeps_earlier_deadlines_and_needs_new_acks() {
     let single_voter = membership(1, &[1]);
     let mut holder = holder_with_renewals(&[1_000]);
-    holder.on_ack(&ack(1, 1_000, &single_voter), 1_000);
+    holder.on_ack(&ack(1, 1_000, &single_voter));
     let longer_times = LeaseTimes::new(40_000, 1_000, 200).unwrap();
     holder.switch_lease(LeaseId(3), longer_times);
     assert_eq!(holder.deadline_ms(DeadlineKind::Strict), Some(4_000), "not 41,000");
-    assert!(!holder.on_ack(&ack(1, 1_000, &single_voter), 1_100), "an ack of the old lease");
+    assert!(!holder.on_ack(&ack(1, 1_000, &single_voter)), "an ack of the old lease");
     let new_renewal = holder.create_renewal(1_200);
     assert_eq!((new_renewal.lease, new_renewal.lease_ms), (LeaseId(3), 40_000));
-    assert!(
-        holder.on_ack(&RenewalAck { lease: LeaseId(3), ..ack(1, 1_200, &single_voter) }, 1_300)
-    );
+    assert!(holder.on_ack(&RenewalAck { lease: LeaseId(3), ..ack(1, 1_200, &single_voter) }));
     assert_eq!(holder.deadline_ms(DeadlineKind::Strict), Some(41_200));
     holder.switch_lease(LeaseId(2), LeaseTimes::DEFAULT);
     assert_eq!(holder.lease(), LeaseId(3), "an older lease is ignored");
@@ -336,7 +337,7 @@ fn extreme_times_do_not_overflow() {
         PromiseResponse::Waiting { .. }
     ));
     let mut holder = holder_with_renewals(&[u64::MAX - 1]);
-    holder.on_ack(&ack(1, u64::MAX - 1, &membership(1, &[1])), u64::MAX - 1);
+    holder.on_ack(&ack(1, u64::MAX - 1, &membership(1, &[1])));
     assert_eq!(holder.deadline_ms(DeadlineKind::Strict), Some(u64::MAX));
 }
 
@@ -420,4 +421,80 @@ fn a_coordinator_stall_does_not_make_an_unreachable_node_reachable() {
     grantor.record_own_liveness(20_100);
     grantor.record_own_liveness(40_000);
     assert_eq!(grantor.adjusted_heartbeat_age_ms(NODE, 40_000), 0);
+}
+
+#[test]
+fn an_ack_after_the_lease_has_expired_extends_only_the_fence() {
+    let three_voters = membership(1, &[1, 2, 3]);
+    let mut holder = holder_with_renewals(&[1_000, 9_000]);
+    assert!(holder.on_ack(&ack(1, 1_000, &three_voters)));
+    assert!(holder.on_ack(&ack(2, 1_000, &three_voters)));
+    assert!(!holder.has_valid_lease(9_000));
+    assert_eq!(holder.deadline_ms(DeadlineKind::Fenced), Some(61_000));
+}
+
+/// The first time at which the grantor promises, if the leader asks every 250 ms from `start_ms`
+/// on. `delay_at` gives the coordinator's own delay at each of those times.
+fn first_promise_at_ms(
+    grantor: &mut LeaseGrantor,
+    start_ms: u64,
+    delay_at: impl Fn(u64) -> u64,
+) -> u64 {
+    let is_promised = |now_ms: &u64| {
+        grantor.record_own_delay(delay_at(*now_ms), *now_ms);
+        matches!(grantor.on_promise_request(NODE, LEASE, *now_ms), PromiseResponse::MustPersist(_))
+    };
+    (start_ms..).step_by(250).find(is_promised).unwrap()
+}
+
+#[test]
+fn overload_delays_a_promise_but_does_not_prevent_it() {
+    let wait_ms = |delay_at: fn(u64) -> u64| {
+        let mut grantor = grantor();
+        grantor.on_renewal(&renewal(0), 100_000).unwrap();
+        first_promise_at_ms(&mut grantor, 100_000, delay_at) - 100_000
+    };
+    assert_eq!(wait_ms(|_| 0), 3_250);
+    assert_eq!(wait_ms(|now_ms| if now_ms == 101_000 { 300 } else { 0 }), 4_750);
+    assert_eq!(wait_ms(|_| 1_000), 32_250);
+}
+
+#[test]
+fn a_node_is_not_suspect_while_the_coordinator_is_overloaded() {
+    let mut grantor = grantor();
+    grantor.on_renewal(&renewal(0), 10_000).unwrap();
+    grantor.record_own_delay(5_000, 15_500);
+    assert_eq!(grantor.heartbeat_age_ms(NODE, 16_000), 6_000);
+    assert_eq!(grantor.adjusted_heartbeat_age_ms(NODE, 16_000), 500);
+}
+
+#[test]
+fn late_heartbeats_of_many_other_nodes_excuse_a_missing_one() {
+    let mut grantor = grantor();
+    grantor.on_renewal(&renewal(0), 500).unwrap();
+    for node in (100..110).map(NodeId) {
+        grantor.on_lease_applied(node, LEASE);
+        grantor.on_renewal(&Renewal { node, ..renewal(0) }, 2_500).unwrap();
+    }
+    assert_eq!(first_promise_at_ms(&mut grantor, 2_500, |_| 0), 8_750);
+}
+
+#[test]
+fn a_raised_limit_allows_longer_leases_and_extends_the_wait_after_a_restart() {
+    let long_renewal = Renewal { lease_ms: 16_000, ..renewal(0) };
+    let mut raised_grantor = grantor();
+    assert!(raised_grantor.clone().on_renewal(&long_renewal, 0).is_err());
+    raised_grantor.raise_lease_limit(LeaseTimes::for_lease(16_000).unwrap());
+    raised_grantor.raise_lease_limit(LeaseTimes::DEFAULT);
+    assert!(raised_grantor.clone().on_renewal(&long_renewal, 0).is_ok(), "the limit never falls");
+    assert_eq!(first_promise_at_ms(&mut raised_grantor, 0, |_| 0), 16_250);
+}
+
+#[test]
+fn the_time_to_catch_up_after_a_restart_does_not_count_as_missed_heartbeats() {
+    let mut grantor = grantor();
+    grantor.record_not_serving(25_000);
+    assert_eq!(grantor.heartbeat_age_ms(NODE, 25_500), 500);
+    assert_eq!(first_promise_at_ms(&mut grantor, 25_000, |_| 0), 28_250);
+    assert!(!grantor.has_seen(NODE));
 }

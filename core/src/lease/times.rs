@@ -162,6 +162,15 @@ impl LeaseTimes {
         })
     }
 
+    /// The times of a lease of `lease_ms`. Like the default lease, it is renewed six times within
+    /// its length, so that it survives lost messages.
+    ///
+    /// # Errors
+    /// If the duration is out of range.
+    pub const fn for_lease(lease_ms: u64) -> Result<Self, LeaseTimesError> {
+        LeaseTimes::new(lease_ms, lease_ms / 6, LeaseTimes::DEFAULT.kill_duration_ms)
+    }
+
     /// The same lease with other self-kill times.
     ///
     /// `single_voter_fence_ms` replaces `fence_ms` in a cluster with a single coordinator, whose
@@ -308,6 +317,14 @@ mod tests {
         let times = LeaseTimes::DEFAULT;
         assert_eq!((times.lease_ms(), times.renew_interval_ms()), (3_000, 500));
         assert_eq!(times.promise_wait_ms(), 3_209);
+    }
+
+    #[test]
+    fn every_duration_in_range_has_valid_times() {
+        for lease_ms in [LEASE_MS_MIN, 1_001, 7_777, LEASE_MS_MAX] {
+            assert_eq!(LeaseTimes::for_lease(lease_ms).unwrap().lease_ms(), lease_ms);
+        }
+        assert_eq!(LeaseTimes::for_lease(3_000), Ok(LeaseTimes::DEFAULT));
     }
 
     #[test]

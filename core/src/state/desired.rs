@@ -6,8 +6,7 @@ use crate::feature;
 use crate::job::IsolationClass;
 use crate::mutant;
 use yard_common::ExitCause;
-use yard_common::id::{AllocationId, NodeId, PoolId};
-use yard_common::limits::LEASE_MS_DEFAULT;
+use yard_common::id::{AllocationId, NodeId};
 use yard_common::state::{AssignmentState, AttemptState};
 
 impl State {
@@ -36,16 +35,6 @@ impl State {
             assignments,
             health_check_number: node.requested_health_check_number,
         })
-    }
-
-    /// The lease duration of a pool's nodes in milliseconds: the pool's setting, or the default if
-    /// that is 0.
-    #[must_use]
-    pub fn lease_ms(&self, pool: PoolId) -> u64 {
-        match self.pools[pool].settings.lease_ms {
-            0 => LEASE_MS_DEFAULT,
-            lease_ms => lease_ms,
-        }
     }
 
     /// The entry of an assignment in its node's desired set; `None` once the assignment is reaped.

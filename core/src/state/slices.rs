@@ -124,6 +124,7 @@ const SCHEMAS: &[(FeatureLevel, u16)] = &[
     (feature::AUTO_RESUME, 49),
     (feature::GUARANTEES, 49),
     (feature::STEPS, 49),
+    (feature::FLEET_LEASES, 49),
 ];
 
 /// How the state is hashed at a feature level.

@@ -263,6 +263,30 @@ fn queue_settings_are_validated() {
 }
 
 #[test]
+fn the_default_lease_follows_the_fleet_and_its_limit_never_falls() {
+    let lease_and_limit_ms = |cluster: &TestCluster| {
+        (cluster.state.lease_ms(cluster.pool), cluster.state.fleet_lease_ms_max())
+    };
+    assert_eq!(lease_and_limit_ms(&TestCluster::new()), (3_000, None));
+
+    let mut cluster = TestCluster::at_level(feature::STEPS);
+    for number in 0..1_001 {
+        cluster.join_node(&format!("n{number}"), 1, &[]);
+    }
+    assert_eq!(lease_and_limit_ms(&cluster), (3_000, None));
+
+    let raise = ClusterCommand::RaiseFeatureLevel(feature_level_raise(feature::FLEET_LEASES.0));
+    cluster.apply_ok(Actor::Leader, Command::Cluster(raise));
+    assert_eq!(lease_and_limit_ms(&cluster), (6_000, Some(10_000)));
+
+    let node = NodeId(0);
+    let schedule = DrainSchedule { delay_ms: 0, grace_ms: None, reason: "retired".into() };
+    cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Drain { node, schedule }));
+    cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Remove(node)));
+    assert_eq!(lease_and_limit_ms(&cluster), (3_000, Some(10_000)));
+}
+
+#[test]
 fn the_lease_and_description_of_a_pool_are_validated() {
     let mut cluster = TestCluster::new();
     let with_lease =

@@ -327,7 +327,7 @@ impl LeaseSimulation {
                 let renewal_result =
                     (is_link_up && is_running).then(|| grantor.on_renewal(&renewal, self.now_ms));
                 if let Some(Ok(ack)) = renewal_result {
-                    self.holder.on_ack(&ack, self.now_ms);
+                    self.holder.on_ack(&ack);
                 }
             }
             // The leader polls between two renewals.

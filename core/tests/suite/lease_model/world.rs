@@ -400,7 +400,7 @@ impl World {
                 let membership_index = 0;
                 for member in 1..=MEMBER_COUNT as u64 {
                     let ack = self.ack(member, previous_lease, sent_at_ms, membership_index);
-                    holder.on_ack(&ack, sent_at_ms);
+                    holder.on_ack(&ack);
                 }
             }
             holder.switch_lease(LeaseId(u64::from(lease_number)), self.holder_times());
@@ -419,7 +419,7 @@ impl World {
                         // Deliver the ack at the time of its renewal: at the current time, the
                         // holder would reject an older ack as too late.
                         let is_voter = ack.membership.is_voter(ack.member);
-                        assert_eq!(holder.on_ack(&ack, sent_at_ms), is_voter, "{ack:?}");
+                        assert_eq!(holder.on_ack(&ack), is_voter, "{ack:?}");
                     }
                 }
             }

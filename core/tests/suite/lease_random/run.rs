@@ -539,7 +539,7 @@ impl Run {
                     let id = MembershipId(LogIndex(100 + ack.member.0));
                     ack.membership = Membership::new(id, [ack.member]);
                 }
-                if self.holder.on_ack(&ack, node_now_ms) {
+                if self.holder.on_ack(&ack) {
                     self.summary.has_cluster_grown |=
                         self.received_acks.record_and_detect_growth(&ack);
                 }

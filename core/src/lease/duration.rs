@@ -1,0 +1,45 @@
+//! The lease duration of a pool. Unless an operator sets it, it grows with the fleet, so that nodes
+//! can send fewer heartbeats.
+
+use crate::feature;
+use crate::state::State;
+use yard_common::heartbeat;
+use yard_common::id::PoolId;
+use yard_common::limits::LEASE_MS_DEFAULT;
+
+/// Coordinators grant the default lease of a fleet of this many times the nodes that have joined.
+/// That is well before any node requests such a lease, so a coordinator that lags refuses none.
+const FLEET_GROWTH_FACTOR: usize = 2;
+
+impl State {
+    /// The lease duration of a pool's nodes in milliseconds: the pool's setting, or the default for
+    /// the size of the fleet if that is 0.
+    #[must_use]
+    pub fn lease_ms(&self, pool: PoolId) -> u64 {
+        match self.pools[pool].settings.lease_ms {
+            0 => self.default_lease_ms(),
+            lease_ms => lease_ms,
+        }
+    }
+
+    fn default_lease_ms(&self) -> u64 {
+        if self.feature_level < feature::FLEET_LEASES {
+            return LEASE_MS_DEFAULT;
+        }
+        heartbeat::recommended_lease_ms(self.nodes.len()).unwrap_or(LEASE_MS_DEFAULT)
+    }
+
+    /// The lease duration that every coordinator grants, even if its configured limit is lower.
+    /// `None` if the configured limit applies.
+    ///
+    /// The result never falls, since it depends on all nodes that have ever joined. So a restarted
+    /// coordinator that has caught up knows the longest lease that it may have granted before.
+    #[must_use]
+    pub fn fleet_lease_ms_max(&self) -> Option<u64> {
+        if self.feature_level < feature::FLEET_LEASES {
+            return None;
+        }
+        let joined_count = self.nodes.next_id().0 as usize;
+        heartbeat::recommended_lease_ms(FLEET_GROWTH_FACTOR * joined_count)
+    }
+}
