@@ -287,6 +287,11 @@ impl Oracle<'_> {
             // it.
             return Ok(());
         }
+        if self.state.preemptions_for(id).count() > 1 {
+            // Each of these tasks keeps the nodes that were freed for it, even if the nodes of two
+            // tasks together would be enough for one. All of them wait for resources.
+            return Ok(());
+        }
         // Free resources may be under a hold for a job ahead. The oracle cannot tell without trying
         // that job's placements.
         if (reason == Reason::Resources || !is_other_job_ahead)
