@@ -224,9 +224,8 @@ impl World {
 
     /// Handles a coordinator's acknowledgment of a lease renewal.
     pub fn on_lease_ack(&mut self, machine_index: usize, ack: &RenewalAck) {
-        let now_ms = self.machines[machine_index].clock.boot_ms(self.now_us);
         let Some(host) = &mut self.machines[machine_index].agent else { return };
-        if host.lease_holder.on_ack(ack, now_ms) {
+        if host.lease_holder.on_ack(ack) {
             let deadlines = host.lease_holder.deadlines();
             self.ground_truth.record_lease_ack(machine_index, ack);
             self.publish_lease_deadlines(machine_index, deadlines);

@@ -76,9 +76,11 @@ pub enum FaultKind {
     BrokenMachine,
     /// All coordinators stop at the same time.
     AllMembersDown,
+    /// Coordinators are overloaded.
+    Overload,
 }
 
-/// Every kind of fault. The order affects which kinds a seed draws.
+/// The kinds of faults that any seed may draw. The order affects which kinds a seed draws.
 pub const ALL_FAULT_KINDS: [FaultKind; 27] = [
     FaultKind::MemberCrash,
     FaultKind::MemberPowerLoss,
@@ -140,6 +142,7 @@ impl World {
             // Nothing is left to do here. The simulator updates its record of the machines' faults
             // after every fault event, and this event exists only to trigger that update.
             FaultEvent::MaintenanceExpired => {}
+            FaultEvent::EndOverload => self.overload.end(),
             FaultEvent::EndLossyNetwork => {
                 self.net.loss_permille = 0;
                 self.net.duplication_permille = 0;
@@ -459,6 +462,7 @@ impl World {
                 self.members[member_index].clock.set_wall_offset(offset_ms);
                 self.record_coverage("wall clock jumped");
             }
+            FaultKind::Overload => self.start_overload(),
             FaultKind::MemberReplacement => self.replace_member(),
             FaultKind::LogCompaction => {
                 let member_index = self.pick_member_index();
@@ -542,6 +546,7 @@ impl World {
     /// Ends all faults, and restarts every stopped coordinator, machine and agent.
     pub fn heal_all_faults(&mut self) {
         self.net.heal_all();
+        self.overload.end();
         self.ground_truth.broken_machines.clear();
         for member_index in 0..self.members.len() {
             self.members[member_index].disk_slowdown_factor = 1;
@@ -574,6 +579,7 @@ impl World {
         match to {
             Party::Member(member_index) => {
                 if self.members[member_index].is_up {
+                    self.measure_overload(member_index);
                     self.deliver_to_member(member_index, from, message);
                 }
             }

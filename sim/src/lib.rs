@@ -45,6 +45,7 @@ pub mod mutants;
 pub mod net;
 pub mod observer;
 pub mod operator_changes;
+pub mod overload;
 pub mod partitions;
 pub mod pools;
 pub mod preemption;

@@ -26,6 +26,9 @@ pub enum MachineFaultKind {
     /// The agent reports an invalid inventory. The cluster rejects all of it, including the report
     /// of a reboot.
     InvalidInventory,
+    /// Coordinators are overloaded. The lease may then expire, but the node must not be marked
+    /// `Lost`.
+    Overload,
 }
 
 /// A period in which one machine had a fault.
@@ -156,6 +159,11 @@ impl World {
                 machine_index,
                 MachineFaultKind::Maintenance,
                 is_in_maintenance,
+            );
+            self.ground_truth.set_fault_active(
+                machine_index,
+                MachineFaultKind::Overload,
+                self.overload.is_active(),
             );
             let does_prepare_fail = self.ground_truth.broken_machines.contains(&machine_index);
             self.ground_truth.set_fault_active(

@@ -139,6 +139,8 @@ pub enum FaultEvent {
     Campaign(usize),
     /// Restores the normal disk speed of the coordinator with this index.
     RestoreDiskSpeed(usize),
+    /// Ends the overload of coordinators.
+    EndOverload,
     /// Ends the random loss, duplication and extra delay of messages.
     EndLossyNetwork,
     /// An agent's maintenance window ends. The event has no effect of its own: it makes the

@@ -119,6 +119,11 @@ impl World {
         if is_blocked || self.rng.chance_permille(self.net.loss_permille) {
             return;
         }
+        let queue_wait_us = match (&message, to) {
+            (Message::LeaseRenewal(_), Party::Member(index)) => self.draw_renewal_wait_us(index),
+            _ => Some(0),
+        };
+        let Some(queue_wait_us) = queue_wait_us else { return };
         if self.rng.chance_permille(self.net.duplication_permille) {
             let wait_us = self.draw_message_delay_us();
             let message = Box::new(message.clone());
@@ -127,7 +132,7 @@ impl World {
         let wait_us =
             self.draw_message_delay_us() + relay.map_or(0, |_| self.draw_message_delay_us());
         self.schedule_after(
-            wait_us,
+            wait_us + queue_wait_us,
             Event::MessageArrived { from, to, message: Box::new(message) },
         );
     }

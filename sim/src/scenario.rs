@@ -2,6 +2,7 @@
 
 use crate::faults::{ALL_FAULT_KINDS, FaultKind};
 use crate::managed_checkpoints::FIRST_CHECKPOINT_SEED;
+use crate::overload::FIRST_OVERLOAD_SEED;
 use crate::preemption::FIRST_PREEMPTION_SEED;
 use crate::rng::Rng;
 use crate::watchdog::FIRST_WATCHDOG_SEED;
@@ -97,6 +98,13 @@ impl Scenario {
             outage_max_ms = 95_000;
             fault_kinds.truncate(4);
             fault_kinds.extend([FaultKind::MachinePartition; 4]);
+        }
+        if seed >= FIRST_OVERLOAD_SEED {
+            // Other faults could explain a node's loss, so some seeds have none.
+            if seed.is_multiple_of(16) {
+                fault_kinds.clear();
+            }
+            fault_kinds.push(FaultKind::Overload);
         }
         // Random seeds must still include clusters that are one feature level behind.
         let may_need_latest_level = seed % 8 != 7;

@@ -13,6 +13,7 @@ use crate::machine::Machine;
 use crate::member::Member;
 use crate::message::{Event, FaultEvent, Message, Party};
 use crate::net::Network;
+use crate::overload::Overload;
 use crate::rng::Rng;
 use crate::scenario::{FAULTS_MIN, Scenario};
 use crate::workload::Workload;
@@ -101,6 +102,8 @@ pub struct World {
     pub watchdog_commands: VecDeque<WatchdogCommand>,
     /// The network between all parties.
     pub net: Network,
+    /// The latest overload of coordinators.
+    pub overload: Overload,
     /// The facts about the machines, independent of any reports.
     pub ground_truth: GroundTruth,
     /// The invariant checkers.
@@ -160,6 +163,7 @@ impl World {
             phase: Phase::InjectingFaults,
             pending_member_change: None,
             net: Network::new(members.len(), machines.len(), clients.len()),
+            overload: Overload::default(),
             members,
             machines,
             clients,

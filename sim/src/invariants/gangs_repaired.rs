@@ -176,13 +176,13 @@ fn check_survivors_are_reserved(
     if may_be_blocked || plan.placements.iter().any(is_own_placement) {
         return Ok(());
     }
-    let is_usable = |(id, group_index): &&(NodeId, u8)| {
+    let is_reserved = |(id, group_index): &&(NodeId, u8)| {
         state.nodes.get(*id).is_some_and(|node| {
             let group = &shape.groups[usize::from(*group_index)];
             let demand = Demand::for_group(shape, group, &state.pools[node.pool]);
             let fit_result = fit::check_selector(shape, &queue.pools, node)
                 .and(fit::check_fits_when_empty(&demand, None, node));
-            fit_result.is_ok() && node.drain_at_ms().is_none()
+            fit_result.is_ok() && node.drain_at_ms().is_none() && !is_contested(state, task, *id)
         })
     };
     // Jobs for which a preemption is in progress are placed before the repairs.
@@ -190,11 +190,7 @@ fn check_survivors_are_reserved(
         state.repairs.contains(&TaskId { job: placement.job, index: placement.tasks[0].first })
             || state.preemptions_for(placement.job).next().is_some()
     };
-    let reserved_assignments = surviving_assignments
-        .iter()
-        .filter(is_usable)
-        .filter(|(id, _)| !is_contested(state, task, *id));
-    for (id, group_index) in reserved_assignments {
+    for (id, group_index) in surviving_assignments.iter().filter(is_reserved) {
         let node = &state.nodes[*id];
         let demand_of = |job: JobId, group_index: u8| {
             let shape = &state.jobs[job].compiled.shape;

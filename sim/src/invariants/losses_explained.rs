@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use yard_common::ExitCause;
 use yard_common::cause::{Fault, LostReason, PrepareStep};
 use yard_common::id::{AllocationId, JobId, TaskIndex};
+use yard_core::command::{Command, NodeCommand};
 use yard_core::event::Event;
 use yard_core::feature;
 
@@ -18,6 +19,10 @@ const HARMLESS_OUTAGE_US: Micros = 1_500 * 1_000;
 /// The cluster detects faults late. So an attempt that gets its nodes up to this long after a fault
 /// has ended may still be lost to that fault.
 const DETECTION_DELAY_US_MAX: Micros = 10 * US_PER_SECOND;
+
+/// A fault that ended longer ago than this cannot explain why its node is marked `Lost`, even if an
+/// overload has delayed the detection.
+const RECENT_FAULT_US: Micros = 40 * US_PER_SECOND;
 
 /// The cause of ranks that were killed because their node's lease expired.
 const LEASE_EXPIRED: ExitCause = ExitCause::Lost(LostReason::LeaseExpired);
@@ -42,6 +47,8 @@ fn lost_attempts_max(fault: &MachineFault, now_us: Micros) -> usize {
     let repeat_count = usize::try_from(lasted_us / REPEATED_LOSS_INTERVAL_US).unwrap_or(usize::MAX);
     match fault.kind {
         MachineFaultKind::Unreachable => 1 + repeat_count,
+        // Each late renewal gives a lease that expires soon afterwards.
+        MachineFaultKind::Overload => 2 * (1 + repeat_count),
         MachineFaultKind::Reboot
         | MachineFaultKind::ShimCrash
         | MachineFaultKind::InvalidInventory
@@ -57,12 +64,22 @@ fn may_cause(kind: MachineFaultKind, cause: ExitCause) -> bool {
     let is_prepare_failure = cause == ExitCause::PrepareFailed(PrepareStep::Limits);
     match kind {
         MachineFaultKind::PrepareFailure => is_prepare_failure,
-        MachineFaultKind::Maintenance => cause == LEASE_EXPIRED,
+        MachineFaultKind::Maintenance | MachineFaultKind::Overload => cause == LEASE_EXPIRED,
         MachineFaultKind::Unreachable
         | MachineFaultKind::Reboot
         | MachineFaultKind::ShimCrash
         | MachineFaultKind::InvalidInventory => !is_prepare_failure,
     }
+}
+
+/// Whether the coordinators' overload is the only fault that has recently affected a machine.
+fn is_only_fault_an_overload(machine_index: usize, truth: &GroundTruth) -> bool {
+    let recent_faults = || {
+        let faults = truth.machine_faults.get(&machine_index).into_iter().flatten();
+        faults.filter(|fault| fault.ended_at_us.saturating_add(RECENT_FAULT_US) >= truth.now_us)
+    };
+    let is_overload = |fault: &MachineFault| fault.kind == MachineFaultKind::Overload;
+    recent_faults().any(is_overload) && recent_faults().all(is_overload)
 }
 
 impl Invariant for LossesExplained {
@@ -76,6 +93,11 @@ impl Invariant for LossesExplained {
         truth: &GroundTruth,
     ) -> Result<(), String> {
         let Observation::CommandApplied(step) = observation else { return Ok(()) };
+        if let Command::Node(NodeCommand::MarkLost(lost)) = step.command
+            && is_only_fault_an_overload(lost.node.0 as usize, truth)
+        {
+            return Err(format!("node {} was marked Lost by overloaded coordinators", lost.node));
+        }
         for event in &step.result.events {
             match event {
                 Event::AllocationGranted { allocation, .. } => {

@@ -341,7 +341,7 @@ impl PartitionRun<'_> {
         let Some(holder) = &mut node.lease_holder else { return };
         let mut response = None;
         match (message, from) {
-            (Message::RenewalAck(ack), _) => drop(holder.on_ack(&ack, now_ms)),
+            (Message::RenewalAck(ack), _) => drop(holder.on_ack(&ack)),
             (Message::Pong { terms, lease, has_work }, _) => {
                 let merged_terms = terms.merged_with(node.terms.as_ref());
                 response = Some(Message::TermsAck(terms.acknowledgment(&merged_terms)));
