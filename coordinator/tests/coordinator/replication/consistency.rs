@@ -35,15 +35,13 @@ async fn start_diverged_cluster(
     members[0].wait_until_leader().await;
     commit_user(&members[0], "first").await;
     // Two mechanisms compare the records of the state: a background scan, and a rolling digest to
-    // which each applied command adds the next record. These two rejected commands advance the
-    // digest so that it skips the corrupted record. Then only the scan can find it.
-    for _ in 0..2 {
-        members[0]
-            .handle
-            .propose(ADMIN, None, &add_user_command("first"))
-            .await
-            .unwrap()
-            .unwrap_err();
+    // which each applied command adds the next record. Rejected commands advance the digest to its
+    // first table, so that it does not reach the corrupted record. Then only the scan can find it.
+    let completed_passes = || members[0].current_state().digest.completed_scan_count;
+    let passes_before = completed_passes();
+    while completed_passes() == passes_before {
+        let duplicate_user = add_user_command("first");
+        members[0].handle.propose(ADMIN, None, &duplicate_user).await.unwrap().unwrap_err();
     }
     for id in diverging_ids {
         net.corrupt_entries(MemberId(*id), "right", corrupted_name);
