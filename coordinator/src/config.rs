@@ -84,7 +84,8 @@ impl Options {
             DEFAULT_ROUND_TRIP_MS,
             DEFAULT_ROUND_TRIP_MS..=ROUND_TRIP_MS_MAX,
         );
-        let longest_lease = lease_times(longest_lease_ms);
+        let longest_lease =
+            LeaseTimes::for_lease(longest_lease_ms).expect("the range of the setting is valid");
         let base_options =
             Options { evacuated_bytes_max: evacuated_mib << 20, ..Options::new(data_dir, listen) };
         Some(Options {
@@ -120,16 +121,6 @@ fn disk_options(root: &mut Section<'_>) -> DiskOptions {
     }
 }
 
-/// The renewal interval and the time allowed for a kill, for a lease of `lease_ms`, which must be
-/// between `LEASE_MS_MIN` and `LEASE_MS_MAX`. Like the default lease, it is renewed six times
-/// within its length.
-fn lease_times(lease_ms: u64) -> LeaseTimes {
-    let renew_interval_ms = lease_ms / 6;
-    let kill_duration_ms = 200;
-    LeaseTimes::new(lease_ms, renew_interval_ms, kill_duration_ms)
-        .expect("the range of the setting is valid")
-}
-
 fn history_options(root: &mut Section<'_>) -> HistoryOptions {
     let defaults = HistoryOptions::default();
     root.describe_next_key(
@@ -155,14 +146,6 @@ fn history_options(root: &mut Section<'_>) -> HistoryOptions {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn every_lease_length_in_range_has_valid_times() {
-        for lease_ms in [LEASE_MS_MIN, 1_001, 3_000, 7_777, LEASE_MS_MAX] {
-            assert_eq!(lease_times(lease_ms).lease_ms(), lease_ms);
-        }
-        assert_eq!(lease_times(3_000), LeaseTimes::DEFAULT);
-    }
 
     #[test]
     fn every_setting_has_a_description() {

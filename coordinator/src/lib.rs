@@ -29,6 +29,7 @@
 //! | `address_changes` | changes of coordinators' addresses |
 //! | `offline` | operations on the data directory of a stopped coordinator |
 //! | `sealing_keys`, `secrets` | the key files; encrypting and decrypting secrets with them |
+//! | `overload` | detecting overload, and limiting the work that agents cause (docs/adr/0103) |
 //! | `peers` | connections to the other coordinators |
 //! | `join`, `reset` | joining a cluster (docs/adr/0011); deleting a coordinator's data |
 //! | `config`, `certificate`, `executable` | settings; the coordinator's certificate and binary |
@@ -61,6 +62,7 @@ pub mod limits;
 mod member;
 mod metrics;
 mod offline;
+mod overload;
 mod peers;
 mod probes;
 mod provisioning;

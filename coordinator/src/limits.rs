@@ -77,7 +77,7 @@ pub const TICKET_LIFETIME_MS: u64 = 30 * 1_000;
 /// Control streams that a follower relays between agents and the leader; further ones are refused.
 pub const RELAYS_MAX: usize = 16_384;
 /// How long a control stream may go without a message from the agent before it is closed, in
-/// milliseconds.
+/// milliseconds. In a large fleet, the timeout is at least four heartbeat intervals.
 pub const CONTROL_STREAM_IDLE_TIMEOUT_MS: u64 = 15 * 1_000;
 /// Calls of one user that a coordinator handles concurrently; further ones wait.
 pub const USER_CALLS_MAX: usize = 64;

@@ -26,6 +26,7 @@ use std::future::Future;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use thiserror::Error;
+use tokio::runtime::Handle;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::metadata::MetadataMap;
@@ -120,6 +121,8 @@ impl PeerError {
 pub(crate) struct Peers {
     tls: Arc<ClientTls>,
     env: Arc<dyn Env>,
+    /// The runtime that drives all connections, even those that a call of an agent has opened.
+    runtime: Handle,
     connections: Connections,
     incarnation: Incarnation,
     timeouts: Timeouts,
@@ -141,6 +144,7 @@ impl Peers {
         Peers {
             tls,
             env,
+            runtime: Handle::current(),
             connections,
             incarnation,
             timeouts,
@@ -197,6 +201,7 @@ impl Peers {
             | Purpose::BulkTransfers => self.address_changes.effective_address(to, address),
         };
         let (channel, streams) = self.connections.get_or_open((to, purpose), address, || {
+            let _runtime_guard = self.runtime.enter();
             let env = Arc::clone(&self.env);
             let dial = move |host, port| env.dial(host, port);
             channel_over(address, &self.tls, ExpectedServer::Only(Principal::Member(to)), dial)
@@ -309,7 +314,7 @@ impl Peers {
         let request =
             self.request_with_incarnation(LeaseSweepRequest { payload: sweep.to_payload()? });
         let response = self
-            .await_tracked_call(to, self.timeouts.quick_request(), client.sweep(request))
+            .await_tracked_call(to, self.timeouts.leader_request(), client.sweep(request))
             .await?;
         Ok(LeaseSweepReply::from_payload(&response.payload)?)
     }

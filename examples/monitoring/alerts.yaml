@@ -23,6 +23,12 @@ groups:
         annotations:
           summary: Coordinator {{ $labels.instance }} is five minutes behind the log
           description: Run `yard cluster status`.
+      - alert: YardCoordinatorOverloaded
+        expr: avg_over_time(yard_overloaded[10m]) > 0.5
+        labels: {severity: warning}
+        annotations:
+          summary: Coordinator {{ $labels.instance }} is overloaded, so jobs start and recover more slowly
+          description: Run `yard explain Y3017`.
       - alert: YardCoordinatorDiskFull
         expr: yard_disk_full == 1
         for: 1m

@@ -52,6 +52,7 @@ const PAGES: &[(&str, &str)] = &[
     ("Y3014", include_str!("../../../docs/errors/Y3014.md")),
     ("Y3015", include_str!("../../../docs/errors/Y3015.md")),
     ("Y3016", include_str!("../../../docs/errors/Y3016.md")),
+    ("Y3017", include_str!("../../../docs/errors/Y3017.md")),
 ];
 
 /// The page of an error code, in upper or lower case.

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use yard_common::heartbeat;
 use yard_common::id::{LeaderId, MemberId};
 use yard_convert::node_name;
 use yard_convert::wire::{LeaseSweep, LeaseSweepReply};
@@ -20,6 +21,8 @@ use yard_core::state::State;
 
 /// The normal time between two sweeps.
 const SWEEP_INTERVAL: Duration = Duration::from_millis(500);
+/// In a large fleet, there are at most this many sweeps per heartbeat interval.
+const SWEEPS_PER_HEARTBEAT_MAX: u64 = 10;
 /// The base pause between two sweeps while a node with jobs is about to be marked `Lost`.
 const FAST_SWEEP_PAUSE: Duration = Duration::from_millis(30);
 /// Added to `FAST_SWEEP_PAUSE` for each node of the cluster, since a sweep covers all nodes.
@@ -54,14 +57,21 @@ pub(super) async fn run(
         awaiting_arbiters_count: 0,
     };
     while ticker.tick().await && ticker.run_unless_stopped(sweeper.sweep()).await {
-        if sweeper.is_loss_imminent {
-            let (_, state) = sweeper.coordinator.raft.state();
-            let node_count = u32::try_from(state.nodes.len()).unwrap_or(u32::MAX);
-            ticker.reset_after(
-                SWEEP_INTERVAL.min(FAST_SWEEP_PAUSE + FAST_SWEEP_PAUSE_PER_NODE * node_count),
-            );
+        let (_, state) = sweeper.coordinator.raft.state();
+        if let Some(pause) = pause_after_sweep(state.nodes.len(), sweeper.is_loss_imminent) {
+            ticker.reset_after(pause);
         }
     }
+}
+
+/// The time from the end of a sweep to the next one. `None` if `SWEEP_INTERVAL` applies.
+fn pause_after_sweep(node_count: usize, is_loss_imminent: bool) -> Option<Duration> {
+    if is_loss_imminent {
+        let node_count = u32::try_from(node_count).unwrap_or(u32::MAX);
+        return Some(SWEEP_INTERVAL.min(FAST_SWEEP_PAUSE + FAST_SWEEP_PAUSE_PER_NODE * node_count));
+    }
+    let pause_ms = heartbeat::proposed_interval_ms(node_count) / SWEEPS_PER_HEARTBEAT_MAX;
+    Some(Duration::from_millis(pause_ms)).filter(|pause| *pause > SWEEP_INTERVAL)
 }
 
 impl Sweeper {
@@ -140,9 +150,9 @@ impl Sweeper {
         proposals.collect::<FuturesUnordered<_>>().collect::<Vec<()>>().await;
     }
 
-    /// Collects the replies of all coordinators. A coordinator that times out is left out of this
-    /// sweep. While a loss is imminent, a majority is enough, since a coordinator may have failed
-    /// together with the node.
+    /// Collects the replies of a majority of the coordinators, and of the others if they are not
+    /// much slower. They get less time while a loss is imminent, since a coordinator may have
+    /// failed together with the node.
     async fn collect_replies(&self, state: &State) -> Vec<LeaseSweepReply> {
         let coordinator = &self.coordinator;
         let peers = self.coordinator.raft.peers();
@@ -161,10 +171,9 @@ impl Sweeper {
             })
         });
         // A slow local disk must not delay the replies of the other coordinators.
-        let local_request = request_for(coordinator.id);
         let local_sweep = timeout(
-            coordinator.timeouts.quick_request(),
-            coordinator.leases.answer_sweep(state, &local_request),
+            coordinator.timeouts.leader_request(),
+            coordinator.answer_lease_sweep(request_for(coordinator.id)),
         );
         let local_call = Either::Right(async { local_sweep.await.ok() });
         let mut calls: FuturesUnordered<_> = remote_calls.chain([local_call]).collect();
@@ -172,11 +181,15 @@ impl Sweeper {
         while let Some(reply) = calls.next().await {
             replies.extend(reply);
             let has_replied = |id: MemberId| replies.iter().any(|reply| reply.member == id);
-            if self.is_loss_imminent && state.membership.is_majority(has_replied) {
-                // Wait briefly for the other coordinators, since one of them may still be receiving
-                // the node's heartbeats.
-                let late_replies: Vec<_> =
-                    calls.take_until(sleep(FAST_SWEEP_PAUSE)).collect().await;
+            if state.membership.is_majority(has_replied) {
+                // Wait for the other coordinators, since one of them may still be receiving a
+                // node's heartbeats.
+                let wait = if self.is_loss_imminent {
+                    FAST_SWEEP_PAUSE
+                } else {
+                    coordinator.timeouts.quick_request()
+                };
+                let late_replies: Vec<_> = calls.take_until(sleep(wait)).collect().await;
                 replies.extend(late_replies.into_iter().flatten());
                 break;
             }

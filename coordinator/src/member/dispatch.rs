@@ -219,7 +219,9 @@ impl EntryEffects {
         if let Ok(reply) = &result.reply {
             match command {
                 Command::Cluster(
-                    ClusterCommand::SetVoters { .. } | ClusterCommand::Restored { .. },
+                    ClusterCommand::SetVoters { .. }
+                    | ClusterCommand::Restored { .. }
+                    | ClusterCommand::RaiseFeatureLevel(_),
                 ) => {
                     self.affects_all_leases = true;
                 }

@@ -6,6 +6,8 @@
 //! - A promise is on disk before it is reported.
 //! - The grantor receives each lease before any membership that was applied after that lease.
 //!   Leases and memberships both come from the applied state, so neither ever moves backward.
+//! - No promise is requested until this coordinator has caught up. Before that, the grantor may not
+//!   know the longest lease that it granted before its restart.
 //! - Before every answer, the grantor records that this process is running. So if the process was
 //!   paused, the grantor detects that before it answers.
 
@@ -17,31 +19,37 @@ use crate::raft::FatalError;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
+use yard_common::heartbeat::INTERVAL_MS_MIN;
 use yard_common::id::{MemberId, NodeId};
+use yard_common::state::NodeState;
 use yard_convert::wire::{LeaseSweep, LeaseSweepReply};
-use yard_core::lease::grantor::STALL_THRESHOLD_MS;
+use yard_core::lease::overload::many_nodes_threshold;
 use yard_core::lease::{LeaseGrantor, PendingPromise, PromiseResponse};
 use yard_core::lease::{
     LeaseTimes, LeaseVote, Promise, PromiseRecord, Renewal, RenewalAck, RenewalRefusal,
 };
-use yard_core::state::State;
+use yard_core::state::{Node, State};
 
-/// How often the grantor records that this process is running, even without requests. It is well
-/// below `STALL_THRESHOLD_MS`: after that long without a record, the grantor concludes that the
-/// process was paused.
-const LIVENESS_INTERVAL: Duration = Duration::from_millis(STALL_THRESHOLD_MS / 4);
 /// The delay before a promise is written again after the disk was full.
 const DISK_FULL_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The lease grantor of this coordinator, and the queue through which its promises are persisted.
 pub(crate) struct LeaseService {
     member_id: MemberId,
-    longest_lease: LeaseTimes,
     env: Arc<dyn Env>,
     grantor: Arc<Mutex<LeaseGrantor>>,
     write_tx: mpsc::Sender<PromiseBatch>,
+}
+
+/// The answer to a lease renewal.
+pub(crate) struct RenewalAnswer {
+    pub(crate) result: Result<RenewalAck, RenewalRefusal>,
+    /// The heartbeat interval that this coordinator proposes.
+    pub(crate) interval_ms: u64,
+    /// The response time that the node should expect; 0 unless this coordinator is overloaded.
+    pub(crate) overload_delay_ms: u64,
 }
 
 /// A batch of promises to persist, and the channel that returns them once they are durable.
@@ -78,14 +86,40 @@ impl LeaseService {
         let (write_tx, queue) = mpsc::channel(PROMISE_BATCHES_MAX);
         let promise_writer =
             PromiseWriter { grantor: Arc::clone(&grantor), raft: raft.clone(), queue };
-        let leases = LeaseService { member_id, longest_lease, env, grantor, write_tx };
+        let leases = LeaseService { member_id, env, grantor, write_tx };
         leases.update_from_state(state, state.nodes.iter().map(|(id, _)| id));
         (leases, promise_writer)
     }
 
-    /// The timing parameters of the longest lease that a node may have.
-    pub(crate) fn longest_lease(&self) -> LeaseTimes {
-        self.longest_lease
+    /// The longest lease that this coordinator grants, in milliseconds.
+    pub(crate) fn lease_limit_ms(&self) -> u64 {
+        self.lock().lease_limit_ms()
+    }
+
+    /// Records that this coordinator still refuses renewals, because it has not caught up.
+    pub(crate) fn record_not_serving(&self) {
+        let (mut grantor, now_ms) = self.lock_and_mark_alive();
+        grantor.record_not_serving(now_ms);
+    }
+
+    /// How many nodes are up, but have sent this coordinator no heartbeat since it started. `None`
+    /// if they are too few to matter.
+    pub(crate) fn unconnected_node_count(&self, state: &State) -> Option<usize> {
+        let grantor = self.lock();
+        let is_unconnected = |(id, node): &(NodeId, &Node)| {
+            node.state == NodeState::Up && node.has_connected() && !grantor.has_seen(*id)
+        };
+        let count = state.nodes.iter().filter(is_unconnected).count();
+        (count >= many_nodes_threshold(state.nodes.len())).then_some(count)
+    }
+
+    /// Records how long this coordinator's work has waited, and that this process is running.
+    /// Returns the longest recent delay if the coordinator is overloaded.
+    pub(crate) fn record_own_delay(&self, delay: Duration) -> Option<Duration> {
+        let (mut grantor, now_ms) = self.lock_and_mark_alive();
+        grantor.record_own_delay(u64::try_from(delay.as_millis()).unwrap_or(u64::MAX), now_ms);
+        let overload = grantor.overload();
+        overload.is_overloaded(now_ms).then(|| Duration::from_millis(overload.delay_ms(now_ms)))
     }
 
     fn lock(&self) -> MutexGuard<'_, LeaseGrantor> {
@@ -106,6 +140,10 @@ impl LeaseService {
     /// Passes the applied leases of `nodes`, and then the applied membership, to the grantor.
     pub(crate) fn update_from_state(&self, state: &State, nodes: impl Iterator<Item = NodeId>) {
         let mut grantor = self.lock();
+        if let Some(lease_ms) = state.fleet_lease_ms_max() {
+            let times = LeaseTimes::for_lease(lease_ms).expect("a default lease is valid");
+            grantor.raise_lease_limit(times);
+        }
         // `state` may be newer than the entry that caused this call. Before the grantor gets a new
         // membership, it must get all leases that were applied before that membership, not only
         // those of `nodes`.
@@ -122,16 +160,19 @@ impl LeaseService {
     }
 
     /// Answers a node's lease renewal. `announced_interval_ms` is the heartbeat interval that the
-    /// node has announced. Also returns the interval that this coordinator proposes, in
-    /// milliseconds.
-    pub(crate) fn renew(
-        &self,
-        renewal: &Renewal,
-        announced_interval_ms: u64,
-    ) -> (Result<RenewalAck, RenewalRefusal>, u64) {
+    /// node has announced.
+    pub(crate) fn renew(&self, renewal: &Renewal, announced_interval_ms: u64) -> RenewalAnswer {
         let (mut grantor, now_ms) = self.lock_and_mark_alive();
         grantor.on_heartbeat_interval(renewal.node, announced_interval_ms);
-        (grantor.on_renewal(renewal, now_ms), grantor.proposed_interval_ms())
+        let result = grantor.on_renewal(renewal, now_ms);
+        let interval_ms = grantor.proposed_interval_ms();
+        let mut overload_delay_ms = 0;
+        if grantor.overload().is_overloaded(now_ms) {
+            // Wherever the delay arises, a large fleet must not respond to it by reconnecting.
+            let large_fleet_delay_ms = 2 * (interval_ms - INTERVAL_MS_MIN);
+            overload_delay_ms = grantor.overload().delay_ms(now_ms).max(large_fleet_delay_ms);
+        }
+        RenewalAnswer { result, interval_ms, overload_delay_ms }
     }
 
     /// The time since this coordinator last received a heartbeat from a node, in milliseconds.
@@ -143,7 +184,7 @@ impl LeaseService {
     /// Answers the leader's periodic request (a *sweep*) for the heartbeat ages of all nodes. Also
     /// makes the requested promises that the grantor allows, and reports them once they are on
     /// disk.
-    pub(crate) async fn answer_sweep(&self, state: &State, sweep: &LeaseSweep) -> LeaseSweepReply {
+    async fn answer_sweep(&self, state: &State, sweep: &LeaseSweep) -> LeaseSweepReply {
         let mut reply = LeaseSweepReply {
             leader: sweep.leader,
             member: self.member_id,
@@ -198,18 +239,14 @@ impl LeaseService {
     }
 }
 
-/// Periodically records in the grantor that this process is running, until `stop` is cancelled.
-pub(crate) async fn run_liveness_ticker(
-    coordinator: Arc<LocalCoordinator>,
-    stop: CancellationToken,
-) {
-    let mut ticks = interval(LIVENESS_INTERVAL);
-    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    loop {
-        tokio::select! {
-            () = stop.cancelled() => return,
-            _ = ticks.tick() => drop(coordinator.leases.lock_and_mark_alive()),
+impl LocalCoordinator {
+    /// Answers a sweep of the leader, which may be this coordinator.
+    pub(crate) async fn answer_lease_sweep(&self, mut sweep: LeaseSweep) -> LeaseSweepReply {
+        if !self.catch_up.is_done() {
+            sweep.promise_requests.clear();
         }
+        let (_, state) = self.raft.state();
+        self.leases.answer_sweep(&state, &sweep).await
     }
 }
 
@@ -272,13 +309,7 @@ mod tests {
         grantor.on_lease_applied(NODE, LEASE);
         let (write_tx, mut queue) = mpsc::channel(1);
         let grantor = Arc::new(Mutex::new(grantor));
-        let leases = LeaseService {
-            member_id: MEMBER,
-            longest_lease: LeaseTimes::DEFAULT,
-            env,
-            grantor,
-            write_tx,
-        };
+        let leases = LeaseService { member_id: MEMBER, env, grantor, write_tx };
         // Let the node's lease expire, so that the grantor is willing to promise.
         tokio::time::advance(Duration::from_secs(3_600)).await;
         let leader = LeaderId { term: 1, member: MEMBER };

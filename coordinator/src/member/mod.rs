@@ -31,6 +31,7 @@ use crate::executable::ServedExecutable;
 use crate::history::History;
 use crate::instances::Instances;
 use crate::log_replicas::LogReplicas;
+use crate::overload::OverloadControl;
 use crate::peers::Peers;
 use crate::proposer::{Leadership, RaftHandle};
 use crate::replication::Replication;
@@ -70,6 +71,8 @@ pub(crate) struct LocalCoordinator {
     pub(crate) raft: RaftHandle,
     /// The lease grantor.
     pub(crate) leases: LeaseService,
+    /// Detects overload, and limits the work that agents cause.
+    pub(crate) overload: OverloadControl,
     /// The latest events, for watches.
     pub(crate) recent_events: RecentEvents,
     /// Where attempts ran, and how they finished. The module `attempt_journal` records them.

@@ -38,6 +38,11 @@ pub(crate) fn render(coordinator: &LocalCoordinator, format: Format) -> String {
         "Whether this coordinator is the leader",
         u64::from(coordinator.is_leader()),
     );
+    add_gauge(
+        "overloaded",
+        "Whether this coordinator receives or handles heartbeats too late",
+        u64::from(coordinator.overload.is_overloaded()),
+    );
     add_gauge("members", "Coordinators that replicate the Raft log", raft.peers().len() as u64);
     let flush_help = "99th percentile of recent Raft log flush latency";
     add_gauge("log_flush_p99_microseconds", flush_help, raft.flush_p99_us().unwrap_or(0));

@@ -1,6 +1,7 @@
 //! Starts, runs and stops a coordinator. [`Options`] configure it, and a [`Handle`] controls it.
 
-use crate::api::{self, AuthLayer};
+mod server;
+
 use crate::attempts::AttemptHistory;
 use crate::attempts::journal::AttemptJournal;
 use crate::bundles::{self, BundleStore};
@@ -8,17 +9,18 @@ use crate::certificate::{CertificateManager, ReplaceError};
 use crate::data_dir::{
     DataDir, IncarnationError, issue_identity, read_incarnation, storage_identity_of,
 };
-use crate::env::{Env, Listener, Socket};
+use crate::env::{Env, ExtraRuntime, Listener, Socket};
 use crate::history::{self, History, HistoryOptions};
 use crate::leader;
-use crate::limits::{CONCURRENT_BACKUPS_MAX, HEADER_BYTES_MAX, STREAMS_PER_CONNECTION_MAX};
+use crate::limits::CONCURRENT_BACKUPS_MAX;
 use crate::log_replicas::LogReplicas;
 use crate::member::attempt_journal;
-use crate::member::leases::{self, LeaseService};
+use crate::member::leases::LeaseService;
 use crate::member::read_index::ReadIndexHandle;
 use crate::member::recent_events::RecentEvents;
 use crate::member::{LocalCoordinator, catch_up, dispatch, removed_jobs};
 use crate::member::{address_propagation, certificate_renewal};
+use crate::overload::{self, OverloadControl};
 use crate::peers::Peers;
 use crate::proposer::{self, DiskOptions, Leadership, StartError};
 use crate::raft::FatalError;
@@ -35,16 +37,12 @@ use thiserror::Error;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
-use tonic::transport::Server;
-use tonic_health::ServingStatus;
-use tonic_health::server::HealthReporter;
 use yard_common::ErrorCode;
 use yard_common::id::LeaderId;
 use yard_common::spec::Features;
 use yard_coordinator_files::bucket::{Bucket, BucketSettings};
 use yard_core::command::{Actor, ClusterCommand, Command};
 use yard_core::lease::LeaseTimes;
-use yard_proto::PUBLIC_DESCRIPTORS;
 use yard_runtime::identity::{Authority, Identity, IdentityError, Principal};
 use yard_runtime::shutdown::{FinishedTask, TokioTaskOutcome, TokioTasks};
 use yard_runtime::tls::{ClientPolicy, ClientTls, Incoming, ListenerLimits, ServerTls, TlsError};
@@ -56,8 +54,6 @@ const SHUTDOWN_GRACE: Duration = Duration::from_secs(5);
 /// How long to retry binding an address that is in use.
 const BIND_TIMEOUT: Duration = Duration::from_secs(1);
 const BIND_RETRY_DELAY: Duration = Duration::from_millis(10);
-/// Both the interval and the timeout of HTTP/2 pings on idle connections.
-const KEEPALIVE_PERIOD: Duration = Duration::from_secs(10);
 /// The exit code after a fatal error.
 pub const EXIT_FATAL: u8 = 70;
 /// The exit code if the data directory is damaged or belongs to another coordinator. No restart
@@ -157,6 +153,9 @@ pub enum ServeError {
     /// The address is in use, or does not belong to this host.
     #[error("cannot listen on {0}")]
     Listen(SocketAddr, #[source] io::Error),
+    /// The threads that serve agents cannot be started.
+    #[error("cannot start the coordinator's threads")]
+    Threads(#[source] io::Error),
     /// The gRPC reflection service cannot be built.
     #[error("cannot load the gRPC reflection descriptors")]
     Reflection(#[source] tonic_reflection::server::Error),
@@ -193,6 +192,7 @@ impl ServeError {
             | ServeError::NotACoordinator(_)
             | ServeError::Tls(_)
             | ServeError::Listen(..)
+            | ServeError::Threads(_)
             | ServeError::Reflection(_)
             | ServeError::TaskExited(_) => None,
         }
@@ -211,6 +211,7 @@ impl ServeError {
             | ServeError::NotACoordinator(_)
             | ServeError::Tls(_)
             | ServeError::Listen(..)
+            | ServeError::Threads(_)
             | ServeError::Reflection(_)
             | ServeError::TaskExited(_) => false,
         }
@@ -231,6 +232,7 @@ impl ServeError {
             | ServeError::NotACoordinator(_)
             | ServeError::Tls(_)
             | ServeError::Listen(..)
+            | ServeError::Threads(_)
             | ServeError::Reflection(_)
             | ServeError::TaskExited(_) => false,
         }
@@ -243,6 +245,7 @@ pub struct Service {
     coordinator: Arc<LocalCoordinator>,
     raft_service: proposer::Service,
     tasks: TokioTasks,
+    agent_runtime: Option<ExtraRuntime>,
 }
 
 /// Controls a running coordinator. Clones control the same one.
@@ -345,7 +348,7 @@ fn spawn_background_tasks(
 ) {
     let stop = || coordinator.stop.clone();
     tasks.spawn("attempt journal", attempt_journal::run(Arc::clone(coordinator), journal, stop()));
-    tasks.spawn("leases", leases::run_liveness_ticker(Arc::clone(coordinator), stop()));
+    tasks.spawn("overload", overload::run(Arc::clone(coordinator), stop()));
     tasks.spawn("catching up", catch_up::run(Arc::clone(coordinator), stop()));
     tasks.spawn("leader", leader::run(Arc::clone(coordinator), stop()));
     tasks.spawn("certificate", certificate_renewal::run(Arc::clone(coordinator), stop()));
@@ -410,6 +413,8 @@ impl Service {
         let server_tls = ServerTls::new(&identity, ClientPolicy::AllowUnauthenticated)?;
         let client_tls = ClientTls::new(&identity)?;
         let (local_addr, incoming) = bind_listener(options.listen, &*env, &server_tls).await?;
+        let agent_runtime = env.start_runtime("agents").map_err(ServeError::Threads)?;
+        let agent_runtime_handle = agent_runtime.as_ref().map(ExtraRuntime::handle);
         let incarnation = storage_identity.incarnation;
         let timeouts = Timeouts::new(options.round_trip_ms);
         let peers =
@@ -468,6 +473,7 @@ impl Service {
             env,
             raft: raft_handle,
             leases,
+            overload: OverloadControl::new(agent_runtime_handle.cloned()),
             recent_events: RecentEvents::new(applied_index),
             attempts,
             history,
@@ -498,16 +504,11 @@ impl Service {
             counters: Default::default(),
             stop: stop.clone(),
         });
-        let (health_reporter, router) = build_router(&coordinator)?;
         let mut tasks = TokioTasks::new(stop.clone());
         tasks.spawn("follow", dispatch::run(Arc::clone(&coordinator), updates, stop.clone()));
         tasks.spawn("promises", promise_writer.run(stop.clone()));
         tasks.spawn("reads", read_index_fetcher.run(stop.clone()));
-        tasks.spawn(
-            "health",
-            report_health(Arc::clone(&coordinator), health_reporter, stop.clone()),
-        );
-        tasks.spawn("server", serve(router, incoming, stop));
+        server::spawn(&coordinator, incoming, agent_runtime_handle, &mut tasks)?;
         tasks.spawn(
             "history",
             history::run(coordinator.clone(), history_feed, coordinator.stop.clone()),
@@ -521,7 +522,7 @@ impl Service {
             listen = %local_addr,
             "API is listening"
         );
-        Ok(Service { handle, coordinator, raft_service, tasks })
+        Ok(Service { handle, coordinator, raft_service, tasks, agent_runtime })
     }
 
     /// A handle that controls this coordinator.
@@ -536,7 +537,7 @@ impl Service {
     /// # Errors
     /// The failure that stopped it. The process must then exit, usually with [`EXIT_FATAL`].
     pub async fn wait(self) -> Result<(), ServeError> {
-        let Service { handle, coordinator, raft_service, mut tasks } = self;
+        let Service { handle, coordinator, raft_service, mut tasks, agent_runtime } = self;
         let raft_exit = raft_service.wait();
         tokio::pin!(raft_exit);
         let mut raft_result = None;
@@ -571,6 +572,7 @@ impl Service {
         for task in unclean_tasks {
             tracing::debug!(part = ?task, "a coordinator task did not stop cleanly");
         }
+        drop(agent_runtime);
         let outcome = match raft_result {
             Some(outcome) => outcome,
             None => {
@@ -640,46 +642,6 @@ async fn transfer_leadership_before_stop(coordinator: &LocalCoordinator) {
     let _ = timeout(coordinator.timeouts.leadership_transfer(), takeover).await;
 }
 
-type Router = tonic::transport::server::Router<
-    tower::layer::util::Stack<AuthLayer, tower::layer::util::Identity>,
->;
-
-/// Builds the gRPC services of a coordinator, behind authentication.
-fn build_router(
-    coordinator: &Arc<LocalCoordinator>,
-) -> Result<(HealthReporter, Router), ServeError> {
-    let (reporter, health) = tonic_health::server::health_reporter();
-    let reflection = tonic_reflection::server::Builder::configure()
-        .register_encoded_file_descriptor_set(PUBLIC_DESCRIPTORS)
-        .build_v1()
-        .map_err(ServeError::Reflection)?;
-    let router = Server::builder()
-        .layer(AuthLayer::new(Arc::clone(coordinator)))
-        // `AuthLayer` allows HTTP/1 only for downloads of the executable.
-        .accept_http1(true)
-        .http2_keepalive_interval(Some(KEEPALIVE_PERIOD))
-        .http2_keepalive_timeout(Some(KEEPALIVE_PERIOD))
-        .http2_max_header_list_size(HEADER_BYTES_MAX)
-        .max_frame_size(crate::limits::HTTP2_FRAME_BYTES_MAX)
-        .max_concurrent_streams(STREAMS_PER_CONNECTION_MAX)
-        .add_routes(api::routes(coordinator))
-        .add_service(health)
-        .add_service(reflection);
-    Ok((reporter, router))
-}
-
-async fn serve(
-    router: Router,
-    incoming: Incoming<Box<dyn Listener>, Socket>,
-    stop: CancellationToken,
-) {
-    let result = router.serve_with_incoming_shutdown(incoming, stop.cancelled_owned()).await;
-    if let Err(error) = result {
-        let error: &(dyn std::error::Error + 'static) = &error;
-        tracing::error!(error, "the gRPC server failed");
-    }
-}
-
 /// Stops this coordinator when another one reports that this one was removed from the cluster. This
 /// one's state does not show the removal, so it would otherwise start elections forever.
 async fn stop_when_removed(coordinator: Arc<LocalCoordinator>, stop: CancellationToken) {
@@ -690,33 +652,6 @@ async fn stop_when_removed(coordinator: Arc<LocalCoordinator>, stop: Cancellatio
         }
     }
     stop.cancelled().await;
-}
-
-/// Keeps the gRPC health status in sync with the coordinator's readiness.
-async fn report_health(
-    coordinator: Arc<LocalCoordinator>,
-    reporter: HealthReporter,
-    stop: CancellationToken,
-) {
-    let mut leadership = coordinator.raft.watch_leadership();
-    let mut caught_up_rx = coordinator.catch_up.subscribe();
-    loop {
-        leadership.borrow_and_update();
-        caught_up_rx.borrow_and_update();
-        let status =
-            if coordinator.is_ready() { ServingStatus::Serving } else { ServingStatus::NotServing };
-        reporter.set_service_status("", status).await;
-        tokio::select! {
-            () = stop.cancelled() => return,
-            change_result = leadership.changed() => {
-                if change_result.is_err() {
-                    return;
-                }
-            }
-            // This cannot fail, because `coordinator` owns the sender.
-            Ok(()) = caught_up_rx.changed() => (),
-        }
-    }
 }
 
 #[cfg(test)]

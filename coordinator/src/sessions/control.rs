@@ -22,6 +22,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Status, Streaming};
 use yard_common::format_duration;
+use yard_common::heartbeat;
 use yard_common::id::{BootId, FeatureLevel, LeaseId, MemberId, NodeId};
 use yard_convert::detail::desired_set_messages;
 use yard_convert::wire::Payload as _;
@@ -49,6 +50,8 @@ use yard_runtime::identity::CertificateInfo;
 
 /// The shortest time between two updates of a file server's configuration.
 const FILE_SERVER_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
+/// A stream stays open without a message for at least this many heartbeat intervals.
+const IDLE_HEARTBEATS_MAX: u64 = 4;
 
 /// Serves the control stream of a node whose agent is authenticated.
 pub(crate) fn serve_control_stream(
@@ -109,6 +112,29 @@ pub(crate) fn serve_control_stream(
 
 fn wrap_message(payload: CoordinatorPayload) -> CoordinatorMessage {
     CoordinatorMessage { payload: Some(payload) }
+}
+
+/// How long a control stream may go without a message, in a fleet of `node_count` nodes.
+fn idle_timeout(node_count: usize) -> Duration {
+    let heartbeats_ms = IDLE_HEARTBEATS_MAX * heartbeat::proposed_interval_ms(node_count);
+    Duration::from_millis(CONTROL_STREAM_IDLE_TIMEOUT_MS.max(heartbeats_ms))
+}
+
+/// The lease duration of a node's pool, capped at the longest that this coordinator grants.
+fn granted_lease_ms(coordinator: &LocalCoordinator, state: &State, node: NodeId) -> u64 {
+    let pool_lease_ms = state.nodes.get(node).map_or(0, |node| state.lease_ms(node.pool));
+    pool_lease_ms.min(coordinator.leases.lease_limit_ms())
+}
+
+/// The reply to a node's ping.
+pub(super) fn pong_message(
+    coordinator: &LocalCoordinator,
+    state: &State,
+    node: NodeId,
+) -> CoordinatorMessage {
+    let lease_ms = granted_lease_ms(coordinator, state, node);
+    let link_reset_number = state.nodes.get(node).and_then(|node| node.link_reset_number);
+    wrap_message(CoordinatorPayload::Pong(Pong { lease_ms, link_reset_number }))
 }
 
 /// The address of the leader, unless that is this coordinator.
@@ -221,8 +247,11 @@ impl ControlStream {
 
     /// Waits for one event, and handles it.
     async fn handle_next_event(&mut self) -> Result<(), CloseReason> {
-        let idle_deadline =
-            self.last_received_at + Duration::from_millis(CONTROL_STREAM_IDLE_TIMEOUT_MS);
+        let (_, state) = self.coordinator.raft.state();
+        let idle_timeout = idle_timeout(state.nodes.len());
+        // An idle stream must not keep an old version of the state in memory.
+        drop(state);
+        let idle_deadline = self.last_received_at + idle_timeout;
         let has_batch_in_flight = self.report_batcher.has_in_flight();
         let inventory_proposal_finished = async {
             match &mut self.inventory_proposal {
@@ -271,16 +300,15 @@ impl ControlStream {
                 Ok(())
             }
             () = sleep_until(idle_deadline) => {
-                let idle_timeout = format_duration(CONTROL_STREAM_IDLE_TIMEOUT_MS);
-                Err(format!("no message was received for {idle_timeout}"))
+                // The agent's messages may be waiting in this coordinator's own queue.
+                if self.coordinator.overload.is_overloaded() {
+                    self.last_received_at = Instant::now();
+                    return Ok(());
+                }
+                let idle_time = format_duration(idle_timeout.as_millis());
+                Err(format!("no message was received for {idle_time}"))
             }
         }
-    }
-
-    /// The lease duration of the node's pool, capped at the longest that this coordinator grants.
-    fn lease_ms(&self, state: &State) -> u64 {
-        let pool_lease_ms = state.nodes.get(self.node).map_or(0, |node| state.lease_ms(node.pool));
-        pool_lease_ms.min(self.coordinator.leases.longest_lease().lease_ms())
     }
 
     fn enqueue(&mut self, payload: CoordinatorPayload) {
@@ -329,10 +357,7 @@ impl ControlStream {
                 let fence = Fence::from_payload(&ping.fence).map_err(|error| error.to_string())?;
                 self.on_hello_or_ping(ping.held_lease_id, ping.sent_batch_count, fence)?;
                 let (_, state) = self.coordinator.raft.state();
-                let node = state.nodes.get(self.node);
-                let link_reset_number = node.and_then(|node| node.link_reset_number);
-                let lease_ms = self.lease_ms(&state);
-                self.enqueue(CoordinatorPayload::Pong(Pong { lease_ms, link_reset_number }));
+                self.send_queue.push_back(pong_message(&self.coordinator, &state, self.node));
                 self.send_checkpoint_work(&state)?;
                 self.send_spare_assignments(&state);
                 self.send_evacuation(&state);
@@ -386,10 +411,11 @@ impl ControlStream {
         if self.agent_boot_id.is_none() {
             let members = self.coordinator.member_addresses();
             self.sent_membership = Some(state.membership.id);
-            if self.lease_ms(&state) < state.lease_ms(node.pool) {
+            let lease_ms = granted_lease_ms(&self.coordinator, &state, self.node);
+            if lease_ms < state.lease_ms(node.pool) {
                 tracing::warn!(
                     node = &*node.name,
-                    lease_ms = self.lease_ms(&state),
+                    lease_ms,
                     "the node gets a shorter lease than its pool specifies; raise \
                      longest_lease_ms on all coordinators"
                 );
@@ -398,7 +424,7 @@ impl ControlStream {
                 term: self.handle.leader.term,
                 member_id: self.handle.leader.member.0,
                 members: Some(members),
-                lease_ms: self.lease_ms(&state),
+                lease_ms,
                 last_report_sequence: node.last_report_sequence.0,
                 incarnation: state.incarnation.0,
                 wall_ms: self.coordinator.env.wall_ms(),

@@ -5,6 +5,7 @@
 //! streams are open only while this coordinator is the leader. The *ticket* that authorizes a data
 //! stream is random, and is valid once, for one node, and for a short time.
 
+mod admission;
 mod arbiters;
 mod checkpoint_work;
 mod control;
@@ -17,6 +18,7 @@ mod report_batches;
 mod spares;
 mod ticket;
 
+pub(crate) use admission::serve_when_admitted;
 pub(crate) use control::serve_control_stream;
 pub(crate) use gang_relay::{GangRelayError, relay_gang_link};
 pub(crate) use relay::{RelayError, RelayLimiter, relay_connection};

@@ -7,9 +7,7 @@
 //! total. A connection is closed when either direction is idle for too long.
 
 use super::ResponseStream;
-use crate::limits::{
-    CONTROL_STREAM_IDLE_TIMEOUT_MS, RELAYS_MAX, RELAYS_PER_NODE_MAX, STREAM_QUEUE_LEN_MAX,
-};
+use crate::limits::{RELAYS_MAX, RELAYS_PER_NODE_MAX, STREAM_QUEUE_LEN_MAX};
 use crate::member::LocalCoordinator;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
@@ -23,13 +21,14 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
+use yard_common::heartbeat;
 use yard_common::id::{MemberId, NodeId};
 use yard_proto::internal::TunnelChunk;
 use yard_runtime::tls::Tunnel;
 
 /// A relayed connection is closed after this time without data. Agents and leaders send pings
 /// several times within it.
-const IDLE_TIMEOUT: Duration = Duration::from_millis(CONTROL_STREAM_IDLE_TIMEOUT_MS);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(4 * heartbeat::INTERVAL_MS_MAX);
 /// The maximum number of bytes that are read at a time.
 const READ_BUFFER_BYTES: usize = 16 * 1024;
 

@@ -5,7 +5,6 @@ use crate::output::{Format, Listing, Row, column};
 use crate::text;
 use std::collections::BTreeMap;
 use yard_common::heartbeat;
-use yard_common::limits::LEASE_MS_DEFAULT;
 use yard_proto::v1;
 
 /// The largest clock difference between the client and the coordinator that is not reported.
@@ -106,24 +105,24 @@ pub fn cluster_findings(status: &v1::StatusResponse, now_wall_ms: u64) -> Vec<Fi
     findings
 }
 
-/// Notes about pools whose lease is short for the size of the cluster. They are not findings: with
-/// enough CPU on the coordinators, a short lease is a valid way to detect failures sooner.
+/// Notes about pools whose own lease setting is short for the size of the cluster. They are not
+/// findings: with enough CPU on the coordinators, a short lease is a valid way to detect failures
+/// sooner.
 pub fn lease_notes(pools: &[v1::Pool]) -> Vec<String> {
     let node_count = pools.iter().map(|pool| pool.nodes as usize).sum();
     let Some(recommended_ms) = heartbeat::recommended_lease_ms(node_count) else {
         return Vec::new();
     };
     let note_for = |pool: &v1::Pool| {
-        let configured_ms = pool.settings.as_ref().map(|settings| settings.lease_ms);
-        let lease_ms = configured_ms.filter(|lease_ms| *lease_ms > 0).unwrap_or(LEASE_MS_DEFAULT);
+        // 0 selects the default lease, which is the recommended one.
+        let lease_ms = Some(pool.settings.as_ref()?.lease_ms).filter(|lease_ms| *lease_ms > 0)?;
         let name = &pool.name;
         let recommended = text::duration(recommended_ms);
         (pool.nodes > 0 && lease_ms < recommended_ms).then(|| {
             format!(
                 "note: pool {name} has a lease of {}, which is short for a cluster of {node_count} \
-                 nodes; busy coordinators may mark healthy nodes Lost. Set longest_lease_ms to at \
-                 least {recommended_ms} on every coordinator, restart them in turn, and run: yard \
-                 pool set {name} --lease {recommended}",
+                 nodes, so its heartbeats may overload the coordinators. To use the default, which \
+                 is {recommended} at this size, run: yard pool set {name} --lease 0s",
                 text::duration(lease_ms)
             )
         })
@@ -405,10 +404,15 @@ mod tests {
             ..Default::default()
         };
         assert!(lease_notes(&[pool("small", 1_000, 1_000)]).is_empty());
-        let notes = lease_notes(&[pool("a", 900, 0), pool("b", 900, 8_000), pool("empty", 0, 0)]);
+        let notes = lease_notes(&[
+            pool("a", 600, 3_000),
+            pool("b", 600, 8_000),
+            pool("default", 600, 0),
+            pool("empty", 0, 3_000),
+        ]);
         let [note] = notes.as_slice() else { panic!("{notes:?}") };
         assert!(note.contains("lease of 3s, which is short for a cluster of 1800 nodes"), "{note}");
-        assert!(note.ends_with("yard pool set a --lease 8s"), "{note}");
+        assert!(note.ends_with("8s at this size, run: yard pool set a --lease 0s"), "{note}");
     }
 
     #[test]

@@ -10,9 +10,10 @@ use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::certificates::{PresentedToken, key_bound_request_id, parse_token};
 use crate::api::shared::refusal::Refusal;
+use crate::member::leases::RenewalAnswer;
 use crate::sessions::{
     GangRelayError, RelayError, relay_connection, relay_gang_link, serve_control_stream,
-    serve_data_stream,
+    serve_data_stream, serve_when_admitted,
 };
 use futures_util::StreamExt;
 use std::sync::Arc;
@@ -81,7 +82,9 @@ impl AgentService for Api {
         let caller = ApiCaller::from_request(&request);
         let node = caller.node()?;
         let peer = caller.peer()?;
-        Ok(Response::new(serve_control_stream(Arc::clone(self), node, peer, request.into_inner())))
+        let coordinator = Arc::clone(self);
+        let serve = move || serve_control_stream(coordinator, node, peer, request.into_inner());
+        Ok(Response::new(serve_when_admitted(Arc::clone(self), node, serve)))
     }
 
     async fn data(
@@ -187,6 +190,7 @@ impl AgentService for Api {
         request: Request<internal::PutMetricsRequest>,
     ) -> Result<Response<internal::PutMetricsResponse>, Status> {
         let node = ApiCaller::from_request(&request).node()?;
+        self.overload.admission.metric_uploads.admit().await;
         Ok(Response::new(self.receive_metrics(node, request.into_inner()).await?))
     }
 
@@ -331,6 +335,8 @@ impl Api {
                 return Err(refusal);
             }
         }
+        // Wait only now, so that callers without a valid token cannot delay joins.
+        self.overload.admission.joins.admit().await;
         // Restrict the inventory to the initial feature level. Otherwise, a join that is retried
         // after the level was raised would be a different request. The agent reports its full
         // inventory once it starts.
@@ -379,12 +385,13 @@ impl Api {
                 "cannot renew the lease of another node",
             ));
         }
-        let (answer, interval_ms) = self.leases.renew(&renewal, request.interval_ms);
-        let answer = match answer {
+        let RenewalAnswer { result, interval_ms, overload_delay_ms } =
+            self.leases.renew(&renewal, request.interval_ms);
+        let answer = match result {
             Ok(ack) => renew_response::Answer::Ack(ack.to_payload()?),
             Err(refusal) => renew_response::Answer::Refusal(refusal.to_payload()?),
         };
-        Ok(internal::RenewResponse { answer: Some(answer), interval_ms })
+        Ok(internal::RenewResponse { answer: Some(answer), interval_ms, overload_delay_ms })
     }
 
     fn renew_agent_certificate(

@@ -116,8 +116,8 @@ impl Api {
         full_disks.map(to_alarm).collect()
     }
 
-    /// This coordinator's alarms: a failed consistency check, and a log entry that broke an
-    /// invariant. Messages for users say "rule" for invariant.
+    /// This coordinator's alarms: a failed consistency check, a log entry that broke an invariant,
+    /// and overload. Messages for users say "rule" for invariant.
     fn local_alarms(&self) -> Vec<v1::Alarm> {
         let divergence_alarm =
             self.raft.recent_consistency_difference().map(|difference| v1::Alarm {
@@ -130,7 +130,25 @@ impl Api {
             code: ErrorCode::RuleBroken.to_string(),
             message: format!("log entry {index} breaks a rule and was rejected: {rule}"),
         });
-        divergence_alarm.into_iter().chain(invariant_alarm).collect()
+        divergence_alarm.into_iter().chain(invariant_alarm).chain(self.overload_alarm()).collect()
+    }
+
+    /// An alarm if many nodes have yet to connect to this coordinator, or if it is overloaded.
+    fn overload_alarm(&self) -> Option<v1::Alarm> {
+        let (_, state) = self.raft.state();
+        let message = match self.leases.unconnected_node_count(&state) {
+            Some(node_count) => format!(
+                "{node_count} nodes have not connected to this coordinator since it started; wait \
+                 for them before you restart another coordinator"
+            ),
+            None => format!(
+                "overloaded for {}: heartbeats arrive late, so jobs start more slowly and failed \
+                 nodes are detected later",
+                yard_common::format_duration(self.overload.lasting_overload()?.as_secs() * 1_000)
+            ),
+        };
+        let code = ErrorCode::CoordinatorOverloaded.to_string();
+        Some(v1::Alarm { member_id: self.id.0, code, message })
     }
 
     /// Requests the status of all coordinators concurrently, each with a deadline. With
@@ -174,7 +192,7 @@ impl Api {
             leader_view,
             alarms: self.local_alarms(),
             feature_level_max: self.build.feature_level_max.0,
-            longest_lease_ms: Some(self.leases.longest_lease().lease_ms()),
+            longest_lease_ms: Some(self.leases.lease_limit_ms()),
         }
     }
 

@@ -245,7 +245,7 @@ impl Api {
         let config =
             settings.map(|settings| yard_convert::pool_config_from_proto(&view.state, settings));
         let config = config.transpose()?.unwrap_or_default();
-        let longest_lease_ms = self.leases.longest_lease().lease_ms();
+        let longest_lease_ms = self.leases.lease_limit_ms();
         if config.lease_ms > longest_lease_ms {
             let problem = format!(
                 "{} exceeds the longest lease that the coordinators allow, {}; \

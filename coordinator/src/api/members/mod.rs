@@ -119,8 +119,7 @@ impl MemberService for Api {
                 "cannot sweep leases on behalf of another coordinator",
             ));
         }
-        let (_, state) = self.raft.state();
-        let result = self.leases.answer_sweep(&state, &sweep).await;
+        let result = self.answer_lease_sweep(sweep).await;
         let payload = result.to_payload().map_err(Refusal::from)?;
         Ok(Response::new(internal::LeaseSweepResponse { payload }))
     }
