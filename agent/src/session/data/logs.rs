@@ -39,18 +39,17 @@ pub(super) async fn handle_request(
     let cursors = cursors_for_sources(&request.sources)?;
     let start_filter =
         StartFilter { tail_lines: request.tail_lines, since_wall_ms: request.since_wall_ms };
-    let follower = LogFollower {
-        attempt_ref,
+    let files = LogFiles {
+        attempt_ref: attempt_ref.clone(),
         logs,
         cursors,
         start_filter,
-        should_follow: request.follow,
         should_split_by_time: request.include_times,
         is_prepare_log: request.read_prepare_log,
         first_rank: None,
         has_opened_existing_files: false,
     };
-    follower.run(replies).await
+    send_logs(attempt_ref, files, request.follow, replies).await
 }
 
 fn cursors_for_sources(sources: &[LogSource]) -> Result<Vec<LogCursor>, DataError> {
@@ -76,13 +75,12 @@ fn cursors_for_sources(sources: &[LogSource]) -> Result<Vec<LogCursor>, DataErro
     Ok(cursors)
 }
 
-/// The state of one request for logs.
-struct LogFollower {
+/// The files of one request for logs. All methods perform blocking I/O.
+struct LogFiles {
     attempt_ref: AttemptRef,
     logs: AttemptLogs,
     cursors: Vec<LogCursor>,
     start_filter: StartFilter,
-    should_follow: bool,
     /// Whether pieces are split where the timestamp changes.
     should_split_by_time: bool,
     /// Whether the request is for the log of the prepare steps, instead of the ranks' logs.
@@ -103,160 +101,140 @@ struct StartFilter {
     since_wall_ms: u64,
 }
 
-impl LogFollower {
-    async fn run(mut self, replies: &ReplySender) -> Result<(), ServeError> {
-        let started_at = Instant::now();
-        let mut poll_interval_ms = POLL_INTERVAL_MS_MIN;
-        let mut phase = self.attempt_ref.fetch_phase().await?;
-        loop {
-            let is_unknown = phase == AttemptPhase::Unknown;
-            if is_unknown
-                && (!self.should_follow || started_at.elapsed() > UNKNOWN_ASSIGNMENT_TIMEOUT)
-            {
-                let message = "the node has no logs of this attempt: it has not started, \
-                               or its logs were deleted";
-                return Err(DataError::not_found(message).into());
-            }
-            let is_last_poll =
-                !is_unknown && (!self.should_follow || phase == AttemptPhase::Finished);
-            let has_sent_data = self.send_next_piece(phase, replies).await?;
-            if is_last_poll && !has_sent_data {
-                return self.send_end_markers(phase, replies).await;
-            }
-            if has_sent_data {
-                poll_interval_ms = POLL_INTERVAL_MS_MIN;
-                continue;
-            }
-            sleep(Duration::from_millis(poll_interval_ms)).await;
-            poll_interval_ms = (poll_interval_ms * 2).min(POLL_INTERVAL_MS_MAX);
-            phase = self.attempt_ref.fetch_phase().await?;
+/// Sends the logs that exist. With `should_follow`, continues until the attempt has finished.
+async fn send_logs(
+    mut attempt_ref: AttemptRef,
+    mut files: LogFiles,
+    should_follow: bool,
+    replies: &ReplySender,
+) -> Result<(), ServeError> {
+    let started_at = Instant::now();
+    let mut poll_interval_ms = POLL_INTERVAL_MS_MIN;
+    let mut phase = attempt_ref.fetch_phase().await?;
+    loop {
+        let is_unknown = phase == AttemptPhase::Unknown;
+        if is_unknown && (!should_follow || started_at.elapsed() > UNKNOWN_ASSIGNMENT_TIMEOUT) {
+            let message = "the node has no logs of this attempt: it has not started, \
+                           or its logs were deleted";
+            return Err(DataError::not_found(message).into());
+        }
+        let has_finished = phase == AttemptPhase::Finished;
+        // One blocking call per piece: switching threads costs as much as reading the piece.
+        let read_piece = move || files.next_piece(has_finished).map(|piece| (files, piece));
+        let next_piece;
+        (files, next_piece) = run_blocking(read_piece).await?;
+        if let Some(piece) = next_piece {
+            replies.send(piece_to_reply(piece)).await?;
+            poll_interval_ms = POLL_INTERVAL_MS_MIN;
+            continue;
+        }
+        if !is_unknown && (!should_follow || has_finished) {
+            return send_end_markers(&files.cursors, has_finished, replies).await;
+        }
+        sleep(Duration::from_millis(poll_interval_ms)).await;
+        poll_interval_ms = (poll_interval_ms * 2).min(POLL_INTERVAL_MS_MAX);
+        phase = attempt_ref.fetch_phase().await?;
+    }
+}
+
+fn piece_to_reply(next_piece: NextPiece) -> Reply {
+    let NextPiece { local_rank, kind, offset, piece, written_wall_ms } = next_piece;
+    let stream = stream_to_proto(kind);
+    match piece {
+        LogPiece::Bytes(bytes) => {
+            let data = bytes.into();
+            let written_wall_ms = written_wall_ms.unwrap_or(0);
+            Reply::Log(LogData { local_rank, stream, offset, data, written_wall_ms })
+        }
+        LogPiece::Gap { resume_offset, reason } => {
+            let len = resume_offset.saturating_sub(offset);
+            let reason = reason.to_string();
+            Reply::LogGap(LogGap { local_rank, stream, offset, len, reason })
         }
     }
+}
 
-    /// Sends the next piece in write order. Returns whether there was one.
-    async fn send_next_piece(
-        &mut self,
-        phase: AttemptPhase,
-        replies: &ReplySender,
-    ) -> Result<bool, ServeError> {
+/// Sends the end marker of each stream.
+async fn send_end_markers(
+    cursors: &[LogCursor],
+    is_complete: bool,
+    replies: &ReplySender,
+) -> Result<(), ServeError> {
+    for LogCursor { local_rank, kind, offset, .. } in cursors {
+        let stream = stream_to_proto(*kind);
+        let end =
+            LogEnd { local_rank: *local_rank, stream, offset: *offset, complete: is_complete };
+        replies.send(Reply::LogEnd(end)).await?;
+    }
+    Ok(())
+}
+
+impl LogFiles {
+    /// Opens the files that have appeared, and reads the next piece in write order.
+    fn next_piece(&mut self, has_attempt_finished: bool) -> Result<Option<NextPiece>, DataError> {
+        if self.first_rank.is_none() && !self.is_prepare_log {
+            self.first_rank = self.attempt_ref.first_rank()?;
+        }
         for index in 0..self.cursors.len() {
             if self.cursors[index].reader.is_none() {
-                self.open_cursor_file(index, phase == AttemptPhase::Finished).await?;
+                self.open_cursor_file(index, has_attempt_finished)?;
             }
         }
         // The logs of ranks cannot be opened until `first_rank` is known, so earlier calls do not
         // count.
         self.has_opened_existing_files |= self.is_prepare_log || self.first_rank.is_some();
-        let mut cursors = std::mem::take(&mut self.cursors);
-        let should_split_by_time = self.should_split_by_time;
-        let read_piece = move || {
-            let next_piece = read_next_piece(&mut cursors, should_split_by_time)?;
-            Ok((cursors, next_piece))
-        };
-        let (cursors, next_piece) = run_blocking(read_piece).await?;
-        self.cursors = cursors;
-        let Some(NextPiece { local_rank, kind, offset, piece, written_wall_ms }) = next_piece
-        else {
-            return Ok(false);
-        };
-        let stream = stream_to_proto(kind);
-        let reply = match piece {
-            LogPiece::Bytes(bytes) => {
-                let data = bytes.into();
-                let written_wall_ms = written_wall_ms.unwrap_or(0);
-                Reply::Log(LogData { local_rank, stream, offset, data, written_wall_ms })
-            }
-            LogPiece::Gap { resume_offset, reason } => {
-                let len = resume_offset.saturating_sub(offset);
-                let reason = reason.to_string();
-                Reply::LogGap(LogGap { local_rank, stream, offset, len, reason })
-            }
-        };
-        replies.send(reply).await?;
-        Ok(true)
-    }
-
-    /// Sends the end marker of each stream.
-    async fn send_end_markers(
-        &self,
-        phase: AttemptPhase,
-        replies: &ReplySender,
-    ) -> Result<(), ServeError> {
-        let is_complete = phase == AttemptPhase::Finished;
-        for LogCursor { local_rank, kind, offset, .. } in &self.cursors {
-            let stream = stream_to_proto(*kind);
-            let end =
-                LogEnd { local_rank: *local_rank, stream, offset: *offset, complete: is_complete };
-            replies.send(Reply::LogEnd(end)).await?;
-        }
-        Ok(())
+        read_next_piece(&mut self.cursors, self.should_split_by_time)
     }
 
     /// Opens the file of a stream, if it exists yet.
-    async fn open_cursor_file(
+    fn open_cursor_file(
         &mut self,
         cursor_index: usize,
         has_attempt_finished: bool,
     ) -> Result<(), DataError> {
-        if self.first_rank.is_none() {
-            let attempt_ref = self.attempt_ref.clone();
-            self.first_rank = run_blocking(move || attempt_ref.first_rank()).await?;
-        }
         let LogCursor { local_rank, kind, offset, .. } = self.cursors[cursor_index];
-        let logs = self.logs.clone();
-        let start_filter = self.start_filter;
-        let first_rank = self.first_rank;
-        let group_index = self.attempt_ref.assignment_id.group_index;
-        let is_prepare_log = self.is_prepare_log;
-        let has_opened_existing_files = self.has_opened_existing_files;
-        let open_reader = run_blocking(move || {
-            let requested_log = match first_rank {
-                // In a request for the prepare log, this special rank selects the file of findings:
-                // problems that the node observed, and that did not fail the task.
-                _ if is_prepare_log && local_rank == Finding::FINDINGS_FILE_LOCAL_RANK => {
-                    logs.open_findings()
-                }
-                _ if is_prepare_log && local_rank == yard_steps::record::RECORDS_LOCAL_RANK => {
-                    logs.open_step_records()
-                }
-                _ if is_prepare_log && local_rank == FAILURE_STACKS_LOCAL_RANK => {
-                    logs.open_failure_stacks(group_index)
-                }
-                _ if is_prepare_log => open_if_exists(&logs, WriterId::Prepare, kind)?,
-                Some(first_rank) => open_if_exists(
-                    &logs,
-                    WriterId::Rank(AttemptRef::global_rank(first_rank, local_rank)?),
-                    kind,
-                )?,
-                None => None,
-            };
-            let fallback = if is_prepare_log {
-                None
-            } else {
-                open_fallback_log(
-                    &logs,
-                    requested_log.as_ref(),
-                    local_rank,
-                    kind,
-                    has_attempt_finished,
-                )?
-            };
-            // A file may appear after the request started: the stderr file is created on the first
-            // write. All of such a file is new to the client, so the start filter does not apply.
-            let is_new_file = has_opened_existing_files && fallback.is_none();
-            let Some(reader) = fallback.or(requested_log) else { return Ok(None) };
-            let start_offset = if is_new_file { 0 } else { start_filter.start_offset(&reader)? };
-            // The reader takes an offset beyond the end as proof that the job has truncated its
-            // log, and records that for all readers. A client's offset proves nothing.
-            let size = reader.size().map_err(log_error_to_data_error)?;
-            let offset = offset.min(size).max(start_offset);
-            Ok(Some((reader, offset)))
-        });
-        if let Some((reader, offset)) = open_reader.await? {
-            self.cursors[cursor_index].reader = Some(Arc::new(reader));
-            self.cursors[cursor_index].offset = offset;
-        }
+        let requested_log = self.open_requested_log(local_rank, kind)?;
+        let fallback = if self.is_prepare_log {
+            None
+        } else {
+            let rank_log = requested_log.as_ref();
+            open_fallback_log(&self.logs, rank_log, local_rank, kind, has_attempt_finished)?
+        };
+        // A file may appear after the request started, since most are created on the first write.
+        // All of such a file is new to the client, so the start filter does not apply.
+        let is_new_file = self.has_opened_existing_files && fallback.is_none();
+        let Some(reader) = fallback.or(requested_log) else { return Ok(()) };
+        let start_offset = if is_new_file { 0 } else { self.start_filter.start_offset(&reader)? };
+        // The reader takes an offset beyond the end as proof that the job has truncated its log,
+        // and records that for all readers. A client's offset proves nothing.
+        let size = reader.size().map_err(log_error_to_data_error)?;
+        let cursor = &mut self.cursors[cursor_index];
+        cursor.offset = offset.min(size).max(start_offset);
+        cursor.reader = Some(Arc::new(reader));
         Ok(())
+    }
+
+    /// Opens the file that a local rank and a stream select; `None` if it does not exist yet.
+    fn open_requested_log(
+        &self,
+        local_rank: u32,
+        kind: StreamKind,
+    ) -> Result<Option<LogStreamReader>, DataError> {
+        let logs = &self.logs;
+        if !self.is_prepare_log {
+            let Some(first_rank) = self.first_rank else { return Ok(None) };
+            let rank = AttemptRef::global_rank(first_rank, local_rank)?;
+            return open_if_exists(logs, WriterId::Rank(rank), kind);
+        }
+        // In a request for the prepare log, special ranks select the attempt's other files.
+        Ok(match local_rank {
+            Finding::FINDINGS_FILE_LOCAL_RANK => logs.open_findings(),
+            yard_steps::record::RECORDS_LOCAL_RANK => logs.open_step_records(),
+            FAILURE_STACKS_LOCAL_RANK => {
+                logs.open_failure_stacks(self.attempt_ref.assignment_id.group_index)
+            }
+            _ => open_if_exists(logs, WriterId::Prepare, kind)?,
+        })
     }
 }
 
