@@ -3,7 +3,7 @@
 use crate::machine::harness::{
     FIRST_TASK, JOB_ID, TestNode, assignment_id, desired_entry, details_from_yaml,
 };
-use yard_agent_base::logs::{StreamKind, WriterId};
+use yard_agent_base::logs::{AttemptLogs, StreamKind, WriterId};
 use yard_agent_base::paths::Paths;
 use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, TaskRange};
@@ -57,6 +57,24 @@ async fn logs_are_complete_when_the_job_exits() {
         let actual = std::fs::read_to_string(log_dir.join(format!("{rank}.out"))).unwrap();
         assert!(actual == expected, "{} bytes of {}", actual.len(), expected.len());
     }
+}
+
+#[tokio::test]
+async fn only_the_tasks_of_a_chain_that_print_have_log_files() {
+    let mut node = TestNode::start().await;
+    let assignment =
+        details_from_yaml("command: '[ $YARD_TASK_INDEX != 1 ] || echo one'\narray: 0-2");
+    let tasks = TaskRange { first: 0, len: 3 };
+    let chain = Chain(vec![ChainLink { tasks, attempt: AttemptNumber(1) }]);
+    let entry = desired_entry(1, chain, DesiredPhase::Run);
+    node.send_desired_set(vec![entry], vec![(assignment_id(1), assignment)]).await;
+    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    let paths = Paths::new(node.data_dir.path());
+    let stream_counts = [0, 1, 2].map(|task| {
+        AttemptLogs::new(&paths, JOB_ID, task, AttemptNumber(1)).streams().unwrap().len()
+    });
+    assert_eq!(stream_counts, [0, 1, 0]);
+    assert_eq!(node.read_log(1, WriterId::Rank(0), StreamKind::Stdout), "one\n");
 }
 
 /// The shim watches log files with `inotify`. Closing an inotify instance is slow, since the kernel

@@ -102,11 +102,15 @@ struct SingleFile {
 
 impl SingleFile {
     /// Creates the file immediately if its existence matters: a rank's stdout file shows readers
-    /// that the rank exists, and users expect every file in `logs.dir`.
+    /// that the rank exists, and users expect every file in `logs.dir`. The single rank of a short
+    /// array task needs no such file, and creating one would be a large part of the task's cost.
     fn new(path: &Path, sandbox: &Sandbox) -> io::Result<SingleFile> {
         let is_rank_stdout =
             matches!(parse_stream_path(path), Some((_, (WriterId::Rank(_), StreamKind::Stdout))));
-        let should_create_now = is_rank_stdout || sandbox.launch.logs.export_dir.is_some();
+        let input = &sandbox.shim_input;
+        let is_chained_single_rank = input.chain.len() > 1 && input.assignment.world_size() == 1;
+        let should_create_now =
+            (is_rank_stdout && !is_chained_single_rank) || sandbox.launch.logs.export_dir.is_some();
         let owner_ids = sandbox.owner_ids();
         let file = should_create_now
             .then(|| open_for_appending_with_owner(path, owner_ids))
