@@ -3,10 +3,12 @@
 //!
 //! Each lease renewal tests its connection, and removes it from the cache if the renewal fails.
 //! Other users of a removed connection keep their handles to it. The next renewal opens a new
-//! connection, so it is not delayed by a stream that congests the old one.
+//! connection, so it is not delayed by a stream that congests the old one. If the old connection
+//! answers first after all, it returns to the cache.
 
 use super::link::{self, Client};
 use super::pacing::ReconnectPacing;
+use super::response_times::ResponseTimes;
 use super::roster::Roster;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,6 +22,7 @@ use yard_runtime::tls::{ClientTls, ConnectError, ExpectedServer};
 /// The node's persistent connections, one for each coordinator.
 #[derive(Debug)]
 pub(crate) struct Connections {
+    /// Marks these connections as deferrable, so an overloaded coordinator may refuse them.
     pub(crate) tls: Arc<ClientTls>,
     /// Increases each time that the node's certificate is replaced.
     pub(crate) certificate_generation: watch::Receiver<u64>,
@@ -27,6 +30,8 @@ pub(crate) struct Connections {
     pub(crate) roster: watch::Receiver<Roster>,
     /// Which coordinators are unreachable, and which must not be reconnected to yet.
     pub(crate) pacing: ReconnectPacing,
+    /// How long the coordinators have recently taken to answer lease renewals.
+    pub(crate) response_times: ResponseTimes,
     /// The heartbeat interval. Each lease renewal sets it again, which wakes the control stream, so
     /// that the stream's ping can be sent in the same packet as the renewal.
     pub(crate) heartbeat_interval_ms: watch::Sender<u64>,
@@ -36,7 +41,7 @@ pub(crate) struct Connections {
 /// A gRPC client that owns a persistent connection, with the address and the certificate for which
 /// it was created.
 #[derive(Debug)]
-struct CachedClient {
+pub(crate) struct CachedClient {
     address: String,
     certificate_generation: u64,
     client: Client,
@@ -53,6 +58,7 @@ impl Connections {
             certificate_generation,
             roster,
             pacing: ReconnectPacing::default(),
+            response_times: ResponseTimes::default(),
             heartbeat_interval_ms: watch::Sender::new(INTERVAL_MS_MIN),
             clients: Mutex::default(),
         })
@@ -60,6 +66,13 @@ impl Connections {
 
     pub(crate) fn heartbeat_interval(&self) -> Duration {
         Duration::from_millis(*self.heartbeat_interval_ms.borrow())
+    }
+
+    /// A timeout of `heartbeat_count` intervals, or more if the coordinator at `address` is slow.
+    pub(crate) fn timeout_at(&self, address: &str, heartbeat_count: u32) -> Duration {
+        let normal_timeout = heartbeat_count * self.heartbeat_interval();
+        let member = self.member_at(address);
+        member.map_or(normal_timeout, |member| self.response_times.timeout(member, normal_timeout))
     }
 
     /// Whether the fleet is so large that the heartbeat interval is above its minimum.
@@ -70,8 +83,13 @@ impl Connections {
     /// A random delay that spreads the reconnections of a large fleet over time. Zero in a small
     /// fleet.
     pub(crate) fn random_stagger_delay(&self) -> Duration {
-        let delay_ms_max = *self.heartbeat_interval_ms.borrow() - INTERVAL_MS_MIN;
-        Duration::from_millis(rand::random_range(delay_ms_max / 4..=delay_ms_max))
+        let delay_max = self.stagger_delay_max();
+        rand::random_range(delay_max / 4..=delay_max)
+    }
+
+    /// The longest result of [`Self::random_stagger_delay`].
+    pub(crate) fn stagger_delay_max(&self) -> Duration {
+        self.heartbeat_interval() - Duration::from_millis(INTERVAL_MS_MIN)
     }
 
     /// Returns a client on the persistent connection to a coordinator. Creates a new connection if
@@ -130,9 +148,14 @@ impl Connections {
             .map(|(id, _)| *id)
     }
 
-    /// Removes a coordinator's connection from the cache.
-    pub(crate) fn discard_client(&self, member: MemberId) {
-        self.lock_clients().remove(&member);
+    /// Removes a coordinator's connection from the cache, and returns it.
+    pub(crate) fn discard_client(&self, member: MemberId) -> Option<CachedClient> {
+        self.lock_clients().remove(&member)
+    }
+
+    /// Puts a discarded connection back into the cache.
+    pub(crate) fn restore_client(&self, member: MemberId, client: CachedClient) {
+        self.lock_clients().insert(member, client);
     }
 
     fn lock_clients(&self) -> MutexGuard<'_, BTreeMap<MemberId, CachedClient>> {

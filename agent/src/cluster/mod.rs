@@ -4,12 +4,14 @@
 //! - `link`: opens a connection, directly or relayed by another coordinator.
 //! - `connections`: keeps one persistent connection to each coordinator.
 //! - `pacing`: spreads a fleet's reconnections over time.
+//! - `response_times`: extends the timeouts for overloaded coordinators.
 //! - `maintenance`: asks the cluster not to mark the node `Lost` during a planned stop.
 
 pub(crate) mod connections;
 pub(crate) mod link;
 pub(crate) mod maintenance;
 pub(crate) mod pacing;
+pub(crate) mod response_times;
 pub(crate) mod roster;
 
 use connections::Connections;
@@ -44,7 +46,7 @@ impl Cluster {
         certificate_generation: watch::Receiver<u64>,
     ) -> Arc<Cluster> {
         let connections =
-            Connections::new(tls.clone(), certificate_generation, roster_store.subscribe());
+            Connections::new(tls.deferrable(), certificate_generation, roster_store.subscribe());
         Arc::new(Cluster {
             node_name,
             tls,

@@ -55,10 +55,6 @@ impl ReconnectPacing {
     pub(crate) fn end_pause(&self, address: &str) -> bool {
         self.paused_addresses.send_if_modified(|addresses| addresses.remove(address))
     }
-
-    pub(crate) fn is_reconnect_paused(&self, address: &str) -> bool {
-        self.paused_addresses.borrow().contains(address)
-    }
 }
 
 #[cfg(test)]
@@ -73,12 +69,12 @@ mod tests {
         pacing.unreachable_addresses.send_replace(["a".into()].into());
         let pause = async {
             pacing.pause("a", &["a", "b", "c"].map(String::from), Duration::from_secs(20)).await;
-            assert!(!pacing.is_reconnect_paused("a"));
+            assert!(!pacing.paused_addresses.borrow().contains("a"));
             pacing.unreachable_addresses.send_replace(BTreeSet::new());
         };
         tokio::join!(pause, async {
             sleep(Duration::from_secs(3)).await;
-            assert!(pacing.is_reconnect_paused("a"));
+            assert!(pacing.paused_addresses.borrow().contains("a"));
             event(&pacing).await;
         });
         started_at.elapsed().as_secs()

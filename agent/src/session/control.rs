@@ -13,9 +13,13 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use yard_runtime::backoff::Backoff;
 use yard_runtime::shutdown::CancellationToken;
+use yard_runtime::tls::is_refused_for_overload;
 
 const RETRY_DELAY_MS_MIN: u64 = 50;
 const RETRY_DELAY_MS_MAX: u64 = 1_000;
+/// The additional delay after an overloaded coordinator has refused a connection. Meanwhile, the
+/// lease renewals may get a connection, which the stream can then share.
+const OVERLOAD_RETRY_DELAY: Duration = Duration::from_secs(3);
 /// A stream that lasted this long resets the backoff. A leader that accepts streams and drops them
 /// immediately must not be called twenty times a second.
 const STABLE_STREAM_DURATION: Duration = Duration::from_secs(5);
@@ -186,6 +190,17 @@ impl StreamHandler for AgentStreamHandler<'_> {
     }
 }
 
+/// The unreachable addresses. If connection attempts to the leader are paused, first makes one, to
+/// learn whether the leader is reachable.
+async fn unreachable_after_probing(
+    cluster: &Cluster,
+    leader_address: &str,
+) -> UnreachableAddresses {
+    let pacing = &cluster.connections.pacing;
+    pacing.end_pause_and_wait(leader_address, 2 * cluster.connections.heartbeat_interval()).await;
+    pacing.unreachable_addresses.borrow().clone()
+}
+
 /// Opens one stream after another, each to the coordinator that is most likely the leader.
 pub(crate) async fn maintain_stream(
     cluster: &Cluster,
@@ -222,14 +237,9 @@ pub(crate) async fn maintain_stream(
                     reason = goodbye.reason,
                     "the coordinator closed the control stream"
                 );
-                let roster_store = &cluster.roster_store;
                 if let Some(leader) = goodbye.leader {
-                    let leader_address = roster_store.effective_address(&leader.address);
-                    let wait_timeout = 2 * cluster.connections.heartbeat_interval();
-                    // If connection attempts to the leader are paused, make one now, to learn
-                    // whether it is reachable.
-                    reconnect_pacing.end_pause_and_wait(&leader_address, wait_timeout).await;
-                    let unreachable = reconnect_pacing.unreachable_addresses.borrow().clone();
+                    let leader_address = cluster.roster_store.effective_address(&leader.address);
+                    let unreachable = unreachable_after_probing(cluster, &leader_address).await;
                     if candidates.follow_hint(leader_address, route, &unreachable) {
                         if welcomed_at.is_some() {
                             sleep(cluster.connections.random_stagger_delay()).await;
@@ -246,6 +256,10 @@ pub(crate) async fn maintain_stream(
             }
             error @ StreamError::OldIncarnation { .. } => {
                 tracing::warn!(address, %error, "ignoring a coordinator from before a restore");
+            }
+            StreamError::Status(status) if is_refused_for_overload(&*status) => {
+                tracing::debug!(address, "the coordinator is too busy for a new connection");
+                sleep(OVERLOAD_RETRY_DELAY).await;
             }
             error if welcomed_at.is_some() => {
                 tracing::warn!(address, %error, "lost the control stream to the leader")

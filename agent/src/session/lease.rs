@@ -30,8 +30,6 @@ use yard_core::lease::{
 };
 use yard_runtime::shutdown::{CancellationToken, TokioTasks};
 
-/// How long it may take to kill all processes of a job, as in `LeaseTimes::DEFAULT`.
-const KILL_DURATION_MS: u64 = 200;
 /// How long the node obeys a coordinator's limit on the lease duration. Afterwards it requests its
 /// pool's full lease duration again.
 const LEASE_LIMIT_LIFETIME: Duration = Duration::from_secs(60);
@@ -40,9 +38,7 @@ const STOP_GRACE: Duration = Duration::from_secs(1);
 
 /// The lease times for a duration, or the defaults if the duration is invalid.
 pub(crate) fn lease_times(lease_ms: u64) -> LeaseTimes {
-    // Six renewals per lease, as in `LeaseTimes::DEFAULT`, so that the lease survives lost
-    // messages.
-    LeaseTimes::new(lease_ms, lease_ms / 6, KILL_DURATION_MS).unwrap_or_else(|error| {
+    LeaseTimes::for_lease(lease_ms).unwrap_or_else(|error| {
         tracing::warn!(%error, "invalid lease duration; using the default");
         LeaseTimes::DEFAULT
     })
@@ -55,6 +51,8 @@ pub(super) struct RenewalResponse {
     pub(super) result: Result<RenewalAck, RenewalRefusal>,
     /// The heartbeat interval that the coordinator proposes.
     pub(super) heartbeat_interval_ms: u64,
+    /// How long work currently waits in the coordinator, if that is overloaded.
+    pub(super) overload_delay: Duration,
 }
 
 /// The Tokio task that owns the lease holder and creates the renewals.
@@ -287,7 +285,7 @@ impl LeaseRenewer {
                 );
             }
             Ok(ack) => {
-                if self.holder.on_ack(&ack, boot_clock_ms()) {
+                if self.holder.on_ack(&ack) {
                     self.publish_deadlines();
                 }
             }

@@ -1,27 +1,35 @@
 //! Lease renewals with one coordinator. They use the persistent connection, or a relay through
 //! another coordinator if there is no direct route.
+//!
+//! If a renewal times out, its connection may be broken, or the coordinator may be overloaded. So
+//! the next renewal uses a new connection, while the *late call* keeps waiting on the old one. The
+//! connection that answers first stays in use.
 
 use super::lease::{LeaseRenewer, RenewalResponse};
+use super::relay_fallback::RelayFallback;
 use super::renewal_client::RenewalClient;
-use crate::cluster::connections::Connections;
+use crate::cluster::connections::{CachedClient, Connections};
 use crate::cluster::link::{self, LeaderRelay, Route};
-use std::pin::Pin;
+use crate::cluster::response_times::EXTENDED_TIMEOUT_MAX;
+use futures_util::future::BoxFuture;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tonic::Code;
 use yard_common::format_duration;
 use yard_common::id::MemberId;
 use yard_convert::wire::{Payload, PayloadError};
 use yard_core::lease::{Renewal, RenewalAck, RenewalRefusal};
-use yard_proto::internal::RenewRequest;
+use yard_proto::INCARNATION_HEADER;
 use yard_proto::internal::renew_response::Answer;
+use yard_proto::internal::{RenewRequest, RenewResponse};
 use yard_runtime::backoff::Backoff;
 use yard_runtime::identity::Principal;
 use yard_runtime::shutdown::CancellationToken;
-use yard_runtime::tls::ExpectedServer;
+use yard_runtime::tls::{ExpectedServer, is_refused_for_overload};
 
-/// The response timeout, in heartbeat intervals.
+/// The response timeout of a coordinator that is not known to be slow, in heartbeat intervals.
 const RESPONSE_TIMEOUT_HEARTBEATS: u32 = 2;
 /// In a large fleet, a node waits a random time before it reconnects to a coordinator: at most this
 /// many heartbeat intervals.
@@ -31,14 +39,8 @@ const MEMBERSHIP_CHANGE_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long to wait after a failed renewal before choosing a relay. If the failure affects several
 /// coordinators, all of their connections detect it within this time.
 const RELAY_CHOICE_DELAY: Duration = Duration::from_millis(50);
-/// The initial delay before a failed relay is retried. The delay grows, since the coordinator may
-/// be dead, and all nodes would then load the other coordinators with relay requests.
-const RELAY_RETRY_DELAY_MS_MIN: u64 = 1_000;
-const RELAY_RETRY_DELAY_MS_MAX: u64 = 30_000;
-/// If the other coordinators that respond are a majority, relaying the renewals to this one is
-/// optional. Relaying then starts only after a random delay of half to all of this time, so that
-/// the coordinator can restart first.
-const OPTIONAL_RELAY_DELAY_MS_MAX: u64 = 20_000;
+/// The delays after an overloaded coordinator has refused a connection.
+const OVERLOAD_BACKOFF: Backoff = Backoff::new(1_000, 4_000);
 /// A seed address (see `MemberAddresses::seeds`) is tried whenever the number of failed calls
 /// reaches a multiple of this. Trying seeds more often would disturb the other coordinators, since
 /// a seed may be another name for one of them.
@@ -88,6 +90,47 @@ pub(super) struct LeaseConnection {
     renewal_client: Option<RenewalClient>,
     /// Whether the last renewal was answered; `None` before the first.
     is_responding: Option<bool>,
+    /// Whether the last answer refused the lease as too long.
+    was_lease_too_long: bool,
+    /// While renewals are relayed: completes when the coordinator is directly reachable again.
+    direct_route_restored: Option<BoxFuture<'static, ()>>,
+    overload_backoff: Backoff,
+}
+
+/// A renewal that was sent. It returns its client, for the next renewal.
+struct RenewalCall {
+    reply: BoxFuture<'static, (RenewalClient, Result<RenewalResponse, RenewError>)>,
+    sent_at: Instant,
+}
+
+/// A renewal that has timed out, and what is needed to continue on its connection.
+struct LateCall {
+    call: RenewalCall,
+    /// The persistent connection; `None` if the call is relayed.
+    connection: Option<CachedClient>,
+    relay_address: Option<String>,
+    /// The count that selects the call's address: see `MemberAddresses::failure_count`.
+    failure_count: usize,
+}
+
+/// A coordinator's answer to a renewal.
+struct Reply {
+    response: RenewalResponse,
+    client: RenewalClient,
+    sent_at: Instant,
+}
+
+/// A renewal without an answer.
+struct Failure {
+    error: RenewError,
+    /// The call, if it has timed out and may still be answered.
+    call: Option<RenewalCall>,
+}
+
+impl From<RenewError> for Failure {
+    fn from(error: RenewError) -> Failure {
+        Failure { error, call: None }
+    }
 }
 
 /// Why a renewal has no valid response.
@@ -105,57 +148,12 @@ enum RenewError {
     Empty,
 }
 
-/// Decides when renewals are relayed through another coordinator.
-struct RelayFallback {
-    /// The address of the coordinator that is to relay the next renewals; `None` for the direct
-    /// route.
-    relay_address: Option<String>,
-    backoff: Backoff,
-    /// The earliest times for trying a relay. The first applies if this coordinator is needed for a
-    /// majority, and the second otherwise.
-    earliest_relay_times: Option<(Instant, Instant)>,
-}
-
-impl RelayFallback {
-    fn new() -> RelayFallback {
-        let backoff = Backoff::new(RELAY_RETRY_DELAY_MS_MIN, RELAY_RETRY_DELAY_MS_MAX);
-        RelayFallback { relay_address: None, backoff, earliest_relay_times: None }
-    }
-
-    /// Handles an unanswered renewal. `reachable_addresses` are those of the other coordinators
-    /// that respond directly, and `member_count` is the number of all coordinators. `random`
-    /// provides the jitter and selects the relay.
-    fn on_failure(
-        &mut self,
-        reachable_addresses: &[&String],
-        member_count: usize,
-        now: Instant,
-        random: u64,
-    ) {
-        if self.relay_address.take().is_some() {
-            let retry_at = now + self.backoff.next_delay(random);
-            self.earliest_relay_times = Some((retry_at, retry_at));
-            return;
-        }
-        let after_optional_delay = || {
-            now + Backoff::new(OPTIONAL_RELAY_DELAY_MS_MAX, OPTIONAL_RELAY_DELAY_MS_MAX)
-                .next_delay(random)
-        };
-        let (relay_at_if_needed, relay_at_if_optional) =
-            *self.earliest_relay_times.get_or_insert_with(|| (now, after_optional_delay()));
-        let is_needed_for_majority = 2 * reachable_addresses.len() <= member_count;
-        let relay_at =
-            if is_needed_for_majority { relay_at_if_needed } else { relay_at_if_optional };
-        if now >= relay_at && !reachable_addresses.is_empty() {
-            // Scale `random` to the range of indexes.
-            let index = (u128::from(random) * reachable_addresses.len() as u128) >> 64;
-            self.relay_address = Some(reachable_addresses[index as usize].clone());
-        }
-    }
-
-    /// Returns to the direct route.
-    fn reset(&mut self) {
-        *self = RelayFallback::new();
+impl RenewError {
+    /// Whether the coordinator itself has answered that it is unavailable, as it does while it
+    /// catches up after a restart. The connection then works, and a new one would be wasted.
+    fn is_from_unready_coordinator(&self) -> bool {
+        let RenewError::Status(status) = self else { return false };
+        status.code() == Code::Unavailable && status.metadata().contains_key(INCARNATION_HEADER)
     }
 }
 
@@ -179,72 +177,141 @@ impl LeaseConnection {
             current_relay_address: None,
             renewal_client: None,
             is_responding: None,
+            was_lease_too_long: false,
+            direct_route_restored: None,
+            overload_backoff: OVERLOAD_BACKOFF,
         }
     }
 
     pub(super) async fn run(mut self, stop: CancellationToken) {
-        let mut direct_route_restored: Option<Pin<Box<dyn Future<Output = ()> + Send>>> = None;
-        let mut was_lease_too_long = false;
+        stop.run_until_cancelled(self.renew_continually()).await;
+    }
+
+    /// Returns when the lease renewer has stopped.
+    async fn renew_continually(&mut self) {
+        let mut late_call: Option<LateCall> = None;
+        let mut last_error: Option<RenewError> = None;
         loop {
-            tokio::select! {
-                () = stop.cancelled() => return,
-                () = async { direct_route_restored.as_mut().expect("checked by the guard").await },
-                    if direct_route_restored.is_some() =>
-                {
-                    direct_route_restored = None;
-                    self.fallback.reset();
-                    continue;
+            let result = tokio::select! {
+                result = self.renew_when_due(last_error.take()) => result,
+                (reply, answered_call) = wait_for_late_reply(&mut late_call) => {
+                    self.return_to_connection_of(answered_call);
+                    Some(Ok(reply))
                 }
-                changed = self.renewals.changed() => {
-                    if changed.is_err() {
+            };
+            match result {
+                None => return,
+                Some(Ok(reply)) => {
+                    late_call = None;
+                    let response = self.on_reply(reply).await;
+                    if self.response_tx.send(response).await.is_err() {
                         return;
                     }
                 }
-            }
-            let result = tokio::select! {
-                () = stop.cancelled() => return,
-                result = self.renew() => result,
-            };
-            self.record_outcome(result.as_ref().err());
-            let Ok(response) = result else {
-                // Whatever the error was, use a new connection next time.
-                self.renewal_client = None;
-                self.connections.discard_client(self.member);
-                self.addresses.failure_count = self.addresses.failure_count.wrapping_add(1);
-                // Wait until any other coordinators behind the same network partition are marked as
-                // unreachable, so that none of them is chosen as the relay.
-                sleep(RELAY_CHOICE_DELAY).await;
-                direct_route_restored = self.choose_route();
-                if self.connections.is_large_fleet() {
-                    self.delay_reconnect(&stop).await;
+                Some(Err(Failure { error, call })) => {
+                    self.record_outcome(Some(&error));
+                    if !error.is_from_unready_coordinator() {
+                        let abandoned_call = self.abandon_connection(call);
+                        // Keep the older call, which is further ahead in the coordinator's queue.
+                        late_call = late_call.or(abandoned_call);
+                    }
+                    last_error = Some(error);
                 }
-                continue;
-            };
-            let is_lease_too_long = matches!(response.result, Err(RenewalRefusal::TooLong { .. }));
-            let is_first_too_long_refusal = is_lease_too_long && !was_lease_too_long;
-            was_lease_too_long = is_lease_too_long;
-            if is_first_too_long_refusal {
-                tracing::error!(
-                    member = %self.member,
-                    "the coordinator refuses the pool's lease as too long, so it is shortened; \
-                     set the same longest_lease_ms on all coordinators"
-                );
-            }
-            if response.result == Err(RenewalRefusal::MembershipChanging) {
-                self.renewals.mark_changed();
-                sleep(MEMBERSHIP_CHANGE_RETRY_DELAY + self.connections.random_stagger_delay())
-                    .await;
-            }
-            if self.response_tx.send(response).await.is_err() {
-                return;
             }
         }
     }
 
+    /// Waits for the next renewal, and sends it. `last_error` is that of the previous renewal, if
+    /// it has failed. Returns `None` if the lease renewer has stopped.
+    async fn renew_when_due(
+        &mut self,
+        last_error: Option<RenewError>,
+    ) -> Option<Result<Reply, Failure>> {
+        if let Some(error) = last_error {
+            self.prepare_retry(&error).await;
+        }
+        if let Some(direct_route_restored) = &mut self.direct_route_restored {
+            tokio::select! {
+                () = direct_route_restored => {
+                    self.direct_route_restored = None;
+                    self.fallback.reset();
+                }
+                changed = self.renewals.changed() => {
+                    changed.ok()?;
+                    return Some(self.renew().await);
+                }
+            }
+        }
+        self.renewals.changed().await.ok()?;
+        Some(self.renew().await)
+    }
+
+    /// Makes the next renewal use a new connection. Returns the late call, if there is one.
+    fn abandon_connection(&mut self, call: Option<RenewalCall>) -> Option<LateCall> {
+        self.renewal_client = None;
+        let connection = self.connections.discard_client(self.member);
+        let failure_count = self.addresses.failure_count;
+        self.addresses.failure_count = failure_count.wrapping_add(1);
+        let relay_address = self.current_relay_address.clone();
+        Some(LateCall { call: call?, connection, relay_address, failure_count })
+    }
+
+    /// Undoes [`Self::abandon_connection`], and the retries since.
+    fn return_to_connection_of(&mut self, late_call: LateCall) {
+        if let Some(connection) = late_call.connection {
+            self.connections.restore_client(self.member, connection);
+        }
+        self.connections.pacing.end_pause(&self.addresses.roster_address);
+        self.addresses.failure_count = late_call.failure_count;
+        self.fallback.relay_address.clone_from(&late_call.relay_address);
+        self.current_relay_address = late_call.relay_address;
+        self.direct_route_restored = self.watch_direct_route();
+    }
+
+    /// Chooses the route for the renewal after a failed one, and waits until it may be sent.
+    async fn prepare_retry(&mut self, error: &RenewError) {
+        // In these two cases the route works, so a relay would not help.
+        if error.is_from_unready_coordinator() {
+            return;
+        }
+        if matches!(error, RenewError::Status(status) if is_refused_for_overload(&**status)) {
+            return sleep(self.overload_backoff.next_delay(rand::random())).await;
+        }
+        // Wait until any other coordinators behind the same network partition are marked as
+        // unreachable, so that none of them is chosen as the relay.
+        sleep(RELAY_CHOICE_DELAY).await;
+        self.choose_route();
+        if self.connections.is_large_fleet() {
+            self.delay_reconnect().await;
+        }
+    }
+
+    /// Keeps the connection of an answered renewal, and returns the response.
+    async fn on_reply(&mut self, reply: Reply) -> RenewalResponse {
+        let Reply { response, client, sent_at } = reply;
+        self.renewal_client = Some(client);
+        self.overload_backoff.reset();
+        let response_time = sent_at.elapsed().max(response.overload_delay);
+        self.connections.response_times.record(self.member, response_time);
+        self.record_outcome(None);
+        let is_lease_too_long = matches!(response.result, Err(RenewalRefusal::TooLong { .. }));
+        if is_lease_too_long && !self.was_lease_too_long {
+            tracing::error!(
+                member = %self.member,
+                "the coordinator refuses the pool's lease as too long, so it is shortened; \
+                 set the same longest_lease_ms on all coordinators"
+            );
+        }
+        self.was_lease_too_long = is_lease_too_long;
+        if response.result == Err(RenewalRefusal::MembershipChanging) {
+            self.renewals.mark_changed();
+            sleep(MEMBERSHIP_CHANGE_RETRY_DELAY + self.connections.random_stagger_delay()).await;
+        }
+        response
+    }
+
     /// Delays the reconnection, so that a large fleet does not reconnect all at the same time.
-    async fn delay_reconnect(&mut self, stop: &CancellationToken) {
-        let pacing = &self.connections.pacing;
-        let address = &self.addresses.roster_address;
+    async fn delay_reconnect(&mut self) {
         let member_addresses: Vec<String> = self
             .connections
             .roster
@@ -254,11 +321,24 @@ impl LeaseConnection {
             .map(|(_, address)| address.clone())
             .collect();
         let delay = RECONNECT_SPREAD_HEARTBEATS * self.connections.random_stagger_delay();
-        stop.run_until_cancelled(pacing.pause(address, &member_addresses, delay)).await;
-        pacing.end_pause(address);
+        let address = &self.addresses.roster_address;
+        self.connections.pacing.pause(address, &member_addresses, delay).await;
     }
 
-    async fn renew(&mut self) -> Result<RenewalResponse, RenewError> {
+    /// Sends the current renewal, and waits for the answer.
+    async fn renew(&mut self) -> Result<Reply, Failure> {
+        let mut call = self.start_call()?;
+        let normal_timeout = RESPONSE_TIMEOUT_HEARTBEATS * self.connections.heartbeat_interval();
+        let response_timeout = self.connections.response_times.timeout(self.member, normal_timeout);
+        match timeout(response_timeout, &mut call.reply).await {
+            Ok((client, result)) => Ok(Reply { response: result?, client, sent_at: call.sent_at }),
+            Err(_) => {
+                Err(Failure { error: RenewError::TimedOut(response_timeout), call: Some(call) })
+            }
+        }
+    }
+
+    fn start_call(&mut self) -> Result<RenewalCall, RenewError> {
         let leader_relay =
             self.leader_relay.borrow().clone().filter(|relay| relay.leader == self.member);
         let relay_address = leader_relay
@@ -271,36 +351,27 @@ impl LeaseConnection {
             self.current_relay_address = relay_address;
             self.renewal_client = None;
         }
-        let renewal_client = match self.renewal_client.take() {
+        let mut client = match self.renewal_client.take() {
             Some(renewal_client) => renewal_client,
             None => RenewalClient::new(self.connect()?),
         };
         let renewal = *self.renewals.borrow_and_update();
-        let interval = self.connections.heartbeat_interval();
         let request = RenewRequest {
             renewal: renewal.to_payload()?,
-            interval_ms: interval.as_millis() as u64,
+            interval_ms: self.connections.heartbeat_interval().as_millis() as u64,
         };
-        let response_timeout = RESPONSE_TIMEOUT_HEARTBEATS * interval;
         // A closed stream may mean that the coordinator has restarted. A small fleet reopens it
         // immediately, and a large one staggers its reconnections.
         let should_reopen_stream = !self.connections.is_large_fleet();
-        let result = timeout(
-            response_timeout,
-            self.renewal_client.insert(renewal_client).renew(request, should_reopen_stream),
-        )
-        .await;
-        let result = result.map_err(|_| RenewError::TimedOut(response_timeout))?;
-        let response = result.map_err(|status| RenewError::Status(Box::new(status)))?;
-        let answer = match response.answer.ok_or(RenewError::Empty)? {
-            Answer::Ack(bytes) => Ok(RenewalAck::from_payload(&bytes)?),
-            Answer::Refusal(bytes) => Err(RenewalRefusal::from_payload(&bytes)?),
+        let member = self.member;
+        let reply = async move {
+            let result = match client.renew(request, should_reopen_stream).await {
+                Ok(response) => decode_response(member, response),
+                Err(status) => Err(RenewError::Status(Box::new(status))),
+            };
+            (client, result)
         };
-        Ok(RenewalResponse {
-            member: self.member,
-            result: answer,
-            heartbeat_interval_ms: response.interval_ms,
-        })
+        Ok(RenewalCall { reply: Box::pin(reply), sent_at: Instant::now() })
     }
 
     fn connect(&self) -> Result<link::Client, RenewError> {
@@ -321,9 +392,8 @@ impl LeaseConnection {
         )?)
     }
 
-    /// Chooses the route of the next renewal. For a relayed route, returns a future that completes
-    /// when the coordinator is directly reachable again.
-    fn choose_route(&mut self) -> Option<Pin<Box<dyn Future<Output = ()> + Send>>> {
+    /// Chooses the route of the next renewal.
+    fn choose_route(&mut self) {
         let roster = self.connections.roster.borrow().clone();
         let unreachable = self.connections.pacing.unreachable_addresses.borrow().clone();
         let addresses = roster.members.iter().map(|(_, address)| address);
@@ -337,6 +407,11 @@ impl LeaseConnection {
             Instant::now(),
             rand::random(),
         );
+        self.direct_route_restored = self.watch_direct_route();
+    }
+
+    /// If the route is relayed, a future that completes when the coordinator is directly reachable.
+    fn watch_direct_route(&self) -> Option<BoxFuture<'static, ()>> {
         let relay_address = Some(self.fallback.relay_address.clone()?);
         let route = Route { address: self.addresses.roster_address.clone(), relay_address };
         let tls = self.connections.tls.clone();
@@ -386,51 +461,47 @@ impl LeaseConnection {
     }
 }
 
+impl Drop for LeaseConnection {
+    fn drop(&mut self) {
+        // The Tokio task may have been stopped during `delay_reconnect`.
+        self.connections.pacing.end_pause(&self.addresses.roster_address);
+    }
+}
+
+/// Waits for the answer to the late call, and takes that call out of `slot`. Never returns if there
+/// is no late call, or if it fails. A failed call is dropped.
+async fn wait_for_late_reply(slot: &mut Option<LateCall>) -> (Reply, LateCall) {
+    if let Some(LateCall { call, .. }) = slot {
+        let sent_at = call.sent_at;
+        let outcome = timeout_at(sent_at + EXTENDED_TIMEOUT_MAX, &mut call.reply).await;
+        if let Some(late_call) = slot.take()
+            && let Ok((client, Ok(response))) = outcome
+        {
+            return (Reply { response, client, sent_at }, late_call);
+        }
+    }
+    std::future::pending().await
+}
+
+fn decode_response(
+    member: MemberId,
+    response: RenewResponse,
+) -> Result<RenewalResponse, RenewError> {
+    let result = match response.answer.ok_or(RenewError::Empty)? {
+        Answer::Ack(bytes) => Ok(RenewalAck::from_payload(&bytes)?),
+        Answer::Refusal(bytes) => Err(RenewalRefusal::from_payload(&bytes)?),
+    };
+    Ok(RenewalResponse {
+        member,
+        result,
+        heartbeat_interval_ms: response.interval_ms,
+        overload_delay: Duration::from_millis(response.overload_delay_ms),
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn renewals_are_relayed_immediately_only_if_needed_for_a_majority() {
-        let address_a = "a".to_string();
-        let address_b = "b".to_string();
-        let mut fallback = RelayFallback::new();
-        let now = Instant::now();
-        fallback.on_failure(&[&address_a], 3, now, 0);
-        assert_eq!(fallback.relay_address, Some(address_a.clone()));
-        // If the relay fails too, both routes are tried in turn, with backoff.
-        let mut relay_times_ms = Vec::new();
-        for elapsed_ms in (500..60_000).step_by(500) {
-            fallback.on_failure(
-                &[&address_a],
-                3,
-                now + Duration::from_millis(elapsed_ms),
-                u64::MAX,
-            );
-            if fallback.relay_address.is_some() {
-                relay_times_ms.push(elapsed_ms);
-            }
-        }
-        assert_eq!(relay_times_ms, [1_500, 4_000, 8_500, 17_000, 33_500]);
-        // While a majority responds, a brief outage of one coordinator starts no relay.
-        fallback.reset();
-        let mut relay_after = |elapsed_ms| {
-            fallback.on_failure(
-                &[&address_a, &address_b],
-                3,
-                now + Duration::from_millis(elapsed_ms),
-                u64::MAX,
-            );
-            fallback.relay_address.clone()
-        };
-        assert_eq!(
-            (relay_after(0), relay_after(19_500), relay_after(20_000)),
-            (None, None, Some(address_b.clone()))
-        );
-        let mut fallback_without_relays = RelayFallback::new();
-        fallback_without_relays.on_failure(&[], 3, now, 0);
-        assert_eq!(fallback_without_relays.relay_address, None);
-    }
 
     #[test]
     fn an_unresponsive_coordinator_is_tried_at_the_seed_addresses() {

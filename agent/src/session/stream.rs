@@ -6,6 +6,7 @@
 //! closes the stream and changes nothing.
 
 use super::data::{self, DataRequests};
+use super::leader_timeout::{LEADER_TIMEOUT_HEARTBEATS, LeaderTimeout};
 use super::report_queue::ReportQueue;
 use super::{SessionState, detail, health};
 use crate::cluster::Cluster;
@@ -58,9 +59,12 @@ use yard_runtime::tls::ExpectedServer;
 
 /// The minimum interval between two messages with the node details (`NodeFacts`): information about
 /// the node that is only shown to users.
-pub(crate) const NODE_DETAILS_INTERVAL: Duration = Duration::from_secs(5);
-/// After this many heartbeat intervals without a message, the leader counts as unreachable.
-pub(crate) const LEADER_TIMEOUT_HEARTBEATS: u32 = 3;
+const NODE_DETAILS_INTERVAL: Duration = Duration::from_secs(5);
+
+/// The interval of the node details, which in a large fleet is two heartbeat intervals.
+pub(crate) fn node_details_interval(cluster: &Cluster) -> Duration {
+    NODE_DETAILS_INTERVAL.max(2 * cluster.connections.heartbeat_interval())
+}
 
 /// Why a stream ended.
 #[derive(Debug, Error)]
@@ -265,18 +269,15 @@ impl ControlStream<'_> {
         // The lease renewer republishes the interval with each renewal, so this channel ticks once
         // per heartbeat.
         let mut heartbeats = self.shared.cluster.connections.heartbeat_interval_ms.subscribe();
-        let mut last_received_at = Instant::now();
-        let mut longest_interval = Duration::ZERO;
+        let connections = &self.shared.cluster.connections;
+        let mut leader_timeout = LeaderTimeout::start();
         let mut pending_apply: Option<PendingApply> = None;
         let outbound_tx = self.outbound_tx.clone();
         let route = self.route;
         let mut direct_route_restored =
             pin!(link::wait_for_direct_route(route, &self.shared.cluster.tls));
         loop {
-            // The timeout uses the longest interval so far: a shrinking interval must not make the
-            // leader's last message look overdue.
-            longest_interval =
-                longest_interval.max(self.shared.cluster.connections.heartbeat_interval());
+            let leader_deadline = leader_timeout.deadline(connections, route);
             tokio::select! {
                 result = async {
                     pending_apply.as_mut().expect("the branch guard checks it").await
@@ -286,7 +287,7 @@ impl ControlStream<'_> {
                     pending_apply = None;
                     result?;
                     // No messages were read while the set was applied.
-                    last_received_at = Instant::now();
+                    leader_timeout = LeaderTimeout::start();
                 }
                 message = inbound.message(), if pending_apply.is_none() => {
                     let message = message.map_err(Box::new).map_err(StreamError::Status)?;
@@ -295,9 +296,9 @@ impl ControlStream<'_> {
                     pending_apply = self.on_message(payload, welcomed_at).await?;
                     // Take the time after the message is handled, so that a slow local disk is not
                     // mistaken for an unreachable leader.
-                    last_received_at = Instant::now();
+                    leader_timeout = LeaderTimeout::start();
                 }
-                () = sleep_until(last_received_at + LEADER_TIMEOUT_HEARTBEATS * longest_interval),
+                () = sleep_until(leader_deadline),
                     if pending_apply.is_none() => return Err(StreamError::TimedOut),
                 permit = outbound_tx.reserve(), if self.pending_batch.is_some() => {
                     self.send_pending_batch(permit.map_err(|_| StreamError::Closed)?)?;
@@ -590,9 +591,10 @@ impl ControlStream<'_> {
         Ok(())
     }
 
-    /// Whether `NODE_DETAILS_INTERVAL` has passed since the node details were last sent.
+    /// Whether their interval has passed since the node details were last sent.
     fn are_node_details_due(&self) -> bool {
-        self.node_details_sent_at.is_none_or(|sent_at| sent_at.elapsed() >= NODE_DETAILS_INTERVAL)
+        let interval = node_details_interval(&self.shared.cluster);
+        self.node_details_sent_at.is_none_or(|sent_at| sent_at.elapsed() >= interval)
     }
 
     fn hello_message(&self) -> Result<AgentMessage, StreamError> {
@@ -640,7 +642,7 @@ pub(crate) async fn open(
 ) -> Result<Result<Streaming<CoordinatorMessage>, tonic::Status>, StreamError> {
     let connections = &cluster.connections;
     let expected_server = ExpectedServer::Any(PrincipalKind::Member);
-    let open_timeout = LEADER_TIMEOUT_HEARTBEATS * connections.heartbeat_interval();
+    let open_timeout = connections.timeout_at(&route.address, LEADER_TIMEOUT_HEARTBEATS);
     let (mut client, open_timeout) = match &route.relay_address {
         None => (connections.client_for_address(&route.address)?, open_timeout),
         Some(relay_address) => {
@@ -650,7 +652,7 @@ pub(crate) async fn open(
                     &route.address,
                     relay_client,
                     None,
-                    &cluster.tls,
+                    &connections.tls,
                     expected_server,
                 )?,
                 2 * open_timeout,

@@ -15,7 +15,7 @@ use crate::session::metrics::{sample_upload_delay, system::SystemSeries, upload:
 use crate::session::{certificate, control};
 use machine::SimulatedMachine;
 use std::path::Path;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use stream::SimulatedStreamHandler;
 use tokio::sync::{mpsc, watch};
@@ -25,6 +25,7 @@ use yard_agent_base::node_files::NodeFiles;
 use yard_agent_shim::samples::UsageReport;
 use yard_common::id::{LeaseId, NodeId, RequestId};
 use yard_convert::wire::Payload;
+use yard_core::agent::{Input, LeaseDeadlines};
 use yard_core::command::Inventory;
 use yard_core::lease::LeaseHolder;
 use yard_proto::convert;
@@ -117,16 +118,19 @@ impl SimulatedAgent {
         let (new_lease_tx, new_lease_rx) = mpsc::channel(1);
         let machine = SimulatedMachine::new(inventory);
         let usage_rx = machine.usage_tx.subscribe();
+        let machine = Arc::new(Mutex::new(machine));
+        let (renewer_terms_tx, arbiter_terms) = watch::channel(None);
         let mut stream_handler = SimulatedStreamHandler {
             cluster: &cluster,
-            machine,
+            machine: &machine,
+            renewer_terms_tx,
             lease_rx: lease_tx.subscribe(),
             new_lease_tx,
             arbiter_terms: None,
         };
-        // A simulated node has no arbiters, and always connects to the leader directly instead of
-        // through a relay. So these values never change.
-        let (_, arbiter_terms) = watch::channel(None);
+        let mut tokio_tasks = tokio::task::JoinSet::new();
+        tokio_tasks.spawn(apply_lease_deadlines(machine.clone(), lease_tx.subscribe()));
+        // A simulated node does not renew its lease through the relay of its control stream.
         let (_, leader_relay) = watch::channel(None);
         let renewer = LeaseRenewer {
             holder: lease_holder,
@@ -136,10 +140,20 @@ impl SimulatedAgent {
             new_lease_ids: new_lease_rx,
             deadlines_tx: lease_tx,
         };
-        let mut tokio_tasks = tokio::task::JoinSet::new();
         tokio_tasks.spawn(renewer.run(CancellationToken::new()));
         tokio_tasks.spawn(upload_samples(cluster.clone(), usage_rx));
         format!("{:?}", control::maintain_stream(&cluster, &mut stream_handler).await).into()
+    }
+}
+
+/// Passes each renewal to the machine, as a real agent does even while it has no control stream.
+async fn apply_lease_deadlines(
+    machine: Arc<Mutex<SimulatedMachine>>,
+    mut lease_rx: watch::Receiver<LeaseDeadlines>,
+) {
+    while lease_rx.changed().await.is_ok() {
+        let deadlines = *lease_rx.borrow_and_update();
+        machine.lock().unwrap_or_else(PoisonError::into_inner).step(Input::Lease(deadlines));
     }
 }
 

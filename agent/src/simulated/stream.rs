@@ -5,8 +5,10 @@ use super::machine::SimulatedMachine;
 use crate::cluster::{Cluster, link::Route};
 use crate::limits::{REPORTS_PER_BATCH_MAX, STREAM_QUEUE_LEN_MAX};
 use crate::session::control::StreamHandler;
-use crate::session::stream::{self, LEADER_TIMEOUT_HEARTBEATS, NODE_DETAILS_INTERVAL, StreamError};
+use crate::session::leader_timeout::LeaderTimeout;
+use crate::session::stream::{self, StreamError};
 use std::convert::Infallible;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
@@ -23,11 +25,13 @@ use yard_proto::internal::{self, AgentMessage, Hello, Ping, ReportBatch};
 /// Serves the control streams of one simulated node.
 pub(super) struct SimulatedStreamHandler<'a> {
     pub(super) cluster: &'a Cluster,
-    pub(super) machine: SimulatedMachine,
+    pub(super) machine: &'a Mutex<SimulatedMachine>,
     pub(super) lease_rx: watch::Receiver<LeaseDeadlines>,
     pub(super) new_lease_tx: mpsc::Sender<LeaseId>,
     /// The arbiter and fencing settings from the leader, which a real agent stores on disk.
     pub(super) arbiter_terms: Option<ArbiterTerms>,
+    /// Passes the fence times of those settings to the lease renewer.
+    pub(super) renewer_terms_tx: watch::Sender<Option<ArbiterTerms>>,
 }
 
 struct OutboundStream {
@@ -51,7 +55,11 @@ impl StreamHandler for SimulatedStreamHandler<'_> {
     }
 }
 
-impl SimulatedStreamHandler<'_> {
+impl<'a> SimulatedStreamHandler<'a> {
+    fn machine(&self) -> MutexGuard<'a, SimulatedMachine> {
+        self.machine.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     async fn run_stream(
         &mut self,
         route: &Route,
@@ -60,7 +68,7 @@ impl SimulatedStreamHandler<'_> {
         let (outbound_tx, outbound_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
         let mut outbound = OutboundStream { outbound_tx, sent_batch_count: 0 };
         let Ping { held_lease_id, fence, .. } = self.ping_message(outbound.sent_batch_count)?;
-        let inventory = self.machine.inventory.to_payload()?;
+        let inventory = self.machine().inventory.to_payload()?;
         let hello =
             Hello { inventory, fence, held_lease_id, reads_packed_gang: true, ..Hello::default() };
         outbound.send(Outbound::Hello(hello)).await?;
@@ -68,38 +76,40 @@ impl SimulatedStreamHandler<'_> {
         let mut inbound = Box::pin(stream::open(self.cluster, route, outbound_rx))
             .await?
             .map_err(to_stream_error)?;
-        let mut last_received_at = Instant::now();
-        let mut details_due_at = last_received_at;
+        let mut leader_timeout = LeaderTimeout::start();
+        let mut details_due_at = Instant::now();
         // Each lease renewal sets the interval again, so this channel changes once per heartbeat.
         let mut heartbeat_ticks = self.cluster.connections.heartbeat_interval_ms.subscribe();
         loop {
-            let interval = self.cluster.connections.heartbeat_interval();
+            let leader_deadline = leader_timeout.deadline(&self.cluster.connections, route);
             let timer_delay_ms = self
-                .machine
+                .machine()
                 .next_timer_at_ms()
                 .map(|timer_at_ms| timer_at_ms.saturating_sub(boot_clock_ms()));
             tokio::select! {
                 biased;
                 Ok(()) = self.lease_rx.changed() => {
-                    self.machine.step(Input::Lease(*self.lease_rx.borrow_and_update()));
+                    self.machine().step(Input::Lease(*self.lease_rx.borrow_and_update()));
                 }
                 message = inbound.message() => {
                     let message = message.map_err(to_stream_error)?;
                     let payload = message.and_then(|message| message.payload);
+                    if let Some(Inbound::Welcome(_)) = payload {
+                        welcomed_at.get_or_insert_with(Instant::now);
+                    }
                     self.on_message(payload.ok_or(StreamError::Closed)?, &outbound).await?;
-                    last_received_at = Instant::now();
-                    welcomed_at.get_or_insert(last_received_at);
+                    leader_timeout = LeaderTimeout::start();
                 }
                 Ok(()) = heartbeat_ticks.changed() => {
                     let now = Instant::now();
-                    if now > last_received_at + LEADER_TIMEOUT_HEARTBEATS * interval {
+                    if now > leader_deadline {
                         return Err(StreamError::TimedOut);
                     }
                     let ping = self.ping_message(outbound.sent_batch_count)?;
                     outbound.send(Outbound::Ping(ping)).await?;
                     if now >= details_due_at {
-                        details_due_at = now + NODE_DETAILS_INTERVAL;
-                        let node_details = Some(self.machine.node_details());
+                        details_due_at = now + stream::node_details_interval(self.cluster);
+                        let node_details = Some(self.machine().node_details());
                         let message = internal::NodeDetailsReport { details: node_details };
                         outbound.send(Outbound::NodeDetails(message)).await?;
                     }
@@ -107,11 +117,11 @@ impl SimulatedStreamHandler<'_> {
                 () = sleep(Duration::from_millis(timer_delay_ms.unwrap_or(0))),
                     if timer_delay_ms.is_some() =>
                 {
-                    self.machine.on_timer();
+                    self.machine().on_timer();
                 }
             }
             // Reports from before the `Welcome` are dropped: the automaton repeats them afterwards.
-            let unsent_reports = std::mem::take(&mut self.machine.unsent_reports);
+            let unsent_reports = std::mem::take(&mut self.machine().unsent_reports);
             for batch in
                 unsent_reports.chunks(REPORTS_PER_BATCH_MAX).filter(|_| welcomed_at.is_some())
             {
@@ -130,7 +140,7 @@ impl SimulatedStreamHandler<'_> {
         Ok(Ping {
             held_lease_id,
             sent_batch_count,
-            fence: self.machine.automaton.persistent_state().fence.to_payload()?,
+            fence: self.machine().automaton.persistent_state().fence.to_payload()?,
         })
     }
 
@@ -142,12 +152,12 @@ impl SimulatedStreamHandler<'_> {
         match inbound {
             Inbound::Welcome(welcome) => {
                 self.cluster.record_lease_duration(welcome.lease_ms);
-                self.machine.unsent_reports.clear();
-                self.machine.step(Input::Connected(Sequence(welcome.last_report_sequence)));
+                self.machine().unsent_reports.clear();
+                self.machine().step(Input::Connected(Sequence(welcome.last_report_sequence)));
             }
             Inbound::Goodbye(goodbye) => return Err(StreamError::Goodbye(goodbye)),
             Inbound::ReportAck(ack) => {
-                self.machine.step(Input::Acknowledged(Sequence(ack.sequence)))
+                self.machine().step(Input::Acknowledged(Sequence(ack.sequence)))
             }
             Inbound::Desired(message) => {
                 let desired_set = DesiredSet::from_payload(&message.payload)?;
@@ -157,7 +167,7 @@ impl SimulatedStreamHandler<'_> {
                         .iter()
                         .find(|assignment| assignment.id.allocation.0 == detail.allocation_id);
                     if let Some(assignment) = assignment {
-                        self.machine.add_shim(assignment, detail);
+                        self.machine().add_shim(assignment, detail);
                     }
                 }
                 if desired_set.lease > self.lease_rx.borrow().id {
@@ -166,11 +176,14 @@ impl SimulatedStreamHandler<'_> {
                         .await
                         .map_err(|_| StreamError::Closed)?;
                 }
-                self.machine.step(Input::Desired(desired_set));
+                self.machine().step(Input::Desired(desired_set));
             }
             Inbound::ArbiterTerms(message) => {
                 let terms = ArbiterTerms::from_payload(&message.payload)?;
                 let merged_terms = terms.merged_with(self.arbiter_terms.as_ref());
+                // Simulated nodes accept no connections, so there is no arbiter to poll.
+                let renewer_terms = ArbiterTerms { arbiters: Vec::new(), ..merged_terms.clone() };
+                self.renewer_terms_tx.send_replace(Some(renewer_terms));
                 let payload =
                     terms.acknowledgment(self.arbiter_terms.insert(merged_terms)).to_payload()?;
                 outbound

@@ -104,6 +104,8 @@ pub(crate) struct SharedState {
 pub(crate) struct Behavior {
     /// Lease renewals are never answered.
     pub(crate) ignores_renewals: bool,
+    /// How long the answer to a lease renewal takes.
+    pub(crate) renewal_delay: std::time::Duration,
     /// Pings are not answered.
     pub(crate) ignores_pings: bool,
     /// Whether replies to maintenance requests are delayed; see `delay_maintenance_reply`.
@@ -362,6 +364,8 @@ impl AgentService for FakeCoordinator {
         if self.behavior.lock().unwrap().ignores_renewals {
             return std::future::pending().await;
         }
+        let delay = self.behavior.lock().unwrap().renewal_delay;
+        tokio::time::sleep(delay).await;
         let coordinators = self.shared.lock().unwrap().coordinators.clone();
         let voters = coordinators.iter().map(|(id, _)| MemberId(*id));
         let ack = RenewalAck {
@@ -372,7 +376,7 @@ impl AgentService for FakeCoordinator {
             membership: Membership::new(MembershipId(LogIndex(1)), voters),
         };
         let answer = renew_response::Answer::Ack(ack.to_payload().unwrap());
-        Ok(Response::new(RenewResponse { answer: Some(answer), interval_ms: 0 }))
+        Ok(Response::new(RenewResponse { answer: Some(answer), ..RenewResponse::default() }))
     }
 
     type RenewStreamStream = ResponseStream<RenewResponse>;

@@ -114,6 +114,23 @@ async fn a_minority_of_coordinators_grants_no_lease() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_coordinator_that_answers_after_the_timeout_still_grants_a_lease() {
+    let data_dir = DataDirectory::new();
+    let mut cluster = FakeCluster::start(1).await;
+    // The agent's timeout is one second.
+    cluster.behaviors[&1].lock().unwrap().renewal_delay = Duration::from_millis(1_300);
+    join_cluster(&data_dir, &cluster).await;
+    let agent = start_agent(&data_dir).await;
+    let acquire_lease = async {
+        while !agent.holds_lease() {
+            cluster.wait_for_event(extract_renewal).await;
+        }
+    };
+    timeout(WAIT_TIMEOUT, acquire_lease).await.expect("late answers count");
+    agent.stop().await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_running_agent_renews_its_certificate_and_reconnects_with_it() {
     let data_dir = DataDirectory::new();
     let mut cluster = FakeCluster::start(1).await;

@@ -33,6 +33,8 @@ use yard_runtime::shutdown::CancellationToken;
 /// How long files are collected for one upload. The last file of an attempt is uploaded
 /// immediately, since the attempt's completion waits for that upload.
 const BATCH_DELAY: Duration = Duration::from_millis(200);
+/// The longest delay that a large fleet adds to the upload of resource samples.
+const ADDED_DELAY_MAX: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The interval between checks of the spool while there is nothing to upload.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(60);
@@ -99,7 +101,8 @@ pub(crate) async fn run(
 /// How long resource samples wait for their upload. In a large fleet, a random delay is added, so
 /// that an agent sends several rounds in one request.
 pub(crate) fn sample_upload_delay(cluster: &Cluster) -> Duration {
-    BATCH_DELAY + 16 * cluster.connections.random_stagger_delay()
+    let added_delay_max = ADDED_DELAY_MAX.min(16 * cluster.connections.stagger_delay_max());
+    BATCH_DELAY + rand::random_range(added_delay_max / 4..=added_delay_max)
 }
 
 fn watch_spool(spool: &Path) -> io::Result<AsyncFd<fs::File>> {

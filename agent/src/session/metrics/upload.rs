@@ -36,8 +36,12 @@ impl Uploader {
         let is_small = prost::Message::encoded_len(request) <= SMALL_UPLOAD_BYTES_MAX;
         self.clients.retain(|member, _| members.contains(member));
         let mut calls = FuturesUnordered::new();
-        let is_paused = |address: &str| cluster.connections.pacing.is_reconnect_paused(address);
-        for member in members.into_iter().filter(|(_, address)| !is_paused(address)) {
+        // A large fleet leaves it to the lease renewals to reconnect to a coordinator.
+        let is_skipped = |address: &str| {
+            let connections = &cluster.connections;
+            connections.is_large_fleet() && connections.reachable_member_at(address).is_none()
+        };
+        for member in members.into_iter().filter(|(_, address)| !is_skipped(address)) {
             let (member_id, address) = &member;
             let client = if is_small {
                 cluster.connections.client_for_address(address)
