@@ -81,6 +81,10 @@ impl Cli {
         let parse = |command: clap::Command| {
             command.version(version).long_version(long_version).try_get_matches_from(&arguments)
         };
+        // Tools check the version before each run, and it needs none of the commands.
+        if matches!(&arguments[..], [_, flag] if flag == "--version") {
+            parse(clap::Command::new("yard"))?;
+        }
         // The examples and the help categories are added only when help is about to be printed.
         let matches = parse(command()).or_else(|error| match error.kind() {
             ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
