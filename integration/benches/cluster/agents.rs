@@ -14,7 +14,7 @@ use yard_proto::v1;
 
 /// Joins are throttled, because a coordinator limits how many connections without a certificate one
 /// address may open.
-const CONCURRENT_JOINS_MAX: usize = 4;
+const CONCURRENT_JOINS_MAX: usize = 32;
 
 /// A child process that runs simulated agents. Dropping the value kills the process.
 pub(crate) struct AgentsProcess {
@@ -65,6 +65,10 @@ impl Drop for AgentsProcess {
 /// The main function of the child process.
 pub(crate) fn run_agents(address: &str, directory: &Path) {
     yard_runtime::fd_limit::raise_soft_limit();
+    // Thousands of agents would flood the terminal, so they log only on request.
+    if std::env::var_os("YARD_FLEET_AGENT_LOGS").is_some() {
+        yard_runtime::logging::init(&Default::default()).expect("no logger is installed yet");
+    }
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
     let runtime = runtime.expect("a thread can be started");

@@ -1,14 +1,15 @@
 //! A fleet of simulated agents against three real coordinators.
 //!
-//! `YARD_FLEET_LEASE_MS` overrides the lease duration, and `YARD_FLEET_ONLY` names the scenarios to
-//! run. `YARD_FLEET_CONFIG` adds lines to the coordinators' configuration.
+//! The cluster has the default settings. `YARD_FLEET_ONLY` names the scenarios to run. With
+//! `YARD_FLEET_AGENT_LOGS`, the agents log to stderr.
 
 use crate::agents::AgentsProcess;
 use crate::harness::{
-    BenchCluster, cpu_seconds, is_finished, new_runtime, print_elapsed, resident_kib,
+    BenchCluster, cpu_seconds, is_finished, list_jobs, new_runtime, print_elapsed, resident_kib,
     submit_request,
 };
 use crate::high_availability::{await_caught_up, leader_pid};
+use crate::throttle::CpuThrottle;
 use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
@@ -20,7 +21,14 @@ use yard_proto::v1;
 /// Each agent needs three file descriptors, so a process's open-file limit caps this number.
 const AGENTS_PER_PROCESS: usize = 3_000;
 const MEASUREMENT_PERIOD: Duration = Duration::from_secs(20);
-const WAIT_TIMEOUT: Duration = Duration::from_secs(180);
+const WAIT_TIMEOUT: Duration = Duration::from_secs(600);
+/// The share of one core that each coordinator gets in the `throttled` scenario.
+const THROTTLED_CORE_PERCENT: u32 = 10;
+const THROTTLED_PERIOD: Duration = Duration::from_secs(60);
+/// How long after the start of the throttling a node fails.
+const THROTTLED_FAILURE_DELAY: Duration = Duration::from_secs(5);
+/// The name of the job on the node that fails in the `throttled` scenario.
+const VICTIM_JOB_NAME: &str = "victim";
 // The leader's log messages that the benchmark counts.
 const SUSPECT_MESSAGE: &str = "node is missing heartbeats";
 const LOST_MESSAGE: &str = "marked Lost";
@@ -28,7 +36,8 @@ const ELECTED_MESSAGE: &str = "this coordinator is now the leader";
 const REACHABLE_MESSAGE: &str = "node is reachable again";
 
 struct Fleet {
-    /// The first process runs the agents that the `lost` scenario pauses.
+    /// The first process runs the agents that the `lost` scenario pauses, and the second the one
+    /// agent that the `throttled` scenario pauses.
     agent_processes: Vec<AgentsProcess>,
     cluster: BenchCluster,
     client: Client,
@@ -39,7 +48,11 @@ struct Fleet {
 pub(crate) fn run(node_count: usize) {
     assert!(node_count >= 20, "a fleet has at least 20 nodes");
     let selected_scenarios = std::env::var("YARD_FLEET_ONLY").ok();
-    let all_scenarios = "idle gang mixed leader_killed restart lost upgrade";
+    let all_scenarios = if node_count <= heartbeat::SMALL_FLEET_NODES_MAX {
+        "idle gang mixed throttled leader_killed restart upgrade lost"
+    } else {
+        "idle gang mixed leader_killed restart upgrade lost"
+    };
     new_runtime().block_on(async {
         let mut fleet = Fleet::start(node_count).await;
         let scenarios = selected_scenarios.as_deref().unwrap_or(all_scenarios).split(' ');
@@ -48,6 +61,7 @@ pub(crate) fn run(node_count: usize) {
             let suspect_count_before = fleet.count_in_logs(SUSPECT_MESSAGE);
             let lost_count_before = fleet.count_in_logs(LOST_MESSAGE);
             let election_count_before = fleet.count_in_logs(ELECTED_MESSAGE);
+            let restart_count_before = fleet.count_restarts().await;
             let paused_node_count = fleet.run_scenario(name).await;
             let newly_suspect_count = fleet.count_in_logs(SUSPECT_MESSAGE) - suspect_count_before;
             let falsely_suspect_count = newly_suspect_count.saturating_sub(paused_node_count);
@@ -57,6 +71,8 @@ pub(crate) fn run(node_count: usize) {
             let falsely_lost_count =
                 fleet.count_in_logs(LOST_MESSAGE) - lost_count_before - paused_node_count;
             println!("{name}_falsely_lost {} nodes", falsely_lost_count);
+            let restart_count = fleet.count_restarts().await - restart_count_before;
+            println!("{name}_jobs_restarted {restart_count} jobs");
         }
     });
 }
@@ -70,31 +86,16 @@ fn scenario_node_count(node_count: usize) -> usize {
 impl Fleet {
     /// Starts all nodes except those that the `grow` scenario adds.
     async fn start(node_count: usize) -> Fleet {
-        let lease_ms =
-            std::env::var("YARD_FLEET_LEASE_MS").ok().map(|ms| ms.parse().expect("milliseconds"));
-        let lease_ms =
-            lease_ms.or(heartbeat::recommended_lease_ms(node_count)).unwrap_or(LEASE_MS_DEFAULT);
-        println!("lease {lease_ms} ms");
+        let lease_ms = heartbeat::recommended_lease_ms(node_count).unwrap_or(LEASE_MS_DEFAULT);
         let cluster = BenchCluster::start_with_coordinators(1, 3);
-        cluster.yard(&["dev", "stop"]);
-        let extra_config = std::env::var("YARD_FLEET_CONFIG").unwrap_or_default();
-        for name in cluster.coordinator_names() {
-            let file = cluster.dev_dir().join(name).with_extension("toml");
-            let settings = std::fs::read_to_string(&file).expect("`yard dev` wrote it");
-            std::fs::write(
-                file,
-                format!("longest_lease_ms = {lease_ms}\n{extra_config}\n{settings}"),
-            )
-            .expect("the disk has free space");
-        }
-        cluster.start_stopped_daemons();
-        cluster.yard(&["pool", "set", "default", "--lease", &format!("{lease_ms}ms")]);
         let started_at = Instant::now();
         let initial_count = node_count - scenario_node_count(node_count);
         // The nodes that the `lost` scenario pauses have a process of their own.
         let pausable_count = scenario_node_count(node_count) / 2;
         let mut agent_processes = vec![AgentsProcess::start(&cluster, 0..pausable_count).await];
-        for first_node in (pausable_count..initial_count).step_by(AGENTS_PER_PROCESS) {
+        let victim_nodes = pausable_count..pausable_count + 1;
+        agent_processes.push(AgentsProcess::start(&cluster, victim_nodes.clone()).await);
+        for first_node in (victim_nodes.end..initial_count).step_by(AGENTS_PER_PROCESS) {
             let node_numbers = first_node..initial_count.min(first_node + AGENTS_PER_PROCESS);
             agent_processes.push(AgentsProcess::start(&cluster, node_numbers).await);
         }
@@ -107,6 +108,8 @@ impl Fleet {
             lease_duration: Duration::from_millis(lease_ms),
         };
         println!("start_falsely_lost {} nodes", fleet.count_in_logs(LOST_MESSAGE));
+        let victim_place = json!({"only_nodes": [format!("sim{}", victim_nodes.start)]});
+        fleet.submit(json!({"name": VICTIM_JOB_NAME, "place": victim_place})).await;
         fleet
     }
 
@@ -142,6 +145,7 @@ impl Fleet {
             }
             "restart" => self.restart_coordinator(self.follower_pid(leader_pid)).await,
             "lost" => return self.measure_node_loss().await,
+            "throttled" => return self.measure_throttled_node_loss().await,
             "upgrade" => {
                 self.cluster.replace_program();
                 for coordinator in self.cluster.coordinator_names() {
@@ -184,6 +188,13 @@ impl Fleet {
                 std::fs::read_to_string(file).expect("the log exists").matches(message).count()
             })
             .sum()
+    }
+
+    /// How often jobs have restarted so far, except for the job of the node that is meant to fail.
+    async fn count_restarts(&self) -> u32 {
+        let jobs = list_jobs(&self.client).await;
+        let other_jobs = jobs.iter().filter(|job| job.name != VICTIM_JOB_NAME);
+        other_jobs.map(|job| job.attempt.saturating_sub(1)).sum()
     }
 
     /// Prints the CPU and memory use of the leader, a follower and the agents over `period`.
@@ -274,6 +285,18 @@ impl Fleet {
         })
         .await;
         await_caught_up(&self.client).await;
+        // The procedure for a rolling restart also waits for the nodes.
+        wait_until("the nodes have reconnected", async || {
+            let Ok(status) = self.client.status(v1::StatusRequest::default()).await else {
+                return false;
+            };
+            let has_applied_log = |member: &v1::Member| {
+                member.applied_index.is_some_and(|index| index + 1_000 > status.applied_index)
+            };
+            status.members.iter().all(has_applied_log)
+                && !status.alarms.iter().any(|alarm| alarm.message.contains("have not connected"))
+        })
+        .await;
     }
 
     /// Pauses the first agent process until its nodes are marked `Lost`, and then resumes it.
@@ -293,6 +316,34 @@ impl Fleet {
             print_elapsed(name, started_at);
         }
         paused_node_count
+    }
+
+    /// Throttles all coordinators for a minute, and pauses one node meanwhile. Returns the number
+    /// of paused nodes.
+    async fn measure_throttled_node_loss(&self) -> usize {
+        let names = self.cluster.coordinator_names();
+        let throttle =
+            |name: &String| CpuThrottle::apply(self.cluster.pid(name), THROTTLED_CORE_PERCENT);
+        let throttles: Vec<CpuThrottle> = names.iter().map(throttle).collect();
+        let lift_throttles = async {
+            sleep(THROTTLED_PERIOD).await;
+            drop(throttles);
+        };
+        let victim_pid = self.agent_processes[1].pid();
+        let detect_failure = async {
+            sleep(THROTTLED_FAILURE_DELAY).await;
+            let victim_name = format!("sim{}", scenario_node_count(self.node_count) / 2);
+            let message = format!("{LOST_MESSAGE} node=\"{victim_name}\"");
+            let count_before = self.count_in_logs(&message);
+            let failed_at = Instant::now();
+            self.cluster.signal(victim_pid, "STOP");
+            wait_until(&message, async || self.count_in_logs(&message) > count_before).await;
+            print_elapsed("throttled_lost_detected", failed_at);
+        };
+        tokio::join!(lift_throttles, detect_failure);
+        self.cluster.signal(victim_pid, "CONT");
+        sleep(THROTTLED_PERIOD / 2).await;
+        1
     }
 }
 

@@ -21,6 +21,7 @@ mod metrics;
 mod node;
 mod recovery;
 mod remove;
+mod throttle;
 mod throughput;
 mod user_isolation;
 

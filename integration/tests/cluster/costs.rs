@@ -1,13 +1,11 @@
 //! The overhead of a task and of an idle node, counted in system calls and bytes. A busy machine
-//! adds wakeups, so these tests check the cheapest of many repetitions. The last test checks the
-//! simulated agents, with which benchmarks load the coordinators.
+//! adds wakeups, so these tests check the cheapest of many repetitions.
 
 use crate::world::{Cluster, await_some, await_true, require_root};
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;
 use std::process::{Child, Command};
-use yard_agent::simulated::SimulatedAgent;
 use yard_agent_base::process::descendants;
 
 /// Trace lines that do not count as system calls: calls that repeat with each wakeup, and strace's
@@ -143,23 +141,4 @@ fn an_idle_node_sends_small_heartbeats_and_flushes_nothing() {
                 && bytes.is_some_and(|bytes| bytes <= 8 * 100)
         })
     });
-}
-
-#[test]
-fn simulated_agents_run_a_large_gang_and_an_array() {
-    let cluster = Cluster::start(1);
-    let runtime = tokio::runtime::Runtime::new().unwrap();
-    let address = cluster.port.address();
-    let directory = cluster.home.path("simulated");
-    for name in (0..32).map(|number| format!("sim{number}")) {
-        let token = cluster.yard(&["node", "invite"]).run_ok().stdout.trim().parse().unwrap();
-        let agent = runtime.block_on(SimulatedAgent::join(&address, &token, &name, &directory));
-        runtime.spawn(agent.unwrap().run());
-    }
-    for size_flag in ["--nodes=32", "--array=1-100"] {
-        // Simulated agents take the duration of a task, in milliseconds, from the suffix of the
-        // job's name.
-        let job = cluster.submit(&[size_flag, "--name", "short-1", "--gpus", "8", "--", "true"]);
-        assert_eq!(cluster.wait(job), 0, "{size_flag}");
-    }
 }

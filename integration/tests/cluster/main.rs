@@ -40,6 +40,7 @@ mod drained_gang;
 mod events;
 mod exec;
 mod faults;
+mod fleet;
 mod follower_reads;
 mod gpus;
 mod images;
