@@ -7,7 +7,7 @@ use crate::failure::{Failure, exit};
 use crate::output::print_message;
 use crate::output_writer::StdStream;
 use crate::session::{Session, note_stream_wait};
-use yard_client::LogItem;
+use yard_client::{ClientError, LogItem};
 use yard_proto::v1;
 use yard_sdk::follow::{next_attempt, read_task_status};
 use yard_sdk::now_wall_ms;
@@ -224,14 +224,26 @@ async fn print_attempt(
     request: v1::LogsRequest,
     retries: Retries,
 ) -> Result<Option<u32>, Failure> {
-    let mut attempt = request.attempt;
+    let v1::LogsRequest { job_id, task, follow, mut attempt, .. } = request;
     let main_stream =
         if request.stream() == v1::LogStream::Stderr { StdStream::Err } else { StdStream::Out };
     let mut logs = session.client.logs(request).on_wait(note_stream_wait);
     if retries == Retries::Disabled {
         logs = logs.without_retries();
     }
-    while let Some(item) = logs.next().await? {
+    loop {
+        let item = match logs.next().await {
+            Ok(Some(item)) => item,
+            Ok(None) => return Ok(Some(attempt)),
+            // The node's agent may reconnect until its lease expires, which can take a minute.
+            Err(ClientError::TimedOut(reason))
+                if follow && is_attempt_running(session, job_id, task, attempt).await =>
+            {
+                note_stream_wait(&reason);
+                continue;
+            }
+            Err(error) => return Err(error.into()),
+        };
         // The stream's header names the attempt, which the request may have left open.
         if let LogItem::Head(head) = &item {
             attempt = head.attempt;
@@ -242,7 +254,17 @@ async fn print_attempt(
             return Ok(None);
         }
     }
-    Ok(Some(attempt))
+}
+
+/// Whether the cluster confirms that an attempt still runs.
+async fn is_attempt_running(
+    session: &Session,
+    job_id: u64,
+    task: Option<u32>,
+    attempt: u32,
+) -> bool {
+    let Ok(status) = read_task_status(session, job_id, task).await else { return false };
+    status.run.attempt == attempt && status.run.state() == v1::TaskState::Running
 }
 
 /// Returns the number of the attempt before the latest.

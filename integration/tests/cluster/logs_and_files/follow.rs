@@ -39,6 +39,32 @@ fn followed_lines_arrive_exactly_once_while_agents_and_leaders_are_killed() {
 }
 
 #[test]
+fn following_waits_for_an_agent_that_is_down_for_longer_than_the_retry_timeout() {
+    let cluster = Cluster::start(1);
+    let stop_file = cluster.home.path("stop");
+    let job = cluster.submit(&["--", "bash", "-c", &counting_script(&stop_file)]).to_string();
+    await_true("the job runs", || cluster.json(&["show", &job])["state"] == "Running");
+    cluster.kill("n1");
+
+    let stderr_file = cluster.home.path("notes");
+    let redirect_stderr = format!("exec \"$@\" 2> {}", stderr_file.display());
+    let log_follower = cluster
+        .yard(&["logs", &job, "-f"])
+        .wrapped_in(&["sh", "-c", &redirect_stderr, "sh"])
+        .spawn();
+    await_true("the retry timeout expires", || {
+        let notes = std::fs::read_to_string(&stderr_file).unwrap_or_default();
+        notes.contains("its agent is not connected")
+    });
+    cluster.start_stopped_daemons();
+    std::fs::write(&stop_file, "").expect("a file can be written");
+
+    let result = log_follower.wait();
+    assert_eq!(result.exit_code, 0, "{result}");
+    assert_counting_log_is_complete(&result.stdout);
+}
+
+#[test]
 fn following_resumes_after_a_graceful_restart_of_the_coordinator() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "restarted");
