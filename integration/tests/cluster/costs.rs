@@ -71,8 +71,11 @@ struct TaskCost {
 fn cheapest_task(trace: &str) -> Option<TaskCost> {
     // Each line is a pid and a system call.
     let lines: Vec<(&str, &str)> = trace.lines().filter_map(|line| line.split_once(' ')).collect();
-    // The shim opens this file once for each task.
-    let is_task_start = |call: &str| call.contains("/0.out\", O_WRONLY|O_CREAT");
+    // The shim creates one log directory for each task, named `TASK.ATTEMPT`. For the first task,
+    // it tries twice, since the job's directory is missing.
+    let is_task_start = |call: &str| {
+        call.contains("mkdir(") && call.contains(".1\", 0700") && !call.contains("/1.1\"")
+    };
     let shim_pids: BTreeSet<&str> =
         lines.iter().filter(|(_, call)| is_task_start(call)).map(|(pid, _)| *pid).collect();
     let mut costs = Vec::new();
