@@ -26,8 +26,8 @@ use yard_runtime::tls::{AcceptedConnection, Incoming};
 
 /// Both the interval and the timeout of HTTP/2 pings on idle connections.
 const KEEPALIVE_PERIOD: Duration = Duration::from_secs(10);
-/// Replaces `KEEPALIVE_PERIOD` on the agent runtime. An answer may wait in its queue, and heartbeats
-/// make pings unnecessary.
+/// Replaces `KEEPALIVE_PERIOD` on the agent runtime. An answer may wait in its queue, and
+/// heartbeats make pings unnecessary.
 const AGENT_KEEPALIVE_PERIOD: Duration = Duration::from_secs(60);
 /// The most connections that wait for the agents' server to take them. Further ones are closed, and
 /// their agents try again.
