@@ -290,11 +290,7 @@ impl Fleet {
             let Ok(status) = self.client.status(v1::StatusRequest::default()).await else {
                 return false;
             };
-            let has_applied_log = |member: &v1::Member| {
-                member.applied_index.is_some_and(|index| index + 1_000 > status.applied_index)
-            };
-            status.members.iter().all(has_applied_log)
-                && !status.alarms.iter().any(|alarm| alarm.message.contains("have not connected"))
+            !status.alarms.iter().any(|alarm| alarm.message.contains("have not connected"))
         })
         .await;
     }

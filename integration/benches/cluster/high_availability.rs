@@ -351,15 +351,21 @@ async fn signal_leaders(
     signal_times
 }
 
-/// Waits until all three coordinators have nearly caught up. Stopping the next one any earlier
-/// would leave the cluster without a quorum.
+/// Waits until all three coordinators have applied the entries that are committed now. A restarted
+/// coordinator receives the log long before it has replayed it, and cannot lead until then.
 pub(crate) async fn await_caught_up(client: &Client) {
+    let applied_indexes = async || -> Vec<u64> {
+        let status = client.status(v1::StatusRequest::default()).await;
+        let members = status.map(|status| status.members).unwrap_or_default();
+        members.iter().filter_map(|member| member.applied_index).collect()
+    };
+    let mut target_index = None;
     loop {
-        let status =
-            client.status(v1::StatusRequest::default()).await.expect("the coordinator responds");
-        let is_caught_up =
-            |member: &v1::Member| member.lag_entries.is_some_and(|lag_entries| lag_entries < 1_000);
-        if status.members.len() == 3 && status.members.iter().all(is_caught_up) {
+        let indexes = applied_indexes().await;
+        target_index = target_index.or(indexes.iter().copied().max());
+        if indexes.len() == usize::from(COORDINATOR_COUNT)
+            && indexes.iter().all(|index| Some(*index) >= target_index)
+        {
             return;
         }
         sleep(Duration::from_millis(100)).await;
