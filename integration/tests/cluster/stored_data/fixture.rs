@@ -59,8 +59,11 @@ impl Coordinator {
 
     /// Makes the key directory unwritable, even for root, by replacing it with a regular file.
     pub(super) fn block_key_dir(&self) {
-        let _ = fs::remove_dir_all(self.key_dir());
-        fs::write(self.key_dir(), "").unwrap();
+        // A running coordinator may recreate the directory between the two steps.
+        await_true("a file has replaced the key directory", || {
+            let _ = fs::remove_dir_all(self.key_dir());
+            fs::write(self.key_dir(), "").is_ok()
+        });
     }
 
     /// The complete bundle files of a store, sorted. `store` is `packs` for job code, or `outputs`
