@@ -313,7 +313,9 @@ async fn run_doctor_checks(
                 coordinator.id
             ));
         }
-        view::doctor::lease_notes(&pools).iter().for_each(|note| print_message(note));
+        for note in view::doctor::short_lease_notes(&pools, status.feature_level) {
+            print_message(&note);
+        }
     }
     let include_deleted = false;
     let machines =

@@ -5,6 +5,7 @@ use crate::output::{Format, Listing, Row, column};
 use crate::text;
 use std::collections::BTreeMap;
 use yard_common::heartbeat;
+use yard_common::limits::LEASE_MS_DEFAULT;
 use yard_proto::v1;
 
 /// The largest clock difference between the client and the coordinator that is not reported.
@@ -105,29 +106,54 @@ pub fn cluster_findings(status: &v1::StatusResponse, now_wall_ms: u64) -> Vec<Fi
     findings
 }
 
-/// Notes about pools whose own lease setting is short for the size of the cluster. They are not
-/// findings: with enough CPU on the coordinators, a short lease is a valid way to detect failures
-/// sooner.
-pub fn lease_notes(pools: &[v1::Pool]) -> Vec<String> {
+/// The feature level from which the default lease grows with the number of nodes.
+const FLEET_LEASES_FEATURE_LEVEL: u32 = 24;
+
+/// Notes about pools whose lease is short for the size of the cluster. They are not findings: with
+/// enough CPU on the coordinators, a short lease is a valid way to detect failures sooner.
+pub fn short_lease_notes(pools: &[v1::Pool], feature_level: u32) -> Vec<String> {
     let node_count = pools.iter().map(|pool| pool.nodes as usize).sum();
     let Some(recommended_ms) = heartbeat::recommended_lease_ms(node_count) else {
         return Vec::new();
     };
+    let does_default_grow = feature_level >= FLEET_LEASES_FEATURE_LEVEL;
+    let default_ms = if does_default_grow { recommended_ms } else { LEASE_MS_DEFAULT };
     let note_for = |pool: &v1::Pool| {
-        // 0 selects the default lease, which is the recommended one.
-        let lease_ms = Some(pool.settings.as_ref()?.lease_ms).filter(|lease_ms| *lease_ms > 0)?;
+        // 0 selects the default lease.
+        let configured_ms = pool.settings.as_ref().map_or(0, |settings| settings.lease_ms);
+        let lease_ms = if configured_ms == 0 { default_ms } else { configured_ms };
+        if pool.nodes == 0 || lease_ms >= recommended_ms {
+            return None;
+        }
         let name = &pool.name;
-        let recommended = text::duration(recommended_ms);
-        (pool.nodes > 0 && lease_ms < recommended_ms).then(|| {
-            format!(
-                "note: pool {name} has a lease of {}, which is short for a cluster of {node_count} \
-                 nodes, so its heartbeats may overload the coordinators. To use the default, which \
-                 is {recommended} at this size, run: yard pool set {name} --lease 0s",
-                text::duration(lease_ms)
-            )
-        })
+        let mut commands = Vec::new();
+        if !does_default_grow {
+            commands.push("yard cluster raise-level".to_string());
+        }
+        if configured_ms != 0 {
+            commands.push(format!("yard pool set {name} --lease 0s"));
+        }
+        let upgrade_step = if does_default_grow {
+            String::new()
+        } else {
+            format!("upgrade to a version with feature level {FLEET_LEASES_FEATURE_LEVEL}, and ")
+        };
+        Some(format!(
+            "note: pool {name} has a lease of {}, which is short for a cluster of {node_count} \
+             nodes, so its heartbeats may overload the coordinators. For a lease that follows the \
+             cluster's size (now {}), {upgrade_step}run: {}",
+            text::duration(lease_ms),
+            text::duration(recommended_ms),
+            commands.join(" && ")
+        ))
     };
     pools.iter().filter_map(note_for).take(FINDINGS_PER_KIND_MAX).collect()
+}
+
+/// For released programs, which predate the default lease that grows.
+#[doc(hidden)]
+pub fn lease_notes(pools: &[v1::Pool]) -> Vec<String> {
+    short_lease_notes(pools, FLEET_LEASES_FEATURE_LEVEL - 1)
 }
 
 /// Findings for reservations that have fewer nodes than requested.
@@ -395,24 +421,36 @@ mod tests {
         assert!(fix.starts_with("on the copy") && fix.ends_with("yard node undrain n2"), "{fix}");
     }
 
+    fn pool_with_lease(name: &str, nodes: u32, lease_ms: u64) -> v1::Pool {
+        let settings = Some(v1::PoolSettings { lease_ms, ..Default::default() });
+        v1::Pool { name: name.into(), nodes, settings, ..Default::default() }
+    }
+
     #[test]
     fn a_large_cluster_gets_a_note_for_each_used_pool_with_a_short_lease() {
-        let pool = |name: &str, nodes, lease_ms| v1::Pool {
-            name: name.into(),
-            nodes,
-            settings: Some(v1::PoolSettings { lease_ms, ..Default::default() }),
-            ..Default::default()
-        };
-        assert!(lease_notes(&[pool("small", 1_000, 1_000)]).is_empty());
-        let notes = lease_notes(&[
-            pool("a", 600, 3_000),
-            pool("b", 600, 8_000),
-            pool("default", 600, 0),
-            pool("empty", 0, 3_000),
-        ]);
+        let small_cluster = [pool_with_lease("small", 1_000, 1_000)];
+        assert!(short_lease_notes(&small_cluster, FLEET_LEASES_FEATURE_LEVEL).is_empty());
+        let large_cluster = [
+            pool_with_lease("a", 600, 3_000),
+            pool_with_lease("b", 600, 8_000),
+            pool_with_lease("default", 600, 0),
+            pool_with_lease("empty", 0, 3_000),
+        ];
+        let notes = short_lease_notes(&large_cluster, FLEET_LEASES_FEATURE_LEVEL);
         let [note] = notes.as_slice() else { panic!("{notes:?}") };
         assert!(note.contains("lease of 3s, which is short for a cluster of 1800 nodes"), "{note}");
-        assert!(note.ends_with("8s at this size, run: yard pool set a --lease 0s"), "{note}");
+        assert!(note.ends_with("(now 8s), run: yard pool set a --lease 0s"), "{note}");
+    }
+
+    #[test]
+    fn a_large_cluster_whose_default_lease_does_not_grow_is_advised_to_raise_its_level() {
+        let pools = [pool_with_lease("default", 900, 0), pool_with_lease("a", 900, 4_000)];
+        let notes = short_lease_notes(&pools, FLEET_LEASES_FEATURE_LEVEL - 1);
+        let [default_note, configured_note] = notes.as_slice() else { panic!("{notes:?}") };
+        assert!(default_note.contains("pool default has a lease of 3s"), "{default_note}");
+        assert!(default_note.ends_with("run: yard cluster raise-level"), "{default_note}");
+        let both_commands = "run: yard cluster raise-level && yard pool set a --lease 0s";
+        assert!(configured_note.ends_with(both_commands), "{configured_note}");
     }
 
     #[test]
