@@ -2,7 +2,7 @@
 //! seconds.
 
 use super::ResponseStream;
-use super::control::pong_message;
+use super::control::{granted_lease_ms, pong_message};
 use crate::member::LocalCoordinator;
 use futures_util::{StreamExt, future, stream};
 use std::sync::Arc;
@@ -41,7 +41,7 @@ pub(crate) fn serve_when_admitted(
 
 fn heartbeat_interval(coordinator: &LocalCoordinator, node: NodeId) -> Duration {
     let (_, state) = coordinator.raft.state();
-    let lease_ms = state.nodes.get(node).map_or(0, |node| state.lease_ms(node.pool));
+    let lease_ms = granted_lease_ms(coordinator, &state, node);
     let proposed_ms = heartbeat::proposed_interval_ms(state.nodes.len());
     Duration::from_millis(heartbeat::clamp_interval_ms(proposed_ms, lease_ms))
 }

@@ -115,13 +115,13 @@ fn wrap_message(payload: CoordinatorPayload) -> CoordinatorMessage {
 }
 
 /// How long a control stream may go without a message, in a fleet of `node_count` nodes.
-fn idle_timeout(node_count: usize) -> Duration {
+pub(super) fn idle_timeout(node_count: usize) -> Duration {
     let heartbeats_ms = IDLE_HEARTBEATS_MAX * heartbeat::proposed_interval_ms(node_count);
     Duration::from_millis(CONTROL_STREAM_IDLE_TIMEOUT_MS.max(heartbeats_ms))
 }
 
 /// The lease duration of a node's pool, capped at the longest that this coordinator grants.
-fn granted_lease_ms(coordinator: &LocalCoordinator, state: &State, node: NodeId) -> u64 {
+pub(super) fn granted_lease_ms(coordinator: &LocalCoordinator, state: &State, node: NodeId) -> u64 {
     let pool_lease_ms = state.nodes.get(node).map_or(0, |node| state.lease_ms(node.pool));
     pool_lease_ms.min(coordinator.leases.lease_limit_ms())
 }

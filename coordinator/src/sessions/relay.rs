@@ -7,6 +7,7 @@
 //! total. A connection is closed when either direction is idle for too long.
 
 use super::ResponseStream;
+use super::control;
 use crate::limits::{RELAYS_MAX, RELAYS_PER_NODE_MAX, STREAM_QUEUE_LEN_MAX};
 use crate::member::LocalCoordinator;
 use bytes::Bytes;
@@ -21,14 +22,10 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use tonic::{Status, Streaming};
-use yard_common::heartbeat;
 use yard_common::id::{MemberId, NodeId};
 use yard_proto::internal::TunnelChunk;
 use yard_runtime::tls::Tunnel;
 
-/// A relayed connection is closed after this time without data. Agents and leaders send pings
-/// several times within it.
-const IDLE_TIMEOUT: Duration = Duration::from_millis(4 * heartbeat::INTERVAL_MS_MAX);
 /// The maximum number of bytes that are read at a time.
 const READ_BUFFER_BYTES: usize = 16 * 1024;
 
@@ -118,13 +115,16 @@ pub(crate) async fn relay_connection(
     let (outbound_tx, outbound_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
     let agent_side = Tunnel::new(inbound.map(|result| result.map(|chunk| chunk.data)), outbound_tx);
     let stop = local_coordinator.stop.clone();
+    let (_, state) = local_coordinator.raft.state();
+    // A relayed connection carries a control stream or lease renewals.
+    let idle_timeout = control::idle_timeout(state.nodes.len());
     let mut copy_tasks = JoinSet::new();
     // Copy in a separate Tokio task, so that data from the agent keeps flowing even while the
     // response stream is not polled. Dropping the response stream aborts that task.
     copy_tasks.spawn(async move {
         tokio::select! {
             () = stop.cancelled() => {}
-            () = copy_both_ways(agent_side, coordinator_side) => {}
+            () = copy_both_ways(agent_side, coordinator_side, idle_timeout) => {}
         }
         drop(permit);
     });
@@ -142,31 +142,34 @@ fn split_host_and_port(address: &str) -> Option<(String, u16)> {
     Some((host.to_string(), port.parse().ok()?))
 }
 
-/// Copies data in both directions, until one direction fails or both have reached their end.
+/// Copies data in both directions, until both have reached their end, or one fails or is idle for
+/// `idle_timeout`.
 async fn copy_both_ways(
     agent_side: impl AsyncRead + AsyncWrite,
     coordinator_side: impl AsyncRead + AsyncWrite,
+    idle_timeout: Duration,
 ) {
     let (from_agent, to_agent) = split(agent_side);
     let (from_coordinator, to_coordinator) = split(coordinator_side);
     // An error needs no handling: both sides see their connection close.
     let _ = tokio::try_join!(
-        copy_one_way(from_agent, to_coordinator),
-        copy_one_way(from_coordinator, to_agent)
+        copy_one_way(from_agent, to_coordinator, idle_timeout),
+        copy_one_way(from_coordinator, to_agent, idle_timeout)
     );
 }
 
 async fn copy_one_way(
     mut from: impl AsyncRead + Unpin,
     mut to: impl AsyncWrite + Unpin,
+    idle_timeout: Duration,
 ) -> io::Result<()> {
     let mut buffer = vec![0; READ_BUFFER_BYTES];
     loop {
-        let len = timeout(IDLE_TIMEOUT, from.read(&mut buffer)).await??;
+        let len = timeout(idle_timeout, from.read(&mut buffer)).await??;
         if len == 0 {
             return to.shutdown().await;
         }
-        timeout(IDLE_TIMEOUT, to.write_all(&buffer[..len])).await??;
+        timeout(idle_timeout, to.write_all(&buffer[..len])).await??;
         to.flush().await?;
     }
 }
@@ -205,7 +208,8 @@ mod tests {
     async fn connection_is_relayed_until_it_is_idle() {
         let (mut agent, agent_side) = duplex(64);
         let (coordinator_side, mut leader) = duplex(64);
-        let relay_task = tokio::spawn(copy_both_ways(agent_side, coordinator_side));
+        let idle_timeout = Duration::from_secs(15);
+        let relay_task = tokio::spawn(copy_both_ways(agent_side, coordinator_side, idle_timeout));
         let mut buffer = [0; 5];
         agent.write_all(b"hello").await.unwrap();
         leader.read_exact(&mut buffer).await.unwrap();
@@ -214,7 +218,7 @@ mod tests {
         assert_eq!(&buffer, b"world");
         let started_at = tokio::time::Instant::now();
         relay_task.await.unwrap();
-        assert_eq!(started_at.elapsed(), IDLE_TIMEOUT);
+        assert_eq!(started_at.elapsed(), idle_timeout);
         assert_eq!(leader.read(&mut buffer).await.unwrap(), 0);
     }
 }
