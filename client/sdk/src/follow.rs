@@ -4,7 +4,7 @@ use crate::cluster::Cluster;
 use crate::error::Error;
 use std::time::Duration;
 use tokio::time::timeout;
-use yard_client::{LogItem, Logs, Watch, WatchItem};
+use yard_client::{ClientError, LogItem, Logs, Watch, WatchItem};
 use yard_proto::v1;
 
 /// How long to wait for a job before the user gets a note that explains the wait.
@@ -100,6 +100,19 @@ pub async fn read_task_status(
     Ok(TaskStatus { run: response.runs.into_iter().next().unwrap_or_default(), applied_index })
 }
 
+/// Whether the cluster confirms that an attempt still runs. If so, a reader of its logs should keep
+/// waiting after a timeout: the node's agent may reconnect until its lease expires, which can take
+/// a minute.
+pub async fn is_attempt_running(
+    cluster: &Cluster,
+    job_id: u64,
+    task: Option<u32>,
+    attempt: u32,
+) -> bool {
+    let Ok(status) = read_task_status(cluster, job_id, task).await else { return false };
+    status.run.attempt == attempt && status.run.state() == v1::TaskState::Running
+}
+
 /// Watches the events of a job after the Raft log index `applied_index`.
 pub fn watch_job(cluster: &Cluster, job_id: u64, applied_index: u64) -> Watch {
     let request = v1::WatchJobsRequest {
@@ -128,8 +141,8 @@ impl LogFollower {
     }
 
     /// The next log chunk of any rank, or `None` once the task has finished. Waits while the task
-    /// is queued. Bytes that are no longer stored are reported to the user in a
-    /// [`crate::Notice::Note`].
+    /// is queued, and while the node of a running task is disconnected. Bytes that are no longer
+    /// stored are reported to the user in a [`crate::Notice::Note`].
     ///
     /// # Errors
     /// If the call fails.
@@ -151,7 +164,17 @@ impl LogFollower {
                 }));
                 continue;
             };
-            match stream.next().await? {
+            let item = match stream.next().await {
+                Err(ClientError::TimedOut(reason))
+                    if is_attempt_running(&self.cluster, self.job_id, self.task, self.attempt)
+                        .await =>
+                {
+                    self.cluster.emit_note(format!("waiting: {reason}"));
+                    continue;
+                }
+                result => result?,
+            };
+            match item {
                 Some(LogItem::Chunk(chunk)) => return Ok(Some(chunk)),
                 Some(LogItem::Gap(gap)) => {
                     let gap_description =

@@ -9,7 +9,7 @@ use crate::output_writer::StdStream;
 use crate::session::{Session, note_stream_wait};
 use yard_client::{ClientError, LogItem};
 use yard_proto::v1;
-use yard_sdk::follow::{next_attempt, read_task_status};
+use yard_sdk::follow::{is_attempt_running, next_attempt, read_task_status};
 use yard_sdk::now_wall_ms;
 use yard_sdk::select::{SelectedJob, resolve_one};
 use yard_sdk::tasks::{self, Task};
@@ -235,7 +235,6 @@ async fn print_attempt(
         let item = match logs.next().await {
             Ok(Some(item)) => item,
             Ok(None) => return Ok(Some(attempt)),
-            // The node's agent may reconnect until its lease expires, which can take a minute.
             Err(ClientError::TimedOut(reason))
                 if follow && is_attempt_running(session, job_id, task, attempt).await =>
             {
@@ -254,17 +253,6 @@ async fn print_attempt(
             return Ok(None);
         }
     }
-}
-
-/// Whether the cluster confirms that an attempt still runs.
-async fn is_attempt_running(
-    session: &Session,
-    job_id: u64,
-    task: Option<u32>,
-    attempt: u32,
-) -> bool {
-    let Ok(status) = read_task_status(session, job_id, task).await else { return false };
-    status.run.attempt == attempt && status.run.state() == v1::TaskState::Running
 }
 
 /// Returns the number of the attempt before the latest.

@@ -6,6 +6,13 @@ use crate::exit_code;
 use crate::members::{ReplicatedCluster, coordinator_process_name};
 use crate::world::gate::Gate;
 use crate::world::{Cluster, await_true};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Notify;
+use yard_client::{Client, Options};
+use yard_runtime::identity::Identity;
+use yard_sdk::follow::LogFollower;
+use yard_sdk::{ConnectOptions, Notice};
 
 #[test]
 fn followed_lines_arrive_exactly_once_while_agents_and_leaders_are_killed() {
@@ -62,6 +69,43 @@ fn following_waits_for_an_agent_that_is_down_for_longer_than_the_retry_timeout()
     let result = log_follower.wait();
     assert_eq!(result.exit_code, 0, "{result}");
     assert_counting_log_is_complete(&result.stdout);
+}
+
+#[tokio::test]
+async fn the_sdk_waits_for_an_agent_that_is_down_for_longer_than_the_retry_timeout() {
+    let cluster = Cluster::start(1);
+    let stop_file = cluster.home.path("stop");
+    let job = cluster.submit(&["--", "bash", "-c", &counting_script(&stop_file)]);
+    await_true("the job runs", || cluster.job(job)["state"] == "Running");
+    cluster.kill("n1");
+
+    let identity = Identity::load(&cluster.home.path("config/yard/contexts/dev")).unwrap();
+    let mut client_options = Options::new(vec![cluster.port.address()], identity);
+    client_options.patience = Duration::from_secs(1);
+    let timed_out = Arc::new(Notify::new());
+    let notify_of_timeout = Arc::clone(&timed_out);
+    let on_notice = Arc::new(move |notice| {
+        if matches!(notice, Notice::Note(note) if note.contains("its agent is not connected")) {
+            notify_of_timeout.notify_one();
+        }
+    });
+    let connection = yard_sdk::Cluster::with_client(
+        Client::connect(&client_options).unwrap(),
+        ConnectOptions { on_notice, ..ConnectOptions::default() },
+    );
+    let mut follower = LogFollower::new(&connection, job, None);
+    tokio::select! {
+        () = timed_out.notified() => {}
+        result = follower.next() => panic!("the follower did not wait: {result:?}"),
+    }
+
+    cluster.start_stopped_daemons();
+    std::fs::write(&stop_file, "").expect("a file can be written");
+    let mut log = Vec::new();
+    while let Some(chunk) = follower.next().await.unwrap() {
+        log.extend_from_slice(&chunk.data);
+    }
+    assert_counting_log_is_complete(&String::from_utf8(log).unwrap());
 }
 
 #[test]
