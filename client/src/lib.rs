@@ -46,7 +46,7 @@ pub use logs::{LogItem, Logs};
 pub use watch::{Watch, WatchItem};
 pub use write::{FileWriter, WriteError};
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{
     FileStream as FileBytes, InputSender as Inputs, InteractiveStream as Visit,

@@ -1,7 +1,8 @@
 //! The former names of this crate's methods and associated constants.
 //!
-//! They forward to the present names, so that released programs keep compiling. New code uses the
-//! present names. `client/sdk/tests/released_names` checks that no released name disappears.
+//! They forward to the present names, so that code written for earlier releases of the Rust SDK
+//! still compiles. New code uses the present names. `client/sdk/tests/released_names` checks that
+//! no released name disappears.
 //!
 //! The former names of other items are part of a module's path, so they stay in their modules.
 

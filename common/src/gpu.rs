@@ -272,7 +272,7 @@ impl GpuGrant {
     }
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{GpuQuantity as GpuCount, WHOLE_GPU_PARTS as GPU_PARTS};
 

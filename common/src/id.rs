@@ -275,7 +275,7 @@ impl fmt::Display for LeaderId {
     }
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{DenseId as Dense, TaskShapeId as ShapeId, VolumeId as MountId};
 

@@ -23,7 +23,7 @@
 //! - `unix_account`: the names and UIDs of the accounts that agents and `yard deploy` create
 //! - `limits`: the limits that several crates share, with compile-time checks of their relations
 //! - `code`: error codes, not a job's code; each has a page in `docs/errors`
-//! - `former_names`: the former names of methods, which released programs use
+//! - `former_names`: the former names of methods, for code written for earlier releases
 //!
 //! Types that are stored (in the log, in snapshots, by an agent) have numbered fields (`#[n(..)]`).
 //! A number is never reused for another field.

@@ -8,7 +8,7 @@
 //! - [`instance`] has the timeouts and limits of the stream between the leader and a service.
 //! - [`unary`] is the shared implementation of all unary calls.
 //! - `limits` has the limits that this crate enforces.
-//! - `former_names` has the former names of methods, which released programs use.
+//! - `former_names` has the former names of methods, for code written for earlier releases.
 //!
 //! **Invariants:** no input causes a panic; a published field or call never changes
 //! (`compatibility` checks this against `published.txt`).
@@ -85,7 +85,7 @@ pub const EVACUATED_LOG_INDEX_FILE: &str = "index";
 
 pub use descriptor::{PUBLIC_DESCRIPTORS, Rpc, rpcs};
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{
     EVACUATED_LOG_INDEX_FILE as EVACUATED_LOG_INDEX, EVACUATED_LOGS_OUTPUT_NAME as EVACUATED_LOGS,

@@ -22,7 +22,7 @@
 //! | [`mask`] | masking of secret values in logs |
 //! | [`shutdown`] | signal handling and supervised Tokio tasks |
 //! | [`reserved_space`] | disk space set aside, so that small files can be written on a full disk |
-//! | `former_names` | the former names of methods, which released programs use |
+//! | `former_names` | the former names of methods, for code written for earlier releases |
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 

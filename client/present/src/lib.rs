@@ -9,7 +9,7 @@
 //!   cells that a spreadsheet would evaluate as formulas, and adds columns of plain numbers.
 //! - [`problems`] formats the problems of a job file.
 //! - [`text`] formats amounts, times and enums.
-//! - `former_names` has the former names of methods, which released programs use.
+//! - `former_names` has the former names of methods, for code written for earlier releases.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 

@@ -402,7 +402,7 @@ pub(crate) fn strip_colors(text: &str) -> String {
     stripped
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{render_object as render_one, render_yaml as yaml};
 

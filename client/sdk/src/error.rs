@@ -160,7 +160,7 @@ impl From<ClientError> for Error {
     }
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::format_error_chain as chain;
 

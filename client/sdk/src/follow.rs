@@ -169,7 +169,7 @@ impl LogFollower {
     }
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{
     SAVING_OUTPUTS_NOTE as SAVING, WAIT_NOTE_DELAY as QUIET, read_task_status as last_run,

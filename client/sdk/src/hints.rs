@@ -324,7 +324,7 @@ fn python_program_hint(name: &str) -> Option<Hint> {
     }
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::add_failure_hint as add;
 

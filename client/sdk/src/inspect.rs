@@ -426,7 +426,7 @@ async fn list_outputs(
     Ok(response)
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{
     job_details as typed_details, job_details_item as details, list_attempts as attempts,

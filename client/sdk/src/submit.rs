@@ -286,6 +286,6 @@ pub fn report_warnings(
     Ok(())
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::check_python_package_list as check_python;

@@ -132,6 +132,6 @@ fn covering_range(selected_job: &SelectedJob) -> Option<v1::TaskRange> {
     Some(v1::TaskRange { first, len: end - first })
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::selected_tasks as selected;

@@ -364,7 +364,7 @@ pub fn script_file_command(command_prefix: &[&str]) -> Option<(&'static Interpre
     Some((interpreter, words))
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{
     InlineCode as Code, find_inline_code as code, normalize_script as plain_text,

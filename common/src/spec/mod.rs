@@ -80,7 +80,7 @@ pub use problem::{Problem, Problems, Warning};
 pub use reference::reference_page;
 pub use typography::split_shell_words;
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::closest_match as nearest;
 

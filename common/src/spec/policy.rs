@@ -483,6 +483,6 @@ record! {
     }
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{NotifyEvent as NotifyOn, StopTarget as StopTo};

@@ -215,7 +215,7 @@ pub fn escaped_excerpt(text: &str) -> String {
     excerpt
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::escaped_excerpt as shown;
 

@@ -251,7 +251,7 @@ impl Scalar for Requirement {
     }
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{ExtraOrGroupName as ExtraName, PackageFileFormat as PackageFile};
 

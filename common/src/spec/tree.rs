@@ -526,7 +526,7 @@ pub(crate) fn duplicate_key_problem(
     issue_to_problem(issue, location, field, second_value.short_description())
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::Location as At;
 

@@ -261,6 +261,6 @@ impl From<&Problems> for ErrorStatus {
     }
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{ErrorStatus as Refused, VALID_FROM_KEY as VALID_FROM};

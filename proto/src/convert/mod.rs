@@ -20,7 +20,7 @@ pub use id::{
     request_id_to_bytes, token_id_from_bytes, token_id_to_bytes,
 };
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{
     boot_id_to_bytes as boot_id_bytes, cluster_id_from_bytes as cluster_id,

@@ -39,6 +39,6 @@ pub fn after_key(page: Option<&v1::Page>) -> &str {
     page.map_or("", |page| page.after_key.as_str())
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::after_key as after_name;

@@ -23,7 +23,7 @@ pub use manifest::{ContentId, Entry, EntryKind, Manifest, ManifestError};
 pub use read::{StreamReader, manifest_byte_range};
 pub use unpack::unpack;
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{ContentId as Content, EntryKind as Kind};
 

@@ -24,7 +24,7 @@ pub use locate::{LocatedEntry, locate};
 pub use merge::{download, download_and_list};
 pub use progress::DownloadProgress;
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{
     DownloadReport as Report, ListingPage as Page, LocatedEntry as Located,

@@ -33,7 +33,7 @@ pub use store::{IDENTITY_FILE, Identity, KeyWithCsr, TRUST_FILE};
 pub use token::{Token, TokenError, TokenKind, TokenSecret};
 pub use trust::{Fingerprint, Trust};
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{
     CREDENTIAL_LIFETIME_RANGE_MS as CREDENTIAL_LIFE_MS, CertificateInfo as Peer,

@@ -40,7 +40,7 @@ pub use ssh::{SshRoute, SshTunnel};
 pub use stream::{AcceptedConnection, ConnectionInfo};
 pub use tunnel::Tunnel;
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::ExpectedServer as Expect;
 

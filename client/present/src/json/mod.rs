@@ -47,7 +47,7 @@ pub use queue::*;
 pub use volume::*;
 pub use watchdog::*;
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::convert_all as all;
 

@@ -181,7 +181,7 @@ fn role_name(role: Role) -> String {
     text::role(role.into()).to_lowercase()
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{
     abbreviated_list as listed, choose_workspace_hint as choose_workspace,

@@ -303,7 +303,7 @@ pub fn expiring_token_item(token: &str, expires_wall_ms: u64) -> Item {
     Item::new("Token", token.into(), value, format!("{token}\n"))
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{
     capacity_order_line as capacity_line, context_listing as contexts,

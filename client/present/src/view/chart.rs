@@ -190,7 +190,7 @@ fn draw_curve(cells: &mut [Vec<Cell>], dots: impl Iterator<Item = Option<[f64; 2
     }
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{CURVE_COLORS as COLORS, ChartSize as Size};
 

@@ -229,7 +229,7 @@ pub(crate) fn cluster_id_hex(status: &v1::StatusResponse) -> String {
     status.cluster_id.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{
     coordinator_listing as members, highest_common_level as highest_level, status_item as cluster,

@@ -485,7 +485,7 @@ fn unfit_reason(unfit_count: &v1::UnfitCount) -> &'static str {
     }
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{
     describe_avoided_nodes as avoided, describe_change as change,

@@ -252,6 +252,6 @@ pub fn render_patches(differences: &[Difference]) -> String {
         .collect()
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{ComparisonSide as Side, render_patches as patches};

@@ -321,7 +321,7 @@ pub fn health_findings(nodes: &[v1::Node]) -> Vec<Finding> {
     names_by_condition.into_iter().take(FINDINGS_PER_KIND_MAX).map(to_finding).collect()
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{
     EXPIRY_WARNING_MS as EXPIRY_MS, certificate_expiry_finding as expiry,

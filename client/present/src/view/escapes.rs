@@ -118,7 +118,7 @@ fn parse_text_byte(byte: u8, output: &mut Vec<u8>) -> ParserState {
     }
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::EscapeFilter as Escapes;
 

@@ -140,7 +140,7 @@ pub fn to_item(event: &Event) -> Item {
     Item::new("Event", name, value, line)
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::to_item as item;
 

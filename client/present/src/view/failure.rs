@@ -346,7 +346,7 @@ fn crash_description(signal: i32) -> Option<&'static str> {
     }
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::NextAction as Next;
 

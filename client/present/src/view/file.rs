@@ -54,6 +54,6 @@ pub(crate) fn kind_name(entry: &v1::FileEntry) -> &'static str {
     }
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::root_listing as roots;

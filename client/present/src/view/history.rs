@@ -204,7 +204,7 @@ pub fn run_listing(runs: &[Run<'_>]) -> Listing {
     Listing { kind: "Run", columns, rows: runs.iter().map(to_row).collect() }
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{
     audit_listing as audit, experiment_listing as experiments, run_listing as runs,

@@ -87,6 +87,6 @@ pub fn progress_bar(done_bytes: u64, total_bytes: u64) -> String {
     format!("[{bar}] {} of {total_size}", done_size.strip_suffix(unit).unwrap_or(&done_size))
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{listing as list, progress_bar as progress};

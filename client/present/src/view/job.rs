@@ -462,7 +462,7 @@ pub fn attempt_value(attempt: &v1::Attempt) -> Value {
     to_value(json::Attempt::from(attempt))
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{
     attempt_listing as attempts, attempt_value as attempt, describe_code as code,

@@ -51,6 +51,6 @@ pub fn adjusted_job_item(job_id: u64, old_job: &v1::Job, new_job: &v1::Job, text
     Item::new("Adjusted", job_id.to_string(), value, text)
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{adjusted_job_item as adjusted, details_item as item};

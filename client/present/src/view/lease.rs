@@ -60,7 +60,7 @@ fn lease_limits(coordinators: &[v1::Member]) -> impl Iterator<Item = (u64, u64)>
         .filter_map(|coordinator| Some((coordinator.id, coordinator.longest_lease_ms?)))
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::excessive_lease_finding as refused;
 

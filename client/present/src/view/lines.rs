@@ -189,7 +189,7 @@ fn drop_overwritten_text(line: &mut Vec<u8>) {
     }
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{LineMerger as Lines, LineStyle as Style};
 

@@ -193,7 +193,7 @@ fn gpu_line(gpu: &v1::GpuFacts) -> String {
     format!("{}  {}", parts.join(", "), gpu.uuid)
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{
     delayed_export_value as late_value, json_value as value,

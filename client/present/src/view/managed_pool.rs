@@ -327,7 +327,7 @@ fn recent_error_lines(errors: &[v1::MachineError]) -> String {
     std::iter::once(title.to_string()).chain(lines).collect()
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{
     count_machines as count, describe_error as error, describe_machines as machines,

@@ -227,7 +227,7 @@ fn parse_warning_of_older_coordinator(text: &str) -> MetricsWarning {
     MetricsWarning { text: text.into(), is_about_batch: text.starts_with("batch") }
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{
     COLUMNS_DEFAULT as COLUMNS_SHOWN, add_json_keys as add_json,

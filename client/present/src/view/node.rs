@@ -358,7 +358,7 @@ pub fn details(response: v1::GetNodeResponse) -> Item {
     Item::new("Node", node.name, value, text)
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{describe_shortage as shortage, json_value as value};
 

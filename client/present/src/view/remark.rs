@@ -86,8 +86,8 @@ impl<'a> Remark<'a> {
     }
 }
 
-/// The texts of an explanation's warnings, for released programs. New code should use
-/// [`classified`].
+/// The texts of an explanation's warnings, for code written for earlier releases of the Rust SDK.
+/// New code should use [`classified`].
 pub fn warnings(explanation: &v1::Explanation) -> impl Iterator<Item = &str> {
     explanation.remarks.iter().filter_map(|remark| match Remark::decode(remark) {
         Remark::Warning(text) => Some(text),

@@ -208,7 +208,7 @@ pub(crate) fn data_blocking_vote<'a>(
     storage.lacks_required.as_ref().filter(|missing_data| is_future_voter && missing_data.items > 0)
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{
     describe_affected_secrets_and_jobs as affected_text, removal_progress as progress,

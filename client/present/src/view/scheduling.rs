@@ -223,7 +223,7 @@ pub fn reservation_warnings(reservation: &v1::Reservation) -> impl Iterator<Item
     shortage.into_iter().chain(preemption).chain(delay)
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{
     fair_share_listing as shares, reservation_listing as reservations, settings_item as settings,

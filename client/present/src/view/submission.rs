@@ -39,7 +39,7 @@ pub fn format_warning(warning: &v1::Warning) -> String {
     format!("{field}{message}{fix}")
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{
     dry_run_item as dry_run, format_warning as warning, resubmitted_item as retried,

@@ -70,6 +70,6 @@ pub fn compare_with_request(
     })
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{add_to_job_details as add, compare_with_request as measure};

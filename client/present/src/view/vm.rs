@@ -318,7 +318,7 @@ pub(crate) fn idle_ms(time: &v1::MachineTime) -> u64 {
     time.total_ms.saturating_sub(time.busy_ms).saturating_sub(time.boot_ms)
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::{
     describe_jobs as jobs, describe_provider_error as provider_error, describe_reason as reason,

@@ -305,6 +305,6 @@ fn notify_and_summarize(cluster: &Cluster, target: &Path, mut report: DownloadRe
     summary
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::get_outputs as outputs;

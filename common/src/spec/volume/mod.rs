@@ -283,6 +283,6 @@ impl VolumeKind {
     }
 }
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::PROGRAM_OPTION as PROGRAM;
