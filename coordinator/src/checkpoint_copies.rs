@@ -2,15 +2,17 @@
 //!
 //! Each part of a checkpoint is stored like an evacuated output of the node that wrote it. So it
 //! is verified, replicated, backed up and limited by the same mechanism. It differs in one respect:
-//! it does not expire, but is deleted once the state no longer lists it. Only the copies of a job
-//! that a restore has lost expire, as its outputs do.
+//! it does not expire, but is deleted once the state no longer lists it. The exception is a *lost*
+//! job: one that was submitted after the backup from which the cluster was restored. Its copies
+//! expire, as its outputs do.
 
 use crate::bundles::CopyLabel;
 use crate::limits::FINISHED_JOB_RETENTION_MS;
 use crate::member::LocalCoordinator;
 use yard_core::state::State;
 
-/// Whether a label is that of a part whose checkpoint an existing job has dropped.
+/// Whether the label names a checkpoint part that the state no longer lists, although its job still
+/// exists.
 pub(crate) fn is_dropped(state: &State, label: &CopyLabel) -> bool {
     state.jobs.contains(label.job)
         && label.checkpoint_part().is_some_and(|id| state.checkpoints.part(id).is_none())
@@ -24,8 +26,8 @@ pub(crate) async fn delete_dropped(coordinator: &LocalCoordinator) {
     }
     let store = &coordinator.output_copies;
     let deletion = async {
-        // Read the state after the labels. A copy is accepted only while the state lists it, so a
-        // later state cannot lack it for being outdated.
+        // Read the state after the labels. A copy is accepted only while the state lists it. So a
+        // copy that a later state lacks has been dropped, and is not merely newer than that state.
         let copies = store.checkpoint_labels().await?;
         let (_, state) = coordinator.raft.state();
         let now_wall_ms = coordinator.env.wall_ms();
@@ -44,7 +46,7 @@ pub(crate) async fn delete_dropped(coordinator: &LocalCoordinator) {
 }
 
 /// Whether a copy is of an absent job, and has outlived the retention. `member::removed_jobs`
-/// deletes the copies of removed jobs sooner, but keeps those of jobs that a restore has lost.
+/// deletes the copies of removed jobs sooner, but keeps those of lost jobs.
 fn is_expired(state: &State, label: &CopyLabel, age_ms: u64) -> bool {
     let is_job_absent = label.job < state.jobs.next_id() && !state.jobs.contains(label.job);
     is_job_absent && age_ms > FINISHED_JOB_RETENTION_MS

@@ -63,7 +63,7 @@ async fn has_item(
 ) -> Result<bool, ReplicationError> {
     match item {
         Item::Key(key_id) => {
-            // A request without a key fetches the key.
+            // This RPC either sends or fetches a key; `key: None` makes it fetch.
             let request = SealingKeyRequest { id: *key_id, key: None };
             let response = coordinator
                 .peers

@@ -69,8 +69,8 @@ pub enum ViolationKind {
     /// On the given node, the job takes resources that are held for the given job, which has a
     /// higher precedence.
     OvertakesHold(NodeId, JobId),
-    /// The job's hold has this many assignments, which is wrong: none although the job should get a
-    /// hold, or more than the job needs.
+    /// The job lacks a hold that it should have, or its hold is larger than it needs. The value is
+    /// the number of held assignments.
     WrongHoldSize(usize),
     /// The job uses the given quota, although the given job, which has a higher precedence, is
     /// waiting for it.
@@ -79,8 +79,8 @@ pub enum ViolationKind {
     QuotaTakenByLaterJobs(QuotaExcess),
     /// The job waits although it would fit.
     WaitsAlthoughItFits,
-    /// The job is placed where it must copy data, although the given node has that data cached, is
-    /// in use anyway, and has room for the job.
+    /// The job is placed where it must copy data, although the given node has more of that data
+    /// cached, has capacity for the job, and is not idle.
     AvoidableCopy(NodeId),
     /// The job skips this node, although it fits there and its queue prefers the node's capacity
     /// type (reserved, dedicated or spot).
@@ -117,7 +117,7 @@ pub fn lint(
     let ordered_jobs = linter.pending_jobs_in_order();
     linter.precedence_positions =
         ordered_jobs.iter().enumerate().map(|(position, job)| (*job, position)).collect();
-    if !linter.has_fixed_order(&ordered_jobs) {
+    if !linter.can_compute_job_order(&ordered_jobs) {
         linter.check_in_plan_order(result, &ordered_jobs);
         return linter.violations;
     }
@@ -143,7 +143,7 @@ pub fn lint(
         if result.is_complete { ordered_jobs.len() } else { last_placed_position.unwrap_or(0) };
     for (position, job_id) in ordered_jobs.iter().enumerate() {
         let job = &view.jobs[*job_id];
-        // The job's repairs were checked above.
+        // The job's repairs were checked above, so count their queued tasks as already placed.
         let is_queued =
             |task: &_| job.tasks.get(*task).is_some_and(|status| status.phase == TaskPhase::Queued);
         let mut placed_tasks: BTreeSet<_> =

@@ -183,7 +183,7 @@ impl State {
             gpus_idle_since_ms: None,
             repair_outcome: validated_placement.repair_outcome,
             hang: None,
-            killed_by_ms: None,
+            kill_deadline_at_ms: None,
             charge: validated_placement.charge.stored(),
         });
         self.init_spares(context, id, &validated_placement.spares);

@@ -123,8 +123,9 @@ impl State {
             Some(times) => times.signal_at_ms_max().saturating_add(times.grace_ms(grace_ms)),
             None => self.now_ms().saturating_add(grace_ms),
         };
-        let killed_by_ms = allocation.killed_by_ms.unwrap_or(u64::MAX).min(kill_at_ms);
-        self.allocations[id].killed_by_ms = Some(killed_by_ms);
+        let kill_deadline_at_ms =
+            allocation.kill_deadline_at_ms.unwrap_or(u64::MAX).min(kill_at_ms);
+        self.allocations[id].kill_deadline_at_ms = Some(kill_deadline_at_ms);
     }
 
     /// Adds a checkpoint wait to a stop that has just begun, if the attempt can be expected to save

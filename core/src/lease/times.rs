@@ -92,11 +92,13 @@ pub enum LeaseTimesError {
     },
     /// A self-kill time is too long, or below its minimum, which is the lease or the fence time.
     #[error(
-        "{field} is {}: lease, fenced, and fenced alone or tolerant must not shrink in this order",
+        "{field} is {}: the fence time must be at least the lease, and the single-coordinator and \
+         tolerant times at least the fence time",
         out_of_range(*.value_ms, *.min_ms, DURATION_MS_MAX)
     )]
     SelfKillTime {
-        /// The name of the invalid field.
+        /// The invalid time: `fenced_ms` (the fence time), `fenced_alone_ms` (the fence time with a
+        /// single coordinator) or `tolerant_ms` (the self-kill time of `tolerant` ranks).
         field: &'static str,
         /// The refused value.
         value_ms: u64,

@@ -123,7 +123,7 @@ pub struct Allocation {
     /// When the ranks of a stopping attempt are killed at the latest, in cluster time. Always
     /// `None` below `feature::GUARANTEES`.
     #[n(29)]
-    pub killed_by_ms: Option<u64>,
+    pub kill_deadline_at_ms: Option<u64>,
     /// See [`Allocation::charge`]; `None` for the default.
     #[n(30)]
     pub charge: Option<Box<Charge>>,
@@ -209,8 +209,8 @@ impl Allocation {
     /// time in the past.
     #[must_use]
     pub fn release_at_ms(&self, compiled: &CompiledJob) -> u64 {
-        if let Some(killed_by_ms) = self.killed_by_ms {
-            return killed_by_ms.saturating_add(compiled.saving_duration_ms());
+        if let Some(kill_deadline_at_ms) = self.kill_deadline_at_ms {
+            return kill_deadline_at_ms.saturating_add(compiled.saving_duration_ms());
         }
         if self.stop_cause.is_some() {
             let signal_at_ms = self.checkpoint_wait().map(|wait| wait.latest_expiry_at_ms);

@@ -73,7 +73,7 @@ impl Tracker {
         let had_rhythm = self.rhythms().next().is_some();
         let change = self.logs.entry(id).or_default().append(bytes, follows_gap, at_ms);
         self.output_at_ms = self.output_at_ms.max(Some(at_ms));
-        if change.has_new_line {
+        if change.has_unseen_line {
             self.new_output_at_ms = self.new_output_at_ms.max(Some(at_ms));
         }
         if change.has_advanced {

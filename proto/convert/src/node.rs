@@ -35,7 +35,9 @@ pub fn node_to_proto(
                 amounts: Some((&assignment.amounts).into()),
                 gpu_uuids: granted_gpu_uuids(node, &assignment.gpus),
                 gpu_parts_each: assignment.gpus.parts.into(),
-                killed_by_cluster_ms: allocation.killed_by_ms.filter(|_| !assignment.is_over()),
+                killed_by_cluster_ms: allocation
+                    .kill_deadline_at_ms
+                    .filter(|_| !assignment.is_over()),
                 ..v1::NodeShare::default()
             };
             assignment_message.set_state(assignment.state.into());

@@ -5,8 +5,8 @@ use tonic::Code;
 use yard_core::command::Rejection;
 use yard_proto::convert::error::ErrorStatus;
 
-/// The gRPC status code of a rejection. `Rejection::code`, in contrast, is Trainyard's own error
-/// code.
+/// The gRPC status code of a rejection. `Rejection::code`, in contrast, is the `ErrorCode` that
+/// users see, such as Y2007.
 fn grpc_code(rejection: &Rejection) -> Code {
     match rejection {
         Rejection::NotFound(_) => Code::NotFound,
@@ -27,8 +27,9 @@ fn grpc_code(rejection: &Rejection) -> Code {
     }
 }
 
-/// The fields that users set with a flag, each with the name that messages show. A rejection cannot
-/// use that name itself, because coordinators hash its field.
+/// The fields that users set with a flag, each with the name that messages show. The rejection
+/// itself keeps the internal field name: coordinators hash that name for the consistency check, so
+/// it must be the same in every version.
 const DISPLAYED_FIELD_NAMES: [(&str, &str); 21] = [
     ("aging_ms", "--aging"),
     ("backfill_depth", "--backfill-depth"),

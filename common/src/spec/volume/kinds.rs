@@ -38,8 +38,8 @@ pub(super) enum SecretRequirement {
 /// true if the operation has full POSIX semantics across nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Abilities {
-    /// Whether a rename is atomic. If not, it is implemented as a copy, file by file for a
-    /// directory.
+    /// Whether renames are atomic. If not, they still work, but are implemented as a copy, file by
+    /// file for a directory.
     pub renames: bool,
     /// Whether a file can be appended to.
     pub appends: bool,
@@ -223,6 +223,6 @@ static TMPFS: KindRules = KindRules {
     abilities: Some(Abilities { locks: false, seen_after_s: None, ..SHARED_FILE_SYSTEM_ABILITIES }),
 };
 
-// Former names, which released programs use.
+// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::KindRules as Rules;

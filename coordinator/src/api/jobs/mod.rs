@@ -295,7 +295,7 @@ fn last_kill_at_ms(state: &State, id: JobId, tasks: Option<TaskRange>) -> Option
     let statuses = job.tasks.within(tasks.unwrap_or(job.tasks.range()));
     let allocations =
         statuses.filter_map(|(_, status)| state.allocations.get(status.phase.allocation()?));
-    allocations.filter_map(|allocation| allocation.killed_by_ms).max()
+    allocations.filter_map(|allocation| allocation.kill_deadline_at_ms).max()
 }
 
 /// A job's spec as the view's user may see it: values that look like secrets are shown only to the

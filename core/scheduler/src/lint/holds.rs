@@ -17,7 +17,7 @@ impl Linter<'_> {
     /// Whether priorities and submission order alone decide the order of jobs, and each job has one
     /// task shape or is a single task in repair. Only then can the linter compute that order
     /// itself.
-    pub(super) fn has_fixed_order(&self, jobs: &[JobId]) -> bool {
+    pub(super) fn can_compute_job_order(&self, jobs: &[JobId]) -> bool {
         let view = self.view;
         let sharing = &self.view.sharing;
         let is_default_policy = |policy: &QueuePolicy| {

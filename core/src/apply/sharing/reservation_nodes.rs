@@ -15,7 +15,8 @@ struct NodeCost {
     non_preemptible_count: usize,
     /// All conflicts that must be stopped.
     running_count: usize,
-    /// Whether a waiting job has a firm estimate of its start on the node, or preempts there.
+    /// Whether a waiting job is preempting attempts on the node, or has a promised hold there whose
+    /// start only an operator or a failure can delay.
     is_promised: bool,
     /// The conflicts that are stopping already, but too slowly.
     stopping_count: usize,
@@ -46,8 +47,9 @@ impl State {
     }
 
     /// When an attempt of another workspace is stopped for a reservation, in cluster time: early
-    /// enough for its whole stop. If the nodes were chosen too recently for that, the stop waits
-    /// until the choice has settled, but not at the expense of the job's checkpoint notice.
+    /// enough that its resources are free when the reservation starts. Newly chosen nodes may still
+    /// be exchanged, so the stop waits until `settles_at_ms`, unless that would shorten the job's
+    /// time to save a checkpoint (`checkpoint.notice`).
     #[must_use]
     pub fn reservation_stop_at_ms(
         &self,
@@ -71,8 +73,8 @@ impl State {
         before_start(compiled.stop_duration_ms()).max(settles_at_ms.min(notice_due_at_ms))
     }
 
-    /// Replaces the nodes of a reservation that are unusable, or on which it is about to do harm
-    /// that another node would avoid.
+    /// Replaces a reservation's unusable nodes. Also replaces the nodes on which an attempt must be
+    /// stopped now, if nodes with a lower [`NodeCost`] are available.
     pub(super) fn update_reserved_nodes(&self, now_ms: u64, reservation: &mut Reservation) {
         let has_new_nodes = self.fill_reservation(reservation);
         if self.feature_level < feature::GUARANTEES {
@@ -166,7 +168,7 @@ impl State {
             let allocation = &self.allocations[id];
             // The kill deadline is not recorded below the feature level `GUARANTEES`, where a
             // stopping attempt must count like a running one.
-            if allocation.killed_by_ms.is_some() {
+            if allocation.kill_deadline_at_ms.is_some() {
                 cost.stopping_count += 1;
             } else {
                 cost.running_count += 1;

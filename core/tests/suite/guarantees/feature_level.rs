@@ -83,7 +83,7 @@ fn old_commands_store_no_new_fields_below_the_level() {
     for (id, job) in state.jobs.iter() {
         assert!(job.wait_clock.is_none() && job.operator_locks.is_none(), "job {id}");
     }
-    assert_eq!(state.allocations[stopping].killed_by_ms, None);
+    assert_eq!(state.allocations[stopping].kill_deadline_at_ms, None);
     assert_eq!(state.allocations[stopping].charge, None);
     assert_eq!(workspace_usage(&cluster).charged, ChargedUsage::default());
     assert_eq!(state.queues[queue].settings.rules, None);
@@ -130,7 +130,9 @@ fn a_snapshot_keeps_every_new_field() {
     let state = &cluster.state;
     assert!(state.jobs.iter().any(|(_, job)| job.wait_clock.is_some()));
     assert!(state.jobs.iter().any(|(_, job)| job.operator_locks.is_some()));
-    assert!(state.allocations.iter().any(|(_, allocation)| allocation.killed_by_ms.is_some()));
+    assert!(
+        state.allocations.iter().any(|(_, allocation)| allocation.kill_deadline_at_ms.is_some())
+    );
     assert!(state.sharing.preemptions.iter().any(|(_, preemption)| preemption.awaited.is_some()));
     assert_eq!(state.sharing.promises().len(), 1);
     assert_eq!(workspace_usage(&cluster).charged.extra.gpu_parts, 2 * GPU_PARTS);

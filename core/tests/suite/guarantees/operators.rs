@@ -45,7 +45,7 @@ fn a_kill_ends_the_grace_period_of_the_selected_stopping_tasks() {
     assert_ne!(cluster.state.nodes[node].generation, old_generation);
     let graces_ms = allocations.map(|allocation| grace_sent_ms(&cluster, allocation));
     assert_eq!(graces_ms, [Some(30 * DAY_MS), Some(0), None]);
-    assert_eq!(cluster.state.allocations[allocations[1]].killed_by_ms, Some(cluster.now_ms));
+    assert_eq!(cluster.state.allocations[allocations[1]].kill_deadline_at_ms, Some(cluster.now_ms));
 }
 
 #[test]
@@ -57,8 +57,8 @@ fn a_kill_ends_the_checkpoint_wait_and_keeps_the_cause_of_the_stop() {
     let job = cluster.submit(CompiledJob { checkpoint, grace_ms: 2_000, ..single_task_job() });
     let allocation = start(&mut cluster, job, node);
     cluster.apply_job_command(JobCommand::Requeue { job, tasks: None });
-    let killed_by_ms = cluster.state.allocations[allocation].killed_by_ms;
-    assert_eq!(killed_by_ms, Some(cluster.now_ms + HOUR_MS + 2_000));
+    let kill_deadline_at_ms = cluster.state.allocations[allocation].kill_deadline_at_ms;
+    assert_eq!(kill_deadline_at_ms, Some(cluster.now_ms + HOUR_MS + 2_000));
     cluster.apply_job_command(JobCommand::Kill { job, tasks: None });
     assert_eq!(cluster.state.allocations[allocation].checkpoint_wait(), None);
     assert_eq!(grace_sent_ms(&cluster, allocation), Some(0));

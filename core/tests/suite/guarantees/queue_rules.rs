@@ -89,15 +89,15 @@ fn a_new_limit_shortens_a_stop_in_progress() {
     let job = cluster.submit(slow_job());
     let allocation = start(&mut cluster, job, node);
     cluster.cancel(job, None);
-    let killed_by_ms = cluster.state.allocations[allocation].killed_by_ms;
-    assert_eq!(killed_by_ms, Some(cluster.now_ms + 30 * DAY_MS));
+    let kill_deadline_at_ms = cluster.state.allocations[allocation].kill_deadline_at_ms;
+    assert_eq!(kill_deadline_at_ms, Some(cluster.now_ms + 30 * DAY_MS));
     cluster.advance_time(HOUR_MS);
     let old_generation = cluster.state.nodes[node].generation;
     set_rules(&mut cluster, rules_with_limits(MINUTE_MS, HOUR_MS));
     assert_ne!(cluster.state.nodes[node].generation, old_generation);
     assert_eq!(grace_sent_ms(&cluster, allocation), Some(MINUTE_MS));
-    let killed_by_ms = cluster.state.allocations[allocation].killed_by_ms;
-    assert_eq!(killed_by_ms, Some(cluster.now_ms + MINUTE_MS));
+    let kill_deadline_at_ms = cluster.state.allocations[allocation].kill_deadline_at_ms;
+    assert_eq!(kill_deadline_at_ms, Some(cluster.now_ms + MINUTE_MS));
 }
 
 #[test]

@@ -97,8 +97,8 @@ fn a_job_is_stopped_early_enough_for_its_checkpoint_and_its_grace_period() {
     reserve(&mut cluster, 1, HOUR_MS);
     let lead_ms = MINUTE_MS + 30_000 + RESERVATION_STOP_MARGIN_MS;
     assert_preempted_after(&mut cluster, allocation, HOUR_MS - lead_ms);
-    let killed_by_ms = cluster.state.allocations[allocation].killed_by_ms.unwrap();
-    assert!(killed_by_ms <= only_reservation(&cluster).window.starts_at_ms);
+    let kill_deadline_at_ms = cluster.state.allocations[allocation].kill_deadline_at_ms.unwrap();
+    assert!(kill_deadline_at_ms <= only_reservation(&cluster).window.starts_at_ms);
 }
 
 #[test]

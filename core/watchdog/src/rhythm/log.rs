@@ -6,8 +6,9 @@ use minicbor::{Decode, Encode};
 
 /// The bytes at the start of a line that are examined.
 const LINE_BYTES_MAX: usize = 2_048;
-/// A line is a repeat if it has the shape of one of this many recent, distinct lines.
-const RECENT_SHAPES_MAX: usize = 128;
+/// A line is a repeat if its fingerprint (a hash of the words that contain no digit) equals that of
+/// one of this many recent, distinct lines.
+const RECENT_FINGERPRINTS_MAX: usize = 128;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(super) struct Log {
@@ -21,13 +22,14 @@ pub(super) struct Log {
     unfinished_line: String,
     /// The newest comes last.
     #[n(3)]
-    recent_shapes: Vec<u32>,
+    recent_fingerprints: Vec<u32>,
 }
 
 /// What new bytes of a log have shown.
 pub(super) struct LogChange {
     pub(super) has_advanced: bool,
-    pub(super) has_new_line: bool,
+    /// Whether a line was not a repeat of a recent one.
+    pub(super) has_unseen_line: bool,
 }
 
 impl Log {
@@ -35,27 +37,27 @@ impl Log {
         let text = String::from_utf8_lossy(bytes);
         let mut pieces = text.split(is_line_end);
         if follows_gap {
-            // The rest of a line could show a part of a number.
+            // Bytes were skipped, so discard the first piece: it may begin within a number.
             self.unfinished_line.clear();
             pieces.next();
         }
-        let mut has_new_line = false;
+        let mut has_unseen_line = false;
         let mut line = std::mem::take(&mut self.unfinished_line);
         for (index, piece) in pieces.enumerate() {
             if index > 0 {
-                has_new_line |= self.read_line(&line);
+                has_unseen_line |= self.read_line(&line);
                 line.clear();
             }
             let free_bytes = LINE_BYTES_MAX.saturating_sub(line.len());
             line.push_str(&piece[..piece.floor_char_boundary(free_bytes)]);
         }
-        // A bar ends its line only when it is redrawn. Reading a line twice changes nothing, but
-        // its last number must be complete.
+        // A progress bar ends its line only when it is redrawn, so read the unfinished line too;
+        // reading it again later is harmless. Skip it if it may end in the middle of a number.
         if !line.ends_with(|last: char| last.is_ascii_digit() || matches!(last, ',' | '/' | '.')) {
-            has_new_line |= self.read_line(&line);
+            has_unseen_line |= self.read_line(&line);
         }
         self.unfinished_line = line;
-        LogChange { has_advanced: self.update_cadences(at_ms), has_new_line }
+        LogChange { has_advanced: self.update_cadences(at_ms), has_unseen_line }
     }
 
     pub(super) fn main_counter(&self) -> Option<(&Counter, &Cadence)> {
@@ -79,13 +81,13 @@ impl Log {
             return false;
         }
         self.counters.read_line(line);
-        let shape = shape_of(line);
-        let is_new = !self.recent_shapes.contains(&shape);
+        let fingerprint = fingerprint_of(line);
+        let is_new = !self.recent_fingerprints.contains(&fingerprint);
         if is_new {
-            if self.recent_shapes.len() >= RECENT_SHAPES_MAX {
-                self.recent_shapes.remove(0);
+            if self.recent_fingerprints.len() >= RECENT_FINGERPRINTS_MAX {
+                self.recent_fingerprints.remove(0);
             }
-            self.recent_shapes.push(shape);
+            self.recent_fingerprints.push(fingerprint);
         }
         is_new
     }
@@ -95,7 +97,8 @@ impl Log {
         let mut has_advanced = false;
         let mut old_cadences = std::mem::take(&mut self.cadences);
         for counter in &self.counters.all {
-            // A counter that was replaced and has reappeared counts from 0 again.
+            // A counter that was evicted from `counters` restarts at 0 when it reappears, and then
+            // needs a new cadence.
             let index = old_cadences.iter().position(|(key, cadence)| {
                 *key == counter.key && cadence.advance_count <= counter.advance_count
             });
@@ -113,7 +116,7 @@ impl Log {
 
 /// A hash (FNV-1a) of the words of a line that contain no digit. It ignores times, counts,
 /// hexadecimal ids and the drawing of bars.
-fn shape_of(line: &str) -> u32 {
+fn fingerprint_of(line: &str) -> u32 {
     let words = line.as_bytes().split(|byte| !byte.is_ascii_alphanumeric());
     let letters = words.filter(|word| !word.iter().any(u8::is_ascii_digit)).flatten();
     letters.fold(0x811c_9dc5, |hash, letter| (hash ^ u32::from(*letter)).wrapping_mul(0x0100_0193))

@@ -568,7 +568,7 @@ fn attempt_status_from_state(allocation: &Allocation, status: &TaskStatus) -> v1
             .checkpoint_wait()
             .map(|wait| wait.latest_expiry_at_ms),
         stop_cause: allocation.stop_cause.map(Into::into),
-        killed_by_cluster_ms: allocation.killed_by_ms.filter(|_| has_live_ranks),
+        killed_by_cluster_ms: allocation.kill_deadline_at_ms.filter(|_| has_live_ranks),
         ..v1::ProgressReport::default()
     };
     report.set_state(allocation.state.into());
