@@ -14,7 +14,7 @@ use tokio::time::timeout;
 use yard_common::format_duration;
 use yard_common::limits::CONDITION_BYTES_MAX;
 
-/// Kills its own process group once its stdin is closed, which the agent's death does too.
+/// Kills its own process group once its stdin is closed: when the run ends, or when the agent dies.
 const GUARD_SCRIPT: &str = "read -r line; kill -s KILL 0";
 /// How long output is still read after the test has exited. A process that has left the group may
 /// keep the pipe open.
@@ -68,7 +68,7 @@ async fn run_to_exit(
         status = child.wait() => status?,
         () = read_tail(&mut reader, output) => child.wait().await?,
     };
-    // This closes the guard's stdin.
+    // `wait` first closes the guard's stdin, so the guard kills the remaining processes.
     guard.wait().await?;
     let _ = timeout(DRAIN_TIMEOUT, read_tail(&mut reader, output)).await;
     Ok(status)
@@ -83,7 +83,8 @@ async fn read_tail(reader: &mut pipe::Receiver, tail: &mut Vec<u8>) {
     }
 }
 
-/// Appends as much of the end of `output` as fits in a condition, without the borders of tables.
+/// Appends as much of the end of `output` as fits in the message of a health condition. Drops lines
+/// without letters or digits, such as table borders.
 fn with_last_output(failure: String, output: &str) -> String {
     let lines = output.lines().filter(|line| line.contains(char::is_alphanumeric));
     let lines: Vec<String> =

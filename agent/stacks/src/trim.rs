@@ -8,25 +8,81 @@ use yard_watchdog::stack::{RankStacks, SampledStack, Thread};
 
 /// The most items that one step keeps.
 struct Detail {
-    /// The native frames, and the Python frames, of a stack.
-    frames: (usize, usize),
-    /// The stacks with frames of a rank's main thread, and of any other thread.
-    stacks: (usize, usize),
+    /// Per stack.
+    native_frames: usize,
+    /// Per stack.
+    python_frames: usize,
+    /// For a rank's main thread. Further stacks lose their frames.
+    main_thread_stacks: usize,
+    /// For each other thread. Further stacks lose their frames.
+    other_thread_stacks: usize,
+    /// Per process.
     threads: usize,
+    /// Per rank.
     processes: usize,
 }
 
 const STEPS: [Detail; 7] = [
-    Detail { frames: (24, 64), stacks: (200, 2), threads: 16, processes: 64 },
-    Detail { frames: (16, 32), stacks: (200, 1), threads: 4, processes: 17 },
-    Detail { frames: (12, 24), stacks: (24, 1), threads: 1, processes: 9 },
-    Detail { frames: (12, 16), stacks: (8, 1), threads: 1, processes: 3 },
-    Detail { frames: (6, 12), stacks: (4, 1), threads: 1, processes: 1 },
-    Detail { frames: (6, 8), stacks: (2, 1), threads: 1, processes: 1 },
-    Detail { frames: (4, 4), stacks: (1, 1), threads: 1, processes: 1 },
+    Detail {
+        native_frames: 24,
+        python_frames: 64,
+        main_thread_stacks: 200,
+        other_thread_stacks: 2,
+        threads: 16,
+        processes: 64,
+    },
+    Detail {
+        native_frames: 16,
+        python_frames: 32,
+        main_thread_stacks: 200,
+        other_thread_stacks: 1,
+        threads: 4,
+        processes: 17,
+    },
+    Detail {
+        native_frames: 12,
+        python_frames: 24,
+        main_thread_stacks: 24,
+        other_thread_stacks: 1,
+        threads: 1,
+        processes: 9,
+    },
+    Detail {
+        native_frames: 12,
+        python_frames: 16,
+        main_thread_stacks: 8,
+        other_thread_stacks: 1,
+        threads: 1,
+        processes: 3,
+    },
+    Detail {
+        native_frames: 6,
+        python_frames: 12,
+        main_thread_stacks: 4,
+        other_thread_stacks: 1,
+        threads: 1,
+        processes: 1,
+    },
+    Detail {
+        native_frames: 6,
+        python_frames: 8,
+        main_thread_stacks: 2,
+        other_thread_stacks: 1,
+        threads: 1,
+        processes: 1,
+    },
+    Detail {
+        native_frames: 4,
+        python_frames: 4,
+        main_thread_stacks: 1,
+        other_thread_stacks: 1,
+        threads: 1,
+        processes: 1,
+    },
 ];
 
-/// Reduces the encoded size of the ranks to `bytes_max`, and says so in the problems.
+/// Trims `result.ranks` until its encoding fits in `bytes_max`, and notes the omissions in
+/// `result.problems`.
 pub(crate) fn trim(result: &mut CollectedStacks, bytes_max: usize) {
     let fits =
         |ranks: &[RankStacks]| minicbor::to_vec(ranks).is_ok_and(|bytes| bytes.len() <= bytes_max);
@@ -53,26 +109,28 @@ pub(crate) fn trim(result: &mut CollectedStacks, bytes_max: usize) {
 }
 
 fn reduce_rank(rank: &mut RankStacks, detail: &Detail) {
-    let (main_stacks, other_stacks) = detail.stacks;
     rank.processes.truncate(detail.processes);
     for (process_index, process) in rank.processes.iter_mut().enumerate() {
         process.threads.truncate(detail.threads);
         for (thread_index, thread) in process.threads.iter_mut().enumerate() {
             let is_main = process_index == 0 && thread_index == 0;
-            reduce_thread(thread, detail, if is_main { main_stacks } else { other_stacks });
+            let stack_count_max =
+                if is_main { detail.main_thread_stacks } else { detail.other_thread_stacks };
+            reduce_thread(thread, detail, stack_count_max);
         }
     }
 }
 
 fn reduce_thread(thread: &mut Thread, detail: &Detail, stack_count_max: usize) {
-    let (native_frames, python_frames) = detail.frames;
+    let Detail { native_frames, python_frames, .. } = *detail;
     for stack in &mut thread.stacks {
         // The outer frames show which library the program called. The inner ones vary the most.
         stack.native_frames.drain(..stack.native_frames.len().saturating_sub(native_frames));
         without_middle(&mut stack.python_frames, python_frames);
     }
     merge_equal_stacks(&mut thread.stacks);
-    // Rare stacks keep their count and state, so that the shares of the others stay correct.
+    // Rare stacks lose their frames but keep their sample count and state, so that each other
+    // stack's percentage of the samples stays correct.
     let has_frames = |stack: &&mut SampledStack| {
         !stack.python_frames.is_empty() || !stack.native_frames.is_empty()
     };
@@ -91,7 +149,7 @@ mod tests {
     use super::*;
     use yard_watchdog::stack::{Frame, Process};
 
-    /// Ranks that poll in `MPI_Allreduce`, with other inner frames in each of 20 samples.
+    /// Ranks that poll in `MPI_Allreduce`, with different inner frames in each of 20 samples.
     fn polling_ranks(rank_count: u32) -> CollectedStacks {
         let frame = |function: String| Frame {
             function,

@@ -16,7 +16,8 @@ fn job_with_second_task(script: &str) -> AssignmentDetails {
     ))
 }
 
-/// Runs a chain, and returns how many tasks ran. All others must have been recalled.
+/// Runs a chain, and returns how many tasks ran. The node must report all others as `Recalled`:
+/// given back without having started.
 async fn run_chain(node: &mut TestNode, allocation: u64, details: AssignmentDetails) -> u32 {
     let id = assignment_id(allocation);
     let tasks = TaskRange { first: 0, len: CHAIN_LEN };
@@ -45,14 +46,14 @@ async fn a_chain_ends_after_the_task_that_leaves_a_file() {
 }
 
 #[tokio::test]
-async fn a_prepare_command_that_reads_the_task_index_runs_for_each_task() {
+async fn a_chain_ends_after_one_task_if_prepare_reads_the_task_index() {
     let mut node = TestNode::start().await;
     let details = details_from_yaml("array: 0-3\ncommand: 'true'\nprepare: echo $YARD_TASK_INDEX");
     assert_eq!(run_chain(&mut node, 1, details).await, 1);
 }
 
 #[tokio::test]
-async fn a_chain_ends_after_the_task_that_leaves_shared_memory_as_root() {
+async fn leftover_shared_memory_or_tmp_files_end_a_chain_when_the_agent_runs_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let mut node = start_node_with_private_directories().await;
     for (allocation, (script, expected_count)) in (1..).zip([

@@ -55,7 +55,7 @@ impl HostPaths {
                     path.display()
                 ))));
             }
-            let path_binds = Bind::open_as_user(path, request.user.uid_and_gid);
+            let path_binds = Bind::of_job_path(path, request.user.uid_and_gid);
             binds.extend(path_binds.map_err(|error| host_path_error(request, path, &error))?);
         }
         let workdir_path = Path::new(&request.workdir);
@@ -70,7 +70,7 @@ impl HostPaths {
         } else if is_skipped {
             WorkdirMount::Skipped
         } else {
-            match Bind::open_as_user(workdir_path, request.user.uid_and_gid) {
+            match Bind::of_job_path(workdir_path, request.user.uid_and_gid) {
                 Err(error) => {
                     WorkdirMount::from_open_error(workdir_path, request.user.uid_and_gid, error)
                 }
@@ -198,7 +198,7 @@ fn open_mapped_paths(request: &RootFsRequest) -> Result<Vec<Bind>, SetupError> {
             let message = format!("cannot mount {source} at {target}: {problem}");
             return Err(ImageFailure::job_error(message).into());
         }
-        let bind = Bind::map_as_user(path, request.user.uid_and_gid);
+        let bind = Bind::of_mapped_job_path(path, request.user.uid_and_gid);
         binds
             .push(bind.map_err(|error| host_path_error(request, Path::new(&path.source), &error))?);
     }
@@ -320,7 +320,7 @@ mod tests {
         let is_broken = |name: &str| {
             let path = path_of(name).join("project");
             let user_ids = (60_001, 60_001);
-            let error = Bind::open_as_user(&path, user_ids).err().unwrap();
+            let error = Bind::of_job_path(&path, user_ids).err().unwrap();
             matches!(WorkdirMount::from_open_error(&path, user_ids, error), WorkdirMount::Broken(_))
         };
         assert_eq!(["missing", "private"].map(is_broken), [false; 2]);

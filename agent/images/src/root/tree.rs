@@ -80,7 +80,7 @@ impl Bind {
 
     /// Creates a bind of a path that a job names. The path is opened as the job's user. If it
     /// contains symlinks, a second bind is created for the resolved path.
-    pub(super) fn open_as_user(path: &Path, user_ids: (u32, u32)) -> io::Result<Vec<Bind>> {
+    pub(super) fn of_job_path(path: &Path, user_ids: (u32, u32)) -> io::Result<Vec<Bind>> {
         let fs_identity = FsIdentityGuard::switch_to(user_ids);
         // Refuse the magic links in `/proc`, through which root could reach other users'
         // directories.
@@ -96,8 +96,8 @@ impl Bind {
 
     /// Creates a bind of a path that a job maps into its container. The source is opened as the
     /// job's user.
-    pub(super) fn map_as_user(path: &MappedPath, user_ids: (u32, u32)) -> io::Result<Bind> {
-        let bind = Bind::open_as_user(Path::new(&path.source), user_ids)?.swap_remove(0);
+    pub(super) fn of_mapped_job_path(path: &MappedPath, user_ids: (u32, u32)) -> io::Result<Bind> {
+        let bind = Bind::of_job_path(Path::new(&path.source), user_ids)?.swap_remove(0);
         if path.is_read_only {
             sys::make_read_only(bind.mount.as_fd())?;
         }
@@ -120,13 +120,13 @@ fn proc_fd_path(file: &OwnedFd) -> String {
 pub(super) fn attach_binds(binds: Vec<(Bind, OwnedFd)>) -> Result<(), ImageFailure> {
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_EMPTY_PATH;
     binds.iter().try_for_each(|(Bind { mount, target }, mount_point)| {
-        move_mount(mount, "", mount_point, "", flags).map_err(creation_failure(target))
+        move_mount(mount, "", mount_point, "", flags).map_err(path_setup_failure(target))
     })
 }
 
-/// Returns a function that converts an error in creating `path` into a failure. A conflicting file
-/// in the image is the job's fault.
-fn creation_failure(path: &Path) -> impl Fn(Errno) -> ImageFailure {
+/// Returns a function that converts an error in creating or adjusting `path` into a failure. A
+/// conflicting file in the image is the job's fault.
+fn path_setup_failure(path: &Path) -> impl Fn(Errno) -> ImageFailure {
     move |errno| match errno {
         Errno::NOTDIR | Errno::ISDIR | Errno::LOOP | Errno::EXIST | Errno::INVAL => {
             ImageFailure::job_error(format!(
@@ -277,8 +277,8 @@ impl ImageTree {
         let _ = unlinkat(&parent, name, AtFlags::empty());
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         let file = openat(&parent, name, flags, Mode::from_raw_mode(0o644))
-            .map_err(creation_failure(path))?;
-        self.chown_to_user(&parent, name).map_err(creation_failure(path))?;
+            .map_err(path_setup_failure(path))?;
+        self.chown_to_user(&parent, name).map_err(path_setup_failure(path))?;
         File::from(file).write_all(bytes).map_err(to_node_error("write a file in the container"))
     }
 
@@ -291,7 +291,7 @@ impl ImageTree {
 
     /// Opens a directory, and creates its missing components, owned by the user.
     pub(super) fn make_directory(&self, path: &Path) -> Result<OwnedFd, ImageFailure> {
-        self.create_directory_all(path, DANGLING_SYMLINKS_MAX).map_err(creation_failure(path))
+        self.create_directory_all(path, DANGLING_SYMLINKS_MAX).map_err(path_setup_failure(path))
     }
 
     /// Creates the home directory. If it is directly below `/home`, the user becomes its owner,
@@ -299,7 +299,7 @@ impl ImageTree {
     pub(super) fn make_home(&self, path: &Path) -> Result<(), ImageFailure> {
         let home = self.make_directory(path)?;
         if path.parent() == Some(Path::new("/home")) {
-            self.chown_to_user(&home, OsStr::new(".")).map_err(creation_failure(path))?;
+            self.chown_to_user(&home, OsStr::new(".")).map_err(path_setup_failure(path))?;
         }
         self.allow_traversal(path)
     }
@@ -314,10 +314,10 @@ impl ImageTree {
         let Ok(directory) = open_in_root(&self.root_fd, path, DIRECTORY_FLAGS) else {
             return Ok(());
         };
-        if fstat(&directory).map_err(creation_failure(path))?.st_uid != owner_uid {
+        if fstat(&directory).map_err(path_setup_failure(path))?.st_uid != owner_uid {
             return Ok(());
         }
-        self.chown_to_user(&directory, OsStr::new(".")).map_err(creation_failure(path))
+        self.chown_to_user(&directory, OsStr::new(".")).map_err(path_setup_failure(path))
     }
 
     /// Lets the user traverse the ancestors of a path. The image's permissions may forbid that: for
@@ -326,8 +326,8 @@ impl ImageTree {
         let Some((uid, _)) = self.new_file_owner else { return Ok(()) };
         path.ancestors().skip(1).try_for_each(|ancestor| {
             let directory = open_in_root(&self.root_fd, ancestor, DIRECTORY_FLAGS)
-                .map_err(creation_failure(ancestor))?;
-            let stat = fstat(&directory).map_err(creation_failure(ancestor))?;
+                .map_err(path_setup_failure(ancestor))?;
+            let stat = fstat(&directory).map_err(path_setup_failure(ancestor))?;
             if stat.st_uid == uid
                 || stat.st_mode & GROUP_AND_OTHER_EXECUTE == GROUP_AND_OTHER_EXECUTE
             {
@@ -337,7 +337,7 @@ impl ImageTree {
                 proc_fd_path(&directory),
                 Mode::from_raw_mode(stat.st_mode | GROUP_AND_OTHER_EXECUTE),
             )
-            .map_err(creation_failure(ancestor))
+            .map_err(path_setup_failure(ancestor))
         })
     }
 
@@ -380,7 +380,7 @@ impl ImageTree {
                 // node, the symlink's target may be another version of that library.
                 self.write_file(path, b"")?;
                 open_in_root(&self.root_fd, path, PATH_FLAGS | OFlags::NOFOLLOW)
-                    .map_err(creation_failure(path))?
+                    .map_err(path_setup_failure(path))?
             };
             self.allow_traversal(path)?;
             Ok((bind, mount_point))

@@ -89,8 +89,9 @@ impl Shim {
             return false;
         }
         self.checkpoint_reports.checkpoint_watcher = ScannerState::Done;
-        // These exit codes fail the attempt as if a prepare step had failed. The step decides whose
-        // fault it is: `Setup` is the job's, while after `Mount` another attempt may succeed.
+        // These exit codes fail the attempt as if a prepare step had failed. Each step is chosen
+        // only for how its failure is treated: a failed `Setup` is the job's fault, and a failed
+        // `Mount` may succeed in another attempt.
         let fatal_exit_codes =
             [(EXIT_JOB_ERROR, PrepareStep::Setup), (EXIT_NODES_DISAGREE, PrepareStep::Mount)];
         for (exit_code, step) in fatal_exit_codes {
