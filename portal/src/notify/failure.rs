@@ -18,14 +18,16 @@ pub(super) fn describe(notification: &Notification, job_url: &str) -> Option<Job
     let report = notification.failure.as_ref()?;
     let task = notification.failed_task;
     let task_label = text::job_selector(job.id, task);
-    // A message is read at any time, so it has no times that are relative to now.
+    // A notification may be read much later, so omit the end time, which would be shown relative to
+    // now ("1m ago").
     let timeless_report = v1::FailureReport { ended: None, ..report.clone() };
     let summary = FailureSummary::new(&timeless_report, v1::Stamp::default(), &task_label);
     let headline = match task {
         Some(task) => format!("task {task}: {}", summary.headline),
         None => summary.headline.clone(),
     };
-    let facts = count_failed_tasks(job).into_iter().chain([headline]).chain(summary.facts.clone());
+    let facts =
+        describe_failed_task_count(job).into_iter().chain([headline]).chain(summary.facts.clone());
     let first_log_line = summary.log_lines.len().saturating_sub(LOG_LINES_MAX);
     let task_parameter = task.map_or(String::new(), |task| format!("task={task}&"));
     let rank_parameter = report.rank.map_or(String::new(), |rank| format!("&rank={rank}"));
@@ -52,7 +54,7 @@ pub(super) fn one_line(text: &str) -> String {
     }
 }
 
-fn count_failed_tasks(job: &v1::Job) -> Option<String> {
+fn describe_failed_task_count(job: &v1::Job) -> Option<String> {
     let failed_count = job.counts?.failed;
     (job.is_array && failed_count > 0)
         .then(|| format!("{failed_count} of {} failed", text::count(job.task_count.into(), "task")))

@@ -39,25 +39,27 @@ async fn ls(session: &Session, args: &FilesLsArgs) -> Result<u8, Failure> {
     let scope = args.scope.to_file_scope();
     let tasks = remote_path.files_by_task(session, &scope, all_tasks_by_default).await?;
     let mut all_entries = Vec::new();
-    let mut missing_notes = Vec::new();
+    let mut unreadable_file_notes = Vec::new();
     for TaskFiles { index: task_index, is_alone: is_only_task, files } in &tasks {
         let list_task = async { list_merged(session, files.as_ref().map_err(Clone::clone)?).await };
         match list_task.await {
-            result if *is_only_task => (all_entries, missing_notes) = result?,
+            result if *is_only_task => (all_entries, unreadable_file_notes) = result?,
             Ok((task_entries, task_notes)) => {
                 let with_task_prefix = |entry: v1::FileEntry| v1::FileEntry {
                     name: format!("{task_index}/{}", entry.name),
                     ..entry
                 };
                 all_entries.extend(task_entries.into_iter().map(with_task_prefix));
-                missing_notes
+                unreadable_file_notes
                     .extend(task_notes.iter().map(|note| format!("task {task_index}: {note}")));
             }
-            Err(failure) => missing_notes.push(format!("task {task_index}: {}", failure.message)),
+            Err(failure) => {
+                unreadable_file_notes.push(format!("task {task_index}: {}", failure.message))
+            }
         }
     }
     session.print_list(&view::file::listing(&all_entries))?;
-    Ok(report_missing(&missing_notes))
+    Ok(report_unreadable_files(&unreadable_file_notes))
 }
 
 /// Lists the top-level directories of a job: `logs`, `scratch`, the outputs of its first selected
@@ -83,10 +85,12 @@ async fn ls_top_level(session: &Session, job: &str, args: &FilesLsArgs) -> Resul
     }
     let job_id = resolve_one(session, job).await?.job;
     let details = session.client.job(v1::GetJobRequest { job_id }).await?;
-    let has_checkpoints = JobSpec::from_json(&details.spec)
+    let has_managed_checkpoints = JobSpec::from_json(&details.spec)
         .is_ok_and(|spec| names_checkpoint(&spec, CheckpointName::NEWEST));
     let code_name = details.code.is_some().then_some(yard_sdk::files::CODE_DIRECTORY_NAME);
-    for name in code_name.into_iter().chain(has_checkpoints.then_some(CheckpointName::NEWEST)) {
+    for name in
+        code_name.into_iter().chain(has_managed_checkpoints.then_some(CheckpointName::NEWEST))
+    {
         let name = name.to_string();
         let kind = v1::FileKind::Directory.into();
         directories.entry(name.clone()).or_insert(v1::FileEntry {
@@ -144,7 +148,7 @@ async fn cat(session: &Session, args: &FilesCatArgs) -> Result<u8, Failure> {
     let scope = args.scope.to_file_scope();
     let tasks = remote_path.files_by_task(session, &scope, all_tasks_by_default).await?;
     let mut writer = OutputWriter::open()?;
-    let mut missing_notes = Vec::new();
+    let mut unreadable_file_notes = Vec::new();
     for TaskFiles { index: task_index, files, .. } in &tasks {
         let result = match files {
             _ if writer.is_closed(StdStream::Out) => break,
@@ -154,12 +158,12 @@ async fn cat(session: &Session, args: &FilesCatArgs) -> Result<u8, Failure> {
         writer.flush().await?;
         match result {
             Err(failure) if tasks.len() > 1 => {
-                missing_notes.push(format!("task {task_index}: {}", failure.message));
+                unreadable_file_notes.push(format!("task {task_index}: {}", failure.message));
             }
             result => result?,
         }
     }
-    Ok(report_missing(&missing_notes))
+    Ok(report_unreadable_files(&unreadable_file_notes))
 }
 
 /// Prints a file from the first node that has it.
@@ -191,9 +195,9 @@ async fn print_file(
 
 /// Prints the notes about files that could not be read. Returns the exit code, which is 0 only if
 /// there are none.
-fn report_missing(missing_notes: &[String]) -> u8 {
-    missing_notes
+fn report_unreadable_files(unreadable_file_notes: &[String]) -> u8 {
+    unreadable_file_notes
         .iter()
         .for_each(|note| print_message(&format!("missing: {}", text::sanitize(note))));
-    if missing_notes.is_empty() { 0 } else { exit::FAILED }
+    if unreadable_file_notes.is_empty() { 0 } else { exit::FAILED }
 }

@@ -1,7 +1,7 @@
 //! `yard image`: the images that nodes have cached, and the cluster's registry credentials.
 
 use super::ProgramHooks;
-use super::secrets::read_cleaned_value;
+use super::secrets::read_cleaned_secret_from_stdin;
 use crate::args::{ImageCommand, ImageNodeSelection};
 use crate::failure::{Failure, exit};
 use crate::output::print_message;
@@ -168,7 +168,7 @@ async fn pull(
 async fn login(session: &Session, registry: &str, hooks: ProgramHooks) -> Result<(), Failure> {
     let host = registry_host(registry);
     let host = host.map_err(|problem| Failure::usage(problem.message, problem.fix))?;
-    let credentials = read_cleaned_value(&format!("USER:PASSWORD for {host}"))?;
+    let credentials = read_cleaned_secret_from_stdin(&format!("USER:PASSWORD for {host}"))?;
     (hooks.check_registry_login)(&credentials, &host).map_err(|reason| {
         Failure::usage(
             format!("the registry login {reason}"),

@@ -6,7 +6,8 @@ use jiff::{Timestamp, ZonedDateTime};
 use std::time::Duration;
 use yard_common::spec::time::NotBefore;
 
-/// Resolves the value of `flag` to an instant, in the time zone of `now`.
+/// Resolves the value of `flag` to an instant, in the time zone of `now`. Here, [`NotBefore`]
+/// stands for any absolute or relative time, not only for a job's earliest start.
 pub(super) fn resolve(
     flag: &str,
     time: NotBefore,

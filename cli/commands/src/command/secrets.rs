@@ -35,9 +35,9 @@ pub(crate) async fn secret(session: &Session, command: &SecretCommand) -> Result
         SecretCommand::Set { secret: name, raw, .. } => {
             let description = format!("the value of {name}");
             let value = if *raw {
-                read_raw_value(&description)?
+                read_raw_secret_from_stdin(&description)?
             } else {
-                read_cleaned_value(&description)?
+                read_cleaned_secret_from_stdin(&description)?
             };
             let request = v1::SetSecretRequest {
                 workspace: workspace.clone(),
@@ -77,14 +77,14 @@ pub(crate) async fn secret(session: &Session, command: &SecretCommand) -> Result
 
 /// Reads a secret, and removes the characters that an editor or a shell added. Prints a note for
 /// each change. `description` names the value in the prompt.
-pub(super) fn read_cleaned_value(description: &str) -> Result<Vec<u8>, Failure> {
-    let cleaned = secret_value::clean(read_raw_value(description)?);
+pub(super) fn read_cleaned_secret_from_stdin(description: &str) -> Result<Vec<u8>, Failure> {
+    let cleaned = secret_value::clean(read_raw_secret_from_stdin(description)?);
     cleaned.notes.iter().for_each(|note| print_message(&format!("note: {note}")));
     Ok(cleaned.value)
 }
 
 /// Reads standard input; on a terminal, prompts for one line without echo.
-fn read_raw_value(description: &str) -> Result<Vec<u8>, Failure> {
+fn read_raw_secret_from_stdin(description: &str) -> Result<Vec<u8>, Failure> {
     Ok(if io::stdin().is_terminal() {
         print_message(&format!("enter {description} (input is hidden):"));
         let _echo_guard = EchoGuard::disable_echo();

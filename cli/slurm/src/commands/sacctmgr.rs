@@ -50,12 +50,13 @@ fn parse_query(words: &[String]) -> Option<AccountQuery> {
     let is_one_of =
         |word: &str, names: &[&str]| names.iter().any(|name| word.eq_ignore_ascii_case(name));
     let mut user = None;
-    let mut width = None;
+    // `None` until `format=account` is seen. A query without it is not supported.
+    let mut account_column_width = None;
     for condition in conditions.iter().filter(|word| !is_one_of(word, &["where", "withassoc"])) {
         match condition.split_once('=') {
             Some((key, format)) if is_one_of(key, &["format"]) => {
                 let (field, field_width) = format.split_once('%').unwrap_or((format, ""));
-                width = is_one_of(field, &["account"])
+                account_column_width = is_one_of(field, &["account"])
                     .then(|| field_width.parse().unwrap_or(DEFAULT_WIDTH));
             }
             Some((key, name)) if is_one_of(key, &["name", "names", "user", "users"]) => {
@@ -67,7 +68,7 @@ fn parse_query(words: &[String]) -> Option<AccountQuery> {
     }
     let is_supported = is_one_of(command, &["list", "show"])
         && is_one_of(entity, &["user", "users", "assoc", "associations"]);
-    is_supported.then_some(AccountQuery { user, width: width? })
+    is_supported.then_some(AccountQuery { user, width: account_column_width? })
 }
 
 async fn workspaces_of(session: &Session, user: &v1::User) -> Result<BTreeSet<String>, Failure> {

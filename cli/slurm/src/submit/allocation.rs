@@ -20,7 +20,7 @@ use yard_proto::v1;
 use yard_sdk::follow::{WAIT_NOTE_DELAY, watch_job};
 use yard_steps::protocol::Exit;
 
-/// The delay before a broken session is opened again.
+/// The delay before a broken exec session is opened again.
 const REATTACH_DELAY: Duration = Duration::from_secs(1);
 /// How long a release may take before the job is canceled instead.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -30,7 +30,7 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) struct Allocation<'a> {
     session: &'a Session,
     pub(crate) job: SubmittedJob,
-    attachment: Option<Exec>,
+    exec_session: Option<Exec>,
 }
 
 impl<'a> Allocation<'a> {
@@ -43,7 +43,7 @@ impl<'a> Allocation<'a> {
         let wait_max = immediate_timeout(options)?.unwrap_or(Duration::MAX);
         let interruption = interruption()?;
         let job = submit(session, Submission { options, default_name, script: None }).await?;
-        let allocation = Allocation { session, job, attachment: None };
+        let allocation = Allocation { session, job, exec_session: None };
         let result = tokio::select! {
             result = allocation.wait_until_running(options.has("quiet"), wait_max) => result,
             () = interruption => {
@@ -57,13 +57,13 @@ impl<'a> Allocation<'a> {
         result.map(|()| allocation)
     }
 
-    /// Keeps the job running. Returns if the job has stopped anyway. This method is cancel safe.
+    /// Keeps the job running. Returns only once the job has stopped. This method is cancel safe.
     pub(crate) async fn hold(&mut self) {
         loop {
-            if let Some(attachment) = self.attach().await {
-                while let Ok(Some(_)) = attachment.next().await {}
+            if let Some(exec_session) = self.attach().await {
+                while let Ok(Some(_)) = exec_session.next().await {}
             }
-            self.attachment = None;
+            self.exec_session = None;
             let response =
                 self.session.cluster.client.job(v1::GetJobRequest { job_id: self.job.id }).await;
             if response.is_ok_and(|response| {
@@ -78,11 +78,11 @@ impl<'a> Allocation<'a> {
     /// Makes the job exit with this status.
     pub(crate) async fn release(mut self, exit: Exit) {
         let send_status = async {
-            let attachment = self.attach().await?;
-            let inputs = attachment.inputs();
+            let exec_session = self.attach().await?;
+            let inputs = exec_session.inputs();
             let line = serde_json::json!(exit).to_string() + "\n";
             let receive_end = async {
-                while let Some(output) = attachment.next().await.ok()? {
+                while let Some(output) = exec_session.next().await.ok()? {
                     if matches!(output, v1::exec_output::What::Ended(_)) {
                         return Some(());
                     }
@@ -103,17 +103,18 @@ impl<'a> Allocation<'a> {
         }
     }
 
-    /// The open session, or else a new one.
+    /// The open exec session, or else a new one.
     async fn attach(&mut self) -> Option<&mut Exec> {
-        if self.attachment.is_none() {
+        if self.exec_session.is_none() {
             let start = job::exec_start(self.job.id, None, job::Action::Attach);
-            self.attachment = self.session.cluster.client.exec(start).await.ok();
+            self.exec_session = self.session.cluster.client.exec(start).await.ok();
         }
-        self.attachment.as_mut()
+        self.exec_session.as_mut()
     }
 
     async fn cancel(&self) {
-        // The job may have finished already. Otherwise, it exits when it misses its client.
+        // Ignore errors: either the job has finished already, or it exits after a timeout, once no
+        // client is attached.
         let request = v1::CancelRequest { job_id: self.job.id, ..v1::CancelRequest::default() };
         let _ = self.session.cluster.client.cancel(request).await;
     }

@@ -47,7 +47,8 @@ impl FailureSummary {
         }
     }
 
-    /// Whose fault the failure is, for a reader who need not own the job.
+    /// Whose fault the failure is, worded without "you", so that it also suits readers who do not
+    /// own the job.
     pub fn responsible_party_for_any_reader(&self) -> String {
         self.responsible_party_for_anyone.into()
     }

@@ -28,7 +28,8 @@ struct Destination<'a> {
     marker_path: PathBuf,
 }
 
-/// Whether `name` refers to a managed checkpoint of a job, and not to one of its outputs.
+/// Whether `name` refers to a managed checkpoint of a job: it has the form of a checkpoint name,
+/// the job has managed checkpoints, and none of its outputs has that name.
 pub fn names_checkpoint(spec: &JobSpec, name: &str) -> bool {
     CheckpointName::parse(name).is_some()
         && spec.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.is_managed())

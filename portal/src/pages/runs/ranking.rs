@@ -1,4 +1,4 @@
-//! Reads runs with their latest metrics, and ranks them.
+//! Reads *runs* (jobs, or tasks of an array or a search) with their latest metrics, and ranks them.
 
 use super::RunQuery;
 use crate::app::AuthenticatedUser;
@@ -17,6 +17,7 @@ const METRIC_PAGES_MAX: usize = 16;
 const HIGHER_IS_BETTER_KEYWORDS: [&str; 7] =
     ["acc", "auc", "bleu", "f1", "recall", "reward", "score"];
 
+/// One row of the ranking: a job, or one task of an array or a search.
 #[derive(Default)]
 pub(super) struct Run {
     pub(super) job_id: u64,
@@ -180,8 +181,9 @@ async fn load_latest_metrics(viewer: &AuthenticatedUser, runs: &mut [Run]) -> Re
     Ok(())
 }
 
-/// The metric to rank by: the user's choice, or else the search's metric, or else the last metric
-/// with `loss` in its name, or else the first metric.
+/// The metric to rank by: the user's choice, or else the search's metric, or else the
+/// alphabetically last metric with `loss` in its name (so `val_loss` beats `train_loss`), or else
+/// the alphabetically first metric. `metric_names` must be sorted.
 fn ranking_metric<'a>(
     query: &'a RunQuery,
     search: Option<&'a v1::SearchStatus>,
