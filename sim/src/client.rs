@@ -2,7 +2,7 @@
 //! id until it is answered.
 
 use crate::clock::RUN_START_WALL_MS;
-use crate::ground_truth::{JobBehavior, JobTruth};
+use crate::ground_truth::{FailureRates, JobBehavior, JobTruth};
 use crate::message::{Event, Message, Party};
 use crate::rng::hash_words;
 use crate::world::{Phase, World};
@@ -370,9 +370,7 @@ impl World {
         let behavior = pending.and_then(|pending| pending.behavior);
         let behavior = behavior.unwrap_or(JobBehavior {
             run_time_range_ms: (20, 200),
-            // The probabilities of an error, of running out of memory and of a failed preparation
-            // are all 0.
-            error_oom_prepare_permille: (0, 0, 0),
+            failure_rates: FailureRates::ZERO,
             is_program_missing: false,
         });
         self.ground_truth

@@ -24,12 +24,28 @@ const PREPARE_DRAW_SALT: u64 = 77;
 pub struct JobBehavior {
     /// The shortest and the longest run time of a task.
     pub run_time_range_ms: (u64, u64),
-    /// Three probabilities, in thousandths: that a task exits with an error, that it runs out of
-    /// memory, and that its preparation fails.
-    pub error_oom_prepare_permille: (u64, u64, u64),
+    /// How often a task fails.
+    pub failure_rates: FailureRates,
     /// Whether the job's program does not exist, so that every task fails immediately on every
     /// machine.
     pub is_program_missing: bool,
+}
+
+/// The probability of each way in which a task can fail, in thousandths.
+#[derive(Clone, Copy, Debug)]
+pub struct FailureRates {
+    /// The task exits with an error.
+    pub error_permille: u64,
+    /// The task runs out of memory.
+    pub out_of_memory_permille: u64,
+    /// The task's preparation fails.
+    pub prepare_permille: u64,
+}
+
+impl FailureRates {
+    /// No random failures.
+    pub const ZERO: FailureRates =
+        FailureRates { error_permille: 0, out_of_memory_permille: 0, prepare_permille: 0 };
 }
 
 /// A job as its client submitted it.
@@ -169,11 +185,12 @@ impl GroundTruth {
         // exit at about the same time.
         let attempt_hash = hash_words(&hash_input[..hash_input.len() - 1]);
         let run_ms = min_ms + attempt_hash % (max_ms - min_ms + 1) + group_hash % 40;
-        let (error_permille, oom_permille, _) = job.behavior.error_oom_prepare_permille;
+        let FailureRates { error_permille, out_of_memory_permille, .. } =
+            job.behavior.failure_rates;
         let draw = hash_words(&[group_hash, machine_index as u64]) % 1_000;
         let cause = if draw < error_permille {
             ExitCause::Exited(1 + (group_hash % 3) as i32)
-        } else if draw < error_permille + oom_permille {
+        } else if draw < error_permille + out_of_memory_permille {
             ExitCause::OutOfMemory
         } else {
             ExitCause::Exited(0)
@@ -193,8 +210,8 @@ impl GroundTruth {
         if self.broken_machines.contains(&machine_index) {
             return Some(PrepareStep::Limits);
         }
-        let (_, _, prepare_permille) =
-            self.jobs.get(&job_id).map_or((0, 0, 0), |job| job.behavior.error_oom_prepare_permille);
+        let prepare_permille =
+            self.jobs.get(&job_id).map_or(0, |job| job.behavior.failure_rates.prepare_permille);
         let draw = hash_words(&[
             self.seed,
             PREPARE_DRAW_SALT,

@@ -1,7 +1,7 @@
 //! The workload: the random jobs, job changes and operator commands that clients send.
 
 use crate::clock::{US_PER_MS, US_PER_SECOND};
-use crate::ground_truth::JobBehavior;
+use crate::ground_truth::{FailureRates, JobBehavior};
 use crate::input_cache::input_locality_keys;
 use crate::rng::Rng;
 use yard_common::Bytes;
@@ -117,17 +117,17 @@ impl Workload {
         let checkpoint_policy = CheckpointPolicy { wait_ms: 1_500, total_wait_ms_max: 4_000 };
         compiled.checkpoint = (request_number % 4 == 3).then_some(checkpoint_policy);
         compiled.priority = self.rng.between(0, 6) as i32 - 3;
-        let error_exit_permille = self.rng.pick(&[0, 0, 50, 400, 1_000]);
-        let out_of_memory_permille = self.rng.pick(&[0, 0, 30]);
-        let prepare_failure_permille = self.rng.pick(&[0, 10, 100]);
-        let error_oom_prepare_permille =
-            (error_exit_permille, out_of_memory_permille, prepare_failure_permille);
+        let failure_rates = FailureRates {
+            error_permille: self.rng.pick(&[0, 0, 50, 400, 1_000]),
+            out_of_memory_permille: self.rng.pick(&[0, 0, 30]),
+            prepare_permille: self.rng.pick(&[0, 10, 100]),
+        };
         let is_program_missing = self.rng.chance_permille(50);
         let (run_min_ms, longest_run_ms) = self.run_time_range_ms;
         let run_max_ms = self.rng.log_uniform(200, longest_run_ms).max(run_min_ms);
         let behavior = JobBehavior {
             run_time_range_ms: (run_min_ms, run_max_ms),
-            error_oom_prepare_permille,
+            failure_rates,
             is_program_missing,
         };
         let queue = QueueId(self.rng.pick(&[0, 0, 0, 1, 2]));
@@ -146,10 +146,9 @@ impl Workload {
         let mut compiled = self.draw_single_task_job();
         self.maybe_add_gpu_request(&mut compiled);
         compiled.priority = LOWEST_PRIORITY;
-        let never_fails = (0, 0, 0);
         let behavior = JobBehavior {
             run_time_range_ms: (1_000, 8_000),
-            error_oom_prepare_permille: never_fails,
+            failure_rates: FailureRates::ZERO,
             is_program_missing: false,
         };
         let spec = format!("{{\"nth\": {request_number}}}").into();

@@ -2,6 +2,8 @@
 //! repeats the *fault trials* of `tests/cluster/multi_host/trials`: experiments that each inject
 //! one fault while jobs run. docs/benchmarks/resume.md describes the method.
 //!
+//! A *run* is the outcome of one job in a trial, so a trial with two jobs gives two runs.
+//!
 //! Prints one measurement per line: `name value unit`. Each run is also described on stderr.
 //! `scripts/bench` runs this program.
 

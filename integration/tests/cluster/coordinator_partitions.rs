@@ -121,7 +121,8 @@ fn there_are_sixteen_distinct_partitions() {
     assert_eq!((0..64).filter(|partition| !has_connected_majority(*partition)).count(), 27);
 }
 
-/// Tests the 16 distinct partitions, or all 64 if `YARD_ALL_CUTS=1` is set.
+/// Tests the 16 distinct partitions, or all 64 if `YARD_ALL_CUTS=1` is set. The suffix `_as_root`
+/// marks a test that needs root.
 #[test]
 fn only_a_connected_majority_accepts_writes_in_every_partition_as_root() {
     let should_test_all = std::env::var_os("YARD_ALL_CUTS").is_some();

@@ -1,4 +1,5 @@
-//! Fleets of simulated agents, with which benchmarks load the coordinators too.
+//! Tests with fleets of simulated agents. The benchmarks use the same agents to put load on the
+//! coordinators.
 
 use crate::world::{COORDINATOR, Cluster, await_true};
 use std::fs;
@@ -7,6 +8,7 @@ use std::thread::sleep;
 use std::time::Duration;
 use tokio::runtime::Runtime;
 use yard_agent::simulated::SimulatedAgent;
+use yard_common::ErrorCode;
 
 /// Starts simulated agents with these names. They run until the result is dropped.
 fn start_agents(cluster: &Cluster, names: impl IntoIterator<Item = String>) -> Runtime {
@@ -29,7 +31,8 @@ fn numbered_names(count: u32) -> impl Iterator<Item = String> {
 #[test]
 fn simulated_agents_run_a_large_gang_and_an_array() {
     let cluster = Cluster::start(1);
-    // The last nodes are served by the coordinator's agent runtime.
+    // More than 64 nodes (`SHARED_RUNTIME_NODES_MAX`), so that the coordinator serves the later
+    // ones on its separate Tokio runtime for agents.
     let _agents = start_agents(&cluster, numbered_names(70));
     for size_flag in ["--nodes=70", "--array=1-100"] {
         // Simulated agents take the duration of a task, in milliseconds, from the suffix of the
@@ -54,7 +57,8 @@ fn a_starved_coordinator_reports_its_overload_and_evicts_only_the_dead_node() {
     let coordinator = cluster.daemon(COORDINATOR);
     let is_starving = AtomicBool::new(true);
     std::thread::scope(|scope| {
-        // Each pause is too short to count as a stall of the process.
+        // Each pause is shorter than `STALL_THRESHOLD_MS` (1 s). After a longer one, the lease
+        // grantor would conclude that the coordinator itself had been stopped.
         scope.spawn(|| {
             for _ in (0..150).take_while(|_| is_starving.load(Ordering::Relaxed)) {
                 coordinator.freeze();
@@ -63,7 +67,8 @@ fn a_starved_coordinator_reports_its_overload_and_evicts_only_the_dead_node() {
                 sleep(Duration::from_millis(50));
             }
         });
-        await_true("the overload is reported", || log().contains("Y3017"));
+        let overload_code = ErrorCode::CoordinatorOverloaded.to_string();
+        await_true("the overload is reported", || log().contains(&overload_code));
         drop(doomed_agent);
         await_true("the dead node is found", || log().contains("marked Lost"));
         is_starving.store(false, Ordering::Relaxed);

@@ -22,8 +22,8 @@ const PHASES: [&str; 9] = [
     "unknown",
 ];
 
-/// Starts for 1 s, and runs 60 steps of 50 ms. It saves step 20 for 0.5 s. Its first attempt fails
-/// after step 50.
+/// Takes 1 s to start, and runs 60 steps of 50 ms. Saving a checkpoint at step 20 takes 0.5 s. The
+/// first attempt fails after step 50.
 const TRAINING: &str = r#"
 import json, os, socket, subprocess, time
 
@@ -111,7 +111,10 @@ fn a_job_that_fails_once_shows_its_phases_even_after_it_is_archived() {
     cluster.yard(&["usage"]).run_ok().assert_stdout_has(&["GOODPUT"]);
     cluster.yard(&["usage", "--goodput"]).run_ok().assert_stdout_has(&["REPEATED", "admin"]);
     let csv = cluster.yard(&["usage", "-o", "csv"]).run_ok().stdout;
-    assert!(!csv.to_uppercase().contains("GOODPUT"), "the released columns have changed: {csv}");
+    assert!(
+        !csv.to_uppercase().contains("GOODPUT"),
+        "the default CSV must keep the columns of earlier releases: {csv}"
+    );
     assert!(
         json_items(&cluster, &["usage", "--goodput", "--since=2020-01-01", "--until=2020-01-09"])
             .is_empty()
@@ -186,7 +189,11 @@ fn no_goodput_is_invented_without_a_progress_signal() {
 
     let script = "yard report loss=2 --step 1; yard report loss=1 --step 2";
     let array = run_script_job(&cluster, "sweep: {x: [1, 2, 3]}", script);
-    assert_eq!(goodput_of(&cluster, &array), Value::Null, "the tasks are short");
+    assert_eq!(
+        goodput_of(&cluster, &array),
+        Value::Null,
+        "an array has no goodput if no task ran long enough to be sampled"
+    );
     assert_eq!(json_items(&cluster, &["usage"])[0]["goodput"], Value::Null);
 }
 
@@ -194,7 +201,7 @@ fn no_goodput_is_invented_without_a_progress_signal() {
 #[ignore = "slow: counters in logs are sampled every 5 seconds"]
 fn counters_in_the_logs_give_the_phases_of_short_attempts_and_of_arrays() {
     let cluster = Cluster::start(1);
-    // Each attempt starts for 4 s. The first one fails after 16 s of steps, and saves nothing.
+    // Each attempt takes 4 s to start. The first one fails after 16 s of steps, and saves nothing.
     let script = "sleep 4; for step in $(seq 80); do sleep 0.2; echo \"step $step\"; done
                   [ $YARD_ATTEMPT = 2 ]";
     let array = submit_script_job(&cluster, &format!("{RETRY_ONCE}\nsweep: {{x: [1, 2]}}"), script);

@@ -12,7 +12,7 @@ use yard_core::job::{CompiledJob, IsolationClass, RequestedAmount, TaskShape};
 use yard_core::state::State;
 use yard_scheduler::{Cache, SchedulerInputs, WorkBudget, plan};
 use yard_sim::clock::Clock;
-use yard_sim::ground_truth::{GroundTruth, JobBehavior, JobTruth};
+use yard_sim::ground_truth::{FailureRates, GroundTruth, JobBehavior, JobTruth};
 use yard_sim::invariants::{ApplyStep, InvariantSet, Observation, all_invariants};
 use yard_sim::machine::Machine;
 use yard_sim::workload::Workload;
@@ -73,10 +73,9 @@ fn ground_truth_with_job(class: IsolationClass) -> GroundTruth {
     let mut truth = GroundTruth::new(SEED);
     let mut compiled = sample_submission().compiled;
     compiled.isolation.class = class;
-    let no_failures = (0, 0, 0);
     let behavior = JobBehavior {
         run_time_range_ms: (1, 1),
-        error_oom_prepare_permille: no_failures,
+        failure_rates: FailureRates::ZERO,
         is_program_missing: false,
     };
     truth.jobs.insert(JobId(1), JobTruth { compiled, behavior });
@@ -165,6 +164,7 @@ impl Checkers {
     /// Observes the end of a run in which a client requested each job of the state.
     fn observe_end_of_run(&mut self, state: &State) -> DetectedViolation {
         let request_of = |(_, job): (JobId, &yard_core::state::Job)| {
+            // Any command will do: the checker reads only the keys of `requests`.
             let (_, command) = tick_command();
             ((Actor::User(job.owner), job.request_id), command)
         };
