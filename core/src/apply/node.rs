@@ -170,6 +170,7 @@ impl State {
             requested_health_check_number: 0,
             burn_in_check_number: None,
             link_reset_number: None,
+            last_loss_at_ms: None,
             is_unhealthy,
             is_setup_incomplete,
             failure_streak_times_ms: None,

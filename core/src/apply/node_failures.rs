@@ -160,6 +160,9 @@ impl State {
         is_affected: impl Fn(&State, &Allocation) -> bool,
     ) {
         let now_ms = context.now_ms;
+        if self.feature_level >= feature::FLEET_LEASES {
+            self.nodes[id].last_loss_at_ms = Some(now_ms);
+        }
         let mut lost_attempts = Vec::new();
         for allocation_id in self.allocations_on(id) {
             let allocation = &self.allocations[allocation_id];
@@ -188,10 +191,12 @@ impl State {
         loss_times_ms.retain(|at_ms| is_recent(*at_ms, now_ms));
         loss_times_ms.push(now_ms);
         let loss_count = loss_times_ms.len();
-        // Many simultaneous losses indicate a network or power failure.
+        // Many simultaneous losses indicate a network or power failure, even if most of those nodes
+        // were idle.
         let was_lost_recently = |node: &Node| {
-            let last_loss_at_ms = node.loss_times_ms.iter().flatten().last();
-            last_loss_at_ms.is_some_and(|at_ms| is_recent(*at_ms, now_ms))
+            let last_busy_loss_at_ms = node.loss_times_ms.iter().flatten().last().copied();
+            let last_loss_at_ms = node.last_loss_at_ms.or(last_busy_loss_at_ms);
+            last_loss_at_ms.is_some_and(|at_ms| is_recent(at_ms, now_ms))
         };
         if loss_count >= NODE_LOSSES_MAX && !self.is_widespread(id, was_lost_recently) {
             let window_minutes = NODE_FAILURE_WINDOW_MS / 60_000;

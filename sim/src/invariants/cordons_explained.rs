@@ -5,6 +5,9 @@
 //! There are two exceptions. A job that fails on one machine by chance, and succeeds on another,
 //! makes the first machine appear broken. [`NODE_FAILED_JOBS_MAX`] such jobs justify a cordon. So
 //! do [`CULPRITS_TO_CORDON`] conclusions of the watchdog that name a culprit on the node.
+//!
+//! Below the feature level `FLEET_LEASES`, the cluster also cordons a busy node that is repeatedly
+//! lost together with idle ones. That is a bug, but the rules of a released level cannot change.
 
 use super::{Invariant, Observation};
 use crate::clock::{Micros, US_PER_MS};
@@ -15,7 +18,8 @@ use yard_common::id::{JobId, NodeId};
 use yard_common::limits::{NODE_FAILED_JOBS_MAX, NODE_FAILURE_WINDOW_MS};
 use yard_core::command::Command;
 use yard_core::event::Event;
-use yard_core::limits::CULPRITS_TO_CORDON;
+use yard_core::feature;
+use yard_core::limits::{CULPRITS_TO_CORDON, NODE_LOSSES_MAX};
 use yard_core::watchdog::Conclusion;
 
 /// Tracks the cordoned nodes, and where each job has failed and succeeded.
@@ -106,7 +110,10 @@ impl Invariant for CordonsExplained {
                 truth.now_us.saturating_sub(NODE_FAILURE_WINDOW_MS * US_PER_MS);
             let last_fault_at_us =
                 truth.local_faults_at_us.get(&machine_index).and_then(|times| times.last());
+            let loss_count = node.loss_times_ms.iter().flatten().count();
+            let ignores_idle_losses = step.state.feature_level < feature::FLEET_LEASES;
             let is_explained = truth.broken_machines.contains(&machine_index)
+                || ignores_idle_losses && loss_count >= NODE_LOSSES_MAX
                 || last_fault_at_us.is_some_and(|at_us| *at_us >= window_starts_at_us)
                 || self.has_suspicious_failures(machine_index, window_starts_at_us)
                 || self.culprit_counts.get(&id) >= Some(&CULPRITS_TO_CORDON);

@@ -319,6 +319,7 @@ pub(crate) fn expected_node(
         requested_health_check_number: 0,
         burn_in_check_number: None,
         link_reset_number: None,
+        last_loss_at_ms: None,
         is_unhealthy: false,
         is_setup_incomplete: false,
         failure_streak_times_ms: None,

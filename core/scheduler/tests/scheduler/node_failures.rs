@@ -362,6 +362,22 @@ fn a_repeatedly_lost_node_is_cordoned() {
 }
 
 #[test]
+fn a_busy_node_that_is_lost_together_with_idle_nodes_is_not_cordoned() {
+    let mut cluster = TestCluster::new();
+    let nodes: Vec<_> =
+        (0..4).map(|index| cluster.join_node(&format!("n{index}"), FOUR_CPUS, NO_GPUS)).collect();
+    let (busy_node, idle_nodes) = nodes.split_first().unwrap();
+    for _ in 0..NODE_LOSSES_MAX {
+        lose_and_recover_node(&mut cluster, *busy_node);
+        for idle_node in idle_nodes {
+            cluster.mark_lost(*idle_node);
+            cluster.mark_reachable(*idle_node);
+        }
+    }
+    assert!(!cluster.state.nodes[*busy_node].is_cordoned);
+}
+
+#[test]
 fn a_network_failure_cordons_no_node() {
     let mut cluster = TestCluster::new();
     let nodes: Vec<_> =
