@@ -57,6 +57,10 @@ impl DryRun<'_> {
         let task_shape = round.next_task_shape(task.job);
         let request = PlacementRequest::for_shape(view, self.job(), &task_shape, now_ms)
             .with_required_paths(view, self.job());
+        let wait_reason = match wait_reason {
+            Some(WaitReason::ArrayThrottle) => wait_reason,
+            _ => self.quota_blocking_preemption(&round, &request).or(wait_reason),
+        };
         let start_estimate = self.estimate_start(&mut round, &request, wait_reason);
         let held_nodes = self.prune_holds_and_find_held_nodes(&mut round, &request);
         let other_placements =
@@ -86,6 +90,23 @@ impl DryRun<'_> {
             start_estimate,
             hold_start_times_ms: holds_ahead.filter_map(|hold| hold.starts_at_ms).collect(),
         }
+    }
+
+    /// The quota that keeps a preempting job from using the resources that it has freed, because the
+    /// quota was lowered since. The job's turn does not notice that: its task already has a hold.
+    fn quota_blocking_preemption(
+        &self,
+        round: &Round<'_>,
+        request: &PlacementRequest<'_>,
+    ) -> Option<WaitReason> {
+        let view = self.view;
+        let is_preempting = view.preemptions_for(self.task.job).next().is_some();
+        if !is_preempting || view.repairs.contains(&self.task) {
+            return None;
+        }
+        let options = request.pool_options(view, &round.ledger.node_kinds, &view.quota_table);
+        let over_quota = options.over_quota.filter(|_| options.allowed.is_empty())?;
+        Some(WaitReason::QuotaExceeded(over_quota.excess))
     }
 
     /// Whether a hold belongs to a job or a repair that precedes the task.
