@@ -1,6 +1,10 @@
 //! A node's work for managed checkpoints changes only together with its generation. The leader
 //! sends the work only then, so any other change would never reach the node. Part of guarantee P10
 //! (see the parent module).
+//!
+//! There is one exception. An attempt can lose its success while its last capture is pending, for
+//! example if another of its nodes is lost. A node that does not learn of this captures the same
+//! files as if it had been a moment faster.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -29,7 +33,7 @@ impl Invariant for CheckpointWorkAnnounced {
             let work = state.checkpoint_work(id);
             if let Some((generation, previous_work)) = self.previous.get(&id)
                 && *generation == node.generation
-                && *previous_work != work
+                && !is_equivalent(previous_work, &work)
             {
                 return Err(format!(
                     "the work of node {id} changed within its generation, from {previous_work:?} \
@@ -40,4 +44,16 @@ impl Invariant for CheckpointWorkAnnounced {
         }
         Ok(())
     }
+}
+
+/// Whether a node that has received the work `sent` need not learn of the work `current`.
+fn is_equivalent(sent: &NodeWork, current: &NodeWork) -> bool {
+    if sent == current {
+        return true;
+    }
+    let mut sent_without_success = sent.clone();
+    for (capture, current) in sent_without_success.captures.iter_mut().zip(&current.captures) {
+        capture.has_succeeded &= current.has_succeeded;
+    }
+    sent_without_success == *current
 }
