@@ -287,9 +287,13 @@ impl Oracle<'_> {
             // it.
             return Ok(());
         }
-        if self.state.preemptions_for(id).count() > 1 {
-            // Each of these tasks keeps the nodes that were freed for it, even if the nodes of two
-            // tasks together would be enough for one. All of them wait for resources.
+        let preemption_count = self.state.preemptions_for(id).count();
+        let promises = self.state.sharing.promises();
+        let has_firm_promise = promises.iter().any(|promise| promise.job == id && promise.is_firm);
+        if preemption_count + usize::from(has_firm_promise) > 1 {
+            // Each of these tasks keeps the nodes that were freed for it or promised to it, even if
+            // the nodes of two tasks together would be enough for one. All of them wait for
+            // resources.
             return Ok(());
         }
         // Free resources may be under a hold for a job ahead. The oracle cannot tell without trying
