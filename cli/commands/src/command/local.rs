@@ -304,18 +304,7 @@ async fn run_doctor_checks(
     if let Some(pools) =
         ok_or_add_finding("pools", super::pools::list_pools(&leader_client).await, findings)
     {
-        findings.extend(view::lease::findings(&pools, &status.members));
-        for coordinator in
-            status.members.iter().filter(|coordinator| coordinator.longest_lease_ms.is_none())
-        {
-            print_message(&format!(
-                "note: did not check longest_lease_ms of coordinator {}, which did not report it",
-                coordinator.id
-            ));
-        }
-        for note in view::doctor::short_lease_notes(&pools, status.feature_level) {
-            print_message(&note);
-        }
+        check_leases(&pools, &status, findings);
     }
     let include_deleted = false;
     let machines =
@@ -334,6 +323,22 @@ async fn run_doctor_checks(
     }
     check_scheduling(&client, status.feature_level, findings).await;
     Ok(())
+}
+
+/// Checks that the coordinators grant each pool's lease, and that it suits the cluster's size.
+fn check_leases(pools: &[v1::Pool], status: &v1::StatusResponse, findings: &mut Vec<Finding>) {
+    findings.extend(view::lease::findings(pools, &status.members));
+    for coordinator in
+        status.members.iter().filter(|coordinator| coordinator.longest_lease_ms.is_none())
+    {
+        print_message(&format!(
+            "note: did not check longest_lease_ms of coordinator {}, which did not report it",
+            coordinator.id
+        ));
+    }
+    for note in view::doctor::short_lease_notes(pools, status.feature_level) {
+        print_message(&note);
+    }
 }
 
 /// Checks the reservations, the guarantees and the rules of queues.
