@@ -130,8 +130,8 @@ pub struct Node {
     /// How often operators have accepted the state of the node's network links; `None` for never.
     #[n(31)]
     pub link_reset_number: Option<u32>,
-    /// The cluster time at which the node was last lost or rebooted, even if it ran no job. Recorded
-    /// from the feature level `FLEET_LEASES` on.
+    /// The cluster time at which the node was last lost or rebooted, even if it ran no job.
+    /// Recorded from the feature level `FLEET_LEASES` on.
     #[n(32)]
     pub last_loss_at_ms: Option<u64>,
 }

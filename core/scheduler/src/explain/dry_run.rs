@@ -92,7 +92,7 @@ impl DryRun<'_> {
         }
     }
 
-    /// The quota that keeps a preempting job from using the resources that it has freed, because the
+    /// The quota that keeps a preempting job from using the resources it has freed, because the
     /// quota was lowered since. The job's turn does not notice that: its task already has a hold.
     fn quota_blocking_preemption(
         &self,
