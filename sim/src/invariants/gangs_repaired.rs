@@ -234,26 +234,38 @@ fn check_survivors_are_reserved(
     Ok(())
 }
 
-/// Whether another repair has the same surviving node as `task`, and the node's free resources do
-/// not suffice for all of its repairs. The first repair then holds its resources there. The others
-/// cannot use the node, so they do not keep its remaining resources idle.
+/// Whether another repair or a preempting task also needs a surviving node of `task`, and the
+/// node's free resources do not suffice for all of them. The first one then holds its resources
+/// there. The others cannot use the node, so they do not keep its remaining resources idle.
 fn is_contested(state: &State, task: TaskId, id: NodeId) -> bool {
+    // The job and the group of each assignment that waits for the node.
+    let mut claims: Vec<(JobId, u8)> = Vec::new();
+    let mut has_other_claim = false;
+    for (repaired_task, repair) in state.repairs.iter() {
+        let resizable_group = state.jobs[repaired_task.job].compiled.sizing().group_index;
+        let survivors = repair.surviving_nodes(resizable_group);
+        for (_, group_index) in survivors.filter(|(survivor, _)| *survivor == id) {
+            has_other_claim |= *repaired_task != task;
+            claims.push((repaired_task.job, group_index));
+        }
+    }
+    for (_, preemption) in state.sharing.preemptions.iter() {
+        for assignment in preemption.assignments.iter().filter(|assignment| assignment.node == id) {
+            has_other_claim = true;
+            claims.push((preemption.job, assignment.group_index));
+        }
+    }
     let node = &state.nodes[id];
-    let mut has_other_repair = false;
     let mut amounts = Amounts::default();
     let mut gpu_parts = 0;
-    for (repaired_task, repair) in state.repairs.iter() {
-        let compiled = &state.jobs[repaired_task.job].compiled;
-        let survivors = repair.surviving_nodes(compiled.sizing().group_index);
-        for (_, group_index) in survivors.filter(|(survivor, _)| *survivor == id) {
-            let group = &compiled.shape.groups[usize::from(group_index)];
-            let demand = Demand::for_group(&compiled.shape, group, &state.pools[node.pool]);
-            has_other_repair |= *repaired_task != task;
-            amounts = amounts.saturating_add(&demand.amounts_on(node));
-            gpu_parts += demand.gpus.parts();
-        }
+    for (job, group_index) in claims {
+        let shape = &state.jobs[job].compiled.shape;
+        let group = &shape.groups[usize::from(group_index)];
+        let demand = Demand::for_group(shape, group, &state.pools[node.pool]);
+        amounts = amounts.saturating_add(&demand.amounts_on(node));
+        gpu_parts += demand.gpus.parts();
     }
     let free = FreeResources::current(node);
     let free_gpu_parts: u64 = free.gpu_parts.iter().map(|parts| u64::from(*parts)).sum();
-    has_other_repair && !(amounts.fits_in(&free.amounts) && gpu_parts <= free_gpu_parts)
+    has_other_claim && !(amounts.fits_in(&free.amounts) && gpu_parts <= free_gpu_parts)
 }
