@@ -16,7 +16,8 @@ use yard_core::state::State;
 use yard_proto::v1::AuditRecord;
 
 /// Builds the audit record of a command, given the state before it was applied. Returns `None` for
-/// commands that are not audited, mainly those that the cluster issues on its own.
+/// commands that are not audited, mainly those that the cluster issues on its own. A request that
+/// a client has retried gets only one record.
 #[must_use]
 pub fn build_audit_record(
     state: &State,
@@ -24,6 +25,9 @@ pub fn build_audit_record(
     command: &Command,
     reply: &Result<Reply, Rejection>,
 ) -> Option<AuditRecord> {
+    if is_extra_delivery(state, envelope, reply) {
+        return None;
+    }
     let raises_feature_level =
         matches!(command, Command::Cluster(ClusterCommand::RaiseFeatureLevel(_)));
     let user_name = match (envelope.actor, reply) {
@@ -58,6 +62,19 @@ pub fn build_audit_record(
         error: error.unwrap_or_default(),
         ..record
     })
+}
+
+/// Whether a command was not executed, because it repeats a request that has succeeded, or because
+/// a former leader proposed it. In the latter case, the client sends its request again.
+fn is_extra_delivery(state: &State, envelope: &Envelope, reply: &Result<Reply, Rejection>) -> bool {
+    match reply {
+        Ok(_) => {
+            let first_outcome =
+                envelope.request_id.and_then(|id| state.dedup.get(envelope.actor, id));
+            first_outcome.is_some()
+        }
+        Err(rejection) => matches!(rejection, Rejection::StaleLeader),
+    }
 }
 
 fn truncate_text(text: &str) -> String {

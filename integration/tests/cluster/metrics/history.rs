@@ -13,6 +13,7 @@ use std::fs;
 use yard_client::{Client, Options};
 use yard_common::id::Incarnation;
 use yard_coordinator_history::Database;
+use yard_proto::convert::request_id_to_bytes;
 use yard_proto::v1::SubmitRequest;
 use yard_runtime::identity::Identity;
 
@@ -248,6 +249,21 @@ fn usage_counts_running_and_failed_jobs_once_even_after_a_crash() {
         assert_eq!(usage_hours("cpu_hours"), usage_hours("lost_cpu_hours"));
         assert_eq!(json_items(&cluster, &["audit", "job", &job]).len(), 1);
     }
+}
+
+#[tokio::test]
+async fn a_retried_request_is_audited_once() {
+    let cluster = Cluster::start(1);
+    let identity = Identity::load(&cluster.home.path("config/yard/contexts/dev")).unwrap();
+    let client = Client::connect(&Options::new(vec![cluster.port.address()], identity)).unwrap();
+    let request = SubmitRequest {
+        spec: "{command: [/bin/true], hold: true, workdir: /}".into(),
+        request_id: request_id_to_bytes(yard_client::new_request_id()),
+        ..SubmitRequest::default()
+    };
+    let job = client.submit(request.clone()).await.unwrap().job_id;
+    assert_eq!(client.submit(request).await.unwrap().job_id, job);
+    assert_eq!(json_items(&cluster, &["audit", "job", &job.to_string()]).len(), 1);
 }
 
 #[tokio::test]
