@@ -6,7 +6,7 @@ use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use std::collections::BTreeSet;
 use yard_common::ExitCause;
-use yard_common::id::{AttemptNumber, TaskId};
+use yard_common::id::{AllocationId, AttemptNumber, TaskId};
 use yard_common::state::TaskState;
 use yard_core::command::Command;
 use yard_core::event::Event;
@@ -15,7 +15,9 @@ use yard_core::watchdog::Conclusion;
 /// Tracks the attempts that were reported as hung, and not as recovered since.
 #[derive(Debug, Default)]
 pub struct WatchdogStopsJustified {
-    hung_attempts: BTreeSet<(TaskId, AttemptNumber)>,
+    /// The allocation is part of the key, because a task that is placed again before it has started
+    /// keeps its attempt number.
+    hung_attempts: BTreeSet<(TaskId, AttemptNumber, AllocationId)>,
 }
 
 impl Invariant for WatchdogStopsJustified {
@@ -28,7 +30,8 @@ impl Invariant for WatchdogStopsJustified {
         let (Command::Watchdog(command), Ok(_)) = (step.command, &step.result.reply) else {
             return Ok(());
         };
-        let subject = (TaskId { job: command.job, index: command.task }, command.attempt);
+        let subject_task = TaskId { job: command.job, index: command.task };
+        let subject = (subject_task, command.attempt, command.allocation);
         match command.conclusion {
             Conclusion::Hung(_) => drop(self.hung_attempts.insert(subject)),
             Conclusion::Recovered => drop(self.hung_attempts.remove(&subject)),
@@ -53,7 +56,7 @@ impl Invariant for WatchdogStopsJustified {
             }
             let attempt = status.map(|status| status.attempt);
             let is_requested = command.conclusion == Conclusion::Restart
-                && (task, attempt) == (subject.0, Some(command.attempt));
+                && (task, attempt) == (subject_task, Some(command.attempt));
             if !is_requested || !self.hung_attempts.contains(&subject) {
                 return Err(format!("the watchdog stopped {task}, whose attempt does not hang"));
             }
