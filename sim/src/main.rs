@@ -113,6 +113,9 @@ struct RunArgs {
     /// Print the events of a single seed.
     #[arg(long, requires = "seed")]
     trace: bool,
+    /// Stop after this many violations.
+    #[arg(long, default_value_t = 1)]
+    violations: usize,
     /// Activate this deliberate bug; needs a build with the feature `mutants`.
     #[arg(long)]
     mutant: Option<String>,
@@ -179,7 +182,8 @@ fn main() -> ExitCode {
         SimCommand::Bench => {
             let seeds: Vec<u64> = (1..=10_000).collect();
             let threads = 2;
-            run_seeds_and_report(&seeds, threads)
+            let violations_max = 1;
+            run_seeds_and_report(&seeds, threads, violations_max)
         }
         SimCommand::Meta { seeds } => check_determinism(seeds),
         SimCommand::Mutants { only, threads, record } => {
@@ -345,7 +349,7 @@ fn run_selected_seeds(args: &RunArgs) -> bool {
         (None, Some(count)) => random_seeds(count),
         (None, None) => (args.from..args.from + args.seeds.unwrap_or(100)).collect(),
     };
-    run_seeds_and_report(&seeds, args.threads)
+    run_seeds_and_report(&seeds, args.threads, args.violations)
 }
 
 /// Draws 48-bit seeds from the operating system, and prints them so that a failure can be
@@ -363,11 +367,10 @@ fn random_seeds(count: u64) -> Vec<u64> {
     seeds
 }
 
-/// Runs seeds until the first violation, prints the totals, and checks the coverage.
-fn run_seeds_and_report(seeds: &[u64], threads: usize) -> bool {
+/// Runs seeds until `violations_max` have failed, prints the totals, and checks the coverage.
+fn run_seeds_and_report(seeds: &[u64], threads: usize, violations_max: usize) -> bool {
     let started_at = Instant::now();
     let is_terminal = std::io::stderr().is_terminal();
-    let violations_max = 1;
     let totals = run_seeds(seeds, threads, violations_max, |finished_count| {
         if is_terminal && finished_count.is_multiple_of(20) {
             eprint!("\r{finished_count} of {} seeds", seeds.len());
