@@ -124,13 +124,28 @@ impl Round<'_> {
     /// Holds the resources of the firm promises, for the part of a round that precedes their turns.
     /// The caller removes these holds again.
     pub(crate) fn protect_firm_promises(&mut self) -> Vec<HoldId> {
-        let promises = self.view.sharing.promises().iter().filter(|promise| promise.is_firm);
-        let add_hold = |promise: &Promise| {
+        let mut hold_ids = Vec::new();
+        for promise in self.view.sharing.promises() {
+            if !promise.is_firm || self.has_unavailable_node(promise) {
+                continue;
+            }
             let assignments = self.held_assignments(promise.job, &promise.assignments);
             let hold = Hold::new(promise.job, HoldKind::Waiting, assignments);
             let starts_at_ms = promise.starts_at_ms.map(|at_ms| at_ms.max(self.now_ms));
-            self.ledger.add_hold(Hold { starts_at_ms, ..hold })
-        };
-        promises.map(add_hold).collect()
+            hold_ids.push(self.ledger.add_hold(Hold { starts_at_ms, ..hold }));
+        }
+        hold_ids
+    }
+
+    /// Whether a failure or a drain has taken one of a promise's nodes. The task's turn may then
+    /// release the other nodes, so protecting them would only let later jobs go first.
+    fn has_unavailable_node(&self, promise: &Promise) -> bool {
+        let starts_at_ms = promise.starts_at_ms.unwrap_or(0).max(self.now_ms);
+        let time_limit_ms = self.view.jobs[promise.job].compiled.time_limit_ms;
+        promise.assignments.iter().any(|assignment| {
+            let node = &self.view.nodes[assignment.node];
+            !self.ledger.accepts_allocation(assignment.node)
+                || fit::check_accepts_work(node, starts_at_ms, time_limit_ms).is_err()
+        })
     }
 }
