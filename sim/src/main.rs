@@ -113,6 +113,9 @@ struct RunArgs {
     /// Print the events of a single seed.
     #[arg(long, requires = "seed")]
     trace: bool,
+    /// After the trace, print the state and the command or plan that violated an invariant.
+    #[arg(long, requires = "trace")]
+    dump: bool,
     /// Stop after this many violations.
     #[arg(long, default_value_t = 1)]
     violations: usize,
@@ -342,6 +345,9 @@ fn run_selected_seeds(args: &RunArgs) -> bool {
     {
         let outcome = run_seed(seed, args.trace);
         print!("{}", outcome.trace.unwrap_or_default());
+        if args.dump {
+            print!("{}", outcome.dump.unwrap_or_default());
+        }
         return outcome.violation.is_none();
     }
     let seeds: Vec<u64> = match (args.seed, args.random) {

@@ -29,6 +29,8 @@ pub struct Outcome {
     pub coverage: Coverage,
     /// The event trace, if tracing was requested.
     pub trace: Option<String>,
+    /// The observation that violated an invariant, if tracing was requested.
+    pub dump: Option<String>,
 }
 
 /// Installs a panic hook that stores the message instead of printing it, so that a run can report
@@ -49,6 +51,7 @@ pub(crate) fn take_panic_message() -> String {
 #[must_use]
 pub fn run_seed(seed: u64, should_trace: bool) -> Outcome {
     let mut world = World::new(seed, should_trace);
+    world.invariants.should_dump = should_trace;
     let result = catch_unwind(AssertUnwindSafe(|| world.run()));
     if result.is_err() {
         world.record_violation("no_panic", take_panic_message());
@@ -68,6 +71,7 @@ pub fn run_seed(seed: u64, should_trace: bool) -> Outcome {
         virtual_duration_us: world.now_us,
         coverage: std::mem::take(&mut world.coverage),
         trace: world.trace.take(),
+        dump: world.invariants.dump.take(),
     }
 }
 

@@ -174,12 +174,18 @@ pub trait Invariant: std::fmt::Debug {
 
 /// A set of invariants, with their tracked data.
 #[derive(Debug, Default)]
-pub struct InvariantSet(Vec<Box<dyn Invariant>>);
+pub struct InvariantSet {
+    invariants: Vec<Box<dyn Invariant>>,
+    /// Whether to fill in `dump`. That takes as long as a short run.
+    pub should_dump: bool,
+    /// The first observation that violated an invariant, with the whole state that it refers to.
+    pub dump: Option<String>,
+}
 
 impl InvariantSet {
     /// The names of the invariants.
     pub fn names(&self) -> impl Iterator<Item = &'static str> {
-        self.0.iter().map(|invariant| invariant.name())
+        self.invariants.iter().map(|invariant| invariant.name())
     }
 
     /// Passes an observation to each invariant, up to the first that is violated, and returns that
@@ -189,10 +195,14 @@ impl InvariantSet {
         observation: &Observation<'_>,
         truth: &GroundTruth,
     ) -> Option<ViolationFields> {
-        self.0.iter_mut().find_map(|invariant| {
+        let violation = self.invariants.iter_mut().find_map(|invariant| {
             let description = invariant.observe(observation, truth).err()?;
             Some((invariant.name(), description))
-        })
+        })?;
+        if self.should_dump {
+            self.dump.get_or_insert_with(|| format!("{observation:#?}\n"));
+        }
+        Some(violation)
     }
 }
 
@@ -200,7 +210,7 @@ impl InvariantSet {
 /// instead.
 #[must_use]
 pub fn all_invariants() -> InvariantSet {
-    InvariantSet(vec![
+    let invariants: Vec<Box<dyn Invariant>> = vec![
         Box::<acked_submissions_survive::AckedSubmissionsSurvive>::default(),
         Box::<attempt_numbers_increase::AttemptNumbersIncrease>::default(),
         Box::<boots_in_order::BootsInOrder>::default(),
@@ -242,5 +252,6 @@ pub fn all_invariants() -> InvariantSet {
         Box::<usage_adds_up::UsageAddsUp>::default(),
         Box::<waits_respected::WaitsRespected>::default(),
         Box::<watchdog_stops_justified::WatchdogStopsJustified>::default(),
-    ])
+    ];
+    InvariantSet { invariants, should_dump: false, dump: None }
 }
