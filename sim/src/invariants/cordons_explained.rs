@@ -94,7 +94,11 @@ impl Invariant for CordonsExplained {
         self.count_culprit(step.command);
         for event in &step.result.events {
             let Event::AttemptEnded { job, cause, allocation, .. } = event else { continue };
-            if matches!(cause, ExitCause::PrepareFailed(_)) {
+            // In these failures, the ranks never ran or were stopped.
+            if matches!(
+                cause,
+                ExitCause::PrepareFailed(_) | ExitCause::Stalled | ExitCause::TimedOut
+            ) {
                 let machines = truth.machine_indexes_of(*allocation);
                 self.last_failure_at_us
                     .extend(machines.map(|machine_index| ((machine_index, *job), truth.now_us)));
