@@ -215,6 +215,9 @@ pub const FINISHED_TASK_CHECKPOINTS_MAX: usize = 16;
 pub const DURABLE_CHECKPOINTS_MAX: usize = 3;
 /// Tasks of one job with managed checkpoints. Beyond this, a task loses them when it finishes.
 pub const JOB_CHECKPOINTED_TASKS_MAX: usize = 10_000;
+/// How long a node keeps a replica that was withdrawn before the node became its holder. If the
+/// node's report is committed even later, the node reports the copy as lost.
+pub const UNCONFIRMED_REPLICA_RETENTION_MS: u64 = 10 * 60 * 1_000;
 
 // --- Fencing ---------------------------------------------------------------------------------
 

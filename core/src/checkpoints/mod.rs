@@ -10,6 +10,7 @@
 //!
 //! This file has the records. `lifecycle` moves them from state to state, `retention` decides which
 //! are kept, `replica` chooses the node for a copy, and `work` derives what each node must do.
+//! `unconfirmed` runs on the nodes, and decides which other archives they keep.
 //!
 //! **Invariant.** A safe checkpoint is forgotten only if a newer one is safe, or if one of its
 //! parts has no copy left.
@@ -18,9 +19,11 @@ mod event;
 mod lifecycle;
 mod replica;
 mod retention;
+mod unconfirmed;
 mod work;
 
 pub use event::{CheckpointEvent, PartEvent};
+pub use unconfirmed::UnconfirmedReplicas;
 pub use work::{
     ArchiveDuty, ArchiveWork, CaptureRequest, Holder, ManagedAssignment, NodeWork, PartLocation,
     ResumePlan, ResumePoint, SaveStatus,

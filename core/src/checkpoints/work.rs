@@ -1,7 +1,7 @@
 //! Derives from the catalog what a node must do, and where an attempt finds its checkpoint.
 //!
 //! Like a desired set, a node's work is a complete list that replaces the previous one. A node
-//! deletes every archive that the list does not name.
+//! deletes the archives that the list does not name, except for [`super::UnconfirmedReplicas`].
 
 use super::{Archive, ManagedCheckpoint, Part, PartId, ReportedCheckpoint, TaskCheckpoints};
 use crate::agent::AssignmentId;

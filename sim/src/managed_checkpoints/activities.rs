@@ -13,7 +13,7 @@ use yard_common::image::Digest;
 use yard_core::agent::AssignmentId;
 use yard_core::checkpoints::{
     Archive, ArchiveDuty, CaptureRequest, CheckpointEvent, DurableStorage, NodeWork, PartEvent,
-    PartId, PartLocation,
+    PartId, PartLocation, UnconfirmedReplicas,
 };
 
 /// How long an agent waits for an event to commit, before it sends the event again.
@@ -27,6 +27,14 @@ pub struct CheckpointWorker {
     /// The latest work; `None` until the leader has sent it.
     pub(super) work: Option<Rc<NodeWork>>,
     pub(super) activities: BTreeMap<Activity, Progress>,
+    unconfirmed_replicas: UnconfirmedReplicas,
+}
+
+impl CheckpointWorker {
+    /// Whether the agent keeps an archive even if its work does not name it.
+    pub(super) fn retains(&self, archive: &ArchiveKey) -> bool {
+        self.unconfirmed_replicas.hashes().any(|hash| hash == archive.hash)
+    }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,7 +70,7 @@ impl Outcome {
 }
 
 impl World {
-    /// Replaces an agent's work, and deletes the archives that the new work does not name.
+    /// Replaces an agent's work, and deletes the archives that it no longer needs.
     pub(crate) fn on_checkpoint_work(
         &mut self,
         machine_index: usize,
@@ -93,8 +101,10 @@ impl World {
                 Progress { due_at_us, ..Progress::default() }
             });
         }
+        worker.unconfirmed_replicas.update(work, machine.clock.boot_ms(self.now_us));
         let is_needed = |archive: &ArchiveKey| {
             listed.contains(&Activity::Capture(archive.part))
+                || worker.retains(archive)
                 || work.archives.iter().any(|listed| ArchiveKey::from(&listed.location) == *archive)
         };
         self.ground_truth.checkpoint_copies.delete_unless(Place::Machine(machine_index), is_needed);

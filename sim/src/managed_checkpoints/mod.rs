@@ -160,10 +160,16 @@ impl World {
 
     /// Describes an archive that is still on a machine. Once all jobs have finished and storage
     /// works, every checkpoint must become durable or be dropped, and no node needs an archive.
+    /// The run does not wait for unconfirmed replicas to expire.
     pub(crate) fn describe_leftover_archive(&self) -> Option<String> {
         (0..self.machines.len()).find_map(|machine_index| {
             let place = Place::Machine(machine_index);
-            let archive = self.ground_truth.checkpoint_copies.archives_in(place).pop()?;
+            let agent = self.machines[machine_index].agent.as_ref();
+            let is_retained = |archive: &ArchiveKey| {
+                agent.is_some_and(|agent| agent.checkpoint_worker.retains(archive))
+            };
+            let archives = self.ground_truth.checkpoint_copies.archives_in(place);
+            let archive = archives.into_iter().rfind(|archive| !is_retained(archive))?;
             Some(format!("machine {machine_index} still has the archive of {:?}", archive.part))
         })
     }

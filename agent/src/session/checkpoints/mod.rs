@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use yard_common::id::TaskId;
-use yard_core::checkpoints::{ArchiveDuty, NodeWork, PartId};
+use yard_core::checkpoints::{ArchiveDuty, NodeWork, PartId, UnconfirmedReplicas};
 use yard_runtime::digest::Hash;
 use yard_runtime::shutdown::CancellationToken;
 
@@ -39,12 +39,16 @@ pub(crate) async fn run(session: Arc<SessionState>, stop: CancellationToken) {
     let mut work_rx = session.checkpoints.work.subscribe();
     let mut tasks: BTreeMap<Activity, AbortOnDropHandle<()>> = BTreeMap::new();
     let mut prefetched = PrefetchedArchives::default();
+    let mut unconfirmed_replicas = UnconfirmedReplicas::default();
+    let started_at = Instant::now();
     loop {
         let work = work_rx.borrow_and_update().clone();
         if let Some(work) = work {
             update_tasks(&session, &work, &mut tasks);
             let mut needed_hashes = prefetched.update(&work);
             needed_hashes.extend(work.archives.iter().map(|archive| archive.location.hash.0));
+            unconfirmed_replicas.update(&work, started_at.elapsed().as_millis() as u64);
+            needed_hashes.extend(unconfirmed_replicas.hashes().map(|hash| hash.0));
             let captured_parts = work.captures.iter().map(|capture| capture.part).collect();
             session.checkpoints.store.delete_unneeded(needed_hashes, &captured_parts).await;
         }

@@ -1,0 +1,101 @@
+//! Keeps a replica on its node while the report of it may still be committed.
+//!
+//! A node's `Replicated` event can be delayed. Meanwhile, the state may move the replica to another
+//! node and back, as when nodes are briefly `Suspect`. It then accepts the old event, and shows the
+//! checkpoint as safe. So the node must not delete the replica as soon as its work omits it.
+
+use super::{ArchiveDuty, NodeWork};
+use crate::limits::UNCONFIRMED_REPLICA_RETENTION_MS;
+use std::collections::BTreeMap;
+use yard_common::image::Digest;
+
+/// The archives that a node was asked to replicate, and of which it has not become a holder.
+#[derive(Debug, Default)]
+pub struct UnconfirmedReplicas {
+    /// For each archive, since when the work has omitted it; `None` while it is listed.
+    omitted_since_ms: BTreeMap<Digest, Option<u64>>,
+}
+
+impl UnconfirmedReplicas {
+    /// Records the node's current work, and forgets the replicas that have expired.
+    pub fn update(&mut self, work: &NodeWork, now_ms: u64) {
+        self.omitted_since_ms.retain(|_, since_ms| {
+            now_ms < *since_ms.get_or_insert(now_ms) + UNCONFIRMED_REPLICA_RETENTION_MS
+        });
+        for archive in &work.archives {
+            let hash = archive.location.hash;
+            match archive.duty {
+                ArchiveDuty::Replicate => {
+                    self.omitted_since_ms.insert(hash, None);
+                }
+                ArchiveDuty::Keep | ArchiveDuty::Upload => {
+                    self.omitted_since_ms.remove(&hash);
+                }
+                ArchiveDuty::Prefetch => {}
+            }
+        }
+    }
+
+    /// The hashes of the archives that the node must keep, even if its work omits them.
+    pub fn hashes(&self) -> impl Iterator<Item = Digest> {
+        self.omitted_since_ms.keys().copied()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::checkpoints::{ArchiveWork, PartId, PartLocation};
+    use yard_common::id::{AttemptNumber, JobId, NodeId, TaskId};
+
+    const HASH: Digest = Digest([7; 32]);
+    const RETENTION_MS: u64 = UNCONFIRMED_REPLICA_RETENTION_MS;
+
+    /// Passes work with this duty, or no work, and returns whether the archive is then retained.
+    fn is_retained_after(
+        replicas: &mut UnconfirmedReplicas,
+        duty: Option<ArchiveDuty>,
+        now_ms: u64,
+    ) -> bool {
+        let task = TaskId { job: JobId(1), index: 0 };
+        let location = PartLocation {
+            id: PartId { task, attempt: AttemptNumber(1), number: 1, position: 0 },
+            origin: NodeId(0),
+            hash: HASH,
+            size_bytes: 1,
+            holders: Vec::new(),
+            is_durable: false,
+            step: None,
+            is_in_bucket: false,
+        };
+        let archive = duty.map(|duty| ArchiveWork {
+            location,
+            duty,
+            blocks_deletion: false,
+            has_failed_upload: false,
+        });
+        let work = NodeWork { archives: Vec::from_iter(archive), ..NodeWork::default() };
+        replicas.update(&work, now_ms);
+        replicas.hashes().eq([HASH])
+    }
+
+    #[test]
+    fn a_withdrawn_replica_is_retained_from_the_time_of_its_withdrawal() {
+        let mut replicas = UnconfirmedReplicas::default();
+        let withdrawn_at_ms = 2 * RETENTION_MS;
+        assert!(is_retained_after(&mut replicas, Some(ArchiveDuty::Replicate), 0));
+        assert!(is_retained_after(&mut replicas, None, withdrawn_at_ms));
+        assert!(is_retained_after(&mut replicas, None, withdrawn_at_ms + RETENTION_MS - 1));
+        assert!(!is_retained_after(&mut replicas, None, withdrawn_at_ms + RETENTION_MS));
+    }
+
+    #[test]
+    fn a_confirmed_replica_is_not_retained() {
+        for duty in [ArchiveDuty::Keep, ArchiveDuty::Upload] {
+            let mut replicas = UnconfirmedReplicas::default();
+            assert!(is_retained_after(&mut replicas, Some(ArchiveDuty::Replicate), 0));
+            assert!(!is_retained_after(&mut replicas, Some(duty), 1));
+            assert!(!is_retained_after(&mut replicas, None, 2));
+        }
+    }
+}
