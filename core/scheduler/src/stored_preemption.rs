@@ -8,13 +8,14 @@ use crate::placement_request::{PlacementRequest, PoolOption};
 use crate::preemption::{quota_usage_of, uncharged_usage_of};
 use crate::round::Round;
 use crate::timeline::{expected_release_at_ms, is_overdue, overdue_at_ms};
+use std::collections::BTreeMap;
 use yard_common::id::JobId;
 use yard_core::command::AssignmentChoice;
 use yard_core::feature;
 use yard_core::fit::Demand;
 use yard_core::sharing::Preemption;
 
-impl Round<'_> {
+impl<'a> Round<'a> {
     /// Starts the preempting tasks whose victims have stopped, and holds the resources of those
     /// that still wait.
     pub(crate) fn resume_preemptions(&mut self) {
@@ -27,27 +28,43 @@ impl Round<'_> {
         }
         // Add the holds of all preemptions first, so that no task takes resources that were freed
         // for a later one. Each hold is then removed just before its own task is placed.
-        let stored_preemptions = view.sharing.preemptions.iter().map(|(_, preemption)| preemption);
-        let held_preemptions: Vec<_> = stored_preemptions
+        let held_preemptions: Vec<_> = self
+            .needed_preemptions()
+            .into_iter()
             .map(|preemption| (preemption, self.hold_freed_part(preemption)))
             .collect();
         let promise_hold_ids = self.protect_firm_promises();
         let mut waiting_preemptions = Vec::new();
         for (preemption, hold_id) in held_preemptions {
             self.ledger.remove_hold(hold_id);
-            if self.backlog(preemption.job).startable_count() > 0 && !self.try_start(preemption) {
+            if !self.try_start(preemption) {
                 waiting_preemptions.push((preemption, self.hold_freed_part(preemption)));
             }
         }
         for (preemption, hold_id) in waiting_preemptions {
             self.ledger.remove_hold(hold_id);
-            if self.backlog(preemption.job).startable_count() > 0 {
-                self.continue_waiting(preemption);
-            }
+            self.continue_waiting(preemption);
         }
         for hold_id in promise_hold_ids {
             self.ledger.remove_hold(hold_id);
         }
+    }
+
+    /// The stored preemptions that have a task which may start. An array has more than that if its
+    /// throttle was lowered, and holding their resources would only let later jobs go first.
+    fn needed_preemptions(&self) -> Vec<&'a Preemption> {
+        let mut remaining_counts = BTreeMap::new();
+        let mut preemptions = Vec::new();
+        for (_, preemption) in self.view.sharing.preemptions.iter() {
+            let remaining_count = remaining_counts
+                .entry(preemption.job)
+                .or_insert_with(|| self.backlog(preemption.job).startable_count());
+            if *remaining_count > 0 {
+                *remaining_count -= 1;
+                preemptions.push(preemption);
+            }
+        }
+        preemptions
     }
 
     /// Holds a preemption's GPUs, and the amounts that its victims do not occupy anyway. Counting

@@ -29,6 +29,7 @@
 //! submit NAME .. | main nodes=2 gpus=a100:8    submits a job with an alternative task shape
 //! cancel JOB, hold JOB, release JOB
 //! requeue JOB, extend JOB limit=2h [force]     as the job's owner
+//! throttle JOB tasks=2                         limits an array's concurrent tasks
 //!
 //! plan                                   shows the next plan
 //! commit                                 shows and applies the next plan
@@ -99,7 +100,7 @@ impl ScriptRunner {
             "queue" => self.add_queue(first_arg, &args),
             "policy" => self.set_queue_policy(first_arg, &args),
             "rules" => self.set_queue_rules(first_arg, &args),
-            "requeue" | "extend" => return self.run_owner_command(command, &args),
+            "requeue" | "extend" | "throttle" => return self.run_owner_command(command, &args),
             "workspace" | "reserve" => self.run_sharing_command(command, first_arg, &args),
             "estimate" => return self.format_estimate(JobId(first_arg.parse().expect("a number"))),
             "unprepared" => self.fail_preparation(

@@ -53,12 +53,13 @@ impl ScriptRunner {
         );
     }
 
-    /// Runs the script command `requeue` or `extend` as the job's owner. Prints `refused` if the
-    /// state refuses it.
+    /// Runs the script command `requeue`, `extend` or `throttle` as the job's owner. Prints
+    /// `refused` if the state refuses it.
     pub(super) fn run_owner_command(&mut self, script_command: &str, args: &Args<'_>) -> String {
         let job = JobId(args.positional[0].parse().expect("a number"));
         let adjustment = JobAdjustment {
             time_limit_ms: args.duration_ms("limit"),
+            running_max: args.get("tasks").map(|count| count.parse().expect("a number")),
             force_marker: args.has_flag("force").then_some(true),
             ..JobAdjustment::default()
         };
