@@ -107,6 +107,7 @@ impl GroundTruth {
 impl World {
     /// Updates the faults that each machine has now. Call it whenever they may have changed.
     pub fn update_machine_faults(&mut self) {
+        self.update_machine_defects();
         let Some(most_advanced_index) = self.most_advanced_member_index() else {
             for machine_index in 0..self.machines.len() {
                 let is_unreachable = true;
@@ -165,6 +166,12 @@ impl World {
                 MachineFaultKind::Overload,
                 self.overload.is_active(),
             );
+        }
+    }
+
+    /// Updates the faults that a machine can have whether or not any coordinator is up.
+    fn update_machine_defects(&mut self) {
+        for machine_index in 0..self.machines.len() {
             let does_prepare_fail = self.ground_truth.broken_machines.contains(&machine_index);
             self.ground_truth.set_fault_active(
                 machine_index,
