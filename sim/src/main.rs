@@ -346,7 +346,13 @@ fn run_selected_seeds(args: &RunArgs) -> bool {
         let outcome = run_seed(seed, args.trace);
         print!("{}", outcome.trace.unwrap_or_default());
         if args.dump {
-            print!("{}", outcome.dump.unwrap_or_default());
+            match &outcome.dump {
+                Some(dump) => print!("{dump}"),
+                None => eprintln!(
+                    "note: nothing to dump: the seed passed, panicked, timed out or had too little \
+                     activity"
+                ),
+            }
         }
         return outcome.violation.is_none();
     }

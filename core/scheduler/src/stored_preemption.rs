@@ -50,8 +50,9 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// The stored preemptions that have a task which may start. An array has more than that if its
-    /// throttle was lowered, and holding their resources would only let later jobs go first.
+    /// The stored preemptions, at most one for each task that may start. An array has surplus ones
+    /// after its throttle was lowered. Their holds would block other preempting tasks, and then
+    /// leave the resources to jobs of lower priority.
     fn needed_preemptions(&self) -> Vec<&'a Preemption> {
         let mut remaining_counts = BTreeMap::new();
         let mut preemptions = Vec::new();

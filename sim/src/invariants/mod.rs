@@ -176,7 +176,7 @@ pub trait Invariant: std::fmt::Debug {
 #[derive(Debug, Default)]
 pub struct InvariantSet {
     invariants: Vec<Box<dyn Invariant>>,
-    /// Whether to fill in `dump`. That takes as long as a short run.
+    /// Whether to fill in `dump`, which can be megabytes of text.
     pub should_dump: bool,
     /// The first observation that violated an invariant, with the whole state that it refers to.
     pub dump: Option<String>,
