@@ -287,8 +287,8 @@ impl World {
     /// Handles `SessionOpened`: the leader has created a *session*, its state for this stream.
     /// Confirms the session with a second hello, which proves that the first one was not a delayed
     /// message from an earlier boot. Real agents send a second message on every stream. The
-    /// simulated leader requests one only after a reboot, the only case in which it needs that
-    /// proof.
+    /// simulated leader requests one only if the inventory has changed, the only case in which it
+    /// needs that proof.
     pub fn on_session_opened(&mut self, machine_index: usize, stream_id: u64, session_id: u64) {
         let Some(host) =
             self.machines[machine_index].agent.as_mut().filter(|host| host.stream_id == stream_id)

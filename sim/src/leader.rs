@@ -606,9 +606,10 @@ impl World {
             self.end_session(member_index, machine_index, stream_id);
             return self.send_stream_closed(member_index, machine_index, stream_id, None);
         }
-        // Committing a reboot ends all attempts of the node. The first hello of a session may be a
-        // delayed message from an earlier boot, so the agent must confirm the session first.
-        if has_rebooted && !session.is_confirmed && !mutant!("delayed_hello_trusted") {
+        // The first hello of a session may be a delayed message from an earlier boot, even if the
+        // state still has that boot's id. Committing its inventory would end the attempts of the
+        // current boot, so the agent must confirm the session first.
+        if has_inventory_changed && !session.is_confirmed && !mutant!("delayed_hello_trusted") {
             let message = Message::SessionOpened { stream_id, session_id: session.id };
             return self.send(Party::Member(member_index), Party::Machine(machine_index), message);
         }

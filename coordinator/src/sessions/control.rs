@@ -315,14 +315,14 @@ impl ControlStream {
         self.send_queue.push_back(wrap_message(payload));
     }
 
-    /// Marks the stream as confirmed. If the first hello had a new boot id, commits that reboot
-    /// before any later report is processed.
+    /// Marks the stream as confirmed, and proposes the inventory of its first hello. If that has a
+    /// new boot id, commits the reboot before any later report is processed.
     async fn confirm(&mut self) -> Result<(), CloseReason> {
         self.is_confirmed = true;
         let (_, state) = self.coordinator.raft.state();
         let node = state.nodes.get(self.node).ok_or("this node was removed")?;
+        self.sync_inventory(&state, node);
         if self.agent_boot_id != Some(node.inventory.boot_id) {
-            self.sync_inventory(&state, node);
             while let Some(proposal) = self.inventory_proposal.take() {
                 self.on_inventory_proposal_finished(proposal.await)?;
             }
@@ -470,21 +470,19 @@ impl ControlStream {
         Ok(())
     }
 
-    /// Proposes the agent's inventory, reduced to the cluster's feature level, if it differs from
-    /// the state.
+    /// Proposes the agent's inventory, reduced to the cluster's feature level, unless the state
+    /// already has it.
     fn sync_inventory(&mut self, state: &State, node: &Node) {
         self.inventory_level = state.feature_level;
-        // Do not trust a new boot id on an unconfirmed stream. A reboot ends all attempts of the
-        // node, and a first hello may be the delayed message of an agent that has since been
-        // replaced.
-        if !self.is_confirmed && self.agent_boot_id != Some(node.inventory.boot_id) {
+        // A first hello may be a delayed message from an earlier boot, even if the state still has
+        // that boot's id. Committing its inventory would end the attempts of the current boot.
+        if !self.is_confirmed {
             return;
         }
-        let inventory = self
-            .reported_inventory
-            .clone()
-            .map(|inventory| inventory.restricted_to_level(self.inventory_level));
-        if let Some(inventory) = inventory.filter(|inventory| *node.inventory != *inventory) {
+        let Some(inventory) = self.reported_inventory.clone() else { return };
+        let inventory = inventory.restricted_to_level(self.inventory_level);
+        // A proposal in progress is about to replace the inventory that the state has now.
+        if *node.inventory != inventory || self.inventory_proposal.is_some() {
             self.queued_inventory = Some(inventory);
             self.propose_inventory();
         }

@@ -199,6 +199,12 @@ impl FakeAgent {
         ControlStream { outbound, inbound: stream.into_inner(), sent_batch_count: 0 }
     }
 
+    /// The node's inventory in the coordinator's state.
+    pub(crate) fn stored_inventory(&self, cluster: &TestCluster) -> Inventory {
+        let (_, state) = cluster.handle.raft().state();
+        Inventory::clone(&state.nodes[self.node].inventory)
+    }
+
     fn next_report(&mut self, assignment: &DesiredAssignment, kind: ReportKind) -> Report {
         self.last_report_sequence += 1;
         Report { sequence: Sequence(self.last_report_sequence), assignment: assignment.id, kind }
@@ -226,6 +232,26 @@ impl FakeAgent {
 impl ControlStream {
     pub(crate) async fn send(&mut self, message: ToCoordinator) {
         self.outbound.send(AgentMessage { payload: Some(message) }).await.unwrap();
+    }
+
+    /// Sends a second message, as a real agent does after the `Welcome`. Only then does the
+    /// coordinator store the inventory of the `Hello`.
+    pub(crate) async fn confirm(&mut self, agent: &FakeAgent) {
+        self.send(agent.hello(SetupId::default())).await;
+    }
+
+    /// Pings until the coordinator's state has the agent's inventory.
+    pub(crate) async fn wait_until_inventory_is_stored(
+        &mut self,
+        agent: &FakeAgent,
+        cluster: &TestCluster,
+    ) {
+        let wait_until_stored = async {
+            while agent.stored_inventory(cluster) != agent.inventory {
+                self.ping(agent).await;
+            }
+        };
+        timeout(TEST_TIMEOUT, wait_until_stored).await.expect("the inventory is stored");
     }
 
     /// Sends a ping, and waits for the pong, which shows that the coordinator has processed all

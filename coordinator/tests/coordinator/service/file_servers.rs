@@ -35,6 +35,7 @@ async fn connect_agent(
     agent.inventory.address = address.into();
     let mut stream = agent.connect(cluster).await;
     stream.expect_welcome().await;
+    stream.confirm(&agent).await;
     (agent, stream)
 }
 

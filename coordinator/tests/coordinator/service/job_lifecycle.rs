@@ -220,7 +220,7 @@ async fn rebooted_node_gets_no_assignment_from_before_its_reboot() {
     stream.expect_welcome().await;
     // A single `Hello` with another boot id could be a delayed one from an earlier boot. So the
     // coordinator trusts the new boot id only after a second message on the same stream.
-    stream.send(agent.hello(Default::default())).await;
+    stream.confirm(&agent).await;
     let (desired_after_reboot, _) = stream.wait_for_assignments().await;
     assert!(desired_after_reboot.fence > desired_before_reboot.fence);
     let old_assignment_id = desired_before_reboot.assignments[0].id;
@@ -253,6 +253,47 @@ async fn delayed_hello_from_an_earlier_boot_stops_no_attempt() {
     agent.inventory.boot_id = current_boot_id;
     let (desired_after_hello, _) = agent.connect(&cluster).await.wait_for_assignments().await;
     assert_eq!(desired_after_hello.assignments[0].id, desired_before_hello.assignments[0].id);
+    cluster.stop().await;
+}
+
+/// While a reboot is being committed, the state still has the earlier boot's id. So a matching boot
+/// id does not show that a hello is current.
+#[tokio::test]
+async fn inventory_of_a_first_hello_is_stored_only_after_a_second_message() {
+    let cluster = TestCluster::start().await;
+    let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
+    let original_inventory = agent.stored_inventory(&cluster);
+    agent.inventory.amounts.disk_bytes /= 2;
+    let mut stream = agent.connect(&cluster).await;
+    stream.expect_welcome().await;
+    // Use a write as a barrier: it is applied after any command that the hello has caused.
+    cluster.admin().create_join_token().await;
+    assert_eq!(agent.stored_inventory(&cluster), original_inventory);
+
+    stream.wait_until_inventory_is_stored(&agent, &cluster).await;
+    drop(stream);
+    cluster.stop().await;
+}
+
+#[tokio::test]
+async fn inventory_that_changes_back_during_a_commit_ends_with_its_latest_value() {
+    let cluster = TestCluster::start().await;
+    let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
+    let mut stream = agent.connect(&cluster).await;
+    stream.ping(&agent).await;
+    let original_inventory = agent.inventory.clone();
+    agent.inventory.amounts.disk_bytes /= 2;
+    let changed_hello = agent.hello(Default::default());
+    agent.inventory = original_inventory;
+    let original_hello = agent.hello(Default::default());
+    stream.send(changed_hello).await;
+    stream.send(original_hello).await;
+    stream.ping(&agent).await;
+    // Use a write as a barrier: it is applied after the first change.
+    cluster.admin().create_join_token().await;
+
+    stream.wait_until_inventory_is_stored(&agent, &cluster).await;
+    drop(stream);
     cluster.stop().await;
 }
 

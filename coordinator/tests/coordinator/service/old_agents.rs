@@ -1,8 +1,7 @@
 //! Jobs with container images or `auto_resume`, in a cluster that still has older agents.
 
 use crate::service::agent::{ControlStream, FakeAgent};
-use crate::service::cluster::{TEST_TIMEOUT, TestCluster};
-use tokio::time::timeout;
+use crate::service::cluster::TestCluster;
 use yard_common::ExitCause;
 use yard_common::id::JobId;
 use yard_common::state::JobState;
@@ -10,7 +9,7 @@ use yard_core::command::Capability;
 use yard_core::command::capability::{IMAGE, IMAGE_USER, LAUNCH, PROBE};
 use yard_proto::v1;
 
-/// Connects an agent, and waits until the state has its capabilities, which must include `IMAGE`.
+/// Connects an agent, and waits until the state has its capabilities.
 async fn connect_agent(
     cluster: &TestCluster,
     name: &str,
@@ -26,17 +25,7 @@ async fn connect_agent(
     agent.inventory.version = version.into();
     agent.inventory.capabilities = Some(capability_names.iter().map(capability).collect());
     let mut stream = agent.connect(cluster).await;
-    let node = agent.node;
-    let are_capabilities_stored = || {
-        let (_, state) = cluster.handle.raft().state();
-        state.nodes[node].inventory.has_capability(IMAGE)
-    };
-    let wait_until_stored = async {
-        while !are_capabilities_stored() {
-            stream.ping(&agent).await;
-        }
-    };
-    timeout(TEST_TIMEOUT, wait_until_stored).await.unwrap();
+    stream.wait_until_inventory_is_stored(&agent, cluster).await;
     (agent, stream)
 }
 
