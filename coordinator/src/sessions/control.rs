@@ -648,9 +648,16 @@ impl ControlStream {
         Ok(())
     }
 
+    /// Whether the agent's latest hello has this capability. After a downgrade, the state lists the
+    /// newer agent's capabilities until the stream is confirmed, and an agent closes its stream on
+    /// a message that it does not know.
+    fn agent_has_capability(&self, name: &str) -> bool {
+        self.reported_inventory.as_ref().is_some_and(|inventory| inventory.has_capability(name))
+    }
+
     /// Sends the node's work for managed checkpoints, if it has changed.
     fn send_checkpoint_work(&mut self, state: &State) -> Result<(), CloseReason> {
-        if self.agent_boot_id.is_some()
+        if self.agent_has_capability(capability::MANAGED_CHECKPOINTS)
             && let Some(work) = self.sent_checkpoint_work.next_work_to_send(state, self.node)
         {
             let payload = work.to_payload().map_err(|error| error.to_string())?;
@@ -661,7 +668,7 @@ impl ControlStream {
 
     /// Sends the assignments that the node would run as a spare, if they have changed.
     fn send_spare_assignments(&mut self, state: &State) {
-        if self.agent_boot_id.is_some()
+        if self.agent_has_capability(capability::SPARE_PREFETCH)
             && let Some(list) = self.sent_spare_assignments.next_list_to_send(state, self.node)
         {
             self.enqueue(CoordinatorPayload::SpareAssignments(list));
@@ -670,7 +677,8 @@ impl ControlStream {
 
     /// Sends the evacuation request of a managed machine, if it has changed.
     fn send_evacuation(&mut self, state: &State) {
-        let has_bucket = self.coordinator.output_copies.bucket().is_ok();
+        let has_bucket = self.coordinator.output_copies.bucket().is_ok()
+            && self.agent_has_capability(capability::MANAGED_CHECKPOINTS);
         if let Some(request) = self
             .agent_boot_id
             .and_then(|_| self.sent_evacuation.next_request_to_send(state, self.node, has_bucket))

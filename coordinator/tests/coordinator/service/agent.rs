@@ -331,11 +331,16 @@ impl ControlStream {
         }
     }
 
-    /// Closes the stream, and waits until the coordinator has closed its side.
-    pub(crate) async fn close(self) {
+    /// Closes the stream, and waits until the coordinator has closed its side. Returns the messages
+    /// that had not been received yet.
+    pub(crate) async fn close(self) -> Vec<ToAgent> {
         let ControlStream { outbound, mut inbound, .. } = self;
         drop(outbound);
-        while let Ok(Some(_)) = timeout(TEST_TIMEOUT, inbound.message()).await.unwrap() {}
+        let mut messages = Vec::new();
+        while let Ok(Some(message)) = timeout(TEST_TIMEOUT, inbound.message()).await.unwrap() {
+            messages.extend(message.payload);
+        }
+        messages
     }
 
     /// Waits for `Goodbye`, and returns its reason.

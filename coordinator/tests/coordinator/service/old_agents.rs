@@ -1,4 +1,4 @@
-//! Jobs with container images or `auto_resume`, in a cluster that still has older agents.
+//! Older agents: which jobs run on them, and which messages they receive.
 
 use crate::service::agent::{ControlStream, FakeAgent};
 use crate::service::cluster::TestCluster;
@@ -6,7 +6,10 @@ use yard_common::ExitCause;
 use yard_common::id::JobId;
 use yard_common::state::JobState;
 use yard_core::command::Capability;
-use yard_core::command::capability::{IMAGE, IMAGE_USER, LAUNCH, PROBE};
+use yard_core::command::capability::{
+    IMAGE, IMAGE_USER, LAUNCH, MANAGED_CHECKPOINTS, PROBE, SPARE_PREFETCH,
+};
+use yard_proto::internal::coordinator_message::Payload as ToAgent;
 use yard_proto::v1;
 
 /// Connects an agent, and waits until the state has its capabilities.
@@ -109,5 +112,25 @@ async fn job_with_auto_resume_avoids_old_agents_or_gets_a_warning() {
     }
     old_stream.close().await;
     new_stream.close().await;
+    cluster.stop().await;
+}
+
+/// An agent closes its stream on a message that it does not know. It would then never confirm the
+/// stream, and the state would keep the capabilities of the newer agent.
+#[tokio::test]
+async fn downgraded_agent_receives_no_message_that_only_the_newer_agent_knew() {
+    let cluster = TestCluster::start().await;
+    let newer_capabilities = [MANAGED_CHECKPOINTS, SPARE_PREFETCH];
+    let (mut agent, stream) = connect_agent(&cluster, "n1", "0.19.0", &newer_capabilities).await;
+    stream.close().await;
+
+    agent.inventory.capabilities = None;
+    let messages = agent.connect(&cluster).await.close().await;
+    assert!(matches!(messages[0], ToAgent::Welcome(_)), "{messages:?}");
+    for message in messages {
+        let is_unknown =
+            matches!(message, ToAgent::CheckpointWork(_) | ToAgent::SpareAssignments(_));
+        assert!(!is_unknown, "{message:?}");
+    }
     cluster.stop().await;
 }
