@@ -8,6 +8,7 @@ use crate::output::print_message;
 use crate::output_writer::StdStream;
 use crate::session::{Session, note_stream_wait};
 use yard_client::{ClientError, LogItem};
+use yard_present::output::Format;
 use yard_proto::v1;
 use yard_sdk::follow::{is_attempt_running, next_attempt, read_task_status};
 use yard_sdk::now_wall_ms;
@@ -36,6 +37,9 @@ enum ReaderState {
 pub(crate) async fn logs(session: &Session, args: &LogsArgs) -> Result<u8, Failure> {
     let since_wall_ms = args.since.map_or(0, PastTime::wall_ms);
     super::history::warn_if_in_future(since_wall_ms);
+    if !matches!(session.format, Format::Table | Format::Wide) {
+        print_message("note: --output has no effect: logs are printed as the job wrote them");
+    }
     let selected_job = resolve_one(session, &args.job).await?;
     // `only_task` fails if several tasks are selected, and returns `None` for the whole job.
     let Ok(task) = selected_job.only_task() else {

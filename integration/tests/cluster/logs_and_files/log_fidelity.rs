@@ -130,3 +130,13 @@ fn truncation_does_not_splice_lines_and_a_closed_pipe_is_no_error() {
     gate.open_with_exit_code(exit_code);
     assert_eq!(cluster.wait(job), 0);
 }
+
+#[test]
+fn output_format_does_not_change_logs_and_a_note_says_so() {
+    let cluster = Cluster::start(1);
+    let job = cluster.submit(&["--", "echo", "hello"]);
+    assert_eq!(cluster.wait(job), 0);
+    let logs = cluster.yard(&["logs", &job.to_string(), "-o", "json"]).run_ok();
+    logs.assert_stderr_has(&["--output has no effect"]);
+    assert_eq!(logs.stdout, "hello\n");
+}
