@@ -47,14 +47,14 @@ pub(crate) async fn run_pool_command(
         PoolCommand::Create(args) => {
             create(session, args).await?;
             print_volume_access_note(args);
-            pool_lease::warn_if_lease_not_allowed(session, args).await;
+            pool_lease::warn_about_ineffective_times(session, args).await;
             verify_on_demand_fallback(session, args).await?;
             pool_networks::report_restrictions(session, args).await?;
         }
         PoolCommand::Set(args) => {
             update(session, args).await?;
             print_volume_access_note(args);
-            pool_lease::warn_if_lease_not_allowed(session, args).await;
+            pool_lease::warn_about_ineffective_times(session, args).await;
             verify_on_demand_fallback(session, args).await?;
             pool_networks::report_restrictions(session, args).await?;
             wait_for_image_check(session, args).await?;
@@ -117,6 +117,9 @@ async fn show(session: &Session, name: &str) -> Result<(), Failure> {
         + &view::setup::describe(&pool);
     session.print_row(listing.kind, &row, &text)?;
     print_image_warnings(&pool);
+    if pool.settings.is_some_and(|settings| settings.fence_ms.is_some()) {
+        pool_lease::warn_about_extended_fence_times(session).await;
+    }
     Ok(())
 }
 

@@ -21,6 +21,7 @@ use yard_common::format_duration;
 use yard_common::id::PoolId;
 use yard_convert::{FromProto, FromProtoEnum, SetupCounts, ToProto};
 use yard_core::command::{Command, ConfigCommand, PoolConfig, QueueConfig, QuotaLimits, Role};
+use yard_core::lease::LEASE_MS_MAX;
 use yard_core::provision::CapacityOrder;
 use yard_proto::convert::page;
 use yard_proto::v1;
@@ -246,7 +247,9 @@ impl Api {
             settings.map(|settings| yard_convert::pool_config_from_proto(&view.state, settings));
         let config = config.transpose()?.unwrap_or_default();
         let longest_lease_ms = self.leases.lease_limit_ms();
-        if config.lease_ms > longest_lease_ms {
+        // No setting allows more than `LEASE_MS_MAX`. The state machine rejects such a lease, and
+        // names the valid range.
+        if config.lease_ms > longest_lease_ms && config.lease_ms <= LEASE_MS_MAX {
             let problem = format!(
                 "{} exceeds the longest lease that the coordinators allow, {}; \
                  first raise longest_lease_ms in the configuration of every coordinator",
