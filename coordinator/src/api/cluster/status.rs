@@ -142,8 +142,8 @@ impl Api {
                  for them before you restart another coordinator"
             ),
             None => format!(
-                "overloaded for {}: heartbeats arrive late, so jobs start more slowly and failed \
-                 nodes are detected later",
+                "overloaded for {}: it is short of CPU or heartbeats arrive late, so jobs start \
+                 more slowly and failed nodes are detected later",
                 yard_common::format_duration(self.overload.lasting_overload()?.as_secs() * 1_000)
             ),
         };
