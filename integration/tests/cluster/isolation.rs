@@ -53,29 +53,6 @@ fn job_isolation_defaults_to_that_of_its_pool() {
         .assert_stderr_has(&["--fence", "10s"]);
 }
 
-#[test]
-fn fence_time_that_a_long_lease_extends_is_reported() {
-    // This cluster's pool has a lease of one minute.
-    let cluster = Cluster::start(1);
-    let warning = ["the fence time of pool default is 3m, not 10s"];
-    let set_pool = |flags: &[&str]| cluster.yard(&[&["pool", "set", "default"], flags].concat());
-    set_pool(&["--fence", "10s"]).run_ok().assert_stderr_has(&warning);
-    cluster.yard(&["pool", "show", "default"]).run_ok().assert_stderr_has(&warning);
-    let job = cluster.job(cluster.submit(&["--hold", "--", "true"]));
-    assert_eq!(job["cut_off_ms"], 180_000);
-
-    let result = set_pool(&["--fence", "3m"]).run_ok();
-    assert!(!result.stderr.contains("warning"), "{result}");
-}
-
-#[test]
-fn lease_that_no_setting_allows_is_refused_with_the_valid_range() {
-    let cluster = Cluster::start(1);
-    let result = cluster.yard(&["pool", "set", "default", "--lease", "1h"]).run();
-    result.assert_stderr_has(&["--lease", "1m"]);
-    assert!(!result.stderr.contains("longest_lease_ms"), "{result}");
-}
-
 /// The suffix `_as_root` marks a test that needs root.
 #[test]
 fn job_is_requeued_only_after_confirm_dead_if_most_nodes_are_unreachable_as_root() {

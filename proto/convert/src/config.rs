@@ -126,6 +126,8 @@ pub fn pool_to_proto(state: &State, id: PoolId, pool: &Pool) -> v1::Pool {
         setup: None,
         managed: None,
         image_status: Vec::new(),
+        effective_lease_ms: Some(state.lease_ms(id)),
+        effective_fence_ms: Some(state.fence_ms(id, state.membership.has_single_voter())),
     }
 }
 

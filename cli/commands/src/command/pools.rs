@@ -117,9 +117,6 @@ async fn show(session: &Session, name: &str) -> Result<(), Failure> {
         + &view::setup::describe(&pool);
     session.print_row(listing.kind, &row, &text)?;
     print_image_warnings(&pool);
-    if pool.settings.is_some_and(|settings| settings.fence_ms.is_some()) {
-        pool_lease::warn_about_extended_fence_times(session).await;
-    }
     Ok(())
 }
 

@@ -25,6 +25,12 @@ pub struct Pool {
     /// How long fenced ranks keep running after the last lease renewal; 0 for the cluster's
     /// default.
     pub fence_ms: Option<u64>,
+    /// `lease_ms`, or else the default for the cluster's size. A coordinator grants at most its
+    /// `longest_lease_ms`. Null if the coordinator is too old to report it.
+    pub effective_lease_ms: Option<u64>,
+    /// The fence time in effect, which a long lease of any pool extends. Null if the coordinator is
+    /// too old to report it.
+    pub effective_fence_ms: Option<u64>,
     /// The default isolation class of its jobs.
     pub isolation: Option<String>,
     /// The paths that each node must have.
@@ -63,6 +69,8 @@ impl From<&v1::Pool> for Pool {
             description: settings.description.clone(),
             lease_ms: settings.lease_ms,
             fence_ms: settings.fence_ms,
+            effective_lease_ms: pool.effective_lease_ms,
+            effective_fence_ms: pool.effective_fence_ms,
             isolation: (settings.isolation != 0).then(|| text::isolation(settings.isolation)),
             needs: settings.needs.unwrap_or_default().paths,
             mounts: convert_all(&settings.mounts.unwrap_or_default().mounts),

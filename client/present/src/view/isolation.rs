@@ -28,7 +28,8 @@ pub fn pool_lines(pool: &v1::Pool) -> String {
     let class_name = has_default_class.then(|| text::isolation(settings.isolation));
     let class_line = class_name
         .map(|name| format!("jobs that do not set isolation are {}\n", name.to_lowercase()));
-    let fence_line = settings.fence_ms.map(text::duration).map(|fence_time| {
+    let fence_line = settings.fence_ms.map(|configured_ms| {
+        let fence_time = extended_fence_time(pool).unwrap_or_else(|| text::duration(configured_ms));
         format!("fenced ranks on a partitioned node are killed within {fence_time}\n")
     });
     let network_policy = settings
@@ -37,6 +38,29 @@ pub fn pool_lines(pool: &v1::Pool) -> String {
         .map(|networks| Policy { allow: networks.allow, deny: networks.deny });
     let network_line = network_policy.map(|policy| format!("jobs {policy}\n"));
     class_line.into_iter().chain(fence_line).chain(network_line).collect()
+}
+
+/// A warning if a pool's fence time is longer than its setting.
+pub fn extended_fence_warning(pool: &v1::Pool) -> Option<String> {
+    let fence_time = extended_fence_time(pool)?;
+    Some(format!(
+        "warning: the fence time of pool {} is {fence_time}\n  \
+         fix: raise --fence, or shorten the longest --lease in `yard pool ls`",
+        pool.name
+    ))
+}
+
+/// The fence time in effect and its cause, if that time is longer than the pool's setting.
+fn extended_fence_time(pool: &v1::Pool) -> Option<String> {
+    let configured_ms = pool.settings.as_ref()?.fence_ms?;
+    let effective_ms = pool.effective_fence_ms?;
+    (effective_ms > configured_ms).then(|| {
+        format!(
+            "{}, not {}: the longest lease of any pool extends it",
+            text::duration(effective_ms),
+            text::duration(configured_ms)
+        )
+    })
 }
 
 /// The unreachable nodes of an attempt, as lines of `yard why`.

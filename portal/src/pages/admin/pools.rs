@@ -220,7 +220,8 @@ fn render_settings(pool: &v1::Pool, queues: &[v1::Queue]) -> Markup {
     };
     let mounts: Vec<_> =
         settings.mounts.iter().flat_map(|list| &list.mounts).map(describe_mount).collect();
-    let lease = (settings.lease_ms > 0).then(|| text::duration(settings.lease_ms));
+    let configured_lease_ms = (settings.lease_ms > 0).then_some(settings.lease_ms);
+    let lease = pool.effective_lease_ms.or(configured_lease_ms).map(text::duration);
     let setup = view::setup::describe(pool);
     html! {
         @if let Some(managed) = &pool.managed { (render_provisioning(managed)) }
