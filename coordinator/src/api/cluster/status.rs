@@ -96,8 +96,8 @@ impl Api {
         }
         let message = format!(
             "no quorum: coordinator {} reaches {reachable_count} of {voter_count} voting \
-             coordinators, and {} are needed; start the others, or if they are permanently lost, \
-             follow docs/operating/bad-day.md",
+             coordinators, and {} are needed; start the others, or check their network and CPU \
+             load; if they are permanently lost, follow docs/operating/bad-day.md",
             self.id,
             voter_count / 2 + 1
         );
