@@ -405,11 +405,14 @@ impl Cluster {
             files.filter(|file| file.extension().is_some_and(|extension| extension == "log"))
         {
             let text = fs::read(&file).unwrap_or_default();
-            let text = String::from_utf8_lossy(&text).into_owned();
-            let lines: Vec<&str> = text.lines().collect();
-            let tail_len = 20;
-            let tail = lines[lines.len().saturating_sub(tail_len)..].join("\n");
-            eprintln!("--- {}\n{tail}", file.display());
+            eprintln!("--- {}\n{}", file.display(), log_tail(&String::from_utf8_lossy(&text)));
         }
     }
+}
+
+/// The last lines of a daemon's log, for the output of a failed test.
+fn log_tail(log: &str) -> String {
+    let line_count_max = 20;
+    let lines: Vec<&str> = log.lines().collect();
+    lines[lines.len().saturating_sub(line_count_max)..].join("\n")
 }

@@ -4,7 +4,7 @@
 use super::fault_proxy::{FaultProxy, PROXY_OCTETS};
 use super::network::Network;
 use super::yard::{CommandResult, RunningCommand, YardCommand};
-use super::{Home, await_some, await_true, create_private_dir};
+use super::{Home, await_some, await_true, create_private_dir, log_tail};
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::fs;
@@ -193,6 +193,21 @@ impl Trio {
     /// The root of a coordinator's small disk, as a path that the test process can open.
     pub(crate) fn disk_path(&self, member: u8) -> PathBuf {
         self.disks[&member].outside_path()
+    }
+}
+
+impl Drop for Trio {
+    /// Prints the cluster's status and the end of each coordinator's log if the test has failed.
+    fn drop(&mut self) {
+        if !std::thread::panicking() {
+            return;
+        }
+        eprintln!("--- status\n{:?}", self.status().map(|status| status.members));
+        for (member, process) in &mut self.coordinators {
+            let exit_code = process.try_exit_code();
+            let log = process.kill_and_take_stderr();
+            eprintln!("--- coordinator {member}, exit code {exit_code:?}\n{}", log_tail(&log));
+        }
     }
 }
 

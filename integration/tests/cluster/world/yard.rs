@@ -239,6 +239,14 @@ impl RunningCommand {
         Some(status.code().unwrap_or(-1))
     }
 
+    /// Kills the command, and returns its stderr.
+    pub(crate) fn kill_and_take_stderr(&mut self) -> String {
+        // This is harmless if the process has already exited.
+        let _ = self.child.kill();
+        let (_, stderr) = self.take_stdout_and_stderr();
+        stderr
+    }
+
     /// Waits until both pipes are closed, and returns the stdout and stderr.
     fn take_stdout_and_stderr(&mut self) -> (String, String) {
         let join_reader = |thread: &mut Option<JoinHandle<String>>| {
