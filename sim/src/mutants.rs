@@ -4,6 +4,7 @@
 
 use crate::managed_checkpoints::FIRST_CHECKPOINT_SEED;
 use crate::overload::FIRST_OVERLOAD_SEED;
+use crate::preemption::FIRST_PREEMPTION_SEED;
 use crate::progress::FIRST_SEARCH_SEED;
 use crate::watchdog::FIRST_WATCHDOG_SEED;
 use crate::{partitions, pools, shared_cluster};
@@ -50,6 +51,7 @@ pub const MUTANTS: &[Mutant] = &[
         "start dates ignore jumps of the wall clock",
         "start_dates_respected",
     ),
+    mutant("preempting_task_not_placed", "a preempting task waits although it fits", "queue_order"),
     mutant(
         "overload_blamed_on_nodes",
         "an overloaded coordinator counts its own delay as missed heartbeats",
@@ -453,12 +455,17 @@ pub fn try_mutant(program: &Path, mutant: &Mutant, threads: usize) -> std::io::R
     };
     let last_catching_seed = recorded_seed(mutant.name);
     let replay_arguments = last_catching_seed.map(|seed| vec![subcommand, "--seed", seed]);
-    // Some mutants need searches, batch scoring jobs, managed checkpoints, the watchdog or
-    // overload, which only high seeds generate. Assume so if such a seed last caught the mutant.
+    // Some mutants need searches, batch scoring jobs, managed checkpoints, the watchdog, preemption
+    // or overload, which only high seeds generate. Assume so if such a seed last caught the mutant.
     let last_seed_number = last_catching_seed.and_then(|seed| seed.parse().ok());
-    let mut first_seeds =
-        [FIRST_OVERLOAD_SEED, FIRST_WATCHDOG_SEED, FIRST_CHECKPOINT_SEED, FIRST_SEARCH_SEED]
-            .into_iter();
+    let mut first_seeds = [
+        FIRST_OVERLOAD_SEED,
+        FIRST_PREEMPTION_SEED,
+        FIRST_WATCHDOG_SEED,
+        FIRST_CHECKPOINT_SEED,
+        FIRST_SEARCH_SEED,
+    ]
+    .into_iter();
     let first_seed = first_seeds.find(|seed| last_seed_number >= Some(*seed)).unwrap_or(1);
     let first_seed = first_seed.to_string();
     let scan_arguments =

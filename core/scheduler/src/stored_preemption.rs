@@ -11,9 +11,9 @@ use crate::timeline::{expected_release_at_ms, is_overdue, overdue_at_ms};
 use std::collections::BTreeMap;
 use yard_common::id::JobId;
 use yard_core::command::AssignmentChoice;
-use yard_core::feature;
 use yard_core::fit::Demand;
 use yard_core::sharing::Preemption;
+use yard_core::{feature, mutant};
 
 impl<'a> Round<'a> {
     /// Starts the preempting tasks whose victims have stopped, and holds the resources of those
@@ -84,6 +84,9 @@ impl<'a> Round<'a> {
     /// Places a preempting task if it fits now, preferably on the nodes that were freed for it.
     fn try_start(&mut self, preemption: &Preemption) -> bool {
         let view = self.view;
+        if mutant!("preempting_task_not_placed") {
+            return false;
+        }
         let job = &view.jobs[preemption.job];
         let shape = self.next_task_shape(preemption.job);
         let mut request = PlacementRequest::for_shape(view, job, &shape, self.now_ms)

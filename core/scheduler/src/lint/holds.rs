@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use yard_common::Amounts;
 use yard_common::id::{JobId, NodeId, TaskIndex};
 use yard_common::state::TaskState;
+use yard_core::command::Plan;
 use yard_core::fit::FreeResources;
 use yard_core::sharing::QueuePolicy;
 use yard_core::state::{Job, State};
@@ -84,17 +85,19 @@ impl Linter<'_> {
             .iter()
             .filter(|job_id| result.is_complete && !placed_by_job.contains_key(job_id))
         {
-            self.check_unplaced_job(*job_id, &view.jobs[*job_id]);
+            let withheld_nodes = nodes_withheld_from_preempting_job(view, *job_id, &result.plan);
+            self.check_unplaced_job(*job_id, &withheld_nodes);
         }
         for addition in result.plan.node_additions.iter().flatten() {
             self.check_node_addition(addition);
         }
     }
 
-    /// Checks that an unplaced job does not fit the remaining resources. Skips jobs that something
-    /// other than a lack of nodes could block.
-    fn check_unplaced_job(&mut self, job_id: JobId, job: &Job) {
+    /// Checks that an unplaced job does not fit the remaining resources without `withheld_nodes`.
+    /// Skips jobs that something other than a lack of nodes could block.
+    fn check_unplaced_job(&mut self, job_id: JobId, withheld_nodes: &BTreeSet<NodeId>) {
         let view = self.view;
+        let job = &view.jobs[job_id];
         let task_shape = self.task_shape(job);
         let quota_keys = State::quota_subjects(job).keys_scopes_and_reasons();
         let placed_gang_count = 0;
@@ -108,7 +111,8 @@ impl Linter<'_> {
         for domain in self.placement_domains(task_shape).iter().filter(|_| only_nodes_can_block) {
             let demand = self.demand(task_shape, FIRST_GROUP, domain.pool);
             let free_nodes = view.nodes.iter().filter(|(node_id, node)| {
-                self.could_fit_eventually(job, &demand, domain, node)
+                !withheld_nodes.contains(node_id)
+                    && self.could_fit_eventually(job, &demand, domain, node)
                     && self.fits_now(job, &demand, domain, *node_id)
             });
             if free_nodes.count() >= task_shape.nodes_min() as usize {
@@ -174,4 +178,28 @@ impl Linter<'_> {
         }
         minimum_free
     }
+}
+
+/// The nodes of the firm promises that the plan changes, if the job has a stored preemption.
+///
+/// A preempting task is placed at the start of a round, and must respect the stored firm promises.
+/// If a promised task then moves to other resources, the plan's holds no longer show that obstacle.
+/// The next round offers the released resources to the preempting task, and is checked in full.
+fn nodes_withheld_from_preempting_job(
+    view: &State,
+    job_id: JobId,
+    plan: &Plan,
+) -> BTreeSet<NodeId> {
+    let is_preempting =
+        view.sharing.preemptions.iter().any(|(_, preemption)| preemption.job == job_id);
+    let Some(new_promises) = plan.promises.as_ref().filter(|_| is_preempting) else {
+        return BTreeSet::new();
+    };
+    view.sharing
+        .promises()
+        .iter()
+        .filter(|promise| promise.is_firm && !new_promises.contains(promise))
+        .flat_map(|promise| &promise.assignments)
+        .map(|assignment| assignment.node)
+        .collect()
 }
