@@ -36,24 +36,34 @@ need_linker() {
     die "cc is missing and could not be installed; as root, run: apt-get install ${packages[*]}"
 }
 
-# need_packages WHAT PACKAGE...: installs Debian packages that are missing, and says which and why.
-need_packages() {
-  local what="$1" package missing=()
-  shift
-  command -v apt-get >/dev/null ||
-    die "$what needs the counterparts of these Debian packages; install them: $*"
+# missing_packages PACKAGE...: prints the Debian packages that are not installed, one per line.
+missing_packages() {
+  local package
   for package in "$@"; do
     case "$(dpkg-query -W -f '${Status}' "$package" 2>/dev/null)" in
       *' installed') ;;
-      *) missing+=("$package") ;;
+      *) echo "$package" ;;
     esac
   done
-  if [ ${#missing[@]} = 0 ]; then return; fi
-  say "$what needs packages: installing ${missing[*]} with apt-get"
-  as_root apt-get update -qq || true # an old list of packages may do
-  as_root env DEBIAN_FRONTEND=noninteractive \
-    apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null ||
-    die "$what needs packages; as root, run: apt-get install --no-install-recommends ${missing[*]}"
+}
+
+# need_packages WHAT PACKAGE...: installs Debian packages that are missing, and says which and why.
+need_packages() {
+  local what="$1" missing
+  shift
+  command -v apt-get >/dev/null ||
+    die "$what needs the counterparts of these Debian packages; install them: $*"
+  # apt removes an installed package whose version conflicts with a new one, such as qemu-utils
+  # from backports. The second pass installs the matching version.
+  for _ in 1 2; do
+    mapfile -t missing < <(missing_packages "$@")
+    if [ ${#missing[@]} = 0 ]; then return; fi
+    say "$what needs packages: installing ${missing[*]} with apt-get"
+    as_root apt-get update -qq || true # an old list of packages may do
+    as_root env DEBIAN_FRONTEND=noninteractive \
+      apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null ||
+      die "$what needs packages; as root, run: apt-get install --no-install-recommends ${missing[*]}"
+  done
 }
 
 # need_space GIB WHAT: so much is free where temporary files go. On a full disk agents start nothing
