@@ -39,6 +39,12 @@ impl InventoryChange {
         self.defect.is_some()
     }
 
+    /// The same change, with a valid inventory.
+    #[must_use]
+    pub fn without_defect(self) -> InventoryChange {
+        InventoryChange { defect: None, ..self }
+    }
+
     /// Applies the change to a machine's original inventory.
     #[must_use]
     pub fn apply_to(&self, mut inventory: Inventory) -> Inventory {

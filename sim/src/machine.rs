@@ -141,6 +141,17 @@ impl Machine {
     /// The inventory that the machine's agent reports now.
     #[must_use]
     pub fn inventory(&self) -> Inventory {
+        self.inventory_change.apply_to(self.original_inventory())
+    }
+
+    /// The inventory with which the machine joins. It has no defect, because the simulator relies
+    /// on each node's id being its machine's index, and a rejected join would shift the later ids.
+    #[must_use]
+    pub fn inventory_for_join(&self) -> Inventory {
+        self.inventory_change.without_defect().apply_to(self.original_inventory())
+    }
+
+    fn original_inventory(&self) -> Inventory {
         let gib = 1u64 << 30;
         let build_device = |(position, model): (usize, &&str)| GpuDevice {
             uuid: format!("GPU-{}-{position}", self.name),
@@ -157,7 +168,7 @@ impl Machine {
             details: if name == GANG_CONNECTIONS { PEER_PORT } else { "" }.into(),
             unavailable_reason: None,
         });
-        let original_inventory = Inventory {
+        Inventory {
             boot_id: BootId::from_u128(
                 u128::from(self.state_reset_count) << 64 | u128::from(self.boot_count),
             ),
@@ -176,8 +187,7 @@ impl Machine {
             path_results: None,
             evacuation: None,
             capabilities: (!self.has_old_agent).then(|| capabilities.collect()),
-        };
-        self.inventory_change.apply_to(original_inventory)
+        }
     }
 }
 

@@ -482,7 +482,7 @@ impl World {
                 AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms: 60_000 };
             commands.push((admin, Command::Access(add_token)));
             let name = machine.name.clone();
-            let inventory = machine.inventory();
+            let inventory = machine.inventory_for_join();
             let join = NodeCommand::Join { token, secret_sha256, name, inventory };
             let token_bearer = Actor::TokenBearer;
             commands.push((token_bearer, Command::Node(join)));
