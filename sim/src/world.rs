@@ -587,6 +587,12 @@ impl World {
             > self.phase_started_at_us + FINISH_TIMEOUT_US + self.remaining_work_us.unwrap_or(0)
         {
             self.record_violation("all_jobs_finish", unfinished_work);
+            if self.invariants.should_dump
+                && let Some(member_index) = self.most_advanced_member_index()
+            {
+                let state = &self.members[member_index].state;
+                self.invariants.dump.get_or_insert_with(|| format!("{state:#?}\n"));
+            }
         }
     }
 
