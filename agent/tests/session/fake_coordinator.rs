@@ -12,6 +12,7 @@ use yard_common::ErrorCode;
 use yard_common::id::{LogIndex, MemberId, NodeId, RequestId, TokenId};
 use yard_convert::wire::Payload;
 use yard_core::agent::Report;
+use yard_core::checkpoints::CheckpointEvent;
 use yard_core::lease::{Membership, MembershipId, Renewal, RenewalAck};
 use yard_proto::convert;
 use yard_proto::convert::error::ErrorStatus;
@@ -65,6 +66,7 @@ pub(crate) enum Event {
     DataResponse(Box<AgentDataMessage>),
     CertificateIssued,
     LogReplicas(Vec<LogReplicaChunk>),
+    Checkpoint(CheckpointEvent),
 }
 
 /// An agent's request that opens or ends a maintenance window, during which its ranks keep running
@@ -528,9 +530,11 @@ impl AgentService for FakeCoordinator {
 
     async fn report_checkpoint_event(
         &self,
-        _: Request<internal::ReportCheckpointEventRequest>,
+        request: Request<internal::ReportCheckpointEventRequest>,
     ) -> Result<Response<internal::ReportCheckpointEventResponse>, Status> {
-        Err(Status::unimplemented("the fake coordinator has no checkpoints"))
+        let event = CheckpointEvent::from_payload(&request.get_ref().event).unwrap();
+        self.emit(Event::Checkpoint(event));
+        Ok(Response::new(internal::ReportCheckpointEventResponse::default()))
     }
 
     async fn get_resume_plan(

@@ -3,6 +3,7 @@
 //! `cluster`, `fake_coordinator` and `node` are the test harness, and the other modules are tests.
 //! `data` tests the calls that read logs and files, or start exec sessions.
 
+mod checkpoints;
 mod cluster;
 mod control_stream;
 mod data;

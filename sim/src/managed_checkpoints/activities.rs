@@ -1,5 +1,6 @@
-//! A model of how an agent carries out its `NodeWork`. As in the real agent, each *activity* runs
-//! once, and is aborted when the work no longer lists it. Its events are retried until they commit.
+//! A model of how an agent carries out its `NodeWork`. As in the real agent, an *activity* is
+//! aborted when the work no longer lists it. Until then, replications and uploads are repeated, and
+//! the other activities run once. Events are retried until they commit.
 
 use super::{ArchiveKey, Place, StorageCondition};
 use crate::clock::{Micros, US_PER_MS, US_PER_SECOND};
@@ -20,6 +21,8 @@ use yard_core::checkpoints::{
 const RESEND_INTERVAL_US: Micros = 2 * US_PER_SECOND;
 /// The delay before a failed upload or prefetch is retried.
 const RETRY_DELAY_US: Micros = 3 * US_PER_SECOND;
+/// The delay before a finished replication or upload is repeated, if the work still lists it.
+const REPEAT_DELAY_US: Micros = 10 * US_PER_SECOND;
 
 /// An agent's state for managed checkpoints. A crash discards it.
 #[derive(Debug, Default)]
@@ -60,12 +63,13 @@ pub(super) struct Progress {
 /// The result of one try of an activity.
 struct Outcome {
     events: Vec<PartEvent>,
-    should_retry: bool,
+    /// The time until the next try; `None` if there is none.
+    next_try_delay_us: Option<Micros>,
 }
 
 impl Outcome {
     fn finished(events: impl IntoIterator<Item = PartEvent>) -> Outcome {
-        Outcome { events: events.into_iter().collect(), should_retry: false }
+        Outcome { events: events.into_iter().collect(), next_try_delay_us: None }
     }
 }
 
@@ -122,7 +126,8 @@ impl World {
                 && progress.events.is_empty()
                 && let Some((part, outcome)) = self.try_activity(machine_index, *activity, &work)
             {
-                progress.due_at_us = outcome.should_retry.then_some(self.now_us + RETRY_DELAY_US);
+                progress.due_at_us =
+                    outcome.next_try_delay_us.map(|delay_us| self.now_us + delay_us);
                 let events = outcome.events.into_iter();
                 progress.events.extend(events.map(|event| CheckpointEvent::Part(part, event)));
             }
@@ -251,12 +256,13 @@ impl World {
                 }
                 if duty == ArchiveDuty::Prefetch {
                     self.record_coverage("spare prefetched a checkpoint");
-                    return Outcome { events, should_retry: !is_stored };
+                    let next_try_delay_us = (!is_stored).then_some(RETRY_DELAY_US);
+                    return Outcome { events, next_try_delay_us };
                 }
                 let event =
                     if is_stored { PartEvent::Replicated } else { PartEvent::ReplicationFailed };
                 events.push(event);
-                Outcome::finished(events)
+                Outcome { events, next_try_delay_us: Some(REPEAT_DELAY_US) }
             }
         }
     }
@@ -265,12 +271,13 @@ impl World {
         let condition = self.storage_condition();
         if condition == StorageCondition::Working {
             self.ground_truth.checkpoint_copies.add(Place::Durable, location.into());
-            return Outcome::finished([PartEvent::Uploaded(DurableStorage::Coordinators)]);
+            let events = vec![PartEvent::Uploaded(DurableStorage::Coordinators)];
+            return Outcome { events, next_try_delay_us: Some(REPEAT_DELAY_US) };
         }
         self.record_coverage("checkpoint upload failed");
         let is_full = condition == StorageCondition::Full;
         let event = PartEvent::UploadFailed { is_full, cause: "cannot upload".into() };
-        Outcome { events: vec![event], should_retry: true }
+        Outcome { events: vec![event], next_try_delay_us: Some(RETRY_DELAY_US) }
     }
 
     /// Rarely destroys one archive of a machine, as a bad sector does.

@@ -9,6 +9,7 @@ use crate::session::output::{UploadFailure, upload_checkpoint_part};
 use bytes::Bytes;
 use std::io::{self, Write};
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -20,6 +21,8 @@ use yard_runtime::backoff::Backoff;
 /// The shortest and the longest delay between two tries.
 const RETRY_DELAY_MS_MIN: u64 = 250;
 const RETRY_DELAY_MS_MAX: u64 = 30_000;
+/// The delay before a finished replication or upload is repeated, if the work still lists it.
+const REPEAT_DELAY: Duration = Duration::from_secs(10);
 /// How many uploads must fail before a cause that may be temporary is reported. A restart of a
 /// coordinator must not raise a warning.
 const FAILED_UPLOADS_BEFORE_REPORT: u32 = 5;
@@ -28,23 +31,32 @@ const QUEUED_PIECES_MAX: usize = 8;
 
 /// Performs one duty for an archive.
 pub(super) async fn run(session: Arc<SessionState>, work: ArchiveWork) {
-    let location = &work.location;
-    match work.duty {
-        ArchiveDuty::Keep => report_if_missing(&session, location).await,
-        ArchiveDuty::Upload => upload(&session, location).await,
-        ArchiveDuty::Replicate => {
-            let event = match fetch(&session, location).await {
-                Ok(()) => PartEvent::Replicated,
-                Err(error) => {
-                    let task = location.id.task;
-                    tracing::warn!(%task, %error, "cannot replicate a checkpoint");
-                    PartEvent::ReplicationFailed
-                }
-            };
-            report_part_event(&session.cluster, location.id, event).await;
+    let mut next_location = Some(work.location);
+    while let Some(location) = next_location {
+        match work.duty {
+            ArchiveDuty::Keep => return report_if_missing(&session, &location).await,
+            ArchiveDuty::Prefetch => return prefetch(&session, &location).await,
+            ArchiveDuty::Upload => upload(&session, &location).await,
+            ArchiveDuty::Replicate => replicate(&session, &location).await,
         }
-        ArchiveDuty::Prefetch => prefetch(&session, location).await,
+        // The reported result normally ends the duty, which aborts this Tokio task. But while this
+        // node receives no work, the state may withdraw the duty, ignore the result, and assign the
+        // duty again. The checkpoint would then wait for that result forever.
+        sleep(REPEAT_DELAY).await;
+        next_location = session.checkpoints.location_of(location.id);
     }
+}
+
+async fn replicate(session: &SessionState, location: &PartLocation) {
+    let event = match fetch(session, location).await {
+        Ok(()) => PartEvent::Replicated,
+        Err(error) => {
+            let task = location.id.task;
+            tracing::warn!(%task, %error, "cannot replicate a checkpoint");
+            PartEvent::ReplicationFailed
+        }
+    };
+    report_part_event(&session.cluster, location.id, event).await;
 }
 
 /// Reports an archive that this node should have, as after a restore of the cluster.
