@@ -248,6 +248,8 @@ impl TrioBuilder {
             }
             let listen = format!("{}:{COORDINATOR_PORT}", Network::address(member));
             let mut config = format!("folder = {:?}\n", disk_dir.join("coordinator"));
+            // A leader exits after a slow fsync, which other tests on the host's disk can cause.
+            config.push_str("disk_stuck_ms = 60000\n");
             writeln!(config, "listen = {listen:?}\n{extra_config}")
                 .expect("writing to memory works");
             fs::write(config_path(&self.home, member), config).expect("a file can be written");
