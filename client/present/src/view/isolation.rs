@@ -45,7 +45,7 @@ pub fn extended_fence_warning(pool: &v1::Pool) -> Option<String> {
     let fence_time = extended_fence_time(pool)?;
     Some(format!(
         "warning: the fence time of pool {} is {fence_time}\n  \
-         fix: raise --fence, or shorten the longest --lease in `yard pool ls`",
+         fix: raise --fence, or shorten the longest --lease",
         pool.name
     ))
 }
