@@ -6,6 +6,7 @@
 
 use crate::clock::{Micros, US_PER_MS};
 use crate::machine::PowerState;
+use crate::machine_faults::MachineFaultKind;
 use crate::managed_checkpoints::CheckpointWorker;
 use crate::message::{AgentWork, Event, Hello, Message, Party};
 use crate::relay::Route;
@@ -340,11 +341,13 @@ impl World {
         let is_first_welcome = !host.is_connected;
         host.is_connected = true;
         if is_first_welcome {
+            self.write_trace(|_| format!("agent {machine_index} connects"));
             self.step_agent(machine_index, Input::Connected(last_committed_report));
         }
         let Some(desired) = desired else { return };
         desired.validate().expect("the leader's desired sets are within the limits");
         let lease_id = desired.lease;
+        let now_ms = self.machines[machine_index].clock.boot_ms(now_us);
         let health_checks = &mut self.machines[machine_index].health_checks;
         health_checks.requested_number =
             health_checks.requested_number.max(desired.health_check_number);
@@ -361,6 +364,10 @@ impl World {
             return;
         };
         if lease_id > host.lease_holder.lease() {
+            if is_first_welcome && host.lease_holder.state(now_ms) == LeaseState::Expired {
+                let kind = MachineFaultKind::LeaseReplacedWhileDisconnected;
+                self.ground_truth.record_momentary_fault(machine_index, kind);
+            }
             host.lease_holder.switch_lease(lease_id, LeaseTimes::DEFAULT);
             let deadlines = host.lease_holder.deadlines();
             self.publish_lease_deadlines(machine_index, deadlines);
@@ -389,6 +396,7 @@ impl World {
         host.target_member_index =
             leader_hint.unwrap_or((host.target_member_index + 1) % member_count);
         host.timeout_started_at_us = now_us;
+        self.write_trace(|_| format!("agent {machine_index} loses its stream"));
     }
 
     /// Handles the leader's confirmation that the reports up to `last_sequence` are committed.

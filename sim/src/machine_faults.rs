@@ -29,6 +29,9 @@ pub enum MachineFaultKind {
     /// Coordinators are overloaded. The lease may then expire, but the node must not be marked
     /// `Lost`.
     Overload,
+    /// The leader replaced the lease while the agent had no control stream, and the old lease
+    /// expired before the agent reconnected. Only that stream delivers a new lease.
+    LeaseReplacedWhileDisconnected,
 }
 
 /// A period in which one machine had a fault.

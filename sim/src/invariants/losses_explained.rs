@@ -52,7 +52,8 @@ fn lost_attempts_max(fault: &MachineFault, now_us: Micros) -> usize {
         MachineFaultKind::Reboot
         | MachineFaultKind::ShimCrash
         | MachineFaultKind::InvalidInventory
-        | MachineFaultKind::Maintenance => 1,
+        | MachineFaultKind::Maintenance
+        | MachineFaultKind::LeaseReplacedWhileDisconnected => 1,
         // A broken machine is still used when all others are full. The first retries follow each
         // other quickly, and a user who holds and releases a job shortens its backoff.
         MachineFaultKind::PrepareFailure => 6 + repeat_count,
@@ -64,7 +65,9 @@ fn may_cause(kind: MachineFaultKind, cause: ExitCause) -> bool {
     let is_prepare_failure = cause == ExitCause::PrepareFailed(PrepareStep::Limits);
     match kind {
         MachineFaultKind::PrepareFailure => is_prepare_failure,
-        MachineFaultKind::Maintenance | MachineFaultKind::Overload => cause == LEASE_EXPIRED,
+        MachineFaultKind::Maintenance
+        | MachineFaultKind::Overload
+        | MachineFaultKind::LeaseReplacedWhileDisconnected => cause == LEASE_EXPIRED,
         MachineFaultKind::Unreachable
         | MachineFaultKind::Reboot
         | MachineFaultKind::ShimCrash
@@ -76,7 +79,10 @@ fn may_cause(kind: MachineFaultKind, cause: ExitCause) -> bool {
 fn is_only_fault_an_overload(machine_index: usize, truth: &GroundTruth) -> bool {
     let recent_faults = || {
         let faults = truth.machine_faults.get(&machine_index).into_iter().flatten();
-        faults.filter(|fault| fault.ended_at_us.saturating_add(RECENT_FAULT_US) >= truth.now_us)
+        faults
+            .filter(|fault| fault.ended_at_us.saturating_add(RECENT_FAULT_US) >= truth.now_us)
+            // Such a node still sends heartbeats, so this is no reason to mark it `Lost`.
+            .filter(|fault| fault.kind != MachineFaultKind::LeaseReplacedWhileDisconnected)
     };
     let is_overload = |fault: &MachineFault| fault.kind == MachineFaultKind::Overload;
     recent_faults().any(is_overload) && recent_faults().all(is_overload)
