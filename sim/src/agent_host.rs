@@ -167,6 +167,7 @@ impl World {
         self.write_trace(|_| format!("agent {machine_index} starts"));
         self.schedule_delayed_hello(machine_index);
         self.perform_actions(machine_index, actions);
+        self.report_reaped_shims(machine_index);
         self.start_agent_timers(machine_index);
     }
 

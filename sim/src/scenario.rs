@@ -50,6 +50,9 @@ pub struct Scenario {
     pub has_watchdog: bool,
     /// Whether the queues preempt.
     pub has_preemption: bool,
+    /// Whether a shim keeps running after it has reaped its processes, until the agent releases it,
+    /// as a real shim does. Otherwise it exits, and a restarted agent finds it dead.
+    pub do_shims_await_release: bool,
 }
 
 /// The number of coordinators to which a smaller cluster grows.
@@ -127,6 +130,8 @@ impl Scenario {
             has_managed_checkpoints: seed >= FIRST_CHECKPOINT_SEED && may_need_latest_level,
             has_preemption: seed >= FIRST_PREEMPTION_SEED && may_need_latest_level,
             has_watchdog: seed >= FIRST_WATCHDOG_SEED && may_need_latest_level,
+            // An overload explains an expired lease, but not a dead shim.
+            do_shims_await_release: seed >= FIRST_OVERLOAD_SEED,
         }
     }
 }

@@ -347,6 +347,17 @@ impl World {
         }
     }
 
+    /// Lets the live shims that reaped their processes earlier report that to a new agent.
+    pub fn report_reaped_shims(&mut self, machine_index: usize) {
+        let machine = &self.machines[machine_index];
+        let boot_count = machine.boot_count;
+        let reaped_shims = machine.shims.iter().filter(|(_, shim)| shim.is_reaped && !shim.is_dead);
+        let reaped_ids: Vec<AssignmentId> = reaped_shims.map(|(id, _)| *id).collect();
+        for id in reaped_ids {
+            self.send_shim_event(machine_index, boot_count, id, ShimEvent::Reaped);
+        }
+    }
+
     /// Removes a shim's record. Its ranks must not be running.
     pub fn remove_shim_record(&mut self, machine_index: usize, id: AssignmentId) {
         let removed_shim = self.machines[machine_index].shims.remove(&id);
@@ -425,7 +436,7 @@ impl World {
             }
             ShimWork::Reaped if !shim.is_reaped => {
                 shim.is_reaped = true;
-                shim.is_dead = true;
+                shim.is_dead |= !self.scenario.do_shims_await_release;
                 shim.has_processes = false;
                 self.ground_truth.processes.remove(&(machine_index, id));
                 self.send_shim_event(machine_index, boot_count, id, ShimEvent::Reaped);

@@ -282,6 +282,30 @@ fn a_shim_that_died_while_no_agent_ran_is_reported_as_lost() {
     agent.kill();
 }
 
+/// No rank has started, so the shim's record has no exit that could carry the cause.
+#[test]
+fn a_prepared_shim_that_fenced_itself_while_no_agent_ran_reports_the_expired_lease() {
+    let data_dir = DataDirectory::new();
+    let mut agent = AgentProcess::start(data_dir.path());
+    let entry = desired_entry(1, single_task_chain(), DesiredPhase::Prepare);
+    let short_lease_ms = 5_000;
+    agent.grant_lease(short_lease_ms);
+    agent.send_desired_set(
+        &desired_set(Generation(1), vec![entry]),
+        &[(assignment_id(1), details_from_yaml("command: 'true'"))],
+    );
+    let mut reports = ReportLog::default();
+    agent.wait_until(&mut reports, |reports| reports.is_ready(assignment_id(1)));
+    agent.kill();
+    let record_path = shim_directory(data_dir.path(), 1).join("record");
+    let is_reaped = || RecordedState::read(&record_path).is_ok_and(|state| state.is_reaped);
+    eventually("the shim has fenced itself", is_reaped);
+    let mut agent = AgentProcess::start(data_dir.path());
+    agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
+    assert_eq!(reports.exit_causes(assignment_id(1)), [ExitCause::Lost(LostReason::LeaseExpired)]);
+    agent.kill();
+}
+
 /// A data directory that was restored to an earlier state has no record of running processes, so
 /// `kill_all` finds them by their cgroup. It trusts the `YARD_ASSIGNMENT` variable only on a node
 /// without cgroups, since any process can set that variable.
