@@ -22,6 +22,7 @@ use std::fmt::Write as _;
 use yard_common::id::{JobId, LeaderId, MemberId, RequestId};
 use yard_core::command::{Actor, Command};
 use yard_core::lease::Renewal;
+use yard_core::limits::{CORDON_DOUBLINGS_MAX, CORDON_DURATION_MS};
 use yard_core::watchdog::WatchdogCommand;
 
 /// The true time that each phase after the last fault may take, in addition to the run time of the
@@ -131,6 +132,8 @@ pub struct World {
     /// An upper limit on the run time of the unfinished tasks. It is computed once per phase, as
     /// soon as a coordinator is up to date.
     remaining_work_us: Option<Micros>,
+    /// How long a cordon still lasted when the phase's timeout first passed.
+    cordon_wait_us: Option<Micros>,
     /// The value of `highest_applied_index` at the last audit of the state.
     last_audit_index: u64,
     last_audit_at_us: Micros,
@@ -183,6 +186,7 @@ impl World {
             trace: should_trace.then(String::new),
             phase_started_at_us: 0,
             remaining_work_us: None,
+            cordon_wait_us: None,
             last_audit_index: 0,
             last_audit_at_us: 0,
             first_job_after_faults: JobId(0),
@@ -554,6 +558,7 @@ impl World {
         self.phase = phase;
         self.phase_started_at_us = self.now_us;
         self.remaining_work_us = None;
+        self.cordon_wait_us = None;
         self.write_trace(|_| format!("{phase:?} begins"));
     }
 
@@ -579,13 +584,30 @@ impl World {
         Some(work_per_job_us.sum())
     }
 
+    /// The time until the last cordoned node is due for the health check that lifts its cordon.
+    fn longest_cordon_wait_us(&self) -> Micros {
+        let Some(member_index) = self.most_advanced_member_index() else { return 0 };
+        let state = &self.members[member_index].state;
+        let cordons = state.nodes.iter().filter_map(|(_, node)| node.cordon_details.as_ref());
+        let last_check_at_ms = cordons.map(|cordon| cordon.check_at_ms).max().unwrap_or(0);
+        let wait_ms = last_check_at_ms.saturating_sub(state.now_ms());
+        wait_ms.min(CORDON_DURATION_MS << CORDON_DOUBLINGS_MAX) * US_PER_MS
+    }
+
     /// Records a violation if the phase's timeout has passed. `unfinished_work` is its message.
     fn check_finish_timeout(&mut self, unfinished_work: String) {
         self.remaining_work_us =
             self.remaining_work_us.or_else(|| self.estimate_remaining_work_us());
-        if self.now_us
-            > self.phase_started_at_us + FINISH_TIMEOUT_US + self.remaining_work_us.unwrap_or(0)
-        {
+        let timeout_us = FINISH_TIMEOUT_US + self.remaining_work_us.unwrap_or(0);
+        let elapsed_us = self.now_us - self.phase_started_at_us;
+        if elapsed_us <= timeout_us {
+            return;
+        }
+        // A job may need a node whose repeated cordon lasts for hours. The timeout then restarts
+        // when that cordon is due to end, but only once.
+        let cordon_wait_us = self.cordon_wait_us.unwrap_or_else(|| self.longest_cordon_wait_us());
+        self.cordon_wait_us = Some(cordon_wait_us);
+        if cordon_wait_us == 0 || elapsed_us > timeout_us + cordon_wait_us + timeout_us {
             self.record_violation("all_jobs_finish", unfinished_work);
             if self.invariants.should_dump
                 && let Some(member_index) = self.most_advanced_member_index()
