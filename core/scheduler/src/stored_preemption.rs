@@ -34,19 +34,32 @@ impl<'a> Round<'a> {
             .map(|preemption| (preemption, self.hold_freed_part(preemption)))
             .collect();
         let promise_hold_ids = self.protect_firm_promises();
-        let mut waiting_preemptions = Vec::new();
-        for (preemption, hold_id) in held_preemptions {
-            self.ledger.remove_hold(hold_id);
-            if !self.try_start(preemption) {
-                waiting_preemptions.push((preemption, self.hold_freed_part(preemption)));
-            }
-        }
-        for (preemption, hold_id) in waiting_preemptions {
+        for (preemption, hold_id) in self.start_tasks_that_fit(held_preemptions) {
             self.ledger.remove_hold(hold_id);
             self.continue_waiting(preemption);
         }
         for hold_id in promise_hold_ids {
             self.ledger.remove_hold(hold_id);
+        }
+    }
+
+    /// Starts the preempting tasks that fit, and returns the others with their holds. A task that
+    /// starts on other nodes releases its hold, so the remaining tasks are then tried again.
+    fn start_tasks_that_fit(
+        &mut self,
+        mut waiting_preemptions: Vec<(&'a Preemption, HoldId)>,
+    ) -> Vec<(&'a Preemption, HoldId)> {
+        loop {
+            let tried_count = waiting_preemptions.len();
+            for (preemption, hold_id) in std::mem::take(&mut waiting_preemptions) {
+                self.ledger.remove_hold(hold_id);
+                if !self.try_start(preemption) {
+                    waiting_preemptions.push((preemption, self.hold_freed_part(preemption)));
+                }
+            }
+            if waiting_preemptions.len() == tried_count {
+                return waiting_preemptions;
+            }
         }
     }
 
