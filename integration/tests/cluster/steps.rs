@@ -134,7 +134,9 @@ fn ranks_find_each_other_through_torch_and_mpi() {
         set -e
         yard step --launch torch -- python3 -c 'import torch, torch.distributed as d; \
           d.init_process_group("gloo"); t = torch.ones(1); d.all_reduce(t); print("torch", int(t))'
-        sum='from mpi4py.MPI import COMM_WORLD as w; import sys; print(sys.argv[1], w.allreduce(1))'
+        # One write per line: mpirun interleaves the separate writes of an unbuffered print().
+        sum='from mpi4py.MPI import COMM_WORLD as w; import sys; \
+          sys.stdout.write(f"{sys.argv[1]} {w.allreduce(1)}\n")'
         yard step --launch openmpi --ranks-per-node 2 -- python3 -c "$sum" pmix
         mpirun -n 2 python3 -c "$sum" mpirun
     "#;
