@@ -48,6 +48,7 @@ impl World {
         let machine = &mut self.machines[machine_index];
         machine.unflushed_changes.clear();
         machine.flushed_state = copy;
+        machine.has_rolled_back_disk = true;
     }
 
     /// Restarts an agent with an empty state, after it has detected that its disk was rolled back.
@@ -59,6 +60,7 @@ impl World {
         self.destroy_all_shims(machine_index);
         let machine = &mut self.machines[machine_index];
         machine.state_reset_count += 1;
+        machine.has_rolled_back_disk = false;
         machine.unflushed_changes.clear();
         let boot_id = BootId::from_u128(u128::from(machine.boot_count));
         machine.flushed_state =

@@ -567,6 +567,14 @@ impl World {
             let leader_hint = member.leader_hint.filter(|leader_hint| *leader_hint != member_index);
             return self.send_stream_closed(member_index, machine_index, stream_id, leader_hint);
         };
+        // A deposed leader may know too few reports for the agent to detect a rolled-back disk. A
+        // real leader confirms its leadership before every welcome. The simulated one does so only
+        // in this case, so that all other cases are also tested against deposed leaders.
+        if self.machines[machine_index].has_rolled_back_disk
+            && !self.can_confirm_leadership(member_index)
+        {
+            return self.send_stream_closed(member_index, machine_index, stream_id, None);
+        }
         let has_rebooted = node_record.inventory.boot_id != hello.inventory.boot_id;
         let has_inventory_changed = *node_record.inventory != *hello.inventory;
         let fence = yard_core::agent::Fence {

@@ -69,6 +69,8 @@ pub struct Machine {
     pub arbiter_terms: Option<ArbiterTerms>,
     /// An earlier copy of `flushed_state`, which a disk rollback restores.
     pub earlier_flushed_state: Option<PersistentState>,
+    /// Whether the disk was rolled back, and the agent has not detected that yet.
+    pub has_rolled_back_disk: bool,
     /// Changes to the agent's state that are written but not flushed. They survive an agent crash,
     /// but not a power loss.
     pub unflushed_changes: Vec<StateChange>,
@@ -123,6 +125,7 @@ impl Machine {
             flushed_state: PersistentState::new(BootId::from_u128(1), Fence::NONE, Sequence(0)),
             arbiter_terms: None,
             earlier_flushed_state: None,
+            has_rolled_back_disk: false,
             unflushed_changes: Vec::new(),
             shims: BTreeMap::new(),
             lease_deadlines: None,

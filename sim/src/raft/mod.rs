@@ -313,6 +313,17 @@ impl World {
         }
     }
 
+    /// Whether a coordinator's read barrier could succeed: it has the leader's role, and a majority
+    /// has not voted for a later leader.
+    pub fn can_confirm_leadership(&self, member_index: usize) -> bool {
+        let member = &self.members[member_index];
+        let Role::Leader(leadership) = &member.role else { return false };
+        let accepts_leader = |id| {
+            self.members.iter().any(|voter| voter.id == id && voter.disk.vote <= leadership.id)
+        };
+        member.disk.membership().is_majority(accepts_leader)
+    }
+
     /// Makes a candidate the leader if a majority has voted for it.
     fn become_leader_if_elected(&mut self, member_index: usize) {
         let member = &self.members[member_index];
