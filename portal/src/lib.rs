@@ -18,7 +18,7 @@
 //! - `preview`: turns the start of a file into text or a table
 //! - `pools`: creating, editing and deleting pools; `quotas`: the GPUs that quotas still allow
 //! - `access`: the roles that pages need; `coordinator_check`: which coordinators respond
-//! - `notify`: webhooks
+//! - `notify`: webhooks; `webhook_payload`: their JSON, which the OpenAPI document also describes
 
 #![forbid(unsafe_code)]
 // `yard portal` runs only on Linux, so the code that only it uses is dead on other systems.
@@ -62,5 +62,6 @@ mod site;
 mod submit;
 mod tls;
 mod wait_reasons;
+mod webhook_payload;
 
 pub use site::PublicUrl;

@@ -2,7 +2,7 @@
 
 use super::named_schemas;
 use crate::error::WebError;
-use crate::notify::payload::{BudgetEvent, JobEvent, Payload};
+use crate::webhook_payload::{BudgetEvent, JobEvent, Payload};
 use schemars::generate::SchemaSettings;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde_json::{Value, json};

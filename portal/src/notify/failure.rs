@@ -3,7 +3,7 @@
 //! The portal's own identity may not read jobs or logs. The leader sends the failure report with
 //! the notification, and has masked the job's secrets in it.
 
-use super::payload::JobFailure;
+use crate::webhook_payload::JobFailure;
 use yard_present::text;
 use yard_present::view::failure_summary::FailureSummary;
 use yard_proto::internal::Notification;

@@ -1,8 +1,8 @@
 //! Builds the body of a notification, as JSON or as a Slack message.
 
 use super::failure::{self, one_line};
-use super::payload::{BudgetEvent, JobEvent, JobFailure, Payload, SlackMessage};
 use crate::site::PublicUrl;
+use crate::webhook_payload::{BudgetEvent, JobEvent, JobFailure, Payload, SlackMessage};
 use serde_json::Value;
 use yard_present::json::to_value;
 use yard_present::{text, view};

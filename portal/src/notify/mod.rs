@@ -4,12 +4,11 @@
 //! delivery has succeeded or finally failed. So a restart can repeat a notification, but cannot
 //! lose one.
 //!
-//! - `webhook`: sends to one webhook; `message`: builds the body, whose types are in `payload`
+//! - `webhook`: sends to one webhook; `message`: builds the body
 //! - `failure`: the diagnosis in the message about a failed job
 
 mod failure;
 mod message;
-pub(crate) mod payload;
 mod webhook;
 
 use crate::config::WebhookConfig;
