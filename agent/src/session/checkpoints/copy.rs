@@ -9,7 +9,6 @@ use crate::session::output::{UploadFailure, upload_checkpoint_part};
 use bytes::Bytes;
 use std::io::{self, Write};
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
@@ -21,10 +20,10 @@ use yard_runtime::backoff::Backoff;
 /// The shortest and the longest delay between two tries.
 const RETRY_DELAY_MS_MIN: u64 = 250;
 const RETRY_DELAY_MS_MAX: u64 = 30_000;
-/// The first and the longest delay before a finished replication or upload is repeated, if the work
-/// still lists it. The delay doubles, since each repetition transfers the whole archive.
-const REPEAT_DELAY_MIN: Duration = Duration::from_secs(10);
-const REPEAT_DELAY_MAX: Duration = Duration::from_secs(160);
+/// The first and the last backoff step before a finished replication or upload is repeated, if the
+/// work still lists it. They are long, since each repetition transfers the whole archive.
+const REPEAT_STEP_MS_MIN: u64 = 20_000;
+const REPEAT_STEP_MS_MAX: u64 = 160_000;
 /// How many uploads must fail before a cause that may be temporary is reported. A restart of a
 /// coordinator must not raise a warning.
 const FAILED_UPLOADS_BEFORE_REPORT: u32 = 5;
@@ -34,7 +33,7 @@ const QUEUED_PIECES_MAX: usize = 8;
 /// Performs one duty for an archive.
 pub(super) async fn run(session: Arc<SessionState>, work: ArchiveWork) {
     let mut next_location = Some(work.location);
-    let mut repeat_delay = REPEAT_DELAY_MIN;
+    let mut backoff = Backoff::new(REPEAT_STEP_MS_MIN, REPEAT_STEP_MS_MAX);
     while let Some(location) = next_location {
         match work.duty {
             ArchiveDuty::Keep => return report_if_missing(&session, &location).await,
@@ -45,8 +44,7 @@ pub(super) async fn run(session: Arc<SessionState>, work: ArchiveWork) {
         // The reported result normally ends the duty, which aborts this Tokio task. But while this
         // node receives no work, the state may withdraw the duty, ignore the result, and assign the
         // duty again. The checkpoint would then wait for that result forever.
-        sleep(repeat_delay).await;
-        repeat_delay = (repeat_delay * 2).min(REPEAT_DELAY_MAX);
+        sleep(backoff.next_delay(rand::random())).await;
         next_location = session.checkpoints.location_of(location.id);
     }
 }
