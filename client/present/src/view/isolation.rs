@@ -8,6 +8,9 @@ use serde_json::Value;
 use yard_common::egress::Policy;
 use yard_proto::v1;
 
+const OLD_COORDINATOR_NOTE: &str = "note: cannot check whether a long lease extends a fence time: \
+                                    the coordinator is too old to report it";
+
 /// Describes an isolation class (`fenced`, `strict` or `tolerant`) with its time limit. `class` is
 /// its number in the API. `partition_time_limit_ms` is how long ranks may keep running on a
 /// partitioned node. Returns `None` if that is 0, which means that the cluster did not report a
@@ -38,6 +41,21 @@ pub fn pool_lines(pool: &v1::Pool) -> String {
         .map(|networks| Policy { allow: networks.allow, deny: networks.deny });
     let network_line = network_policy.map(|policy| format!("jobs {policy}\n"));
     class_line.into_iter().chain(fence_line).chain(network_line).collect()
+}
+
+/// A warning for each extended fence time, and then the pool that causes them.
+pub fn fence_time_messages(pools: &[v1::Pool]) -> Vec<String> {
+    let longest_lease =
+        pools.iter().filter_map(|pool| Some((pool.effective_lease_ms?, &pool.name))).max();
+    let Some((lease_ms, pool_name)) = longest_lease else {
+        return vec![OLD_COORDINATOR_NOTE.to_string()];
+    };
+    let mut messages: Vec<String> = pools.iter().filter_map(extended_fence_warning).collect();
+    if !messages.is_empty() {
+        let lease = text::duration(lease_ms);
+        messages.push(format!("note: pool {pool_name} has the longest lease, {lease}"));
+    }
+    messages
 }
 
 /// A warning if a pool's fence time is longer than its setting.
@@ -98,3 +116,37 @@ pub use self::{
     describe_class as bound, pool_lines as of_pool, unreachable_node_lines as unheard,
     unreachable_nodes_value as unheard_value,
 };
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pool(name: &str, lease_ms: Option<u64>, effective_fence_ms: Option<u64>) -> v1::Pool {
+        v1::Pool {
+            name: name.into(),
+            settings: Some(v1::PoolSettings { fence_ms: Some(10_000), ..Default::default() }),
+            effective_lease_ms: lease_ms,
+            effective_fence_ms,
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn extended_fence_times_name_the_pool_with_the_longest_lease() {
+        let pools =
+            [pool("far", Some(20_000), Some(60_000)), pool("near", Some(3_000), Some(60_000))];
+        let messages = fence_time_messages(&pools);
+        assert_eq!(messages.len(), 3, "{messages:?}");
+        assert_eq!(messages[2], "note: pool far has the longest lease, 20s");
+    }
+
+    #[test]
+    fn fence_times_that_apply_as_set_give_no_message() {
+        assert!(fence_time_messages(&[pool("near", Some(3_000), Some(10_000))]).is_empty());
+    }
+
+    #[test]
+    fn coordinator_that_reports_no_effective_times_gets_a_note() {
+        assert_eq!(fence_time_messages(&[pool("near", None, None)]), [OLD_COORDINATOR_NOTE]);
+    }
+}
