@@ -555,6 +555,17 @@ impl World {
         );
     }
 
+    /// Whether a coordinator may answer an agent's hello as the leader.
+    ///
+    /// A real leader first confirms its leadership, since a deposed one may know too few reports
+    /// for the agent to detect a rolled-back disk. The simulated leader does so only after such a
+    /// rollback, so that all other cases are also tested against deposed leaders.
+    fn may_answer_hello(&self, member_index: usize, machine_index: usize) -> bool {
+        let needs_confirmation = self.machines[machine_index].has_rolled_back_disk;
+        self.members[member_index].is_active_leader()
+            && (!needs_confirmation || self.can_confirm_leadership(member_index))
+    }
+
     /// Handles an agent's hello: opens or refreshes its session, proposes a changed inventory, and
     /// answers with the arbiter terms and the desired set if the agent lacks them.
     pub fn on_hello(&mut self, member_index: usize, machine_index: usize, hello: &Hello) {
@@ -562,19 +573,11 @@ impl World {
         let node = NodeId(machine_index as u32);
         let member = &self.members[member_index];
         let stream_id = hello.stream_id;
-        let node_record = member.state.nodes.get(node);
-        let Some(node_record) = node_record.filter(|_| member.is_active_leader()) else {
+        let may_answer = self.may_answer_hello(member_index, machine_index);
+        let Some(node_record) = member.state.nodes.get(node).filter(|_| may_answer) else {
             let leader_hint = member.leader_hint.filter(|leader_hint| *leader_hint != member_index);
             return self.send_stream_closed(member_index, machine_index, stream_id, leader_hint);
         };
-        // A deposed leader may know too few reports for the agent to detect a rolled-back disk. A
-        // real leader confirms its leadership before every welcome. The simulated one does so only
-        // in this case, so that all other cases are also tested against deposed leaders.
-        if self.machines[machine_index].has_rolled_back_disk
-            && !self.can_confirm_leadership(member_index)
-        {
-            return self.send_stream_closed(member_index, machine_index, stream_id, None);
-        }
         let has_rebooted = node_record.inventory.boot_id != hello.inventory.boot_id;
         let has_inventory_changed = *node_record.inventory != *hello.inventory;
         let fence = yard_core::agent::Fence {

@@ -607,7 +607,9 @@ impl World {
         // when that cordon is due to end, but only once.
         let cordon_wait_us = self.cordon_wait_us.unwrap_or_else(|| self.longest_cordon_wait_us());
         self.cordon_wait_us = Some(cordon_wait_us);
-        if cordon_wait_us == 0 || elapsed_us > timeout_us + cordon_wait_us + timeout_us {
+        let restarted_after_us = timeout_us + cordon_wait_us;
+        let has_restarted_timeout_passed = elapsed_us > restarted_after_us + timeout_us;
+        if cordon_wait_us == 0 || has_restarted_timeout_passed {
             self.record_violation("all_jobs_finish", unfinished_work);
             if self.invariants.should_dump
                 && let Some(member_index) = self.most_advanced_member_index()
