@@ -63,6 +63,7 @@ levels! {
         and reservations that repeat and begin on time.",
     23 STEPS "0.18.0" "Job steps, annotations, and requeueing at the time limit.",
     24 FLEET_LEASES "0.19.0" "A default lease that grows with the number of nodes.",
+    25 HELD_DIAGNOSES "0.20.0" "`auto_resume` decides about a failure while its job is on hold.",
 }
 
 /// The highest feature level that this version supports.

@@ -16,7 +16,7 @@ use yard_common::spec::JobSpec;
 /// What `auto_resume` remembers about one task.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ResumeRecord {
-    /// The failed attempt whose diagnosis the task waits for, in backoff.
+    /// The failed attempt whose diagnosis the task waits for, blocked or in backoff.
     #[n(0)]
     pub undiagnosed: Option<UndiagnosedAttempt>,
     /// The last failure that was diagnosed.

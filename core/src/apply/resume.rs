@@ -1,10 +1,13 @@
 //! Restarts the tasks of jobs with `auto_resume` (docs/adr/0098).
 //!
 //! Apply cannot read logs. So a task whose ranks failed waits in backoff until the leader has
-//! diagnosed the error, and only then is restarted or left to its retry policy.
+//! diagnosed the error, and only then is restarted or left to its retry policy. If its job is on
+//! hold or suspended, the task is blocked instead, and its wait has no time limit until the job is
+//! released.
 
 use super::Context;
 use crate::command::Object;
+use crate::feature;
 use crate::limits::{
     DIAGNOSIS_TIMEOUT_MS, FINISHED_RESUME_RECORDS_MAX, PROGRESS_RUNTIME_MS_MIN, RESUME_RECORDS_MAX,
 };
@@ -136,17 +139,46 @@ impl State {
         job: JobId,
         tasks: TaskRange,
     ) {
-        let Some(records) = &self.jobs[job].resumes else { return };
-        let undiagnosed_attempts: Vec<(TaskIndex, AttemptNumber)> = records
-            .range(tasks.first..tasks.end())
-            .filter_map(|(index, record)| Some((*index, record.undiagnosed?.attempt)))
-            .collect();
-        for (index, attempt) in undiagnosed_attempts {
+        for (index, attempt) in self.undiagnosed_attempts(job, tasks) {
             self.on_diagnosis(context, TaskId { job, index }, attempt, &Diagnosis::UNKNOWN);
         }
     }
 
-    /// Moves a task out of the backoff in which it waited for its diagnosis.
+    /// Returns the blocked tasks of a range that still wait for a diagnosis to their backoff, so
+    /// that they do not start without one. Returns their number.
+    pub(super) fn unblock_undiagnosed_tasks(
+        &mut self,
+        context: &mut Context,
+        job: JobId,
+        tasks: TaskRange,
+    ) -> u32 {
+        let until_ms = context.now_ms.saturating_add(DIAGNOSIS_TIMEOUT_MS);
+        let backoff = TaskPhase::Backoff(until_ms);
+        let is_blocked = |phase| phase == TaskPhase::Blocked;
+        let mut moved_count = 0;
+        for (index, _) in self.undiagnosed_attempts(job, tasks) {
+            if self.move_tasks(context, job, TaskRange::one(index), is_blocked, backoff, None) > 0 {
+                self.timers.set(until_ms, Timer::Backoff(job, index));
+                moved_count += 1;
+            }
+        }
+        moved_count
+    }
+
+    /// Those of `tasks` that wait for a diagnosis, each with its failed attempt.
+    fn undiagnosed_attempts(
+        &self,
+        job: JobId,
+        tasks: TaskRange,
+    ) -> Vec<(TaskIndex, AttemptNumber)> {
+        let Some(records) = &self.jobs[job].resumes else { return Vec::new() };
+        records
+            .range(tasks.first..tasks.end())
+            .filter_map(|(index, record)| Some((*index, record.undiagnosed?.attempt)))
+            .collect()
+    }
+
+    /// Applies the decision about a failure to the task that waited for its diagnosis.
     fn end_wait_for_diagnosis(
         &mut self,
         context: &mut Context,
@@ -155,15 +187,15 @@ impl State {
     ) {
         let job = &self.jobs[task.job];
         let Some(status) = job.tasks.get(task.index).copied() else { return };
-        let (TaskPhase::Backoff(until_ms), Some(cause)) = (status.phase, status.cause) else {
-            return;
-        };
+        let Some(cause) = status.cause else { return };
         let verdict = if decision == ResumeDecision::Resume {
             RetryVerdict::Retry { delay_ms: 0, counts: status.retry_counts }
         } else {
             retry::decide(self.feature_level, cause, &job.compiled.retry, status.retry_counts)
         };
-        self.timers.cancel(until_ms, Timer::Backoff(task.job, task.index));
+        if let TaskPhase::Backoff(until_ms) = status.phase {
+            self.timers.cancel(until_ms, Timer::Backoff(task.job, task.index));
+        }
         let tasks = TaskRange::one(task.index);
         self.apply_verdict(context, task.job, tasks, status, cause, verdict);
         if decision == ResumeDecision::Resume {
@@ -174,11 +206,13 @@ impl State {
         }
     }
 
-    /// Updates the records of tasks that have entered `state`: only a task in backoff waits for a
-    /// diagnosis, and few finished tasks keep their records.
+    /// Updates the records of tasks that have entered `state`: only a task that is blocked or in
+    /// backoff waits for a diagnosis, and few finished tasks keep their records.
     pub(super) fn prune_resume_records(&mut self, job: JobId, tasks: TaskRange, state: TaskState) {
         let Some(records) = &mut self.jobs[job].resumes else { return };
-        if state == TaskState::Backoff {
+        let may_await_diagnosis = state == TaskState::Backoff
+            || state == TaskState::Blocked && self.feature_level >= feature::HELD_DIAGNOSES;
+        if may_await_diagnosis {
             return;
         }
         let affected_tasks: Vec<TaskIndex> =

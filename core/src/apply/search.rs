@@ -11,7 +11,7 @@ use crate::job::CompiledJob;
 use crate::limits::{SEARCH_BYTES_MAX, SEARCH_SAMPLES_MAX, SEARCH_TRIALS_MAX};
 use crate::mutant;
 use crate::search::{SampledParameters, Search, Trial, TrialReport, TrialStatus};
-use crate::state::{Job, State, TaskPhase};
+use crate::state::{Job, State};
 use yard_common::ExitCause;
 use yard_common::id::{JobId, TaskIndex, TaskRange, WorkspaceId};
 use yard_common::state::TaskState;
@@ -101,10 +101,7 @@ impl State {
         let job = &self.jobs[id];
         let runnable_tasks: Vec<_> =
             range.indices().filter(|task| !job.is_task_blocked(*task)).collect();
-        let is_blocked = |phase| phase == TaskPhase::Blocked;
-        let queue_trial = |task| {
-            self.move_tasks(context, id, TaskRange::one(task), is_blocked, TaskPhase::Queued, None)
-        };
+        let queue_trial = |task| self.queue_blocked_tasks(context, id, TaskRange::one(task));
         runnable_tasks.into_iter().map(queue_trial).sum()
     }
 

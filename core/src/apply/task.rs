@@ -106,19 +106,14 @@ impl State {
         }
         let may_start = !job.blockers.is_blocking();
         if job.compiled.dependencies.per_index.is_empty() {
-            let is_blocked = |phase| phase == TaskPhase::Blocked;
-            return if may_start {
-                self.move_tasks(context, id, range, is_blocked, TaskPhase::Queued, None)
-            } else {
-                0
-            };
+            return if may_start { self.queue_blocked_tasks(context, id, range) } else { 0 };
         }
         let mut moved_count = 0;
         for (subrange, dependency_status) in self.split_by_dependencies(job, range) {
             let is_blocked = |phase| phase == TaskPhase::Blocked;
             moved_count += match dependency_status {
                 IndexDependencyStatus::Satisfied if may_start => {
-                    self.move_tasks(context, id, subrange, is_blocked, TaskPhase::Queued, None)
+                    self.queue_blocked_tasks(context, id, subrange)
                 }
                 IndexDependencyStatus::Failed => {
                     let cause = Some(ExitCause::DependencyFailed);
@@ -128,6 +123,19 @@ impl State {
             };
         }
         moved_count
+    }
+
+    /// Queues the blocked tasks of a range, except that those that wait for a diagnosis return to
+    /// their backoff. Returns the number of tasks moved.
+    pub(super) fn queue_blocked_tasks(
+        &mut self,
+        context: &mut Context,
+        id: JobId,
+        range: TaskRange,
+    ) -> u32 {
+        let undiagnosed_count = self.unblock_undiagnosed_tasks(context, id, range);
+        let is_blocked = |phase| phase == TaskPhase::Blocked;
+        undiagnosed_count + self.move_tasks(context, id, range, is_blocked, TaskPhase::Queued, None)
     }
 
     /// Splits a range by the status of its per-index dependencies.

@@ -125,6 +125,7 @@ const SCHEMAS: &[(FeatureLevel, u16)] = &[
     (feature::GUARANTEES, 49),
     (feature::STEPS, 49),
     (feature::FLEET_LEASES, 49),
+    (feature::HELD_DIAGNOSES, 49),
 ];
 
 /// How the state is hashed at a feature level.

@@ -27,7 +27,10 @@ struct Training {
 
 impl Training {
     fn new(compiled: CompiledJob) -> Training {
-        let mut cluster = TestCluster::new();
+        Training::on(TestCluster::new(), compiled)
+    }
+
+    fn on(mut cluster: TestCluster, compiled: CompiledJob) -> Training {
         let nodes = ["a", "b"].map(|name| cluster.join_node(name, NODE_CPU_COUNT, NO_GPUS));
         let job = cluster.submit(compiled);
         Training { cluster, job, nodes }
@@ -54,6 +57,18 @@ impl Training {
         self.cluster.end_all_ranks(allocation, FAILURE);
         assert_eq!(self.state(), "0:Backoff", "the task waits for its diagnosis");
         self.cluster.conclude(self.job, allocation, error_at(kind, step, self.nodes[1]));
+    }
+
+    fn hold(&mut self) {
+        self.cluster.apply_job_command(JobCommand::Hold { job: self.job, reason: "wait".into() });
+    }
+
+    fn release(&mut self) {
+        self.cluster.apply_job_command(JobCommand::Release(self.job));
+    }
+
+    fn diagnose(&mut self, allocation: AllocationId, kind: ErrorKind) {
+        self.cluster.conclude(self.job, allocation, error_at(kind, 1, self.nodes[1]));
     }
 
     fn state(&self) -> String {
@@ -253,6 +268,49 @@ fn a_task_without_a_diagnosis_restarts_a_few_times() {
         training.cluster.advance_time(1);
     }
     assert_eq!((&*training.state(), training.decision()), ("0:Failed", ResumeDecision::NoProgress));
+}
+
+#[test]
+fn a_hold_does_not_excuse_an_error_of_the_program_from_the_feature_level_on() {
+    for (level, state) in
+        [(feature::FLEET_LEASES, "0:Blocked"), (feature::HELD_DIAGNOSES, "0:Failed")]
+    {
+        let compiled = with_auto_resume(gang_of(2, 1));
+        let mut training = Training::on(TestCluster::at_level(level), compiled);
+        let allocation = training.start();
+        training.cluster.end_all_ranks(allocation, FAILURE);
+        training.hold();
+        training.diagnose(allocation, ErrorKind::Program);
+        assert_eq!(training.state(), state);
+    }
+}
+
+#[test]
+fn a_task_that_fails_during_a_hold_is_diagnosed_and_stays_blocked() {
+    let mut training = Training::with_auto_resume();
+    let allocation = training.start();
+    training.hold();
+    training.cluster.end_all_ranks(allocation, FAILURE);
+    training.diagnose(allocation, ErrorKind::Storage);
+    assert_eq!(training.decision(), ResumeDecision::Resume);
+    assert_eq!(training.state(), "0:Blocked");
+    training.release();
+    assert_eq!(training.state(), "0:Queued");
+}
+
+#[test]
+fn a_released_task_waits_for_its_diagnosis_again() {
+    let mut training = Training::with_auto_resume();
+    let allocation = training.start();
+    training.cluster.end_all_ranks(allocation, FAILURE);
+    training.hold();
+    training.cluster.advance_time(DIAGNOSIS_TIMEOUT_MS);
+    training.release();
+    training.cluster.advance_time(DIAGNOSIS_TIMEOUT_MS - 1);
+    assert_eq!(training.state(), "0:Backoff");
+    training.cluster.advance_time(1);
+    assert_eq!(training.decision(), ResumeDecision::Resume);
+    assert_eq!(training.state(), "0:Queued");
 }
 
 #[test]

@@ -54,7 +54,7 @@ impl ResumeHistory {
     }
 
     pub(super) fn record_task_state(&mut self, state: TaskState) {
-        if state != TaskState::Backoff {
+        if !matches!(state, TaskState::Backoff | TaskState::Blocked) {
             self.undiagnosed_attempt = None;
         }
     }
