@@ -144,8 +144,8 @@ impl State {
         }
     }
 
-    /// Returns the blocked tasks of a range that still wait for a diagnosis to their backoff, so
-    /// that they do not start without one. Returns their number.
+    /// Moves blocked tasks that still wait for a diagnosis into backoff, so that they do not start
+    /// without one. Returns the number of tasks moved.
     pub(super) fn unblock_undiagnosed_tasks(
         &mut self,
         context: &mut Context,

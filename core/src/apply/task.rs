@@ -125,8 +125,8 @@ impl State {
         moved_count
     }
 
-    /// Queues the blocked tasks of a range, except that those that wait for a diagnosis return to
-    /// their backoff. Returns the number of tasks moved.
+    /// Queues the blocked tasks of a range. A task that waits for a diagnosis goes into backoff
+    /// instead. Returns the number of tasks moved.
     pub(super) fn queue_blocked_tasks(
         &mut self,
         context: &mut Context,
