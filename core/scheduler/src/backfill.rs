@@ -14,7 +14,7 @@
 use crate::hold::{HeldAssignment, Hold, HoldKind};
 use crate::limits::RESERVATION_END_TRIES_MAX;
 use crate::limits::{HOLD_EXTENSION_INTERVAL_MS, HOLD_EXTENSION_NODES_MAX};
-use crate::placement_request::{PlacementRequest, PoolOption};
+use crate::placement_request::{OverQuota, PlacementRequest, PoolOption};
 use crate::precedence::uses_fair_share;
 use crate::promise::NewHold;
 use crate::round::Round;
@@ -27,6 +27,7 @@ use yard_common::id::{JobId, NodeId};
 use yard_core::limits::{ASSUMED_JOB_DURATION_MS, BACKFILL_DEPTH_MAX};
 use yard_core::mutant;
 use yard_core::sharing::{Backfill, PromiseRank};
+use yard_core::state::QuotaUsage;
 
 /// The result of holding resources for a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,6 +41,8 @@ pub(crate) enum HoldOutcome {
     /// The remaining tasks get no hold, since they would exceed a quota once the tasks with holds
     /// have started.
     HeldUpToQuota,
+    /// No task has a hold, since the whole nodes that an exclusive job would get exceed a quota.
+    NodesOverQuota(OverQuota),
     /// The job would not start even if all other jobs finished. It got no hold to wait for new
     /// machines or for the end of a reservation either.
     NeverFits,
@@ -67,13 +70,16 @@ impl Round<'_> {
                 outcome => outcome,
             };
         }
+        if let Some(over_quota) = self.exclusive_nodes_over_quota(job_id, request, &viable_options)
+        {
+            return HoldOutcome::NodesOverQuota(over_quota);
+        }
         let policy = self.view.queues[request.quota_subjects.queue].settings.policy();
         let initial_option_count = viable_options.len();
         for _ in 0..task_count {
             viable_options.retain(|option| {
-                self.quota_projected
-                    .first_excess(&request.quota_subjects, &option.min_usage)
-                    .is_none()
+                let usage = self.quota_needed_for_hold(job_id, request, option);
+                self.fits_projected_quota(request, &usage)
             });
             let fits = viable_options.iter().filter_map(|option| {
                 if !self.is_within_backfill_depth(job_id, option) || mutant!("no_holds") {
@@ -149,6 +155,7 @@ impl Round<'_> {
     ) -> bool {
         let is_first_in_line = fit.start_moment > Moment::NOW && self.hold_count(option) == 0;
         let free_at_ms = Some(fit.start_moment.at_ms).filter(|at_ms| *at_ms < UNKNOWN_TIME_MS);
+        let usage = self.quota_needed_on(request, option, &fit.assignments);
         let mut new_hold = NewHold::new(self.build_hold(job_id, request, fit), free_at_ms);
         if is_first_in_line {
             new_hold.additional_holds.extend(self.build_extension(&new_hold.hold, request, option));
@@ -156,23 +163,24 @@ impl Round<'_> {
         if self.promises.rank_of(job_id) == PromiseRank::Reclaim {
             self.plan_later_preemption(request, options, &mut new_hold);
         }
-        self.try_hold_with_quota(request, option, new_hold)
+        self.try_hold_with_quota(request, option, new_hold, &usage)
     }
 
-    /// Like [`Round::try_count_hold`], and also claims the task's quota.
+    /// Like [`Round::try_count_hold`], and also claims `usage` from the task's quotas.
     fn try_hold_with_quota(
         &mut self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
         new_hold: NewHold,
+        usage: &QuotaUsage,
     ) -> bool {
         let job_id = new_hold.hold.job;
         let has_promise = self.promises.next_of(job_id).is_some();
         let is_held = self.try_count_hold(request, option, new_hold);
         if is_held && has_promise {
-            self.commit_task_quota(job_id, &request.quota_subjects, &option.min_usage);
+            self.commit_task_quota(job_id, &request.quota_subjects, usage);
         } else if is_held {
-            self.claim_task_quota(job_id, &request.quota_subjects, &option.min_usage);
+            self.claim_task_quota(job_id, &request.quota_subjects, usage);
         }
         is_held
     }
@@ -358,10 +366,7 @@ impl Round<'_> {
         let group_index = request.hardest_group_index();
         let growable_options = options.iter().filter(|option| {
             self.could_start_after_growth(request, option)
-                && self
-                    .quota_projected
-                    .first_excess(&request.quota_subjects, &option.min_usage)
-                    .is_none()
+                && self.fits_projected_quota(request, &option.min_usage)
         });
         let choices = growable_options.map(|option| {
             let needed_busy_node_count =
@@ -376,11 +381,15 @@ impl Round<'_> {
             });
             (option, assignments.collect::<Vec<_>>())
         });
+        let choices = choices.filter(|(option, assignments)| {
+            self.fits_projected_quota(request, &self.quota_needed_on(request, option, assignments))
+        });
         // The choice with the most assignments; of equal ones, the first.
         let largest_choice = choices.min_by_key(|(_, assignments)| Reverse(assignments.len()));
         let Some((option, assignments)) = largest_choice else { return HoldOutcome::NeverFits };
         let new_hold = NewHold::new(Hold::new(job_id, HoldKind::Waiting, assignments), None);
-        self.try_hold_with_quota(request, option, NewHold { is_required: true, ..new_hold });
+        let required_hold = NewHold { is_required: true, ..new_hold };
+        self.try_hold_with_quota(request, option, required_hold, &option.min_usage);
         HoldOutcome::PartlyHeld
     }
 
@@ -395,10 +404,7 @@ impl Round<'_> {
     ) -> HoldOutcome {
         for option in options {
             if !self.is_within_backfill_depth(job_id, option)
-                || self
-                    .quota_projected
-                    .first_excess(&request.quota_subjects, &option.min_usage)
-                    .is_some()
+                || !self.fits_projected_quota(request, &option.min_usage)
             {
                 continue;
             }
@@ -407,6 +413,10 @@ impl Round<'_> {
                 *reserved_until_ms <= self.now_ms + ASSUMED_JOB_DURATION_MS
             });
             let Some((reserved_until_ms, mut fit)) = later_fit else { continue };
+            let usage = self.quota_needed_on(request, option, &fit.assignments);
+            if !self.fits_projected_quota(request, &usage) {
+                continue;
+            }
             fit.assignments.retain(|assignment| {
                 self.view
                     .reservations_of(assignment.node)

@@ -113,7 +113,7 @@ pub(crate) struct PoolOptions<'a> {
 }
 
 /// A request that would exceed a quota.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct OverQuota {
     pub(crate) excess: QuotaExcess,
     pub(crate) requested: QuotaUsage,

@@ -211,10 +211,7 @@ impl Round<'_> {
             };
             let rights = rights_for(self, &option.min_usage);
             let is_possible = self.has_victims(rights)
-                && self
-                    .quota_projected
-                    .first_excess(&request.quota_subjects, &option.min_usage)
-                    .is_none()
+                && self.fits_projected_quota(request, &option.min_usage)
                 && self.could_start_on_idle_cluster(request, option);
             if !is_possible {
                 return None;
@@ -232,8 +229,7 @@ impl Round<'_> {
                 victim_set = self.cheapest_victim_set(request, option, restricted_rights)?;
             }
             let usage = quota_usage_of(option, &victim_set.assignments);
-            let excess = self.quota_projected.first_excess(&request.quota_subjects, &usage);
-            excess.is_none().then_some((option, victim_set))
+            self.fits_projected_quota(request, &usage).then_some((option, victim_set))
         });
         victim_sets.min_by_key(|(_, victim_set)| victim_set.loss)
     }

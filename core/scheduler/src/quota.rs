@@ -2,8 +2,10 @@
 //! That job claims the amount that it requests, and later jobs cannot use that amount. Otherwise
 //! they could exhaust the quota before the first job's held nodes are free.
 
+use crate::hold::HeldAssignment;
 use crate::job_classes::ClassKey;
-use crate::placement_request::{OverQuota, PlacementRequest};
+use crate::placement_request::{OverQuota, PlacementRequest, PoolOption};
+use crate::preemption::quota_usage_of;
 use crate::round::{Round, WaitReason};
 use yard_common::id::JobId;
 use yard_core::mutant;
@@ -23,6 +25,73 @@ impl Round<'_> {
         subjects.keys_scopes_and_reasons().iter().any(|(key, scope, _)| {
             self.quota_used.quota(*scope).is_some() && !self.quota_claims.contains_key(key)
         })
+    }
+
+    /// Whether a task's quotas allow `usage` once all tasks with holds have started.
+    pub(crate) fn fits_projected_quota(
+        &self,
+        request: &PlacementRequest<'_>,
+        usage: &QuotaUsage,
+    ) -> bool {
+        self.quota_projected.first_excess(&request.quota_subjects, usage).is_none()
+    }
+
+    /// Whether the choice of nodes decides if a task fits its quotas. Exclusive nodes count in
+    /// full, however little the task requests.
+    fn quota_depends_on_nodes(&self, request: &PlacementRequest<'_>) -> bool {
+        request.shape.is_exclusive && self.has_quota(&request.quota_subjects)
+    }
+
+    /// The quota that a waiting task needs to start on these assignments.
+    pub(crate) fn quota_needed_on(
+        &self,
+        request: &PlacementRequest<'_>,
+        option: &PoolOption<'_>,
+        assignments: &[HeldAssignment],
+    ) -> QuotaUsage {
+        if self.quota_depends_on_nodes(request) {
+            quota_usage_of(option, assignments)
+        } else {
+            option.min_usage
+        }
+    }
+
+    /// The quota that a waiting task needs to start on the nodes that it would hold in `option`.
+    pub(crate) fn quota_needed_for_hold(
+        &mut self,
+        job_id: JobId,
+        request: &PlacementRequest<'_>,
+        option: &PoolOption<'_>,
+    ) -> QuotaUsage {
+        if self.quota_depends_on_nodes(request)
+            && self.is_within_backfill_depth(job_id, option)
+            && let Some(fit) = self.earliest_fit(job_id, request, option)
+        {
+            quota_usage_of(option, &fit.assignments)
+        } else {
+            option.min_usage
+        }
+    }
+
+    /// If an exclusive task's nodes would exceed a quota in each of `options`, returns the first
+    /// excess.
+    pub(crate) fn exclusive_nodes_over_quota(
+        &mut self,
+        job_id: JobId,
+        request: &PlacementRequest<'_>,
+        options: &[&PoolOption<'_>],
+    ) -> Option<OverQuota> {
+        if !self.quota_depends_on_nodes(request) {
+            return None;
+        }
+        let mut first_over_quota = None;
+        for option in options {
+            let requested = self.quota_needed_for_hold(job_id, request, option);
+            let excess =
+                self.quota_used_or_claimed.first_excess(&request.quota_subjects, &requested)?;
+            first_over_quota.get_or_insert(OverQuota { excess, requested });
+        }
+        first_over_quota
     }
 
     /// Adds a waiting task's usage to `quota_projected`, the usage after all holds have started.
@@ -90,7 +159,7 @@ impl Round<'_> {
                 (None, Some(claimant)) => WaitReason::QuotaClaimedBy(claimant),
                 (None, None) => WaitReason::QuotaExceeded(excess),
             };
-        if claimant.is_none() && self.could_start_alone(request) {
+        if claimant.is_none() && self.could_start_alone(request, &requested) {
             self.claim_quota(job_id, keys, &requested);
         }
         reason
@@ -119,15 +188,17 @@ impl Round<'_> {
         }
     }
 
-    /// Whether a task could start if all other jobs finished, and managed pools grew.
-    fn could_start_alone(&self, request: &PlacementRequest<'_>) -> bool {
-        let options = request
-            .pool_options(
-                self.view,
-                &self.ledger.node_kinds,
-                &self.view.quota_table.without_usage(),
-            )
-            .allowed;
+    /// Whether a task could start if all other jobs finished, and managed pools grew. `requested`
+    /// is the usage that a quota has refused.
+    fn could_start_alone(&self, request: &PlacementRequest<'_>, requested: &QuotaUsage) -> bool {
+        let unused_quotas = self.view.quota_table.without_usage();
+        if request.shape.is_exclusive
+            && unused_quotas.first_excess(&request.quota_subjects, requested).is_some()
+        {
+            return false;
+        }
+        let options =
+            request.pool_options(self.view, &self.ledger.node_kinds, &unused_quotas).allowed;
         options.iter().any(|option| {
             self.could_start_on_idle_cluster(request, option)
                 || self.could_start_after_growth(request, option)

@@ -191,17 +191,18 @@ impl<'a> Round<'a> {
         let outcome = self.hold_for_tasks(job_id, request, &options.allowed, task_count);
         match (outcome, options.over_quota) {
             (HoldOutcome::AllHeld, _) => return WaitReason::NoFreeResources,
-            (HoldOutcome::NeverFits, Some(over_quota)) => {
+            (HoldOutcome::NeverFits, Some(over_quota))
+            | (HoldOutcome::NodesOverQuota(over_quota), _) => {
                 return self.claim_blocking_quota(job_id, request, &over_quota);
             }
             // Let the round skip similar jobs, except in two cases in which they might still fit.
             // One: this job excludes some options, or a node on which it keeps failing. Two: the
-            // class has alternative task shapes (`alternatives_key` is not 0) and is subject to a
-            // quota, which may allow those shapes in other pools.
+            // job is subject to a quota, and is exclusive or has alternative task shapes
+            // (`alternatives_key` is not 0). Another job's quota may then allow other nodes.
             (HoldOutcome::PartlyHeld | HoldOutcome::NeverFits, None)
                 if request.failing_node_name.is_none()
                     && !request.has_restricted_options
-                    && (class.alternatives_key == 0
+                    && (class.alternatives_key == 0 && !request.shape.is_exclusive
                         || !self.has_quota(&request.quota_subjects)) =>
             {
                 self.mark_stuck(job_id, class)
