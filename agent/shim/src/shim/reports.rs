@@ -181,7 +181,13 @@ impl Shim {
         let job_pids = || process::descendants(std::process::id() as i32);
         let uploads = sandbox
             .map(|sandbox| PendingUploads::find(&sandbox.shim_dir, checkpoint_path, job_pids));
-        let mut uploads = uploads.unwrap_or_default();
+        let mut uploads = match uploads.transpose() {
+            Ok(uploads) => uploads.unwrap_or_default(),
+            Err(error) => {
+                let reason = format!("cannot check for pending uploads: {error}; report again");
+                return refuse_report(Some(connection), reason);
+            }
+        };
         if uploads.poll_all_uploaded() {
             return self.accept_or_refuse_report(Some(connection), report);
         }

@@ -4,11 +4,11 @@
 //! whether the file is *dirty*: not uploaded yet. Only state files are read here: nothing touches
 //! the mount, which may hang.
 
-use super::kind::upload_states_dir;
+use super::kind::{list_state_files, upload_states_dir};
 use super::{BIND_LIST_FILE, BindList, BindSource};
 use serde_json::Value;
 use std::fs;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 /// The uploads that a checkpoint waits for.
@@ -36,14 +36,18 @@ impl PendingUploads {
     ///
     /// The reported checkpoint may be a small file that refers to other files. So files outside the
     /// checkpoint count too, unless the job keeps them open, as it does with logs.
+    ///
+    /// # Errors
+    ///
+    /// If the state files of a volume cannot be listed.
     pub fn find(
         shim_dir: &Path,
         checkpoint: Option<&Path>,
         list_job_pids: impl FnOnce() -> Vec<i32>,
-    ) -> PendingUploads {
+    ) -> io::Result<PendingUploads> {
         let bytes = fs::read(shim_dir.join(BIND_LIST_FILE)).unwrap_or_default();
         let Ok(bind_list) = minicbor::decode::<BindList>(&bytes) else {
-            return PendingUploads::default();
+            return Ok(PendingUploads::default());
         };
         let mut dirty_files = Vec::new();
         for bind in bind_list.bind_mounts.iter().filter(|bind| !bind.is_read_only) {
@@ -51,14 +55,14 @@ impl PendingUploads {
             let mount_path = Path::new(&bind_list.scratch_dir).join(&bind.target);
             let state_files_dir = upload_states_dir(Path::new(directory));
             dirty_files.extend(
-                find_dirty_files(&state_files_dir)
+                find_dirty_files(&state_files_dir)?
                     .into_iter()
                     .map(|file| (mount_path.clone(), file)),
             );
         }
         let open_paths =
             if dirty_files.is_empty() { Vec::new() } else { list_open_files(&list_job_pids()) };
-        PendingUploads::select(dirty_files, &open_paths, checkpoint)
+        Ok(PendingUploads::select(dirty_files, &open_paths, checkpoint))
     }
 
     /// Selects the files to wait for. In `dirty_files`, each file is paired with the path at which
@@ -117,7 +121,8 @@ impl PendingUploads {
 }
 
 /// The files of the volume in `directory` that are not uploaded yet, as a sorted list of paths of
-/// the form `BUCKET/PATH`.
+/// the form `BUCKET/PATH`. The list is also empty if the state files cannot be listed, so it does
+/// not prove that all files are uploaded.
 #[must_use]
 pub fn files_pending_upload(directory: &str) -> Vec<String> {
     let state_files_dir = upload_states_dir(Path::new(directory));
@@ -127,8 +132,9 @@ pub fn files_pending_upload(directory: &str) -> Vec<String> {
             file.state_path.strip_prefix(&state_files_dir).ok()?.components().skip(1).collect();
         Some(path.to_string_lossy().into_owned())
     };
+    let dirty_files = find_dirty_files(&state_files_dir).unwrap_or_default();
     let mut bucket_paths: Vec<String> =
-        find_dirty_files(&state_files_dir).into_iter().filter_map(to_bucket_path).collect();
+        dirty_files.into_iter().filter_map(to_bucket_path).collect();
     bucket_paths.sort();
     bucket_paths
 }
@@ -144,19 +150,12 @@ fn modified_at_if_dirty(state_path: &Path) -> Option<Value> {
     (state["Dirty"] != false).then(|| state["ModTime"].clone())
 }
 
-fn find_dirty_files(state_files_dir: &Path) -> Vec<DirtyFile> {
-    let mut directories = vec![state_files_dir.to_path_buf()];
-    let mut files = Vec::new();
-    while let Some(directory) = directories.pop() {
-        for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-            if entry.file_type().is_ok_and(|file_type| file_type.is_dir()) {
-                directories.push(entry.path());
-            } else if let Some(modified_at) = modified_at_if_dirty(&entry.path()) {
-                files.push(DirtyFile { state_path: entry.path(), modified_at });
-            }
-        }
-    }
-    files
+fn find_dirty_files(state_files_dir: &Path) -> io::Result<Vec<DirtyFile>> {
+    let dirty_files = list_state_files(state_files_dir)?.into_iter().filter_map(|state_path| {
+        let modified_at = modified_at_if_dirty(&state_path)?;
+        Some(DirtyFile { state_path, modified_at })
+    });
+    Ok(dirty_files.collect())
 }
 
 /// The paths of the files that these processes have open. Reading a link in `/proc` does not touch
@@ -187,8 +186,8 @@ mod tests {
             .unwrap();
         };
         let find_uploads = |open_path: &str| {
-            let dirty_files =
-                find_dirty_files(states_dir.path()).into_iter().map(|file| ("/data".into(), file));
+            let dirty_files = find_dirty_files(states_dir.path()).unwrap();
+            let dirty_files = dirty_files.into_iter().map(|file| ("/data".into(), file));
             PendingUploads::select(
                 dirty_files.collect(),
                 &[open_path.into()],

@@ -112,29 +112,55 @@ pub(in crate::mounts) fn upload_states_dir(volume_dir: &Path) -> PathBuf {
 /// files become dirty. This runs in the mount helper, which is killed after `FLUSH_TIMEOUT`.
 pub(in crate::mounts) fn wait_for_uploads(volume: VolumeDirectory<'_>) {
     let Ok(cache_dir) = fs::read_link(volume.file_path(CACHE_LINK)) else { return };
-    let mut dirty_state_paths = Vec::new();
-    collect_dirty_state_paths(&cache_dir.join(UPLOAD_STATES_DIR), &mut dirty_state_paths);
+    let mut dirty_state_paths = loop {
+        match list_dirty_state_files(&cache_dir.join(UPLOAD_STATES_DIR)) {
+            Ok(paths) => break paths,
+            // Any upload may still be pending, so the flush must not succeed yet.
+            Err(_) => std::thread::sleep(POLL_INTERVAL),
+        }
+    };
     while !dirty_state_paths.is_empty() {
         std::thread::sleep(POLL_INTERVAL);
         dirty_state_paths.retain(|path| is_dirty(path));
     }
 }
 
-/// Adds the state files of all dirty files below `directory` to `dirty_state_paths`.
-fn collect_dirty_state_paths(directory: &Path, dirty_state_paths: &mut Vec<PathBuf>) {
-    for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
-        match entry.file_type() {
-            Ok(file_type) if file_type.is_dir() => {
-                collect_dirty_state_paths(&entry.path(), dirty_state_paths)
+/// All state files below `states_dir`. A directory that does not exist counts as empty.
+pub(in crate::mounts) fn list_state_files(states_dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut directories = vec![states_dir.to_path_buf()];
+    let mut state_paths = Vec::new();
+    while let Some(directory) = directories.pop() {
+        let entries = match fs::read_dir(directory) {
+            Ok(entries) => entries,
+            // A directory disappears only together with its cached files.
+            Err(error)
+                if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
+            {
+                continue;
             }
-            // Skip the file of a `yard files put` that is in progress: that transfer flushes it
-            // later.
-            Ok(_) if is_unfinished_put_file(&entry.file_name().to_string_lossy()) => {}
-            Ok(_) => dirty_state_paths.extend(Some(entry.path()).filter(|path| is_dirty(path))),
-            // The file was deleted meanwhile.
-            Err(_) => {}
+            Err(error) => return Err(error),
+        };
+        for entry in entries {
+            let entry = entry?;
+            if entry.file_type().is_ok_and(|file_type| file_type.is_dir()) {
+                directories.push(entry.path());
+            } else {
+                state_paths.push(entry.path());
+            }
         }
     }
+    Ok(state_paths)
+}
+
+/// The state files of all dirty files, except those of a `yard files put` that is in progress: that
+/// transfer flushes its file later.
+fn list_dirty_state_files(states_dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut state_paths = list_state_files(states_dir)?;
+    state_paths.retain(|path| {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
+        !is_unfinished_put_file(&name) && is_dirty(path)
+    });
+    Ok(state_paths)
 }
 
 /// Whether a file name is that of an incomplete file of `yard files put`.
@@ -176,13 +202,19 @@ mod tests {
     }
 
     #[test]
+    fn an_unreadable_state_directory_is_an_error_and_a_missing_one_is_empty() {
+        let cache_dir = tempfile::tempdir().unwrap();
+        let states_dir = cache_dir.path().join(UPLOAD_STATES_DIR);
+        assert_eq!(list_dirty_state_files(&states_dir).unwrap(), Vec::<PathBuf>::new());
+        // A symlink loop makes the listing fail even for root.
+        symlink(UPLOAD_STATES_DIR, &states_dir).unwrap();
+        assert!(list_dirty_state_files(&states_dir).is_err());
+    }
+
+    #[test]
     fn finds_the_files_that_are_not_uploaded() {
         let states_dir = tempfile::tempdir().unwrap();
-        let find_dirty_states = || {
-            let mut dirty_states = Vec::new();
-            collect_dirty_state_paths(states_dir.path(), &mut dirty_states);
-            dirty_states
-        };
+        let find_dirty_states = || list_dirty_state_files(states_dir.path()).unwrap();
         fs::create_dir(states_dir.path().join("a")).unwrap();
         let state_path = states_dir.path().join("a/b");
         fs::write(&state_path, "{\n\t\"Size\": 5,\n\t\"Dirty\": true\n}\n").unwrap();

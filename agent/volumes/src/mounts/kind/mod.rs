@@ -27,7 +27,8 @@ mod ssh;
 mod tests;
 
 pub(super) use cache::{
-    remove as remove_cache, remove_unlinked_caches, upload_states_dir, wait_for_uploads,
+    list_state_files, remove as remove_cache, remove_unlinked_caches, upload_states_dir,
+    wait_for_uploads,
 };
 pub(super) use rclone::{clear_directory_cache, probe_server};
 pub(super) use reload::find_reload_method;
