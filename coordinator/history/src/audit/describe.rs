@@ -16,8 +16,8 @@ use yard_core::state::State;
 use yard_proto::v1::AuditRecord;
 
 /// Builds the audit record of a command, given the state before it was applied. Returns `None` for
-/// commands that are not audited, mainly those that the cluster issues on its own. A request that
-/// a client has retried gets only one record.
+/// commands that are not audited, mainly those that the cluster issues on its own. A successful
+/// request gets one record even if the client retries it. A rejected one gets a record per try.
 #[must_use]
 pub fn build_audit_record(
     state: &State,
