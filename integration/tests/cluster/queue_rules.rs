@@ -74,3 +74,28 @@ fn a_borrower_cannot_keep_guaranteed_gpus_and_a_model_quota_blocks_a_job() {
         .run_ok()
         .assert_stdout_has(&["guarantee: 2 fake GPUs", "guarantee used: 1 fake GPUs"]);
 }
+
+#[test]
+fn an_exclusive_job_gets_a_warning_if_its_whole_nodes_exceed_a_quota() {
+    let cluster = Cluster::start_with_flags(1, &["--gpus-fake", "4"]);
+    let yard = |line: &str| cluster.yard(&line.split(' ').collect::<Vec<_>>());
+    let submit = |flags: &str| {
+        yard(&format!("submit --hold --workspace vision --gpus 1 {flags} -- true")).run_ok()
+    };
+    yard("workspace create vision --gpus-max 3").run_ok();
+    submit("--set exclusive=true").assert_stderr_has(&[
+        "the quota on gpus of workspace vision is 3",
+        "all GPUs of its nodes, here at least 4",
+        "leave out exclusive",
+    ]);
+    let shared_node = submit("--set exclusive=false");
+    assert!(!shared_node.stderr.contains("quota"), "{shared_node}");
+
+    yard("workspace set vision --gpus-max 4").run_ok();
+    let within_quota = submit("--set exclusive=true");
+    assert!(!within_quota.stderr.contains("quota"), "{within_quota}");
+
+    // The job names no model, but the only node's GPUs have one.
+    yard("workspace set vision --gpus-max 2 --gpu-model fake").run_ok();
+    submit("--set exclusive=true").assert_stderr_has(&["the quota on fake gpus", "at least 4"]);
+}

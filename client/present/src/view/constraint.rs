@@ -267,6 +267,21 @@ pub fn request_exceeds_quota_warning(excess: &v1::LimitPassed) -> (String, Strin
     (message, raise_quota_hint(excess))
 }
 
+/// The warning about a new exclusive job whose request fits a quota but whose whole nodes do not,
+/// as a message and a fix.
+pub fn exclusive_nodes_exceed_quota_warning(excess: &v1::LimitPassed) -> (String, String) {
+    let resource = &excess.what;
+    let needed = format_quantity(resource, excess.asked);
+    let allowed = format_quantity(resource, excess.limit);
+    let model = gpu_model_prefix(excess);
+    let scope = quota_scope_suffix(excess);
+    let message = format!(
+        "the job will stay queued: the quota on {model}{resource}{scope} is {allowed}, and an \
+         exclusive job counts all GPUs of its nodes, here at least {needed}"
+    );
+    (message, format!("leave out exclusive, or {}", ask_to_raise_quota(excess)))
+}
+
 fn gpu_model_prefix(excess: &v1::LimitPassed) -> String {
     if excess.gpu_model.is_empty() { String::new() } else { format!("{} ", excess.gpu_model) }
 }
@@ -283,9 +298,13 @@ fn quota_scope_suffix(excess: &v1::LimitPassed) -> String {
 }
 
 fn raise_quota_hint(excess: &v1::LimitPassed) -> String {
+    format!("request less, or {}", ask_to_raise_quota(excess))
+}
+
+fn ask_to_raise_quota(excess: &v1::LimitPassed) -> String {
     let command_suffix =
         quota_command(excess).map(|command| format!(": {command}")).unwrap_or_default();
-    format!("request less, or ask an administrator to raise the quota{command_suffix}")
+    format!("ask an administrator to raise the quota{command_suffix}")
 }
 
 /// The command that changes a quota, if there is a flag for it.

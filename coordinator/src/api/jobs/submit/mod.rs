@@ -2,6 +2,7 @@
 //! command. All problems in a file are reported together.
 
 mod default_workspace;
+mod exclusive_gpus;
 mod image_defaults;
 mod input_binding;
 mod old_agents;

@@ -1,10 +1,12 @@
 //! Warns about a job that would exceed a quota even on an otherwise empty cluster.
 
+use super::exclusive_gpus::minimum_gpus_by_model;
+use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_common::id::PrincipalId;
 use yard_core::command::JobSubmission;
 use yard_core::job::{RequestedAmount, TaskShape};
 use yard_core::sharing::Charge;
-use yard_core::state::{QuotaSubjects, QuotaUsage, State};
+use yard_core::state::{QuotaExcess, QuotaSubjects, QuotaTable, QuotaUsage, State};
 use yard_present::view::constraint;
 use yard_proto::v1;
 
@@ -18,32 +20,71 @@ pub(super) fn exceeded_quota_warning(
     owner: PrincipalId,
     submission: &JobSubmission,
 ) -> Option<v1::Warning> {
-    let quota_subjects =
-        QuotaSubjects { queue: submission.queue, workspace: submission.workspace, owner };
-    let quotas_without_usage = state.quota_table.without_usage();
-    let excess_of = |shape: &TaskShape| {
-        let gpu_model = only_gpu_model(shape).and_then(|model| state.sharing.gpu_model_slot(model));
-        let usage = Charge { gpu_model, ..Charge::default() }.applied_to(minimum_resources(shape));
-        quotas_without_usage.first_excess(&quota_subjects, &usage)
+    let check = QuotaCheck {
+        state,
+        submission,
+        subjects: QuotaSubjects { queue: submission.queue, workspace: submission.workspace, owner },
+        unused_quotas: state.quota_table.without_usage(),
     };
-    let excess_of_first_choice = excess_of(&submission.compiled.shape)?;
-    if submission.compiled.other_shapes.iter().any(|shape| excess_of(shape).is_none()) {
-        return None;
+    let warning_of_first_choice = check.warning_for(&submission.compiled.shape)?;
+    let other_shapes = &submission.compiled.other_shapes;
+    let has_allowed_shape = other_shapes.iter().any(|shape| check.warning_for(shape).is_none());
+    (!has_allowed_shape).then_some(warning_of_first_choice)
+}
+
+/// Checks the task shapes of a new job against its quotas, as if no other job used them.
+struct QuotaCheck<'a> {
+    state: &'a State,
+    submission: &'a JobSubmission,
+    subjects: QuotaSubjects,
+    unused_quotas: QuotaTable,
+}
+
+impl QuotaCheck<'_> {
+    fn warning_for(&self, shape: &TaskShape) -> Option<v1::Warning> {
+        let (message, fix) = match self.excess(only_gpu_model(shape), minimum_resources(shape)) {
+            Some(excess) => constraint::request_exceeds_quota_warning(&self.to_proto(&excess)),
+            None => {
+                let excess = self.excess_of_exclusive_nodes(shape)?;
+                constraint::exclusive_nodes_exceed_quota_warning(&self.to_proto(&excess))
+            }
+        };
+        Some(v1::Warning { field: QUOTA_FIELD.into(), message, fix })
     }
-    let exceeded_limit = v1::LimitPassed {
-        scope: Some(yard_convert::quota_scope_to_proto(state, excess_of_first_choice.scope)),
-        what: excess_of_first_choice.resource.into(),
-        limit: excess_of_first_choice.limit,
-        // The amount that other jobs use.
-        held: 0,
-        asked: excess_of_first_choice.requested,
-        gpu_model: excess_of_first_choice
-            .gpu_model
-            .map_or("", |slot| state.sharing.gpu_model_name(slot))
-            .into(),
-    };
-    let (message, fix) = constraint::request_exceeds_quota_warning(&exceeded_limit);
-    Some(v1::Warning { field: QUOTA_FIELD.into(), message, fix })
+
+    /// The smallest excess, if a task is exclusive and every choice of nodes exceeds a quota.
+    fn excess_of_exclusive_nodes(&self, shape: &TaskShape) -> Option<QuotaExcess> {
+        if !shape.is_exclusive {
+            return None;
+        }
+        let queue = self.state.queues.get(self.submission.queue)?;
+        let mut excesses = Vec::new();
+        for gpus in minimum_gpus_by_model(self.state, queue, &self.submission.compiled, shape) {
+            let gpu_parts = gpus.count * u64::from(WHOLE_GPU_PARTS);
+            let usage = QuotaUsage { gpu_parts, ..minimum_resources(shape) };
+            excesses.push(self.excess(gpus.model, usage)?);
+        }
+        excesses.into_iter().min_by_key(|excess| excess.requested)
+    }
+
+    fn excess(&self, gpu_model: Option<&str>, usage: QuotaUsage) -> Option<QuotaExcess> {
+        let gpu_model = gpu_model.and_then(|model| self.state.sharing.gpu_model_slot(model));
+        let charged_usage = Charge { gpu_model, ..Charge::default() }.applied_to(usage);
+        self.unused_quotas.first_excess(&self.subjects, &charged_usage)
+    }
+
+    fn to_proto(&self, excess: &QuotaExcess) -> v1::LimitPassed {
+        let gpu_model = excess.gpu_model.map_or("", |slot| self.state.sharing.gpu_model_name(slot));
+        v1::LimitPassed {
+            scope: Some(yard_convert::quota_scope_to_proto(self.state, excess.scope)),
+            what: excess.resource.into(),
+            limit: excess.limit,
+            // The amount that other jobs use.
+            held: 0,
+            asked: excess.requested,
+            gpu_model: gpu_model.into(),
+        }
+    }
 }
 
 /// The GPU model that a task must have, if it accepts only one. All GPUs of a gang have one model.

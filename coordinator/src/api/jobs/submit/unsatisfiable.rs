@@ -227,17 +227,29 @@ pub(crate) fn find_group_with_too_few_nodes<'a>(
     shape: &'a TaskShape,
 ) -> Option<(&'a Group, u32)> {
     shape.groups.iter().find_map(|group| {
-        let check_fit = |node: &Node| -> Result<(), Unfit> {
-            state.check_node_allowed(shape, &queue.settings.pools, node)?;
-            let pool = state.pools.get(node.pool).ok_or(Unfit::Pool)?;
-            fit::check_fits_when_empty(&Demand::for_group(shape, group, pool), None, node)
-        };
-        let fitting_nodes = state.nodes.iter().filter(|(_, node)| could_ever_pass(check_fit(node)));
+        let fitting_nodes =
+            state.nodes.iter().filter(|(_, node)| could_ever_fit(state, queue, shape, group, node));
         let fitting_node_count = saturating_count(
             fitting_nodes.take(usize::try_from(group.nodes_min).unwrap_or(usize::MAX)),
         );
         (fitting_node_count < group.nodes_min).then_some((group, fitting_node_count))
     })
+}
+
+/// Whether a group could run on a node once that node is empty and available.
+pub(super) fn could_ever_fit(
+    state: &State,
+    queue: &Queue,
+    shape: &TaskShape,
+    group: &Group,
+    node: &Node,
+) -> bool {
+    let check_fit = || -> Result<(), Unfit> {
+        state.check_node_allowed(shape, &queue.settings.pools, node)?;
+        let pool = state.pools.get(node.pool).ok_or(Unfit::Pool)?;
+        fit::check_fits_when_empty(&Demand::for_group(shape, group, pool), None, node)
+    };
+    could_ever_pass(check_fit())
 }
 
 /// Whether a node's check passed, or failed for a temporary reason.
