@@ -6,6 +6,7 @@
 //! - A promise is on disk before it is reported.
 //! - The grantor receives each lease before any membership that was applied after that lease.
 //!   Leases and memberships both come from the applied state, so neither ever moves backward.
+//! - No renewal is acknowledged while the log has a membership that the grantor has not received.
 //! - No promise is requested until this coordinator has caught up. Before that, the grantor may not
 //!   know the longest lease that it granted before its restart.
 //! - Before every answer, the grantor records that this process is running. So if the process was
@@ -26,7 +27,7 @@ use yard_common::id::{MemberId, NodeId};
 use yard_common::state::NodeState;
 use yard_convert::wire::{LeaseSweep, LeaseSweepReply};
 use yard_core::lease::overload::many_nodes_threshold;
-use yard_core::lease::{LeaseGrantor, PendingPromise, PromiseResponse};
+use yard_core::lease::{LeaseGrantor, MembershipId, PendingPromise, PromiseResponse};
 use yard_core::lease::{
     LeaseTimes, LeaseVote, Promise, PromiseRecord, Renewal, RenewalAck, RenewalRefusal,
 };
@@ -137,6 +138,19 @@ impl LeaseService {
         (grantor, now_ms)
     }
 
+    /// Like [`LeaseService::lock_and_mark_alive`], and also gives the grantor the latest membership
+    /// in this coordinator's log.
+    fn lock_for_answer(
+        &self,
+        appended_membership: MembershipId,
+    ) -> (MutexGuard<'_, LeaseGrantor>, u64) {
+        let (mut grantor, now_ms) = self.lock_and_mark_alive();
+        // The grantor may have received a newer membership since the caller read the log.
+        let latest_membership = appended_membership.max(grantor.membership().id);
+        grantor.on_membership_appended(latest_membership);
+        (grantor, now_ms)
+    }
+
     /// Passes the applied leases of `nodes`, and then the applied membership, to the grantor.
     pub(crate) fn update_from_state(&self, state: &State, nodes: impl Iterator<Item = NodeId>) {
         let mut grantor = self.lock();
@@ -160,9 +174,14 @@ impl LeaseService {
     }
 
     /// Answers a node's lease renewal. `announced_interval_ms` is the heartbeat interval that the
-    /// node has announced.
-    pub(crate) fn renew(&self, renewal: &Renewal, announced_interval_ms: u64) -> RenewalAnswer {
-        let (mut grantor, now_ms) = self.lock_and_mark_alive();
+    /// node has announced. `appended_membership` must be read after the renewal has arrived.
+    pub(crate) fn renew(
+        &self,
+        renewal: &Renewal,
+        announced_interval_ms: u64,
+        appended_membership: MembershipId,
+    ) -> RenewalAnswer {
+        let (mut grantor, now_ms) = self.lock_for_answer(appended_membership);
         grantor.on_heartbeat_interval(renewal.node, announced_interval_ms);
         let result = grantor.on_renewal(renewal, now_ms);
         let interval_ms = grantor.proposed_interval_ms();
@@ -184,7 +203,12 @@ impl LeaseService {
     /// Answers the leader's periodic request (a *sweep*) for the heartbeat ages of all nodes. Also
     /// makes the requested promises that the grantor allows, and reports them once they are on
     /// disk.
-    async fn answer_sweep(&self, state: &State, sweep: &LeaseSweep) -> LeaseSweepReply {
+    async fn answer_sweep(
+        &self,
+        state: &State,
+        appended_membership: MembershipId,
+        sweep: &LeaseSweep,
+    ) -> LeaseSweepReply {
         let mut reply = LeaseSweepReply {
             leader: sweep.leader,
             member: self.member_id,
@@ -204,7 +228,7 @@ impl LeaseService {
         };
         let mut pending_promises = Vec::new();
         {
-            let (mut grantor, now_ms) = self.lock_and_mark_alive();
+            let (mut grantor, now_ms) = self.lock_for_answer(appended_membership);
             let heartbeat_age = |id| (id, grantor.adjusted_heartbeat_age_ms(id, now_ms));
             reply.heartbeat_ages_ms = state.nodes.iter().map(|(id, _)| heartbeat_age(id)).collect();
             // If promises were requested and there is no slot, the coordinator is stopping, so it
@@ -246,7 +270,7 @@ impl LocalCoordinator {
             sweep.promise_requests.clear();
         }
         let (_, state) = self.raft.state();
-        self.leases.answer_sweep(&state, &sweep).await
+        self.leases.answer_sweep(&state, self.raft.appended_membership(), &sweep).await
     }
 }
 
@@ -322,11 +346,11 @@ mod tests {
             .try_send(PromiseBatch { pending_promises: Vec::new(), promises_tx })
             .ok()
             .unwrap();
-        let mut first_sweep = Box::pin(leases.answer_sweep(&state, &sweep));
+        let mut first_sweep = Box::pin(leases.answer_sweep(&state, state.membership.id, &sweep));
         assert!(poll!(&mut first_sweep).is_pending());
         drop(first_sweep);
         queue.recv().await.unwrap();
-        let mut second_sweep = Box::pin(leases.answer_sweep(&state, &sweep));
+        let mut second_sweep = Box::pin(leases.answer_sweep(&state, state.membership.id, &sweep));
         assert!(poll!(&mut second_sweep).is_pending());
         let batch = queue.try_recv().expect("the promise is queued for writing");
         assert_eq!(batch.pending_promises.len(), 1);

@@ -27,6 +27,7 @@ use yard_core::command::{
     Actor, ClusterCommand, Command, FeatureLevelRaise, Rejection, Reply, preconditions,
 };
 use yard_core::feature;
+use yard_core::lease::MembershipId;
 use yard_core::state::State;
 
 /// Why a proposal has no reply from the state machine.
@@ -470,6 +471,18 @@ impl RaftHandle {
     /// The index of the latest membership entry, from which [`RaftHandle::peers`] is read.
     pub fn membership_index(&self) -> LogIndex {
         self.0.consensus.membership_index()
+    }
+
+    /// The id of the latest membership in this member's log, whether or not it is applied. An entry
+    /// counts before its append is acknowledged.
+    pub fn appended_membership(&self) -> MembershipId {
+        let appended_index = self.0.consensus.appended_membership_index();
+        let (applied_index, state) = self.state();
+        if appended_index > applied_index {
+            MembershipId(appended_index)
+        } else {
+            state.membership.id
+        }
     }
 
     /// [`RaftHandle::membership_index`] and [`RaftHandle::peers`], read atomically.

@@ -2,6 +2,7 @@
 
 use super::fatal_error::{FatalError, FatalErrorSlot};
 use super::fsync_latency::FsyncLatency;
+use super::membership_entries::MembershipEntries;
 use super::types::{
     Config, RaftEntry, entry_from_raft, entry_to_raft, index_from_raft, position_from_raft,
     position_to_raft, vote_from_raft, vote_to_raft,
@@ -24,6 +25,7 @@ pub(super) struct LogStore {
     pub(super) log: Log,
     pub(super) fatal_error: FatalErrorSlot,
     pub(super) fsync_latency: FsyncLatency,
+    pub(super) membership_entries: MembershipEntries,
 }
 
 impl LogStore {
@@ -142,7 +144,8 @@ impl RaftLogStorage<Config> for LogStore {
         I: IntoIterator<Item = RaftEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let entries = entries.into_iter().map(entry_from_raft).collect();
+        let entries: Vec<_> = entries.into_iter().map(entry_from_raft).collect();
+        self.membership_entries.on_append(&entries);
         let store = self.clone();
         let started_at = Instant::now();
         let on_flushed = move |outcome: Result<(), StorageError>| {
@@ -160,11 +163,14 @@ impl RaftLogStorage<Config> for LogStore {
         let last_retained_index =
             last_retained.map_or(LogIndex(0), |log_id| index_from_raft(log_id.index));
         let enqueue_result = self.log.truncate_after(last_retained_index).await;
+        self.membership_entries.on_truncate(last_retained_index);
         enqueue_result.map_err(|error| self.record_fatal_error(error))
     }
 
     async fn purge(&mut self, last_purged: LogIdOf<Config>) -> Result<(), io::Error> {
-        let enqueue_result = self.log.purge(position_from_raft(&last_purged)).await;
+        let last_purged = position_from_raft(&last_purged);
+        let enqueue_result = self.log.purge(last_purged).await;
+        self.membership_entries.on_purge(last_purged.index);
         enqueue_result.map_err(|error| self.record_fatal_error(error))
     }
 }

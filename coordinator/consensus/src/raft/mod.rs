@@ -15,6 +15,7 @@ mod fsync_latency;
 mod inbound;
 mod leader_view;
 mod log_store;
+mod membership_entries;
 mod network;
 mod offline_state;
 mod piggyback;
@@ -46,6 +47,7 @@ pub(crate) use types::CommandReplies;
 use self::fsync_latency::FsyncLatency;
 use self::inbound::SnapshotReceiver;
 use self::log_store::LogStore;
+use self::membership_entries::MembershipEntries;
 use self::network::Network;
 use self::state_machine::StateMachine;
 use self::types::{Config, EncodedCommands, leader_from_raft, leader_to_raft};
@@ -82,6 +84,7 @@ pub(crate) struct Consensus {
     own_id: MemberId,
     snapshot_receiver: SnapshotReceiver,
     fsync_latency: FsyncLatency,
+    membership_entries: MembershipEntries,
     log: LogView,
     current_snapshot: Arc<Mutex<Option<Snapshot>>>,
     /// When a leader last sent entries or a heartbeat, or else when this member started.
@@ -230,7 +233,13 @@ impl Consensus {
         let network = Network { transport, env: Arc::clone(&env), own_id, acks };
         let fsync_latency = FsyncLatency::new();
         let log_view = log.view();
-        let log_store = LogStore { log, fatal_error, fsync_latency: fsync_latency.clone() };
+        let membership_entries = MembershipEntries::default();
+        let log_store = LogStore {
+            log,
+            fatal_error,
+            fsync_latency: fsync_latency.clone(),
+            membership_entries: membership_entries.clone(),
+        };
         let config =
             raft_config(round_trip_ms).validate().expect("the settings are checked by a test");
         let raft_startup =
@@ -249,6 +258,7 @@ impl Consensus {
             own_id,
             snapshot_receiver,
             fsync_latency,
+            membership_entries,
             log: log_view,
             current_snapshot,
             leader_contact_at: Arc::new(Mutex::new(tokio::time::Instant::now())),
@@ -412,6 +422,13 @@ impl Consensus {
         types::membership_entry_index(
             &self.raft.server_metrics().borrow_watched().membership_config,
         )
+    }
+
+    /// Like [`Consensus::membership_index`], but includes an entry before its append is
+    /// acknowledged.
+    pub(crate) fn appended_membership_index(&self) -> LogIndex {
+        // Only the metrics include the entries from before this process started.
+        self.membership_index().max(self.membership_entries.latest().unwrap_or(LogIndex(0)))
     }
 
     /// The voters, as of the last entry of the log.

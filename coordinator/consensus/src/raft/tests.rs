@@ -5,6 +5,7 @@ use super::*;
 use crate::env::{MemoryDisk, TestEnv};
 use crate::storage::{Entry, MembershipConfig, Payload, Position, StorageIdentity, Store, Vote};
 use openraft::StorageError;
+use openraft::storage::{RaftLogStorage, RaftLogStorageExt};
 use openraft::testing::log::{StoreBuilder, Suite};
 use std::path::Path;
 use yard_common::id::{ClusterId, Incarnation, PrincipalId, WorkspaceId};
@@ -43,7 +44,12 @@ impl StoreBuilder<Config, LogStore, StateMachine, DirectoryLock> for TestStoreBu
         };
         Ok((
             DirectoryLock(store.lock_guard),
-            LogStore { log, fatal_error, fsync_latency: FsyncLatency::new() },
+            LogStore {
+                log,
+                fatal_error,
+                fsync_latency: FsyncLatency::new(),
+                membership_entries: MembershipEntries::default(),
+            },
             state_machine,
         ))
     }
@@ -52,6 +58,23 @@ impl StoreBuilder<Config, LogStore, StateMachine, DirectoryLock> for TestStoreBu
 #[tokio::test]
 async fn store_passes_the_openraft_test_suite() {
     Suite::test_all(TestStoreBuilder).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_membership_entry_is_tracked_from_its_append_until_its_truncation() {
+    let (_lock, mut store, _) = TestStoreBuilder.build().await.unwrap();
+    let leader = LeaderId { term: 1, member: MemberId(1) };
+    let position = |index| Position { leader, index: LogIndex(index) };
+    let membership = || Payload::Membership(MembershipConfig::default());
+    let entries = (1..)
+        .zip([membership(), Payload::Blank, membership(), Payload::Blank])
+        .map(|(index, payload)| types::entry_to_raft(Entry { position: position(index), payload }));
+    store.blocking_append(entries.collect::<Vec<_>>()).await.unwrap();
+    assert_eq!(store.membership_entries.latest(), Some(LogIndex(3)));
+    store.truncate_after(Some(types::position_to_raft(position(3)))).await.unwrap();
+    assert_eq!(store.membership_entries.latest(), Some(LogIndex(3)));
+    store.truncate_after(Some(types::position_to_raft(position(2)))).await.unwrap();
+    assert_eq!(store.membership_entries.latest(), Some(LogIndex(1)));
 }
 
 #[test]

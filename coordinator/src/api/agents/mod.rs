@@ -386,7 +386,7 @@ impl Api {
             ));
         }
         let RenewalAnswer { result, interval_ms, overload_delay_ms } =
-            self.leases.renew(&renewal, request.interval_ms);
+            self.leases.renew(&renewal, request.interval_ms, self.raft.appended_membership());
         let answer = match result {
             Ok(ack) => renew_response::Answer::Ack(ack.to_payload()?),
             Err(refusal) => renew_response::Answer::Refusal(refusal.to_payload()?),

@@ -2,13 +2,17 @@
 //! involves.
 
 use crate::service::agent::{FakeAgent, RENEWAL_SENT_AT_MS};
-use crate::service::cluster::{TEST_TIMEOUT, TestCluster};
-use tokio::time::timeout;
+use crate::service::cluster::{TEST_TIMEOUT, TestCluster, reserve_address};
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
 use yard_common::ExitCause;
-use yard_common::id::{AllocationId, AttemptNumber, BootId, LeaseId, Sequence, TaskRange};
+use yard_common::id::{
+    AllocationId, AttemptNumber, BootId, LeaseId, MemberId, Sequence, TaskRange,
+};
 use yard_common::limits::CHAIN_TASKS_MAX;
 use yard_common::state::JobState;
 use yard_convert::wire::Payload;
+use yard_coordinator::storage::Peer;
 use yard_core::agent::{AssignmentId, ChainLink, Exit, Report, ReportKind};
 use yard_core::launch::LaunchSpec;
 use yard_core::lease::{Renewal, RenewalAck, RenewalRefusal};
@@ -562,5 +566,34 @@ async fn out_of_range_rank_from_an_agent_is_omitted_from_the_failure_report() {
     let response = admin.jobs.explain(request).await.unwrap().into_inner();
     let failure = response.explanation.unwrap().failure.unwrap();
     assert_eq!((failure.rank, failure.node.as_str()), (None, "n1"));
+    cluster.stop().await;
+}
+
+/// A majority of the old voters could otherwise keep a lease alive that the new voters have ended.
+#[tokio::test]
+async fn no_lease_is_renewed_while_a_membership_change_is_not_applied() {
+    let cluster = TestCluster::start().await;
+    let agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
+    let raft = cluster.handle.raft().clone();
+    let absent_peer = Peer { address: reserve_address().to_string() };
+    raft.add_learner_without_waiting(MemberId(2), absent_peer).await.unwrap();
+    let lease_id = 1;
+    let is_acknowledged = async || matches!(agent.renew(&cluster, lease_id).await, Answer::Ack(_));
+    let renews_again = async { while !is_acknowledged().await {} };
+    timeout(TEST_TIMEOUT, renews_again).await.expect("the learner's entry is applied");
+
+    // The change needs the absent coordinator, so it is appended but never committed.
+    let learner_index = raft.membership_index();
+    let is_appended = async {
+        while raft.membership_index() == learner_index {
+            sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::select! {
+        result = raft.change_voters([MemberId(1), MemberId(2)].into()) => panic!("{result:?}"),
+        result = timeout(TEST_TIMEOUT, is_appended) => result.expect("the change is appended"),
+    }
+    let Answer::Refusal(refusal) = agent.renew(&cluster, lease_id).await else { panic!("acked") };
+    assert_eq!(RenewalRefusal::from_payload(&refusal).unwrap(), RenewalRefusal::MembershipChanging);
     cluster.stop().await;
 }

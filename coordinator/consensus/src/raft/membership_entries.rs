@@ -1,0 +1,40 @@
+//! Tracks the membership entries that this process has appended to its log.
+//!
+//! openraft's metrics report such an entry too, but possibly only after its append was
+//! acknowledged. That is too late for node leases: see `yard_core::lease`.
+
+use crate::storage::{Entry, Payload};
+use std::collections::BTreeSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use yard_common::id::LogIndex;
+
+/// The indexes of those entries that are still in the log. Clones share one set.
+#[derive(Clone, Default)]
+pub(super) struct MembershipEntries(Arc<Mutex<BTreeSet<LogIndex>>>);
+
+impl MembershipEntries {
+    /// Call this before `entries` are written.
+    pub(super) fn on_append(&self, entries: &[Entry]) {
+        for entry in entries {
+            if matches!(entry.payload, Payload::Membership(_)) {
+                self.lock().insert(entry.position.index);
+            }
+        }
+    }
+
+    pub(super) fn on_truncate(&self, last_retained: LogIndex) {
+        self.lock().retain(|index| *index <= last_retained);
+    }
+
+    pub(super) fn on_purge(&self, last_purged: LogIndex) {
+        self.lock().retain(|index| *index > last_purged);
+    }
+
+    pub(super) fn latest(&self) -> Option<LogIndex> {
+        self.lock().last().copied()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeSet<LogIndex>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
