@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
-use yard_agent_stacks::{PY_SPY_FIX, PY_SPY_NAME, find_py_spy};
+use yard_agent_stacks::{PY_SPY_INSTALL_HINT, PY_SPY_NAME, find_py_spy};
 use yard_proto::internal::FetchPySpyRequest;
 use yard_runtime::backoff::Backoff;
 use yard_runtime::files;
@@ -27,7 +27,11 @@ pub(crate) async fn ensure_installed(
     trusts_coordinators: bool,
 ) {
     let warn = |why: &str| {
-        tracing::warn!(why, fix = PY_SPY_FIX, "py-spy is missing, so stacks lack Python frames");
+        tracing::warn!(
+            why,
+            fix = PY_SPY_INSTALL_HINT,
+            "py-spy is missing, so stacks lack Python frames"
+        );
     };
     let path = yard_executable.with_file_name(PY_SPY_NAME);
     let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);

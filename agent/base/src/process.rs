@@ -100,9 +100,9 @@ pub struct ProcessUsage {
     /// Bytes read and written through any descriptor; 0 if the kernel does not report them.
     pub io_bytes: u64,
     /// Bytes read from disks.
-    pub read_bytes: u64,
+    pub disk_read_bytes: u64,
     /// Bytes written to disks.
-    pub written_bytes: u64,
+    pub disk_written_bytes: u64,
 }
 
 /// Reads the usage of a process; `None` if it is gone.
@@ -122,8 +122,8 @@ pub fn usage(pid: i32) -> Option<ProcessUsage> {
         start_ticks: number(START_TIME_FIELD)?,
         cpu_us: ticks.saturating_mul(TICK_US),
         io_bytes: io_counter("rchar:").saturating_add(io_counter("wchar:")),
-        read_bytes: io_counter("read_bytes:"),
-        written_bytes: io_counter("write_bytes:"),
+        disk_read_bytes: io_counter("read_bytes:"),
+        disk_written_bytes: io_counter("write_bytes:"),
     })
 }
 

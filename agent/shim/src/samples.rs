@@ -391,9 +391,9 @@ impl SampleHistory {
         sample.usage = info.cgroup.usage(&pids);
         sample.usage.process_count = u32::try_from(pids.len()).unwrap_or(u32::MAX);
         // If the cgroup has no disk counters, use the sums over the processes.
-        sample.usage.read_bytes = sample.usage.read_bytes.or(Some(process_sample.read_bytes));
+        sample.usage.read_bytes = sample.usage.read_bytes.or(Some(process_sample.disk_read_bytes));
         sample.usage.written_bytes =
-            sample.usage.written_bytes.or(Some(process_sample.written_bytes));
+            sample.usage.written_bytes.or(Some(process_sample.disk_written_bytes));
         (sample.gpu_usage, sample.activity.is_gpu_busy) = summarize_gpus(&info, node_sample.gpus);
         sample.is_traffic_sampled = traffic_counter.is_sampling();
         sample.activity.cpu_us = sample.usage.cpu_us;

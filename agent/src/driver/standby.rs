@@ -222,7 +222,7 @@ fn spawn_shim<'a>(
         .arg("shim")
         .args(cgroup_directories)
         .env_clear()
-        .envs(yard_agent_stacks::search_path_variable())
+        .envs(yard_agent_stacks::py_spy_path_env_var())
         .current_dir("/")
         .stdin(Stdio::from(OwnedFd::from(shim_socket)))
         .stdout(Stdio::null())

@@ -29,7 +29,8 @@ pub(super) struct KmsgCursor {
     /// The path of the kernel log.
     #[n(1)]
     pub(super) path: String,
-    /// The sequence number of the last message read, or the byte offset in a regular file.
+    /// The sequence number of the last message read. If the setting `health.kmsg` names a regular
+    /// file instead of `/dev/kmsg`, as in tests, this is a byte offset.
     #[n(2)]
     pub(super) position: u64,
 }
@@ -49,8 +50,8 @@ impl KmsgCursor {
 #[derive(Debug)]
 pub(super) struct KmsgReader {
     file: File,
-    /// Whether messages have sequence numbers, as those of the kernel's character device do. In a
-    /// regular file, the position is a byte offset instead.
+    /// Whether messages have sequence numbers, as those of `/dev/kmsg` do. False if a regular file
+    /// is configured in its place.
     has_sequence_numbers: bool,
     /// See [`KmsgCursor::position`].
     position: u64,

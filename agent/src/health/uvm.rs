@@ -11,8 +11,8 @@ use std::io;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// How long a round of the GPU probe waits for `nvidia-modprobe`. If the program takes longer, a
-/// later round finds the device.
+/// How long one periodic check of the node's GPUs waits for `nvidia-modprobe`. If the program takes
+/// longer, a later check finds the device.
 const MODPROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The interval at which the exit of `nvidia-modprobe` is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);

@@ -7,9 +7,9 @@ use yard_runtime::backoff::Backoff;
 /// be dead, and all nodes would then load the other coordinators with relay requests.
 const RELAY_RETRY_DELAY_MS_MIN: u64 = 1_000;
 const RELAY_RETRY_DELAY_MS_MAX: u64 = 30_000;
-/// If the other coordinators that respond are a majority, relaying the renewals to this one is
-/// optional. Relaying then starts only after a random delay of half to all of this time, so that
-/// the coordinator can restart first.
+/// The longest wait before renewals are relayed to an unreachable coordinator that is not needed
+/// for a majority. The wait gives that coordinator time to restart. Its length is random, and at
+/// least half of this value.
 const OPTIONAL_RELAY_DELAY_MS_MAX: u64 = 20_000;
 
 /// The choice between the direct route to one coordinator and a relay.

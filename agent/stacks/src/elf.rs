@@ -3,9 +3,9 @@
 //! Files are mapped, not read, and shared by all processes and samples. So even a library of
 //! hundreds of megabytes costs only one pass over its symbol table.
 
+use crate::field_limits::shorten;
 use crate::limits::DEBUG_INFO_BYTES_MAX;
 use crate::memory::{self, CodeMapping, MappedFile};
-use crate::truncate::shorten;
 use gimli::{BaseAddresses, EhFrame, EhFrameHdr, EndianSlice, FrameDescriptionEntry};
 use gimli::{NativeEndian, UnwindSection};
 use nix::libc;

@@ -5,6 +5,7 @@
 //!
 //! - `assemble`: turns raw samples into the stacks of a process
 //! - `elf`: the unwind tables, symbols and line tables of an executable or library
+//! - `field_limits`: shortens each text and stack that a job controls
 //! - `limits`: the limits of this crate
 //! - `memory`: the memory and the mappings of another process
 //! - `observe`: samples the threads of one process
@@ -12,16 +13,16 @@
 //! - `procfs`: the facts about processes and threads in `/proc`
 //! - `py_spy`: finds and runs the `py-spy` program
 //! - `ranks`: which process runs the program of which rank
+//! - `result_size`: reduces a whole result to its size limit
 //! - `sampler`: the sub-program, which samples all processes concurrently
 //! - `subprocess`: runs a program with a deadline
-//! - `trim`: reduces a result to its size limit
-//! - `truncate`: limits the text and the stacks that a job controls
 //! - `unwind`: finds the return addresses on a native stack
 //! - `wait`: what a thread waits for, from its system call
 #![forbid(unsafe_code)]
 
 mod assemble;
 mod elf;
+mod field_limits;
 mod limits;
 mod memory;
 mod observe;
@@ -29,16 +30,15 @@ mod privileges;
 mod procfs;
 mod py_spy;
 mod ranks;
+mod result_size;
 mod sampler;
 mod subprocess;
 #[cfg(test)]
 mod tests;
-mod trim;
-mod truncate;
 mod unwind;
 mod wait;
 
-pub use py_spy::{PY_SPY_FIX, PY_SPY_NAME, find_py_spy, search_path_variable};
+pub use py_spy::{PY_SPY_INSTALL_HINT, PY_SPY_NAME, find_py_spy, py_spy_path_env_var};
 pub use ranks::EXEC_SESSION_VARIABLE;
 pub use sampler::main;
 
@@ -113,7 +113,7 @@ pub fn collect(request: &StackRequest) -> CollectedStacks {
     let deadline = Instant::now() + request.timeout();
     let mut command = Command::new("/proc/self/exe");
     command.arg0("yard").arg(SUBPROGRAM).process_group(0).current_dir("/");
-    command.env_clear().envs(search_path_variable());
+    command.env_clear().envs(py_spy_path_env_var());
     let input = minicbor::to_vec(request).expect("writing to a vector cannot fail");
     match subprocess::run(&mut command, &input, deadline, 2 * RESULT_BYTES_MAX) {
         Ok(output) => minicbor::decode(&output.stdout).unwrap_or_else(|_| {

@@ -3,11 +3,11 @@
 //! It runs with `--nonblocking`. Otherwise it would pause every thread, which interrupts their
 //! system calls, and wait forever for a thread in an uninterruptible sleep.
 
+use crate::field_limits::{shorten, without_middle};
 use crate::limits::{
     PY_SPY_OUTPUT_BYTES_MAX, PY_SPY_PROCESSES_MAX, PY_SPY_TRIES_MAX, PYTHON_FRAMES_MAX,
 };
 use crate::procfs::{self, Fields};
-use crate::truncate::{shorten, without_middle};
 use crate::{memory, subprocess};
 use serde::Deserialize;
 use std::collections::BTreeMap;
@@ -25,7 +25,7 @@ use yard_watchdog::stack::Frame;
 /// The file name of the program.
 pub const PY_SPY_NAME: &str = "py-spy";
 /// What to do on a node without the program.
-pub const PY_SPY_FIX: &str =
+pub const PY_SPY_INSTALL_HINT: &str =
     "run `pip install py-spy` on the node, and copy the program next to `yard`";
 /// The size of the C library's thread descriptor that is searched for the thread's id.
 const THREAD_DESCRIPTOR_BYTES: usize = 1_024;
@@ -73,15 +73,16 @@ struct DumpedFrame {
 #[must_use]
 pub fn find_py_spy() -> Option<PathBuf> {
     let own_directory = std::env::current_exe().ok().and_then(|path| Some(path.parent()?.into()));
-    let search_path = search_path_variable().map(|(_, path)| path).unwrap_or_default();
+    let search_path = py_spy_path_env_var().map(|(_, path)| path).unwrap_or_default();
     let directories = own_directory.into_iter().chain(std::env::split_paths(&search_path));
     let directories = directories.filter(|path| path.is_absolute());
     directories.map(|directory| directory.join(PY_SPY_NAME)).find(|path| is_program(path))
 }
 
-/// The variable with which a child process without a `PATH` finds the same `py-spy` as this one.
+/// The name and value of the environment variable with which a child process without a `PATH` finds
+/// the same `py-spy` as this one.
 #[must_use]
-pub fn search_path_variable() -> Option<(&'static str, OsString)> {
+pub fn py_spy_path_env_var() -> Option<(&'static str, OsString)> {
     const NAME: &str = "YARD_PY_SPY_PATH";
     Some((NAME, std::env::var_os(NAME).or_else(|| std::env::var_os("PATH"))?))
 }

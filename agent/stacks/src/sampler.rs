@@ -5,16 +5,16 @@
 
 use crate::assemble::{self, FrameTable};
 use crate::elf::{Object, Objects};
+use crate::field_limits::shorten;
 use crate::limits::{DESCENDANT_SAMPLES_MAX, LISTED_PROCESSES_MAX, RESULT_BYTES_MAX};
 use crate::limits::{SAMPLED_PROCESSES_MAX, SAMPLES_MAX};
 use crate::memory::MappedFile;
 use crate::observe::{Observer, ThreadSample, kernel_sample};
 use crate::procfs::{self, Stat};
-use crate::py_spy::{PY_SPY_FIX, PySpy};
+use crate::py_spy::{PY_SPY_INSTALL_HINT, PySpy};
 use crate::ranks::{self, RankProcesses};
-use crate::truncate::shorten;
 use crate::wait::SAMPLER_THREAD_NAME;
-use crate::{CollectedStacks, StackRequest, privileges, trim};
+use crate::{CollectedStacks, StackRequest, privileges, result_size};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{getpgrp, getpid};
 use std::collections::{BTreeMap, BTreeSet};
@@ -105,7 +105,9 @@ pub(crate) fn sample(
     let observations = observe_all(&sampling, &ranks, request);
     let table = name_frames(&observations, started + request.timeout() * 9 / 10, &mut problems);
     if !has_py_spy && observations.values().any(|observation| observation.is_python) {
-        problems.push(format!("cannot read Python frames: py-spy is not installed; {PY_SPY_FIX}"));
+        problems.push(format!(
+            "cannot read Python frames: py-spy is not installed; {PY_SPY_INSTALL_HINT}"
+        ));
     }
     let to_rank = |rank: &RankProcesses| {
         let to_process = |pid: &i32| to_process(*pid, observations.get(pid), request, &table);
@@ -121,7 +123,7 @@ pub(crate) fn sample(
         CollectedStacks { ranks: ranks.iter().filter_map(to_rank).collect(), problems };
     let program_problems = result.ranks.iter().filter_map(|rank| rank.processes[0].problem.clone());
     result.problems.extend(program_problems.collect::<BTreeSet<String>>().into_iter().take(3));
-    trim::trim(&mut result, RESULT_BYTES_MAX);
+    result_size::trim(&mut result, RESULT_BYTES_MAX);
     result
 }
 

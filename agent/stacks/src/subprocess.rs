@@ -25,7 +25,7 @@ impl Output {
     pub(crate) fn error_line(&self) -> String {
         let text = String::from_utf8_lossy(&self.stderr);
         let line = text.lines().find(|line| !line.is_empty()).unwrap_or("no error message");
-        crate::truncate::shorten(line.trim_start_matches("Error: "))
+        crate::field_limits::shorten(line.trim_start_matches("Error: "))
     }
 }
 

@@ -36,7 +36,7 @@ pub use pmix::{
     PmixError, PmixEvent, PmixLibraryServer, PmixNamespace, PmixReply, is_supported_pmix,
 };
 pub use start::{
-    CgroupHandle, EXTRA_FD, ProcessLimit, Program, SessionKind, StartError, StartStep,
+    CgroupHandle, EXTRA_FD, ProcessLimit, Program, SessionKind, StartError, StartOperation,
     UnixIdentity, start,
 };
 pub use trace::with_paused_thread;

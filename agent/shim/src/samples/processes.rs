@@ -36,9 +36,9 @@ pub(super) struct ProcessSample {
     /// The CPU time and I/O of each rank that has a process.
     pub(super) activity_by_rank: BTreeMap<u32, ActivityCounters>,
     /// Bytes read from disks.
-    pub(super) read_bytes: u64,
+    pub(super) disk_read_bytes: u64,
     /// Bytes written to disks.
-    pub(super) written_bytes: u64,
+    pub(super) disk_written_bytes: u64,
 }
 
 impl ProcessRanks {
@@ -56,8 +56,9 @@ impl ProcessRanks {
             self.by_pid.insert(*pid, KnownProcess { start_ticks: usage.start_ticks, rank });
             sample.pids_with_ranks.push((*pid, rank));
             add_usage(&mut sample.total_activity, usage);
-            sample.read_bytes = sample.read_bytes.saturating_add(usage.read_bytes);
-            sample.written_bytes = sample.written_bytes.saturating_add(usage.written_bytes);
+            sample.disk_read_bytes = sample.disk_read_bytes.saturating_add(usage.disk_read_bytes);
+            sample.disk_written_bytes =
+                sample.disk_written_bytes.saturating_add(usage.disk_written_bytes);
             let tracked_rank_count = sample.activity_by_rank.len();
             if let Some(rank) = rank
                 && (sample.activity_by_rank.contains_key(&rank)

@@ -9,7 +9,7 @@
 
 use super::message::{ExecProgram, ExecReply, ExecRequest};
 use super::run::Shim;
-use super::task::{start_with_stdio, step_name};
+use super::task::{operation_name, start_with_stdio};
 use crate::limits::{EXEC_ARGUMENTS_MAX, EXEC_SESSIONS_MAX};
 use nix::libc;
 use nix::poll::{PollFd, PollFlags};
@@ -81,7 +81,7 @@ impl ExecSessions {
     }
 
     /// When the next program that got SIGHUP must be killed.
-    pub(super) fn due_at_ms(&self) -> Option<u64> {
+    pub(super) fn next_kill_at_ms(&self) -> Option<u64> {
         let kill_times_ms = self.sessions.iter().filter_map(|session| match session {
             ExecSession::HungUp(_, kill_at_ms) => *kill_at_ms,
             _ => None,
@@ -260,15 +260,17 @@ impl Shim {
             .as_ref()
             .and_then(LeaseFile::read)
             .map_or(0, |lease| lease.expires_at_ms);
-        let unix_session_kind =
-            if program.is_on_terminal { SessionKind::Terminal } else { SessionKind::Session };
+        let unix_session_kind = if program.is_on_terminal {
+            SessionKind::NewSessionWithTerminal
+        } else {
+            SessionKind::NewSession
+        };
         let [stdin, stdout, stderr] = &stdio_fds;
         let stdio = [stdin.as_fd(), stdout.as_fd(), stderr.as_fd()];
-        let extra_fd = None;
         let start_result = start_with_stdio(
             sandbox,
             &process,
-            (stdio, extra_fd),
+            (stdio, /* extra_fd */ None),
             unix_session_kind,
             lease_expires_at_ms,
         );
@@ -276,8 +278,8 @@ impl Shim {
             process.argv.first().map(|argument| argument.to_string_lossy().into_owned());
         let pid = start_result.map_err(|error| {
             let reason = io::Error::from_raw_os_error(error.errno);
-            let step = step_name(error.step);
-            format!("{} did not start ({step}): {reason}", program_name.unwrap_or_default())
+            let operation = operation_name(error.operation);
+            format!("{} did not start ({operation}): {reason}", program_name.unwrap_or_default())
         })?;
         // Forget the Unix sessions that have no process left, since their ids may be reused.
         let live_session_ids: BTreeSet<i32> = self

@@ -20,7 +20,7 @@ use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::process;
 use yard_agent_base::wire::{FramedConnection, WireError};
 use yard_agent_sys as sys;
-use yard_agent_sys::{PmixNamespace, StartError, StartStep, WaitStatus};
+use yard_agent_sys::{PmixNamespace, StartError, StartOperation, WaitStatus};
 use yard_common::format_duration;
 
 /// How long the server may take to become ready. Its library may be on a slow network file system.
@@ -438,7 +438,9 @@ impl Shim {
         match start_server_process(sandbox, build_process, lease_expires_at_ms) {
             Ok(server) => self.rank_server = Some(RankServer::Pmix(server)),
             Err(StartFailure::Prepare(error)) => return Err(error),
-            Err(StartFailure::Process(StartError { step: StartStep::Deadline, .. })) => {
+            Err(StartFailure::Process(StartError {
+                operation: StartOperation::Deadline, ..
+            })) => {
                 self.is_waiting_for_lease = true;
             }
             Err(StartFailure::Process(error)) => {
@@ -491,7 +493,7 @@ pub(super) fn start_server_process(
 ) -> Result<PmixServer, StartFailure> {
     let setup_error = |error: std::io::Error| {
         let errno = error.raw_os_error().unwrap_or(libc::EIO);
-        StartFailure::Process(StartError { step: StartStep::DescriptorSetup, errno })
+        StartFailure::Process(StartError { operation: StartOperation::DescriptorSetup, errno })
     };
     let (shim_socket, server_socket) = UnixStream::pair().map_err(setup_error)?;
     let process = build_process(File::from(OwnedFd::from(server_socket)));

@@ -21,7 +21,7 @@ use yard_agent_base::shim_dir::log;
 use yard_agent_base::task_files::{open_for_appending_with_owner, write_prepare_error};
 use yard_agent_images::root::EXIT_NO_WORKDIR;
 use yard_agent_sys as sys;
-use yard_agent_sys::{StartError, StartStep, WaitResult, WaitStatus};
+use yard_agent_sys::{StartError, StartOperation, WaitResult, WaitStatus};
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
@@ -242,7 +242,7 @@ impl Shim {
                 execution.started_at_ms = sys::boot_clock_ms();
                 Ok(())
             }
-            Err(StartError { step: StartStep::Deadline, .. }) => {
+            Err(StartError { operation: StartOperation::Deadline, .. }) => {
                 self.is_waiting_for_lease = true;
                 Ok(())
             }

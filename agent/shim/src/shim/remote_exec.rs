@@ -10,7 +10,7 @@
 
 use super::ShimError;
 use super::run::Shim;
-use super::task::{start_with_log_files, step_name};
+use super::task::{operation_name, start_with_log_files};
 use crate::launch::NodeRole;
 use crate::limits::{
     REMOTE_COMMAND_ARGUMENTS_MAX, REMOTE_COMMAND_BYTES_MAX, REMOTE_COMMANDS_BUFFERED_MAX,
@@ -401,9 +401,9 @@ impl Shim {
                 client.state = ClientState::Running(pid);
             }
             Err(error) => {
-                let step = step_name(error.step);
+                let failed_operation = operation_name(error.operation);
                 let reason = std::io::Error::from_raw_os_error(error.errno);
-                client.refuse(format!("the program did not start ({step}): {reason}"));
+                client.refuse(format!("the program did not start ({failed_operation}): {reason}"));
             }
         }
         Ok(())

@@ -357,7 +357,7 @@ impl Shim {
             self.step_execution.as_ref().and_then(StepExecution::due_at_ms),
             self.journal.unsent_events.due_at_ms,
             self.log_check_at_ms,
-            self.exec_sessions.due_at_ms(),
+            self.exec_sessions.next_kill_at_ms(),
             self.steps.as_ref().and_then(Steps::due_at_ms),
             self.checkpoint_due_at_ms(),
             self.time_limit_due_at_ms(),

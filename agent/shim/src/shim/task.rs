@@ -33,7 +33,7 @@ use yard_agent_base::process;
 use yard_agent_base::shim_dir::log;
 use yard_agent_base::task_files::{open_for_appending_with_owner, write_prepare_error};
 use yard_agent_sys as sys;
-use yard_agent_sys::{Program, SessionKind, StartError, StartStep, WaitStatus};
+use yard_agent_sys::{Program, SessionKind, StartError, StartOperation, WaitStatus};
 use yard_common::ExitCause;
 use yard_common::cause::{LostReason, PrepareStep, start_error_text};
 use yard_common::id::AttemptNumber;
@@ -302,7 +302,7 @@ impl Shim {
         .unzip();
         let failed_local_rank = failed_local_rank.flatten();
         if running_task.main_processes.is_empty()
-            && start_error.is_some_and(|error| error.step == StartStep::Deadline)
+            && start_error.is_some_and(|error| error.operation == StartOperation::Deadline)
         {
             self.journal.write(&Entry::StartCancelled(position))?;
             self.is_waiting_for_lease = true;
@@ -545,8 +545,9 @@ fn start_all_processes(
     }
     for process in &running_task.task_launch.processes {
         let pmi_socket = pmi.as_mut().map(|pmi| pmi.create_rank_socket()).transpose();
-        let start_result =
-            pmi_socket.map_err(start_error_at(StartStep::DescriptorSetup)).and_then(|pmi_socket| {
+        let start_result = pmi_socket
+            .map_err(start_error_at(StartOperation::DescriptorSetup))
+            .and_then(|pmi_socket| {
                 let pmi_fd = pmi_socket.as_ref().map(AsFd::as_fd);
                 start_piped(sandbox, process, pmi_fd, lease_expires_at_ms, pipes)
             });
@@ -575,9 +576,9 @@ fn start_all_processes(
 fn explain_start_error(sandbox: &Sandbox, process: &Process, error: StartError) {
     let os_error = || std::io::Error::from_raw_os_error(error.errno).to_string();
     let stderr_path = &process.log_files[STDERR];
-    let (path, text) = match error.step {
-        StartStep::Deadline => return,
-        StartStep::WorkingDirectory => {
+    let (path, text) = match error.operation {
+        StartOperation::Deadline => return,
+        StartOperation::WorkingDirectory => {
             let directory = sandbox.workdir.to_string_lossy();
             let text = match error.errno {
                 libc::ENOENT | libc::ENOTDIR => {
@@ -587,12 +588,15 @@ fn explain_start_error(sandbox: &Sandbox, process: &Process, error: StartError) 
             };
             (stderr_path.with_file_name("prepare.err"), text)
         }
-        StartStep::Identity | StartStep::Cgroup | StartStep::MountNamespace => {
-            let text =
-                format!("cannot set up the process ({}): {}", step_name(error.step), os_error());
+        StartOperation::Identity | StartOperation::Cgroup | StartOperation::MountNamespace => {
+            let text = format!(
+                "cannot set up the process ({}): {}",
+                operation_name(error.operation),
+                os_error()
+            );
             (stderr_path.with_file_name("prepare.err"), text)
         }
-        StartStep::Fork | StartStep::DescriptorSetup | StartStep::Exec => {
+        StartOperation::Fork | StartOperation::DescriptorSetup | StartOperation::Exec => {
             let program = process.argv.first().map(|word| word.to_string_lossy());
             let program = program.unwrap_or_default();
             let reason = start_error_text(error.errno).map_or_else(os_error, str::to_string);
@@ -613,13 +617,14 @@ pub(super) fn start_piped(
     lease_expires_at_ms: u64,
     pipes: &mut LogPipes,
 ) -> Result<i32, StartError> {
-    let dev_null = File::open("/dev/null").map_err(start_error_at(StartStep::DescriptorSetup))?;
+    let dev_null =
+        File::open("/dev/null").map_err(start_error_at(StartOperation::DescriptorSetup))?;
     let stderr_preamble = process.stderr_preamble.as_deref().unwrap_or_default();
     let mut open_pipe =
         |index: usize, preamble: &str| pipes.open(&process.log_files[index], sandbox, preamble);
-    let stdout = open_pipe(STDOUT, "").map_err(start_error_at(StartStep::DescriptorSetup))?;
-    let stderr =
-        open_pipe(STDERR, stderr_preamble).map_err(start_error_at(StartStep::DescriptorSetup))?;
+    let stdout = open_pipe(STDOUT, "").map_err(start_error_at(StartOperation::DescriptorSetup))?;
+    let stderr = open_pipe(STDERR, stderr_preamble)
+        .map_err(start_error_at(StartOperation::DescriptorSetup))?;
     let stdin = process.stdin.as_ref().unwrap_or(&dev_null);
     let stdio = [stdin.as_fd(), stdout.as_fd(), stderr.as_fd()];
     let pid = start_with_stdio(
@@ -633,8 +638,8 @@ pub(super) fn start_piped(
     Ok(pid)
 }
 
-fn start_error_at(step: StartStep) -> impl Fn(std::io::Error) -> StartError {
-    move |error| StartError { step, errno: error.raw_os_error().unwrap_or(libc::EIO) }
+fn start_error_at(operation: StartOperation) -> impl Fn(std::io::Error) -> StartError {
+    move |error| StartError { operation, errno: error.raw_os_error().unwrap_or(libc::EIO) }
 }
 
 /// Starts a process that writes directly to its log files.
@@ -643,12 +648,13 @@ pub(super) fn start_with_log_files(
     process: &Process,
     lease_expires_at_ms: u64,
 ) -> Result<i32, StartError> {
-    let dev_null = File::open("/dev/null").map_err(start_error_at(StartStep::DescriptorSetup))?;
+    let dev_null =
+        File::open("/dev/null").map_err(start_error_at(StartOperation::DescriptorSetup))?;
     let open_log = |index: usize| {
         open_for_appending_with_owner(&process.log_files[index], sandbox.owner_ids())
     };
-    let stdout = open_log(STDOUT).map_err(start_error_at(StartStep::DescriptorSetup))?;
-    let stderr = open_log(STDERR).map_err(start_error_at(StartStep::DescriptorSetup))?;
+    let stdout = open_log(STDOUT).map_err(start_error_at(StartOperation::DescriptorSetup))?;
+    let stderr = open_log(STDERR).map_err(start_error_at(StartOperation::DescriptorSetup))?;
     let stdin = process.stdin.as_ref().unwrap_or(&dev_null);
     let stdio = [stdin.as_fd(), stdout.as_fd(), stderr.as_fd()];
     start_with_stdio(
@@ -723,16 +729,18 @@ pub(super) fn exit_cause_of(status: WaitStatus) -> ExitCause {
 
 pub(super) fn exit_cause_of_start_error(error: StartError) -> ExitCause {
     let is_disk_full = matches!(error.errno, libc::ENOSPC | libc::EDQUOT);
-    match error.step {
+    match error.operation {
         // The process's log files cannot be created.
-        StartStep::DescriptorSetup if is_disk_full => ExitCause::PrepareFailed(PrepareStep::Disk),
-        StartStep::WorkingDirectory => ExitCause::PrepareFailed(PrepareStep::Workdir),
-        StartStep::Identity => ExitCause::PrepareFailed(PrepareStep::Account),
-        StartStep::Cgroup | StartStep::MountNamespace => {
+        StartOperation::DescriptorSetup if is_disk_full => {
+            ExitCause::PrepareFailed(PrepareStep::Disk)
+        }
+        StartOperation::WorkingDirectory => ExitCause::PrepareFailed(PrepareStep::Workdir),
+        StartOperation::Identity => ExitCause::PrepareFailed(PrepareStep::Account),
+        StartOperation::Cgroup | StartOperation::MountNamespace => {
             ExitCause::PrepareFailed(PrepareStep::Limits)
         }
-        StartStep::Deadline => ExitCause::Lost(LostReason::LeaseExpired),
-        StartStep::Fork | StartStep::DescriptorSetup | StartStep::Exec => {
+        StartOperation::Deadline => ExitCause::Lost(LostReason::LeaseExpired),
+        StartOperation::Fork | StartOperation::DescriptorSetup | StartOperation::Exec => {
             ExitCause::StartFailed(error.errno)
         }
     }
@@ -748,17 +756,17 @@ fn explain_prepare_error(
     write_prepare_error(&sandbox.log_directory(task, attempt), &error.to_string());
 }
 
-/// Describes the step at which a process failed to start, for messages.
-pub(super) fn step_name(step: StartStep) -> &'static str {
-    match step {
-        StartStep::Fork => "fork",
-        StartStep::DescriptorSetup => "process setup",
-        StartStep::Cgroup => "joining the cgroup",
-        StartStep::MountNamespace => "entering the mount namespace",
-        StartStep::Identity => "switching to the job's user",
-        StartStep::WorkingDirectory => "entering the working directory",
-        StartStep::Deadline => "start deadline passed",
-        StartStep::Exec => "exec",
+/// Describes the operation at which a process failed to start, for messages.
+pub(super) fn operation_name(operation: StartOperation) -> &'static str {
+    match operation {
+        StartOperation::Fork => "fork",
+        StartOperation::DescriptorSetup => "process setup",
+        StartOperation::Cgroup => "joining the cgroup",
+        StartOperation::MountNamespace => "entering the mount namespace",
+        StartOperation::Identity => "switching to the job's user",
+        StartOperation::WorkingDirectory => "entering the working directory",
+        StartOperation::Deadline => "start deadline passed",
+        StartOperation::Exec => "exec",
     }
 }
 

@@ -4,7 +4,7 @@
 //! its suspended parent. The child changes only its own state and the `failure` field that the
 //! parent reads.
 
-use super::{ChildArgs, EXTRA_FD, ProcessLimit, SIGSET_BYTES, SessionKind, StartStep};
+use super::{ChildArgs, EXTRA_FD, ProcessLimit, SIGSET_BYTES, SessionKind, StartOperation};
 use crate::boot_clock_ms;
 use crate::cpu_share::select_cpus;
 use nix::libc;
@@ -14,15 +14,15 @@ use std::ptr;
 /// Why a child failed before or at `exec`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ChildFailure {
-    pub(super) step: StartStep,
+    pub(super) operation: StartOperation,
     pub(super) errno: i32,
 }
 
 /// The child's entry point.
 pub(super) extern "C" fn child_main(args: &ChildArgs) -> ! {
     // SAFETY: `start` runs this function only in the child.
-    let (step, errno) = unsafe { set_up_and_exec(args) };
-    args.failure.set(Some(ChildFailure { step, errno }));
+    let (operation, errno) = unsafe { set_up_and_exec(args) };
+    args.failure.set(Some(ChildFailure { operation, errno }));
     // SAFETY: `_exit` never returns and runs no exit handlers.
     unsafe { libc::_exit(127) }
 }
@@ -32,18 +32,18 @@ fn errno() -> i32 {
     unsafe { *libc::__errno_location() }
 }
 
-/// Sets up the process and executes the program. Returns only on failure, with the step and the
-/// error number.
+/// Sets up the process and executes the program. Returns only on failure, with the failed operation
+/// and the error number.
 ///
 /// # Safety
 /// Must be called only in the child.
 // SAFETY: callers must meet the requirements above.
-unsafe fn set_up_and_exec(args: &ChildArgs) -> (StartStep, i32) {
+unsafe fn set_up_and_exec(args: &ChildArgs) -> (StartOperation, i32) {
     // SAFETY: plain system calls on numbers and on pointers that `args` keeps valid.
     unsafe {
         match args.session_kind {
             SessionKind::ProcessGroup => libc::setpgid(0, 0),
-            SessionKind::Session | SessionKind::Terminal => libc::setsid(),
+            SessionKind::NewSession | SessionKind::NewSessionWithTerminal => libc::setsid(),
         };
         // Kill the ranks if the shim dies, since nothing would supervise them.
         libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL, 0, 0, 0);
@@ -51,39 +51,39 @@ unsafe fn set_up_and_exec(args: &ChildArgs) -> (StartStep, i32) {
         if let Some(cgroup_procs_fd) = args.cgroup_procs_fd
             && libc::write(cgroup_procs_fd, c"0".as_ptr().cast(), 1) != 1
         {
-            return (StartStep::Cgroup, errno());
+            return (StartOperation::Cgroup, errno());
         }
         // `reset_priority` opens a path as root, which must not resolve in a job's image. So it
         // runs before the mount namespace is entered.
         reset_priority();
         if !enter_mount_namespace(args) {
-            return (StartStep::MountNamespace, errno());
+            return (StartOperation::MountNamespace, errno());
         }
         for (target_fd, fd) in args.stdio.iter().enumerate() {
             if libc::dup2(*fd, target_fd as RawFd) < 0 {
-                return (StartStep::DescriptorSetup, errno());
+                return (StartOperation::DescriptorSetup, errno());
             }
         }
-        if args.session_kind == SessionKind::Terminal
+        if args.session_kind == SessionKind::NewSessionWithTerminal
             && libc::ioctl(libc::STDIN_FILENO, libc::TIOCSCTTY, 0) != 0
         {
-            return (StartStep::DescriptorSetup, errno());
+            return (StartOperation::DescriptorSetup, errno());
         }
         for limit in &args.limits {
             set_limit(limit);
         }
         libc::umask(args.umask);
         if !switch_identity(args) {
-            return (StartStep::Identity, errno());
+            return (StartOperation::Identity, errno());
         }
         // Set the parent-death signal again, since a change of identity clears it.
         libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL, 0, 0, 0);
-        // The parent may have died before the signal was set. `StartStep` has no variant for that.
+        // The parent may have died before the signal was set. No `StartOperation` covers that.
         if libc::getppid() != args.parent_pid {
-            return (StartStep::DescriptorSetup, libc::ESRCH);
+            return (StartOperation::DescriptorSetup, libc::ESRCH);
         }
         if libc::chdir(args.directory) != 0 {
-            return (StartStep::WorkingDirectory, errno());
+            return (StartOperation::WorkingDirectory, errno());
         }
         // Mark all other descriptors close-on-exec, in case a library opened one without it.
         // Kernels before 5.11 lack this flag, so such a descriptor leaks there.
@@ -94,7 +94,7 @@ unsafe fn set_up_and_exec(args: &ChildArgs) -> (StartStep, i32) {
             libc::CLOSE_RANGE_CLOEXEC as libc::c_int,
         );
         if !inherit_descriptor(args.extra_fd) {
-            return (StartStep::DescriptorSetup, errno());
+            return (StartOperation::DescriptorSetup, errno());
         }
         if let Some((share_indices, share_count)) = &args.cpu_binding {
             bind_cpus(share_indices, *share_count as usize, &args.cpu_groups);
@@ -102,7 +102,7 @@ unsafe fn set_up_and_exec(args: &ChildArgs) -> (StartStep, i32) {
         // Check the deadline here rather than in the parent, since the node may have been paused
         // since the parent's `clone`.
         if boot_clock_ms() >= args.deadline_at_ms {
-            return (StartStep::Deadline, libc::ETIME);
+            return (StartOperation::Deadline, libc::ETIME);
         }
         let mut exec_errno = libc::ENOENT;
         for path in args.executable_paths.iter().filter(|path| !path.is_null()) {
@@ -112,12 +112,12 @@ unsafe fn set_up_and_exec(args: &ChildArgs) -> (StartStep, i32) {
                 other_errno => exec_errno = other_errno,
             }
         }
-        (StartStep::Exec, exec_errno)
+        (StartOperation::Exec, exec_errno)
     }
 }
 
 /// Enters the mount namespace, if there is one. Under an unprivileged agent, first enters that
-/// agent's user namespace. Returns whether every step succeeded.
+/// agent's user namespace. Returns whether every operation succeeded.
 ///
 /// # Safety
 /// Must be called only in the child.
@@ -137,7 +137,8 @@ unsafe fn enter_mount_namespace(args: &ChildArgs) -> bool {
     }
 }
 
-/// Switches to the identity and user namespace in `args`. Returns whether every step succeeded.
+/// Switches to the identity and user namespace in `args`. Returns whether every operation
+/// succeeded.
 ///
 /// # Safety
 /// Must be called only in the child.
@@ -183,7 +184,7 @@ unsafe fn reset_priority() {
 }
 
 /// Permanently switches to `identity`, and drops all capabilities unless `is_privileged`. Returns
-/// whether every step succeeded.
+/// whether every operation succeeded.
 ///
 /// # Safety
 /// Must be called only in the child, or in a single-threaded process.

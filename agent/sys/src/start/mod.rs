@@ -43,10 +43,10 @@ pub struct UnixIdentity {
 pub enum SessionKind {
     /// A new process group, in the parent's session.
     ProcessGroup,
-    /// A new session.
-    Session,
+    /// A new session, without a controlling terminal.
+    NewSession,
     /// A new session, with standard input as its controlling terminal.
-    Terminal,
+    NewSessionWithTerminal,
 }
 
 /// The descriptor number at which a program inherits one extra file. It avoids the numbers in
@@ -97,12 +97,12 @@ pub struct Program<'a> {
     pub deadline_at_ms: u64,
 }
 
-/// Where a start failed.
+/// The operation at which the start of a process failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StartStep {
+pub enum StartOperation {
     /// Creating the process, with a `vfork`-like `clone`.
     Fork,
-    /// Setting up the descriptors or the terminal. This step also fails if the shim has died.
+    /// Setting up the descriptors or the terminal. This operation also fails if the shim has died.
     DescriptorSetup,
     /// Entering the cgroup.
     Cgroup,
@@ -121,8 +121,8 @@ pub enum StartStep {
 /// Why a process did not start.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StartError {
-    /// The step that failed.
-    pub step: StartStep,
+    /// The operation that failed.
+    pub operation: StartOperation,
     /// The system's error number.
     pub errno: i32,
 }
@@ -162,7 +162,7 @@ pub(crate) struct ChildArgs {
 /// single-threaded.
 ///
 /// # Errors
-/// If a step fails. The child has then been reaped.
+/// If an operation fails. The child has then been reaped.
 pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
     let to_c_array = |strings: &[CString]| {
         let pointers = strings.iter().map(|text| text.as_ptr());
@@ -216,16 +216,17 @@ pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
         args.cgroup_procs_fd = program.cgroup.map(|cgroup| cgroup.procs_file.as_raw_fd());
         spawn_child(&args, &mut stack, None)
     });
-    let fork_error = |errno: Errno| StartError { step: StartStep::Fork, errno: errno as i32 };
+    let fork_error =
+        |errno: Errno| StartError { operation: StartOperation::Fork, errno: errno as i32 };
     let pid = spawn_result.map_err(fork_error)?;
     match args.failure.get() {
         // A child that was killed before `exec` also counts as started. The caller finds that out
         // from its wait status.
         None => Ok(pid),
-        Some(ChildFailure { step, errno }) => {
+        Some(ChildFailure { operation, errno }) => {
             let pid = nix::unistd::Pid::from_raw(pid);
             while let Err(Errno::EINTR) = nix::sys::wait::waitpid(pid, None) {}
-            Err(StartError { step, errno })
+            Err(StartError { operation, errno })
         }
     }
 }

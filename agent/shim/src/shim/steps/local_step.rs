@@ -6,7 +6,7 @@ use super::{Context, RETRY_INTERVAL_MS, mpi};
 use crate::launch::{NodeRole, Process, ReservedPort};
 use crate::shim::rank_server::RankServer;
 use crate::shim::signals::GracefulStop;
-use crate::shim::task::{start_with_stdio, step_name};
+use crate::shim::task::{operation_name, start_with_stdio};
 use nix::libc;
 use nix::poll::PollFd;
 use std::collections::{BTreeSet, VecDeque};
@@ -14,7 +14,7 @@ use std::io;
 use std::os::fd::AsFd;
 use yard_agent_base::process;
 use yard_agent_sys as sys;
-use yard_agent_sys::{SessionKind, StartError, StartStep, WaitStatus};
+use yard_agent_sys::{SessionKind, StartError, StartOperation, WaitStatus};
 use yard_common::limits::RANKS_PER_NODE_MAX;
 use yard_steps::limits::{CHUNK_BYTES_MAX, OUTPUT_WINDOW_BYTES};
 use yard_steps::protocol::{Event, Exit, NodeLaunch, Prepared, Request, Variables};
@@ -318,13 +318,13 @@ impl LocalStep {
     fn start_rank(&mut self, process: &Process, context: Context<'_>) {
         let rank_launch = &self.launch.ranks[self.ranks.len()];
         let setup_error = |error: io::Error| StartError {
-            step: StartStep::DescriptorSetup,
+            operation: StartOperation::DescriptorSetup,
             errno: error.raw_os_error().unwrap_or(libc::EIO),
         };
         let session_kind = if rank_launch.terminal.is_some() {
-            SessionKind::Terminal
+            SessionKind::NewSessionWithTerminal
         } else {
-            SessionKind::Session
+            SessionKind::NewSession
         };
         let mut start = || {
             let pmi = self.mpi_server.as_mut().and_then(RankServer::as_pmi_mut);
@@ -493,11 +493,13 @@ impl LocalStep {
 fn describe_start_error(process: &Process, error: StartError) -> String {
     let reason = io::Error::from_raw_os_error(error.errno);
     let program = process.argv.first().map(|program| program.to_string_lossy()).unwrap_or_default();
-    match (error.step, &process.workdir) {
-        (StartStep::Exec, _) => format!("cannot run {program}: {reason}"),
-        (StartStep::WorkingDirectory, Some(directory)) => {
+    match (error.operation, &process.workdir) {
+        (StartOperation::Exec, _) => format!("cannot run {program}: {reason}"),
+        (StartOperation::WorkingDirectory, Some(directory)) => {
             format!("cannot enter the working directory {}: {reason}", directory.to_string_lossy())
         }
-        (step, _) => format!("cannot start {program} ({}): {reason}", step_name(step)),
+        (operation, _) => {
+            format!("cannot start {program} ({}): {reason}", operation_name(operation))
+        }
     }
 }

@@ -2,7 +2,7 @@
 //! output, one for its undeclared files (new files that belong to no output), and one for its logs.
 
 use super::unsaved::EvacuationProblem;
-use super::upload::{CopyItem, CopySource, Uploader};
+use super::upload::{CopySource, CopySpec, Uploader};
 use super::{TaskAttempt, run_blocking, uncopied_data};
 use crate::limits::{OUTPUT_NOTE_BYTES_MAX, TRANSFER_DEPTH_MAX};
 use crate::session::SessionState;
@@ -27,8 +27,8 @@ use yard_runtime::digest::{Hash, Sha256};
 
 /// The copies that one attempt needs.
 struct AttemptCopies {
-    outputs: Vec<CopyItem>,
-    logs: CopyItem,
+    outputs: Vec<CopySpec>,
+    logs: CopySpec,
     /// The listing of the outputs that `yard show` prints. It is stored with the logs.
     listing: OutputListing,
 }
@@ -43,11 +43,11 @@ pub(super) struct ContentSummary {
 impl AttemptCopies {
     /// Returns `None` if the job wrote nothing.
     fn summarize(&self) -> Option<ContentSummary> {
-        let items = || self.outputs.iter().chain([&self.logs]);
-        let mut versions: Vec<&[u8]> = items().map(|item| &item.version[..]).collect();
+        let copies = || self.outputs.iter().chain([&self.logs]);
+        let mut versions: Vec<&[u8]> = copies().map(|copy| &copy.version[..]).collect();
         versions.sort_unstable();
-        let size_bytes = items().map(|item| item.size_bytes).fold(0, u64::saturating_add);
-        let has_data = items().any(|item| !item.is_empty);
+        let size_bytes = copies().map(|copy| copy.size_bytes).fold(0, u64::saturating_add);
+        let has_data = copies().any(|copy| !copy.is_empty);
         has_data.then(|| ContentSummary { size_bytes, version: digest(&versions) })
     }
 }
@@ -106,23 +106,23 @@ pub(super) async fn copy_attempt(
     let content_summary = copies.summarize();
     let AttemptCopies { outputs, mut logs, mut listing } = copies;
     let describe_failure =
-        |subject: &str, item: &CopyItem, cause: EvacuationProblem| EvacuationProblem {
+        |subject: &str, copy: &CopySpec, cause: EvacuationProblem| EvacuationProblem {
             job: Some(job),
-            unsaved_bytes: item.size_bytes,
+            unsaved_bytes: copy.size_bytes,
             reason: format!("cannot copy {subject} of job {job}: {}", cause.reason),
             ..cause
         };
     let mut problems = Vec::new();
-    for item in outputs {
-        let Err(cause) = uploader.store(attempt, &item, None).await else { continue };
+    for copy in outputs {
+        let Err(cause) = uploader.store(attempt, &copy, None).await else { continue };
         // If the machine is lost or deleted by force, `copy_problem` shows users which output is
         // missing.
         let rows = listing.outputs.iter_mut().chain(&mut listing.undeclared);
-        for row in rows.filter(|row| row.name == item.name) {
+        for row in rows.filter(|row| row.name == copy.name) {
             row.copy_problem =
                 cause.reason[..cause.reason.floor_char_boundary(OUTPUT_NOTE_BYTES_MAX)].into();
         }
-        problems.push(describe_failure(&format!("output {}", item.name), &item, cause));
+        problems.push(describe_failure(&format!("output {}", copy.name), &copy, cause));
     }
     // The listing is stored with the logs, so their version must reflect which outputs are missing.
     let rows = listing.outputs.iter().chain(&listing.undeclared);
@@ -183,7 +183,7 @@ fn required_copies(
         let size_bytes = size.bytes;
         let is_empty = size.bytes == 0 && size.file_count == 0;
         let source = CopySource::Directory { login, path };
-        let item = CopyItem {
+        let copy = CopySpec {
             name,
             source,
             size_bytes,
@@ -192,7 +192,7 @@ fn required_copies(
             allocation_id,
             is_empty,
         };
-        outputs.push(item);
+        outputs.push(copy);
     }
     let logs = AttemptLogs::new(paths, attempt.job, attempt.task, attempt.number);
     let streams = logs.streams().map_err(io::Error::other)?;
@@ -212,7 +212,7 @@ fn required_copies(
     let is_empty =
         streams.iter().all(|stream| stream.size == 0 || stream.writer == WriterId::Prepare);
     let logs =
-        CopyItem { name, source, size_bytes, expires_at_wall_ms, version, allocation_id, is_empty };
+        CopySpec { name, source, size_bytes, expires_at_wall_ms, version, allocation_id, is_empty };
     Ok(Some(AttemptCopies { outputs, logs, listing }))
 }
 
@@ -295,7 +295,7 @@ mod tests {
         let describe_copies = |now_wall_ms| {
             let AttemptCopies { outputs, logs, .. } =
                 required_copies(&paths, ATTEMPT, now_wall_ms).unwrap()?;
-            let describe = |item: &CopyItem| format!("{} {}", item.name, item.expires_at_wall_ms);
+            let describe = |copy: &CopySpec| format!("{} {}", copy.name, copy.expires_at_wall_ms);
             let mut descriptions: Vec<String> =
                 outputs.iter().chain([&logs]).map(describe).collect();
             descriptions.sort();

@@ -1,6 +1,6 @@
 //! Uploads the data of a batch worker, which the coordinators store like evacuated outputs.
 
-use super::upload::{CopyItem, CopySource, Uploader};
+use super::upload::{CopySource, CopySpec, Uploader};
 use super::{TaskAttempt, UploadFailure};
 use crate::session::SessionState;
 use std::path::PathBuf;
@@ -35,7 +35,7 @@ impl<'a> BatchUploader<'a> {
     /// Succeeds once enough coordinators have the directory's current files.
     pub(crate) async fn store(&mut self, upload: BatchUpload) -> Result<(), UploadFailure> {
         let TaskId { job, index: task } = upload.task;
-        let item = CopyItem {
+        let copy = CopySpec {
             name: upload.name,
             source: CopySource::Directory { login: upload.login, path: upload.directory },
             size_bytes: upload.size_bytes,
@@ -46,7 +46,7 @@ impl<'a> BatchUploader<'a> {
             is_empty: false,
         };
         let attempt = TaskAttempt { job, task, number: upload.attempt };
-        let Err(problem) = self.uploader.store(attempt, &item, None).await else { return Ok(()) };
+        let Err(problem) = self.uploader.store(attempt, &copy, None).await else { return Ok(()) };
         self.uploader = Uploader::new(self.session);
         Err(UploadFailure { is_full: !problem.is_temporary, cause: problem.reason })
     }

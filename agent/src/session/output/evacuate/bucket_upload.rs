@@ -5,7 +5,7 @@
 
 use super::run_blocking;
 use super::unsaved::{EvacuationProblem, UNKNOWN_SIZE};
-use super::upload::probe;
+use super::upload::query_coordinator;
 use crate::bucket::BucketClient;
 use crate::cluster::link;
 use crate::limits::{BUCKET_CONCURRENT_CHUNKS_MAX, EVACUATED_LIST_BYTES_MAX};
@@ -41,7 +41,7 @@ pub(super) struct UploadedObject {
 struct Upload {
     id: Bytes,
     coordinator: link::Client,
-    probe_message: PutOutputRequest,
+    query_message: PutOutputRequest,
     bucket: BucketClient,
 }
 
@@ -68,16 +68,16 @@ impl UploadedObject {
 }
 
 /// Uploads the archive that arrives in `pieces`. `coordinator` presigns the URLs for the copy that
-/// `probe_message` describes.
+/// `query_message` describes.
 pub(super) async fn upload_to_bucket(
     permits: &ChunkPermits,
     coordinator: link::Client,
-    probe_message: PutOutputRequest,
+    query_message: PutOutputRequest,
     mut pieces: mpsc::Receiver<Bytes>,
 ) -> Result<UploadedObject, EvacuationProblem> {
     let id = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
     let bucket = BucketClient::default();
-    let upload = Arc::new(Upload { id: id.clone(), coordinator, probe_message, bucket });
+    let upload = Arc::new(Upload { id: id.clone(), coordinator, query_message, bucket });
     let mut builder = StubBuilder::default();
     let mut chunk_uploads = JoinSet::new();
     let mut piece = Bytes::new();
@@ -129,8 +129,9 @@ impl Upload {
 
     async fn put_chunk(&self, chunk_index: u64, data: Bytes) -> Result<(), EvacuationProblem> {
         let upload = BucketUpload { id: self.id.clone(), chunk_index };
-        let message = with_upload(self.probe_message.clone(), upload);
-        let response = probe(Ok(self.coordinator.clone()), message).await.map_err(|status| {
+        let message = with_upload(self.query_message.clone(), upload);
+        let result = query_coordinator(Ok(self.coordinator.clone()), message).await;
+        let response = result.map_err(|status| {
             let problem =
                 temporary(&format!("cannot get a URL of the bucket: {}", status.message()));
             EvacuationProblem { is_temporary: status.code() != Code::ResourceExhausted, ..problem }

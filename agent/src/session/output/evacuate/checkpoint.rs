@@ -3,7 +3,7 @@
 
 use super::TaskAttempt;
 use super::unsaved::EvacuationProblem;
-use super::upload::{CopyItem, CopySource, Uploader};
+use super::upload::{CopySource, CopySpec, Uploader};
 use crate::session::SessionState;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -26,7 +26,7 @@ pub(crate) async fn upload_checkpoint_part(
 ) -> Result<DurableStorage, UploadFailure> {
     let id = location.id;
     let attempt = TaskAttempt { job: id.task.job, task: id.task.index, number: id.attempt };
-    let item = CopyItem {
+    let copy = CopySpec {
         name: id.copy_name(),
         source: CopySource::CheckpointArchive(location.hash.0),
         size_bytes: location.size_bytes,
@@ -36,7 +36,7 @@ pub(crate) async fn upload_checkpoint_part(
         allocation_id: 0,
         is_empty: false,
     };
-    let result = Uploader::new(session).store(attempt, &item, None).await;
+    let result = Uploader::new(session).store(attempt, &copy, None).await;
     result
         .map_err(|problem| UploadFailure { is_full: !problem.is_temporary, cause: problem.reason })
 }

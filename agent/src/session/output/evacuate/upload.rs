@@ -37,9 +37,9 @@ use yard_proto::internal::{
 use yard_runtime::digest::Hash;
 use yard_runtime::shutdown::CancellationToken;
 
-/// How long a coordinator may take to accept a piece, or to respond to a probe. This must be less
-/// than 30 seconds: while one coordinator stalls, the other receives nothing, and a coordinator
-/// aborts an upload after 30 seconds without data.
+/// How long a coordinator may take to accept a piece, or to answer whether it needs a copy. This
+/// must be less than 30 seconds: while one coordinator stalls, the other receives nothing, and a
+/// coordinator aborts an upload after 30 seconds without data.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// `yard pack` hashes all files before it prints anything. It is given `HASH_TIMEOUT_SECONDS_MIN`
 /// for that, plus one second per this many bytes.
@@ -50,9 +50,9 @@ const QUEUED_PIECES_MAX: usize = 4;
 /// The size limit of an archive piece, which is the same as for one read from a log.
 const PIECE_BYTES_MAX: usize = LOG_READ_BYTES_MAX;
 
-/// The files of one *copy*, an archive that is stored on the coordinators: one output of an
-/// attempt, its undeclared files, or its logs.
-pub(super) struct CopyItem {
+/// Describes one *copy*, a set of files that the coordinators store as one archive: one output of
+/// an attempt, its undeclared files, its logs, a batch's results, or a part of a checkpoint.
+pub(super) struct CopySpec {
     pub(super) name: String,
     pub(super) source: CopySource,
     pub(super) size_bytes: u64,
@@ -75,7 +75,7 @@ pub(super) enum CopySource {
         path: PathBuf,
     },
     Logs(AttemptLogs),
-    /// An archive that already exists: the part of a checkpoint with this hash.
+    /// An archive that already exists: a checkpoint part, identified by the hash of its manifest.
     CheckpointArchive(Hash),
 }
 
@@ -173,7 +173,7 @@ impl<'a> Uploader<'a> {
     pub(super) async fn store(
         &self,
         attempt: TaskAttempt,
-        item: &CopyItem,
+        copy: &CopySpec,
         listing: Option<OutputListing>,
     ) -> Result<DurableStorage, EvacuationProblem> {
         let members = self.session.cluster.roster_store.subscribe().borrow().members.clone();
@@ -184,7 +184,7 @@ impl<'a> Uploader<'a> {
             .filter_map(|id| members.iter().find(|(member_id, _)| member_id == id));
         let mut tally =
             ResponseTally { coordinator_count: members.len(), ..ResponseTally::default() };
-        let header_for = |listing, purpose| build_header_message(attempt, item, listing, purpose);
+        let header_for = |listing, purpose| build_header_message(attempt, copy, listing, purpose);
         // A coordinator that has chosen the bucket, and the object once it is uploaded.
         let mut bucket_coordinator = None;
         let mut object = None;
@@ -193,7 +193,8 @@ impl<'a> Uploader<'a> {
             while targets.len() < tally.missing_replica_count() {
                 let Some((id, address)) = candidates.next() else { break };
                 let client = self.get_or_connect(*id, address);
-                let response = probe(client.clone(), header_for(None, PutPurpose::Probe)).await;
+                let response =
+                    query_coordinator(client.clone(), header_for(None, PutPurpose::Query)).await;
                 match &response {
                     Ok(response) if response.uses_bucket => {
                         bucket_coordinator = client.clone().ok();
@@ -207,7 +208,7 @@ impl<'a> Uploader<'a> {
                     targets.extend(client.map(|client| (*id, client)));
                 }
             }
-            if tally.missing_replica_count() == 0 || (tally.is_attempt_unknown() && item.is_empty) {
+            if tally.missing_replica_count() == 0 || (tally.is_attempt_unknown() && copy.is_empty) {
                 return Ok(tally.storage());
             }
             if tally.is_attempt_unknown() {
@@ -229,36 +230,36 @@ impl<'a> Uploader<'a> {
                 return Err(tally.first_problem.unwrap_or_else(no_coordinator_problem));
             }
             if let Some(coordinator) = bucket_coordinator.take().filter(|_| object.is_none()) {
-                let probe_message = header_for(None, PutPurpose::Probe);
-                object = Some(self.upload_object(item, coordinator, probe_message).await?);
+                let query_message = header_for(None, PutPurpose::Query);
+                object = Some(self.upload_object(copy, coordinator, query_message).await?);
             }
             let header_message = header_for(listing.clone(), PutPurpose::Upload);
-            for (id, response) in self.send(item, object.as_ref(), targets, header_message).await? {
+            for (id, response) in self.send(copy, object.as_ref(), targets, header_message).await? {
                 tally.record_response(id, response);
             }
         }
     }
 
-    /// Uploads the archive of an item to the bucket, with URLs from `coordinator`.
+    /// Uploads the archive of a copy to the bucket, with URLs from `coordinator`.
     async fn upload_object(
         &self,
-        item: &CopyItem,
+        copy: &CopySpec,
         coordinator: link::Client,
-        probe_message: PutOutputRequest,
+        query_message: PutOutputRequest,
     ) -> Result<UploadedObject, EvacuationProblem> {
         let (piece_tx, piece_rx) = mpsc::channel(QUEUED_PIECES_MAX);
         let permits = &self.session.evacuation.chunk_permits;
         let (archive_result, upload_result) = tokio::join!(
-            stream_archive(self.session, item, piece_tx),
-            upload_to_bucket(permits, coordinator, probe_message, piece_rx)
+            stream_archive(self.session, copy, piece_tx),
+            upload_to_bucket(permits, coordinator, query_message, piece_rx)
         );
         archive_result.map_err(archive_problem).and(upload_result)
     }
 
-    /// Sends the archive of an item to coordinators, or only its stub if it is in the bucket.
+    /// Sends the archive of a copy to coordinators, or only its stub if it is in the bucket.
     async fn send(
         &self,
-        item: &CopyItem,
+        copy: &CopySpec,
         object: Option<&UploadedObject>,
         targets: Vec<(MemberId, link::Client)>,
         mut header_message: PutOutputRequest,
@@ -269,7 +270,7 @@ impl<'a> Uploader<'a> {
         }
         let produce_pieces = async move {
             let Some(object) = object else {
-                return stream_archive(self.session, item, piece_tx).await;
+                return stream_archive(self.session, copy, piece_tx).await;
             };
             for piece in object.stub_data.chunks(PIECE_BYTES_MAX) {
                 // If all uploads have failed, their responses give the cause.
@@ -309,35 +310,35 @@ fn is_unreachable(status: &Status) -> bool {
 /// The purpose of a `put_output` call: to ask whether a copy is needed, or to upload it.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum PutPurpose {
-    Probe,
+    Query,
     Upload,
 }
 
 /// The first message of a `put_output` call, which describes the copy.
 fn build_header_message(
     attempt: TaskAttempt,
-    item: &CopyItem,
+    copy: &CopySpec,
     listing: Option<OutputListing>,
     purpose: PutPurpose,
 ) -> PutOutputRequest {
     let evacuated = EvacuatedCopyHeader {
-        expires_wall_ms: item.expires_at_wall_ms,
-        remaining_ms: item.expires_at_wall_ms.saturating_sub(wall_ms()),
-        version: item.version.to_vec().into(),
-        size_bytes: item.size_bytes,
-        is_probe: purpose == PutPurpose::Probe,
+        expires_wall_ms: copy.expires_at_wall_ms,
+        remaining_ms: copy.expires_at_wall_ms.saturating_sub(wall_ms()),
+        version: copy.version.to_vec().into(),
+        size_bytes: copy.size_bytes,
+        is_probe: purpose == PutPurpose::Query,
         listing,
         supports_bucket: true,
         bucket_upload: None,
     };
     let assignment = Some(AssignmentRef {
-        allocation_id: item.allocation_id,
+        allocation_id: copy.allocation_id,
         group_index: 0,
         job_id: attempt.job.0,
         task_index: attempt.task,
         attempt: attempt.number.0,
     });
-    let header = OutputHeader { assignment, name: item.name.clone(), evacuated: Some(evacuated) };
+    let header = OutputHeader { assignment, name: copy.name.clone(), evacuated: Some(evacuated) };
     PutOutputRequest { payload: Some(Payload::Header(header)) }
 }
 
@@ -345,9 +346,9 @@ fn timeout_status() -> Status {
     Status::deadline_exceeded("it does not respond")
 }
 
-/// Asks a coordinator whether it already has the copy and, if not, whether it has space for it. No
-/// file is read for this.
-pub(super) async fn probe(
+/// Sends a header without data (`is_probe` in the protocol), to ask a coordinator whether it
+/// already has the copy and, if not, whether it has space for it. No file is read for this.
+pub(super) async fn query_coordinator(
     client: Result<link::Client, Status>,
     header_message: PutOutputRequest,
 ) -> Result<PutOutputResponse, Status> {
@@ -407,16 +408,16 @@ async fn send_to_all(
     responses
 }
 
-/// Writes the archive of an item to a channel. A closed channel does not count as an error.
+/// Writes the archive of a copy to a channel. A closed channel does not count as an error.
 async fn stream_archive(
     session: &SessionState,
-    item: &CopyItem,
+    copy: &CopySpec,
     piece_tx: mpsc::Sender<Bytes>,
 ) -> io::Result<()> {
-    match &item.source {
+    match &copy.source {
         CopySource::Directory { login, path } => {
             let read_timeout = Duration::from_secs(
-                HASH_TIMEOUT_SECONDS_MIN + item.size_bytes / HASH_BYTES_PER_SECOND,
+                HASH_TIMEOUT_SECONDS_MIN + copy.size_bytes / HASH_BYTES_PER_SECOND,
             );
             let account = encode_account_argument(
                 login,
@@ -531,7 +532,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copy_is_safe_on_two_coordinators_or_on_the_only_one() {
+    fn a_copy_is_durable_on_two_coordinators_or_on_the_only_one() {
         assert_eq!(missing_count_after(1, &["stored"]), 0);
         assert_eq!(missing_count_after(3, &["stored", "ready"]), 1);
         assert_eq!(missing_count_after(3, &["down", "stored", "stored"]), 0);

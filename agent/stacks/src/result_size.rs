@@ -3,7 +3,7 @@
 
 use crate::CollectedStacks;
 use crate::assemble::merge_equal_stacks;
-use crate::truncate::without_middle;
+use crate::field_limits::without_middle;
 use yard_watchdog::stack::{RankStacks, SampledStack, Thread};
 
 /// The most items that one step keeps.
