@@ -27,7 +27,7 @@ pub(super) struct Backup {
     has_secret_keys: bool,
     /// The coordinators at that time.
     members: Vec<Coordinator>,
-    /// The version that made it.
+    /// The `yard` version of the coordinator that made the backup.
     version: String,
     /// The cluster's feature level.
     feature_level: u32,

@@ -4,7 +4,7 @@
 //! **Invariant.** `install` never changes a file of the package.
 
 use super::plan::{self, Step};
-use super::{Daemon, path_below_root};
+use super::{Daemon, prefix_with_root};
 use std::path::{Path, PathBuf};
 
 /// The program of a standalone installation.
@@ -29,7 +29,7 @@ impl Layout {
     /// `Package` if the running program is that of a package that is installed below `root`. Any
     /// other program installs itself, as a pool's first boot needs even if its image has a package.
     pub(super) fn detect(root: &Path) -> Layout {
-        let packaged_program = path_below_root(root, Path::new(PACKAGE_EXECUTABLE_PATH));
+        let packaged_program = prefix_with_root(root, Path::new(PACKAGE_EXECUTABLE_PATH));
         match plan::has_same_contents(Path::new("/proc/self/exe"), &packaged_program) {
             Ok(true) => Layout::Package,
             Ok(false) | Err(_) => Layout::Standalone,
@@ -54,12 +54,12 @@ impl Layout {
     pub(super) fn unit_steps(self, root: &Path, daemon: Daemon, text: String) -> Vec<Step> {
         let local_unit = daemon.unit_file();
         let packaged_unit = packaged_unit_file(daemon);
-        let packaged_text = std::fs::read_to_string(path_below_root(root, &packaged_unit));
+        let packaged_text = std::fs::read_to_string(prefix_with_root(root, &packaged_unit));
         let enable = |target| Step::CreateSymlink { path: daemon.enable_link_path(), target };
         if self == Layout::Standalone || packaged_text.ok().as_ref() != Some(&text) {
             let write = Step::WriteFile { path: local_unit.clone(), text, keep_existing: false };
             vec![write, enable(local_unit)]
-        } else if path_below_root(root, &local_unit).exists() {
+        } else if prefix_with_root(root, &local_unit).exists() {
             vec![enable(packaged_unit), Step::RemoveFile(local_unit)]
         } else {
             vec![enable(packaged_unit)]
@@ -74,7 +74,7 @@ fn packaged_unit_file(daemon: Daemon) -> PathBuf {
 
 /// The warning for a machine that has both the package and a standalone program.
 pub(super) fn shadowing_warning(root: &Path) -> Option<String> {
-    let resolve = |path: &str| path_below_root(root, Path::new(path)).canonicalize().ok();
+    let resolve = |path: &str| prefix_with_root(root, Path::new(path)).canonicalize().ok();
     (resolve(PACKAGE_EXECUTABLE_PATH)? != resolve(STANDALONE_PROGRAM_PATH)?).then(|| {
         format!(
             "warning: {STANDALONE_PROGRAM_PATH} takes precedence over the package trainyard, and \
@@ -98,13 +98,13 @@ mod tests {
     /// An image with a package whose program is a link to `program`.
     fn image_with_package(program: &Path) -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
-        let executable = path_below_root(root.path(), Path::new(PACKAGE_EXECUTABLE_PATH));
+        let executable = prefix_with_root(root.path(), Path::new(PACKAGE_EXECUTABLE_PATH));
         fs::create_dir_all(executable.parent().unwrap()).unwrap();
         std::os::unix::fs::symlink(program, executable).unwrap();
-        let units_dir = path_below_root(root.path(), Path::new(PACKAGE_UNITS_DIR));
+        let units_dir = prefix_with_root(root.path(), Path::new(PACKAGE_UNITS_DIR));
         fs::create_dir_all(&units_dir).unwrap();
         for (daemon, text) in package::default_units().unwrap() {
-            fs::write(path_below_root(root.path(), &packaged_unit_file(daemon)), text).unwrap();
+            fs::write(prefix_with_root(root.path(), &packaged_unit_file(daemon)), text).unwrap();
         }
         root
     }

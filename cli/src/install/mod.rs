@@ -93,20 +93,21 @@ impl Daemon {
 struct InstallPaths {
     /// The path on the machine that will run the daemon.
     on_installed_machine: PathBuf,
-    /// The path at which this process accesses the file.
-    below_root: PathBuf,
+    /// The same path with the `--root` directory as its prefix. This process accesses the file
+    /// there.
+    with_root_prefix: PathBuf,
 }
 
 /// The paths of `explicit_path`, or else of `default_path`, in an installation below `root`.
 fn install_paths(root: &Path, explicit_path: Option<&PathBuf>, default_path: &str) -> InstallPaths {
     let on_installed_machine =
         explicit_path.map_or(Path::new(default_path), PathBuf::as_path).to_path_buf();
-    let below_root = path_below_root(root, &on_installed_machine);
-    InstallPaths { on_installed_machine, below_root }
+    let with_root_prefix = prefix_with_root(root, &on_installed_machine);
+    InstallPaths { on_installed_machine, with_root_prefix }
 }
 
 /// Converts a path on the installed machine to the path at which this process accesses it.
-fn path_below_root(root: &Path, path: &Path) -> PathBuf {
+fn prefix_with_root(root: &Path, path: &Path) -> PathBuf {
     root.join(path.strip_prefix("/").unwrap_or(path))
 }
 
@@ -132,9 +133,9 @@ fn check_privileges(root: &Path) -> Result<(), Failure> {
 
 /// Installs an agent.
 pub(crate) fn install_agent(args: &InstallArgs) -> Result<u8, Failure> {
-    let InstallPaths { on_installed_machine: config_path, below_root: config_path_below_root } =
+    let InstallPaths { on_installed_machine: config_path, with_root_prefix: prefixed_config_path } =
         install_paths(&args.root, args.config.as_ref(), agent::DEFAULT_CONFIG_PATH);
-    let options = agent::load_options_or_defaults(&config_path_below_root)?;
+    let options = agent::load_options_or_defaults(&prefixed_config_path)?;
     let layout = Layout::detect(&args.root);
     let paths = UnitPaths {
         program: layout.program(),
@@ -164,10 +165,10 @@ pub(crate) fn install_agent(args: &InstallArgs) -> Result<u8, Failure> {
 
 /// Installs a coordinator.
 pub(crate) fn install_coordinator(args: &InstallArgs, user: Option<&str>) -> Result<u8, Failure> {
-    let InstallPaths { on_installed_machine: config_path, below_root: config_path_below_root } =
+    let InstallPaths { on_installed_machine: config_path, with_root_prefix: prefixed_config_path } =
         install_paths(&args.root, args.config.as_ref(), coordinator::DEFAULT_CONFIG_PATH);
-    let is_new_config = !config_path_below_root.exists();
-    let options = coordinator::load_options_or_defaults(&config_path_below_root)?;
+    let is_new_config = !prefixed_config_path.exists();
+    let options = coordinator::load_options_or_defaults(&prefixed_config_path)?;
     let user = match (user, &options.user) {
         (Some(flag_user), Some(configured_user)) if flag_user != configured_user => {
             let message = format!(

@@ -14,7 +14,7 @@ use yard_cli::args::{InstallArgs, UninstallArgs, man_pages};
 use yard_cli::failure::Failure;
 use yard_cli::output::print_message;
 
-/// Exists from the package's installation to its removal. It keeps an upgrade from enabling a
+/// A marker file that exists while the package is installed. It prevents an upgrade from enabling a
 /// daemon that the administrator has uninstalled or disabled.
 const CONFIGURED_MARKER_PATH: &str = "/var/lib/yard/package-configured";
 
@@ -51,10 +51,11 @@ pub(super) fn default_units() -> Result<Vec<(Daemon, String)>, Failure> {
     let coordinator_unit =
         unit::coordinator_unit(coordinator_paths, DEFAULT_COORDINATOR_USER, port);
     let service_unit = |service: Daemon, config_path, data_dir: &'static str| {
-        let name = service.unit_name();
-        let runs_machines_on_this_host = false;
+        let unit_name = service.unit_name();
+        let user = unit_name;
+        let machines_are_local_processes = false;
         let paths = paths(config_path, Path::new(data_dir));
-        (service, unit::service_unit(paths, name, name, runs_machines_on_this_host))
+        (service, unit::service_unit(paths, unit_name, user, machines_are_local_processes))
     };
     Ok(vec![
         (Daemon::Agent, agent_unit),
@@ -125,7 +126,8 @@ fn remove_daemons() -> Result<(), Failure> {
     if let Some(args) = &provider_args {
         provider::check_no_machines(args)?;
     }
-    // The agent is first, because it may refuse too.
+    // Uninstall the agent before the other daemons: that fails if jobs are running, and nothing
+    // must have been removed by then.
     if let Some(args) = uninstall_args(Daemon::Agent) {
         remove::uninstall_agent(&args, /* force */ false)?;
     }
@@ -143,10 +145,11 @@ fn remove_daemons() -> Result<(), Failure> {
 
 /// The arguments that uninstall a daemon, or `None` if it does not use the package.
 fn uninstall_args(daemon: Daemon) -> Option<UninstallArgs> {
-    let local_unit = fs::read_to_string(daemon.unit_file()).unwrap_or_default();
-    let config = match unit_command(&local_unit) {
+    let override_unit_text = fs::read_to_string(daemon.unit_file()).unwrap_or_default();
+    let config = match unit_command(&override_unit_text) {
         Some(command) if command.program == PACKAGE_PROGRAM_PATH => command.config_path,
         Some(_) => return None,
+        // No unit overrides that of the package.
         None => {
             // Jobs may be running even if their agent is stopped and disabled.
             let is_in_use = daemon == Daemon::Agent

@@ -111,7 +111,7 @@ pub(super) struct InstallPlan {
 impl InstallPlan {
     /// Converts a path on the target machine to the path at which this process accesses it.
     pub(super) fn local_path(&self, path: &Path) -> PathBuf {
-        super::path_below_root(&self.root, path)
+        super::prefix_with_root(&self.root, path)
     }
 
     /// Describes all steps for a dry run, with the contents of the files that would be written.

@@ -12,11 +12,11 @@ use yard_runtime::config::render_template;
 /// Installs the portal as a service.
 pub(crate) fn install_portal(args: &PortalInstallArgs) -> Result<u8, Failure> {
     let install_args = &args.service.install;
-    let InstallPaths { on_installed_machine: config_path, below_root: config_path_below_root } =
+    let InstallPaths { on_installed_machine: config_path, with_root_prefix: prefixed_config_path } =
         install_paths(&install_args.root, install_args.config.as_ref(), DEFAULT_CONFIG_PATH);
     let url = args.url.as_ref().map(ToString::to_string);
-    let (new_config_text, coordinators, directory) = if config_path_below_root.exists() {
-        let config = read_config(&config_path_below_root)?;
+    let (new_config_text, coordinators, directory) = if prefixed_config_path.exists() {
+        let config = read_config(&prefixed_config_path)?;
         if url.is_some_and(|url| url != config.url.to_string()) {
             let message = format!("--url conflicts with {}", config_path.display());
             return Err(Failure::usage(message, "omit --url, or change that file"));
@@ -38,7 +38,7 @@ pub(crate) fn install_portal(args: &PortalInstallArgs) -> Result<u8, Failure> {
         new_config_text,
         coordinators,
         is_config_complete: true,
-        runs_machines_on_this_host: false,
+        machines_are_local_processes: false,
         directory,
     };
     let extra_steps = Vec::new();

@@ -14,10 +14,10 @@ use yard_runtime::config::render_template;
 pub(crate) fn install_provider(args: &ProviderInstallArgs) -> Result<u8, Failure> {
     let install_args = &args.service.install;
     // With `--root`, the provider is installed into a machine image that is mounted there.
-    let InstallPaths { on_installed_machine: config_path, below_root: config_path_below_root } =
+    let InstallPaths { on_installed_machine: config_path, with_root_prefix: prefixed_config_path } =
         install_paths(&install_args.root, install_args.config.as_ref(), DEFAULT_CONFIG_PATH);
-    let (new_config_text, config) = if config_path_below_root.exists() {
-        let config = read_config(&config_path_below_root)?;
+    let (new_config_text, config) = if prefixed_config_path.exists() {
+        let config = read_config(&prefixed_config_path)?;
         if args.driver.as_ref().is_some_and(|driver| driver != config.driver_name) {
             let message = format!("--driver conflicts with {}", config_path.display());
             return Err(Failure::usage(message, "omit --driver, or change that file"));
@@ -47,7 +47,7 @@ pub(crate) fn install_provider(args: &ProviderInstallArgs) -> Result<u8, Failure
         new_config_text,
         coordinators: config.as_ref().map_or(Vec::new(), |config| config.coordinators.clone()),
         is_config_complete: config.is_some(),
-        runs_machines_on_this_host: config
+        machines_are_local_processes: config
             .as_ref()
             .is_some_and(|config| config.driver_settings.runs_machines_on_this_host()),
         directory: config.map_or(DEFAULT_DIRECTORY.into(), |config| config.directory),
@@ -74,7 +74,7 @@ fn render_new_config(args: &ProviderInstallArgs) -> Result<String, Failure> {
     Ok(render_template(header, &Config::describe_settings(driver), &[("driver", driver)]))
 }
 
-/// Removes the provider service from this machine.
+/// Removes the provider service from this host.
 pub(crate) fn uninstall_provider(args: &UninstallArgs) -> Result<u8, Failure> {
     check_privileges(Path::new("/"))?;
     check_no_machines(args)?;
@@ -87,7 +87,7 @@ pub(crate) fn uninstall_provider(args: &UninstallArgs) -> Result<u8, Failure> {
     remove::uninstall_service(args, Daemon::Provider, config_path, &data_dir, consequence)
 }
 
-/// Fails if this host has machines that the provider created.
+/// Fails if VMs that the provider created still exist on this host.
 pub(super) fn check_no_machines(args: &UninstallArgs) -> Result<(), Failure> {
     let data_dir = configured_data_dir(installed_config_path(args))?;
     let machine_count = yard_provider::host::count_machines(&data_dir)

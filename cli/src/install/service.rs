@@ -33,7 +33,7 @@ pub(super) struct ServiceDescription {
     pub(super) directory: PathBuf,
     /// Whether the service is a provider whose machines are its own child processes. They must
     /// outlive the service.
-    pub(super) runs_machines_on_this_host: bool,
+    pub(super) machines_are_local_processes: bool,
 }
 
 /// The Unix account of a service: `--user`, or else the account in its installed unit, or else the
@@ -42,7 +42,7 @@ pub(super) fn account_name(args: &ServiceInstallArgs, daemon: Daemon) -> Result<
     let explicit_path = None;
     let installed_unit_path =
         super::install_paths(&args.install.root, explicit_path, &unit_path_string(daemon))
-            .below_root;
+            .with_root_prefix;
     let installed_unit = std::fs::read_to_string(installed_unit_path).unwrap_or_default();
     let installed_user = installed_unit.lines().find_map(|line| line.strip_prefix("User="));
     let user = args.user.as_deref().or(installed_user).unwrap_or(daemon.unit_name()).to_string();
@@ -62,7 +62,7 @@ pub(super) fn install(
         config_path,
         is_config_complete,
         directory,
-        runs_machines_on_this_host,
+        machines_are_local_processes,
         ..
     } = service;
     let user = account_name(args, daemon)?;
@@ -81,7 +81,7 @@ pub(super) fn install(
     let paths =
         UnitPaths { program, config_path: &config_path, data_dir: &directory, keys_dir: None };
     let unit_text =
-        unit::service_unit(paths, daemon.unit_name(), &user, runs_machines_on_this_host);
+        unit::service_unit(paths, daemon.unit_name(), &user, machines_are_local_processes);
     let mut steps = vec![Step::CreateAccount { name: user.clone(), home: directory.clone() }];
     steps.extend(layout.program_step());
     steps.extend([
@@ -128,9 +128,9 @@ fn configuration_step(
         });
     }
     let unused_default_path = "";
-    let path_below_root =
-        super::install_paths(&args.install.root, Some(&path), unused_default_path).below_root;
-    let bytes = std::fs::read(path_below_root).map_err(|error| Failure::local(&error, ""))?;
+    let prefixed_path =
+        super::install_paths(&args.install.root, Some(&path), unused_default_path).with_root_prefix;
+    let bytes = std::fs::read(prefixed_path).map_err(|error| Failure::local(&error, ""))?;
     let text = yard_common::decode::to_text(&bytes)
         .map_err(|error| Failure::usage(format!("{}: {}", path.display(), error.message), ""))?;
     if servers.iter().all(|server| service.coordinators.contains(server)) {

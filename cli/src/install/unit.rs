@@ -176,13 +176,13 @@ WantedBy=multi-user.target
 }
 
 /// The unit of a service (a provider or a portal). The unit `yard-COMMAND` runs `yard COMMAND`.
-/// `runs_machines_on_this_host` is true for a provider whose machines are its own child processes,
-/// as with QEMU.
+/// `machines_are_local_processes` is true for a provider whose machines are its own child
+/// processes, as with QEMU.
 pub(super) fn service_unit(
     paths: UnitPaths<'_>,
     unit_name: &str,
     user: &str,
-    runs_machines_on_this_host: bool,
+    machines_are_local_processes: bool,
 ) -> String {
     let UnitPaths { program, config_path, data_dir, .. } = paths;
     let command = unit_name.trim_start_matches("yard-");
@@ -192,11 +192,11 @@ pub(super) fn service_unit(
         format!("StateDirectory={}\nStateDirectoryMode=0700\n", relative_path.display())
     });
     let is_in_home = ["/home", "/root", "/run/user"].iter().any(|home| data_dir.starts_with(home));
-    let protect_home = if is_in_home || runs_machines_on_this_host { "read-only" } else { "yes" };
+    let protect_home = if is_in_home || machines_are_local_processes { "read-only" } else { "yes" };
     let program = program.display();
     let config_path = config_path.display();
     let data_dir = data_dir.display();
-    let sandbox = if runs_machines_on_this_host { MACHINE_HOST_SANDBOX } else { SERVICE_SANDBOX };
+    let sandbox = if machines_are_local_processes { MACHINE_HOST_SANDBOX } else { SERVICE_SANDBOX };
     let usage_exit_code = exit::USAGE;
     let refused_exit_code = yard_service::EXIT_REFUSED;
     format!(

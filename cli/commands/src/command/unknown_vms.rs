@@ -1,5 +1,6 @@
 //! Lists and deletes *unknown* VMs: those that have the cluster's tag, but no record in its state.
-//! Also warns about *leftover* VMs: those that belong to no existing pool.
+//! Also warns about *leftover* VMs, which belong to no existing pool: the unknown VMs, and the
+//! recorded ones whose pool was removed.
 
 use super::scale::WaitStatusPrinter;
 use crate::failure::{Failure, exit};
@@ -47,11 +48,11 @@ pub(super) fn print_findings(findings: &[Finding]) {
 
 /// Finds the unknown VM with this name; `None` if no provider lists one. Waits up to
 /// [`UNKNOWN_VM_REPORT_TIMEOUT`] for its provider to report it to the cluster, because only a
-/// reported VM can be deleted.
+/// reported VM can be deleted. Returns the VM even if that wait times out.
 ///
 /// # Errors
 /// If a call fails, or the VM is foreign: its name shows that the cluster did not create it.
-pub(super) async fn find_and_wait_until_reported(
+pub(super) async fn find_and_wait_for_report(
     session: &Session,
     name: &str,
 ) -> Result<Option<UnknownVm>, Failure> {
