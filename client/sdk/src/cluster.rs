@@ -33,7 +33,8 @@ pub struct ConnectOptions {
     /// Called with the reason once an API call has waited a second for a coordinator. It runs at
     /// most once per API call.
     pub on_wait: fn(&str),
-    /// Called to read the list of jobs when a job selector is `-`. The CLI reads it from stdin.
+    /// A callback that reads the list of jobs, as text, when a job selector is `-`. The CLI reads
+    /// it from stdin.
     pub job_list: fn() -> Result<String, Error>,
 }
 
@@ -68,8 +69,8 @@ pub struct Cluster {
     pub(crate) options: ConnectOptions,
     pub(crate) on_download_progress: fn(&DownloadProgress),
     /// The directory in which the list of coordinators is cached. It is set even if the addresses
-    /// were overridden: one such connection then repairs a context whose own addresses have all
-    /// become obsolete.
+    /// were overridden, so that connecting once with a working address refreshes the cache of a
+    /// context whose own addresses are all obsolete.
     coordinator_cache_dir: Option<PathBuf>,
     /// The Tokio task that renews the certificate. It is aborted when the last clone is dropped.
     _renewal_task: Arc<JoinSet<()>>,
@@ -197,16 +198,16 @@ impl Cluster {
         }
     }
 
-    pub(crate) fn notify(&self, notice: Notice) {
+    pub(crate) fn emit_notice(&self, notice: Notice) {
         (self.options.on_notice)(notice);
     }
 
-    pub(crate) fn warn(&self, text: String) {
-        self.notify(Notice::Warning(text));
+    pub(crate) fn emit_warning(&self, text: String) {
+        self.emit_notice(Notice::Warning(text));
     }
 
     pub(crate) fn emit_note(&self, text: String) {
-        self.notify(Notice::Note(text));
+        self.emit_notice(Notice::Note(text));
     }
 }
 

@@ -219,7 +219,7 @@ pub async fn warnings(cluster: &Cluster, job_id: u64, spec: &JobSpec) -> Vec<Str
 /// If the job is unknown, or no coordinator answers.
 pub async fn list_attempts(cluster: &Cluster, job_id: u64) -> Result<Rows<v1::Attempt>, Error> {
     all_pages(
-        |notice| cluster.notify(notice),
+        |notice| cluster.emit_notice(notice),
         |page| async move {
             let request =
                 v1::AttemptsRequest { job_id, page: Some(page), ..v1::AttemptsRequest::default() };
@@ -242,7 +242,7 @@ pub async fn list_task_ranges(
 ) -> Result<Vec<v1::TaskRun>, Error> {
     let request = v1::ListTasksRequest { job_id, states: states.to_vec(), ..Default::default() };
     let Rows { rows: task_ranges, .. } = all_pages(
-        |notice| cluster.notify(notice),
+        |notice| cluster.emit_notice(notice),
         |page| {
             let request = v1::ListTasksRequest { page: Some(page), ..request.clone() };
             async move {

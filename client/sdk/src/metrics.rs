@@ -132,9 +132,10 @@ pub async fn latest_values(
 /// Like [`latest_values`], for callers that can do without metrics: an error is reported as a
 /// warning, and the result is then empty.
 pub async fn latest_values_or_warn(cluster: &Cluster, job_ids: &[u64]) -> Vec<v1::TaskMetrics> {
-    let warn = |error: &Error| cluster.warn(format!("cannot show metrics: {}", error.message));
+    let warn =
+        |error: &Error| cluster.emit_warning(format!("cannot show metrics: {}", error.message));
     let response = latest_values(cluster, job_ids).await.inspect_err(warn).unwrap_or_default();
-    response.warnings.into_iter().for_each(|text| cluster.warn(text));
+    response.warnings.into_iter().for_each(|text| cluster.emit_warning(text));
     response.tasks
 }
 

@@ -157,7 +157,7 @@ fn warn_of_task_count(cluster: &Cluster, original_spec: &JobSpec, tasks: &[TaskR
     let selected_count: u32 = tasks.iter().map(|range| range.len).sum();
     let original_count = original_spec.task_count().unwrap_or(0);
     if has_only_indices && selected_count < original_count {
-        cluster.warn(format!(
+        cluster.emit_warning(format!(
             "YARD_TASK_COUNT counts only the repeated tasks, and is no longer {original_count}; if \
              the program divides its data by it, give it that number in another way"
         ));
@@ -219,7 +219,7 @@ async fn submit_from_checkpoint<F: Future<Output = Result<SubmittedRetry, Error>
         None => "the beginning".into(),
     };
     let warning = format!("job {job_id} {problem}, so the new job starts from {start}");
-    submit(spec).await.inspect(|_| cluster.warn(warning))
+    submit(spec).await.inspect(|_| cluster.emit_warning(warning))
 }
 
 /// Fails if the job has not finished yet.
@@ -298,9 +298,9 @@ fn scan_replacement_code(
     let bundle = code::scan(root, &GeneratedFiles::new())?;
     check_python_package_list(&spec, &bundle)?;
     let manifest_warning = crate::batch_manifest::check(&spec, Some(root), &bundle.generated)?;
-    manifest_warning.into_iter().for_each(|warning| cluster.warn(warning));
+    manifest_warning.into_iter().for_each(|warning| cluster.emit_warning(warning));
     bundle.summary().iter().for_each(|line| cluster.emit_note(line.clone()));
-    bundle.warnings.iter().for_each(|line| cluster.warn(line.clone()));
+    bundle.warnings.iter().for_each(|line| cluster.emit_warning(line.clone()));
     Ok(Arc::new(bundle))
 }
 
@@ -344,9 +344,9 @@ async fn submit_retry(
         Err(error) if new_bundle.is_some() => return Err(error),
         Err(error) => return Err(explain_private_code(cluster, original_job, error).await),
     };
-    crate::submit::report_prices(|notice| cluster.notify(notice), &response);
+    crate::submit::report_prices(|notice| cluster.emit_notice(notice), &response);
     for warning in &response.warnings {
-        cluster.warn(view::submission::format_warning(warning));
+        cluster.emit_warning(view::submission::format_warning(warning));
     }
     let tasks_suffix = match tasks {
         [] => String::new(),

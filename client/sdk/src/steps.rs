@@ -31,7 +31,7 @@ pub async fn list(
         let response = cluster.client.call(request).await?;
         Ok((response.steps, response.page))
     };
-    Ok(all_pages(|notice| cluster.notify(notice), fetch_page).await?.rows)
+    Ok(all_pages(|notice| cluster.emit_notice(notice), fetch_page).await?.rows)
 }
 
 /// Connects to a running task from outside, in order to run or to signal a step. The connection

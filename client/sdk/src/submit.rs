@@ -96,7 +96,7 @@ pub async fn send(
     strict: bool,
 ) -> Result<v1::SubmitResponse, Error> {
     let bundle = scan(prepared)?;
-    let notify = |notice| cluster.notify(notice);
+    let notify = |notice| cluster.emit_notice(notice);
     if strict {
         // The coordinator's warnings are errors too, so get them from a dry run. Fail on the code's
         // warnings first, because even a dry run uploads the code, which may contain credentials.

@@ -34,7 +34,7 @@ pub async fn selected_tasks(
         ..Default::default()
     };
     let Rows { rows: task_ranges, .. } = all_pages(
-        |notice| cluster.notify(notice),
+        |notice| cluster.emit_notice(notice),
         |page| {
             let request = v1::ListTasksRequest { page: Some(page), ..request.clone() };
             async move {
@@ -92,7 +92,7 @@ pub(crate) async fn attempt_nodes(
         len: last_task.index - first_task.index + 1,
     });
     let Rows { rows: attempts, .. } = all_pages(
-        |notice| cluster.notify(notice),
+        |notice| cluster.emit_notice(notice),
         |page| async move {
             let request = v1::AttemptsRequest { job_id, tasks: range, page: Some(page) };
             cluster

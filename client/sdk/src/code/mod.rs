@@ -99,7 +99,7 @@ async fn try_upload(cluster: &Cluster, bundle: &Arc<CodeBundle>) -> Result<(), E
     let missing_contents = upload.missing.iter().filter_map(|index| contents.get(*index as usize));
     let missing_bytes =
         missing_contents.clone().fold(0, |sum: u64, content| sum.saturating_add(content.len));
-    cluster.notify(Notice::Uploading { bytes: missing_bytes, root: bundle.root.clone() });
+    cluster.emit_notice(Notice::Uploading { bytes: missing_bytes, root: bundle.root.clone() });
     let missing_hashes: HashSet<Hash> = missing_contents.map(|content| content.sha256).collect();
     let sender = upload.sender();
     let bundle = Arc::clone(bundle);

@@ -1,7 +1,8 @@
 //! A job's managed checkpoints as the source of a download, such as `812:checkpoint`.
 //!
 //! **Invariant.** A destination never mixes the files of two checkpoints. All calls of a download
-//! use one *pinned* name, and a marker file records that name until the download is complete.
+//! use one *pinned* name, which refers to the same checkpoint even after the job saves a newer one.
+//! A marker file records that name until the download is complete.
 
 use super::download::Summary;
 use super::location::fetch_spec;
@@ -18,7 +19,8 @@ use yard_runtime::download::{LocatedEntry, RemoteEntryKind, partial_file_path};
 
 /// How many checkpoints one download tries, if the job keeps replacing them.
 pub(super) const CHECKPOINT_TRIES_MAX: u32 = 4;
-/// The name of the marker file in a directory, and its suffix next to a single file.
+/// The marker's file name inside a downloaded directory. For a single file, the marker's path is
+/// that file's path with this suffix.
 const MARKER_NAME: &str = ".yard-checkpoint";
 
 /// The local path of a download, with its marker file.
@@ -28,15 +30,15 @@ struct Destination<'a> {
     marker_path: PathBuf,
 }
 
-/// Whether `name` refers to a managed checkpoint of a job: it has the form of a checkpoint name,
-/// the job has managed checkpoints, and none of its outputs has that name.
+/// Returns whether `name` refers to a managed checkpoint of a job. That is so if it has the form of
+/// a checkpoint name, the job has managed checkpoints, and none of its outputs has that name.
 pub fn names_checkpoint(spec: &JobSpec, name: &str) -> bool {
     CheckpointName::parse(name).is_some()
         && spec.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.is_managed())
         && !spec.outputs.0.keys().any(|output_name| output_name.as_str() == name)
 }
 
-/// Like [`names_checkpoint`], for a job's id.
+/// Like [`names_checkpoint`], but fetches the job's spec by `job_id`.
 ///
 /// # Errors
 /// If the name can only mean a checkpoint, but the cluster stores none for the job.
@@ -44,7 +46,8 @@ pub async fn is_checkpoint(cluster: &Cluster, job_id: u64, name: &str) -> Result
     if CheckpointName::parse(name).is_none() {
         return Ok(false);
     }
-    // A spec that this version cannot parse is left to the coordinator.
+    // If this version cannot parse the spec, treat the name as an ordinary path, and let the
+    // coordinator resolve it.
     let Some(spec) = fetch_spec(cluster, job_id).await? else { return Ok(false) };
     if spec.outputs.0.keys().any(|output_name| output_name.as_str() == name) {
         return Ok(false);
@@ -63,7 +66,8 @@ pub async fn is_checkpoint(cluster: &Cluster, job_id: u64, name: &str) -> Result
     Err(Error::new(ErrorKind::NotFound, message, fix))
 }
 
-/// Lists the root of a checkpoint, for its pinned name and the notes about it.
+/// Lists the root of a checkpoint. The response has notes about the checkpoint, and its *pinned*
+/// name, which still refers to it after the job saves a newer one.
 ///
 /// # Errors
 /// If there is no such checkpoint, or it cannot be read.
@@ -75,8 +79,8 @@ pub async fn describe(
     Ok(cluster.client.list_files(v1::ListFilesRequest { place: Some(root), page }).await?)
 }
 
-/// Runs `download`, which writes a located entry of a checkpoint to `target`. If that checkpoint is
-/// dropped meanwhile, starts again with the newest one.
+/// Runs `download`, which writes `located`, a file or directory of a checkpoint, to `target`. If
+/// the job replaces that checkpoint meanwhile, starts again with the newest one.
 pub(super) async fn download_consistently(
     cluster: &Cluster,
     files: &RemoteFiles<'_>,

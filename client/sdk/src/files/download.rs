@@ -160,7 +160,7 @@ async fn download_tasks(
             }
             Err(error) => {
                 let missing = format!("{}: {}", target.display(), error.message);
-                cluster.notify(Notice::Missing(missing.clone()));
+                cluster.emit_notice(Notice::Missing(missing.clone()));
                 Summary { missing: vec![missing], ..Summary::default() }
             }
         };
@@ -174,7 +174,7 @@ async fn download_tasks(
     }
     if tasks.len() > 1 && !incomplete_tasks.is_empty() {
         let path = target.into();
-        cluster.notify(Notice::TasksIncomplete {
+        cluster.emit_notice(Notice::TasksIncomplete {
             path,
             incomplete: incomplete_tasks,
             tasks: tasks.len(),
@@ -218,7 +218,7 @@ async fn download_entry(
                 text::bytes(resumed_bytes)
             ));
         }
-        cluster.notify(Notice::FileDownloaded { path: target.into(), bytes });
+        cluster.emit_notice(Notice::FileDownloaded { path: target.into(), bytes });
         return Ok(Summary { files: 1, bytes, missing: Vec::new() });
     }
     let mut nodes_with_files = located.nodes.clone();
@@ -290,7 +290,7 @@ async fn download_directory(
 
 fn warn(cluster: &Cluster, warning: Option<String>) {
     if let Some(warning) = warning {
-        cluster.notify(Notice::Warning(warning));
+        cluster.emit_notice(Notice::Warning(warning));
     }
 }
 
@@ -301,7 +301,7 @@ fn notify_and_summarize(cluster: &Cluster, target: &Path, mut report: DownloadRe
     }
     let summary =
         Summary { files: report.files, bytes: report.bytes, missing: report.missing.clone() };
-    cluster.notify(Notice::DirectoryDownloaded { path: target.into(), report });
+    cluster.emit_notice(Notice::DirectoryDownloaded { path: target.into(), report });
     summary
 }
 

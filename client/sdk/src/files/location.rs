@@ -191,13 +191,13 @@ impl FileLocation {
         // Files are *undeclared* if the job wrote them outside its declared outputs. That applies
         // only below the output root, never to logs and scratch files.
         let mut is_declared = true;
-        let mut names_checkpoint = false;
+        let mut refers_to_checkpoint = false;
         if location.root() == v1::FileRoot::Output {
             let (name, relative_path) =
                 location.path.split_once('/').unwrap_or((&location.path, ""));
-            names_checkpoint = is_checkpoint(cluster, job_id, name).await?;
+            refers_to_checkpoint = is_checkpoint(cluster, job_id, name).await?;
             is_declared =
-                names_checkpoint || declares_output(cluster, spec.as_ref(), job_id, name)?;
+                refers_to_checkpoint || declares_output(cluster, spec.as_ref(), job_id, name)?;
             if name == CODE_DIRECTORY_NAME && !is_declared {
                 let root = v1::FileRoot::Code.into();
                 let path = relative_path.into();
@@ -218,7 +218,7 @@ impl FileLocation {
                 files.select_only_file(file_name).await;
             }
         }
-        Ok(if names_checkpoint {
+        Ok(if refers_to_checkpoint {
             let as_checkpoint = |task: TaskFiles<'a>| TaskFiles {
                 files: task.files.map(|files| files.into_checkpoint(scope.attempt)),
                 ..task
@@ -322,7 +322,7 @@ fn declares_output(
 ) -> Result<bool, Error> {
     let Some(spec) = spec else { return Ok(false) };
     if let Some(warning) = output_path::shared_path_warning(spec, job_id, name) {
-        cluster.notify(Notice::Warning(warning));
+        cluster.emit_notice(Notice::Warning(warning));
     }
     match spec.outputs.0.iter().find(|(output_name, _)| output_name.as_str() == name) {
         Some((_, output)) if !output.is_stored() => {

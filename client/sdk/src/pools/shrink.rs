@@ -115,7 +115,7 @@ pub async fn existing_machines(cluster: &Cluster, pool: &str) -> Result<Vec<v1::
             v1::ListMachinesRequest { page: Some(page), pool: pool.into(), deleted: false };
         cluster.client.machines(request).await.map(|response| (response.machines, response.page))
     };
-    Ok(all_pages(|notice| cluster.notify(notice), fetch_page).await?.rows)
+    Ok(all_pages(|notice| cluster.emit_notice(notice), fetch_page).await?.rows)
 }
 
 fn summarize_removals(machines: &[&v1::Machine], action: v1::RunningJobs) -> Option<String> {

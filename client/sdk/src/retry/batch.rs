@@ -54,7 +54,7 @@ pub(super) async fn continue_job(
         if options.failed {
             return refuse(&problem);
         }
-        cluster.warn(format!("job {job_id} {problem}, so the new job scores all items"));
+        cluster.emit_warning(format!("job {job_id} {problem}, so the new job scores all items"));
     }
     let rescores_failed_items = options.failed || batch.rescore_failed;
     if !earlier_jobs.is_empty() {
@@ -102,7 +102,7 @@ async fn find_earlier_jobs(
         }
         // The files in a `batch.output` outlive their job.
         if !response.as_ref().map_or(!batch.is_managed(), |response| has_results(response, batch)) {
-            cluster.warn(format!(
+            cluster.emit_warning(format!(
                 "the results of job {job_id} were removed or have expired, so its items are \
                  scored again"
             ));
@@ -111,7 +111,7 @@ async fn find_earlier_jobs(
         let earlier_code = response.and_then(|response| response.code);
         if earlier_code.zip(code).is_some_and(|(earlier_code, code)| earlier_code.tree != code.tree)
         {
-            cluster.warn(format!(
+            cluster.emit_warning(format!(
                 "the results that are kept from job {job_id} were computed with other code; to \
                  score all items with the same code, submit the job file again"
             ));

@@ -228,7 +228,7 @@ async fn select_failed(
         return Err(refusal("no task has failed"));
     }
     if let Some(first_omitted) = tasks.get(SPEC_ENTRIES_MAX) {
-        cluster.warn(format!(
+        cluster.emit_warning(format!(
             "a job lists at most {SPEC_ENTRIES_MAX} ranges of tasks, so the failed tasks from {} \
              on are omitted",
             first_omitted.first

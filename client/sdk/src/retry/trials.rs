@@ -49,7 +49,7 @@ pub(super) async fn select(
     }
     if ranges.len() > SPEC_ENTRIES_MAX {
         ranges.truncate(SPEC_ENTRIES_MAX);
-        cluster.warn(format!(
+        cluster.emit_warning(format!(
             "one job retries at most {SPEC_ENTRIES_MAX} ranges of trials; when the new job has \
              finished, retry the others from it"
         ));
@@ -93,7 +93,7 @@ pub(super) fn warn_of_other_code(
     if let Some(job_id) = base_search
         && old_code.is_some_and(|old_code| old_code.tree != new_code.tree)
     {
-        cluster.warn(format!(
+        cluster.emit_warning(format!(
             "the trials that are kept from job {job_id} have run other code; to run all trials \
              with the same code, submit the job file again"
         ));
