@@ -40,8 +40,8 @@ pub fn clamp_interval_ms(interval_ms: u64, lease_ms: u64) -> u64 {
 }
 
 /// How much longer the failure detector waits for a node's heartbeat than it would with the
-/// shortest interval. With this addition, a node becomes suspect once it has sent no heartbeat for
-/// two of its own intervals.
+/// shortest interval. With this addition, it marks a node `Suspect` after two of that node's own
+/// intervals without a heartbeat.
 #[must_use]
 pub fn extra_detection_delay_ms(interval_ms: u64, lease_ms: u64) -> u64 {
     2 * (clamp_interval_ms(interval_ms, lease_ms) - INTERVAL_MS_MIN)

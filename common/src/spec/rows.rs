@@ -51,8 +51,9 @@ fn is_json(file: &str, text: &str) -> bool {
         || matches!(extension, Some("jsonl" | "ndjson" | "json"))
 }
 
-/// A note on the first string of a JSON row that has another type in `YARD_PARAMS`. Storing the
-/// types could push a large file over the size limit of a job.
+/// Returns a note on the row's first quoted value that becomes a number or a Boolean in
+/// `YARD_PARAMS`. Rows are stored without types, because the types could push a large file over the
+/// size limit of a job.
 fn string_type_note(row: &Node) -> Option<String> {
     let Value::Map(entries) = &row.value else { return None };
     entries.iter().find_map(|(key, node)| {
@@ -94,11 +95,10 @@ impl Rows {
         Location { line, column, origin: Origin::Rows(self.file.clone()) }
     }
 
-    /// Adds a row, and returns whether the limit allows reading more. The first row beyond the
-    /// limit is kept, so that validation later rejects the file as too long.
-    pub(super) fn push_row(&mut self, row: Node) -> bool {
-        self.list.push(row);
-        self.list.len() <= ARRAY_EACH_ROWS_MAX
+    /// Whether there are too many rows, so that reading can stop. The first row beyond the limit is
+    /// kept, so that validation later rejects the file as too long.
+    fn is_over_limit(&self) -> bool {
+        self.list.len() > ARRAY_EACH_ROWS_MAX
     }
 
     /// Reads JSON Lines with one mapping per line, or a single JSON value that is a mapping or a
@@ -117,7 +117,8 @@ impl Rows {
             for item in items {
                 let line_offset = 0;
                 let row = self.with_file_locations(item, line_offset);
-                if !self.push_row(row) {
+                self.list.push(row);
+                if self.is_over_limit() {
                     break;
                 }
             }
@@ -135,7 +136,8 @@ impl Rows {
             }
             if let Some(node) = node {
                 let row = self.with_file_locations(node, line_offset);
-                if !self.push_row(row) {
+                self.list.push(row);
+                if self.is_over_limit() {
                     break;
                 }
             }

@@ -77,7 +77,8 @@ fn try_read(text: &str, rows: &mut Rows, problems: &mut Problems) -> Result<(), 
             (Key { text: name.text.clone(), at: location.clone() }, Node { value, at: location })
         };
         let value = Value::Map(column_indexes.iter().map(column_entry).collect());
-        rows.push_row(Node { value, at: rows.location(*line, 1) });
+        let row = Node { value, at: rows.location(*line, 1) };
+        rows.list.push(row);
     }
     Ok(())
 }
