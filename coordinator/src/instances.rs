@@ -36,13 +36,16 @@ pub(crate) enum CloseReason {
 /// The payload of a query, and the channel for its answer.
 pub(crate) type Query = (Bytes, oneshot::Sender<Bytes>);
 
+/// The one-time event that an instance has become active. Clones share it.
+#[derive(Clone, Default)]
+pub(crate) struct ActivationSignal(CancellationToken);
+
 /// The handle that [`Instances::attach`] returns to an instance's stream.
 pub(crate) struct Attachment {
     /// Identifies the instance in the registry.
     pub(crate) serial: u64,
-    /// Fires when the instance becomes active. The token serves as a one-time event: to cancel it
-    /// is to fire it.
-    pub(crate) activation_signal: CancellationToken,
+    /// Fires when the instance becomes active.
+    pub(crate) activation_signal: ActivationSignal,
     /// Resolves when the instance is removed from the registry.
     pub(crate) closed: oneshot::Receiver<CloseReason>,
     /// Queries to forward to the instance.
@@ -53,8 +56,8 @@ pub(crate) struct Attachment {
 pub(crate) struct OldestInstance {
     pub(crate) serial: u64,
     pub(crate) instance: ServiceInstance,
-    /// The leader fires this, by cancelling the token, once the instance is active.
-    pub(crate) activation_signal: CancellationToken,
+    /// The leader fires this once the instance is active.
+    pub(crate) activation_signal: ActivationSignal,
 }
 
 #[derive(Default)]
@@ -70,9 +73,24 @@ struct Entry {
     serial: u64,
     instance: ServiceInstance,
     heartbeat_deadline: Instant,
-    activation_signal: CancellationToken,
+    activation_signal: ActivationSignal,
     close_tx: oneshot::Sender<CloseReason>,
     query_tx: mpsc::Sender<Query>,
+}
+
+impl ActivationSignal {
+    pub(crate) fn fire(&self) {
+        self.0.cancel();
+    }
+
+    pub(crate) fn has_fired(&self) -> bool {
+        self.0.is_cancelled()
+    }
+
+    /// Completes once the signal has fired, even if it fired before this call.
+    pub(crate) async fn fired(&self) {
+        self.0.cancelled().await;
+    }
 }
 
 impl CloseReason {
@@ -109,13 +127,13 @@ impl Instances {
         let serial = registry.last_serial;
         let entries = registry.services.entry(service).or_default();
         if entries.len() >= SERVICE_INSTANCES_MAX {
-            // Redirect rather than refuse, since some entries may be dead streams that are about to
-            // expire.
+            // Let the instance retry rather than refuse it, since some entries may be dead streams
+            // that are about to expire.
             return Err(CloseReason::Reconnect(format!(
                 "the service has reached its limit of {SERVICE_INSTANCES_MAX} instances; stop one"
             )));
         }
-        let activation_signal = CancellationToken::new();
+        let activation_signal = ActivationSignal::default();
         let (close_tx, closed) = oneshot::channel();
         let heartbeat_deadline = Instant::now() + HEARTBEAT_TIMEOUT;
         let (query_tx, queries) = mpsc::channel(QUERIES_MAX);
@@ -184,7 +202,7 @@ impl Instances {
     /// Queries the oldest instance of a service, which is active or is about to be activated.
     /// Returns `None` if there is no instance, or if it disconnects or has too many pending
     /// queries.
-    pub(crate) async fn query_active(&self, service: PrincipalId, payload: Bytes) -> Option<Bytes> {
+    pub(crate) async fn query_oldest(&self, service: PrincipalId, payload: Bytes) -> Option<Bytes> {
         let (answer_tx, answer_rx) = oneshot::channel();
         self.lock()
             .services

@@ -64,8 +64,7 @@ async fn reconcile_active_instance(
         }
         return Ok(());
     };
-    // The signal is a `CancellationToken` that serves as a one-time event: "cancelled" means sent.
-    let is_already_active = activation_signal.is_cancelled();
+    let is_already_active = activation_signal.has_fired();
     if is_already_active {
         return Ok(());
     }
@@ -80,8 +79,7 @@ async fn reconcile_active_instance(
     match activation_result {
         Ok(()) => {
             tracing::info!(service = name, host = &*instance.host, "a service instance is active");
-            // Send the signal.
-            activation_signal.cancel();
+            activation_signal.fire();
         }
         Err(reason) => coordinator.service_instances.detach(id, instance_serial, reason),
     }

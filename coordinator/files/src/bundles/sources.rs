@@ -60,7 +60,7 @@ struct Reader {
     ended_at_ms: Option<u64>,
 }
 
-/// The nodes that download one content.
+/// The nodes that download the same content.
 #[derive(Debug, Default)]
 struct DownloadTree {
     /// In the order of their requests.
@@ -198,11 +198,11 @@ struct Downloads {
     by_content: BTreeMap<Hash, DownloadTree>,
 }
 
-/// Tracks the downloads of all contents, and chooses their sources. Clones share the state.
+/// Tracks all downloads by content hash, and chooses their sources. Clones share the state.
 #[derive(Clone, Default)]
 pub struct DownloadSources(Arc<Mutex<Downloads>>);
 
-/// A gRPC call in which a node downloads a content. The call counts as ended when this is dropped.
+/// A gRPC call in which a node downloads content. The call counts as ended when this is dropped.
 pub struct DownloadGuard {
     sources: DownloadSources,
     env: Arc<dyn Env>,
@@ -240,9 +240,9 @@ impl DownloadSources {
 }
 
 impl DownloadGuard {
-    /// Switches this redirected download to this coordinator, if it is the oldest one and the
-    /// coordinator has had capacity for another direct download for long enough. Returns whether it
-    /// did.
+    /// Switches this redirected download to this coordinator, and returns whether it did. That
+    /// requires that it is the oldest open one, that a direct slot is free, and that no direct
+    /// download has ended in the last `TAKEOVER_DELAY_MS`.
     pub fn try_take_over(&self) -> bool {
         let mut downloads = self.sources.lock();
         let now_ms = self.env.monotonic_ms();
@@ -264,7 +264,7 @@ impl Drop for DownloadGuard {
 mod tests {
     use super::*;
 
-    /// The downloads of one content. A call's id is its node's id. Nodes 0 to 99 are in pool 0,
+    /// Downloads of the same content. A call's id is its node's id. Nodes 0 to 99 are in pool 0,
     /// nodes 100 to 199 in pool 1, and so on.
     #[derive(Default)]
     struct Fixture {

@@ -69,7 +69,7 @@ impl Api {
                 .map(|id| state.pools[id].name.to_string())
                 .collect(),
         };
-        let query = self.service_instances.query_active(provider_id, check.to_payload()?);
+        let query = self.service_instances.query_oldest(provider_id, check.to_payload()?);
         // The provider abandons the check after `QUERY_TIMEOUT`; allow one more heartbeat interval
         // for its reply.
         let reply = timeout(QUERY_TIMEOUT + HEARTBEAT_INTERVAL, query).await;

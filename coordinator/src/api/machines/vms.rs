@@ -83,7 +83,7 @@ impl Api {
             return error_listing(problem);
         }
         let query = async {
-            self.service_instances.query_active(id, VmQuery { cluster }.to_payload().ok()?).await
+            self.service_instances.query_oldest(id, VmQuery { cluster }.to_payload().ok()?).await
         };
         // Wait slightly longer than the instance may work on the query, so that its reply can
         // arrive.

@@ -12,7 +12,7 @@ use super::portal;
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
-use crate::instances::{Attachment, CloseReason, Query};
+use crate::instances::{ActivationSignal, Attachment, CloseReason, Query};
 use crate::provisioning::provider;
 use crate::sessions::ResponseStream;
 use bytes::Bytes;
@@ -21,7 +21,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::{Instant, sleep_until, timeout};
-use tokio_util::sync::CancellationToken;
 use tonic::Streaming;
 use yard_common::id::{LogIndex, PrincipalId};
 use yard_core::provision::ServiceKind;
@@ -48,9 +47,8 @@ struct Session {
     kind: ServiceKind,
     /// Identifies the instance in the leader's registry of instances.
     instance_serial: u64,
-    /// Is cancelled when the instance becomes active. The cancellation is only a signal, and aborts
-    /// nothing.
-    activation_signal: CancellationToken,
+    /// Fires when the instance becomes active.
+    activation_signal: ActivationSignal,
     inbound: Streaming<MessageFromInstance>,
     applied_index: watch::Receiver<LogIndex>,
     /// The last work that was sent; `None` if the instance has not been active yet.
@@ -224,8 +222,7 @@ impl Session {
             let applied_index = &mut self.applied_index;
             let next_recompute_at = self.next_recompute_at;
             let work_due = async move {
-                // The token is cancelled once the instance becomes active.
-                activation_signal.cancelled().await;
+                activation_signal.fired().await;
                 sleep_until(next_recompute_at).await;
                 applied_index.changed().await
             };

@@ -10,7 +10,7 @@ use yard_core::state::{Assignment, Job, State, TaskPhase, TaskStatus};
 use yard_present::view::remark;
 use yard_proto::v1;
 
-/// The maximum number of nodes whose logs one explanation reads, and that one remark names.
+/// An explanation reads the logs of at most this many nodes, and a remark names at most this many.
 const NODES_MAX: usize = 8;
 /// The prefix of a node's messages about volumes, in the stderr of its first rank.
 const VOLUME_MESSAGE_PREFIX: &str = "yard: mounts: ";
