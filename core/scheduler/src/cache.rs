@@ -22,7 +22,7 @@ pub struct Cache {
     pub(crate) topology: Topology,
     /// The attempts that can be preempted. Empty unless some queue may preempt.
     pub(crate) victim_index: VictimIndex,
-    /// Nodes that the cloud may reclaim soon, and that still accept jobs.
+    /// Nodes that are at risk of a spot interruption, but still accept jobs.
     pub(crate) at_risk_nodes: BTreeSet<NodeId>,
     /// Nodes with a drain or a maintenance window. Their availability depends on the time, so each
     /// refresh indexes them again, even if they are unchanged in the view.
@@ -34,9 +34,7 @@ impl Cache {
     pub(crate) fn refresh(&mut self, view: &State, now_ms: u64) {
         let mut changed_nodes = std::mem::take(&mut self.time_dependent_nodes);
         match self.indexed_view.take().filter(|old_view| has_same_settings(old_view, view)) {
-            Some(old_view) => {
-                self.update_job_and_attempt_indexes(&old_view, view, &mut changed_nodes)
-            }
+            Some(old_view) => self.apply_changes_since(&old_view, view, &mut changed_nodes),
             None => {
                 *self = Cache { job_classes: JobClasses::from_state(view), ..Cache::default() };
                 if has_preempting_queue(view) {
@@ -70,9 +68,9 @@ impl Cache {
         self.indexed_view = Some(Box::new(view.clone()));
     }
 
-    /// Updates the indexes of jobs and attempts. Adds to `changed_nodes` the nodes that must be
-    /// indexed again.
-    fn update_job_and_attempt_indexes(
+    /// Compares `view` with `old_view`. Updates the indexes of the jobs and attempts that differ,
+    /// and adds to `changed_nodes` the nodes that the caller must index again.
+    fn apply_changes_since(
         &mut self,
         old_view: &State,
         view: &State,

@@ -9,9 +9,9 @@ use yard_core::state::State;
 /// scheduler's cache, which outlives a round.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VictimIndex {
-    /// The attempts with each preemption profile, as `(unsaved_since_ms, allocation,
-    /// started_at_ms)`. The first value is the time since which the attempt has saved no
-    /// checkpoint.
+    /// The attempts that may be preempted, grouped by the properties that preemption rules depend
+    /// on. Each is `(unsaved_since_ms, allocation, started_at_ms)`. The first value is the time
+    /// since which the attempt has saved no checkpoint.
     pub(crate) preemptible_by_profile: BTreeMap<VictimProfile, BTreeSet<(u64, AllocationId, u64)>>,
     /// The attempts that are being stopped, whether preemptible or not.
     pub(crate) stopping_attempts: BTreeSet<AllocationId>,

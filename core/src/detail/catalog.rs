@@ -8,8 +8,9 @@
 //! names are frozen too. For a new entry, use the function name as the key, followed by the
 //! parameters.
 //!
-//! A message completes the sentence that `Rejection` starts for the variant that carries it. For
-//! example, `WrongState` starts with "job 7 is".
+//! The variant of `Rejection` that carries a detail puts a prefix before its message (see
+//! `core/src/command/message.rs`). Most prefixes end with a colon. Two begin a sentence that the
+//! message completes: "job 7 is" for `WrongState`, and "this operation requires" for `NotAllowed`.
 
 use super::{Detail, KeyPart};
 use yard_common::format_duration;
@@ -86,7 +87,8 @@ catalog! {
              or a digit"
         message "not a valid name; use 1 to {max} lowercase letters, digits, '-' and single '_', \
                  starting with a letter or digit";
-    // The rule for names below the feature level `NODE_FAULTS`: no underscores.
+    // Names may not contain underscores until the cluster reaches feature level 1. That level is
+    // called `NODE_FAULTS`, after another of its changes.
     invalid_plain_name(max)
         key "not a legal name: 1 to {max} of a-z, 0-9 and -, the first of them no -"
         message "not a valid name; use 1 to {max} lowercase letters, digits and '-', starting \
@@ -137,7 +139,7 @@ catalog! {
              them a letter or _"
         message "not a valid Unix login; use 1 to {max} letters, digits, '_', '-', '.', '@', '+' \
                  and '\\', starting with a letter or '_'";
-    // The rule for logins below the feature level `NODE_FAULTS`.
+    // The stricter rule for logins, which applies until the cluster reaches feature level 1.
     invalid_plain_login()
         key "not a legal login: 1 to 32 of a-z, 0-9, _ and -, the first of them a-z or _"
         message "not a valid Unix login; use 1 to 32 lowercase letters, digits, '_' and '-', \
@@ -191,6 +193,8 @@ catalog! {
         key "{incarnation}; this life is {current} already"
         message "{incarnation} is not newer than the cluster's incarnation {current}; check the \
                  system clock";
+    // `next` is the next allocation id. Each incarnation has its own range of ids, and `next` is
+    // already past the start of the range of `incarnation`.
     incarnation_behind_allocations(incarnation, next)
         key "{incarnation}; allocation {next} belongs to a later one"
         message "{incarnation} is older than allocation {next}; check the system clock";
@@ -242,7 +246,7 @@ catalog! {
     default_is_permanent()
         key "what is called default stays"
         message "the cluster always keeps the workspace, pool and queue named 'default'";
-    // `holds` is the number of experiments, volumes and secrets in the workspace.
+    // `holds` counts the workspace's other objects: its experiments, volumes and secrets.
     workspace_not_empty(jobs, holds)
         key "{jobs} jobs, and {holds} experiments, volumes and secrets are in it"
         message "the workspace is not empty (jobs: {jobs}; experiments, volumes and secrets: \
@@ -250,7 +254,7 @@ catalog! {
     pool_not_empty(nodes)
         key "{nodes} nodes are in it"
         message "the pool is not empty (nodes: {nodes}); remove its nodes first";
-    // `user` is the object that refers to the pool, such as a queue; it is not a user account.
+    // `user` names the object that uses the pool, such as a queue.
     pool_referenced(user)
         key "{user} names it"
         message "{user} refers to this pool; change or remove that first";
@@ -421,6 +425,7 @@ catalog! {
     workspace_fixed()
         key "a job stays in its workspace"
         message "a job cannot move to another workspace; submit a new job there";
+    // `lowest` is the absolute value of the minimum priority.
     priority_out_of_range(priority, lowest, max)
         key "{priority} is outside -{lowest} to {max}"
         message "{priority} is out of range; the queue allows -{lowest} to {max}";
@@ -440,6 +445,7 @@ catalog! {
     indices_differ(other)
         key "job {other} has other indices than this one"
         message "job {other} has different task indices; both arrays need the same indices";
+    // A job's role, or "group" in keys, is a group of its nodes. It is unrelated to a user's role.
     no_such_role()
         key "there is no such group"
         message "the job has no such role";
@@ -457,6 +463,8 @@ catalog! {
         key "arrays that wait for one array by index"
         message "too many arrays depend on the same array by index; depend on the whole job \
                  instead";
+    // A quota on unfinished jobs is reached. Until the cluster reaches the feature level
+    // `USER_QUOTAS`, this entry is used instead of the next ones, which name the quota.
     unfinished_jobs()
         key "jobs that have not ended"
         message "too many unfinished jobs; wait until some finish, or ask an operator to raise \
@@ -525,7 +533,7 @@ catalog! {
         key "ranges of a chain rise, are not empty, and hold few tasks"
         message "a chain's task ranges must be ascending, non-empty and within the chain size \
                  limit";
-    // `run` identifies the task.
+    // `run` is a range of consecutive task indices, all of which are in `state`.
     task_not_queued(run, state)
         key "task {run} is {state}"
         message "task {run} is {state}, not Queued";
@@ -541,7 +549,8 @@ catalog! {
     gang_too_large()
         key "more nodes than a gang may have"
         message "the placement exceeds the maximum gang size";
-    // A share is an assignment: the part of a placement on one node.
+    // A share is an assignment: the part of a placement on one node. Here and in the next entries,
+    // a role or group is a group of the job's nodes.
     shares_unsorted()
         key "shares come group by group"
         message "shares must be sorted by role";
@@ -585,13 +594,17 @@ catalog! {
         key "sso_subject_taken {name}"
         message "already linked to this account of the identity provider; to link the account to \
                  another user, an admin first runs `yard user sso {name} --off`";
+    // A user's roles come from single sign-on, so they cannot be set by hand. The message follows
+    // "user NAME is".
     sso_roles(name)
         key "sso_roles {name}"
         message "given roles by the identity provider's groups; to set them here, first run \
                  `yard user sso {name}`";
+    // The limit is on a user's unredeemed session tokens for the portal, one per sign-in link.
     too_many_sessions()
         key "too_many_sessions"
         message "you have too many unused sign-in links; they expire after five minutes";
+    // The message follows "service NAME is".
     not_a_user()
         key "not_a_user"
         message "not a user: it has no roles and cannot be disabled; remove it with `yard service \
@@ -607,6 +620,7 @@ catalog! {
         key "foreign_vm {name}"
         message "the VM {name} has this cluster's tag, but the cluster generates no such name and \
                  so did not create it; delete the VM, or remove its tag, with the cloud's tools";
+    // `old` and `new` are cloud accounts. The message follows "service NAME is".
     account_differs(old, new)
         key "account_differs {old} {new}"
         message "responsible for machines in {old}, but this instance manages {new} and would \
@@ -713,6 +727,7 @@ catalog! {
     reserved(name)
         key "reserved {name}"
         message "reservation {name} uses it; see `yard reservation ls`";
+    // The message follows "this operation requires".
     queue_access_denied(queue)
         key "queue_access_denied {queue}"
         message "a user or workspace in the access list of queue {queue}; see `yard queue show \

@@ -28,7 +28,7 @@ pub(crate) fn find(observation: &Observation) -> Option<(&RankSummary, Reason)> 
     };
     let stopped = select(|summary| summary.is_stopped);
     let communicating = select(RankSummary::is_communicating);
-    let local = select(|summary| summary.status == Status::Local);
+    let non_communicating = select(|summary| summary.status == Status::NotCommunicating);
     let exited = select(|summary| summary.status == Status::Exited);
     let unknown = select(|summary| summary.status == Status::Unknown);
     if let Some(first) = stopped.first() {
@@ -36,12 +36,15 @@ pub(crate) fn find(observation: &Observation) -> Option<(&RankSummary, Reason)> 
         return (!is_whole_gang).then_some((first, Reason::Stopped));
     }
     if communicating.is_empty() {
-        let is_alone = local.len() == 1 && unknown.is_empty() && !observation.is_incomplete;
-        let culprit = if is_alone { Some(local[0]) } else { odd_one_out(&local) };
+        let is_alone =
+            non_communicating.len() == 1 && unknown.is_empty() && !observation.is_incomplete;
+        let culprit =
+            if is_alone { Some(non_communicating[0]) } else { odd_one_out(&non_communicating) };
         return culprit.map(|summary| (summary, Reason::Different));
     }
-    if !local.is_empty() {
-        return absent_rank(&local, communicating.len()).map(|summary| (summary, Reason::Absent));
+    if !non_communicating.is_empty() {
+        return absent_rank(&non_communicating, communicating.len())
+            .map(|summary| (summary, Reason::Absent));
     }
     let lagging_ranks = &observation.lagging_nccl_ranks;
     let lagging =
@@ -77,21 +80,21 @@ fn ranks_of_main_step(observation: &Observation) -> Vec<&RankSummary> {
 
 /// Chooses among the ranks that do not communicate while `communicating_count` others do.
 fn absent_rank<'a>(
-    local: &[&'a RankSummary],
+    non_communicating: &[&'a RankSummary],
     communicating_count: usize,
 ) -> Option<&'a RankSummary> {
-    if let Some(summary) = odd_one_out(local) {
+    if let Some(summary) = odd_one_out(non_communicating) {
         return Some(summary);
     }
     // If most ranks are absent, the cause is one that they share, such as a file system.
-    if local.len() > communicating_count {
+    if non_communicating.len() > communicating_count {
         return None;
     }
     // All of them are awaited, but one that waits for a lock or a peer may be a victim itself.
     let may_be_victim = |summary: &&RankSummary| {
-        matches!(summary.state, ThreadState::Lock | ThreadState::Pipe | ThreadState::Socket)
+        matches!(summary.thread_state, ThreadState::Lock | ThreadState::Pipe | ThreadState::Socket)
     };
-    local.iter().copied().min_by_key(may_be_victim)
+    non_communicating.iter().copied().min_by_key(may_be_victim)
 }
 
 /// The first rank of the minority, if the ranks are in two places; or the only rank that is alone,
@@ -99,7 +102,7 @@ fn absent_rank<'a>(
 fn odd_one_out<'a>(summaries: &[&'a RankSummary]) -> Option<&'a RankSummary> {
     let mut groups: BTreeMap<u64, Vec<&RankSummary>> = BTreeMap::new();
     for summary in summaries {
-        groups.entry(summary.call_path).or_default().push(summary);
+        groups.entry(summary.call_path_hash).or_default().push(summary);
     }
     let mut groups: Vec<Vec<&RankSummary>> = groups.into_values().collect();
     groups.sort_by_key(Vec::len);

@@ -24,7 +24,7 @@ pub(crate) enum Patience {
     Unlimited,
 }
 
-/// Whether the attempt cannot continue without help. `working_ranks` have moving stacks, or
+/// Whether the attempt cannot continue without help. `working_ranks` have stacks that show work, or
 /// transfer much data.
 pub(crate) fn is_certain_hang(observation: &Observation, working_ranks: &BTreeSet<u32>) -> bool {
     let culprit = culprit::find(observation);
@@ -56,22 +56,24 @@ pub(crate) fn is_certain_hang(observation: &Observation, working_ranks: &BTreeSe
 /// The patience for a hang that is not certain, from the stacks alone.
 pub(crate) fn patience(observation: &Observation, has_rhythm: bool) -> Patience {
     let ranks = || observation.ranks.values();
-    let local_ranks = || ranks().filter(|summary| summary.status == Status::Local);
+    let non_communicating_ranks =
+        || ranks().filter(|summary| summary.status == Status::NotCommunicating);
     let computes = |summary: &RankSummary| {
-        summary.computes_in_foreign_code() || !summary.is_python && summary.has_running_thread
+        summary.computes_in_package_or_subprocess()
+            || !summary.is_python && summary.has_running_thread
     };
     if !is_any_rank_awaited(observation) {
         // Without a rhythm, this may be a server or a notebook, which is idle on purpose.
-        let may_last = !has_rhythm || local_ranks().any(computes);
+        let may_last = !has_rhythm || non_communicating_ranks().any(computes);
         return if may_last { Patience::Unlimited } else { Patience::Long };
     }
     let may_be_slow = |summary: &RankSummary| {
-        summary.computes_in_foreign_code()
-            || matches!(summary.state, ThreadState::Storage | ThreadState::Socket)
+        summary.computes_in_package_or_subprocess()
+            || matches!(summary.thread_state, ThreadState::Storage | ThreadState::Socket)
     };
     let is_doubtful = !has_rhythm
         || ranks().any(|summary| summary.status == Status::Unknown)
-        || local_ranks().any(may_be_slow);
+        || non_communicating_ranks().any(may_be_slow);
     if is_doubtful { Patience::Long } else { Patience::Short }
 }
 
@@ -82,7 +84,7 @@ pub(crate) fn is_any_rank_awaited(observation: &Observation) -> bool {
 
 /// The time until the rank's sleep ends, if it sleeps and that time is known.
 pub(crate) fn remaining_sleep_ms(summary: &RankSummary) -> Option<u64> {
-    match summary.state {
+    match summary.thread_state {
         ThreadState::Sleeping { remaining_ms } => remaining_ms,
         _ => None,
     }

@@ -6,41 +6,47 @@ use crate::patience::{LONG_PATIENCE_MS, remaining_sleep_ms};
 use crate::stack::{Frame, Process, RankStacks, SampledStack, Thread, ThreadState};
 use std::collections::BTreeSet;
 
-/// A thread with this many different activities in one probe is working. A polling loop has fewer.
-const MOVING_ACTIVITIES_MIN: usize = 4;
-/// Python code that waits for worker processes.
-const WORKER_WAITS: [&str; 3] =
+/// A thread is working if one probe samples it in this many different *activities*: places in the
+/// code, as [`frames::activity_hash`] distinguishes them. A polling loop has fewer.
+const WORKING_ACTIVITIES_MIN: usize = 4;
+/// Parts of the paths of Python files that wait for worker processes.
+const WORKER_WAIT_PATHS: [&str; 3] =
     ["torch/utils/data/dataloader.py", "/multiprocessing/", "/concurrent/futures/"];
 
-/// Python code that waits for a network service. With a timeout, it does so in `poll`.
-const NETWORK_WAITS: [&str; 3] = ["/socket.py", "/ssl.py", "/http/client.py"];
-/// Python debuggers, which stop a program without the kernel.
-const DEBUGGERS: [&str; 2] = ["/bdb.py", "/pydevd"];
+/// Parts of the paths of Python files that wait for a network service. With a timeout, they wait in
+/// `poll`.
+const NETWORK_WAIT_PATHS: [&str; 3] = ["/socket.py", "/ssl.py", "/http/client.py"];
+/// Parts of the paths of Python debuggers. These pause a program from within, so its thread state
+/// does not show the pause.
+const DEBUGGER_PATHS: [&str; 2] = ["/bdb.py", "/pydevd"];
 
 /// What one rank is doing.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RankSummary {
     pub(crate) rank: u32,
+    /// The number and name of the job step (`launch: steps`) that started the rank, if any.
     pub(crate) step: Option<String>,
     pub(crate) node: String,
+    /// Whether the rank is in a communication call, is elsewhere, or has exited.
     pub(crate) status: Status,
     pub(crate) location: Location,
     /// Equal for ranks that reached their location through the same calls.
-    pub(crate) call_path: u64,
+    pub(crate) call_path_hash: u64,
     /// The state of the thread at `location`.
-    pub(crate) state: ThreadState,
+    pub(crate) thread_state: ThreadState,
     /// Whether the rank, or a child that it waits for, is stopped by a signal.
     pub(crate) is_stopped: bool,
     pub(crate) is_debugged: bool,
     /// Whether the stacks of any thread show work, as opposed to waiting or polling.
-    pub(crate) is_moving: bool,
+    pub(crate) stacks_show_work: bool,
     /// Whether any thread of any process runs in most samples.
     pub(crate) has_running_thread: bool,
-    /// Whether the thread at `location` is in an installed package, or waits for a command.
-    is_in_foreign_code: bool,
+    /// Whether the thread at `location` is in an installed package, or waits for a subprocess.
+    is_in_package_or_subprocess: bool,
     pub(crate) is_python: bool,
-    /// The samples of the main thread that have frames, and those of them that communicate.
+    /// The number of the main thread's samples that have frames.
     pub(crate) sample_count: u32,
+    /// How many of those samples are in a communication call.
     pub(crate) communicating_sample_count: u32,
     /// Where the main thread is most often when it does not communicate.
     pub(crate) working_location: Location,
@@ -59,8 +65,8 @@ pub(crate) enum Status {
     Exited,
     /// It is in a communication call in most samples.
     Communicating(CallKind),
-    /// It does something else.
-    Local,
+    /// It is outside communication calls in most samples.
+    NotCommunicating,
 }
 
 impl RankSummary {
@@ -71,25 +77,25 @@ impl RankSummary {
             node: node.to_string(),
             ..RankSummary::default()
         };
-        let Some((program, children)) = stacks.processes.split_first() else {
+        let Some((main_process, children)) = stacks.processes.split_first() else {
             return RankSummary { status: Status::Exited, ..summary };
         };
         for process in &stacks.processes {
             summary.io_bytes = summary.io_bytes.saturating_add(process.counters.io_bytes);
             summary.page_faults = summary.page_faults.saturating_add(process.counters.page_faults);
-            summary.is_debugged |= is_always(process, ThreadState::Debugged);
+            summary.is_debugged |= is_main_thread_always(process, ThreadState::Debugged);
             summary.has_running_thread |= process.threads.iter().any(|thread| {
                 thread.stacks.first().is_some_and(|stack| stack.state == ThreadState::Running)
             });
-            summary.is_moving |= process.threads.iter().any(is_moving);
+            summary.stacks_show_work |= process.threads.iter().any(shows_work);
         }
-        summary.is_stopped = is_always(program, ThreadState::Stopped);
-        let Some(main_thread) = program.threads.first() else { return summary };
-        summary.count_samples(main_thread);
+        summary.is_stopped = is_main_thread_always(main_process, ThreadState::Stopped);
+        let Some(main_thread) = main_process.threads.first() else { return summary };
+        summary.summarize_samples(main_thread);
         let Some(main_stack) = typical_stack(main_thread) else { return summary };
-        summary.describe(main_stack);
-        if summary.status == Status::Local && !summary.is_stopped {
-            summary.follow_wait(main_stack, program, children);
+        summary.update_from_stack(main_stack);
+        if summary.status == Status::NotCommunicating && !summary.is_stopped {
+            summary.follow_wait(main_stack, main_process, children);
         }
         summary
     }
@@ -98,12 +104,15 @@ impl RankSummary {
         matches!(self.status, Status::Communicating(_))
     }
 
-    /// Whether a library or a command computes for the rank, possibly in other threads.
-    pub(crate) fn computes_in_foreign_code(&self) -> bool {
-        self.is_in_foreign_code && self.has_running_thread
+    /// Whether an installed package or a subprocess computes for the rank, possibly in other
+    /// threads.
+    pub(crate) fn computes_in_package_or_subprocess(&self) -> bool {
+        self.is_in_package_or_subprocess && self.has_running_thread
     }
 
-    fn count_samples(&mut self, thread: &Thread) {
+    /// Sets the sample counts and `working_location`.
+    fn summarize_samples(&mut self, thread: &Thread) {
+        // In reverse order, the most frequent stack comes last, and so determines the location.
         for stack in thread.stacks.iter().rev().filter(|stack| has_frames(stack)) {
             self.sample_count = self.sample_count.saturating_add(stack.sample_count);
             if frames::communication_call(stack).is_some() {
@@ -115,40 +124,47 @@ impl RankSummary {
         }
     }
 
-    fn describe(&mut self, stack: &SampledStack) {
+    fn update_from_stack(&mut self, stack: &SampledStack) {
         let call = frames::communication_call(stack);
         self.status = match &call {
             Some(call) => Status::Communicating(call.kind),
-            None if has_frames(stack) => Status::Local,
+            None if has_frames(stack) => Status::NotCommunicating,
             None => Status::Unknown,
         };
         self.location = frames::locate(stack, call.as_ref());
-        self.call_path = frames::call_path_hash(stack, call.as_ref());
+        self.call_path_hash = frames::call_path_hash(stack, call.as_ref());
         let waits_for_network =
-            stack.state == ThreadState::Poll && frames::is_inside(stack, &NETWORK_WAITS);
-        self.state = if waits_for_network { ThreadState::Socket } else { stack.state };
-        self.is_debugged |= frames::is_inside(stack, &DEBUGGERS);
+            stack.state == ThreadState::Poll && frames::is_inside(stack, &NETWORK_WAIT_PATHS);
+        self.thread_state = if waits_for_network { ThreadState::Socket } else { stack.state };
+        self.is_debugged |= frames::is_inside(stack, &DEBUGGER_PATHS);
         self.is_python = !stack.python_frames.is_empty();
-        self.is_in_foreign_code = frames::is_in_package(stack);
+        self.is_in_package_or_subprocess = frames::is_in_package(stack);
     }
 
-    /// If the main thread waits for a child process or another thread, describes that one instead.
-    fn follow_wait(&mut self, main_stack: &SampledStack, program: &Process, children: &[Process]) {
-        let waits_for_command = main_stack.state == ThreadState::Child
+    /// If the main thread waits for a child process or another thread, summarizes that one instead.
+    fn follow_wait(
+        &mut self,
+        main_stack: &SampledStack,
+        main_process: &Process,
+        children: &[Process],
+    ) {
+        let waits_for_subprocess = main_stack.state == ThreadState::Child
             || frames::is_inside(main_stack, &["/subprocess.py"]);
-        let waits_for_worker = frames::is_inside(main_stack, &WORKER_WAITS);
-        if waits_for_command || waits_for_worker {
-            self.is_stopped = children.iter().any(|child| is_always(child, ThreadState::Stopped));
+        let waits_for_worker = frames::is_inside(main_stack, &WORKER_WAIT_PATHS);
+        if waits_for_subprocess || waits_for_worker {
+            self.is_stopped =
+                children.iter().any(|child| is_main_thread_always(child, ThreadState::Stopped));
             let mut child_stacks: Vec<&SampledStack> =
                 children.iter().filter_map(|child| typical_stack(child.threads.first()?)).collect();
             child_stacks.sort_by_key(|stack| wait_priority(stack.state));
-            if let Some(stack) = child_stacks.iter().find(|stack| runs_own_python(stack)) {
-                return self.describe(stack);
+            if let Some(stack) = child_stacks.iter().find(|stack| runs_job_python_code(stack)) {
+                return self.update_from_stack(stack);
             }
-            // The line that started a command says more than the frames of that command.
-            if let Some(stack) = child_stacks.first().filter(|_| waits_for_command) {
-                self.is_in_foreign_code = true;
-                self.state = stack.state;
+            // Keep the parent's location: the source line that started the subprocess is more
+            // useful than the subprocess's frames.
+            if let Some(stack) = child_stacks.first().filter(|_| waits_for_subprocess) {
+                self.is_in_package_or_subprocess = true;
+                self.thread_state = stack.state;
                 return;
             }
         }
@@ -156,16 +172,16 @@ impl RankSummary {
             frame.function.ends_with("join") && frame.file.ends_with("/threading.py")
         };
         if waits_for_worker || main_stack.python_frames.iter().take(2).any(is_join) {
-            let stacks = program.threads.iter().skip(1).filter_map(typical_stack);
-            // Of equal candidates, this takes the newest thread: monitors are started early.
+            let stacks = main_process.threads.iter().skip(1).filter_map(typical_stack);
+            // On a tie, this takes the newest thread: background monitoring threads start early.
             let awaited_stack = stacks
-                .filter(|stack| runs_own_python(stack))
+                .filter(|stack| runs_job_python_code(stack))
                 .max_by_key(|stack| frames::communication_call(stack).is_some());
             if let Some(stack) = awaited_stack {
-                self.describe(stack);
-                // The thread may be a monitor after all, so its long sleep proves nothing.
+                self.update_from_stack(stack);
+                // This may still be a monitoring thread, so its long sleep proves nothing.
                 if remaining_sleep_ms(self).is_some_and(|sleep_ms| sleep_ms > LONG_PATIENCE_MS) {
-                    self.state = ThreadState::Sleeping { remaining_ms: None };
+                    self.thread_state = ThreadState::Sleeping { remaining_ms: None };
                 }
             }
         }
@@ -175,7 +191,7 @@ impl RankSummary {
 /// The most frequent communicating stack if most samples communicate, else the most frequent other
 /// one. A rank that polls in MPI has a different stack in each sample.
 pub(crate) fn typical_stack(thread: &Thread) -> Option<&SampledStack> {
-    let (communicating, local): (Vec<&SampledStack>, Vec<&SampledStack>) = thread
+    let (communicating, non_communicating): (Vec<&SampledStack>, Vec<&SampledStack>) = thread
         .stacks
         .iter()
         .filter(|stack| has_frames(stack))
@@ -183,12 +199,17 @@ pub(crate) fn typical_stack(thread: &Thread) -> Option<&SampledStack> {
     let total = |stacks: &[&SampledStack]| -> u64 {
         stacks.iter().map(|stack| u64::from(stack.sample_count)).sum()
     };
-    let majority = if total(&communicating) >= total(&local) { communicating } else { local };
+    let majority = if total(&communicating) >= total(&non_communicating) {
+        communicating
+    } else {
+        non_communicating
+    };
     majority.first().copied().or(thread.stacks.first())
 }
 
-/// Orders the children of a rank by how likely it waits for them. A long sleep comes late, because
-/// it may be a timer next to the child that works.
+/// A sort key that puts first the child that a rank most likely waits for. Sleeping children sort
+/// after active ones, and long sleeps after short ones: such a child may only be a timer for the
+/// child that does the work.
 fn wait_priority(state: ThreadState) -> (u8, Option<u64>) {
     match state {
         ThreadState::Stopped => (0, None),
@@ -203,38 +224,41 @@ fn has_frames(stack: &SampledStack) -> bool {
     !frames::shown_frames(stack).is_empty()
 }
 
-fn runs_own_python(stack: &SampledStack) -> bool {
+fn runs_job_python_code(stack: &SampledStack) -> bool {
     !stack.python_frames.is_empty() && frames::own_frames(stack).next().is_some()
 }
 
 /// Whether all samples of a process's main thread have `state`.
-fn is_always(process: &Process, state: ThreadState) -> bool {
+fn is_main_thread_always(process: &Process, state: ThreadState) -> bool {
     process.threads.first().is_some_and(|thread| {
         !thread.stacks.is_empty() && thread.stacks.iter().all(|stack| stack.state == state)
     })
 }
 
-/// Whether a thread passes through many functions, enters and leaves a model, or enters and leaves
-/// a collective.
-fn is_moving(thread: &Thread) -> bool {
+/// Whether a thread's samples show work: they are in many different activities, or in several of
+/// which one is a layer of a neural network, or on several source lines and in a collective at
+/// least once.
+fn shows_work(thread: &Thread) -> bool {
     let mut activities = BTreeSet::new();
-    let mut lines = BTreeSet::new();
-    let mut has_model = false;
-    let mut has_collective = false;
+    let mut source_lines = BTreeSet::new();
+    let mut was_in_model_layer = false;
+    let mut was_in_collective = false;
     for stack in thread.stacks.iter().filter(|stack| has_frames(stack)) {
         let call = frames::communication_call(stack);
-        // A stack that could not be unwound up to the job's code is no sign of movement.
-        lines.extend(frames::own_frames(stack).next().map(|frame| (&frame.function, frame.line)));
+        // Collect the current line of the job's own code. A stack that could not be unwound that
+        // far adds none, and so is no sign of work.
+        source_lines
+            .extend(frames::own_frames(stack).next().map(|frame| (&frame.function, frame.line)));
         match call {
             Some(Call { kind: CallKind::PointToPoint, .. }) => {}
-            Some(_) => has_collective = true,
+            Some(_) => was_in_collective = true,
             None => {
                 activities.insert(frames::activity_hash(stack));
-                has_model |= frames::runs_model(stack);
+                was_in_model_layer |= frames::runs_model(stack);
             }
         }
     }
-    activities.len() >= MOVING_ACTIVITIES_MIN
-        || has_model && activities.len() > 1
-        || has_collective && lines.len() > 1
+    activities.len() >= WORKING_ACTIVITIES_MIN
+        || was_in_model_layer && activities.len() > 1
+        || was_in_collective && source_lines.len() > 1
 }

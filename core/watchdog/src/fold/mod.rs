@@ -155,7 +155,12 @@ impl Observation {
 }
 
 fn group_key(summary: &RankSummary) -> GroupKey {
-    (summary.step.clone(), summary.call_path, summary.is_stopped, summary.status == Status::Exited)
+    (
+        summary.step.clone(),
+        summary.call_path_hash,
+        summary.is_stopped,
+        summary.status == Status::Exited,
+    )
 }
 
 fn shown_location(summary: &RankSummary) -> Location {

@@ -266,7 +266,10 @@ impl Watch {
 fn is_reportable(pause: &Pause, observation: &Observation, attempt: &Attempt) -> bool {
     let is_about_to_be_killed = attempt.evidence_deadline_ms().is_some_and(|deadline_ms| {
         observation.output_age_ms.is_none_or(|age_ms| age_ms >= deadline_ms)
-            && observation.ranks.values().all(|summary| summary.state != ThreadState::Running)
+            && observation
+                .ranks
+                .values()
+                .all(|summary| summary.thread_state != ThreadState::Running)
     });
     pause.has_rhythm()
         || attempt.inactive_since_ms.is_some()

@@ -46,7 +46,7 @@ pub(super) struct Pause {
     /// The last progress, if the attempt had a rhythm.
     rhythm: Option<Progress>,
     new_output_at_ms: u64,
-    /// When a probe last showed moving stacks, substantial I/O or a debugger.
+    /// When a probe last showed work in the stacks, substantial I/O or a debugger.
     worked_at_ms: u64,
     /// When a probe last showed a rank in a new place.
     moved_at_ms: u64,
@@ -170,7 +170,7 @@ impl Pause {
             if self.record_counters(summary, now_ms.saturating_sub(previous_at_ms)) {
                 working_ranks.insert(summary.rank);
             }
-            if summary.status == Status::Local {
+            if summary.status == Status::NotCommunicating {
                 self.record_place(summary, now_ms, first_at_ms == now_ms);
             }
         }
@@ -243,20 +243,21 @@ impl Pause {
         };
         let io_bytes_per_s = per_s(counters.0, previous.0);
         if summary.is_communicating() {
-            return summary.is_moving || io_bytes_per_s >= COMMUNICATING_IO_BYTES_PER_S;
+            return summary.stacks_show_work || io_bytes_per_s >= COMMUNICATING_IO_BYTES_PER_S;
         }
         self.has_weak_life |= io_bytes_per_s >= WEAK_IO_BYTES_PER_S
             || per_s(counters.1, previous.1) >= WEAK_PAGE_FAULTS_PER_S;
-        summary.is_moving || io_bytes_per_s >= WORKING_IO_BYTES_PER_S
+        summary.stacks_show_work || io_bytes_per_s >= WORKING_IO_BYTES_PER_S
     }
 
     /// A rank in a new place has finished one wait, and begins another. Only its first sleep there
     /// defers a restart, or a loop that polls would do so forever.
     fn record_place(&mut self, summary: &RankSummary, now_ms: u64, is_first_probe: bool) {
         // A rank that spins is on another line in each probe.
-        let call_path = if summary.state == ThreadState::Running { 0 } else { summary.call_path };
+        let call_path_hash =
+            if summary.thread_state == ThreadState::Running { 0 } else { summary.call_path_hash };
         let is_new = self.places.len() < PLACES_MAX
-            && self.places.insert((summary.location.function.clone(), call_path));
+            && self.places.insert((summary.location.function.clone(), call_path_hash));
         if !is_new {
             return;
         }
