@@ -203,7 +203,7 @@ impl History {
 
     /// How many calls have an unknown outcome.
     #[must_use]
-    pub fn unknown_count(&self) -> usize {
+    pub fn unknown_outcome_count(&self) -> usize {
         let is_unknown = |operation: &&Operation| operation.outcome == Outcome::Unknown;
         self.operations.iter().filter(is_unknown).count()
     }

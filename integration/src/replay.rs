@@ -120,7 +120,7 @@ fn check_requirements(
     requirements: HistoryRequirements,
 ) -> Result<(), ReplayError> {
     let answered_count = history.answered_count();
-    let unknown_count = history.unknown_count();
+    let unknown_outcome_count = history.unknown_outcome_count();
     if answered_count < requirements.answered_calls_min {
         let reason = format!(
             "{answered_count} calls were answered, {} are needed",
@@ -128,9 +128,9 @@ fn check_requirements(
         );
         return Err(ReplayError::UnusableHistory(reason));
     }
-    if unknown_count > requirements.unknown_calls_max {
+    if unknown_outcome_count > requirements.unknown_calls_max {
         let reason = format!(
-            "{unknown_count} outcomes are unknown, at most {} may be",
+            "{unknown_outcome_count} outcomes are unknown, at most {} may be",
             requirements.unknown_calls_max
         );
         return Err(ReplayError::UnusableHistory(reason));

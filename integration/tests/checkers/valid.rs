@@ -31,7 +31,7 @@ fn valid_histories_pass_both_checkers() {
         let counts = counts.unwrap_or_else(|failure| panic!("seed {seed}: {failure}"));
         job_count += counts.job_count;
         gpu_count += counts.gpu_count;
-        unknown_outcome_count += trace.history.unknown_count();
+        unknown_outcome_count += trace.history.unknown_outcome_count();
         retry_count += count_retries(&trace.history);
     }
     // The test would prove nothing if the generator avoided the hard cases.

@@ -71,7 +71,7 @@ fn code_outlives_the_coordinator_that_received_it() {
     };
     // Coordinators that join copy the code before they become voters.
     let first_job = submit_held(&cluster, "1");
-    let replicated = ReplicatedCluster::add_coordinators_to(cluster, "");
+    let replicated = ReplicatedCluster::add_coordinators_to(cluster, /* settings */ "");
     let cluster = &replicated.cluster;
     cluster.kill(&coordinator_process_name(1));
     replicated.await_leader();
@@ -195,8 +195,11 @@ fn damaged_code_is_repaired_by_an_upload_or_fails_its_job_immediately() {
         .yard(&["logs", &failing_job.to_string(), "--attempt", "2"])
         .run()
         .assert_stderr_has(&["no attempt"]);
+}
 
-    // A separate check on the same cluster: downloading an empty output prints a note.
+#[test]
+fn downloading_an_empty_output_prints_a_note() {
+    let cluster = Cluster::start(1);
     let empty_output_job = cluster.submit(&["--set", "outputs=[model]", "--", "true"]);
     assert_eq!(cluster.wait(empty_output_job), 0);
     let download = cluster.yard(&["files", "get", &format!("{empty_output_job}:model")]).run_ok();

@@ -122,13 +122,13 @@ fn selected_seeds_keep_the_history_consistent() {
 fn run_and_print_summary(seed: u64) {
     let result = run_seed(seed);
     let answered_count = result.history.answered_count();
-    let unknown_count = result.history.unknown_count();
+    let unknown_outcome_count = result.history.unknown_outcome_count();
     let gpu_event_count = result.gpu_events.len();
     let message_count = result.messages.len();
     let recovery_ms = result.recovery_duration_ms;
     let convergence_ms = result.convergence_duration_ms;
     println!(
-        "seed {seed}: {answered_count} calls answered, {unknown_count} unknown, \
+        "seed {seed}: {answered_count} calls answered, {unknown_outcome_count} unknown, \
          {gpu_event_count} GPU events, {message_count} messages, recovered {recovery_ms} ms and \
          converged {convergence_ms} ms after the last fault"
     );

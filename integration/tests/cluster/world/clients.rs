@@ -193,7 +193,7 @@ impl ClientLoad {
         println!(
             "{} calls answered, {} unknown, {} jobs, {} entries",
             history.answered_count(),
-            history.unknown_count(),
+            history.unknown_outcome_count(),
             summary.job_count,
             last_index
         );
