@@ -9,11 +9,11 @@ type Schemas = Map<String, Value>;
 const SCALAR_TYPES: [&str; 3] = ["string", "number", "boolean"];
 
 /// Replaces each map in a field by a reference to a schema such as `StringMap`.
-pub(super) fn name_maps(schemas: &mut Schemas) {
+pub(super) fn replace_maps_with_refs(schemas: &mut Schemas) {
     let mut maps = Schemas::new();
     let objects = schemas.values_mut().filter_map(|schema| schema.get_mut("properties"));
     for field in objects.filter_map(Value::as_object_mut).flat_map(Map::values_mut) {
-        name_map(field, &mut maps);
+        replace_map_with_ref(field, &mut maps);
     }
     for (name, map) in maps {
         define(schemas, &name, map);
@@ -27,15 +27,15 @@ pub(super) fn add_job_spec(schemas: &mut Schemas) {
     schemas.insert("Spec".into(), json!({"anyOf": [{"type": "string"}, job_spec]}));
 }
 
-fn name_map(field: &mut Value, maps: &mut Schemas) {
+fn replace_map_with_ref(field: &mut Value, maps: &mut Schemas) {
     if let Some(items) = field.get_mut("items") {
-        return name_map(items, maps);
+        return replace_map_with_ref(items, maps);
     }
     if !has_type(field, "object") || field.get("properties").is_some() {
         return;
     }
     let mut values = field.get("additionalProperties").cloned().unwrap_or(json!(true));
-    name_map(&mut values, maps);
+    replace_map_with_ref(&mut values, maps);
     let name = format!("{}Map", type_name(&values));
     let mut reference =
         define(maps, &name, json!({"type": "object", "additionalProperties": values}));
@@ -89,7 +89,8 @@ fn simplify(schema: &Value, key: &str, schemas: &mut Schemas) -> Value {
     let scalar_types = SCALAR_TYPES.into_iter().filter(|name| has_type(schema, name));
     variants.extend(scalar_types.map(|name| json!({"type": name})));
     match variants.len() {
-        // The description lists the values of an enumeration.
+        // An enumeration's schema has no `type`, and so yields no variant. Accept any value: the
+        // field's description lists the valid ones.
         0 => json!({}),
         1 => variants.remove(0),
         _ => json!({"anyOf": variants}),

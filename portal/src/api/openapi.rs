@@ -88,7 +88,7 @@ impl OpenApiBuilder {
             assert!(!schemas.contains_key(&name), "a request and a response are named {name}");
             schemas.insert(name, schema);
         }
-        named_schemas::name_maps(&mut schemas);
+        named_schemas::replace_maps_with_refs(&mut schemas);
         named_schemas::add_job_spec(&mut schemas);
         json!({
             "openapi": "3.1.0",

@@ -41,6 +41,7 @@ const SORTED_JOBS_MAX: u32 = 1_000;
 struct ListPage {
     rows: Vec<JobRow>,
     now: v1::Stamp,
+    /// The pagination cursor for the next page, which passes it as `after`. Empty on the last page.
     next_key: String,
 }
 
@@ -127,16 +128,17 @@ async fn read_newest_first(viewer: &AuthenticatedUser, filter: &JobFilter) -> Re
     Ok(ListPage { rows, now, next_key })
 }
 
-/// Sorts the newest matches. The key of a page is the number of jobs on earlier pages.
+/// Sorts the newest matches. The pagination cursor (`after`, `next_key`) is the number of jobs on
+/// earlier pages.
 async fn read_sorted(
     viewer: &AuthenticatedUser,
     filter: &JobFilter,
     sorting: &Sorting,
 ) -> Result<ListPage> {
-    let invalid_key =
+    let invalid_cursor =
         |_| WebError::invalid(format!("invalid after {:?}", filter.after), "open the first page");
     let offset = if filter.after.is_empty() { Ok(0) } else { filter.after.parse() };
-    let offset = offset.map_err(invalid_key)?;
+    let offset = offset.map_err(invalid_cursor)?;
     let first_page = JobFilter { after: String::new(), ..filter.clone() };
     let newest =
         read_newest_first(viewer, &JobFilter { limit: Some(SORTED_JOBS_MAX), ..first_page })
