@@ -3,15 +3,15 @@
 //! So the SSH host only forwards encrypted data, and no tunnel has to be kept running.
 //!
 //! - `command` builds the command line, which lets connections share one SSH login.
-//! - `attempt` runs one `ssh`, and `failure` explains why it has failed.
+//! - `connection` runs one `ssh`, and `failure` explains why it has failed.
 
-mod attempt;
 mod command;
+mod connection;
 mod failure;
 
 use super::connect::{check_server, handshake_error};
 use super::{ClientTls, ConnectError, ExpectedServer, endpoint};
-use attempt::{Attempt, SshStream};
+use connection::{ConnectRequest, SshStream};
 use failure::{Failure, FailureKind};
 use http::Uri;
 use hyper_util::rt::TokioIo;
@@ -75,7 +75,7 @@ impl SshTunnel {
     #[must_use]
     pub fn connect_timeout(&self) -> Duration {
         // Each route may be tried a second time, after its shared login has broken.
-        self.routes.iter().map(|_| 2 * attempt::DURATION_MAX).sum()
+        self.routes.iter().map(|_| 2 * connection::DURATION_MAX).sum()
     }
 
     /// Like [`super::channel`], through this tunnel. The SSH host resolves `address`.
@@ -101,7 +101,7 @@ impl SshTunnel {
     }
 
     /// The indices of the routes: first those that are logged in, and last those that have failed.
-    /// Otherwise each command would wait for a host that is down.
+    /// Otherwise each run of `yard` would first wait for an SSH host that is down.
     fn route_order(&self) -> Vec<usize> {
         let failures = self.lock_failures();
         let mut indices: Vec<usize> = (0..self.routes.len()).collect();
@@ -113,17 +113,21 @@ impl SshTunnel {
     }
 
     /// Tries one route, unless it has just failed.
-    async fn try_route(&self, index: usize, attempt: &Attempt) -> Result<SshStream, Failure> {
+    async fn try_route(
+        &self,
+        index: usize,
+        request: &ConnectRequest,
+    ) -> Result<SshStream, Failure> {
         let last_failure = self.lock_failures().get(&index).cloned();
         if let Some(last_failure) = last_failure.filter(|last| Instant::now() < last.retry_at) {
             return Err(last_failure.failure);
         }
         let route = &self.routes[index];
         let was_logged_in = self.shares_logins && command::is_logged_in(route);
-        let mut result = attempt.run(route, self.shares_logins).await;
+        let mut result = request.run(route, self.shares_logins).await;
         // A shared login breaks when a laptop sleeps or changes its network. A new one may work.
         if was_logged_in && result.as_ref().is_err_and(Failure::is_disconnection) {
-            result = attempt.run(route, self.shares_logins).await;
+            result = request.run(route, self.shares_logins).await;
         }
         let route_failure = result.as_ref().err().and_then(|failure| {
             let retry_at = Instant::now() + failure.retry_delay()?;
@@ -160,10 +164,11 @@ impl SshConnector {
         else {
             return Err(ConnectError::Address(address));
         };
-        let attempt = Attempt { address: address.clone(), server_name, tls: self.tls.clone() };
+        let request =
+            ConnectRequest { address: address.clone(), server_name, tls: self.tls.clone() };
         let mut messages = Vec::new();
         for index in self.tunnel.route_order() {
-            let failure = match self.tunnel.try_route(index, &attempt).await {
+            let failure = match self.tunnel.try_route(index, &request).await {
                 Ok(stream) => {
                     check_server(&stream, address, self.expected_server)?;
                     return Ok(TokioIo::new(stream));
@@ -176,7 +181,8 @@ impl SshConnector {
             }
             let destination = &self.tunnel.routes[index].destination;
             messages.push(format!("ssh {destination}: {}", failure.message));
-            // The server is probably down, so that each other route would take as long.
+            // The server behind the SSH host is probably down, so the other routes would time out
+            // too.
             if failure.kind == FailureKind::NoAnswer {
                 break;
             }

@@ -1,7 +1,7 @@
 //! One `ssh` process, and the TLS handshake through it.
 //!
 //! `ssh` does not report when it has connected, so only the handshake shows success. Until then,
-//! dropping the attempt kills `ssh`. Afterwards, `ssh` exits when its stdin is closed: killing it
+//! dropping the future kills `ssh`. Afterwards, `ssh` exits when its stdin is closed: killing it
 //! would disconnect other sessions, if the user's configuration has made it their master.
 
 use super::command::{self, ForwardCommand, LOCAL_TIMEOUT};
@@ -30,7 +30,7 @@ const LOGIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How much of the end of stderr is kept.
 const STDERR_BYTES_MAX: usize = 4_096;
 
-/// The longest time that [`Attempt::run`] takes.
+/// The longest time that [`ConnectRequest::run`] takes.
 pub(super) const DURATION_MAX: Duration = LOCAL_TIMEOUT
     .saturating_add(LOGIN_TIMEOUT)
     .saturating_add(ANSWER_TIMEOUT)
@@ -38,15 +38,15 @@ pub(super) const DURATION_MAX: Duration = LOCAL_TIMEOUT
 
 pub(super) type SshStream = TlsStream<ReadAhead<Join<ChildStdout, ChildStdin>>>;
 
-/// The server to connect to.
-pub(super) struct Attempt {
+/// The server to connect to. The same request can be run on several routes.
+pub(super) struct ConnectRequest {
     /// `host:port`.
     pub(super) address: String,
     pub(super) server_name: ServerName<'static>,
     pub(super) tls: Arc<ClientTls>,
 }
 
-impl Attempt {
+impl ConnectRequest {
     /// Connects through one route. The caller must check the server's principal.
     pub(super) async fn run(
         &self,
@@ -121,7 +121,7 @@ fn collect_stderr(mut stderr: ChildStderr) -> watch::Receiver<Vec<u8>> {
     text_rx
 }
 
-/// Completes when the attempt has taken too long. A shared login reveals when `ssh` has logged in,
+/// Completes when connecting has taken too long. A shared login reveals when `ssh` has logged in,
 /// so that a coordinator that is down is skipped almost as quickly as without a tunnel.
 async fn time_out(control_path: Option<&Path>) -> Failure {
     let login_deadline = Instant::now() + LOGIN_TIMEOUT;
