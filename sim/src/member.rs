@@ -47,7 +47,7 @@ pub struct Member {
     pub highest_seen_term: u64,
     /// The index up to which the log is known to match that of the current leader. Entries beyond
     /// it may come from an earlier leader, and must not be acknowledged to this one.
-    pub leader_match_index: u64,
+    pub last_index_matching_leader: u64,
     /// The index of the last entry that is known to be committed.
     pub commit_index: u64,
     /// The last applied entry.
@@ -103,7 +103,7 @@ impl Member {
             leader_hint: None,
             last_leader_contact_at_us: 0,
             highest_seen_term: 0,
-            leader_match_index: 0,
+            last_index_matching_leader: 0,
             commit_index: 0,
             last_applied: LogPosition { leader: NO_LEADER, index: 0 },
             state,

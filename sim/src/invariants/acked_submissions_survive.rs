@@ -1,5 +1,5 @@
 //! An acknowledged submission is never lost, creates one job, and reaches a terminal state. No job
-//! exists without a request. This is part of the guarantee that the parent module lists as P1.
+//! exists without a request. This is part of the property that the parent module lists as P1.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

@@ -1,4 +1,4 @@
-//! After the last fault, the cluster settles within a time limit. This is part of the guarantee
+//! After the last fault, the cluster settles within a time limit. This is part of the property
 //! that an acknowledged job is never lost and ends in exactly one terminal state (P1 in the parent
 //! module).
 //!

@@ -1,5 +1,5 @@
 //! A node's inventory never returns to an earlier boot, since that would end the attempts of its
-//! current boot. Simulated machines number their boots in ascending order. Part of the guarantee
+//! current boot. Simulated machines number their boots in ascending order. Part of the property
 //! that a machine's fault is never charged to a job (P9 in the parent module).
 
 use super::{Invariant, Observation};

@@ -1,5 +1,5 @@
 //! An accepted cancellation is never undone: its tasks get no further attempt, and end as cancelled
-//! unless they had already finished. Part of guarantee P1 in the parent module: every acknowledged
+//! unless they had already finished. Part of property P1 in the parent module: every acknowledged
 //! job ends in exactly one terminal state.
 
 use super::{Invariant, Observation};

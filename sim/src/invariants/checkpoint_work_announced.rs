@@ -1,5 +1,5 @@
 //! A node's work for managed checkpoints changes only together with its generation. The leader
-//! sends the work only then, so any other change would never reach the node. Part of guarantee P10
+//! sends the work only then, so any other change would never reach the node. Part of property P10
 //! (see the parent module).
 //!
 //! There is one exception. An attempt can lose its success while its last capture is pending, for

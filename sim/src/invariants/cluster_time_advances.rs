@@ -2,7 +2,7 @@
 //! coordinators is up. This holds even in an idle cluster and across leader changes, because every
 //! coordinator keeps counting the cluster time. Time is *lost* when the cluster time falls further
 //! behind. Small losses must not accumulate either: the total lag is at most the time lost without
-//! a majority, plus the clock drift, plus a constant. Part of guarantee P8 (see the parent module).
+//! a majority, plus the clock drift, plus a constant. Part of property P8 (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

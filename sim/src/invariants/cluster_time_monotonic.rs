@@ -1,5 +1,5 @@
 //! The cluster time never decreases and never runs ahead of true time (the simulator's own clock),
-//! whatever the leaders' clocks show. This is part of the guarantee that coordinators tolerate
+//! whatever the leaders' clocks show. This is part of the property that coordinators tolerate
 //! faulty clocks (P8 in the parent module's list).
 
 use super::{Invariant, Observation};

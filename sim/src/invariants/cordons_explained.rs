@@ -1,6 +1,7 @@
 //! The cluster cordons a node only for a fault that is specific to that machine. An outage of the
 //! coordinators, a partition of many nodes, or an error in a user's job does not justify a cordon.
-//! This is part of guarantee P9 (see the parent module).
+//! This is part of property P9 in the parent module: a machine's fault is never charged to a job,
+//! nor a job's to a machine.
 //!
 //! There are two exceptions. A job that fails on one machine by chance, and succeeds on another,
 //! makes the first machine appear broken. [`NODE_FAILED_JOBS_MAX`] such jobs justify a cordon. So
@@ -90,9 +91,9 @@ impl Invariant for CordonsExplained {
                     .insert((execution.machine_index, execution.job), truth.now_us);
             }
         }
-        let Observation::CommandApplied(step) = observation else { return Ok(()) };
-        self.count_culprit(step.command);
-        for event in &step.result.events {
+        let Observation::CommandApplied(applied_command) = observation else { return Ok(()) };
+        self.count_culprit(applied_command.command);
+        for event in &applied_command.result.events {
             let Event::AttemptEnded { job, cause, allocation, .. } = event else { continue };
             // In these failures, the ranks never ran or were stopped.
             if matches!(
@@ -104,7 +105,7 @@ impl Invariant for CordonsExplained {
                     .extend(machines.map(|machine_index| ((machine_index, *job), truth.now_us)));
             }
         }
-        for (id, node) in step.state.nodes.iter() {
+        for (id, node) in applied_command.state.nodes.iter() {
             if !node.is_cordoned {
                 self.cordoned_nodes.remove(&id);
                 continue;
@@ -115,9 +116,12 @@ impl Invariant for CordonsExplained {
             let last_fault_at_us =
                 truth.local_faults_at_us.get(&machine_index).and_then(|times| times.last());
             let loss_count = node.loss_times_ms.iter().flatten().count();
-            let ignores_idle_losses = step.state.feature_level < feature::FLEET_LEASES;
+            // Older levels do not record the losses of idle nodes, so an outage of many nodes can
+            // appear to be a fault of the busy one.
+            let may_cordon_for_shared_losses =
+                applied_command.state.feature_level < feature::FLEET_LEASES;
             let is_explained = truth.broken_machines.contains(&machine_index)
-                || ignores_idle_losses && loss_count >= NODE_LOSSES_MAX
+                || may_cordon_for_shared_losses && loss_count >= NODE_LOSSES_MAX
                 || last_fault_at_us.is_some_and(|at_us| *at_us >= window_starts_at_us)
                 || self.has_suspicious_failures(machine_index, window_starts_at_us)
                 || self.culprit_counts.get(&id) >= Some(&CULPRITS_TO_CORDON);

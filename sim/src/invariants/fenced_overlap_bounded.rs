@@ -2,7 +2,7 @@
 //! fence time, which is 60 s from its node's last lease renewal, plus the duration of the kill. In
 //! a cluster with a single coordinator, the fence time is one hour. After more coordinators join, a
 //! machine keeps that longer limit until a majority of them has renewed its lease. Ranks whose
-//! machine was frozen are exempt, since it could not enforce their deadline. Part of guarantee P2
+//! machine was frozen are exempt, since it could not enforce their deadline. Part of property P2
 //! (see the parent module).
 
 use super::{Invariant, Observation};

@@ -1,6 +1,6 @@
 //! An agent obeys a desired set only if its fence, (incarnation, generation), is higher than that
 //! of every set obeyed before on its machine, across crashes and reboots. This is part of the
-//! guarantee that only one attempt of a task has any effect (P2 in the parent module).
+//! property that only one attempt of a task has any effect (P2 in the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

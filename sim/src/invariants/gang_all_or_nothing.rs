@@ -1,6 +1,6 @@
 //! After every command, an attempt holds all of its assignments or none: each group has a valid
 //! number of nodes, each of those nodes lists the allocation, and a freed allocation is freed on
-//! all nodes. [`crate::invariants`] lists this rule under the guarantee P3.
+//! all nodes. [`crate::invariants`] lists this rule under the property P3.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

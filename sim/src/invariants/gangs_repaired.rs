@@ -1,6 +1,6 @@
 //! A gang that loses a node is not blamed for it, and no queued job takes its resources on the
 //! surviving nodes while it waits for its repair. An elastic gang runs for a minimum time before it
-//! is restarted to grow. Part of guarantees P3 and P9 (see the parent module).
+//! is restarted to grow. Part of properties P3 and P9 (see the parent module).
 
 use super::{ApplyStep, Invariant, Observation};
 use crate::ground_truth::GroundTruth;

@@ -1,5 +1,5 @@
 //! Once a leader has started, no command that an earlier leader proposed ("stamped" with its id)
-//! takes effect, even if both lead in the same term. Part of guarantee P6 (see the parent module).
+//! takes effect, even if both lead in the same term. Part of property P6 (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

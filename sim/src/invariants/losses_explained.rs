@@ -1,6 +1,6 @@
 //! Every attempt that ends with an infrastructure fault is explained by an actual fault of one of
 //! its machines, and each such fault may cost a task only a limited number of attempts. Part of
-//! guarantee P9 in the parent module: a machine's fault is never charged to a job.
+//! property P9 in the parent module: a machine's fault is never charged to a job.
 
 use super::{Invariant, Observation};
 use crate::clock::{Micros, US_PER_SECOND};

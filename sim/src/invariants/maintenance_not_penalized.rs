@@ -1,6 +1,6 @@
 //! A maintenance window does not count as missed heartbeats. Once a node's agent has returned
 //! during a window that the leader has seen, that leader must wait a whole lease duration before it
-//! marks the node `Lost`. Part of guarantee P7 (see the parent module).
+//! marks the node `Lost`. Part of property P7 (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::clock::{Micros, US_PER_MS};

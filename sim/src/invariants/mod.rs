@@ -1,7 +1,7 @@
 //! The invariants that must hold in every run, one per file. Each tracks its own data,
 //! independently of the replicated state's bookkeeping.
 //!
-//! Trainyard's guarantees, and the invariants that check them:
+//! The properties that Trainyard guarantees, and the invariants that check them:
 //!
 //! - **P1**: an acknowledged job is never lost, and ends in exactly one terminal state:
 //!   [`acked_submissions_survive`], [`requests_idempotent`], [`one_terminal_state`],

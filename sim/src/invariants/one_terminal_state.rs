@@ -1,7 +1,7 @@
 //! Jobs and tasks reach one terminal state and never leave it. A finished task is granted no more
 //! resources.
 //!
-//! This is part of the guarantee that an acknowledged job is never lost, and ends in exactly one
+//! This is part of the property that an acknowledged job is never lost, and ends in exactly one
 //! terminal state (P1 in the parent module's list).
 
 use super::{Invariant, Observation};

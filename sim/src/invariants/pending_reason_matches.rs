@@ -3,7 +3,7 @@
 //! run it, and is said to start only if the plan places it.
 //!
 //! The expected reason is computed in a slow, obvious way, without the scheduler. Where that would
-//! require trying many placements, the given reason only has to be plausible. Part of guarantee P3
+//! require trying many placements, the given reason only has to be plausible. Part of property P3
 //! (see the parent module).
 
 use super::{Invariant, Observation};

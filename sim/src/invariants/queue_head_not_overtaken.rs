@@ -1,6 +1,6 @@
 //! The *queue head*, which is the waiting job with the highest precedence in any queue, does not
 //! starve. Once a job is the head, new attempts without a time limit must leave capacity for it on
-//! enough of its eligible nodes. Part of guarantee P3 (see the parent module).
+//! enough of its eligible nodes. Part of property P3 (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

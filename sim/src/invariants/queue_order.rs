@@ -1,6 +1,6 @@
 //! Every plan follows the scheduler's own rules: no job overtakes one with higher precedence,
 //! quotas and an array's limit on running tasks hold, and gangs are complete. A plan made with the
-//! scheduler's cache equals one made without it. This is part of the scheduling guarantee, P3 in
+//! scheduler's cache equals one made without it. This is part of the scheduling property, P3 in
 //! the parent module's list.
 
 use super::{Invariant, Observation};

@@ -1,7 +1,7 @@
 //! No new allocation takes a queue, workspace or owner over its quota, or an array over its
 //! throttle, the maximum number of running tasks. Usage is counted from the allocations themselves.
 //! An allocation that was granted before a quota or throttle was set, and has not started, may
-//! start only within the new limit. Part of guarantee P3, which the parent module defines.
+//! start only within the new limit. Part of property P3, which the parent module defines.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

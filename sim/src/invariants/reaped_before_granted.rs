@@ -1,5 +1,5 @@
 //! An ended attempt's resources are not granted again until its node has reaped its processes: when
-//! GPUs are granted, no process of another attempt still holds them. This is part of the guarantee
+//! GPUs are granted, no process of another attempt still holds them. This is part of the property
 //! that only one attempt of a task has any effect (P2 in the parent module).
 
 use super::{Invariant, Observation};

@@ -1,6 +1,6 @@
 //! Coordinators that have applied the same entries have the same state. At every entry, two hashes
 //! are compared: one of all replies and events so far, and one of the state's contents. At the end
-//! of the run, the serialized states are compared byte for byte. Part of guarantee P8 (see the
+//! of the run, the serialized states are compared byte for byte. Part of property P8 (see the
 //! parent module).
 
 use super::{Invariant, Observation};

@@ -1,6 +1,6 @@
 //! A task is retried while it has retries remaining (its "budget") for the kind of its last fault,
 //! user or infrastructure, and fails only when it has none. The faults are counted from the ends of
-//! the task's attempts. Part of guarantee P9 (see the parent module).
+//! the task's attempts. Part of property P9 (see the parent module).
 //!
 //! A *growth fault* is a user fault in the first attempt after an elastic gang has grown, if the
 //! first node to fail had a new assignment, or had lost its old one while the gang was stopping. It

@@ -1,6 +1,6 @@
 //! A node that shrinks loses no attempt. When a machine's resources fall below the amount that is
 //! allocated to its jobs, its running attempts continue, and it gets no new assignment that needs
-//! the missing resources. This is part of the guarantee that no resource is granted twice (P3 in
+//! the missing resources. This is part of the property that no resource is granted twice (P3 in
 //! the parent module).
 
 use super::{ApplyStep, Invariant, Observation};

@@ -1,5 +1,5 @@
 //! Each assignment of an attempt starts at most once on its node, despite any crashes. Part of
-//! guarantee P2 (see the parent module).
+//! property P2 (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

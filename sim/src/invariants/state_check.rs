@@ -1,5 +1,5 @@
 //! `State::check` finds no inconsistency: every index, count and sum in the state matches the data
-//! from which it is derived. Part of guarantee P8 (see the parent module).
+//! from which it is derived. Part of property P8 (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::clock::{Micros, US_PER_SECOND};

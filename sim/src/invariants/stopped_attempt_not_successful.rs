@@ -1,5 +1,5 @@
 //! When the cluster stops one rank of a gang, the other ranks may save a checkpoint and exit with
-//! 0. That must not count as a successful attempt. Part of guarantee P4 in the parent module: an
+//! 0. That must not count as a successful attempt. Part of property P4 in the parent module: an
 //! exit status is never invented.
 
 use super::{Invariant, Observation};

@@ -1,5 +1,5 @@
 //! No task runs longer than its time limit plus its grace period, whether or not its node can reach
-//! a coordinator. This is part of P7 in the parent module's list of guarantees.
+//! a coordinator. This is part of P7 in the parent module's list of properties.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

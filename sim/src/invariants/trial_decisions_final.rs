@@ -1,7 +1,8 @@
 //! No trial of a search is lost, duplicated or promoted twice. A trial's parameters and its score
 //! at a rung never change. A trial starts only once it has parameters and has passed every rung at
 //! which it has a score. A search that is not cancelled or aborted runs all its trials. Part of
-//! guarantee P1, which the parent module defines.
+//! property P1 in the parent module: an acknowledged job is never lost, and ends in exactly one
+//! terminal state.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -25,9 +26,10 @@ impl Invariant for TrialDecisionsFinal {
     }
 
     fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Observation::CommandApplied(step) = observation else { return Ok(()) };
-        let search_job = |id: &JobId| step.state.jobs.get(*id).filter(|job| job.search.is_some());
-        for event in &step.result.events {
+        let Observation::CommandApplied(applied_command) = observation else { return Ok(()) };
+        let search_job =
+            |id: &JobId| applied_command.state.jobs.get(*id).filter(|job| job.search.is_some());
+        for event in &applied_command.result.events {
             if let Event::AllocationGranted { job, tasks, .. } = event
                 && let Some(trial) = search_job(job).map(|job| job.trial(tasks.first))
                 && trial
@@ -36,7 +38,7 @@ impl Invariant for TrialDecisionsFinal {
                 return Err(format!("{job}[{tasks}] starts as {trial:?}"));
             }
         }
-        match (step.command, &step.result.reply) {
+        match (applied_command.command, &applied_command.result.reply) {
             (Command::Job(JobCommand::AdvanceSearch { job, .. }), _) => {
                 self.previous_trials.entry(*job).or_default();
             }

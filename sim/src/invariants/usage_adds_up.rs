@@ -1,6 +1,6 @@
 //! The billed GPU time equals the time for which GPUs were held, from grant to release in cluster
 //! time. The sum here is computed independently of the state's usage records. This is part of the
-//! guarantee that resources are granted correctly (P3 in the parent module).
+//! property that resources are granted correctly (P3 in the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

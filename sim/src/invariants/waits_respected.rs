@@ -4,7 +4,7 @@
 //!
 //! An allocation that was granted before such a change is *recalled*: its tasks that have not
 //! started are withdrawn. A node *obeys* a desired set once its agent has put that set into effect.
-//! No withdrawn task starts after its node obeys the desired set with the recall. Part of guarantee
+//! No withdrawn task starts after its node obeys the desired set with the recall. Part of property
 //! P3 (see the parent module).
 
 use super::{ApplyStep, Invariant, Observation};

@@ -1,6 +1,6 @@
 //! The watchdog stops an attempt only if its job has `auto_resume`, and the latest conclusion about
 //! that very attempt is that it hangs. So a late or repeated command never stops a healthy attempt.
-//! Part of guarantee P9 (see the parent module).
+//! Part of property P9 (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

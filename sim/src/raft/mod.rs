@@ -48,7 +48,7 @@ impl World {
         member.role = Role::Follower;
         member.leader_hint = None;
         member.last_leader_contact_at_us = now_us;
-        member.leader_match_index = 0;
+        member.last_index_matching_leader = 0;
         member.latest_flush_span_us = (now_us, now_us);
         member.scheduler_cache = Default::default();
         let snapshot = member.disk.snapshot.clone();
@@ -228,7 +228,8 @@ impl World {
         let member = &self.members[member_index];
         // A follower can apply committed entries before its own disk has them, so `index` may be
         // ahead of the durable log.
-        let index = index.min(member.leader_match_index).min(member.disk.durable.last_index);
+        let index =
+            index.min(member.last_index_matching_leader).min(member.disk.durable.last_index);
         let vote = member.disk.vote;
         let known_leader = member.leader_hint;
         if let Some(leader_index) =
@@ -282,7 +283,7 @@ impl World {
             return self.send(Party::Member(member_index), from, response);
         }
         member.disk.vote = candidate;
-        member.leader_match_index = 0;
+        member.last_index_matching_leader = 0;
         if candidate.term == current_vote.term {
             self.record_coverage("vote moved within a term");
         }
@@ -313,7 +314,7 @@ impl World {
         }
     }
 
-    /// Whether a coordinator's read barrier could succeed: it has the leader's role, and a majority
+    /// Whether a coordinator could obtain a read index: it has the leader's role, and a majority
     /// has not voted for a later leader.
     pub fn can_confirm_leadership(&self, member_index: usize) -> bool {
         let member = &self.members[member_index];
@@ -490,7 +491,7 @@ impl World {
             self.members[member_index].disk.vote = leader;
             self.step_down(member_index);
             self.members[member_index].role = Role::Follower;
-            self.members[member_index].leader_match_index = 0;
+            self.members[member_index].last_index_matching_leader = 0;
             self.start_flush(member_index, PendingWrite::Vote { voted_for: leader, reply: None });
         }
         let member = &mut self.members[member_index];
@@ -552,7 +553,7 @@ impl World {
             member.grantor.on_membership_appended(membership_id);
         }
         let is_durable = member.disk.durable.last_index >= matched_index;
-        member.leader_match_index = member.leader_match_index.max(matched_index);
+        member.last_index_matching_leader = member.last_index_matching_leader.max(matched_index);
         member.commit_index = member.commit_index.max(leader_commit_index.min(matched_index));
         if has_truncated {
             self.record_coverage("uncommitted entries of a lost leader truncated");
@@ -585,7 +586,8 @@ impl World {
             member.state = state;
             member.last_applied = snapshot.last_position;
             member.advance_cluster_clock(member.state.now_ms(), now_us);
-            member.leader_match_index = member.leader_match_index.max(snapshot.last_position.index);
+            member.last_index_matching_leader =
+                member.last_index_matching_leader.max(snapshot.last_position.index);
             member.commit_index = member.commit_index.max(snapshot.last_position.index);
             member.scheduler_cache = Default::default();
             member.grantor.on_membership_appended(member.disk.membership().id);
@@ -663,8 +665,8 @@ impl World {
         let Role::Leader(leadership) = &member.role else { return };
         let leader_id = leadership.id;
         let membership = member.disk.membership().clone();
-        let MembershipId(LogIndex(membership_index)) = membership.id;
-        if membership_index > member.commit_index || !leadership.has_started {
+        let MembershipId(LogIndex(membership_log_index)) = membership.id;
+        if membership_log_index > member.commit_index || !leadership.has_started {
             return;
         }
         let voter_sets = match &membership.new_voters {
@@ -673,7 +675,7 @@ impl World {
                 if !membership.is_voter(member.id) {
                     self.step_down(member_index);
                 }
-                self.advance_replacement(member_index, &membership)
+                self.advance_addition_or_replacement(member_index, &membership)
             }
         };
         if let Some((voters, new_voters)) = voter_sets {
@@ -689,7 +691,7 @@ impl World {
 
     /// Advances the pending addition or replacement of a member. Returns the joint membership to
     /// propose once the new member has caught up. After the change, stops the replaced member.
-    fn advance_replacement(
+    fn advance_addition_or_replacement(
         &mut self,
         member_index: usize,
         membership: &Membership,

@@ -36,7 +36,7 @@ pub(super) struct ReplayCluster {
     /// The state and the clock, in a cluster whose commands commit immediately.
     pub(super) instant_cluster: InstantCluster,
     /// For each started attempt, the time from its job's submission to its start.
-    pub(super) waits_ms: Vec<u64>,
+    pub(super) queue_wait_times_ms: Vec<u64>,
     pub(super) machines_peak: u32,
     /// The number of machines that were deleted without having run a job.
     pub(super) unused_machine_count: u64,
@@ -60,7 +60,7 @@ impl ReplayCluster {
         let spec = JobSpec::from_yaml("command: train").expect("the job is valid");
         let mut cluster = ReplayCluster {
             instant_cluster: InstantCluster::new(),
-            waits_ms: Vec::new(),
+            queue_wait_times_ms: Vec::new(),
             machines_peak: 0,
             unused_machine_count: 0,
             boot_duration_ms,
@@ -289,7 +289,7 @@ impl ReplayCluster {
 
     fn on_attempt_started(&mut self, id: AllocationId) {
         let job = self.instant_cluster.state.allocations[id].job;
-        self.waits_ms.push(
+        self.queue_wait_times_ms.push(
             self.instant_cluster.now_ms
                 - self.instant_cluster.state.jobs[job].submitted_at.cluster_ms,
         );

@@ -44,22 +44,22 @@ pub struct Outcome {
     /// The number of machines that were deleted without having run a job.
     pub unused_machine_count: u64,
     /// Each job's time from its submission to its start, sorted.
-    pub waits_ms: Vec<u64>,
+    pub queue_wait_times_ms: Vec<u64>,
 }
 
 impl Outcome {
     /// The mean waiting time, in milliseconds.
     #[must_use]
     pub fn mean_wait_ms(&self) -> u64 {
-        self.waits_ms.iter().sum::<u64>() / self.waits_ms.len().max(1) as u64
+        self.queue_wait_times_ms.iter().sum::<u64>() / self.queue_wait_times_ms.len().max(1) as u64
     }
 
     /// A percentile of the waiting times, in milliseconds.
     #[must_use]
     pub fn wait_percentile_ms(&self, percent: usize) -> u64 {
-        let index =
-            (self.waits_ms.len() * percent / 100).min(self.waits_ms.len().saturating_sub(1));
-        self.waits_ms.get(index).copied().unwrap_or(0)
+        let index = (self.queue_wait_times_ms.len() * percent / 100)
+            .min(self.queue_wait_times_ms.len().saturating_sub(1));
+        self.queue_wait_times_ms.get(index).copied().unwrap_or(0)
     }
 }
 
@@ -92,8 +92,8 @@ pub fn replay(jobs: &[TraceJob], settings: Settings) -> Outcome {
     let machine_time_until_last_submission_ms = cluster.machine_time_ms() - initial_machine_time_ms;
     // Let all jobs finish, and the pool shrink.
     cluster.run_until(u64::MAX);
-    assert_eq!(cluster.waits_ms.len(), jobs.len(), "every job of a trace starts");
-    cluster.waits_ms.sort_unstable();
+    assert_eq!(cluster.queue_wait_times_ms.len(), jobs.len(), "every job of a trace starts");
+    cluster.queue_wait_times_ms.sort_unstable();
     Outcome {
         machine_time_ms: cluster.machine_time_ms() - initial_machine_time_ms,
         machine_time_until_last_submission_ms,
@@ -101,7 +101,7 @@ pub fn replay(jobs: &[TraceJob], settings: Settings) -> Outcome {
         // Machine ids are consecutive, starting at 1.
         ordered_machine_count: cluster.instant_cluster.state.last_machine_id,
         unused_machine_count: cluster.unused_machine_count,
-        waits_ms: cluster.waits_ms,
+        queue_wait_times_ms: cluster.queue_wait_times_ms,
     }
 }
 
@@ -123,7 +123,7 @@ mod tests {
             fixed_size: None,
         };
         let autoscaled = replay(&jobs, settings);
-        assert_eq!(autoscaled.waits_ms, [0, 3 * MINUTE_MS, 3 * MINUTE_MS]);
+        assert_eq!(autoscaled.queue_wait_times_ms, [0, 3 * MINUTE_MS, 3 * MINUTE_MS]);
         assert_eq!(
             (
                 autoscaled.machines_peak,
