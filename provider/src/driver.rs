@@ -134,7 +134,7 @@ pub trait DriverSettings: Debug + Send + Sync {
 
     /// Whether the driver's machines are processes of this host. Such processes must outlive the
     /// provider service.
-    fn runs_machines_on_this_host(&self) -> bool;
+    fn machines_are_local_processes(&self) -> bool;
 
     /// Whether the driver's machines read cloud-init data. If not, the configuration must not have
     /// a table `[first_boot]`.
@@ -161,7 +161,7 @@ pub trait DriverSettings: Debug + Send + Sync {
 
     /// How long a new VM may stay invisible to the driver, and how often VMs are listed.
     fn polling_settings(&self) -> reconcile::PollingSettings {
-        if self.runs_machines_on_this_host() {
+        if self.machines_are_local_processes() {
             reconcile::PollingSettings { visibility_delay_ms: 0, list_interval_ms: 2_000 }
         } else {
             reconcile::PollingSettings { visibility_delay_ms: 60_000, list_interval_ms: 60_000 }

@@ -49,7 +49,7 @@ pub(crate) fn install_provider(args: &ProviderInstallArgs) -> Result<u8, Failure
         is_config_complete: config.is_some(),
         machines_are_local_processes: config
             .as_ref()
-            .is_some_and(|config| config.driver_settings.runs_machines_on_this_host()),
+            .is_some_and(|config| config.driver_settings.machines_are_local_processes()),
         directory: config.map_or(DEFAULT_DIRECTORY.into(), |config| config.directory),
     };
     let exit_code = service::install(&args.service, service, firewall_steps)?;

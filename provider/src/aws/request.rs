@@ -75,11 +75,11 @@ pub(super) fn run_instances_form(
         form.set("InstanceMarketOptions.SpotOptions.SpotInstanceType", "one-time");
         form.set("InstanceMarketOptions.SpotOptions.InstanceInterruptionBehavior", "terminate");
     }
-    if let Some(setting) = common.reservation(vm) {
+    if let Some(id_or_group_arn) = common.reservation(vm) {
         let key = "CapacityReservationSpecification.CapacityReservationTarget.CapacityReservation";
-        match reservation_id(setting) {
+        match reservation_id(id_or_group_arn) {
             Some(id) => form.set(format!("{key}Id"), id),
-            None => form.set(format!("{key}ResourceGroupArn"), setting),
+            None => form.set(format!("{key}ResourceGroupArn"), id_or_group_arn),
         }
         if settings.is_capacity_block
             || reservation.is_some_and(CapacityReservation::is_capacity_block)

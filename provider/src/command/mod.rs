@@ -99,7 +99,7 @@ impl DriverSettings for CommandDriver {
         )))
     }
 
-    fn runs_machines_on_this_host(&self) -> bool {
+    fn machines_are_local_processes(&self) -> bool {
         false
     }
 

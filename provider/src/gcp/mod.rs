@@ -44,7 +44,7 @@ impl DriverSettings for Settings {
         Ok(Arc::new(GcpDriver { settings: self.clone(), api }))
     }
 
-    fn runs_machines_on_this_host(&self) -> bool {
+    fn machines_are_local_processes(&self) -> bool {
         false
     }
 

@@ -92,7 +92,7 @@ impl DriverSettings for Settings {
         }))
     }
 
-    fn runs_machines_on_this_host(&self) -> bool {
+    fn machines_are_local_processes(&self) -> bool {
         true
     }
 }
