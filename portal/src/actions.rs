@@ -4,7 +4,8 @@
 
 use crate::app::AuthenticatedUser;
 use crate::error::{Result, WebError};
-use crate::sessions::{Session, lock};
+use crate::mutex::lock;
+use crate::sessions::Session;
 use axum::http::StatusCode;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

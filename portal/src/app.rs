@@ -1,10 +1,11 @@
 //! The state that all requests share, and the authentication of each request's user.
 
 use crate::coordinator_check::CoordinatorCheck;
+use crate::dev_providers::DevProviders;
 use crate::error::{Result, WebError};
-use crate::local::DevProviders;
+use crate::mutex::lock;
 use crate::oidc::OidcClient;
-use crate::sessions::{Session, SessionSecret, Sessions, lock, sha256};
+use crate::sessions::{Session, SessionSecret, Sessions, sha256};
 use crate::site::{self, Site};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;

@@ -4,7 +4,7 @@
 //! users therefore share one check, which runs in the background at most once per interval.
 
 use crate::error::Result;
-use crate::sessions::lock;
+use crate::mutex::lock;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use yard_client::Client;

@@ -4,6 +4,7 @@
 //! authorize it. The portal uses roles only to choose which buttons to show (docs/adr/0076).
 //!
 //! - `local`: `yard ui`; `service`, `config`: `yard portal`
+//! - `dev_providers`: how `yard ui` starts the providers of a `yard dev` cluster
 //! - `server`, `tls`: incoming connections; `outbound`: outgoing HTTP requests
 //! - `routes`: the router, and the checks of every request; `site`: hosts, origins and cookies
 //! - `input`, `error`: request parameters, and errors with their HTTP status
@@ -19,6 +20,7 @@
 //! - `pools`: creating, editing and deleting pools; `quotas`: the GPUs that quotas still allow
 //! - `access`: the roles that pages need; `coordinator_check`: which coordinators respond
 //! - `notify`: webhooks; `webhook_payload`: their JSON, which the OpenAPI document also describes
+//! - `mutex`: locking that ignores poisoning
 
 #![forbid(unsafe_code)]
 // `yard portal` runs only on Linux, so the code that only it uses is dead on other systems.
@@ -33,6 +35,7 @@ mod assets;
 mod cloning;
 pub mod config;
 mod coordinator_check;
+mod dev_providers;
 pub mod device;
 mod error;
 mod files;
@@ -41,6 +44,7 @@ mod input;
 mod job_file;
 pub mod local;
 mod logs;
+mod mutex;
 #[cfg(target_os = "linux")]
 mod notify;
 mod oidc;

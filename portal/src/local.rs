@@ -16,30 +16,18 @@ use crate::{routes, server};
 use axum::Router;
 use axum::extract::Request;
 use axum::middleware::map_request;
-use futures_util::future::BoxFuture;
 use std::convert::Infallible;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 use tokio::net::TcpListener;
 use yard_sdk::{Cluster, Error};
 
+pub use crate::dev_providers::{DevProviders, StartProvider};
+
 /// The prefix of the secret path segment. No route begins with it.
 const SECRET_SEGMENT_PREFIX: &str = "ui-";
 /// The port that is tried first. It is fixed, so that SSH tunnels keep working after a restart.
 const DEFAULT_PORT: u16 = 7180;
-
-/// The providers that a `yard dev` cluster starts when a pool first names them.
-#[derive(Clone)]
-pub struct DevProviders {
-    /// The names of the providers.
-    pub names: &'static [&'static str],
-    /// Starts one of them, unless it is running.
-    pub start: Arc<StartProvider>,
-}
-
-/// Starts the provider with this name, and waits until it is active.
-pub type StartProvider =
-    dyn Fn(&'static str) -> BoxFuture<'static, Result<(), Error>> + Send + Sync;
 
 /// Binds the port. Returns the sign-in URL, which includes the token, and the future that serves
 /// requests. `url` is the URL that users open, if it is not the loopback address.

@@ -1,6 +1,6 @@
 //! Accepts connections. Limits their total number, their number per address, and their idle time.
 
-use crate::sessions::lock;
+use crate::mutex::lock;
 use crate::tls::ReloadingTls;
 use axum::Router;
 use axum::body::{Body, HttpBody};

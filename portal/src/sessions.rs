@@ -1,11 +1,12 @@
 //! The sessions of signed-in browsers and API clients. Each session has a certificate and a private
 //! key for its user; the key exists only in memory.
 
+use crate::mutex::lock;
 use crate::row_details::RowDetails;
 use crate::wait_reasons::WaitReasonCache;
 use data_encoding::BASE64URL_NOPAD;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 use yard_client::Client;
 use yard_present::output::Tone;
@@ -110,10 +111,4 @@ pub(crate) fn sha256(bytes: impl AsRef<[u8]>) -> Hash {
     let mut hasher = Sha256::default();
     hasher.update(bytes.as_ref());
     hasher.finish()
-}
-
-/// Locks a mutex, even if it is poisoned: no critical section in this crate leaves its data half
-/// changed.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

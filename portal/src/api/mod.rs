@@ -179,7 +179,7 @@ impl ApiBuilder {
                     app.site.redirect(&new_job_url.unwrap_or(object_url))
                 }
                 Err(error) => {
-                    *crate::sessions::lock(&session.flash_messages) =
+                    *crate::mutex::lock(&session.flash_messages) =
                         vec![(Tone::Bad, error.message_with_fix())];
                     app.site.redirect(&object_url)
                 }

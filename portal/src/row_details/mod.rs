@@ -9,7 +9,7 @@
 pub(crate) mod attempts;
 pub(crate) mod jobs;
 
-use crate::sessions::lock;
+use crate::mutex::lock;
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::{Arc, Mutex};

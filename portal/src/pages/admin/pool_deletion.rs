@@ -10,7 +10,7 @@ use crate::app::AuthenticatedUser;
 use crate::error::Result;
 use crate::html::{self, banner, card, layout::Page};
 use crate::input::{self, with_query};
-use crate::sessions::lock;
+use crate::mutex::lock;
 use crate::{pools, queries};
 use axum::extract::Path;
 use axum::response::Response;
