@@ -26,7 +26,9 @@ pub(super) async fn list_page(
     let response = queries::experiments(&viewer, paging).await?;
     let experiments = &response.experiments;
     let latest_ids: Vec<u64> = experiments.iter().map(|summary| summary.last_job_id).collect();
-    let latest_jobs = row_details::jobs::summaries(&viewer, &latest_ids).await;
+    let latest_jobs =
+        row_details::jobs::summaries(&viewer.session.row_details, &viewer.client, &latest_ids)
+            .await;
     let rows = html! {
         @for experiment in experiments {
             @let latest_job = latest_jobs.get(&experiment.last_job_id);

@@ -1,6 +1,6 @@
 //! The duration and the nodes of the last attempt of tasks.
 
-use crate::app::AuthenticatedUser;
+use super::RowDetails;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -40,17 +40,18 @@ pub(crate) struct AttemptSummary {
 
 /// The summaries that have arrived, by task index. All `keys` must belong to one job.
 pub(crate) async fn summaries(
-    viewer: &AuthenticatedUser,
+    caches: &RowDetails,
+    client: &Client,
     keys: &[AttemptKey],
 ) -> HashMap<u32, AttemptSummary> {
-    let cache = &viewer.session.row_details.attempts;
+    let cache = &caches.attempts;
     let stale_keys = cache.stale_keys(keys, |summary| match summary {
         None => MISSING_LIFETIME,
         Some(AttemptSummary { ended_cluster_ms: None, .. }) => UNFINISHED_LIFETIME,
         Some(_) => Duration::MAX,
     });
     if !stale_keys.is_empty() {
-        let client = viewer.client.clone();
+        let client = client.clone();
         let shared_cache = Arc::clone(cache);
         let fetch_all = async move {
             for nearby_keys in group_nearby_tasks(stale_keys) {

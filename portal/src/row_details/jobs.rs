@@ -1,11 +1,12 @@
 //! The names of jobs, and the progress of searches and batch scoring jobs. A list of jobs counts
 //! only tasks: it shows a trial that was stopped early as cancelled, and has no items.
 
-use crate::app::AuthenticatedUser;
+use super::RowDetails;
 use futures_util::{StreamExt, stream};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
+use yard_client::Client;
 use yard_present::view;
 use yard_proto::v1;
 
@@ -27,13 +28,14 @@ pub(crate) struct JobSummary {
 
 /// The summaries that have arrived, by job id.
 pub(crate) async fn summaries(
-    viewer: &AuthenticatedUser,
+    caches: &RowDetails,
+    client: &Client,
     job_ids: &[u64],
 ) -> HashMap<u64, JobSummary> {
-    let cache = &viewer.session.row_details.jobs;
+    let cache = &caches.jobs;
     let stale_ids = cache.stale_keys(job_ids, JobSummary::lifetime);
     if !stale_ids.is_empty() {
-        let client = viewer.client.clone();
+        let client = client.clone();
         let shared_cache = Arc::clone(cache);
         let fetch = move |job_id| {
             let client = client.clone();

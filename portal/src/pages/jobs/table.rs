@@ -115,7 +115,7 @@ async fn render(
     let (reasons, latest_metrics, array_summaries) = tokio::join!(
         reason_cache.get_and_refresh(&viewer.client, &viewer.app.explain_lock, &jobs),
         yard_sdk::metrics::latest_values_or_warn(viewer, &ids_with_metrics),
-        row_details::jobs::summaries(viewer, &array_ids),
+        row_details::jobs::summaries(&viewer.session.row_details, &viewer.client, &array_ids),
     );
     let details_of = |job_id: u64| StatusDetails {
         wait_reason: reasons.get(&job_id),

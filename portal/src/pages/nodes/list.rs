@@ -64,7 +64,12 @@ pub(in crate::pages) async fn page(
     sorting.apply(&COLUMNS, &mut nodes)?;
     let (shown_nodes, next_key) = html::page_at(&nodes, filter.offset, DEFAULT_PAGE_SIZE as usize);
     let job_ids: BTreeSet<u64> = shown_nodes.iter().flat_map(shown_job_ids).collect();
-    let jobs = row_details::jobs::summaries(&viewer, &Vec::from_iter(job_ids)).await;
+    let jobs = row_details::jobs::summaries(
+        &viewer.session.row_details,
+        &viewer.client,
+        &Vec::from_iter(job_ids),
+    )
+    .await;
     let header = sorting.header_cells(&COLUMNS, &viewer.relative_url);
     let rows = html! { @for node in shown_nodes { (row(node, &jobs)) } };
     let body = html! {

@@ -79,7 +79,8 @@ async fn table(
 ) -> Markup {
     let JobFrame { job, details, .. } = frame;
     let keys: Vec<_> = tasks.iter().filter_map(|task| attempt_key(job.id, task)).collect();
-    let last_attempts = attempts::summaries(viewer, &keys).await;
+    let last_attempts =
+        attempts::summaries(&viewer.session.row_details, &viewer.client, &keys).await;
     let spec = JobSpec::from_json(&details.spec).ok();
     let parameters_of = |task: &Task| view::results::parameters(details, spec.as_ref(), task.index);
     let parameters_by_row: Vec<_> = tasks.iter().map(parameters_of).collect();
