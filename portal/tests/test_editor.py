@@ -225,6 +225,7 @@ def test_messages_use_the_terms_of_the_rest_api(ui: Api):
     [problem] = refusal("queue: limited")["problems"]
     yard("queue rm limited")
     assert problem["field"] == "time_limit" and "2d" in problem["message"]
+    assert problem["message"].startswith("the queue") and "set `time_limit`" in problem["message"]
     warnings = ui("jobs", {"spec": "command: a", "dry_run": True})["warnings"]
     assert "submit_dir" not in "".join(warnings)
     assert "`next`" in ui("jobs?after=nonsense", status=400)["message"]

@@ -3,6 +3,7 @@
 use crate::credential;
 use std::fmt::{self, Write};
 use yard_client::ClientError;
+use yard_present::cli_phrases::{CHECK_COORDINATOR, FIX_SEPARATOR, SHOW_ROLES};
 use yard_present::problems::{self, Problem};
 
 /// The class of an error, for programs to match on.
@@ -65,7 +66,7 @@ impl fmt::Display for Error {
         }
         f.write_str(self.message.trim_end())?;
         if !self.fix.is_empty() {
-            write!(f, "\n  fix: {}", self.fix)?;
+            write!(f, "{FIX_SEPARATOR}{}", self.fix)?;
         }
         Ok(())
     }
@@ -92,10 +93,7 @@ impl From<ClientError> for Error {
                 Error::new(ErrorKind::Unreachable, message, credential::UNREACHABLE_FIX)
             }
             ClientError::Unreachable(_) | ClientError::NoAddress => {
-                let fix = "is the coordinator running? Diagnose with `yard doctor`, or start a \
-                     local cluster with `yard dev`; if the address changed, give it once: \
-                     `yard --address HOST:PORT cluster status`";
-                Error::new(ErrorKind::Unreachable, message, fix)
+                Error::new(ErrorKind::Unreachable, message, CHECK_COORDINATOR)
             }
             // The server's CAs do not match the fingerprint in the token.
             ClientError::Distrusted(_) => {
@@ -117,7 +115,7 @@ impl From<ClientError> for Error {
                          needs a new `yard user credential`"
                     }
                     Some("Y2015") => "ask an administrator to run `yard user enable`",
-                    _ => "`yard user show` shows your user and roles",
+                    _ => SHOW_ROLES,
                 };
                 let error = Error::new(ErrorKind::Denied, message, fix);
                 Error { code: refusal.code, ..error }

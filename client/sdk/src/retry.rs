@@ -25,6 +25,7 @@ use yard_common::id::TaskRange;
 use yard_common::limits::SPEC_ENTRIES_MAX;
 use yard_common::spec::JobSpec;
 use yard_common::spec::confidential::HIDDEN;
+use yard_present::cli_phrases::{RETRY_WHOLE_JOB, UPLOAD_CURRENT_CODE};
 use yard_present::view::state::has_ended;
 use yard_present::{text, view};
 use yard_proto::convert::request_id_to_bytes;
@@ -122,9 +123,7 @@ pub async fn retry_with_request_id(
         .map(|root| scan_replacement_code(cluster, &spec, root, &tasks))
         .transpose()?;
     if new_bundle.is_none() && response.code.is_some() {
-        cluster.emit_note(format!(
-            "this runs the code of job {job_id}; --code DIR uploads current files"
-        ));
+        cluster.emit_note(format!("this runs the code of job {job_id}{UPLOAD_CURRENT_CODE}"));
     }
     if let Some(bundle) = &new_bundle {
         trials::warn_of_other_code(cluster, &spec, response.code.as_ref(), &bundle.code);
@@ -401,7 +400,7 @@ async fn require_failed_tasks(
     let has_no_failures =
         if job.is_array { tasks.is_empty() } else { job.state() == v1::JobState::Succeeded };
     if has_no_failures {
-        let fix = format!("omit --failed to run the whole job again: yard retry {job_id}");
+        let fix = format!("{RETRY_WHOLE_JOB} yard retry {job_id}");
         let message = format!("job {job_id} has no failed tasks");
         return Err(Error::new(ErrorKind::Refused, message, fix));
     }

@@ -1,6 +1,7 @@
 //! Users' roles: the role that applies in a workspace, and warnings about role changes and Unix
 //! accounts.
 
+use crate::cli_phrases::CHOOSE_WORKSPACE;
 use crate::text;
 use yard_proto::v1::{Grant, Role, User};
 
@@ -38,7 +39,7 @@ pub fn choose_workspace_hint(grants: &[Grant]) -> String {
     let names = grants.iter().map(|grant| &grant.workspace).filter(|name| !name.is_empty());
     match abbreviated_list(names) {
         names if names.is_empty() => "ask an admin for a role in a workspace".into(),
-        names => format!("pass --workspace with one of your workspaces: {names}"),
+        names => format!("{CHOOSE_WORKSPACE}: {names}"),
     }
 }
 

@@ -1,5 +1,6 @@
 //! The results of job submissions, as text and JSON.
 
+use crate::cli_phrases::FIX_SEPARATOR;
 use crate::json::{self, to_value};
 use crate::output::Item;
 use serde_json::Value;
@@ -35,7 +36,7 @@ pub fn dry_run_item(spec: &JobSpec, code: Option<Value>, text: String) -> Item {
 pub fn format_warning(warning: &v1::Warning) -> String {
     let v1::Warning { field, message, fix } = warning;
     let field = if field.is_empty() { String::new() } else { format!("{field}: ") };
-    let fix = if fix.is_empty() { String::new() } else { format!("\n  fix: {fix}") };
+    let fix = if fix.is_empty() { String::new() } else { format!("{FIX_SEPARATOR}{fix}") };
     format!("{field}{message}{fix}")
 }
 

@@ -8,6 +8,7 @@ use serde_json::Value;
 use yard_common::limits::DEPENDENCIES_MAX;
 use yard_common::spec::JobSpec;
 use yard_common::spec::batch::Batch;
+use yard_present::cli_phrases::RETRY_WHOLE_JOB;
 use yard_proto::v1::{self, GetJobResponse};
 
 /// The `spec` of a retry of `original`, with the earlier jobs whose results it keeps. Reports to
@@ -29,7 +30,7 @@ pub(super) async fn continue_job(
     let parsed_spec = JobSpec::from_json(spec).map_err(|_| unreadable_spec_error())?;
     let batch = parsed_spec.batch.clone().ok_or_else(unreadable_spec_error)?;
     let refuse = |problem: &str| {
-        let fix = format!("omit --failed to run the whole job again: yard retry {job_id}");
+        let fix = format!("{RETRY_WHOLE_JOB} yard retry {job_id}");
         Err(Error::new(ErrorKind::Refused, format!("job {job_id} {problem}"), fix))
     };
     if options.failed && status.merged && status.failed == 0 {
