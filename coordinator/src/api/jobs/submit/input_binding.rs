@@ -306,7 +306,8 @@ impl InputBinder<'_> {
         };
         resolved_job.filter(|(_, job)| job.workspace == self.workspace).ok_or_else(|| {
             let problem = format!("there is no job {producer} in this workspace");
-            self.invalid_input_error(&format!("{problem}; yard ls --all lists the jobs"))
+            let fix = yard_present::cli_phrases::LIST_JOBS;
+            self.invalid_input_error(&format!("{problem}; {fix}"))
         })
     }
 
