@@ -8,7 +8,7 @@
 //! - `fixtures`: stacks for tests
 //! - [`fold`]: the answers of all nodes, with equal stacks folded
 //! - `frames`: the job's own code and the communication calls in a stack
-//! - `patience`: how long a hang must last before the attempt is restarted
+//! - `restart_timeout`: how long a hang must last before the attempt is restarted
 //! - `rank`: what one rank is doing
 //! - [`goodput`]: how a task's time divides into training and overhead
 //! - [`probe`]: a node's answer when it is asked about an assignment
@@ -25,9 +25,9 @@ pub mod evidence;
 pub mod fold;
 mod frames;
 pub mod goodput;
-mod patience;
 pub mod probe;
 mod rank;
+mod restart_timeout;
 pub mod rhythm;
 pub mod stack;
 pub mod straggler;

@@ -2,7 +2,7 @@
 
 use crate::evidence::Location;
 use crate::frames::{self, Call, CallKind};
-use crate::patience::{LONG_PATIENCE_MS, remaining_sleep_ms};
+use crate::restart_timeout::{LONG_RESTART_TIMEOUT_MS, remaining_sleep_ms};
 use crate::stack::{Frame, Process, RankStacks, SampledStack, Thread, ThreadState};
 use std::collections::BTreeSet;
 
@@ -180,7 +180,9 @@ impl RankSummary {
             if let Some(stack) = awaited_stack {
                 self.update_from_stack(stack);
                 // This may still be a monitoring thread, so its long sleep proves nothing.
-                if remaining_sleep_ms(self).is_some_and(|sleep_ms| sleep_ms > LONG_PATIENCE_MS) {
+                if remaining_sleep_ms(self)
+                    .is_some_and(|sleep_ms| sleep_ms > LONG_RESTART_TIMEOUT_MS)
+                {
                     self.thread_state = ThreadState::Sleeping { remaining_ms: None };
                 }
             }

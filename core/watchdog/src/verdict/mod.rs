@@ -7,8 +7,8 @@
 mod pause;
 
 use crate::fold::Observation;
-use crate::patience;
 use crate::probe::{ProbeRequest, Progress};
+use crate::restart_timeout;
 use crate::stack::ThreadState;
 use pause::Pause;
 
@@ -273,7 +273,7 @@ fn is_reportable(pause: &Pause, observation: &Observation, attempt: &Attempt) ->
     });
     pause.has_rhythm()
         || attempt.inactive_since_ms.is_some()
-        || patience::is_any_rank_awaited(observation)
+        || restart_timeout::is_any_rank_awaited(observation)
         || is_about_to_be_killed
 }
 

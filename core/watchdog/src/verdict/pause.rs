@@ -2,9 +2,11 @@
 
 use super::{Attempt, Hang};
 use crate::fold::Observation;
-use crate::patience::{self, LONG_PATIENCE_MS, Patience, SHORT_PATIENCE_MS};
 use crate::probe::Progress;
 use crate::rank::{RankSummary, Status};
+use crate::restart_timeout::{
+    self, LONG_RESTART_TIMEOUT_MS, RestartTimeout, SHORT_RESTART_TIMEOUT_MS,
+};
 use crate::stack::ThreadState;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -175,7 +177,8 @@ impl Pause {
             }
         }
         let is_debugged = observation.ranks.values().any(|summary| summary.is_debugged);
-        let is_certain = !is_debugged && patience::is_certain_hang(observation, &working_ranks);
+        let is_certain =
+            !is_debugged && restart_timeout::is_certain_hang(observation, &working_ranks);
         let is_working = is_debugged || !working_ranks.is_empty();
         let has_new_output = self.new_output_at_ms > self.since_ms + AGE_TOLERANCE_MS
             && self.new_output_at_ms > previous_at_ms.min(now_ms.saturating_sub(AGE_TOLERANCE_MS));
@@ -206,7 +209,7 @@ impl Pause {
         let restart_at_ms = if self.is_certain() {
             Some(self.restart_at_ms.map_or(now_ms, |restart_at_ms| restart_at_ms.min(now_ms)))
         } else {
-            self.patient_restart_at_ms(observation, attempt)
+            self.uncertain_restart_at_ms(observation, attempt)
         };
         let kill_at_ms = self.since_ms.saturating_add(attempt.stall_kill_ms.unwrap_or(0));
         self.restart_at_ms =
@@ -214,18 +217,20 @@ impl Pause {
         Hang { since_ms: self.since_ms, step: self.step(), restart_at_ms: self.restart_at_ms }
     }
 
-    fn patient_restart_at_ms(&self, observation: &Observation, attempt: &Attempt) -> Option<u64> {
+    fn uncertain_restart_at_ms(&self, observation: &Observation, attempt: &Attempt) -> Option<u64> {
         // The previous restart may have interrupted a healthy pause, which now recurs.
         let is_repeated = self.step().is_some() && self.step() == attempt.previous_hang_step;
-        let patience_ms = match patience::patience(observation, self.has_rhythm()) {
-            Patience::Short if !self.has_weak_life && !is_repeated => SHORT_PATIENCE_MS,
-            Patience::Short | Patience::Long => LONG_PATIENCE_MS,
-            Patience::Unlimited => return None,
+        let timeout_ms = match restart_timeout::choose(observation, self.has_rhythm()) {
+            RestartTimeout::Short if !self.has_weak_life && !is_repeated => {
+                SHORT_RESTART_TIMEOUT_MS
+            }
+            RestartTimeout::Short | RestartTimeout::Long => LONG_RESTART_TIMEOUT_MS,
+            RestartTimeout::Unlimited => return None,
         };
         let longest_pause_ms = self.rhythm.map_or(0, |progress| progress.longest_pause_ms);
         let (first_sampled_at_ms, _) = self.sampled_at_ms?;
         let deadlines_ms = [
-            self.alive_at_ms().max(self.moved_at_ms) + patience_ms,
+            self.alive_at_ms().max(self.moved_at_ms) + timeout_ms,
             self.since_ms.saturating_add(longest_pause_ms.saturating_mul(RESTART_PAUSES_MIN)),
             self.since_ms.saturating_add(self.interval_ms().saturating_mul(RESTART_INTERVALS_MIN)),
             first_sampled_at_ms + OBSERVATION_MS_MIN,
@@ -264,8 +269,8 @@ impl Pause {
         if !is_first_probe {
             self.moved_at_ms = now_ms;
         }
-        let sleep_ms = patience::remaining_sleep_ms(summary);
-        if let Some(sleep_ms) = sleep_ms.filter(|sleep_ms| *sleep_ms <= LONG_PATIENCE_MS) {
+        let sleep_ms = restart_timeout::remaining_sleep_ms(summary);
+        if let Some(sleep_ms) = sleep_ms.filter(|sleep_ms| *sleep_ms <= LONG_RESTART_TIMEOUT_MS) {
             let awake_at_ms = now_ms + sleep_ms + WAKE_UP_MS;
             self.restart_not_before_ms = self.restart_not_before_ms.max(awake_at_ms);
         }

@@ -9,16 +9,16 @@ use crate::stack::ThreadState;
 use std::collections::BTreeSet;
 
 /// The wait if the ranks wait for one that is evidently idle or spinning.
-pub(crate) const SHORT_PATIENCE_MS: u64 = 3 * 60_000;
+pub(crate) const SHORT_RESTART_TIMEOUT_MS: u64 = 3 * 60_000;
 /// The wait in all other cases. It equals PyTorch's timeout for NCCL collectives.
-pub(crate) const LONG_PATIENCE_MS: u64 = 10 * 60_000;
+pub(crate) const LONG_RESTART_TIMEOUT_MS: u64 = 10 * 60_000;
 
 /// How long to wait before a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Patience {
-    /// [`SHORT_PATIENCE_MS`].
+pub(crate) enum RestartTimeout {
+    /// [`SHORT_RESTART_TIMEOUT_MS`].
     Short,
-    /// [`LONG_PATIENCE_MS`].
+    /// [`LONG_RESTART_TIMEOUT_MS`].
     Long,
     /// The attempt is never restarted.
     Unlimited,
@@ -31,7 +31,8 @@ pub(crate) fn is_certain_hang(observation: &Observation, working_ranks: &BTreeSe
     match culprit {
         Some((_, Reason::Stopped)) => true,
         Some((summary, Reason::Absent)) => {
-            remaining_sleep_ms(summary).is_some_and(|remaining_ms| remaining_ms > LONG_PATIENCE_MS)
+            remaining_sleep_ms(summary)
+                .is_some_and(|remaining_ms| remaining_ms > LONG_RESTART_TIMEOUT_MS)
                 && !working_ranks.contains(&summary.rank)
         }
         Some((_, Reason::Different)) => false,
@@ -53,8 +54,8 @@ pub(crate) fn is_certain_hang(observation: &Observation, working_ranks: &BTreeSe
     }
 }
 
-/// The patience for a hang that is not certain, from the stacks alone.
-pub(crate) fn patience(observation: &Observation, has_rhythm: bool) -> Patience {
+/// Chooses the timeout for a hang that is not certain, from the stacks alone.
+pub(crate) fn choose(observation: &Observation, has_rhythm: bool) -> RestartTimeout {
     let ranks = || observation.ranks.values();
     let non_communicating_ranks =
         || ranks().filter(|summary| summary.status == Status::NotCommunicating);
@@ -65,7 +66,7 @@ pub(crate) fn patience(observation: &Observation, has_rhythm: bool) -> Patience 
     if !is_any_rank_awaited(observation) {
         // Without a rhythm, this may be a server or a notebook, which is idle on purpose.
         let may_last = !has_rhythm || non_communicating_ranks().any(computes);
-        return if may_last { Patience::Unlimited } else { Patience::Long };
+        return if may_last { RestartTimeout::Unlimited } else { RestartTimeout::Long };
     }
     let may_be_slow = |summary: &RankSummary| {
         summary.computes_in_package_or_subprocess()
@@ -74,7 +75,7 @@ pub(crate) fn patience(observation: &Observation, has_rhythm: bool) -> Patience 
     let is_doubtful = !has_rhythm
         || ranks().any(|summary| summary.status == Status::Unknown)
         || non_communicating_ranks().any(may_be_slow);
-    if is_doubtful { Patience::Long } else { Patience::Short }
+    if is_doubtful { RestartTimeout::Long } else { RestartTimeout::Short }
 }
 
 /// Whether a rank waits for another one. A lone rank that waits for its GPU does not.
