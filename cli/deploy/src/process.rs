@@ -4,6 +4,7 @@ use std::fs::File;
 use std::io::{self, Read, Seek};
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
+use yard_common::spec::time::format_duration;
 
 /// How much of each output stream is read. The node list of a large cluster is the longest output.
 const OUTPUT_BYTES_MAX: u64 = 256 << 20;
@@ -51,7 +52,7 @@ pub(crate) fn run(
         }
         child.kill()?;
         child.wait()?;
-        let message = format!("no result after {} s", timeout.as_secs());
+        let message = format!("no result after {}", format_duration(timeout.as_millis()));
         Err(io::Error::new(io::ErrorKind::TimedOut, message))
     })?;
     Ok(Output { exit_code: status.code(), stdout: read_text(stdout)?, stderr: read_text(stderr)? })

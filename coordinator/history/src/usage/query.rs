@@ -123,7 +123,8 @@ fn check_days(days: &[UsageDay], since_wall_ms: u64) -> Result<(), InvalidUsageQ
     } else if days[1..].windows(2).any(is_too_short) {
         "a day is shorter than 12 hours; list each date once".into()
     } else if days[0].since_wall_ms > since_wall_ms {
-        format!("the first day starts after the period; add the day that includes {since_wall_ms}")
+        let start = format_rfc3339(since_wall_ms);
+        format!("the first day starts after the period; add the day that includes {start}")
     } else {
         return Ok(());
     };

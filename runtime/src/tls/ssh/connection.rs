@@ -19,6 +19,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
+use yard_common::spec::time::format_duration;
 
 /// How long `ssh` may take to log in, including the time to type a password.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -136,7 +137,8 @@ async fn time_out(control_path: Option<&Path>) -> Failure {
             );
         }
         if Instant::now() >= login_deadline {
-            let message = format!("no answer within {} s", LOGIN_TIMEOUT.as_secs());
+            let message =
+                format!("no answer within {}", format_duration(LOGIN_TIMEOUT.as_millis()));
             // Without a shared login, the delay may be that of the address, and not of the route.
             let is_route_at_fault = control_path.is_some();
             let kind =

@@ -14,6 +14,7 @@ use yard_agent_base::listening_ports::listening_addresses;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::shim_dir::NCCL_RAS_PORT_FILE;
 use yard_agent_shim::samples::ProbeTarget;
+use yard_common::spec::time::format_duration;
 use yard_core::agent::AssignmentId;
 
 /// How long the libraries have to answer. PyTorch polls its pipe once a second.
@@ -58,9 +59,9 @@ pub(super) fn collect(paths: &Paths, id: AssignmentId, target: &ProbeTarget) -> 
     if let Some(rank) = missing_ranks.first() {
         collected.problems.push(format!(
             "{} of this node's ranks, such as rank {rank}, wrote no flight recorder dump within \
-             {} s: the process is stopped, or the job has chosen another dump file",
+             {}: the process is stopped, or the job has chosen another dump file",
             missing_ranks.len(),
-            TIMEOUT.as_secs()
+            format_duration(TIMEOUT.as_millis())
         ));
     }
     let dumps = recorders.keep(target.task, target.attempt, &log_directory);
