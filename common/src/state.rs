@@ -58,7 +58,7 @@ states! {
     /// The state of a job. An array's state is derived from the states of its tasks. A job that is
     /// on hold, suspended or in backoff stays in `Queued`.
     JobState {
-        /// Waiting to start. The job's pending reason tells users why.
+        /// Waiting to start. The job's pending reason explains why.
         0 Queued => [Preparing, Running, Stopping, Succeeded, Failed, Cancelled],
         /// Holds resources, but no rank has started yet.
         1 Preparing => [Queued, Running, Stopping, Succeeded, Failed, Cancelled],

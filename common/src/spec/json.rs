@@ -129,7 +129,8 @@ fn parse(text: &str, is_lenient: bool, problems: &mut Problems) -> Option<Node> 
         Err(ParseError { code, message }) => {
             let location = parser.location();
             let issue = Issue::new(code, message, "correct the JSON at this position");
-            let (no_field, no_value) = (String::new(), String::new());
+            let no_field = String::new();
+            let no_value = String::new();
             parser.problems.push(issue_to_problem(issue, location, no_field, no_value));
             None
         }

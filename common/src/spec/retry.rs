@@ -288,7 +288,7 @@ impl SpecValue for RetryRules {
     }
 }
 
-// `manual` tells the macro that `SpecValue` is implemented by hand, below.
+// With `manual`, the macro does not implement `SpecValue`: that is done by hand, below.
 record! {
     /// The `retry` field. `none` in place of the mapping disables all retries.
     pub struct Retry manual {

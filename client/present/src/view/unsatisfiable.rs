@@ -57,7 +57,8 @@ pub fn warning_from_explanation(
     };
     let first_constraint_text = explanation.constraints.first().map(|constraint| {
         let has_too_few_nodes = |group: &&v1::GroupNumbers| {
-            let (suitable_node_count, needed_node_count) = (group.ever, group.wanted);
+            let suitable_node_count = group.ever;
+            let needed_node_count = group.wanted;
             suitable_node_count < needed_node_count
         };
         let unsatisfiable_group = match &constraint.what {

@@ -171,9 +171,12 @@ impl JobSpec {
         // A job without stored types may be on a cluster that would refuse them.
         let has_types = self.needs_parameter_types();
         let is_plain_text = |value: &ParamValue| !has_types || value.is_inferable_in_row();
-        let to_cell = |(name, value): (String, ParamValue)| match is_plain_text(&value) {
-            true => (name, Json::Text(value.to_text())),
-            false => (name, write_values(&[], &[value], JsonDetail::NonDefaultFields)),
+        let to_cell = |(name, value): (String, ParamValue)| {
+            if is_plain_text(&value) {
+                (name, Json::Text(value.to_text()))
+            } else {
+                (name, write_values(&[], &[value], JsonDetail::NonDefaultFields))
+            }
         };
         let to_row =
             |task| Json::Map(self.typed_parameters(task).into_iter().map(to_cell).collect());
