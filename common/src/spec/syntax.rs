@@ -35,8 +35,13 @@ pub(super) fn strip_code_fence(text: &str) -> Cow<'_, str> {
 }
 
 /// Finds the likely cause of an error that the YAML parser reported at `error_line` and
-/// `error_column`.
-pub(super) fn diagnose(text: &str, error_line: usize, error_column: usize) -> Diagnosis {
+/// `error_column`. `subject` is the noun for what the file describes, such as `job`.
+pub(super) fn diagnose(
+    subject: &str,
+    text: &str,
+    error_line: usize,
+    error_column: usize,
+) -> Diagnosis {
     /// How many `key: value` lines, at or before the error's line, are checked for a mistake.
     const SUSPECT_FIELDS_MAX: usize = 3;
 
@@ -48,12 +53,8 @@ pub(super) fn diagnose(text: &str, error_line: usize, error_column: usize) -> Di
         fix: fix.into(),
     };
     if let Some(toml_line) = toml_line_number(&lines) {
-        return diagnosis(
-            toml_line,
-            1,
-            "this is TOML; a job file is YAML or JSON",
-            "write key: value",
-        );
+        let message = format!("this is TOML; a {subject} file is YAML or JSON");
+        return diagnosis(toml_line, 1, &message, "write key: value");
     }
     for (index, line) in lines.iter().enumerate().take(error_line) {
         if let Some((column, c)) = find_invalid_whitespace(line) {
@@ -108,7 +109,8 @@ pub(super) fn scalar_root_problem(root: &Node, text: &str) -> Option<Problem> {
     };
     let location = Location { line: line_number as u32, column: 1, origin: Origin::File };
     let issue = Issue::new(ErrorCode::WrongType, message, fix);
-    let (no_field, no_value) = (String::new(), String::new());
+    let no_field = String::new();
+    let no_value = String::new();
     Some(issue_to_problem(issue, location, no_field, no_value))
 }
 

@@ -16,6 +16,9 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Arc;
 
+/// The noun for what a job file describes.
+const JOB_SUBJECT: &str = "job";
+
 /// Where a value came from.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Origin {
@@ -180,25 +183,47 @@ pub fn decode_document(bytes: &[u8]) -> Result<String, Problems> {
 }
 
 /// Parses the result of [`decode_document`] as YAML or JSON. Returns the tree, unless an error left
-/// none, and all syntax errors.
+/// none, and all syntax errors. Their messages refer to a job file.
 #[must_use]
 pub fn parse_document(text: &str) -> (Option<Node>, Problems) {
+    parse_document_about(JOB_SUBJECT, text)
+}
+
+/// Like [`parse_document`], for any kind of file. `subject` is the noun for what the file
+/// describes, such as `cluster`; messages use it.
+#[must_use]
+pub fn parse_document_about(subject: &str, text: &str) -> (Option<Node>, Problems) {
     let mut problems = Problems::default();
-    (parse_yaml(text, &Origin::File, &mut problems), problems)
+    (parse_yaml_about(subject, text, &Origin::File, &mut problems), problems)
 }
 
 /// Parses YAML into a tree, and adds any errors to `problems`. Returns `None` after an error that
 /// leaves no usable tree. A file without any value is an empty mapping.
 pub(crate) fn parse_yaml(text: &str, origin: &Origin, problems: &mut Problems) -> Option<Node> {
-    let mut builder =
-        TreeBuilder { origin, problems, open_collections: Vec::new(), root: None, node_count: 0 };
+    parse_yaml_about(JOB_SUBJECT, text, origin, problems)
+}
+
+fn parse_yaml_about(
+    subject: &str,
+    text: &str,
+    origin: &Origin,
+    problems: &mut Problems,
+) -> Option<Node> {
+    let mut builder = TreeBuilder {
+        subject,
+        origin,
+        problems,
+        open_collections: Vec::new(),
+        root: None,
+        node_count: 0,
+    };
     let mut document_count = 0;
     for event in Parser::new_from_str(text) {
         let (event, span) = match event {
             Ok(event) => event,
             Err(error) => {
                 let marker = error.marker();
-                let diagnosis = syntax::diagnose(text, marker.line(), marker.col() + 1);
+                let diagnosis = syntax::diagnose(subject, text, marker.line(), marker.col() + 1);
                 let mut location = builder.location(&Span::empty(*marker));
                 // Text from a flag or a parameter row has no line number, so the diagnosed position
                 // does not apply to it.
@@ -290,6 +315,8 @@ enum ParseFlow {
 
 /// Builds the tree from the YAML parser's events.
 struct TreeBuilder<'a> {
+    /// The noun for what the file describes.
+    subject: &'a str,
     origin: &'a Origin,
     problems: &'a mut Problems,
     /// The enclosing lists and mappings with their locations, innermost last.
@@ -350,8 +377,8 @@ impl TreeBuilder<'_> {
             Event::DocumentStart(_) => {
                 *document_count += 1;
                 if *document_count > 1 {
-                    let fix = "one job per file: split it at the line ---";
-                    self.report(ErrorCode::Syntax, location, "a second document starts here", fix);
+                    let fix = format!("one {} per file: split it at the line ---", self.subject);
+                    self.report(ErrorCode::Syntax, location, "a second document starts here", &fix);
                     return ParseFlow::Finish;
                 }
             }

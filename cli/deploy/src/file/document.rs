@@ -34,7 +34,7 @@ pub(super) fn parse(reader: &mut Reader<'_>, bytes: &[u8]) -> Option<Node> {
     if !is_yaml(&lines) {
         return Some(hosts_mapping(plain_list(&lines)));
     }
-    let (root, problems) = tree::parse_document(&text);
+    let (root, problems) = tree::parse_document_about("cluster", &text);
     report_syntax_errors(reader, &problems, &text);
     let root = root?;
     if !matches!(root.value, Value::Map(_)) {
@@ -195,10 +195,8 @@ fn report_syntax_errors(reader: &mut Reader<'_>, problems: &spec::Problems, text
             Mistake::new(message, format!("replace it with {}", look_alike.replacement))
         } else {
             let separator = if problem.field.is_empty() { "" } else { ": " };
-            // The parser's advice is written for job files.
-            let message = problem.message.replace("a job file", "a cluster file");
-            let fix = problem.fix.replace("one job per file", "one cluster per file");
-            Mistake::new(format!("{}{separator}{message}", problem.field), fix)
+            let message = format!("{}{separator}{}", problem.field, problem.message);
+            Mistake::new(message, problem.fix.clone())
         };
         reader.error_at(problem.at.line, mistake);
     }
