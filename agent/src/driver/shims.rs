@@ -270,7 +270,7 @@ impl ShimHandle {
         self.send(&ToShim::Kill);
     }
 
-    /// Tells the shim to kill its processes, because the job exceeds its disk quota. The driver
+    /// Orders the shim to kill its processes, because the job exceeds its disk quota. The driver
     /// calls this repeatedly while the job is over the quota.
     pub(super) fn send_quota_exceeded(&mut self) {
         self.track_kill();

@@ -238,7 +238,8 @@ mod tests {
         let failed_lookup =
             [NFS_NO_ENTRY, EMPTY_LEN, 2, OP_PUTROOTFH, NFS_OK, OP_LOOKUP, NFS_NO_ENTRY];
         assert_eq!(parse_reply(&encode(&[&rpc_header[..], &failed_lookup].concat())), None);
-        let (auth_error, bad_credentials) = (1, 1);
+        let auth_error = 1;
+        let bad_credentials = 1;
         let bad_credentials_error = [auth_error, bad_credentials];
         let denial = [&[XID, RPC_REPLY, RPC_DENIED][..], &bad_credentials_error].concat();
         assert_eq!(parse_reply(&encode(&denial)), None, "denied");

@@ -318,8 +318,8 @@ impl PeerService for PeerServer {
         })?;
         let mut shim_socket = self.connect_to_shim(&link_ends, &caller).await?;
         let unavailable_error = |error: io::Error| Status::unavailable(error.to_string());
-        // The nodes of a gang form a tree. Tell the shim which of its children is at the other end
-        // of the link.
+        // The nodes of a gang form a tree. Send the shim the node rank of the child at the other
+        // end of the link.
         send_to_shim(&mut shim_socket, &ChannelMessage::PeerNodeRank(link_ends.caller_node_rank))
             .await
             .map_err(unavailable_error)?;

@@ -41,7 +41,8 @@ fn print_process(process: &Process) {
     println!("  process {pid} {name} {counters:?} {}", problem.as_deref().unwrap_or_default());
     for thread in threads {
         for stack in &thread.stacks {
-            let (count, state) = (stack.sample_count, stack.state);
+            let count = stack.sample_count;
+            let state = stack.state;
             println!("    thread {} {}: {count} x {state:?}", thread.id, thread.name);
             for Frame { function, file, line, object } in
                 stack.native_frames.iter().chain(&stack.python_frames)

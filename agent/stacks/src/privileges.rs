@@ -45,7 +45,8 @@ pub(crate) fn become_job_user(pids: &[i32]) -> io::Result<bool> {
         has_other_user_namespace(pid).then(|| File::open(format!("/proc/{pid}/ns/user")));
     let user_namespace = user_namespace.transpose()?;
     let root_capabilities = thread::capabilities(None)?;
-    let (uid, gid) = (Uid::from_raw(uid), Gid::from_raw(gid));
+    let uid = Uid::from_raw(uid);
+    let gid = Gid::from_raw(gid);
     thread::set_keep_capabilities(true)?;
     setgroups(&status.numbers("Groups").map(Gid::from_raw).collect::<Vec<_>>())?;
     setresgid(gid, gid, gid)?;

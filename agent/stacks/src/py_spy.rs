@@ -137,9 +137,12 @@ impl PySpy {
 
 fn by_thread_id(pid: i32, threads: Vec<DumpedThread>) -> PythonThreads {
     let has_own_namespace = Fields::read(pid, "status").numbers::<i32>("NSpid").count() > 1;
-    let id_in_namespace = |tid: i32| match has_own_namespace {
-        true => Fields::thread_status(pid, tid).numbers("NSpid").last().unwrap_or(i64::from(tid)),
-        false => i64::from(tid),
+    let id_in_namespace = |tid: i32| {
+        if has_own_namespace {
+            Fields::thread_status(pid, tid).numbers("NSpid").last().unwrap_or(i64::from(tid))
+        } else {
+            i64::from(tid)
+        }
     };
     let node_ids: BTreeMap<i64, i32> =
         procfs::thread_ids(pid).into_iter().map(|tid| (id_in_namespace(tid), tid)).collect();

@@ -8,7 +8,7 @@ import time
 
 BYTES = 16 * 1024 * 1024
 ROUNDS = 4
-PATIENCE_S = 60
+TIMEOUT_S = 60
 
 
 def measure(rank: int, size: int, store: str) -> str:
@@ -17,12 +17,12 @@ def measure(rank: int, size: int, store: str) -> str:
     import torch
     import torch.distributed as dist
 
-    watchdog = threading.Timer(PATIENCE_S, give_up)
+    watchdog = threading.Timer(TIMEOUT_S, give_up)
     watchdog.daemon = True
     watchdog.start()
     has_gpu = torch.cuda.is_available()
     backend = "nccl" if has_gpu else "gloo"
-    timeout = datetime.timedelta(seconds=PATIENCE_S)
+    timeout = datetime.timedelta(seconds=TIMEOUT_S)
     dist.init_process_group(backend, store, timeout, size, rank)
     numbers = torch.zeros(BYTES // 4, device="cuda:0" if has_gpu else "cpu")
     dist.all_reduce(numbers)
@@ -38,7 +38,7 @@ def measure(rank: int, size: int, store: str) -> str:
 
 def give_up() -> None:
     """Others may not have come. The job is not held up for it."""
-    print(f"all-reduce timed out after {PATIENCE_S} s", flush=True)
+    print(f"all-reduce timed out after {TIMEOUT_S} s", flush=True)
     os._exit(0)
 
 
