@@ -265,7 +265,8 @@ TasksMax=infinity
 LimitNOFILE=1048576
 ";
 
-/// Keeps `systemd-logind` from removing the shared memory of jobs when their user logs out.
+/// Keeps `systemd-logind` from removing the shared memory of jobs when their user logs out. Do not
+/// reword its comment: the installer would report the file of an earlier version as locally edited.
 pub(super) const LOGIND_CONFIG: &str = "\
 # Written by yard: jobs of a user go on when the user logs out, and so must their shared memory.
 [Login]

@@ -168,7 +168,8 @@ mod tests {
 
     /// Parses a command line that must fail. Clap also returns the help text as an error.
     fn parse_error(line: &str) -> clap::Error {
-        let (version, long_version) = ("1", "1");
+        let version = "1";
+        let long_version = "1";
         Cli::parse_arguments(version, long_version, line.split(' ').map(OsString::from))
             .unwrap_err()
     }

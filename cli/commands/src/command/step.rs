@@ -131,9 +131,10 @@ fn build_launch(args: &StepArgs, job: &JobInfo) -> Result<Launch, Failure> {
     let given_variables = parse_variables(&args.env)?;
     let given_names = given_variables.keys().cloned().collect();
     variables.extend(given_variables);
-    let base_directory = match is_in_job {
-        true => std::env::current_dir().map_err(|error| Failure::local(&error, "use --workdir"))?,
-        false => PathBuf::from(&job.directory),
+    let base_directory = if is_in_job {
+        std::env::current_dir().map_err(|error| Failure::local(&error, "use --workdir"))?
+    } else {
+        PathBuf::from(&job.directory)
     };
     let directory = args.workdir.as_ref().map(|workdir| base_directory.join(workdir));
     let program = args.command[0].split_whitespace().next().unwrap_or_default();

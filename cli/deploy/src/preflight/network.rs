@@ -182,11 +182,10 @@ impl Runner<'_> {
 fn plan_round(targets: &[Target], is_first_round: bool) -> Vec<Request> {
     let mut requests = Vec::new();
     for (index, target) in targets.iter().enumerate() {
-        let candidates = match is_first_round {
-            true => 0..1,
-            false if target.candidates[0].failures.is_empty() => continue,
-            false => 1..target.candidates.len(),
-        };
+        if !is_first_round && target.candidates[0].failures.is_empty() {
+            continue;
+        }
+        let candidates = if is_first_round { 0..1 } else { 1..target.candidates.len() };
         for port in &target.ports {
             let connect = |candidate: usize| {
                 let address = target.candidates[candidate].address.clone();

@@ -45,9 +45,10 @@ pub(super) fn protocol(
 }
 
 fn linked_protocol(program: &str, directory: &Path) -> Option<MpiProtocol> {
-    let path = match program.contains('/') {
-        true => directory.join(program),
-        false => crate::links::find_on_search_path(program)?,
+    let path = if program.contains('/') {
+        directory.join(program)
+    } else {
+        crate::links::find_on_search_path(program)?
     };
     let mut file = path.is_file().then(|| File::open(path).ok())??;
     let mut magic = [0; 4];
