@@ -50,8 +50,8 @@ pub struct SignIn {
     pub link_token: Option<LinkToken>,
 }
 
-/// The token in a single-use URL from `yard user sso`. It links whoever signs in through that URL
-/// to an existing user.
+/// The token in a single-use URL from `yard user sso`. It links the identity that signs in through
+/// that URL to an existing user.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct LinkToken {
     /// The public part of the token.

@@ -113,8 +113,8 @@ impl MembershipView {
     fn desired_voters(&self, members: &OrderedMap<MemberId, Member>) -> BTreeSet<MemberId> {
         let mut desired_voters: BTreeSet<MemberId> =
             self.voters.iter().filter(|id| !is_leaving(members, **id)).copied().collect();
-        // A learner without a record is not promoted here: whoever added it directly to Raft also
-        // promotes it.
+        // A learner without a record is not promoted here: the caller that added it directly to
+        // Raft also promotes it.
         let has_active_record =
             |id: &MemberId| members.get(id).is_some_and(|member| !member.is_leaving);
         let is_ready = |id: &&MemberId| {

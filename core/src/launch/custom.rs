@@ -1,7 +1,7 @@
 //! `custom`: the job's program runs once, as the first rank, and starts the others itself.
 //!
 //! The program may call the `mpirun` or `mpiexec` of any MPI implementation. As with the `mpi`
-//! launcher, environment variables tell these commands where the hostfile is, and make them start
+//! launcher, environment variables give these commands the hostfile's path, and make them start
 //! processes on other nodes with `$YARD_RSH` instead of `ssh`.
 //!
 //! `steps` is the same, except that the shims also start steps for the program (docs/adr/0101).

@@ -160,13 +160,15 @@ fn a_restore_invalidates_allocations_leases_and_tokens() {
     let mut cluster = TestCluster::new();
     let node_a = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let node_b = cluster.join_node("b", NODE_CPU_COUNT, NO_GPUS);
-    let (node_count, cpus_per_node) = (2, 2);
+    let node_count = 2;
+    let cpus_per_node = 2;
     let job = cluster.submit(gang_of(node_count, cpus_per_node));
     let allocation = cluster.place(job, TaskRange::one(0), &[node_a, node_b]);
     apply_as_admin(&mut cluster, add_token_command(9, TokenScope::JoinAsCoordinator));
     let old_fence = cluster.state.desired_set(node_a).unwrap().fence;
     let old_lease = cluster.state.nodes[node_a].lease;
-    let (incarnation, backup_age_ms) = (9, 0);
+    let incarnation = 9;
+    let backup_age_ms = 0;
     let reply = cluster.apply_ok(Actor::Leader, restore_command(incarnation, backup_age_ms));
     assert_eq!(reply, Reply::NewIncarnation(Incarnation(incarnation)));
     assert!(!cluster.state.allocations.contains(allocation));

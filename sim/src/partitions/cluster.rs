@@ -116,7 +116,8 @@ impl Cluster {
             AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms: 60_000 };
         self.commit_or_panic(ADMIN, Command::Access(add_token));
         let cpu_count = 8;
-        let (booted_at_us, drift_ppm) = (0, 0);
+        let booted_at_us = 0;
+        let drift_ppm = 0;
         let clock = Clock::new(booted_at_us, drift_ppm);
         let machine = Machine::new(node_index, clock, cpu_count, Vec::new());
         let name = machine.name.clone();
@@ -124,7 +125,8 @@ impl Cluster {
         let join = NodeCommand::Join { token, secret_sha256, name, inventory };
         self.commit_or_panic(Actor::TokenBearer, Command::Node(join));
         for isolation in isolations {
-            let (seed, request_number) = (0, 0);
+            let seed = 0;
+            let request_number = 0;
             let (mut submission, _) =
                 Workload::new(seed).draw_lowest_priority_submission(request_number);
             submission.compiled.isolation = *isolation;

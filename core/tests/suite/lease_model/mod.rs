@@ -133,7 +133,7 @@ fn leases_are_safe_when_promises_are_lifted() {
         &[
             "held under a lifted lease",
             "held while a member has promised",
-            "lost under a lease that the holder never heard of",
+            "lost under a lease that the holder never received",
         ],
     );
 }

@@ -197,7 +197,7 @@ impl ModelState {
                 coverage_points.insert("lost while a member still answers");
             }
             if self.holder_lease == 1 && lost_lease.0 == 2 {
-                coverage_points.insert("lost under a lease that the holder never heard of");
+                coverage_points.insert("lost under a lease that the holder never received");
             }
             coverage_points.insert("lost");
             return is_holder_lease_lost

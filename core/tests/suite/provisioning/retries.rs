@@ -57,7 +57,8 @@ fn a_drain_requests_a_checkpoint_and_then_requeues_or_cancels() {
         assert_eq!(cloud.cluster.task_states(job), "0:Running");
         cloud.drain(id, running_jobs_policy);
         assert!(cloud.cluster.state.allocations[allocation].checkpoint_wait().is_some());
-        let (step, is_for_planned_stop) = (7, true);
+        let step = 7;
+        let is_for_planned_stop = true;
         cloud.cluster.report(node, allocation, checkpoint_report(step, is_for_planned_stop));
         cloud.cluster.report_exited(node, allocation, ExitCause::Drained);
         if running_jobs_policy == DrainPolicy::Requeue {

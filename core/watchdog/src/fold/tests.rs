@@ -79,9 +79,10 @@ fn rank_that_waits_for_a_worker_is_located_in_that_worker() {
 #[test]
 fn of_several_absent_ranks_a_victim_is_not_named() {
     let waiting = || all_reduce(212);
-    let (victim, holder) = (|| own("load", 5, Lock), || own("load", 9, Running));
-    assert_eq!(culprit_rank([waiting(), victim(), holder(), waiting()]), Some(2));
-    assert_eq!(culprit_rank([waiting(), victim(), holder(), victim()]), Some(2));
+    let victim = || own("load", 5, Lock);
+    let lock_holder = || own("load", 9, Running);
+    assert_eq!(culprit_rank([waiting(), victim(), lock_holder(), waiting()]), Some(2));
+    assert_eq!(culprit_rank([waiting(), victim(), lock_holder(), victim()]), Some(2));
     assert_eq!(culprit_rank([waiting(), victim(), victim(), victim()]), None);
 }
 

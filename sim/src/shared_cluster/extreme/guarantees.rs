@@ -1,7 +1,7 @@
 //! The invariant `guaranteed_start_bounded`, as docs/reference/scheduling-rules.md states it.
 //!
 //! A task is *entitled* while its workspace's running and waiting tasks together fit the guarantee,
-//! and it fits beside the attempts that guarantees and reservations protect. An entitled task
+//! and it fits next to the attempts that guarantees and reservations protect. An entitled task
 //! starts within one *reclaim time* for itself, and one for each task that is ahead of it.
 
 use crate::invariants::Violation;
@@ -83,7 +83,7 @@ fn is_entitled(round: &Round<'_>, job: &Job) -> bool {
         && running_max.is_none_or(|running_max| job.allocation_count < running_max)
         && state.repairs.is_empty()
         && demand_of(state, job.workspace) <= round.guaranteed_gpu_parts(job.workspace)
-        && fits_beside_protected_attempts(round, job)
+        && fits_next_to_protected_attempts(round, job)
 }
 
 fn uses_guarantee(state: &State, job: &Job) -> bool {
@@ -118,7 +118,7 @@ fn demand_of(state: &State, workspace: WorkspaceId) -> u64 {
 
 /// Whether enough unreserved nodes could be emptied for the job, apart from a node on which it
 /// keeps failing.
-fn fits_beside_protected_attempts(round: &Round<'_>, job: &Job) -> bool {
+fn fits_next_to_protected_attempts(round: &Round<'_>, job: &Job) -> bool {
     let state = round.state;
     let nodes = state.nodes.iter().filter(|(id, node)| {
         state.reservations_of(*id).next().is_none()
