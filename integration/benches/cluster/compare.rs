@@ -35,7 +35,8 @@ pub(crate) fn run(programs: [&Path; 2]) {
 }
 
 fn measure(program: &Path) -> [f64; MEASUREMENTS.len()] {
-    let (node_count, coordinator_count) = (1, 1);
+    let node_count = 1;
+    let coordinator_count = 1;
     let cluster = BenchCluster::start_with_program(program.into(), node_count, coordinator_count);
     let runtime = new_runtime();
     let (submit_wait_ms, _p99_ms) =

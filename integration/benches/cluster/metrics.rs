@@ -84,7 +84,8 @@ struct LoadSnapshot {
 }
 
 fn measure_load() {
-    let (node_count, coordinator_count) = (2, 3);
+    let node_count = 2;
+    let coordinator_count = 3;
     let cluster = BenchCluster::start_with_coordinators(node_count, coordinator_count);
     let runtime = tokio::runtime::Runtime::new().expect("threads can be started");
     let client = runtime.block_on(async { cluster.client() });

@@ -31,7 +31,8 @@ type AnyError = Box<dyn Error>;
 
 fn main() -> Result<(), AnyError> {
     let started_at_us = now_us();
-    let directory = PathBuf::from(std::env::args_os().nth(1).ok_or("usage: yard-witness FOLDER")?);
+    let directory =
+        PathBuf::from(std::env::args_os().nth(1).ok_or("usage: yard-witness DIRECTORY")?);
     let job_and_attempt =
         format!("{}.{}", required_env_var("YARD_JOB_ID")?, required_env_var("YARD_ATTEMPT")?);
     let rank = required_env_var("YARD_RANK")?;

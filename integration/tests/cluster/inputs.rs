@@ -99,7 +99,8 @@ fn jobs_prefer_the_node_with_a_cached_input_while_it_has_capacity() {
     // Occupy n3 with an exclusive job, which runs until the test opens `gate`.
     let gate = Gate::new(&cluster, "exclusive");
     gate.submit(&cluster, &["--set", "exclusive=true", "--set", "place.only_nodes=n3"]);
-    let (rank, start_count) = (0, 1);
+    let rank = 0;
+    let start_count = 1;
     gate.await_rank_starts(rank, start_count);
     assert_eq!(run_and_get_node(""), "n1\n");
     let exit_code = 0;

@@ -154,7 +154,8 @@ fn job_and_yard_run_survive_a_coordinator_restart() {
     let stderr_file = cluster.home.path("stderr");
     let redirect_script = format!("exec \"$@\" 2> {}", stderr_file.display());
     let run_command = cluster.yard(&args).wrapped_in(&["sh", "-c", &redirect_script, "sh"]).spawn();
-    let (rank, start_count) = (0, 1);
+    let rank = 0;
+    let start_count = 1;
     gate.await_rank_starts(rank, start_count);
     cluster.kill("coordinator");
     let read_stderr = || std::fs::read_to_string(&stderr_file).unwrap_or_default();

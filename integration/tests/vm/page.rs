@@ -13,7 +13,7 @@ const EXAMPLE_NODE: &str = "n1";
 /// The host name of the virtual machine, which replaces [`NODE_LIST`] and [`EXAMPLE_NODE`].
 const VM_HOST_NAME: &str = "head";
 /// The shell function of `scenes/lib.sh` that runs commands as a given user.
-const RUN_AS_USER_FUNCTION: &str = "told";
+const RUN_AS_USER_FUNCTION: &str = "run_as_user";
 
 /// A fenced block of shell commands.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -123,7 +123,8 @@ fn blocks_are_parsed_with_their_section_user_and_line() {
         .collect();
     assert_eq!(headers, [("B", "root", 4), ("C", "ben", 13)]);
     let script = build_script(&parsed_blocks);
-    let expected = "told 4 root <<'COMMANDS'\nyard node drain head\nn1x xn1 @head:\nCOMMANDS\n\
-                    told 13 ben <<'COMMANDS'\nfor n in head; do\nCOMMANDS\n";
+    let expected = "run_as_user 4 root <<'COMMANDS'\n\
+                    yard node drain head\nn1x xn1 @head:\nCOMMANDS\n\
+                    run_as_user 13 ben <<'COMMANDS'\nfor n in head; do\nCOMMANDS\n";
     assert_eq!(script, expected);
 }

@@ -146,7 +146,8 @@ fn the_next_attempt_is_announced_and_followed() {
     let retry_field = "retry={user: 1, backoff: 1s}";
     let job = cluster.submit(&["--set", retry_field, "--", "bash", "-c", &script]).to_string();
     let log_follower = cluster.yard(&["logs", &job, "-f"]).spawn();
-    let (rank, start_count) = (0, 1);
+    let rank = 0;
+    let start_count = 1;
     gate.await_rank_starts(rank, start_count);
     gate.open_with_exit_code(0);
     let result = log_follower.wait();

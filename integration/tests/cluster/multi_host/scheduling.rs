@@ -19,7 +19,8 @@ fn small_jobs_are_backfilled_and_do_not_delay_a_gang() {
     let hosts = MultiHostCluster::start_with_settings(5, "gpus_fake = 1\n");
     let blocker_gate = Gate::in_home(&hosts.home, "blocker");
     submit_gpu_job(&hosts, &["--nodes=2", "--time-limit=1h"], &blocker_gate.script());
-    let (rank, start_count) = (1, 1);
+    let rank = 1;
+    let start_count = 1;
     blocker_gate.await_rank_starts(rank, start_count);
     hosts.yard(&["queue", "set", "default", "--starts=false"]).run_ok();
     // Queue 100 pairs of a long and a short job. Only the short ones fit before the gang's start.
@@ -53,7 +54,8 @@ fn preempted_job_resumes_at_its_last_step() {
     // The job runs `yard-witness`, a test program whose ranks record their training steps.
     let job =
         fleet.submit_witness_job("preemptible: true\nretry: {infra: 0}\n", should_ignore_sigterm);
-    let (first_attempt, rank_count) = (1, 1);
+    let first_attempt = 1;
+    let rank_count = 1;
     fleet.await_running(job, rank_count);
     let urgent_job = submit_gpu_job(hosts, &["--nodes=5", "--priority=high"], "true");
     hosts.yard(&["wait", &urgent_job]).run_ok();

@@ -56,7 +56,7 @@ const CREATE_POOL_ARGS: [&str; 11] =
     ["pool", "create", "gpu", "--provider", "cloud", "--shape", "big", "--min", "1", "--max", "1"];
 
 /// Starts an instance of the service `cloud`, with a new token. `instance_name` is the stem of its
-/// files' names. The instance tells the cluster that it uses the cloud account `account`.
+/// files' names. The instance reports that it uses the cloud account `account`.
 fn start_instance(home: &Home, server: &str, instance_name: &str, account: &str) -> RunningCommand {
     let path = |suffix: &str| home.path(&format!("{instance_name}.{suffix}")).display().to_string();
     let config_file = path("toml");

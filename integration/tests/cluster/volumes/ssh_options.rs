@@ -59,7 +59,8 @@ fn node_mount_has_the_same_options_as_a_manual_mount() {
     );
     fs::write(hosts.home.work_dir().join("gated.yaml"), job_yaml).expect("a file can be written");
     let job = hosts.yard(&["submit", "gated.yaml"]).run_ok().stdout.trim().to_string();
-    let (rank, start_count) = (0, 1);
+    let rank = 0;
+    let start_count = 1;
     gate.await_rank_starts(rank, start_count);
 
     let agent_pid = hosts.agent(1).pid;

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# What is told in the machine has these in common. It is put before each story.
+# Helpers for the scripts that run in the virtual machine. This file is prepended to each script.
 
 set -euo pipefail
 
@@ -23,8 +23,8 @@ await() {
   done
 }
 
-# told LINE USER: runs commands of the page from standard input, as a user.
-told() {
+# run_as_user LINE USER: runs commands of the page from standard input, as a user.
+run_as_user() {
   local line="$1" user="$2" commands
   commands="$(cat)"
   scene "line $line of the page, as $user"
