@@ -92,7 +92,8 @@ fn execute_sql(database: &Database, sql: &str) {
 
 fn read_metrics(database: &Database, job_id: u64, cursor: &str) -> v1::ReadMetricsResponse {
     let request = v1::ReadMetricsRequest { job_id, cursor: cursor.into(), ..Default::default() };
-    let (first_task, tasks_max) = (0, 1_000);
+    let first_task = 0;
+    let tasks_max = 1_000;
     let (response, _) =
         database.read(|db| db.read_series(&request, first_task, tasks_max)).unwrap();
     response

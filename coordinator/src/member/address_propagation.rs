@@ -48,7 +48,7 @@ pub(crate) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationTo
     }
 }
 
-/// Runs one round: probes the coordinators, which also tells them of the changes, and commits the
+/// Runs one round: probes the coordinators, which also sends them the changes, and commits the
 /// verified changes if this coordinator is the leader.
 async fn probe_and_commit(coordinator: &LocalCoordinator) {
     let changes = coordinator.peers.address_changes();

@@ -59,8 +59,8 @@ pub(crate) async fn run(local: Arc<LocalCoordinator>, stop: CancellationToken) {
     }
 }
 
-/// Tells the stores which code is still needed and which nodes still serve their own outputs, and
-/// lets them delete their expired items.
+/// Passes the stores the code that is still needed and the nodes that still serve their own
+/// outputs, and lets them delete their expired items.
 async fn apply_retention(local: &LocalCoordinator) -> Result<(), ReplicationError> {
     let (_, state) = local.raft.state();
     let find_in_use =
