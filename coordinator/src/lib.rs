@@ -16,10 +16,15 @@
 //! | `leader` | the work of the leader: scheduler, autoscaler, time, failure detection, services |
 //! | `log_replicas`, `bundles` | log replicas, job code and output copies, outside the Raft log |
 //! | `checkpoint_copies`, `batch_copies` | which stored checkpoints and batches are still needed |
+//! | `checkpoint_tree` | the merged file list of a managed checkpoint's parts, and its cache |
 //! | `replication` | keeps enough copies of everything that is stored outside the Raft log |
 //! | `bucket` | checks the cluster's bucket, deletes its garbage, and protects it for backups |
 //! | `sessions` | the control streams of agents, and requests to agents |
+//! | `assignment_location` | the nodes and the ranks of an attempt's assignments |
+//! | `lost_nodes` | whether a node is lost or removed |
+//! | `usage_samples` | requests to nodes for the resource usage of their assignments |
 //! | `probes` | requests for the progress and the stacks of an attempt, to all of its nodes |
+//! | `straggler_cache` | the slow ranks of the gangs that were measured recently |
 //! | `diagnosis` | why an attempt failed, from the logs and stacks on its nodes |
 //! | `instances` | the connected instances of services, such as providers |
 //! | `provisioning` | machine orders, messages of providers, and downloads of the `yard` binary |
@@ -29,6 +34,7 @@
 //! | `address_changes` | changes of coordinators' addresses |
 //! | `offline` | operations on the data directory of a stopped coordinator |
 //! | `sealing_keys`, `secrets` | the key files; encrypting and decrypting secrets with them |
+//! | `secret_names`, `masking` | which secrets a job uses; masking their values in its text |
 //! | `overload` | detecting overload, and limiting the work that agents cause (docs/adr/0103) |
 //! | `peers` | connections to the other coordinators |
 //! | `join`, `reset` | joining a cluster (docs/adr/0011); deleting a coordinator's data |
@@ -45,11 +51,13 @@
 
 mod address_changes;
 mod api;
+mod assignment_location;
 pub mod backup;
 mod batch_copies;
 mod bucket;
 mod certificate;
 mod checkpoint_copies;
+mod checkpoint_tree;
 mod config;
 mod counters;
 mod data_dir;
@@ -59,6 +67,8 @@ mod instances;
 mod join;
 mod leader;
 pub mod limits;
+mod lost_nodes;
+mod masking;
 mod member;
 mod metrics;
 mod offline;
@@ -70,12 +80,15 @@ mod replication;
 mod reset;
 mod restore;
 mod sealing_keys;
+mod secret_names;
 mod secrets;
 mod service;
 mod sessions;
+mod straggler_cache;
 #[cfg(test)]
 #[path = "../../core/tests/support/mod.rs"]
 mod support;
+mod usage_samples;
 mod volumes;
 
 use yard_coordinator_consensus::{timeouts, version};

@@ -1,9 +1,9 @@
 //! Sends a probe to all nodes of a running attempt (docs/adr/0097).
 
-use crate::api::{AssignmentLocation, agent_error, assignment_locations};
+use crate::assignment_location::{AssignmentLocation, assignment_locations};
 use crate::limits::CONCURRENT_PROBES_PER_ATTEMPT_MAX;
 use crate::member::LocalCoordinator;
-use crate::sessions::call_agent;
+use crate::sessions::{agent_error_message, call_agent};
 use futures_util::{StreamExt, stream};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -119,7 +119,7 @@ async fn probe_node(
         match replies.next().await.map_err(|status| status.message().to_string())? {
             Some(AgentPayload::Probe(reply)) => minicbor::decode::<Probe>(&reply.probe)
                 .map_err(|error| format!("cannot decode the agent's answer: {error}")),
-            Some(AgentPayload::Error(error)) => Err(agent_error(&error).message().to_string()),
+            Some(AgentPayload::Error(error)) => Err(agent_error_message(&error)),
             _ => Err("unexpected response from the agent".to_string()),
         }
     };

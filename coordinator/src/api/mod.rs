@@ -19,7 +19,7 @@ mod jobs;
 mod machines;
 mod members;
 mod nodes;
-pub(crate) mod samples;
+mod samples;
 mod secrets;
 mod services;
 mod shared;
@@ -28,12 +28,7 @@ mod users;
 mod volumes;
 mod watchdog;
 
-pub(crate) use jobs::files::checkpoint::CheckpointTreeCache;
-pub(crate) use watchdog::{StragglerCache, mask_culprit};
-
 pub(crate) use auth::AuthLayer;
-pub(crate) use shared::attempt_location::{AssignmentLocation, agent_error, assignment_locations};
-pub(crate) use shared::log_replicas::is_lost_or_removed;
 
 use crate::limits::{INTERNAL_FRAME_BYTES_MAX, MEMBER_FRAME_BYTES_MAX, PUBLIC_REQUEST_BYTES_MAX};
 use crate::member::LocalCoordinator;

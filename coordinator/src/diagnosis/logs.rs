@@ -1,7 +1,8 @@
 //! Reads the ends of an assignment's logs, and the stacks that its node kept at the failure.
 
-use crate::api::{AssignmentLocation, is_lost_or_removed};
+use crate::assignment_location::AssignmentLocation;
 use crate::limits::{DIAGNOSIS_STREAM_BYTES_MAX, FAILURE_STACKS_BYTES_MAX};
+use crate::lost_nodes::is_lost_or_removed;
 use crate::member::LocalCoordinator;
 use crate::sessions::call_agent_for_small_response;
 use std::borrow::Cow;

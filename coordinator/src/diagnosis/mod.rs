@@ -7,12 +7,13 @@
 mod logs;
 mod step;
 
-use crate::api::{AssignmentLocation, assignment_locations, is_lost_or_removed};
+use crate::assignment_location::{AssignmentLocation, assignment_locations};
 use crate::attempts::{AllocationRecord, AssignmentFailure};
 use crate::env::run_blocking;
 use crate::limits::{
     DIAGNOSIS_NODES_MAX, DIAGNOSIS_READS_MAX, FAILURE_TAIL_BYTES_MAX, FAILURE_TAIL_LINES,
 };
+use crate::lost_nodes::is_lost_or_removed;
 use crate::member::LocalCoordinator;
 use futures_util::{StreamExt, stream};
 use logs::{AssignmentLogs, read_failure_stacks};

@@ -3,9 +3,9 @@
 //! A task with `auto_resume` *awaits* its diagnosis. Other gangs are diagnosed only so that the
 //! attempt history names the right rank; that work has lower priority, and may be dropped.
 
-use crate::api::mask_culprit;
 use crate::diagnosis::{FailedAttempt, Unavailable, diagnose};
 use crate::limits::{CONCURRENT_DIAGNOSES_MAX, DIAGNOSED_ARRAY_FAILURES_MAX, QUEUED_DIAGNOSES_MAX};
+use crate::masking::mask_culprit;
 use crate::member::LocalCoordinator;
 use crate::member::recent_events::Page;
 use futures_util::StreamExt;

@@ -2,8 +2,8 @@
 //! stops are committed, not samples. An attempt whose utilization is unknown counts as busy.
 
 use super::Ticker;
-use crate::api::samples::fetch_gpu_utilization;
 use crate::member::LocalCoordinator;
+use crate::usage_samples::fetch_gpu_utilization;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;

@@ -13,6 +13,7 @@ mod details;
 mod evacuation;
 mod file_servers;
 mod gang_relay;
+mod query;
 mod relay;
 mod report_batches;
 mod spares;
@@ -21,6 +22,7 @@ mod ticket;
 pub(crate) use admission::serve_when_admitted;
 pub(crate) use control::serve_control_stream;
 pub(crate) use gang_relay::{GangRelayError, relay_gang_link};
+pub(crate) use query::{QueryError, agent_error_message, query_node};
 pub(crate) use relay::{RelayError, RelayLimiter, relay_connection};
 pub(crate) use ticket::{
     AgentRequestError, AgentResponseStream, Tickets, call_agent, call_agent_for_small_response,

@@ -1,9 +1,10 @@
 //! Finds the unfinished jobs that use a secret or a volume, and the volumes that use a secret.
 
+use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
-use crate::api::{Api, secrets};
 use crate::env::run_blocking;
+use crate::secret_names::job_secret_names;
 use std::io;
 use tonic::Code;
 use yard_common::id::WorkspaceId;
@@ -50,7 +51,7 @@ fn find_references(
         Target::Volume(name) => (name, Vec::new()),
     };
     let uses_target = |spec: JobSpec| match target {
-        Target::Secret(_) => secrets::job_secret_names(state, workspace, &spec).contains(name),
+        Target::Secret(_) => job_secret_names(state, workspace, &spec).contains(name),
         Target::Volume(_) => {
             let mut volume_names = spec.mounts.iter().filter_map(|mount| mount.name.as_ref());
             volume_names.any(|volume| volume.as_str() == name)

@@ -3,9 +3,11 @@
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::jobs::task_positions;
-use crate::api::shared::attempt_location::{assignment_ref, node_display_name, unexpected_reply};
+use crate::api::shared::attempt_location::{node_display_name, unexpected_reply};
 use crate::api::shared::refusal::Refusal;
+use crate::assignment_location::assignment_ref;
 use crate::limits::UNREACHABLE_NODES_LISTED_MAX;
+use crate::sessions::query_node;
 use futures_util::{StreamExt, stream};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -85,7 +87,7 @@ impl Api {
             assignments,
             tasks,
         });
-        match self.query_node(node, request, NODE_RESPONSE_TIMEOUT).await? {
+        match query_node(self, node, request, NODE_RESPONSE_TIMEOUT).await? {
             AgentPayload::Checkpoint(outcome) => Ok(outcome),
             _ => Err(unexpected_reply()),
         }

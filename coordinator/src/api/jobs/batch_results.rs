@@ -2,8 +2,8 @@
 
 use super::submit::vm_paths::{is_on_vm_disk, pool_with_path_on_vm_disk};
 use crate::api::Api;
-use crate::api::shared::log_replicas::is_removed;
 use crate::api::shared::read::View;
+use crate::lost_nodes::is_removed;
 use yard_common::id::JobId;
 use yard_common::spec::JobSpec;
 use yard_common::spec::batch::Batch;

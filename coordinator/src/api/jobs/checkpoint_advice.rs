@@ -5,7 +5,8 @@
 //! each attempt has its own, and reports its complete checkpoints.
 
 use crate::api::Api;
-use crate::api::shared::log_replicas::{is_lost_or_removed, may_have_evacuated_copies};
+use crate::api::shared::log_replicas::may_have_evacuated_copies;
+use crate::lost_nodes::is_lost_or_removed;
 use std::path::Path;
 use yard_common::id::{JobId, TaskIndex};
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
@@ -173,8 +174,7 @@ pub(crate) fn image_workdir_warning(
              checkpoints that they save to ./{} are deleted with the attempt",
             relative_dir.display()
         );
-        let fix = "save to $YARD_CHECKPOINT_DIR or to that absolute path, or submit with \
-                   --workdir .";
+        let fix = yard_present::cli_phrases::MOVE_CHECKPOINTS;
         warning("checkpoint.dir", message, fix)
     })
 }

@@ -6,11 +6,12 @@
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::attempt_location::{node_display_name, unexpected_reply};
-use crate::api::shared::log_replicas::{is_lost_or_removed, is_removed};
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::attempts::AllocationEntry;
 use crate::limits::{SUMMARY_TASK_RANGES_MAX, UNREACHABLE_NODES_LISTED_MAX};
+use crate::lost_nodes::{is_lost_or_removed, is_removed};
+use crate::sessions::query_node;
 use futures_util::{StreamExt, stream};
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -95,7 +96,7 @@ impl Api {
     async fn remove_files_on_node(&self, node: NodeId, id: JobId) -> Result<(), Refusal> {
         let request =
             coordinator_data_message::Payload::RemoveOutput(RemoveOutputsRequest { job_id: id.0 });
-        match self.query_node(node, request, NODE_RESPONSE_TIMEOUT).await? {
+        match query_node(self, node, request, NODE_RESPONSE_TIMEOUT).await? {
             AgentPayload::OutputRemoved(_) => Ok(()),
             AgentPayload::Error(error) => {
                 Err(crate::api::shared::attempt_location::agent_error(&error))

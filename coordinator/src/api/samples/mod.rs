@@ -1,34 +1,26 @@
-//! Resource usage of running jobs, queried from their nodes concurrently. A *sample* is one
-//! measurement of an assignment's usage.
+//! The gRPC service for the resource usage of running jobs. It queries their nodes concurrently.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::shared::attempt_location::{assignment_ref, node_display_name, unexpected_reply};
+use crate::api::shared::attempt_location::node_display_name;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
+use crate::assignment_location::assignment_ref;
 use crate::limits::{ASSIGNMENTS_PER_REQUEST_MAX, QUERIED_NODES_MAX, SAMPLE_JOBS_MAX};
-use crate::member::LocalCoordinator;
+use crate::usage_samples::{CONCURRENT_REQUESTS_MAX, SAMPLE_TIMEOUT, fetch_samples};
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
 use std::time::Duration;
 use yard_common::id::{AllocationId, JobId, NodeId};
 use yard_convert::TaskIndices;
 use yard_core::state::{Allocation, Assignment, Job, State};
-use yard_proto::internal::agent_data_message::Payload as AgentPayload;
-use yard_proto::internal::{
-    AssignmentRef, AssignmentSample, RankSample, UsageSamplesRequest, coordinator_data_message,
-};
+use yard_proto::internal::{AssignmentRef, AssignmentSample, RankSample, UsageSamplesRequest};
 use yard_proto::v1;
 use yard_proto::v1::sample_service_server::SampleService;
 
-/// How long a node may take to return its samples.
-const SAMPLE_TIMEOUT: Duration = Duration::from_secs(3);
-/// A shorter timeout, for the per-rank samples that only supplement an explanation.
+/// The timeout for per-rank samples. It is short, because they only supplement an explanation.
 const RANK_SAMPLE_TIMEOUT: Duration = Duration::from_secs(1);
-/// The maximum number of concurrent requests to nodes.
-const CONCURRENT_REQUESTS_MAX: usize = 32;
 
 serve!(SampleService [] {
     latest: v1::LatestSamplesRequest => v1::LatestSamplesResponse = latest_samples;
@@ -76,7 +68,7 @@ impl Api {
         let answers =
             stream::iter(requests.assignments_by_node).map(|(node, assignments)| async move {
                 let query = UsageSamplesRequest { assignments, include_ranks: false };
-                (node, self.fetch_samples(node, query, SAMPLE_TIMEOUT).await)
+                (node, fetch_samples(self, node, query, SAMPLE_TIMEOUT).await)
             });
         let answers: Vec<_> = answers.buffer_unordered(CONCURRENT_REQUESTS_MAX).collect().await;
         let mut samples = Vec::new();
@@ -113,7 +105,7 @@ impl Api {
                 let query = UsageSamplesRequest { assignments, include_ranks: true };
                 (
                     node_name(node),
-                    self.fetch_samples(node, query, RANK_SAMPLE_TIMEOUT).await.unwrap_or_default(),
+                    fetch_samples(self, node, query, RANK_SAMPLE_TIMEOUT).await.unwrap_or_default(),
                 )
             });
         let answers: Vec<_> = answers.buffer_unordered(CONCURRENT_REQUESTS_MAX).collect().await;
@@ -130,69 +122,6 @@ impl Api {
         ranks.dedup_by_key(|entry| entry.rank);
         ranks
     }
-
-    /// Queries one node for its samples.
-    pub(super) async fn fetch_samples(
-        &self,
-        node: NodeId,
-        query: UsageSamplesRequest,
-        timeout: Duration,
-    ) -> Result<Vec<AssignmentSample>, Refusal> {
-        match self
-            .query_node(node, coordinator_data_message::Payload::Samples(query), timeout)
-            .await?
-        {
-            AgentPayload::Samples(list) => Ok(list.samples),
-            _ => Err(unexpected_reply()),
-        }
-    }
-}
-
-/// For each allocation, the highest of its nodes' mean GPU utilizations, in percent. An allocation
-/// is omitted unless all of its nodes with GPUs report their utilization.
-pub(crate) async fn fetch_gpu_utilization(
-    coordinator: &Arc<LocalCoordinator>,
-    state: &State,
-    allocation_ids: &[AllocationId],
-) -> BTreeMap<AllocationId, u32> {
-    let gpu_assignments = |id: AllocationId| {
-        state.allocations[id]
-            .assignments
-            .iter()
-            .filter(|assignment| !assignment.gpus.devices.is_empty() && !assignment.is_over())
-    };
-    let mut assignments_by_node: BTreeMap<NodeId, Vec<AssignmentRef>> = BTreeMap::new();
-    for id in allocation_ids {
-        for assignment in gpu_assignments(*id) {
-            assignments_by_node.entry(assignment.node).or_default().push(assignment_ref(
-                *id,
-                state.allocations[*id].job,
-                assignment,
-            ));
-        }
-    }
-    let api = &Api(Arc::clone(coordinator));
-    let answers = stream::iter(assignments_by_node).map(|(node, assignments)| {
-        api.fetch_samples(
-            node,
-            UsageSamplesRequest { assignments, include_ranks: false },
-            SAMPLE_TIMEOUT,
-        )
-    });
-    let answers: Vec<_> = answers.buffer_unordered(CONCURRENT_REQUESTS_MAX).collect().await;
-    let mut percents_by_allocation: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
-    for sample in answers.into_iter().flatten().flatten() {
-        if let Some((reference, percent)) = sample.assignment.zip(sample.gpu_busy_percent) {
-            percents_by_allocation.entry(reference.allocation_id).or_default().push(percent);
-        }
-    }
-    let highest_percent = |id: &AllocationId| {
-        let percents = percents_by_allocation
-            .get(&id.0)
-            .filter(|percents| percents.len() == gpu_assignments(*id).count())?;
-        Some((*id, *percents.iter().max()?))
-    };
-    allocation_ids.iter().filter_map(highest_percent).collect()
 }
 
 impl SampleRequests {

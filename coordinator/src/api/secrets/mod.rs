@@ -7,10 +7,12 @@ use crate::api::shared::read::{View, collect_page};
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
 use crate::env::run_blocking;
+use crate::masking::secret_masker;
 use crate::replication::store_key;
 use crate::sealing_keys::SecretError;
+use crate::secret_names::{job_secret_names, volume_secret_names};
 use crate::secrets;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use tonic::Code;
 use yard_common::ErrorCode;
@@ -23,7 +25,6 @@ use yard_core::state::{Job, SecretName, State};
 use yard_proto::convert::page;
 use yard_proto::v1::secret_service_server::SecretService;
 use yard_proto::{convert, internal, v1};
-use yard_runtime::mask::Masker;
 use yard_runtime::seal::SEAL_OVERHEAD_BYTES;
 use zeroize::Zeroizing;
 
@@ -214,26 +215,10 @@ impl Api {
         if excerpt.is_empty() {
             return Vec::new();
         }
-        match self.secret_masker(state, job).await {
+        match secret_masker(self, state, job).await {
             Some(masker) => masker.mask_excerpt(excerpt),
             None => WITHHELD_EXCERPT_TEXT.into(),
         }
-    }
-
-    /// A masker for the values of a job's secrets; `None` if a value cannot be decrypted.
-    pub(crate) async fn secret_masker(&self, state: &State, job: &Job) -> Option<Masker> {
-        let spec_json = job.spec.clone();
-        let parse_spec = move || {
-            JobSpec::from_json(&spec_json).map_err(|error| io::Error::other(error.to_string()))
-        };
-        let spec = run_blocking(&*self.env, parse_spec).await.ok()?;
-        let mut values = Vec::new();
-        for name in job_secret_names(state, job.workspace, &spec) {
-            let qualified_name = SecretName { workspace: job.workspace, name: name.into() };
-            let Some(secret) = state.secrets.get(&qualified_name) else { continue };
-            values.push(secrets::unseal(self, &qualified_name, secret).await.ok()?);
-        }
-        Some(Masker::new(values.iter().map(|value| value.as_slice())))
     }
 
     /// Handles another coordinator's request: stores the sealing key in the request, or, if it
@@ -250,29 +235,6 @@ impl Api {
         let key = key.map(|key| v1::Secret::from(key.to_text().to_string()));
         Ok(internal::SealingKeyResponse { key })
     }
-}
-
-/// The secrets that a job names, and those of its volumes and its image.
-pub(crate) fn job_secret_names(
-    state: &State,
-    workspace: WorkspaceId,
-    spec: &JobSpec,
-) -> BTreeSet<String> {
-    let declared_names = spec.secrets.values().map(|secret| secret.secret.to_string());
-    let registry_login =
-        spec.container_image().and_then(|image| Some(image.login.as_ref()?.to_string()));
-    declared_names
-        .chain(registry_login)
-        .chain(volume_secret_names(state, workspace, spec))
-        .collect()
-}
-
-/// The secrets of the volumes that a job names.
-fn volume_secret_names(state: &State, workspace: WorkspaceId, spec: &JobSpec) -> BTreeSet<String> {
-    let volumes = spec.mounts.iter().filter_map(|mount| mount.name.as_ref());
-    let volumes =
-        volumes.filter_map(|name| launch::workspace_volume(state, workspace, name.as_str()));
-    volumes.filter_map(|volume| volume.secret.map(String::from)).collect()
 }
 
 /// Refuses a job that uses a secret which does not exist, since the job would fail at its start.

@@ -1,22 +1,17 @@
-//! Helpers for API calls that reach the agents of an attempt: they find its nodes and ranks, send
-//! single-reply requests, and convert the agents' errors.
+//! Helpers for API calls that reach the agents of an attempt: they find its nodes and ranks, and
+//! convert the agents' errors.
 
 use super::read::View;
 use super::refusal::Refusal;
 use crate::api::Api;
+use crate::assignment_location::{AssignmentLocation, assignment_locations};
 use crate::attempts::NodeNames;
-use crate::sessions::call_agent;
-use std::time::Duration;
-use tokio::time::timeout;
-use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskIndex};
-use yard_core::state::{Assignment, Job, State};
+use crate::sessions::{QueryError, agent_error_message};
+use yard_common::id::{AttemptNumber, JobId, NodeId, TaskIndex};
+use yard_core::state::{Job, State};
 use yard_proto::convert::error::ErrorStatus;
-use yard_proto::internal::agent_data_message::Payload as AgentPayload;
-use yard_proto::internal::{AssignmentRef, DataErrorKind, coordinator_data_message};
+use yard_proto::internal::DataErrorKind;
 use yard_proto::{internal, v1};
-
-/// The maximum length of an agent's error message. Longer ones are truncated.
-const AGENT_MESSAGE_CHARS_MAX: usize = 1_000;
 
 /// One attempt of one task, and the nodes of its assignments.
 pub(crate) struct AttemptLocation {
@@ -29,17 +24,6 @@ pub(crate) struct AttemptLocation {
     pub(crate) node_names: NodeNames,
 }
 
-/// The node and the ranks of one assignment.
-pub(crate) struct AssignmentLocation {
-    pub(crate) node: NodeId,
-    /// The id by which the node's agent knows the assignment.
-    pub(crate) assignment: AssignmentRef,
-    /// The number of ranks on the node.
-    pub(crate) rank_count: u32,
-    /// The attempt-wide number of the node's first rank.
-    pub(crate) first_rank: u32,
-}
-
 impl AttemptLocation {
     /// The total number of ranks in the attempt.
     pub(crate) fn rank_count(&self) -> u32 {
@@ -48,25 +32,6 @@ impl AttemptLocation {
 }
 
 impl Api {
-    /// Sends a node a request that has a single reply. Such a request is short, so it does not
-    /// count against any user's limit.
-    pub(crate) async fn query_node(
-        &self,
-        node: NodeId,
-        request: coordinator_data_message::Payload,
-        reply_timeout: Duration,
-    ) -> Result<AgentPayload, Refusal> {
-        let charged_user = None;
-        let exchange = async {
-            match call_agent(self, node, charged_user, request).await?.next().await {
-                Ok(reply) => reply.ok_or_else(unexpected_reply),
-                Err(status) => Err(Refusal::unavailable(status.message())),
-            }
-        };
-        let timeout_error = |_| Refusal::unavailable("the node does not answer");
-        timeout(reply_timeout, exchange).await.map_err(timeout_error)?
-    }
-
     /// Locates a running or finished attempt of a task. Attempt number 0 selects the latest.
     pub(crate) fn locate_attempt(
         &self,
@@ -141,39 +106,9 @@ fn unknown_attempt_error(
     error.with_metadata("object", format!("attempt {name} in this coordinator's history")).into()
 }
 
-/// Computes the ranks of each assignment of an attempt. `assignments` has the node and the group
-/// index of each, in rank order.
-pub(crate) fn assignment_locations(
-    job: &Job,
-    allocation: AllocationId,
-    assignments: &[(NodeId, u8)],
-    (job_id, task, attempt): (JobId, TaskIndex, AttemptNumber),
-) -> Vec<AssignmentLocation> {
-    let mut first_rank = 0u32;
-    let locate = |(node, group_index): &(NodeId, u8)| {
-        let group = job.compiled.shape.groups.get(usize::from(*group_index));
-        let rank_count = group.map_or(0, |group| group.ranks_per_node);
-        let location = AssignmentLocation {
-            node: *node,
-            assignment: AssignmentRef {
-                allocation_id: allocation.0,
-                group_index: u32::from(*group_index),
-                job_id: job_id.0,
-                task_index: task,
-                attempt: attempt.0,
-            },
-            rank_count,
-            first_rank,
-        };
-        first_rank = first_rank.saturating_add(rank_count);
-        location
-    };
-    assignments.iter().map(locate).collect()
-}
-
 /// Converts an agent's error to the error of the call.
 pub(crate) fn agent_error(error: &internal::DataError) -> Refusal {
-    let message = error.message.chars().take(AGENT_MESSAGE_CHARS_MAX).collect::<String>();
+    let message = agent_error_message(error);
     match error.kind() {
         DataErrorKind::NotFound => Refusal::without_error_code(tonic::Code::NotFound, message),
         DataErrorKind::NotAllowed => {
@@ -211,22 +146,6 @@ pub(crate) fn assignment_on_node<'a>(
         .ok_or_else(|| Refusal::not_found("node of this attempt", node_name))
 }
 
-/// The id by which an agent knows an assignment, regardless of which task of its chain is running.
-/// So the task index and the attempt are left at 0.
-pub(crate) fn assignment_ref(
-    allocation_id: AllocationId,
-    job: JobId,
-    assignment: &Assignment,
-) -> AssignmentRef {
-    AssignmentRef {
-        allocation_id: allocation_id.0,
-        group_index: u32::from(assignment.group_index),
-        job_id: job.0,
-        task_index: 0,
-        attempt: 0,
-    }
-}
-
 /// The display name of a node.
 pub(crate) fn node_display_name(state: &State, node: NodeId) -> String {
     yard_convert::node_name(state, node)
@@ -234,7 +153,7 @@ pub(crate) fn node_display_name(state: &State, node: NodeId) -> String {
 
 /// The error for an agent's reply whose type does not match the request.
 pub(crate) fn unexpected_reply() -> Refusal {
-    Refusal::without_error_code(tonic::Code::Internal, "unexpected response from the agent")
+    QueryError::UnexpectedReply.into()
 }
 
 /// The log streams that a request selects: both, if it specifies none.

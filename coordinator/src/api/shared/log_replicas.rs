@@ -3,9 +3,9 @@
 //!
 //! **Invariant.** An agent can only upload the logs of ranks that ran on its own node.
 
-use super::attempt_location::assignment_locations;
 use super::refusal::Refusal;
 use crate::api::Api;
+use crate::assignment_location::assignment_locations;
 use crate::log_replicas::{ReplicaPiece, StreamEnd, StreamId};
 use crate::member::LocalCoordinator;
 use bytes::Bytes;
@@ -15,9 +15,7 @@ use yard_common::limits::{
     LOG_READ_BYTES_MAX, LOG_REPLICA_CHUNKS_MAX, LOG_REPLICA_HEAD_BYTES,
     LOG_REPLICA_MESSAGE_BYTES_MAX, LOG_REPLICA_TAIL_BYTES,
 };
-use yard_common::state::NodeState;
 use yard_core::agent::coordinators_by_log_replica_preference;
-use yard_core::provision::MachinePhase;
 use yard_core::state::State;
 use yard_proto::internal::{self, LogReplicaChunk, ReadLogReplicaRequest, ReadLogReplicaResponse};
 use yard_proto::v1::LogStream;
@@ -159,25 +157,6 @@ pub(crate) fn ranks_on_node(
             location.first_rank..location.first_rank.saturating_add(location.rank_count)
         })
         .collect()
-}
-
-/// Whether a node is lost or removed, so that its files can only be read from copies.
-pub(crate) fn is_lost_or_removed(coordinator: &LocalCoordinator, node: NodeId) -> bool {
-    let (_, state) = coordinator.raft.state();
-    let node_state = state.nodes.get(node).map(|node| node.state);
-    match node_state {
-        Some(NodeState::Up | NodeState::Suspect) => is_removed(&state, node),
-        Some(NodeState::Lost | NodeState::Removed) | None => true,
-    }
-}
-
-/// Whether a node was removed, or its machine is being deleted.
-pub(crate) fn is_removed(state: &State, node: NodeId) -> bool {
-    state.nodes.get(node).is_none_or(|node| {
-        let machine = state.machine_of(node);
-        node.state == NodeState::Removed
-            || machine.is_some_and(|machine| machine.phase >= MachinePhase::Deleting)
-    })
 }
 
 /// Whether the coordinators may have evacuated copies of a node's files: the node is in a managed

@@ -2,7 +2,7 @@
 
 use crate::member::dry_runs::TooManyDryRuns;
 use crate::member::read_index::ReadIndexError;
-use crate::sessions::AgentRequestError;
+use crate::sessions::{AgentRequestError, QueryError};
 use std::fmt;
 use tonic::{Code, Status};
 use yard_common::ErrorCode;
@@ -167,6 +167,18 @@ impl From<AgentRequestError> for Refusal {
         // All of these errors are transient, so the client should retry, for example while it
         // streams a job's logs.
         Refusal::unavailable(error.to_string())
+    }
+}
+
+impl From<QueryError> for Refusal {
+    fn from(error: QueryError) -> Refusal {
+        match error {
+            QueryError::Request(error) => error.into(),
+            QueryError::Stream(_) | QueryError::Timeout => Refusal::unavailable(error.to_string()),
+            QueryError::UnexpectedReply => {
+                Refusal::without_error_code(Code::Internal, error.to_string())
+            }
+        }
     }
 }
 

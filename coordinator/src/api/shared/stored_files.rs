@@ -6,13 +6,14 @@
 //! An agent can upload only under the labels of attempts that ran on its own node, so an earlier
 //! attempt cannot overwrite the files of a later one.
 
-use super::log_replicas::{is_removed, may_have_evacuated_copies, ranks_on_node};
+use super::log_replicas::{may_have_evacuated_copies, ranks_on_node};
 use super::read::View;
 use super::refusal::Refusal;
 use crate::api::Api;
 use crate::bundles::{CopyLabel, FileList};
 use crate::env::run_blocking;
 use crate::limits::{CODE_MANIFEST_BYTES_MAX, EVACUATED_LIST_BYTES_MAX, NAME_BYTES_MAX};
+use crate::lost_nodes::is_removed;
 use crate::sessions::ResponseStream;
 use bytes::{Bytes, BytesMut};
 use futures_util::future::join_all;

@@ -7,6 +7,7 @@ use crate::api::shared::attempt_location::{node_display_name, unexpected_reply};
 use crate::api::shared::read::{View, collect_page};
 use crate::api::shared::refusal::Refusal;
 use crate::limits::VOLUME_JOBS_LISTED_MAX;
+use crate::sessions::query_node;
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -90,7 +91,7 @@ impl Api {
         let request = coordinator_data_message::Payload::ListExports(ListExportsRequest {
             directory: directory_to_create.into(),
         });
-        match self.query_node(node, request, QUERY_TIMEOUT).await? {
+        match query_node(self, node, request, QUERY_TIMEOUT).await? {
             Payload::Exports(list) => Ok(list.directories),
             // The problem is with the directory, so do not report it as the caller's lack of
             // permission.

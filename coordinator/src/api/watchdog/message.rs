@@ -1,45 +1,8 @@
-//! Converts the watchdog's evidence to API messages, and masks the job's secrets in it.
+//! Converts the watchdog's evidence to API messages.
 
 use yard_proto::v1;
-use yard_runtime::mask::Masker;
-use yard_watchdog::evidence::{Culprit, Evidence, StackGroup, ThreadStack};
+use yard_watchdog::evidence::{Culprit, StackGroup, ThreadStack};
 use yard_watchdog::stack::{Frame, ThreadState};
-
-/// Replaces each name if the job's secrets cannot be decrypted.
-const WITHHELD_NAME: &str = "(withheld)";
-
-/// Masks the job's secrets in all text that it controls. Without a masker, that text is withheld.
-pub(super) fn mask_evidence(masker: Option<&Masker>, evidence: &mut Evidence) {
-    mask_texts(masker, evidence.problems.iter_mut().chain(&mut evidence.kept_files));
-    if let Some(Culprit { location, .. }) = &mut evidence.culprit {
-        mask_texts(masker, [&mut location.function, &mut location.file]);
-    }
-    for group in &mut evidence.groups {
-        mask_texts(masker, [&mut group.location.function, &mut group.location.file]);
-        mask_texts(masker, &mut group.step);
-        for thread in &mut group.threads {
-            mask_texts(masker, [&mut thread.process_name, &mut thread.thread_name]);
-            for frame in &mut thread.frames {
-                mask_texts(masker, [&mut frame.function, &mut frame.file, &mut frame.object]);
-            }
-        }
-    }
-    if masker.is_none() {
-        evidence.problems.push("names are withheld: the job's secrets cannot be decrypted".into());
-    }
-}
-
-pub(super) fn mask_texts<'a>(
-    masker: Option<&Masker>,
-    texts: impl IntoIterator<Item = &'a mut String>,
-) {
-    for text in texts.into_iter().filter(|text| !text.is_empty()) {
-        *text = match masker {
-            Some(masker) => String::from_utf8_lossy(&masker.mask_excerpt(text.as_bytes())).into(),
-            None => WITHHELD_NAME.into(),
-        };
-    }
-}
 
 pub(super) fn culprit_to_proto(Culprit { rank, node, location }: Culprit) -> v1::Culprit {
     v1::Culprit {
@@ -113,12 +76,5 @@ mod tests {
         let group = group_to_proto(StackGroup { ranks: vec![0, 1, 2, 5], ..Default::default() });
         let ranges: Vec<_> = group.ranks.iter().map(|range| (range.first, range.len)).collect();
         assert_eq!(ranges, [(0, 3), (5, 1)]);
-    }
-
-    #[test]
-    fn names_are_withheld_without_a_masker() {
-        let mut names = ["load_batch".to_string(), String::new()];
-        mask_texts(None, &mut names);
-        assert_eq!(names, [WITHHELD_NAME, ""]);
     }
 }

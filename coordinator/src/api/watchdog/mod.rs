@@ -2,27 +2,23 @@
 //! (docs/adr/0097).
 //!
 //! - `stacks`: samples the stacks of a running attempt, or reads those that were kept
-//! - `stragglers`: measures and caches the slow rank of a gang
+//! - `stragglers`: measures the slow rank of a gang
 //! - `remarks`: explains why `auto_resume` does not restart a running attempt
-//! - `message`: converts evidence to API messages, and masks the job's secrets in it
+//! - `message`: converts evidence to API messages
 
 mod message;
 mod remarks;
 mod stacks;
 mod stragglers;
 
-pub(crate) use stragglers::StragglerCache;
-
 use crate::api::Api;
 use crate::api::jobs::task_position;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
 use crate::limits::HANG_GROUPS_LISTED_MAX;
-use crate::member::LocalCoordinator;
-use std::sync::Arc;
+use crate::masking::{mask_evidence, secret_masker};
 use yard_common::id::{JobId, TaskIndex};
 use yard_core::state::{Job, State, TaskPhase, TaskStatus};
-use yard_core::watchdog::{Conclusion, Diagnosis, Hang, WatchdogCommand};
 use yard_proto::v1;
 use yard_proto::v1::watchdog_service_server::WatchdogService;
 
@@ -41,35 +37,14 @@ impl Api {
     ) -> Option<v1::Hang> {
         let hang = state.allocations.get(status.phase.allocation()?)?.hang.as_deref()?;
         let mut description = yard_convert::hang_to_proto(state, job, hang);
-        let masker = self.secret_masker(state, job).await;
+        let masker = secret_masker(self, state, job).await;
         let kept = self.kept_evidence(id, task, status.attempt);
         let mut evidence = kept.map(|kept| kept.evidence).unwrap_or_default();
         evidence.groups.truncate(HANG_GROUPS_LISTED_MAX);
         evidence.groups.iter_mut().for_each(|group| group.threads.clear());
-        message::mask_evidence(masker.as_ref(), &mut evidence);
+        mask_evidence(masker.as_ref(), &mut evidence);
         description.groups = evidence.groups.into_iter().map(message::group_to_proto).collect();
         Some(description)
-    }
-}
-
-/// Masks the job's secrets in the culprit of a conclusion before it is committed, because lists,
-/// events and notifications show that culprit as it is stored.
-pub(crate) async fn mask_culprit(
-    coordinator: &Arc<LocalCoordinator>,
-    command: &mut WatchdogCommand,
-) {
-    let (Conclusion::Hung(Hang { culprit: Some(culprit), .. })
-    | Conclusion::Diagnosed(Diagnosis { culprit: Some(culprit), .. })) = &mut command.conclusion
-    else {
-        return;
-    };
-    let (_, state) = coordinator.raft.state();
-    let Some(job) = state.jobs.get(command.job) else { return };
-    let masker = Api(Arc::clone(coordinator)).secret_masker(&state, job).await;
-    for name in [&mut culprit.function, &mut culprit.file] {
-        let mut text = name.to_string();
-        message::mask_texts(masker.as_ref(), [&mut text]);
-        *name = text.into();
     }
 }
 

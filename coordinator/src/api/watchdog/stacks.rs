@@ -11,6 +11,7 @@ use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::attempts::AllocationRecord;
 use crate::limits::STACKS_RESPONSE_BYTES_MAX;
+use crate::masking::{mask_evidence, secret_masker};
 use crate::probes::for_each_answer_within;
 use std::time::Duration;
 use tonic::Code;
@@ -76,7 +77,7 @@ impl Api {
                 return Err(Refusal::not_found("rank", rank));
             }
         }
-        message::mask_evidence(self.secret_masker(&view.state, job).await.as_ref(), &mut evidence);
+        mask_evidence(secret_masker(self, &view.state, job).await.as_ref(), &mut evidence);
         Ok(v1::GetStacksResponse {
             job_id: id.0,
             task: user_index,

@@ -5,15 +5,14 @@
 
 use super::{message, select_task};
 use crate::api::Api;
-use crate::api::shared::attempt_location::assignment_ref;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
-use crate::limits::{CACHED_STRAGGLERS_MAX, STRAGGLER_CACHE_MS};
+use crate::assignment_location::assignment_ref;
+use crate::masking::{mask_texts, secret_masker};
 use crate::probes::for_each_answer_within;
-use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use crate::straggler_cache::Measurement;
+use crate::usage_samples::fetch_samples;
 use std::time::Duration;
-use tokio::sync::OnceCell;
 use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::{AllocationId, TaskIndex};
@@ -33,55 +32,6 @@ const RANK_COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 /// An overloaded node returns the samples that it has after 17 s.
 const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(20);
 const CPU_USE_TIMEOUT: Duration = Duration::from_secs(1);
-
-/// The recent measurements, by allocation and task. Concurrent requests share one measurement.
-#[derive(Default)]
-pub(crate) struct StragglerCache(Mutex<BTreeMap<(AllocationId, TaskIndex), CacheEntry>>);
-
-struct CacheEntry {
-    /// In cluster time.
-    started_at_ms: u64,
-    measurement: Arc<OnceCell<Measurement>>,
-}
-
-#[derive(Clone, Default)]
-struct Measurement {
-    straggler: Option<Straggler>,
-    /// Why the ranks could not be compared; empty if they were.
-    problem: String,
-    /// The job's CPU use on the straggler's node, for people.
-    cpu_use: Option<String>,
-    at_wall_ms: u64,
-}
-
-impl StragglerCache {
-    fn lock_fresh(
-        &self,
-        now_ms: u64,
-    ) -> MutexGuard<'_, BTreeMap<(AllocationId, TaskIndex), CacheEntry>> {
-        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        entries.retain(|_, entry| now_ms.saturating_sub(entry.started_at_ms) < STRAGGLER_CACHE_MS);
-        entries
-    }
-
-    fn get(&self, key: (AllocationId, TaskIndex), now_ms: u64) -> Option<Measurement> {
-        self.lock_fresh(now_ms).get(&key)?.measurement.get().cloned()
-    }
-
-    /// The cell for an attempt's measurement; `None` if the cache is full.
-    fn cell(
-        &self,
-        key: (AllocationId, TaskIndex),
-        now_ms: u64,
-    ) -> Option<Arc<OnceCell<Measurement>>> {
-        let mut entries = self.lock_fresh(now_ms);
-        if entries.len() >= CACHED_STRAGGLERS_MAX && !entries.contains_key(&key) {
-            return None;
-        }
-        let new_entry = || CacheEntry { started_at_ms: now_ms, measurement: Arc::default() };
-        Some(Arc::clone(&entries.entry(key).or_insert_with(new_entry).measurement))
-    }
-}
 
 impl Api {
     /// Answers `GetStraggler`. The facts about the node are complete only on the leader.
@@ -186,12 +136,12 @@ impl Api {
         let mut straggler = straggler::find_in(&observation);
         let first_problem = observation.evidence().problems.into_iter().next();
         let mut problem = first_problem.filter(|_| straggler.is_none()).unwrap_or_default();
-        let masker = self.secret_masker(state, job).await;
-        message::mask_texts(masker.as_ref(), [&mut problem]);
+        let masker = secret_masker(self, state, job).await;
+        mask_texts(masker.as_ref(), [&mut problem]);
         let mut cpu_use = None;
         if let Some(Straggler { location, node, .. }) = &mut straggler {
             cpu_use = self.cpu_use_on(state, id, node).await;
-            message::mask_texts(masker.as_ref(), [&mut location.function, &mut location.file]);
+            mask_texts(masker.as_ref(), [&mut location.function, &mut location.file]);
         }
         Measurement { straggler, problem, cpu_use, at_wall_ms: self.env.wall_ms() }
     }
@@ -204,7 +154,7 @@ impl Api {
             allocation.assignments.iter().find(|assignment| assignment.node == node)?;
         let assignments = vec![assignment_ref(id, allocation.job, assignment)];
         let query = UsageSamplesRequest { assignments, include_ranks: false };
-        let samples = self.fetch_samples(node, query, CPU_USE_TIMEOUT).await.ok()?;
+        let samples = fetch_samples(self, node, query, CPU_USE_TIMEOUT).await.ok()?;
         Some(describe_cpu_use(samples.first()?.cpu_milli?, assignment.amounts.cpu_milli))
     }
 
@@ -235,22 +185,4 @@ impl Api {
 fn measurable_allocation(state: &State, job: &Job, task: TaskIndex) -> Option<AllocationId> {
     let TaskPhase::Running(id) = job.tasks.get(task)?.phase else { return None };
     state.allocations.get(id)?.hung_or_stalled_since_ms().is_none().then_some(id)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn cache_expires_and_refuses_entries_beyond_its_limit() {
-        let cache = StragglerCache::default();
-        let key = |number: usize| (AllocationId(number as u64), 0);
-        for number in 0..CACHED_STRAGGLERS_MAX {
-            assert!(cache.cell(key(number), 0).unwrap().set(Measurement::default()).is_ok());
-        }
-        assert!(cache.cell(key(CACHED_STRAGGLERS_MAX), 1).is_none());
-        assert!(cache.get(key(0), STRAGGLER_CACHE_MS - 1).is_some());
-        assert!(cache.get(key(0), STRAGGLER_CACHE_MS).is_none());
-        assert!(cache.cell(key(CACHED_STRAGGLERS_MAX), STRAGGLER_CACHE_MS).is_some());
-    }
 }

@@ -1,6 +1,7 @@
 //! One round of the watchdog for one attempt: the probes, the verdict, and its commands.
 
 use crate::diagnosis::Suspect;
+use crate::masking::mask_culprit;
 use crate::member::LocalCoordinator;
 use crate::probes::observe_attempt;
 use std::sync::Arc;
@@ -221,7 +222,7 @@ fn differs(reported: &Hang, current: &Hang) -> bool {
 
 /// Returns whether the command was applied or rejected, and so must not be proposed again.
 async fn commit(coordinator: &Arc<LocalCoordinator>, mut command: WatchdogCommand) -> bool {
-    crate::api::mask_culprit(coordinator, &mut command).await;
+    mask_culprit(coordinator, &mut command).await;
     let job = command.job;
     let command = Command::Watchdog(Box::new(command));
     match coordinator.raft.propose(Actor::Leader, None, &command).await {

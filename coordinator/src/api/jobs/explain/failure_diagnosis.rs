@@ -1,9 +1,11 @@
 //! Adds the diagnosis of a failure to its report, and selects the stderr that explains it.
 
 use super::failure_report::task_label;
-use crate::api::{Api, assignment_locations, mask_culprit};
+use crate::api::Api;
+use crate::assignment_location::assignment_locations;
 use crate::attempts::AllocationRecord;
 use crate::diagnosis::{FailedAttempt, diagnose, worker_stderr_tail};
+use crate::masking::mask_culprit;
 use bytes::Bytes;
 use std::time::Duration;
 use tokio::time::timeout;

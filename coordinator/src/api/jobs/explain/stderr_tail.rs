@@ -2,10 +2,11 @@
 //! coordinators' copies.
 
 use crate::api::Api;
-use crate::api::shared::attempt_location::assignment_locations;
 use crate::api::shared::evacuated_logs::EvacuatedLogs;
-use crate::api::shared::log_replicas::{ReplicaReader, is_lost_or_removed, last_lines_offset};
+use crate::api::shared::log_replicas::{ReplicaReader, last_lines_offset};
+use crate::assignment_location::assignment_locations;
 use crate::limits::{FAILURE_TAIL_BYTES_MAX, FAILURE_TAIL_LINES};
+use crate::lost_nodes::is_lost_or_removed;
 use crate::sessions::call_agent_for_small_response;
 use bytes::Bytes;
 use std::time::Duration;

@@ -4,15 +4,11 @@
 //! returns its *pinned* name. Clients use that name in all later calls, so that a download never
 //! mixes the files of two checkpoints.
 //!
-//! - `tree` merges the file lists of the parts.
 //! - `part_reader` reads a part from durable storage, or from a node that holds it.
 //! - `batches` lists and reads many files in one call.
 
 mod batches;
 mod part_reader;
-mod tree;
-
-pub(crate) use tree::CheckpointTreeCache;
 
 use super::page_of;
 use crate::api::Api;
@@ -20,6 +16,7 @@ use crate::api::jobs::task_position;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::stored_files::directory_entries;
+use crate::checkpoint_tree::CheckpointTree;
 use crate::env::run_blocking;
 use crate::limits::CHECKPOINT_ENTRIES_MAX;
 use crate::sessions::ResponseStream;
@@ -29,7 +26,6 @@ use part_reader::PartReader;
 use std::io;
 use std::sync::Arc;
 use tonic::{Code, Status};
-use tree::CheckpointTree;
 use yard_common::ErrorCode;
 use yard_common::checkpoint_name::CheckpointName;
 use yard_common::id::{PrincipalId, TaskId};

@@ -5,10 +5,12 @@ use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::jobs::{batch_results, task_position};
 use crate::api::shared::attempt_location::{AttemptLocation, agent_error, unexpected_reply};
-use crate::api::shared::log_replicas::{is_lost_or_removed, is_removed, may_have_evacuated_copies};
+use crate::api::shared::log_replicas::may_have_evacuated_copies;
 use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::stored_files::output_request;
+use crate::lost_nodes::{is_lost_or_removed, is_removed};
+use crate::sessions::query_node;
 use futures_util::{StreamExt, stream};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -200,14 +202,8 @@ impl Api {
         node: NodeId,
         sizes_request: OutputSizesRequest,
     ) -> Result<OutputListing, Refusal> {
-        match self
-            .query_node(
-                node,
-                coordinator_data_message::Payload::OutputSizes(sizes_request),
-                NODE_RESPONSE_TIMEOUT,
-            )
-            .await?
-        {
+        let request = coordinator_data_message::Payload::OutputSizes(sizes_request);
+        match query_node(self, node, request, NODE_RESPONSE_TIMEOUT).await? {
             AgentPayload::OutputSizes(listing) => Ok(listing),
             AgentPayload::Error(error) => Err(agent_error(&error)),
             _ => Err(unexpected_reply()),

@@ -9,10 +9,9 @@
 use crate::api::Api;
 use crate::api::shared::attempt_location::{agent_error, unexpected_reply};
 use crate::api::shared::evacuated_logs::EvacuatedLogs;
-use crate::api::shared::log_replicas::{
-    ReplicaReader, is_lost_or_removed, is_removed, last_lines_offset,
-};
+use crate::api::shared::log_replicas::{ReplicaReader, last_lines_offset};
 use crate::api::shared::refusal::Refusal;
+use crate::lost_nodes::{is_lost_or_removed, is_removed};
 use crate::sessions::{AgentRequestError, AgentResponseStream, ResponseStream, call_agent};
 use futures_util::future::{BoxFuture, MaybeDone, maybe_done, poll_fn};
 use futures_util::{FutureExt, stream};

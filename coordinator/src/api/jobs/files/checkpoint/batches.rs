@@ -3,9 +3,9 @@
 
 use super::CheckpointFiles;
 use super::part_reader::PartReader;
-use super::tree::{ArchivedFile, CheckpointTree};
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::stored_batches::list_manifest;
+use crate::checkpoint_tree::{ArchivedFile, CheckpointTree};
 use crate::limits::BATCHED_FILE_BYTES_MAX;
 use crate::sessions::ResponseStream;
 use bytes::{Bytes, BytesMut};

@@ -3,11 +3,11 @@
 //! Each source verifies data before it sends it: a stored copy by its checksums, and a node by the
 //! hash of the file. So a read can continue with the next source where the previous one failed.
 
-use super::tree::{ArchivedFile, PartManifest};
 use crate::api::Api;
 use crate::api::jobs::files::{AGENT_MESSAGE_TIMEOUT, response_stream};
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::stored_files::{StoredTreeReader, output_request};
+use crate::checkpoint_tree::{ArchivedFile, PartManifest};
 use crate::limits::{EVACUATED_LIST_BYTES_MAX, LOG_READ_BYTES_MAX};
 use crate::sessions::{ResponseStream, call_agent, call_agent_for_small_response};
 use bytes::{Bytes, BytesMut};

@@ -8,11 +8,11 @@ use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest, ManifestError
 use yard_runtime::digest::Hash;
 
 /// The files of a checkpoint. If several parts have a path, the first part provides it.
-pub(super) struct CheckpointTree {
+pub(crate) struct CheckpointTree {
     /// The hash of each part's manifest. They identify the tree.
     part_hashes: Vec<Hash>,
     /// The entries of all parts.
-    pub(super) manifest: Manifest,
+    pub(crate) manifest: Manifest,
     files_by_hash: BTreeMap<Hash, ArchivedFile>,
     /// The paths of which a later part has another version.
     conflicts: BTreeSet<Vec<u8>>,
@@ -20,19 +20,19 @@ pub(super) struct CheckpointTree {
 
 /// The location of a file's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct ArchivedFile {
+pub(crate) struct ArchivedFile {
     /// The index of the part, among those that were merged.
-    pub(super) part_index: usize,
+    pub(crate) part_index: usize,
     /// The offset in that part's archive.
-    pub(super) offset: u64,
-    pub(super) content: ContentId,
+    pub(crate) offset: u64,
+    pub(crate) content: ContentId,
 }
 
 /// The encoded manifest of a part.
-pub(super) struct PartManifest {
-    pub(super) bytes: Bytes,
+pub(crate) struct PartManifest {
+    pub(crate) bytes: Bytes,
     /// The offset in the archive at which the data of the files starts.
-    pub(super) data_offset: u64,
+    pub(crate) data_offset: u64,
 }
 
 /// The most recently used trees. A download makes many calls, which all need the same tree.
@@ -40,7 +40,7 @@ pub(super) struct PartManifest {
 pub(crate) struct CheckpointTreeCache(Mutex<VecDeque<Arc<CheckpointTree>>>);
 
 impl CheckpointTree {
-    pub(super) fn merge(
+    pub(crate) fn merge(
         part_hashes: Vec<Hash>,
         parts: &[PartManifest],
     ) -> Result<CheckpointTree, ManifestError> {
@@ -74,7 +74,7 @@ impl CheckpointTree {
     }
 
     /// The location of a file; `None` unless `path` is a regular file.
-    pub(super) fn file(&self, path: &str) -> Option<ArchivedFile> {
+    pub(crate) fn file(&self, path: &str) -> Option<ArchivedFile> {
         let entries = self.manifest.entries();
         let index = entries.binary_search_by(|entry| entry.path[..].cmp(path.as_bytes())).ok()?;
         let EntryKind::File { content, .. } = entries[index].kind else { return None };
@@ -82,7 +82,7 @@ impl CheckpointTree {
     }
 
     /// A note for the user if the parts have different versions of a file.
-    pub(super) fn conflict_note(&self) -> Option<String> {
+    pub(crate) fn conflict_note(&self) -> Option<String> {
         let path = String::from_utf8_lossy(self.conflicts.first()?);
         let paths = match self.conflicts.len() - 1 {
             0 => path.into_owned(),
@@ -95,7 +95,7 @@ impl CheckpointTree {
 }
 
 impl CheckpointTreeCache {
-    pub(super) fn get(&self, part_hashes: &[Hash]) -> Option<Arc<CheckpointTree>> {
+    pub(crate) fn get(&self, part_hashes: &[Hash]) -> Option<Arc<CheckpointTree>> {
         let mut trees = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let index = trees.iter().position(|tree| tree.part_hashes == part_hashes)?;
         let tree = trees.remove(index)?;
@@ -103,7 +103,7 @@ impl CheckpointTreeCache {
         Some(tree)
     }
 
-    pub(super) fn insert(&self, tree: CheckpointTree) -> Arc<CheckpointTree> {
+    pub(crate) fn insert(&self, tree: CheckpointTree) -> Arc<CheckpointTree> {
         let tree = Arc::new(tree);
         let mut trees = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         trees.retain(|cached_tree| cached_tree.part_hashes != tree.part_hashes);

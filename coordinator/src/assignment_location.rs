@@ -1,0 +1,63 @@
+//! Where the assignments of an attempt run: their nodes, their ranks, and the ids by which agents
+//! know them.
+
+use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskIndex};
+use yard_core::state::{Assignment, Job};
+use yard_proto::internal::AssignmentRef;
+
+/// The node and the ranks of one assignment.
+pub(crate) struct AssignmentLocation {
+    pub(crate) node: NodeId,
+    /// The id by which the node's agent knows the assignment.
+    pub(crate) assignment: AssignmentRef,
+    /// The number of ranks on the node.
+    pub(crate) rank_count: u32,
+    /// The attempt-wide number of the node's first rank.
+    pub(crate) first_rank: u32,
+}
+
+/// Computes the ranks of each assignment of an attempt. `assignments` has the node and the group
+/// index of each, in rank order.
+pub(crate) fn assignment_locations(
+    job: &Job,
+    allocation: AllocationId,
+    assignments: &[(NodeId, u8)],
+    (job_id, task, attempt): (JobId, TaskIndex, AttemptNumber),
+) -> Vec<AssignmentLocation> {
+    let mut first_rank = 0u32;
+    let locate = |(node, group_index): &(NodeId, u8)| {
+        let group = job.compiled.shape.groups.get(usize::from(*group_index));
+        let rank_count = group.map_or(0, |group| group.ranks_per_node);
+        let location = AssignmentLocation {
+            node: *node,
+            assignment: AssignmentRef {
+                allocation_id: allocation.0,
+                group_index: u32::from(*group_index),
+                job_id: job_id.0,
+                task_index: task,
+                attempt: attempt.0,
+            },
+            rank_count,
+            first_rank,
+        };
+        first_rank = first_rank.saturating_add(rank_count);
+        location
+    };
+    assignments.iter().map(locate).collect()
+}
+
+/// The id by which an agent knows an assignment, regardless of which task of its chain is running.
+/// So the task index and the attempt are left at 0.
+pub(crate) fn assignment_ref(
+    allocation_id: AllocationId,
+    job: JobId,
+    assignment: &Assignment,
+) -> AssignmentRef {
+    AssignmentRef {
+        allocation_id: allocation_id.0,
+        group_index: u32::from(assignment.group_index),
+        job_id: job.0,
+        task_index: 0,
+        attempt: 0,
+    }
+}
