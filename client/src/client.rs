@@ -2,7 +2,7 @@
 //!
 //! The *roster* is the list of the cluster's coordinators, which the API calls its members.
 
-use crate::error::{ClientError, RetryDecision, decide_retry, describe_status};
+use crate::error::{ClientError, DetailedError, RetryDecision, decide_retry, describe_status};
 use crate::failover::{AddressRotation, NextTry, RetryState};
 use std::collections::BTreeMap;
 use std::fmt;
@@ -202,6 +202,17 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
+        self.call_with_retries_detailed(call).await.map_err(|detailed| detailed.error)
+    }
+
+    /// Like [`Client::call_with_retries`], but keeps the details of a refusal.
+    pub(crate) async fn call_with_retries_detailed<T, F>(
+        &self,
+        call: impl Fn(Channel) -> F,
+    ) -> Result<T, DetailedError>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
         let started_at = Instant::now();
         let mut has_reported_wait = false;
         let deadline = started_at + self.retry_timeout;
@@ -262,7 +273,7 @@ impl Client {
             if Instant::now() + delay + TRY_DURATION_MIN > deadline
                 && retry_state.tried_address_count() >= coordinator_count
             {
-                return Err(retries_exhausted_error(retry_state));
+                return Err(retries_exhausted_error(retry_state).into());
             }
             if !has_reported_wait && started_at.elapsed() >= WAIT_REPORT_DELAY {
                 has_reported_wait = true;

@@ -9,6 +9,8 @@ use yard_runtime::tls::{ConnectError, TlsError};
 /// The key in a refusal's metadata whose value is the leader's `host:port`. Only refusals with a
 /// stable error code have metadata.
 pub(crate) const LEADER_METADATA_KEY: &str = "leader";
+/// The key in a refusal's metadata whose value is the path of the invalid field.
+const FIELD_METADATA_KEY: &str = "field";
 
 /// Why a call failed.
 #[derive(Debug, thiserror::Error)]
@@ -78,6 +80,30 @@ pub struct Refusal {
 impl std::fmt::Display for Refusal {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&self.message)
+    }
+}
+
+/// A [`ClientError`], with the details that [`Refusal`] lacks. Programs construct and destructure
+/// that released type, so it cannot get new fields.
+#[derive(Debug)]
+#[non_exhaustive]
+pub struct DetailedError {
+    /// Why the call failed.
+    pub error: ClientError,
+    /// The path of the invalid field, such as `mounts[0].path`, if the server sent one.
+    pub field: Option<String>,
+}
+
+impl From<ClientError> for DetailedError {
+    fn from(error: ClientError) -> DetailedError {
+        DetailedError { error, field: None }
+    }
+}
+
+impl From<Status> for DetailedError {
+    fn from(status: Status) -> DetailedError {
+        let field = ErrorStatus::from_status(&status).metadata.remove(FIELD_METADATA_KEY);
+        DetailedError { error: status.into(), field }
     }
 }
 

@@ -291,6 +291,20 @@ async fn permission_denial_is_not_retried() {
 }
 
 #[tokio::test]
+async fn detailed_error_has_the_refused_field() {
+    let authority = new_authority();
+    let mut tasks = new_tokio_tasks();
+    let refusal = ErrorStatus::new(Code::InvalidArgument, ErrorCode::InvalidArgument, "too long");
+    let add_errors = vec![refusal.with_metadata("field", "name").into()];
+    let script = Script { add_errors, ..Script::default() };
+    let (address, _) = start_coordinator(&mut tasks, &authority, script).await;
+    let client = new_client(&authority, &[address], LONG_RETRY_TIMEOUT);
+    let detailed = client.call_detailed(AddUserRequest::default()).await.unwrap_err();
+    assert_eq!(detailed.field.as_deref(), Some("name"));
+    assert!(matches!(detailed.error, ClientError::Refused(_)), "{detailed:?}");
+}
+
+#[tokio::test]
 async fn refusal_from_an_earlier_incarnation_is_ignored() {
     let authority = new_authority();
     let mut tasks = new_tokio_tasks();
