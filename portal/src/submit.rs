@@ -6,9 +6,11 @@ use crate::app::AuthenticatedUser;
 use crate::error::{Problem, Result, WebError};
 use crate::job_file::{self, schema};
 use crate::sessions::sha256;
+use axum::http::StatusCode;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Map, Value};
+use yard_client::DetailedError;
 use yard_common::ErrorCode;
 use yard_common::spec::confidential::HIDDEN;
 use yard_common::spec::run::InheritEnv;
@@ -71,8 +73,10 @@ pub(crate) async fn submit(user: &AuthenticatedUser, submission: Submission) -> 
         let original = user.client.job(v1::GetJobRequest { job_id }).await?;
         add_kept_parts(&mut request, &spec, original).map_err(|error| locate(error, &text))?;
     }
-    let response = user.client.submit(request).await;
-    let response = response.map_err(|error| locate(with_field(error.into()), &text))?;
+    let response = user.client.call_detailed(request).await;
+    let response = response.map_err(|DetailedError { error, field, .. }| {
+        locate(with_field(error.into(), field.as_deref()), &text)
+    })?;
     user.add_warnings(view::price::notes(&response.prices));
     user.add_warnings(response.warnings.iter().map(view::submission::format_warning));
     if dry_run {
@@ -172,20 +176,21 @@ fn unavailable_code_problem() -> Problem {
     Problem::new(ErrorCode::CodeMissing, "code", message, fix)
 }
 
-/// If a coordinator has refused one field of a job, adds that field as the error's problem. Such a
-/// message has the form `FIELD: PROBLEM`.
-fn with_field(error: WebError) -> WebError {
+/// If a coordinator has refused one `field` of a job, adds that field as the error's problem.
+fn with_field(error: WebError, field: Option<&str>) -> WebError {
     if error.code == Some(ErrorCode::CodeMissing.to_string()) {
         return WebError {
             status: error.status,
             ..WebError::invalid_job(vec![unavailable_code_problem()])
         };
     }
-    let Some((field, message)) = error.message.split_once(": ") else { return error };
+    let Some(field) = field.or_else(|| field_of_bad_reference(&error)) else { return error };
     let top_level_field = field.split(['.', '[']).next().unwrap_or_default();
     if !error.problems.is_empty() || !schema::is_field(top_level_field) {
         return error;
     }
+    // A problem shows its field separately, so its message must not repeat it.
+    let message = error.message.strip_prefix(&format!("{field}: ")).unwrap_or(&error.message);
     let problem = Problem {
         code: error.code.clone().unwrap_or_default(),
         field: field.into(),
@@ -194,6 +199,13 @@ fn with_field(error: WebError) -> WebError {
         ..Problem::default()
     };
     WebError { problems: vec![problem], ..error }
+}
+
+/// The field that refers to a missing or forbidden secret, volume or input. Coordinators send that
+/// field only in the message, as `FIELD: PROBLEM`.
+fn field_of_bad_reference(error: &WebError) -> Option<&str> {
+    let (field, _) = error.message.split_once(": ")?;
+    matches!(error.status, StatusCode::NOT_FOUND | StatusCode::FORBIDDEN).then_some(field)
 }
 
 /// Adds the line in the job file to each problem that has only a field.
@@ -218,6 +230,23 @@ mod tests {
         };
         let mut request = v1::SubmitRequest { spec: text.into(), ..Default::default() };
         add_kept_parts(&mut request, &validate(text, true)?, original).map(|()| request)
+    }
+
+    #[test]
+    fn a_refused_field_of_the_job_becomes_a_problem() {
+        let problems = |status, message: &str, field| -> Vec<String> {
+            let problems = with_field(WebError::new(status, message, ""), field).problems;
+            problems
+                .iter()
+                .map(|problem| format!("{}|{}", problem.field, problem.message))
+                .collect()
+        };
+        let invalid = StatusCode::BAD_REQUEST;
+        assert_eq!(problems(invalid, "env.A: bad: very", Some("env.A")), ["env.A|bad: very"]);
+        assert_eq!(problems(invalid, "too many", Some("nodes")), ["nodes|too many"]);
+        assert_eq!(problems(invalid, "request_id: short", Some("request_id")), [""; 0]);
+        assert_eq!(problems(invalid, "nodes: only text", None), [""; 0]);
+        assert_eq!(problems(StatusCode::NOT_FOUND, "secrets: no hub", None), ["secrets|no hub"]);
     }
 
     #[test]
