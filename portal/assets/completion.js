@@ -53,7 +53,7 @@
 
   function valuesOf(schema) {
     if (!schema) return [];
-    if (/Type: true or false/.test(schema.description)) return ["true", "false"];
+    if (schema.examples) return schema.examples.map(String);
     const nested = [...(schema.anyOf ?? []), schema.items].flatMap(valuesOf);
     return [...(schema.enum ?? []).filter(Boolean), ...nested];
   }

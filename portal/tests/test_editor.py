@@ -176,6 +176,13 @@ def test_the_editor_completes_and_checks_while_typing(page):
     assert "hello" in editor.input_value()
 
 
+def test_the_editor_completes_booleans(page):
+    page.goto("submit?mode=yaml")
+    page.locator("#spec").fill("command: a\n")
+    page.keyboard.type("spot: ")
+    expect(page.locator("#completions > li > code")).to_have_text(["true", "false"])
+
+
 @pytest.mark.slow
 def test_a_draft_survives_a_restart_and_only_its_author_sees_it(guest):
     port = free_port()

@@ -6,7 +6,7 @@
 
 use super::job::JobFields;
 use super::json::Json;
-use super::walk::FieldOutline;
+use super::walk::{FieldOutline, SpecValue};
 
 /// The newest draft of JSON Schema that all versions of yaml-language-server support.
 const SCHEMA_DIALECT: &str = "http://json-schema.org/draft-07/schema#";
@@ -200,6 +200,12 @@ impl Schema {
 fn field_to_property(field: FieldOutline) -> (String, Json) {
     let description = format!("{}\n\nType: {}", field.description, field.type_name);
     let schema = (field.schema)().with_keyword("description", Json::Text(description));
+    // A boolean field accepts any scalar, such as `yes`. Editors suggest the examples.
+    let schema = if field.type_name == bool::type_name() {
+        schema.with_keyword("examples", Json::List(vec![Json::Bool(true), Json::Bool(false)]))
+    } else {
+        schema
+    };
     let schema = match field.default {
         // A mapping's default is omitted, because its fields list their own defaults.
         None | Some(Json::Null | Json::Map(_)) => schema,

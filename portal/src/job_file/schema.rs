@@ -29,3 +29,18 @@ pub(crate) fn launcher_names() -> Vec<String> {
     let names = SCHEMA["properties"]["launch"]["anyOf"][0]["enum"].as_array();
     names.into_iter().flatten().filter_map(Value::as_str).map(String::from).collect()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn boolean_fields_have_the_examples_that_the_editor_suggests() {
+        let fields = &SCHEMA["properties"];
+        for field in [&fields["hold"], &fields["spot"], &fields["image"]["properties"]["root"]] {
+            assert_eq!(field["examples"], json!([true, false]), "{field}");
+        }
+        assert_eq!(fields["nodes"].get("examples"), None);
+    }
+}
