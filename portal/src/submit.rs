@@ -6,7 +6,6 @@ use crate::app::AuthenticatedUser;
 use crate::error::{Problem, Result, WebError};
 use crate::job_file::{self, schema};
 use crate::sessions::sha256;
-use axum::http::StatusCode;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::{Map, Value};
@@ -184,7 +183,7 @@ fn with_field(error: WebError, field: Option<&str>) -> WebError {
             ..WebError::invalid_job(vec![unavailable_code_problem()])
         };
     }
-    let Some(field) = field.or_else(|| field_of_bad_reference(&error)) else { return error };
+    let Some(field) = field.or_else(|| field_in_message(&error)) else { return error };
     let top_level_field = field.split(['.', '[']).next().unwrap_or_default();
     if !error.problems.is_empty() || !schema::is_field(top_level_field) {
         return error;
@@ -201,11 +200,9 @@ fn with_field(error: WebError, field: Option<&str>) -> WebError {
     WebError { problems: vec![problem], ..error }
 }
 
-/// The field that refers to a missing or forbidden secret, volume or input. Coordinators send that
-/// field only in the message, as `FIELD: PROBLEM`.
-fn field_of_bad_reference(error: &WebError) -> Option<&str> {
-    let (field, _) = error.message.split_once(": ")?;
-    matches!(error.status, StatusCode::NOT_FOUND | StatusCode::FORBIDDEN).then_some(field)
+/// Older coordinators send some fields only in the message, as `FIELD: PROBLEM`.
+fn field_in_message(error: &WebError) -> Option<&str> {
+    error.message.split_once(": ").map(|(field, _)| field)
 }
 
 /// Adds the line in the job file to each problem that has only a field.
@@ -221,6 +218,7 @@ fn locate(mut error: WebError, text: &str) -> WebError {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use axum::http::StatusCode;
 
     fn clone_request(original_yaml: &str, has_code: bool, text: &str) -> Result<v1::SubmitRequest> {
         let original = v1::GetJobResponse {
@@ -245,7 +243,6 @@ mod tests {
         assert_eq!(problems(invalid, "env.A: bad: very", Some("env.A")), ["env.A|bad: very"]);
         assert_eq!(problems(invalid, "too many", Some("nodes")), ["nodes|too many"]);
         assert_eq!(problems(invalid, "request_id: short", Some("request_id")), [""; 0]);
-        assert_eq!(problems(invalid, "nodes: only text", None), [""; 0]);
         assert_eq!(problems(StatusCode::NOT_FOUND, "secrets: no hub", None), ["secrets|no hub"]);
     }
 

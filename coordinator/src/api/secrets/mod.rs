@@ -254,11 +254,11 @@ fn missing_secret_error(state: &State, qualified_name: &SecretName) -> Refusal {
     let workspace =
         state.workspaces.get(qualified_name.workspace).map_or("", |workspace| &workspace.name);
     let name = &qualified_name.name;
-    let message = format!(
-        "secrets: workspace {workspace} has no secret {name}; a workspace admin can set it: \
+    let problem = format!(
+        "workspace {workspace} has no secret {name}; a workspace admin can set it: \
          yard secret set {name} --workspace {workspace}"
     );
-    Refusal::new(Code::NotFound, ErrorCode::NotFound, message)
+    Refusal::about_field(Code::NotFound, ErrorCode::NotFound, "secrets", &problem)
 }
 
 fn resolve_secret_name(view: &View, workspace: &str, name: &str) -> Result<SecretName, Refusal> {

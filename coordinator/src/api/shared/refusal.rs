@@ -85,8 +85,17 @@ impl Refusal {
 
     /// A field of the request is invalid.
     pub(crate) fn invalid(field: &str, problem: &str) -> Refusal {
-        let message = format!("{field}: {problem}");
-        let status = ErrorStatus::new(Code::InvalidArgument, ErrorCode::InvalidArgument, message);
+        Refusal::about_field(Code::InvalidArgument, ErrorCode::InvalidArgument, field, problem)
+    }
+
+    /// A refusal that names a field of the request, in its message and in its metadata.
+    pub(crate) fn about_field(
+        code: Code,
+        error_code: ErrorCode,
+        field: &str,
+        problem: &str,
+    ) -> Refusal {
+        let status = ErrorStatus::new(code, error_code, format!("{field}: {problem}"));
         status.with_metadata("field", field).into()
     }
 

@@ -204,11 +204,11 @@ pub(crate) fn check_job_volumes(
         return Ok(());
     };
     let workspace_name = state.workspaces.get(workspace).map_or("", |workspace| &workspace.name);
-    let message = format!(
-        "mounts: workspace {workspace_name} has no volume {missing_name}; `yard mount ls \
+    let problem = format!(
+        "workspace {workspace_name} has no volume {missing_name}; `yard mount ls \
          --workspace {workspace_name}` lists them, and an operator adds one: yard mount create"
     );
-    Err(Refusal::new(Code::NotFound, ErrorCode::NotFound, message))
+    Err(Refusal::about_field(Code::NotFound, ErrorCode::NotFound, "mounts", &problem))
 }
 
 /// A path on a volume to which a job writes data that must outlive its attempts.

@@ -276,9 +276,8 @@ impl InputBinder<'_> {
             return Ok(());
         }
         // `yard retry` recognizes this case by `NotFound`.
-        let message =
-            format!("{}: {name} has no checkpoint; `yard show {id}` has details", self.field);
-        Err(Refusal::new(Code::NotFound, ErrorCode::NotFound, message))
+        let problem = format!("{name} has no checkpoint; `yard show {id}` has details");
+        Err(Refusal::about_field(Code::NotFound, ErrorCode::NotFound, &self.field, &problem))
     }
 
     /// Resolves the producing job. A name means the owner's newest job with that name, or else the
@@ -354,11 +353,13 @@ impl InputBinder<'_> {
         }
         let task = producer.task;
         if !self.view.has_role_for_job(job, Role::Operator) {
-            let message = format!(
-                "{}: only the owner of job {id} and operators may read its outputs",
-                self.field
-            );
-            return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
+            let problem = format!("only the owner of job {id} and operators may read its outputs");
+            return Err(Refusal::about_field(
+                Code::PermissionDenied,
+                ErrorCode::NotAllowed,
+                &self.field,
+                &problem,
+            ));
         }
         // `task_position` uses its last argument only if no task is given.
         let unused_default_index = 0;
