@@ -6,7 +6,7 @@
 
 use super::job::JobFields;
 use super::json::Json;
-use super::walk::{FieldOutline, SpecValue};
+use super::walk::FieldOutline;
 
 /// The newest draft of JSON Schema that all versions of yaml-language-server support.
 const SCHEMA_DIALECT: &str = "http://json-schema.org/draft-07/schema#";
@@ -66,6 +66,12 @@ impl Schema {
     /// Any scalar.
     pub(crate) fn scalar() -> Schema {
         Schema::default().or_scalar()
+    }
+
+    /// Any scalar, since a boolean may also be written as `yes`. Editors suggest the examples.
+    pub(crate) fn boolean() -> Schema {
+        let examples = Json::List(vec![Json::Bool(true), Json::Bool(false)]);
+        Schema::scalar().with_keyword("examples", examples)
     }
 
     /// A size or a duration: a string that matches `pattern`, or the number 0, which needs no unit.
@@ -200,12 +206,6 @@ impl Schema {
 fn field_to_property(field: FieldOutline) -> (String, Json) {
     let description = format!("{}\n\nType: {}", field.description, field.type_name);
     let schema = (field.schema)().with_keyword("description", Json::Text(description));
-    // A boolean field accepts any scalar, such as `yes`. Editors suggest the examples.
-    let schema = if field.type_name == bool::type_name() {
-        schema.with_keyword("examples", Json::List(vec![Json::Bool(true), Json::Bool(false)]))
-    } else {
-        schema
-    };
     let schema = match field.default {
         // A mapping's default is omitted, because its fields list their own defaults.
         None | Some(Json::Null | Json::Map(_)) => schema,

@@ -145,6 +145,10 @@ impl Scalar for bool {
     fn to_json(&self) -> Json {
         Json::Bool(*self)
     }
+
+    fn scalar_schema() -> Schema {
+        Schema::boolean()
+    }
 }
 
 /// A whole number from `MIN` to `MAX`.
