@@ -207,6 +207,8 @@ pub(super) async fn serve(
         Err(error) => error,
     };
     shared.cluster.control_client.send_replace(None);
+    // The relay itself may have failed, so the lease renewals must choose their own route again.
+    shared.leader_relay.send_replace(None);
     error
 }
 

@@ -4,6 +4,8 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex};
+use tokio::io::copy_bidirectional;
+use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_stream::{Stream, StreamExt};
@@ -33,7 +35,8 @@ use yard_proto::internal::{PutMetricsRequest, PutMetricsResponse};
 use yard_proto::v1;
 use yard_proto::v1::node_service_server::NodeService;
 use yard_runtime::identity::{Authority, Principal, TokenSecret, csr_key_sha256};
-use yard_runtime::tls::ConnectionInfo;
+use yard_runtime::shutdown::CancellationToken;
+use yard_runtime::tls::{ConnectionInfo, Tunnel};
 
 /// The id of the first node that joins.
 pub(crate) const FIRST_NODE_ID: u32 = 7;
@@ -63,6 +66,7 @@ pub(crate) enum Event {
         batch: Vec<Report>,
     },
     ControlStreamClosed,
+    RelayOpened,
     DataResponse(Box<AgentDataMessage>),
     CertificateIssued,
     LogReplicas(Vec<LogReplicaChunk>),
@@ -112,6 +116,10 @@ pub(crate) struct Behavior {
     pub(crate) ignores_pings: bool,
     /// Whether replies to maintenance requests are delayed; see `delay_maintenance_reply`.
     pub(crate) delays_maintenance_reply: bool,
+    /// Control streams fail as unavailable.
+    pub(crate) refuses_control_streams: bool,
+    /// Until this is cancelled, the coordinator relays connections, always to itself.
+    pub(crate) relay_stop: CancellationToken,
     /// The leader to redirect agents to; `None` if this coordinator leads.
     pub(crate) leader_id: Option<u64>,
     /// The sequence number of the node's last report that the cluster has received.
@@ -244,9 +252,24 @@ impl AgentService for FakeCoordinator {
 
     async fn relay(
         &self,
-        _: Request<Streaming<TunnelChunk>>,
+        request: Request<Streaming<TunnelChunk>>,
     ) -> Result<Response<Self::RelayStream>, Status> {
-        Err(Status::unimplemented("an older coordinator"))
+        let relay_stop = self.behavior.lock().unwrap().relay_stop.clone();
+        if relay_stop.is_cancelled() {
+            return Err(Status::unavailable("the relay has stopped"));
+        }
+        let coordinators = self.shared.lock().unwrap().coordinators.clone();
+        let (_, own_address) = coordinators.into_iter().find(|(id, _)| *id == self.id).unwrap();
+        let mut destination = TcpStream::connect(own_address).await?;
+        let (outbound_tx, outbound_rx) = mpsc::channel(64);
+        let inbound = request.into_inner().map(|chunk| chunk.map(|chunk| chunk.data));
+        let mut tunnel = Tunnel::new(inbound, outbound_tx);
+        tokio::spawn(async move {
+            relay_stop.run_until_cancelled(copy_bidirectional(&mut tunnel, &mut destination)).await
+        });
+        self.emit(Event::RelayOpened);
+        let chunks = ReceiverStream::new(outbound_rx).map(|data| Ok(TunnelChunk { data }));
+        Ok(Response::new(Box::pin(chunks)))
     }
 
     type ReachStream = ResponseStream<TunnelChunk>;
@@ -399,6 +422,9 @@ impl AgentService for FakeCoordinator {
         request: Request<Streaming<AgentMessage>>,
     ) -> Result<Response<Self::ControlStream>, Status> {
         let (_, certificate_serial) = authenticate_node(&request)?;
+        if self.behavior.lock().unwrap().refuses_control_streams {
+            return Err(Status::unavailable("no control stream is accepted"));
+        }
         let mut inbound = request.into_inner();
         let (control_tx, control_rx) = mpsc::channel(64);
         let leader_id = self.behavior.lock().unwrap().leader_id;

@@ -8,14 +8,15 @@ use crate::session::node::{
 };
 use std::collections::BTreeSet;
 use std::time::Duration;
+use tokio::net::TcpSocket;
 use tokio::time::{sleep, timeout};
 use yard_agent::service::AgentDaemon;
 use yard_agent_base::lease_file::LeaseFile;
 use yard_common::id::{BootId, LeaseId, NodeId};
 use yard_core::agent::{LeaseDeadlines, ReportKind};
 use yard_core::lease::Renewal;
-use yard_proto::internal::Pong;
 use yard_proto::internal::coordinator_message::Payload as ToAgent;
+use yard_proto::internal::{Goodbye, MemberAddress, Pong};
 use yard_runtime::identity::Identity;
 
 /// The request of an agent that stops for a planned restart. It opens a *maintenance window*,
@@ -284,6 +285,40 @@ async fn a_running_agent_adopts_a_changed_lease_duration() {
                 extract_renewal(event).filter(|(_, renewal)| renewal.lease_ms == lease_ms)
             })
             .await;
+    }
+    agent.stop().await.unwrap();
+}
+
+/// The relay may be a coordinator that has just been removed, which leaves the leader as the only
+/// one that can renew the lease.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn renewals_leave_the_relay_of_a_control_stream_that_has_closed() {
+    let data_dir = DataDirectory::new();
+    let mut cluster = FakeCluster::start(1).await;
+    join_cluster(&data_dir, &cluster).await;
+    let agent = start_agent(&data_dir).await;
+    cluster.wait_for_connection().await;
+
+    // The hint names a port that refuses connections, so the agent falls back to a relay.
+    let closed_port = TcpSocket::new_v4().unwrap();
+    closed_port.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = closed_port.local_addr().unwrap().to_string();
+    let leader = Some(MemberAddress { member_id: 1, address });
+    let goodbye = Goodbye { leader, reason: "moved".into(), is_node_removed: false };
+    cluster.send_to_agent(1, ToAgent::Goodbye(goodbye)).await;
+    // One relayed connection is for the control stream, and one for the renewals.
+    for _ in 0..2 {
+        cluster.wait_for_event(|event| matches!(event, Event::RelayOpened).then_some(())).await;
+    }
+
+    {
+        let mut behavior = cluster.behaviors[&1].lock().unwrap();
+        behavior.refuses_control_streams = true;
+        behavior.relay_stop.cancel();
+    }
+    // The first renewals may still have come through the relay.
+    for _ in 0..5 {
+        cluster.wait_for_event(extract_renewal).await;
     }
     agent.stop().await.unwrap();
 }
