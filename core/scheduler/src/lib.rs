@@ -73,6 +73,7 @@ mod timeline;
 mod topology;
 mod turn;
 mod victim_index;
+mod whole_nodes;
 mod zones;
 
 pub use cache::Cache;

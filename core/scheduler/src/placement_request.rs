@@ -11,6 +11,7 @@
 
 use crate::locality::LocalitySavings;
 use crate::node_index::NodeKind;
+use crate::quota::has_quota;
 use crate::zones::{self, Zone};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -352,8 +353,28 @@ impl<'a> PlacementRequest<'a> {
             .collect()
     }
 
+    /// Whether the choice of nodes decides if the task fits `quotas`. Exclusive nodes count in
+    /// full, however little the task requests.
+    pub(crate) fn quota_depends_on_nodes(&self, quotas: &QuotaTable) -> bool {
+        self.shape.is_exclusive && has_quota(quotas, &self.quota_subjects)
+    }
+
     /// The options that quotas and spending budgets allow for the smallest size of the gang.
     pub(crate) fn pool_options(
+        &self,
+        view: &State,
+        kinds: &[NodeKind],
+        quotas: &QuotaTable,
+    ) -> PoolOptions<'a> {
+        let mut options = self.options_for_requested_amounts(view, kinds, quotas);
+        if self.quota_depends_on_nodes(quotas) {
+            self.retain_whole_nodes_within_quota(&mut options, view, kinds, quotas);
+        }
+        options
+    }
+
+    /// Like [`PlacementRequest::pool_options`], but counts only what an exclusive gang requests.
+    pub(crate) fn options_for_requested_amounts(
         &self,
         view: &State,
         kinds: &[NodeKind],
@@ -467,7 +488,7 @@ fn recently_lacked_a_path(job: &Job) -> bool {
 }
 
 /// The minimum quota usage of a gang at its smallest size. Exclusive nodes may count for more.
-fn min_quota_usage(shape: &TaskShape, demands: &[Demand<'_>]) -> QuotaUsage {
+pub(crate) fn min_quota_usage(shape: &TaskShape, demands: &[Demand<'_>]) -> QuotaUsage {
     let mut usage = QuotaUsage { task_count: 1, ..QuotaUsage::default() };
     for (group, demand) in shape.groups.iter().zip(demands) {
         let node_count = u64::from(group.nodes_min);

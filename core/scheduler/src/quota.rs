@@ -9,15 +9,17 @@ use crate::preemption::quota_usage_of;
 use crate::round::{Round, WaitReason};
 use yard_common::id::JobId;
 use yard_core::mutant;
-use yard_core::state::{QuotaSubjects, QuotaUsage, QuotaUsageKey};
+use yard_core::state::{QuotaSubjects, QuotaTable, QuotaUsage, QuotaUsageKey};
+
+/// Whether any of `quotas` applies to a job.
+pub(crate) fn has_quota(quotas: &QuotaTable, subjects: &QuotaSubjects) -> bool {
+    subjects.keys_scopes_and_reasons().iter().any(|(_, scope, _)| quotas.quota(*scope).is_some())
+}
 
 impl Round<'_> {
     /// Whether any quota applies to a job.
     pub(crate) fn has_quota(&self, subjects: &QuotaSubjects) -> bool {
-        subjects
-            .keys_scopes_and_reasons()
-            .iter()
-            .any(|(_, scope, _)| self.quota_used.quota(*scope).is_some())
+        has_quota(&self.quota_used, subjects)
     }
 
     /// Whether a quota applies to a job, and no job ahead has claimed it.
@@ -36,12 +38,6 @@ impl Round<'_> {
         self.quota_projected.first_excess(&request.quota_subjects, usage).is_none()
     }
 
-    /// Whether the choice of nodes decides if a task fits its quotas. Exclusive nodes count in
-    /// full, however little the task requests.
-    fn quota_depends_on_nodes(&self, request: &PlacementRequest<'_>) -> bool {
-        request.shape.is_exclusive && self.has_quota(&request.quota_subjects)
-    }
-
     /// The quota that a waiting task needs to start on these assignments.
     pub(crate) fn quota_needed_on(
         &self,
@@ -49,7 +45,7 @@ impl Round<'_> {
         option: &PoolOption<'_>,
         assignments: &[HeldAssignment],
     ) -> QuotaUsage {
-        if self.quota_depends_on_nodes(request) {
+        if request.quota_depends_on_nodes(&self.quota_used) {
             quota_usage_of(option, assignments)
         } else {
             option.min_usage
@@ -63,7 +59,7 @@ impl Round<'_> {
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
     ) -> QuotaUsage {
-        if self.quota_depends_on_nodes(request)
+        if request.quota_depends_on_nodes(&self.quota_used)
             && self.is_within_backfill_depth(job_id, option)
             && let Some(fit) = self.earliest_fit(job_id, request, option)
         {
@@ -81,7 +77,7 @@ impl Round<'_> {
         request: &PlacementRequest<'_>,
         options: &[&PoolOption<'_>],
     ) -> Option<OverQuota> {
-        if !self.quota_depends_on_nodes(request) {
+        if !request.quota_depends_on_nodes(&self.quota_used) {
             return None;
         }
         let mut first_over_quota = None;

@@ -195,15 +195,8 @@ impl<'a> Round<'a> {
             | (HoldOutcome::NodesOverQuota(over_quota), _) => {
                 return self.claim_blocking_quota(job_id, request, &over_quota);
             }
-            // Let the round skip similar jobs, except in two cases in which they might still fit.
-            // One: this job excludes some options, or a node on which it keeps failing. Two: the
-            // job is subject to a quota, and is exclusive or has alternative task shapes
-            // (`alternatives_key` is not 0). Another job's quota may then allow other nodes.
             (HoldOutcome::PartlyHeld | HoldOutcome::NeverFits, None)
-                if request.failing_node_name.is_none()
-                    && !request.has_restricted_options
-                    && (class.alternatives_key == 0 && !request.shape.is_exclusive
-                        || !self.has_quota(&request.quota_subjects)) =>
+                if !self.might_similar_job_fit(class, request) =>
             {
                 self.mark_stuck(job_id, class)
             }
@@ -218,6 +211,17 @@ impl<'a> Round<'a> {
         } else {
             WaitReason::NoFurtherHolds
         }
+    }
+
+    /// Whether a job of a similar class might fit although this one does not, so that the round
+    /// must not skip such jobs.
+    fn might_similar_job_fit(&self, class: &ClassKey, request: &PlacementRequest<'_>) -> bool {
+        let excludes_nodes = request.failing_node_name.is_some() || request.has_restricted_options;
+        let has_alternative_shapes = class.alternatives_key != 0;
+        // Another job's quota may allow other nodes.
+        let quota_limits_nodes = (has_alternative_shapes || request.shape.is_exclusive)
+            && self.has_quota(&request.quota_subjects);
+        excludes_nodes || quota_limits_nodes
     }
 
     pub(crate) fn backlog(&self, job_id: JobId) -> Backlog {
