@@ -223,3 +223,19 @@ fn notice_that_arrives_with_the_shutdown_is_still_reported() {
     terminate_agent(&cluster, "n1");
     assert_prints(&cluster, &["node", "show", "n1"], &["n1 is reclaimed in ", "(GCP preemption)"]);
 }
+
+#[test]
+fn requeue_says_that_it_does_not_undo_an_earlier_stop() {
+    let cluster = Cluster::start(1);
+    let gate = Gate::new(&cluster, "ignores-sigterm");
+    let script = format!("trap '' TERM; {}", gate.script());
+    let job = cluster.submit(&["--set=stop.grace=10m", "--", "bash", "-c", &script]).to_string();
+    let rank = 0;
+    gate.await_rank_starts(rank, 1);
+    await_true("the job runs", || cluster.json(&["show", &job])["state"] == "Running");
+    let first_requeue = cluster.yard(&["requeue", &job]).run_ok();
+    assert!(!first_requeue.stderr.contains("already stopping"), "{first_requeue}");
+    cluster.yard(&["cancel", &job]).run_ok();
+    cluster.yard(&["requeue", &job]).run_ok().assert_stderr_has(&["already stopping"]);
+    cluster.yard(&["cancel", "--force", &job]).run_ok();
+}

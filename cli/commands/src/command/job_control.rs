@@ -225,6 +225,7 @@ pub(crate) async fn resume(session: &Session, args: &JobSelectionArgs) -> Result
 /// Stops the selected tasks that are running, and queues them again.
 pub(crate) async fn requeue(session: &Session, args: &RequeueArgs) -> Result<u8, Failure> {
     for_each_job(select_jobs(session, &args.jobs, "requeue").await?, async |selected| {
+        let was_stopping = has_stopping_task(session, selected.job).await?;
         let mut task_count = 0;
         for range in task_ranges(selected) {
             let request =
@@ -239,12 +240,24 @@ pub(crate) async fn requeue(session: &Session, args: &RequeueArgs) -> Result<u8,
                 describe_task_count(task_count)
             )),
         }
+        if was_stopping && task_count > 0 {
+            print_message(
+                "note: a task was already stopping; a requeue undoes no failure, cancellation or \
+                 suspension",
+            );
+        }
         if args.force {
             kill_stopping_tasks(session, selected).await?;
         }
         Ok(0)
     })
     .await
+}
+
+async fn has_stopping_task(session: &Session, job_id: u64) -> Result<bool, Failure> {
+    let details = session.client.job(v1::GetJobRequest { job_id }).await?;
+    let counts = details.job.and_then(|job| job.counts);
+    Ok(counts.is_some_and(|counts| counts.stopping > 0))
 }
 
 /// Suggests `yard retry` if the job has finished. Slurm users expect `requeue` to restart a
