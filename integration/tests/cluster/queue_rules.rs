@@ -99,3 +99,41 @@ fn an_exclusive_job_gets_a_warning_if_its_whole_nodes_exceed_a_quota() {
     yard("workspace set vision --gpus-max 2 --gpu-model fake").run_ok();
     submit("--set exclusive=true").assert_stderr_has(&["the quota on fake gpus", "at least 4"]);
 }
+
+#[test]
+fn an_exclusive_job_waits_for_the_quota_of_the_machine_that_it_would_order() {
+    let cluster = Cluster::start_with_flags(1, &["--gpus-fake", "1"]);
+    let yard = |line: &str| cluster.yard(&line.split(' ').collect::<Vec<_>>());
+    yard("workspace create vision --gpus-max 4").run_ok();
+    yard("pool create large --provider local --shape 1cpu-512mb-8gpu --max 1").run_ok();
+    let exclusive_flags = ["--workspace=vision", "--set=exclusive=true", "--pool=large"];
+    let job = cluster.submit(&[&exclusive_flags[..], &["--gpus=1", "--", "true"]].concat());
+    // The provider reports the resources of a shape shortly after the pool is created.
+    await_true("the quota blocks the job", || {
+        yard(&format!("why {job}")).run_ok().stdout.contains("0 in use, 8 requested, 4 allowed")
+    });
+    yard("ls --workspace vision").run_ok().assert_stdout_has(&["WorkspaceLimit"]);
+}
+
+#[test]
+fn why_explains_the_choice_of_nodes_for_an_exclusive_job() {
+    let cluster = Cluster::start_with_flags(2, &["--gpus-fake", "2"]);
+    let yard = |line: &str| cluster.yard(&line.split(' ').collect::<Vec<_>>());
+
+    // Only n2 is small enough for the quota, and another job uses it.
+    yard("node drain n2 --gpu GPU-fake-n2-0").run_ok();
+    yard("workspace create vision --gpus-max 1").run_ok();
+    let gate = Gate::new(&cluster, "occupant");
+    gate.submit(&cluster, &["--set=place.exclude_nodes=[n1]"]);
+    let rank = 0;
+    gate.await_rank_starts(rank, 1);
+    let plan = yard("plan --workspace vision --set exclusive=true -- true").run();
+    plan.assert_stdout_has(&["the job waits for smaller ones"]);
+    assert!(!plan.stdout.contains("never"), "{plan}");
+
+    // Now n1 has GPUs, and n2 has none.
+    yard("node drain n2 --gpu GPU-fake-n2-1").run_ok();
+    let submission = yard("submit --set exclusive=true --nodes 2 -- true").run_ok();
+    submission.assert_stderr_has(&["the job will stay queued", "the same GPU model"]);
+    yard("why last").run_ok().assert_stdout_has(&["the same GPU model"]);
+}

@@ -39,6 +39,8 @@ pub fn display_text(constraint: &v1::Constraint, now_cluster_ms: u64) -> String 
 /// Describes a constraint in one or more lines, with times relative to `now_cluster_ms`.
 pub fn describe(constraint: &Kind, now_cluster_ms: u64) -> String {
     match constraint {
+        Kind::Held(reason) if reason.is_empty() => "held".into(),
+        Kind::Suspended(reason) if reason.is_empty() => "suspended".into(),
         Kind::Held(reason) => format!("held: {reason}"),
         Kind::Suspended(reason) => format!("suspended: {reason}"),
         Kind::Dependency(dependencies) => {
@@ -237,20 +239,30 @@ pub fn describe_repair(repair: &v1::Repair, nodes_min: Option<u32>, now_cluster_
 }
 
 fn describe_exceeded_quota(excess: &v1::LimitPassed) -> String {
+    let line = quota_usage_line(excess);
+    if excess.asked <= excess.limit {
+        return line;
+    }
+    let fix = raise_quota_hint(excess);
+    format!("{line}\nthe request alone exceeds the quota, so it can never start under it\n{fix}")
+}
+
+/// Describes a quota that an exclusive job exceeds on some nodes, but not on smaller ones.
+pub fn describe_wait_for_smaller_nodes(excess: &v1::LimitPassed) -> String {
+    let line = quota_usage_line(excess);
+    format!("{line}\nthe available nodes have too many GPUs, so the job waits for smaller ones")
+}
+
+fn quota_usage_line(excess: &v1::LimitPassed) -> String {
     let resource = &excess.what;
     let used = format_quantity(resource, excess.held);
     let requested = format_quantity(resource, excess.asked);
     let allowed = format_quantity(resource, excess.limit);
     let model = gpu_model_prefix(excess);
     let scope = quota_scope_suffix(excess);
-    let line = format!(
+    format!(
         "limit on {model}{resource}{scope}: {used} in use, {requested} requested, {allowed} allowed"
-    );
-    if excess.asked <= excess.limit {
-        return line;
-    }
-    let fix = raise_quota_hint(excess);
-    format!("{line}\nthe request alone exceeds the quota, so it can never start under it\n{fix}")
+    )
 }
 
 /// The warning about a new job whose request alone exceeds a quota, as a message and a fix.

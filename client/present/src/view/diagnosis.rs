@@ -58,6 +58,14 @@ pub fn add_facts_and_hint(report: &mut v1::FailureReport, task: &str, has_auto_r
     }
 }
 
+/// For a job on hold: replaces the hint that `auto_resume` needs no action.
+pub fn hint_at_release(report: &mut v1::FailureReport, job_id: u64) {
+    let decision = report.resume.unwrap_or_default().decision();
+    if matches!(decision, ResumeDecision::Pending | ResumeDecision::Resume) {
+        report.hint = format!("the job does not restart while it is held: yard release {job_id}");
+    }
+}
+
 /// Adds [`RETRY_REQUIREMENT`] to a report's hint, if that advises `auto_resume`.
 pub fn add_retry_requirement(report: &mut v1::FailureReport) {
     if report.hint.contains(AUTO_RESUME_ADVICE) {

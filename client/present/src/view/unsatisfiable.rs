@@ -4,6 +4,9 @@ use super::constraint::{self, CapabilityCause, MissingCapability};
 use yard_proto::v1;
 use yard_proto::v1::constraint::What;
 
+/// Why an exclusive gang cannot use nodes that would each suit it.
+pub const EXCLUSIVE_MODEL_RULE: &str = "the nodes of an exclusive job must all have the same GPU \
+                                        model, or all have no GPUs, and too few nodes do";
 const TOO_FEW_NODES_FIX: &str = "request fewer resources or nodes, or add nodes";
 /// The name of the only group of a job that defines no roles.
 const DEFAULT_GROUP_NAME: &str = "main";

@@ -1,53 +1,88 @@
 //! Counts the GPUs that an exclusive job gets with its nodes, whether or not it requests them.
 
-use super::unsatisfiable::could_ever_fit;
+use super::submit::quota_warning::{first_excess_on_model, minimum_resources};
+use super::submit::unsatisfiable::could_ever_fit;
 use std::collections::BTreeMap;
 use std::iter;
+use yard_common::gpu::WHOLE_GPU_PARTS;
+use yard_common::id::QueueId;
 use yard_core::job::{CompiledJob, TaskShape};
-use yard_core::state::{Queue, State};
+use yard_core::state::{QuotaExcess, QuotaSubjects, QuotaTable, QuotaUsage, State};
 use yard_scheduler::candidate_shapes;
+
+/// The smallest sets of nodes on which a task of an exclusive job could ever run.
+pub(super) struct ExclusiveNodes<'a> {
+    state: &'a State,
+    shape: &'a TaskShape,
+    /// For each GPU model with enough nodes, a lower bound on the GPUs of the task's nodes.
+    gpus_by_model: Vec<GpusOfModel<'a>>,
+}
 
 /// A number of GPUs of one model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct GpusOfModel<'a> {
+struct GpusOfModel<'a> {
     /// `None` for nodes without GPUs.
-    pub(super) model: Option<&'a str>,
-    pub(super) count: u64,
+    model: Option<&'a str>,
+    count: u64,
 }
 
-/// For each GPU model on which a task of an exclusive job could run, a lower bound on the GPUs of
-/// its nodes. Empty if too few nodes are suitable, or if the resources of a managed pool's machines
-/// are not known yet.
-pub(super) fn minimum_gpus_by_model<'a>(
-    state: &'a State,
-    queue: &Queue,
-    job: &CompiledJob,
-    shape: &TaskShape,
-) -> Vec<GpusOfModel<'a>> {
-    let node_count = shape.groups.iter().map(|group| group.nodes_min as usize).sum();
-    let mut gpus_per_node = Vec::new();
-    for (_, node) in state.nodes.iter() {
-        if shape.groups.iter().any(|group| could_ever_fit(state, queue, shape, group, node)) {
-            gpus_per_node.push(GpusOfModel {
-                model: node.grantable_devices().next().map(|(_, device)| device.model.as_str()),
-                count: node.grantable_devices().count() as u64,
-            });
+impl<'a> ExclusiveNodes<'a> {
+    /// Visits all nodes. `None` if `shape` is not exclusive, if too few nodes suit it, or if the
+    /// resources of a managed pool's machines are not known yet.
+    pub(super) fn find(
+        state: &'a State,
+        queue: QueueId,
+        job: &CompiledJob,
+        shape: &'a TaskShape,
+    ) -> Option<ExclusiveNodes<'a>> {
+        let queue = state.queues.get(queue).filter(|_| shape.is_exclusive)?;
+        let node_count = shape.nodes_min() as usize;
+        let mut gpus_per_node = Vec::new();
+        for (_, node) in state.nodes.iter() {
+            if shape.groups.iter().any(|group| could_ever_fit(state, queue, shape, group, node)) {
+                gpus_per_node.push(GpusOfModel {
+                    model: node.grantable_devices().next().map(|(_, device)| device.model.as_str()),
+                    count: node.grantable_devices().count() as u64,
+                });
+            }
         }
+        for candidate in candidate_shapes(state, job, &queue.settings.pools) {
+            let pool = state.managed_pools.get(&candidate.pool)?;
+            let resources = pool.resources(&candidate.shape_choice.name)?;
+            let machine_gpus = GpusOfModel {
+                model: (resources.gpu_count > 0).then_some(&*resources.gpu_model),
+                count: resources.gpu_count.into(),
+            };
+            let machine_count = usize::min(node_count, candidate.machines_max as usize);
+            gpus_per_node.extend(iter::repeat_n(machine_gpus, machine_count));
+        }
+        let gpus_by_model = sum_smallest_by_model(&gpus_per_node, node_count);
+        (gpus_per_node.len() >= node_count).then_some(ExclusiveNodes {
+            state,
+            shape,
+            gpus_by_model,
+        })
     }
-    for candidate in candidate_shapes(state, job, &queue.settings.pools) {
-        let pool = state.managed_pools.get(&candidate.pool);
-        let Some(resources) = pool.and_then(|pool| pool.resources(&candidate.shape_choice.name))
-        else {
-            return Vec::new();
-        };
-        let machine_gpus = GpusOfModel {
-            model: (resources.gpu_count > 0).then_some(&*resources.gpu_model),
-            count: resources.gpu_count.into(),
-        };
-        let machine_count = usize::min(node_count, candidate.machines_max as usize);
-        gpus_per_node.extend(iter::repeat_n(machine_gpus, machine_count));
+
+    /// Whether the suitable nodes are enough only if they may differ in their GPU model.
+    pub(super) fn need_mixed_models(&self) -> bool {
+        self.gpus_by_model.is_empty()
     }
-    sum_smallest_by_model(&gpus_per_node, node_count)
+
+    /// The smallest excess, if every choice of nodes exceeds one of `quotas`.
+    pub(super) fn smallest_excess(
+        &self,
+        quotas: &QuotaTable,
+        subjects: &QuotaSubjects,
+    ) -> Option<QuotaExcess> {
+        let mut excesses = Vec::new();
+        for gpus in &self.gpus_by_model {
+            let gpu_parts = gpus.count * u64::from(WHOLE_GPU_PARTS);
+            let usage = QuotaUsage { gpu_parts, ..minimum_resources(self.shape) };
+            excesses.push(first_excess_on_model(self.state, quotas, subjects, gpus.model, usage)?);
+        }
+        excesses.into_iter().min_by_key(|excess| excess.requested)
+    }
 }
 
 /// For each model that at least `node_count` nodes have, the GPUs of the `node_count` nodes with

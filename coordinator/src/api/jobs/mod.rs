@@ -7,6 +7,7 @@ mod adjust;
 mod attempts;
 mod batch_results;
 mod checkpoint_advice;
+mod exclusive_nodes;
 pub(super) mod explain;
 pub(super) mod files;
 mod logs;

@@ -1,5 +1,6 @@
 //! The pending reasons in job lists, limited to those that are cheap to compute.
 
+use super::exclusive_nodes::ExclusiveNodes;
 use super::explain::pool_waits::pool_waits_to_proto;
 use super::submit::quota_warning::minimum_resources;
 use super::submit::unsatisfiable::find_group_with_too_few_nodes;
@@ -18,6 +19,8 @@ pub(crate) struct PendingReasonFinder<'a> {
     /// For each task shape and queue that was checked, whether such a job can never run. Has at
     /// most [`CHECKED_TASK_SHAPES_MAX`] entries.
     unsatisfiable_cache: BTreeMap<(TaskShapeId, QueueId), bool>,
+    /// Likewise, the nodes of each exclusive task shape that was checked.
+    exclusive_nodes_cache: BTreeMap<(TaskShapeId, QueueId), Option<ExclusiveNodes<'a>>>,
     now_ms: u64,
     /// Computed on first use.
     forecast: Option<Forecast>,
@@ -25,7 +28,13 @@ pub(crate) struct PendingReasonFinder<'a> {
 
 impl<'a> PendingReasonFinder<'a> {
     pub(crate) fn new(state: &'a State, now_ms: u64) -> PendingReasonFinder<'a> {
-        PendingReasonFinder { state, unsatisfiable_cache: BTreeMap::new(), now_ms, forecast: None }
+        PendingReasonFinder {
+            state,
+            unsatisfiable_cache: BTreeMap::new(),
+            exclusive_nodes_cache: BTreeMap::new(),
+            now_ms,
+            forecast: None,
+        }
     }
 
     /// Sets the pending reason in `job_proto`, if it follows from the state or the forecast. Other
@@ -42,7 +51,7 @@ impl<'a> PendingReasonFinder<'a> {
             if !job.compiled.dependencies.per_index.is_empty() {
                 job_proto.set_reason(PendingReason::Dependency.into());
             }
-        } else if let Some(reason) = exceeded_quota_reason(state, id, job) {
+        } else if let Some(reason) = self.exceeded_quota_reason(id, job) {
             job_proto.set_reason(reason.into());
         } else if has_single_task_shape && self.is_unsatisfiable(job) {
             job_proto.set_reason(PendingReason::Unsatisfiable.into());
@@ -77,17 +86,35 @@ impl<'a> PendingReasonFinder<'a> {
         self.unsatisfiable_cache.insert(key, is_unsatisfiable);
         is_unsatisfiable
     }
-}
 
-/// The reason for a quota that even the smallest of a job's task shapes would exceed now.
-fn exceeded_quota_reason(state: &State, id: JobId, job: &Job) -> Option<PendingReason> {
-    // Repairs, and retries of a job with spares, need less than the task shape.
-    let has_run = || job.tasks.iter().any(|(_, status)| status.attempt.0 > 0);
-    if state.repairs_of(id).next().is_some() || job.compiled.sizing().spare_count > 0 && has_run() {
-        return None;
+    /// The reason for a quota that even the smallest of a job's task shapes would exceed now.
+    fn exceeded_quota_reason(&mut self, id: JobId, job: &Job) -> Option<PendingReason> {
+        let state = self.state;
+        // Repairs, and retries of a job with spares, need less than the task shape.
+        let has_run = || job.tasks.iter().any(|(_, status)| status.attempt.0 > 0);
+        let has_spares = job.compiled.sizing().spare_count > 0;
+        if state.repairs_of(id).next().is_some() || has_spares && has_run() {
+            return None;
+        }
+        let quotas = &state.quota_table;
+        let subjects = State::quota_subjects(job);
+        let excess_of = |shape| quotas.first_excess(&subjects, &minimum_resources(shape));
+        let excess = excess_of(&job.compiled.shape)
+            .or_else(|| self.exclusive_nodes(job)?.smallest_excess(quotas, &subjects))?;
+        let other_shapes = &job.compiled.other_shapes;
+        other_shapes.iter().all(|shape| excess_of(shape).is_some()).then_some(excess.reason)
     }
-    let subjects = State::quota_subjects(job);
-    let excess_of = |shape| state.quota_table.first_excess(&subjects, &minimum_resources(shape));
-    let excess = excess_of(&job.compiled.shape)?;
-    job.compiled.alternatives().all(|shape| excess_of(shape).is_some()).then_some(excess.reason)
+
+    /// The nodes of an exclusive job. Once the cache is full, returns `None` for a new task shape.
+    fn exclusive_nodes(&mut self, job: &Job) -> Option<&ExclusiveNodes<'a>> {
+        let state = self.state;
+        let key = (job.task_shape_id, job.queue);
+        let cache = &mut self.exclusive_nodes_cache;
+        if job.compiled.shape.is_exclusive && cache.len() < CHECKED_TASK_SHAPES_MAX {
+            let shape = state.task_shapes.get(job.task_shape_id);
+            let find_nodes = || ExclusiveNodes::find(state, job.queue, &job.compiled, shape);
+            cache.entry(key).or_insert_with(find_nodes);
+        }
+        cache.get(&key)?.as_ref()
+    }
 }

@@ -64,6 +64,9 @@ impl Api {
             &task_label(id, job, task),
             job.compiled.auto_resumes(),
         );
+        if job.blockers.hold_reason.is_some() {
+            diagnosis::hint_at_release(report, id.0);
+        }
         if job.compiled.retry.infra == 0 {
             diagnosis::add_retry_requirement(report);
         }

@@ -90,7 +90,9 @@ fn constraint_to_proto<'a>(
         Constraint::Throttle { running, max } => {
             ConstraintKind::Throttle(v1::Throttle { running: *running, max: *max })
         }
-        Constraint::QuotaExceeded(excess) => quota_constraint(state, excess),
+        Constraint::QuotaExceeded(excess) => {
+            ConstraintKind::Limit(quota_excess_to_proto(state, excess))
+        }
         Constraint::TooFewNodes(groups) => ConstraintKind::Nodes(v1::GroupNumbersList {
             groups: groups.iter().map(group_node_counts_to_proto).collect(),
         }),
@@ -134,15 +136,15 @@ fn constraint_to_proto<'a>(
     v1::Constraint { text: constraint_text(state, constraint, &kind, now_ms), what: Some(kind) }
 }
 
-fn quota_constraint(state: &State, excess: &QuotaExcess) -> ConstraintKind {
-    ConstraintKind::Limit(v1::LimitPassed {
+pub(crate) fn quota_excess_to_proto(state: &State, excess: &QuotaExcess) -> v1::LimitPassed {
+    v1::LimitPassed {
         scope: Some(quota_scope_to_proto(state, excess.scope)),
         what: excess.resource.to_string(),
         limit: excess.limit,
         held: excess.used,
         asked: excess.requested,
         gpu_model: excess.gpu_model.map_or("", |slot| state.sharing.gpu_model_name(slot)).into(),
-    })
+    }
 }
 
 /// The text of a constraint. It includes details that the protobuf form, `kind`, has no field for.

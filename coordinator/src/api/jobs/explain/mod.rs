@@ -11,6 +11,7 @@
 //! - `unheard`: unreachable nodes
 //! - `NodeFacts`: a node's last report, which `Sessions::node_details` returns
 
+mod exclusive;
 mod failure_diagnosis;
 mod failure_report;
 mod findings;
@@ -187,6 +188,7 @@ impl Api {
         let mut message =
             message::explanation_to_proto(&view.state, &explanation, now_ms, &is_visible);
         self.add_memory_reserves(&view.state, &mut message);
+        exclusive::explain_whole_nodes(&view.state, &view.state.jobs[id], &mut message);
         if let Some(note) = policies::spares_note(&view.state.jobs[id], &message) {
             remark::append(&mut message, note);
         }

@@ -2,7 +2,6 @@
 //! command. All problems in a file are reported together.
 
 mod default_workspace;
-mod exclusive_gpus;
 mod image_defaults;
 mod input_binding;
 mod old_agents;
@@ -501,6 +500,7 @@ impl Api {
                 GPUS_FIELD,
                 "checkpoint.dir",
                 "workdir",
+                "exclusive",
                 "place.within",
                 "preemptible",
                 "prepare_timeout",
@@ -580,6 +580,7 @@ fn submit_response(
 ) -> SubmitResponse {
     let mut warnings = spec_warnings(state, submission, &parsed.spec);
     warnings.extend(quota_warning::exceeded_quota_warning(state, owner, submission));
+    warnings.extend(unsatisfiable::mixed_models_warning(state, submission));
     warnings.extend(unsatisfiable::topology_warning(state, submission));
     warnings.extend(super::queue_rules::submission_warnings(state, submission, &parsed.draft));
     warnings.extend(vm_paths::missing_workdir_warning(

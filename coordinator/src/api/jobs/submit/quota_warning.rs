@@ -1,7 +1,7 @@
 //! Warns about a job that would exceed a quota even on an otherwise empty cluster.
 
-use super::exclusive_gpus::minimum_gpus_by_model;
-use yard_common::gpu::WHOLE_GPU_PARTS;
+use crate::api::jobs::exclusive_nodes::ExclusiveNodes;
+use crate::api::jobs::explain::message::quota_excess_to_proto;
 use yard_common::id::PrincipalId;
 use yard_core::command::JobSubmission;
 use yard_core::job::{RequestedAmount, TaskShape};
@@ -20,71 +20,40 @@ pub(super) fn exceeded_quota_warning(
     owner: PrincipalId,
     submission: &JobSubmission,
 ) -> Option<v1::Warning> {
-    let check = QuotaCheck {
-        state,
-        submission,
-        subjects: QuotaSubjects { queue: submission.queue, workspace: submission.workspace, owner },
-        unused_quotas: state.quota_table.without_usage(),
+    let subjects =
+        QuotaSubjects { queue: submission.queue, workspace: submission.workspace, owner };
+    let unused_quotas = state.quota_table.without_usage();
+    let job = &submission.compiled;
+    let warning_for = |shape: &TaskShape| {
+        let gpu_model = only_gpu_model(shape);
+        let request = minimum_resources(shape);
+        let excess = first_excess_on_model(state, &unused_quotas, &subjects, gpu_model, request);
+        if let Some(excess) = excess {
+            let excess = quota_excess_to_proto(state, &excess);
+            return Some(constraint::request_exceeds_quota_warning(&excess));
+        }
+        let nodes = ExclusiveNodes::find(state, submission.queue, job, shape)?;
+        let excess =
+            quota_excess_to_proto(state, &nodes.smallest_excess(&unused_quotas, &subjects)?);
+        Some(constraint::exclusive_nodes_exceed_quota_warning(&excess))
     };
-    let warning_of_first_choice = check.warning_for(&submission.compiled.shape)?;
-    let other_shapes = &submission.compiled.other_shapes;
-    let has_allowed_shape = other_shapes.iter().any(|shape| check.warning_for(shape).is_none());
-    (!has_allowed_shape).then_some(warning_of_first_choice)
+    let (message, fix) = warning_for(&job.shape)?;
+    if job.other_shapes.iter().any(|shape| warning_for(shape).is_none()) {
+        return None;
+    }
+    Some(v1::Warning { field: QUOTA_FIELD.into(), message, fix })
 }
 
-/// Checks the task shapes of a new job against its quotas, as if no other job used them.
-struct QuotaCheck<'a> {
-    state: &'a State,
-    submission: &'a JobSubmission,
-    subjects: QuotaSubjects,
-    unused_quotas: QuotaTable,
-}
-
-impl QuotaCheck<'_> {
-    fn warning_for(&self, shape: &TaskShape) -> Option<v1::Warning> {
-        let (message, fix) = match self.excess(only_gpu_model(shape), minimum_resources(shape)) {
-            Some(excess) => constraint::request_exceeds_quota_warning(&self.to_proto(&excess)),
-            None => {
-                let excess = self.excess_of_exclusive_nodes(shape)?;
-                constraint::exclusive_nodes_exceed_quota_warning(&self.to_proto(&excess))
-            }
-        };
-        Some(v1::Warning { field: QUOTA_FIELD.into(), message, fix })
-    }
-
-    /// The smallest excess, if a task is exclusive and every choice of nodes exceeds a quota.
-    fn excess_of_exclusive_nodes(&self, shape: &TaskShape) -> Option<QuotaExcess> {
-        if !shape.is_exclusive {
-            return None;
-        }
-        let queue = self.state.queues.get(self.submission.queue)?;
-        let mut excesses = Vec::new();
-        for gpus in minimum_gpus_by_model(self.state, queue, &self.submission.compiled, shape) {
-            let gpu_parts = gpus.count * u64::from(WHOLE_GPU_PARTS);
-            let usage = QuotaUsage { gpu_parts, ..minimum_resources(shape) };
-            excesses.push(self.excess(gpus.model, usage)?);
-        }
-        excesses.into_iter().min_by_key(|excess| excess.requested)
-    }
-
-    fn excess(&self, gpu_model: Option<&str>, usage: QuotaUsage) -> Option<QuotaExcess> {
-        let gpu_model = gpu_model.and_then(|model| self.state.sharing.gpu_model_slot(model));
-        let charged_usage = Charge { gpu_model, ..Charge::default() }.applied_to(usage);
-        self.unused_quotas.first_excess(&self.subjects, &charged_usage)
-    }
-
-    fn to_proto(&self, excess: &QuotaExcess) -> v1::LimitPassed {
-        let gpu_model = excess.gpu_model.map_or("", |slot| self.state.sharing.gpu_model_name(slot));
-        v1::LimitPassed {
-            scope: Some(yard_convert::quota_scope_to_proto(self.state, excess.scope)),
-            what: excess.resource.into(),
-            limit: excess.limit,
-            // The amount that other jobs use.
-            held: 0,
-            asked: excess.requested,
-            gpu_model: gpu_model.into(),
-        }
-    }
+/// The first of `quotas` that `usage` would exceed, if its GPUs were of `gpu_model`.
+pub(crate) fn first_excess_on_model(
+    state: &State,
+    quotas: &QuotaTable,
+    subjects: &QuotaSubjects,
+    gpu_model: Option<&str>,
+    usage: QuotaUsage,
+) -> Option<QuotaExcess> {
+    let gpu_model = gpu_model.and_then(|model| state.sharing.gpu_model_slot(model));
+    quotas.first_excess(subjects, &Charge { gpu_model, ..Charge::default() }.applied_to(usage))
 }
 
 /// The GPU model that a task must have, if it accepts only one. All GPUs of a gang have one model.

@@ -2,6 +2,7 @@
 //! pools can order. A *shape* here is a task shape: the resources that one task requests.
 //! [`yard_present`] has the text of most warnings.
 
+use crate::api::jobs::exclusive_nodes::ExclusiveNodes;
 use crate::api::jobs::explain::{message, pool_waits::pool_waits_to_proto};
 use std::collections::BTreeMap;
 use yard_common::gpu::GpuQuantity;
@@ -16,7 +17,9 @@ use yard_core::job::{Group, RequestedAmount, TaskShape};
 use yard_core::state::{Node, Queue, State};
 use yard_present::text;
 use yard_present::view::pool_wait;
-use yard_present::view::unsatisfiable::{too_few_nodes_warning, warning_from_explanation};
+use yard_present::view::unsatisfiable::{
+    EXCLUSIVE_MODEL_RULE, too_few_nodes_warning, warning_from_explanation,
+};
 use yard_proto::v1::Warning;
 use yard_scheduler::{
     Constraint, Explanation, GroupNodeCounts, IncapableNodes, PoolWait, WaitCause,
@@ -158,6 +161,20 @@ pub(super) fn capacity_warning(state: &State, submission: &JobSubmission) -> Opt
     ))
 }
 
+/// A warning if each of an exclusive job's shapes needs nodes with different GPU models.
+pub(super) fn mixed_models_warning(state: &State, submission: &JobSubmission) -> Option<Warning> {
+    let job = &submission.compiled;
+    let needs_mixed_models = |shape| {
+        ExclusiveNodes::find(state, submission.queue, job, shape)
+            .is_some_and(|nodes| nodes.need_mixed_models())
+    };
+    job.alternatives().all(needs_mixed_models).then(|| Warning {
+        field: "exclusive".into(),
+        message: format!("the job will stay queued: {EXCLUSIVE_MODEL_RULE}"),
+        fix: "leave out exclusive, or request fewer nodes".into(),
+    })
+}
+
 /// Warnings about the alternatives of a job with `any_of` that can never run, or that request no
 /// resources.
 pub(super) fn alternative_warnings(
@@ -237,7 +254,7 @@ pub(crate) fn find_group_with_too_few_nodes<'a>(
 }
 
 /// Whether a group could run on a node once that node is empty and available.
-pub(super) fn could_ever_fit(
+pub(crate) fn could_ever_fit(
     state: &State,
     queue: &Queue,
     shape: &TaskShape,

@@ -1,0 +1,33 @@
+//! Adds to an explanation what is specific to an exclusive job, which gets whole nodes.
+
+use crate::api::jobs::exclusive_nodes::ExclusiveNodes;
+use yard_core::state::{Job, State};
+use yard_present::view::{constraint, remark, unsatisfiable};
+use yard_proto::v1;
+use yard_proto::v1::constraint::What as ConstraintKind;
+
+/// Names the two obstacles that the node counts and the quota alone would misrepresent: nodes with
+/// different GPU models, and free nodes that are too large for a quota while smaller ones exist.
+pub(super) fn explain_whole_nodes(state: &State, job: &Job, explanation: &mut v1::Explanation) {
+    if explanation.outlook() != v1::Outlook::Waits {
+        return;
+    }
+    let compiled = &job.compiled;
+    let Some(nodes) = ExclusiveNodes::find(state, job.queue, compiled, &compiled.shape) else {
+        return;
+    };
+    if nodes.need_mixed_models() {
+        return remark::append(explanation, remark::note(unsatisfiable::EXCLUSIVE_MODEL_RULE));
+    }
+    let unused_quotas = state.quota_table.without_usage();
+    if nodes.smallest_excess(&unused_quotas, &State::quota_subjects(job)).is_some() {
+        return;
+    }
+    for obstacle in &mut explanation.constraints {
+        if let Some(ConstraintKind::Limit(excess)) = &obstacle.what
+            && excess.asked > excess.limit
+        {
+            obstacle.text = constraint::describe_wait_for_smaller_nodes(excess);
+        }
+    }
+}
