@@ -9,8 +9,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::gpu::GpuGrant;
-use yard_common::id::{AllocationId, AttemptNumber, JobId, MemberId, TaskIndex};
+use yard_common::id::{AllocationId, AttemptNumber, JobId, MemberId, RequestId, TaskIndex};
 use yard_core::agent::{AssignmentId, ObservedExit};
+use yard_core::command::Actor;
 use yard_core::job::{CompiledJob, IsolationClass};
 use yard_core::lease::RenewalAck;
 
@@ -82,6 +83,8 @@ pub struct GroundTruth {
     seed: u64,
     /// The current true time.
     pub now_us: Micros,
+    /// The requests that have been applied successfully.
+    pub applied_requests: BTreeSet<(Actor, RequestId)>,
     /// All executions, in start order.
     pub executions: Vec<Execution>,
     /// The indexes into `executions` of each task's executions.
@@ -134,6 +137,7 @@ impl GroundTruth {
     #[must_use]
     pub fn new(seed: u64) -> GroundTruth {
         GroundTruth {
+            applied_requests: BTreeSet::new(),
             seed,
             now_us: 0,
             executions: Vec::new(),

@@ -203,6 +203,9 @@ impl World {
         self.record_command_coverage(member_index, command, apply_result);
         self.record_watchdog_coverage(member_index, command, apply_result);
         self.record_preemption_coverage(member_index, command);
+        let applied_requests = &mut self.ground_truth.applied_requests;
+        let is_repeated_request = apply_result.reply.is_ok()
+            && envelope.request_id.is_some_and(|id| !applied_requests.insert((envelope.actor, id)));
         self.check_invariants(|world, invariants| {
             let state = &world.members[member_index].state;
             invariants.observe(
@@ -212,6 +215,7 @@ impl World {
                     envelope,
                     command,
                     result: apply_result,
+                    is_repeated_request,
                     state,
                 }),
                 &world.ground_truth,

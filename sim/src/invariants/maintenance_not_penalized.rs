@@ -46,8 +46,10 @@ impl Invariant for MaintenanceNotPenalized {
         };
         self.leader = Some((applied_command.envelope.leader, leader_since_us));
         let Command::Node(command) = applied_command.command else { return Ok(()) };
-        // A repeated request has no events, and does not extend a window.
-        if applied_command.result.reply.is_err() || applied_command.result.events.is_empty() {
+        // Neither a repeated request nor a command without events extends a window.
+        let result = applied_command.result;
+        if result.reply.is_err() || applied_command.is_repeated_request || result.events.is_empty()
+        {
             return Ok(());
         }
         let now_ms = applied_command.envelope.stamp.cluster_ms;

@@ -107,6 +107,9 @@ pub struct ApplyStep<'a> {
     pub command: &'a Command,
     /// The command's reply and events.
     pub result: &'a ApplyResult,
+    /// Whether the request has succeeded before, so that the command was only answered. There may
+    /// still be events, since every command advances the clock.
+    pub is_repeated_request: bool,
     /// The state after the command.
     pub state: &'a State,
 }

@@ -140,8 +140,8 @@ impl Invariant for QuotasRespected {
             }
         }
         match step.command {
-            // A rejected command changes nothing. Nor does a repeated request, which has no events.
-            _ if step.result.reply.is_err() || step.result.events.is_empty() => Ok(()),
+            // Since the first request, a recalled task may have started before its recall arrived.
+            _ if step.result.reply.is_err() || step.is_repeated_request => Ok(()),
             Command::Config(ConfigCommand::SetQuota(scope, _)) => check_quota(state, *scope),
             Command::Job(JobCommand::Adjust { job, adjustment })
                 if adjustment.running_max.is_some() =>

@@ -28,9 +28,9 @@ impl Invariant for StartDatesRespected {
         let Observation::CommandApplied(observed) = observation else { return Ok(()) };
         let state = observed.state;
         let now_wall_ms = observed.state.clock.wall_ms;
-        // A repeated request gets its old reply, but has no events. It must not be tracked again,
-        // because the wall clock may have jumped back since.
-        let is_new_request = !observed.result.events.is_empty();
+        // A repeated request gets its old reply. It must not be tracked again, because the wall
+        // clock may have jumped back since.
+        let is_new_request = !observed.is_repeated_request;
         if let Some(Reply::Job(id)) = observed.result.reply.as_ref().ok().filter(|_| is_new_request)
         {
             let not_before_wall_ms =

@@ -11,11 +11,9 @@ use super::{ApplyStep, Invariant, Observation};
 use crate::clock::Micros;
 use crate::ground_truth::{Execution, GroundTruth};
 use std::collections::{BTreeMap, BTreeSet};
-use yard_common::id::{AllocationId, Generation, JobId, NodeId, QueueId, RequestId, TaskRange};
+use yard_common::id::{AllocationId, Generation, JobId, NodeId, QueueId, TaskRange};
 use yard_common::state::{AttemptState, JobState, NodeState, TaskState};
-use yard_core::command::{
-    Actor, Command, ConfigCommand, Envelope, JobCommand, NodeCommand, Object,
-};
+use yard_core::command::{Command, ConfigCommand, JobCommand, NodeCommand, Object};
 use yard_core::event::Event;
 use yard_core::job::RequiredOutcome;
 use yard_core::state::{Allocation, Job, State};
@@ -28,8 +26,6 @@ pub struct WaitsRespected {
     suspended_jobs: BTreeSet<JobId>,
     drained_nodes: BTreeSet<NodeId>,
     closed_queues: BTreeSet<QueueId>,
-    /// The requests that have taken effect. A repeated one is answered, but changes nothing.
-    applied_requests: BTreeSet<(Actor, RequestId)>,
     /// For each recalled allocation and each of its nodes: the generation of the first desired set
     /// with the recall.
     recall_generations: BTreeMap<(AllocationId, NodeId), Generation>,
@@ -208,14 +204,9 @@ impl Invariant for WaitsRespected {
                 }
             }
         }
-        if step.result.reply.is_ok() {
-            let Envelope { actor, request_id, .. } = *step.envelope;
-            let is_repeated =
-                request_id.is_some_and(|id| !self.applied_requests.insert((actor, id)));
-            if !is_repeated {
-                self.record_command(step.command);
-                self.record_recalls(step);
-            }
+        if step.result.reply.is_ok() && !step.is_repeated_request {
+            self.record_command(step.command);
+            self.record_recalls(step);
         }
         Ok(())
     }

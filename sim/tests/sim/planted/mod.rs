@@ -146,6 +146,7 @@ impl Checkers {
             envelope: &envelope,
             command: &command,
             result: &result,
+            is_repeated_request: false,
             state,
         };
         self.observe(&Observation::CommandApplied(step))
