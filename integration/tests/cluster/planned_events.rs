@@ -239,3 +239,20 @@ fn requeue_says_that_it_does_not_undo_an_earlier_stop() {
     cluster.yard(&["requeue", &job]).run_ok().assert_stderr_has(&["already stopping"]);
     cluster.yard(&["cancel", "--force", &job]).run_ok();
 }
+
+#[test]
+fn requeue_ignores_a_stopping_task_that_is_not_selected() {
+    let cluster = Cluster::start(1);
+    let gate = Gate::new(&cluster, "ignores-sigterm");
+    let script = format!("trap '' TERM; {}", gate.script());
+    let flags = ["--array=0-1", "--set=stop.grace=10m"];
+    let job = cluster.submit(&[&flags[..], &["--", "bash", "-c", &script]].concat()).to_string();
+    let rank = 0;
+    gate.await_rank_starts(rank, 2);
+    await_true("both tasks run", || cluster.json(&["show", &job])["counts"]["running"] == 2);
+    cluster.yard(&["cancel", &format!("{job}[0]")]).run_ok();
+    let requeue = cluster.yard(&["requeue", &format!("{job}[1]")]).run_ok();
+    requeue.assert_stderr_has(&["1 task stopped and requeued"]);
+    assert!(!requeue.stderr.contains("already stopping"), "{requeue}");
+    cluster.yard(&["cancel", "--force", &job]).run_ok();
+}

@@ -225,9 +225,10 @@ pub(crate) async fn resume(session: &Session, args: &JobSelectionArgs) -> Result
 /// Stops the selected tasks that are running, and queues them again.
 pub(crate) async fn requeue(session: &Session, args: &RequeueArgs) -> Result<u8, Failure> {
     for_each_job(select_jobs(session, &args.jobs, "requeue").await?, async |selected| {
-        let was_stopping = has_stopping_task(session, selected.job).await?;
+        let mut was_stopping = false;
         let mut task_count = 0;
         for range in task_ranges(selected) {
+            was_stopping = was_stopping || has_stopping_task(session, selected.job, range).await?;
             let request =
                 v1::RequeueRequest { job_id: selected.job, tasks: range, ..Default::default() };
             let result = session.client.requeue(request).await.map_err(Failure::from);
@@ -254,10 +255,19 @@ pub(crate) async fn requeue(session: &Session, args: &RequeueArgs) -> Result<u8,
     .await
 }
 
-async fn has_stopping_task(session: &Session, job_id: u64) -> Result<bool, Failure> {
-    let details = session.client.job(v1::GetJobRequest { job_id }).await?;
-    let counts = details.job.and_then(|job| job.counts);
-    Ok(counts.is_some_and(|counts| counts.stopping > 0))
+/// Whether a task in `range` is stopping. `None` selects all tasks of the job.
+async fn has_stopping_task(
+    session: &Session,
+    job_id: u64,
+    range: Option<v1::TaskRange>,
+) -> Result<bool, Failure> {
+    let request = v1::ListTasksRequest {
+        job_id,
+        tasks: range,
+        states: vec![v1::TaskState::Stopping.into()],
+        page: Some(v1::Page { size: 1, ..v1::Page::default() }),
+    };
+    Ok(!session.client.tasks(request).await?.runs.is_empty())
 }
 
 /// Suggests `yard retry` if the job has finished. Slurm users expect `requeue` to restart a
