@@ -1,7 +1,6 @@
 //! Counts the GPUs that an exclusive job gets with its nodes, whether or not it requests them.
 
-use super::submit::quota_warning::{first_excess_on_model, minimum_resources};
-use super::submit::unsatisfiable::could_ever_fit;
+use super::requirements::{could_ever_fit, first_excess_on_model, minimum_resources};
 use std::collections::BTreeMap;
 use std::iter;
 use yard_common::gpu::WHOLE_GPU_PARTS;

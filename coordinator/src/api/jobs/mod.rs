@@ -15,6 +15,7 @@ mod managed_checkpoint_advice;
 mod pending_reasons;
 mod queue_rules;
 mod remove;
+mod requirements;
 mod steps;
 mod submit;
 mod suspend_warning;

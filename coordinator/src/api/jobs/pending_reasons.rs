@@ -2,8 +2,7 @@
 
 use super::exclusive_nodes::ExclusiveNodes;
 use super::explain::pool_waits::pool_waits_to_proto;
-use super::submit::quota_warning::minimum_resources;
-use super::submit::unsatisfiable::find_group_with_too_few_nodes;
+use super::requirements::{self, minimum_resources};
 use crate::limits::{CHECKED_TASK_SHAPES_MAX, LIST_FORECAST_JOBS_MAX};
 use std::collections::BTreeMap;
 use yard_common::PendingReason;
@@ -11,7 +10,7 @@ use yard_common::id::{JobId, QueueId, TaskShapeId};
 use yard_common::state::{JobState, TaskState};
 use yard_core::state::{Job, State};
 use yard_proto::v1;
-use yard_scheduler::{Forecast, check_pools_can_provide, forecast};
+use yard_scheduler::{Forecast, forecast};
 
 /// Determines whether a queued job exceeds a quota, can never run, or waits for a managed pool.
 pub(crate) struct PendingReasonFinder<'a> {
@@ -80,9 +79,7 @@ impl<'a> PendingReasonFinder<'a> {
             return false;
         }
         let is_unsatisfiable =
-            find_group_with_too_few_nodes(self.state, queue, &job.compiled.shape).is_some()
-                && check_pools_can_provide(self.state, &job.compiled.shape, &queue.settings.pools)
-                    .is_err();
+            requirements::is_unsatisfiable(self.state, queue, &job.compiled.shape);
         self.unsatisfiable_cache.insert(key, is_unsatisfiable);
         is_unsatisfiable
     }

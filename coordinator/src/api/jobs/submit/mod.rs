@@ -7,11 +7,11 @@ mod input_binding;
 mod old_agents;
 mod parameter_types;
 mod prices;
-pub(super) mod quota_warning;
+mod quota_warning;
 mod repeated_trials;
 mod spec_checks;
 mod unknown_names;
-pub(super) mod unsatisfiable;
+mod unsatisfiable;
 pub(super) mod vm_paths;
 
 use crate::api::Api;

@@ -5,7 +5,7 @@
 //! - They do not read a manifest in UTF-16, or one whose lines end with CR alone.
 //! - They cannot be probed, so `auto_resume` does not restart a job that hangs on their nodes.
 
-use super::unsatisfiable::find_group_with_too_few_nodes;
+use crate::api::jobs::requirements::find_group_with_too_few_nodes;
 use yard_common::id::QueueId;
 use yard_common::spec::JobSpec;
 use yard_common::spec::batch::Batch;

@@ -2,11 +2,11 @@
 
 use crate::api::jobs::exclusive_nodes::ExclusiveNodes;
 use crate::api::jobs::explain::message::quota_excess_to_proto;
+use crate::api::jobs::requirements::{first_excess_on_model, minimum_resources};
 use yard_common::id::PrincipalId;
 use yard_core::command::JobSubmission;
-use yard_core::job::{RequestedAmount, TaskShape};
-use yard_core::sharing::Charge;
-use yard_core::state::{QuotaExcess, QuotaSubjects, QuotaTable, QuotaUsage, State};
+use yard_core::job::TaskShape;
+use yard_core::state::{QuotaSubjects, State};
 use yard_present::view::constraint;
 use yard_proto::v1;
 
@@ -44,41 +44,10 @@ pub(super) fn exceeded_quota_warning(
     Some(v1::Warning { field: QUOTA_FIELD.into(), message, fix })
 }
 
-/// The first of `quotas` that `usage` would exceed, if its GPUs were of `gpu_model`.
-pub(crate) fn first_excess_on_model(
-    state: &State,
-    quotas: &QuotaTable,
-    subjects: &QuotaSubjects,
-    gpu_model: Option<&str>,
-    usage: QuotaUsage,
-) -> Option<QuotaExcess> {
-    let gpu_model = gpu_model.and_then(|model| state.sharing.gpu_model_slot(model));
-    quotas.first_excess(subjects, &Charge { gpu_model, ..Charge::default() }.applied_to(usage))
-}
-
 /// The GPU model that a task must have, if it accepts only one. All GPUs of a gang have one model.
 fn only_gpu_model(shape: &TaskShape) -> Option<&str> {
     shape.groups.iter().find_map(|group| match group.gpus.models.as_slice() {
         [model] => Some(model.as_str()),
         _ => None,
     })
-}
-
-/// The minimum resources of one task. Default amounts depend on the node, and count as 0.
-pub(crate) fn minimum_resources(shape: &TaskShape) -> QuotaUsage {
-    let explicit_or_zero = |amount: RequestedAmount| match amount {
-        RequestedAmount::Exactly(amount) => amount,
-        RequestedAmount::Auto => 0,
-    };
-    let mut total = QuotaUsage { task_count: 1, ..QuotaUsage::default() };
-    for group in &shape.groups {
-        let add_for_all_nodes = |sum: &mut u64, per_node: u64| {
-            *sum = sum.saturating_add(per_node.saturating_mul(group.nodes_min.into()));
-        };
-        add_for_all_nodes(&mut total.gpu_parts, group.gpus.parts());
-        add_for_all_nodes(&mut total.amounts.cpu_milli, explicit_or_zero(group.cpus));
-        add_for_all_nodes(&mut total.amounts.memory_bytes, explicit_or_zero(group.memory));
-        add_for_all_nodes(&mut total.amounts.disk_bytes, group.disk.0);
-    }
-    total
 }

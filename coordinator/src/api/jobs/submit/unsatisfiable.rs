@@ -4,6 +4,7 @@
 
 use crate::api::jobs::exclusive_nodes::ExclusiveNodes;
 use crate::api::jobs::explain::{message, pool_waits::pool_waits_to_proto};
+use crate::api::jobs::requirements::{could_ever_pass, find_group_with_too_few_nodes};
 use std::collections::BTreeMap;
 use yard_common::gpu::GpuQuantity;
 use yard_common::id::{JobId, PoolId};
@@ -14,7 +15,7 @@ use yard_common::{Amounts, PendingReason};
 use yard_core::command::JobSubmission;
 use yard_core::fit::{self, Demand, Unfit};
 use yard_core::job::{Group, RequestedAmount, TaskShape};
-use yard_core::state::{Node, Queue, State};
+use yard_core::state::{Queue, State};
 use yard_present::text;
 use yard_present::view::pool_wait;
 use yard_present::view::unsatisfiable::{
@@ -234,44 +235,6 @@ pub(super) fn elastic_warning(state: &State, submission: &JobSubmission) -> Opti
     );
     let fix = "raise the minimum, or ask an operator to run yard pool scale".into();
     Some(Warning { field: "nodes".into(), message, fix })
-}
-
-/// The first group of a shape for which too few nodes are suitable even when empty, and the number
-/// of suitable nodes. Counting stops at the group's minimum, so this is cheap for jobs that fit.
-pub(crate) fn find_group_with_too_few_nodes<'a>(
-    state: &State,
-    queue: &Queue,
-    shape: &'a TaskShape,
-) -> Option<(&'a Group, u32)> {
-    shape.groups.iter().find_map(|group| {
-        let fitting_nodes =
-            state.nodes.iter().filter(|(_, node)| could_ever_fit(state, queue, shape, group, node));
-        let fitting_node_count = saturating_count(
-            fitting_nodes.take(usize::try_from(group.nodes_min).unwrap_or(usize::MAX)),
-        );
-        (fitting_node_count < group.nodes_min).then_some((group, fitting_node_count))
-    })
-}
-
-/// Whether a group could run on a node once that node is empty and available.
-pub(crate) fn could_ever_fit(
-    state: &State,
-    queue: &Queue,
-    shape: &TaskShape,
-    group: &Group,
-    node: &Node,
-) -> bool {
-    let check_fit = || -> Result<(), Unfit> {
-        state.check_node_allowed(shape, &queue.settings.pools, node)?;
-        let pool = state.pools.get(node.pool).ok_or(Unfit::Pool)?;
-        fit::check_fits_when_empty(&Demand::for_group(shape, group, pool), None, node)
-    };
-    could_ever_pass(check_fit())
-}
-
-/// Whether a node's check passed, or failed for a temporary reason.
-fn could_ever_pass(check: Result<(), Unfit>) -> bool {
-    !check.is_err_and(Unfit::is_permanent)
 }
 
 fn saturating_count(items: impl Iterator) -> u32 {
