@@ -188,6 +188,19 @@ mod tests {
     }
 
     #[test]
+    fn a_held_job_is_advised_to_be_released_only_if_it_would_resume() {
+        let hint_after = |decision: ResumeDecision| {
+            let resume = Some(v1::ResumeStatus { decision: decision.into(), resume_count: 0 });
+            let mut report = v1::FailureReport { resume, ..timeout_report(None) };
+            hint_at_release(&mut report, 8);
+            report.hint
+        };
+        assert!(hint_after(ResumeDecision::Pending).ends_with("yard release 8"));
+        assert!(hint_after(ResumeDecision::Resume).ends_with("yard release 8"));
+        assert_eq!(hint_after(ResumeDecision::NoProgress), "");
+    }
+
+    #[test]
     fn each_decision_gives_its_reason() {
         for (decision, reason) in [
             (ResumeDecision::Pending, "waiting for the diagnosis"),
