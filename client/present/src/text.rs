@@ -88,6 +88,11 @@ pub fn gpus(gpu_parts: u64) -> String {
     format_fixed_point(gpu_parts, PARTS_PER_GPU, 4)
 }
 
+/// Formats ten-thousandths of a GPU with their unit: `1 GPU`, `0.5 GPUs`.
+pub(crate) fn gpus_with_unit(gpu_parts: u64) -> String {
+    format!("{} {}", gpus(gpu_parts), if gpu_parts == PARTS_PER_GPU { "GPU" } else { "GPUs" })
+}
+
 /// Formats a price, given in millionths of a currency unit, with at least two decimal places:
 /// `3.06`, `0.0052`.
 pub fn price(micros: u64) -> String {
@@ -186,6 +191,10 @@ enum_name_functions! {
     machine_reason(MachineReason, "MACHINE_REASON_");
     /// Why a pool's circuit breaker has opened.
     breaker_cause(BreakerCause, "BREAKER_CAUSE_");
+    /// Why a node cannot run an assignment.
+    unfit(Unfit, "UNFIT_");
+    /// What a job waits for in a managed pool.
+    pool_wait_kind(PoolWaitKind, "POOL_WAIT_KIND_");
     /// How much of a budget is spent.
     budget_level(BudgetLevel, "BUDGET_LEVEL_");
     /// The purchase option of a machine, such as spot or dedicated.

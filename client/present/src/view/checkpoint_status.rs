@@ -156,7 +156,7 @@ fn problem_and_fix(
              checkpoint.max_grace",
         ),
         CheckpointProblem::Unspecified => {
-            (format!("{name} may be at risk"), "Upgrade yard to see the cause")
+            (format!("{name} may be at risk"), "Upgrade `yard` to see the cause")
         }
     }
 }

@@ -11,6 +11,7 @@
 //! - `Claimed`: jobs ahead in the queue wait for the same nodes.
 //! - `GroupNumbers`: the request and the node counts of one role of a gang.
 
+use super::constraint_jobs::JobList;
 use crate::text;
 use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_proto::v1;
@@ -43,12 +44,7 @@ pub fn describe(constraint: &Kind, now_cluster_ms: u64) -> String {
         Kind::Suspended(reason) if reason.is_empty() => "suspended".into(),
         Kind::Held(reason) => format!("held: {reason}"),
         Kind::Suspended(reason) => format!("suspended: {reason}"),
-        Kind::Dependency(dependencies) => {
-            let visible_jobs = dependencies.job_ids.iter().map(u64::to_string).collect();
-            let hidden_jobs =
-                v1::HiddenJobs { jobs: dependencies.hidden, ..v1::HiddenJobs::default() };
-            format!("waits for {}", describe_jobs(visible_jobs, Some(hidden_jobs)))
-        }
+        Kind::Dependency(jobs) => JobList::from(jobs).to_string(),
         Kind::NotBeforeClusterMs(at_ms) => {
             format!("not before: {}", relative_time(*at_ms, now_cluster_ms))
         }
@@ -63,24 +59,8 @@ pub fn describe(constraint: &Kind, now_cluster_ms: u64) -> String {
         Kind::Nodes(group_list) => {
             group_list.groups.iter().map(describe_group).collect::<Vec<_>>().join("\n")
         }
-        Kind::Claimed(claims) => {
-            let describe_claim = |claim: &v1::Claim| {
-                let gpu_parts = 0;
-                format!("{}{}", claim.job_id, usage_suffix(claim.nodes, gpu_parts))
-            };
-            let visible_jobs = claims.claims.iter().map(describe_claim).collect();
-            format!(
-                "reserved for jobs ahead in the queue: {}",
-                describe_jobs(visible_jobs, claims.hidden)
-            )
-        }
-        Kind::HeldBy(occupants) => {
-            let describe_job = |job: &v1::Holder| {
-                format!("{}{}", job.job_id, usage_suffix(job.nodes, job.gpu_parts))
-            };
-            let visible_jobs = occupants.holders.iter().map(describe_job).collect();
-            format!("held by {}", describe_jobs(visible_jobs, occupants.hidden))
-        }
+        Kind::Claimed(jobs) => JobList::from(jobs).to_string(),
+        Kind::HeldBy(jobs) => JobList::from(jobs).to_string(),
         Kind::InDoubt(v1::InDoubt { silent: unreachable, unreaped }) => format!(
             "nodes in doubt: {unreachable} unreachable, {unreaped} with processes that may still \
              run"
@@ -253,6 +233,22 @@ pub fn describe_wait_for_smaller_nodes(excess: &v1::LimitPassed) -> String {
     format!("{line}\nthe available nodes have too many GPUs, so the job waits for smaller ones")
 }
 
+/// Describes a quota that an exclusive job exceeds on all nodes, although its request does not.
+pub fn describe_exclusive_nodes_over_quota(excess: &v1::LimitPassed) -> String {
+    let line = quota_usage_line(excess);
+    let fix = exclusive_quota_hint(excess);
+    format!("{line}\nan exclusive job counts all GPUs of its nodes, so it can never start\n{fix}")
+}
+
+/// Describes the change that raises an exceeded quota to `new_limit`.
+pub fn describe_higher_quota(excess: &v1::LimitPassed, new_limit: u64) -> String {
+    let resource = &excess.what;
+    let model = gpu_model_prefix(excess);
+    let scope = quota_scope_suffix(excess);
+    let amount = format_quantity(resource, new_limit);
+    format!("raise the limit on {model}{resource}{scope} to {amount}")
+}
+
 fn quota_usage_line(excess: &v1::LimitPassed) -> String {
     let resource = &excess.what;
     let used = format_quantity(resource, excess.held);
@@ -291,7 +287,7 @@ pub fn exclusive_nodes_exceed_quota_warning(excess: &v1::LimitPassed) -> (String
         "the job will stay queued: the quota on {model}{resource}{scope} is {allowed}, and an \
          exclusive job counts all GPUs of its nodes, here at least {needed}"
     );
-    (message, format!("leave out exclusive, or {}", ask_to_raise_quota(excess)))
+    (message, exclusive_quota_hint(excess))
 }
 
 fn gpu_model_prefix(excess: &v1::LimitPassed) -> String {
@@ -311,6 +307,10 @@ fn quota_scope_suffix(excess: &v1::LimitPassed) -> String {
 
 fn raise_quota_hint(excess: &v1::LimitPassed) -> String {
     format!("request less, or {}", ask_to_raise_quota(excess))
+}
+
+fn exclusive_quota_hint(excess: &v1::LimitPassed) -> String {
+    format!("leave out exclusive, or {}", ask_to_raise_quota(excess))
 }
 
 fn ask_to_raise_quota(excess: &v1::LimitPassed) -> String {
@@ -355,28 +355,6 @@ pub(super) fn relative_time(at_cluster_ms: u64, now_cluster_ms: u64) -> String {
     }
 }
 
-/// Lists the jobs that the caller may see, and counts the others.
-fn describe_jobs(visible_jobs: Vec<String>, hidden_jobs: Option<v1::HiddenJobs>) -> String {
-    let qualifier = if visible_jobs.is_empty() { "" } else { "other " };
-    let visible_text =
-        (!visible_jobs.is_empty()).then(|| format!("job {}", visible_jobs.join(", ")));
-    let hidden_text = hidden_jobs.filter(|hidden| hidden.jobs > 0).map(|hidden| {
-        let plural = if hidden.jobs == 1 { "" } else { "s" };
-        let usage = usage_suffix(hidden.nodes, hidden.gpu_parts);
-        format!("{} {qualifier}job{plural} that you may not see{usage}", hidden.jobs)
-    });
-    visible_text.into_iter().chain(hidden_text).collect::<Vec<_>>().join(" and ")
-}
-
-/// The nodes and GPUs of a job, in parentheses.
-fn usage_suffix(node_count: u32, gpu_parts: u64) -> String {
-    match (node_count, gpu_parts) {
-        (0, _) => String::new(),
-        (_, 0) => format!(" ({})", format_nodes(node_count)),
-        _ => format!(" ({}, {})", format_nodes(node_count), format_gpus(gpu_parts)),
-    }
-}
-
 fn format_node_list(names: &[String]) -> String {
     let listed_names = names[..names.len().min(NODE_NAMES_MAX)].join(", ");
     match names.len().saturating_sub(NODE_NAMES_MAX) {
@@ -413,7 +391,7 @@ fn describe_group(group: &v1::GroupNumbers) -> String {
             vec![format_cpus(most_free.cpu_milli), format_memory(most_free.memory_bytes)];
         parts.extend((most_free.disk_bytes > 0).then(|| format_disk(most_free.disk_bytes)));
         let free_gpu_parts = u64::from(group.most_free_gpus) * u64::from(WHOLE_GPU_PARTS);
-        parts.extend((group.gpu_parts > 0).then(|| format_gpus(free_gpu_parts)));
+        parts.extend((group.gpu_parts > 0).then(|| text::gpus_with_unit(free_gpu_parts)));
         // `most_free` is the maximum over the nodes in service that could run the group. If no node
         // ever could, it is the maximum over the nodes that match except for their size.
         let node_phrase = if suitable_count > 0 { "one matching node" } else { "any one node" };
@@ -439,7 +417,7 @@ pub(super) fn describe_request(group: &v1::GroupNumbers) -> String {
         (amounts.memory_bytes > 0).then(|| format_memory(amounts.memory_bytes)),
         (amounts.disk_bytes > 0).then(|| format_disk(amounts.disk_bytes)),
         (group.gpu_parts > 0).then(|| match group.mig_profile.as_str() {
-            "" => format_gpus(group.gpu_parts),
+            "" => text::gpus_with_unit(group.gpu_parts),
             profile => format!("{} of {profile}", text::gpus(group.gpu_parts)),
         }),
     ];
@@ -475,14 +453,6 @@ pub(super) fn format_memory(bytes: u64) -> String {
 
 pub(super) fn format_disk(bytes: u64) -> String {
     format!("{} disk", text::bytes(bytes))
-}
-
-pub(super) fn format_gpus(gpu_parts: u64) -> String {
-    format!(
-        "{} {}",
-        text::gpus(gpu_parts),
-        if gpu_parts == u64::from(WHOLE_GPU_PARTS) { "GPU" } else { "GPUs" }
-    )
 }
 
 fn unfit_reason(unfit_count: &v1::UnfitCount) -> &'static str {

@@ -252,7 +252,8 @@ impl Failure {
                     "the job is retried until then"
                 };
                 format!(
-                    "ask an admin to restore the key, or to run yard secret set again; {next_step}"
+                    "ask an admin to restore the key, or to run `yard secret set` again; \
+                     {next_step}"
                 )
             }
             (ExitCause::PrepareFailed(PrepareStep::CodeLost), _) => {
@@ -317,7 +318,7 @@ impl Failure {
                 "see which tasks failed: yard show, yard why; or raise array.max_failures"
             }
             (ExitCause::Suspended, _) if is_retried => {
-                "yard release if the job is held, or yard resume if it is suspended"
+                "run `yard release` if the job is held, or `yard resume` if it is suspended"
             }
             (_, Fault::Request) => "nothing: the job was stopped on request",
         }

@@ -21,6 +21,7 @@ mod checkpoint;
 pub mod checkpoint_status;
 pub mod cluster;
 pub mod constraint;
+pub mod constraint_jobs;
 pub mod cost;
 pub mod diagnosis;
 pub mod diff;

@@ -12,9 +12,7 @@
 //! - `Undescribed`: the provider has not reported the resources of the shape.
 //! - `Unfit`: the job does not fit the shape.
 
-use super::constraint::{
-    format_cpus, format_disk, format_gpus, format_memory, format_nodes, relative_time,
-};
+use super::constraint::{format_cpus, format_disk, format_memory, format_nodes, relative_time};
 use super::{budget, pool_waste};
 use crate::text;
 use yard_common::gpu::WHOLE_GPU_PARTS;
@@ -225,8 +223,8 @@ fn compare_request_with_shape(misfit: &v1::ShapeMisfit) -> String {
     let compare = |requested: String, offered: String| {
         format!("it needs {requested} per node, and a VM {verb} {offered}")
     };
-    let requested_gpus = format_gpus(misfit.requested_gpu_parts);
-    let offered_gpus = format_gpus(u64::from(misfit.gpus) * u64::from(WHOLE_GPU_PARTS));
+    let requested_gpus = text::gpus_with_unit(misfit.requested_gpu_parts);
+    let offered_gpus = text::gpus_with_unit(u64::from(misfit.gpus) * u64::from(WHOLE_GPU_PARTS));
     match misfit.why() {
         // The suffix `Ever` means that even an empty VM has too little.
         v1::Unfit::CpusEver => {

@@ -1,19 +1,14 @@
 //! The `yard` commands that an explanation suggests: where they are in a text, and which page of
 //! the portal does the same.
 //!
-//! Coordinators send their advice as text, so a command is recognized by its syntax. A mistake
-//! changes only how the text is styled.
+//! Coordinators send their advice as text, so a command is recognized by its syntax: it is in
+//! backticks, or it extends to the next punctuation mark. A mistake changes only the text's style.
 
 use crate::input::{encode_segment, with_query};
 use crate::pages::job_frame::job_url;
 use maud::{Markup, html};
 
 const PROGRAM: &str = "yard ";
-/// Words that continue the sentence around a command, and are never among its arguments.
-const PROSE_WORDS: [&str; 16] = [
-    "again", "and", "for", "has", "if", "in", "is", "lists", "once", "or", "prints", "runs",
-    "shows", "then", "to", "until",
-];
 
 /// A page that replaces a command.
 #[derive(Debug, PartialEq, Eq)]
@@ -36,12 +31,11 @@ pub(in crate::pages) fn copyable_command(command: &str) -> Markup {
 /// further commands.
 pub(super) fn leading_command(text: &str) -> Option<&str> {
     let is_safe = |c: char| c.is_ascii_alphanumeric() || " -_./:=+@%[]'".contains(c);
-    let candidate = text.strip_prefix(PROGRAM)?.split(|c| !is_safe(c)).next()?;
-    let is_argument = |word: &&str| !word.is_empty() && !PROSE_WORDS.contains(word);
-    let arguments = candidate.split(' ').take_while(is_argument);
-    let arguments_len: usize = arguments.map(|word| word.len() + 1).sum();
-    let command = &text[..PROGRAM.len() + arguments_len.checked_sub(1)?];
-    Some(command.trim_end_matches(['.', ':']))
+    let safe_text = text.split(|c| !is_safe(c)).next()?;
+    // Within an argument, a period or a colon is not followed by a space.
+    let clause = safe_text.split(". ").next()?.split(": ").next()?;
+    let command = clause.trim_end_matches([' ', '.', ':']);
+    command.starts_with(PROGRAM).then_some(command)
 }
 
 /// The page that shows the same as `command`. A command without a job refers to `job_id`.
@@ -111,13 +105,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_ends_where_the_sentence_continues() {
+    fn a_command_ends_at_punctuation() {
         for (text, command) in [
             ("yard logs '8[6]' --stderr; or raise it", Some("yard logs '8[6]' --stderr")),
-            ("yard node confirm-dead once the node is off", Some("yard node confirm-dead")),
+            ("yard doctor. They keep the machine", Some("yard doctor")),
+            ("yard files get 8:model.pt (1GiB)", Some("yard files get 8:model.pt")),
+            ("yard pool show for", Some("yard pool show for")),
             ("yard share ls.", Some("yard share ls")),
             ("yard ls $(reboot)", Some("yard ls")),
-            ("yard to see the cause", None),
+            ("yards", None),
             ("yard ", None),
         ] {
             assert_eq!(leading_command(text), command);

@@ -6,7 +6,7 @@ use crate::html;
 use crate::input::encode_segment;
 use crate::quotas;
 use maud::{Markup, html};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use yard_present::view::report::Block;
 use yard_proto::v1;
 use yard_proto::v1::constraint::What as Constraint;
@@ -17,8 +17,6 @@ pub(super) struct Prose {
     job_id: u64,
     /// The URL of each node, and of each phrase such as `queue default`.
     url_by_name: BTreeMap<String, String>,
-    /// The jobs that a constraint lists, as in "job 3, 4".
-    listed_job_ids: BTreeSet<u64>,
     /// The subcommands, such as `release`, for which the page has a dialog, with its action.
     dialogs: Vec<(&'static str, &'static str)>,
 }
@@ -127,9 +125,7 @@ impl Prose {
         if let Some(command) = commands::leading_command(rest) {
             return Some(Span { len: command.len(), markup: self.command(command) });
         }
-        timestamp_span(rest)
-            .or_else(|| self.job_span(before, rest))
-            .or_else(|| self.name_span(rest))
+        timestamp_span(rest).or_else(|| job_span(before, rest)).or_else(|| self.name_span(rest))
     }
 
     fn command(&self, command: &str) -> Markup {
@@ -148,19 +144,6 @@ impl Prose {
             },
             None => copyable_command(command),
         }
-    }
-
-    /// A job's id after the word "job", or further on in a constraint's list of jobs.
-    fn job_span(&self, before: &str, rest: &str) -> Option<Span> {
-        let selector = rest.split([' ', ',', ';', ':', ')', '.']).next()?;
-        let job = JobSelector::parse(selector)?;
-        let after = &rest[selector.len()..];
-        let continues_list = before.contains("job ")
-            && before.ends_with(", ")
-            && (after.is_empty() || [",", " (", " and "].iter().any(|end| after.starts_with(end)))
-            && self.listed_job_ids.contains(&job.job_id);
-        (before.ends_with("job ") || continues_list)
-            .then(|| Span { len: selector.len(), markup: html::link(&job.url(""), selector) })
     }
 
     /// A node's name, or a phrase of two words such as `queue default`.
@@ -187,11 +170,7 @@ impl Prose {
     }
 
     fn add_constraint(&mut self, constraint: &Constraint) {
-        let job_ids = &mut self.listed_job_ids;
         match constraint {
-            Constraint::Dependency(list) => job_ids.extend(&list.job_ids),
-            Constraint::Claimed(list) => job_ids.extend(list.claims.iter().map(|job| job.job_id)),
-            Constraint::HeldBy(list) => job_ids.extend(list.holders.iter().map(|job| job.job_id)),
             Constraint::Cordoned(list) => self.add_nodes(&list.nodes),
             Constraint::Avoided(list) => self.add_nodes(list.nodes.iter().map(|entry| &entry.node)),
             Constraint::Lacking(list) => self.add_nodes(list.nodes.iter().map(|entry| &entry.node)),
@@ -199,8 +178,11 @@ impl Prose {
             Constraint::Machines(list) => {
                 list.waits.iter().for_each(|wait| self.add_object("pool", &wait.pool));
             }
-            // These name only the job's own queue and workspace, or nothing.
-            Constraint::Held(_)
+            // These name only jobs, the job's own queue and workspace, or nothing.
+            Constraint::Dependency(_)
+            | Constraint::Claimed(_)
+            | Constraint::HeldBy(_)
+            | Constraint::Held(_)
             | Constraint::Suspended(_)
             | Constraint::NotBeforeClusterMs(_)
             | Constraint::BackoffClusterMs(_)
@@ -236,6 +218,13 @@ fn leading_word(text: &str) -> &str {
     text.split(is_separator).next().unwrap_or_default().trim_end_matches('.')
 }
 
+/// A reference of the form `job 8` or `job 8[6]`, without its first word.
+fn job_span(before: &str, rest: &str) -> Option<Span> {
+    let selector = rest.split([' ', ',', ';', ':', ')', '.']).next()?;
+    let job = JobSelector::parse(selector).filter(|_| before.ends_with("job "))?;
+    Some(Span { len: selector.len(), markup: html::link(&job.url(""), selector) })
+}
+
 /// An RFC 3339 timestamp in UTC, which the browser shows in its time zone.
 fn timestamp_span(rest: &str) -> Option<Span> {
     const PATTERN: &str = "0000-00-00T00:00:00Z";
@@ -253,24 +242,16 @@ mod tests {
     use super::*;
 
     fn render(text: &str) -> String {
-        let holder = |job_id| v1::Holder { job_id, ..Default::default() };
-        let holders = v1::Holders { holders: vec![holder(3), holder(16)], hidden: None };
-        let what = Some(Constraint::HeldBy(holders));
-        let constraints = vec![v1::Constraint { what, ..Default::default() }];
         let nodes_held = vec!["n1".into()];
         let job = v1::Job { id: 8, queue: "gpu".into(), nodes_held, ..Default::default() };
-        let mut prose = Prose::new(&job, &v1::Explanation { constraints, ..Default::default() });
+        let mut prose = Prose::new(&job, &v1::Explanation::default());
         prose.add_dialog("release", "release");
         prose.sentence(text).into_string().replace('"', "'")
     }
 
     #[test]
     fn jobs_are_linked_but_equal_counts_are_not() {
-        assert_eq!(
-            render("held by job 3 (3 nodes, 16 GPUs), 16 (1 node)"),
-            "Held by job <a href='jobs/3'>3</a> (3 nodes, 16 GPUs), <a href='jobs/16'>16</a> (1 \
-             node)"
-        );
+        assert_eq!(render("job 3 has 3 nodes"), "Job <a href='jobs/3'>3</a> has 3 nodes");
         assert_eq!(render("job 7[2], é"), "Job <a href='jobs/7?task=2'>7[2]</a>, é");
     }
 
@@ -285,7 +266,7 @@ mod tests {
     #[test]
     fn commands_become_links_buttons_or_code() {
         assert_eq!(render("see yard logs"), "See <a href='jobs/8/logs'>the logs of job 8</a>");
-        assert!(render("yard release if it is held").contains("data-opens='jobs/8/release'"));
+        assert!(render("`yard release` if it is held").contains("data-opens='jobs/8/release'"));
         assert!(render("run `yard resume`").contains("<code>yard resume</code><button"));
     }
 

@@ -3,8 +3,10 @@
 use super::status::Explained;
 use crate::app::AuthenticatedUser;
 use crate::input::encode_segment;
-use crate::quotas;
-use maud::{Markup, html};
+use crate::pages::job_frame::job_url;
+use crate::{html, quotas};
+use maud::{Markup, PreEscaped, html};
+use yard_present::view::constraint_jobs::JobList;
 use yard_present::view::quota::Quotas;
 use yard_present::{text, view};
 use yard_proto::v1::constraint::What as Constraint;
@@ -53,6 +55,9 @@ pub(super) fn render(explained: &Explained<'_>, workspace: Option<&v1::Workspace
                 Some(Constraint::Held(_) | Constraint::Suspended(_)) => {
                     div.point { p.capitalized { (text.trim_end_matches([':', ' '])) } }
                 }
+                Some(Constraint::Dependency(jobs)) => (render_job_list(&jobs.into())),
+                Some(Constraint::Claimed(jobs)) => (render_job_list(&jobs.into())),
+                Some(Constraint::HeldBy(jobs)) => (render_job_list(&jobs.into())),
                 _ => (prose.item(&text)),
             }
         }
@@ -65,6 +70,12 @@ pub(super) fn render(explained: &Explained<'_>, workspace: Option<&v1::Workspace
     }
 }
 
+fn render_job_list(list: &JobList) -> Markup {
+    // Apart from the links, the text has only numbers and fixed words, so it needs no escaping.
+    let link = |id: u64| html::link(&job_url(id, "", None), id.to_string()).into_string();
+    html! { div.point { p.capitalized { (PreEscaped(list.format_with(link))) } } }
+}
+
 fn describe_quota(workspace: &v1::Workspace) -> String {
     let quotas = Quotas::of_workspace(workspace).line("Its quota");
     let quotas = if quotas.is_empty() { "It has no quota" } else { quotas.trim_end() };
@@ -75,4 +86,21 @@ fn describe_quota(workspace: &v1::Workspace) -> String {
         text::gpus(held.gpu_parts),
         text::cpus(held.amounts.unwrap_or_default().cpu_milli)
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn listed_jobs_are_linked_but_equal_counts_are_not() {
+        let holders = vec![
+            v1::Holder { job_id: 3, nodes: 16, gpu_parts: 0 },
+            v1::Holder { job_id: 16, nodes: 3, gpu_parts: 0 },
+        ];
+        let list = JobList::from(&v1::Holders { holders, hidden: None });
+        let page = render_job_list(&list).into_string().replace('"', "'");
+        let expected = "job <a href='jobs/3'>3</a> (16 nodes), <a href='jobs/16'>16</a> (3 nodes)";
+        assert!(page.contains(expected), "{page}");
+    }
 }

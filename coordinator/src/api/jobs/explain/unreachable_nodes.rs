@@ -63,7 +63,7 @@ fn describe_blocker(
             let text = format!(
                 "the job restarts on other nodes after a lease of {} expires and the other nodes \
                  have recorded that on disk; if this takes longer, check their disks, or run \
-                 yard node confirm-dead once the node is off",
+                 `yard node confirm-dead` once the node is off",
                 format_duration(lease_ms)
             );
             (v1::LossWait::Lease, text)
