@@ -179,6 +179,8 @@ fn dependencies_delay_or_fail_jobs() {
     let transitively_dependent_job = submit_after("ok", after_ok_job);
     let why = cluster.json(&["why", &after_ok_job.to_string()]);
     assert_eq!(why["reason"], "Dependency", "{why}");
+    assert_eq!(why["constraint_details"][0]["kind"], "Dependency", "{why}");
+    assert_eq!(why["constraint_details"][0]["job_ids"][0], first_job, "{why}");
     let failure_exit_code: u8 = 6;
     gate.open_with_exit_code(failure_exit_code);
     assert_eq!(cluster.wait(first_job), i32::from(failure_exit_code));

@@ -88,6 +88,8 @@ fn an_exclusive_job_gets_a_warning_if_its_whole_nodes_exceed_a_quota() {
         "all GPUs of its nodes, here at least 4",
         "leave out exclusive",
     ]);
+    let plan = yard("plan --workspace vision --gpus 1 --set exclusive=true -- true").run();
+    plan.assert_stdout_has(&["4 requested, 3 allowed", "leave out exclusive"]);
     let shared_node = submit("--set exclusive=false");
     assert!(!shared_node.stderr.contains("quota"), "{shared_node}");
 
@@ -136,4 +138,29 @@ fn why_explains_the_choice_of_nodes_for_an_exclusive_job() {
     let submission = yard("submit --set exclusive=true --nodes 2 -- true").run_ok();
     submission.assert_stderr_has(&["the job will stay queued", "the same GPU model"]);
     yard("why last").run_ok().assert_stdout_has(&["the same GPU model"]);
+}
+
+#[test]
+fn the_advice_for_an_exceeded_quota_can_be_applied() {
+    let cluster = Cluster::start_with_flags(1, &["--gpus-fake", "4"]);
+    let yard = |line: &str| cluster.yard(&line.split(' ').collect::<Vec<_>>());
+    yard("workspace create vision").run_ok();
+    yard("workspace set vision --gpus-max 1 --gpu-model fake").run_ok();
+    let gate = Gate::new(&cluster, "occupant");
+    gate.submit(&cluster, &["--workspace=vision", "--gpus=1"]);
+    let rank = 0;
+    gate.await_rank_starts(rank, 1);
+    let plan_with_gpus =
+        |gpus: &str| yard(&format!("plan -o json --workspace vision --gpus {gpus} -- true")).run();
+
+    let plan = plan_with_gpus("0.5").json();
+    assert_eq!(plan["constraint_details"][0]["quota"]["gpu_model"], "fake", "{plan}");
+    assert_eq!(plan["changes"][0], "raise the limit on fake gpus of workspace vision to 2");
+    assert_eq!(plan["change_details"][0]["value"], 20_000, "{plan}");
+    assert!(plan["warnings"][0].is_null(), "{plan}");
+
+    let plan = plan_with_gpus("fake:16").json();
+    assert_eq!(plan["reason"], "WorkspaceLimit", "{plan}");
+    let warning = "a higher quota would not be enough: too few nodes could ever run the job";
+    assert_eq!(plan["warnings"][0], warning, "{plan}");
 }

@@ -6,8 +6,8 @@
 //! scheduler's plan. A field "for people" holds human-readable text.
 
 use super::{
-    Cause, Checkpoint, LateOutput, ManagedCheckpoints, Mount, PreparingStep, Stamp, StuckProcesses,
-    convert_all,
+    Cause, Checkpoint, Constraint, LateOutput, ManagedCheckpoints, Mount, PreparingStep, Stamp,
+    StuckProcesses, SuggestedChange, convert_all,
 };
 use crate::text;
 use crate::view;
@@ -28,8 +28,12 @@ pub struct Explanation {
     pub reason: Option<String>,
     /// What prevents its start, for people.
     pub constraints: Vec<String>,
+    /// The same constraints, for programs.
+    pub constraint_details: Vec<Constraint>,
     /// Changes that would each let it start immediately, for people.
     pub changes: Vec<String>,
+    /// The same changes, for programs.
+    pub change_details: Vec<SuggestedChange>,
     /// The last failure.
     pub failure: Option<FailureReport>,
     /// The current attempt.
@@ -43,26 +47,35 @@ pub struct Explanation {
     pub start: Option<StartEstimate>,
     /// Notes and warnings for people.
     pub remarks: Vec<String>,
+    /// Those remarks that are warnings, without a label.
+    pub warnings: Vec<String>,
 }
 
 impl From<&v1::ExplainResponse> for Explanation {
     fn from(response: &v1::ExplainResponse) -> Self {
         let explanation = response.explanation.clone().unwrap_or_default();
-        let now_cluster_ms = response.now.unwrap_or_default().cluster_ms;
-        let describe = |constraint| view::constraint::display_text(constraint, now_cluster_ms);
+        let convert_constraint = |constraint| Constraint::new(constraint, response.now);
+        let constraints: Vec<Constraint> =
+            explanation.constraints.iter().map(convert_constraint).collect();
+        let changes: Vec<SuggestedChange> = convert_all(&explanation.changes);
+        let remarks = view::remark::classified(&explanation).task.into_iter();
+        let warnings = remarks.filter(|remark| remark.kind() == v1::RemarkKind::Warning);
         Self {
             job_id: explanation.job_id,
             task_index: explanation.task_index,
             state: text::task_state(explanation.state),
             reason: (explanation.reason != 0).then(|| text::reason(explanation.reason)),
-            constraints: explanation.constraints.iter().map(describe).collect(),
-            changes: explanation.changes.iter().map(view::explain::change_text).collect(),
+            constraints: constraints.iter().map(|constraint| constraint.text.clone()).collect(),
+            constraint_details: constraints,
+            changes: changes.iter().map(|change| change.text.clone()).collect(),
+            change_details: changes,
             failure: explanation.failure.as_ref().map(FailureReport::from),
             progress: explanation.progress.as_ref().map(ProgressReport::from),
             checkpoint: explanation.checkpoint.as_ref().map(Checkpoint::from),
             managed_checkpoints: explanation.managed_checkpoints.as_ref().map(Into::into),
             start: explanation.start.as_ref().map(StartEstimate::from),
             remarks: explanation.remarks.clone(),
+            warnings: warnings.map(|remark| remark.text).collect(),
         }
     }
 }
@@ -74,15 +87,32 @@ pub struct Plan {
     pub reason: Option<String>,
     /// What would prevent its start, for people.
     pub constraints: Vec<String>,
+    /// The same constraints, for programs.
+    pub constraint_details: Vec<Constraint>,
     /// Changes that would each let it start immediately, for people.
     pub changes: Vec<String>,
+    /// The same changes, for programs.
+    pub change_details: Vec<SuggestedChange>,
     /// When and where it would start.
     pub start: Option<StartEstimate>,
+    /// Notes and warnings for people.
+    pub remarks: Vec<String>,
+    /// Those remarks that are warnings, without a label.
+    pub warnings: Vec<String>,
 }
 
 impl From<Explanation> for Plan {
-    fn from(Explanation { reason, constraints, changes, start, .. }: Explanation) -> Self {
-        Self { reason, constraints, changes, start }
+    fn from(explanation: Explanation) -> Self {
+        Self {
+            reason: explanation.reason,
+            constraints: explanation.constraints,
+            constraint_details: explanation.constraint_details,
+            changes: explanation.changes,
+            change_details: explanation.change_details,
+            start: explanation.start,
+            remarks: explanation.remarks,
+            warnings: explanation.warnings,
+        }
     }
 }
 

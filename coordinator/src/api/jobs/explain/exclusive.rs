@@ -1,13 +1,14 @@
 //! Adds to an explanation what is specific to an exclusive job, which gets whole nodes.
 
 use crate::api::jobs::exclusive_nodes::ExclusiveNodes;
+use crate::api::jobs::requirements::minimum_resources;
 use yard_core::state::{Job, State};
 use yard_present::view::{constraint, remark, unsatisfiable};
 use yard_proto::v1;
 use yard_proto::v1::constraint::What as ConstraintKind;
 
-/// Names the two obstacles that the node counts and the quota alone would misrepresent: nodes with
-/// different GPU models, and free nodes that are too large for a quota while smaller ones exist.
+/// Names the obstacles that the node counts and the quota alone would misrepresent: nodes with
+/// different GPU models, and nodes that are too large for a quota.
 pub(super) fn explain_whole_nodes(state: &State, job: &Job, explanation: &mut v1::Explanation) {
     if explanation.outlook() != v1::Outlook::Waits {
         return;
@@ -20,14 +21,18 @@ pub(super) fn explain_whole_nodes(state: &State, job: &Job, explanation: &mut v1
         return remark::append(explanation, remark::note(unsatisfiable::EXCLUSIVE_MODEL_RULE));
     }
     let unused_quotas = state.quota_table.without_usage();
-    if nodes.smallest_excess(&unused_quotas, &State::quota_subjects(job)).is_some() {
-        return;
-    }
+    let has_small_enough_nodes =
+        nodes.smallest_excess(&unused_quotas, &State::quota_subjects(job)).is_none();
+    let requested_gpu_parts = minimum_resources(&compiled.shape).gpu_parts;
     for obstacle in &mut explanation.constraints {
         if let Some(ConstraintKind::Limit(excess)) = &obstacle.what
             && excess.asked > excess.limit
         {
-            obstacle.text = constraint::describe_wait_for_smaller_nodes(excess);
+            if has_small_enough_nodes {
+                obstacle.text = constraint::describe_wait_for_smaller_nodes(excess);
+            } else if excess.what == "gpus" && requested_gpu_parts <= excess.limit {
+                obstacle.text = constraint::describe_exclusive_nodes_over_quota(excess);
+            }
         }
     }
 }

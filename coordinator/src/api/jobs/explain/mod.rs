@@ -21,6 +21,7 @@ mod plan;
 pub(super) mod policies;
 pub(super) mod pool_waits;
 mod preemption_obstacles;
+mod quotas;
 mod reported_metrics;
 mod retried_task;
 mod saving;
@@ -188,8 +189,10 @@ impl Api {
         let mut message =
             message::explanation_to_proto(&view.state, &explanation, now_ms, &is_visible);
         self.add_memory_reserves(&view.state, &mut message);
-        exclusive::explain_whole_nodes(&view.state, &view.state.jobs[id], &mut message);
-        if let Some(note) = policies::spares_note(&view.state.jobs[id], &message) {
+        let job = &view.state.jobs[id];
+        exclusive::explain_whole_nodes(&view.state, job, &mut message);
+        quotas::refine_advice(&view.state, job, &mut message);
+        if let Some(note) = policies::spares_note(job, &message) {
             remark::append(&mut message, note);
         }
         Ok(SchedulingExplanation { explanation, message })

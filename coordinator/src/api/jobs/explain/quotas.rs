@@ -1,0 +1,34 @@
+//! The advice for a task that waits because of a quota.
+
+use crate::api::jobs::requirements::is_unsatisfiable;
+use yard_common::gpu::WHOLE_GPU_PARTS;
+use yard_core::state::{Job, State};
+use yard_present::view::{constraint, remark};
+use yard_proto::v1;
+use yard_proto::v1::change::What as ChangeKind;
+use yard_proto::v1::constraint::What as ConstraintKind;
+
+/// Makes the suggestion of a higher quota one that an administrator can apply. Warns if no quota
+/// would be enough, since the scheduler checks the quotas first and then reports nothing else.
+pub(super) fn refine_advice(state: &State, job: &Job, explanation: &mut v1::Explanation) {
+    let exceeded_quota = explanation.constraints.iter().find_map(|obstacle| match &obstacle.what {
+        Some(ConstraintKind::Limit(excess)) => Some(excess),
+        _ => None,
+    });
+    let Some(excess) = exceeded_quota else { return };
+    for change in &mut explanation.changes {
+        if let Some(ChangeKind::Limit(higher_quota)) = &mut change.what {
+            // GPU quotas are set in whole GPUs.
+            if higher_quota.what == "gpus" {
+                higher_quota.bound = higher_quota.bound.next_multiple_of(WHOLE_GPU_PARTS.into());
+            }
+            change.text = constraint::describe_higher_quota(excess, higher_quota.bound);
+        }
+    }
+    let Some(queue) = state.queues.get(job.queue) else { return };
+    let mut shapes = std::iter::once(&job.compiled.shape).chain(&job.compiled.other_shapes);
+    if shapes.all(|shape| is_unsatisfiable(state, queue, shape)) {
+        let text = "a higher quota would not be enough: too few nodes could ever run the job";
+        remark::append(explanation, remark::warning(text));
+    }
+}
