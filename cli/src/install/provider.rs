@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn install_follows_the_driver_and_rejects_a_missing_or_conflicting_one() {
+    fn unit_depends_on_the_driver_and_a_missing_or_conflicting_driver_is_rejected() {
         let root = tempfile::tempdir().unwrap();
         let root = root.path();
         let config_path = root.join("etc/yard/provider.toml");

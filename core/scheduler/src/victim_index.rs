@@ -28,6 +28,7 @@ impl VictimIndex {
         if allocation.stop_cause.is_some() {
             self.stopping_attempts.insert(allocation_id);
         } else if state.is_reclaimable(job) {
+            // Reclaimable jobs include all those that a higher priority may preempt.
             let attempts =
                 self.preemptible_by_profile.entry(state.victim_profile(allocation)).or_default();
             attempts.insert((

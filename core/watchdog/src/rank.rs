@@ -13,8 +13,8 @@ const WORKING_ACTIVITIES_MIN: usize = 4;
 const WORKER_WAIT_PATHS: [&str; 3] =
     ["torch/utils/data/dataloader.py", "/multiprocessing/", "/concurrent/futures/"];
 
-/// Parts of the paths of Python files that wait for a network service. With a timeout, they wait in
-/// `poll`.
+/// Parts of the paths of Python files that wait for a network service. A socket with a timeout
+/// waits in `poll`, so the thread state alone does not show that the wait is for the network.
 const NETWORK_WAIT_PATHS: [&str; 3] = ["/socket.py", "/ssl.py", "/http/client.py"];
 /// Parts of the paths of Python debuggers. These pause a program from within, so its thread state
 /// does not show the pause.
@@ -179,7 +179,8 @@ impl RankSummary {
                 .max_by_key(|stack| frames::communication_call(stack).is_some());
             if let Some(stack) = awaited_stack {
                 self.update_from_stack(stack);
-                // This may still be a monitoring thread, so its long sleep proves nothing.
+                // This may still be a monitoring thread. Forget the length of a long sleep, which
+                // `is_certain_hang` would take as proof of a hang.
                 if remaining_sleep_ms(self)
                     .is_some_and(|sleep_ms| sleep_ms > LONG_RESTART_TIMEOUT_MS)
                 {
@@ -190,8 +191,9 @@ impl RankSummary {
     }
 }
 
-/// The most frequent communicating stack if most samples communicate, else the most frequent other
-/// one. A rank that polls in MPI has a different stack in each sample.
+/// The most frequent communicating stack if at least half of the samples communicate, else the most
+/// frequent other one. The most frequent stack overall could mislead: a rank that polls in MPI has
+/// a different stack in each sample.
 pub(crate) fn typical_stack(thread: &Thread) -> Option<&SampledStack> {
     let (communicating, non_communicating): (Vec<&SampledStack>, Vec<&SampledStack>) = thread
         .stacks
@@ -237,9 +239,10 @@ fn is_main_thread_always(process: &Process, state: ThreadState) -> bool {
     })
 }
 
-/// Whether a thread's samples show work: they are in many different activities, or in several of
-/// which one is a layer of a neural network, or on several source lines and in a collective at
-/// least once.
+/// Whether a thread's samples show work. Any of these signs is enough:
+/// - at least [`WORKING_ACTIVITIES_MIN`] different activities;
+/// - two or more activities, including a layer of a neural network;
+/// - two or more source lines, and at least one sample in a collective.
 fn shows_work(thread: &Thread) -> bool {
     let mut activities = BTreeSet::new();
     let mut source_lines = BTreeSet::new();

@@ -20,7 +20,8 @@ pub(super) fn replace_maps_with_refs(schemas: &mut Schemas) {
     }
 }
 
-/// Describes the fields of a job file as `JobSpec`, the object form of a submission's `Spec`.
+/// Adds the schema `Spec`, the job of a submission: either a string or a `JobSpec` object.
+/// [`simplify`] adds `JobSpec`, which has the fields of a job file, and its nested objects.
 pub(super) fn add_job_spec(schemas: &mut Schemas) {
     let editor_schema = serde_json::from_str(&yard_common::spec::json_schema());
     let job_spec = simplify(&editor_schema.expect("the schema is JSON"), "job", schemas);
@@ -64,7 +65,10 @@ fn type_name(schema: &Value) -> String {
 /// Converts the schema with which editors validate a job field into one for client generators: a
 /// union of a named object, a list and scalars. It has no defaults, which a generated client would
 /// send as if the user had set them.
+///
+/// An object is added to `schemas`, and named after the field's `key`: `job` becomes `JobSpec`.
 fn simplify(schema: &Value, key: &str, schemas: &mut Schemas) -> Value {
+    // The items of a list or map are named in the singular: each of `mounts` is a `MountSpec`.
     let item_key = key.strip_suffix('s').unwrap_or(key);
     let mut variants = Vec::new();
     if has_type(schema, "object") {

@@ -49,7 +49,8 @@ pub(super) async fn page(
     viewer: AuthenticatedUser,
     Query(sorting): Query<Sorting>,
 ) -> Result<Response> {
-    // The REST API has the same filter, but no sorting.
+    // Remove the sorting parameters before parsing: `JobFilter` rejects them, because it is shared
+    // with the REST API, which cannot sort.
     let unsorted_url = with_query(&viewer.relative_url, &[("sort", ""), ("reverse", "")]);
     let filter: JobFilter =
         parse_form(unsorted_url.split_once('?').unwrap_or_default().1.as_bytes())?;

@@ -95,7 +95,8 @@ impl Invariant for CordonsExplained {
         self.count_culprit(applied_command.command);
         for event in &applied_command.result.events {
             let Event::AttemptEnded { job, cause, allocation, .. } = event else { continue };
-            // In these failures, the ranks never ran or were stopped.
+            // The `RanksEnded` case above misses these failures, because their ranks never ran or
+            // were stopped.
             if matches!(
                 cause,
                 ExitCause::PrepareFailed(_) | ExitCause::Stalled | ExitCause::TimedOut

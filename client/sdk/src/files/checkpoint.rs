@@ -91,7 +91,9 @@ pub(super) async fn download_consistently(
     let mut try_count = 1;
     loop {
         let destination = Destination::new(target, &located);
-        destination.claim(&files.location_on_node(0, &located.path))?;
+        // A checkpoint belongs to no node, so `files` lists a single placeholder node.
+        let node_index = 0;
+        destination.claim(&files.location_on_node(node_index, &located.path))?;
         let result = download(&located).await;
         if result.as_ref().is_ok_and(|summary| summary.missing.is_empty()) {
             fs::remove_file(&destination.marker_path).map_err(|error| destination.error(&error))?;

@@ -32,7 +32,7 @@ const LOGIN_POLL_INTERVAL: Duration = Duration::from_millis(200);
 const STDERR_BYTES_MAX: usize = 4_096;
 
 /// The longest time that [`ConnectRequest::run`] takes.
-pub(super) const DURATION_MAX: Duration = LOCAL_TIMEOUT
+pub(super) const CONNECT_DURATION_MAX: Duration = LOCAL_TIMEOUT
     .saturating_add(LOGIN_TIMEOUT)
     .saturating_add(ANSWER_TIMEOUT)
     .saturating_add(STDERR_TIMEOUT);

@@ -75,7 +75,7 @@ impl SshTunnel {
     #[must_use]
     pub fn connect_timeout(&self) -> Duration {
         // Each route may be tried a second time, after its shared login has broken.
-        self.routes.iter().map(|_| 2 * connection::DURATION_MAX).sum()
+        self.routes.iter().map(|_| 2 * connection::CONNECT_DURATION_MAX).sum()
     }
 
     /// Like [`super::channel`], through this tunnel. The SSH host resolves `address`.

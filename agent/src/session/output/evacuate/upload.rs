@@ -47,7 +47,7 @@ const HASH_BYTES_PER_SECOND: u64 = 5 << 20;
 const HASH_TIMEOUT_SECONDS_MIN: u64 = 300;
 /// The number of archive pieces that are queued for one coordinator.
 const QUEUED_PIECES_MAX: usize = 4;
-/// The size limit of an archive piece, which is the same as for one read from a log.
+/// An archive is streamed in pieces of at most this size, the same limit as for reading logs.
 const PIECE_BYTES_MAX: usize = LOG_READ_BYTES_MAX;
 
 /// Describes one *copy*, a set of files that the coordinators store as one archive: one output of

@@ -33,6 +33,9 @@ fn assert_problem(facts: &HostFacts, severity: Severity, text: &str) {
 #[test]
 fn each_fault_is_reported_once() {
     let clock = |offset_ms: i64| format!("clock {} 0", NOW_MS.saturating_add_signed(offset_ms));
+    // Each case appends lines to the output of `facts.sh` on a healthy host, and expects one
+    // problem with this severity and text. A directory's values are its free blocks, the block size
+    // in bytes, and its mount options.
     let cases = [
         ("kernel FreeBSD\nsystemd 1", Error, "runs FreeBSD"),
         ("systemd 239", Error, "systemd 239 is older"),
