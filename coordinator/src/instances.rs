@@ -46,7 +46,8 @@ pub(crate) struct Attachment {
     pub(crate) serial: u64,
     /// Fires when the instance becomes active.
     pub(crate) activation_signal: ActivationSignal,
-    /// Resolves when the instance is removed from the registry.
+    /// Receives the reason when the instance is removed from the registry. Fails instead if
+    /// [`Instances::set_accepting`] removed it, which sends no reason.
     pub(crate) closed: oneshot::Receiver<CloseReason>,
     /// Queries to forward to the instance.
     pub(crate) queries: mpsc::Receiver<Query>,

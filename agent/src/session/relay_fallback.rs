@@ -10,17 +10,23 @@ const RELAY_RETRY_DELAY_MS_MAX: u64 = 30_000;
 /// The longest wait before renewals are relayed to an unreachable coordinator that is not needed
 /// for a majority. The wait gives that coordinator time to restart. Its length is random, and at
 /// least half of this value.
-const OPTIONAL_RELAY_DELAY_MS_MAX: u64 = 20_000;
+const RESTART_WAIT_MS_MAX: u64 = 20_000;
 
-/// The choice between the direct route to one coordinator and a relay.
+/// The choice between the direct route to one coordinator, the *target*, and a relay.
 pub(super) struct RelayFallback {
     /// The address of the coordinator that is to relay the next renewals; `None` for the direct
     /// route.
     pub(super) relay_address: Option<String>,
     backoff: Backoff,
-    /// The earliest times for trying a relay. The first applies if this coordinator is needed for a
-    /// majority, and the second otherwise.
-    earliest_relay_times: Option<(Instant, Instant)>,
+    /// `None` until a renewal fails.
+    earliest_relay_times: Option<EarliestRelayTimes>,
+}
+
+/// When a relay may be tried, depending on whether the target is needed for a majority.
+#[derive(Clone, Copy)]
+struct EarliestRelayTimes {
+    if_needed: Instant,
+    if_not_needed: Instant,
 }
 
 impl RelayFallback {
@@ -41,18 +47,19 @@ impl RelayFallback {
     ) {
         if self.relay_address.take().is_some() {
             let retry_at = now + self.backoff.next_delay(random);
-            self.earliest_relay_times = Some((retry_at, retry_at));
+            self.earliest_relay_times =
+                Some(EarliestRelayTimes { if_needed: retry_at, if_not_needed: retry_at });
             return;
         }
-        let after_optional_delay = || {
-            now + Backoff::new(OPTIONAL_RELAY_DELAY_MS_MAX, OPTIONAL_RELAY_DELAY_MS_MAX)
-                .next_delay(random)
-        };
-        let (relay_at_if_needed, relay_at_if_optional) =
-            *self.earliest_relay_times.get_or_insert_with(|| (now, after_optional_delay()));
+        let after_restart_wait =
+            || now + Backoff::new(RESTART_WAIT_MS_MAX, RESTART_WAIT_MS_MAX).next_delay(random);
+        let earliest = *self.earliest_relay_times.get_or_insert_with(|| EarliestRelayTimes {
+            if_needed: now,
+            if_not_needed: after_restart_wait(),
+        });
         let is_needed_for_majority = 2 * reachable_addresses.len() <= member_count;
         let relay_at =
-            if is_needed_for_majority { relay_at_if_needed } else { relay_at_if_optional };
+            if is_needed_for_majority { earliest.if_needed } else { earliest.if_not_needed };
         if now >= relay_at && !reachable_addresses.is_empty() {
             // Scale `random` to the range of indexes.
             let index = (u128::from(random) * reachable_addresses.len() as u128) >> 64;

@@ -14,7 +14,7 @@
 //! - `py_spy`: finds and runs the `py-spy` program
 //! - `ranks`: which process runs the program of which rank
 //! - `result_size`: reduces a whole result to its size limit
-//! - `sampler`: the sub-program, which samples all processes concurrently
+//! - `sampler`: the sampler's main function, which samples all processes concurrently
 //! - `subprocess`: runs a program with a deadline
 //! - `unwind`: finds the return addresses on a native stack
 //! - `wait`: what a thread waits for, from its system call
@@ -49,7 +49,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 use yard_watchdog::stack::RankStacks;
 
-/// The name of the sub-program of `yard` that must call [`main`].
+/// The hidden subcommand of `yard` that runs the sampler. It must call [`main`].
 pub const SUBPROGRAM: &str = "sample-stacks";
 
 /// Which processes to sample, and how often.

@@ -53,6 +53,7 @@ pub(super) fn default_units() -> Result<Vec<(Daemon, String)>, Failure> {
     let service_unit = |service: Daemon, config_path, data_dir: &'static str| {
         let unit_name = service.unit_name();
         let user = unit_name;
+        // True only for a provider that is configured to run VMs on its own host, as with QEMU.
         let machines_are_local_processes = false;
         let paths = paths(config_path, Path::new(data_dir));
         (service, unit::service_unit(paths, unit_name, user, machines_are_local_processes))
@@ -99,8 +100,8 @@ fn check_is_packaged() -> Result<(), Failure> {
     }
 }
 
-/// After the package's first installation, prepares the machine for `init` and `join`. Starts no
-/// daemon.
+/// After the package's first installation, prepares the machine for `init` and `join`: installs and
+/// enables the coordinator and the agent, but does not start them.
 fn configure() -> Result<(), Failure> {
     if let Some(warning) = layout::shadowing_warning(Path::new("/")) {
         print_message(&warning);
@@ -120,7 +121,7 @@ fn configure() -> Result<(), Failure> {
 }
 
 /// Before the package's removal, uninstalls its daemons and keeps their data. Changes nothing if
-/// jobs or machines are running on this host.
+/// this host still runs jobs, or has VMs that its provider created locally.
 fn remove_daemons() -> Result<(), Failure> {
     let provider_args = uninstall_args(Daemon::Provider);
     if let Some(args) = &provider_args {
@@ -143,7 +144,8 @@ fn remove_daemons() -> Result<(), Failure> {
     remove::remove_file_if_exists(Path::new(CONFIGURED_MARKER_PATH))
 }
 
-/// The arguments that uninstall a daemon, or `None` if it does not use the package.
+/// The arguments that uninstall a daemon. Returns `None` if the daemon is to be left alone: its
+/// unit runs another program, or it has only the package's unit and is not in use.
 fn uninstall_args(daemon: Daemon) -> Option<UninstallArgs> {
     let override_unit_text = fs::read_to_string(daemon.unit_file()).unwrap_or_default();
     let config = match unit_command(&override_unit_text) {
@@ -158,6 +160,7 @@ fn uninstall_args(daemon: Daemon) -> Option<UninstallArgs> {
             if !is_in_use {
                 return None;
             }
+            // The package's unit uses the default configuration file.
             None
         }
     };

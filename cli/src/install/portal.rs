@@ -38,6 +38,7 @@ pub(crate) fn install_portal(args: &PortalInstallArgs) -> Result<u8, Failure> {
         new_config_text,
         coordinators,
         is_config_complete: true,
+        // Only a provider has machines.
         machines_are_local_processes: false,
         directory,
     };

@@ -52,8 +52,8 @@ fn is_json(file: &str, text: &str) -> bool {
 }
 
 /// Returns a note on the row's first quoted value that becomes a number or a Boolean in
-/// `YARD_PARAMS`. Rows are stored without types, because the types could push a large file over the
-/// size limit of a job.
+/// `YARD_PARAMS`. That happens because rows are stored as text, and each value's type is inferred
+/// again from that text. Storing the types could push a large file over the size limit of a job.
 fn string_type_note(row: &Node) -> Option<String> {
     let Value::Map(entries) = &row.value else { return None };
     entries.iter().find_map(|(key, node)| {

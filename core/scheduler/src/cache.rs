@@ -86,7 +86,8 @@ impl Cache {
             let old_job = old_view.jobs.get(job_id);
             let new_job = view.jobs.get(job_id);
             self.job_classes.update(job_id, old_job, new_job);
-            // A new revision means that the job was changed, which can affect all of its attempts.
+            // The revision rises when the job's definition changes, not when its tasks progress. A
+            // new definition can affect all of the job's attempts.
             if let Some((old_job, new_job)) = old_job.zip(new_job)
                 && old_job.revision != new_job.revision
             {

@@ -118,6 +118,7 @@ catalog! {
     needs_cluster_role(role)
         key "the role {role} in the cluster"
         message "the role {role} in the cluster; ask an admin for the role";
+    // `workspace` is the workspace's id, and `name` is its name.
     needs_workspace_role(role, workspace, name)
         key "the role {role} in workspace {workspace}"
         message "the role {role} in {name}; ask an admin for the role";
@@ -151,7 +152,7 @@ catalog! {
         key "two roles in one place; name the higher one"
         message "a user can have only one role per workspace and one in the cluster; give only \
                  the higher role";
-    // A user has asked to revoke their own certificates.
+    // A user has asked to revoke their own certificates. The message follows "user NAME is".
     revokes_self()
         key "who asks; let another admin do it, who can then invite you anew. If there is none: \
              yard user add NAME --role admin, yard user invite NAME, and log in as that one"
@@ -198,7 +199,7 @@ catalog! {
     incarnation_behind_allocations(incarnation, next)
         key "{incarnation}; allocation {next} belongs to a later one"
         message "{incarnation} is older than allocation {next}; check the system clock";
-    // Here and in the next entries, `have` is the cluster's current feature level.
+    // Here and in `level_unsupported`, `have` is the cluster's current feature level.
     level_not_higher(have)
         key "at feature level {have} already; levels only rise"
         message "already at feature level {have}; the level can only be raised";
@@ -464,11 +465,12 @@ catalog! {
         message "too many arrays depend on the same array by index; depend on the whole job \
                  instead";
     // A quota on unfinished jobs is reached. Until the cluster reaches the feature level
-    // `USER_QUOTAS`, this entry is used instead of the next ones, which name the quota.
+    // `USER_QUOTAS`, this entry is used instead of the four `job_*quota*` entries below.
     unfinished_jobs()
         key "jobs that have not ended"
         message "too many unfinished jobs; wait until some finish, or ask an operator to raise \
                  the quota";
+    // `kind` and `name` identify the queue, workspace or user that has the quota: "queue", "gpu".
     job_quota(kind, name)
         key "jobs of {kind} {name} that have not ended (an operator can raise it: yard {kind} set \
              {name} --jobs-max)"
@@ -514,6 +516,8 @@ catalog! {
     array_throttled()
         key "as many tasks of the array run as may"
         message "the array already runs its maximum number of tasks";
+    // In a pool with writable volumes, an attempt ends only once its writes to them are saved, so
+    // no further task may be chained after it.
     pool_forbids_chains()
         key "each task of its pool ends when its volumes have all: none waits behind it"
         message "tasks cannot be chained in a pool with writable volumes";
@@ -549,8 +553,8 @@ catalog! {
     gang_too_large()
         key "more nodes than a gang may have"
         message "the placement exceeds the maximum gang size";
-    // A share is an assignment: the part of a placement on one node. Here and in the next entries,
-    // a role or group is a group of the job's nodes.
+    // A share is an assignment: the part of a placement on one node. A role ("group" in keys) is a
+    // set of the job's nodes, as in `no_such_role`.
     shares_unsorted()
         key "shares come group by group"
         message "shares must be sorted by role";

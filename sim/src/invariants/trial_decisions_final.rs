@@ -1,8 +1,9 @@
 //! No trial of a search is lost, duplicated or promoted twice. A trial's parameters and its score
 //! at a rung never change. A trial starts only once it has parameters and has passed every rung at
-//! which it has a score. A search that is not cancelled or aborted runs all its trials. Part of
-//! property P1 in the parent module: an acknowledged job is never lost, and ends in exactly one
-//! terminal state.
+//! which it has a score. A search that is not cancelled or aborted runs all its trials.
+//!
+//! These rules extend to trials the guarantee that an acknowledged job is never lost, and ends in
+//! exactly one terminal state.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -32,8 +33,7 @@ impl Invariant for TrialDecisionsFinal {
         for event in &applied_command.result.events {
             if let Event::AllocationGranted { job, tasks, .. } = event
                 && let Some(trial) = search_job(job).map(|job| job.trial(tasks.first))
-                && trial
-                    .is_none_or(|trial| usize::from(trial.rungs_passed) != trial.rung_scores.len())
+                && !may_start(trial)
             {
                 return Err(format!("{job}[{tasks}] starts as {trial:?}"));
             }
@@ -55,6 +55,12 @@ impl Invariant for TrialDecisionsFinal {
             .retain(|id, _| search_job(id).is_some_and(|job| job.finished_at.is_none()));
         Ok(())
     }
+}
+
+/// Whether a trial has parameters, and has passed every rung at which it has a score. `trial` is
+/// `None` for a task without parameters.
+fn may_start(trial: Option<&Trial>) -> bool {
+    trial.is_some_and(|trial| usize::from(trial.rungs_passed) == trial.rung_scores.len())
 }
 
 /// Checks that each trial of a search follows from its previous state, and then updates

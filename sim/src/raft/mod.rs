@@ -97,7 +97,8 @@ impl World {
         if matches!(member.role, Role::Leader(_)) && has_uncommitted_entries {
             self.record_coverage("leader lost with uncommitted entries");
         }
-        let kept_count = if unflushed_count > 0 { self.rng.below(unflushed_count + 1) } else { 0 };
+        let surviving_entry_count =
+            if unflushed_count > 0 { self.rng.below(unflushed_count + 1) } else { 0 };
         let now_us = self.now_us;
         let member = &mut self.members[member_index];
         member.is_up = false;
@@ -112,13 +113,13 @@ impl World {
                 member.disk.durable.promise_count = member.disk.promises.len();
             }
             StopCause::FlushFailure | StopCause::PowerLoss => {
-                member.disk.lose_unflushed_writes(kept_count)
+                member.disk.lose_unflushed_writes(surviving_entry_count)
             }
         }
         if cause == StopCause::PowerLoss {
             member.clock.reboot(now_us);
         }
-        if cause != StopCause::Crash && kept_count < unflushed_count {
+        if cause != StopCause::Crash && surviving_entry_count < unflushed_count {
             self.record_coverage("unsynced entries lost");
         }
         self.write_trace(|_| format!("member {member_index} stops: {cause:?}"));
@@ -194,6 +195,7 @@ impl World {
                 if let Some((candidate, response)) = reply {
                     self.send(Party::Member(member_index), candidate, response);
                 } else if let Role::Candidate(votes) = &mut member.role {
+                    // The candidate's vote for itself is durable, so it may request the others'.
                     votes.insert(member.id);
                     let last_position = member.disk.last_position();
                     self.become_leader_if_elected(member_index);
@@ -226,8 +228,8 @@ impl World {
     /// to match the leader's log.
     fn acknowledge_entries(&mut self, member_index: usize, index: u64) {
         let member = &self.members[member_index];
-        // A follower can apply committed entries before its own disk has them, so `index` may be
-        // ahead of the durable log.
+        // `on_install_snapshot` passes the last applied index. That may be ahead of the durable
+        // log, since a follower can apply committed entries before its own disk has them.
         let index =
             index.min(member.last_index_matching_leader).min(member.disk.durable.last_index);
         let vote = member.disk.vote;
@@ -314,8 +316,8 @@ impl World {
         }
     }
 
-    /// Whether a coordinator could obtain a read index: it has the leader's role, and a majority
-    /// has not voted for a later leader.
+    /// Whether a coordinator could obtain a read index: it has the leader's role, and the voters
+    /// that have not voted for a later leader form a majority.
     pub fn can_confirm_leadership(&self, member_index: usize) -> bool {
         let member = &self.members[member_index];
         let Role::Leader(leadership) = &member.role else { return false };
@@ -715,6 +717,7 @@ impl World {
         let is_caught_up = leadership.follower_progress[new_member_index].match_index
             + CATCH_UP_LAG_ENTRIES
             > member.commit_index;
+        // In this model, a leader does not replace itself: the change waits for another leader.
         if !is_caught_up || old_member_index == Some(member_index) {
             return None;
         }

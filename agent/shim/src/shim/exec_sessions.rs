@@ -35,7 +35,8 @@ pub(super) struct ExecSessions {
     unix_session_ids: BTreeSet<i32>,
 }
 
-/// The state of one connection.
+/// The state of one connection to the exec socket. A connection whose request starts no program
+/// goes from `AwaitingRequest` directly to `Done`.
 enum ExecSession {
     /// The file descriptors have not arrived.
     AwaitingFileDescriptors(UnixStream),
@@ -163,9 +164,7 @@ impl Shim {
                 }
             }
             ExecSession::Running(mut connection, pid) => {
-                let receive_result =
-                    connection.flush().and_then(|()| connection.receive::<ExecRequest>());
-                if receive_result.is_ok() {
+                if flush_and_check_connected(&mut connection) {
                     return Some(ExecSession::Running(connection, pid));
                 }
                 // The program leads a Unix session and thus a process group, so its children get
@@ -178,9 +177,7 @@ impl Shim {
                 Some(ExecSession::HungUp(pid, None))
             }
             ExecSession::Done(mut connection) => {
-                let receive_result =
-                    connection.flush().and_then(|()| connection.receive::<ExecRequest>());
-                receive_result.is_ok().then_some(ExecSession::Done(connection))
+                flush_and_check_connected(&mut connection).then_some(ExecSession::Done(connection))
             }
             hung_up @ ExecSession::HungUp(..) => Some(hung_up),
         }
@@ -293,4 +290,10 @@ impl Shim {
         self.exec_sessions.unix_session_ids.insert(pid);
         Ok(pid)
     }
+}
+
+/// Sends the queued replies, and returns whether the client is still connected. A connection has
+/// only one request, so this reads just to detect a disconnection, and discards further requests.
+fn flush_and_check_connected(connection: &mut FramedConnection) -> bool {
+    connection.flush().and_then(|()| connection.receive::<ExecRequest>()).is_ok()
 }

@@ -46,9 +46,12 @@ pub(super) fn print_findings(findings: &[Finding]) {
     }
 }
 
-/// Finds the unknown VM with this name; `None` if no provider lists one. Waits up to
-/// [`UNKNOWN_VM_REPORT_TIMEOUT`] for its provider to report it to the cluster, because only a
-/// reported VM can be deleted. Returns the VM even if that wait times out.
+/// Asks the providers to query their clouds for an unknown VM with this name; `None` if there is
+/// none.
+///
+/// The cluster can delete such a VM only after its provider has also reported it to the
+/// coordinators, which is a separate step. This function waits up to [`UNKNOWN_VM_REPORT_TIMEOUT`]
+/// for that report, and returns the VM even if the wait times out.
 ///
 /// # Errors
 /// If a call fails, or the VM is foreign: its name shows that the cluster did not create it.
