@@ -112,6 +112,7 @@ impl Bench {
         // files to the directory `peers`.
         let mut baseline_setup = Command::new("bash");
         baseline_setup.arg(source_dir.join("peers.sh")).arg(bench.path("peers"));
+        baseline_setup.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/slurm/root"));
         baseline_setup.arg(Network::address(bench.hosts.host_machine(1)));
         run_successfully(baseline_setup.args(agent_pids.iter().map(i32::to_string)));
         fs::create_dir(bench.path("ready")).expect("the disk has free space");
