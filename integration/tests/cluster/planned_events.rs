@@ -236,7 +236,9 @@ fn requeue_says_that_it_does_not_undo_an_earlier_stop() {
     let first_requeue = cluster.yard(&["requeue", &job]).run_ok();
     assert!(!first_requeue.stderr.contains("already stopping"), "{first_requeue}");
     cluster.yard(&["cancel", &job]).run_ok();
-    cluster.yard(&["requeue", &job]).run_ok().assert_stderr_has(&["already stopping"]);
+    let second_requeue = cluster.yard(&["requeue", &job]).run_ok();
+    second_requeue.assert_stderr_has(&["requeue requested for 1 task", "already stopping"]);
+    assert!(!second_requeue.stderr.contains("requeued"), "{second_requeue}");
     cluster.yard(&["cancel", "--force", &job]).run_ok();
 }
 

@@ -234,18 +234,17 @@ pub(crate) async fn requeue(session: &Session, args: &RequeueArgs) -> Result<u8,
             let result = session.client.requeue(request).await.map_err(Failure::from);
             task_count += result.map_err(|failure| with_retry_hint(failure, selected))?.tasks;
         }
-        match task_count {
-            0 => print_message(&format!("{selected}: no running tasks to requeue")),
-            task_count => print_message(&format!(
-                "{selected}: {} stopped and requeued",
-                describe_task_count(task_count)
-            )),
-        }
-        if was_stopping && task_count > 0 {
+        let tasks = describe_task_count(task_count);
+        if task_count == 0 {
+            print_message(&format!("{selected}: no running tasks to requeue"));
+        } else if was_stopping {
+            print_message(&format!("{selected}: requeue requested for {tasks}"));
             print_message(
                 "note: a task was already stopping; a requeue undoes no failure, cancellation or \
                  suspension",
             );
+        } else {
+            print_message(&format!("{selected}: {tasks} stopped and requeued"));
         }
         if args.force {
             kill_stopping_tasks(session, selected).await?;
