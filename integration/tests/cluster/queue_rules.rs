@@ -163,4 +163,7 @@ fn the_advice_for_an_exceeded_quota_can_be_applied() {
     assert_eq!(plan["reason"], "WorkspaceLimit", "{plan}");
     let warning = "a higher quota would not be enough: too few nodes could ever run the job";
     assert_eq!(plan["warnings"][0], warning, "{plan}");
+
+    yard("workspace set vision --gpus-max 2 --gpu-model fake").run_ok();
+    yard("run --workspace vision --gpus 0.5 -- true").run_ok();
 }
