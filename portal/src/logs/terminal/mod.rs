@@ -125,9 +125,34 @@ impl Terminal {
             {
                 self.offset += frame.len() as u64;
             } else {
-                frame.chars().for_each(|character| self.advance(character, character.len_utf8()));
+                self.advance_frame(frame);
             }
         }
+    }
+
+    /// Most of a log is printable ASCII, so runs of it are printed in one step.
+    fn advance_frame(&mut self, mut text: &str) {
+        while let Some(character) = text.chars().next() {
+            let run_len = self.ascii_run_len(text);
+            if run_len > 0 {
+                self.screen.print_ascii(&text[..run_len]);
+                self.offset += run_len as u64;
+                text = &text[run_len..];
+            } else {
+                self.advance(character, character.len_utf8());
+                text = &text[character.len_utf8()..];
+            }
+        }
+    }
+
+    /// How many printable ASCII characters at the start of `text` fit in the cursor's row. Returns
+    /// 0 inside an escape sequence.
+    fn ascii_run_len(&self, text: &str) -> usize {
+        if self.sequence_offset.is_some() {
+            return 0;
+        }
+        let fitting_bytes = text.bytes().take(self.screen.remaining_columns());
+        fitting_bytes.take_while(|byte| (b' '..=b'~').contains(byte)).count()
     }
 
     fn advance(&mut self, character: char, len: usize) {

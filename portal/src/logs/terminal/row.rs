@@ -58,13 +58,17 @@ impl Row {
 
     /// Writes a character that fills `columns`.
     pub(super) fn put(&mut self, columns: Range<usize>, character: char, style: Style) {
-        if self.cells.len() < columns.end {
-            self.cells.resize(columns.end, Cell::BLANK);
+        let cells = self.cells_to_overwrite(columns);
+        cells.fill(Cell { character: WIDE_CHAR_FILLER, style });
+        cells[0] = Cell { character, style };
+    }
+
+    /// Writes printable ASCII characters, one per column.
+    pub(super) fn put_ascii(&mut self, first_column: usize, text: &str, style: Style) {
+        let cells = self.cells_to_overwrite(first_column..first_column + text.len());
+        for (cell, byte) in cells.iter_mut().zip(text.bytes()) {
+            *cell = Cell { character: char::from(byte), style };
         }
-        self.erase_wide_char_across(columns.start);
-        self.erase_wide_char_across(columns.end);
-        self.cells[columns.end - 1] = Cell { character: WIDE_CHAR_FILLER, style };
-        self.cells[columns.start] = Cell { character, style };
     }
 
     pub(super) fn erase(&mut self, columns: Range<usize>) {
@@ -90,6 +94,16 @@ impl Row {
             }
         }
         line
+    }
+
+    /// Extends the row to `columns`, and erases the wide characters that are only partly in them.
+    fn cells_to_overwrite(&mut self, columns: Range<usize>) -> &mut [Cell] {
+        if self.cells.len() < columns.end {
+            self.cells.resize(columns.end, Cell::BLANK);
+        }
+        self.erase_wide_char_across(columns.start);
+        self.erase_wide_char_across(columns.end);
+        &mut self.cells[columns]
     }
 
     /// Erases the wide character whose second half is at `column`, if there is one.

@@ -70,6 +70,20 @@ impl Screen {
         self.cursor.column == 0
     }
 
+    /// The number of columns from the cursor to the end of its row.
+    pub(super) fn remaining_columns(&self) -> usize {
+        COLUMNS_MAX.saturating_sub(self.cursor.column)
+    }
+
+    /// Prints printable ASCII characters, which must fit in [`Screen::remaining_columns`].
+    pub(super) fn print_ascii(&mut self, text: &str) {
+        let row = &mut self.rows[self.cursor.row];
+        row.put_ascii(self.cursor.column, text, self.style);
+        row.write_order = self.write_order;
+        self.cursor.column += text.len();
+        self.is_at_home = false;
+    }
+
     pub(super) fn print(&mut self, character: char) {
         let width = char_width(character);
         if self.cursor.column + width > COLUMNS_MAX {

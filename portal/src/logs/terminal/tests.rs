@@ -80,7 +80,8 @@ fn random_sequences_never_panic() {
             pieces[(state >> 33) as usize % pieces.len()]
         };
         let log: String = std::iter::repeat_with(next_piece).take(500).collect();
-        // Chunks of one byte have no frames to skip, so this also checks that shortcut.
+        // Chunks of one byte have no frames to skip and no runs of text, so this also checks those
+        // shortcuts.
         shown(&log);
         let lines = lines_of(log.as_bytes(), offset % 2);
         assert!(lines.iter().all(|line| !line.text.contains(char::is_control)));
