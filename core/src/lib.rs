@@ -41,6 +41,10 @@
 //! - `mutant`: deliberate bugs that the simulator must catch; only a special build has them
 //! - `limits`: the limits that this crate enforces
 //!
+//! A module such as `search` or `sharing` has both the stored types of its concept and the
+//! functions that decide on them. `state` and `command` contain those types, and the functions read
+//! `State`, so these modules import each other. This keeps each concept in one place.
+//!
 //! `core/scheduler/`, `core/autoscaler/`, `core/health/`, `core/watchdog/` and `core/table/` are
 //! separate crates.
 //!
