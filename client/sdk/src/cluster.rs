@@ -23,7 +23,7 @@ const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(600);
 #[derive(Clone)]
 pub struct ConnectOptions {
     /// The name of the context. By default, the connection uses the [`credential`] in the
-    /// environment, or else the context `YARD_CONTEXT`, or else the current one.
+    /// environment, or else the context that `YARD_CONTEXT` names, or else the current one.
     pub context: Option<String>,
     /// A list `HOST:PORT,...` that overrides the context's coordinator addresses; by default
     /// `YARD_ADDR`.

@@ -28,7 +28,8 @@ impl VictimIndex {
         if allocation.stop_cause.is_some() {
             self.stopping_attempts.insert(allocation_id);
         } else if state.is_reclaimable(job) {
-            // Reclaimable jobs include all those that a higher priority may preempt.
+            // This one check covers both reasons to preempt, a guarantee and a higher priority: a
+            // job that a higher priority may preempt is always reclaimable too.
             let attempts =
                 self.preemptible_by_profile.entry(state.victim_profile(allocation)).or_default();
             attempts.insert((

@@ -112,7 +112,8 @@ impl RankSummary {
 
     /// Sets the sample counts and `working_location`.
     fn summarize_samples(&mut self, thread: &Thread) {
-        // In reverse order, the most frequent stack comes last, and so determines the location.
+        // `thread.stacks` has the most frequent stack first. Iterate in reverse, so that the most
+        // frequent non-communicating one is the last to set `working_location`.
         for stack in thread.stacks.iter().rev().filter(|stack| has_frames(stack)) {
             self.sample_count = self.sample_count.saturating_add(stack.sample_count);
             if frames::communication_call(stack).is_some() {
@@ -156,7 +157,7 @@ impl RankSummary {
                 children.iter().any(|child| is_main_thread_always(child, ThreadState::Stopped));
             let mut child_stacks: Vec<&SampledStack> =
                 children.iter().filter_map(|child| typical_stack(child.threads.first()?)).collect();
-            child_stacks.sort_by_key(|stack| wait_priority(stack.state));
+            child_stacks.sort_by_key(|stack| awaited_child_sort_key(stack.state));
             if let Some(stack) = child_stacks.iter().find(|stack| runs_job_python_code(stack)) {
                 return self.update_from_stack(stack);
             }
@@ -211,10 +212,10 @@ pub(crate) fn typical_stack(thread: &Thread) -> Option<&SampledStack> {
     majority.first().copied().or(thread.stacks.first())
 }
 
-/// A sort key that puts first the child that a rank most likely waits for. Sleeping children sort
-/// after active ones, and long sleeps after short ones: such a child may only be a timer for the
-/// child that does the work.
-fn wait_priority(state: ThreadState) -> (u8, Option<u64>) {
+/// Puts first the child that a rank most likely waits for. Stopped children sort first, and those
+/// that wait for their own children last. Sleeping children sort after active ones, and long sleeps
+/// after short ones: such a child may only be a timer for the child that does the work.
+fn awaited_child_sort_key(state: ThreadState) -> (u8, Option<u64>) {
     match state {
         ThreadState::Stopped => (0, None),
         ThreadState::Running | ThreadState::Storage | ThreadState::Socket => (1, None),

@@ -20,8 +20,8 @@ pub(super) fn replace_maps_with_refs(schemas: &mut Schemas) {
     }
 }
 
-/// Adds the schema `Spec`, the job of a submission: either a string or a `JobSpec` object.
-/// [`simplify`] adds `JobSpec`, which has the fields of a job file, and its nested objects.
+/// Adds the schema `Spec` for a submitted job file: either its text, or its fields as a `JobSpec`
+/// object. [`simplify`] adds the schemas of `JobSpec` and of the objects nested in it.
 pub(super) fn add_job_spec(schemas: &mut Schemas) {
     let editor_schema = serde_json::from_str(&yard_common::spec::json_schema());
     let job_spec = simplify(&editor_schema.expect("the schema is JSON"), "job", schemas);

@@ -41,7 +41,7 @@ const SORTED_JOBS_MAX: u32 = 1_000;
 struct ListPage {
     rows: Vec<JobRow>,
     now: v1::Stamp,
-    /// The pagination cursor for the next page, which passes it as `after`. Empty on the last page.
+    /// The pagination cursor: the `after` parameter of the next page's URL. Empty on the last page.
     next_key: String,
 }
 

@@ -3,12 +3,12 @@
 //! This is part of property P9 in the parent module: a machine's fault is never charged to a job,
 //! nor a job's to a machine.
 //!
-//! There are two exceptions. A job that fails on one machine by chance, and succeeds on another,
-//! makes the first machine appear broken. [`NODE_FAILED_JOBS_MAX`] such jobs justify a cordon. So
-//! do [`CULPRITS_TO_CORDON`] conclusions of the watchdog that name a culprit on the node.
-//!
-//! Below the feature level `FLEET_LEASES`, the cluster also cordons a busy node that is repeatedly
-//! lost together with idle ones. That is a bug, but the rules of a released level cannot change.
+//! A node without a fault may still be cordoned in three cases:
+//! - [`NODE_FAILED_JOBS_MAX`] jobs have failed on its machine by chance, and succeeded on another.
+//!   That makes the machine appear broken.
+//! - The watchdog has named a culprit on the node [`CULPRITS_TO_CORDON`] times.
+//! - Below the feature level `FLEET_LEASES`, a busy node is repeatedly lost together with idle
+//!   ones. That cordon is a bug, but the rules of a released level cannot change.
 
 use super::{Invariant, Observation};
 use crate::clock::{Micros, US_PER_MS};

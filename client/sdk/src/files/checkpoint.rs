@@ -38,10 +38,11 @@ pub fn names_checkpoint(spec: &JobSpec, name: &str) -> bool {
         && !spec.outputs.0.keys().any(|output_name| output_name.as_str() == name)
 }
 
-/// Like [`names_checkpoint`], but fetches the job's spec by `job_id`.
+/// Fetches a job's spec, and returns whether `name` refers to one of its managed checkpoints.
 ///
 /// # Errors
-/// If the name can only mean a checkpoint, but the cluster stores none for the job.
+/// If the name can only mean a checkpoint, but the job does not use managed checkpoints.
+/// [`names_checkpoint`] returns false in that case.
 pub async fn is_checkpoint(cluster: &Cluster, job_id: u64, name: &str) -> Result<bool, Error> {
     if CheckpointName::parse(name).is_none() {
         return Ok(false);

@@ -131,7 +131,8 @@ impl ResponseTally {
         id: MemberId,
         response: Result<PutOutputResponse, Status>,
     ) -> bool {
-        // The problems name no job (`None`) and no size, since neither is known here.
+        // A tally knows neither the copy's job nor its size, so each `EvacuationProblem` below has
+        // `None` and `UNKNOWN_SIZE` for them.
         let problem = match response {
             Ok(PutOutputResponse { is_stored, is_job_removed, uses_bucket, .. }) => {
                 self.is_in_bucket |= is_stored && uses_bucket;

@@ -7,6 +7,8 @@ fn program() -> Program {
     Program { architecture, glibc: Some((2, 28)), size_bytes: 50 * MIB, ..Program::default() }
 }
 
+/// The check of a host that has a coordinator installed, but no agent. So a running coordinator may
+/// use its port, whereas a used agent port is always a conflict.
 fn host_check<'a>(host: &'a Host, facts: &'a HostFacts, program: &'a Program) -> HostCheck<'a> {
     HostCheck {
         host,

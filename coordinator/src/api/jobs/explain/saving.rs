@@ -57,8 +57,8 @@ impl Api {
             (current_allocation_id, assignments)
         } else {
             // The attempt has finished. Scan its logs only if it succeeded: if it failed, its
-            // failure report already quotes them. Skip the first node, whose messages
-            // `final_stderr_messages` already returns.
+            // failure report already quotes them. Skip the first node: the explanation already
+            // has its final messages, from `Api::final_stderr_messages` in `stderr_tail.rs`.
             let journal_entry = self.attempts.find_attempt(id, task, status.attempt);
             let journal_entry = journal_entry.filter(|_| status.phase == TaskPhase::Succeeded);
             let Some((ended_allocation_id, record)) = journal_entry else { return remarks };
