@@ -186,9 +186,10 @@ pub fn check_selector(shape: &TaskShape, queue_pools: &[PoolId], node: &Node) ->
     if missing_capabilities.peek().is_none() || mutant!("capability_ignored") {
         return Ok(());
     }
+    // That a node can reach a volume is represented as a capability too.
     let lacks_only_volumes =
         missing_capabilities.all(|name| capability::is_volume_reachability(name));
-    // `Lacks` reports an unreachable volume, which is temporary; `Incapable` is permanent.
+    // An unreachable volume is temporary, while any other missing capability is permanent.
     Err(if lacks_only_volumes { Unfit::MissingPathOrVolume } else { Unfit::MissingCapability })
 }
 

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!   probe         a thread that scans all GPUs through NVML, in rounds --> session::health
-//!   uvm           in each round: creates /dev/nvidia-uvm, or takes the GPUs out of service
+//!   uvm           creates /dev/nvidia-uvm if it is missing; if that fails, GPUs are unhealthy
 //!   xids          a thread that waits for GPU driver errors (XIDs) --> session::health
 //!   preflight     before a job: checks that its GPUs are usable, and runs the custom check
 //!   custom_check  a program that the operator configures

@@ -200,7 +200,8 @@ impl SpecValue for Array {
     }
 }
 
-/// The values of one parameter.
+/// The values of one parameter of a sweep, as texts or as a range. Unlike a `ParamValue`, a listed
+/// value has no type; [`Sweep`] stores the types separately.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ParamValues {
     /// The listed values, in order.
@@ -315,8 +316,9 @@ struct SweepValues {
 }
 
 impl SweepValues {
-    /// Reads a list, a range with a step, or a mapping such as `{values: [a, b]}`.
-    fn read_like_search(node: &Node, walk: &mut Walk<'_>) -> Option<SweepValues> {
+    /// Reads the forms that a sweep shares with the parameters of a search: a list, a range with a
+    /// step, or a mapping such as `{values: [a, b]}`.
+    fn read_with_search_syntax(node: &Node, walk: &mut Walk<'_>) -> Option<SweepValues> {
         let domain = read_domain(node, walk)?;
         let values = match domain.distribution {
             Distribution::Choice(texts) => ParamValues::List(texts),
@@ -347,9 +349,10 @@ impl SpecValue for SweepValues {
                 };
                 SweepValues { values, typed_values }
             }
-            _ => SweepValues::read_like_search(node, walk)?,
+            _ => SweepValues::read_with_search_syntax(node, walk)?,
         };
-        // A retry of single tasks converts the sweep to rows, where the types must be the same.
+        // Omit the types if the texts imply them. Use the stricter rule of `array.each`, since a
+        // retry of single tasks converts the sweep to such rows, and must not change any type.
         if sweep_values.typed_values.iter().all(ParamValue::is_inferable_in_row) {
             sweep_values.typed_values.clear();
         }

@@ -55,7 +55,8 @@ pub(super) struct VmSettings {
     pub(super) placement_group: Option<String>,
     /// Whether each network card gets an Elastic Fabric Adapter, AWS's RDMA interface.
     pub(super) uses_efa: bool,
-    /// Whether the capacity reservation is an EC2 Capacity Block, even if it cannot be read.
+    /// Whether the operator has declared the capacity reservation an EC2 Capacity Block. If not,
+    /// the driver detects a Capacity Block, provided that it can read the reservation from EC2.
     pub(super) is_capacity_block: bool,
     pub(super) launch_template: Option<String>,
     /// The operator's additional parameters for `RunInstances`.

@@ -57,7 +57,7 @@ pub struct Parameter {
     pub typed_values: Vec<ParamValue>,
 }
 
-/// The values of a parameter, as they were read. See the fields of [`Parameter`].
+/// A [`Distribution`] together with the types of its choices: a [`Parameter`] without its names.
 pub(in crate::spec) struct Domain {
     pub(in crate::spec) distribution: Distribution,
     pub(in crate::spec) typed_values: Vec<ParamValue>,

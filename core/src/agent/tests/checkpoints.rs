@@ -41,8 +41,8 @@ fn commands_after(world: &mut World, duration_ms: u64) -> ReceivedCommands {
     received_commands(world)
 }
 
-/// The number of the last checkpoint that the agent knows to be *published*: stored by the cluster,
-/// so that the next attempt resumes from it.
+/// The number of the assignment's last checkpoint, if the agent knows it to be *published*: stored
+/// by the cluster, so that the next attempt resumes from it. Earlier checkpoints do not count.
 fn published_checkpoint_number(world: &World) -> Option<u64> {
     let persistent_state = world.agent.as_ref().expect("the agent is running").persistent_state();
     persistent_state.published_checkpoint(&persistent_state.records[&FIRST_ASSIGNMENT])

@@ -42,10 +42,12 @@ fn logs_of_a_task_range_skip_the_tasks_whose_logs_were_lost() {
     for task in [0, 2] {
         std::fs::remove_file(replica_path(task)).expect("the replica exists");
     }
+    // The range deliberately exceeds the array, whose last index is 3.
     let logs =
         cluster.yard(&["logs", &format!("{job}[0-5]")]).run_expecting(exit_code::UNREACHABLE);
     assert_eq!(logs.stdout, "task1\ntask3\n");
     logs.assert_stderr_has(&["node n1 is lost", "cannot read the logs of 2 of the selected tasks"]);
+    // A note names the first index that does not exist, and counts the tasks that do.
     logs.assert_stderr_has(&["does not have, such as 4", "selects 4 of its tasks"]);
 }
 
@@ -63,6 +65,8 @@ fn head_and_tail_of_a_log_survive_the_loss_of_its_node() {
     let node = allocated_nodes[0].as_str().expect("a node").to_string();
     await_log_file(&cluster, &node, job, "0.out");
     await_replica_containing(&cluster.dev_path(crate::world::COORDINATOR), job, b"900000\nready\n");
+    // A second job finishes on the same node before the loss. Its replica is complete, so its logs
+    // must be served without a warning.
     let node_selector = format!("place.only_nodes={node}");
     let finished_job = cluster.submit(&["--set", &node_selector, "--", "echo", "done"]);
     let replica_path = cluster.dev_path(&format!("coordinator/copies/{finished_job}.0.1.0.out"));

@@ -54,7 +54,7 @@ enum TreePosition {
     /// The process's parent exits on the signal.
     BelowExitingParent,
     /// A shell with a trap is waiting for the process, and may need the process to run to
-    /// completion.
+    /// completion. So a process that would exit on the signal gets none, unless it is a launcher.
     BelowShellWithTrap,
 }
 
@@ -79,9 +79,10 @@ impl ProcessTree {
 /// trap it. Launchers get no signal. Neither do the children of a selected program: the processes
 /// that PyTorch's `DataLoader` forks inherit the handler, and would each write a checkpoint.
 ///
-/// `is_usr1_or_usr2` is whether the signal is `SIGUSR1` or `SIGUSR2`. Libraries catch any other
-/// signal only to exit. So for another signal, the children of a `ProcessKind::Program` are not
-/// examined unless a launcher is among its descendants.
+/// `is_usr1_or_usr2` is whether the signal is `SIGUSR1` or `SIGUSR2`. With any other signal, a
+/// handler in a child of a `ProcessKind::Program` does not mean that the child saves checkpoints:
+/// a `DataLoader` process, for example, catches `SIGTERM` only to exit. Such children are then not
+/// examined, unless a launcher is among the program's descendants.
 pub(super) fn select_for_checkpoint(
     tree: &ProcessTree,
     is_usr1_or_usr2: bool,
