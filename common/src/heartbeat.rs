@@ -8,7 +8,8 @@
 /// The shortest interval. Small fleets use it, and it is assumed for agents that announce no
 /// interval.
 pub const INTERVAL_MS_MIN: u64 = 500;
-/// The longest interval. With it, the default lease is 40 s. Kubernetes uses the same two values.
+/// The longest interval. With it, the default lease is 40 s. Kubernetes also renews a node's
+/// 40 s lease every 10 s.
 pub const INTERVAL_MS_MAX: u64 = 10_000;
 /// A fleet of up to this many nodes uses the shortest interval.
 pub const SMALL_FLEET_NODES_MAX: usize = 1_000;

@@ -33,7 +33,8 @@ pub(crate) enum CloseReason {
     Refuse(String),
 }
 
-/// The payload of a query, and the channel for its answer.
+/// A request from the leader to an instance, such as for a provider's list of VMs: the encoded
+/// request, and the channel for its answer.
 pub(crate) type Query = (Bytes, oneshot::Sender<Bytes>);
 
 /// The one-time event that an instance has become active. Clones share it.

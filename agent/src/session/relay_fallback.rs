@@ -7,9 +7,8 @@ use yard_runtime::backoff::Backoff;
 /// be dead, and all nodes would then load the other coordinators with relay requests.
 const RELAY_RETRY_DELAY_MS_MIN: u64 = 1_000;
 const RELAY_RETRY_DELAY_MS_MAX: u64 = 30_000;
-/// The longest wait before renewals are relayed to an unreachable coordinator that is not needed
-/// for a majority. The wait gives that coordinator time to restart. Its length is random, and at
-/// least half of this value.
+/// If an unreachable coordinator is not needed for a majority, the node gives it time to restart
+/// before trying a relay. The wait is random, between half of this value and all of it.
 const RESTART_WAIT_MS_MAX: u64 = 20_000;
 
 /// The choice between the direct route to one coordinator, the *target*, and a relay.

@@ -109,10 +109,13 @@ fn configure() -> Result<(), Failure> {
     let marker = Path::new(CONFIGURED_MARKER_PATH);
     if !marker.exists() {
         let args = InstallArgs { config: None, root: "/".into(), dry_run: false, start: false };
-        if !Daemon::Coordinator.unit_file().exists() {
+        // A unit in `/etc/systemd/system` overrides the package's: that daemon is already
+        // installed, so leave it alone.
+        let has_override_unit = |daemon: Daemon| daemon.unit_file().exists();
+        if !has_override_unit(Daemon::Coordinator) {
             super::install_coordinator(&args, /* user */ None)?;
         }
-        if !Daemon::Agent.unit_file().exists() {
+        if !has_override_unit(Daemon::Agent) {
             super::install_agent(&args)?;
         }
         write_file(marker, "")?;

@@ -37,6 +37,7 @@ pub(crate) fn install_portal(args: &PortalInstallArgs) -> Result<u8, Failure> {
         config_path,
         new_config_text,
         coordinators,
+        // Unlike a provider's, a new configuration leaves no required setting unset.
         is_config_complete: true,
         // Only a provider has machines.
         machines_are_local_processes: false,

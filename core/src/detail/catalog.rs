@@ -470,7 +470,8 @@ catalog! {
         key "jobs that have not ended"
         message "too many unfinished jobs; wait until some finish, or ask an operator to raise \
                  the quota";
-    // `kind` and `name` identify the queue, workspace or user that has the quota: "queue", "gpu".
+    // `kind` and `name` identify the queue, workspace or user that has the quota. For the queue
+    // `gpu`, `kind` is "queue" and `name` is "gpu".
     job_quota(kind, name)
         key "jobs of {kind} {name} that have not ended (an operator can raise it: yard {kind} set \
              {name} --jobs-max)"

@@ -36,13 +36,16 @@ impl Form {
 }
 
 /// Builds the parameters of the `RunInstances` call that creates `vm`.
+///
+/// `settings` name the capacity reservation to use, if any. `reservation_details` is EC2's
+/// description of it: `None` for a group of reservations, or if the provider cannot read it.
 pub(super) fn run_instances_form(
     vm: &NewVm,
     settings: &VmSettings,
     image: &Image,
     subnet: &Subnet,
     instance_type: &InstanceType,
-    reservation: Option<&CapacityReservation>,
+    reservation_details: Option<&CapacityReservation>,
 ) -> Result<Form, ProviderError> {
     check_image(vm, image, instance_type)?;
     let common = &settings.common;
@@ -82,7 +85,7 @@ pub(super) fn run_instances_form(
             None => form.set(format!("{key}ResourceGroupArn"), id_or_group_arn),
         }
         if settings.is_capacity_block
-            || reservation.is_some_and(CapacityReservation::is_capacity_block)
+            || reservation_details.is_some_and(CapacityReservation::is_capacity_block)
         {
             form.set("InstanceMarketOptions.MarketType", "capacity-block");
         }

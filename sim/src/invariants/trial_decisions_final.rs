@@ -2,8 +2,8 @@
 //! at a rung never change. A trial starts only once it has parameters and has passed every rung at
 //! which it has a score. A search that is not cancelled or aborted runs all its trials.
 //!
-//! These rules extend to trials the guarantee that an acknowledged job is never lost, and ends in
-//! exactly one terminal state.
+//! An acknowledged job is never lost, and ends in exactly one terminal state. These rules give
+//! trials the same guarantee.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

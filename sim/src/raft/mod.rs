@@ -180,6 +180,7 @@ impl World {
     }
 
     /// Continues the work that waited for a flush, or stops the member if the flush failed.
+    /// Unlike `stop_member`, `take_member_down` also schedules the member's restart.
     pub fn on_disk_flushed(&mut self, member_index: usize, write: PendingWrite) {
         if self.members[member_index].should_fail_flush {
             self.record_coverage("coordinator flush failed");
@@ -668,6 +669,7 @@ impl World {
         let leader_id = leadership.id;
         let membership = member.disk.membership().clone();
         let MembershipId(LogIndex(membership_log_index)) = membership.id;
+        // A new leader proposes nothing until it has applied its first entry, `LeaderStarted`.
         if membership_log_index > member.commit_index || !leadership.has_started {
             return;
         }

@@ -245,13 +245,13 @@ impl Shim {
             return Err("the attempt is being stopped on this node".into());
         }
         let term = program.term.as_deref();
-        let process = running_task.task_launch.exec_process(
+        let process_spec = running_task.task_launch.exec_process(
             sandbox,
             program.local_rank,
             &program.arguments,
             term,
         );
-        let process = process.map_err(|error| error.to_string())?;
+        let process_spec = process_spec.map_err(|error| error.to_string())?;
         let lease_expires_at_ms = self
             .lease_file
             .as_ref()
@@ -266,13 +266,13 @@ impl Shim {
         let stdio = [stdin.as_fd(), stdout.as_fd(), stderr.as_fd()];
         let start_result = start_with_stdio(
             sandbox,
-            &process,
+            &process_spec,
             (stdio, /* extra_fd */ None),
             unix_session_kind,
             lease_expires_at_ms,
         );
         let program_name =
-            process.argv.first().map(|argument| argument.to_string_lossy().into_owned());
+            process_spec.argv.first().map(|argument| argument.to_string_lossy().into_owned());
         let pid = start_result.map_err(|error| {
             let reason = io::Error::from_raw_os_error(error.errno);
             let operation = operation_name(error.operation);
