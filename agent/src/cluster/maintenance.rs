@@ -1,5 +1,6 @@
-//! Maintenance requests: before a planned stop, the agent asks the cluster for a *window* in which
-//! the node is not marked `Lost`. A cloud's notice is reported in the same way.
+//! Maintenance requests: before a planned stop of the agent or its node, the agent asks the cluster
+//! for a *window* in which the node is not marked `Lost`. A cloud's notice is reported in the same
+//! way.
 //!
 //! The restarted agent ends the maintenance in one of two ways. If no rank was running at the stop,
 //! it requests `CancelWindow`. If ranks were running, their shims have received the granted window

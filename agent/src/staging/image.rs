@@ -27,7 +27,7 @@ const PIN_REQUESTS_MAX: u32 = 6;
 
 pub(super) struct ImageStage;
 
-/// Who runs in an image.
+/// Whether an image is pulled for a job or for one of its steps. This is not a Unix user.
 pub(super) enum ImageUser<'a> {
     /// The job's ranks. Its nodes agree on one digest. The flag is set once the job is known to
     /// have had access to the image.
@@ -94,8 +94,11 @@ fn to_start_failure(
     );
     // Before the feature level `RESTORE_AND_ACCESS`, agents cannot decode `ImageCredentials` in the
     // attempt's record.
-    let is_step_supported = feature_level >= feature::RESTORE_AND_ACCESS;
-    let step = if is_step_supported { PrepareStep::ImageCredentials } else { PrepareStep::Image };
+    let step = if feature_level >= feature::RESTORE_AND_ACCESS {
+        PrepareStep::ImageCredentials
+    } else {
+        PrepareStep::Image
+    };
     StartFailure { step, reason }
 }
 
@@ -125,7 +128,7 @@ pub(super) async fn pull_image(
     staged: &StagedAssignment,
     image: &ImageSpec,
     account: &Account,
-    user: ImageUser<'_>,
+    pulled_for: ImageUser<'_>,
 ) -> Result<StagedImage, ImageFailure> {
     let reference = image.reference.parse::<Reference>();
     let reference = reference.map_err(|error| ImageFailure::job_error(error.to_string()))?;
@@ -163,7 +166,7 @@ pub(super) async fn pull_image(
         }
     };
     // The other nodes of the gang need not take part in a step.
-    let peer = layer_source_peer(staged).filter(|_| matches!(user, ImageUser::Job(_)));
+    let peer = layer_source_peer(staged).filter(|_| matches!(pulled_for, ImageUser::Job(_)));
     let volume = match &reference {
         Reference::File(file) => mounts::volume_of(staged, &file.path),
         Reference::Registry(_) => None,
@@ -186,7 +189,7 @@ pub(super) async fn pull_image(
     let mut pull = ImagePull::new(&staged.context.images, reference, requester)
         .for_assignment(staged.shim_input.id, claims_file);
     let is_image_file = host.is_none();
-    let digest = match user {
+    let digest = match pulled_for {
         ImageUser::Job(had_access) => {
             let digest = agree_on_digest(staged, image, &mut pull, is_image_file).await?;
             *had_access = true;
@@ -225,7 +228,7 @@ async fn agree_on_digest(
         None if !is_designated_resolver && !is_image_file => {
             pin_at_coordinator(staged, None).await?
         }
-        known_digest => known_digest,
+        spec_digest => spec_digest,
     };
     if let Some(digest) = known_digest.filter(|_| !is_image_file) {
         if let Some(spec_digest) = image.digest {
@@ -235,6 +238,8 @@ async fn agree_on_digest(
         }
         return Ok(digest);
     }
+    // Either no digest is pinned yet, or the image is a file, which each node checks against the
+    // pinned digest.
     let resolved_digest = match reusable_digest(image) {
         Some(previous_digest) => pull.resolve_for_later_attempt(previous_digest).await?,
         None => pull.resolve().await?,

@@ -49,13 +49,12 @@ impl AgentAutomaton {
         }
     }
 
-    /// The checkpoints to report again on a new control stream. The leader has received the reports
-    /// up to `last_received`. If one of those is still in the outbox (the agent's queue of
-    /// unacknowledged reports), and carries the latest checkpoint of its assignment, that
-    /// checkpoint is reported again.
+    /// The checkpoints to report again on a new control stream, because the agent cannot know
+    /// whether the cluster accepted them. Only a desired set would show a rejection, and a new
+    /// stream acknowledges the reports up to `last_received` before it delivers one.
     ///
-    /// This is needed because a new stream acknowledges the received reports before it delivers a
-    /// desired set, so the agent cannot know whether the cluster accepted them.
+    /// Returns each assignment's latest checkpoint, if its report is among those and is still in
+    /// the outbox (the agent's queue of unacknowledged reports).
     pub(super) fn checkpoints_to_resend(
         &self,
         last_received: Sequence,

@@ -45,6 +45,7 @@ fn assert_results(cluster: &Cluster, failed_items: &[u64]) {
         (0..100).map(|item| (item, (!failed_items.contains(&item)).then_some(2 * item)));
     assert!(actual_results.eq(expected_results), "{results:?}");
     assert_eq!(read_json_lines(cluster, "out/failed.jsonl"), failed_items);
+    // No intermediate files remain: only these two, and the marker `.yard-results-job`.
     assert_eq!(fs::read_dir(cluster.home.work_dir().join("out")).unwrap().count(), 3);
 }
 

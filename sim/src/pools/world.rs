@@ -52,7 +52,8 @@ pub(super) enum Event {
     /// An operator restores the original settings of the pool with this index. After the last
     /// fault, the operator also removes the budget.
     ResetPoolSettings(usize),
-    /// Ends the run if the cluster has settled. The value is the deadline for settling.
+    /// Ends the run if the cluster has settled. The value is the deadline for settling: until then,
+    /// an invariant about the end of the run may be *unsettled*, that is, not hold yet.
     CheckSettled(u64),
 }
 

@@ -1,5 +1,6 @@
 //! The files of a batch script's standard streams. The script writes to them directly, as in Slurm.
-//! A thread copies what they receive to the supervisor's own streams, for `yard logs`.
+//! A thread copies new output from the files to the stdout and stderr of this process, which
+//! supervises the script, so that `yard logs` shows it too.
 
 use super::Settings;
 use crate::failure::Failure;
@@ -15,7 +16,7 @@ use tokio::process::Command;
 /// How often the files are checked for new output.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The open files of a script.
+/// The open output files of a script, together with the file that it reads as stdin.
 #[derive(Debug)]
 pub(super) struct OutputFiles {
     stdin: File,
@@ -61,7 +62,9 @@ impl OutputFiles {
     }
 }
 
-/// Opens an output file, and creates its directory: Hydra does so only after `sbatch` has returned.
+/// Opens an output file, and creates its directory if necessary. Hydra's submitit launcher creates
+/// the directory only after `sbatch` has returned, when the job may already be running.
+///
 /// Writes always append, since a script and its steps may have the same file open.
 pub(crate) fn open_output_file(path: &Path, keeps_content: bool) -> Result<File, Failure> {
     let open = || {

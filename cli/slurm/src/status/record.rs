@@ -1,4 +1,5 @@
-//! A row of `squeue` or `sacct`: a job, a task of an array, or all pending tasks of one. No I/O.
+//! A row of `squeue` or `sacct`: a job or a task of an array. An array's pending tasks that have
+//! never started are *folded* into one row. No I/O.
 
 use super::state::{State, final_reason, pending_reason, task_state_of};
 use crate::description::Description;
@@ -28,7 +29,7 @@ pub(crate) struct Record {
     pub(crate) data: Rc<JobData>,
     /// Ascending; empty if the job is no array.
     pub(crate) indices: Vec<u32>,
-    /// Whether the row stands for all pending tasks, even if there is only one.
+    /// Whether the row stands for the folded tasks, even if there is only one.
     pub(crate) is_folded: bool,
     pub(crate) state: State,
     pub(crate) reason: &'static str,
@@ -45,9 +46,9 @@ pub(crate) struct Record {
 /// Which rows an array and a restarted job get.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RowChoice {
-    /// One row for each pending task.
+    /// Whether each pending task gets its own row, even if it has never started.
     pub(crate) unfolds_pending: bool,
-    /// A further row for each earlier attempt.
+    /// Whether the output has a further row for each earlier attempt (`sacct --duplicates`).
     pub(crate) has_earlier_attempts: bool,
 }
 
@@ -73,14 +74,15 @@ pub(super) fn records(
         ..v1::TaskRun::default()
     }];
     // The history keeps no tasks, so an archived array has one row.
-    let has_tasks = !data.task_ranges.is_empty();
+    let has_array_tasks = !data.task_ranges.is_empty();
     let mut rows = Vec::new();
     let mut pending_row: Option<Record> = None;
-    for range in if has_tasks { &data.task_ranges[..] } else { &whole_job } {
+    for range in if has_array_tasks { &data.task_ranges[..] } else { &whole_job } {
         let template = Record::new(&data, range);
-        for index in range_indices(range.tasks).filter(|index| !has_tasks || includes_task(*index))
+        for index in
+            range_indices(range.tasks).filter(|index| !has_array_tasks || includes_task(*index))
         {
-            if has_tasks
+            if has_array_tasks
                 && template.state == State::Pending
                 && range.attempt == 0
                 && !choice.unfolds_pending
@@ -91,8 +93,10 @@ pub(super) fn records(
                     .push(index);
                 continue;
             }
-            let row =
-                Record { indices: Vec::from_iter(has_tasks.then_some(index)), ..template.clone() };
+            let row = Record {
+                indices: Vec::from_iter(has_array_tasks.then_some(index)),
+                ..template.clone()
+            };
             let is_current = |number: u32| number == range.attempt && row.state != State::Pending;
             let task_attempts =
                 attempts.range((index, 0)..=(index, range.attempt)).map(|(_, attempt)| *attempt);
@@ -256,7 +260,8 @@ impl Record {
         items.reduce(|all, item| format!("{all},{item}")).filter(|_| self.reason == "Dependency")
     }
 
-    /// The absolute path of an output file of the batch script.
+    /// The absolute path of the batch script's output file with this name pattern. Without a
+    /// `pattern`, it is the file of stdout.
     pub(crate) fn output_path(&self, pattern: Option<&String>) -> Option<String> {
         let description = self.description();
         let node_name = self.nodes.first().map_or("%N", String::as_str);

@@ -1,5 +1,5 @@
-//! Verified reads from objects. An object is fetched in *blocks*, each of which has a checksum in
-//! the object's stub.
+//! Verified reads from objects. The bucket stores an object as *chunks*, each under its own path. A
+//! chunk is fetched in smaller *blocks*, each of which has a checksum in the object's stub.
 
 use super::{Bucket, BucketError, BucketObject, lock};
 use crate::limits::{BUCKET_CACHED_BLOCKS_MAX, BUNDLE_READ_BYTES_MAX};
@@ -72,7 +72,8 @@ impl Bucket {
         let start = offset % BUCKET_CHUNK_BYTES;
         let data = match self.client().await?.get_range(&path, start..start + len).await {
             Ok(data) => data,
-            // A missing bucket has the same status as a missing chunk, but cannot be listed.
+            // The error does not prove damage: a missing bucket has the same status as a missing
+            // chunk. So `is_intact` lists the chunks, which fails if the bucket is missing.
             Err(error) if self.is_intact(object).await? => return Err(self.request_error(&error)),
             Err(_) => return Err(BucketError::Damaged(object.name.clone())),
         };

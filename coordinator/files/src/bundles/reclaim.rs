@@ -125,7 +125,8 @@ impl BundleStore {
             }
             self.compact(&to_compact, cutoff_wall_ms)?;
         }
-        // This error cannot occur: the loop returns once it has taken the table.
+        // All rounds are used up, so try once more without eviction. The table is always still
+        // pending here, since the loop returns as soon as it takes the table.
         let table = pending_table.ok_or(BundleError::LengthMismatch)?;
         let now_wall_ms = self.env.wall_ms();
         self.with_index(|index, directory| {
@@ -238,7 +239,9 @@ impl BundleStore {
         let _rewrite_guard = lock(&self.rewrite_lock);
         let number = file.number;
         let name = &file.name;
-        if !self.with_index(|index, _| index.settings.is_code)? {
+        // A store holds either code bundles or output copies.
+        let is_code_store = self.with_index(|index, _| index.settings.is_code)?;
+        if !is_code_store {
             return self.mark_copy_damaged(file, cause);
         }
         // With this cutoff, all contents count as in use.

@@ -44,9 +44,9 @@ impl Api {
     }
 }
 
-/// The name under which nodes report the model that a user wrote. The model must be that of a node
-/// or of a managed pool's shape. A model that a guarantee or a quota has named is accepted too, so
-/// that those can be removed after its last node.
+/// Resolves a user's spelling of a GPU model to the name that nodes report. The model must be that
+/// of a node or of a managed pool's shape. A model that a guarantee or a quota has named is
+/// accepted too, so that the guarantee or quota can be removed even if no node has the model now.
 fn resolve_gpu_model(state: &State, text: &str) -> Result<String, Refusal> {
     let node_gpus = state.nodes.iter().flat_map(|(_, node)| node.inventory.devices.iter());
     let node_sizes = state.pools.iter().flat_map(|(_, pool)| pool.node_sizes.iter().flatten());

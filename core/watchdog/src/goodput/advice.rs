@@ -11,7 +11,7 @@ const GAIN_PPM_MIN: u64 = 20_000;
 /// The save time that is assumed if none was measured.
 const ASSUMED_SAVE_MS: u64 = 30_000;
 /// An assumed save takes at most the time between interruptions divided by this number.
-const ASSUMED_SAVES_PER_INTERRUPTION_MIN: u64 = 100;
+const ASSUMED_SAVE_LIMIT_DIVISOR: u64 = 100;
 /// The shortest interval that `checkpoint.every` accepts.
 const INTERVAL_MS_MIN: u64 = 1_000;
 
@@ -54,25 +54,29 @@ pub(super) fn advise(
     }
     let interruption_count = interruption_count(task, estimates);
     // Without an interruption, the time so far is a cautious estimate of the time between two.
-    let uptime_ms = working_ms / u64::from(interruption_count.max(1));
+    let time_between_interruptions_ms = working_ms / u64::from(interruption_count.max(1));
     let measured_save_ms = mean_save_ms(task);
     let save_ms = measured_save_ms
-        .unwrap_or(ASSUMED_SAVE_MS.min(uptime_ms / ASSUMED_SAVES_PER_INTERRUPTION_MIN));
-    let suggested_interval_ms = best_interval_ms(save_ms, uptime_ms).max(INTERVAL_MS_MIN);
+        .unwrap_or(ASSUMED_SAVE_MS.min(time_between_interruptions_ms / ASSUMED_SAVE_LIMIT_DIVISOR));
+    let suggested_interval_ms =
+        best_interval_ms(save_ms, time_between_interruptions_ms).max(INTERVAL_MS_MIN);
     let without_save = |period_ms: u64| period_ms.saturating_sub(measured_save_ms.unwrap_or(0));
     let observed_interval_ms = median_ms(checkpoint_periods_ms(estimates)).map(without_save);
-    // The time until a single checkpoint is no interval to report, but shows whether advice helps.
-    let interval_ms = observed_interval_ms
+    // If no attempt has shown an interval, use the time until the first checkpoint. That is good
+    // enough to estimate the gain, but is not reported.
+    let present_interval_ms = observed_interval_ms
         .or_else(|| median_ms(first_checkpoint_delays_ms(estimates)).map(without_save));
-    let efficiency_ppm = |interval_ms| efficiency_ppm(interval_ms, save_ms, uptime_ms);
-    let gain_ppm =
-        efficiency_ppm(suggested_interval_ms).saturating_sub(interval_ms.map_or(0, efficiency_ppm));
-    let is_supported = if interval_ms.is_some_and(|present_ms| present_ms < suggested_interval_ms) {
-        measured_save_ms.is_some()
-    } else {
-        interruption_count > 0
-    };
-    (is_supported && gain_ppm >= GAIN_PPM_MIN).then_some(CheckpointAdvice {
+    let efficiency_ppm =
+        |interval_ms| efficiency_ppm(interval_ms, save_ms, time_between_interruptions_ms);
+    let gain_ppm = efficiency_ppm(suggested_interval_ms)
+        .saturating_sub(present_interval_ms.map_or(0, efficiency_ppm));
+    // Advice to save less often needs a measured save time, and advice to save more often needs an
+    // actual interruption.
+    let suggests_fewer_saves =
+        present_interval_ms.is_some_and(|present_ms| present_ms < suggested_interval_ms);
+    let has_evidence =
+        if suggests_fewer_saves { measured_save_ms.is_some() } else { interruption_count > 0 };
+    (has_evidence && gain_ppm >= GAIN_PPM_MIN).then_some(CheckpointAdvice {
         suggested_interval_ms,
         interval_ms: observed_interval_ms,
         save_ms,
@@ -84,8 +88,9 @@ pub(super) fn advise(
 
 /// The expected share of the working time that is neither saving nor repeated: Meta's approximation
 /// (arXiv 2410.21680) without the restart time, which does not depend on the interval.
-fn efficiency_ppm(interval_ms: u64, save_ms: u64, uptime_ms: u64) -> u64 {
-    let kept_ppm = MILLION.saturating_sub(scale(interval_ms, MILLION / 2, uptime_ms));
+fn efficiency_ppm(interval_ms: u64, save_ms: u64, time_between_interruptions_ms: u64) -> u64 {
+    let kept_ppm =
+        MILLION.saturating_sub(scale(interval_ms, MILLION / 2, time_between_interruptions_ms));
     scale(kept_ppm, interval_ms, interval_ms.saturating_add(save_ms))
 }
 

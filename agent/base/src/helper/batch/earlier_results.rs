@@ -50,9 +50,11 @@ pub(super) struct EarlierResults<'a> {
 /// The results of one earlier job.
 enum Source {
     Merged(ResultsFile),
-    /// The directory of an item list in `batch.output`, which has a file per batch.
-    ListDirectory(PathBuf),
-    /// Copies on the coordinators. `downloaded` has the number and the file of one stored batch.
+    /// A directory in `batch.output` with an *item list* (the job's snapshot of `batch.items`), and
+    /// a result file for each batch.
+    ItemListDirectory(PathBuf),
+    /// Copies on the coordinators. Each is a *stored batch*: the results of one or more consecutive
+    /// batches. `downloaded` has the number and the file of the one that was downloaded last.
     StoredBatches {
         job_id: u64,
         downloaded: Option<(u32, ResultsFile)>,
@@ -112,12 +114,14 @@ impl<'a> EarlierResults<'a> {
             self.sources = Some(self.find_sources(store)?);
         }
         let sources = self.sources.as_deref_mut().unwrap_or_default();
-        // Avoid a request to each newer job. Those can only have replaced errors, not results.
+        // Try the likely source first, to avoid a request to each newer job. If all items succeeded
+        // there, it is up to date: a newer job replaces only errors.
         if let Some(index) = self.likely_source.take().filter(|index| *index > 0) {
             let lines = sources[index].read_batch(&self.location, store, batch)?;
             let pairs = lines.iter().zip(items);
             let results = Vec::from_iter(pairs.map(|(line, item)| parse_outcome(line, item)));
-            if results.iter().flatten().flatten().count() == items.len() {
+            let successes = results.iter().filter(|result| matches!(result, Some(Ok(_))));
+            if successes.count() == items.len() {
                 self.likely_source = Some(index);
                 return Ok(results);
             }
@@ -150,9 +154,10 @@ impl<'a> EarlierResults<'a> {
     fn find_sources(&self, store: &BatchStore) -> io::Result<Vec<Source>> {
         if matches!(self.location, Location::OutputDirectory) && store.has_earlier_results() {
             let mut sources = Vec::new();
-            // A job with a directory has not merged, so its batches are newer than the file.
+            // `results.jsonl` exists. A job deletes its directory once it has merged its batches
+            // into that file, so any remaining batches are newer, and come first.
             for job_id in &self.continuation.earlier_jobs {
-                sources.extend(list_directories(store, *job_id));
+                sources.extend(item_list_sources(store, *job_id));
             }
             sources.push(Source::Merged(ResultsFile::open(&store.results_path)?));
             return Ok(sources);
@@ -161,7 +166,7 @@ impl<'a> EarlierResults<'a> {
         for job_id in &self.continuation.earlier_jobs {
             let source_count = sources.len();
             match &self.location {
-                Location::OutputDirectory => sources.extend(list_directories(store, *job_id)),
+                Location::OutputDirectory => sources.extend(item_list_sources(store, *job_id)),
                 Location::Coordinators(agent) => {
                     sources.extend(stored_source(agent, store, *job_id)?)
                 }
@@ -188,22 +193,22 @@ impl Source {
         let batch_size = store.batch_size;
         match (self, location) {
             (Source::Merged(file), _) => file.read_batch(batch, batch_size),
-            (Source::ListDirectory(directory), _) => {
+            (Source::ItemListDirectory(directory), _) => {
                 match ResultsFile::open(&batch_path(directory, batch)) {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
                     file => file?.read_batch(0, batch_size),
                 }
             }
             (Source::StoredBatches { job_id, downloaded }, Location::Coordinators(agent)) => {
-                let batch_count =
+                let batches_per_copy =
                     stored_batch_size(store.read_item_count()?, batch_size) / batch_size;
-                let stored_batch = batch / batch_count;
+                let stored_batch = batch / batches_per_copy;
                 if downloaded.as_ref().is_none_or(|(number, _)| *number != stored_batch) {
                     let path = download(agent, store, *job_id, stored_batch, BATCH_FILE)?;
                     *downloaded = Some((stored_batch, ResultsFile::open(&path)?));
                 }
                 let (_, file) = downloaded.as_mut().expect("the batch has just been downloaded");
-                file.read_batch(batch % batch_count, batch_size)
+                file.read_batch(batch % batches_per_copy, batch_size)
             }
             (Source::StoredBatches { .. }, Location::OutputDirectory) => Ok(Vec::new()),
         }
@@ -240,11 +245,12 @@ impl ResultsFile {
     }
 }
 
-/// The item lists of a job in `batch.output`. Only one of them has batches.
-fn list_directories(store: &BatchStore, job_id: u64) -> impl Iterator<Item = Source> {
+/// The directories of a job's item lists in `batch.output`. Several attempts may each have written
+/// a list, but only one list has batches.
+fn item_list_sources(store: &BatchStore, job_id: u64) -> impl Iterator<Item = Source> {
     let entries = fs::read_dir(job_dir(&store.output_dir(), job_id)).into_iter().flatten();
     let paths = entries.flatten().map(|entry| entry.path());
-    paths.filter(|path| path.is_dir()).map(Source::ListDirectory)
+    paths.filter(|path| path.is_dir()).map(Source::ItemListDirectory)
 }
 
 /// The merged results of a job on the coordinators, or else its batches; `None` if it has neither.
@@ -264,6 +270,9 @@ fn stored_source(
 
 /// Downloads a file of an earlier job's copy, replacing that job's previous download. Returns its
 /// path. The file is empty or truncated if no coordinator has all of it.
+///
+/// `copy` is `RESULTS_OUTPUT` for the merged results, `"items"` for the item list, or the number of
+/// a stored batch.
 fn download(
     agent: &AgentClient,
     store: &BatchStore,

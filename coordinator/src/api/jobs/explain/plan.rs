@@ -1,7 +1,7 @@
 //! `yard plan`: submits a job to a copy of the state, and explains it there as `yard why` would.
 //!
-//! **Invariant:** nothing outside the copy is read by the job's id. A real submission may get the
-//! same id at any time.
+//! **Invariant:** the job's id is never used to look up data outside the copy, because a real
+//! submission may get the same id at any time.
 
 use super::{SchedulingExplanation, most_relevant_task, policies};
 use crate::api::Api;
