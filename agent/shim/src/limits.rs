@@ -61,8 +61,8 @@ pub(crate) const EXEC_SESSIONS_MAX: usize = 16;
 
 // --- Stall detection -------------------------------------------------------------------------
 
-/// How many TCP connections of a node, and how many open files of an assignment, are scanned for
-/// traffic.
+/// How many TCP connections of a node, and how many sockets of an assignment, are scanned for
+/// traffic. It also limits the open files that are checked per process.
 pub(crate) const SAMPLED_SOCKETS_MAX: usize = 262_144;
 
 // --- Checkpoints -----------------------------------------------------------------------------
@@ -88,8 +88,8 @@ pub(crate) const CHECKPOINT_NOTES_MAX: usize = 8;
 
 // --- Chains ----------------------------------------------------------------------------------
 
-/// How many files and directories of a sandbox are compared between two tasks of a chain. A sandbox
-/// with more runs only one task.
+/// How many files and directories of a sandbox are compared between two tasks of a chain. If a
+/// sandbox has more, it is not reused, and so runs only one task.
 pub(crate) const REUSED_SANDBOX_ENTRIES_MAX: usize = 1_000_000;
 
 // --- Metrics ---------------------------------------------------------------------------------
@@ -105,9 +105,9 @@ pub(crate) const METRIC_DIRECTORY_ENTRIES_MAX: usize = 10_000;
 /// How many new bytes of an attempt's logs are searched for step counters in one sampling round. If
 /// there are more, only the end of each log is read.
 pub(crate) const PROGRESS_LOG_BYTES_MAX: u64 = 256 << 10;
-/// How many batches of an attempt's metrics wait for the next sampling round. A further one
-/// replaces the newest.
+/// How many batches of training steps from an attempt's metrics may wait for the next sampling
+/// round. A further batch replaces the newest one.
 pub(crate) const PENDING_METRIC_STEPS_MAX: usize = 64;
-/// The size of a saved progress tracker. A restarted agent ignores a larger one, and reads the end
-/// of the logs instead.
+/// The maximum size of a saved progress tracker. A restarted agent ignores a larger one, and reads
+/// the end of the logs instead.
 pub(crate) const PROGRESS_TRACKER_BYTES_MAX: usize = 8 << 20;

@@ -234,8 +234,8 @@ impl UsageSampler {
             stall_reports: Vec::new(),
             next_delay: Duration::from_millis(SAMPLE_INTERVAL_MS),
         };
-        // The lock is not held while sampling, so a concurrent query finds no sample rather than
-        // blocking.
+        // The lock is not held while sampling, and the shared map is empty meanwhile. So a
+        // concurrent query finds no sample, but does not block.
         for assignment in running_assignments.iter().take(SAMPLED_ASSIGNMENTS_MAX) {
             let mut old_history = old_histories.remove(&assignment.id);
             if let Some(history) = &mut old_history
@@ -254,7 +254,8 @@ impl UsageSampler {
                 &mut node_sample,
                 was_queried_recently,
             );
-            // Most tasks of an array have exited before their second sample.
+            // The progress of an array's task is tracked only from its second sample on, since most
+            // such tasks have exited by then.
             if history.previous_sample.is_some() || !history.info.is_array {
                 progress.observe(paths, &history.info, *assignment);
             }
@@ -350,7 +351,8 @@ impl AssignmentInfo {
 }
 
 impl SampleHistory {
-    /// Keeps idle ranks idle at the next sample, unless they write logs or use a GPU.
+    /// Makes the timers that are idle ignore the next sample's CPU time, I/O and traffic, which a
+    /// probe has caused. New logs and a busy GPU still count as activity.
     fn ignore_next_usage(&mut self) {
         self.idle_timer.ignore_next_usage();
         self.rank_idle_timers.values_mut().for_each(IdleTimer::ignore_next_usage);
@@ -438,7 +440,8 @@ impl SampleHistory {
         let mut idle_timer = update_timer(idle_timer, sample.activity, info.rank_count);
         let mut rank_idle_timers = BTreeMap::new();
         for (rank, activity) in &sample.activity_by_rank {
-            let rank_timer = update_timer(old_rank_timers.remove(rank), *activity, 1);
+            let rank_count = 1;
+            let rank_timer = update_timer(old_rank_timers.remove(rank), *activity, rank_count);
             // One active rank makes the assignment active, even if its activity is below the noise
             // threshold of all ranks together.
             if rank_timer.was_active() {

@@ -1,5 +1,5 @@
-//! Builds the processes of a job step on this node. The job itself sends the description, so it may
-//! choose anything that the job's user could choose for a child process, and nothing more.
+//! Builds the processes of a job step on this node. The step's description comes from the job, and
+//! is not trusted: it may set only what the job's user could set for any child process.
 
 use super::container::Container;
 use super::environment::Variables;
@@ -26,7 +26,7 @@ use yard_steps::protocol::{Image, MpiLaunch, MpiProtocol, NodeLaunch, RankLaunch
 /// The mounted image of a step.
 pub(crate) type StepContainer = Rc<Container>;
 
-/// The image of a step, in the form of a job's.
+/// Converts a step's image settings to the type that describes a job's image.
 pub(crate) fn image_spec(image: &Image) -> ImageSpec {
     ImageSpec {
         reference: image.reference.as_str().into(),
@@ -58,7 +58,7 @@ impl Sandbox {
         self.shim_dir.join("step-bin")
     }
 
-    /// Makes a step's relative paths start at the job's working directory on this node.
+    /// Resolves a step's relative paths against the job's working directory on this node.
     pub(crate) fn resolve_step_paths(&self, launch: &mut NodeLaunch) {
         let workdir = PathBuf::from(self.workdir.to_string_lossy().as_ref());
         for path in launch.node_paths_mut() {
@@ -67,8 +67,8 @@ impl Sandbox {
         }
     }
 
-    /// Links these names to `yard`, in a directory that only steps with aliases have on their
-    /// `PATH`.
+    /// Creates a symlink to `yard` under each of these names. The links' directory is on the `PATH`
+    /// only of steps that request aliases.
     pub(crate) fn link_program_aliases(&self, names: &[String]) -> io::Result<()> {
         let is_valid = |name: &String| yard_common::name::is_name(name);
         let directory = self.alias_directory();
@@ -91,8 +91,8 @@ impl Sandbox {
         self.shim_dir.join("step-aliases")
     }
 
-    /// The stack size limit for a step's ranks, if it is above the job's default. A script raises
-    /// it with `ulimit -s`, which may not exceed the hard limit either.
+    /// The stack size limit for a step's ranks, if the job sets none and the step requests more
+    /// than the node's soft limit. As with `ulimit -s` in a script, the hard limit caps the value.
     fn raised_stack_limit(&self, requested_bytes: u64) -> Option<ProcessLimit> {
         let (soft_limit, hard_limit) = getrlimit(Resource::RLIMIT_STACK).ok()?;
         let is_raised = self.launch.limits.stack.is_none() && requested_bytes > soft_limit;
@@ -104,13 +104,14 @@ impl Sandbox {
 impl TaskLaunch {
     /// The variables that this node sets for the job's processes.
     pub(crate) fn node_variables(&self, sandbox: &Sandbox) -> Variables {
-        let mut variables = sandbox.environment(&self.context, Some(0));
+        let first_local_rank = Some(0);
+        let mut variables = sandbox.environment(&self.context, first_local_rank);
         sandbox.exclude_bridge_interfaces(&mut variables);
         variables
     }
 
-    /// The processes of a step's ranks on this node. `start_variables` apply to all of them, and
-    /// `server_variables` to each local rank of a PMIx server.
+    /// The processes of a step's ranks on this node. `start_variables` apply to all of them.
+    /// `server_variables` has the variables from the step's PMIx server, if any, by local rank.
     pub(crate) fn step_processes(
         &self,
         sandbox: &Sandbox,
@@ -203,7 +204,8 @@ impl TaskLaunch {
         container: Option<&StepContainer>,
     ) -> Variables {
         let mut variables = self.node_variables(sandbox);
-        // The shim finds the job's processes by one of its own variables.
+        // A step cannot unset `YARD_` variables, since `YARD_ASSIGNMENT` identifies the job's
+        // processes.
         variables
             .retain(|name, _| name.starts_with("YARD_") || !launch.unset_variables.contains(name));
         variables.extend(launch.variables.clone());

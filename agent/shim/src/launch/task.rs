@@ -342,7 +342,7 @@ impl Sandbox {
         self.local_ranks().map(|local_rank| (local_rank, pipe_path(local_rank))).collect()
     }
 
-    /// The local ranks that the shim starts, or creates pipes for.
+    /// The local ranks that the shim starts or, if a launcher starts them, creates pipes for.
     fn local_ranks(&self) -> std::ops::Range<u32> {
         let rank_count = self.shim_input.assignment.this_node().map_or(0, |node| node.rank_count);
         match self.launch.start_mode {
@@ -404,7 +404,7 @@ impl Sandbox {
         .map(Some)
     }
 
-    /// A `yard` subcommand that runs as root, before any of the job's own programs.
+    /// A `yard` subcommand that runs as root, for a prepare step or to mount a job step's image.
     pub(crate) fn root_helper_process(
         &self,
         subcommand: &str,
@@ -498,8 +498,8 @@ impl Sandbox {
         first_task.ok_or_else(|| self.shim_input.assignment.inconsistency_error())
     }
 
-    /// The shell of an exec session: the image's shell in a container. Otherwise the user's login
-    /// shell, or the job's shell if the account has logins disabled.
+    /// The shell of an exec session. In a container, that is the image's shell. Otherwise it is the
+    /// user's login shell, or the job's shell if the account has logins disabled.
     fn exec_shell(&self) -> String {
         if let Some(container) = &self.container {
             return container.root.info.shell.clone();

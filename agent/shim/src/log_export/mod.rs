@@ -94,8 +94,8 @@ impl LogExport {
         }
     }
 
-    /// The path of the file for a stream, relative to the target directory. `source` is what
-    /// printed the stream, not the export's writer. Rank numbers are unique in the gang. The
+    /// The path of the file for a stream, relative to the target directory. `source` is the rank,
+    /// launcher or prepare step that printed the stream. Rank numbers are unique in the gang. The
     /// launcher and the prepare steps produce logs on every node, so their paths include the node's
     /// name.
     pub fn relative_path(&self, source: WriterId, kind: StreamKind) -> String {

@@ -18,8 +18,8 @@ enum EventFileWriter {
     LocalProcess(u32),
 }
 
-/// Returns "another host" or "another job" if that is what wrote an event file, and `None` if this
-/// job may have written it.
+/// Describes the writer of an event file as "another host" or "another job". Returns `None` if this
+/// job may have written the file.
 pub(super) fn describe_other_writer(path: &str) -> Option<&'static str> {
     match writer_from_path(path, nix::unistd::gethostname().ok()?.to_str()?) {
         EventFileWriter::Unknown => None,

@@ -79,7 +79,8 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     // Block all signals. A stop signal is meant for the ranks, and this process must still read
     // their last values.
     let _ = SigSet::all().thread_block();
-    // The configuration arrives on stdin in the same way as a cache request, but needs no response.
+    // The configuration arrives on stdin in the same way as the request of a cache helper. This
+    // helper writes no response lines.
     let result = read_request().and_then(|(config, _)| match arguments.next().as_deref() {
         Some("baseline") => save_baseline(config),
         _ => follow_sources(&config),

@@ -123,9 +123,9 @@ impl RankTracker {
         actions
     }
 
-    /// Returns the action that reports a missing rank. A rank is missing if it has exited after
-    /// fewer sessions than another rank that is still in a session, since that other rank would
-    /// wait forever. Each rank is reported once.
+    /// Returns the action that reports a missing rank, once per rank. A rank is *missing* if it has
+    /// exited without starting a session that another rank is still in. That other rank would wait
+    /// for it forever.
     fn report_missing_rank(&mut self) -> Option<PmixAction> {
         let ranks_in_session = self.ranks.iter().filter(|rank_state| rank_state.is_in_session);
         let session_count_max =

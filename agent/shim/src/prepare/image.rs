@@ -117,8 +117,8 @@ fn install_helper(sandbox: &Sandbox, directory: PathBuf) -> Result<(), PrepareEr
         .map_err(|source| PrepareError::FileAccess { path: directory, source })
 }
 
-/// Builds the input of the helper that mounts the image of a job step. `name` distinguishes its
-/// writable layer from those of other steps.
+/// Builds the input of the helper that mounts the image of a job step. `name` is the subdirectory
+/// for the step's writable layer, and must be unique in the assignment.
 pub(crate) fn build_step_root_fs_request(
     sandbox: &Sandbox,
     (image, staged_image): (&protocol::Image, StagedImage),

@@ -1,6 +1,6 @@
-//! The prepare steps for the job's inputs. One helper checks them with the job's view of the file
-//! system. Two more copy them to the node's caches, if the job requests that. Each helper responds
-//! with one line per input, which the next step reads.
+//! The prepare steps for the job's inputs. One helper program checks the inputs with the job's view
+//! of the file system. Two more helpers copy inputs to the node's caches, if the job requests that.
+//! Each helper responds with one line per input, which later steps read.
 //!
 //! The *shared cache* (`CacheKind::PublicInputs`) holds inputs from public volumes, which every
 //! user may read. Each account also has its own cache (`CacheKind::Inputs`).
@@ -40,8 +40,8 @@ impl Step for CheckInputs {
         "inputs"
     }
 
-    /// Makes the job's user the owner of the inputs that are other jobs' outputs, which the agent
-    /// has already downloaded. Also passes the agent's notes about them on to the preparation log.
+    /// Makes the job's user the owner of the directory to which the agent has downloaded the inputs
+    /// that are other jobs' outputs. Also adds the agent's notes about them to the preparation log.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         if sandbox.launch.inputs.iter().all(|input| input.producer_job.is_none()) {
             return Ok(());
@@ -227,8 +227,8 @@ fn write_request_file(
     cache::write_request(&sandbox.shim_dir, cache_kind, &request)
 }
 
-/// The step program for a copy helper. It needs no timeout, since the helper enforces the one in
-/// its request.
+/// The step program for a copy helper. It needs no timeout, since the helper itself enforces the
+/// request's `copy_timeout_ms`.
 fn copy_program(process: Process, name: &'static str) -> StepProgram {
     StepProgram {
         process,

@@ -1,5 +1,5 @@
-//! Prepares NCCL's RAS server and PyTorch's flight recorder. Afterwards, keeps the dumps that
-//! PyTorch has written, as it does when a collective times out.
+//! Prepares NCCL's RAS server and PyTorch's flight recorder. After the assignment, keeps the flight
+//! recorder's dumps with the logs. PyTorch writes a dump when a collective times out.
 
 use super::{FinishedAssignment, Step};
 use crate::launch::Sandbox;

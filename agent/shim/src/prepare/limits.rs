@@ -102,8 +102,8 @@ fn process_limits(requested_limits: &launch::ResourceLimits) -> (Vec<ProcessLimi
     (limits, notes)
 }
 
-/// The shim's hard limit, if it cannot be raised to `value`; otherwise `None`. This function does
-/// raise the limit, since only trying shows whether that is permitted.
+/// Tries to raise the shim's hard limit to `value`. Returns the unchanged hard limit if that fails,
+/// and `None` if the limit now allows `value`.
 fn hard_limit_if_unraisable(resource: Resource, value: u64) -> Option<u64> {
     let (soft_limit, hard_limit) = getrlimit(resource).ok()?;
     let has_failed = value > hard_limit && setrlimit(resource, soft_limit, value).is_err();

@@ -34,7 +34,7 @@ impl Step for LinkMetricsSocket {
         Ok(())
     }
 
-    /// The link in the scratch directory is removed with that directory.
+    /// Removes the link in the node's `/tmp`. The other link is removed with the scratch directory.
     fn undo(&self, finished_assignment: &FinishedAssignment<'_>) {
         let shim_dir = finished_assignment.paths.shim_dir(finished_assignment.input.id);
         // Either call fails if there is no link.
@@ -42,8 +42,8 @@ impl Step for LinkMetricsSocket {
     }
 }
 
-/// Links to `socket` from both directories that later steps may give the job as `/tmp`: the node's
-/// and its own. Returns the link's path as the job sees it.
+/// Creates a symlink to `socket` in both the node's `/tmp` and the job's private one, since a later
+/// step decides which of them the job gets. Returns the link's path as the job sees it.
 fn create_links(sandbox: &Sandbox, socket: &Path) -> io::Result<PathBuf> {
     // The name is random, so that other users cannot take it, and hidden from `rm /tmp/*`.
     let name = format!(".yard-metrics-{:016x}", rand::random::<u64>());

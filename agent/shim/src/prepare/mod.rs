@@ -92,7 +92,8 @@ pub(crate) const PREPARE_STEPS: &[&dyn Step] = &[
     &path_outputs::WriteCollectionPlan,
 ];
 
-/// The steps by which a spare fills its cache of Python packages, in the same order.
+/// The steps with which a spare node fills its cache of Python packages. They are a subset of
+/// `PREPARE_STEPS`, in the same order.
 pub(crate) const PACKAGE_PREFETCH_STEPS: &[&dyn Step] = &[
     &limits::ApplyLimits,
     &scratch::CreateScratch,
@@ -120,8 +121,8 @@ pub(crate) trait Step: Sync {
     }
 
     /// Builds the step's program, if it has one, which must succeed before the next step. The
-    /// program runs like a rank: as the job's user, in the job's cgroup and under the lease.
-    /// Processes that it leaves behind are killed when it exits.
+    /// program runs like a rank: in the job's cgroup, under the lease and, unless its `Process` is
+    /// privileged, as the job's user. Processes that it leaves behind are killed when it exits.
     fn build_program(&self, _: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         Ok(None)
     }
@@ -163,8 +164,8 @@ pub struct FinishedAssignment<'a> {
     pub remove_directory: &'a dyn Fn(&Path),
 }
 
-/// Records the locality key of a cache entry. Without that record, later jobs may be placed on
-/// nodes that lack the entry.
+/// Records the locality key of a cache entry, so that the scheduler prefers this node for jobs that
+/// need the entry. An error is only logged, since it affects only that preference.
 fn record_cache_locality(sandbox: &Sandbox, key: Option<LocalityKey>, entry: &Path) {
     let paths = Paths::new(&sandbox.shim_input.settings.data_directory);
     let result = key.map_or(Ok(()), |key| cache::record_locality_key(&paths, key, entry));

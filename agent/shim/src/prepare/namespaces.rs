@@ -1,5 +1,6 @@
 //! Gives an attempt private shared memory and temporary directories on a node. Other jobs cannot
-//! see their contents, which are deleted with the attempt.
+//! see their contents, which are deleted with the attempt. The job's mount namespace also gets its
+//! directory for managed checkpoints and its own `/etc/hosts`, if the job needs them.
 
 use super::{Step, scratch};
 use crate::checkpoints::managed::Directories;
@@ -107,7 +108,8 @@ impl Step for CreateNamespaces {
             {
                 settings.dir = path.to_string_lossy().into();
             }
-            // A read-only `/run` must not cost the job its private `/tmp` and its volumes.
+            // Mounting the checkpoint directory may have failed, for example because `/run` is
+            // read-only. The job must still get its other mounts.
             if mounts.tmp.is_some() || mounts.hosts_file.is_some() || has_mounts {
                 set_up_mounts(sandbox, &mounts);
             }
@@ -121,13 +123,14 @@ pub(super) fn hosts_file(sandbox: &Sandbox) -> PathBuf {
     sandbox.shim_dir.join("hosts")
 }
 
-/// Writes the node's `/etc/hosts` with the gang's nodes. Programs for Slurm connect to nodes by
-/// name, and the names of VMs that a pool has created are in no DNS.
+/// Writes the job's copy of `/etc/hosts`, with an entry for each of the gang's nodes. Programs
+/// written for Slurm connect to nodes by name, but DNS does not know the VMs that a pool has
+/// created.
 fn write_hosts_file(sandbox: &Sandbox) -> Result<PathBuf, PrepareError> {
     let nodes = sandbox.shim_input.assignment.nodes.iter();
     let nodes = nodes.filter(|node| node.address.parse::<IpAddr>().is_ok());
     let addresses = nodes.map(|node| (node.name.as_str(), node.address.as_str())).collect();
-    let text = with_hosts(&fs::read_to_string(HOSTS_FILE).unwrap_or_default(), &addresses);
+    let text = set_host_addresses(&fs::read_to_string(HOSTS_FILE).unwrap_or_default(), &addresses);
     let path = hosts_file(sandbox);
     let result = fs::write(&path, text)
         .and_then(|()| fs::set_permissions(&path, Permissions::from_mode(0o644)));
@@ -135,9 +138,10 @@ fn write_hosts_file(sandbox: &Sandbox) -> Result<PathBuf, PrepareError> {
     Ok(path)
 }
 
-/// Edits a hosts file so that each name has exactly its address. A lookup returns all entries of a
-/// name, such as Debian's 127.0.1.1, and scripts expect one address from `hostname -i`.
-fn with_hosts(file: &str, addresses: &BTreeMap<&str, &str>) -> String {
+/// Edits the text of a hosts file so that each name in `addresses` has one entry, with that
+/// address. Other entries of the name, such as Debian's 127.0.1.1, are removed: a lookup returns
+/// all entries, but scripts expect one address from `hostname -i`.
+fn set_host_addresses(file: &str, addresses: &BTreeMap<&str, &str>) -> String {
     let mut missing: BTreeMap<String, &str> =
         addresses.iter().map(|(name, address)| (name.to_string(), *address)).collect();
     let mut text = String::new();
@@ -278,8 +282,8 @@ fn open_directory(path: &str) -> nix::Result<OwnedFd> {
     open(path, OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC, Mode::empty())
 }
 
-/// Mounts the job's private directories in the current mount namespace. Returns those that are
-/// not part of the scratch directory.
+/// Mounts the job's private directories in the current mount namespace. Returns handles to the
+/// mounted `/dev/shm` and `/dev/mqueue`.
 fn mount_private_directories(mounts: &PrivateMounts) -> nix::Result<Vec<OwnedFd>> {
     const NONE: Option<&str> = None;
     // Later mounts on the node propagate into this namespace, but not the other way.
@@ -290,7 +294,7 @@ fn mount_private_directories(mounts: &PrivateMounts) -> nix::Result<Vec<OwnedFd>
         mount(Some(checkpoint_dir), Checkpoint::MANAGED_DIR, NONE, MsFlags::MS_BIND, NONE)?;
     }
     if let Some(hosts_file) = &mounts.hosts_file {
-        // A node without that file must not cost the job its other mounts.
+        // Ignore errors: if the node has no `/etc/hosts`, the job must still get its other mounts.
         let _ = mount(Some(hosts_file), HOSTS_FILE, NONE, MsFlags::MS_BIND, NONE);
     }
     let mut ipc_directories = Vec::new();
@@ -355,7 +359,7 @@ mod tests {
         let file = "# comment\n127.0.0.1 localhost a\n127.0.1.1 b\n10.0.0.2 b.example b # b\n";
         let addresses = BTreeMap::from([("a", "10.0.0.1"), ("b", "10.0.0.2")]);
         assert_eq!(
-            with_hosts(file, &addresses),
+            set_host_addresses(file, &addresses),
             "127.0.0.1 localhost\n10.0.0.2 b.example b\n10.0.0.1 a\n"
         );
     }

@@ -1,6 +1,6 @@
-//! Two prepare steps. One is for the outputs that are paths below the working directory. The other
-//! writes the *collection plan*, a file that lists the paths that the agent collects after the
-//! ranks have exited.
+//! Two prepare steps. One sets the variables of the outputs that are paths below the working
+//! directory. The other writes the *collection plan*, a file that lists the paths that the agent
+//! collects after the ranks have exited.
 //!
 //! Nothing is created for these outputs: scripts may expect to create, replace or rename the path.
 //! Both steps come after the image is mounted, since the image may set the working directory.
@@ -51,8 +51,9 @@ impl Step for WriteCollectionPlan {
         let path = sandbox.shim_dir.join(COLLECTION_PLAN_FILE);
         let file_error = |source| PrepareError::FileAccess { path: path.clone(), source };
         build_collection_plan(sandbox)?.write(&sandbox.shim_dir).map_err(file_error)?;
-        // Uploaded files are recognized by their contents. Other files of the prepare steps must be
-        // older than the plan, or they would be taken for results.
+        // Files that the prepare steps have created must be older than the plan, or they would
+        // count as results. That does not apply to uploaded code, which is recognized by its
+        // contents.
         let launch = &sandbox.launch;
         if launch.prepare.is_some() || launch.package_file.is_some() || launch.image.is_some() {
             wait_for_tick(std::fs::File::open(&path).map_err(file_error)?.as_fd());

@@ -1,5 +1,5 @@
-//! The job's scratch directory on the node. Root owns it until all mounts in it are done, so that
-//! the job cannot replace a mount target.
+//! The job's scratch directory on the node. Root owns it until `CreateNamespaces` has mounted its
+//! `tmp`, so that the job cannot replace a path that root creates or mounts until then.
 
 use super::{FinishedAssignment, Step};
 use crate::launch::Sandbox;

@@ -1,6 +1,6 @@
-//! The directory that all nodes of a gang share, `YARD_SHARED_TEMP`. It is below the agent's
-//! setting `shared_dir`, on network storage that may hang or deny root access. So programs that run
-//! as the job's user create and remove it.
+//! The directory that all nodes of a gang share, `YARD_SHARED_TEMP`. It is below the path in the
+//! agent's setting `shared_dir`, on network storage that may hang or deny root access. So it is
+//! created and removed by programs that run as the job's user.
 
 use super::{FinishedAssignment, Step, StepProgram};
 use crate::launch::Sandbox;

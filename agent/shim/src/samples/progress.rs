@@ -30,13 +30,13 @@ use yard_watchdog::rhythm::{LogId, ReportKind, ReportedSteps, Tracker};
 
 /// The file of the tracker, in the shim's directory.
 const TRACKER_FILE: &str = "rhythm";
-/// Of the time between two observations by one agent process, only this much counts. The rest means
-/// that the node was suspended.
+/// The most time that counts between two observations by the same agent process. A longer gap means
+/// that the node was suspended, so the excess is added to `suspended_ms`.
 const OBSERVATION_GAP_MS_MAX: u64 = 10_000;
-/// How long after a probe the ranks may still be working for it.
+/// How long a probe may keep the ranks busy, for example with writing dumps.
 const PROBE_AFTEREFFECT_MS: u64 = 6_000;
 
-/// A running task, as a probe needs to know it.
+/// The identity and the processes of a running task that is to be probed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ProbeTarget {
     /// The job.
@@ -64,7 +64,7 @@ pub(super) struct ProgressTrackers {
     probed_until_ms: Mutex<BTreeMap<AssignmentId, u64>>,
 }
 
-/// The progress of one task. Times are those of the boot clock, less `suspended_ms`.
+/// The progress of one task. Times are by the boot clock, minus `suspended_ms`.
 #[derive(Clone, Debug, Default, Encode, Decode)]
 struct TaskTracker {
     #[n(0)]
@@ -77,6 +77,7 @@ struct TaskTracker {
     /// The number of the last checkpoint report that was seen.
     #[n(3)]
     checkpoint_number: Option<u64>,
+    /// The total time for which the node was suspended while this task ran.
     #[n(4)]
     suspended_ms: u64,
     /// The time of the last observation; `None` before the first.
@@ -85,7 +86,8 @@ struct TaskTracker {
 }
 
 impl UsageSampler {
-    /// Takes the steps of a file in the metrics spool as progress. A file may be passed repeatedly.
+    /// Records the training steps in a file of the metrics spool as progress. `recording` is the
+    /// file's content. A file may be passed repeatedly.
     pub fn record_metrics(&self, file: &SpoolFile, recording: &[u8]) {
         lock(&self.state.progress.metric_steps).record(file, recording, boot_clock_ms());
     }
@@ -132,8 +134,8 @@ impl UsageSampler {
         }
     }
 
-    /// Announces that a probe is about to make the ranks of an assignment compute and write, so
-    /// that stall detection does not take this for activity.
+    /// Records that a probe is about to make the ranks of an assignment compute and write, so that
+    /// stall detection does not count that usage as activity.
     pub fn expect_probe_activity(&self, id: AssignmentId) {
         let until_ms = boot_clock_ms() + PROBE_AFTEREFFECT_MS;
         lock(&self.state.progress.probed_until_ms).insert(id, until_ms);
@@ -146,7 +148,7 @@ impl ProgressTrackers {
         self.observe_locked(&mut lock(&self.by_assignment), paths, info, running);
     }
 
-    /// Forgets all tasks but these.
+    /// Forgets the tasks that are no longer running.
     pub(super) fn retain(&self, running_assignments: &[RunningAssignment]) {
         let position_of = |id: &AssignmentId| {
             let running = running_assignments.iter().find(|running| running.id == *id);
@@ -220,7 +222,8 @@ impl TaskTracker {
         self
     }
 
-    /// Returns whether there was anything new.
+    /// Passes the task's new logs, metric steps and checkpoint report to `tracker`. Returns whether
+    /// there were any.
     fn observe(
         &mut self,
         attempt_logs: &AttemptLogs,
@@ -231,15 +234,15 @@ impl TaskTracker {
         let now_ms = boot_ms.saturating_sub(self.suspended_ms);
         // Anything new is from after the last observation, even if the wall clock has changed.
         let earliest_ms = self.observed_at_ms.replace(now_ms).unwrap_or(0);
-        let time_of_age = |age_ms: u64| now_ms.saturating_sub(age_ms).max(earliest_ms);
+        let time_ms_at_age = |age_ms: u64| now_ms.saturating_sub(age_ms).max(earliest_ms);
         let chunks = logs::read_new_chunks(attempt_logs, &mut self.log_offsets);
         let now_wall_ms = wall_ms();
         for chunk in &chunks {
-            let at_ms = time_of_age(now_wall_ms.saturating_sub(chunk.written_wall_ms));
+            let at_ms = time_ms_at_age(now_wall_ms.saturating_sub(chunk.written_wall_ms));
             self.tracker.record_log(chunk.log, &chunk.bytes, chunk.follows_gap, at_ms);
         }
         for steps in &metric_steps {
-            let at_ms = time_of_age(boot_ms.saturating_sub(steps.at_ms));
+            let at_ms = time_ms_at_age(boot_ms.saturating_sub(steps.at_ms));
             self.tracker.record_steps(ReportKind::Metrics, ReportedSteps { at_ms, ..*steps });
         }
         let checkpoint =
@@ -248,7 +251,7 @@ impl TaskTracker {
             let count = self.checkpoint_number.map_or(1, |number| report.number - number);
             let accepted_at = checkpoint_accepted_at(shim_dir);
             let age = accepted_at.and_then(|time| time.elapsed().ok()).unwrap_or_default();
-            let at_ms = time_of_age(age.as_millis().try_into().unwrap_or(u64::MAX));
+            let at_ms = time_ms_at_age(age.as_millis().try_into().unwrap_or(u64::MAX));
             let steps = ReportedSteps { step: report.step, count, at_ms };
             self.tracker.record_steps(ReportKind::Checkpoints, steps);
             self.checkpoint_number = Some(report.number);
@@ -257,8 +260,9 @@ impl TaskTracker {
     }
 
     fn save(&self, shim_dir: &Path) {
-        // Without progress, the logs hold all that a restarted agent needs.
-        if self.tracker.progress(0).is_none() {
+        // Until the task makes progress, a restarted agent can rebuild the tracker from the logs.
+        let any_time_ms = 0;
+        if self.tracker.progress(any_time_ms).is_none() {
             return;
         }
         // The old file is removed first: on ext4, a rename over it would force a write to disk. An

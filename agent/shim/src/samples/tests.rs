@@ -169,7 +169,7 @@ fn a_usage_query_enables_traffic_sampling_temporarily() {
 }
 
 #[test]
-fn the_usage_that_a_probe_causes_is_no_activity() {
+fn the_usage_that_a_probe_causes_does_not_count_as_activity() {
     let mut history = history_of(&[fake_sample(0, 0, 0, 0), fake_sample(5_000, 0, 0, 0)]);
     history.ignore_next_usage();
     for (taken_at_ms, cpu_us, idle_ms) in [(10_000, 9_000_000, 10_000), (15_000, 18_000_000, 0)] {

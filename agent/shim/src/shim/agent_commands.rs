@@ -39,8 +39,8 @@ impl Shim {
                 Ok(())
             }
             ToShim::TruncateChain(task_count) => self.truncate_chain(*task_count),
-            ToShim::SignalStop => self.begin_stop(/* samples_first */ false),
-            ToShim::SampleAndStop => self.begin_stop(/* samples_first */ true),
+            ToShim::SignalStop => self.begin_stop(/* should_sample_stacks */ false),
+            ToShim::SampleAndStop => self.begin_stop(/* should_sample_stacks */ true),
             ToShim::Kill => {
                 if self.journal.recorded_state.is_reaped {
                     self.journal.report_to_agent(FromShim::Reaped);
@@ -106,14 +106,17 @@ impl Shim {
         Ok(())
     }
 
-    /// Sends the stop signal once, and starts no further task.
-    fn begin_stop(&mut self, samples_first: bool) -> Result<(), ShimError> {
+    /// Sends the stop signal once, and starts no further task. With `should_sample_stacks`, the
+    /// signal may be delayed until the ranks' stacks have been sampled.
+    fn begin_stop(&mut self, should_sample_stacks: bool) -> Result<(), ShimError> {
         if !self.journal.recorded_state.has_sent_stop_signal {
             self.journal.write(&Entry::StopSignalSent)?;
             // A task that is still waiting for the lease must not start after the stop.
             self.cancel_pending_start()?;
             let failed_local_rank = None;
-            if !(samples_first && self.sample_before_stop_signal(failed_local_rank))
+            let is_signal_delayed =
+                should_sample_stacks && self.sample_before_stop_signal(failed_local_rank);
+            if !is_signal_delayed
                 && let (Some(running_task), Some(sandbox)) = (&mut self.running_task, &self.sandbox)
             {
                 running_task.send_stop_signal(sandbox);

@@ -117,7 +117,7 @@ impl Shim {
         }
     }
 
-    /// Requests a checkpoint before a stop, whose signal follows at `stop_signal_due_at_ms` at the
+    /// Requests a checkpoint before a stop, whose signal follows at `stop_signal_at_ms` at the
     /// latest. Repeated calls only update that time.
     pub(super) fn request_checkpoint_before_stop(
         &mut self,

@@ -143,10 +143,10 @@ impl Shim {
         // Back off as the task gets older.
         watch.next_sample_at_ms =
             now_ms + (age_ms / 8).clamp(SAMPLE_INTERVAL_MS_MIN, SAMPLE_INTERVAL_MS_MAX);
-        // A finding is raised or cleared by a log line that starts with a fixed prefix. This
-        // finding has no details, so the prefix is the whole line.
         let has_used_other_nodes = self.remote_exec.has_used_other_nodes
             || self.steps.as_ref().is_some_and(Steps::has_used_other_nodes);
+        // A finding is raised or cleared by a log line that starts with a fixed prefix. This
+        // finding has no details, so the prefix is the whole line.
         let finding_line = if has_used_other_nodes || watch.has_connected() {
             let was_finding_raised = watch.is_finding_raised;
             running_task.connection_watch = None;

@@ -1,11 +1,11 @@
 //! Keeps the stacks of the surviving ranks when a gang fails (docs/adr/0098).
 //!
-//! A collective can time out before a hang is detected, and the rank that it waited for is then
-//! stopped with the gang. So the stop signal waits while a separate process, `yard keep-stacks`,
-//! samples the ranks and writes the result next to their logs.
+//! A collective can time out before a hang is detected. The rank that it waited for is then stopped
+//! with the gang, and its stack would be lost. So the stop signal is delayed while a separate
+//! process, `yard keep-stacks`, samples the ranks and writes the result next to their logs.
 //!
 //! **Invariant:** sampling delays only the stop signal after a failure, by at most
-//! `FAILURE_SAMPLING_MS_MAX`. Any other stop, and any kill, ends it.
+//! `FAILURE_SAMPLING_MS_MAX`. Any other stop, and any kill, terminates the sampling process.
 
 use super::run::Shim;
 use crate::limits::{FAILURE_SAMPLING_MS_MAX, SIBLING_RANK_GRACE_MS};
@@ -28,9 +28,10 @@ use yard_watchdog::probe::Probe;
 /// The name of the sub-program of `yard` that must call [`main`].
 pub const SUBPROGRAM: &str = "keep-stacks";
 
-/// A task that has run for less than this cannot have waited for a timeout.
+/// The shortest run time at which a task is sampled. No collective can have timed out earlier.
 const RUNTIME_MS_MIN: u64 = 3_000;
-/// The part of `FAILURE_SAMPLING_MS_MAX` that is left for starting and for writing the result.
+/// The part of `FAILURE_SAMPLING_MS_MAX` that is reserved for starting the sampling process, and
+/// for writing the result.
 const OVERHEAD_MS: u64 = 200;
 /// How much of the failed rank's stderr is searched for a timeout.
 const STDERR_TAIL_BYTES: usize = 32 * 1_024;
@@ -57,7 +58,8 @@ struct Request {
     attempt: (JobId, TaskIndex, AttemptNumber),
     #[n(3)]
     group_index: u8,
-    /// The rank that failed, if it is on this node. Nothing is sampled unless it timed out.
+    /// The rank that failed, if it is on this node. In that case, the stacks are sampled only if
+    /// its stderr shows a timeout.
     #[n(4)]
     failed_rank: Option<u32>,
 }
@@ -71,7 +73,8 @@ impl FailureSampling {
         self.signal_at_ms.is_some()
     }
 
-    /// Kills the sampling process, if it still runs. The caller takes over the stop signal.
+    /// Kills the sampling process, if it still runs. The delayed stop signal is no longer
+    /// scheduled, so the caller must send it.
     pub(super) fn cancel(&mut self) {
         if let (Some(_), Some(pid)) = (self.signal_at_ms.take(), self.pid) {
             let descendants = process::descendants(pid);
@@ -100,7 +103,8 @@ impl Shim {
         true
     }
 
-    /// `None` if sampling is pointless, or would take too much of the ranks' grace period.
+    /// Builds the request for the sampling process; `None` if sampling is pointless, or would take
+    /// too much of the ranks' grace period.
     fn sampling_request(&self, failed_local_rank: Option<u32>) -> Option<Request> {
         let running_task = self.running_task.as_ref()?;
         let sandbox = self.sandbox.as_ref()?;
@@ -148,7 +152,7 @@ impl Shim {
         true
     }
 
-    /// Ends sampling that has exceeded its time limit.
+    /// Cancels the sampling and sends the stop signal, if the sampling has exceeded its time limit.
     pub(super) fn enforce_sampling_deadline(&mut self) {
         let task = self.running_task.as_ref();
         let signal_at_ms = task.and_then(|task| task.failure_sampling.signal_at_ms);

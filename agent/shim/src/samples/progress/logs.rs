@@ -7,7 +7,7 @@ use yard_agent_base::logs::{
 };
 use yard_watchdog::rhythm::LogId;
 
-/// Bytes of one log that were written within about a second.
+/// Consecutive bytes of one log that share a timestamp, which is accurate to about a second.
 pub(super) struct LogChunk {
     pub(super) log: LogId,
     pub(super) bytes: Vec<u8>,
@@ -29,7 +29,8 @@ pub(super) fn read_new_chunks(
     };
     let mut grown_streams: Vec<_> =
         logs.streams().unwrap_or_default().into_iter().filter_map(with_new_len).collect();
-    // The streams that need less than their share leave the rest to the others.
+    // Each stream gets an equal share of the remaining bytes. The streams with the least new data
+    // come first, so that the others get the unused part of their shares.
     grown_streams.sort_unstable();
     let mut remaining_bytes = PROGRESS_LOG_BYTES_MAX;
     let mut chunks = Vec::new();
@@ -38,7 +39,8 @@ pub(super) fn read_new_chunks(
         let len = new_len.min(remaining_bytes / remaining_count);
         remaining_bytes -= len;
         offsets.insert(id, stream.size);
-        read_stream(logs, (id, stream), stream.size - len, len < new_len, &mut chunks);
+        let follows_gap = len < new_len;
+        read_stream(logs, (id, stream), stream.size - len, follows_gap, &mut chunks);
     }
     chunks.sort_by_key(|chunk| chunk.written_wall_ms);
     chunks
@@ -58,7 +60,8 @@ fn read_stream(
     while offset < stream.size {
         let mark = timestamps.mark_covering(offset);
         let end_offset = mark.map_or(stream.size, |mark| mark.stream_len.min(stream.size));
-        // A mark is late by up to a second, or by the time for which the agent was down.
+        // A mark is late by up to a second, or by the time for which the agent was down. So use the
+        // file's modification time if that is earlier.
         let written_wall_ms = mark.map_or(u64::MAX, |mark| mark.wall_ms).min(modified_wall_ms);
         match reader.read(offset, (end_offset - offset) as usize) {
             Ok(LogPiece::Bytes(bytes)) if !bytes.is_empty() => {

@@ -1,4 +1,5 @@
-//! Collects the steps of the metrics that pass through the spool, until their task is observed.
+//! Extracts training steps from the files in the metrics spool, and keeps them until the sampler
+//! next observes their task.
 
 use crate::limits::{PENDING_METRIC_STEPS_MAX, SAMPLED_ASSIGNMENTS_MAX};
 use std::collections::BTreeMap;
@@ -10,7 +11,8 @@ use yard_metrics::recording::{Recording, SeriesKey};
 use yard_metrics::series::Point;
 use yard_watchdog::rhythm::ReportedSteps;
 
-/// The steps of a task that is not observed for this long are dropped: it has finished.
+/// A task's entry is dropped after this long without new metrics or an observation, since the task
+/// has then finished.
 const UNUSED_AGE_MS_MAX: u64 = 30_000;
 
 /// The job, task, attempt and first rank to which metrics belong.
@@ -35,7 +37,8 @@ impl MetricSteps {
         let key = (file.job, file.task, file.attempt, file.first_rank);
         let is_full =
             self.by_source.len() >= SAMPLED_ASSIGNMENTS_MAX && !self.by_source.contains_key(&key);
-        // A short task has only the file that is written after its ranks have exited.
+        // The last file is written after the ranks have exited, so its steps are not needed.
+        // Skipping it also avoids an entry for each short task, which has no other file.
         if file.is_last || is_full {
             return;
         }
@@ -83,7 +86,8 @@ impl SourceSteps {
             count = count.max(series_count);
             self.last_points.extend(last_point.map(|point| (key, point)));
         }
-        // The series with the most points is that of the training, not of an evaluation.
+        // Report the step of the series with the most points, which is probably a training metric
+        // rather than an evaluation metric.
         let point = self.last_points.values().max_by_key(|point| point.index)?;
         (count > 0).then_some(ReportedSteps { step: point.step, count, at_ms })
     }

@@ -39,7 +39,7 @@ impl Node {
 }
 
 #[test]
-fn a_restarted_agent_continues_in_a_hang_but_the_next_task_of_a_chain_does_not() {
+fn a_restarted_agent_still_detects_a_hang_but_the_next_task_of_a_chain_gets_a_new_tracker() {
     let node = Node::new();
     node.print_steps(0, 0..20);
     assert!(!node.observe(&mut TaskTracker::default(), START_MS).unwrap().is_overdue());

@@ -103,7 +103,7 @@ impl Channel {
         self.unacknowledged_frames.push_back(frame);
     }
 
-    /// The queued bytes that the peer has not acknowledged.
+    /// The total size of the queued frames that the peer has not fully acknowledged.
     pub(super) fn unacknowledged_bytes(&self) -> u64 {
         self.end_offset - self.start_offset
     }

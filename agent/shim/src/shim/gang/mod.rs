@@ -1,5 +1,5 @@
 //! Communication between the shims of a gang: all-gather *rounds*, to which each node contributes a
-//! *part*, and requests to single nodes.
+//! *part*, and requests and messages to single nodes.
 //!
 //! ```text
 //!   shim 0 === agent 0 <=== mTLS ===> agent 1 === shim 1
@@ -184,7 +184,8 @@ impl GangNetwork {
         }
     }
 
-    /// When the parent must be dialled again.
+    /// When the parent must be dialled again; `None` unless it runs on this host and is not
+    /// connected.
     pub fn dial_due_at_ms(&self) -> Option<u64> {
         self.parent_to_dial().map(|_| self.next_dial_at_ms)
     }

@@ -56,7 +56,7 @@ pub(super) struct Envelope {
     sender_node_rank: u32,
     #[n(1)]
     recipient_node_rank: u32,
-    /// The id that the requesting node has chosen.
+    /// The id that the requesting node has chosen; 0 for a message.
     #[n(2)]
     request_id: u64,
     #[n(3)]
