@@ -27,7 +27,7 @@ pub(crate) struct CheckpointDirectory {
     log_dir: PathBuf,
     agent_executable: PathBuf,
     format: Option<Box<str>>,
-    /// The directories at their paths on the node.
+    /// The save and restore directories, at their paths on the node.
     pub(crate) on_node: Directories,
     /// The same directories as the job sees them, if it has a mount namespace.
     in_job: Directories,
@@ -80,12 +80,14 @@ impl CheckpointDirectory {
         self.shim_input.assignment.nodes.len()
     }
 
-    /// The directory to which the job saves, with one of its checkpoints.
+    /// The scope of a request on the directory to which the job saves. `checkpoint` is the relative
+    /// path and the step of the checkpoint that the request concerns, if any.
     pub(crate) fn save_scope(&self, checkpoint: Option<(&str, u64)>) -> Scope {
         self.scope(&self.on_node.save, &self.in_job.save, checkpoint)
     }
 
-    /// The directory with the restored checkpoint.
+    /// The scope of a request on the restore directory. `checkpoint` is the relative path and the
+    /// step of the restored checkpoint.
     pub(crate) fn restore_scope(&self, checkpoint: (&str, u64)) -> Scope {
         self.scope(&self.on_node.restore, &self.in_job.restore, Some(checkpoint))
     }
@@ -98,15 +100,16 @@ impl CheckpointDirectory {
         let _ = fs::write(self.shim_dir.join(LAST_CAPTURE_FILE), record);
     }
 
-    /// When this node's shim accepted the report of `step`, which is earlier and more exact than
-    /// its commit. After a later report, all files count as newer.
+    /// When this node's shim accepted the checkpoint report of `step`. That time is earlier and
+    /// more exact than the time of the report's commit. If the shim has accepted a later report
+    /// since, returns the Unix epoch, so that all files count as newer than the report.
     pub(crate) fn report_accepted_at(&self, step: u64) -> Option<SystemTime> {
         let accepted_at = checkpoint_accepted_at(&self.shim_dir)?;
         let is_latest = read_checkpoint(&self.shim_dir)?.step == step;
         Some(if is_latest { accepted_at } else { SystemTime::UNIX_EPOCH })
     }
 
-    /// Compares the directory with the last capture, as if the job had succeeded.
+    /// Finds the files that have changed since the last capture, as if the job had succeeded.
     pub(crate) async fn survey(&self) -> io::Result<Survey> {
         let bytes = fs::read(self.shim_dir.join(LAST_CAPTURE_FILE)).unwrap_or_default();
         let record: Option<(SystemTime, Option<(String, u64)>)> =
@@ -116,7 +119,8 @@ impl CheckpointDirectory {
         self.run(&Request::Survey(Scope { has_succeeded: true, ..scope }, since), None).await
     }
 
-    /// Runs the program for a request, and returns its response. A capture writes to `archive`.
+    /// Runs `yard checkpoint-archive` for a request, and returns its response. A capture writes to
+    /// `archive`.
     pub(crate) async fn run<T: DeserializeOwned>(
         &self,
         request: &Request,
@@ -125,7 +129,8 @@ impl CheckpointDirectory {
         self.start(request, archive).await?.response().await
     }
 
-    /// Starts the program, and sends it a request.
+    /// Starts `yard checkpoint-archive`, and sends it a request. The program receives `archive` as
+    /// its stderr, because its stdout carries the response.
     pub(crate) async fn start(
         &self,
         request: &Request,
@@ -153,7 +158,8 @@ impl CheckpointDirectory {
         self.note(&format!("warning: {message}"));
     }
 
-    /// Writes a note to the stderr of the node's first rank.
+    /// Writes a note to the stderr log of the node's first rank, or to `prepare.err` if that log
+    /// does not exist or cannot take a second writer.
     pub(crate) fn note(&self, message: &str) {
         // Without hole punching, a rank's log has segments, which allow only one writer.
         let rank_log = self.log_dir.join("0.err");

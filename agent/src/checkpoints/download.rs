@@ -47,7 +47,7 @@ pub(super) fn stream_from_bucket(
         size_bytes,
     });
     let start_chunk = move |chunk_index: u64| {
-        // The queue holds at most one chunk.
+        // The channel needs no limit, because it receives the pieces of only one chunk.
         let (piece_tx, piece_rx) = mpsc::unbounded_channel();
         let download = Arc::clone(&download);
         tokio::spawn(async move {
@@ -82,8 +82,8 @@ impl Download {
         if position == end { Ok(()) } else { Err("a chunk has the wrong size".into()) }
     }
 
-    /// Requests the URL of the chunk at `offset` from all coordinators, since only some have the
-    /// stub, and returns the first one.
+    /// Requests the URL of the chunk at `offset`, and returns the first URL that arrives. All
+    /// coordinators are asked, since only some have the stub that refers to the bucket's objects.
     async fn presign(&self, offset: u64) -> Result<String, String> {
         let mut calls = stream::FuturesUnordered::new();
         for mut client in self.coordinators.iter().cloned() {

@@ -31,10 +31,10 @@ const REPORT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The state that all users of managed checkpoints on a node share.
 #[derive(Debug)]
 pub(crate) struct NodeCheckpoints {
-    /// The latest work; `None` until the leader has sent it.
+    /// The parts that this node must capture, copy or keep; `None` until the leader has sent them.
     pub(crate) work: watch::Sender<Option<NodeWork>>,
     pub(crate) store: Arc<ArchiveStore>,
-    /// Limits the concurrent prefetches.
+    /// Allows only one prefetch of an archive at a time.
     pub(crate) prefetch_permits: Semaphore,
 }
 
@@ -59,7 +59,7 @@ impl NodeCheckpoints {
         captures.any(|capture| capture.part == id && capture.have_ranks_exited)
     }
 
-    /// The current location of a part that the work lists.
+    /// The current location of a part; `None` unless `work` lists its archive.
     pub(crate) fn location_of(&self, id: PartId) -> Option<PartLocation> {
         let work = self.work.borrow();
         let archive = work.as_ref()?.archives.iter().find(|archive| archive.location.id == id)?;
@@ -84,7 +84,7 @@ pub(crate) async fn report_part_event(cluster: &Cluster, part: PartId, event: Pa
     report(cluster, CheckpointEvent::Part(part, event)).await;
 }
 
-/// Shortens a message to the length that the state keeps of it.
+/// Truncates a message to the length limit of an event's cause.
 pub(crate) fn to_cause(message: &str) -> Box<str> {
     message[..message.floor_char_boundary(yard_core::limits::REASON_BYTES_MAX)].into()
 }

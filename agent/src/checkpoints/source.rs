@@ -19,7 +19,7 @@ use yard_proto::internal::{ContentPiece, ContentSource, ReadCheckpointPartReques
 
 /// How long a source may take to respond, or to send the next piece.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(20);
-/// How often a stream that has delivered data is opened again after an interruption.
+/// How many times a stream that has delivered data is opened again after an interruption.
 const REOPEN_COUNT_MAX: u32 = 5;
 
 /// One place that should have the archive.
@@ -48,13 +48,13 @@ pub(crate) struct PartReader<'a> {
     cluster: &'a Cluster,
     checkpoints: &'a NodeCheckpoints,
     location: &'a PartLocation,
-    /// The current source first.
+    /// The sources that have not failed yet. The first one is the current source.
     sources: VecDeque<Source>,
     pieces: Option<BoxStream<'static, Result<ContentPiece, Status>>>,
     offset: u64,
     reopen_count: u32,
     /// The number of coordinators that may still have the durable copy.
-    coordinator_count: usize,
+    remaining_coordinator_count: usize,
     /// Why each earlier source failed.
     failures: Vec<String>,
 }
@@ -73,15 +73,16 @@ impl<'a> PartReader<'a> {
         {
             sources.push_back(Source::ThisNode);
         }
-        // Replicas come first: unlike an origin, their nodes are rarely busy with a capture.
+        // `holders` lists the node that captured the part before the replicas. Try the replicas
+        // first, since their nodes are rarely busy with a capture.
         let peers = location.holders.iter().rev().filter(|holder| !is_this_node(holder));
         sources.extend(peers.filter(|holder| holder.port != 0).cloned().map(Source::Peer));
         sources.extend(location.is_in_bucket.then_some(Source::Bucket(location.size_bytes)));
         let mut coordinators = cluster.roster_store.subscribe().borrow().members.clone();
         coordinators.retain(|_| location.is_durable);
-        let coordinator_count = coordinators.len();
-        // The nodes of a gang spread over the coordinators.
-        coordinators.rotate_left(rand::random_range(0..coordinator_count.max(1)));
+        let remaining_coordinator_count = coordinators.len();
+        // Start at a random coordinator, so that the nodes of a gang do not all read from one.
+        coordinators.rotate_left(rand::random_range(0..remaining_coordinator_count.max(1)));
         sources
             .extend(coordinators.into_iter().map(|(id, address)| Source::Coordinator(id, address)));
         PartReader {
@@ -92,12 +93,12 @@ impl<'a> PartReader<'a> {
             pieces: None,
             offset: 0,
             reopen_count: 0,
-            coordinator_count,
+            remaining_coordinator_count,
             failures: Vec::new(),
         }
     }
 
-    /// Whether a source is left. If none is, returns why each one failed.
+    /// Checks that a source remains. Otherwise the error lists why each source failed.
     pub(crate) fn check_has_source(&self) -> Result<(), String> {
         match self.sources.front() {
             Some(_) => Ok(()),
@@ -163,10 +164,11 @@ impl<'a> PartReader<'a> {
             // The coordinators read the same object next, and determine whether it is lost.
             Source::Bucket(_) => return,
             Source::Coordinator(..) => {
-                self.coordinator_count -= 1;
-                if self.coordinator_count > 0 {
+                self.remaining_coordinator_count -= 1;
+                if self.remaining_coordinator_count > 0 {
                     return;
                 }
+                // No coordinator has the archive, so the lost copy is the durable one.
                 None
             }
         };

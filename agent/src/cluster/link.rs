@@ -188,8 +188,8 @@ where
     }
 }
 
-/// Like [`call_any_coordinator`], for small requests on which the start of a job waits. It tries
-/// the connection of the control stream first, which saves a handshake.
+/// Like [`call_any_coordinator`], but tries the connection of the control stream first, which saves
+/// a handshake. Use it only for small requests.
 pub(crate) async fn call_on_control_connection<T, F>(
     cluster: &Cluster,
     call: impl Fn(Client) -> F,

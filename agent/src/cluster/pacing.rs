@@ -18,8 +18,8 @@ pub(crate) struct ReconnectPacing {
 
 impl ReconnectPacing {
     /// Waits for `delay` before the next connection attempt to `address`. Returns early if the
-    /// pause is ended, or if the other reachable coordinators are no majority of
-    /// `member_addresses`.
+    /// pause is ended, or if this coordinator is needed because the other reachable ones are not a
+    /// majority of `member_addresses`.
     pub(crate) async fn pause(&self, address: &str, member_addresses: &[String], delay: Duration) {
         let is_needed_for_majority = |unreachable: &BTreeSet<String>| {
             let reachable_others = member_addresses

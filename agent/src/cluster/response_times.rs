@@ -6,7 +6,8 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use yard_common::id::MemberId;
 
-/// The longest that a timeout becomes. It leaves time to reconnect within the default fence time.
+/// The limit up to which a timeout is extended. The limit leaves time to reconnect within the
+/// default fence time.
 pub(crate) const EXTENDED_TIMEOUT_MAX: Duration = Duration::from_secs(30);
 /// A timeout is at least this many times as long as the slowest recent response.
 const TIMEOUT_PER_RESPONSE_TIME: u32 = 4;

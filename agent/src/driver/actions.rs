@@ -64,7 +64,7 @@ impl EventLoop {
     /// truncation is confirmed here, since none of the removed tasks will start.
     fn truncate_chain(&mut self, id: AssignmentId, len: u32) {
         self.with_live_shim(id, |shim| shim.send_truncate(len));
-        if self.is_waiting_for_shim(id) {
+        if self.is_shim_start_deferred(id) {
             self.on_shim_event(id, ShimEvent::Truncated(len));
         }
     }
@@ -104,8 +104,8 @@ impl EventLoop {
     }
 
     fn signal_stop(&mut self, id: AssignmentId) {
-        let was_waiting_for_shim = self.cancel_wait_for_shim(id);
-        if was_waiting_for_shim {
+        let was_shim_start_deferred = self.cancel_deferred_shim_start(id);
+        if was_shim_start_deferred {
             // No task has started, and none will.
             self.on_shim_event(id, ShimEvent::Truncated(0));
         } else {
@@ -120,8 +120,8 @@ impl EventLoop {
     }
 
     fn kill_assignment(&mut self, id: AssignmentId) {
-        let was_waiting_for_shim = self.cancel_wait_for_shim(id);
-        if !was_waiting_for_shim {
+        let was_shim_start_deferred = self.cancel_deferred_shim_start(id);
+        if !was_shim_start_deferred {
             self.log_shim_step_if_prepare_timed_out(id);
         }
         match self.shims.get_mut(&id) {
@@ -176,7 +176,7 @@ impl EventLoop {
 
     /// Removes an assignment's files and cgroup from the node, except its logs and outputs.
     pub(super) fn release_assignment(&mut self, id: AssignmentId) {
-        self.cancel_wait_for_shim(id);
+        self.cancel_deferred_shim_start(id);
         self.input_write_failures.remove(&id);
         let child = self.shims.remove(&id).and_then(ShimHandle::request_exit);
         self.cpu_allocator.free(id);
@@ -269,7 +269,7 @@ impl EventLoop {
                     shim.stuck_processes = Some(description);
                 }
             }
-            // The shim has already been given its assignment.
+            // This message matters only for a standby shim, and this shim has an assignment.
             FromShim::Standby => {}
         }
     }
@@ -339,7 +339,7 @@ impl EventLoop {
     /// its state is recovered from its record file.
     fn reconnect_or_recover(&mut self, id: AssignmentId) {
         let Some(shim) = self.shims.get_mut(&id) else { return };
-        if !shim.is_lock_free() {
+        if !shim.is_lock_available() {
             // The shim may be starting or exiting; the next poll tries again.
             let _ = shim.connect();
             return;
@@ -377,6 +377,7 @@ impl EventLoop {
         };
         self.on_shim_state(id, state);
         if !recorded_state.is_reaped {
+            // With a damaged record, every task may have started.
             let started_count = if recorded_state.is_damaged {
                 chain_len
             } else {

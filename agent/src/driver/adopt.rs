@@ -51,7 +51,7 @@ pub(super) fn scan_shim_directories(
         let Some(id) = entry.file_name().to_str().and_then(parse_assignment_tag) else { continue };
         let mut shim = ShimHandle::adopted(entry.path());
         let mut live_state = ShimState::default();
-        let is_alive = !shim.is_lock_free() && probe_shim(&mut shim, &mut live_state);
+        let is_alive = !shim.is_lock_available() && probe_shim(&mut shim, &mut live_state);
         let shim_record_path = entry.path().join(RECORD_FILE);
         let agent_record = agent_state.records.get(&id);
         if !is_alive && !shim_record_path.exists() {
@@ -148,7 +148,7 @@ fn needs_shim(record: &AssignmentRecord) -> bool {
 fn probe_shim(shim: &mut ShimHandle, live_state: &mut ShimState) -> bool {
     let deadline = Instant::now() + RESPONSE_TIMEOUT;
     while Instant::now() < deadline {
-        if shim.is_lock_free() {
+        if shim.is_lock_available() {
             return false;
         }
         if shim.connection().is_none() && shim.connect().is_err() {

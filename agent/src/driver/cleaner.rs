@@ -171,6 +171,8 @@ impl CleanupWorker {
         self.sweeper.set_failures_outside_trash(&self.failed_removals);
     }
 
+    /// Removes a small directory completely. A large one, or one whose removal fails, is passed to
+    /// the sweeper if it is in the trash or can be moved there.
     fn remove_directory(&mut self, path: PathBuf) {
         loop {
             let mut remaining_entry_count = IN_PROCESS_REMOVAL_ENTRIES_MAX;

@@ -48,6 +48,7 @@ const WAIT_MS_MAX: u64 = 60_000;
 /// The state of the driver's thread.
 pub(super) struct EventLoop {
     pub(super) options: DriverOptions,
+    /// The settings that the node's shims receive. They are derived from `options`.
     pub(super) settings: NodeSettings,
     pub(super) paths: Paths,
     /// The lock on the agent's data directory, which is held until the driver stops.
@@ -444,8 +445,7 @@ impl EventLoop {
             Err(source) => return Err(DriverError::Io { step: "write the lease file", source }),
         };
         // Shims reread the file only when the last deadline that they read expires. Notify them if
-        // a deadline moved earlier, or if the old lease had already expired. A lease expires at
-        // `expires_at_ms`.
+        // a deadline moved earlier, or if the old lease had already expired.
         let must_notify = old_lease.is_none_or(|old_lease| {
             shortens_deadline(lease, old_lease) || old_lease.expires_at_ms <= sys::boot_clock_ms()
         });

@@ -33,8 +33,8 @@ pub struct DriverOptions {
     pub data_directory: PathBuf,
     /// The node's name.
     pub node_name: String,
-    /// The `yard` executable, which is run with the internal subcommands `shim`, `shim-dial` (which
-    /// replaces `ssh` within a gang) and `sweep` (which deletes directory trees).
+    /// The `yard` executable, which is run with internal subcommands such as `shim`, `shim-dial`
+    /// (which replaces `ssh` within a gang) and `sweep` (which deletes directory trees).
     pub yard_executable: PathBuf,
     /// `PATH` of jobs.
     pub job_search_path: String,

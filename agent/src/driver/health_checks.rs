@@ -85,7 +85,7 @@ impl EventLoop {
             return false;
         }
         let gpu_uuids = assignment.gpus.iter().map(|gpu| gpu.uuid.clone()).collect();
-        // `WHOLE_GPU_PARTS` parts are a whole GPU.
+        // An assignment that gets only a fraction of each GPU may share it with others.
         let is_exclusive = assignment.gpu_parts >= WHOLE_GPU_PARTS;
         let request = PreflightRequest { id, gpu_uuids, is_exclusive };
         if check_options.queue.try_send(HealthCheckRequest::Preflight(request)).is_err() {
@@ -157,13 +157,13 @@ impl EventLoop {
     }
 
     /// Whether the assignment is waiting for a stage or a preflight check, and so has no shim yet.
-    pub(super) fn is_waiting_for_shim(&self, id: AssignmentId) -> bool {
+    pub(super) fn is_shim_start_deferred(&self, id: AssignmentId) -> bool {
         self.awaiting_preflight.contains(&id) || self.staging.is_fetching(id)
     }
 
     /// Stops waiting for the assignment's stages or preflight check. Returns whether it was
     /// waiting, in which case it has no processes.
-    pub(super) fn cancel_wait_for_shim(&mut self, id: AssignmentId) -> bool {
+    pub(super) fn cancel_deferred_shim_start(&mut self, id: AssignmentId) -> bool {
         // `|` does not short-circuit, so both waits are cancelled.
         let was_waiting =
             self.awaiting_preflight.remove(&id) | self.staging.stop_waiting_for_fetch(id);
@@ -260,8 +260,7 @@ mod tests {
 
     #[test]
     fn a_task_that_was_stopped_on_request_has_not_failed() {
-        let unrequested_exit =
-            |status| ObservedExit { cause: status, was_stopped: false, rank: None };
+        let unrequested_exit = |cause| ObservedExit { cause, was_stopped: false, rank: None };
         let stopped_exit =
             ObservedExit { cause: ExitCause::Signaled(15), was_stopped: true, rank: None };
         let stop = |cause| Some(ScheduledStop { cause, kill_at_ms: 0, is_from_desired_set: true });

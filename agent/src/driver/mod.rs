@@ -10,8 +10,9 @@
 //! The thread collects all pending inputs, steps the automaton for each, persists all changes with
 //! one flush, and only then executes the actions. So a burst of exits costs one flush.
 //!
-//! **Invariants:** no action is executed before the state change that caused it is on disk. A
-//! storage error stops the driver; the shims keep running, and the next agent adopts them.
+//! **Invariants:** no action is executed before the state change that caused it is written, and
+//! flushed if the automaton requires that. A storage error stops the driver; the shims keep
+//! running, and the next agent adopts them.
 
 mod actions;
 mod admission;

@@ -188,7 +188,7 @@ impl ShimHandle {
     }
 
     /// Whether no process holds the shim's lock, which means that the shim is not running.
-    pub(super) fn is_lock_free(&self) -> bool {
+    pub(super) fn is_lock_available(&self) -> bool {
         // Do not create the file: that fails on a full disk, and a shim that never started would
         // then seem alive.
         match OpenOptions::new().write(true).open(self.directory.join(LOCK_FILE)) {
@@ -255,6 +255,8 @@ impl ShimHandle {
         self.send(&ToShim::TruncateChain(chain_len));
     }
 
+    /// Orders the shim to sample the ranks' stacks before it stops them. The caller must also call
+    /// [`Self::send_signal_stop`], since older shims ignore this command.
     pub(super) fn send_sample_and_stop(&mut self) {
         self.send(&ToShim::SampleAndStop);
     }

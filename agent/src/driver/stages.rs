@@ -192,8 +192,8 @@ impl EventLoop {
         is_queued
     }
 
-    /// The timeout for saving an assignment's data. Copying a large checkpoint may take longer than
-    /// other data is given.
+    /// The timeout for saving an assignment's data. A job with managed checkpoints may get a
+    /// longer timeout, since copying a large checkpoint is slow.
     fn save_timeout_ms(&self, id: AssignmentId, is_stopped: bool) -> u64 {
         let shim_input = self.read_shim_input(id);
         let launch = shim_input.and_then(|shim_input| shim_input.assignment.launch);

@@ -182,6 +182,7 @@ impl Supervisor {
         // An operator may have removed quarantined entries manually.
         self.quarantined_entries.retain(|name, _| names.contains(name));
         if !self.quarantined_entries.is_empty() {
+            // Check again later, so that the report is cleared after such a manual removal.
             self.schedule_retry();
         }
         if !names.iter().any(|name| is_pending_removal(name)) {
@@ -449,8 +450,8 @@ impl Supervisor {
 }
 
 impl SweepProcess {
-    /// Handles the next bytes of the output. Each line has the name of an entry that could not be
-    /// removed, a space, and the reason.
+    /// Handles the next bytes of the output. An empty line is a heartbeat. Each other line has the
+    /// name of an entry that could not be removed, a space, and the reason.
     fn parse_output(&mut self, bytes: &[u8]) {
         self.last_output_at = Instant::now();
         for byte in bytes {

@@ -3,8 +3,8 @@
 //! A shim cannot respond if the job's user has suspended it with SIGSTOP, or if the shim, or a
 //! child that it is spawning, is blocked on a hung network share. So the agent itself kills all
 //! other processes of the assignment, whatever the reason for the kill: a stop request, an expired
-//! lease or a full disk. That often unblocks the shim. If not, the shim is killed too, and cleaned
-//! up like any dead shim.
+//! lease or an exceeded disk quota. That often unblocks the shim. If not, the shim is killed too,
+//! and cleaned up like any dead shim.
 
 use super::event_loop::EventLoop;
 use yard_agent_base::cgroup::Cgroup;

@@ -126,7 +126,7 @@ async fn connect(port: u16) -> io::Result<TcpStream> {
         let source_address = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, source_port));
         match socket.bind(source_address) {
             Ok(()) => match socket.connect(server_address).await {
-                // A connection from this port was closed recently.
+                // A connection from this port was closed recently, so try the next port.
                 Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => last_error = error,
                 result => return result,
             },

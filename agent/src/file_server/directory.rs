@@ -208,8 +208,9 @@ mod tests {
 
     const DATA_DIR: &str = "/var/lib/yard/agent";
 
+    /// Like all tests whose names end in `_as_root`, this one must be run by root.
     #[test]
-    fn a_directory_is_created_world_writable_and_never_recreated() {
+    fn a_directory_is_created_world_writable_and_never_recreated_as_root() {
         let temp_dir = tempfile::tempdir().unwrap();
         let served_dir = temp_dir.path().join("srv/data");
         let data_dir = Path::new(DATA_DIR);
@@ -229,7 +230,6 @@ mod tests {
         prepare_for_serving(&served_dir, data_dir).unwrap();
     }
 
-    /// Like all tests whose names end in `_as_root`, this one must be run by root.
     #[test]
     fn system_and_replaceable_directories_are_refused_as_root() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");

@@ -30,13 +30,14 @@ pub(crate) struct BurnIn {
     node_files: NodeFiles,
     driver: Arc<DriverHandle>,
     status: BurnInStatus,
-    /// The last health check that has completed except for its test.
+    /// The number of the last requested health check that has completed except for its burn-in
+    /// test.
     pending_check_number: Option<u32>,
-    /// Whether `pending_check_number` has yet to make the test due.
+    /// Whether a health check has been requested since `status` was last updated.
     is_newly_requested: bool,
-    /// The run that waits for the node to be idle, or is in progress.
-    run: JoinSet<Result<(), String>>,
-    is_running: watch::Sender<bool>,
+    /// At most one Tokio task, which waits for the node to be idle and then runs the test.
+    test_task: JoinSet<Result<(), String>>,
+    is_running_tx: watch::Sender<bool>,
     is_running_rx: watch::Receiver<bool>,
 }
 
@@ -51,7 +52,7 @@ impl BurnIn {
             tracing::warn!(%error, "cannot read the status of the burn-in test; it is due");
             Some(BurnInStatus::Due { repaired_fault: None, since_wall_ms: wall_ms() })
         });
-        let (is_running, is_running_rx) = watch::channel(false);
+        let (is_running_tx, is_running_rx) = watch::channel(false);
         let mut burn_in = BurnIn {
             argv: options.burn_in_argv.clone(),
             time_limit: options.burn_in_timeout,
@@ -60,8 +61,8 @@ impl BurnIn {
             status: stored_status.unwrap_or_default(),
             pending_check_number: None,
             is_newly_requested: false,
-            run: JoinSet::new(),
-            is_running,
+            test_task: JoinSet::new(),
+            is_running_tx,
             is_running_rx,
         };
         if burn_in.argv.is_empty() {
@@ -81,7 +82,7 @@ impl BurnIn {
     pub(crate) fn update(&mut self, inventory: &mut Inventory) {
         if !self.argv.is_empty() {
             self.update_status(inventory);
-            inventory.conditions.extend(self.status.condition(*self.is_running.borrow()));
+            inventory.conditions.extend(self.status.condition(*self.is_running_tx.borrow()));
             add_capability(inventory);
         }
         if !self.status.is_due()
@@ -95,10 +96,10 @@ impl BurnIn {
     /// Waits until the test starts, is interrupted, or finishes. Cancel-safe.
     pub(crate) async fn wait_for_change(&mut self) {
         let outcome = tokio::select! {
-            Some(outcome) = self.run.join_next() => outcome,
+            Some(outcome) = self.test_task.join_next() => outcome,
             _ = self.is_running_rx.changed() => return,
         };
-        self.is_running.send_replace(false);
+        self.is_running_tx.send_replace(false);
         self.set_status(match outcome.expect("the burn-in test does not panic") {
             Ok(()) => BurnInStatus::NotNeeded,
             Err(reason) => BurnInStatus::Failed { reason, since_wall_ms: wall_ms() },
@@ -109,19 +110,25 @@ impl BurnIn {
         if std::mem::take(&mut self.is_newly_requested) {
             self.set_status(self.status.after_request(&inventory.conditions, wall_ms()));
         }
-        // A test may reset GPUs and links. Only a fault that outlasts it counts.
-        if *self.is_running.borrow() {
+        // The test may reset GPUs and links, so ignore faults while it runs.
+        if *self.is_running_tx.borrow() {
             return;
         }
         self.set_status(self.status.with_conditions(&inventory.conditions, wall_ms()));
-        // The pool's setup script may install the test, or the drivers.
+        // Wait for the pool's setup script, which may install the test or the drivers.
         if !self.status.is_due() || inventory.has_condition(ConditionKind::Setup) {
-            self.run = JoinSet::new();
-            (self.is_running, self.is_running_rx) = watch::channel(false);
-        } else if self.run.is_empty() {
+            // Dropping the old set aborts its task.
+            self.test_task = JoinSet::new();
+            (self.is_running_tx, self.is_running_rx) = watch::channel(false);
+        } else if self.test_task.is_empty() {
             let argv = self.argv.clone();
-            let is_running = self.is_running.clone();
-            self.run.spawn(run_when_idle(argv, self.time_limit, self.driver.clone(), is_running));
+            let is_running_tx = self.is_running_tx.clone();
+            self.test_task.spawn(run_when_idle(
+                argv,
+                self.time_limit,
+                self.driver.clone(),
+                is_running_tx,
+            ));
         }
     }
 
@@ -147,36 +154,44 @@ fn add_capability(inventory: &mut Inventory) {
 }
 
 /// Runs the test once the node is idle. The leader may have placed a job just before it learned
-/// that the test is due; the test then gives way, and starts again later.
+/// that the test is due. The test is then killed, and starts again when the node is idle.
 async fn run_when_idle(
     argv: Vec<String>,
     time_limit: Duration,
     driver: Arc<DriverHandle>,
-    is_running: watch::Sender<bool>,
+    is_running_tx: watch::Sender<bool>,
 ) -> Result<(), String> {
     loop {
-        wait_until_idle_is(true, &driver).await;
+        wait_until(NodeActivity::Idle, &driver).await;
         tracing::info!(program = argv[0], "burn-in test started");
-        is_running.send_replace(true);
+        is_running_tx.send_replace(true);
         tokio::select! {
             outcome = burn_in_process::run(&argv, time_limit) => {
                 return outcome.inspect(|()| tracing::info!("burn-in test passed"));
             }
-            () = wait_until_idle_is(false, &driver) => {
+            () = wait_until(NodeActivity::Busy, &driver) => {
                 tracing::info!("burn-in test interrupted by a job");
-                is_running.send_replace(false);
+                is_running_tx.send_replace(false);
             }
         }
     }
 }
 
-async fn wait_until_idle_is(expected: bool, driver: &DriverHandle) {
+/// Whether the node is idle: all of its assignments have been reaped.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum NodeActivity {
+    Idle,
+    Busy,
+}
+
+async fn wait_until(expected: NodeActivity, driver: &DriverHandle) {
     loop {
         tokio::time::sleep(IDLE_POLL_INTERVAL).await;
         let is_idle = driver.statuses().await.is_ok_and(|(_, assignments)| {
             assignments.iter().all(|assignment| assignment.state == AssignmentState::Reaped)
         });
-        if is_idle == expected {
+        let activity = if is_idle { NodeActivity::Idle } else { NodeActivity::Busy };
+        if activity == expected {
             return;
         }
     }

@@ -90,8 +90,9 @@ async fn run_with_timeout(argv: &[String], time_limit: Duration) -> Result<(), S
     }
 }
 
-/// Waits for the check to exit. The error is the last line of its stdout, or else its exit status.
-/// Only the first `HEALTH_CHECK_STDOUT_BYTES_MAX` bytes of stdout are considered.
+/// Waits until the check's stdout is closed and the check has exited. The error is the last line of
+/// its stdout, or else its exit status. Only the first `HEALTH_CHECK_STDOUT_BYTES_MAX` bytes of
+/// stdout are considered.
 async fn wait_for_result(child: &mut Child) -> Result<(), String> {
     let mut stdout = Vec::new();
     if let Some(pipe) = child.stdout.take() {

@@ -36,14 +36,16 @@ fn read_port(device_dir: &Path, device: &str, port: &str) -> Option<LinkReading>
     if !is_physical(device_dir) || is_roce && has_interface {
         return None;
     }
-    // Such as `4: ACTIVE` and `5: LinkUp`. Reading fails if the adapter does not respond.
-    let read_name = |file| Some(read(file)?.split_once(": ")?.1.to_string());
-    let state = match (read_name("state").as_deref(), read_name("phys_state").as_deref()) {
-        (Some("ACTIVE" | "ACTIVE_DEFER"), _) => LinkState::Up,
-        (_, Some("Disabled")) if !is_roce => LinkState::Disabled,
-        (Some(state), Some(physical)) => LinkState::Down(format!("{state}, {physical}")),
-        (None, _) | (_, None) => LinkState::Down("its state cannot be read".into()),
-    };
+    // These files hold a number and a name, such as `4: ACTIVE` or `5: LinkUp`. Reading them fails
+    // if the adapter does not respond.
+    let read_state_name = |file| Some(read(file)?.split_once(": ")?.1.to_string());
+    let state =
+        match (read_state_name("state").as_deref(), read_state_name("phys_state").as_deref()) {
+            (Some("ACTIVE" | "ACTIVE_DEFER"), _) => LinkState::Up,
+            (_, Some("Disabled")) if !is_roce => LinkState::Disabled,
+            (Some(state), Some(physical)) => LinkState::Down(format!("{state}, {physical}")),
+            (None, _) | (_, None) => LinkState::Down("its state cannot be read".into()),
+        };
     Some(LinkReading {
         name: format!("{device}/{port}"),
         model: read_model(device_dir, &link_layer),
@@ -73,10 +75,11 @@ fn read_interface(directory: &Path, name: &str) -> Option<LinkReading> {
         other_state => LinkState::Down(other_state.into()),
     };
     let has_rdma = !sorted_file_names(&directory.join("device/infiniband")).is_empty();
-    // A bond or a team stays up as long as one of its members is.
+    // The interface is redundant if it belongs to a bond or a team that is up, since those stay up
+    // as long as one member is. A bridge is a `master` too, but provides no redundancy.
     let is_redundant = !directory.join("master/bridge").exists()
         && read("master/operstate").is_some_and(|state| state == "up");
-    // An unknown speed is -1, which old kernels print without a sign.
+    // An unknown speed is -1. Old kernels print it as 4294967295, which fails to parse as `i32`.
     let rate_mbit = read("speed").and_then(|text| text.parse::<i32>().ok());
     Some(LinkReading {
         name: name.into(),
@@ -94,7 +97,7 @@ fn is_physical(directory: &Path) -> bool {
     directory.join("device").exists() && !directory.join("device/physfn").exists()
 }
 
-/// The adapter's PCI ids and the link layer; empty if it is no PCI device.
+/// The adapter's PCI ids and the link layer; empty if it is not a PCI device.
 fn read_model(directory: &Path, link_layer: &str) -> String {
     let read = |file: &str| read_attribute(&directory.join("device").join(file));
     let ids = read("vendor").zip(read("device"));
@@ -158,8 +161,8 @@ mod tests {
     fn only_physical_ethernet_interfaces_are_read_and_only_rdma_without_a_bond_is_critical() {
         let sysfs = tempfile::tempdir().unwrap();
         let net_dir = sysfs.path().join("class/net");
-        let virtual_up = "type=1|flags=0x1003|operstate=up|speed=25000|carrier_down_count=1";
-        write_files(&net_dir.join("veth0"), virtual_up);
+        let common_files = "type=1|flags=0x1003|operstate=up|speed=25000|carrier_down_count=1";
+        write_files(&net_dir.join("veth0"), common_files);
         for (name, changes) in [
             ("bonded", "device/infiniband/m/x=|operstate=down|master/operstate=up"),
             ("cloud", "operstate=unknown|speed=-1"),
@@ -169,7 +172,10 @@ mod tests {
             ("roce", "device/infiniband/m/x="),
             ("wlan0", "phy80211/name=phy0"),
         ] {
-            write_files(&net_dir.join(name), &format!("{virtual_up}|device/vendor=0x1|{changes}"));
+            write_files(
+                &net_dir.join(name),
+                &format!("{common_files}|device/vendor=0x1|{changes}"),
+            );
         }
         let expected = [
             "bonded Down(\"no carrier\") false Some(25000) Some(1)",

@@ -251,8 +251,11 @@ fn with_hang_marked(last_result: &ProbeResult, hung_gpu: Option<&str>) -> ProbeR
     match hung_gpu {
         Some(uuid) => {
             result.scan.readings.retain(|reading| reading.uuid != uuid);
-            let hung_reading =
-                GpuReading { response: DriverResponse::Hung, ..GpuReading::healthy(uuid, 0) };
+            let unknown_memory_bytes = 0;
+            let hung_reading = GpuReading {
+                response: DriverResponse::Hung,
+                ..GpuReading::healthy(uuid, unknown_memory_bytes)
+            };
             result.scan.readings.push(hung_reading);
         }
         None => {
