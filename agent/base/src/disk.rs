@@ -42,7 +42,7 @@ pub(crate) fn has_less_free_than(path: &Path, percent: u32) -> bool {
     shortage_at_threshold(path, percent).is_some()
 }
 
-/// Converts a percentage of a disk's capacity to bytes.
+/// Converts a percentage of a disk's capacity to bytes; 0 if the disk cannot be queried.
 pub fn capacity_percent_to_bytes(path: &Path, percent: u64) -> u64 {
     let bytes = statvfs(path).map_or(0, |stat| stat.f_blocks.saturating_mul(stat.f_frsize));
     bytes / 100 * percent

@@ -1,5 +1,5 @@
-//! Reads from an ELF program the names of the libraries that it is linked against, their search
-//! path, or a section.
+//! Reads parts of an ELF program: the names of the libraries that it is linked against, its library
+//! search path, or a named section.
 //!
 //! Unlike `ldd`, this runs none of the program's code. Only 64-bit little-endian files are
 //! supported, which covers all machines that agents run on.
@@ -8,7 +8,8 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// The length limit for reading a string, such as a library name or a search path.
+/// The length limit of a string, such as a library name or a search path, including its final NUL.
+/// A longer string is ignored.
 const STRING_BYTES_MAX: usize = 256;
 /// The limit on the entries that are read from a table. Only a damaged file has more.
 const TABLE_ENTRIES_MAX: u64 = 4_096;

@@ -43,8 +43,8 @@ impl LeaseFile {
         Ok(LeaseFile { file: options.open(path)?, boot_id })
     }
 
-    /// Reads the deadlines. Returns `None` if the node's current lease has not been granted during
-    /// this boot, or if the file cannot be read.
+    /// Reads the deadlines. Returns `None` if no lease has been granted to the node during this
+    /// boot, or if the file cannot be read.
     #[must_use]
     pub fn read(&self) -> Option<LeaseDeadlines> {
         for _ in 0..READ_TRIES_MAX {
@@ -52,7 +52,7 @@ impl LeaseFile {
             match self.file.read_exact_at(&mut bytes, 0) {
                 // A file that is still empty fails here too.
                 Err(_) => return None,
-                // The deadlines are 0 if the node has switched to a lease that is not granted yet.
+                // The deadlines are 0 until the first lease is granted; see `ungranted_lease`.
                 Ok(()) if has_valid_checksum(&bytes) => {
                     return self.decode(&bytes).filter(|lease| lease.expires_at_ms > 0);
                 }
@@ -119,7 +119,7 @@ fn has_valid_checksum(bytes: &[u8; FILE_BYTES]) -> bool {
     bytes[CHECKSUM_OFFSET..] == crc.to_le_bytes()
 }
 
-/// The lease's id, if its deadline for `strict` isolation has not passed.
+/// The lease's id; `None` if the lease has expired by the node's boot clock.
 pub fn lease_id_if_unexpired(lease: &LeaseDeadlines) -> Option<LeaseId> {
     (boot_clock_ms() < lease.expires_at_ms).then_some(lease.id)
 }

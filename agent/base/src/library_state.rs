@@ -1,10 +1,12 @@
-//! The files in which NCCL's RAS status and PyTorch's flight recorder are kept with an attempt.
+//! *Library state*: the diagnostic files that are kept with an attempt's logs, for analyzing hangs.
+//! They are the status from NCCL's RAS subsystem, and the *dumps* of PyTorch's flight recorder.
 //!
-//! PyTorch creates a pipe per rank in a directory that the job's user owns, and writes its dumps
-//! there. They are copied into the attempt's log directory, from which users download them.
+//! PyTorch creates a pipe per rank in a directory that the job's user owns. A write to that pipe
+//! makes the rank write a dump into the same directory. The dumps are copied into the attempt's log
+//! directory, from which users download them.
 //!
-//! **Invariant:** a dump is a pickle, and is only copied. Entries of the job's directory are opened
-//! as its owner, and never through a symlink.
+//! **Invariants:** a dump is only copied and never loaded, since it is a Python pickle, which can
+//! run code. Entries of the job's directory are opened as its owner, and never through a symlink.
 
 use crate::limits::{FLIGHT_RECORDER_BYTES_MAX, FLIGHT_RECORDER_ENTRIES_MAX};
 use crate::shim_dir::FLIGHT_RECORDER_DIR;
@@ -22,9 +24,9 @@ use yard_common::id::{AttemptNumber, TaskIndex};
 
 /// The beginning of the name of a rank's pipe. PyTorch appends the rank and `.pipe`.
 pub const PIPE_PREFIX: &str = "trigger-";
-/// The beginning of the name of a kept dump, which the rank follows.
+/// The beginning of the name of a dump's copy in the log directory. The rank is appended.
 const KEPT_DUMP_PREFIX: &str = "flight-recorder-";
-/// The beginning of the name of a kept RAS status.
+/// The beginning of the name of a RAS status file in the log directory.
 pub const KEPT_RAS_PREFIX: &str = "nccl-ras-";
 
 /// The beginning of the names of an attempt's dumps. PyTorch appends the rank.
@@ -51,7 +53,8 @@ pub fn keep_file(
     result.inspect_err(|_| drop(fs::remove_file(&temporary_path)))
 }
 
-/// The size and the modification time of a dump, which show whether it was written again.
+/// A dump's size in bytes, and the seconds and nanoseconds of its modification time. A change shows
+/// that the dump was written again.
 pub type DumpVersion = (u64, i64, u32);
 
 /// The result of copying an attempt's dumps.

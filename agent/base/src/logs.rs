@@ -197,13 +197,15 @@ impl AttemptLogs {
         self.open_unlisted(yard_steps::record::RECORDS_FILE)
     }
 
+    /// Opens a file of the attempt that [`AttemptLogs::streams`] does not list.
     fn open_unlisted(&self, name: &str) -> Option<LogStreamReader> {
         let path = self.directory.join(name);
         let file = open_regular_file(&path, OpenOptions::new().read(true)).ok()?;
         Some(LogStreamReader { file, path })
     }
 
-    /// Opens the files that hold the state of the attempt's libraries, each with its name.
+    /// Opens the attempt's NCCL status files and flight recorder dumps (see
+    /// [`crate::library_state`]). Returns each with its file name.
     pub fn open_library_state(&self) -> Vec<(String, LogStreamReader)> {
         let open = |entry: std::fs::DirEntry| {
             let name = entry.file_name().into_string().ok().filter(|name| is_kept_file(name))?;

@@ -22,8 +22,8 @@ pub struct SpoolFile {
     pub first_rank: u32,
     /// The sequence number of the file within its shim.
     pub sequence: u64,
-    /// Whether this is the shim's last file for the attempt: the ranks have exited, and the task
-    /// finishes once this file is uploaded.
+    /// Whether this is the shim's last file for the attempt: the ranks have exited. The shim
+    /// normally waits for this file's upload before it reports the task's exit.
     pub is_last: bool,
 }
 

@@ -5,6 +5,7 @@
 //!   ca.pem         the certificate authority that the agent trusts
 //!   identity.pem   the node's certificate and key, 0600
 //!   join           the pending join request
+//!   join.key       the private key for that request
 //!   node           the node's identity; written last, so it marks a completed join
 //!   members        the addresses of the coordinators
 //!   lease          the id of the lease that the node renews

@@ -14,7 +14,7 @@
 //!   bin/           a link named `yard`, for the `PATH` of jobs
 //!   trees/         downloaded code bundles
 //!   checkpoints/   the archives of managed checkpoints
-//!   cache/         packages and copies of inputs, see `cache`
+//!   cache/         packages, copies of inputs and image layers, see `cache`
 //!   locality/      the locality keys of the cache entries
 //!   images/        resolved image references and the list to preload, see `yard_agent_images`
 //!   setup/         files written by runs of the pool's setup script
@@ -228,9 +228,9 @@ pub fn parse_assignment_tag(tag: &str) -> Option<AssignmentId> {
     (assignment_tag(id) == tag).then_some(id)
 }
 
-/// The name of the directory and the cgroup of a spare's prefetch, such as `spare-57-0`. It is no
-/// assignment's tag, because an agent that finds processes of an unknown assignment resets its
-/// state.
+/// The name of the directory and the cgroup of a spare's prefetch, such as `spare-57-0`. The name
+/// must not parse as an assignment's tag, because an agent that finds processes of an unknown
+/// assignment resets its state.
 #[must_use]
 pub fn spare_tag(id: AssignmentId) -> String {
     format!("{SPARE_TAG_PREFIX}{}", assignment_tag(id))

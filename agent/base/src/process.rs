@@ -170,12 +170,13 @@ pub fn descendants(root_pid: i32) -> Vec<i32> {
         .collect()
 }
 
-/// These processes and all their descendants.
+/// These processes and all their descendants. Unlike [`descendants`], includes zombies.
 pub fn with_descendants(root_pids: &[i32]) -> BTreeSet<i32> {
     let mut found: BTreeSet<i32> = root_pids.iter().copied().collect();
     let mut others = if found.is_empty() { BTreeMap::new() } else { all_processes() };
     loop {
         let other_count = others.len();
+        // Move the children of the processes found so far from `others` to `found`.
         others.retain(|pid, stat| !(found.contains(&stat.parent_pid) && found.insert(*pid)));
         if others.len() == other_count {
             return found;

@@ -163,17 +163,17 @@ impl CacheManager {
         self.evict_while(evictable_entries, &must_evict, should_continue);
     }
 
-    /// Publishes the locality keys of the largest cache entries. If that leaves fewer than
-    /// `LOCALITY_KEYS_MAX` keys, adds those of large code bundles.
+    /// Publishes the locality keys of the largest cache entries. If there are fewer than
+    /// `LOCALITY_KEYS_MAX`, adds the keys of large code bundles, up to that limit.
     fn publish_locality(&self, locality_keys: locality::RecordedKeys, entries: &[ScannedEntry]) {
         let complete_entries = entries.iter().filter(|entry| entry.last_used_at_s > 0);
         let bytes_by_path = complete_entries.map(|entry| (&*entry.path, entry.bytes)).collect();
-        let limits = (LOCALITY_BYTES_MIN, LOCALITY_KEYS_MAX);
         let mut contents = locality::retain_keys_of_largest_entries(
             &self.paths,
             locality_keys,
             &bytes_by_path,
-            limits,
+            LOCALITY_BYTES_MIN,
+            LOCALITY_KEYS_MAX,
         );
         // Code bundles are stored in one directory per boot.
         let boot_dirs = list_directory(&self.paths.code_bundles());

@@ -66,7 +66,8 @@ pub(super) fn retain_keys_of_largest_entries(
     paths: &Paths,
     recorded_keys: RecordedKeys,
     bytes_by_path: &BTreeMap<&Path, u64>,
-    (bytes_min, keys_max): (u64, usize),
+    bytes_min: u64,
+    keys_max: usize,
 ) -> Vec<CacheEntry> {
     let entries = recorded_keys.into_iter().map(|(key, entry_path)| {
         let bytes = bytes_by_path.get(&*entry_path).copied().unwrap_or(0);
@@ -105,7 +106,8 @@ mod tests {
                 &paths,
                 read_recorded_keys(&paths),
                 &bytes_by_path,
-                (bytes_min, keys_max),
+                bytes_min,
+                keys_max,
             );
             entries.into_iter().map(|entry| (entry.key.0, entry.bytes)).collect::<Vec<_>>()
         };

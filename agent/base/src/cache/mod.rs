@@ -1,5 +1,5 @@
-//! The node's cache of data for later jobs. Python virtual environments and input copies are cached
-//! per Unix account; image layers are shared by all accounts.
+//! The node's cache of data for later jobs. Python virtual environments and private input copies
+//! are cached per Unix account; public input copies and image layers are shared by all accounts.
 //!
 //! ```text
 //! cache/packages/1000/   private to the account with this UID

@@ -45,8 +45,8 @@ impl CpuList {
     /// The CPUs that this process may use.
     pub fn of_this_process() -> CpuList {
         use nix::sched::{CpuSet, sched_getaffinity};
-        let affinity =
-            sched_getaffinity(nix::unistd::Pid::from_raw(0)).unwrap_or_else(|_| CpuSet::new());
+        let calling_thread = nix::unistd::Pid::from_raw(0);
+        let affinity = sched_getaffinity(calling_thread).unwrap_or_else(|_| CpuSet::new());
         let is_allowed = |cpu: &u32| affinity.is_set(*cpu as usize).unwrap_or(false);
         CpuList((0..CpuSet::count() as u32).filter(is_allowed).collect())
     }

@@ -62,7 +62,7 @@ pub struct CgroupSupport {
     pub blocks_addresses: bool,
 }
 
-/// The cgroup of one assignment's ranks, in all hierarchies.
+/// One cgroup, such as that of an assignment's ranks, with its directories in all hierarchies.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cgroup {
     /// The directory in the v2 hierarchy.
@@ -354,8 +354,8 @@ impl Cgroup {
         self.v2_path.as_ref()
     }
 
-    /// Renames this cgroup's v1 directories to those of `target`, the cgroup of another assignment.
-    /// A v2 cgroup cannot be renamed.
+    /// Renames this cgroup's v1 directories to those of `target`, which must not exist yet. This
+    /// hands the cgroups of a standby shim to an assignment. A v2 cgroup cannot be renamed.
     ///
     /// # Errors
     /// If a rename fails. Earlier renames are not undone.

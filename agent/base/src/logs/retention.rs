@@ -155,7 +155,7 @@ impl Retention {
     }
 
     /// Removes the oldest logs, one attempt at a time, until `has_freed_enough` returns true or no
-    /// removable logs remain. For disks that are nearly full.
+    /// removable logs remain. Logs that have not expired are removed too.
     ///
     /// # Errors
     /// If the log directory cannot be listed, or `has_freed_enough` fails.
@@ -406,7 +406,7 @@ fn output_dirs_of(attempt_dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 }
 
 /// The attempts of a job that may be removed early: those without outputs, or whose guarantee has
-/// expired.
+/// ended.
 fn removable_attempts(job_dir: &Path) -> impl Iterator<Item = FinishedAttempt> {
     let now_wall_ms = wall_ms(SystemTime::now());
     let is_removable = move |attempt_dir: &PathBuf| {

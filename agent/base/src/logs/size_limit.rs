@@ -169,12 +169,14 @@ mod tests {
         let stream_path = directory.path().join("0.out");
         let file = std::fs::File::create(&stream_path).unwrap();
         file.set_len(LIMIT_BYTES + LOG_EXPORT_LAG_BYTES_MAX).unwrap();
-        assert!(!enforce_size_limit_sparing_unexported(&stream_path, LIMIT_BYTES, 0).unwrap());
+        let exported_offset = 0;
+        let punch_hole = || {
+            enforce_size_limit_sparing_unexported(&stream_path, LIMIT_BYTES, exported_offset)
+                .unwrap()
+        };
+        assert!(!punch_hole());
         file.set_len(LIMIT_BYTES + LOG_EXPORT_LAG_BYTES_MAX + 1).unwrap();
-        assert!(
-            enforce_size_limit_sparing_unexported(&stream_path, LIMIT_BYTES, 0).unwrap(),
-            "the export lag exceeds its limit"
-        );
+        assert!(punch_hole(), "the export lag exceeds its limit");
     }
 
     #[test]

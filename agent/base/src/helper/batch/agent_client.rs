@@ -1,13 +1,17 @@
-//! Asks the node's agent to store and fetch copies on the coordinators (docs/adr/0090). Each
+//! Asks the node's agent to store and fetch copies on the coordinators (docs/adr/0090). A *copy* is
+//! a named set of files: the item list, the results of some batches, or the merged results. Each
 //! request has its own connection, so the agent may restart at any time.
 //!
 //! | request line | meaning |
 //! |---|---|
-//! | `put NAME BYTES` | store the outbox, or the output `results`, as the copy `NAME` |
+//! | `put NAME BYTES` | store the files of the worker's outbox directory as the copy `NAME` |
 //! | `get NAME FILE` | send a file of a copy, as lines `data BYTES`, each followed by its bytes |
 //!
-//! A job with `batch.from` can also get `.from-JOB-COPY`, a copy of an earlier job or of its own.
-//! If that is missing, the file is empty, which is much faster than the reply `missing`.
+//! The copy `results` is an exception: `put` stores the job's output of that name, not the outbox.
+//!
+//! A job with `batch.from` can also get `.from-JOB-COPY`, where `JOB` is an earlier job or the job
+//! itself. If such a copy is missing, the agent sends an empty file. That is much faster than the
+//! reply `missing`, which makes the agent reconnect to the coordinators.
 //!
 //! The last line of a reply is `ok`, or else `full`, `missing` or `error`, followed by the cause.
 
@@ -20,7 +24,7 @@ use std::time::{Duration, Instant};
 
 /// How long a request is retried while the agent or the coordinators are unavailable.
 const OUTAGE_TIMEOUT: Duration = Duration::from_secs(24 * 60 * 60);
-/// An outage that lasts longer is reported to the user.
+/// How long an outage may last, or a required copy be missing, before the user gets a warning.
 const OUTAGE_WARNING_DELAY: Duration = Duration::from_secs(10);
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
@@ -46,7 +50,8 @@ pub(super) struct AgentClient {
 }
 
 impl AgentClient {
-    /// Stores a copy of about `size_bytes`. `subject` names it in messages.
+    /// Stores the copy `name`, whose size is about `size_bytes`. `subject` describes the copy in
+    /// messages.
     pub(super) fn put(&self, name: &str, size_bytes: u64, subject: &str) -> io::Result<()> {
         let request = format!("put {name} {size_bytes}");
         self.retry(&format!("store {subject}"), || self.call(&request, &mut io::sink()))
@@ -65,7 +70,8 @@ impl AgentClient {
         })
     }
 
-    /// Like `get_batch_file`, for a copy that is often missing. Only for a job with `batch.from`.
+    /// Like `get_batch_file`, but requests `.from-JOB-COPY`, which returns quickly if the copy is
+    /// missing. Only a job with `batch.from` may call this.
     pub(super) fn get_optional_file(
         &self,
         job_id: u64,

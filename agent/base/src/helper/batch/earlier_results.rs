@@ -16,7 +16,7 @@ use std::path::{Path, PathBuf};
 /// The job's `batch.from` and `batch.rescore_failed`.
 #[derive(Default)]
 pub(super) struct Continuation {
-    /// Newest first.
+    /// The ids of the jobs that this job continues, newest first.
     pub(super) earlier_jobs: Vec<u64>,
     pub(super) rescores_failed_items: bool,
 }
@@ -30,7 +30,7 @@ pub(super) enum Location {
 /// The outcomes of all items of a batch.
 pub(super) struct ScoredBatch {
     pub(super) outcomes: Vec<ItemOutcome>,
-    /// Whether the program has scored any of them.
+    /// Whether this job's program has scored any item. If not, all outcomes are from earlier jobs.
     pub(super) has_new_outcomes: bool,
 }
 
@@ -88,8 +88,10 @@ impl<'a> EarlierResults<'a> {
     ) -> io::Result<ScoredBatch> {
         let items = store.batch_items(batch)?;
         let mut results = self.find_results(store, batch, &items)?;
-        for result in results.iter_mut().filter(|_| self.continuation.rescores_failed_items) {
-            result.take_if(|result| result.is_err());
+        if self.continuation.rescores_failed_items {
+            for result in &mut results {
+                result.take_if(|result| result.is_err());
+            }
         }
         let missing_pairs = items.iter().zip(&results).filter(|(_, result)| result.is_none());
         let missing_items: Vec<String> = missing_pairs.map(|(item, _)| item.clone()).collect();
@@ -115,7 +117,8 @@ impl<'a> EarlierResults<'a> {
         }
         let sources = self.sources.as_deref_mut().unwrap_or_default();
         // Try the likely source first, to avoid a request to each newer job. If all items succeeded
-        // there, it is up to date: a newer job replaces only errors.
+        // there, its results are up to date: a newer job replaces only errors. The source at index
+        // 0 needs no such shortcut, since the loop below starts with it.
         if let Some(index) = self.likely_source.take().filter(|index| *index > 0) {
             let lines = sources[index].read_batch(&self.location, store, batch)?;
             let pairs = lines.iter().zip(items);
@@ -150,9 +153,9 @@ impl<'a> EarlierResults<'a> {
         Ok(results)
     }
 
-    /// Finds the data of each earlier job, and warns if it has none.
+    /// Finds the results of each earlier job, newest first. Warns about each job that has none.
     fn find_sources(&self, store: &BatchStore) -> io::Result<Vec<Source>> {
-        if matches!(self.location, Location::OutputDirectory) && store.has_earlier_results() {
+        if matches!(self.location, Location::OutputDirectory) && store.has_results_to_continue() {
             let mut sources = Vec::new();
             // `results.jsonl` exists. A job deletes its directory once it has merged its batches
             // into that file, so any remaining batches are newer, and come first.
@@ -221,7 +224,8 @@ impl ResultsFile {
         Ok(ResultsFile { reader: BufReader::new(file), batch_offsets: vec![0] })
     }
 
-    /// The lines of the file's batch at `position`, up to the first one that is incomplete.
+    /// The lines of one batch, up to the first incomplete line. `position` counts the batches from
+    /// the start of this file, not from the start of the job.
     fn read_batch(&mut self, position: u32, batch_size: u32) -> io::Result<Vec<String>> {
         let position = position as usize;
         let nearest_position = position.min(self.batch_offsets.len() - 1);

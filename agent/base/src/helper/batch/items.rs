@@ -12,8 +12,9 @@ use yard_common::item_manifest::{ManifestError, ManifestReader};
 /// A callback that receives each item as JSON text.
 type ItemSink<'a> = dyn FnMut(&str) -> io::Result<()> + 'a;
 
-/// Passes each item of `batch.items` to `on_item`. Files in the job's own `output_dir` are not
-/// items.
+/// Passes each item of `batch.items` to `on_item`. `portable_source` is the value of
+/// `batch.items`, which may start with a variable such as `${YARD_INPUT_DATA}`. Files in the job's
+/// own `output_dir` are not items.
 pub(super) fn read_items(
     portable_source: &str,
     output_dir: &Path,

@@ -1,6 +1,6 @@
 //! The data of a job without `batch.output`, which the coordinators store (docs/adr/0090).
 //!
-//! The worker has its own copy of the item list, in a local [`BatchStore`]. The unit of work is a
+//! The worker keeps the item list on its node, in a local [`BatchStore`]. The unit of work is a
 //! *stored batch*: one batch, or several consecutive ones if the job has very many.
 //!
 //! **Invariant:** a unit of work is reported as complete only after its data is stored, by this job
@@ -15,13 +15,13 @@ use std::io::{self, BufWriter};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-/// Limits the copies that one job keeps on a coordinator.
+/// The most stored batches of one job. Each is a separate copy on the coordinators.
 const STORED_BATCHES_MAX: u32 = 10_000;
-/// The files of the item list. The last one shows that a download is complete.
+/// The files of the item list, in download order. The download counts as complete if both exist.
 const LIST_FILES: [&str; 2] = ["items", "index"];
 /// The only file in the copy of a stored batch.
 pub(super) const BATCH_FILE: &str = "results";
-/// The name of the job's output.
+/// The name of the job's output that holds the merged results.
 pub(super) const RESULTS_OUTPUT: &str = "results";
 
 /// Scores the batch with this number.
@@ -43,7 +43,7 @@ pub(super) struct ManagedStore<'a> {
     pub(super) list_id: &'a str,
 }
 
-/// What was written for a stored batch.
+/// A summary of the outcomes in one stored batch.
 #[derive(Default)]
 struct StoredBatchSummary {
     failed_count: u32,
@@ -58,9 +58,9 @@ pub(super) fn stored_batch_size(item_count: u32, batch_size: u32) -> u32 {
 
 /// The batches that a stored batch consists of.
 pub(super) fn batches_of(stored_batch: u32, item_count: u32, batch_size: u32) -> Range<u32> {
-    let batch_count = stored_batch_size(item_count, batch_size) / batch_size;
-    let first_batch = stored_batch * batch_count;
-    first_batch..(first_batch + batch_count).min(item_count.div_ceil(batch_size))
+    let batches_per_stored_batch = stored_batch_size(item_count, batch_size) / batch_size;
+    let first_batch = stored_batch * batches_per_stored_batch;
+    first_batch..(first_batch + batches_per_stored_batch).min(item_count.div_ceil(batch_size))
 }
 
 impl ManagedStore<'_> {
@@ -133,6 +133,8 @@ impl ManagedStore<'_> {
         if self.local_store.earlier_jobs.is_empty() {
             self.agent.get_batch_file(&self.copy_name(stored_batch), BATCH_FILE, path)
         } else {
+            // Many batches may be missing: one whose results are all from earlier jobs is not
+            // stored again.
             self.agent.get_optional_file(self.local_store.job_id, stored_batch, BATCH_FILE, path)
         }
     }

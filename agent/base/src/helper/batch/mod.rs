@@ -2,8 +2,8 @@
 //! from its shim, runs the job's command as a child process (the *program*), and stores the
 //! results.
 //!
-//! It runs as the job's user and in the job's image, so it uses no library but the standard
-//! one.
+//! The worker runs as the job's user. In a job's image, it runs as part of the standalone helper
+//! (`helper/main.rs`), so it may use only the standard library and `yard_common::item_manifest`.
 
 mod agent_client;
 mod earlier_results;
@@ -96,7 +96,7 @@ fn parse_settings(arguments: &mut Peekable<impl Iterator<Item = String>>) -> io:
     })
 }
 
-/// The totals that the worker reports to its shim.
+/// The numbers of items that the worker reports to its shim.
 #[derive(Default)]
 struct Totals {
     listed_count: u32,
@@ -128,7 +128,7 @@ fn run_worker(settings: &Settings, command: Vec<String>) -> io::Result<()> {
     let mut totals = Totals::default();
     let mut has_warned_of_nan_or_infinity = false;
     loop {
-        let send_result = (&shim).write_all(report_line(settings, &totals).as_bytes());
+        let send_result = (&shim).write_all(format_totals_line(settings, &totals).as_bytes());
         // The line is empty if the connection to the shim has failed.
         let line = send_result.ok().and_then(|()| shim_lines.next()?.ok()).unwrap_or_default();
         let (list_id, unit) =
@@ -162,14 +162,19 @@ fn run_worker(settings: &Settings, command: Vec<String>) -> io::Result<()> {
                 let store = ManagedStore { agent, paths, local_store: &store, list_id };
                 run_managed_unit(unit, source, &store, &mut score_batch, &mut totals)?;
             }
-            None => run_shared_unit(unit, source, &store, &mut score_batch, &mut totals)?,
+            None => {
+                run_unit_with_shared_output(unit, source, &store, &mut score_batch, &mut totals)?;
+            }
         }
     }
     scorer.program.finish();
     Ok(())
 }
 
-fn report_line(settings: &Settings, Totals { listed_count, failed_count }: &Totals) -> String {
+fn format_totals_line(
+    settings: &Settings,
+    Totals { listed_count, failed_count }: &Totals,
+) -> String {
     if settings.managed_paths.is_none() {
         return format!("{listed_count} {failed_count}\n");
     }
@@ -178,7 +183,7 @@ fn report_line(settings: &Settings, Totals { listed_count, failed_count }: &Tota
 }
 
 /// Does one unit of work for a job whose workers share `batch.output`.
-fn run_shared_unit(
+fn run_unit_with_shared_output(
     unit: &str,
     source: &str,
     store: &BatchStore,

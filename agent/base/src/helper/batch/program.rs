@@ -146,7 +146,7 @@ impl ScoringProgram for Program {
         }))
     }
 
-    fn is_unused(&self) -> bool {
+    fn is_process_new(&self) -> bool {
         self.process.as_ref().is_none_or(|process| !process.has_replied)
     }
 

@@ -11,7 +11,8 @@ use super::program::Reply;
 use super::{excerpt, io_error, log_to_stderr, report_warning};
 use std::io;
 
-/// How often a check restarts a program that has worked before, until the worker fails.
+/// How many times `ensure_program_works` restarts a program that has worked before. If the program
+/// still scores no item, the worker fails.
 const RESTARTS_MAX: usize = 3;
 
 /// The user's program. Tests substitute one that starts no process.
@@ -19,8 +20,9 @@ pub(super) trait ScoringProgram {
     /// Sends items to the program, and waits for its reply. A crash or a timeout yields a failed
     /// reply; an I/O error means that the program cannot start or violates the protocol.
     fn score(&mut self, items: &[String]) -> io::Result<Reply>;
-    /// Whether the next request is the first one of its process.
-    fn is_unused(&self) -> bool;
+    /// Whether the next request goes to a new process, which has handled no request yet. That is
+    /// the case at the start, and after a crash, a timeout or a restart.
+    fn is_process_new(&self) -> bool;
     /// Kills the program. The next request starts it again.
     fn restart(&mut self);
 }
@@ -91,22 +93,24 @@ impl<P: ScoringProgram> Scorer<P> {
         item: &str,
         sample_items: &SampleItemsFn<'_>,
     ) -> io::Result<Result<String, String>> {
-        let mut has_tried_new_process = self.program.is_unused();
+        let mut has_tried_new_process = self.program.is_process_new();
         let mut result = self.send_one(item)?;
         for _ in 0..self.item_retries_max {
             if result.is_err() {
-                has_tried_new_process |= self.program.is_unused();
+                has_tried_new_process |= self.program.is_process_new();
                 result = self.send_one(item)?;
             }
         }
         let Err(reason) = result else { return Ok(result) };
-        if !self.program.is_unused()
+        // If the same process can still score another item, this item is at fault.
+        if !self.program.is_process_new()
             && let Some(known_good_item) = self.known_good_item.clone()
             && self.send_one(&known_good_item)?.is_ok()
         {
             return Ok(Err(reason));
         }
-        // The process has exited or no longer works. An earlier request may have caused that.
+        // The process has exited or no longer works. An earlier request may have caused that, so
+        // the item gets at least one try in a new process.
         if !has_tried_new_process {
             self.restart_program(&reason);
             if let Ok(result) = self.send_one(item)? {
@@ -117,16 +121,16 @@ impl<P: ScoringProgram> Scorer<P> {
         if has_recovered { self.send_one(item) } else { Ok(Err(reason)) }
     }
 
-    /// Fails unless the program can score some item: the known good one, or a sample. Restarts it
-    /// if necessary. Returns whether it had stopped working. `reason` is the failure that prompted
-    /// the check.
+    /// Fails unless the program can score some item: the known good one, or a sample. Restarts the
+    /// program if necessary. Returns true if the program had stopped working and has recovered.
+    /// `reason` is the failure that prompted the check.
     fn ensure_program_works(
         &mut self,
         reason: &str,
         sample_items: &SampleItemsFn<'_>,
     ) -> io::Result<bool> {
         let has_worked = self.known_good_item.is_some();
-        // Even a program that has never worked may only have been broken by its first item.
+        // A program that has never worked gets one restart too: its first item may have broken it.
         let restarts_max = if has_worked { RESTARTS_MAX } else { 1 };
         if let Some(item) = self.known_good_item.clone()
             && self.send_one(&item)?.is_ok()
@@ -138,7 +142,7 @@ impl<P: ScoringProgram> Scorer<P> {
         for round in 0..=restarts_max {
             let known_good_item = self.known_good_item.clone().filter(|_| round > 0);
             for item in known_good_item.iter().chain(&samples) {
-                new_process_count += usize::from(self.program.is_unused());
+                new_process_count += usize::from(self.program.is_process_new());
                 if self.send_one(item)?.is_ok() {
                     return Ok(has_worked || round > 0);
                 }
@@ -164,7 +168,7 @@ impl<P: ScoringProgram> Scorer<P> {
 
     /// Restarts the program, unless it has exited already.
     fn restart_program(&mut self, reason: &str) {
-        if self.program.is_unused() {
+        if self.program.is_process_new() {
             return;
         }
         self.program.restart();

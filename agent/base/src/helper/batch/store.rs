@@ -23,9 +23,11 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+/// The most items of one job.
 const ITEMS_MAX: u32 = 10_000_000;
 /// Limits the cost of a job: each batch takes a file, and an entry in the cluster's Raft log.
 const BATCHES_MAX: u32 = 1_000_000;
+/// The size limit of one batch's items, as JSON text.
 const BATCH_BYTES_MAX: u64 = 256 << 20;
 /// The maximum size of the sample of items on which the scoring program is tested. The program
 /// counts as broken only if it fails on the whole sample.
@@ -40,7 +42,7 @@ const RESULTS_JOB_FILE: &str = ".yard-results-job";
 
 pub(super) struct BatchStore {
     pub(super) job_id: u64,
-    /// The jobs that this one continues. It may replace their `results.jsonl`.
+    /// The jobs that this job continues, newest first. This job may replace their `results.jsonl`.
     pub(super) earlier_jobs: Vec<u64>,
     pub(super) results_path: PathBuf,
     /// The job's hidden directory, `.yard-JOB`.
@@ -75,7 +77,7 @@ impl BatchStore {
     /// Reads the items of `source`, and writes the `items` and `index` files. Returns the number of
     /// items.
     pub(super) fn write_item_list(&self, source: &str) -> io::Result<u32> {
-        self.ensure_no_results_file()?;
+        self.ensure_no_conflicting_results()?;
         // A job of another cluster may have had the same job and list ids.
         let _ = fs::remove_dir_all(&self.list_dir);
         // The first entry of the index is a placeholder for the number of items.
@@ -171,7 +173,7 @@ impl BatchStore {
                 for batch in 0..item_count.div_ceil(self.batch_size) {
                     file.write_all(&self.read_or_rescore_batch(batch, item_count, score_batch)?)?;
                 }
-                self.ensure_no_results_file()?;
+                self.ensure_no_conflicting_results()?;
                 let job_file = self.results_path.with_file_name(RESULTS_JOB_FILE);
                 self.write_atomically(&job_file, |file| write!(file, "{}", self.job_id))?;
                 fs::write(&marker_path, "")
@@ -219,10 +221,12 @@ impl BatchStore {
         fs::read(&path).map_err(error_context("read", &path))
     }
 
-    fn ensure_no_results_file(&self) -> io::Result<()> {
+    /// Fails if `results.jsonl` exists, unless this job may replace it.
+    fn ensure_no_conflicting_results(&self) -> io::Result<()> {
         let hint = "move it away, or choose another batch.output";
-        if self.results_path.exists() && !self.has_earlier_results() {
-            let writer = self.results_job().map(|job_id| format!(" (written by job {job_id})"));
+        if self.results_path.exists() && !self.has_results_to_continue() {
+            let writer =
+                self.results_writer_job_id().map(|job_id| format!(" (written by job {job_id})"));
             let writer = writer.unwrap_or_default();
             return Err(io_error(format!(
                 "{} already exists{writer}; {hint}",
@@ -232,13 +236,15 @@ impl BatchStore {
         Ok(())
     }
 
-    /// Whether this job continues earlier ones, and it or one of them has written `results.jsonl`.
-    pub(super) fn has_earlier_results(&self) -> bool {
+    /// Whether this job continues earlier jobs, and `results.jsonl` was written by one of those or
+    /// by this job itself.
+    pub(super) fn has_results_to_continue(&self) -> bool {
         let Some(oldest_job) = self.earlier_jobs.last() else { return false };
         self.results_path.exists()
-            && match self.results_job() {
+            && match self.results_writer_job_id() {
                 Some(job_id) => job_id == self.job_id || self.earlier_jobs.contains(&job_id),
-                // Agents before 0.14.0 record no job. A merge deletes the job's directory.
+                // Agents before 0.14.0 do not record the writer. A merge deletes the job's
+                // directory, so if the oldest job's directory is gone, assume that it has merged.
                 None => !job_dir(&self.output_dir(), *oldest_job).exists(),
             }
     }
@@ -246,10 +252,10 @@ impl BatchStore {
     /// Whether `results.jsonl` exists, and is not that of an earlier job.
     fn may_have_own_results(&self) -> bool {
         self.results_path.exists()
-            && (self.earlier_jobs.is_empty() || self.results_job() == Some(self.job_id))
+            && (self.earlier_jobs.is_empty() || self.results_writer_job_id() == Some(self.job_id))
     }
 
-    fn results_job(&self) -> Option<u64> {
+    fn results_writer_job_id(&self) -> Option<u64> {
         fs::read_to_string(self.results_path.with_file_name(RESULTS_JOB_FILE)).ok()?.parse().ok()
     }
 

@@ -86,7 +86,7 @@ impl<F: FnMut(&[String], u32) -> Reply> ScoringProgram for FakeProgram<F> {
         Ok((self.reply)(items, self.request_count - 1))
     }
 
-    fn is_unused(&self) -> bool {
+    fn is_process_new(&self) -> bool {
         self.request_count == 0
     }
 
@@ -104,9 +104,9 @@ fn fake_scorer<F: FnMut(&[String], u32) -> Reply>(
 }
 
 #[test]
-fn a_dead_engine_is_restarted_and_fails_no_healthy_item() {
-    // The engine dies after `lifetime` requests, and at the bad item, which may be the first one or
-    // the first sample.
+fn a_program_that_stops_working_is_restarted_and_fails_no_healthy_item() {
+    // The program stops working, without exiting, after `lifetime` requests or when it receives the
+    // bad item. That item may be the first of the list or the first sample; `""` means none.
     for (lifetime, bad_item) in [(1, ""), (2, "5"), (3, ""), (100, "0"), (100, "11"), (100, "6")] {
         for (retries, batch_size) in [(0, 1), (0, 4), (2, 1), (2, 4)] {
             let mut is_dead = false;

@@ -1,6 +1,6 @@
 //! Paths that begin with the variable of an input or of the job's code, as in
-//! `${YARD_INPUT_DATA}/a.jpg`. Each node has those directories at another path. So the item list
-//! and the results have the variable, and the program receives the path on its node.
+//! `${YARD_INPUT_DATA}/a.jpg`. The paths of those directories differ between nodes. So the item
+//! list and the results keep the variable, and only the program receives the path on its node.
 
 use super::{io_error, json};
 use std::io;
@@ -28,7 +28,7 @@ impl PathVariables {
     }
 
     pub(super) fn new(environment: impl Iterator<Item = (String, String)>) -> PathVariables {
-        let open_json_string = |text: &str| {
+        let unterminated_json_string = |text: &str| {
             let mut json = json::quote(text);
             json.pop();
             json
@@ -38,8 +38,13 @@ impl PathVariables {
             environment.filter(|(name, value)| is_path_variable(name) && !value.is_empty());
         let variables = variables.map(|(name, value)| {
             let value = value.trim_end_matches('/').to_string();
-            let json_reference = open_json_string(&format!("${{{name}}}"));
-            PathVariable { json_reference, json_value: open_json_string(&value), name, value }
+            let json_reference = unterminated_json_string(&format!("${{{name}}}"));
+            PathVariable {
+                json_reference,
+                json_value: unterminated_json_string(&value),
+                name,
+                value,
+            }
         });
         PathVariables(variables.collect())
     }
