@@ -5,8 +5,9 @@ use rustix::fs::{Timespec, Timestamps, UTIME_NOW, fstat, futimens};
 use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
-/// How often the clock is read, one millisecond apart. The longest kernel tick is 10 ms.
-const POLL_COUNT: u32 = 12;
+/// The maximum number of times that the clock is polled, one millisecond apart. The longest kernel
+/// tick is 10 ms.
+const POLLS_MAX: u32 = 12;
 
 /// Sleeps until the clock has advanced, and returns whether it did. If so, every later change has a
 /// newer ctime than every earlier one. The clock is read by touching `file`, which then has the new
@@ -18,7 +19,7 @@ pub(crate) fn wait_for_tick(file: BorrowedFd<'_>) -> bool {
         fstat(file).ok().map(|stat| (stat.st_ctime, stat.st_ctime_nsec))
     };
     let Some(first_ctime) = touch() else { return false };
-    (0..POLL_COUNT).any(|_| {
+    (0..POLLS_MAX).any(|_| {
         std::thread::sleep(Duration::from_millis(1));
         touch().is_some_and(|ctime| ctime > first_ctime)
     })

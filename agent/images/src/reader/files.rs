@@ -166,7 +166,7 @@ fn read_error_converter(path: &Path) -> impl Fn(io::Error) -> ImageFailure {
 }
 
 fn open_regular_file(path: &Path) -> Result<File, ImageFailure> {
-    // Opening a FIFO would otherwise block until it has a writer.
+    // Without `O_NONBLOCK`, opening a FIFO would block until it has a writer.
     let open_result = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path);
     let file = open_result.map_err(read_error_converter(path))?;
     if file.metadata().map_err(read_error_converter(path))?.is_file() {
@@ -256,6 +256,8 @@ fn find_and_send_member<R: Read>(
             continue;
         }
         if let Some(target) = entry.link_name().map_err(read_error_converter(path))? {
+            // A symlink's target is relative to the link's directory, and a hard link's to the root
+            // of the archive.
             let link_directory = name.parent().filter(|_| entry.header().entry_type().is_symlink());
             return Ok(Some(link_directory.unwrap_or(Path::new("")).join(target)));
         }

@@ -45,7 +45,7 @@ pub(super) enum WorkdirMount {
 impl HostPaths {
     /// Opens the paths in the mount namespace of the calling thread.
     pub(super) fn open(request: &RootFsRequest) -> Result<HostPaths, SetupError> {
-        // These come first, so that they replace any other bind with the same target.
+        // Mapped paths come first, because only the first bind of each target is kept.
         let mut binds = open_mapped_paths(request)?;
         for path in request.host_paths.iter().map(Path::new) {
             if would_hide_image_directory(path) {
@@ -205,8 +205,8 @@ fn open_mapped_paths(request: &RootFsRequest) -> Result<Vec<Bind>, SetupError> {
     Ok(binds)
 }
 
-/// Why a path cannot be mounted at its target. A mount below another one would be hidden, which is
-/// harmless only if the outer mount shows the same files there.
+/// Why a path cannot be mounted at its target; `None` if it can. A mount below another one would be
+/// hidden, which is harmless only if the outer mount shows the same files there.
 fn mapping_problem(path: &MappedPath, request: &RootFsRequest) -> Option<String> {
     let target = Path::new(&path.target);
     if !target.is_absolute() || target.components().any(|part| part == Component::ParentDir) {
@@ -220,12 +220,12 @@ fn mapping_problem(path: &MappedPath, request: &RootFsRequest) -> Option<String>
     };
     let workdir = Some(&request.workdir)
         .filter(|workdir| !is_mapped(workdir) && !belongs_to_image(Path::new(workdir)));
-    let same_paths = request.host_paths.iter().chain(workdir).map(|same_path| MappedPath {
-        source: same_path.clone(),
-        target: same_path.clone(),
+    let in_place_mounts = request.host_paths.iter().chain(workdir).map(|host_path| MappedPath {
+        source: host_path.clone(),
+        target: host_path.clone(),
         is_read_only: false,
     });
-    let hides_it = |outer: &MappedPath| match target.strip_prefix(&outer.target) {
+    let hides_target = |outer: &MappedPath| match target.strip_prefix(&outer.target) {
         Ok(below) if below.as_os_str().is_empty() => false,
         Ok(below) => {
             Path::new(&outer.source).join(below) != Path::new(&path.source)
@@ -233,7 +233,7 @@ fn mapping_problem(path: &MappedPath, request: &RootFsRequest) -> Option<String>
         }
         Err(_) => false,
     };
-    let outer = request.mapped_paths.iter().cloned().chain(same_paths).find(hides_it)?;
+    let outer = request.mapped_paths.iter().cloned().chain(in_place_mounts).find(hides_target)?;
     Some(format!("mounts cannot be nested, and {} is mounted too", outer.target))
 }
 
@@ -307,7 +307,7 @@ mod tests {
     use std::os::unix::fs::{PermissionsExt, symlink};
 
     #[test]
-    fn a_workdir_is_broken_unless_it_is_missing_or_private_as_root() {
+    fn an_unopenable_workdir_is_broken_unless_it_is_missing_or_private_as_root() {
         assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
         let directory = tempfile::tempdir_in("/tmp").unwrap();
         let path_of = |name: &str| directory.path().join(name);

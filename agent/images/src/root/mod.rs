@@ -7,7 +7,8 @@
 //! - `owners` decides which files of the image the job owns.
 //! - `host_paths` opens the node's paths that the job sees.
 //! - `accounts` writes the files in `/etc`.
-//! - `gpus`, `cdi` and `compat` add devices and their drivers, and `nccl` its configuration.
+//! - `gpus`, `cdi` and `compat` add devices and their drivers.
+//! - `nccl` finds the node's NCCL configuration.
 //! - `probe` checks whether a node supports all this.
 //!
 //! **Invariants.** Files of the node (the request, layers, accounts, CDI files and hooks) are
@@ -123,7 +124,8 @@ pub struct RootFsRequest {
     /// Whether the container gets the InfiniBand devices, and the node's NCCL configuration.
     #[n(12)]
     pub needs_rdma_devices: bool,
-    /// Whether the job has a mount namespace, in which `host_paths` and `workdir` are resolved.
+    /// Whether the job has a mount namespace, in which `host_paths`, `mapped_paths` and `workdir`
+    /// are resolved.
     #[n(13)]
     pub has_job_mounts: bool,
     /// Additional devices of the node, mounted at the same paths in the container.
@@ -133,7 +135,7 @@ pub struct RootFsRequest {
     /// The image's `USER`; empty if it is unset.
     #[n(15)]
     pub image_user: String,
-    /// Paths of the node to mount at other paths, or read-only.
+    /// Paths of the node to mount at another path in the container, or to mount read-only.
     #[n(16)]
     #[cbor(default)]
     pub mapped_paths: Vec<MappedPath>,

@@ -106,8 +106,8 @@ fn write_id_maps(process: &str, (uid_map, gid_map): (String, String)) -> io::Res
     Ok(File::open(format!("/proc/{process}/ns/user"))?.into())
 }
 
-/// Creates a user namespace with these uid and gid maps, without entering it. That requires a child
-/// process.
+/// Creates a user namespace with these uid and gid maps, without entering it. The process that
+/// creates a namespace always enters it, so a child process does the work.
 fn create_user_namespace(id_maps: (String, String)) -> io::Result<OwnedFd> {
     // Without further arguments, `yard image-root` runs `run_user_namespace_child`.
     let mut command = Command::new("/proc/self/exe");

@@ -25,7 +25,8 @@ pub(super) struct ImageUser {
 }
 
 impl ImageUser {
-    /// Looks up the image's `USER` in its account files.
+    /// Looks up the image's `USER` in its account files. Returns `None` if `USER` is absent, is
+    /// root, or is a name that the image does not define.
     pub(super) fn look_up(request: &RootFsRequest) -> Option<ImageUser> {
         // Skip reading the account files if `USER` is absent or root.
         non_root_user(request)?;
@@ -81,7 +82,8 @@ pub(super) fn mount_image(
     };
     let is_for_other_user = non_root_user(request).is_some_and(|name| name != request.user.name);
     let (tree, note_suffix) = match image_user {
-        // Without root, or with a squashfs image, all files already belong to the job's user.
+        // If the agent is not root, or the image is a squashfs, all files already belong to the
+        // job's user.
         _ if is_rootless || request.is_squashfs => (mount_unmapped()?, ""),
         _ if request.runs_as_root => {
             let tree = if job_uid == 0 { mount_unmapped()? } else { mount_swapped((0, 0))? };

@@ -53,8 +53,8 @@ const GROUP_AND_OTHER_EXECUTE: u32 = 0o011;
 pub(super) struct ImageTree {
     mount_point: PathBuf,
     root_fd: OwnedFd,
-    /// The uid and gid to give to files that are created in the image. If `None`, this process owns
-    /// them.
+    /// The uid and gid to give to files that are created in the image. If `None`, new files keep
+    /// the uid and gid of this process.
     new_file_owner: Option<(u32, u32)>,
 }
 
@@ -421,8 +421,8 @@ impl ImageTree {
             .map_err(to_node_error("create symlinks in /dev"))?;
         let node_pts_directory = self.set_up_terminals(&dev)?;
         let to_failure = to_node_error("mount devices and kernel file systems in the container");
-        // Do not follow a symlink: the user owns the parent directory, and could have replaced the
-        // job's temporary directory with one.
+        // The user owns the parent of the job's temporary directory, and could have replaced that
+        // directory with a symlink, which must not be followed.
         let tmp = open(&request.tmp_directory, DIRECTORY_FLAGS | OFlags::NOFOLLOW, Mode::empty());
         let tmp = tmp.map_err(to_node_error("open the job's /tmp"))?;
         let bind_tmp = |path: &str| Ok(Bind { mount: clone_mount(&tmp)?, target: path.into() });

@@ -269,6 +269,7 @@ impl LayerUnpacker<'_> {
             _ => self.ensure_directory(parent_path)?,
         };
         let dir_fd = &parent.dir_fd;
+        // This entry replaces any recorded hard link at the same path.
         if !self.gaps.hard_links.is_empty() {
             self.gaps.hard_links.remove(&parent.path.join(name));
         }
@@ -317,8 +318,8 @@ impl LayerUnpacker<'_> {
         openat2(&self.root_fd, Path::new(".").join(path), DIRECTORY_FLAGS, Mode::empty(), flags)
     }
 
-    /// Resolves the layer's own symlinks in `path`, even if the result exists only in a lower
-    /// layer.
+    /// Resolves those symlinks in `path` that this layer contains. The resulting path need not
+    /// exist in this layer.
     fn resolve_symlinks(&self, path: &Path) -> io::Result<PathBuf> {
         resolve_symlinks_with(path, |prefix| match readlinkat(&self.root_fd, prefix, Vec::new()) {
             Ok(target) => Ok(Some(OsStr::from_bytes(target.as_bytes()).into())),
@@ -541,7 +542,8 @@ fn create_directory(dir_fd: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
     Ok(directory)
 }
 
-/// Creates a file by calling `create`, and replaces any earlier entry of that name.
+/// Creates the entry `name` by calling `create`. If the name is taken, removes the earlier entry
+/// and calls `create` again.
 fn create_or_replace<T>(
     dir_fd: &OwnedFd,
     name: &OsStr,

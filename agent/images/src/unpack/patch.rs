@@ -151,8 +151,9 @@ struct Patch<'a> {
 
 impl Patch<'_> {
     /// Restores the lower layers' entry at `path`, which is wrongly hidden by an implicit directory
-    /// (one that the archive does not list). That entry is a directory, whose attributes are
-    /// restored, or a symlink to a directory. Returns whether a symlink was restored.
+    /// (one that the archive does not list). If the lower entry is a directory, its attributes are
+    /// restored. If it is a symlink to a directory, the symlink is restored. Any other entry stays
+    /// hidden. Returns whether a symlink was restored.
     fn restore_hidden_entry(&mut self, path: &Path) -> io::Result<bool> {
         let Some(lower_file) = self.lower_layers.find(path)? else { return Ok(false) };
         let upper_file = LayerStack(vec![self.layer_directory.into()]).find(path)?;

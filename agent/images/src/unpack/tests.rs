@@ -58,8 +58,8 @@ fn build_image(
         if !store_entry.is_complete() {
             let unpack_directory = store_entry.create_unpack_directory()?;
             unpack(&archive[..], &unpack_directory)?;
-            let should_keep_download = false;
-            store_entry.mark_complete(Some(&unpack_directory), should_keep_download)?;
+            let should_keep_blob = false;
+            store_entry.mark_complete(Some(&unpack_directory), should_keep_blob)?;
         }
         keys.push(key);
     }

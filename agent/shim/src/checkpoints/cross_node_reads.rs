@@ -15,7 +15,8 @@ const ORBAX_NAME_PARTS: [&str; 4] =
 /// How many bytes are read of the Trainer's arguments, and of its state.
 const TRAINER_FILE_BYTES_MAX: u64 = 64 << 10;
 
-/// Scans a checkpoint directory from time to time, until it has found such files.
+/// Scans a checkpoint directory periodically, until it finds the files of a program that needs a
+/// shared directory.
 pub(super) struct CrossNodeReadDetector<'a> {
     directory: &'a Path,
     /// `None` if no further scan is needed.
@@ -61,7 +62,7 @@ fn warning_for(path: &Path) -> Option<String> {
             path.display()
         ));
     }
-    (name == "training_args.bin" && loads_best_model_of_one_node(path)).then(|| {
+    (name == "training_args.bin" && will_load_unshared_best_checkpoint(path)).then(|| {
         "with load_best_model_at_end, every node reads the best checkpoint after training, but \
          without checkpoint.dir only the first node has it. Also set save_on_each_node, or set \
          checkpoint.dir to storage that all nodes share"
@@ -69,8 +70,9 @@ fn warning_for(path: &Path) -> Option<String> {
     })
 }
 
-/// Whether a Hugging Face Trainer has recorded a best checkpoint, which all its nodes will load.
-fn loads_best_model_of_one_node(arguments_path: &Path) -> bool {
+/// Whether a Hugging Face Trainer has recorded a best checkpoint that all its nodes will load, but
+/// that only the first node has saved. `arguments_path` is the Trainer's `training_args.bin`.
+fn will_load_unshared_best_checkpoint(arguments_path: &Path) -> bool {
     let arguments = read_start(arguments_path);
     is_true_in_pickle(&arguments, b"load_best_model_at_end")
         && !is_true_in_pickle(&arguments, b"save_on_each_node")
@@ -111,6 +113,7 @@ mod tests {
     use super::*;
     use std::fs;
 
+    /// The warning, if any, for a directory with these files, each a path and its contents.
     fn detect(node_count: usize, files: &[(&str, &[u8])]) -> Option<String> {
         let directory = tempfile::tempdir().unwrap();
         for (name, bytes) in files {

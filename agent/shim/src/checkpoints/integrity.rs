@@ -40,7 +40,8 @@ fn structure_check_for(path: &Path) -> Option<StructureCheck> {
     }
 }
 
-/// Whether a file is of a format that is written as a whole, so that a prefix of it is useless.
+/// Whether a file's extension names a format that [`is_complete`] checks. Unlike a log, a file of
+/// such a format is useless until it is fully written.
 pub(super) fn has_known_format(path: &Path) -> bool {
     structure_check_for(path).is_some()
 }
@@ -144,6 +145,7 @@ impl PicklePrefix {
     /// The first string that is stored under this key.
     pub(super) fn find_string(&self, key: &str) -> Option<String> {
         self.values_of(key).find_map(|value_bytes| {
+            // The opcode BINUNICODE (`X`).
             let (len_bytes, rest) = value_bytes.strip_prefix(b"X")?.split_first_chunk()?;
             String::from_utf8(rest.get(..u32::from_le_bytes(*len_bytes) as usize)?.to_vec()).ok()
         })

@@ -27,12 +27,12 @@ pub(super) struct Candidate {
     pub(super) path: PathBuf,
 }
 
-/// Whose files a checkpoint directory has.
+/// Which nodes' files are visible in this node's checkpoint directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Visibility {
-    /// Those of all ranks of the attempt.
+    /// The directory has the files of all ranks of the attempt.
     AllNodes,
-    /// Only those of this node's ranks, while the attempt has other nodes too.
+    /// The attempt has several nodes, and the directory has only the files of this node's ranks.
     ThisNode,
 }
 
@@ -220,7 +220,8 @@ pub(super) fn step_in_name(path: &Path) -> Option<u64> {
     rest.split(|character: char| !character.is_ascii_digit()).next()?.parse().ok()
 }
 
-/// Whether a checkpoint is a directory that lacks the files of rank 0, which alone deletes it.
+/// Whether a checkpoint is a directory that lacks the files of rank 0. Only rank 0 deletes old
+/// checkpoints, so the job never deletes such a directory.
 pub(super) fn has_only_shards(format: &CheckpointFormat, checkpoint: &Path) -> bool {
     let first_rank_files: &[&str] = match format {
         CheckpointFormat::HuggingFace => &["trainer_state.json"],
@@ -230,15 +231,18 @@ pub(super) fn has_only_shards(format: &CheckpointFormat, checkpoint: &Path) -> b
     checkpoint.is_dir() && !first_rank_files.iter().any(|name| checkpoint.join(name).exists())
 }
 
-/// Whether a name is that of the file that each rank of the Trainer writes last.
+/// Whether a name is that of a *rank file*: the file that each rank of Hugging Face's Trainer
+/// writes last, with its RNG state.
 pub(super) fn is_rank_file(name: &str) -> bool {
     name.starts_with("rng_state_")
 }
 
-/// How many of those files a checkpoint of the Trainer needs, if `node_count` nodes saved it.
+/// How many rank files (see [`is_rank_file`]) a checkpoint of the Trainer needs: one per rank of
+/// the run that saved it. This attempt's world size may differ from that run's: the job may have
+/// been resized, and a launcher may start any number of workers.
 ///
-/// It needs one per rank of the run that saved it. This attempt's world size may differ: the job
-/// may have been resized, and a launcher may start any number of workers.
+/// If the checkpoint does not record its world size, each of `node_count` nodes is assumed to have
+/// as many rank files as this directory. Pass 1 if the directory has the files of all nodes.
 pub(super) fn required_rank_file_count(checkpoint: &Path, node_count: usize) -> u64 {
     let entries = fs::read_dir(checkpoint).into_iter().flatten().flatten();
     let names: Vec<String> =
@@ -317,7 +321,7 @@ fn check_trainer_files(checkpoint: &Path, visibility: Visibility) -> Result<(), 
         require_file(checkpoint, "scheduler.pt")?;
         has_name_containing("optimizer").then_some(()).ok_or("optimizer.pt is missing")?;
     }
-    // The cluster counts the files of all nodes instead.
+    // The rank files of other nodes are not visible here, so the coordinators check their number.
     if visibility == Visibility::ThisNode {
         return Ok(());
     }

@@ -4,7 +4,8 @@
 //! It has two subcommands, each in the module of the same name:
 //!
 //! - `resume` runs on each node before the ranks start, and chooses the checkpoint to resume from.
-//! - `watch` runs next to the ranks of the first node, and reports new checkpoints.
+//! - `watch` runs next to the ranks, and reports new checkpoints. It runs on the first node or,
+//!   with managed checkpoints and a `checkpoint.format`, on every node.
 //!
 //! They use these modules:
 //!
@@ -15,8 +16,8 @@
 //!
 //! `managed` is a second program, for checkpoints that the cluster copies.
 //!
-//! **Invariants:** the program runs as the job's user, so neither root nor the shim touches storage
-//! that the job controls, or that may hang. It deletes only its own marker files.
+//! **Invariants:** `yard checkpoint-files` runs as the job's user, so neither root nor the shim
+//! touches storage that the job controls, or that may hang. It deletes only its own marker files.
 
 mod cross_node_reads;
 mod integrity;
@@ -100,7 +101,8 @@ pub(crate) struct CheckpointFilesInput {
     #[n(15)]
     #[cbor(default)]
     pub(crate) is_managed: bool,
-    /// For managed checkpoints: when the agent finished the restore.
+    /// For managed checkpoints: when the agent finished restoring the checkpoint's files on this
+    /// node. This is unrelated to `is_after_restore`.
     #[n(16)]
     pub(crate) restored_at: Option<std::time::SystemTime>,
 }

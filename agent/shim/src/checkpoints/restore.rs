@@ -7,8 +7,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use yard_agent_base::helper::record::{self, CheckpointRecord};
 
-/// The checkpoint to resume from, if one is found in the storage. While the last checkpoint in the
-/// cluster's state still exists, no older one is chosen.
+/// The checkpoint to resume from, if the checkpoint records or the file names reveal one. While the
+/// last checkpoint in the cluster's state still exists, no older one is chosen.
 pub(super) fn choose_after_restore(input: &CheckpointFilesInput) -> Option<ResumeChoice> {
     let records_directory =
         record::records_directory(input.directory(), &input.attempt.to_string());
@@ -75,9 +75,9 @@ fn newest_recorded_checkpoints(
 /// Infers the newest checkpoints from file names, since agents before 0.5.0 write no records.
 ///
 /// If the last checkpoint in the cluster's state no longer exists, the job has replaced it. Its
-/// successors have the same name, but with a higher step. The highest is skipped because it may be
-/// incomplete, unless it is the only one: a job deletes a checkpoint only after it has completed
-/// the next.
+/// successors have the same name, but with a higher step. If there are several, the newest is
+/// skipped because it may be incomplete. A single successor must be complete, since a job deletes a
+/// checkpoint only after it has completed the next.
 fn infer_successors(
     input: &CheckpointFilesInput,
     records_directory: &Path,

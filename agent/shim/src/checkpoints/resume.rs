@@ -109,8 +109,8 @@ fn cannot_resume_failure(input: &CheckpointFilesInput, problem: &str) -> ResumeF
 }
 
 /// A warning for a retry that has no reported checkpoint. In `simple` mode, it warns of an
-/// incomplete checkpoint that the program may try to load. In `published` mode, it warns if earlier
-/// attempts seem to have saved checkpoints without reporting them.
+/// incomplete Hugging Face checkpoint that the program may try to load. In `published` mode, it
+/// warns if earlier attempts seem to have saved checkpoints without reporting them.
 fn unreported_checkpoints_note(input: &CheckpointFilesInput) -> Option<String> {
     if input.last_checkpoint.is_some() || input.attempt < 2 || input.node_index > 0 {
         return None;

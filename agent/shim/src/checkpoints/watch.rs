@@ -1,7 +1,10 @@
 //! The checkpoint watcher, which runs next to the ranks of the first node, or of every node if the
-//! cluster manages the checkpoints. It checks once that all
-//! nodes share the checkpoint directory and chose the same checkpoint to resume from. It then
-//! reports each new complete checkpoint as `yard report` would.
+//! cluster manages the checkpoints and the job sets `checkpoint.format`.
+//!
+//! If the nodes need to share the checkpoint directory, the watcher first checks that they do, and
+//! that they chose the same checkpoint to resume from. With a `checkpoint.format`, it then reports
+//! each new complete checkpoint as `yard report` would. With managed checkpoints, it also warns of
+//! programs that need a shared directory.
 
 use super::cross_node_reads::{self, CrossNodeReadDetector};
 use super::layout::{self, Candidate, CompleteCheckpoint};
@@ -56,8 +59,9 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
     };
     let mut watcher =
         Watcher { input, format, last_reported_step: None, intact_candidates: BTreeSet::new() };
-    // The cluster already has a managed checkpoint. Its step is no lower limit for new ones: a job
-    // that fine-tunes another's model counts from 0.
+    // Report the checkpoint that the attempt resumes from, unless it is managed. The cluster
+    // already has a managed one, and its step must not become the minimum for new checkpoints: a
+    // job that fine-tunes another job's model counts its steps from 0.
     if let Some((path, step)) = input.last_checkpoint.as_ref().filter(|_| !input.is_managed) {
         watcher.flush_and_report(&CompleteCheckpoint { path: PathBuf::from(&**path), step: *step });
     }
@@ -155,6 +159,7 @@ impl Watcher<'_> {
     fn scan_for_new_checkpoint(&mut self) -> Option<CompleteCheckpoint> {
         let is_new = |step: u64| self.last_reported_step.is_none_or(|last_step| step > last_step);
         let mut candidates = layout::list_candidates(&self.format, self.input.directory()).ok()?;
+        // Ignore the managed checkpoints that the agent restored before the ranks started.
         if let Some(restored_at) = self.input.restored_at {
             candidates.retain(|candidate| {
                 let modified_at =
@@ -184,8 +189,8 @@ impl Watcher<'_> {
 
     fn flush_and_report(&mut self, checkpoint: &CompleteCheckpoint) {
         // Flush the files, the checkpoint and its parent directory: frameworks do not call fsync,
-        // and a reported checkpoint must survive a power failure.
-        // A managed one does through its copies.
+        // and a reported checkpoint must survive a power failure. A managed checkpoint needs no
+        // flush, because its copies survive.
         if !self.input.is_managed {
             let files = layout::list_files(&checkpoint.path).unwrap_or_default();
             for path in files.iter().map(|file| &**file).chain(checkpoint.path.ancestors().take(2))

@@ -79,10 +79,11 @@ impl Sandbox {
         let argv: Vec<String> =
             ["python3"].iter().chain(arguments).map(|argument| (*argument).into()).collect();
         let context = self.first_task_context()?;
+        let local_rank = None;
         new_process(
-            None,
+            local_rank,
             &argv,
-            &self.environment(&context, None),
+            &self.environment(&context, local_rank),
             context.log_files.stream_paths("prepare"),
         )
     }

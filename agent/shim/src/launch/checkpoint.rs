@@ -22,8 +22,9 @@ use yard_core::launch::CheckpointSettings;
 
 /// The checkpoint request file, in the assignment's scratch directory.
 const REQUEST_FILE: &str = "checkpoint-request";
-/// The subcommand of `yard checkpoint-files` that chooses a checkpoint. Each subcommand's input
-/// file is named after the subcommand, and this one overwrites its file with the result.
+/// The subcommand of `yard checkpoint-files` that chooses a checkpoint. Its name equals that of the
+/// result file, because each subcommand's input file is named after the subcommand, and `resume`
+/// overwrites its input file with the result.
 const RESUME_SUBCOMMAND: &str = RESUME_CHOICE_FILE;
 /// How many bytes of the result in `RESUME_CHOICE_FILE` are read.
 const RESUME_RESULT_BYTES_MAX: u64 = 64 * 1024;
@@ -77,15 +78,17 @@ impl Sandbox {
         Ok(uri)
     }
 
-    /// Converts the path of a reported checkpoint to its location in the report: its path relative
-    /// to `$YARD_CHECKPOINT_DIR`, or an empty one for the checkpoint that the attempt resumed from.
+    /// The location under which the cluster records a managed checkpoint: its path relative to
+    /// `$YARD_CHECKPOINT_DIR`. The location is empty for the checkpoint that the attempt resumed
+    /// from.
     fn managed_checkpoint_location(
         &self,
         settings: &CheckpointSettings,
         (uri, step): (&str, u64),
     ) -> Result<Box<str>, String> {
         let (task, attempt) = self.first_task().map_err(|error| error.to_string())?;
-        // In `simple` mode, the job may overwrite the file that it resumed from.
+        // In `simple` mode, also compare the steps: the job may have overwritten the file that it
+        // resumed from.
         let is_inherited =
             settings.last_checkpoint.as_ref().is_some_and(|(last_uri, last_step)| {
                 **last_uri == *uri && (settings.is_published_mode || *last_step == step)
@@ -125,7 +128,8 @@ impl Sandbox {
             .transpose()
     }
 
-    /// Applies the result of the process from `resume_chooser_process`, if it ran.
+    /// Applies the choice of the checkpoint to resume from, if one was made: by the process from
+    /// `resume_chooser_process` or, for managed checkpoints, by the agent.
     pub(crate) fn apply_resume_choice(&mut self) -> Result<(), PrepareError> {
         let (_, attempt) = self.first_task()?;
         let Some(checkpoint) = &mut self.launch.checkpoint else { return Ok(()) };
@@ -155,9 +159,11 @@ impl Sandbox {
     pub(crate) fn checkpoint_watcher_process(&self) -> Result<Option<Process>, PrepareError> {
         let is_first_node = self.shim_input.assignment.node_rank == 0;
         let is_needed = |settings: &&CheckpointSettings| {
-            // A node sees only its own managed checkpoints, and any rank may write the last file.
+            // With managed checkpoints, every node scans: each sees only its own files, and a rank
+            // on any node may write the file that completes a checkpoint.
             let scans_for_checkpoints =
                 settings.format.is_some() && (is_first_node || settings.managed.is_some());
+            // The watcher warns such a gang if its program needs a shared directory.
             let is_managed_gang =
                 settings.managed.is_some() && self.shim_input.assignment.nodes.len() > 1;
             scans_for_checkpoints

@@ -1,7 +1,7 @@
 //! Compatibility with assignments that carry a job file instead of a launch spec. Such assignments
 //! come from an older coordinator, or from a shim input file that an older agent wrote.
 //!
-//! No other part of the agent parses job files. This module is to be removed in the next release.
+//! No other part of the shim parses job files. This module is to be removed in the next release.
 
 use super::assignment::AssignmentDetails;
 use yard_agent_base::prepare_error::PrepareError;

@@ -30,13 +30,15 @@ impl Sandbox {
             .map_err(|source| PrepareError::FileAccess { path, source })
     }
 
-    /// Sets the variables of each setting that the job has not chosen under any of its names.
+    /// Configures the flight recorder and the RAS server. Some settings have several variable
+    /// names. A setting is left alone if the job has set any of its variables.
     pub(super) fn add_library_state_variables(&self, context: &TaskContext, env: &mut Variables) {
-        // The port is reserved last, so the directory exists too.
+        // `prepare_library_state` creates the directory before it reserves the port, so the
+        // directory exists if there is a port.
         let Some(port) = &self.nccl_ras_port else { return };
         let directory = self.shim_dir.join(FLIGHT_RECORDER_DIR);
         let path_of = |name: &str| directory.join(name).display().to_string();
-        // PyTorch warns whenever the old name is set, so only a job's own value is left there.
+        // Set only the new name of this setting, since PyTorch warns whenever the old name is set.
         if !env.contains_key("TORCH_NCCL_TRACE_BUFFER_SIZE") {
             set_default(env, &["TORCH_FR_BUFFER_SIZE"], FLIGHT_RECORDER_ENTRY_COUNT);
         }
@@ -47,7 +49,7 @@ impl Sandbox {
             &dump_path,
         );
         // PyTorch aborts if it cannot create the pipe, as in a container that the job starts
-        // itself. So only jobs that have opted in get one.
+        // itself. So only jobs with `auto_resume` get a pipe.
         if self.launch.auto_resume_marker.is_some() {
             set_default(env, &["TORCH_NCCL_DEBUG_INFO_PIPE_FILE"], &path_of(PIPE_PREFIX));
         }
@@ -55,7 +57,8 @@ impl Sandbox {
         set_default(env, &["NCCL_RAS_ADDR"], &format!("127.0.0.1:{}", port.number));
     }
 
-    /// A rank with several GPUs may start a process for each, as `torchrun` does.
+    /// Whether the job may use collectives. Even a single rank may, if it has several GPUs: it can
+    /// start a process for each, as `torchrun` does.
     fn may_use_collectives(&self) -> bool {
         let assignment = &self.shim_input.assignment;
         assignment.world_size() > 1 || assignment.gpus.len() > 1

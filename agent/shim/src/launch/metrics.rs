@@ -19,8 +19,8 @@ const READER_CONFIG_FILE: &str = "metric-sources";
 
 impl Sandbox {
     /// The job's metric sources, if the rank that they are read from runs on this node. If the job
-    /// names a rank that the gang lacks, returns them on the last node, so that its reader reports
-    /// the problem.
+    /// names a rank that the gang lacks, returns the sources on the last node, so that the reader
+    /// there reports the problem.
     fn local_metric_sources(&self) -> Option<&MetricSources> {
         let assignment = &self.shim_input.assignment;
         let sources = self.launch.metrics.as_deref()?;

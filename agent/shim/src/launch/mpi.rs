@@ -152,12 +152,14 @@ impl Sandbox {
             name: namespace_name.clone(),
             nodes: nodes.collect(),
             node_index: assignment.node_rank,
+            // `pmix_server_process_for` sets the directory.
             directory: String::new(),
         };
         self.pmix_server_process_for(&context, library, namespace, socket)
     }
 
-    /// The process of a server that loads `library`. Also chooses the namespace's directory.
+    /// Like `pmix_server_process`, for a given PMIx library and namespace. Returns the namespace
+    /// with its `directory` set.
     pub(super) fn pmix_server_process_for(
         &self,
         context: &TaskContext,

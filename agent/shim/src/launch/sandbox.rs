@@ -105,8 +105,8 @@ pub(crate) struct Sandbox {
     pub(super) nccl_ras_port: Option<ReservedPort>,
     /// When the sandbox was created, in milliseconds on the boot clock.
     created_at_ms: u64,
-    /// Whether a spare only prefetches packages in the sandbox, so that the attempt has no logs on
-    /// this node.
+    /// Whether this node is a spare, which uses the sandbox only to prefetch packages. The attempt
+    /// then has no log directory on this node.
     is_for_spare: bool,
 }
 
@@ -229,9 +229,9 @@ impl Sandbox {
 
     /// Kills every process that is in the cgroup now.
     ///
-    /// Afterwards, new processes must join the cgroup themselves, so the descriptor for cloning
-    /// into it is dropped. The reason: once `cgroup.kill` has been used, Linux 6.14 and later, and
-    /// kernels with that backport, immediately kill any process that is cloned into the cgroup.
+    /// Once `cgroup.kill` has been used, Linux 6.14 and later, and kernels with that backport,
+    /// immediately kill any process that is cloned into the cgroup. So this also drops the
+    /// descriptor for cloning into the cgroup, and new processes then join it themselves.
     pub(crate) fn kill_processes(&mut self) {
         self.cgroup.kill();
         if let Some(cgroup_handle) = &mut self.cgroup_handle {
@@ -353,8 +353,8 @@ impl Sandbox {
         })
     }
 
-    /// The attempt's own checkpoint directory, which exists with `checkpoint.mode: published`;
-    /// `None` if all attempts share one.
+    /// The attempt's own directory below `checkpoint.dir`, which exists with
+    /// `checkpoint.mode: published`; `None` in `simple` mode, or with managed checkpoints.
     pub(crate) fn attempt_checkpoint_directory(
         &self,
         task: TaskIndex,

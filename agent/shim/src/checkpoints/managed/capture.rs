@@ -1,7 +1,8 @@
 //! Writes this node's part of a checkpoint to an archive, while the job keeps running.
 //!
 //! **Invariant.** An archive has the checkpoint's own files as they were at one moment, or the
-//! capture fails. Files are opened before the copy starts, so the job may delete them meanwhile.
+//! capture fails. The largest files are opened before the copy starts, so the copy succeeds even if
+//! the job deletes them meanwhile.
 
 use super::names;
 use super::select::{self, Selection, changed_at};
@@ -20,7 +21,8 @@ use yard_common::spec::policy::CheckpointFormat;
 use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest};
 use yard_runtime::digest::{Hash, Sha256};
 
-/// How many of the largest files are held open. The usual limit of a process is 1,024.
+/// How many files are opened before the copy starts, the largest first. A process can usually have
+/// at most 1,024 open files.
 const OPEN_FILES_MAX: usize = 900;
 /// The size of the buffer through which files are hashed.
 const HASH_BUFFER_BYTES: usize = 256 * 1024;
@@ -31,7 +33,9 @@ struct SourceFile<'a> {
     path: &'a Path,
     /// The file's metadata when it was listed. Only that many bytes are read.
     metadata: &'a Metadata,
+    /// Whether the file is one of the checkpoint's own, and not a companion such as a log.
     is_own: bool,
+    /// The file, if it was opened before the copy started.
     open_file: Option<File>,
 }
 
@@ -46,7 +50,7 @@ pub(super) fn capture(input: &CaptureInput, archive: &File) -> io::Result<Captur
     if input.known_fingerprint == Some(fingerprint) {
         return Ok(CaptureOutcome::Unchanged);
     }
-    let changed = || Ok(CaptureOutcome::NotReady("the checkpoint's files keep changing".into()));
+    let not_ready = || Ok(CaptureOutcome::NotReady("the checkpoint's files keep changing".into()));
     foreign::omit_foreign_files(scope, &mut selection)?;
     let files = open_files(scope, &selection);
     let required_rank_file_count = required_rank_file_count(input);
@@ -55,17 +59,17 @@ pub(super) fn capture(input: &CaptureInput, archive: &File) -> io::Result<Captur
     }
     // A second listing shows a file that was created or deleted during the first.
     if fingerprint_of(&select::select(scope)?) != fingerprint {
-        return changed();
+        return not_ready();
     }
     check_free_space(scope, &files)?;
     let manifest_hash = match write_archive(scope, &selection, &files, archive) {
         Err(error) if [ErrorKind::NotFound, ErrorKind::UnexpectedEof].contains(&error.kind()) => {
-            return changed();
+            return not_ready();
         }
         result => result?,
     };
     if files.iter().any(|file| file.was_overwritten(scope)) {
-        return changed();
+        return not_ready();
     }
     delete_orphaned_shards(input);
     let own_names = selection.own_entries().map(|(path, _)| file_name(path));
@@ -79,14 +83,15 @@ pub(super) fn capture(input: &CaptureInput, archive: &File) -> io::Result<Captur
 }
 
 /// Whether the job has deleted or overwritten files of the checkpoint. A node may never have had
-/// any, so their absence alone proves nothing.
+/// such files, so their absence counts only if this node reported the checkpoint, or has a later
+/// one.
 fn is_superseded(input: &CaptureInput, selection: &Selection) -> bool {
     let Some((path, step)) = &input.scope.checkpoint else { return false };
     if selection.own_entries().next().is_none() {
         return input.is_reporter || selection.has_later_checkpoint;
     }
-    // A name without a counter may be reused by each save. A Lightning file records its own step,
-    // so any version of it will do.
+    // Each save may overwrite a path that has no step or epoch number. That is harmless for a
+    // Lightning file, which records its own step, so any version of it can be captured.
     let is_name_reused = !path.ancestors().any(|path| names::has_counter(file_name(path), *step));
     let is_lightning_file = input.scope.parse_format() == Some(CheckpointFormat::Lightning)
         && !input.scope.directory.join(path).is_dir();
@@ -98,8 +103,8 @@ fn is_superseded(input: &CaptureInput, selection: &Selection) -> bool {
     is_overwritten || selection.has_later_checkpoint && has_lost_entries(selection)
 }
 
-/// Whether a directory of the checkpoint changed after all its entries did. Only a deletion does
-/// that.
+/// Whether entries were deleted from a directory of the checkpoint. A deletion is the only reason
+/// for a directory to have changed later than all its entries.
 fn has_lost_entries(selection: &Selection) -> bool {
     let mut latest_change_by_directory = BTreeMap::new();
     for (path, metadata) in selection.own_entries() {
@@ -146,7 +151,7 @@ fn required_rank_file_count(input: &CaptureInput) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-/// The regular files of a selection, in the order of the archive.
+/// Returns the regular files of a selection, in the order of the archive. Opens the largest ones.
 fn open_files<'a>(scope: &Scope, selection: &'a Selection) -> Vec<SourceFile<'a>> {
     let entries = selection.entries.iter().filter(|(_, entry)| entry.metadata.is_file());
     let mut files: Vec<SourceFile<'a>> = entries
@@ -183,7 +188,8 @@ fn check_free_space(scope: &Scope, files: &[SourceFile<'_>]) -> io::Result<()> {
 /// Writes the archive, and returns the hash of its manifest.
 ///
 /// The manifest comes first in an archive, but holds the hashes of the files. Its length does not
-/// depend on them, so one thread copies the files to their offsets while another hashes them.
+/// depend on the hashes, so the files' offsets are known in advance. One thread can therefore copy
+/// the files while another hashes them.
 fn write_archive(
     scope: &Scope,
     selection: &Selection,
@@ -271,8 +277,8 @@ fn copy_files<'a>(
     Ok(())
 }
 
-/// Deletes this node's shards of earlier checkpoints. Both frameworks let rank 0 delete the whole
-/// checkpoint, which on a node's own disk leaves the shards of all other nodes.
+/// Deletes this node's shards of earlier checkpoints. In Hugging Face's Trainer and in Lightning,
+/// only rank 0 deletes old checkpoints, and it cannot reach the shards on the disks of other nodes.
 fn delete_orphaned_shards(input: &CaptureInput) {
     let scope = &input.scope;
     let Some((format, (_, step))) = scope.parse_format().zip(scope.checkpoint.as_ref()) else {
@@ -314,8 +320,8 @@ impl SourceFile<'_> {
         Ok(hasher.finish())
     }
 
-    /// Whether the bytes that were read may be of two versions. A companion, such as a log, may
-    /// grow.
+    /// Whether the file has changed since it was listed, so that its copy may mix two versions.
+    /// Appending to a companion, such as a log, does not count as a change.
     fn was_overwritten(&self, scope: &Scope) -> bool {
         self.open(scope).and_then(|file| file.metadata()).is_ok_and(|current| {
             let may_grow = !self.is_own && !integrity::has_known_format(self.path);

@@ -16,9 +16,9 @@ use std::path::Path;
 use yard_common::limits::EVACUATED_LIST_BYTES_MAX;
 use yard_runtime::archive::Manifest;
 
-/// Lists the paths of this node's own parts. Each record of both lists ends with a NUL byte.
+/// The file that lists the paths in the parts that this node owns. Each path ends with a NUL byte.
 const OWNED_LIST: &str = ".yard-owned";
-/// Lists the foreign files, each with its version.
+/// The file that lists the foreign files, each as its [`versioned_path`] and a NUL byte.
 const FOREIGN_LIST: &str = ".yard-foreign";
 
 /// Records that this node owns a part that it restores into `directory`.
@@ -28,7 +28,7 @@ pub(super) fn record_owned_part(directory: &Path, manifest: &Manifest) -> io::Re
     list.write_all(&paths.collect::<Vec<_>>().concat())
 }
 
-/// Records all other files of the restored checkpoint as foreign.
+/// Records each restored file as foreign, unless it is in a part that this node owns.
 pub(super) fn record_foreign_files(scope: &Scope) -> io::Result<()> {
     let owned_paths = read_list(&scope.directory.join(OWNED_LIST))?;
     let mut list = Vec::new();
@@ -42,7 +42,7 @@ pub(super) fn record_foreign_files(scope: &Scope) -> io::Result<()> {
     fs::write(&list_path, list).map_err(error_at(&list_path))
 }
 
-/// Removes the foreign files that are unchanged since the restore.
+/// Removes from `selection` the foreign files that are unchanged since the restore.
 pub(super) fn omit_foreign_files(scope: &Scope, selection: &mut Selection) -> io::Result<()> {
     let foreign_files = read_list(&scope.directory.join(FOREIGN_LIST))?;
     let entries = &mut selection.entries;
@@ -50,6 +50,7 @@ pub(super) fn omit_foreign_files(scope: &Scope, selection: &mut Selection) -> io
     Ok(())
 }
 
+/// A file's ctime, size and path, which together identify one version of the file.
 fn versioned_path(path: &Path, metadata: &Metadata) -> Vec<u8> {
     let changed = changed_at(metadata).duration_since(std::time::UNIX_EPOCH).unwrap_or_default();
     let version = format!("{} {} ", changed.as_nanos(), metadata.len());

@@ -1,13 +1,14 @@
 //! The program `yard checkpoint-archive`, which moves the files of managed checkpoints into
 //! archives and back (docs/adr/0088). The agent runs it, and it switches to the job's user.
 //!
-//! - `select` decides which files of the checkpoint directory belong to a checkpoint.
+//! - `select` decides which files of the checkpoint directory belong to a checkpoint, and `names`
+//!   infers from a file's name which checkpoint it belongs to.
 //! - `capture` writes them to an archive.
 //! - `unpack` restores the archives of all parts into one directory.
 //! - `foreign` keeps the restored files of other nodes out of later archives.
 //!
-//! The request is one line of JSON on standard input, and the response one on standard output. The
-//! archive of a capture is written to standard error, which is a file. The archive to unpack
+//! The request is one line of JSON on standard input, and the response is JSON on standard output.
+//! The archive of a capture is written to standard error, which is a file. The archive to unpack
 //! follows the request on standard input.
 
 mod capture;
@@ -38,8 +39,8 @@ const INPUT_BUFFER_BYTES: usize = 256 * 1024;
 
 /// The directories of an attempt with managed checkpoints.
 ///
-/// In `simple` mode, the job saves to the root, and its checkpoint is restored there. In
-/// `published` mode, it saves to an empty directory, so each has its own subdirectory.
+/// With `checkpoint.mode: simple`, both are the assignment's checkpoint directory. In `published`
+/// mode, the job must save to an empty directory, so they are two separate subdirectories.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Directories {
     /// `$YARD_CHECKPOINT_DIR`.
@@ -48,7 +49,7 @@ pub struct Directories {
     pub restore: PathBuf,
 }
 
-/// One task of the program.
+/// The operation that one run of the program performs.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum Request {
     /// Writes the archive of a part. The response is a [`CaptureOutcome`].
@@ -58,8 +59,8 @@ pub enum Request {
     /// Unpacks one part, whose manifest has this hash, into a directory. The response is an
     /// [`UnpackOutcome`].
     Unpack(PathBuf, Hash, PartOwner),
-    /// Prepares the restored checkpoint of a scope for the job. The response is the path to resume
-    /// from, relative to the directory.
+    /// Prepares the restored checkpoint for the job, after all parts are unpacked. The response is
+    /// the path to resume from, relative to [`Scope::directory`].
     FinishRestore(Scope),
 }
 
@@ -81,22 +82,26 @@ pub struct Scope {
     pub job_directory: PathBuf,
     /// The job's `checkpoint.format`.
     pub format: Option<Box<str>>,
-    /// The checkpoint's relative path and its step; `None` for only the other files.
+    /// The checkpoint's path relative to the directory, and its step. If `None`, the scope covers
+    /// only the files that belong to no checkpoint.
     pub checkpoint: Option<(PathBuf, u64)>,
-    /// When the attempt's first checkpoint was restored. The job has written all newer files.
+    /// When the agent finished restoring the checkpoint that the attempt resumes from. Any file
+    /// that changed later was written by the job.
     pub restored_at: SystemTime,
-    /// Whether all ranks have exited successfully.
+    /// Whether to treat the attempt as successful. Files that are named like a later checkpoint are
+    /// then included, since they are the job's result.
     pub has_succeeded: bool,
 }
 
-/// The files of a checkpoint directory, other than the checkpoint's own.
+/// A summary of the files in a checkpoint directory, other than the checkpoint's own.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survey {
-    /// Whether a file that a capture would include has changed.
+    /// Whether a companion (see `companion`) has changed after the time in the request.
     pub has_new_files: bool,
-    /// One file that a capture would include.
+    /// An example of a *companion*: a file that a capture would include, although it is not one of
+    /// the checkpoint's own.
     pub companion: Option<String>,
-    /// One entry that a capture would omit, since it is of another checkpoint.
+    /// An example of an entry that a capture would omit, since it belongs to another checkpoint.
     pub omitted_path: Option<String>,
 }
 
@@ -111,7 +116,8 @@ pub struct CaptureInput {
     pub node_count: usize,
     /// When the checkpoint was reported.
     pub reported_at: SystemTime,
-    /// The fingerprint of an earlier capture of this part, which need not be repeated.
+    /// The [`CapturedArchive::fingerprint`] of an earlier capture of this part. If the files still
+    /// have this fingerprint, no archive is written.
     pub known_fingerprint: Option<Hash>,
 }
 
@@ -122,7 +128,7 @@ pub enum CaptureOutcome {
     Captured(CapturedArchive),
     /// The checkpoint's files still have `known_fingerprint`.
     Unchanged,
-    /// A file is still being written. The text says which.
+    /// The job is still writing the checkpoint's files. The text is the reason, for the user.
     NotReady(String),
     /// The job has deleted or overwritten the checkpoint.
     Superseded,
@@ -133,13 +139,13 @@ pub enum CaptureOutcome {
 pub struct CapturedArchive {
     /// The hash of its manifest.
     pub manifest_hash: Hash,
-    /// Changes with the names, sizes and times of the checkpoint's own files.
+    /// A hash of the names, sizes and modification times of the checkpoint's own files.
     pub fingerprint: Hash,
     /// The number of its files, directories and links.
     pub entry_count: u32,
-    /// See `yard_core::checkpoints::Archive`.
+    /// The number of its *rank files*: those that each rank of Hugging Face's Trainer writes last.
     pub rank_file_count: u32,
-    /// See `yard_core::checkpoints::Archive`.
+    /// How many rank files all parts must have together; 0 if this part sets no requirement.
     pub required_rank_file_count: u32,
 }
 
@@ -196,7 +202,7 @@ pub fn write_resume_choice(
     std::fs::write(shim_dir.join(RESUME_CHOICE_FILE), serde_json::to_vec(&choice)?)
 }
 
-/// When the agent finished the restore; the start of 1970 if it has not.
+/// When the agent finished restoring the checkpoint; the Unix epoch if it has not finished.
 #[must_use]
 pub fn restored_at(shim_dir: &Path) -> SystemTime {
     let metadata = shim_dir.join(RESUME_CHOICE_FILE).metadata();

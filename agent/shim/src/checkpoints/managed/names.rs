@@ -2,8 +2,10 @@
 //!
 //! A job reports one path, but may write a checkpoint as several entries: `step-5.rank0.pt` and
 //! `step-5.rank1.pt`, or `model-5.pt` and `optimizer-5.pt`. Names that differ only in their numbers
-//! form a **series**. If one member has the checkpoint's step in some position, the members with
-//! another number there belong to other checkpoints. In doubt, an entry is not omitted.
+//! form a **series**. A number's **position** is its index among the numbers of a name. If one name
+//! of a series has the checkpoint's step at some position, the names with another number there
+//! belong to other checkpoints. An ambiguous entry is never assigned to another checkpoint, since
+//! it would then be omitted from the archive.
 
 use std::collections::BTreeMap;
 
@@ -17,13 +19,13 @@ const SHARD_WORDS: [&str; 9] =
 /// How an entry relates to one checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Relation {
-    /// The entry has the checkpoint's step.
+    /// The entry belongs to this checkpoint.
     Same,
-    /// The entry is of an earlier checkpoint.
+    /// The entry belongs to an earlier checkpoint.
     Earlier,
-    /// The entry is of a later checkpoint.
+    /// The entry belongs to a later checkpoint.
     Later,
-    /// The entry is of no checkpoint, such as `config.json` or `latest`.
+    /// The entry, such as `config.json` or `latest`, belongs to no checkpoint.
     Unrelated,
 }
 
@@ -63,14 +65,15 @@ impl NumberedName {
         words.contains(&last_word.to_lowercase().as_str())
     }
 
-    /// The positions that have `number`, unless it is that of a shard there.
+    /// The positions that have `number`, except those where it numbers a shard, as in `rank5`.
     fn positions_of(&self, number: u64) -> impl Iterator<Item = usize> {
         (0..self.numbers.len()).filter(move |position| {
             self.numbers[*position] == number && !self.follows(*position, &SHARD_WORDS)
         })
     }
 
-    /// The number that identifies the checkpoint: its step, or a count as in `epoch-3`.
+    /// The name's *counter*, the number that identifies the checkpoint: `step` if the name contains
+    /// it, and otherwise a count as in `epoch-3`.
     fn counter(&self, step: u64) -> Option<u64> {
         if self.positions_of(step).next().is_some() {
             return Some(step);
@@ -91,7 +94,8 @@ pub(super) fn relate(names: &[&str], reported_name: &str, step: u64) -> Vec<Rela
     let reported = NumberedName::parse(reported_name);
     let parsed_names: Vec<NumberedName> =
         names.iter().map(|name| NumberedName::parse(name)).collect();
-    // Without a counter, the other members of the series may be shards.
+    // If the reported name has no counter, the other names of its series may be shards of the same
+    // checkpoint.
     let Some(number) = reported.counter(step) else {
         let relation_of = |name: &NumberedName| {
             if name.series == reported.series { Relation::Same } else { Relation::Unrelated }
@@ -99,7 +103,8 @@ pub(super) fn relate(names: &[&str], reported_name: &str, step: u64) -> Vec<Rela
         return parsed_names.iter().map(relation_of).collect();
     };
     let mut positions_by_series: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
-    // In its own series, only the reported name decides which position has the counter.
+    // Find the counter's positions in each series. For the series of the reported name, only that
+    // name decides.
     let other_series = parsed_names.iter().filter(|name| name.series != reported.series);
     for name in other_series.chain([&reported]) {
         positions_by_series.entry(&name.series).or_default().extend(name.positions_of(number));
@@ -131,13 +136,13 @@ mod tests {
     }
 
     #[test]
-    fn another_series_is_split_only_if_it_has_the_step() {
+    fn another_series_belongs_to_checkpoints_only_if_it_has_the_step() {
         let names = ["optim-0010.pt", "optim-0009.pt", "vocab-50000.txt", "rank1.log"];
         assert_eq!(relate(&names, "model-10.pt", 10), [Same, Earlier, Unrelated, Unrelated]);
     }
 
     #[test]
-    fn the_number_of_a_shard_is_never_taken_for_the_step() {
+    fn a_shard_number_is_never_mistaken_for_the_step() {
         let names = ["epoch-1.rank0.pt", "epoch-2.rank0.pt", "epoch-2.rank1.pt"];
         assert_eq!(relate(&names, "epoch-2.rank0.pt", 100), [Earlier, Same, Same]);
         assert_eq!(relate(&["shard-0.pt", "shard-1.pt"], "shard-1.pt", 1), [Same, Same]);

@@ -17,7 +17,8 @@ use std::time::{Duration, SystemTime};
 use yard_common::limits::EVACUATED_FILES_MAX;
 use yard_common::spec::policy::CheckpointFormat;
 
-/// How many bytes of `trainer_state.json` are searched. The best checkpoint is an early key.
+/// How many bytes of `trainer_state.json` are searched for `best_model_checkpoint`, which is one of
+/// its first keys.
 const TRAINER_STATE_BYTES_MAX: u64 = 64 * 1024;
 
 /// The files, directories and links of a part, by their paths relative to the directory.
@@ -37,10 +38,12 @@ pub(super) struct SelectedEntry {
     pub(super) is_own: bool,
 }
 
-/// The paths at which the selection changes. Each applies to everything below it.
+/// The topmost paths of the checkpoints in the directory. Each stands for everything below it too.
 #[derive(Debug, Default)]
 struct Roots {
+    /// The paths of the checkpoint that is selected.
     own: BTreeSet<PathBuf>,
+    /// The paths of other checkpoints, which are omitted.
     excluded: BTreeSet<PathBuf>,
     has_later_checkpoint: bool,
 }
@@ -67,10 +70,11 @@ impl Scope {
 }
 
 impl Roots {
-    /// Excludes an entry of another checkpoint. If the job has succeeded, a later one is kept: it
-    /// is the job's result, such as a final model.
+    /// Excludes an entry of another checkpoint. If the job has succeeded, an entry of a later
+    /// checkpoint is kept instead: it is the job's result, such as a final model.
     fn add_other_checkpoint(&mut self, scope: &Scope, path: PathBuf, has_higher_number: bool) {
-        // A job may count from 0 again, below the checkpoint that it started from.
+        // A restored entry is never later, even if its number is higher: a job that starts from a
+        // checkpoint may count its steps from 0 again.
         let metadata = scope.directory.join(&path).symlink_metadata();
         let is_restored = metadata.is_ok_and(|metadata| changed_at(&metadata) <= scope.restored_at);
         let is_later = has_higher_number && !is_restored;
@@ -92,7 +96,8 @@ impl Selection {
 /// Lists the part of this node.
 pub(super) fn select(scope: &Scope) -> io::Result<Selection> {
     let mut roots = find_roots(scope)?;
-    // A symlink needs its target, even if that is in another checkpoint. Each pass includes more.
+    // If a selected symlink points into an excluded checkpoint, include that checkpoint too. It may
+    // contain further symlinks, so repeat until nothing is added.
     loop {
         let selection = walk(scope, &roots)?;
         let links = selection.entries.iter().filter(|(_, entry)| entry.metadata.is_symlink());
@@ -158,7 +163,8 @@ pub(super) fn list_all_files(directory: &Path) -> io::Result<Vec<(PathBuf, Metad
     Ok(files)
 }
 
-/// Checks for a file that is no checkpoint, and that was created or changed after `since`.
+/// Summarizes the companions and the omitted entries. A companion counts as new if it was created
+/// or changed after `since`.
 pub(super) fn survey(scope: &Scope, since: SystemTime) -> io::Result<Survey> {
     let selection = select(scope)?;
     let is_new = |metadata: &Metadata| !metadata.is_dir() && changed_at(metadata) > since;
@@ -205,8 +211,12 @@ fn find_roots(scope: &Scope) -> io::Result<Roots> {
     Ok(roots)
 }
 
-/// Classifies the entries next to the first component of `path` that has a number, as `step-5` in
-/// `run/step-5/model.pt`. A format may have found its checkpoints already, but not their shards.
+/// Classifies the entries next to the numbered component of `path`, such as `step-5` in
+/// `run/step-5/model.pt`. That is the first component with a step or epoch number, or else the last
+/// with any number.
+///
+/// This is needed even with a `checkpoint.format`, which finds the checkpoints but not the shards
+/// that are stored next to them.
 fn add_numbered_entries(
     roots: &mut Roots,
     scope: &Scope,
@@ -216,7 +226,8 @@ fn add_numbered_entries(
     let has_number = |path: &&Path| file_name(path).contains(|c: char| c.is_ascii_digit());
     let has_counter = |path: &&Path| names::has_counter(file_name(path), step);
     let numbered_path = match scope.parse_format() {
-        // Lightning's directories are numbered by version, and its checkpoints are all candidates.
+        // Lightning numbers its directories by version rather than by step, and `find_roots` has
+        // already classified all its checkpoints.
         Some(CheckpointFormat::Lightning) => None,
         Some(_) | None => {
             path.ancestors().filter(has_counter).last().or(path.ancestors().find(has_number))
@@ -240,8 +251,9 @@ fn add_numbered_entries(
     Ok(())
 }
 
-/// The file that a reported symlink points to, such as Lightning's `last.ckpt` with
-/// `save_last="link"`. `None` if `path` is no symlink.
+/// The target of a symlink, relative to the directory; `None` if `path` is not a symlink. Fails if
+/// the target is outside the directory. A reported checkpoint may itself be a symlink, as
+/// Lightning's `last.ckpt` is with `save_last="link"`.
 fn link_target(scope: &Scope, path: &Path) -> io::Result<Option<PathBuf>> {
     let Ok(target) = fs::read_link(scope.directory.join(path)) else { return Ok(None) };
     let relative_target = if target.is_absolute() {
@@ -272,7 +284,8 @@ fn resolve_parents(path: &Path) -> Option<PathBuf> {
     Some(resolved_path)
 }
 
-/// The checkpoint with the best metric so far, which both frameworks can load when training ends.
+/// The checkpoint with the best metric so far, as recorded in the checkpoint at `path`. Hugging
+/// Face's Trainer and Lightning may load it when training ends.
 fn best_checkpoint(scope: &Scope, format: &CheckpointFormat, path: &Path) -> Option<PathBuf> {
     let checkpoint = scope.directory.join(path);
     let best_path = match format {
@@ -291,7 +304,8 @@ fn best_checkpoint(scope: &Scope, format: &CheckpointFormat, path: &Path) -> Opt
         }
         CheckpointFormat::Pattern(_) => return None,
     };
-    // The recorded path may be from another node, but both frameworks use one directory.
+    // Use only the file name, since the recorded path may be from another node. Both frameworks
+    // save the best checkpoint next to the others.
     Some(path.with_file_name(Path::new(&best_path).file_name()?))
 }
 

@@ -40,6 +40,8 @@ impl Node {
         fs::write(path, bytes).unwrap();
     }
 
+    /// The input for capturing the checkpoint with this path and step, on the node that reported it
+    /// in a gang of two.
     fn input(&self, format: Option<&str>, (path, step): (&str, u64)) -> CaptureInput {
         let scope = Scope {
             directory: self.0.path().into(),
@@ -132,7 +134,7 @@ fn identical_and_empty_files_are_restored_with_their_contents() {
 }
 
 #[test]
-fn the_first_part_wins_a_path_and_damage_leaves_no_file() {
+fn the_first_part_wins_a_conflict_and_a_damaged_part_leaves_no_partial_file() {
     let [first, second] = ["first", "the second"].map(|text| {
         let node = Node::with_files(&[&format!("s-1/{text}")]);
         node.write("s-1/common", text.as_bytes());

@@ -40,8 +40,9 @@ pub(super) fn unpack_part(
     }
 }
 
-/// Returns the path to resume from. Lightning scripts load `last.ckpt` by name, so a checkpoint
-/// that was reported before that file was written gets one.
+/// Returns the path to resume from. If a Lightning checkpoint was restored without a `last.ckpt`,
+/// copies it to that name, which training scripts load. The file is missing if the checkpoint was
+/// reported before Lightning wrote it.
 pub(super) fn finish_restore(scope: &Scope) -> io::Result<PathBuf> {
     let path = scope.checkpoint.as_ref().map(|(path, _)| path.clone()).unwrap_or_default();
     let checkpoint = scope.directory.join(&path);
@@ -51,11 +52,11 @@ pub(super) fn finish_restore(scope: &Scope) -> io::Result<PathBuf> {
     }
     // Copy rather than link: Lightning may overwrite `last.ckpt` in place.
     let copy = || {
-        // An interrupted restore must not leave a truncated `last.ckpt`, which the next would keep.
+        // Copy to a temporary name, since the next restore would keep a truncated `last.ckpt`.
         let partial_path = last_ckpt.with_file_name(PARTIAL_FILE);
         let _ = fs::remove_dir_all(&partial_path);
         copy_tree(&checkpoint, &partial_path)?;
-        // It may be a symlink to a checkpoint that was not restored.
+        // `last.ckpt` may be a dangling symlink to a checkpoint that was not restored.
         let _ = fs::remove_file(&last_ckpt);
         fs::rename(&partial_path, &last_ckpt)
     };
@@ -63,7 +64,8 @@ pub(super) fn finish_restore(scope: &Scope) -> io::Result<PathBuf> {
     Ok(path.with_file_name(LAST_CKPT))
 }
 
-/// Returns a path that exists already, with another size or type.
+/// Creates the entries of a part that do not exist yet. Returns the first conflict, if any: a path
+/// that already exists with another size or type.
 fn unpack_entries(
     stream: impl Read,
     manifest_hash: Hash,
@@ -83,6 +85,7 @@ fn unpack_entries(
             .map_err(|error| file_error(directory, error))?;
     }
     let mut conflict = None;
+    // For each content, the files to create with it: their paths, and whether they are executable.
     let mut missing_files: HashMap<ContentId, Vec<(PathBuf, bool)>> = HashMap::new();
     // The directories of this part at whose paths an earlier part has a file or a symlink. Writing
     // below such a symlink could leave the checkpoint directory.
