@@ -248,7 +248,10 @@ async fn load_or_create_request(
         shared_dir: None,
         volume_programs: Vec::new(),
     };
-    let job_processes = JobProcessMatcher::new(None, PathBuf::new());
+    // The machine runs no jobs yet, so there are no job processes to recognize.
+    let no_cgroup = None;
+    let no_yard_executable = PathBuf::new();
+    let job_processes = JobProcessMatcher::new(no_cgroup, no_yard_executable);
     let probe = inventory_report::start_gpu_probe(&scan_options, &options.health, job_processes)
         .map_err(JoinError::SpawnThread)?;
     let gpu_scan = probe.client().run_fresh_round().await.scan.clone();

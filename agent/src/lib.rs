@@ -27,8 +27,9 @@
 //! - `py_spy_download` gets the `py-spy` program from a coordinator.
 //! - `pool_images` preloads and checks the images of the node's pool.
 //! - `node_images` connects the image store to the coordinators and to other nodes.
-//! - `peers` connects the shims of a gang across nodes (docs/adr/0035), and passes code and image
-//!   layers from node to node (docs/adr/0042). `code_cache` caches the code of jobs.
+//! - `peers` connects the shims of a gang across nodes (docs/adr/0035), passes code, image layers
+//!   and checkpoints from node to node (docs/adr/0042), and polls the node's arbiters.
+//! - `code_cache` caches the code of jobs.
 //! - `checkpoint_store`: the archives of managed checkpoints on the node's disk.
 //! - [`cloud`] handles the maintenance notices of the cloud provider (docs/adr/0049).
 //! - [`setup`] runs the pool's setup script before the node accepts jobs (docs/adr/0020).

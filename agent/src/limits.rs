@@ -4,8 +4,8 @@ pub use yard_common::limits::*;
 
 // --- Nodes -----------------------------------------------------------------------------------
 
-/// The number of standby shims on a node. A node with one CPU has only one, because starting more
-/// would take CPU time from the first job.
+/// The number of standby shims on a node. A node with one CPU has only one standby shim, because
+/// starting more would take CPU time from the first job.
 #[must_use]
 pub fn standby_shim_count() -> usize {
     if std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() == 1) { 1 } else { 4 }
@@ -56,7 +56,8 @@ pub const LOST_LOGS_PER_ROUND_MAX: usize = 32;
 
 // --- Log export ------------------------------------------------------------------------------
 
-/// Finished attempts whose logs are exported concurrently; the others wait.
+/// Finished attempts whose pending log exports are kept in memory. Further exports stay recorded on
+/// disk, and are resumed when there is capacity again.
 pub const FINISHED_ATTEMPT_EXPORTS_MAX: usize = 16_384;
 /// How long a log export may stall before it is reported, in milliseconds.
 pub const LOG_EXPORT_STALL_TIMEOUT_MS: u64 = 30 * 1_000;
@@ -114,7 +115,8 @@ pub const LOG_TAIL_SCAN_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 /// Bytes of code that a node caches for later jobs; the least recently used is evicted first.
 pub const CODE_CACHE_BYTES_MAX: u64 = 10 << 30;
-/// Concurrent downloads that an agent serves to other nodes; further nodes use a coordinator.
+/// Concurrent downloads of code that an agent serves to other nodes; further nodes use a
+/// coordinator. The limit for image blobs is this number times [`CONCURRENT_IMAGE_LAYERS_MAX`].
 pub const PEER_DOWNLOADS_MAX: usize = 8;
 
 // --- Health ----------------------------------------------------------------------------------
@@ -127,7 +129,7 @@ pub const HEALTH_CHECK_TIMEOUT_MS: u64 = 10_000;
 pub const HEALTH_CHECK_TTL_MS: u64 = 5_000;
 /// Bytes that are kept of the custom health check's stdout.
 pub const HEALTH_CHECK_STDOUT_BYTES_MAX: usize = 1_024;
-/// Arguments of the custom health check's command, including the program.
+/// Arguments of the custom health check or of the burn-in test, including the program.
 pub const HEALTH_CHECK_ARGUMENTS_MAX: usize = 64;
 /// The default timeout of the burn-in test, in milliseconds; a test that exceeds it has failed.
 pub const BURN_IN_TIMEOUT_MS: u64 = 3_600_000;
@@ -198,6 +200,8 @@ pub const USAGE_POINTS_UNSENT_MAX: usize = 64;
 /// dropped.
 pub const SAMPLE_ROUNDS_MAX: usize = 32;
 
+// --- Managed checkpoints and the bucket ------------------------------------------------------
+
 /// Parts of checkpoints that other nodes download from this one concurrently. Further nodes use
 /// another copy, or try again.
 pub const PEER_CHECKPOINT_DOWNLOADS_MAX: usize = 16;
@@ -205,19 +209,24 @@ pub const PEER_CHECKPOINT_DOWNLOADS_MAX: usize = 16;
 /// of one checkpoint part requests ahead.
 pub const BUCKET_CONCURRENT_CHUNKS_MAX: usize = 4;
 
-/// How many times a spare tries to prefetch a job's data. After that, it fetches the data when it
-/// takes over.
+// --- Spares ----------------------------------------------------------------------------------
+
+/// How many times a spare tries to prefetch a job's data. If all tries fail, the node fetches the
+/// data only when it has to run the job.
 pub const PREFETCH_TRIES_MAX: u32 = 5;
 /// Bytes of a failed package prefetch's messages that are kept for the agent's log. Earlier ones
 /// are dropped.
 pub const PREFETCH_MESSAGE_BYTES_MAX: usize = 2_048;
+
+// --- Hang detection --------------------------------------------------------------------------
 
 /// Probes that sample stacks concurrently. A further one waits for a few seconds, and then fails.
 pub const STACK_COLLECTIONS_MAX: usize = 4;
 /// Assignments that the node reports as suspect. Further ones are reported once these have finished
 /// or made progress.
 pub const REPORTED_SUSPECTS_MAX: usize = 256;
-/// The size of NCCL's RAS status. A larger one is reported as not kept.
+/// Bytes of the status that a probe reads from NCCL's RAS (reliability, availability and
+/// serviceability) service. A larger status is discarded, and the probe reports that as a problem.
 pub const NCCL_RAS_STATUS_BYTES_MAX: u64 = 32 << 20;
 /// Ranks that a probe reports as lagging in NCCL. Higher ranks are omitted.
 pub const LAGGING_NCCL_RANKS_MAX: usize = 1_024;

@@ -19,8 +19,9 @@ const RETRY_DELAY_MS_MIN: u64 = 10_000;
 const RETRY_DELAY_MS_MAX: u64 = 3_600_000;
 const EXECUTABLE_MODE: u32 = 0o755;
 
-/// Returns once the node has the program, or cannot get it. `trusts_coordinators` is whether they
-/// may run programs of their choice with the agent's rights, as they do in a pool's setup.
+/// Downloads `py-spy` if it is missing, with retries. Returns once the node has the program, or
+/// cannot get it. Downloads nothing unless `trusts_coordinators` is set, which means that the
+/// coordinators may already run any program with the agent's rights, as a pool's setup script.
 pub(crate) async fn ensure_installed(
     cluster: Arc<Cluster>,
     yard_executable: PathBuf,
@@ -43,7 +44,8 @@ pub(crate) async fn ensure_installed(
         if path.symlink_metadata().is_ok() {
             return warn(&format!("{} is not the py-spy program", path.display()));
         }
-        // Wait for a connection. The sender is a part of `cluster`, so this cannot fail.
+        // Wait until the agent is connected to a coordinator. The wait cannot fail, because
+        // `cluster` keeps the sender of this channel alive.
         let mut control_client = cluster.control_client.subscribe();
         let _ = control_client.wait_for(Option::is_some).await.map(drop);
         match download(&cluster).await {

@@ -76,8 +76,9 @@ pub(super) fn detect(
     capabilities.into()
 }
 
-/// The capability of a gang's shims to reach each other through the agent's peer port. Port 0 means
-/// that no port is needed, because all nodes are on this machine.
+/// The capability of a gang's shims to reach each other. `port` is the port on which the agent
+/// listens for other agents, or the reason why it does not listen. Port 0 means that no port is
+/// needed, because all nodes are on this machine.
 pub(super) fn gang_capability(port: &Result<u16, String>) -> Capability {
     let port_text = port.as_ref().ok().filter(|port| **port > 0).map(u16::to_string);
     let explain =
@@ -178,8 +179,9 @@ fn find_programs(search_path: &str) -> ProgramPaths {
         .collect()
 }
 
-/// Runs `search` on a separate thread, and returns `None` if it times out. A hung search must delay
-/// neither the agent's startup nor its GPU checks.
+/// Runs `search` on a separate thread, because a hung search must block neither the agent's startup
+/// nor its GPU checks. Returns `None` if the search times out, or if an earlier search of the same
+/// `search_path` still hangs.
 fn search_with_timeout(
     timeout: Duration,
     search_path: &str,

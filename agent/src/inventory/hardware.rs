@@ -7,7 +7,7 @@ use std::path::Path;
 
 const NVIDIA_PCI_VENDOR: &str = "0x10de";
 /// The prefix of the classes of VGA and 3D controllers. An NVSwitch has another class.
-const GPU_PCI_CLASSES: &str = "0x030";
+const GPU_PCI_CLASS_PREFIX: &str = "0x030";
 
 /// The node's hardware, except the details of its GPUs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -18,7 +18,7 @@ pub(crate) struct Hardware {
     pub(crate) numa_cpu_lists: Vec<String>,
     pub(crate) interfaces: Vec<NetworkInterface>,
     pub(crate) disks: Vec<Disk>,
-    /// The NVIDIA GPUs on the PCI bus, with or without a driver.
+    /// The number of NVIDIA GPUs on the PCI bus, with or without a driver.
     pub(crate) pci_gpu_count: usize,
 }
 
@@ -59,7 +59,8 @@ fn count_pci_gpus(sysfs_root: &Path) -> usize {
     let directory = sysfs_root.join("bus/pci/devices");
     let is_nvidia_gpu = |name: &&String| {
         let attribute = |file| read_attribute(&directory.join(name).join(file)).unwrap_or_default();
-        attribute("vendor") == NVIDIA_PCI_VENDOR && attribute("class").starts_with(GPU_PCI_CLASSES)
+        attribute("vendor") == NVIDIA_PCI_VENDOR
+            && attribute("class").starts_with(GPU_PCI_CLASS_PREFIX)
     };
     sorted_file_names(&directory).iter().filter(is_nvidia_gpu).count()
 }
@@ -103,7 +104,7 @@ fn read_numa_cpu_lists(sysfs_root: &Path) -> Vec<String> {
     let read_cpu_list = |numa_node: &u32| {
         read_attribute(&directory.join(format!("node{numa_node}/cpulist"))).unwrap_or_default()
     };
-    // NUMA nodes have no limit of their own, so that of network interfaces is used.
+    // NUMA nodes have no limit of their own, so they use the limit for network interfaces.
     numa_nodes.iter().take(NETWORK_INTERFACES_MAX).map(read_cpu_list).collect()
 }
 

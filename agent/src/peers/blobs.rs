@@ -17,8 +17,8 @@ use yard_common::id::NodeId;
 use yard_proto::internal::ContentPiece;
 use yard_runtime::shutdown::CancellationToken;
 
-/// How long a request waits for the blob to be listed for the gang's image. That may never happen:
-/// with a different CPU architecture, this node needs other blobs.
+/// How long a request waits until this node's own pull of the gang's image lists the blob. That may
+/// never happen: with a different CPU architecture, this node needs other blobs.
 const BLOB_LISTING_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to check whether the download has started.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

@@ -1,6 +1,6 @@
-//! Transfers *content*, a code bundle or an image blob, between nodes, as a stream of *pieces*. An
-//! agent fetches content from other agents, and serves content to them, even content that it is
-//! still downloading.
+//! Transfers *content* between nodes, as a stream of *pieces*. Content is a code bundle, an image
+//! blob or a part of a managed checkpoint. An agent fetches content from other agents, and serves
+//! content to them. It serves bundles and blobs even while it is still downloading them.
 
 use super::link::host_and_port;
 use crate::cluster::link::describe_status;
@@ -34,7 +34,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a connected node may take to respond, in addition to `CONNECT_TIMEOUT`. Its ranks may
 /// saturate its CPUs.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The size limit of a piece, which is the same as that of one read of a log.
+/// The size limit of a piece. Logs are read in pieces of the same size.
 const PIECE_BYTES_MAX: usize = LOG_READ_BYTES_MAX;
 /// How many pieces may be queued for the fetching node.
 pub(super) const READ_AHEAD_PIECES: usize = 2;

@@ -50,8 +50,7 @@ impl ParentNode {
         allocation: AllocationId,
         assignment: &AssignmentDetails,
     ) -> Option<ParentNode> {
-        // Assume that the gang spans several hosts, because that is what links between agents are
-        // for.
+        // Links between agents only serve gangs that span several hosts, so assume that case.
         let is_single_host = false;
         let node_rank = parent_node_rank(assignment.node_rank)
             .filter(|_| assignment.needs_gang_link(is_single_host))?;

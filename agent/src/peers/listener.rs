@@ -133,11 +133,12 @@ impl PeerListener {
             },
             () = reload_certificates(&tls, identity_dir, certificate_generation) => {}
         }
+        // Returning before `stop` is cancelled would stop the whole agent.
         stop.cancelled().await;
     }
 }
 
-/// Loads each new certificate of the node into `tls`.
+/// Loads each new certificate of the node into `tls`. Never returns.
 async fn reload_certificates(
     tls: &ServerTls,
     identity_dir: PathBuf,
@@ -210,8 +211,8 @@ fn acquire_permit(permits: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Stat
     Arc::clone(permits).try_acquire_owned().map_err(busy_error)
 }
 
-/// The peer that sent a request, if it is a node.
-fn calling_node<T>(request: &Request<T>) -> Result<Arc<CertificateInfo>, Status> {
+/// The certificate of the peer that sent a request. Fails unless that peer is a node.
+fn calling_node_certificate<T>(request: &Request<T>) -> Result<Arc<CertificateInfo>, Status> {
     let caller = request
         .extensions()
         .get::<ConnectionInfo>()
@@ -223,7 +224,7 @@ fn calling_node<T>(request: &Request<T>) -> Result<Arc<CertificateInfo>, Status>
 
 /// Returns the id of the node that sent a request, if its certificate is still valid.
 fn authenticate_request<T>(request: &Request<T>) -> Result<NodeId, Status> {
-    authenticate_node(&*calling_node(request)?, wall_ms())
+    authenticate_node(&*calling_node_certificate(request)?, wall_ms())
         .map_err(|error| Status::permission_denied(error.to_string()))
 }
 
@@ -311,7 +312,7 @@ impl PeerService for PeerServer {
         &self,
         request: Request<Streaming<TunnelChunk>>,
     ) -> Result<Response<Self::LinkStream>, Status> {
-        let caller = calling_node(&request)?;
+        let caller = calling_node_certificate(&request)?;
         let link_ends = GangLinkEnds::from_metadata(request.metadata());
         let link_ends = link_ends.ok_or_else(|| {
             Status::invalid_argument("the request does not specify an assignment")

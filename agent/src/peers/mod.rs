@@ -2,10 +2,11 @@
 //!
 //! - *Gang links* carry the messages between the shims of a gang.
 //! - Code bundles and image blobs that many nodes need pass from node to node ([`mod@fetch`]).
+//! - Nodes fetch the parts of managed checkpoints from each other ([`mod@fetch`]).
 //! - A node without a lease asks other nodes whether they have none either ([`arbiters`]).
 //!
 //! Every agent listens on one TLS port. The nodes of a gang form a tree
-//! (`yard_agent_shim::shim::gang`). For each assignment that needs a link, the agent connects to
+//! (`yard_agent_shim::gang_tree`). For each assignment that needs a link, the agent connects to
 //! the agent of the parent node, and splices that connection to a socket of its own shim. A broken
 //! link is reopened, and the shims lose no messages.
 //!

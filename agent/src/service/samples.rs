@@ -137,8 +137,9 @@ fn publish_assignment_delays(session: &SessionState, statuses: &[AssignmentStatu
     });
 }
 
-/// Publishes the assignments whose progress is overdue, if they have changed. An entry has no age,
-/// so a hang causes one message at its start and one at its end.
+/// Publishes the assignments whose progress is overdue, if they have changed. An entry does not say
+/// for how long, so it stays the same during a hang, and causes a message only at the hang's start
+/// and end.
 fn publish_suspects(session: &SessionState, statuses: &[AssignmentStatus], ids: &[AssignmentId]) {
     let suspects = statuses.iter().filter(|status| ids.contains(&status.id) && !status.is_stopping);
     let suspects = suspects.map(|status| v1::SuspectAssignment {

@@ -249,10 +249,12 @@ struct StatusChannels {
     pool_images: watch::Sender<Vec<v1::PoolImageCheck>>,
 }
 
-/// The health monitor, and the channel on which it expects the status of the pool's setup script.
+/// The health monitor, and two of its inputs, which are created with it.
 struct HealthMonitorParts {
     monitor: HealthMonitor,
+    /// Monitors the node's network links, which are unrelated to gang links.
     link_monitor: LinkMonitor,
+    /// The channel for the status of the pool's setup script.
     setup_status_tx: watch::Sender<SetupStatus>,
 }
 
@@ -414,7 +416,8 @@ impl Startup {
             &probe_round,
             &health_problems,
         );
-        // The first inventory has these conditions, so that a restart lets no job onto the node.
+        // Even the first inventory must have the conditions of network links and of the burn-in
+        // test. Otherwise, a restart of the agent would briefly let jobs onto a blocked node.
         let link_monitor = LinkMonitor::load(&options.health, &self.node_files);
         let link_conditions = link_monitor.conditions.subscribe();
         let mut burn_in = BurnIn::load(&options.health, &self.node_files, self.driver.clone());

@@ -45,8 +45,8 @@ struct LeaderCandidates {
     unreachable_try_count: usize,
 }
 
-/// Addresses that do not answer lease renewals. They are usually skipped, since each try would take
-/// a second and a half to time out.
+/// Addresses that do not answer lease renewals. They are usually skipped, since each try would have
+/// to wait for its timeout.
 type UnreachableAddresses = BTreeSet<String>;
 
 impl LeaderCandidates {
@@ -190,8 +190,8 @@ impl StreamHandler for AgentStreamHandler<'_> {
     }
 }
 
-/// The unreachable addresses. If connection attempts to the leader are paused, first makes one, to
-/// learn whether the leader is reachable.
+/// Returns the unreachable addresses. If reconnections to the leader are paused, first ends the
+/// pause and waits for the next try, so that the result shows whether the leader is reachable.
 async fn unreachable_after_probing(
     cluster: &Cluster,
     leader_address: &str,

@@ -18,18 +18,21 @@ const READY_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// How far the times of files may lag behind the clock: the kernel updates them once per tick.
 const FILE_TIME_LAG_MAX: Duration = Duration::from_millis(20);
 
-/// The result of one try.
-enum Progress {
+/// The result of one try to capture the part.
+enum TryResult {
     /// An archive was written, from files with this fingerprint.
     Captured(Archive, Hash),
+    /// The files are the same as at the last capture.
     Unchanged,
+    /// A file is still being written. The text says which.
     NotReady(String),
+    /// The job has deleted or overwritten the checkpoint.
     Superseded,
 }
 
 /// Captures a part, and captures it again whenever its files change: a rank on this node may
-/// finish after the rank that reported the checkpoint. The task is aborted once the checkpoint is
-/// complete.
+/// finish after the rank that reported the checkpoint. This Tokio task is aborted once the
+/// checkpoint is complete.
 pub(super) async fn run(session: Arc<SessionState>, request: CaptureRequest) {
     let directory =
         CheckpointDirectory::of(&session.paths, request.assignment, &session.agent_executable);
@@ -56,7 +59,8 @@ pub(super) async fn run(session: Arc<SessionState>, request: CaptureRequest) {
     report_part_event(&session.cluster, request.part, event).await;
 }
 
-/// Returns `Ok` only if the job has deleted or overwritten the checkpoint.
+/// Captures and reports the part each time that its files change. Returns `Ok` only if the job has
+/// deleted or overwritten the checkpoint before the first capture.
 async fn capture_repeatedly(
     session: &SessionState,
     directory: &CheckpointDirectory,
@@ -67,19 +71,19 @@ async fn capture_repeatedly(
     loop {
         let have_ranks_exited = session.checkpoints.have_ranks_exited(request.part);
         match capture_once(session, directory, request, known_fingerprint).await? {
-            Progress::Captured(archive, fingerprint) => {
+            TryResult::Captured(archive, fingerprint) => {
                 known_fingerprint = Some(fingerprint);
                 report_part_event(&session.cluster, request.part, PartEvent::Captured(archive))
                     .await;
             }
-            Progress::Unchanged => {}
-            // Later changes of the job do not affect the archive.
-            Progress::Superseded if known_fingerprint.is_some() => std::future::pending().await,
-            Progress::Superseded => return Ok(()),
-            Progress::NotReady(cause) if have_ranks_exited || Instant::now() > deadline => {
+            TryResult::Unchanged => {}
+            // The part is already captured, and its archive stays valid without the files.
+            TryResult::Superseded if known_fingerprint.is_some() => std::future::pending().await,
+            TryResult::Superseded => return Ok(()),
+            TryResult::NotReady(cause) if have_ranks_exited || Instant::now() > deadline => {
                 return Err(io::Error::other(cause));
             }
-            Progress::NotReady(_) => {}
+            TryResult::NotReady(_) => {}
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -90,7 +94,7 @@ async fn capture_once(
     directory: &CheckpointDirectory,
     request: &CaptureRequest,
     known_fingerprint: Option<Hash>,
-) -> io::Result<Progress> {
+) -> io::Result<TryResult> {
     let started_at = SystemTime::now();
     let report = request.report.as_ref();
     let checkpoint = report.map(|report| (&*report.path, report.step));
@@ -106,13 +110,15 @@ async fn capture_once(
         known_fingerprint,
     };
     let store = &session.checkpoints.store;
-    // The program checks the free space, since only it can see the size of the files.
-    let new_archive = store.create(0)?;
+    // The helper `yard checkpoint-archive` checks the free space, since only that process can see
+    // the size of the files.
+    let required_free_bytes = 0;
+    let new_archive = store.create(required_free_bytes)?;
     let captured = match directory.run(&Request::Capture(input), Some(&new_archive.file)).await? {
         CaptureOutcome::Captured(captured) => captured,
-        CaptureOutcome::Unchanged => return Ok(Progress::Unchanged),
-        CaptureOutcome::NotReady(cause) => return Ok(Progress::NotReady(cause)),
-        CaptureOutcome::Superseded => return Ok(Progress::Superseded),
+        CaptureOutcome::Unchanged => return Ok(TryResult::Unchanged),
+        CaptureOutcome::NotReady(cause) => return Ok(TryResult::NotReady(cause)),
+        CaptureOutcome::Superseded => return Ok(TryResult::Superseded),
     };
     let archive = Archive {
         hash: Digest(captured.manifest_hash),
@@ -123,5 +129,5 @@ async fn capture_once(
     };
     store.add_capture(request.part, new_archive, captured.manifest_hash)?;
     directory.record_capture(started_at - FILE_TIME_LAG_MAX, checkpoint);
-    Ok(Progress::Captured(archive, captured.fingerprint))
+    Ok(TryResult::Captured(archive, captured.fingerprint))
 }

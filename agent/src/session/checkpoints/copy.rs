@@ -17,16 +17,20 @@ use yard_core::checkpoints::{ArchiveDuty, ArchiveWork, PartEvent, PartLocation};
 use yard_runtime::archive::StreamChecker;
 use yard_runtime::backoff::Backoff;
 
-/// The shortest and the longest delay between two tries.
+/// The shortest delay between two tries.
 const RETRY_DELAY_MS_MIN: u64 = 250;
+/// The longest delay between two tries.
 const RETRY_DELAY_MS_MAX: u64 = 30_000;
-/// The first and the last backoff step before a finished replication or upload is repeated, if the
-/// work still lists it. They are long, since each repetition transfers the whole archive.
+/// The first backoff step before a finished replication or upload is repeated, if the node's work
+/// still lists it. The step is long, since each repetition transfers the whole archive.
 const REPEAT_STEP_MS_MIN: u64 = 20_000;
+/// The longest step of that backoff.
 const REPEAT_STEP_MS_MAX: u64 = 160_000;
 /// How many uploads must fail before a cause that may be temporary is reported. A restart of a
 /// coordinator must not raise a warning.
 const FAILED_UPLOADS_BEFORE_REPORT: u32 = 5;
+/// How many uploads must fail before this node verifies its own copy of the archive.
+const FAILED_UPLOADS_BEFORE_VERIFICATION: u32 = 2;
 /// How many received pieces may wait for the thread that verifies and writes them.
 const QUEUED_PIECES_MAX: usize = 8;
 
@@ -43,7 +47,7 @@ pub(super) async fn run(session: Arc<SessionState>, work: ArchiveWork) {
         }
         // The reported result normally ends the duty, which aborts this Tokio task. But while this
         // node receives no work, the state may withdraw the duty, ignore the result, and assign the
-        // duty again. The checkpoint would then wait for that result forever.
+        // duty again. So repeat the duty, or the checkpoint would wait for a result forever.
         sleep(backoff.next_delay(rand::random())).await;
         next_location = session.checkpoints.location_of(location.id);
     }
@@ -61,7 +65,8 @@ async fn replicate(session: &SessionState, location: &PartLocation) {
     report_part_event(&session.cluster, location.id, event).await;
 }
 
-/// Reports an archive that this node should have, as after a restore of the cluster.
+/// Reports this node's copy as lost if the archive is missing, which can happen after a restore of
+/// the cluster.
 async fn report_if_missing(session: &SessionState, location: &PartLocation) {
     let result = session.checkpoints.store.open(&location.hash.0);
     if result.is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
@@ -92,7 +97,7 @@ async fn fetch(session: &SessionState, location: &PartLocation) -> io::Result<()
         reader.check_has_source().map_err(io::Error::other)?;
         let archive = store.create(location.size_bytes)?;
         let file = archive.file.try_clone()?;
-        match verify(&mut reader, location, file).await? {
+        match copy_and_verify(&mut reader, location, file).await? {
             Ok(()) => return store.add_replica(archive, hash).await,
             Err(error) => reader.skip_source(error).await,
         }
@@ -100,8 +105,8 @@ async fn fetch(session: &SessionState, location: &PartLocation) -> io::Result<()
 }
 
 /// Reads the archive from the reader's current source, verifies it, and writes it to `output`. The
-/// outer error is that of the output.
-async fn verify(
+/// outer error means that `output` failed, and the inner one that the source did.
+async fn copy_and_verify(
     reader: &mut PartReader<'_>,
     location: &PartLocation,
     mut output: impl Write + Send + 'static,
@@ -148,14 +153,18 @@ async fn upload(session: &SessionState, location: &PartLocation) {
         };
         tracing::warn!(task = %location.id.task, cause, "cannot upload a checkpoint");
         // A coordinator refuses a damaged archive, so check once whether that is the cause.
-        if failure_count == 2 && !is_full && !is_own_copy_intact(session, location).await {
+        if failure_count == FAILED_UPLOADS_BEFORE_VERIFICATION
+            && !is_full
+            && !is_own_copy_intact(session, location).await
+        {
             return;
         }
         if is_full || failure_count >= FAILED_UPLOADS_BEFORE_REPORT {
             let event = PartEvent::UploadFailed { is_full, cause: to_cause(&cause) };
             report_part_event(&session.cluster, location.id, event).await;
         }
-        // The first reports of a full quota may only make the cluster drop older checkpoints.
+        // Do not warn the user earlier, even about a full quota: the first reports may make the
+        // cluster drop older checkpoints, which frees space.
         if failure_count >= FAILED_UPLOADS_BEFORE_REPORT
             && !std::mem::replace(&mut has_warned, true)
         {
@@ -168,7 +177,8 @@ async fn upload(session: &SessionState, location: &PartLocation) {
 /// Verifies this node's copy, and reports it if it is damaged.
 async fn is_own_copy_intact(session: &SessionState, location: &PartLocation) -> bool {
     let mut reader = PartReader::new(&session.cluster, &session.checkpoints, location);
-    let Ok(Err(error @ SourceError::Lost(_))) = verify(&mut reader, location, io::sink()).await
+    let Ok(Err(error @ SourceError::Lost(_))) =
+        copy_and_verify(&mut reader, location, io::sink()).await
     else {
         return true;
     };
@@ -176,7 +186,7 @@ async fn is_own_copy_intact(session: &SessionState, location: &PartLocation) -> 
     false
 }
 
-/// Warns in the logs of the task's attempt, if that runs on this node.
+/// Writes a warning to the logs of the task's attempt, if the attempt runs on this node.
 fn warn_in_logs(session: &SessionState, location: &PartLocation, cause: &str) {
     let work = session.checkpoints.work.borrow();
     let assignments = work.iter().flat_map(|work| &work.assignments);

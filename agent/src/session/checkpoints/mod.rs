@@ -4,8 +4,8 @@
 //! - `capture`: writes a part from an assignment's checkpoint directory to an archive.
 //! - `copy`: fetches replicas, and uploads durable copies.
 //!
-//! **Invariant.** Only the archives are persisted. Every task can be cancelled at any point, and
-//! starts again from the work that a restarted agent receives.
+//! **Invariant.** Only the archives are persisted. Every Tokio task here can be cancelled at any
+//! point, and starts again from the work that a restarted agent receives.
 
 mod capture;
 mod copy;
@@ -21,8 +21,8 @@ use yard_core::checkpoints::{ArchiveDuty, NodeWork, PartId, UnconfirmedReplicas}
 use yard_runtime::digest::Hash;
 use yard_runtime::shutdown::CancellationToken;
 
-/// How long a prefetched archive is kept after the node has stopped being a spare. The node is
-/// usually about to run the next attempt.
+/// How long a prefetched archive is kept after the node has stopped being a spare. Such a node is
+/// usually about to run the next attempt, which needs the archive.
 const PREFETCH_RETENTION: Duration = Duration::from_secs(10 * 60);
 /// How often expired archives are deleted while the work does not change.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
@@ -80,7 +80,7 @@ fn update_tasks(
     }
 }
 
-/// For each task, the archives that were last prefetched, and when the work last listed them.
+/// For each task, when the work last listed archives to prefetch, and the hashes of those archives.
 #[derive(Default)]
 struct PrefetchedArchives(BTreeMap<TaskId, (Instant, BTreeSet<Hash>)>);
 

@@ -20,8 +20,8 @@ use yard_core::agent::AssignmentId;
 use yard_proto::internal::AssignmentRef;
 use yard_runtime::files;
 
-/// The size limit of a first-rank file, which holds the gang-wide number of an assignment's first
-/// rank.
+/// The size limit of a *first-rank file*, which holds the gang-wide number of an assignment's first
+/// rank. See [`needs_first_rank_file`].
 const FIRST_RANK_BYTES_MAX: usize = 32;
 
 /// One attempt of a task, in one assignment of this node.

@@ -2,7 +2,8 @@
 //! that has no durable copy.
 //!
 //! **Invariant.** If a request has a file's hash, no byte is sent before the whole file is
-//! verified. A client resumes an interrupted download, and so would keep damaged bytes.
+//! verified. An error after the first bytes would come too late: a client resumes an interrupted
+//! download, and so would keep the damaged bytes.
 
 use super::{DataError, Reply, ReplySender, ServeError, run_blocking};
 use crate::session::SessionState;

@@ -99,7 +99,7 @@ pub(super) enum Operation {
     /// Writes files into this directory. Their contents arrive on stdin, after the request.
     #[n(2)]
     Write(#[n(0)] String),
-    /// Reads files below a directory or, if there are none, lists that directory recursively.
+    /// Reads `files` below a directory or, if `files` is empty, lists that directory recursively.
     #[n(3)]
     Batch {
         #[n(0)]
@@ -394,8 +394,8 @@ impl UploadWriter {
         if !file.metadata().is_ok_and(|metadata| metadata.is_file()) {
             return Err(DataError::not_allowed(format!("{temporary_name} is not a regular file")));
         }
-        // Only a lock that is already held is an error: some network file systems do not support
-        // locks.
+        // Fail only if another process holds the lock. Other errors are ignored, because some
+        // network file systems do not support locks.
         if let Err(std::fs::TryLockError::WouldBlock) = file.try_lock() {
             return Err(DataError::busy(format!("{display_path} is already being written")));
         }

@@ -28,12 +28,14 @@ use yard_proto::v1::{
 use yard_runtime::digest::Sha256;
 use yard_runtime::download::{join_relative, make_target_relative};
 
-/// The longest time between two replies, so that a slow disk or a large hash is not a timeout.
+/// The longest time between two replies, so that the reader does not time out while the disk is
+/// slow or a large file is hashed.
 const REPLY_INTERVAL_MAX: Duration = Duration::from_secs(1);
-/// The limit on the paths of the subdirectories that one listing queues. Further ones are omitted.
+/// The limit on the total length of the subdirectory paths that one listing queues. The contents of
+/// further subdirectories are omitted.
 const QUEUED_PATH_BYTES_MAX: usize = 16 << 20;
 
-/// The replies to a request. Each step of the iterator blocks.
+/// The replies to a request. Each call of `next` performs blocking I/O.
 pub(super) type Replies = Box<dyn Iterator<Item = Reply> + Send>;
 
 /// The requested directory, below which all paths are resolved.
@@ -120,7 +122,9 @@ impl Tree {
 
 /// The result of a short piece of work.
 enum Step<T> {
+    /// The work produced an item for a reply.
     Produced(T),
+    /// The work produced no item yet.
     Continued,
 }
 
@@ -145,6 +149,7 @@ fn pack<T: Message + Default + 'static>(
     }))
 }
 
+/// Lists a tree recursively, one page of a directory at a time.
 struct TreeLister {
     tree: Tree,
     /// The path and the depth of each directory that is not yet opened.
@@ -221,16 +226,17 @@ impl TreeLister {
     }
 }
 
+/// Reads the requested files, one at a time.
 struct BatchReader {
     tree: Tree,
     /// The files that are not yet opened, with their positions in the request.
     files: std::iter::Zip<std::ops::RangeFrom<u32>, std::vec::IntoIter<RequestedFile>>,
-    /// One byte longer than a file that can be sent.
+    /// One byte longer than the largest file that can be sent, so a full buffer means a larger one.
     buffer: Vec<u8>,
     large_file: Option<LargeFile>,
 }
 
-/// A file that is too large to send, and is being hashed.
+/// A file that is too large to send. It is hashed to find out whether the client's copy is current.
 struct LargeFile {
     index: u32,
     file: File,

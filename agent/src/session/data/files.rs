@@ -84,15 +84,16 @@ pub(super) fn resolve_root(
     }
 }
 
-/// Replaces the symlink to the job's code at the beginning of a path in the scratch directory,
-/// since paths are opened without following symlinks.
+/// If a path in the scratch directory begins with the symlink to the job's code, replaces that
+/// symlink by its target. This is needed because paths are opened without following symlinks.
 fn resolve_code_link(scratch_dir: &Path, path: &str) -> String {
-    let is_nested = |_: &&str| {
+    let links_to_nested_code = |_: &&str| {
         std::fs::read_link(scratch_dir.join(CODE_LINK))
             .is_ok_and(|target| target == Path::new(NESTED_CODE_DIR))
     };
     let rest = path.strip_prefix(CODE_LINK).filter(|rest| rest.is_empty() || rest.starts_with('/'));
-    rest.filter(is_nested).map_or_else(|| path.into(), |rest| format!("{NESTED_CODE_DIR}{rest}"))
+    rest.filter(links_to_nested_code)
+        .map_or_else(|| path.into(), |rest| format!("{NESTED_CODE_DIR}{rest}"))
 }
 
 /// Whether a path that is relative to the log directory leads into the outputs directory.
@@ -162,7 +163,7 @@ pub(super) fn list_entries(
             }
         }
     }
-    let is_truncated = raw_names.len() > count_max;
+    let has_further_names = raw_names.len() > count_max;
     let mut list = FileList::default();
     let mut link_bytes = 0;
     for (name, raw_name) in raw_names {
@@ -176,7 +177,7 @@ pub(super) fn list_entries(
         list.entries.push(entry);
     }
     // If entries were deleted meanwhile, the page may not be full even though more names follow.
-    list.has_more |= is_truncated;
+    list.has_more |= has_further_names;
     Ok(list)
 }
 

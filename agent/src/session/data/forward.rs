@@ -52,8 +52,8 @@ pub(super) async fn handle_request(
     // The coordinator fills in the node's name.
     let opened_reply =
         Output::Opened(ForwardOpened { attempt: attempt_ref.attempt.0, node: String::new() });
-    // A probe only checks that the port has a listener. It must not connect: debuggers such as
-    // debugpy serve only their first connection.
+    // With `probe_only`, the client only asks whether the port has a listener. Do not connect then:
+    // debuggers such as debugpy serve only their first connection.
     if request.probe_only {
         return Ok(send_reply(replies, opened_reply).await?);
     }

@@ -2,7 +2,8 @@
 //!
 //! A **mark** records the size of a stream at a point in time. It *covers* the bytes up to that
 //! size. Each periodic scan of the logs adds a mark to every stream that has grown, so the bytes
-//! that no mark covers yet are the newest. [`StreamTimestamps`] holds the marks of one stream.
+//! that no mark covers yet are the newest. The recorded order of the attempt's writes adds finer
+//! marks. [`StreamTimestamps`] holds the marks of one stream.
 //!
 //! The merge yields **pieces**: consecutive bytes of one stream, or a gap, where bytes were
 //! deleted. A piece ends before the first byte that is newer than another stream's next byte, but
@@ -115,7 +116,8 @@ fn read_oldest_marked_piece(
     read_piece(cursor, len, Some(wall_ms))
 }
 
-/// Reads up to `bytes_max` bytes, and then to the end of the current line.
+/// Reads up to `bytes_max` bytes. If that limit falls within a line, also reads the rest of the
+/// line, provided that its end is within [`LINE_EXTENSION_BYTES_MAX`].
 fn read_piece(
     cursor: &mut LogCursor,
     bytes_max: usize,

@@ -180,8 +180,8 @@ impl LogFiles {
                 self.open_cursor_file(index, has_attempt_finished)?;
             }
         }
-        // The logs of ranks cannot be opened until `first_rank` is known, so earlier calls do not
-        // count.
+        // The logs of ranks cannot be opened until `first_rank` is known. Before that, files may
+        // exist that the loop above has not opened.
         self.has_opened_existing_files |= self.is_prepare_log || self.first_rank.is_some();
         read_next_piece(&mut self.cursors, self.should_split_by_time)
     }
@@ -206,7 +206,8 @@ impl LogFiles {
         let Some(reader) = fallback.or(requested_log) else { return Ok(()) };
         let start_offset = if is_new_file { 0 } else { self.start_filter.start_offset(&reader)? };
         // The reader takes an offset beyond the end as proof that the job has truncated its log,
-        // and records that for all readers. A client's offset proves nothing.
+        // and records that for all readers. A client's offset proves nothing, so limit it to the
+        // size.
         let size = reader.size().map_err(log_error_to_data_error)?;
         let cursor = &mut self.cursors[cursor_index];
         cursor.offset = offset.min(size).max(start_offset);
@@ -250,9 +251,9 @@ fn open_if_exists(
     }
 }
 
-/// Opens the launcher's log or the prepare log as a substitute for the log of the node's first
-/// rank, if that rank finished without writing anything. Such a log explains why the job failed to
-/// start.
+/// Opens the launcher's log or the prepare log as a substitute for a stream of the node's first
+/// rank, if the attempt has finished and that stream is empty. The substitute may explain why the
+/// job failed to start.
 fn open_fallback_log(
     logs: &AttemptLogs,
     rank_log: Option<&LogStreamReader>,

@@ -40,7 +40,7 @@ pub(super) async fn handle_request(
     let probe = run_blocking(move || {
         // The work continues if the coordinator disconnects, and keeps its permit.
         let _permit = permit;
-        observe(&session, running, request)
+        collect_probe(&session, running, request)
     });
     let bytes = minicbor::to_vec(probe.await?).expect("writing to memory does not fail");
     Ok(replies.send(Reply::Probe(ProbeAssignmentReply { probe: bytes.into() })).await?)
@@ -73,7 +73,7 @@ async fn find_running(
     })
 }
 
-fn observe(
+fn collect_probe(
     session: &SessionState,
     running: RunningAssignment,
     request: ProbeRequest,
@@ -92,7 +92,8 @@ fn observe(
         })
     });
     let stacks = stacks.unwrap_or_default();
-    // This follows the stacks, which would otherwise show the threads that write dumps.
+    // Collect the state of the libraries after the stacks. It makes the ranks write dumps, and the
+    // stacks would otherwise show the threads that do so.
     let libraries = request.collects_library_state.then(|| {
         sampler.expect_probe_activity(running.id);
         library_state::collect(&session.paths, running.id, &target)
@@ -103,7 +104,7 @@ fn observe(
         lagging_nccl_ranks: libraries.lagging_nccl_ranks,
         kept_files: libraries.kept_files,
         problems: [stacks.problems, libraries.problems].concat(),
-        // The progress is read last, so that it includes any step during the sampling.
+        // The progress is read last, so that it includes any training step during the sampling.
         ..sampler.probe_progress(&session.paths, running)
     })
 }
