@@ -13,7 +13,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the transfer of one chunk may take.
 const CHUNK_TIMEOUT: Duration = Duration::from_secs(3 * 60);
 
-/// The connections of one transfer.
+/// The HTTP client of one upload or download, which is built on first use.
 #[derive(Default)]
 pub(crate) struct BucketClient(OnceCell<Client>);
 
@@ -36,7 +36,8 @@ impl BucketClient {
         let (client, url) = self.client_for(url).await?;
         let request = client.get(url.clone()).header("range", format!("bytes={offset}-"));
         let mut response = send(request, &url).await?;
-        while let Some(piece) = response.chunk().await.map_err(|error| describe(error, &url))?
+        while let Some(piece) =
+            response.chunk().await.map_err(|error| describe_without_url(error, &url))?
             && consume(piece)
         {}
         Ok(())
@@ -45,7 +46,7 @@ impl BucketClient {
     async fn client_for(&self, url: &str) -> Result<(&Client, Url), String> {
         let url = Url::parse(url).map_err(|_| "the coordinator sent no valid URL of the bucket")?;
         let is_encrypted = url.scheme() == "https";
-        // Building a client reads the system's certificates.
+        // Building a client blocks, because it reads the system's certificates.
         let build = || async {
             let result = spawn_blocking(move || build_client(is_encrypted)).await;
             result.map_err(|error| error.to_string())?
@@ -69,12 +70,12 @@ fn build_client(is_encrypted: bool) -> Result<Client, String> {
 }
 
 async fn send(request: RequestBuilder, url: &Url) -> Result<Response, String> {
-    let mut response = request.send().await.map_err(|error| describe(error, url))?;
+    let mut response = request.send().await.map_err(|error| describe_without_url(error, url))?;
     let status = response.status();
     if status.is_success() {
         return Ok(response);
     }
-    // The rest of the body can repeat the signature.
+    // Report only the error code, since the rest of the body may repeat the URL's signature.
     let body = response.chunk().await.ok().flatten().unwrap_or_default();
     let code = error_code(&String::from_utf8_lossy(&body)).map(|code| format!(" ({code})"));
     Err(format!(
@@ -90,7 +91,7 @@ fn error_code(body: &str) -> Option<&str> {
     code.bytes().all(|byte| byte.is_ascii_alphanumeric()).then_some(code)
 }
 
-fn describe(error: reqwest::Error, url: &Url) -> String {
+fn describe_without_url(error: reqwest::Error, url: &Url) -> String {
     let error = error.without_url();
     let mut cause: &dyn std::error::Error = &error;
     while let Some(source) = cause.source() {

@@ -2,7 +2,7 @@
 //! its manifest, and that only the agent can read.
 //!
 //! **Invariant.** A file gets its final name only when it is completely written. The node's own
-//! captures are not flushed, and every reader verifies the hashes.
+//! captures are not flushed, so a crash may damage them. Every reader verifies the hashes.
 
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
@@ -31,11 +31,11 @@ const READ_AHEAD_PIECES: usize = 8;
 #[derive(Debug)]
 pub(crate) struct ArchiveStore {
     directory: PathBuf,
-    /// Starts the names of the files that this process is writing. Those of other processes are
-    /// leftovers.
+    /// The name prefix of the files that this process is writing. Temporary files with another
+    /// prefix were left by an earlier agent process.
     temporary_prefix: String,
-    /// The latest capture of each part. The work lists an archive only once its capture is
-    /// committed.
+    /// The hash of the latest capture of each part. These archives are protected from deletion,
+    /// because the leader lists an archive as needed only once its capture is committed.
     captured_hashes: Mutex<BTreeMap<PartId, Hash>>,
 }
 
@@ -103,7 +103,8 @@ impl ArchiveStore {
         hash: Hash,
     ) -> io::Result<()> {
         self.lock_captured_hashes().insert(part, hash);
-        // A job may save identical files twice. The existing archive may be a flushed replica.
+        // The archive may exist already, if a job saves identical files twice. Do not replace it:
+        // it may be a replica, which has been flushed.
         match fs::hard_link(&archive.path, self.directory.join(hex(&hash))) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
             result => result,
@@ -126,7 +127,8 @@ impl ArchiveStore {
         let _ = fs::remove_file(self.directory.join(hex(hash)));
     }
 
-    /// Deletes all archives but those with `needed_hashes`, and the captures of `captured_parts`.
+    /// Deletes the archives that are no longer needed. Keeps those with `needed_hashes`, and the
+    /// latest capture of each of `captured_parts`.
     pub(crate) async fn delete_unneeded(
         &self,
         mut needed_hashes: BTreeSet<Hash>,
@@ -172,7 +174,7 @@ fn read_error(error: io::Error) -> Status {
     }
 }
 
-/// Removes a file's name now, and frees its blocks on another thread, which can take seconds.
+/// Removes a file's name now. Freeing its blocks can take seconds, so another thread does that.
 fn delete_in_background(path: &std::path::Path) {
     let last_reference = File::open(path);
     if let Err(error) = fs::remove_file(path) {

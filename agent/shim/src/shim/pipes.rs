@@ -102,8 +102,9 @@ struct SingleFile {
 
 impl SingleFile {
     /// Creates the file immediately if its existence matters: a rank's stdout file shows readers
-    /// that the rank exists, and users expect every file in `logs.dir`. The single rank of a short
-    /// array task needs no such file, and creating one would be a large part of the task's cost.
+    /// that the rank exists, and users expect every file in `logs.dir`. In a chain of single-rank
+    /// tasks, readers need no stdout file to find the rank, and creating one would be a large part
+    /// of a short task's cost.
     fn new(path: &Path, sandbox: &Sandbox) -> io::Result<SingleFile> {
         let is_rank_stdout =
             matches!(parse_stream_path(path), Some((_, (WriterId::Rank(_), StreamKind::Stdout))));
@@ -376,7 +377,8 @@ impl Pipe {
             order_recorder.record_write(
                 stream_id,
                 self.sink.len(),
-                (sys::wall_ms(), sys::boot_clock_ms()),
+                sys::wall_ms(),
+                sys::boot_clock_ms(),
             );
         }
     }

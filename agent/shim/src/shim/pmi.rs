@@ -31,7 +31,8 @@ pub(super) struct PmiService {
     /// The connections by local rank; `None` once closed.
     connections: Vec<Option<RankConnection>>,
     is_single_node: bool,
-    /// The number of the gang's next all-gather round. Round 0 is the barrier before the start.
+    /// The number of the gang's next all-gather round, in which each node contributes one *part*
+    /// and receives the parts of all nodes. Round 0 is the barrier before the ranks start.
     next_round: u32,
     /// Whether the ranks of all nodes have exited.
     have_all_ranks_exited: bool,
@@ -153,8 +154,8 @@ impl PmiService {
     }
 
     /// Handles the exit of a local rank.
-    pub(super) fn on_rank_exit(&mut self, rank: u32) {
-        let actions = self.server.on_exit(rank);
+    pub(super) fn on_rank_exit(&mut self, local_rank: u32) {
+        let actions = self.server.on_exit(local_rank);
         self.perform_actions(actions);
     }
 
@@ -267,7 +268,7 @@ mod tests {
 
     /// Creates a service for `rank_count` ranks, and the ranks' ends of their sockets.
     fn service_with_ranks(rank_count: u32) -> (PmiService, Vec<BufReader<UnixStream>>) {
-        let mut pmi = PmiService::new(&[rank_count], 0);
+        let mut pmi = PmiService::new(&[rank_count], /* node_rank */ 0);
         let connect_rank = |_| BufReader::new(UnixStream::from(pmi.create_rank_socket().unwrap()));
         let rank_sockets = (0..rank_count).map(connect_rank).collect();
         (pmi, rank_sockets)

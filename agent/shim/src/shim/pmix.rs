@@ -57,16 +57,23 @@ pub(super) struct PmixServer {
     next_round: u32,
     /// Whether the ranks of all nodes have exited.
     have_all_ranks_exited: bool,
-    /// Unanswered requests of other nodes. The key is the id with which the shim has forwarded the
-    /// request to the server. The value is the requester's node rank, and the id that the requester
-    /// has chosen.
-    incoming_requests: BTreeMap<u64, (u32, u64)>,
+    /// Unanswered requests of other nodes, by the id with which the shim has forwarded them to the
+    /// server.
+    incoming_requests: BTreeMap<u64, Requester>,
     /// The number of unanswered requests to other nodes.
     outgoing_request_count: usize,
     /// The last id that was used for `incoming_requests`.
     last_request_id: u64,
     /// Actions for the shim to perform.
     pub(super) pending_actions: VecDeque<ShimAction>,
+}
+
+/// Another node that waits for the reply to its request.
+#[derive(Clone, Copy, Debug)]
+struct Requester {
+    node_rank: u32,
+    /// The id that the node has chosen for its request.
+    request_id: u64,
 }
 
 #[derive(Debug)]
@@ -146,12 +153,14 @@ impl PmixServer {
     /// Closes the connection, and warns the user with the reason.
     fn disconnect(&mut self, reason: &str) {
         if self.connection.take().is_some() {
-            // The warning goes to the stderr of local rank 0.
-            self.pending_actions.push_back(ShimAction::Warn(
-                0,
-                format!("disconnected from the PMIx server: {reason}"),
-            ));
+            self.warn_user(format!("disconnected from the PMIx server: {reason}"));
         }
+    }
+
+    /// Queues a warning about the server. It is attributed to the node's first rank.
+    fn warn_user(&mut self, message: String) {
+        let local_rank = 0;
+        self.pending_actions.push_back(ShimAction::Warn(local_rank, message));
     }
 
     fn on_message(&mut self, message: FromServer) {
@@ -265,8 +274,9 @@ impl PmixServer {
         }
     }
 
-    /// Handles the exit of the server's process.
-    pub(super) fn on_process_exit(&mut self, status: WaitStatus, is_killing: bool) {
+    /// Handles the exit of the server's process. `is_exit_expected` suppresses the warning, such as
+    /// during a kill.
+    pub(super) fn on_process_exit(&mut self, status: WaitStatus, is_exit_expected: bool) {
         // The server's last message may give the reason for its exit.
         self.serve();
         self.pid = None;
@@ -287,20 +297,16 @@ impl PmixServer {
             ServerState::Starting | ServerState::Ready(_) => {
                 self.state = ServerState::Failed(reason)
             }
-            ServerState::Serving if !self.is_exit_requested && !is_killing => {
-                // The warning goes to the stderr of local rank 0.
-                self.pending_actions.push_back(ShimAction::Warn(
-                    0,
-                    format!("the PMIx server stopped unexpectedly: {reason}"),
-                ));
+            ServerState::Serving if !self.is_exit_requested && !is_exit_expected => {
+                self.warn_user(format!("the PMIx server stopped unexpectedly: {reason}"));
             }
             ServerState::Serving | ServerState::Failed(_) => {}
         }
     }
 
-    /// Handles another node's request for the data that a local rank has published. `requester` is
-    /// that node and the id of its request.
-    pub(super) fn on_request(&mut self, requester: (u32, u64), body: &[u8]) {
+    /// Handles another node's request for the data that a local rank has published.
+    pub(super) fn on_request(&mut self, node_rank: u32, request_id: u64, body: &[u8]) {
+        let requester = Requester { node_rank, request_id };
         match minicbor::decode(body) {
             Ok(rank) if self.connection.is_some() => {
                 self.last_request_id += 1;
@@ -318,7 +324,8 @@ impl PmixServer {
         self.send(&ToServer::LookupResult(request_id & !PMIX_REQUEST_BIT, data));
     }
 
-    /// Whether the ranks can start.
+    /// Whether the server is ready, so that the ranks can start. Kills a server whose startup has
+    /// timed out.
     ///
     /// # Errors
     /// Why the server has failed to start.
@@ -373,9 +380,9 @@ impl PmixServer {
 }
 
 /// The reply to another node's request: the data that the rank has published, if any.
-fn reply_action((node_rank, request_id): (u32, u64), data: Option<ByteVec>) -> ShimAction {
+fn reply_action(requester: Requester, data: Option<ByteVec>) -> ShimAction {
     let body = minicbor::to_vec(data).expect("writing to memory does not fail");
-    ShimAction::SendReply(node_rank, request_id, body)
+    ShimAction::SendReply(requester.node_rank, requester.request_id, body)
 }
 
 impl Shim {
@@ -461,9 +468,9 @@ impl Shim {
     /// Handles another node's request for the data that a local rank has published.
     pub(super) fn on_pmix_request(&mut self, node_rank: u32, request_id: u64, body: &[u8]) {
         if let Some(server) = self.rank_server.as_mut().and_then(RankServer::as_pmix_mut) {
-            server.on_request((node_rank, request_id), body);
+            server.on_request(node_rank, request_id, body);
         } else if let ShimAction::SendReply(node_rank, request_id, empty_reply) =
-            reply_action((node_rank, request_id), None)
+            reply_action(Requester { node_rank, request_id }, None)
         {
             self.gang
                 .iter_mut()

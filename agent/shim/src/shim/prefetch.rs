@@ -3,7 +3,7 @@
 //! exits.
 //!
 //! Unlike a shim, it does not outlive the agent: it kills its processes and exits once its stdin is
-//! closed. Its stdout has the reason for a failure. The steps' programs write to its stderr.
+//! closed. It prints the reason for a failure to its stdout. The steps' programs share its stderr.
 
 use super::startup::read_input;
 use super::task::{exit_cause_of, start_with_stdio};
@@ -99,7 +99,8 @@ fn start_program(sandbox: &Sandbox, program: &StepProgram) -> io::Result<i32> {
     // A prefetch produces no results that another attempt could overwrite, so it needs no lease.
     let deadline_at_ms = u64::MAX;
     let session_kind = SessionKind::ProcessGroup;
-    start_with_stdio(sandbox, &program.process, (stdio, None), session_kind, deadline_at_ms)
+    let extra_fd = None;
+    start_with_stdio(sandbox, &program.process, (stdio, extra_fd), session_kind, deadline_at_ms)
         .map_err(|error| io::Error::from_raw_os_error(error.errno))
 }
 

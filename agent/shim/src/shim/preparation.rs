@@ -3,9 +3,9 @@
 //! A step may run a program. That program is a *probe* if it only tests for something: its failure
 //! is recorded as a result, and the preparation continues.
 //!
-//! The shim logs its state changes in a file, its *record*, through `Shim::journal`. It does not
-//! log these programs there. If the shim dies, the agent finds their processes as it finds the
-//! leftover processes of ranks: by their cgroup, or by an environment variable that marks them.
+//! The shim's *record*, the file of its state changes, has no entries for these programs. If the
+//! shim dies, the agent finds their processes as it finds the leftover processes of ranks: by their
+//! cgroup, or by an environment variable that marks them.
 
 use super::ShimError;
 use super::message::FromShim;
@@ -32,7 +32,7 @@ pub(super) const SLOW_STEP_THRESHOLD_MS: u64 = 500;
 
 /// The program of a prepare step, which is about to start or is running.
 #[derive(Debug)]
-pub(super) struct StepExecution {
+pub(super) struct PrepareStepExecution {
     /// The step's index in [`PREPARE_STEPS`].
     step_index: usize,
     program: StepProgram,
@@ -51,9 +51,9 @@ pub(super) struct StepExecution {
     exit_status: Option<WaitStatus>,
 }
 
-impl StepExecution {
-    fn new(step_index: usize, program: StepProgram, owner_ids: (u32, u32)) -> StepExecution {
-        StepExecution {
+impl PrepareStepExecution {
+    fn new(step_index: usize, program: StepProgram, owner_ids: (u32, u32)) -> PrepareStepExecution {
+        PrepareStepExecution {
             step_index,
             program,
             owner_ids,
@@ -121,8 +121,8 @@ impl Shim {
             match step.prepare(sandbox).and_then(|()| step.build_program(sandbox)) {
                 Ok(None) => log_if_slow(step_index, started_at_ms),
                 Ok(Some(program)) => {
-                    self.step_execution =
-                        Some(StepExecution::new(step_index, program, sandbox.owner_ids()));
+                    self.prepare_step =
+                        Some(PrepareStepExecution::new(step_index, program, sandbox.owner_ids()));
                     return Ok(());
                 }
                 Err(error) => return self.fail_preparation_and_explain(&error),
@@ -158,8 +158,8 @@ impl Shim {
     }
 
     /// Reaps the step's program if it has exited.
-    pub(super) fn reap_step_program(&mut self) -> Result<(), ShimError> {
-        let Some(execution) = &mut self.step_execution else { return Ok(()) };
+    pub(super) fn reap_prepare_step_program(&mut self) -> Result<(), ShimError> {
+        let Some(execution) = &mut self.prepare_step else { return Ok(()) };
         let Some(pid) = execution.pid.filter(|_| execution.exit_status.is_none()) else {
             return Ok(());
         };
@@ -175,10 +175,10 @@ impl Shim {
     /// Starts the step's program, enforces its timeout, or handles its exit.
     pub(super) fn advance_preparation(&mut self) -> Result<(), ShimError> {
         let is_stopping = self.journal.is_stopping();
-        let Some(execution) = &mut self.step_execution else { return Ok(()) };
+        let Some(execution) = &mut self.prepare_step else { return Ok(()) };
         if !execution.has_started() {
             if is_stopping {
-                self.step_execution = None;
+                self.prepare_step = None;
                 return Ok(());
             }
             return self.start_step_program();
@@ -198,7 +198,7 @@ impl Shim {
         }
         self.log_pipes.finish();
         // During a stop, the program's exit status does not matter.
-        match self.step_execution.take() {
+        match self.prepare_step.take() {
             Some(execution) if !is_stopping => self.finish_step_program(&execution, status),
             _ => Ok(()),
         }
@@ -207,7 +207,7 @@ impl Shim {
     /// Reports a slow step. Fast steps are not reported, since each report wakes the agent.
     fn report_slow_step(&mut self) {
         let Some(execution) =
-            self.step_execution.as_mut().filter(|execution| !execution.is_reported_slow)
+            self.prepare_step.as_mut().filter(|execution| !execution.is_reported_slow)
         else {
             return;
         };
@@ -225,7 +225,7 @@ impl Shim {
         // A process may start only before the lease expires, which is the deadline of `strict`
         // isolation.
         let lease_expires_at_ms = lease.map_or(0, |lease| lease.expires_at_ms);
-        let (Some(sandbox), Some(execution)) = (&mut self.sandbox, &mut self.step_execution) else {
+        let (Some(sandbox), Some(execution)) = (&mut self.sandbox, &mut self.prepare_step) else {
             return Ok(());
         };
         if sys::boot_clock_ms() >= lease_expires_at_ms {
@@ -234,8 +234,14 @@ impl Shim {
         }
         execution.oom_counters_at_start = sandbox.cgroup.oom_counters();
         let program = &execution.program;
-        match start_piped(sandbox, &program.process, None, lease_expires_at_ms, &mut self.log_pipes)
-        {
+        let extra_fd = None;
+        match start_piped(
+            sandbox,
+            &program.process,
+            extra_fd,
+            lease_expires_at_ms,
+            &mut self.log_pipes,
+        ) {
             Ok(pid) => {
                 self.is_waiting_for_lease = false;
                 execution.pid = Some(pid);
@@ -249,7 +255,7 @@ impl Shim {
             // A probe that cannot start has a negative result, and the preparation continues.
             Err(_) if PREPARE_STEPS[execution.step_index].probe_result_slot(sandbox).is_some() => {
                 let next_step_index = execution.step_index + 1;
-                self.step_execution = None;
+                self.prepare_step = None;
                 self.is_waiting_for_lease = false;
                 self.continue_preparing(next_step_index)
             }
@@ -271,7 +277,7 @@ impl Shim {
 
     fn finish_step_program(
         &mut self,
-        execution: &StepExecution,
+        execution: &PrepareStepExecution,
         status: WaitStatus,
     ) -> Result<(), ShimError> {
         let cause = exit_cause_of(status);
@@ -336,20 +342,20 @@ impl Shim {
 
     fn continue_preparing(&mut self, next_step_index: usize) -> Result<(), ShimError> {
         self.prepare_from(next_step_index)?;
-        if self.step_execution.is_some() { self.start_step_program() } else { Ok(()) }
+        if self.prepare_step.is_some() { self.start_step_program() } else { Ok(()) }
     }
 
     fn fail_preparation_with_cause(&mut self, cause: ExitCause) -> Result<(), ShimError> {
-        self.step_execution = None;
+        self.prepare_step = None;
         self.is_waiting_for_lease = false;
         let cause = self.override_cause_if_shutting_down(cause);
         self.on_prepare_failed(cause)
     }
 }
 
-/// Returns the kind of failure to report for a step's program, which is usually `default_kind`. A
-/// kind is a `PrepareStep`, as in `PrepareFailed(Mount)`. `Setup` stands for a failure that the job
-/// itself causes, such as that of its `prepare` command, which a retry would not fix.
+/// Returns the kind of failure to report for a step's program: usually `default_kind`. A kind is a
+/// `PrepareStep`, as in `PrepareFailed(Mount)`. `Setup` stands for a failure that is the job's own
+/// fault, so that a retry would not fix it. A failed `prepare` command is an example.
 fn classify_failure(
     default_kind: PrepareStep,
     has_timed_out: bool,

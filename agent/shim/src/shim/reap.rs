@@ -28,7 +28,7 @@ impl Shim {
     /// Handles exited children. The exits of main processes are recorded here, but those processes
     /// are reaped only once their exit is durable.
     pub(super) fn poll_children(&mut self) -> Result<(), ShimError> {
-        self.reap_step_program()?;
+        self.reap_prepare_step_program()?;
         let main_process_count =
             self.running_task.as_ref().map_or(0, |running_task| running_task.main_processes.len());
         for index in 0..main_process_count {
@@ -47,8 +47,8 @@ impl Shim {
         self.finish_task_if_done()
     }
 
-    /// Reaps the children that are not main processes: remote commands of the gang's launcher,
-    /// auxiliary processes, and orphans of the ranks.
+    /// Reaps the children that are not main processes: remote commands of the gang's launcher, the
+    /// processes of job steps, auxiliary processes, and orphans of the ranks.
     fn reap_other_children(&mut self) -> Result<(), ShimError> {
         while let WaitResult::Terminated(pid, status) =
             sys::poll_child(None, KEEP_ZOMBIE).map_err(ShimError::Wait)?
@@ -115,9 +115,9 @@ impl Shim {
     /// Whether this child must be left for other code to reap: the program of a prepare step, a
     /// main process, or a zombie whose exit is not durable yet.
     fn must_not_reap(&self, pid: i32) -> bool {
-        let is_step_program =
-            self.step_execution.as_ref().is_some_and(|execution| execution.has_pid(pid));
-        is_step_program
+        let is_prepare_step_program =
+            self.prepare_step.as_ref().is_some_and(|execution| execution.has_pid(pid));
+        is_prepare_step_program
             || self.zombies.iter().any(|(_, zombie_pid)| *zombie_pid == pid)
             || self.is_main_process(pid)
     }
@@ -219,9 +219,11 @@ impl Shim {
         // killed afterwards, at the agent's command or when the task's `kill_at_ms` expires.
         let have_all_received_stop_signal = running_task.has_signalled_all_processes
             && (self.journal.recorded_state.has_sent_stop_signal || running_task.is_fenced);
+        let has_stopping_steps =
+            running_task.has_sent_stop_signal && !running_task.step_pids.is_empty();
         let is_in_grace_period = (have_all_received_stop_signal
             || running_task.graceful_stop.is_waiting()
-            || running_task.has_sent_stop_signal && !running_task.step_pids.is_empty())
+            || has_stopping_steps)
             && self.journal.recorded_state.kill_reason.is_none();
         self.is_killing |=
             !is_in_grace_period && (is_stopping || self.advance_background_termination());

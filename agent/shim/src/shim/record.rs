@@ -303,17 +303,12 @@ impl RecordedState {
                 self.started_count = self.started_count.max(position + 1);
                 self.main_processes.clone_from(processes);
             }
-            Entry::TaskExited {
-                position,
-                cause: status,
-                was_stopped,
-                failed_local_rank: failed_rank,
-            } => {
+            Entry::TaskExited { position, cause, was_stopped, failed_local_rank } => {
                 if *position as usize == self.exits.len() {
                     let exit = ObservedExit {
-                        cause: *status,
+                        cause: *cause,
                         was_stopped: *was_stopped,
-                        rank: *failed_rank,
+                        rank: *failed_local_rank,
                     };
                     self.exits.push(exit);
                 }
@@ -399,6 +394,7 @@ impl RecordedState {
             observed_shim.started_count =
                 observed_shim.started_count.max(started_count_max).min(requested_count);
         }
+        // The unreadable entries of a dead shim could record the start of any task.
         if self.is_damaged && !is_alive {
             observed_shim.has_received_start = true;
             observed_shim.startable_count = chain_len;

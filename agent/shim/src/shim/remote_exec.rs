@@ -79,7 +79,7 @@ enum ClientState {
 }
 
 impl RemoteExec {
-    /// Starts without any request. The job's processes on this node connect through `listener`.
+    /// `listener` is the job socket, through which the job's processes on this node connect.
     pub(super) fn new(listener: Option<UnixListener>) -> RemoteExec {
         RemoteExec { listener, ..RemoteExec::default() }
     }
@@ -394,8 +394,8 @@ impl Shim {
             };
         match start_with_log_files(sandbox, &process, lease_expires_at_ms) {
             Ok(pid) => {
-                // The flag matters only where the task consists of remote commands: it ends after
-                // they do.
+                // The flag matters only on a node that runs nothing but remote commands. There, the
+                // task finishes when those commands have exited.
                 running_task.has_run_remote_command |=
                     running_task.task_launch.role == NodeRole::RunsRemoteCommands;
                 client.state = ClientState::Running(pid);

@@ -82,8 +82,8 @@ struct Waiter {
 }
 
 impl CheckpointReports {
-    /// When to send the latest checkpoint: `Some(0)` for immediately; `None` if it was sent, or the
-    /// previous one is in flight.
+    /// When to send the latest checkpoint: `Some(0)` for immediately; `None` if it was sent, or if
+    /// it must wait until the previous one is published.
     fn checkpoint_due_at_ms(&self, latest_checkpoint: &CheckpointReport) -> Option<u64> {
         let Some((sent_number, sent_at_ms)) = self.last_sent_number_and_time else {
             return Some(0);
@@ -245,8 +245,8 @@ impl Shim {
         }
     }
 
-    /// Passes on the reports whose files have been uploaded, or whose task no longer runs. Refuses
-    /// those whose uploads have timed out.
+    /// Checks the reports that wait for uploads. A report is accepted or refused as usual once its
+    /// files are uploaded or its task no longer runs. It is refused if its uploads time out.
     fn poll_uploads(&mut self, now_ms: u64) {
         for mut pending_report in
             std::mem::take(&mut self.checkpoint_reports.reports_awaiting_upload)

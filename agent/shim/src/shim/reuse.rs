@@ -26,7 +26,7 @@ pub(super) struct SandboxSnapshot {
     /// The directories that belong to the assignment, and that its tasks can write.
     directories: Vec<OwnedFd>,
     fingerprint: Fingerprint,
-    /// `None` if the job shares the node's IPC namespace.
+    /// The result of `count_ipc_objects`; `None` if the job shares the node's IPC namespace.
     ipc_object_count: Option<usize>,
 }
 
@@ -41,7 +41,8 @@ struct Fingerprint {
 }
 
 impl SandboxSnapshot {
-    /// Returns `None` if the sandbox serves only one task, or if changes could not be detected.
+    /// Takes a snapshot of the sandbox. Returns `None` if the sandbox cannot be reused: it may suit
+    /// only the first task, or changes to it would not be detectable.
     pub(super) fn take(sandbox: &Sandbox) -> Option<SandboxSnapshot> {
         if is_prepared_for_first_task(sandbox) || has_writable_tmpfs(sandbox) {
             return None;
@@ -64,7 +65,8 @@ impl SandboxSnapshot {
         ipc_object_count: Option<usize>,
     ) -> Option<SandboxSnapshot> {
         let fingerprint = Fingerprint::of(&directories, REUSED_SANDBOX_ENTRIES_MAX)?;
-        // Without the wait, a task could overwrite a file within the tick in which it was unpacked.
+        // File timestamps advance in ticks of a few milliseconds. Wait for the next tick, or a task
+        // could overwrite a newly unpacked file without changing its ctime.
         if fingerprint.file_count > 0 && !wait_for_tick(directories.first()?.as_fd()) {
             return None;
         }
@@ -127,7 +129,7 @@ impl Fingerprint {
         let Ok(stat) = stat_at(entry.parent, entry.name, StatxFlags::BASIC_STATS) else {
             return ControlFlow::Break(());
         };
-        // The ctime of a directory also changes for a temporary file that no longer exists.
+        // Ignore the ctime of a directory: a temporary file changes it even if it is deleted again.
         let version = (!is_directory).then_some((
             stat.stx_ino,
             stat.stx_size,
@@ -145,22 +147,25 @@ fn hash_of(value: impl Hash) -> u64 {
     BuildHasherDefault::<DefaultHasher>::default().hash_one(value)
 }
 
+/// The number of System V IPC objects, plus the header line of each list.
 fn count_ipc_objects() -> usize {
     let line_count = |path| std::fs::read_to_string(path).map_or(0, |text| text.lines().count());
     IPC_OBJECT_LISTS.into_iter().map(line_count).sum()
 }
 
-/// Whether the prepare steps made something that may be right for the first task only.
+/// Whether the prepare steps made something that later tasks of the chain must not inherit.
 fn is_prepared_for_first_task(sandbox: &Sandbox) -> bool {
     let launch = &sandbox.launch;
     let has_parameters =
         sandbox.shim_input.assignment.params.iter().any(|task| !task.params.is_empty());
-    // The command has the first task's variables. Any program that it runs may read parameters.
+    // The job's `prepare` command runs with the first task's variables. Any program that it starts
+    // may read the task's parameters, even if the command does not mention them.
     let has_prepare_command_per_task = launch
         .prepare
         .as_ref()
         .is_some_and(|prepare| has_parameters || mentions_task_index(&prepare.program));
-    // That directory is on network storage, which the shim must not read.
+    // The shared temporary directory cannot be checked for changes: it is on network storage, which
+    // the shim must not read.
     let has_shared_temp =
         launch.launcher_variables.iter().any(|variable| *variable.name == *SHARED_TEMP_VARIABLE);
     has_prepare_command_per_task || has_shared_temp

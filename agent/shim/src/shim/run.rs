@@ -10,7 +10,7 @@ use super::message::FromShim;
 use super::metrics::MetricsCollector;
 use super::node_shutdown::ShutdownDetector;
 use super::pipes::LogPipes;
-use super::preparation::StepExecution;
+use super::preparation::PrepareStepExecution;
 use super::rank_server::RankServer;
 use super::record::Entry;
 use super::remote_exec::RemoteExec;
@@ -52,13 +52,14 @@ pub(super) struct Shim {
     /// Writes state changes to the shim's *record*, a file, and reports them to the agent.
     pub(super) journal: Journal,
     pub(super) lease_file: Option<LeaseFile>,
-    /// The environment of the job's processes; `None` if it could not be created from the shim's
-    /// input.
+    /// The sandbox of the job's processes; `None` if it or the assignment's sockets could not be
+    /// created.
     pub(super) sandbox: Option<Sandbox>,
-    /// The sandbox before the first task; `None` if no further task may run in it.
+    /// The state of the sandbox just before the first task of a chain started. Without a snapshot,
+    /// no further task may run in the sandbox.
     pub(super) sandbox_snapshot: Option<SandboxSnapshot>,
     /// The prepare step whose program is about to start or is running, if any.
-    pub(super) step_execution: Option<StepExecution>,
+    pub(super) prepare_step: Option<PrepareStepExecution>,
     /// The programs that the job's launcher starts on the nodes of its gang, in place of `ssh`.
     pub(super) remote_exec: RemoteExec,
     /// The job's steps; `None` if it cannot start any.
@@ -125,7 +126,7 @@ impl Shim {
             lease_file,
             sandbox: None,
             sandbox_snapshot: None,
-            step_execution: None,
+            prepare_step: None,
             remote_exec: RemoteExec::default(),
             steps: None,
             gang: None,
@@ -173,7 +174,7 @@ impl Shim {
         self.gang = gang;
         self.exec_sessions = ExecSessions::new(exec_listener);
         self.sandbox = Some(sandbox);
-        self.prepare_from(0)
+        self.prepare_from(/* first_step_index */ 0)
     }
 
     /// Records and reports that preparation has failed. No task will run.
@@ -205,8 +206,8 @@ impl Shim {
             self.enforce_sampling_deadline();
             self.request_due_checkpoint();
             self.deliver_checkpoint_signal();
-            let is_final_sample = false;
-            self.sample_rank_connections(is_final_sample);
+            let has_task_exited = false;
+            self.sample_rank_connections(has_task_exited);
             self.send_due_reports_and_replies();
             self.advance_assignment()?;
             self.serve_steps();
@@ -230,7 +231,8 @@ impl Shim {
     /// Changing cgroups can take milliseconds. So a shim that did not do it while on standby does
     /// it only after its first process has started, or while it waits for the lease.
     fn leave_agent_cgroup_if_due(&mut self) {
-        let is_preparing = self.step_execution.as_ref().is_some_and(StepExecution::has_started);
+        let is_preparing =
+            self.prepare_step.as_ref().is_some_and(PrepareStepExecution::has_started);
         let has_started =
             self.running_task.is_some() || self.journal.recorded_state.started_count > 0;
         let is_due = is_preparing || has_started || self.is_waiting_for_lease;
@@ -333,9 +335,9 @@ impl Shim {
         let now_ms = sys::boot_clock_ms();
         let fence_check_at_ms = Some(self.fencing_deadlines.check_at_ms)
             .filter(|at_ms| *at_ms > 0 && self.is_fencing_armed());
-        // Before the first renewal there is no fencing deadline to wait for, so poll the lease.
+        // Until the shim has read a lease, it has no fencing deadline to wait for, so it polls.
         let has_begun_work =
-            self.journal.recorded_state.has_received_start || self.step_execution.is_some();
+            self.journal.recorded_state.has_received_start || self.prepare_step.is_some();
         let is_deadline_unknown =
             self.fencing_deadlines.check_at_ms == 0 && has_begun_work && self.is_fencing_armed();
         let lease_poll_at_ms = (self.is_waiting_for_lease || is_deadline_unknown)
@@ -354,7 +356,7 @@ impl Shim {
             background_processes.map(BackgroundProcesses::due_at_ms),
             task.and_then(|task| task.kill_at_ms),
             task.and_then(|task| task.failure_sampling.signal_at_ms),
-            self.step_execution.as_ref().and_then(StepExecution::due_at_ms),
+            self.prepare_step.as_ref().and_then(PrepareStepExecution::due_at_ms),
             self.journal.unsent_events.due_at_ms,
             self.log_check_at_ms,
             self.exec_sessions.next_kill_at_ms(),
@@ -386,7 +388,7 @@ impl Shim {
     /// are executed first, so that none takes effect after the new agent has received the state.
     pub(super) fn accept_agents(&mut self) -> Result<(), ShimError> {
         while let Some(stream) = yard_agent_base::wire::accept(&self.agent_listener) {
-            if !yard_agent_base::wire::is_peer_trusted(&stream, None) {
+            if !yard_agent_base::wire::is_peer_trusted(&stream, /* trusted_uid */ None) {
                 continue;
             }
             self.receive_agent_commands()?;
@@ -399,7 +401,7 @@ impl Shim {
             // The state that the new agent receives does not include stuck processes and slow
             // steps, so report them again.
             self.kill_timer.reset_stuck_report();
-            self.step_execution.iter_mut().for_each(StepExecution::reset_slow_report);
+            self.prepare_step.iter_mut().for_each(PrepareStepExecution::reset_slow_report);
             self.barrier.iter_mut().for_each(Barrier::reset_slow_report);
             // The new agent dials the parent node in the gang's tree again.
             self.gang.iter_mut().for_each(GangNetwork::reset_parent_unreachable);

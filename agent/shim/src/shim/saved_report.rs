@@ -20,7 +20,8 @@ pub fn read_checkpoint(shim_dir: &Path) -> Option<CheckpointReport> {
     read_report(&shim_dir.join(CHECKPOINT_REPORT_FILE))
 }
 
-/// When the shim accepted the report that [`read_checkpoint`] returns, by the clock of files.
+/// When the shim accepted the report that [`read_checkpoint`] returns. This is the modification
+/// time of the report's file, so it can be compared with those of other files.
 #[must_use]
 pub fn checkpoint_accepted_at(shim_dir: &Path) -> Option<std::time::SystemTime> {
     shim_dir.join(CHECKPOINT_REPORT_FILE).metadata().ok()?.modified().ok()

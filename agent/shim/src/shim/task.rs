@@ -64,11 +64,13 @@ pub(super) struct RunningTask {
     pub(super) failure: Option<(ExitCause, Option<u32>)>,
     /// Samples the remaining ranks after a failure.
     pub(super) failure_sampling: FailureSampling,
-    /// When the remaining ranks are killed, after a failure, a timeout or fencing.
+    /// When the remaining ranks are killed, after a failure, a timeout, fencing, or an exit without
+    /// `MPI_Finalize`.
     pub(super) kill_at_ms: Option<u64>,
     /// Whether a remote command was run for the gang's launcher.
     pub(super) has_run_remote_command: bool,
-    /// The running ranks of the job's steps on this node. Each step stops its own.
+    /// The process ids of the running ranks of job steps on this node. They get the stop signal
+    /// from their step, not from [`Self::send_stop_signal`].
     pub(super) step_pids: Vec<i32>,
     /// Whether the stop signal was sent, for any reason.
     pub(super) has_sent_stop_signal: bool,
@@ -160,7 +162,7 @@ impl RunningTask {
             .collect()
     }
 
-    /// Sends the stop signal.
+    /// Sends the stop signal to the task's processes, except those of job steps.
     pub(super) fn send_stop_signal(&mut self, sandbox: &Sandbox) {
         self.failure_sampling.cancel();
         self.has_signalled_all_processes |= sandbox.launch.stop.signals_all_processes;
@@ -228,7 +230,7 @@ impl Shim {
     }
 
     /// Whether the next task may run in the sandbox. If not, the chain is truncated. Before the
-    /// first task of a chain, takes the snapshot with which later tasks compare the sandbox.
+    /// first task of a chain, takes the snapshot with which the sandbox is compared later.
     fn check_sandbox_for_next_task(&mut self) -> Result<bool, ShimError> {
         let position = self.journal.exit_count();
         if position == 0 {
@@ -237,7 +239,7 @@ impl Shim {
             }
             return Ok(true);
         }
-        // A checkpoint request is the shim's own file, and no change by the task.
+        // Remove the shim's own checkpoint request file, so that it does not count as a change.
         let requester = self.sandbox.as_ref().and_then(Sandbox::checkpoint_requester);
         requester.iter().for_each(CheckpointRequester::remove_request);
         // A task that waits for the lease has passed this check already.
@@ -293,13 +295,10 @@ impl Shim {
             self.oom_counters_after_last_task.unwrap_or_else(|| sandbox.cgroup.oom_counters());
         let mut running_task = RunningTask::new(position, task_launch, sandbox, oom_counters);
         let pmi = self.rank_server.as_mut().and_then(RankServer::as_pmi_mut);
-        let (start_error, failed_local_rank) = start_all_processes(
-            sandbox,
-            &mut running_task,
-            lease_expires_at_ms,
-            (&mut self.log_pipes, pmi),
-        )
-        .unzip();
+        let pipes = &mut self.log_pipes;
+        let start_failure =
+            start_all_processes(sandbox, &mut running_task, lease_expires_at_ms, pipes, pmi);
+        let (start_error, failed_local_rank) = start_failure.unzip();
         let failed_local_rank = failed_local_rank.flatten();
         if running_task.main_processes.is_empty()
             && start_error.is_some_and(|error| error.operation == StartOperation::Deadline)
@@ -467,7 +466,7 @@ impl Shim {
         Some(error)
     }
 
-    /// Records the exit of a task that failed to start, and so was not stopped.
+    /// Records the exit of a task that failed to start, or whose rendezvous port was taken.
     fn record_start_failure(
         &mut self,
         position: u32,
@@ -532,7 +531,8 @@ fn start_all_processes(
     sandbox: &Sandbox,
     running_task: &mut RunningTask,
     lease_expires_at_ms: u64,
-    (pipes, mut pmi): (&mut LogPipes, Option<&mut PmiService>),
+    pipes: &mut LogPipes,
+    mut pmi: Option<&mut PmiService>,
 ) -> Option<(StartError, Option<u32>)> {
     for log_pipe in &running_task.task_launch.log_pipes {
         // A rank without a pipe writes to its launcher's logs.
@@ -666,7 +666,9 @@ pub(super) fn start_with_log_files(
     )
 }
 
-/// Starts a process with this stdin, stdout and stderr, unless the lease expires first.
+/// Starts a process with this stdin, stdout and stderr, unless the lease expires first. Returns its
+/// process id. The process also inherits `extra_fd`, unless it is privileged or gets the root
+/// directory of the job's image in that place.
 pub(super) fn start_with_stdio(
     sandbox: &Sandbox,
     process: &Process,

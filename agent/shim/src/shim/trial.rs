@@ -12,8 +12,8 @@ const DECISION_WAIT_MS: u64 = 10_000;
 /// With `rank_by: best`, a new best value is reported after at least this delay, so that it
 /// survives the loss of the node.
 const BEST_VALUE_DELAY_MS_MIN: u64 = 1_000;
-/// That delay is also at least the time since the first value, divided by this number. So an
-/// attempt adds at most about 200 entries to the log in a week.
+/// The delay of a new best value is also at least the time since the trial's first value, divided
+/// by this number. So an attempt adds at most about 200 entries to the Raft log in a week.
 const BEST_VALUE_DELAY_DIVISOR: u64 = 20;
 
 /// The results of a trial so far.
@@ -71,15 +71,17 @@ impl Shim {
         }
     }
 
-    /// Reports the trial's results if its best values have changed. A checkpoint must follow this
-    /// report: an attempt that resumes from it does not report those values again.
+    /// Reports the trial's results if its best values have changed. Call this before a checkpoint
+    /// is reported, because an attempt that resumes from the checkpoint does not report the earlier
+    /// values again.
     pub(super) fn report_changed_best_values(&mut self) {
         if self.trial.best_values_due_at_ms.is_some() {
             self.report_trial();
         }
     }
 
-    /// Reports the trial's best values if they are due. Returns when they will be due otherwise.
+    /// Reports the trial's best values if they are due. Returns the due time of any values that
+    /// remain unreported.
     pub(super) fn report_due_best_values(&mut self) -> Option<u64> {
         if self.trial.best_values_due_at_ms? <= sys::boot_clock_ms() {
             self.report_trial();

@@ -45,7 +45,8 @@ impl WriteOrderRecorder {
         &mut self,
         stream: (WriterId, StreamKind),
         stream_len: u64,
-        (wall_ms, boot_ms): (u64, u64),
+        wall_ms: u64,
+        boot_ms: u64,
     ) {
         if let Some(finished_turn) = self.current_turn.take_if(|turn| turn.stream != stream) {
             // Each turn takes its own millisecond. If streams alternate faster than that, the
@@ -98,7 +99,8 @@ mod tests {
         let new_recorder = || WriteOrderRecorder::new(directory.path().into());
         let read_order = || WriteOrder::read(directory.path());
         let mut single_stream_recorder = new_recorder();
-        single_stream_recorder.record_write(STDOUT, 4, (700, 10));
+        let boot_ms = 10;
+        single_stream_recorder.record_write(STDOUT, 4, 700, boot_ms);
         single_stream_recorder.finish();
         assert!(read_order().is_empty(), "one stream has no order");
         let mut first_recorder = new_recorder();
@@ -106,14 +108,14 @@ mod tests {
         for (stream, stream_len, wall_ms) in
             [(STDOUT, 4, 700), (STDOUT, 8, 705), (STDERR, 3, 705), (STDOUT, 9, 600)]
         {
-            first_recorder.record_write(stream, stream_len, (wall_ms, 10));
+            first_recorder.record_write(stream, stream_len, wall_ms, boot_ms);
         }
         first_recorder.flush();
         let mut expected_turns = vec![turn(STDOUT, 8, 705), turn(STDERR, 3, 706)];
         assert_eq!(read_order(), WriteOrder::from(expected_turns.clone()));
         first_recorder.finish();
         let mut second_recorder = new_recorder();
-        second_recorder.record_write(STDERR, 5, (601, 11));
+        second_recorder.record_write(STDERR, 5, 601, boot_ms + 1);
         second_recorder.finish();
         expected_turns.extend([turn(STDOUT, 9, 707), turn(STDERR, 5, 708)]);
         assert_eq!(read_order(), WriteOrder::from(expected_turns));
@@ -126,7 +128,8 @@ mod tests {
         for index in 0..50_000 {
             let stream = if index % 2 == 0 { STDOUT } else { STDERR };
             // Ten writes per millisecond.
-            recorder.record_write(stream, index, (1_000_000 + index / 10, 7 + index / 10));
+            let elapsed_ms = index / 10;
+            recorder.record_write(stream, index, 1_000_000 + elapsed_ms, 7 + elapsed_ms);
         }
         recorder.finish();
         let last_wall_ms = WriteOrder::read(directory.path()).last_turn_end_wall_ms();

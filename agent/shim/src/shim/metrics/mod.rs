@@ -109,7 +109,8 @@ impl MetricsCollector {
             .min()
     }
 
-    /// Notes that the job has saved this step, so that the duration of the save is measured.
+    /// Records that the job has saved a checkpoint at this training step, so that the duration of
+    /// the save is measured.
     pub(super) fn record_checkpoint(&mut self, step: u64) {
         self.task_metrics.iter_mut().for_each(|task| task.recorder.record_checkpoint(step));
     }
@@ -120,7 +121,7 @@ impl MetricsCollector {
     }
 }
 
-/// The step of the checkpoint from which the attempt resumes; 0 if it has none.
+/// The training step of the checkpoint from which the attempt resumes; 0 if it has none.
 pub(super) fn resume_step(sandbox: &Sandbox) -> u64 {
     let checkpoint = sandbox.launch.checkpoint.as_ref();
     let last_checkpoint = checkpoint.and_then(|checkpoint| checkpoint.last_checkpoint.as_ref());
@@ -149,9 +150,9 @@ impl TaskMetrics {
 
     /// Records a warning, and writes it to the stderr of the node's first rank.
     fn warn(&mut self, sandbox: &Sandbox, text: &str) {
-        // Do not write to the log if secrets must be masked in it. Nor if the file system cannot
-        // punch holes in files: there, logs are split into segment files, which allow only one
-        // writer.
+        // The log is not written in two cases: if secrets must be masked in it, and if the file
+        // system cannot punch holes in files. In the second case, logs are split into segment
+        // files, which allow only one writer.
         let may_write =
             !sandbox.shim_input.settings.lacks_hole_punching && sandbox.masker.is_none();
         if self.recorder.add_warning(text) && may_write {
@@ -325,8 +326,8 @@ impl Shim {
             }
         }
         if let Some(socket) = &mut self.metrics.socket {
-            // This value detects clients of one task that report the same metric without a rank, so
-            // it must not carry over to the next task.
+            // The socket uses this value to warn if two clients of one task report the same metric
+            // without a rank. So it must not carry over to the next task.
             socket.previous_client_rankless_metric = None;
         }
         let (Some(task_metrics), Some(sandbox)) = (&mut self.metrics.task_metrics, &self.sandbox)

@@ -113,7 +113,7 @@ impl GracefulStop {
         is_included: impl Fn(i32) -> bool,
     ) {
         let shim_pid = std::process::id() as i32;
-        let included =
+        let keep_included =
             |pids: Vec<i32>| Vec::from_iter(pids.into_iter().filter(|pid| is_included(*pid)));
         let stop_spec = sandbox.launch.stop;
         let read_trees = |root_pids: &[i32]| {
@@ -121,10 +121,10 @@ impl GracefulStop {
         };
         let (stop_targets, pids_to_signal) = match node_role {
             _ if stop_spec.signals_all_processes => {
-                let stop_targets = targets::select_deferred_launchers(&read_trees(&included(
+                let stop_targets = targets::select_deferred_launchers(&read_trees(&keep_included(
                     process::children(shim_pid),
                 )));
-                let mut pids_to_signal = included(process::descendants(shim_pid));
+                let mut pids_to_signal = keep_included(process::descendants(shim_pid));
                 pids_to_signal.retain(|pid| {
                     stop_targets.launchers.iter().all(|launcher| launcher.process.pid != *pid)
                 });
@@ -146,7 +146,7 @@ impl GracefulStop {
             // `mpirun` and its daemons forward the signal.
             NodeRole::StartsLauncher => (StopTargets::default(), main_pids.to_vec()),
             NodeRole::RunsRemoteCommands => {
-                (StopTargets::default(), included(process::children(shim_pid)))
+                (StopTargets::default(), keep_included(process::children(shim_pid)))
             }
         };
         pids_to_signal.into_iter().for_each(|pid| process::send_signal(pid, stop_spec.signal));
@@ -167,6 +167,7 @@ impl GracefulStop {
             {
                 self.awaited_processes
                     .extend(Some(launcher.process).filter(|_| launcher.is_deferred));
+                // If the launcher is not deferred, an ancestor may forward the signal to it now.
                 let countdown_started_at_ms = (!launcher.is_deferred).then_some(now_ms);
                 let timer = LauncherTimer { countdown_started_at_ms, ..LauncherTimer::default() };
                 self.launchers.push(SupervisedLauncher { launcher, timer });

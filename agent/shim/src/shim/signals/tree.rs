@@ -106,7 +106,7 @@ pub(super) fn read_trees(root_pids: &[i32], signal: i32, program: &Program) -> V
     let command_lines = pids.into_iter().zip(command_lines).collect();
     let job_has_trap = command_texts(program).any(|text| has_trap(text, signal));
     let reader = TreeReader { stats, children, command_lines, signal };
-    root_pids.iter().filter_map(|pid| reader.read_tree(*pid, job_has_trap, 0)).collect()
+    root_pids.iter().filter_map(|pid| reader.read_tree(*pid, job_has_trap, /* depth */ 0)).collect()
 }
 
 /// The name of a signal without `SIG`, as in job files.
@@ -140,7 +140,9 @@ impl TreeReader {
         } else {
             kind
         };
-        let script_has_trap = script_has_trap && (depth == 0 || stat.is_fork_without_exec)
+        // A root runs the job's command, and a subshell runs the script of its parent.
+        let inherits_script = depth == 0 || stat.is_fork_without_exec;
+        let script_has_trap = (script_has_trap && inherits_script)
             || command_line.iter().any(|argument| has_trap(argument, self.signal));
         let has_handler = match kind {
             ProcessKind::Shell => masks.is_trapped_by_shell(self.signal, script_has_trap),
@@ -194,7 +196,7 @@ impl SignalMasks {
 
     /// Whether a shell has a trap for the signal. Shells catch SIGINT even without a trap, and bash
     /// catches every fatal signal, including SIGSYS, once it has an EXIT trap. The shell still
-    /// exits on those signals, so then only the script's text shows whether there is a real trap.
+    /// exits on those signals. In these two cases, only the script's text shows a real trap.
     fn is_trapped_by_shell(self, signal: i32, script_has_trap: bool) -> bool {
         let is_ambiguous = signal == libc::SIGINT || mask_contains(self.caught, libc::SIGSYS);
         mask_contains(self.caught, signal) && (script_has_trap || !is_ambiguous)

@@ -1,4 +1,4 @@
-//! The connections of the clients on this node.
+//! The connections of this node's *clients*: the job's processes that start or control its steps.
 
 use crate::launch::Sandbox;
 use nix::poll::{PollFd, PollFlags};
@@ -25,6 +25,14 @@ struct Client {
     used_nodes: BTreeSet<u32>,
 }
 
+/// A request that a client on this node has sent.
+pub(super) struct ClientRequest {
+    pub(super) connection_id: u64,
+    /// The node rank of the recipient.
+    pub(super) node: u32,
+    pub(super) request: Request,
+}
+
 impl Clients {
     pub(super) fn new(listener: UnixListener, sandbox: &Sandbox) -> Clients {
         Clients {
@@ -47,25 +55,29 @@ impl Clients {
         }
     }
 
-    /// Accepts new clients, and returns the requests that have arrived, each with its connection
-    /// and its recipient. They include a `Disconnected` to each node of a client that has left.
-    pub(super) fn receive(&mut self, own_node: u32) -> Vec<(u64, u32, Request)> {
+    /// Accepts new clients, and returns the requests that have arrived. For a client that has
+    /// disconnected, adds a `Disconnected` request to each node that it has used.
+    pub(super) fn receive(&mut self, own_node: u32) -> Vec<ClientRequest> {
         self.accept();
         self.limit_backlog();
         let mut requests = Vec::new();
         self.connected.retain(|id, client| {
-            // A client that has closed its connection may have sent requests before.
+            // Ignore a failed write: the client may have sent requests before it disconnected.
             let _ = client.connection.flush();
             let Ok(messages) = client.connection.receive::<ToNode>() else {
                 let nodes = client.used_nodes.iter();
-                requests.extend(nodes.map(|node| (*id, *node, Request::Disconnected)));
+                requests.extend(nodes.map(|node| ClientRequest {
+                    connection_id: *id,
+                    node: *node,
+                    request: Request::Disconnected,
+                }));
                 return false;
             };
             for ToNode { node, request } in messages {
                 let node = node.unwrap_or(own_node);
                 if node < self.node_count {
                     client.used_nodes.insert(node);
-                    requests.push((*id, node, request));
+                    requests.push(ClientRequest { connection_id: *id, node, request });
                 }
             }
             true
@@ -73,7 +85,7 @@ impl Clients {
         requests
     }
 
-    /// Sends an event to a client, unless it has left.
+    /// Sends an event to a client, unless it has disconnected.
     pub(super) fn send(&mut self, id: u64, event: &FromNode) {
         let Some(client) = self.connected.get_mut(&id) else { return };
         if let Err(error @ (WireError::TooLong(_) | WireError::SendQueueFull)) =
@@ -97,8 +109,9 @@ impl Clients {
         }
     }
 
-    /// The shim's memory is not charged to the job, so it disconnects a client that occupies too
-    /// much of it. Flow control keeps a client that follows the protocol far below the limit.
+    /// Disconnects the client with the most buffered bytes if all clients together exceed the
+    /// limit, because the shim's memory is not charged to the job. Flow control keeps clients that
+    /// follow the protocol far below the limit.
     fn limit_backlog(&mut self) {
         let backlog = |client: &Client| client.connection.buffered_len();
         if self.connected.values().map(backlog).sum::<usize>() > CLIENT_BACKLOG_BYTES_MAX

@@ -24,11 +24,12 @@ const MESSAGE_BYTES_MAX: u64 = 4_096;
 /// The progress of the preparation.
 #[derive(Debug)]
 pub(super) enum ImagePreparation {
-    /// No agent has accepted the request. It may be restarting.
+    /// The request to pull the image has to be sent, or sent again because the agent may have
+    /// restarted.
     Unrequested,
     /// The agent pulls the image, and replies on this connection.
     Pulling(FramedConnection),
-    /// The image waits for a valid lease.
+    /// The image is on the node. The mount helper starts once the lease is valid.
     Pulled(Box<StagedImage>),
     Mounting(Box<MountHelper>),
     Mounted(MountedImage),
@@ -39,7 +40,7 @@ pub(super) enum ImagePreparation {
 pub(super) struct MountHelper {
     pid: i32,
     status: Option<WaitStatus>,
-    /// The socket on which it sends the container.
+    /// The socket on which the shim receives the container from the helper.
     socket: UnixDatagram,
     stderr: File,
     staged_image: StagedImage,
@@ -83,7 +84,7 @@ impl ImagePreparation {
         }
     }
 
-    /// Does the work that is due.
+    /// Advances the preparation as far as possible without waiting.
     ///
     /// # Errors
     /// Why the image cannot be used.
@@ -111,7 +112,7 @@ impl ImagePreparation {
         if let ImagePreparation::Pulled(staged_image) = self
             && context.has_lease()
         {
-            let helper = MountHelper::start((image, (**staged_image).clone()), workdir, context);
+            let helper = MountHelper::start(image, (**staged_image).clone(), workdir, context);
             let helper = helper.map_err(|error| format!("cannot mount the image: {error}"))?;
             *self = ImagePreparation::Mounting(Box::new(helper));
         }
@@ -134,12 +135,13 @@ fn request_pull(image: &Image, context: Context<'_>) -> io::Result<FramedConnect
 
 impl MountHelper {
     fn start(
-        (image, staged_image): (&Image, StagedImage),
+        image: &Image,
+        staged_image: StagedImage,
         workdir: &str,
         context: Context<'_>,
     ) -> Result<MountHelper, Box<dyn std::error::Error>> {
         let sandbox = context.sandbox;
-        // The job chooses the step's number, so that would not be a unique name.
+        // The name is random, because the step's number comes from the job and may not be unique.
         let name = format!("step-{:016x}", rand::random::<u64>());
         let request =
             build_step_root_fs_request(sandbox, (image, staged_image.clone()), workdir, &name)?;
@@ -153,10 +155,11 @@ impl MountHelper {
         let stderr = File::from(memfd_create("stderr", MemfdFlags::CLOEXEC)?);
         let stdio = [stdin.as_fd(), stderr.as_fd(), stderr.as_fd()];
         let session_kind = SessionKind::ProcessGroup;
+        let extra_fd = None;
         let pid = start_with_stdio(
             sandbox,
             &process,
-            (stdio, None),
+            (stdio, extra_fd),
             session_kind,
             context.lease_expires_at_ms,
         )

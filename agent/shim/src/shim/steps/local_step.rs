@@ -19,13 +19,14 @@ use yard_common::limits::RANKS_PER_NODE_MAX;
 use yard_steps::limits::{CHUNK_BYTES_MAX, OUTPUT_WINDOW_BYTES};
 use yard_steps::protocol::{Event, Exit, NodeLaunch, Prepared, Request, Variables};
 
-/// How long the lease must still be valid for a process to be started without a retry.
+/// A process is started only if the lease is valid for longer than this. Otherwise the start waits
+/// for a renewal, because an expiry during the start would fail it.
 const LEASE_MARGIN_MS: u64 = 200;
 /// The most chunks that are read from each stream after its rank has exited. A process that has
 /// inherited the stream could write forever.
 const DRAIN_CHUNKS_MAX: usize = 32;
-/// During a stop, output is discarded if the client has not accepted any for this long. Its node
-/// may be lost, and the ranks must not block while they save their state.
+/// During a stop, output is discarded if the client has not accepted any for this long. The
+/// client's node may be lost, and the ranks must not block while they save their state.
 const STOP_OUTPUT_TIMEOUT_MS: u64 = 5_000;
 
 pub(super) struct LocalStep {
@@ -33,18 +34,21 @@ pub(super) struct LocalStep {
     phase: Phase,
     image: Option<ImagePreparation>,
     mpi_server: Option<RankServer>,
-    /// Keeps other programs from taking the port that the step was offered.
+    /// The free port that is offered to the client for the ranks' rendezvous. Only the node of rank
+    /// 0 reserves one.
     port: Option<ReservedPort>,
     /// The ranks that have been started, by local rank.
     ranks: Vec<Rank>,
     events: Vec<Event>,
-    /// Output that was sent, and that the client has not written yet.
+    /// The bytes of stdout and stderr that were sent to the client, and that it has not confirmed
+    /// with `OutputWritten` yet.
     unwritten_output_bytes: u64,
     /// When the client last wrote output, or the stop began.
     output_written_at_ms: u64,
     discards_output: bool,
     /// The client's latest input, until it is passed to the ranks.
     pending_input: Vec<u8>,
+    /// Whether the client waits for `InputWritten`.
     owes_input_reply: bool,
     is_input_closed: bool,
     /// Present once the stop signal has been sent.
@@ -56,14 +60,15 @@ enum Phase {
     Preparing,
     /// Waiting for the client's `Start`.
     Prepared,
-    /// The ranks that have not been started yet, because the lease has expired.
+    /// The client has sent `Start`. These ranks have yet to start, which needs a valid lease.
     Starting(VecDeque<Process>),
     Started,
     Failed,
 }
 
 struct Rank {
-    /// Also the id of its Unix session; `None` if it did not start.
+    /// The process id, which is also the id of the rank's Unix session; `None` if the rank did not
+    /// start.
     pid: Option<i32>,
     streams: RankStreams,
     exit: Option<Exit>,
@@ -85,8 +90,10 @@ impl Context<'_> {
 }
 
 impl LocalStep {
+    /// Creates a step that has yet to be prepared.
+    ///
     /// # Errors
-    /// If the description is invalid.
+    /// If `launch` has no command, or an invalid layout of ranks.
     pub(super) fn new(mut launch: NodeLaunch, context: Context<'_>) -> Result<LocalStep, String> {
         let rank_count = launch.ranks.len();
         let is_valid = (1..=RANKS_PER_NODE_MAX as usize).contains(&rank_count)
@@ -141,12 +148,12 @@ impl LocalStep {
         due_times_ms.into_iter().flatten().min()
     }
 
-    /// The ranks whose exit has not been reported.
+    /// The process ids of the ranks whose exit has not been reported.
     pub(super) fn rank_pids(&self) -> impl Iterator<Item = i32> {
         self.ranks.iter().filter(|rank| !rank.is_exit_reported).filter_map(|rank| rank.pid)
     }
 
-    /// Whether the client has left, and no rank is running.
+    /// Whether the client has disconnected, and no rank is running.
     pub(super) fn is_over(&self) -> bool {
         !self.has_client && self.rank_pids().next().is_none()
     }
@@ -204,7 +211,7 @@ impl LocalStep {
             }
             Request::Disconnected => {
                 self.has_client = false;
-                // Ranks that have the stop signal keep their grace period.
+                // Ranks that have received the stop signal keep their grace period.
                 if self.stop.is_none() && self.rank_pids().next().is_some() {
                     self.signal_processes(libc::SIGKILL);
                 }
@@ -217,7 +224,8 @@ impl LocalStep {
         }
     }
 
-    /// Does the work that is due. No output is read unless `may_send` is set.
+    /// Advances the step's start or stop, and passes on its input, output and exits. Unless
+    /// `may_send` is set, output is read only from ranks that have exited.
     pub(super) fn advance(&mut self, context: Option<Context<'_>>, may_send: bool) {
         match context {
             Some(context) if context.task.has_sent_stop_signal && self.stop.is_none() => {
@@ -260,8 +268,11 @@ impl LocalStep {
         if let (Some(preparation), Some(image)) = (&mut self.image, &self.launch.image) {
             preparation.advance(image, &self.launch.directory, context)?;
         }
-        if let (Some(mpi), None, true) = (&self.launch.mpi, &self.mpi_server, context.has_lease()) {
-            self.mpi_server = Some(mpi::start_server((&self.launch, mpi), context)?);
+        if let Some(mpi) = &self.launch.mpi
+            && self.mpi_server.is_none()
+            && context.has_lease()
+        {
+            self.mpi_server = Some(mpi::start_server(&self.launch, mpi, context)?);
         }
         let is_mpi_ready = match &mut self.mpi_server {
             Some(RankServer::Pmix(server)) => {
@@ -272,7 +283,8 @@ impl LocalStep {
             None => self.launch.mpi.is_none(),
         };
         let image = self.image.as_ref().and_then(ImagePreparation::mounted);
-        if !is_mpi_ready || self.image.is_some() && image.is_none() {
+        let is_waiting_for_image = self.image.is_some() && image.is_none();
+        if !is_mpi_ready || is_waiting_for_image {
             return Ok(());
         }
         let aliases = context.sandbox.link_program_aliases(&self.launch.program_aliases);
@@ -418,7 +430,8 @@ impl LocalStep {
         self.unwritten_output_bytes < window_bytes || self.discards_output || !self.has_client
     }
 
-    /// Reads each rank once, so that a busy one does not starve the others.
+    /// Reads one chunk from each stream of each rank, so that a busy rank does not starve the
+    /// others.
     fn read_output(&mut self) {
         if self.may_read_output() {
             for local_rank in 0..self.ranks.len() {
@@ -427,7 +440,7 @@ impl LocalStep {
         }
     }
 
-    /// Returns whether the rank had any output.
+    /// Reads one chunk from each stream of a rank. Returns whether there was any output.
     fn read_output_of(&mut self, local_rank: usize) -> bool {
         let chunks = self.ranks[local_rank].streams.read_output();
         let has_output = !chunks.is_empty();
@@ -446,7 +459,8 @@ impl LocalStep {
     /// have left behind, which could keep the step's GPUs busy.
     fn report_exits(&mut self) {
         let has_unreported_exit = |rank: &Rank| rank.exit.is_some() && !rank.is_exit_reported;
-        // A shell dies of the stop signal, while the program below it is still saving its state.
+        // A rank's shell may exit on the stop signal while the program below it is still saving its
+        // state. So no exit is reported until the stop has finished waiting for such programs.
         let is_saving = self.stop.as_ref().is_some_and(|stop| stop.graceful_stop.is_waiting());
         if is_saving || !self.ranks.iter().any(has_unreported_exit) {
             return;
@@ -459,13 +473,18 @@ impl LocalStep {
         for local_rank in 0..self.ranks.len() {
             let rank = &self.ranks[local_rank];
             let Some(exit) = rank.exit.filter(|_| !rank.is_exit_reported) else { continue };
-            let _ = (0..DRAIN_CHUNKS_MAX).all(|_| self.read_output_of(local_rank));
+            for _ in 0..DRAIN_CHUNKS_MAX {
+                if !self.read_output_of(local_rank) {
+                    break;
+                }
+            }
             self.ranks[local_rank].is_exit_reported = true;
             self.ranks[local_rank].streams.close_input();
             self.mpi_server.iter_mut().for_each(|server| server.on_rank_exit(local_rank as u32));
             self.events.push(Event::Exited(self.launch.ranks[local_rank].rank, exit));
         }
-        // The server's process would keep the assignment from finishing.
+        // Dropping a PMIx server makes its process exit. That process would otherwise keep the
+        // assignment from finishing.
         if is_last_exit && self.stop.is_some() {
             self.mpi_server = None;
         }
@@ -479,10 +498,11 @@ impl LocalStep {
     /// them by their Unix session or, if they have left that, by their environment.
     fn processes(&self) -> BTreeSet<i32> {
         let session_ids: BTreeSet<i32> = self.ranks.iter().filter_map(|rank| rank.pid).collect();
-        let number = Some(self.launch.number.to_string());
+        let step_number = Some(self.launch.number.to_string());
         let belongs_to_step = |pid: &i32| {
             process::stat(*pid).is_some_and(|stat| session_ids.contains(&stat.session_id))
-                || process::environment_variable(*pid, &[yard_steps::NUMBER_VARIABLE]) == number
+                || process::environment_variable(*pid, &[yard_steps::NUMBER_VARIABLE])
+                    == step_number
         };
         let mut children = process::children(std::process::id() as i32);
         children.retain(belongs_to_step);

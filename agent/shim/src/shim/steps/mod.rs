@@ -22,7 +22,7 @@ use super::gang::GangNetwork;
 use super::run::Shim;
 use super::task::RunningTask;
 use crate::launch::Sandbox;
-use clients::Clients;
+use clients::{ClientRequest, Clients};
 use local_step::LocalStep;
 use minicbor::{Decode, Encode};
 use nix::poll::PollFd;
@@ -35,18 +35,19 @@ use yard_agent_sys::WaitStatus;
 use yard_steps::limits::GANG_BACKLOG_BYTES_MAX;
 use yard_steps::protocol::{Event, FIRST_NODE, FromNode, JobInfo, JobNode, Request};
 
-/// How often work is retried that waits for the lease, the agent or another node.
+/// The interval between retries while a step waits for the lease, the agent or another node.
 const RETRY_INTERVAL_MS: u64 = 100;
 
 /// Identifies a client, and thereby its step, in the whole gang.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct ClientId {
-    /// The node rank of the shim that it is connected to.
+    /// The node rank of the shim that the client is connected to.
     node: u32,
-    connection: u64,
+    connection_id: u64,
 }
 
-/// A message between two shims, with the connection of its client.
+/// A message between two shims. The number is the `connection_id` of the client that has sent the
+/// request, or that receives the event.
 #[derive(Debug, Encode, Decode)]
 enum GangMessage {
     #[n(0)]
@@ -55,7 +56,7 @@ enum GangMessage {
     Event(#[n(0)] u64, #[n(1)] Event),
 }
 
-/// The running task, as its steps see it.
+/// The parts of the shim's state that steps need while the task runs.
 #[derive(Clone, Copy)]
 struct Context<'a> {
     sandbox: &'a Sandbox,
@@ -75,7 +76,8 @@ pub(super) struct Steps {
     /// Present on the first node.
     registry: Option<Registry>,
     local_steps: BTreeMap<ClientId, LocalStep>,
-    /// Whether the other nodes have too many unacknowledged messages for any more to be read.
+    /// Whether too many messages to other nodes are unacknowledged. While that is so, the shim
+    /// reads neither the clients' requests nor the ranks' stdout and stderr.
     is_congested: bool,
 }
 
@@ -107,19 +109,20 @@ impl Steps {
         self.local_steps.values().filter_map(LocalStep::due_at_ms).chain(retry_at_ms).min()
     }
 
-    /// Whether any step has run on another node than the first.
+    /// Whether any step has run on a node other than the first.
     pub(super) fn has_used_other_nodes(&self) -> bool {
         self.registry.as_ref().is_some_and(|registry| registry.has_used_other_nodes)
     }
 
-    /// Handles a message from another node. Messages of a later version are skipped.
+    /// Handles a message from another node. Skips one that cannot be decoded, such as a message
+    /// that a newer release has added.
     pub(super) fn on_message(&mut self, node: u32, body: &[u8]) {
         match minicbor::decode(body) {
-            Ok(GangMessage::Request(connection, request)) => {
-                self.requests.push_back((ClientId { node, connection }, request));
+            Ok(GangMessage::Request(connection_id, request)) => {
+                self.requests.push_back((ClientId { node, connection_id }, request));
             }
-            Ok(GangMessage::Event(connection, event)) => {
-                self.clients.send(connection, &FromNode { node, event });
+            Ok(GangMessage::Event(connection_id, event)) => {
+                self.clients.send(connection_id, &FromNode { node, event });
             }
             Err(_) => {}
         }
@@ -136,24 +139,24 @@ impl Steps {
 
     /// Passes the requests of this node's clients to their recipients.
     fn route_requests(&mut self, gang: &mut Option<GangNetwork>) {
-        for (connection, node, request) in self.clients.receive(self.own_node) {
+        for ClientRequest { connection_id, node, request } in self.clients.receive(self.own_node) {
             if node == self.own_node {
-                self.requests.push_back((ClientId { node, connection }, request));
+                self.requests.push_back((ClientId { node, connection_id }, request));
             } else if let Some(gang) = gang {
-                gang.send_message(node, encode(&GangMessage::Request(connection, request)));
+                gang.send_message(node, encode(&GangMessage::Request(connection_id, request)));
             } else {
                 let reason = "the job's nodes cannot connect to each other: an agent does not \
                               listen for other agents; see `listen` in agent.toml";
                 let event = Event::Failed(reason.into());
-                self.clients.send(connection, &FromNode { node, event });
+                self.clients.send(connection_id, &FromNode { node, event });
             }
         }
     }
 
     /// Handles a request. `context` is `None` if the task has finished on this node.
     fn handle_request(&mut self, client: ClientId, request: Request, context: Option<Context<'_>>) {
-        let running_context = context.filter(|context| !context.task.has_sent_stop_signal);
-        match (request, running_context) {
+        let context_unless_stopping = context.filter(|context| !context.task.has_sent_stop_signal);
+        match (request, context_unless_stopping) {
             (Request::Describe, _) if context.is_some() => {
                 self.events.extend(context.map(|context| (client, describe_job(context))));
             }
@@ -189,11 +192,11 @@ impl Steps {
     }
 
     fn send_events(&mut self, gang: &mut Option<GangNetwork>) {
-        for (ClientId { node, connection }, event) in std::mem::take(&mut self.events) {
+        for (ClientId { node, connection_id }, event) in std::mem::take(&mut self.events) {
             if node == self.own_node {
-                self.clients.send(connection, &FromNode { node, event });
+                self.clients.send(connection_id, &FromNode { node, event });
             } else if let Some(gang) = gang {
-                gang.send_message(node, encode(&GangMessage::Event(connection, event)));
+                gang.send_message(node, encode(&GangMessage::Event(connection_id, event)));
             }
         }
     }
@@ -208,14 +211,16 @@ impl Shim {
         if !steps.is_congested {
             steps.route_requests(&mut self.gang);
         }
-        let has_task_finished = self.journal.exit_count() > 0 || self.journal.is_stopping();
-        if self.running_task.is_none() && !has_task_finished {
+        let is_finished_or_stopping = self.journal.exit_count() > 0 || self.journal.is_stopping();
+        if self.running_task.is_none() && !is_finished_or_stopping {
+            // The task has not started yet, so the requests stay queued.
             return;
         }
         let lease = self.lease_file.as_ref().and_then(LeaseFile::read);
         let context = self.running_task.as_ref().map(|task| Context {
             sandbox,
             task,
+            // During a kill, the lease counts as expired, so that no step starts a process.
             lease_expires_at_ms: lease
                 .filter(|_| !self.is_killing)
                 .map_or(0, |lease| lease.expires_at_ms),
@@ -238,7 +243,7 @@ impl Shim {
         }
     }
 
-    /// The running ranks of steps.
+    /// The process ids of the steps' ranks whose exits have not been reported.
     pub(super) fn step_pids(&self) -> Vec<i32> {
         self.steps.as_ref().map(Steps::rank_pids).unwrap_or_default()
     }

@@ -23,7 +23,8 @@ pub(super) fn is_valid_layout(mpi: &MpiLaunch, local_rank_count: usize) -> bool 
 /// # Errors
 /// Why it cannot be started.
 pub(super) fn start_server(
-    (launch, mpi): (&NodeLaunch, &MpiLaunch),
+    launch: &NodeLaunch,
+    mpi: &MpiLaunch,
     Context { sandbox, task, lease_expires_at_ms, .. }: Context<'_>,
 ) -> Result<RankServer, String> {
     if mpi.protocol == MpiProtocol::Pmi {
@@ -45,7 +46,7 @@ pub(super) fn start_server(
     }
 }
 
-/// The variables with which each local rank finds the server.
+/// Takes the variables with which each local rank finds a PMIx server. A PMI server has none.
 pub(super) fn take_rank_variables(server: &mut RankServer) -> Vec<RankVariables> {
     server.as_pmix_mut().map(|pmix| pmix.take_variables_and_start_serving()).unwrap_or_default()
 }
@@ -53,7 +54,7 @@ pub(super) fn take_rank_variables(server: &mut RankServer) -> Vec<RankVariables>
 /// Passes a message from another node to the server.
 pub(super) fn deliver(server: &mut RankServer, message: MpiMessage) {
     match (message, server.as_pmix_mut()) {
-        (MpiMessage::Request(sender, id, body), Some(pmix)) => pmix.on_request((sender, id), &body),
+        (MpiMessage::Request(sender, id, body), Some(pmix)) => pmix.on_request(sender, id, &body),
         (MpiMessage::Reply(_, id, body), Some(pmix)) => pmix.on_reply(id, Some(body.into())),
         (MpiMessage::Round(parts), _) => {
             server.on_round_complete(&Vec::from_iter(parts.into_iter().map(Vec::from)));
@@ -62,7 +63,8 @@ pub(super) fn deliver(server: &mut RankServer, message: MpiMessage) {
     }
 }
 
-/// Answers the ranks, and returns the events for the client. `first_rank` is this node's.
+/// Answers the ranks, and returns the events for the client. `first_rank` is the number, in the
+/// step, of this node's first rank.
 pub(super) fn serve(server: &mut RankServer, first_rank: u32) -> Vec<Event> {
     server.serve();
     if let Some(pmi) = server.as_pmi_mut() {

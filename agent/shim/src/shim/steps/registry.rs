@@ -72,7 +72,7 @@ impl Registry {
         events: &mut Events,
     ) {
         match request {
-            Request::Reserve(name, demand) => match self.check(client, &demand) {
+            Request::Reserve(name, demand) => match self.check_reservation(client, &demand) {
                 Ok(()) => self.reserve(client, &name, demand, events),
                 Err(reason) => events.push((client, Event::Failed(reason))),
             },
@@ -88,7 +88,7 @@ impl Registry {
         }
     }
 
-    /// Removes the step of a client that has disconnected.
+    /// Records the step of a client that has disconnected as canceled, and releases its resources.
     pub(super) fn cancel(&mut self, client: ClientId, events: &mut Events) {
         self.finish(client, CANCELED, events);
     }
@@ -109,7 +109,7 @@ impl Registry {
         }
     }
 
-    fn check(&self, client: ClientId, demand: &Demand) -> Result<(), String> {
+    fn check_reservation(&self, client: ClientId, demand: &Demand) -> Result<(), String> {
         if self.requested_count >= STEPS_MAX {
             return Err(format!("an attempt may have at most {STEPS_MAX} steps"));
         }
@@ -131,7 +131,7 @@ impl Registry {
             ..StepRecord::default()
         };
         self.requested_count += 1;
-        if let Some(step) = self.start(WaitingStep { client, demand, record }, events) {
+        if let Some(step) = self.grant_or_return(WaitingStep { client, demand, record }, events) {
             self.records.write(&step.record);
             self.waiting.push(step);
             events.push((client, Event::Waiting));
@@ -139,7 +139,7 @@ impl Registry {
     }
 
     /// Grants a step its resources. Returns the step if it has to wait.
-    fn start(&mut self, step: WaitingStep, events: &mut Events) -> Option<WaitingStep> {
+    fn grant_or_return(&mut self, step: WaitingStep, events: &mut Events) -> Option<WaitingStep> {
         let Some(shares) = self.ledger.reserve(&step.demand) else { return Some(step) };
         let number = self.started_count;
         self.started_count += 1;
@@ -167,12 +167,13 @@ impl Registry {
         self.ledger.release(&step.shares);
         self.records.write_finished(step.record, outcome);
         for step in std::mem::take(&mut self.waiting) {
-            let still_waiting = self.start(step, events);
+            let still_waiting = self.grant_or_return(step, events);
             self.waiting.extend(still_waiting);
         }
     }
 
-    /// Sends a command to one running step, or to all. Returns their number.
+    /// Sends a command to the running step with this number, or to all running steps for `None`.
+    /// Returns how many steps it was sent to.
     fn forward(&self, number: Option<u32>, command: StepCommand, events: &mut Events) -> u32 {
         let mut step_count = 0;
         for (client, step) in &self.running {

@@ -15,9 +15,9 @@ use yard_steps::protocol::{RankLaunch, Stream, TerminalSize};
 
 #[derive(Debug, Default)]
 pub(super) struct RankStreams {
-    /// The streams that are still open. A terminal has only stdout.
+    /// The rank's stdout and stderr, until they are closed. A terminal has only stdout.
     outputs: Vec<(Stream, File)>,
-    /// `None` if the rank reads no input, or has closed it.
+    /// The rank's stdin; `None` if the rank reads no input, or either side has closed it.
     input: Option<File>,
     unwritten_input: Vec<u8>,
     is_terminal: bool,
@@ -88,7 +88,8 @@ impl RankStreams {
                 chunks.push((*stream, buffer[..len].to_vec()));
                 true
             }
-            // A terminal that all processes have closed fails with `EIO`.
+            // A lasting error closes the stream. For example, a read fails with `EIO` once all
+            // processes have closed the terminal.
             Err(error) => is_temporary(&error),
         });
         chunks
@@ -98,7 +99,7 @@ impl RankStreams {
         !self.unwritten_input.is_empty()
     }
 
-    /// Replaces the input that waits to be written.
+    /// Replaces any unwritten input with `bytes`, and writes as much as the rank accepts.
     pub(super) fn queue_input(&mut self, bytes: &[u8]) {
         self.unwritten_input = bytes.to_vec();
         self.write_input();
