@@ -58,7 +58,8 @@ pub(crate) enum DetailsError {
 
 type Result<T> = std::result::Result<T, DetailsError>;
 
-/// Decodes the details of an assignment. Invalid ones are logged, and yield `None`.
+/// Decodes the details of an assignment. Invalid details are logged, and yield `None`. If this node
+/// creates accounts, details without a login get the default login of the job's owner.
 pub(super) fn decode(
     session: &SessionState,
     message: AssignmentDetailsMessage,

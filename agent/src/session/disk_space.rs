@@ -62,8 +62,8 @@ struct Cleanup {
     advice: String,
 }
 
-/// Removes old logs if space is short. Describes the shortage that remains; `None` if there is
-/// enough space.
+/// Removes old logs if space is short, at most once per `CLEANUP_INTERVAL`. Describes the shortage
+/// that remains; `None` if there is enough space.
 fn reclaim_space(paths: &Paths, last_cleanup: &mut Option<Cleanup>) -> Option<String> {
     let root = paths.root();
     detect_shortage(root)?;

@@ -64,7 +64,7 @@ pub(crate) struct HealthMonitor {
     /// Requests from the agent's driver (`crate::driver`) for checks before a job and after a
     /// failure.
     pub(crate) check_requests: mpsc::Receiver<HealthCheckRequest>,
-    /// Whether GPUs are probed before each job, and after a task has failed.
+    /// Whether GPUs are probed before each assignment starts, and after a task has failed.
     pub(crate) should_probe_around_jobs: bool,
     /// The custom health check that the operator has configured.
     pub(crate) custom_check: Arc<CustomCheck>,
@@ -117,7 +117,7 @@ pub(crate) enum CheckResult {
     /// A self-check that the leader requested: its sequence number, the result of the GPU probe,
     /// and the outcome of the custom health check.
     Requested(u32, Arc<ProbeResult>, Result<(), String>),
-    /// The GPUs were probed after the setup succeeded with this status.
+    /// The GPUs were probed again after a successful setup. Holds the status of that setup.
     ProbedAfterSetup(SetupStatus),
 }
 
@@ -135,8 +135,8 @@ impl HealthMonitor {
         self.start_requested_check();
         loop {
             // After a branch that neither continues nor returns, the node's inventory and details
-            // are published. `changed()` fails once its sender is dropped. For most channels, that
-            // stops the monitor.
+            // are published. `changed()` fails once its sender is dropped. The branches that check
+            // for this error then stop the monitor, and the others ignore it.
             let result = tokio::select! {
                 () = stop.cancelled() => return Ok(()),
                 xid = self.xid_events.next() => self.on_xid(&xid).await,
@@ -500,7 +500,8 @@ impl HealthMonitor {
         add_links_and_burn_in(&mut new_inventory, &self.link_conditions, &mut self.burn_in);
         self.base_inventory.completed_health_check_number =
             new_inventory.completed_health_check_number;
-        // A GPU cannot be reset while NVML, NVIDIA's management library, is loaded.
+        // A GPU cannot be reset while NVML, NVIDIA's management library, is loaded. So the probe
+        // unloads NVML while an idle GPU awaits a reset.
         self.probe.set_nvml_unloading(has_idle_gpu_awaiting_reset(
             &new_inventory,
             &probe_result.scan.readings,
@@ -540,14 +541,15 @@ impl HealthMonitor {
     }
 }
 
-/// Completes an inventory from [`evaluate_health`] with the conditions that have trackers of their
-/// own. Their kinds sort last.
+/// Completes an inventory from [`evaluate_health`] with the conditions of the network links and of
+/// the burn-in test, which are tracked separately. They are appended, since their kinds sort last.
 pub(crate) fn add_links_and_burn_in(
     inventory: &mut Inventory,
     link_conditions: &watch::Receiver<Vec<Condition>>,
     burn_in: &mut BurnIn,
 ) {
     let link_conditions = link_conditions.borrow().clone();
+    // Leave space for the link conditions, and for the one condition of the burn-in test.
     inventory.conditions.truncate(CONDITIONS_MAX - link_conditions.len() - 1);
     inventory.conditions.extend(link_conditions);
     burn_in.update(inventory);

@@ -1,4 +1,5 @@
-//! Decides when a control stream without messages has lost its leader.
+//! Decides how long a control stream may receive no message before the leader counts as
+//! unreachable.
 
 use crate::cluster::connections::Connections;
 use crate::cluster::link::Route;

@@ -51,7 +51,7 @@ pub(super) struct RenewalResponse {
     pub(super) result: Result<RenewalAck, RenewalRefusal>,
     /// The heartbeat interval that the coordinator proposes.
     pub(super) heartbeat_interval_ms: u64,
-    /// How long work currently waits in the coordinator, if that is overloaded.
+    /// If the coordinator is overloaded, how long work currently waits in its queues.
     pub(super) overload_delay: Duration,
 }
 
@@ -209,6 +209,7 @@ impl LeaseRenewer {
         let previous_interval_ms =
             self.cluster.connections.heartbeat_interval_ms.send_replace(interval_ms);
         Duration::from_millis(match interval_ms {
+            // A short lease may need renewals more often than heartbeats.
             INTERVAL_MS_MIN => times.renew_interval_ms().min(INTERVAL_MS_MIN),
             // All nodes change their interval at about the same time. A random first delay spreads
             // their renewals.
@@ -238,7 +239,8 @@ impl LeaseRenewer {
             }
             is_listed
         });
-        // Seeds are the coordinator addresses in the agent's configuration.
+        // Seeds are the coordinator addresses in the agent's configuration that the roster does not
+        // list.
         let is_unlisted = |seed: &&String| {
             !roster.members.iter().any(|(_, listed_address)| listed_address == *seed)
         };

@@ -97,7 +97,7 @@ pub(super) struct LeaseConnection {
     overload_backoff: Backoff,
 }
 
-/// A renewal that was sent. It returns its client, for the next renewal.
+/// A renewal that was sent. Its future also returns the client, for the next renewal.
 struct RenewalCall {
     reply: BoxFuture<'static, (RenewalClient, Result<RenewalResponse, RenewError>)>,
     sent_at: Instant,
@@ -109,7 +109,7 @@ struct LateCall {
     /// The persistent connection; `None` if the call is relayed.
     connection: Option<CachedClient>,
     relay_address: Option<String>,
-    /// The count that selects the call's address: see `MemberAddresses::failure_count`.
+    /// The value of `MemberAddresses::failure_count` with which the call's address was selected.
     failure_count: usize,
 }
 
@@ -246,7 +246,8 @@ impl LeaseConnection {
         Some(self.renew().await)
     }
 
-    /// Makes the next renewal use a new connection. Returns the late call, if there is one.
+    /// Makes the next renewal use a new connection. `call` is the renewal that has timed out, if
+    /// any, and is returned as a late call.
     fn abandon_connection(&mut self, call: Option<RenewalCall>) -> Option<LateCall> {
         self.renewal_client = None;
         let connection = self.connections.discard_client(self.member);
@@ -304,6 +305,7 @@ impl LeaseConnection {
         }
         self.was_lease_too_long = is_lease_too_long;
         if response.result == Err(RenewalRefusal::MembershipChanging) {
+            // Send the current renewal again, without waiting for the next one.
             self.renewals.mark_changed();
             sleep(MEMBERSHIP_CHANGE_RETRY_DELAY + self.connections.random_stagger_delay()).await;
         }
@@ -418,7 +420,8 @@ impl LeaseConnection {
         Some(Box::pin(async move { link::wait_for_direct_route(&route, &tls).await }))
     }
 
-    /// Updates the coordinator's reachability, and logs when it starts or stops responding.
+    /// Records whether the coordinator is directly reachable at its roster address, and logs when
+    /// it starts or stops responding. `error` is `None` if the renewal was answered.
     fn record_outcome(&mut self, error: Option<&RenewError>) {
         let has_answered = error.is_none();
         if self.current_relay_address.is_none() {

@@ -65,7 +65,7 @@ use yard_core::agent::{AssignmentId, Fence, LeaseDeadlines};
 use yard_core::command::{Inventory, PathCheck};
 use yard_proto::v1;
 
-/// The assignments that a node would run if it took over as a spare.
+/// The assignments that this node, as a spare, would run if it replaced a lost node.
 pub(crate) type SpareAssignmentMap = BTreeMap<AssignmentId, AssignmentDetails>;
 
 /// The reasons for which assignments are delayed.
@@ -137,7 +137,8 @@ pub(crate) struct SessionState {
     pub(crate) setup_target: watch::Sender<SetupTarget>,
     /// The sequence number of the last health check that the leader requested.
     pub(crate) requested_check_number: watch::Sender<u32>,
-    /// How often operators have accepted the state of the network links, if the leader has said so.
+    /// How many times operators have accepted the current state of the node's network links; `None`
+    /// if they never have, or until the leader has sent the number.
     pub(crate) link_reset_number: watch::Sender<Option<u32>>,
     /// The paths to check; `None` until the leader has sent the list.
     pub(crate) path_checks: watch::Sender<Option<Vec<PathCheck>>>,

@@ -3,8 +3,8 @@
 use tokio::time::Instant;
 use yard_runtime::backoff::Backoff;
 
-/// The initial delay before a failed relay is retried. The delay grows, since the coordinator may
-/// be dead, and all nodes would then load the other coordinators with relay requests.
+/// The shortest and the longest delay before a failed relay is retried. The delay grows, since the
+/// target may be dead, and all nodes would then load the other coordinators with relay requests.
 const RELAY_RETRY_DELAY_MS_MIN: u64 = 1_000;
 const RELAY_RETRY_DELAY_MS_MAX: u64 = 30_000;
 /// If an unreachable coordinator is not needed for a majority, the node gives it time to restart
@@ -45,6 +45,7 @@ impl RelayFallback {
         random: u64,
     ) {
         if self.relay_address.take().is_some() {
+            // The relay has failed too, so return to the direct route for a while.
             let retry_at = now + self.backoff.next_delay(random);
             self.earliest_relay_times =
                 Some(EarliestRelayTimes { if_needed: retry_at, if_not_needed: retry_at });
@@ -77,22 +78,28 @@ mod tests {
     use super::*;
     use std::time::Duration;
 
+    const MEMBER_COUNT: usize = 3;
+    /// The `random` argument that selects the shortest delay and the first relay.
+    const RANDOM_MIN: u64 = 0;
+    /// The `random` argument that selects the longest delay and the last relay.
+    const RANDOM_MAX: u64 = u64::MAX;
+
     #[test]
     fn renewals_are_relayed_immediately_only_if_needed_for_a_majority() {
         let address_a = "a".to_string();
         let address_b = "b".to_string();
         let mut fallback = RelayFallback::new();
         let now = Instant::now();
-        fallback.on_failure(&[&address_a], 3, now, 0);
+        fallback.on_failure(&[&address_a], MEMBER_COUNT, now, RANDOM_MIN);
         assert_eq!(fallback.relay_address, Some(address_a.clone()));
         // If the relay fails too, both routes are tried in turn, with backoff.
         let mut relay_times_ms = Vec::new();
         for elapsed_ms in (500..60_000).step_by(500) {
             fallback.on_failure(
                 &[&address_a],
-                3,
+                MEMBER_COUNT,
                 now + Duration::from_millis(elapsed_ms),
-                u64::MAX,
+                RANDOM_MAX,
             );
             if fallback.relay_address.is_some() {
                 relay_times_ms.push(elapsed_ms);
@@ -104,9 +111,9 @@ mod tests {
         let mut relay_after = |elapsed_ms| {
             fallback.on_failure(
                 &[&address_a, &address_b],
-                3,
+                MEMBER_COUNT,
                 now + Duration::from_millis(elapsed_ms),
-                u64::MAX,
+                RANDOM_MAX,
             );
             fallback.relay_address.clone()
         };
@@ -115,7 +122,7 @@ mod tests {
             (None, None, Some(address_b.clone()))
         );
         let mut fallback_without_relays = RelayFallback::new();
-        fallback_without_relays.on_failure(&[], 3, now, 0);
+        fallback_without_relays.on_failure(&[], MEMBER_COUNT, now, RANDOM_MIN);
         assert_eq!(fallback_without_relays.relay_address, None);
     }
 }

@@ -45,7 +45,8 @@ impl ReportQueue {
 }
 
 /// Whether a report may wait for later ones: it covers several tasks of a chain, which have all
-/// started or all succeeded. Only short tasks share a report, so another report follows soon.
+/// started or all succeeded. Tasks share a report only if they are short, so the chain's next
+/// report follows soon.
 fn may_be_delayed(report: &Report) -> bool {
     match &report.kind {
         ReportKind::Started(chain) => chain.len() > 1,

@@ -61,7 +61,8 @@ use yard_runtime::tls::ExpectedServer;
 /// the node that is only shown to users.
 const NODE_DETAILS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The interval of the node details, which in a large fleet is two heartbeat intervals.
+/// The minimum interval between two messages with the node details: `NODE_DETAILS_INTERVAL`, or two
+/// heartbeat intervals if that is longer, as in a large fleet.
 pub(crate) fn node_details_interval(cluster: &Cluster) -> Duration {
     NODE_DETAILS_INTERVAL.max(2 * cluster.connections.heartbeat_interval())
 }
@@ -487,8 +488,8 @@ impl ControlStream<'_> {
         if let Some(members) = &welcome.members {
             self.store_coordinators(members).await?;
         }
-        // Report the connection to the driver only once per stream: the driver then resends all
-        // unacknowledged reports.
+        // Notify the driver only of a stream's first `Welcome`, since each notification makes the
+        // driver resend all unacknowledged reports.
         if self.report_queue.is_none() {
             let acknowledged_sequence = Sequence(welcome.last_report_sequence);
             self.report_queue = Some(ReportQueue::new(
@@ -593,7 +594,7 @@ impl ControlStream<'_> {
         Ok(())
     }
 
-    /// Whether their interval has passed since the node details were last sent.
+    /// Whether `node_details_interval` has passed since the node details were last sent.
     fn are_node_details_due(&self) -> bool {
         let interval = node_details_interval(&self.shared.cluster);
         self.node_details_sent_at.is_none_or(|sent_at| sent_at.elapsed() >= interval)
@@ -602,6 +603,8 @@ impl ControlStream<'_> {
     fn hello_message(&self) -> Result<AgentMessage, StreamError> {
         let evacuation = self.shared.evacuation.answer_to_leader.borrow().clone();
         let inventory = Inventory { evacuation, ..self.shared.inventory.borrow().clone() };
+        // Older coordinators cannot decode all of an inventory. So send a version that they can
+        // decode, and also the full inventory if that differs.
         let compatible_inventory = inventory.clone().restricted_to_level(feature::EXPERIMENTS);
         let is_reduced = compatible_inventory != inventory;
         Ok(agent_message(Outbound::Hello(Hello {
@@ -635,8 +638,8 @@ impl ControlStream<'_> {
     }
 }
 
-/// Opens a control stream. `outbound_rx` must already contain the `Hello`. The inner error is the
-/// status with which the call failed.
+/// Opens a control stream, and publishes its client in `cluster.control_client`. `outbound_rx` must
+/// already contain the `Hello`. The inner error is the status with which the call failed.
 pub(crate) async fn open(
     cluster: &Cluster,
     route: &Route,
@@ -690,7 +693,8 @@ async fn next_report_batch(
     report_queue.next_batch().await.ok_or(StreamError::ReportQueueOverflow)
 }
 
-/// Passes a desired set to the driver, and switches to its lease if that is new.
+/// Passes a desired set to the driver. If the set is newer than the last one, also publishes its
+/// fence, its health check request and any new lease.
 async fn apply_desired_set(
     shared: Arc<SessionState>,
     desired_set: DesiredSet,

@@ -132,7 +132,8 @@ pub(crate) struct SetupState {
     /// Whether the last run started, and its exit has not been observed.
     #[n(3)]
     pub(crate) is_running: bool,
-    /// The boot in which the last run started, if that run has neither succeeded nor failed.
+    /// The boot in which the last run started, if that run has neither succeeded nor failed. If the
+    /// next agent starts in another boot, a reboot has interrupted the run.
     #[n(4)]
     pub(crate) unfinished_run_boot: Option<BootId>,
     /// The number of reboots that interrupted the desired revision since its last success.
@@ -207,7 +208,7 @@ struct RetrySchedule {
 
 impl RetrySchedule {
     fn after_failure(self) -> RetrySchedule {
-        // Stop counting here, since the delay has long reached its maximum.
+        // The count stops at this value, by which the delay has long reached its maximum.
         const FAILURE_COUNT_MAX: u32 = 16;
         let delay_ms = SETUP_RETRY_DELAY_MS
             .checked_shl(self.failure_count)
@@ -296,8 +297,9 @@ impl SetupRunner {
         self.save().await
     }
 
-    /// Stores the latest desired setup. If it is confirmed, but needs no run or setups are not
-    /// allowed, also publishes the status. Returns whether the desired setup has changed.
+    /// Stores the latest desired setup. Also publishes the status, if the setup is confirmed and
+    /// the script will not run: the pool has none, it has already succeeded, or setups are not
+    /// allowed. Returns whether the id of the desired setup has changed.
     async fn apply_target(&mut self) -> Result<bool, FatalError> {
         let target = self.target_rx.borrow_and_update().clone();
         let has_setup_changed = target.desired.id != self.state.desired.id;
@@ -387,9 +389,9 @@ impl SetupRunner {
         Ok(outcome)
     }
 
-    /// Starts a reboot if the script has requested one. If a reboot is then under way, waits until
-    /// it interrupts the agent, and fails after a timeout. Without a reboot, returns `outcome`
-    /// unchanged.
+    /// Starts a reboot if the script has requested one. If a reboot is then under way, whether the
+    /// agent or the script started it, waits until it stops the agent; the run fails if that wait
+    /// times out. Without a reboot, returns `outcome` unchanged.
     async fn handle_reboot(
         &mut self,
         outcome: RunOutcome,

@@ -1,8 +1,9 @@
 //! One run of the pool's setup script.
 //!
 //! The script runs in its own process group and, where cgroups are available, in its own cgroup.
-//! The process group is killed when the script exits. After a failure, processes that have left the
-//! group are killed too; after a success, they keep running, so that the script can start daemons.
+//! The process group is killed when the script exits. After a failure or an interruption, processes
+//! that have left the group are killed too. After a success they keep running, so that the script
+//! can start daemons.
 
 use super::SetupContext;
 use super::output::SetupLog;

@@ -154,6 +154,8 @@ async fn a_setup_runs_once_per_boot_and_revision() {
     let mut node = TestNode::new();
     let count_run = format!("echo x >> {}", node.path("count").display());
     node.start_agent();
+    // The script must not inherit the agent's environment (`CARGO_PKG_NAME`), and its stdin must be
+    // empty (`cat`).
     node.set_setup(
         1,
         &format!("{count_run}; echo $CUSTOM $YARD_NODE_NAME $YARD_POOL ${{CARGO_PKG_NAME-}}; cat"),

@@ -83,7 +83,8 @@ impl TemporaryMounts {
         self.mounts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts a new request. Returns the mount's consumer name.
+    /// Counts a new request, and creates the mount's entry if it has none. Returns the mount's
+    /// consumer name.
     fn register_request(&self, directory: &str) -> String {
         let mut mounts = self.lock_mounts();
         let mount = mounts.entry(directory.to_string()).or_insert_with(|| {
@@ -113,7 +114,7 @@ impl Drop for MountGuard {
         }
         let session = Arc::clone(&self.session);
         let directory = std::mem::take(&mut self.directory);
-        // If the agent is exiting, it releases the mount at its next start.
+        // Without a runtime the agent is exiting, and the next agent releases the mount.
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
         runtime.spawn(async move {
             sleep(IDLE_UNMOUNT_DELAY).await;
@@ -203,7 +204,8 @@ pub(super) async fn run_on_volume(
     .await
 }
 
-/// Waits until a volume's server has stored all writes. Unflushed data is lost on unmount.
+/// Waits until a volume's server has stored all writes, since unflushed data is lost on unmount.
+/// Fails as soon as the volume reports another failed upload.
 async fn flush_to_server(agent_executable: &Path, directory: &str) -> Result<(), DataError> {
     let earlier_failure_count = failed_upload_messages(directory).len();
     let next_upload_failure = async {

@@ -1,8 +1,8 @@
 //! Uploads the metrics that shims leave in the spool directory, and the `system/` series, which
 //! come from the agent's samples of the jobs' resource usage (docs/adr/0072).
 //!
-//! **Invariant:** a file is deleted only after a coordinator has stored it, or if the coordinators
-//! still refuse it after `REFUSED_FILE_AGE_MAX`, which means that its job was removed.
+//! **Invariant:** a spool file is deleted only after a coordinator has stored it, or if the
+//! coordinators still refuse it after `REFUSED_FILE_AGE_MAX`, which means that its job was removed.
 
 pub(crate) mod system;
 pub(crate) mod upload;
@@ -179,7 +179,8 @@ async fn upload_once(
 #[derive(Default)]
 struct Upload {
     request: PutMetricsRequest,
-    /// The file of each batch.
+    /// The spool file of each batch, in the order of the request. The `system/` batches, which are
+    /// appended later, have no file.
     files: Vec<PathBuf>,
     /// Whether the spool has files that did not fit into the request.
     has_more: bool,

@@ -1,5 +1,5 @@
 //! Turns the agent's resource usage samples into the `system/` metric series, the times of each
-//! attempt's first and last step, and idle GPU time.
+//! attempt's first and last training step, and idle GPU time.
 
 use crate::limits::{USAGE_POINTS_UNSENT_MAX, USAGE_RECORDINGS_UNSENT_MAX};
 use std::collections::BTreeMap;
@@ -149,7 +149,7 @@ impl SystemSeries {
     }
 }
 
-/// The first and the last step of a sample that was taken at `wall_ms`.
+/// The attempt's first and latest training step, according to a sample that was taken at `wall_ms`.
 fn step_times(sample: &UsageReport, wall_ms: u64) -> Option<StepTimes> {
     let progress = sample.progress.as_ref()?;
     let step_time = |step: Option<u64>, age_ms| StepTime {

@@ -36,7 +36,8 @@ impl Uploader {
         let is_small = prost::Message::encoded_len(request) <= SMALL_UPLOAD_BYTES_MAX;
         self.clients.retain(|member, _| members.contains(member));
         let mut calls = FuturesUnordered::new();
-        // A large fleet leaves it to the lease renewals to reconnect to a coordinator.
+        // In a large fleet, skip unreachable coordinators: only the lease renewals reconnect to
+        // them, with staggered delays.
         let is_skipped = |address: &str| {
             let connections = &cluster.connections;
             connections.is_large_fleet() && connections.reachable_member_at(address).is_none()
@@ -49,7 +50,10 @@ impl Uploader {
                 // Take the client out of `self.clients`. It is put back only if the call succeeds.
                 match self.clients.remove(&member) {
                     Some(cached_client) => Ok(cached_client),
-                    None => link::client_for_member(None, *member_id, address, &cluster.tls),
+                    None => {
+                        let relay_address = None;
+                        link::client_for_member(relay_address, *member_id, address, &cluster.tls)
+                    }
                 }
             };
             let Ok(mut client) = client else { continue };

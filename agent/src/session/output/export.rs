@@ -209,6 +209,7 @@ impl LogExporter {
         &mut self,
         problems: Vec<(TaskAttempt, String)>,
     ) -> Vec<(TaskAttempt, String)> {
+        // Limit the size of the set. Some attempts may then get a second warning.
         if self.warned_attempts.len() > 2 * FINISHED_ATTEMPT_EXPORTS_MAX {
             self.warned_attempts.clear();
         }

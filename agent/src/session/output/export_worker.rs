@@ -350,6 +350,8 @@ impl ExportWorker {
         Ok(run_blocking(mark_finished).await?)
     }
 
+    /// Sends a request to the writer process. Starts a new process if there is none, or if the last
+    /// one has failed; all files must then be reopened.
     async fn request_from_writer(
         &mut self,
         request: &WriterRequest,
@@ -375,7 +377,8 @@ impl ExportWorker {
     fn describe_error(&self, error: &ExportError) -> String {
         let dir = &self.target.dir;
         match error {
-            // The system's messages for symlinks and FIFOs would be confusing.
+            // These errors mean that the path is now a symlink, a FIFO or another unexpected type
+            // of file. The system's messages for them would be confusing.
             ExportError::Destination(
                 Errno::ELOOP | Errno::EINVAL | Errno::EISDIR | Errno::ENOTDIR | Errno::ENXIO,
                 path,

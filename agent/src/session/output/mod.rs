@@ -90,6 +90,7 @@ async fn maintain_logs(
     let mut monitor = LogMonitor::new(&session.paths, exported_offsets.clone());
     let mut exporter =
         LogExporter::new(&session.paths, session.agent_executable.clone(), exported_offsets);
+    // `None` while a round of replication runs.
     let mut replicator = Some(LogReplicator::new(session));
     // Attempts that finished since the last round of replication.
     let mut finished_attempts: BTreeSet<TaskAttempt> = BTreeSet::new();

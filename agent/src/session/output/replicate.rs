@@ -98,7 +98,8 @@ impl LogReplicator {
                 .take(free_slot_count)
                 .map(|attempt| (attempt, now + FINAL_RETRY_PERIOD)),
         );
-        // An attempt may be listed twice: two assignments of a gang can share a node.
+        // Two assignments of a gang can share a node, so an attempt may be listed twice, or as both
+        // running and finished. It then counts as running.
         let running_attempts: BTreeSet<TaskAttempt> = running_attempts.into_iter().collect();
         let finished_attempts =
             self.retry_deadlines.keys().filter(|attempt| !running_attempts.contains(attempt));
@@ -332,7 +333,7 @@ fn read_unsent(
 }
 
 /// Chunks without data that give the final size of each non-empty stream. A coordinator needs them
-/// to know that its replica is complete.
+/// to know that its replica is complete. `sizes` must list only non-empty streams.
 fn end_markers(sizes: &BTreeMap<RankStreamId, u64>) -> impl Iterator<Item = LogReplicaChunk> {
     sizes.iter().map(|(&(attempt, rank, kind), size)| {
         let has_data = |kind| sizes.contains_key(&(attempt, rank, kind));
@@ -394,7 +395,8 @@ fn read_range(
             Ok(LogPiece::Gap { resume_offset, .. }) if resume_offset > start => {
                 start = resume_offset
             }
-            // The stream was truncated or cannot be read. The next round checks it again.
+            // The stream was truncated or cannot be read. If its attempt is still running, the next
+            // round checks the stream again.
             Ok(_) | Err(_) => return,
         }
     }

@@ -1,5 +1,5 @@
-//! Queries NCCL's RAS status and triggers PyTorch's flight recorder, and keeps the results with the
-//! attempt's logs.
+//! Queries the status of NCCL's RAS (reliability, availability and serviceability) subsystem, and
+//! triggers dumps of PyTorch's flight recorder. Keeps the results with the attempt's logs.
 //!
 //! **Invariant:** the only address that is queried is the port that the shim has reserved for the
 //! assignment, and only while one of the assignment's processes listens on it.
@@ -20,14 +20,15 @@ use yard_core::agent::AssignmentId;
 /// How long the libraries have to answer. PyTorch polls its pipe once a second.
 const TIMEOUT: Duration = Duration::from_secs(4);
 const DUMP_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How many nodes of a gang query the RAS status. Each gets the status of the whole job, but a
-/// stopped process cannot answer.
+/// How many nodes of a gang query the RAS status. Each gets the status of the whole job, but one
+/// node is not enough, since its process may be stopped and unable to answer.
 const RAS_NODE_COUNT: u32 = 2;
 
 /// The state of the libraries of one assignment.
 #[derive(Debug, Default)]
 pub(super) struct LibraryState {
     pub(super) lagging_nccl_ranks: Vec<u32>,
+    /// The files that were saved in the attempt's log directory, each as `logs/NAME`.
     pub(super) kept_files: Vec<String>,
     pub(super) problems: Vec<String>,
 }
@@ -71,7 +72,8 @@ pub(super) fn collect(paths: &Paths, id: AssignmentId, target: &ProbeTarget) -> 
     collected
 }
 
-/// The address of the task's RAS server; `None` if it has none, or another node queries it.
+/// The address of the task's RAS server; `None` if it has none, or if this node is not among the
+/// gang's first `RAS_NODE_COUNT` nodes.
 fn ras_address(shim_dir: &Path, target: &ProbeTarget) -> Option<SocketAddr> {
     let port: u16 =
         std::fs::read_to_string(shim_dir.join(NCCL_RAS_PORT_FILE)).ok()?.parse().ok()?;
@@ -93,7 +95,9 @@ fn wait_for_dumps(
         let dumps = list_dumps();
         ranks.retain(|rank| {
             let dump = dumps.get(rank).filter(|(size, ..)| *size > 0);
-            dump.is_none() || dump == old_dumps.get(rank) || dump != previous_dumps.get(rank)
+            let is_new = dump.is_some() && dump != old_dumps.get(rank);
+            let is_growing = dump != previous_dumps.get(rank);
+            !is_new || is_growing
         });
         previous_dumps = dumps;
         if Instant::now() >= deadline {

@@ -1,5 +1,6 @@
-//! A client of the RAS server of NCCL 2.24 and later. The protocol is that of
-//! `src/ras/client_support.cc`: one line per command, and a status that ends with the connection.
+//! A client of the RAS server of NCCL 2.24 and later. The protocol is that of NCCL's
+//! `src/ras/client_support.cc`: each command is one line, and the server closes the connection at
+//! the end of the status.
 
 use crate::limits::NCCL_RAS_STATUS_BYTES_MAX;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -113,7 +114,8 @@ mod tests {
 
     #[test]
     fn a_status_above_the_limit_is_an_error() {
-        let error = query_fake_server(true, NCCL_RAS_STATUS_BYTES_MAX).unwrap_err();
+        let supports_json = true;
+        let error = query_fake_server(supports_json, NCCL_RAS_STATUS_BYTES_MAX).unwrap_err();
         assert_eq!(error.to_string(), "the status is larger than 32 MiB");
     }
 

@@ -1,8 +1,8 @@
 //! Finds the ranks that NCCL's RAS status reports as missing, or as having launched fewer
 //! collectives of one type than most ranks of their communicator.
 //!
-//! NCCL numbers ranks per communicator. The job's numbers are those of a communicator that includes
-//! all processes; without one, no rank is named.
+//! NCCL numbers ranks per communicator. The job's rank numbers are taken from the *world*
+//! communicator, which includes all processes. If there is none, no rank is reported.
 
 use super::ras_client::RasStatus;
 use crate::limits::LAGGING_NCCL_RANKS_MAX;
@@ -21,6 +21,7 @@ struct Communicator {
     missing_ranks: Vec<Member>,
 }
 
+/// One rank of a communicator.
 #[derive(Deserialize)]
 struct Member {
     rank: u32,
@@ -98,32 +99,33 @@ fn from_json(text: &str) -> Option<BTreeSet<u32>> {
     Some(lagging_members.filter_map(|member| job_ranks.get(&member.device()).copied()).collect())
 }
 
-/// Reads the text format, which does not list all ranks of a communicator. So only communicators of
-/// the whole job are examined.
+/// Reads the text format. It does not list all ranks of a communicator, so rank numbers cannot be
+/// translated, and only world communicators are examined.
 fn from_text(text: &str) -> Option<BTreeSet<u32>> {
     let heading_prefix = format!("#{}-", world_group(text)?);
     let mut lagging_ranks = BTreeSet::new();
     let mut groups: Vec<CountGroup> = Vec::new();
     let mut heading = "";
-    let mut is_in_counts = false;
+    let mut is_in_count_list = false;
+    // An empty line completes a list of counts, so add one for the last list.
     for line in text.lines().chain([""]) {
         let words: Vec<&str> = line.split_whitespace().collect();
         match words[..] {
             _ if line.starts_with('#') => heading = line,
             _ if !heading.starts_with(&heading_prefix) => {}
-            ["Communicator", .., "operation", "counts"] => is_in_counts = true,
+            ["Communicator", .., "operation", "counts"] => is_in_count_list = true,
             [] => {
                 let frequencies =
                     groups.iter().map(|group| (group.collective_count, group.rank_count));
                 let usual_count = usual_count(frequencies);
                 let behind = groups.drain(..).filter(|group| group.collective_count < usual_count);
                 lagging_ranks.extend(behind.flat_map(|group| group.ranks));
-                is_in_counts = false;
+                is_in_count_list = false;
             }
             ["Rank", rank, "--", ..] if heading.ends_with("INCOMPLETE") => {
                 lagging_ranks.insert(rank.parse().ok()?);
             }
-            _ if is_in_counts => read_count_line(&words, &mut groups)?,
+            _ if is_in_count_list => read_count_line(&words, &mut groups)?,
             _ => {}
         }
     }
@@ -145,15 +147,17 @@ fn read_count_line(words: &[&str], groups: &mut Vec<CountGroup>) -> Option<()> {
     };
     let collective_count = match description {
         ["launched", "up", "to", "operation", count, ..] => count.parse().ok()?,
+        // The ranks have "not launched any operations".
         _ => 0,
     };
     groups.push(CountGroup { collective_count, rank_count, ranks });
     Some(())
 }
 
-/// The number of the group of the largest communicators, if each of them has all of the group's
-/// ranks. The columns of the table are: group, communicators, nodes per communicator, ranks per
-/// node, ranks per communicator, ranks in the group, status and errors.
+/// The number of the group of world communicators in the status's summary table. That is the group
+/// with the largest communicators; `None` if any group has more ranks than one of them. The columns
+/// of the table are: group, communicators, nodes per communicator, ranks per node, ranks per
+/// communicator, ranks in the group, status and errors.
 fn world_group(text: &str) -> Option<u32> {
     let parse_row = |line: &str| {
         let [group, _, _, _, size, total, ..] = line.split_whitespace().collect::<Vec<_>>()[..]
@@ -173,7 +177,10 @@ mod tests {
     use super::*;
     use serde_json::{Value, json};
 
-    /// A communicator of these processes, each with its number of all-reduces or else missing.
+    const NO_RANKS: [u32; 0] = [];
+
+    /// A communicator with these members. Each is a pid and its number of all-reduces, which is
+    /// `None` for a missing rank.
     fn communicator(members: &[(u32, Option<u64>)]) -> Value {
         let mut ranks = Vec::new();
         let mut missing_ranks = Vec::new();
@@ -200,13 +207,13 @@ mod tests {
         let pair = communicator(&[(72, Some(9)), (73, Some(8))]);
         assert_eq!(lagging_in(&[pair.clone(), world]), [1, 3]);
         let other_pair = communicator(&[(70, Some(9)), (71, Some(9))]);
-        assert_eq!(lagging_in(&[other_pair, pair]), [0; 0], "no communicator has all ranks");
+        assert_eq!(lagging_in(&[other_pair, pair]), NO_RANKS, "no communicator has all ranks");
     }
 
     #[test]
     fn ranks_do_not_lag_because_one_is_ahead() {
         let world = communicator(&[(70, Some(5)), (71, Some(6)), (72, Some(5))]);
-        assert_eq!(lagging_in(&[world]), [0; 0]);
+        assert_eq!(lagging_in(&[world]), NO_RANKS);
     }
 
     #[test]
@@ -241,6 +248,10 @@ Warnings
   Rank 0 has not launched any operations -- GPU 0 managed by process 74 on node 10.0.0.2
 ";
         assert_eq!(lagging_ranks(&RasStatus { text: text.into(), is_json: false }), [2, 3, 7]);
-        assert_eq!(lagging_ranks(&RasStatus { text: text.into(), is_json: true }), [0; 0]);
+        assert_eq!(
+            lagging_ranks(&RasStatus { text: text.into(), is_json: true }),
+            NO_RANKS,
+            "invalid JSON"
+        );
     }
 }

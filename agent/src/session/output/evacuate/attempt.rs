@@ -1,7 +1,7 @@
 //! Finds the attempts that have files on this node, and makes the copies that each needs: one per
 //! output, one for its undeclared files (new files that belong to no output), and one for its logs.
 
-use super::unsaved::EvacuationProblem;
+use super::unsaved::{EvacuationProblem, UNKNOWN_SIZE};
 use super::upload::{CopySource, CopySpec, Uploader};
 use super::{TaskAttempt, run_blocking, uncopied_data};
 use crate::limits::{OUTPUT_NOTE_BYTES_MAX, TRANSFER_DEPTH_MAX};
@@ -52,7 +52,7 @@ impl AttemptCopies {
     }
 }
 
-/// Summarizes an attempt's files; `None` if it has none, or they have expired.
+/// Summarizes an attempt's files; `None` if the job wrote nothing, or the files have expired.
 pub(super) fn summarize_contents(
     paths: &Paths,
     attempt: TaskAttempt,
@@ -99,8 +99,7 @@ pub(super) async fn copy_attempt(
         Ok(None) => return Vec::new(),
         Err(error) => {
             let reason = format!("cannot read the files of job {job}: {error}");
-            let unknown_size_bytes = 0;
-            return vec![EvacuationProblem::temporary(Some(job), unknown_size_bytes, reason)];
+            return vec![EvacuationProblem::temporary(Some(job), UNKNOWN_SIZE, reason)];
         }
     };
     let content_summary = copies.summarize();
@@ -198,8 +197,8 @@ fn required_copies(
     let streams = logs.streams().map_err(io::Error::other)?;
     let stream_sizes: Vec<u8> =
         streams.iter().flat_map(|stream| stream.size.to_le_bytes()).collect();
-    // A stream's size includes the ranges that were dropped at its size limit, which take no disk
-    // space.
+    // Measure the files instead of adding the streams' sizes. Those include the ranges that were
+    // dropped at the size limit, which take no disk space.
     let log_paths = streams.iter().map(|stream| logs.path(stream.writer, stream.kind));
     let bytes_on_disk =
         |metadata: fs::Metadata| metadata.len().min(metadata.blocks().saturating_mul(512));

@@ -20,8 +20,8 @@ pub(crate) struct BatchUpload {
     pub(crate) expires_at_wall_ms: u64,
 }
 
-/// Uploads for one worker. It keeps its connections, and avoids an unreachable coordinator, until
-/// an upload fails.
+/// Uploads the directories of one worker. Until an upload fails, the uploader reuses its
+/// connections, and skips the coordinators that were unreachable.
 pub(crate) struct BatchUploader<'a> {
     session: &'a SessionState,
     uploader: Uploader<'a>,

@@ -33,7 +33,8 @@ pub(super) struct ChunkPermits(Arc<Semaphore>);
 /// An archive that is complete in the bucket.
 pub(super) struct UploadedObject {
     upload_id: Bytes,
-    /// The start of the archive up to the end of its manifest, followed by the checksums.
+    /// The start of the archive up to the end of its manifest, followed by the CRC-32 of each
+    /// block.
     pub(super) stub_data: Bytes,
 }
 
@@ -48,6 +49,7 @@ struct Upload {
 /// Verifies an archive, and collects the data of its stub.
 #[derive(Default)]
 struct StubBuilder {
+    /// The start of the archive, up to the end of its manifest.
     prefix: Vec<u8>,
     /// `None` until the manifest is complete.
     checker: Option<StreamChecker>,
@@ -82,32 +84,35 @@ pub(super) async fn upload_to_bucket(
     let mut chunk_uploads = JoinSet::new();
     let mut piece = Bytes::new();
     for chunk_index in 0.. {
-        // Hold no permit while the files are hashed, which precedes the first piece.
-        if !refill(&mut piece, &mut pieces).await {
+        // Wait for data before acquiring a permit: the first piece arrives only after all files
+        // have been hashed.
+        if !refill_piece(&mut piece, &mut pieces).await {
             break;
         }
         let permit = Arc::clone(&permits.0).acquire_owned().await.expect("it is never closed");
         while let Some(result) = chunk_uploads.try_join_next() {
-            flatten(result)?;
+            chunk_upload_result(result)?;
         }
         let mut chunk = Vec::with_capacity(BUCKET_CHUNK_BYTES as usize);
-        while chunk.len() < BUCKET_CHUNK_BYTES as usize && refill(&mut piece, &mut pieces).await {
+        while chunk.len() < BUCKET_CHUNK_BYTES as usize
+            && refill_piece(&mut piece, &mut pieces).await
+        {
             let len = piece.len().min(BUCKET_CHUNK_BYTES as usize - chunk.len());
             chunk.extend_from_slice(&piece.split_to(len));
         }
         let chunk = Bytes::from(chunk);
         let data = chunk.clone();
         let verify = move || builder.add_chunk(&data).map(|()| builder).map_err(io::Error::other);
-        builder = run_blocking(verify).await.map_err(|_| temporary(CHANGED_FILE_CAUSE))?;
+        builder = run_blocking(verify).await.map_err(|_| temporary_problem(CHANGED_FILE_CAUSE))?;
         let upload = Arc::clone(&upload);
         chunk_uploads.spawn(async move {
             let _permit = permit;
             upload.put_chunk_with_retries(chunk_index, chunk).await
         });
     }
-    let stub_data = builder.finish().ok_or_else(|| temporary(CHANGED_FILE_CAUSE))?;
+    let stub_data = builder.finish().ok_or_else(|| temporary_problem(CHANGED_FILE_CAUSE))?;
     while let Some(result) = chunk_uploads.join_next().await {
-        flatten(result)?;
+        chunk_upload_result(result)?;
     }
     Ok(UploadedObject { upload_id: id, stub_data })
 }
@@ -133,13 +138,13 @@ impl Upload {
         let result = query_coordinator(Ok(self.coordinator.clone()), message).await;
         let response = result.map_err(|status| {
             let problem =
-                temporary(&format!("cannot get a URL of the bucket: {}", status.message()));
+                temporary_problem(&format!("cannot get a URL of the bucket: {}", status.message()));
             EvacuationProblem { is_temporary: status.code() != Code::ResourceExhausted, ..problem }
         })?;
         if response.is_job_removed {
-            return Err(temporary("the job was removed during the upload"));
+            return Err(temporary_problem("the job was removed during the upload"));
         }
-        self.bucket.put(&response.chunk_url, data).await.map_err(|cause| temporary(&cause))
+        self.bucket.put(&response.chunk_url, data).await.map_err(|cause| temporary_problem(&cause))
     }
 }
 
@@ -175,7 +180,7 @@ impl StubBuilder {
 }
 
 /// Replaces an empty piece by the next one. Returns false at the end of the archive.
-async fn refill(piece: &mut Bytes, pieces: &mut mpsc::Receiver<Bytes>) -> bool {
+async fn refill_piece(piece: &mut Bytes, pieces: &mut mpsc::Receiver<Bytes>) -> bool {
     while piece.is_empty() {
         let Some(next_piece) = pieces.recv().await else { return false };
         *piece = next_piece;
@@ -192,13 +197,13 @@ fn with_upload(mut message: PutOutputRequest, upload: BucketUpload) -> PutOutput
     message
 }
 
-fn flatten(
+fn chunk_upload_result(
     result: Result<Result<(), EvacuationProblem>, JoinError>,
 ) -> Result<(), EvacuationProblem> {
-    result.map_err(|error| temporary(&error.to_string()))?
+    result.map_err(|error| temporary_problem(&error.to_string()))?
 }
 
-fn temporary(reason: &str) -> EvacuationProblem {
+fn temporary_problem(reason: &str) -> EvacuationProblem {
     EvacuationProblem::temporary(None, UNKNOWN_SIZE, reason.into())
 }
 

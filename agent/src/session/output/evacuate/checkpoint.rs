@@ -12,7 +12,7 @@ use yard_core::checkpoints::{DurableStorage, NodeWork, PartLocation};
 /// How long one round of an evacuation waits for the uploads of checkpoints.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
-/// Why a part was not uploaded.
+/// Why a checkpoint part, or a directory of a batch worker, was not uploaded.
 pub(crate) struct UploadFailure {
     /// Whether the storage or the owner's quota is full.
     pub(crate) is_full: bool,
@@ -41,8 +41,8 @@ pub(crate) async fn upload_checkpoint_part(
         .map_err(|problem| UploadFailure { is_full: !problem.is_temporary, cause: problem.reason })
 }
 
-/// Waits for the uploads of the parts that this node holds, unless they fail. Returns a problem if
-/// a part has no durable copy.
+/// Waits until each part that blocks the machine's deletion is uploaded or has a failed upload, for
+/// at most `UPLOAD_TIMEOUT`. Returns a problem if such a part still has no durable copy.
 pub(super) async fn wait_for_uploads(session: &SessionState) -> Option<EvacuationProblem> {
     let is_settled = |work: &Option<NodeWork>| {
         let mut archives = work.iter().flat_map(|work| &work.archives);

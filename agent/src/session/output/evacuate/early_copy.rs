@@ -1,10 +1,11 @@
 //! Early copies: a spot VM may disappear without notice, so it copies each finished attempt that
 //! has data of which the coordinators have no copy.
 //!
-//! Small outputs and short logs are copied on every node. An attempt that has nothing else is
-//! skipped, so that an array of tiny tasks is not copied twice.
+//! Every node already copies small outputs and short logs in other ways. An attempt that has
+//! nothing else is skipped here, so that an array of tiny tasks is not copied twice.
 //!
-//! If the cluster has a bucket, every other node copies the attempts that have a large output.
+//! If the cluster has a bucket, a node that is not a spot VM also makes early copies, but only of
+//! the attempts that have a large output.
 
 use super::upload::Uploader;
 use super::{EARLY_COPY_RETRY_DELAY, TaskAttempt, attempt, run_blocking};
@@ -42,7 +43,8 @@ pub(super) async fn copy_finished_attempts(
     let is_spot = requests.borrow().copy_after_each_attempt;
     let needs_copy = if is_spot { needs_early_copy } else { has_large_output };
     let classify_attempts = move || {
-        // List these after the attempts: an assignment exists before its attempts have logs.
+        // List the assignments after the attempts. An assignment exists before its attempts have
+        // logs, so this order misses no attempt that is still running.
         let unreleased_attempts = list_unreleased_attempts(&paths)?;
         attempts.retain(|attempt| !unreleased_attempts.contains(attempt));
         let classify = |attempt| (attempt, needs_copy(&paths, attempt));
@@ -69,7 +71,8 @@ fn list_unreleased_attempts(paths: &Paths) -> io::Result<BTreeSet<TaskAttempt>> 
     let mut attempts = BTreeSet::new();
     let names = attempt::list_names(&paths.shim_dirs_root())?;
     for id in names.iter().filter_map(|name| parse_assignment_tag(name)) {
-        // Without a complete input, the assignment has not started yet, or was just released.
+        // Without a complete shim input file, the assignment has not started yet, or was just
+        // released.
         let bytes = match fs::read(paths.shim_dir(id).join(SHIM_INPUT_FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             bytes => bytes?,
@@ -89,9 +92,9 @@ fn needs_early_copy(paths: &Paths, attempt: TaskAttempt) -> bool {
         || has_large_output(paths, attempt)
 }
 
-/// Whether the log replicas may lack part of an attempt's logs. They have nothing of a launcher's
-/// logs, and drop data after the head of a stream that grows quickly. The prepare log does not
-/// count, since most attempts have one.
+/// Whether the log replicas may lack part of an attempt's logs. Replicas contain none of a
+/// launcher's logs, and omit data after the head of a stream that grows quickly. They also lack the
+/// prepare log, but that does not count, since most attempts have one.
 fn may_exceed_log_replicas(paths: &Paths, attempt: TaskAttempt) -> bool {
     let logs = AttemptLogs::new(paths, attempt.job, attempt.task, attempt.number);
     // If the logs cannot be listed, the copy reports the cause.

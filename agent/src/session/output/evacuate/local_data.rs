@@ -1,8 +1,8 @@
-//! Data that exists only in this node's file system, and that the cluster does not copy:
+//! Data that exists only in this node's file system, and that the cluster does not copy: unmanaged
 //! checkpoints, and the directories that the node serves as volumes. Jobs access this data by its
 //! path, so a copy on a coordinator would be no substitute.
 
-use super::unsaved::EvacuationProblem;
+use super::unsaved::{EvacuationProblem, UNKNOWN_SIZE};
 use crate::session::SessionState;
 use rustix::fs::{Dir, Mode, OFlags, ResolveFlags, open, openat2};
 use std::os::fd::OwnedFd;
@@ -22,13 +22,11 @@ pub(super) async fn find_problems(
     session: &SessionState,
     checkpoints: &[NeededCheckpoint],
 ) -> Vec<EvacuationProblem> {
-    // The size of this data is not measured, and 0 means unknown.
-    let unsaved_bytes = 0;
     let served_volume_count =
         session.file_server.desired_tx.borrow().as_ref().map(|desired| desired.exports.len());
     let served_volume_problem = served_volume_count.filter(|count| *count > 0).map(|_| {
         let reason = "the node serves a volume to other nodes; see yard fileserver ls";
-        EvacuationProblem::permanent(None, unsaved_bytes, reason.into())
+        EvacuationProblem::permanent(None, UNKNOWN_SIZE, reason.into())
     });
     let mut checkpoints = checkpoints.to_vec();
     let checkpoint_scan = spawn_blocking(move || {
@@ -41,7 +39,7 @@ pub(super) async fn find_problems(
              it finish (`yard resume {job_id}`, if it is suspended) or run `yard cancel \
              {job_id}`. The checkpoint is {path}"
         );
-        EvacuationProblem::permanent(Some(JobId(job_id)), unsaved_bytes, reason)
+        EvacuationProblem::permanent(Some(JobId(job_id)), UNKNOWN_SIZE, reason)
     };
     let local_checkpoints = checkpoint_scan.await.unwrap_or_default();
     served_volume_problem.into_iter().chain(local_checkpoints.into_iter().map(to_problem)).collect()

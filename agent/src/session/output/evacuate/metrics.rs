@@ -1,9 +1,9 @@
 //! Metrics that no coordinator has stored. They delay the deletion of a machine only for a limited
-//! time. Their loss is noted in their attempt's preparation log, `prepare.err`, the file in which
-//! the node leaves errors and notes for the user.
+//! time. Their loss is noted in their attempt's prepare log, `prepare.err`, the file in which the
+//! node leaves errors and notes for the user.
 
 use super::TaskAttempt;
-use super::unsaved::EvacuationProblem;
+use super::unsaved::{EvacuationProblem, UNKNOWN_SIZE};
 use crate::limits::UNSENT_METRICS_TIMEOUT_MS;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};
@@ -47,11 +47,10 @@ pub(super) fn unsent_metrics_problem(attempt: TaskAttempt) -> EvacuationProblem 
         attempt.job,
         format_duration(UNSENT_METRICS_TIMEOUT_MS)
     );
-    let unsaved_bytes = 0;
-    EvacuationProblem::temporary(Some(attempt.job), unsaved_bytes, reason)
+    EvacuationProblem::temporary(Some(attempt.job), UNKNOWN_SIZE, reason)
 }
 
-/// Writes a message about an attempt's lost metrics to its preparation log, unless the attempt is
+/// Writes a message about an attempt's lost metrics to its prepare log, unless the attempt is
 /// already in `reported_attempts`. Returns whether the message was written.
 pub(super) fn report_loss_once(
     paths: &Paths,

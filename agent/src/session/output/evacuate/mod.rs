@@ -4,7 +4,8 @@
 //! - `attempt`: finds the attempts on this node, and the copies that each of them needs
 //! - `batch`: uploads the data of batch workers
 //! - `checkpoint`: uploads the parts of managed checkpoints
-//! - `early_copy`: on a spot VM, copies finished attempts without waiting for an evacuation
+//! - `early_copy`: on a spot VM, or if the cluster has a bucket, copies finished attempts without
+//!   waiting for an evacuation
 //! - `log_archive`: the logs of an attempt as an archive
 //! - `upload`: stores one archive on two coordinators
 //! - `bucket_upload`: uploads the data of a large archive to the cluster's bucket
@@ -58,7 +59,7 @@ const CONCURRENT_ATTEMPTS_MAX: usize = 4;
 const ROUND_DELAY_MS_MIN: u64 = 1_000;
 const ROUND_DELAY_MS_MAX: u64 = 10_000;
 /// The number of rounds that must fail before a possibly temporary problem is reported to the
-/// leader.
+/// leader, and before unsent metrics may count as lost.
 const FAILED_ROUNDS_BEFORE_REPORT: u32 = 3;
 /// How long finished assignments may take to unmount their volumes and collect their files.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -69,7 +70,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often to check for finished attempts that need an early copy, which is a copy before the
 /// node is drained.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
-/// The delay before a failed early copy is retried.
+/// The delay before a failed early copy, or a failed copy of an idle node, is retried.
 const EARLY_COPY_RETRY_DELAY: Duration = Duration::from_secs(5 * 60);
 
 /// The leader's request, and the answer that the control stream reports.
@@ -88,7 +89,7 @@ impl EvacuationState {
         EvacuationState { may_power_off, ..EvacuationState::default() }
     }
 
-    /// Sets the request. A repeated one, as after a reconnect, does not interrupt the copies.
+    /// Sets the request. An identical request, as after a reconnect, does not interrupt the copies.
     pub(in crate::session) fn set_request(&self, request: Evacuate) {
         replace_if_changed(&self.request, request);
     }
@@ -100,7 +101,7 @@ pub(super) async fn run(session: &SessionState) -> Infallible {
     // When to retry the early copy of each finished attempt that was checked; `None` means that no
     // retry is needed.
     let mut early_copy_retry_times: BTreeMap<TaskAttempt, Option<Instant>> = BTreeMap::new();
-    // The same schedule for the copies that an idle node makes.
+    // The same kind of map for the copies that an idle node makes.
     let mut idle_copy_retry_times = BTreeMap::new();
     let mut attempts_with_lost_metrics = BTreeSet::new();
     loop {

@@ -32,7 +32,8 @@ pub(crate) async fn describe_uncopied_data(session: &SessionState) -> Option<Str
     if let Some(part) = session.checkpoints.undurable_part() {
         return Some(format!("a checkpoint of job {}", part.id.task.job));
     }
-    // An agent that has restarted does not know which of its archives are durable.
+    // Until the leader has sent the checkpoint work, a restarted agent does not know which of its
+    // archives are durable.
     if session.checkpoints.work.borrow().is_none()
         && attempt::list_names(&session.paths.checkpoint_archives())
             .is_ok_and(|names| !names.is_empty())
@@ -56,7 +57,7 @@ fn describe_uncopied_files(paths: &Paths) -> io::Result<Option<String>> {
         {
             return Ok(Some(format!("outputs or logs of job {}", attempt_id.job)));
         }
-        // The cluster does not store checkpoints, or outputs at absolute paths.
+        // The cluster does not store unmanaged checkpoints, or outputs at absolute paths.
         let unstored_paths = result_paths::read(&attempt_id.directory(paths))?;
         if let Some(path) = unstored_paths.iter().find(|path| local_data::has_local_files(path)) {
             return Ok(Some(format!("the files of job {} in {}", attempt_id.job, path.display())));
@@ -132,7 +133,8 @@ pub(super) fn save_receipt(
     fs::write(paths.evacuation_receipts().join(receipt_name(attempt_id)), version)
 }
 
-/// The size of an attempt's outputs and logs; `None` if they are empty or have a receipt.
+/// The size of an attempt's outputs and logs; `None` if they are empty or have expired, or if a
+/// receipt covers their current version.
 fn uncopied_bytes(paths: &Paths, attempt_id: TaskAttempt) -> io::Result<Option<u64>> {
     let Some(contents) = attempt::summarize_contents(paths, attempt_id)? else { return Ok(None) };
     let receipt =
@@ -144,7 +146,7 @@ fn receipt_name(attempt_id: TaskAttempt) -> String {
     format!("{}.{}.{}", attempt_id.job, attempt_id.task, attempt_id.number)
 }
 
-/// Removes the receipts of all attempts but these.
+/// Removes all receipts except those of `attempts`.
 fn remove_receipts_except(paths: &Paths, attempts: &[TaskAttempt]) -> io::Result<()> {
     let needed_names: BTreeSet<String> = attempts.iter().copied().map(receipt_name).collect();
     let mut names = attempt::list_names(&paths.evacuation_receipts())?;

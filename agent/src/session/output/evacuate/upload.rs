@@ -41,6 +41,8 @@ use yard_runtime::shutdown::CancellationToken;
 /// must be less than 30 seconds: while one coordinator stalls, the other receives nothing, and a
 /// coordinator aborts an upload after 30 seconds without data.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long a coordinator may take to respond after the last piece of an upload was queued.
+const UPLOAD_RESPONSE_TIMEOUT: Duration = STALL_TIMEOUT.saturating_mul(3);
 /// `yard pack` hashes all files before it prints anything. It is given `HASH_TIMEOUT_SECONDS_MIN`
 /// for that, plus one second per this many bytes.
 const HASH_BYTES_PER_SECOND: u64 = 5 << 20;
@@ -62,7 +64,7 @@ pub(super) struct CopySpec {
     pub(super) version: Hash,
     /// The allocation of the attempt; 0 if unknown.
     pub(super) allocation_id: u64,
-    /// Whether the job wrote no data on this node, for example because the node was only a spare.
+    /// Whether the job wrote no data for this copy, for example because the node was only a spare.
     pub(super) is_empty: bool,
 }
 
@@ -79,12 +81,12 @@ pub(super) enum CopySource {
     CheckpointArchive(Hash),
 }
 
-/// Uploads copies during one *round*, a single pass of the evacuation over all attempts. Caches the
-/// connections for that round.
+/// Uploads copies, and caches its connections. An uploader is short-lived: it serves one pass over
+/// the node's attempts, one checkpoint part, or one batch worker.
 pub(super) struct Uploader<'a> {
     session: &'a SessionState,
-    /// The client or the connection error of each coordinator. A coordinator that was unreachable
-    /// is not tried again in this round.
+    /// The client or the connection error of each coordinator. This uploader does not retry a
+    /// coordinator that was unreachable.
     clients: Mutex<BTreeMap<MemberId, Result<link::Client, Status>>>,
 }
 
@@ -104,7 +106,8 @@ struct ResponseTally {
 }
 
 impl ResponseTally {
-    /// The number of coordinators that must still store the copy.
+    /// The number of coordinators that must still store the copy. Those that have no record of the
+    /// attempt are not required, but at least one coordinator always is.
     fn missing_replica_count(&self) -> usize {
         let required_replica_count =
             REPLICA_COUNT.min(self.coordinator_count.saturating_sub(self.not_found_count).max(1));
@@ -379,7 +382,7 @@ async fn send_to_all(
         calls.push(async move {
             let timeout_after_send = async {
                 all_sent_token.cancelled().await;
-                sleep(3 * STALL_TIMEOUT).await;
+                sleep(UPLOAD_RESPONSE_TIMEOUT).await;
             };
             tokio::select! {
                 response = client.put_output(ReceiverStream::new(request_rx)) => {
