@@ -1,5 +1,5 @@
 //! The files in the directory of a shim, through which the agent and the shim exchange data, and
-//! the function that writes the shim's log.
+//! the function that writes the shim's log. Also names the entries of the job's scratch directory.
 //!
 //! The file names cannot change, since an upgraded agent adopts the shims of the previous version.
 
@@ -67,18 +67,20 @@ pub const MANAGED_CHECKPOINT_DIR: &str = "checkpoint-dir";
 pub const FLIGHT_RECORDER_DIR: &str = "flight-recorder";
 /// The file with the port that is reserved for the job's NCCL RAS server.
 pub const NCCL_RAS_PORT_FILE: &str = "nccl-ras-port";
-/// Records when the files in [`MANAGED_CHECKPOINT_DIR`] were last captured.
+/// The file that records when the files in [`MANAGED_CHECKPOINT_DIR`] were last captured.
 pub const LAST_CAPTURE_FILE: &str = "last-capture";
 
-/// The checkpoint that the attempt resumes from, with notes for the user.
+/// The file that names the checkpoint that the attempt resumes from, with notes for the user.
 pub const RESUME_CHOICE_FILE: &str = "resume";
 
-/// In the directory of a spare's prefetch, the job's scratch directory.
+/// The scratch directory in which a spare node installs the job's packages ahead of time. It is in
+/// the spare's directory, not in a shim's.
 pub const SPARE_SCRATCH_DIR: &str = "scratch";
-/// In the scratch directory, the job's unpacked code. The directories above it are empty, so the
-/// files that a job writes to `../results` can be distinguished from its temporary files.
+/// The path of the job's unpacked code, relative to the scratch directory. The code is nested so
+/// that a path such as `../results` does not lead to the scratch directory itself, where results
+/// could not be distinguished from temporary files.
 pub const NESTED_CODE_DIR: &str = "yard-code/3/2/1/code";
-/// In the scratch directory, the symlink to [`NESTED_CODE_DIR`], by which users refer to the code.
+/// The symlink to [`NESTED_CODE_DIR`] in the scratch directory. Users refer to the code through it.
 pub const CODE_LINK: &str = "code";
 
 /// Writes a line to the shim's log. Unlike `eprintln!`, does not panic if the disk is full.

@@ -8,9 +8,9 @@
 //!
 //! A full disk must not stop the agent, so a *spare file*, `store.spare`, is preallocated. If there
 //! is no space for a new log, compaction writes the state into the spare file, and swaps the two
-//! files. Both have space for further changes, and the compacted state is smaller than its history,
-//! so this can repeat for as long as the disk is full. The log is compacted before it outgrows the
-//! spare file, and sooner if space could not be reserved for either file.
+//! files. Both have space for further changes, and a snapshot is smaller than the log that it
+//! replaces, so the swap can be repeated for as long as the disk is full. The log is compacted
+//! before it outgrows the spare file, and sooner if space could not be reserved for either file.
 //!
 //! **Invariants:** changes are durable once [`Store::persist`] returns. A file with damage before
 //! its end is rejected: an agent that has lost state must not continue with the old fence (the
@@ -221,7 +221,10 @@ impl Store {
                         Ok(file) => (file, true),
                         // The spare file is missing or too small. There may still be space for the
                         // log without a reserve.
-                        Err(_) => (write_new_log(path, &bytes, 0)?, false),
+                        Err(_) => {
+                            let reserved_bytes = 0;
+                            (write_new_log(path, &bytes, reserved_bytes)?, false)
+                        }
                     }
                 }
                 write_result => (write_result?, false),

@@ -129,8 +129,8 @@ impl CredentialHelper {
         self.workspaces.iter().any(|workspace| workspace == ALL_WORKSPACES)
     }
 
-    /// The node records who has been granted access to each image (the *grantee*). This is the name
-    /// that it records for a pull with this helper's credentials.
+    /// The *grantee* name for a pull with this helper's credentials: the name under which the node
+    /// records that the registry has granted access to an image.
     #[must_use]
     pub fn grantee_name(&self) -> String {
         format!("helper {}", self.name)
@@ -173,6 +173,7 @@ impl CredentialHelper {
         command.arg("get").current_dir("/").env_clear().envs(inherited);
         command.envs(self.env.iter().map(|variable| (&variable.name, &variable.value)));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null());
+        // Start a new process group, so that `RunningHelper` can kill the helper's children too.
         command.process_group(0);
         command
     }

@@ -5,8 +5,8 @@
 //!                 `--> other nodes of the gang
 //! ```
 //!
-//! All these steps run concurrently. A partial download is kept if the source fails or the job is
-//! stopped, and the next pull of the layer resumes it.
+//! All these steps run concurrently. A partial download from a registry is kept if the registry
+//! fails or the job is stopped, and the next pull of the layer resumes it.
 
 use crate::compression::decompressing_reader;
 use crate::manifest::Blob;
@@ -121,7 +121,7 @@ impl ImageManager {
     pub fn open_blob(&self, key: &str) -> Option<SharedDownload> {
         let fetch_state = lock(&self.fetch_states.states_by_key).get(key).and_then(Weak::upgrade);
         let download = fetch_state.and_then(|fetch_state| lock(&fetch_state.download).clone());
-        // An aborted download has dropped its progress sender.
+        // Use the store if the download has finished or was aborted: its progress sender is gone.
         download.filter(|download| download.progress.has_changed().is_ok()).or_else(|| {
             let file = self.store.open_blob(key)?;
             let size = file.metadata().ok()?.len();
@@ -174,7 +174,8 @@ pub(crate) async fn fetch_layer(
         Ok(LayerOutcome::Complete) => return Ok(()),
         Ok(LayerOutcome::DigestMismatch) => {
             let message = format!("layer {} does not match its digest", blob.digest);
-            (ImageFailure { blame, message }, false)
+            let can_resume = false;
+            (ImageFailure { blame, message }, can_resume)
         }
         Err(failure) => {
             let is_temporary = matches!(failure.blame, Blame::Source | Blame::Credentials);
@@ -210,6 +211,7 @@ async fn download_and_unpack(
         Ok((file.metadata()?.len(), Arc::new(file), blocking_entry.create_unpack_directory()?))
     };
     let (existing_bytes, file, unpack_directory) = run_blocking(prepare).await?;
+    // A total of 0 means that the size is unknown until the source reports it.
     let total_bytes = blob.size.unwrap_or(0);
     let progress = watch::Sender::new(DownloadProgress {
         downloaded_bytes: existing_bytes.min(total_bytes),
@@ -246,8 +248,8 @@ async fn download_and_unpack(
     Err(failure)
 }
 
-/// Downloads the rest of a blob to its file, and retries if a remote source fails. Fails if the
-/// file system of `directory` is nearly full.
+/// Downloads the rest of a blob to its file. Retries after a failure, unless the source is an image
+/// file. Fails if the file system of `directory` is nearly full.
 async fn download(
     source: &Source<'_>,
     blob: &Blob,

@@ -6,21 +6,24 @@
 //! ```
 //!
 //! - `pull` fetches a whole image: `manifest` parses its metadata, `layer` fetches and unpacks one
-//!   layer, and `source` selects where the bytes come from.
+//!   layer, and `source` selects where the bytes come from. `pulled` describes the result.
+//! - `unpack` extracts the archive of a layer, and `compression` decompresses it.
 //! - `store` caches layers, and `records` tracks which digest each reference resolved to, and for
 //!   which credentials.
 //! - `reader` is an unprivileged process that accesses a registry, or reads a user's file.
 //! - `root` is the process that builds an attempt's mount namespace from the layers.
 //! - `operator` lists, pulls and removes images for `yard image`; `preload` is the pool's preload
 //!   list.
-//! - `helpers` runs the credential helpers of the node's operator, and `devices` finds the
-//!   additional devices that containers get.
-//! - `limits` has the limits that this crate enforces.
+//! - `credentials` parses registry credentials, and `helpers` runs the credential helpers of the
+//!   node's operator.
+//! - `devices` finds the additional devices that containers get.
+//! - `settings` is the `[images]` configuration; `limits` has the limits that this crate enforces.
 //!
-//! **Invariants:** no data is used before its digest is verified. A cached layer is reused only for
-//! images from the same registry, or for image files that the same account reads: knowing a digest
-//! grants no access. A job gets an image from a registry only after that registry has granted the
-//! job's credentials access to all of the image.
+//! **Invariants:** a layer is unpacked while it downloads, but no job uses any data before its
+//! digest is verified. A cached layer is reused only for images from the same registry, or for
+//! image files that the same account reads: knowing a digest grants no access. A job gets an image
+//! from a registry only after that registry has granted the job's credentials access to all of the
+//! image.
 #![forbid(unsafe_code)]
 
 mod compression;

@@ -204,7 +204,7 @@ fn platform_mismatch_failure<'a>(
     ))
 }
 
-/// Parses an index or a manifest.
+/// Parses an index or a manifest. Layers of size 0 are omitted from a manifest.
 pub(crate) fn parse_document(bytes: &[u8], architecture: &str) -> Result<Document, ImageFailure> {
     match parse_json("manifest", bytes)? {
         IndexOrManifest { manifests: Some(manifests), .. } => {

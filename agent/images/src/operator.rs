@@ -107,10 +107,9 @@ pub async fn check_image_file_exists(
     images: &ImageManager,
     file: &FileImage,
 ) -> Result<(), ImageFailure> {
-    let replies = images
-        .readers
-        .send_request(&file_reader_setup(None), &ReaderRequest::CheckFileExists(file.path.clone()))
-        .await?;
+    let no_job_user = None;
+    let request = ReaderRequest::CheckFileExists(file.path.clone());
+    let replies = images.readers.send_request(&file_reader_setup(no_job_user), &request).await?;
     replies.read_to_end(IMAGE_DOCUMENT_BYTES_MAX).await.map(drop)
 }
 

@@ -43,8 +43,8 @@ pub struct ImagePull<'a> {
     pub(crate) progress: Arc<PullProgress>,
     /// For an image file: its size, inode and timestamps, by which changes are detected.
     file_fingerprint: String,
-    /// For a squashfs file: the file's digest, which concurrent pulls share. Holding it spares them
-    /// from hashing the file again before the digest is recorded.
+    /// For a squashfs file: the shared state with the file's digest. This field keeps that state
+    /// alive until the digest is recorded, so that concurrent pulls do not hash the file again.
     file_hash_state: Option<Arc<FetchState>>,
     /// Whether peers must be bypassed: they are waiting for this node to resolve the image, so they
     /// have nothing to serve yet.
@@ -266,10 +266,8 @@ impl<'a> ImagePull<'a> {
         loop {
             let failure = match self.request_digest(&request).await {
                 Ok(digest) => {
-                    return match self
-                        .verify_access(registry_image, registry_image.digest.unwrap_or(digest))
-                        .await
-                    {
+                    let digest = registry_image.digest.unwrap_or(digest);
+                    return match self.verify_access(registry_image, digest).await {
                         // Docker Hub still resolves tags while its rate limit blocks pulls, so the
                         // access check alone may fail.
                         Err(failure) => {
@@ -332,11 +330,9 @@ impl<'a> ImagePull<'a> {
         let manifest_requests = nested_digests.iter().map(|nested_digest| {
             ReaderRequest::ResolveDigest(repository(), nested_digest.to_string())
         });
-        for request in manifest_requests.chain([ReaderRequest::CheckBlobs(
-            repository(),
-            digest.to_string(),
-            blob_digests,
-        )]) {
+        let blobs_request =
+            ReaderRequest::CheckBlobs(repository(), digest.to_string(), blob_digests);
+        for request in manifest_requests.chain([blobs_request]) {
             let mut retries = RetryBudget::new();
             while let Err(failure) = self.request_text(&request).await {
                 retries.wait_or_fail(failure).await?;
@@ -436,6 +432,7 @@ impl<'a> ImagePull<'a> {
             .clone()
             .map(|record| record.image)
             .filter(|image| image.digest == digest);
+        // Use the recorded image if `claim_entries` reports none of its entries as missing.
         let image = match recorded_image {
             Some(image) if self.claim_entries(image.cache_keys()).await?.is_empty() => image,
             _ => self.fetch_missing(digest).await?,
@@ -598,8 +595,8 @@ impl<'a> ImagePull<'a> {
     ) -> Result<PulledImage, ImageFailure> {
         let source = &self.source;
         let config = manifest::parse_config(config_bytes, node_architecture())?;
-        // overlayfs rejects duplicate directories. Of a repeated layer, keep only the highest copy,
-        // which covers the others.
+        // overlayfs rejects duplicate directories. If a layer is repeated, keep only its topmost
+        // copy, which hides the lower ones.
         let mut seen_digests = BTreeSet::new();
         blobs.reverse();
         blobs.retain(|blob| seen_digests.insert(blob.digest));
@@ -662,13 +659,8 @@ impl<'a> ImagePull<'a> {
         self.claim_entries(vec![key.clone()]).await?;
         let store = images.store.clone();
         let entry_key = key.clone();
-        let (uid, gid) = self
-            .source
-            .requester
-            .identity
-            .as_ref()
-            .map(|identity| (identity.uid, identity.gid))
-            .unzip();
+        let identity = self.source.requester.identity.as_ref();
+        let (uid, gid) = identity.map(|identity| (identity.uid, identity.gid)).unzip();
         let should_keep_blob = false;
         let prepare = move || {
             // Check under the lock before clearing the entry: running jobs may have it mounted.

@@ -18,6 +18,7 @@ use nix::sys::stat::Mode;
 use nix::unistd::fchdir;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::ffi::OsStr;
 use std::ops::ControlFlow;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -87,6 +88,14 @@ struct ResolvedPath<'a> {
     base: Option<BaseDirectory>,
     /// Relative to `base`, or absolute if `base` is `None`.
     path: PathBuf,
+}
+
+/// Where an output's path leads once its symlinks are followed.
+enum OutputLocation {
+    /// A path that can be collected. The fields are those of [`ResolvedPath`].
+    Collectable { base: Option<BaseDirectory>, path: PathBuf },
+    /// The target of a symlink that leaves the output's base directory.
+    OutsideBase(PathBuf),
 }
 
 impl Collector {
@@ -168,32 +177,32 @@ impl Collector {
     /// a warning for the user.
     fn resolve_path<'a>(&self, output: &'a PathOutput) -> Result<Option<ResolvedPath<'a>>, String> {
         let declared_path = &output.declared_path;
-        // `Ok(Ok(..))` is the output's base directory, if any, and its path. `Ok(Err(..))` is the
-        // target of a symlink that leaves the base directory.
-        let location_or_outside_target = match &output.source {
+        let location = match &output.source {
             OutputSource::Volume => {
                 return Err(format!("{declared_path} is on a volume, so it is not collected"));
             }
-            OutputSource::UserDirectory => {
-                fs::canonicalize(&output.job_path).map(|canonical_path| Ok((None, canonical_path)))
-            }
+            OutputSource::UserDirectory => fs::canonicalize(&output.job_path)
+                .map(|path| OutputLocation::Collectable { base: None, path }),
             OutputSource::BaseDirectory(path_in_base) => {
                 self.change_directory(path_in_base.base).and_then(|base| {
                     let relative_path = Path::new(".").join(&path_in_base.path);
                     let canonical_path =
                         real_path(&open(&relative_path, OFlag::O_PATH, Mode::empty())?)?;
                     Ok(match canonical_path.strip_prefix(real_path(base)?) {
-                        Ok(relative_to_base) => {
-                            Ok((Some(path_in_base.base), Path::new(".").join(relative_to_base)))
-                        }
-                        Err(_) => Err(canonical_path),
+                        Ok(relative_to_base) => OutputLocation::Collectable {
+                            base: Some(path_in_base.base),
+                            path: Path::new(".").join(relative_to_base),
+                        },
+                        Err(_) => OutputLocation::OutsideBase(canonical_path),
                     })
                 })
             }
         };
-        match location_or_outside_target {
-            Ok(Ok((base, path))) => Ok(Some(ResolvedPath { output, base, path })),
-            Ok(Err(canonical_path)) => {
+        match location {
+            Ok(OutputLocation::Collectable { base, path }) => {
+                Ok(Some(ResolvedPath { output, base, path }))
+            }
+            Ok(OutputLocation::OutsideBase(canonical_path)) => {
                 let canonical_path = canonical_path.display();
                 Err(format!(
                     "{declared_path} links to {canonical_path}, outside the working directory; \
@@ -278,14 +287,11 @@ impl Collector {
             return Ok(self.baseline.is_new(root.entry(), baseline_path));
         }
         let stop_at_first = &mut |_: &Path| ControlFlow::Break(());
+        let skip_nothing = |_: &OsStr| false;
+        let directory = root.entry().open_directory()?;
         Ok(self
             .baseline
-            .for_each_new_file(
-                root.entry().open_directory()?,
-                baseline_path,
-                &|_| false,
-                stop_at_first,
-            )
+            .for_each_new_file(directory, baseline_path, &skip_nothing, stop_at_first)
             .is_break())
     }
 
@@ -311,11 +317,12 @@ impl Collector {
         let mut outcome = Ok(());
         let _ = scanned.for_each_new_file(directory, &self.baseline, &mut |path| {
             let mut target = destination.join(scanned.stored_path(path));
-            // The working directory may have a file with the stored name of one from above it.
+            // A file from above the working directory gets a prefixed name, which a file of the
+            // working directory may already have. Append underscores until the name is free.
             while scanned.is_above_workdir() && target.symlink_metadata().is_ok() {
                 target.as_mut_os_string().push("_");
             }
-            // If this fails, so does the transfer, which reports it.
+            // If the parent cannot be created, the transfer fails and reports the error.
             let _ = target.parent().map(fs::create_dir_all);
             let move_result = transfer(path, &target, TransferMode::Move);
             if outcome.is_ok() {

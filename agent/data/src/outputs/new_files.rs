@@ -60,8 +60,8 @@ impl Baseline {
 
     /// Calls `on_new_file` with each new file or symlink below an open directory, until it returns
     /// `Break`. The reported paths start with `prefix`, the directory's path relative to the root
-    /// of the uploaded code. Generated directories, and the top-level entries whose names
-    /// `is_skipped` accepts, are ignored.
+    /// of the uploaded code. Ignores generated directories, and the top-level entries for whose
+    /// names `is_skipped` returns true.
     pub(super) fn for_each_new_file(
         &self,
         directory: OwnedFd,

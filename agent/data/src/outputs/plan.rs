@@ -37,8 +37,8 @@ pub struct CollectionPlan {
     /// The outputs that are declared as paths.
     #[n(3)]
     pub outputs: Vec<PathOutput>,
-    /// The directory to scan for undeclared files; `None` if the working directory outlives the
-    /// job.
+    /// The directory to scan for undeclared files: the job's code directory or, if the job has no
+    /// code, its working directory. `None` if that directory outlives the assignment.
     #[n(4)]
     pub undeclared_files_root: Option<PathInBase>,
     /// The name of the output that receives the undeclared files.

@@ -1,5 +1,8 @@
 //! The directories in which undeclared files are found: the working directory, and those above it
 //! that are deleted with the assignment.
+//!
+//! For a job with uploaded code, *working directory* here means the code directory, even if the
+//! ranks start elsewhere.
 
 use super::new_files::Baseline;
 use super::plan::{BaseDirectory, PathInBase};
@@ -25,7 +28,8 @@ pub(super) struct ScannedDirectory {
     child_name: Option<OsString>,
 }
 
-/// The working directory `root`, and the directories above it that a job may write results to.
+/// The working directory `root`, followed by the directories above it that a job may write results
+/// to, the nearest first.
 pub(super) fn scanned_directories(root: &PathInBase) -> Vec<ScannedDirectory> {
     let path = Path::new(&root.path);
     let may_hold_results = |parent: &Path| match root.base {
@@ -60,12 +64,14 @@ impl ScannedDirectory {
         baseline: &Baseline,
         on_new_file: &mut dyn FnMut(&Path) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
-        // No uploaded path begins with `./`, so a file above the code is never taken for one.
+        // The baseline looks up each path among the uploaded files. No uploaded path begins with
+        // `./`, so that prefix keeps a file above the code from matching one.
         let prefix = Path::new(if self.is_above_workdir() { "." } else { "" });
         baseline.for_each_new_file(directory, prefix, &|name| self.skips(name), on_new_file)
     }
 
-    /// The path among the undeclared files at which a file of this directory is stored.
+    /// The path at which a file of this directory is stored in the output for undeclared files.
+    /// Files from above the working directory get a prefix: `../results` becomes `_up1_results`.
     pub(super) fn stored_path(&self, path: &Path) -> PathBuf {
         if !self.is_above_workdir() {
             return path.into();
@@ -80,9 +86,9 @@ impl ScannedDirectory {
         let is_in_image = self.location.base == BaseDirectory::WritableLayer;
         // In an image, a directory above the working directory may be a home directory, with
         // credentials in files such as `.netrc`.
-        let holds_settings = self.is_above_workdir() && name.as_bytes().starts_with(b".");
+        let is_hidden_above_workdir = self.is_above_workdir() && name.as_bytes().starts_with(b".");
         self.child_name.as_deref() == Some(name)
-            || is_in_image && holds_settings
+            || is_in_image && is_hidden_above_workdir
             || is_in_image && self.location.path.is_empty() && is_system_directory(name)
     }
 }
@@ -136,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn the_root_of_an_image_contributes_only_its_other_directories() {
+    fn the_scan_of_an_images_root_skips_system_hidden_and_already_scanned_directories() {
         let root = &scanned(BaseDirectory::WritableLayer, "app/src")[2];
         let skipped = ["app", "usr", ".config", "results"].map(|name| root.skips(name.as_ref()));
         assert_eq!(skipped, [true, true, true, false]);

@@ -16,7 +16,7 @@ pub struct Activation {
     pub variables: Vec<(String, String)>,
     /// Warnings about how the environment differs from the job's request.
     pub warnings: Vec<String>,
-    /// The installed distributions, as `name-version`.
+    /// The distributions in the cached environment, as `name-version`. A long list is truncated.
     pub packages: Vec<String>,
 }
 

@@ -86,8 +86,8 @@ impl EnvironmentBuilder<'_> {
             let entry_path = entry.path().to_path_buf();
             let (record, job_fingerprint) = if entry.is_complete() {
                 entry.touch().map_err(PackageFailure::write_error_at(&entry_path))?;
-                // A key that was reported to the shim protects its entry from eviction. So unlock
-                // the entry, and other jobs need not wait for this job's build.
+                // Unlock the entry, so that other jobs need not wait while this job builds its
+                // projects. The key was reported to the shim, so the entry cannot be evicted.
                 drop(entry);
                 let record = EnvironmentRecord::read(&entry_path)?;
                 let job_fingerprint =
@@ -123,9 +123,10 @@ impl EnvironmentBuilder<'_> {
             self.main_installer.cache_key_parts().into_iter().chain(preinstall_key_parts).collect();
         // Preinstalled projects are copied into the environment, so the key must then cover the
         // job's code.
-        let has_copied_projects =
+        let has_preinstalled_projects =
             self.preinstaller.iter().any(|installer| !installer.packages.projects.is_empty());
-        let code_hash: &[u8] = if has_copied_projects { &self.request.code_hash } else { &[] };
+        let code_hash: &[u8] =
+            if has_preinstalled_projects { &self.request.code_hash } else { &[] };
         compute_key(key_parts.iter().map(String::as_bytes).chain([options.as_bytes(), code_hash]))
     }
 
@@ -157,14 +158,14 @@ impl EnvironmentBuilder<'_> {
                 &overlay::installed_distributions(&directory),
             ));
         }
-        let copied_projects =
+        let preinstalled_projects =
             self.preinstaller.iter().flat_map(|installer| &installer.packages.projects);
-        let copied_projects: Vec<&Path> =
-            copied_projects.map(|project| Path::new(&project.path)).collect();
+        let preinstalled_projects: Vec<&Path> =
+            preinstalled_projects.map(|project| Path::new(&project.path)).collect();
         let discovered_projects =
             overlay::projects_installed_from(&packages.code_directory, &directory).into_iter();
         let discovered_projects = discovered_projects
-            .filter(|project| !copied_projects.contains(&Path::new(&project.path)));
+            .filter(|project| !preinstalled_projects.contains(&Path::new(&project.path)));
         record.projects = overlay::merge_projects(&packages.projects, discovered_projects);
         record.requirements_fingerprint =
             self.fill_overlay(state, entry.path(), &record.projects)?;

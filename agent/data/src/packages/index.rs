@@ -121,7 +121,7 @@ pub(super) fn configure_uv(
     for (config_key, pip_variable, uv_variable) in EQUIVALENT_SETTINGS {
         let is_index_setting = config_key.ends_with("index-url");
         // If the job's package file, such as `requirements.txt`, sets the index, pip prefers that
-        // to its variables. uv prefers its variables, so they must stay unset.
+        // to its variables. uv would prefer its own variables to the file, so leave them unset.
         if variables.contains_key(uv_variable)
             || is_index_setting && (job_replaces_uv_index || packages.replaces_index)
         {
@@ -154,32 +154,35 @@ pub(super) fn configure_uv(
         .is_some_and(|value| matches!(&*value.to_lowercase(), "1" | "true" | "yes" | "on"))
 }
 
-/// The configuration files of pip and of uv, each in increasing order of precedence.
-fn config_files(home: &Path) -> ([PathBuf; 4], [PathBuf; 2]) {
-    let pip_files = [
+/// The configuration files of pip, in increasing order of precedence.
+fn pip_config_files(home: &Path) -> [PathBuf; 4] {
+    [
         "/etc/xdg/pip/pip.conf".into(),
         "/etc/pip.conf".into(),
         home.join(".pip/pip.conf"),
         home.join(".config/pip/pip.conf"),
-    ];
-    (pip_files, ["/etc/uv/uv.toml".into(), home.join(".config/uv/uv.toml")])
+    ]
+}
+
+/// The configuration files of uv, in increasing order of precedence.
+fn uv_config_files(home: &Path) -> [PathBuf; 2] {
+    ["/etc/uv/uv.toml".into(), home.join(".config/uv/uv.toml")]
 }
 
 /// The system's and the user's pip settings, for translation to uv. Empty if uv has a configuration
 /// file of its own.
 pub(super) fn read_pip_config(home: &Path) -> Variables {
-    let (pip_files, uv_files) = config_files(home);
-    if uv_files.iter().any(|path| path.exists()) {
+    if uv_config_files(home).iter().any(|path| path.exists()) {
         return Variables::new();
     }
+    let pip_files = pip_config_files(home);
     let texts = pip_files.iter().filter_map(|path| fs::read_to_string(path).ok());
     texts.flat_map(|text| parse_pip_conf(&text)).collect()
 }
 
 /// The contents of all configuration files of pip and uv.
 pub(super) fn read_config_texts(home: &Path) -> impl Iterator<Item = String> {
-    let (pip_files, uv_files) = config_files(home);
-    let files = pip_files.into_iter().chain(uv_files);
+    let files = pip_config_files(home).into_iter().chain(uv_config_files(home));
     files.map(|path| fs::read_to_string(path).unwrap_or_default())
 }
 

@@ -452,6 +452,7 @@ impl<'a> Installer<'a> {
         }
         let diagnose = |output: &str| diagnosis::diagnose(self.packages, output);
         let mut failure = diagnose(&output);
+        // pip also finds no versions of a package if the index fails, which is not the job's fault.
         if let Some(requirement) =
             diagnosis::requirement_without_versions(&output).filter(|_| failure.is_job_error())
         {

@@ -40,6 +40,14 @@ pub(super) struct Overlay {
     prefix: PathBuf,
 }
 
+/// The metadata files of a project that is installed in the overlay.
+struct ProjectMetadata {
+    /// The text of its `METADATA` or `PKG-INFO`.
+    core_metadata: String,
+    /// The text of its `requires.txt`; empty unless the project is an egg.
+    egg_requirements: String,
+}
+
 impl LocalProject {
     /// The line of a requirements file that installs this project.
     pub(super) fn requirement_line(&self, code_directory: &Path) -> String {
@@ -90,7 +98,7 @@ impl Overlay {
         };
         self.read_metadata()
             .iter()
-            .filter_map(|(core_metadata, _)| name_in(core_metadata))
+            .filter_map(|metadata| name_in(&metadata.core_metadata))
             .collect()
     }
 
@@ -98,7 +106,7 @@ impl Overlay {
     /// does not contain the job's directory, so it can be compared between jobs.
     pub(super) fn installed_projects_fingerprint(&self, projects: &[LocalProject]) -> String {
         let mut lines = self.project_names();
-        for (core_metadata, egg_requirements) in self.read_metadata() {
+        for ProjectMetadata { core_metadata, egg_requirements } in self.read_metadata() {
             let headers = core_metadata.lines().take_while(|line| !line.is_empty());
             let requirements =
                 headers.filter(|line| REQUIREMENT_FIELDS.iter().any(|name| line.starts_with(name)));
@@ -110,10 +118,11 @@ impl Overlay {
         lines.join("\n").replace(&*self.code_directory.to_string_lossy(), "")
     }
 
-    /// The core metadata of each installed project, and its `requires.txt` if it is an egg.
-    fn read_metadata(&self) -> Vec<(String, String)> {
-        let read_text =
-            |path: PathBuf| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into();
+    /// The metadata of each installed project.
+    fn read_metadata(&self) -> Vec<ProjectMetadata> {
+        let read_text = |path: PathBuf| {
+            String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned()
+        };
         let links = site_packages_entries(&self.prefix, "egg-link").into_iter();
         let linked_eggs = links.flat_map(|link| {
             let name = link.file_stem().unwrap_or_default().to_string_lossy();
@@ -126,11 +135,16 @@ impl Overlay {
             })
         });
         let eggs = site_packages_entries(&self.prefix, "egg-info").into_iter().chain(linked_eggs);
-        let eggs =
-            eggs.map(|egg| (read_text(egg.join("PKG-INFO")), read_text(egg.join("requires.txt"))));
+        let eggs = eggs.map(|egg| ProjectMetadata {
+            core_metadata: read_text(egg.join("PKG-INFO")),
+            egg_requirements: read_text(egg.join("requires.txt")),
+        });
         let wheels = site_packages_entries(&self.prefix, "dist-info").into_iter();
         wheels
-            .map(|dist_info| (read_text(dist_info.join("METADATA")), String::new()))
+            .map(|dist_info| ProjectMetadata {
+                core_metadata: read_text(dist_info.join("METADATA")),
+                egg_requirements: String::new(),
+            })
             .chain(eggs)
             .collect()
     }

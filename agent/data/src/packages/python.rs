@@ -87,6 +87,7 @@ pub(super) fn find_interpreter(
     })?;
     let range = request.requires_python.as_deref().unwrap_or_default();
     if pinned_path.is_none() && !range_allows(range, python.version_number()) {
+        // The default interpreter is outside the range. Try the node's others, the newest first.
         let versioned_paths = MINOR_VERSIONS
             .rev()
             .filter_map(|minor| find_program(&format!("python3.{minor}"), search_path));
@@ -131,7 +132,8 @@ fn version_components(version: &str) -> Vec<u32> {
     numeric_prefix.split('.').map_while(|part| part.parse().ok()).collect()
 }
 
-/// Whether a version is in a range such as `>=3.10,<3.13` (PEP 440).
+/// Whether a version is in a range such as `>=3.10,<3.13` (PEP 440). An empty range, or a clause
+/// with an unknown operator, allows every version.
 fn range_allows(range: &str, version: &str) -> bool {
     let actual_version = version_components(version);
     range.split(',').all(|clause| {

@@ -22,7 +22,8 @@ pub(super) struct RequestedPackages {
     pub(super) format: DependencyFormat,
     /// The job's code directory.
     pub(super) code_directory: PathBuf,
-    /// The package file, relative to `code_directory`.
+    /// The package file, relative to `code_directory`. The `python.preinstall` list has no file, so
+    /// the name of that field is used instead, for messages.
     pub(super) package_file: String,
     /// The directory in which the installer runs. Relative paths start there.
     pub(super) working_directory: PathBuf,
@@ -31,7 +32,8 @@ pub(super) struct RequestedPackages {
     pub(super) requirement_lines: Vec<String>,
     /// The allowed versions of packages, as lines of a constraints file.
     pub(super) version_constraints: Vec<String>,
-    /// All inputs that determine what is installed, for the cache key.
+    /// The inputs of the cache key that come from the requirements and the files that they name.
+    /// `Installer::cache_key_parts` adds the installer and its settings.
     pub(super) cache_key_parts: Vec<String>,
     /// The Python projects in the job's code that the package file installs, as with `-e .`.
     pub(super) projects: Vec<LocalProject>,
@@ -195,8 +197,9 @@ impl RequestedPackages {
         Ok(())
     }
 
-    /// Adds the inputs outside the package file: uv's settings, and the sizes and modification
-    /// times of `external_files`.
+    /// Sets `replaces_index` and `specifies_index`. Also adds the inputs from outside the package
+    /// file to the cache key: the dependency settings in `pyproject.toml` and `uv.toml`, and the
+    /// sizes and modification times of `external_files`.
     fn add_external_inputs(&mut self) {
         let uv_indexes = pyproject::read_uv_indexes(&self.working_directory);
         let index_lines = || self.index_lines.iter();
@@ -210,8 +213,8 @@ impl RequestedPackages {
     }
 
     /// Makes `self` install `lines` before `main_packages`, with the same indexes and version
-    /// constraints. Without the constraints, it could install a version that `main_packages` then
-    /// replaces, after other packages were built against it.
+    /// constraints. Without the constraints, other packages could be built against a preinstalled
+    /// version that `main_packages` then replaces.
     fn configure_as_preinstall(
         &mut self,
         main_packages: &RequestedPackages,

@@ -311,7 +311,9 @@ fn option_value<'a>(line: &'a str, names: &[&str]) -> Option<&'a str> {
         let is_long = name.starts_with("--");
         let has_separator = rest.starts_with(['=', ' ', '\t']);
         let value = rest.trim_start_matches(['=', ' ', '\t']).trim();
-        (has_separator || !is_long && !rest.starts_with('-')).then_some(value.trim_matches('"'))
+        // A short option needs no separator, as in `-rbase.txt`.
+        let has_attached_value = !is_long && !rest.starts_with('-');
+        (has_separator || has_attached_value).then_some(value.trim_matches('"'))
     })
 }
 

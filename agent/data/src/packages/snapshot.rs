@@ -2,8 +2,8 @@
 //! builds nothing. The result is the overlay (the directory that the projects are installed into),
 //! and the files that the builds wrote into the code directory.
 //!
-//! The overlay and the code directory have the same parent, which is called the scratch directory
-//! here. The next job has another one, so the old path is replaced in text files and symlinks.
+//! The overlay and the code directory have the same parent, the *build root*. The next job has a
+//! different build root, so the old path is replaced in text files and symlinks.
 
 use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
@@ -14,9 +14,9 @@ use yard_agent_base::elf;
 
 /// The directory in a cache entry that holds the saved files.
 const SAVED_FILES_SUBDIRECTORY: &str = "files";
-/// The file in a cache entry that holds the path of the scratch directory in which the build ran.
-const ORIGINAL_SCRATCH_PATH_FILE: &str = "origin";
-/// The size limit of files in which the scratch directory's path is replaced.
+/// The file in a cache entry that holds the path of the build root in which the build ran.
+const ORIGINAL_BUILD_ROOT_FILE: &str = "origin";
+/// The size limit of files in which the build root's path is replaced.
 const RELOCATED_FILE_BYTES_MAX: u64 = 8 << 20;
 
 /// The sizes and modification times of a code directory's files before any build.
@@ -46,51 +46,53 @@ impl CodeSnapshot {
     /// Copies the overlay, and the files that are new or changed since the snapshot, into a cache
     /// entry. Returns false, and saves nothing, if they would not work in another directory.
     pub(super) fn save_build(&self, overlay: &Path, cache_entry: &Path) -> io::Result<bool> {
-        let scratch = scratch_directory(&self.code_directory);
+        let build_root = build_root_of(&self.code_directory);
         let mut built_files = list_files(&self.code_directory);
         built_files.retain(|(path, metadata)| {
             self.original_stamps.get(path) != Some(&file_stamp(metadata))
         });
         built_files.extend(list_files(overlay));
-        // A binary whose `RUNPATH` names the scratch directory cannot be relocated. Entries that
-        // start with `$ORIGIN` are relative to the binary, and so are harmless. Pretending that the
-        // binary is stored outside the scratch directory keeps them from matching.
+        // A binary whose `RUNPATH` names the build root cannot be relocated. Entries that start
+        // with `$ORIGIN` are relative to the binary, and so are harmless. To keep those from
+        // matching, pretend that the binary is stored outside the build root.
         let pretended_binary_path = Path::new("/program");
-        let has_scratch_run_path = |(path, metadata): &(PathBuf, Metadata)| {
-            let is_in_scratch =
-                |library_directory: &PathBuf| library_directory.starts_with(scratch);
+        let has_run_path_in_build_root = |(path, metadata): &(PathBuf, Metadata)| {
+            let is_in_build_root =
+                |library_directory: &PathBuf| library_directory.starts_with(build_root);
             metadata.is_file()
-                && elf::run_path_directories(pretended_binary_path, path).iter().any(is_in_scratch)
+                && elf::run_path_directories(pretended_binary_path, path)
+                    .iter()
+                    .any(is_in_build_root)
         };
-        if built_files.iter().any(has_scratch_run_path) {
+        if built_files.iter().any(has_run_path_in_build_root) {
             return Ok(false);
         }
-        copy_files(&built_files, scratch, &cache_entry.join(SAVED_FILES_SUBDIRECTORY), None)?;
+        copy_files(&built_files, build_root, &cache_entry.join(SAVED_FILES_SUBDIRECTORY), None)?;
         fs::write(
-            cache_entry.join(ORIGINAL_SCRATCH_PATH_FILE),
-            scratch.as_os_str().as_encoded_bytes(),
+            cache_entry.join(ORIGINAL_BUILD_ROOT_FILE),
+            build_root.as_os_str().as_encoded_bytes(),
         )?;
         Ok(true)
     }
 
     /// Restores a build from a cache entry that [`Self::save_build`] wrote. `code_directory`
-    /// belongs to another job with the same code, whose scratch directory receives the files.
+    /// belongs to another job with the same code, whose build root receives the files.
     pub(super) fn restore_build(cache_entry: &Path, code_directory: &Path) -> io::Result<()> {
-        let scratch = scratch_directory(code_directory);
+        let build_root = build_root_of(code_directory);
         let saved_directory = cache_entry.join(SAVED_FILES_SUBDIRECTORY);
-        let old_prefix = fs::read_to_string(cache_entry.join(ORIGINAL_SCRATCH_PATH_FILE))? + "/";
-        let new_prefix = format!("{}/", scratch.display());
+        let old_prefix = fs::read_to_string(cache_entry.join(ORIGINAL_BUILD_ROOT_FILE))? + "/";
+        let new_prefix = format!("{}/", build_root.display());
         copy_files(
             &list_files(&saved_directory),
             &saved_directory,
-            scratch,
+            build_root,
             Some((&old_prefix, &new_prefix)),
         )
     }
 }
 
 /// The directory that holds a job's code directory and its overlay.
-fn scratch_directory(code_directory: &Path) -> &Path {
+fn build_root_of(code_directory: &Path) -> &Path {
     code_directory.parent().unwrap_or(code_directory)
 }
 

@@ -1,3 +1,5 @@
+//! Tests of the path checker, with a shell script in place of the check program.
+
 use super::*;
 use std::fs;
 use std::os::unix::fs::PermissionsExt;

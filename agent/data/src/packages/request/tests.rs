@@ -1,3 +1,5 @@
+//! Tests of reading a job's package file and Python options.
+
 use super::*;
 
 const PROJECT_SECTION: &str =
