@@ -11,11 +11,11 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::batch::Batch;
 use yard_common::spec::placeholder::INPUT_PREFIX;
 
-/// Reads the job's manifest if it is in the upload, and else checks its extension. Returns
-/// warnings about its items.
+/// Reads the job's manifest, and returns warnings about its items. If the manifest is not among the
+/// uploaded files, only its extension is checked.
 ///
 /// # Errors
-/// If workers could not read the manifest.
+/// If the job's workers would be unable to read the manifest.
 pub(crate) fn check(
     spec: &JobSpec,
     code_root: Option<&Path>,
@@ -26,18 +26,19 @@ pub(crate) fn check(
     };
     let items = batch.items.as_str();
     let uploaded_path = path_in_upload(spec, batch).filter(|_| spec.code.is_some());
-    // An input that is a single file has its extension only in the input's path.
+    // The extension determines the format. Prefer the resolved path, because `items` has no
+    // extension if it is only the variable of an input that is a single file.
     let name = uploaded_path.as_deref().and_then(Path::to_str).unwrap_or(items);
     let generated_file = uploaded_path.as_ref().and_then(|path| generated_files.get(path));
     let local_path = code_root.zip(uploaded_path.as_ref()).map(|(root, path)| root.join(path));
     let local_file = local_path.as_ref().filter(|path| path.is_file()).map(File::open);
-    let visible_path = local_path.as_deref().unwrap_or(Path::new(items));
-    let outcome = match (generated_file, local_file) {
+    let path_on_this_host = local_path.as_deref().unwrap_or(Path::new(items));
+    let read_result = match (generated_file, local_file) {
         (Some(bytes), _) => read_all(name, &bytes[..]),
         (None, Some(Ok(file))) => read_all(name, file),
-        _ if visible_path.is_dir() => Ok(Vec::new()),
-        // Spark gives this extension to directories.
-        _ if !visible_path.exists() && name.ends_with(".parquet") => Ok(vec![format!(
+        _ if path_on_this_host.is_dir() => Ok(Vec::new()),
+        // Spark writes directories with this extension, so such a path may be valid on the nodes.
+        _ if !path_on_this_host.exists() && name.ends_with(".parquet") => Ok(vec![format!(
             "{items} must be a directory, whose files are the items; end the path with /, or \
              pass a Parquet file to yard.score in Python"
         )]),
@@ -48,7 +49,7 @@ pub(crate) fn check(
             });
         }
     };
-    match outcome {
+    match read_result {
         Ok(warnings) => {
             Ok(warnings.iter().map(|warning| format!("batch.items: {warning}")).collect())
         }
@@ -65,7 +66,8 @@ fn read_all(name: &str, source: impl Read) -> Result<Vec<String>, ManifestError>
     Ok(reader.warnings())
 }
 
-/// The path of `batch.items` relative to the root of the code; `None` if it is not below that.
+/// The path of `batch.items` relative to the uploaded directory; `None` if it is outside of that
+/// directory.
 fn path_in_upload(spec: &JobSpec, batch: &Batch) -> Option<PathBuf> {
     let (base, rest) = match batch.split_items_variable() {
         None => (spec.workdir.as_ref().map_or("", |path| path.as_str()), batch.items.as_str()),

@@ -12,14 +12,15 @@ use yard_common::spec::run::Command;
 
 /// The extensions of scripts and of configuration files, which may name the checkpoint directory.
 const SOURCE_EXTENSIONS: [&str; 7] = ["py", "sh", "bash", "yaml", "yml", "json", "toml"];
-/// Texts of which a program that saves to the managed directory has at least one.
+/// A program that saves to the managed checkpoint directory contains at least one of these texts.
 const DIRECTORY_MARKERS: [&str; 3] = ["YARD_CHECKPOINT_DIR", Checkpoint::MANAGED_DIR, "yardwork"];
-/// The most files that are searched. A job with more gets no warning.
+/// The most files that are searched. A job with more is not warned about the directory.
 const SEARCHED_FILES_MAX: usize = 2_000;
-/// The size of the largest file that is searched. A larger one is taken for data.
+/// The size of the largest file that is searched. A larger one is assumed to be data.
 const SEARCHED_FILE_BYTES_MAX: u64 = 512 << 10;
 
-/// The warnings for a job. `bundle` is its uploaded code.
+/// The warnings for a job with managed checkpoints; empty for other jobs. `bundle` is the job's
+/// uploaded code.
 pub(crate) fn warnings(prepared: &PreparedJob, bundle: Option<&CodeBundle>) -> Vec<String> {
     let spec = &prepared.spec;
     let Some(checkpoint) = spec.checkpoint.as_ref().filter(|checkpoint| checkpoint.is_managed())
@@ -32,13 +33,14 @@ pub(crate) fn warnings(prepared: &PreparedJob, bundle: Option<&CodeBundle>) -> V
     let spec_text = spec.to_json();
     let named_files = named_source_files(spec, &workdir);
     let mut warnings = Vec::new();
-    // An image, or a generated file, may hold the program.
+    // Do not warn if the job has an image or generated files: the program may be in those, and
+    // they are not searched.
     if checkpoint.format.is_some()
-        && !mentions_directory(&spec_text)
+        && !mentions_managed_directory(&spec_text)
         && spec.container_image().is_none()
         && prepared.generated.is_empty()
         && let Some(files) = program_files(&named_files, bundle)
-        && !files.iter().any(|path| mentions_directory(&read_source(path)))
+        && !files.iter().any(|path| mentions_managed_directory(&read_source(path)))
     {
         warnings.push(
             "checkpoint: neither the command nor its code mentions $YARD_CHECKPOINT_DIR, and the \
@@ -54,7 +56,8 @@ pub(crate) fn warnings(prepared: &PreparedJob, bundle: Option<&CodeBundle>) -> V
     warnings
 }
 
-/// Refuses `checkpoint: huggingface` and the like, where `value` would be read as a directory.
+/// Refuses a format or a mode in the short form `checkpoint: VALUE`, as in
+/// `checkpoint: huggingface`. That form sets the directory, which is not what the user means.
 pub(crate) fn check_short_form(value: &str) -> Result<(), Error> {
     let key = match value {
         "published" => "mode",
@@ -79,7 +82,8 @@ fn best_model_warning(text: &str) -> Option<String> {
     )
 }
 
-/// Whether a flag, a keyword argument or a configuration key occurs without the value `false`.
+/// Whether `option` occurs in `text`, as a flag, a keyword argument or a configuration key, without
+/// the value `false` or `0`.
 fn is_enabled(text: &str, option: &str) -> bool {
     text.split(option).skip(1).any(|rest| {
         let value = rest.trim_start_matches([' ', '=', ':', '"', '\'', ',']);
@@ -87,7 +91,7 @@ fn is_enabled(text: &str, option: &str) -> bool {
     })
 }
 
-fn mentions_directory(text: &str) -> bool {
+fn mentions_managed_directory(text: &str) -> bool {
     DIRECTORY_MARKERS.iter().any(|marker| text.contains(marker))
 }
 
@@ -110,8 +114,9 @@ fn named_source_files(spec: &JobSpec, workdir: &Path) -> Vec<PathBuf> {
     sources.map(|path| workdir.join(path)).collect()
 }
 
-/// The files of the program: the uploaded code or, without it, the directories of the files that
-/// the command names. `None` if the program may have other files, or has too many.
+/// The source files to search: `named_files`, and all those of the uploaded code. Without an
+/// upload, the directories of `named_files` are listed instead. `None` if there are too many files,
+/// or if the program may be elsewhere: the commands name no file, or one that this host lacks.
 fn program_files(named_files: &[PathBuf], bundle: Option<&CodeBundle>) -> Option<Vec<PathBuf>> {
     if named_files.is_empty() || !named_files.iter().all(|path| path.is_file()) {
         return None;

@@ -90,8 +90,9 @@ pub(super) fn describe_breaker_cause(waste: &v1::PoolWaste, consecutive_failures
     }
 }
 
-/// Summarizes a gang's failed orders: their number and cost, and when the pool orders again. If
-/// only some machines of an order become ready, the pool gives them up, which *releases* the order.
+/// Summarizes a gang's failed orders: their number and cost, and when the pool orders again. An
+/// order is *released* if the pool gives up its ready machines because the rest did not become
+/// ready.
 pub(super) fn describe_failed_orders(gang: &v1::FailedOrders) -> String {
     let mut counts = Vec::new();
     if gang.failed_machines > 0 {

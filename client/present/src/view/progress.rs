@@ -122,7 +122,8 @@ fn failure_limit_warning(response: &GetJobResponse) -> Option<String> {
         .then(|| format!("search.max_failures ({limit}) is reached, so no more trials start"))
 }
 
-/// The estimated time until a batch scoring job has scored all items; `None` unless it is running.
+/// The estimated time until a batch scoring job has scored all items. `None` if the job is not
+/// running, has no items left, or has no measured rate.
 #[must_use]
 pub fn remaining_ms(response: &GetJobResponse) -> Option<u64> {
     let batch =

@@ -40,12 +40,12 @@ pub fn prepare_limit_note(old_queue: &v1::Queue, new_limit: v1::DurationLimit) -
 
 /// A warning if unfinished jobs have a higher priority than the queue now allows.
 pub fn priority_warning(response: &v1::GetQueueResponse) -> Option<String> {
-    jobs_above_warning(response.jobs_above_priority_max, "priority", "--priority")
+    jobs_above_maximum_warning(response.jobs_above_priority_max, "priority", "--priority")
 }
 
 /// A warning if unfinished jobs have a longer time limit than the queue now allows.
 pub fn time_limit_warning(response: &v1::GetQueueResponse) -> Option<String> {
-    jobs_above_warning(response.jobs_above_time_limit_max, "time limit", "--time-limit")
+    jobs_above_maximum_warning(response.jobs_above_time_limit_max, "time limit", "--time-limit")
 }
 
 /// The value of `--force-preemptible`.
@@ -57,7 +57,7 @@ pub fn forced_preemption_name(rules: &v1::QueueRules) -> &'static str {
     }
 }
 
-fn jobs_above_warning(job_count: u64, setting: &str, flag: &str) -> Option<String> {
+fn jobs_above_maximum_warning(job_count: u64, setting: &str, flag: &str) -> Option<String> {
     (job_count > 0).then(|| {
         format!(
             "the maximum {setting} does not apply to {} above it; to change a job: yard set JOB \
@@ -84,7 +84,8 @@ fn rule_lines(rules: &v1::QueueRules, time_limit_max_ms: Option<u64>) -> String 
     .concat()
 }
 
-/// The limit on a phase of a job, which the queue's maximum time limit may cap.
+/// Describes a queue's maximum stop time or preparation time. If the queue's maximum time limit is
+/// shorter, the text says that it caps `limit`.
 pub fn describe_limit(limit: Option<v1::DurationLimit>, time_limit_max_ms: Option<u64>) -> String {
     let Some(limit_ms) = limit.and_then(|limit| limit.limit_ms) else { return "unlimited".into() };
     let configured = format_duration(limit_ms);

@@ -41,9 +41,9 @@ pub fn removal_progress(member_id: u64, removal: &v1::DecommissionMemberResponse
     }
 }
 
-/// The findings of `yard doctor`: data that cannot be read, problems of history databases, and
-/// coordinators that cannot store their copies. Under-replication is not reported, since it is
-/// briefly normal for new data.
+/// The findings of `yard doctor`: data that cannot be read, problems with a history database or
+/// the bucket, and coordinators that cannot store their copies. Under-replication is not reported,
+/// since it is briefly normal for new data.
 pub fn findings(status: &v1::ReplicationStatusResponse) -> Vec<Finding> {
     let mut findings = Vec::new();
     for kind in &status.kinds {

@@ -95,7 +95,8 @@ pub fn fair_share_listing(fair_shares: &[v1::FairShare]) -> Listing {
     let highest_usage = fair_shares.iter().filter_map(usage_per_weight).max().unwrap_or(0).max(1);
     let or_dash = |text: String| if text.is_empty() { NONE.into() } else { text };
     let to_row = |fair_share: &v1::FairShare| {
-        // Coordinators before 0.17.0 report only the amounts.
+        // `guarantee` is absent for a user, and from coordinators before 0.17.0, which send only
+        // the guaranteed GPUs and CPUs.
         let guarantee = fair_share.guarantee.clone().unwrap_or_else(|| v1::Guarantee {
             gpu_parts: fair_share.guaranteed_gpu_parts,
             cpu_milli: fair_share.guaranteed_cpu_milli,
@@ -202,7 +203,7 @@ pub fn reservation_warnings(reservation: &v1::Reservation) -> impl Iterator<Item
         format!("reservation {name} has only {reserved_count} of {requested_count} nodes")
     });
     let describe_job = |job_id: &u64| {
-        // Coordinators before 0.17.0 send no stops.
+        // `stops` says when each job is preempted. Coordinators before 0.17.0 leave it empty.
         match reservation.stops.iter().find(|stop| stop.job_id == *job_id).map(|stop| stop.in_ms) {
             None => format!("job {job_id} at its start"),
             Some(0..1_000) => format!("job {job_id} now"),
@@ -212,7 +213,7 @@ pub fn reservation_warnings(reservation: &v1::Reservation) -> impl Iterator<Item
     let jobs = abbreviated_list(reservation.conflicting_job_ids.iter().map(describe_job));
     let preemption = (!jobs.is_empty()).then(|| format!("reservation {name} preempts {jobs}"));
     let late_stops = reservation.stops.iter().filter(|stop| stop.late_ms >= 1_000);
-    let delay = late_stops.clone().map(|stop| stop.late_ms).max().map(|late_ms| {
+    let late_start = late_stops.clone().map(|stop| stop.late_ms).max().map(|late_ms| {
         format!(
             "reservation {name} may get its nodes up to {} late, because of the time that these \
              jobs may take to stop: {}; `yard requeue --force JOB` kills a job",
@@ -220,7 +221,7 @@ pub fn reservation_warnings(reservation: &v1::Reservation) -> impl Iterator<Item
             abbreviated_list(late_stops.map(|stop| stop.job_id))
         )
     });
-    shortage.into_iter().chain(preemption).chain(delay)
+    shortage.into_iter().chain(preemption).chain(late_start)
 }
 
 // Former names, kept so that code written for earlier releases of the Rust SDK still compiles.

@@ -35,8 +35,8 @@ pub fn best_trial(search: &SearchStatus) -> Option<&Trial> {
     search.trials.first().filter(|_| search.has_best)
 }
 
-/// Updates the value and step of each running trial from the task's latest metrics, if they are
-/// newer, and in a search that ranks by the best value also better.
+/// Updates the value and step of each running trial if its task has reported the metric at a later
+/// step. In a search that ranks trials by their best value, the new value must also be better.
 pub fn update_running_trials(search: &mut SearchStatus, latest_metrics: &[v1::TaskMetrics]) {
     for trial in search.trials.iter_mut().filter(|trial| trial.state() == TrialState::Running) {
         let trial_metrics = latest_metrics.iter().filter(|metrics| metrics.task == trial.task);
@@ -155,14 +155,15 @@ pub fn explain_decision(search: &SearchStatus, task: u32) -> Option<String> {
         _ => return None,
     };
     let rung = trial.rungs_passed + 1;
-    let kind = if search.ranks_by_best { "best" } else { "last" };
+    let best_or_last = if search.ranks_by_best { "best" } else { "last" };
     Some(format!(
-        "the trial was {outcome} at rung {rung}; its {kind} {metric} was {value}, at step {step}"
+        "the trial was {outcome} at rung {rung}; its {best_or_last} {metric} was {value}, at step \
+         {step}"
     ))
 }
 
-/// Warnings about trials that failed or reported no usable value, and about a search without a
-/// useful result.
+/// Warnings about trials that failed, reported no usable value or were paused without a checkpoint,
+/// and about a search that has exhausted its budget or has no useful result.
 pub(super) fn warnings(job: &v1::Job, search: &SearchStatus) -> Vec<String> {
     let metric = &search.metric;
     let mut warnings = Vec::new();

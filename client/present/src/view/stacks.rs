@@ -1,4 +1,7 @@
 //! The output of `yard stacks`: a summary of where the ranks are, and each group's stack.
+//!
+//! A *group* is a set of ranks with the same stack. The *odd rank* is the rank that stands out from
+//! the others; the API calls it the culprit.
 
 use super::hang::{describe_culprit, describe_location, file_and_line, single_line};
 use crate::json::{self, to_value};
@@ -18,16 +21,17 @@ const COMPACT_RANGES_MAX: usize = 8;
 /// How much of the stacks is shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Detail {
-    /// All threads of the odd rank, and the main thread of other ranks. Library frames are folded.
+    /// Only the main thread of each group, unless the group has the odd rank or is the only one.
+    /// Library frames are folded.
     Compact,
     /// All threads and frames, with full paths.
     Full,
 }
 
-/// A group of ranks with the same stack, for a page that can fold it.
+/// A group of ranks with the same stack, for a web page that shows it as a collapsible section.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FoldedGroup {
-    /// The ranks, and where they are.
+    /// The ranks, and their location in the code.
     pub heading: String,
     /// Whether the odd rank is among the ranks.
     pub has_odd_rank: bool,
@@ -43,7 +47,7 @@ pub fn folded_groups(response: &v1::GetStacksResponse, groups_max: usize) -> Vec
         FoldedGroup {
             heading: heading(group, odd_rank, Detail::Compact),
             has_odd_rank: odd_rank.is_some(),
-            lines: thread_lines(&group.threads, /* has_all_threads */ true, Detail::Compact),
+            lines: thread_lines(&group.threads, /* shows_all_threads */ true, Detail::Compact),
         }
     };
     groups_with_culprit_first(response).into_iter().take(groups_max).map(fold).collect()
@@ -74,9 +78,9 @@ pub fn render(response: &v1::GetStacksResponse, detail: Detail) -> String {
     };
     for group in &groups[..shown_count] {
         let odd_rank = culprit.filter(|_| has_culprit(group, culprit));
-        let has_all_threads = detail == Detail::Full || odd_rank.is_some() || groups.len() == 1;
+        let shows_all_threads = detail == Detail::Full || odd_rank.is_some() || groups.len() == 1;
         lines.extend([String::new(), heading(group, odd_rank, detail)]);
-        lines.extend(thread_lines(&group.threads, has_all_threads, detail));
+        lines.extend(thread_lines(&group.threads, shows_all_threads, detail));
     }
     if shown_count < groups.len() {
         let omitted = text::count((groups.len() - shown_count) as u64, "more group");
@@ -92,8 +96,8 @@ pub fn render(response: &v1::GetStacksResponse, detail: Detail) -> String {
     lines.join("\n") + "\n"
 }
 
-/// Such as "31 ranks in `all_reduce` at train.py:212; rank 17 on n5 in `load_batch` at data.py:88".
-/// The largest group must come first.
+/// One line that says where the ranks are, such as "31 ranks in `all_reduce` at train.py:212; rank
+/// 17 on n5 in `load_batch` at data.py:88". The largest group must come first in `groups`.
 pub fn summary(groups: &[v1::StackGroup], culprit: Option<&v1::Culprit>) -> String {
     if groups.is_empty() {
         return "no rank's stack is available".into();
@@ -109,13 +113,13 @@ pub(super) fn describe_other_ranks(
     culprit: Option<&v1::Culprit>,
 ) -> Vec<String> {
     let mut parts = Vec::new();
-    let mut unnamed_count = 0;
+    let mut omitted_rank_count = 0;
     for group in groups {
         let count = rank_count(group) - u64::from(has_culprit(group, culprit));
         let location = describe_location(&group.function, &group.file, group.line);
         match (count, group.ranks.first()) {
             (0, _) => {}
-            _ if parts.len() >= SUMMARY_GROUPS_MAX => unnamed_count += count,
+            _ if parts.len() >= SUMMARY_GROUPS_MAX => omitted_rank_count += count,
             (1, Some(range)) if rank_count(group) == 1 => parts.push(format!(
                 "rank {} on {}{location}",
                 range.first,
@@ -127,8 +131,8 @@ pub(super) fn describe_other_ranks(
             _ => parts.push(format!("{}{location}", text::count(count, "rank"))),
         }
     }
-    if unnamed_count > 0 {
-        parts.push(format!("{} elsewhere", text::count(unnamed_count, "rank")));
+    if omitted_rank_count > 0 {
+        parts.push(format!("{} elsewhere", text::count(omitted_rank_count, "rank")));
     }
     parts
 }
@@ -153,9 +157,10 @@ fn has_culprit(group: &v1::StackGroup, culprit: Option<&v1::Culprit>) -> bool {
     let contains_culprit = |range: &v1::RankRange| {
         culprit.rank.checked_sub(range.first).is_some_and(|offset| offset < range.len)
     };
-    // Each job step numbers its own ranks, so the number alone does not identify one.
-    let is_in_step = group.step.is_empty() || group.function == culprit.function;
-    group.ranks.iter().any(contains_culprit) && is_in_step
+    // Each job step numbers its own ranks, so the number alone does not identify one. A culprit
+    // does not name its step, so the functions are compared instead.
+    let is_same_step = group.step.is_empty() || group.function == culprit.function;
+    group.ranks.iter().any(contains_culprit) && is_same_step
 }
 
 fn heading(group: &v1::StackGroup, odd_rank: Option<&v1::Culprit>, detail: Detail) -> String {
@@ -183,21 +188,25 @@ fn heading(group: &v1::StackGroup, odd_rank: Option<&v1::Culprit>, detail: Detai
     format!("{step}ranks {}{location} (showing {example}{mark})", ranges.join(","))
 }
 
-fn thread_lines(threads: &[v1::ThreadStack], has_all_threads: bool, detail: Detail) -> Vec<String> {
+fn thread_lines(
+    threads: &[v1::ThreadStack],
+    shows_all_threads: bool,
+    detail: Detail,
+) -> Vec<String> {
     let Some(main_thread) = threads.first() else { return vec!["  no stack".into()] };
-    let shown_threads = if has_all_threads { threads } else { &threads[..1] };
+    let shown_threads = if shows_all_threads { threads } else { &threads[..1] };
     let mut lines = Vec::new();
     let mut previous: Option<&v1::ThreadStack> = None;
     for thread in shown_threads {
         let process = format!("process {} ({})", thread.pid, single_line(&thread.process_name));
-        let owner = if previous.is_some_and(|previous| previous.pid == thread.pid) {
+        let thread_label = if previous.is_some_and(|previous| previous.pid == thread.pid) {
             format!("thread {} of process {}", single_line(&thread.thread_name), thread.pid)
         } else if thread.pid == main_thread.pid {
             process
         } else {
             format!("child {process}")
         };
-        lines.push(format!("  {owner}: {}", describe_state(thread)));
+        lines.push(format!("  {thread_label}: {}", describe_state(thread)));
         let is_repeated = previous.is_some_and(|previous| previous.frames == thread.frames);
         let stack = match detail {
             Detail::Full => thread.frames.iter().map(|frame| frame_line(frame, detail)).collect(),

@@ -8,8 +8,8 @@ const STEPS_PER_STATE_MAX: usize = 4;
 /// The most nodes of a step that are named.
 const NAMED_NODES_MAX: usize = 3;
 
-/// One line for each of the last few steps that wait, run or have failed, and a count of the
-/// others.
+/// One line for each of the last few failed, running and waiting steps. If that omits any step, a
+/// final line counts all steps by state.
 #[must_use]
 pub fn describe_notable(steps: &[v1::Step]) -> Vec<String> {
     let mut lines = Vec::new();
@@ -37,6 +37,7 @@ pub fn describe_notable(steps: &[v1::Step]) -> Vec<String> {
 
 fn describe(step: &v1::Step) -> String {
     let name = single_line(&step.name);
+    // A step has no number until it starts.
     let Some(number) = step.number else {
         let amounts = [(step.cpus, "CPU"), (step.gpus, "GPU")].into_iter();
         let amounts = amounts.filter(|(count, _)| *count > 0);
@@ -62,7 +63,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn unfinished_and_failed_steps_are_described_and_the_others_counted() {
+    fn unfinished_steps_are_described_and_all_steps_are_counted() {
         let step = |number, name: &str, state: v1::StepState| v1::Step {
             number,
             name: name.into(),

@@ -5,7 +5,7 @@ use super::report::Block;
 use crate::text;
 use yard_proto::v1;
 
-/// The most other jobs on the node that are named.
+/// The maximum number of other jobs on the straggler's node that are named.
 const OTHER_JOBS_NAMED_MAX: usize = 5;
 
 /// The part of an explanation that names the straggler.
@@ -26,7 +26,8 @@ pub(super) fn blocks(straggler: &v1::Straggler, now: v1::Stamp) -> Vec<Block> {
     blocks
 }
 
-/// What a node reports that can slow down a rank of the job `job_id`.
+/// Describes the possible causes of a slow rank of job `job_id` on a node: the node's health
+/// conditions, and its other jobs.
 pub fn node_facts(details: &v1::GetNodeResponse, job_id: u64) -> Vec<String> {
     let Some(node) = &details.node else { return Vec::new() };
     let describe_condition = |condition: &v1::HealthCondition| {
@@ -47,7 +48,8 @@ pub fn node_facts(details: &v1::GetNodeResponse, job_id: u64) -> Vec<String> {
     facts
 }
 
-/// Describes how many of its CPUs on a node a job uses. Both amounts are in thousandths.
+/// Compares a job's CPU use on one node with its allocation, and adds advice if it uses at least
+/// 90%. Both amounts are in thousandths of a CPU.
 pub fn describe_cpu_use(used_milli: u64, allocated_milli: u64) -> String {
     let is_saturated = used_milli >= allocated_milli - allocated_milli / 10;
     let advice = if is_saturated { ", and may be throttled; raise resources.cpus" } else { "" };

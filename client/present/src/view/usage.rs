@@ -1,4 +1,5 @@
-//! Usage reports with their keys, waiting times and periods.
+//! The listings and JSON of `yard usage`. A report's *keys* are the attributes by which its rows
+//! are grouped, such as the owner or the day. The API calls them `groups`.
 
 use super::{goodput, history};
 use crate::json::{self, to_value};
@@ -6,6 +7,9 @@ use crate::output::{Format, Listing, column};
 use crate::text::{self, NONE};
 use yard_common::spec::time::format_rfc3339;
 use yard_proto::v1;
+
+/// A placeholder title for the first column, which [`add_keys_and_period`] replaces.
+const PLACEHOLDER_TITLE: &str = "";
 
 /// The name of a key, such as `owner`.
 #[must_use]
@@ -28,21 +32,22 @@ pub fn items(report: &v1::UsageReportResponse, time_zone: &str) -> Vec<json::Usa
 #[must_use]
 pub fn listing(report: &v1::UsageReportResponse, time_zone: &str, format: Format) -> Listing {
     let items = items(report, time_zone);
-    let mut listing = history::usage_listing("", &report.rows, format);
+    let mut listing = history::usage_listing(PLACEHOLDER_TITLE, &report.rows, format);
     if format == Format::Csv {
         let titles = ["LOST-GPU-HOURS", "LOST-CPU-HOURS", "IDLE-GPU-HOURS"];
-        insert_numbers(&mut listing, &items, format, titles, |item| {
+        insert_number_columns(&mut listing, &items, format, titles, |item| {
             [item.lost_gpu_hours, item.lost_cpu_hours, item.idle_gpu_hours]
                 .map(|hours| format!("{hours:.6}"))
         });
         let titles = ["WAITS", "WAIT-TOTAL-MS", "WAIT-MAX-MS"];
-        insert_numbers(&mut listing, &items, format, titles, |item| {
+        insert_number_columns(&mut listing, &items, format, titles, |item| {
             [Some(item.wait_count), Some(item.wait_total_ms), item.wait_max_ms]
                 .map(|number| number.map(|number| number.to_string()).unwrap_or_default())
         });
     } else {
         let duration_cell = |wait_ms: Option<u64>| wait_ms.map_or(NONE.into(), text::duration);
-        insert_numbers(&mut listing, &items, format, ["WAITS", "WAIT-MEAN", "WAIT-MAX"], |item| {
+        let titles = ["WAITS", "WAIT-MEAN", "WAIT-MAX"];
+        insert_number_columns(&mut listing, &items, format, titles, |item| {
             let mean_ms = item.wait_total_ms.checked_div(item.wait_count);
             [item.wait_count.to_string(), duration_cell(mean_ms), duration_cell(item.wait_max_ms)]
         });
@@ -60,13 +65,14 @@ pub fn goodput_listing(
 ) -> Listing {
     let mut items = items(report, time_zone);
     items.retain(|item| item.goodput.is_some());
-    let mut listing = goodput::usage_listing("", &report.rows, format);
+    let mut listing = goodput::usage_listing(PLACEHOLDER_TITLE, &report.rows, format);
     add_keys_and_period(&mut listing, report, &items, format);
     listing
 }
 
-/// Adds columns before the bar of a table, or at the end of CSV. `items` has one item per row.
-fn insert_numbers<const N: usize>(
+/// Inserts right-aligned columns. In a table they precede the last column, which is the bar; in CSV
+/// they come last. `items` has one item per row.
+fn insert_number_columns<const N: usize>(
     listing: &mut Listing,
     items: &[json::Usage],
     format: Format,
@@ -81,7 +87,8 @@ fn insert_numbers<const N: usize>(
     }
 }
 
-/// Replaces the first column by one for each key, and appends the period to CSV.
+/// Replaces the first column by one for each key, and each row's JSON by its entry in `items`. For
+/// CSV, also appends columns for the row's period.
 fn add_keys_and_period(
     listing: &mut Listing,
     report: &v1::UsageReportResponse,

@@ -60,7 +60,8 @@ pub(super) fn translate(
     };
     if launcher == "tensorflow" {
         let default_count = u32::from(process_count > 1);
-        let server_count = toolkit.get("parameterServerCount").read_count(0, default_count)?;
+        let server_count =
+            toolkit.get("parameterServerCount").read_count(/* min */ 0, default_count)?;
         if process_count + server_count > 1 {
             let roles = tensorflow_roles(
                 node_count,

@@ -35,7 +35,8 @@ const CREDENTIAL_FILE_NAMES: [&str; 16] = [
     "pip.conf",
     "config.local",
 ];
-/// The directories in which tools store credentials. Every file directly in one is a candidate.
+/// The directories in which tools store credentials. Every file directly in one is a candidate,
+/// unless it is named like a template.
 const CREDENTIAL_DIRECTORIES: [&str; 7] =
     [".ssh", ".aws", ".azure", ".docker", ".kube", ".kaggle", ".huggingface"];
 /// Substrings that make a file name a candidate, if it also has one of the `DATA_EXTENSIONS`.
