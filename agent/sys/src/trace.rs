@@ -30,7 +30,7 @@ pub fn with_paused_thread<T>(tid: i32, inspect: impl FnOnce(&[u64]) -> T) -> Res
     result
 }
 
-/// Makes a request that takes no pointer.
+/// Makes a ptrace request that takes no pointer.
 fn request(request: libc::c_uint, tid: i32, data: usize) -> Result<(), Errno> {
     // SAFETY: the callers' requests do not access this process's memory.
     let result = unsafe { libc::ptrace(request, tid, ptr::null_mut::<libc::c_void>(), data) };
@@ -103,7 +103,8 @@ mod architecture {
         libc::SYS_writev,
     ];
 
-    /// Also restarts a system call that the thread entered just before it was interrupted.
+    /// Reads the registers in DWARF order. If the pause has made one of the `REPEATABLE_CALLS` fail
+    /// with `EINTR`, also makes the kernel restart that call when the thread resumes.
     pub(super) fn read_registers(tid: i32, was_interrupted: bool) -> Result<Vec<u64>, Errno> {
         let mut registers = get_registers(tid)?;
         if was_interrupted
@@ -123,8 +124,8 @@ mod architecture {
 mod architecture {
     use super::{Errno, get_registers};
 
-    /// A system call that failed with `EINTR` cannot be restarted here: its result has replaced its
-    /// first argument.
+    /// Reads the registers in DWARF order. Unlike on x86-64, a system call that failed with `EINTR`
+    /// cannot be restarted: its result has replaced its first argument.
     pub(super) fn read_registers(tid: i32, _was_interrupted: bool) -> Result<Vec<u64>, Errno> {
         let registers = get_registers(tid)?;
         Ok(registers.regs.into_iter().chain([registers.sp, registers.pc]).collect())

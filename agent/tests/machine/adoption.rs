@@ -118,7 +118,7 @@ fn a_job_runs_exactly_once_if_its_agent_is_killed_during_the_start() {
         for _ in 0..round * 2_000 {
             std::hint::spin_loop();
         }
-        // Then kill the agent immediately, or after one of three stages of the start.
+        // Then kill the agent immediately, or when the start has reached one of three points.
         let shim_dir = shim_directory(data_dir.path(), round);
         match round % 4 {
             0 => {}
@@ -215,7 +215,7 @@ async fn ranks_survive_a_graceful_agent_shutdown() {
     assert!(!is_alive(pid));
 }
 
-/// Runs with and without cgroups.
+/// The test runs with and without cgroups: the cgroup name `none` disables them.
 #[test]
 fn the_processes_of_a_killed_shim_are_killed_as_root() {
     for cgroup_override in [None, Some("none")] {
@@ -282,7 +282,8 @@ fn a_shim_that_died_while_no_agent_ran_is_reported_as_lost() {
     agent.kill();
 }
 
-/// No rank has started, so the shim's record has no exit that could carry the cause.
+/// A shim fences itself when its lease expires. Here no rank has started, so the shim's record has
+/// no exit from which the next agent could take the cause.
 #[test]
 fn a_prepared_shim_that_fenced_itself_while_no_agent_ran_reports_the_expired_lease() {
     let data_dir = DataDirectory::new();
@@ -403,7 +404,7 @@ fn the_shim_record_lists_the_started_processes() {
     agent.wait_until(&mut reports, |reports| reports.started_count(assignment_id(1)) == 1);
     let shim_record =
         RecordedState::read(&shim_directory(data_dir.path(), 1).join("record")).unwrap();
-    // The chain has one task, which has started.
+    // These counts are of tasks, not ranks. The chain has one task, which has started.
     assert_eq!(
         (
             shim_record.started_or_starting_count,

@@ -8,8 +8,8 @@ use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, TaskRange};
 use yard_core::agent::{Chain, ChainLink, DesiredPhase};
 
-/// Waits for the request file, and prints its content and mode, and the checkpoint directory. Task
-/// 0 leaves the file behind, and the other tasks remove it.
+/// Waits for the checkpoint request file. Then prints that file's content, its mode, and the
+/// checkpoint directory. Task 0 leaves the file behind, and the other tasks remove it.
 const WAIT_FOR_REQUEST_SCRIPT: &str = "until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done; \
                      cat $YARD_CHECKPOINT_REQUEST; stat -c %a $YARD_CHECKPOINT_REQUEST; \
                      [ $YARD_TASK_INDEX = 0 ] || rm $YARD_CHECKPOINT_REQUEST; \

@@ -69,6 +69,7 @@ async fn other_jobs_run_while_many_files_are_removed() {
     let trash = node.data_dir.path().join("trash");
     let mut job_count = 1;
     let mut longest_run = Duration::ZERO;
+    // Run at least one further job, and continue until the first job's files are deleted.
     while job_count == 1 || !is_empty(&trash) {
         let job_started_at = Instant::now();
         job_count += 1;

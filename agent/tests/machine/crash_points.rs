@@ -86,9 +86,9 @@ fn shim_pids(agent_pid: u32) -> Vec<i32> {
         .collect()
 }
 
-/// Runs a job, and kills the process whose threads `select_threads` returns, right before the `nth`
-/// use of `syscall`. Restarts the agent if it dies. Returns the exit cause, and how many times the
-/// command ran.
+/// Runs a job while tracing the threads that `select_threads` returns. Right before a traced
+/// thread's `nth` use of `syscall`, its process is killed. Restarts the agent if it dies. Returns
+/// the exit cause, and how many times the command ran.
 fn run_with_injected_kill(
     command: &str,
     select_threads: impl Fn(&AgentProcess) -> Vec<i32>,

@@ -1,4 +1,4 @@
-//! A node's disk: per-job quotas, the minimum of free space, and the size limit of logs. Tests
+//! A node's disk: per-job quotas, the minimum free space, and the size limit of logs. Tests
 //! whose names end in `_as_root` must be run as root.
 
 use crate::machine::harness::{

@@ -18,19 +18,19 @@ use yard_agent_shim::launch::TaskParams;
 /// Variables that differ between machines.
 const HOST_SPECIFIC_VARIABLES: [&str; 5] = ["HOME", "LOGNAME", "SHELL", "USER", "OMPI_MCA_mtl"];
 
-/// A fake launcher: prints its arguments and its environment, and starts nothing.
-const FAKE_LAUNCHER: &str = "#!/bin/sh\n\
+/// A fake `mpirun`: prints its arguments and its environment, and starts nothing.
+const FAKE_MPIRUN_SCRIPT: &str = "#!/bin/sh\n\
     for word; do at=$((at + 1)); printf 'word %02d=%s\\n' $at \"$word\"; done\n\
     tr '\\0' '\\n' </proc/$$/environ\n";
 
 /// Runs a job with a launcher, and returns the environments of its `command` and of its `prepare`
-/// command. The first is read from the log of `writer`.
+/// command. The environment of `command` is read from the log of `writer`.
 async fn capture_environments(launcher: &str, writer: WriterId) -> [BTreeMap<String, String>; 2] {
     // With `launch: custom`, the job's command runs once, and starts any further ranks itself.
     let rank_count = if launcher == "custom" { 1 } else { 2 };
     let tools_dir = tempfile::tempdir().unwrap();
     let program = tools_dir.path().join("mpirun");
-    std::fs::write(&program, FAKE_LAUNCHER).unwrap();
+    std::fs::write(&program, FAKE_MPIRUN_SCRIPT).unwrap();
     std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).unwrap();
     let search_path =
         format!("{}:{}", tools_dir.path().display(), DriverOptions::DEFAULT_JOB_SEARCH_PATH);

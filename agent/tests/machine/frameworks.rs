@@ -2,7 +2,7 @@
 //! that a gang's nodes share. The tests replace the frameworks' programs with fakes that print
 //! their arguments.
 //!
-//! The rendezvous port is always 20001: a base of 20000 plus the allocation's id.
+//! The rendezvous port is 20000 plus the allocation's id, and so 20001 in these tests.
 
 use crate::machine::harness::{
     DataDirectory, FIRST_TASK, TestNode, assignment_id, desired_entry, details_from_yaml,
@@ -122,6 +122,7 @@ async fn the_shared_directory_is_removed_with_the_job() {
     node.send_desired_set_verbatim(entries, vec![(assignment_id(1), job_assignment)]).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout), "a\n");
+    // The name contains the allocation id that `Gang::new` uses, which is 0.
     let job_shared_dir = shared_dir.path().join("yard-0");
     eventually("the job's shared directory is removed", || !job_shared_dir.exists());
 }

@@ -21,8 +21,9 @@ pub(crate) async fn start_nodes(count: u32) -> (tempfile::TempDir, Vec<TestNode>
     start_nodes_with(count, |_, _| ()).await
 }
 
-/// Starts nodes on which `mpirun`, not the shim, starts the ranks. The `mpirun` on their `PATH` is
-/// a wrapper script in the shared directory, so the shim finds no PMIx library next to it.
+/// Starts nodes on which `mpirun`, not the shim, starts the ranks. To start them itself, the shim
+/// needs the PMIx library next to `mpirun`. It finds none here, because the `mpirun` on the nodes'
+/// `PATH` is a wrapper script in the shared directory.
 async fn start_nodes_with_mpirun(count: u32) -> (tempfile::TempDir, Vec<TestNode>) {
     require_mpi();
     start_nodes_with(count, |shared_dir, options| {
@@ -175,7 +176,8 @@ async fn a_port_in_use_is_not_blamed_on_the_job() {
         .send_desired_set(vec![entry], vec![(assignment_id(PORT_TEST_ALLOCATION), details)])
         .await;
     nodes[0].wait_until(|reports| reports.is_reaped(assignment_id(PORT_TEST_ALLOCATION))).await;
-    // `Barrier` is the prepare step in which the nodes of a gang meet.
+    // An unavailable port counts as a failure of `Barrier`, the prepare step in which the nodes of
+    // a gang wait for each other.
     let cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
     assert_eq!(nodes[0].report_log.exit_causes(assignment_id(PORT_TEST_ALLOCATION)), [cause]);
     assert_eq!(cause.fault(), Fault::Infra);
@@ -323,7 +325,7 @@ async fn a_rank_is_released_from_a_barrier_even_if_its_shim_is_idle() {
 
 #[tokio::test]
 async fn mpi_fails_as_a_user_fault_if_shims_cannot_reach_each_other() {
-    // This node has no `gang_dir`, in which its shim could find the other shims.
+    // This node has no `gang_dir`, so its shim cannot find the other shims.
     let mut node = TestNode::start().await;
     let details = first_node_details("nodes: 2\nlaunch: mpi\ncommand: 'true'");
     node.send_desired_set(
@@ -335,8 +337,8 @@ async fn mpi_fails_as_a_user_fault_if_shims_cannot_reach_each_other() {
     // A prepare step that fails through the job's fault is reported as `Setup`.
     let cause = ExitCause::PrepareFailed(PrepareStep::Setup);
     assert_eq!(node.report_log.exit_causes(assignment_id(1)), [cause]);
-    // A retry would fail again, so this must not count as a node fault, which is retried many
-    // times.
+    // A retry would fail again. So this must not count as a node's fault, after which the task
+    // would be retried many times.
     assert_eq!(cause.fault(), Fault::User);
 }
 

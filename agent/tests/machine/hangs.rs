@@ -1,5 +1,6 @@
-//! Unkillable processes, which wait in the kernel for an unresponsive file system, and shims that
-//! are hung, or *frozen* by SIGSTOP. Tests whose names end in `_as_root` must be run as root.
+//! Unkillable processes and unresponsive shims. A process is unkillable while it waits in the
+//! kernel for a hung file system. A shim is unresponsive if it waits for such a file system too, or
+//! is *frozen* by SIGSTOP. Tests whose names end in `_as_root` must be run as root.
 
 use crate::machine::adoption::find_shim_pid;
 use crate::machine::harness::{
@@ -267,7 +268,8 @@ fn ranks_of_a_frozen_shim_of_an_earlier_agent_are_killed() {
     agent.kill();
 }
 
-/// The shim hangs when it checks the job's working directory.
+/// The job's working directory is on a hung file system, so the shim hangs when it checks that
+/// directory.
 #[tokio::test]
 async fn a_hung_shim_is_killed_when_its_job_is_cancelled_as_root() {
     let hung_fs = HungFileSystem::mount(HangKind::Killable);

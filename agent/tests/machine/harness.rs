@@ -92,7 +92,8 @@ pub(crate) fn details_from_yaml(yaml: &str) -> AssignmentDetails {
     }
 }
 
-/// Replaces the job file with a launch spec, as a current coordinator does.
+/// Replaces the job file with a launch spec, as coordinators do. Only older coordinators send the
+/// job file.
 fn with_launch_spec(details: AssignmentDetails) -> AssignmentDetails {
     let nodes = details.nodes.iter();
     let nodes: Vec<_> = nodes
@@ -339,6 +340,7 @@ impl ReportLog {
             .sum()
     }
 
+    /// Whether the assignment was reported as reaped: all its processes are gone.
     pub(crate) fn is_reaped(&self, assignment: AssignmentId) -> bool {
         self.reports
             .iter()
@@ -491,13 +493,14 @@ impl AgentProcess {
         AgentProcess::start_with_cgroup(data_dir, &test_cgroup_name(data_dir))
     }
 
+    /// Starts an agent with this parent cgroup. The name `none` disables cgroups.
     pub(crate) fn start_with_cgroup(data_dir: &Path, cgroup: &str) -> AgentProcess {
         AgentProcess::spawn(
             Command::new(TEST_YARD_EXECUTABLE).arg("agent").arg(data_dir).arg(cgroup),
         )
     }
 
-    /// Starts an agent with a command that runs it, directly or through `exec`.
+    /// Starts an agent with a custom command. That command must be the agent itself, or `exec` it.
     pub(crate) fn spawn(command: &mut Command) -> AgentProcess {
         let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let stdin = child.stdin.take().unwrap();

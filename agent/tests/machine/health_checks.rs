@@ -59,8 +59,8 @@ async fn a_check_that_an_agent_restart_interrupts_is_repeated() {
         statuses.iter().all(|status| !status.is_shim_connected && status.started_count == 0),
         "{statuses:?}"
     );
-    let shim_journal = shim_directory(new_node.data_dir.path(), 1).join("record");
-    assert!(!shim_journal.exists(), "the assignment has no shim yet");
+    let shim_record_path = shim_directory(new_node.data_dir.path(), 1).join("record");
+    assert!(!shim_record_path.exists(), "the assignment has no shim yet");
     new_node.driver.report_preflight_result(assignment_id(1), Ok(())).await.unwrap();
     new_node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(new_node.report_log.exit_causes(assignment_id(1)), [ExitCause::Exited(0)]);

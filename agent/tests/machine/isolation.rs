@@ -119,8 +119,9 @@ async fn a_rank_has_its_own_session_keyring() {
     assert_ne!(agent_keyring, rank_keyring);
 }
 
-/// Copies the executable out of the checkout: if it were below /tmp, jobs would use the node's /tmp
-/// instead of a private one.
+/// Starts a node whose jobs get private temporary directories. A job gets none if the data
+/// directory or the executable is below /tmp. The checkout may be there, so the executable is
+/// copied into the data directory.
 pub(super) async fn start_node_with_private_directories() -> TestNode {
     let data_dir = DataDirectory::new_traversable();
     let program = data_dir.path().join("program");
@@ -160,11 +161,7 @@ async fn temporary_files_are_private_to_each_attempt_when_the_agent_runs_as_root
 #[tokio::test]
 async fn only_the_job_enters_its_mount_namespace_when_the_agent_runs_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
-    let data_dir = DataDirectory::new_traversable();
-    let program = data_dir.path().join("program");
-    std::fs::copy(TEST_YARD_EXECUTABLE, &program).unwrap();
-    let mut node =
-        TestNode::start_with(data_dir, "n1", |options| options.yard_executable = program).await;
+    let mut node = start_node_with_private_directories().await;
     // `prepare` creates a virtual environment in the attempt's private /tmp. The shim must still
     // find it, and add it to `PATH`.
     let yaml = "prepare: 'mkdir -p /tmp/venv/bin; ln -s /bin/true /tmp/venv/bin/python'\n\

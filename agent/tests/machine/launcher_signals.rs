@@ -22,7 +22,8 @@ if "BARRIER" in os.environ:
 sys.exit(code)
 "#;
 
-/// Starts the fake `torchrun`, and exits on any signal, as DeepSpeed's runner does.
+/// Starts the fake `torchrun`. Like DeepSpeed's runner, it does not handle USR1 or TERM, so either
+/// signal terminates it.
 const FAKE_DEEPSPEED_SCRIPT: &str = r#"
 import subprocess, sys
 sys.exit(subprocess.call([sys.executable, "torchrun"] + sys.argv[1:]))
@@ -70,7 +71,6 @@ struct RunningJob {
 impl RunningJob {
     /// Starts `command`. `extra_yaml` has further fields of the job file.
     async fn start(command: &str, extra_yaml: &str) -> RunningJob {
-        // The scripts cannot be in `/tmp`, since each job has a private one.
         let scripts_dir = tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
         let files = [
             ("torchrun", FAKE_TORCHRUN_SCRIPT),
@@ -87,8 +87,8 @@ impl RunningJob {
         );
         let mut node = TestNode::start().await;
         let mut assignment_details = crate::machine::harness::details_from_yaml(&yaml);
-        // The time limit equals `checkpoint.notice`, the lead time of the checkpoint request. So a
-        // checkpoint is requested as soon as the job starts.
+        // The time limit equals the `notice` of `CHECKPOINT_YAML`, the lead time of the checkpoint
+        // request. So a job with those settings gets the request as soon as it starts.
         assignment_details.time_limit_ms = Some(600_000);
         node.start_assignment(1, assignment_details).await;
         node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;

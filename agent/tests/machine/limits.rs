@@ -33,6 +33,7 @@ fn run_entry(allocation: u64) -> DesiredAssignment {
     desired_entry(allocation, single_task_chain(), DesiredPhase::Run)
 }
 
+/// The details of a job's assignment that has `cpu_milli` thousandths of a CPU.
 fn details_with_cpus(yaml: &str, job_id: u64, cpu_milli: u64) -> AssignmentDetails {
     let mut details = details_from_yaml(yaml);
     details.job = JobId(job_id);
@@ -73,9 +74,10 @@ async fn whole_cpus_are_exclusive_as_root() {
     })
     .await;
     // The CPUs are free again, so a job that requests all of them is not limited to one.
+    let job_id = 3;
     let all_cpus_details = details_with_cpus(
         "command: grep Cpus_allowed_list /proc/self/status",
-        3,
+        job_id,
         cpu_count as u64 * 1_000,
     );
     node.send_desired_set(vec![run_entry(3)], vec![(assignment_id(3), all_cpus_details)]).await;
@@ -139,9 +141,11 @@ async fn a_fork_bomb_is_limited_and_killed_with_its_job_as_root() {
     // In cgroup v1, the shim is counted too, so the limit is the job's 64 plus one.
     assert!(process_count() <= 65);
     // Another job still starts.
+    let job_id = 2;
+    let cpu_milli = 0;
     node.send_desired_set(
         vec![run_entry(1), run_entry(2)],
-        vec![(assignment_id(2), details_with_cpus("command: 'true'", 2, 0))],
+        vec![(assignment_id(2), details_with_cpus("command: 'true'", job_id, cpu_milli))],
     )
     .await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(2))).await;
@@ -180,7 +184,8 @@ async fn a_job_opens_its_own_gpus_and_no_others_as_root() {
         (3, vec!["GPU-full", "GPU-zero"], "zero\nfull\ndone\n"),
         (4, vec![], "done\n"),
     ] {
-        let mut details = details_with_cpus(yaml, allocation, 0);
+        let cpu_milli = 0;
+        let mut details = details_with_cpus(yaml, allocation, cpu_milli);
         let gpus = granted_uuids.into_iter().zip(0..);
         details.gpus = gpus.map(|(uuid, index)| GrantedGpu { uuid: uuid.into(), index }).collect();
         node.send_desired_set(

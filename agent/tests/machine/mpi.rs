@@ -15,7 +15,7 @@ use yard_core::agent::DesiredPhase;
 /// Builds `ring.c`, an MPI program whose ranks pass a message around a ring, with the MPI
 /// implementation `mpi`. `test_label` keeps the executables of concurrent tests apart.
 ///
-/// With the arguments `RANK MODE`, that rank exits early. The mode is `exit` (code 9), `kill`
+/// With the arguments `RANK MODE`, rank `RANK` exits early. `MODE` is `exit` (code 9), `kill`
 /// (SIGKILL), `abort` (code 7) or `leave` (code 0).
 fn build_ring_program(mpi: &str, test_label: &str) -> PathBuf {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/support/ring.c");
@@ -64,8 +64,8 @@ async fn the_first_failing_rank_stops_the_others_and_is_blamed() {
             ("kill", ExitCause::Signaled(9)),
             ("abort", ExitCause::Exited(7)),
         ] {
-            // The command runs in a shell, which execs it. So a signal is reported as `Signaled`,
-            // and not as the shell's exit code.
+            // The command's shell replaces itself with the program. So a signal is reported as
+            // `Signaled`, and not as the shell's exit code.
             let (cause, blamed_rank, _) =
                 run_three_ranks(&program, &format!("1 {failure_mode}")).await;
             assert_eq!((cause, blamed_rank), (expected_cause, Some(1)), "{mpi}: {failure_mode}");
@@ -100,8 +100,7 @@ async fn ranks_do_not_wait_for_a_node_whose_only_rank_has_exited() {
                 .send_desired_set(vec![desired_entry(1, single_task_chain(), stop)], Vec::new())
                 .await;
         }
-        // The second rank exits either way: if it was not stopped, it notices that its peer is
-        // gone.
+        // Rank 1 exits either way: if it was not stopped, it detects that rank 0 is gone.
         nodes[1].wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
         let causes =
             [&nodes[0], &nodes[1]].map(|node| node.report_log.exit_causes(assignment_id(1)));

@@ -15,7 +15,8 @@ use yard_core::agent::{Chain, ChainLink, DesiredPhase};
 
 /// The allocation of a test's first job.
 const ALLOCATION: u64 = 1;
-/// `PrepareStep::Setup` is the job's `prepare` command, and unrelated to a pool's setup script.
+/// A failed `prepare` command is reported as `PrepareStep::Setup`, which is unrelated to a pool's
+/// setup script.
 const PREPARE_COMMAND_FAILED: ExitCause = ExitCause::PrepareFailed(PrepareStep::Setup);
 /// The cause with which the coordinator stops a gang that is not ready in time.
 const GANG_NOT_READY: ExitCause = ExitCause::PrepareFailed(PrepareStep::Barrier);
@@ -258,8 +259,7 @@ fn prepare_steps_are_cleaned_up_after_an_agent_restart_as_root() {
         &[(assignment_id(ALLOCATION), assignment_details)],
     );
     let job_dir = data_dir.path().join(format!("jobs/{JOB_ID}"));
-    // `1-0` identifies the assignment (allocation 1, node group 0). It names its scratch directory
-    // and its cgroups.
+    // The assignment's scratch directory and cgroups are named `1-0`: allocation 1, node group 0.
     eventually("prepare is running", || job_dir.join("1-0/begun").exists());
     agent.kill();
     let mut agent = AgentProcess::start(data_dir.path());

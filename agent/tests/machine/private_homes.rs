@@ -27,7 +27,7 @@ async fn a_job_runs_in_a_private_home_as_root() {
         chown(&path, Some(nobody.uid.as_raw()), Some(nobody.gid.as_raw())).unwrap();
         fs::set_permissions(path, Permissions::from_mode(0o700)).unwrap();
     }
-    // The shim runs through this wrapper, so it lacks those capabilities.
+    // The shim runs through this wrapper, which drops the capabilities that bypass permissions.
     let restricted_program = temp_dir.path().join("yard");
     let drop_capabilities = "setpriv --bounding-set=-dac_override,-dac_read_search";
     fs::write(

@@ -197,7 +197,8 @@ async fn a_job_file_that_an_older_coordinator_sends_without_a_launch_spec_runs()
     node.send_desired_set_verbatim(entries_for(1), vec![(assignment_id(1), details.clone())]).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout), "0\n");
-    // A job file with an unknown field, as from a newer version, fails without blaming the job.
+    // A job file with an unknown field, as from a newer version, fails as the step `Code`, which
+    // is not the job's fault.
     details.job_file_json = details.job_file_json.replacen('{', "{\"future_field\": 1,", 1);
     node.send_desired_set_verbatim(entries_for(2), vec![(assignment_id(2), details)]).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(2))).await;

@@ -15,8 +15,8 @@ const SHELL_JOB_YAML: &str = r#"command: |
   echo after
 "#;
 
-/// A job whose program has two workers, which it stops with SIGUSR1 before it exits. If the
-/// variable `SHIM_SIGNALS_WORKERS` is set, the program only waits for them.
+/// A job whose program has two workers. On SIGTERM, the program stops them with SIGUSR1, and exits.
+/// If the variable `SHIM_SIGNALS_WORKERS` is set, the program only waits for them to exit.
 const TWO_WORKERS_JOB_YAML: &str = r#"command: |
   exec /usr/bin/python3 -u -c '
   import os, signal

@@ -1,5 +1,5 @@
-//! Staging: an assignment's data is fetched before its shim starts, and saved and released
-//! afterwards.
+//! Staging: an assignment's data is fetched before its shim starts. After its ranks have exited,
+//! its outputs are saved and its data is released.
 
 use crate::machine::harness::{
     DataDirectory, FIRST_TASK, TestNode, WAIT_TIMEOUT, assignment_id, desired_entry,

@@ -13,8 +13,8 @@ use yard_core::agent::{Chain, ChainLink, DesiredPhase};
 const REOPEN_STREAMS_SCRIPT: &str = "echo a; echo b > /dev/stdout; echo c | tee /dev/stderr; \
                      echo d > /proc/self/fd/2; sh -c 'echo e > /dev/stdout'; echo f";
 
-/// The suffix `_as_root` marks a test that must run as root. This one runs a job as root, and
-/// another as an unprivileged user.
+/// Runs one job as root, and another as an unprivileged user. The suffix `_as_root` marks a test
+/// that must run as root.
 #[tokio::test]
 async fn reopening_stdout_or_stderr_appends_to_the_log_as_root() {
     let mut node = TestNode::start().await;

@@ -105,7 +105,8 @@ fn the_shim_kills_its_ranks_at_the_lease_deadline() {
     let short_fence_time_ms = 3_000;
     // This lease's duration is also its fence time.
     agent.grant_lease(short_fence_time_ms);
-    // Once a second job has started, the agent has processed that lease.
+    // The agent handles its input in order. So once a second job has started, the agent has also
+    // processed the short lease.
     let entries = vec![
         desired_entry(1, single_task_chain(), DesiredPhase::Run),
         desired_entry(2, single_task_chain(), DesiredPhase::Run),
@@ -151,8 +152,8 @@ async fn partitioned_ranks_get_the_stop_signal_before_they_are_killed() {
     eventually("the trap is set", || {
         node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout) == "on\n"
     });
-    // The lease expires now, and its kill deadline is within the job's grace period, so the stop
-    // signal is due immediately.
+    // The lease expires now. The time until its kill deadline is shorter than the job's grace
+    // period, so the stop signal is due immediately.
     let now_ms = yard_agent_sys::boot_clock_ms();
     let expiring_lease = LeaseDeadlines {
         expires_at_ms: now_ms,

@@ -18,7 +18,7 @@ fn match_checkpoint_event(event: Event) -> Option<CheckpointEvent> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn replication_is_reported_again_if_the_work_still_lists_it() {
+async fn a_failed_replication_is_reported_again_while_the_work_still_lists_the_part() {
     let data_dir = DataDirectory::new();
     let mut cluster = FakeCluster::start(1).await;
     join_cluster(&data_dir, &cluster).await;
@@ -26,7 +26,7 @@ async fn replication_is_reported_again_if_the_work_still_lists_it() {
     let leader_id = cluster.wait_for_connection().await;
     let task = TaskId { job: JobId(1), index: 0 };
     let part = PartId { task, attempt: AttemptNumber(1), number: 1, position: 0 };
-    // The part has no holder, so its replication fails.
+    // No node holds a copy of the part, so its replication fails.
     let location = PartLocation {
         id: part,
         origin: NodeId(0),
@@ -47,7 +47,8 @@ async fn replication_is_reported_again_if_the_work_still_lists_it() {
     let message = CheckpointWork { payload: work.to_payload().unwrap() };
     cluster.send_to_agent(leader_id, ToAgent::CheckpointWork(message)).await;
 
-    // The fake coordinator ignores the result, as the state does with an outdated one.
+    // The fake coordinator sends no new work after a report, just as a real one that rejects the
+    // report as outdated. So the agent must report again.
     for _ in 0..2 {
         let event = cluster.wait_for_event(match_checkpoint_event).await;
         assert_eq!(event, CheckpointEvent::Part(part, PartEvent::ReplicationFailed));

@@ -47,7 +47,7 @@ async fn a_desired_set_starts_a_process_and_its_exit_is_reported() {
     let inventory = Inventory::from_payload(&hello.inventory).unwrap();
     assert_eq!((inventory.devices.len(), &*inventory.address), (2, "127.0.0.1"));
     assert_eq!(Fence::from_payload(&hello.fence).unwrap(), fence_of_generation(1));
-    // The details of both assignments arrive in a message of their own, before the desired set. The
+    // The details of both assignments arrive in one separate message, before the desired set. The
     // second assignment is invalid: it names a GPU that the node does not have.
     let mut invalid_detail = assignment_detail(OTHER_ALLOCATION, "exit 0");
     invalid_detail.gpu_uuids = vec!["none of ours".into()];
@@ -231,8 +231,8 @@ async fn a_coordinator_of_an_earlier_incarnation_is_rejected() {
         let (leader_id, hello) = cluster.wait_for_hello().await;
         let current_fence = Fence::from_payload(&hello.fence).unwrap();
         assert_eq!((leader_id, current_fence), (2, restored_set.fence));
-        // Both coordinators now treat the old one as the leader. An `old_incarnation` of 0 means
-        // that the old coordinator does not report its incarnation at all.
+        // Both coordinators now treat coordinator 1 as the leader. An `old_incarnation` of 0 means
+        // that coordinator 1 does not report its incarnation at all.
         set_leader_and_incarnation(&cluster, 1, None, old_incarnation);
         set_leader_and_incarnation(&cluster, 2, Some(1), incarnation);
         cluster.break_control_stream(2).await;

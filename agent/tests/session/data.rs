@@ -106,7 +106,7 @@ async fn logs_are_followed_to_the_end_and_read_again_later() {
 }
 
 /// The stderr file is created only when its first byte is written, which may be just before the job
-/// exits.
+/// exits. The tail's line limit must not apply to a file that appears after the call has begun.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn following_the_tail_includes_a_stderr_file_that_appears_later() {
     let data_dir = DataDirectory::new();
@@ -356,7 +356,8 @@ async fn the_data_call_limit_applies_per_user() {
     start_job(&cluster, leader_id, "sleep 1000").await;
     for _ in 0..DATA_CALLS_PER_USER_MAX {
         cluster.start_data_call(leader_id, follow_stdout_request()).await;
-        // Wait for this call to connect, or it would receive the next call's request.
+        // Wait until the agent has connected for this call. The fake coordinator holds only one
+        // request, which the next call would overwrite.
         let is_ticket =
             |data: &AgentDataMessage| matches!(data.payload, Some(DataResponse::Ticket(_)));
         let match_ticket =

@@ -77,7 +77,7 @@ pub(crate) enum Event {
 /// without lease renewals.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct MaintenanceCall {
-    /// The duration of the window; 0 when the agent returns from maintenance.
+    /// The duration of the window; 0 in the request of an agent that has restarted.
     pub(crate) window_ms: u64,
     /// Whether the restarted agent's ranks still rely on the window, so that it must stay open.
     pub(crate) keeps_window: bool,
@@ -101,7 +101,7 @@ pub(crate) struct SharedState {
     pub(crate) certificate_lifetime_ms: u64,
     /// How far the clock that signs certificates is ahead of the real time.
     pub(crate) clock_ahead_ms: u64,
-    /// How many coordinators a join reply lists. The leader announces the others.
+    /// The most coordinators that a join reply lists. The leader's `Welcome` lists all of them.
     pub(crate) join_reply_coordinators_max: usize,
 }
 
@@ -118,7 +118,8 @@ pub(crate) struct Behavior {
     pub(crate) delays_maintenance_reply: bool,
     /// Control streams fail as unavailable.
     pub(crate) refuses_control_streams: bool,
-    /// Until this is cancelled, the coordinator relays connections, always to itself.
+    /// The coordinator relays connections until this token is cancelled. It ignores the requested
+    /// destination, and always relays to itself.
     pub(crate) relay_stop: CancellationToken,
     /// The leader to redirect agents to; `None` if this coordinator leads.
     pub(crate) leader_id: Option<u64>,

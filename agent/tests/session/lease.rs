@@ -118,7 +118,7 @@ async fn a_minority_of_coordinators_grants_no_lease() {
 async fn a_coordinator_that_answers_after_the_timeout_still_grants_a_lease() {
     let data_dir = DataDirectory::new();
     let mut cluster = FakeCluster::start(1).await;
-    // The agent's timeout is one second.
+    // The agent's timeout for the answer to a renewal is one second.
     cluster.behaviors[&1].lock().unwrap().renewal_delay = Duration::from_millis(1_300);
     join_cluster(&data_dir, &cluster).await;
     let agent = start_agent(&data_dir).await;
@@ -233,8 +233,8 @@ async fn jobs_keep_running_during_a_planned_agent_restart() {
         _ => None,
     });
     assert_eq!(exits.unwrap()[0].cause, yard_common::ExitCause::Exited(3));
-    // Ranks rely on the granted window, so the agent keeps the window open, and only reports that
-    // it is running again.
+    // Shims may rely on the granted window, so the agent keeps the window open, and only reports
+    // that it is running again.
     assert_eq!(wait_for_maintenance_call(&cluster, 1).await, KEEP_WINDOW);
     remove_job(&cluster, leader_id).await;
     // The window is now kept even without a job, because its deadline is in the lease file, which
@@ -289,17 +289,18 @@ async fn a_running_agent_adopts_a_changed_lease_duration() {
     agent.stop().await.unwrap();
 }
 
-/// The relay may be a coordinator that has just been removed, which leaves the leader as the only
-/// one that can renew the lease.
+/// If the leader is not directly reachable, a coordinator relays both the control stream and the
+/// renewals. Once that stream closes, the renewals must stop using the relay: it may be a
+/// coordinator that has just been removed, so that only the leader can still renew the lease.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn renewals_leave_the_relay_of_a_control_stream_that_has_closed() {
+async fn renewals_stop_using_a_relay_once_its_control_stream_has_closed() {
     let data_dir = DataDirectory::new();
     let mut cluster = FakeCluster::start(1).await;
     join_cluster(&data_dir, &cluster).await;
     let agent = start_agent(&data_dir).await;
     cluster.wait_for_connection().await;
 
-    // The hint names a port that refuses connections, so the agent falls back to a relay.
+    // The leader's address in the `Goodbye` refuses connections, so the agent uses a relay.
     let closed_port = TcpSocket::new_v4().unwrap();
     closed_port.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let address = closed_port.local_addr().unwrap().to_string();

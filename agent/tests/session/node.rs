@@ -123,8 +123,7 @@ pub(crate) fn desired_set(generation: Generation, allocations: &[u64]) -> Desire
     DesiredSet { fence, lease: LeaseId(1), assignments, health_check_number: 0 }
 }
 
-/// The full description that the leader sends for the assignment of a single-node job with this
-/// command.
+/// The details that the leader sends for the assignment of a single-node job with this command.
 pub(crate) fn assignment_detail(allocation: u64, command: &str) -> AssignmentDetailsMessage {
     let yaml = format!("name: j\ncommand: {command:?}\n");
     let spec = JobSpec::from_yaml(&yaml).unwrap_or_else(|problems| panic!("{problems}"));

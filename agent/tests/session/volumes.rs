@@ -159,7 +159,8 @@ async fn volumes_are_mounted_only_for_their_job_as_root() {
         let generation = Generation(allocation);
         let (cause, _, prepare_log) =
             run_job(&data_dir, &mut cluster, leader_id, generation, detail).await;
-        // A mount that the job got wrong is reported like a failed `prepare` command.
+        // An invalid mount is the job's fault, so it is reported as `Setup`, like a failed
+        // `prepare` command.
         assert_eq!(cause, ExitCause::PrepareFailed(PrepareStep::Setup), "{prepare_log}");
         assert!(
             prepare_log.starts_with("mounts: ") && prepare_log.contains(expected_reason),

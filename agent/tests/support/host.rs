@@ -1,5 +1,5 @@
-//! The executable that tests run as the shim, as the replacement for `ssh`, and as a killable
-//! agent.
+//! The executable that tests use in place of `yard`. It runs as the shim or any other sub-program
+//! of the agent, and as an agent that tests can kill.
 //!
 //! With the arguments `agent DATA_DIR CGROUP_NAME`, it runs as an agent: it reads one command per
 //! line from standard input (`desired`, `lease` or `acknowledged`), and prints each report as a
@@ -52,14 +52,14 @@ fn run_agent(arguments: Vec<String>) -> ExitCode {
     for line in std::io::stdin().lock().lines().map_while(Result::ok) {
         let words: Vec<&str> = line.split(' ').collect();
         let has_succeeded = match words.as_slice() {
-            ["desired", desired_hex, assignments_hex] => {
+            ["desired", desired_hex, details_hex] => {
                 let desired: Option<DesiredSet> = minicbor::decode(&decode_hex(desired_hex)).ok();
-                let assignments: Option<Vec<(AssignmentId, AssignmentDetails)>> =
-                    minicbor::decode(&decode_hex(assignments_hex)).ok();
-                let (Some(desired), Some(assignments)) = (desired, assignments) else {
+                let details: Option<Vec<(AssignmentId, AssignmentDetails)>> =
+                    minicbor::decode(&decode_hex(details_hex)).ok();
+                let (Some(desired), Some(details)) = (desired, details) else {
                     return ExitCode::FAILURE;
                 };
-                runtime.block_on(driver.apply_desired_set(desired, assignments)).is_ok()
+                runtime.block_on(driver.apply_desired_set(desired, details)).is_ok()
             }
             ["lease", expires_in_ms, fenced_for_ms] => {
                 let to_deadline = |delay_ms: &str| {

@@ -53,8 +53,8 @@ unsafe fn set_up_and_exec(args: &ChildArgs) -> (StartOperation, i32) {
         {
             return (StartOperation::Cgroup, errno());
         }
-        // `reset_priority` opens a path as root, which must not resolve in a job's image. So it
-        // runs before the mount namespace is entered.
+        // `reset_priority` opens a path as root, and that path must not resolve in a job's image.
+        // So the call comes before the mount namespace is entered.
         reset_priority();
         if !enter_mount_namespace(args) {
             return (StartOperation::MountNamespace, errno());
@@ -78,7 +78,8 @@ unsafe fn set_up_and_exec(args: &ChildArgs) -> (StartOperation, i32) {
         }
         // Set the parent-death signal again, since a change of identity clears it.
         libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL, 0, 0, 0);
-        // The parent may have died before the signal was set. No `StartOperation` covers that.
+        // The parent may have died before the signal was set. That failure has no `StartOperation`
+        // of its own, and is reported as `DescriptorSetup`.
         if libc::getppid() != args.parent_pid {
             return (StartOperation::DescriptorSetup, libc::ESRCH);
         }
@@ -99,8 +100,8 @@ unsafe fn set_up_and_exec(args: &ChildArgs) -> (StartOperation, i32) {
         if let Some((share_indices, share_count)) = &args.cpu_binding {
             bind_cpus(share_indices, *share_count as usize, &args.cpu_groups);
         }
-        // Check the deadline here rather than in the parent, since the node may have been paused
-        // since the parent's `clone`.
+        // Check the deadline here rather than in the parent, because the node may have been paused
+        // after the parent's `clone`.
         if boot_clock_ms() >= args.deadline_at_ms {
             return (StartOperation::Deadline, libc::ETIME);
         }
@@ -183,8 +184,8 @@ unsafe fn reset_priority() {
     }
 }
 
-/// Permanently switches to `identity`, and drops all capabilities unless `is_privileged`. Returns
-/// whether every operation succeeded.
+/// Permanently switches to `identity` (the UID, the GID and the supplementary groups), if there is
+/// one. Drops all capabilities unless `is_privileged`. Returns whether every operation succeeded.
 ///
 /// # Safety
 /// Must be called only in the child, or in a single-threaded process.

@@ -231,8 +231,8 @@ pub fn start(program: &Program<'_>) -> Result<i32, StartError> {
     }
 }
 
-/// The signals that this process ignores, which programs would inherit. The result is cached, since
-/// the set does not change after the first program starts.
+/// The signals that this process ignores. A program that it starts would ignore them too. The
+/// result is cached, since the set does not change after the first program starts.
 fn ignored_signals() -> &'static [libc::c_int] {
     static IGNORED: OnceLock<Vec<libc::c_int>> = OnceLock::new();
     IGNORED.get_or_init(|| {

@@ -38,7 +38,7 @@ pub struct BindList {
     /// The job's scratch directory, against which relative targets are resolved.
     #[n(2)]
     pub scratch_dir: String,
-    /// The mounts, each before the mounts that are nested in it.
+    /// The mounts. Each one comes before the mounts that are nested in it.
     #[n(3)]
     pub bind_mounts: Vec<BindMount>,
 }
@@ -74,7 +74,7 @@ pub enum BindSource {
     /// A directory of this node.
     #[n(1)]
     Local(#[n(0)] String),
-    /// A tmpfs that is private to the job, with an optional size limit.
+    /// A tmpfs that is private to the job, with an optional size limit in bytes.
     #[n(2)]
     Tmpfs(#[n(0)] Option<String>),
 }
@@ -216,8 +216,8 @@ impl BindList {
     }
 
     /// Fails if the job's user cannot enter a required volume; for an optional volume, only prints
-    /// a note. A directory that can be entered but not listed is usable, as is common for the
-    /// parent of home directories.
+    /// a note. A directory that can be entered but not listed also causes only a note, since the
+    /// parent of home directories often has such permissions.
     fn check_access(&self, bind: &BindMount, source: &OwnedFd) -> Result<(), MountFailure> {
         let _identity_guard = FsIdentityGuard::switch_to(self.owner);
         let is_denied = |flags: OFlag| {
@@ -271,7 +271,8 @@ fn open_mounted_volume(directory: &str) -> Result<OwnedFd, MountFailure> {
     }
 }
 
-/// Opens a directory whose path only root can change.
+/// Opens a directory as root, and follows symlinks. Use it only for a path that no user other than
+/// root can change.
 pub(super) fn open_trusted_dir(path: &str) -> Result<OwnedFd, MountFailure> {
     let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
     open(path, flags, Mode::empty()).map_err(|errno| format!("{path}: {}", errno.desc()).into())

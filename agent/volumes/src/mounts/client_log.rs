@@ -10,8 +10,7 @@ use std::fs::{self, File, OpenOptions};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-/// The name of the mount client's log file, within the volume's directory. The file holds what the
-/// client has "said".
+/// The name of the mount client's log file, within the volume's directory.
 pub(super) const CLIENT_LOG_FILE: &str = "said";
 /// How many bytes at the end of the log are kept.
 const LOG_BYTES_MAX: u64 = 64 * 1024;
@@ -48,7 +47,7 @@ pub struct ClientError {
     pub cause: &'static str,
     /// The client's first log line about the error, without credentials.
     pub log_line: String,
-    /// Whether the client retries the write, so that nothing is lost if a later flush succeeds.
+    /// Whether the client retries the write. If so, nothing is lost if a later flush succeeds.
     pub is_retried: bool,
 }
 
@@ -139,7 +138,7 @@ pub(super) fn read_from_offset(directory: &Path, start_offset: u64) -> String {
 }
 
 /// A line without its timestamp, and without the source location and the response body that s3fs
-/// adds. The response to a rejected request repeats the request's signature.
+/// adds. The body must not be shown: the response to a rejected request repeats its signature.
 fn extract_message(line: &str) -> &str {
     let line = line.split(" Body Text:").next().unwrap_or_default().trim();
     if let Some((_, message)) =

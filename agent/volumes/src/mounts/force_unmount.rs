@@ -28,8 +28,8 @@ const UNBLOCK_INTERVAL: Duration = Duration::from_millis(200);
 const FUSE_CONNECTIONS_DIR: &str = "/sys/fs/fuse/connections";
 
 /// Detaches a mount, by force if the module's invariant allows it. This runs `umount` as a separate
-/// process, since the unmount may block forever on unwritten data. `is_used` is whether running
-/// jobs still use the mount.
+/// process, since the unmount may block forever on unwritten data. `is_used` is whether a running
+/// job or a temporary mount still uses the mount.
 pub(super) fn detach(mount_point: &Path, entry: &MountEntry, is_used: bool) -> Result<(), String> {
     if entry.fs_type.starts_with("fuse") {
         // The id of a FUSE connection is the minor device number of its mount.
@@ -64,8 +64,8 @@ pub(super) fn detach(mount_point: &Path, entry: &MountEntry, is_used: bool) -> R
 }
 
 /// Repeatedly makes the pending I/O of a job's killed processes fail, until they have exited: after
-/// each failure, a killed process flushes its next file, and blocks again. This must happen before
-/// the mount is detached, since it is impossible afterwards.
+/// each failure, a killed process flushes its next file, and blocks again. Call this before the
+/// mount is detached: afterwards, no path leads to the mount, so its I/O cannot be made to fail.
 fn unblock_killed_processes(mount_point: &Path, entry: &MountEntry) {
     let deadline = Instant::now() + UNBLOCK_TIMEOUT;
     // The job's mount namespace exists until its last process has exited. If processes are still
@@ -87,8 +87,8 @@ pub(super) fn fail_pending_io(mount_point: &Path) -> io::Result<()> {
     })
 }
 
-/// Aborts a FUSE connection, which fails its pending requests. A process that waits for a hung FUSE
-/// server ignores signals.
+/// Aborts a FUSE connection, which fails its pending requests. That is needed because a process
+/// that waits for a hung FUSE server ignores signals.
 fn abort_fuse_connection(connection_id: u32) {
     let write_abort_file =
         move || fs::write(format!("{FUSE_CONNECTIONS_DIR}/{connection_id}/abort"), "1");

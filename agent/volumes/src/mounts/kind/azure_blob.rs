@@ -172,7 +172,7 @@ fn rclone_invocation(
     remote_config.extend(custom_endpoint.map(|url| ("endpoint", url)));
     let invocation = rclone::build_rclone_invocation(request, volume, &remote_config, container)?;
     Ok(Invocation {
-        // The rclone version is checked for this combination, which old versions do not support.
+        // Old versions of rclone do not support this combination; see `rclone::check_version`.
         has_azure_key_and_endpoint: custom_endpoint.is_some() && !is_emulated,
         ..invocation
     })

@@ -36,7 +36,8 @@ pub(super) fn create(
     volume: VolumeDirectory<'_>,
 ) -> Result<String, MountFailure> {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    // Requests from older agents have no cache prefix. Their cache is in the volume's directory.
+    // A request from an older agent has no cache prefix, and gets a cache in the volume's
+    // directory.
     let path_prefix = if request.cache_prefix.is_empty() {
         volume.file_path(FALLBACK_CACHE_NAME).to_string_lossy().into_owned()
     } else {
@@ -108,14 +109,15 @@ pub(in crate::mounts) fn upload_states_dir(volume_dir: &Path) -> PathBuf {
     volume_dir.join(CACHE_LINK).join(UPLOAD_STATES_DIR)
 }
 
-/// Waits until rclone has uploaded all files that are dirty now. The job has exited, so no further
-/// files become dirty. This runs in the mount helper, which is killed after `FLUSH_TIMEOUT`.
+/// Waits until rclone has uploaded all files that are dirty now. That suffices, since the job or
+/// transfer that requests the flush has finished writing. The wait has no timeout of its own: it
+/// runs in `yard mount-volume`, which is killed after `FLUSH_TIMEOUT`.
 pub(in crate::mounts) fn wait_for_uploads(volume: VolumeDirectory<'_>) {
     let Ok(cache_dir) = fs::read_link(volume.file_path(CACHE_LINK)) else { return };
     let mut dirty_state_paths = loop {
         match list_dirty_state_files(&cache_dir.join(UPLOAD_STATES_DIR)) {
             Ok(paths) => break paths,
-            // Any upload may still be pending, so the flush must not succeed yet.
+            // Without the list, pending uploads are unknown, so the flush must not succeed yet.
             Err(_) => std::thread::sleep(POLL_INTERVAL),
         }
     };
@@ -212,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn finds_the_files_that_are_not_uploaded() {
+    fn dirty_and_incomplete_state_files_are_listed_except_those_of_an_unfinished_put() {
         let states_dir = tempfile::tempdir().unwrap();
         let find_dirty_states = || list_dirty_state_files(states_dir.path()).unwrap();
         fs::create_dir(states_dir.path().join("a")).unwrap();

@@ -10,13 +10,11 @@ use crate::mounts::volume::VolumeDirectory;
 
 pub(super) static MOUNTABLE_KIND: MountableKind = MountableKind {
     name: "custom",
-    // Each Unix user gets a separate mount.
     needs_mount_per_user: true,
     clients: &[MountClient {
         // Empty, since each volume selects its own program.
         program: "",
         package: "",
-        // No other program or file is required.
         needs_one_of_files: &[],
         supports_writes: true,
         stays_in_foreground: true,

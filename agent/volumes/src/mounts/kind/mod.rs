@@ -5,8 +5,8 @@
 //! of each kind are defined in `yard_common::spec::volume`.
 //!
 //! No argument passes through a shell, and options come from a fixed list. A value cannot inject
-//! another option, since `yard_common::spec` rejects values with a comma. Credentials are passed in
-//! files that only root can read, never in arguments or environment variables.
+//! another option, since `yard_common::spec` rejects values with a comma. A volume's credentials
+//! are passed in files that only root can read, never in arguments or environment variables.
 
 mod azure_blob;
 mod azure_files;
@@ -71,7 +71,8 @@ struct MountClient {
     program: &'static str,
     /// The package that provides the program.
     package: &'static str,
-    /// Programs or files of which the client needs at least one, if any are listed.
+    /// Programs or files that the client depends on. Unless the list is empty, the client counts as
+    /// installed only if at least one of them exists.
     needs_one_of_files: &'static [&'static str],
     /// Whether the client supports all write operations that are documented for its kind. If not,
     /// it is used only for read-only mounts.
@@ -139,7 +140,8 @@ pub static VOLUME_KINDS: &[&MountableKind] = &[
 ];
 
 impl MountableKind {
-    /// Whether the volume is mounted once on the node and shared by jobs, rather than per job.
+    /// Whether a client mounts the volume on the node, from where it is bind-mounted into jobs.
+    /// Otherwise the volume is mounted only in each job's own mount namespace.
     pub fn has_node_level_mount(&self) -> bool {
         !self.clients.is_empty()
     }
@@ -169,7 +171,7 @@ impl MountableKind {
     }
 
     /// The client that the volume's `client` option selects, or else the most preferred one. Only
-    /// installed clients are considered.
+    /// installed clients are considered, and for a writable mount only those that support writes.
     fn choose_client(&self, spec: &MountSpec) -> Option<&'static MountClient> {
         let requested_program = client_option(spec);
         let candidates =

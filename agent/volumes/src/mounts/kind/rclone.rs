@@ -59,8 +59,8 @@ pub(super) const KNOWN_ERRORS: &[KnownError] = &[
     ("Error 401", Blame::Volume, "the server rejected the credentials in the secret"),
 ];
 
-/// Describes rclone as a mount client. The argument is specific to the kind of volume: it chooses
-/// the remote's settings, and passes them to [`build_rclone_invocation`].
+/// Describes rclone as a mount client. Each kind of volume supplies its own `build_invocation`,
+/// which chooses the remote's settings, and passes them to [`build_rclone_invocation`].
 pub(super) const fn mount_client(
     build_invocation: fn(&MountRequest, VolumeDirectory<'_>) -> Result<Invocation, MountFailure>,
 ) -> MountClient {
@@ -228,7 +228,8 @@ pub(super) fn describe_check_failure(output: &str) -> &'static str {
     }
 }
 
-/// The arguments that check that the bucket exists. A mount would show a missing bucket as empty.
+/// The arguments with which rclone checks the credentials, and that the bucket exists. Without this
+/// check, a missing bucket would be mounted as an empty one.
 fn build_server_check_args(config_path: &str, remote_path: &str) -> Vec<String> {
     let fixed_args = ["--retries=1", "--low-level-retries=2", "--contimeout=15s", "--timeout=20s"];
     let mut args = vec!["lsf".into(), format!("{REMOTE}:{remote_path}/{PROBE_DIRECTORY}")];

@@ -75,8 +75,8 @@ const KEY_FILE: &str = "key";
 /// The environment variable that holds the path of [`KEY_FILE`].
 const KEY_FILE_VARIABLE: &str = "VOLUME_KEY_FILE";
 /// The script that the AWS setting `credential_process` makes rclone run. It prints credentials as
-/// a JSON object, with an expiry in 5 seconds, so rclone runs it again and finds a new key quickly.
-/// The script prints the start of that object, and [`KEY_FILE`] has the rest.
+/// a JSON object. They expire in 5 seconds, so rclone soon runs the script again and gets any new
+/// key. The script prints the start of that object, and [`KEY_FILE`] has the rest.
 const CREDENTIAL_PROCESS_SCRIPT: &str = r#"printf '{"Version": 1, "Expiration": "%s", ' \
     "$(date -u -d '+5 seconds' +%Y-%m-%dT%H:%M:%SZ)"
 cat "$VOLUME_KEY_FILE"
@@ -170,7 +170,8 @@ fn s3fs_invocation(
     let source = request.spec.source.replacen('/', ":/", 1);
     let mut args = mount_args_with_source(source, request, volume_dir, options);
     args.push("-f".into());
-    // s3fs flushes each line to a log file, but buffers its standard output until it exits.
+    // Name the log file explicitly. s3fs flushes each line to a log file, but buffers its standard
+    // output until it exits.
     let variables = vec![(
         "S3FS_LOGFILE".into(),
         volume_dir.file_path(CLIENT_LOG_FILE).to_string_lossy().into_owned(),

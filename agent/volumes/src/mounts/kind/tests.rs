@@ -11,7 +11,7 @@ const CANARY_SECRET: &str = "AKIACANARY:c4n4ry/of+kinds=";
 /// The kind, source and options of a volume.
 type VolumeExample = (&'static str, &'static str, &'static [(&'static str, &'static str)]);
 
-/// A valid volume of each kind, with all of its options.
+/// A valid volume of each kind that has a client, with example values for its options.
 const VALID_VOLUMES: &[VolumeExample] = &[
     ("azure-blob", "corpus/sets", &[("cache_time", "1h"), ("endpoint", "https://corpus.example")]),
     ("azure-files", "corpus/team", &[("host", "files.example"), ("port", "1445")]),
@@ -133,7 +133,7 @@ fn find_client(kind: &str, program: &str) -> &'static MountClient {
 
 #[test]
 fn every_kind_with_a_client_has_a_valid_example() {
-    // The kinds with a client are those whose mounts are shared by the jobs of a node.
+    // A kind has a node-level mount exactly if it has a client.
     let kinds_with_client: Vec<&str> = VOLUME_KINDS
         .iter()
         .filter(|kind| kind.has_node_level_mount())
@@ -329,7 +329,7 @@ fn bucket_options_reach_every_client_and_s3fs_keeps_its_default_retries() {
     assert!(rclone.contains("--dir-cache-time=3600s"), "{rclone}");
     let gcsfuse = &command_lines(&mount_request("gcs", "sets", &tuned_options))[0];
     assert!(gcsfuse.contains("cache-ttl-secs=3600"));
-    // rclone is the last client of each kind, so `pop` returns its command line.
+    // rclone is the last client of each of these kinds, so `pop` returns its command line.
     for (kind, source) in [("azure-blob", "corpus/sets"), ("gcs", "sets"), ("s3", "sets")] {
         let mut request = mount_request(kind, source, &[]);
         assert!(command_lines(&request).pop().unwrap().contains("--dir-cache-time=8s"));
