@@ -105,11 +105,13 @@ pub(super) struct SimulatedMachine {
 impl SimulatedMachine {
     pub(super) fn new(inventory: Inventory) -> SimulatedMachine {
         let persistent_state = PersistentState::new(inventory.boot_id, Fence::NONE, Sequence(0));
+        let existing_shims = Vec::new();
+        let existing_lease = None;
         let (automaton, _) = AgentAutomaton::recover(
             persistent_state,
             inventory.boot_id,
-            Vec::new(),
-            None,
+            existing_shims,
+            existing_lease,
             boot_clock_ms(),
         );
         SimulatedMachine {

@@ -146,7 +146,8 @@ impl SimulatedAgent {
     }
 }
 
-/// Passes each renewal to the machine, as a real agent does even while it has no control stream.
+/// Passes each lease renewal to the automaton, as a real agent does even while it has no control
+/// stream.
 async fn apply_lease_deadlines(
     machine: Arc<Mutex<SimulatedMachine>>,
     mut lease_rx: watch::Receiver<LeaseDeadlines>,

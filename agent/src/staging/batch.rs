@@ -2,8 +2,9 @@
 //! assignment exists, the agent stores and fetches the worker's data on request. The protocol is
 //! described in `agent/base/src/helper/batch/agent_client.rs`.
 //!
-//! **Invariant.** A request names no path on the node. The agent reads only the worker's outbox and
-//! its output `results`, and does so as the job's user.
+//! **Invariant.** A request names no path on the node. The agent reads only the worker's output
+//! `results` and its *outbox*, the directory with the files to store. It reads them as the job's
+//! user.
 
 use super::{Stage, StageFuture, StagedAssignment};
 use crate::cluster::link;
@@ -36,7 +37,7 @@ use yard_core::batch::BatchCopy;
 use yard_core::launch::LaunchSpec;
 use yard_proto::internal::ReadBatchCopyRequest;
 
-/// The length of a request line. A longer one is invalid.
+/// The maximum length of a request line.
 const REQUEST_BYTES_MAX: u64 = 256;
 /// How long the coordinators may take to send the next piece of a file.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -48,16 +49,16 @@ pub(super) struct BatchStage;
 /// The servers for the batch workers on this node.
 pub(crate) struct BatchServers {
     session: Arc<SessionState>,
-    tasks: Mutex<BTreeMap<AssignmentId, AbortOnDropHandle<()>>>,
+    tokio_tasks: Mutex<BTreeMap<AssignmentId, AbortOnDropHandle<()>>>,
 }
 
-/// The assignment that a server works for.
+/// The batch worker whose requests one server handles.
 struct Worker {
     session: Arc<SessionState>,
     id: AssignmentId,
     task: TaskId,
     attempt: AttemptNumber,
-    /// Empty for the agent's own account.
+    /// The Unix user as whom the worker's files are read; empty for the agent's own account.
     login: String,
     /// How long the merged results are kept.
     retention_ms: u64,
@@ -65,7 +66,9 @@ struct Worker {
 
 /// Why a request has failed.
 enum RequestError {
+    /// There is no space for the copy.
     Full(String),
+    /// The coordinators do not have the requested copy or file.
     Missing(String),
     Other(String),
 }
@@ -88,7 +91,7 @@ impl Stage for BatchStage {
 
     fn release<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, ()> {
         Box::pin(async move {
-            staged.context.batch_servers.lock_tasks().remove(&staged.shim_input.id);
+            staged.context.batch_servers.lock_tokio_tasks().remove(&staged.shim_input.id);
         })
     }
 }
@@ -98,7 +101,7 @@ impl BatchServers {
     pub(crate) fn adopt(session: Arc<SessionState>) -> BatchServers {
         let shim_dirs =
             fs::read_dir(session.paths.shim_dirs_root()).into_iter().flatten().flatten();
-        let servers = BatchServers { session, tasks: Mutex::default() };
+        let servers = BatchServers { session, tokio_tasks: Mutex::default() };
         for entry in shim_dirs.filter(|entry| entry.path().join(BATCH_OUTBOX_DIR).exists()) {
             let Some(id) = entry.file_name().to_str().and_then(parse_assignment_tag) else {
                 continue;
@@ -143,7 +146,7 @@ impl BatchServers {
             account.chown(&socket).map_err(io::Error::other)?;
             Ok(listener)
         };
-        // A failure of the step `Mount` is not the job's fault.
+        // Reported as `Mount`, because a failure of that prepare step is not the job's fault.
         let listener = listen().map_err(|error| StartFailure {
             step: PrepareStep::Mount,
             reason: format!("cannot prepare the storage for batches: {error}"),
@@ -156,12 +159,13 @@ impl BatchServers {
             login: login.unwrap_or_default().into(),
             retention_ms: launch.logs.retention_ms.min(FINISHED_JOB_RETENTION_MS),
         };
-        self.lock_tasks().insert(*id, AbortOnDropHandle::new(tokio::spawn(worker.serve(listener))));
+        self.lock_tokio_tasks()
+            .insert(*id, AbortOnDropHandle::new(tokio::spawn(worker.serve(listener))));
         Ok(())
     }
 
-    fn lock_tasks(&self) -> MutexGuard<'_, BTreeMap<AssignmentId, AbortOnDropHandle<()>>> {
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_tokio_tasks(&self) -> MutexGuard<'_, BTreeMap<AssignmentId, AbortOnDropHandle<()>>> {
+        self.tokio_tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -207,7 +211,8 @@ impl Worker {
         }
     }
 
-    /// The upload of the copy `name`; `None` if a worker has no such copy.
+    /// The upload of the worker's files as the copy `name` on the coordinators; `None` if that is
+    /// not a valid name for a copy.
     fn upload_for(&self, name: &str, size_bytes: u64) -> Option<BatchUpload> {
         let paths = &self.session.paths;
         let directory = if name == Batch::RESULTS_OUTPUT {
@@ -223,7 +228,8 @@ impl Worker {
             login: self.login.clone(),
             directory,
             size_bytes,
-            // The coordinators decide when they delete the other copies.
+            // This expiry is meant for the merged results. The coordinators decide when to delete
+            // item lists and batches.
             expires_at_wall_ms: wall_ms().saturating_add(self.retention_ms),
         })
     }

@@ -1,7 +1,8 @@
 //! The stage for managed checkpoints (docs/adr/0088). Before an attempt, it restores the checkpoint
-//! that the cluster has chosen. After the attempt, it waits until the last one is copied.
+//! that the cluster has chosen. After the ranks exit, it waits until their last checkpoint is
+//! copied.
 //!
-//! **Invariant.** Ranks start with all parts of that checkpoint, or not at all.
+//! **Invariant.** Ranks start with all parts of the chosen checkpoint, or not at all.
 
 use super::{Stage, StageContext, StageFuture, StagedAssignment};
 use crate::checkpoints::{self, CheckpointDirectory, PartReader, SourceError};
@@ -27,16 +28,16 @@ use yard_proto::internal::GetResumePlanRequest;
 const RESTORE_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay between two tries.
 const RESTORE_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// How long a node whose ranks have exited waits for those of the other nodes. After that, it is
-/// taken to have no part in later checkpoints.
+/// How long a node whose ranks have exited waits for the ranks of the other nodes to exit. After
+/// that, the node is assumed to have no files for later checkpoints.
 const GANG_EXIT_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 pub(super) struct CheckpointStage;
 
-/// The progress of a restore.
 #[derive(Default)]
-struct Restore {
-    /// The positions of the parts that are unpacked.
+struct RestoreProgress {
+    /// The parts that are unpacked, each identified by the position in the gang of the node that
+    /// saved it.
     unpacked_positions: Vec<u32>,
     /// A file of which two parts have different versions.
     conflict: Option<PathBuf>,
@@ -98,7 +99,8 @@ impl Stage for CheckpointStage {
             let event = CheckpointEvent::RanksExited { assignment, has_new_files };
             checkpoints::report(&context.cluster, event).await;
 
-            // The work lists an assignment until its attempt has ended.
+            // The leader lists an assignment in `NodeWork` until its attempt has ended, so an
+            // unlisted assignment is done.
             let status_in = |work: &Option<NodeWork>| {
                 let mut assignments = work.as_ref()?.assignments.iter();
                 let listed = assignments.find(|listed| listed.id == assignment);
@@ -125,7 +127,8 @@ impl Stage for CheckpointStage {
     }
 }
 
-/// Returns whether the job has left files that no capture includes, and names those that none will.
+/// Returns whether the job has left files that have not been captured yet. On the first node, also
+/// adds a note for the user if the capture will omit older checkpoints.
 async fn survey_after_exit(staged: &StagedAssignment, directory: &CheckpointDirectory) -> bool {
     // If the survey fails, so will the capture, which reports the cause.
     let Ok(survey) = directory.survey().await else { return true };
@@ -149,7 +152,8 @@ fn transient_failure(error: &io::Error) -> StartFailure {
     StartFailure { step: PrepareStep::Mount, reason: error.to_string() }
 }
 
-/// Only a [`SourceProblem`] is the job's fault, which failures of the step `Setup` are.
+/// Converts the error of a restore. A [`SourceProblem`] is the job's fault, so it is reported as a
+/// failure of the prepare step `Setup`. Any other error is transient.
 fn restore_failure(error: &io::Error) -> StartFailure {
     if error.get_ref().is_some_and(|cause| cause.is::<SourceProblem>()) {
         StartFailure { step: PrepareStep::Setup, reason: error.to_string() }
@@ -160,7 +164,7 @@ fn restore_failure(error: &io::Error) -> StartFailure {
 
 /// Restores the attempt's checkpoint, if it has one, and records the result for the shim.
 async fn restore(staged: &StagedAssignment, directory: &CheckpointDirectory) -> io::Result<()> {
-    let mut progress = Restore::default();
+    let mut progress = RestoreProgress::default();
     let mut deadline = Instant::now() + RESTORE_RETRY_TIMEOUT;
     let mut last_cause = "its nodes are lost".to_string();
     let plan = loop {
@@ -206,7 +210,9 @@ async fn restore(staged: &StagedAssignment, directory: &CheckpointDirectory) -> 
     write_resume_choice(&staged.shim_dir, resume_from, notes)
 }
 
-/// In `published` mode, a note that the restored checkpoint's other files are not carried over.
+/// A note that the *companions*, the other files that were restored with the checkpoint, will be
+/// missing from later checkpoints. It applies only to `checkpoint.mode: published`, in which the
+/// job saves to a directory other than the restored one.
 async fn companion_note(
     directory: &CheckpointDirectory,
     checkpoint: Option<(&str, u64)>,
@@ -233,10 +239,12 @@ async fn unpack_parts(
     staged: &StagedAssignment,
     directory: &CheckpointDirectory,
     point: &ResumePoint,
-    progress: &mut Restore,
+    progress: &mut RestoreProgress,
 ) -> Result<(), RestoreError> {
-    // Where parts have the same path, the first one wins: that of this node's position, and then
-    // that of the first node. The others start at the next position, which spreads the load.
+    // If several parts contain the same path, the part that is unpacked first wins. So unpack the
+    // part of this node's position first, and then that of position 0. The other parts follow from
+    // this node's position onwards, so that the nodes do not all read from the same source at the
+    // same time.
     let own_position = staged.shim_input.assignment.node_rank;
     let mut parts: Vec<&PartLocation> = point.parts.iter().collect();
     parts.retain(|part| !progress.unpacked_positions.contains(&part.id.position));
@@ -245,7 +253,8 @@ async fn unpack_parts(
         (position != own_position, position != 0, position.wrapping_sub(own_position))
     });
     for part in parts {
-        // The first node also owns the parts of the positions that a smaller gang lacks.
+        // If this gang is smaller than the one that saved the checkpoint, its first node owns the
+        // extra parts.
         let has_position = (part.id.position as usize) < directory.node_count();
         let owner_position = if has_position { part.id.position } else { 0 };
         let owner =
@@ -257,7 +266,8 @@ async fn unpack_parts(
     Ok(())
 }
 
-/// Unpacks a part from the first source that has an intact copy. Returns a conflicting file.
+/// Unpacks a part from the first source that has an intact copy. Returns a file of which another
+/// part has a different version, if there is one.
 async fn unpack_part(
     context: &StageContext,
     directory: &CheckpointDirectory,

@@ -111,8 +111,8 @@ async fn collect_outputs(staged: &StagedAssignment) {
     let _ = fs::remove_file(staged.shim_dir.join(COLLECTION_PLAN_FILE));
 }
 
-/// Warns about the outputs that all tasks of a job in an image write to one directory of the node.
-/// Other jobs get that warning at submission.
+/// Adds a warning for each output that all tasks of the job write to the same directory of the
+/// node. Applies only to jobs with an image; other jobs get that warning at submission.
 fn add_shared_path_warnings(
     staged: &StagedAssignment,
     collection_plan: &CollectionPlan,

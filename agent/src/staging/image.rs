@@ -27,11 +27,13 @@ const PIN_REQUESTS_MAX: u32 = 6;
 
 pub(super) struct ImageStage;
 
-/// Whether an image is pulled for a job or for one of its steps. This is not a Unix user.
-pub(super) enum ImageUser<'a> {
-    /// The job's ranks. Its nodes agree on one digest. The flag is set once the job is known to
-    /// have had access to the image.
-    Job(&'a mut bool),
+/// Whether an image is pulled for a job or for one of its steps.
+pub(super) enum PulledFor<'a> {
+    /// The job's ranks. Its nodes agree on one digest.
+    Job {
+        /// Set once the job is known to have had access to the image.
+        had_access: &'a mut bool,
+    },
     /// One step, whose client compares the digests of its nodes.
     Step,
 }
@@ -59,14 +61,14 @@ impl Stage for ImageStage {
             let feature_level = staged.shim_input.assignment.feature_level;
             // A known digest shows that the image was resolved for this job before.
             let mut had_access = image.digest.or(image.previous_digest).is_some();
-            let pull_result =
-                pull_image(staged, image, &account, ImageUser::Job(&mut had_access)).await;
-            let record = |staged_image: StagedImage| {
+            let pulled_for = PulledFor::Job { had_access: &mut had_access };
+            let pull_result = pull_image(staged, image, &account, pulled_for).await;
+            let write_for_shim = |staged_image: StagedImage| {
                 let bytes =
                     minicbor::to_vec(staged_image).expect("writing to memory does not fail");
                 Ok(std::fs::write(staged.shim_dir.join(STAGED_IMAGE_FILE), bytes)?)
             };
-            pull_result.and_then(record).map_err(|failure| {
+            pull_result.and_then(write_for_shim).map_err(|failure| {
                 to_start_failure(&display_name, &failure, had_access, feature_level)
             })
         })
@@ -128,7 +130,7 @@ pub(super) async fn pull_image(
     staged: &StagedAssignment,
     image: &ImageSpec,
     account: &Account,
-    pulled_for: ImageUser<'_>,
+    pulled_for: PulledFor<'_>,
 ) -> Result<StagedImage, ImageFailure> {
     let reference = image.reference.parse::<Reference>();
     let reference = reference.map_err(|error| ImageFailure::job_error(error.to_string()))?;
@@ -165,8 +167,8 @@ pub(super) async fn pull_image(
             }
         }
     };
-    // The other nodes of the gang need not take part in a step.
-    let peer = layer_source_peer(staged).filter(|_| matches!(pulled_for, ImageUser::Job(_)));
+    // A step's image is not fetched from a peer, since the peer may not take part in the step.
+    let peer = layer_source_peer(staged).filter(|_| matches!(pulled_for, PulledFor::Job { .. }));
     let volume = match &reference {
         Reference::File(file) => mounts::volume_of(staged, &file.path),
         Reference::Registry(_) => None,
@@ -190,12 +192,12 @@ pub(super) async fn pull_image(
         .for_assignment(staged.shim_input.id, claims_file);
     let is_image_file = host.is_none();
     let digest = match pulled_for {
-        ImageUser::Job(had_access) => {
+        PulledFor::Job { had_access } => {
             let digest = agree_on_digest(staged, image, &mut pull, is_image_file).await?;
             *had_access = true;
             digest
         }
-        ImageUser::Step => pull.resolve().await?,
+        PulledFor::Step => pull.resolve().await?,
     };
     if !is_image_file && reusable_digest(image) == Some(digest) {
         pull.reuse_previous_digest(digest).await;

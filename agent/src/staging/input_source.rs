@@ -85,8 +85,9 @@ impl<'a> FailoverClient<'a> {
         }
     }
 
-    /// Opens a stream, and returns its messages until it ends or breaks. The download then requests
-    /// the rest, and reports the error of that request.
+    /// Opens a stream, and returns its messages until it ends or breaks. The error of a broken
+    /// stream is dropped: the download then requests the missing items again, and reports an error
+    /// if that fails too.
     async fn stream_until_error<T: 'static>(
         &self,
         open: impl AsyncFn(link::Client) -> Result<Response<Streaming<T>>, Status>,
@@ -139,7 +140,8 @@ async fn with_timeout<T>(call: impl Future<Output = Result<T, Status>>) -> Resul
 /// Whether every coordinator would give the same answer, now and later.
 fn is_permanent(code: Code) -> bool {
     use Code::{InvalidArgument, NotFound, PermissionDenied, ResourceExhausted, Unimplemented};
-    // An older coordinator lacks only the calls for batches, which the download can do without.
+    // `Unimplemented` means that an older coordinator lacks the calls that list or read many files
+    // in one request. A retry is unnecessary, since the download works without them.
     matches!(
         code,
         NotFound | PermissionDenied | InvalidArgument | ResourceExhausted | Unimplemented
@@ -245,12 +247,14 @@ impl RemoteDirectory for TaskOutput<'_> {
         node_index: usize,
         files: Vec<FileRequest>,
     ) -> Result<FileContents<'_>, CallError> {
-        let location = Some(self.location_of(node_index, ""));
+        let output_root = "";
+        let location = Some(self.location_of(node_index, output_root));
         let files = files.into_iter().map(requested_file).collect();
         let request = ReadInputFilesRequest { location, files };
         let open = async |mut client: link::Client| client.read_input_files(request.clone()).await;
         let responses = self.client.stream_until_error(open).await?;
-        let contents = responses.map(|response| response.files.into_iter().map(content).collect());
+        let contents =
+            responses.map(|response| response.files.into_iter().map(index_and_content).collect());
         Ok(contents.boxed_local())
     }
 }
@@ -260,7 +264,7 @@ fn requested_file(file: FileRequest) -> v1::RequestedFile {
     v1::RequestedFile { path: file.path, known_sha256 }
 }
 
-fn content(file: v1::FileResult) -> (usize, FileContent) {
+fn index_and_content(file: v1::FileResult) -> (usize, FileContent) {
     let content = match file.outcome() {
         v1::FileOutcome::Read => FileContent::Data(file.data),
         v1::FileOutcome::Unchanged => FileContent::Unchanged,

@@ -15,8 +15,9 @@ use yard_agent_base::secret_files::Secrets;
 use yard_agent_images::ImageVolume;
 use yard_agent_volumes::mounts::{
     BIND_LIST_FILE, BindList, BindMount, BindSource, HelperRequest, JOB_MOUNT_ROOT_DIR,
-    MOUNT_CLIENT_CGROUP, MountFailure, MountRequest, VolumeOperation, client_errors,
-    files_pending_upload, find_kind, flush_volume, known_client_defect, mount_key, release_volume,
+    MOUNT_CLIENT_CGROUP, MOUNT_POINT_DIR, MountFailure, MountRequest, VolumeOperation,
+    client_errors, files_pending_upload, find_kind, flush_volume, known_client_defect, mount_key,
+    release_volume,
 };
 use yard_common::cause::PrepareStep;
 use yard_common::spec::JobSpec;
@@ -332,8 +333,9 @@ pub(super) fn volume_of(staged: &StagedAssignment, path: &str) -> Option<ImageVo
         binds.rfind(|bind| Path::new(path).starts_with(&bind.target))?;
     let subdirectory = subdirectory.as_deref().unwrap_or(".");
     let (mount_point, source_path) = match source {
-        // A volume's mount point is the subdirectory named `at` in its volume directory.
-        BindSource::Volume(volume_dir) => (Some(format!("{volume_dir}/at")), subdirectory.into()),
+        BindSource::Volume(volume_dir) => {
+            (Some(format!("{volume_dir}/{MOUNT_POINT_DIR}")), subdirectory.into())
+        }
         BindSource::Local(directory) => (None, format!("{directory}/{subdirectory}")),
         BindSource::Tmpfs(_) => return None,
     };

@@ -4,7 +4,7 @@
 //! Only the agent's own user can connect. The job chooses the reference, and gets the access that
 //! it would have had by naming that image in its job file.
 
-use super::image::{ImageUser, look_up_account, pull_image};
+use super::image::{PulledFor, look_up_account, pull_image};
 use super::{Stage, StageContext, StageFuture, StagedAssignment};
 use crate::driver::StartFailure;
 use crate::node_images::fetch_cluster_credentials;
@@ -36,7 +36,7 @@ pub(super) struct StepImageStage;
 /// The servers for the assignments with steps on this node.
 #[derive(Default)]
 pub(crate) struct StepImageServers {
-    tasks: Mutex<BTreeMap<AssignmentId, AbortOnDropHandle<()>>>,
+    tokio_tasks: Mutex<BTreeMap<AssignmentId, AbortOnDropHandle<()>>>,
 }
 
 impl Stage for StepImageStage {
@@ -57,19 +57,20 @@ impl Stage for StepImageStage {
 
     fn release<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, ()> {
         Box::pin(async move {
-            staged.context.step_image_servers.lock_tasks().remove(&staged.shim_input.id);
+            staged.context.step_image_servers.lock_tokio_tasks().remove(&staged.shim_input.id);
         })
     }
 }
 
 impl StepImageServers {
-    /// Stops all servers, each of which refers to the context that contains it.
+    /// Stops all servers. That breaks a reference cycle: each server holds the [`StageContext`],
+    /// which owns this struct.
     pub(super) fn stop(&self) {
-        self.lock_tasks().clear();
+        self.lock_tokio_tasks().clear();
     }
 
-    fn lock_tasks(&self) -> MutexGuard<'_, BTreeMap<AssignmentId, AbortOnDropHandle<()>>> {
-        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_tokio_tasks(&self) -> MutexGuard<'_, BTreeMap<AssignmentId, AbortOnDropHandle<()>>> {
+        self.tokio_tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -95,13 +96,13 @@ fn start_server(context: &Arc<StageContext>, id: AssignmentId) -> Result<(), Sta
         fs::set_permissions(&socket, Permissions::from_mode(0o600))?;
         Ok(listener)
     };
-    // A failure of the step `Mount` is not the job's fault.
+    // Reported as `Mount`, because a failure of that prepare step is not the job's fault.
     let listener = listen().map_err(|error| StartFailure {
         step: PrepareStep::Mount,
         reason: format!("cannot listen for the images of steps: {error}"),
     })?;
-    let task = AbortOnDropHandle::new(tokio::spawn(serve(Arc::new(staged), listener)));
-    context.step_image_servers.lock_tasks().insert(id, task);
+    let server = AbortOnDropHandle::new(tokio::spawn(serve(Arc::new(staged), listener)));
+    context.step_image_servers.lock_tokio_tasks().insert(id, server);
     Ok(())
 }
 
@@ -137,6 +138,6 @@ async fn pull(staged: &StagedAssignment, mut image: ImageSpec) -> Result<StagedI
         image.credential_source =
             credentials.ok().flatten().map(|_| RegistryCredentialSource::Cluster);
     }
-    let result = pull_image(staged, &image, &account, ImageUser::Step).await;
+    let result = pull_image(staged, &image, &account, PulledFor::Step).await;
     result.map_err(|failure| format!("image {}: {}", image.reference, failure.message))
 }

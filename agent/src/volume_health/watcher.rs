@@ -67,7 +67,7 @@ const WATCHER_CONSUMER: &str = "watcher";
 struct LastMountRequest {
     request: HelperRequest,
     requested_at: Instant,
-    /// Whether an attempt to mount this volume has ever succeeded or timed out. Until then, the
+    /// Whether a request to mount this volume has ever succeeded or timed out. Until then, the
     /// first mount counts as in progress.
     has_first_mount_finished: bool,
     /// Whether the mount timed out, and the watcher has not processed that yet.

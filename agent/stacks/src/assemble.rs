@@ -7,7 +7,8 @@ use crate::observe::ThreadSample;
 use std::collections::BTreeMap;
 use yard_watchdog::stack::{Frame, SampledStack, Thread, ThreadState};
 
-/// The interpreter's main loop. The Python frames describe the native frames from there outwards.
+/// The prefix of the name of the Python interpreter's main loop. Native frames further out are
+/// dropped, since the Python frames describe that part of the stack.
 const INTERPRETER_FUNCTION: &str = "_PyEval_EvalFrame";
 /// The functions of the C library that call `main`.
 const STARTUP_FUNCTIONS: [&str; 3] = ["_start", "__libc_start_main", "__libc_start_call_main"];
@@ -20,7 +21,8 @@ pub(crate) fn threads(pid: i32, samples: &[ThreadSample], table: &FrameTable) ->
     let mut threads: BTreeMap<(bool, i32), Thread> = BTreeMap::new();
     for sample in samples {
         let python = sample.python.clone().unwrap_or_default();
-        let thread = threads.entry((sample.tid != pid, sample.tid)).or_default();
+        let main_thread_first_key = (sample.tid != pid, sample.tid);
+        let thread = threads.entry(main_thread_first_key).or_default();
         thread.id = sample.tid;
         thread.name = python.name.unwrap_or_else(|| sample.name.clone());
         thread.stacks.push(SampledStack {
@@ -74,6 +76,8 @@ pub(crate) fn merge_equal_stacks(stacks: &mut Vec<SampledStack>) {
     stacks.sort_by_key(|stack| std::cmp::Reverse(stack.sample_count));
 }
 
+/// Names the frames of a native stack, and drops the outer ones of the Python interpreter and of
+/// the C library's startup code.
 fn native_frames(stack: &[CodeAddress], table: &FrameTable, has_python_frames: bool) -> Vec<Frame> {
     let frames_at = |code: &CodeAddress| {
         let frames = code.address.and_then(|address| table.get(&code.object.file)?.get(&address));

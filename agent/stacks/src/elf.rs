@@ -17,7 +17,8 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 use yard_watchdog::stack::Frame;
 
-/// Objects whose paths contain one of these are not the job's own, and get no lines.
+/// An object whose path contains one of these is not the job's own code, so its frames get no
+/// source file or line number.
 const LIBRARY_PATH_FRAGMENTS: [&str; 6] = [
     "/site-packages/",
     "/dist-packages/",
@@ -135,19 +136,23 @@ impl Object {
 impl Contents {
     fn parse(bytes: &'static [u8]) -> Option<Contents> {
         let elf = ElfFile::parse(bytes).ok()?;
-        let address_of = |name| elf.section_by_name(name).map_or(0, |section| section.address());
+        let section_address =
+            |name| elf.section_by_name(name).map_or(0, |section| section.address());
         let bases = BaseAddresses::default()
-            .set_eh_frame(address_of(".eh_frame"))
-            .set_eh_frame_hdr(address_of(".eh_frame_hdr"))
-            .set_text(address_of(".text"));
+            .set_eh_frame(section_address(".eh_frame"))
+            .set_eh_frame_hdr(section_address(".eh_frame_hdr"))
+            .set_text(section_address(".text"));
         let mut eh_frame = EhFrame::from(section_bytes(&elf, ".eh_frame"));
         if cfg!(target_arch = "aarch64") {
             eh_frame.set_vendor(gimli::Vendor::AArch64);
         }
         let header = EhFrameHdr::from(section_bytes(&elf, ".eh_frame_hdr"));
-        Some(Contents { eh_frame_header: header.parse(&bases, 8).ok(), elf, eh_frame, bases })
+        let address_size_bytes = 8;
+        let eh_frame_header = header.parse(&bases, address_size_bytes).ok();
+        Some(Contents { eh_frame_header, elf, eh_frame, bases })
     }
 
+    /// Converts an offset in the file to the address that the object's own tables use.
     fn address_of(&self, file_offset: u64) -> Option<u64> {
         self.elf.segments().find_map(|segment| {
             let (start, size_bytes) = segment.file_range();
@@ -211,8 +216,9 @@ fn load(pid: i32, mapping: &CodeMapping) -> Option<&'static [u8]> {
     }
     // This link works even if the program has been rebuilt since it started.
     let executable_link = format!("/proc/{pid}/exe");
-    let is_executable = std::fs::read_link(&executable_link).is_ok_and(|target| target == **path);
-    let path = if is_executable { executable_link } else { format!("/proc/{pid}/root{path}") };
+    let is_main_executable =
+        std::fs::read_link(&executable_link).is_ok_and(|target| target == **path);
+    let path = if is_main_executable { executable_link } else { format!("/proc/{pid}/root{path}") };
     // The job may have replaced the file with a FIFO.
     let file = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path).ok()?;
     yard_agent_sys::map_file_permanently(&file).ok()

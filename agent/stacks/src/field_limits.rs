@@ -9,7 +9,7 @@ pub(crate) fn shorten(text: &str) -> String {
 }
 
 /// Keeps at most `count_max` frames, half of them from each end.
-pub(crate) fn without_middle(frames: &mut Vec<Frame>, count_max: usize) {
+pub(crate) fn remove_middle_frames(frames: &mut Vec<Frame>, count_max: usize) {
     let excess_count = frames.len().saturating_sub(count_max);
     let start = (count_max / 2).min(frames.len());
     frames.drain(start..start + excess_count);

@@ -61,7 +61,8 @@ pub struct StackRequest {
     /// The assignment's first rank.
     #[n(1)]
     pub first_rank: u32,
-    /// The number of ranks of the assignment. A launcher such as `torchrun` may start more.
+    /// The number of ranks of the assignment. The sampler does not use it: it finds the ranks among
+    /// `pids`, since a launcher such as `torchrun` may start more.
     #[n(2)]
     pub rank_count: u32,
     /// How many times each stack is sampled. With 0, only processes and counters are listed.
@@ -101,8 +102,9 @@ impl CollectedStacks {
     }
 }
 
-/// Samples the stacks of an assignment. Blocks for at most `timeout_ms`, and starts no thread. The
-/// running executable must call [`main`] when its argument is [`SUBPROGRAM`].
+/// Samples the stacks of an assignment. Blocks for at most `timeout_ms`, plus a short wait for the
+/// killed sampler to exit, and starts no thread. The running executable must call [`main`] when its
+/// argument is [`SUBPROGRAM`].
 ///
 /// Sampling stops after three quarters of the timeout, to leave time for reading symbols.
 #[must_use]

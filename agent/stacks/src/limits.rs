@@ -14,8 +14,9 @@ pub(crate) const LISTED_PROCESSES_MAX: usize = 8_192;
 pub(crate) const SAMPLED_PROCESSES_MAX: usize = 512;
 /// The most threads of one process that are examined.
 pub(crate) const THREADS_MAX: usize = 1_024;
-/// How many running threads of a program other than Python get native frames in one sample, in
-/// addition to its main thread.
+/// How many busy threads of a program other than Python get native frames in one sample, in
+/// addition to its main thread. A thread is busy if it is running, or has used CPU time since its
+/// first sample.
 pub(crate) const UNWOUND_THREADS_MAX: usize = 4;
 /// The most native frames that are unwound.
 pub(crate) const NATIVE_FRAMES_MAX: usize = 128;
@@ -27,7 +28,7 @@ pub(crate) const TEXT_CHARS_MAX: usize = 300;
 pub(crate) const STACK_COPY_BYTES_MAX: usize = 32 * 1024;
 /// The most steps of one DWARF expression.
 pub(crate) const EXPRESSION_STEPS_MAX: u32 = 256;
-/// The size of the debug information above which an object's frames get no lines.
+/// The size of the debug information above which an object's frames get no line numbers.
 pub(crate) const DEBUG_INFO_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// The most bytes that are read from one file in `/proc`.
 pub(crate) const PROC_FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
@@ -38,7 +39,7 @@ pub(crate) const ENVIRONMENT_READ_MS_MAX: u64 = 1_000;
 pub(crate) const HEAP_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
 /// The most `py-spy` processes that run concurrently.
 pub(crate) const PY_SPY_PROCESSES_MAX: usize = 16;
-/// How often `py-spy` is run for one sample. It can fail if the stack changes while it is read.
+/// The most runs of `py-spy` for one sample. A run can fail if the stack changes while it is read.
 pub(crate) const PY_SPY_TRIES_MAX: u32 = 3;
 /// The output of one run of `py-spy`.
 pub(crate) const PY_SPY_OUTPUT_BYTES_MAX: usize = 8 * 1024 * 1024;

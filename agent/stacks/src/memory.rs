@@ -31,7 +31,8 @@ pub(crate) struct MappedFile {
 pub(crate) fn read(pid: i32, address: u64, len: usize) -> Result<Vec<u8>, Errno> {
     let start = address as usize;
     let end = start.checked_add(len).ok_or(Errno::EFAULT)?;
-    // A partial result is guaranteed only at the boundary of a range.
+    // The kernel guarantees a partial read only at the boundary between two `RemoteIoVec`s, so pass
+    // one for each page.
     let pages = (start - start % PAGE_BYTES..end).step_by(PAGE_BYTES).map(|page_start| {
         let base = page_start.max(start);
         RemoteIoVec { base, len: page_start.saturating_add(PAGE_BYTES).min(end) - base }
@@ -50,6 +51,7 @@ pub(crate) fn read_word(pid: i32, address: u64) -> Option<u64> {
 
 /// Whether the kernel forbids this process to read the memory of another.
 pub(crate) fn is_denied(pid: i32) -> bool {
+    // The kernel checks the permission before the address, so any address will do.
     read(pid, 0, 1) == Err(Errno::EPERM)
 }
 

@@ -1,5 +1,5 @@
 //! Samples the threads of one process. A thread that has not run since the last sample still has
-//! the same stack, so a process that hangs is read only once.
+//! the same stack, so the stacks of a blocked process are read just once.
 
 use crate::elf::{CodeAddress, Objects};
 use crate::limits::UNWOUND_THREADS_MAX;
@@ -14,7 +14,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use yard_watchdog::stack::ThreadState;
 
-/// How often a thread that has another tracer, such as a concurrent sampler, is tried.
+/// How many times the sampler tries to pause a thread that has another tracer, such as a concurrent
+/// sampler.
 const PAUSE_TRIES: u32 = 4;
 
 /// One sample of one thread.
@@ -33,7 +34,8 @@ pub(crate) struct ThreadSample {
 pub(crate) struct Observer<'a> {
     pid: i32,
     objects: &'a Objects,
-    /// `None` if the program is missing, or has failed for this process.
+    /// `None` if `py-spy` is not installed, if the process is not a readable Python process, or if
+    /// `py-spy` has failed on the first sample.
     py_spy: Option<&'a PySpy>,
     mappings: Vec<CodeMapping>,
     is_readable: bool,
@@ -42,9 +44,11 @@ pub(crate) struct Observer<'a> {
     pub(crate) problem: Option<String>,
     /// The CPU time of each thread when it was first seen.
     initial_cpu_ticks: BTreeMap<i32, u64>,
-    /// The last Python stacks, and the context switches of all threads before they were read.
+    /// The last Python stacks, and the context switch count of each waiting thread from just before
+    /// they were read.
     last_python: Option<(PythonThreads, BTreeMap<i32, u64>)>,
-    /// The last native stack of each waiting thread, and its context switches before that.
+    /// The last native stack of each waiting thread, and its context switch count from just before
+    /// that stack was read.
     last_native: BTreeMap<i32, (Vec<CodeAddress>, u64)>,
 }
 
@@ -108,10 +112,10 @@ impl<'a> Observer<'a> {
             }
             let switch_count = procfs::context_switches(self.pid, tid);
             let wait = Wait::read(self.pid, tid, stat.state);
-            let is_unwound =
+            let should_unwind =
                 tid == self.pid || !self.is_python && unwound_count <= UNWOUND_THREADS_MAX;
             let mut native_stack = Vec::new();
-            if is_unwound && self.is_readable {
+            if should_unwind && self.is_readable {
                 unwound_count += 1;
                 native_stack = self.native_stack(tid, &wait, switch_count);
             }
@@ -126,7 +130,8 @@ impl<'a> Observer<'a> {
         samples
     }
 
-    /// Returns `None` if `py-spy` failed for this sample only.
+    /// The Python stacks of the process; empty if `py-spy` is not used for it. Returns `None` if
+    /// `py-spy` fails after an earlier success, in which case the caller skips this sample.
     fn python_threads(&mut self) -> Option<PythonThreads> {
         let Some(py_spy) = self.py_spy else { return Some(PythonThreads::new()) };
         let switches_while_waiting = |tid: i32| {

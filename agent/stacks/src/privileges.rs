@@ -67,8 +67,8 @@ pub(crate) fn become_job_user(pids: &[i32]) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Whether a process runs as this process's user. The id of a process that has exited may have
-/// been reused by another user's.
+/// Whether process `pid` runs as the same user as the sampler. If a job's process has exited, a
+/// process of another user may have reused its id.
 pub(crate) fn is_own_user(pid: i32) -> bool {
     Fields::read(pid, "status").number("Uid") == Some(geteuid().as_raw())
 }
@@ -98,14 +98,16 @@ fn has_other_user_namespace(pid: i32) -> bool {
 }
 
 /// A process with the job's identity. Helpers may run as root, or outside the job's user namespace.
+/// So this prefers a process that is not root, then the topmost process of a container, and then
+/// the oldest one.
 fn find_job_process(pids: &[i32]) -> Option<i32> {
     let is_job_process =
         |pid: i32| pids.contains(&pid) && !is_yard_executable(&procfs::executable_name(pid));
     let candidates = pids.iter().filter(|pid| is_job_process(**pid)).filter_map(|&pid| {
         let stat = Stat::of_process(pid).filter(|stat| !stat.has_exited())?;
         let is_root = Fields::read(pid, "status").number::<u32>("Uid")? == 0;
-        let is_container = !is_job_process(stat.parent_pid) && has_other_user_namespace(pid);
-        Some(((is_root, !is_container, stat.start_ticks), pid))
+        let is_top_of_container = !is_job_process(stat.parent_pid) && has_other_user_namespace(pid);
+        Some(((is_root, !is_top_of_container, stat.start_ticks), pid))
     });
     candidates.min().map(|(_, pid)| pid)
 }

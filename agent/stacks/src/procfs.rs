@@ -112,7 +112,7 @@ pub(crate) fn executable_name(pid: i32) -> String {
     name.trim_end_matches(" (deleted)").into()
 }
 
-/// How often a thread has left a CPU. A waiting thread with an unchanged count has not run.
+/// How many times a thread has left a CPU. A waiting thread with an unchanged count has not run.
 pub(crate) fn context_switches(pid: i32, tid: i32) -> Option<u64> {
     let status = Fields::thread_status(pid, tid);
     let voluntary: u64 = status.number("voluntary_ctxt_switches")?;

@@ -3,7 +3,7 @@
 //! It runs with `--nonblocking`. Otherwise it would pause every thread, which interrupts their
 //! system calls, and wait forever for a thread in an uninterruptible sleep.
 
-use crate::field_limits::{shorten, without_middle};
+use crate::field_limits::{remove_middle_frames, shorten};
 use crate::limits::{
     PY_SPY_OUTPUT_BYTES_MAX, PY_SPY_PROCESSES_MAX, PY_SPY_TRIES_MAX, PYTHON_FRAMES_MAX,
 };
@@ -30,7 +30,8 @@ pub const PY_SPY_INSTALL_HINT: &str =
 /// The size of the C library's thread descriptor that is searched for the thread's id.
 const THREAD_DESCRIPTOR_BYTES: usize = 1_024;
 
-/// The opened program. The job's user may lack access to its directory.
+/// The `py-spy` program. It is opened in advance and run through its descriptor, since the job's
+/// user may lack access to its directory.
 pub(crate) struct PySpy {
     program: File,
     /// The time that one run may take.
@@ -47,7 +48,7 @@ pub(crate) struct PythonThread {
     pub(crate) frames: Vec<Frame>,
 }
 
-/// Python stacks by the thread's id on the node.
+/// Python stacks by thread id, as seen in the node's PID namespace.
 pub(crate) type PythonThreads = BTreeMap<i32, PythonThread>;
 
 #[derive(Deserialize)]
@@ -76,7 +77,7 @@ pub fn find_py_spy() -> Option<PathBuf> {
     let search_path = py_spy_path_env_var().map(|(_, path)| path).unwrap_or_default();
     let directories = own_directory.into_iter().chain(std::env::split_paths(&search_path));
     let directories = directories.filter(|path| path.is_absolute());
-    directories.map(|directory| directory.join(PY_SPY_NAME)).find(|path| is_program(path))
+    directories.map(|directory| directory.join(PY_SPY_NAME)).find(|path| is_elf_executable(path))
 }
 
 /// The name and value of the environment variable with which a child process without a `PATH` finds
@@ -87,8 +88,9 @@ pub fn py_spy_path_env_var() -> Option<(&'static str, OsString)> {
     Some((NAME, std::env::var_os(NAME).or_else(|| std::env::var_os("PATH"))?))
 }
 
-/// Whether a file is a compiled program. A version manager's script works only for its own user.
-fn is_program(path: &std::path::Path) -> bool {
+/// Whether a file is an ELF executable. Scripts are rejected, since the wrapper script of a version
+/// manager such as pyenv works only for the user who installed it.
+fn is_elf_executable(path: &std::path::Path) -> bool {
     let is_executable = path
         .metadata()
         .is_ok_and(|metadata| metadata.is_file() && metadata.permissions().mode() & 0o111 != 0);
@@ -135,6 +137,8 @@ impl PySpy {
     }
 }
 
+/// Converts the output of `py-spy`, and keys each thread by its id in the node's PID namespace.
+/// Omits the threads that have no frames, or whose id cannot be found.
 fn by_thread_id(pid: i32, threads: Vec<DumpedThread>) -> PythonThreads {
     let has_own_namespace = Fields::read(pid, "status").numbers::<i32>("NSpid").count() > 1;
     let id_in_namespace = |tid: i32| {
@@ -144,16 +148,16 @@ fn by_thread_id(pid: i32, threads: Vec<DumpedThread>) -> PythonThreads {
             i64::from(tid)
         }
     };
-    let node_ids: BTreeMap<i64, i32> =
+    let tids_by_namespace_id: BTreeMap<i64, i32> =
         procfs::thread_ids(pid).into_iter().map(|tid| (id_in_namespace(tid), tid)).collect();
     // A `pthread_t` points to a structure with the thread's id, at an offset that varies.
     let find_in_descriptor = |address| {
         let descriptor = memory::read(pid, address, THREAD_DESCRIPTOR_BYTES).ok()?;
         let mut numbers = descriptor.as_chunks().0.iter().map(|bytes| i32::from_ne_bytes(*bytes));
-        numbers.find_map(|number| node_ids.get(&i64::from(number)))
+        numbers.find_map(|number| tids_by_namespace_id.get(&i64::from(number)))
     };
     let to_entry = |thread: DumpedThread| {
-        let known_id = thread.os_thread_id.and_then(|id| node_ids.get(&id));
+        let known_id = thread.os_thread_id.and_then(|id| tids_by_namespace_id.get(&id));
         let tid = *known_id.or_else(|| find_in_descriptor(thread.thread_id))?;
         let to_frame = |frame: &DumpedFrame| Frame {
             function: shorten(&frame.name),
@@ -162,7 +166,7 @@ fn by_thread_id(pid: i32, threads: Vec<DumpedThread>) -> PythonThreads {
             object: String::new(),
         };
         let mut frames = thread.frames.iter().map(to_frame).collect();
-        without_middle(&mut frames, PYTHON_FRAMES_MAX);
+        remove_middle_frames(&mut frames, PYTHON_FRAMES_MAX);
         Some((tid, PythonThread { name: thread.thread_name.as_deref().map(shorten), frames }))
     };
     threads.into_iter().filter(|thread| !thread.frames.is_empty()).filter_map(to_entry).collect()

@@ -3,10 +3,10 @@
 
 use crate::CollectedStacks;
 use crate::assemble::merge_equal_stacks;
-use crate::field_limits::without_middle;
+use crate::field_limits::remove_middle_frames;
 use yard_watchdog::stack::{RankStacks, SampledStack, Thread};
 
-/// The most items that one step keeps.
+/// One level of detail: the most items of each kind that are kept.
 struct Detail {
     /// Per stack.
     native_frames: usize,
@@ -22,7 +22,8 @@ struct Detail {
     processes: usize,
 }
 
-const STEPS: [Detail; 7] = [
+/// From the most detail to the least.
+const DETAIL_LEVELS: [Detail; 7] = [
     Detail {
         native_frames: 24,
         python_frames: 64,
@@ -93,7 +94,7 @@ pub(crate) fn trim(result: &mut CollectedStacks, bytes_max: usize) {
     result.problems.push(format!(
         "the node's stacks exceed {limit_kib} KiB, so some frames and threads are omitted"
     ));
-    for detail in &STEPS {
+    for detail in &DETAIL_LEVELS {
         result.ranks.iter_mut().for_each(|rank| reduce_rank(rank, detail));
         if fits(&result.ranks) {
             return;
@@ -126,11 +127,11 @@ fn reduce_thread(thread: &mut Thread, detail: &Detail, stack_count_max: usize) {
     for stack in &mut thread.stacks {
         // The outer frames show which library the program called. The inner ones vary the most.
         stack.native_frames.drain(..stack.native_frames.len().saturating_sub(native_frames));
-        without_middle(&mut stack.python_frames, python_frames);
+        remove_middle_frames(&mut stack.python_frames, python_frames);
     }
     merge_equal_stacks(&mut thread.stacks);
-    // Rare stacks lose their frames but keep their sample count and state, so that each other
-    // stack's percentage of the samples stays correct.
+    // Rare stacks lose their frames but keep their sample count and state, so that the percentages
+    // of the frequent stacks stay correct.
     let has_frames = |stack: &&mut SampledStack| {
         !stack.python_frames.is_empty() || !stack.native_frames.is_empty()
     };

@@ -59,14 +59,15 @@ pub fn main() -> ExitCode {
         eprintln!("cannot read the request: only the agent runs this sub-program");
         return ExitCode::FAILURE;
     };
-    // The caller kills this process at the deadline, unless the caller itself has been killed.
+    // The caller normally kills this process at the deadline. The alarm does so if the caller
+    // itself has been killed.
     nix::unistd::alarm::set(request.timeout().as_secs() as u32 + 2);
     let listed_count = request.pids.len();
     request.pids.truncate(LISTED_PROCESSES_MAX);
     let py_spy = PySpy::open(request.timeout() / 2);
-    let is_ready =
+    let switch_result =
         privileges::limit_resources().and_then(|()| privileges::become_job_user(&request.pids));
-    let mut result = match is_ready {
+    let mut result = match switch_result {
         Ok(true) => sample(&request, py_spy, started),
         Ok(false) => CollectedStacks::default(),
         Err(error) => CollectedStacks::failed(&format!("cannot switch to the job's user: {error}")),
@@ -110,9 +111,9 @@ pub(crate) fn sample(
         ));
     }
     let to_rank = |rank: &RankProcesses| {
-        let to_process = |pid: &i32| to_process(*pid, observations.get(pid), request, &table);
-        let program = to_process(rank.pids.first()?)?;
-        let descendants = rank.pids[1..].iter().filter_map(to_process);
+        let process_of = |pid: &i32| to_process(*pid, observations.get(pid), request, &table);
+        let program = process_of(rank.pids.first()?)?;
+        let descendants = rank.pids[1..].iter().filter_map(process_of);
         Some(RankStacks {
             rank: rank.rank,
             step: rank.step.clone(),
@@ -159,7 +160,7 @@ fn observe_all(
     for (pid, schedule) in programs.chain(descendants) {
         let sampling = Arc::clone(sampling);
         let sender = sender.clone();
-        // A process without a thread is reported like one whose thread is blocked.
+        // If the thread cannot be spawned, the process is reported as if sampling it had blocked.
         let _ = std::thread::Builder::new()
             .name(SAMPLER_THREAD_NAME.into())
             .spawn(move || observe(pid, schedule, &sampling, &sender));
@@ -183,7 +184,7 @@ fn observe(pid: i32, schedule: Schedule, sampling: &Sampling, sender: &Sender<(i
         return;
     }
     let mut observer = Observer::new(pid, &sampling.objects, sampling.py_spy.as_ref());
-    for round_count in 1..=schedule.sample_count {
+    for sample_number in 1..=schedule.sample_count {
         let next_sample_at = Instant::now() + schedule.interval;
         let observation = Observation {
             samples: observer.sample(),
@@ -192,7 +193,7 @@ fn observe(pid: i32, schedule: Schedule, sampling: &Sampling, sender: &Sender<(i
             problem: observer.problem.clone(),
         };
         let has_exited = observation.counters.is_none();
-        let is_last = round_count == schedule.sample_count || next_sample_at >= sampling.deadline;
+        let is_last = sample_number == schedule.sample_count || next_sample_at >= sampling.deadline;
         if has_exited || sender.send((pid, observation)).is_err() || is_last {
             return;
         }

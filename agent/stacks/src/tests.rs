@@ -60,6 +60,10 @@ print('ready', flush=True)
 load_batch()
 ";
 
+/// The values of `has_py_spy`.
+const WITH_PY_SPY: bool = true;
+const WITHOUT_PY_SPY: bool = false;
+
 /// A process that is killed when this is dropped.
 struct Target(Child);
 
@@ -102,6 +106,7 @@ impl Target {
         }
     }
 
+    /// Waits until the process's state letter in `/proc` is one of `letters`.
     fn wait_for_state(&self, letters: &str) {
         let deadline = Instant::now() + Duration::from_secs(20);
         while !letters.contains(Stat::of_process(self.pid()).unwrap().state) {
@@ -162,7 +167,7 @@ fn each_kind_of_wait_is_recognized_and_not_interrupted() {
         }
         let line = C_PROGRAM.lines().position(|line| line.contains(&format!("CASE(\"{mode}\")")));
         let expected = ("wait_for", line.unwrap() as u32 + 1);
-        let result = target.wait_for_stack(false, |stack| {
+        let result = target.wait_for_stack(WITHOUT_PY_SPY, |stack| {
             let mut frames = stack.native_frames.iter();
             frames.any(|frame| (frame.function.as_str(), frame.line) == expected)
                 && (mode != "handler" || stack.native_frames[0].function == "spin")
@@ -181,7 +186,7 @@ fn frames_that_need_the_frame_pointer_do_not_interrupt_a_wait() {
     let sleeper = start_compiled(&directory, "sleep");
     // The second sample finds the sleep restarted, if the first one paused it.
     for _ in 0..2 {
-        sleeper.wait_for_stack(false, |stack| {
+        sleeper.wait_for_stack(WITHOUT_PY_SPY, |stack| {
             matches!(stack.state, ThreadState::Sleeping { remaining_ms: Some(500_000..) })
                 && has_function(&stack.native_frames, "main")
         });
@@ -190,7 +195,7 @@ fn frames_that_need_the_frame_pointer_do_not_interrupt_a_wait() {
         let target = start_compiled(&directory, mode);
         target.wait_for_state("S");
         let switch_count = || crate::procfs::context_switches(target.pid(), target.pid());
-        target.wait_for_stack(false, |stack| stack.state != ThreadState::Running);
+        target.wait_for_stack(WITHOUT_PY_SPY, |stack| stack.state != ThreadState::Running);
         let count_before = switch_count();
         assert!(has_function(&main_stack(&target.sample(None)).native_frames, "wait_for"));
         assert_eq!(switch_count(), count_before, "{mode}");
@@ -213,7 +218,8 @@ fn a_call_that_a_pause_interrupts_is_restarted() {
 fn a_stripped_program_shows_its_objects_and_library_calls() {
     let directory = compile(&["-O1", "-s"]);
     let target = start_compiled(&directory, "sleep");
-    let result = target.wait_for_stack(false, |stack| has_function(&stack.native_frames, "sleep"));
+    let result =
+        target.wait_for_stack(WITHOUT_PY_SPY, |stack| has_function(&stack.native_frames, "sleep"));
     let mut frames = main_stack(&result).native_frames.iter();
     assert!(frames.any(|frame| frame.function.is_empty() && frame.object.ends_with("/waits")));
 }
@@ -224,11 +230,11 @@ fn python_frames_are_read_from_a_stopped_process_too() {
     let is_sleeping = |stack: &SampledStack| {
         matches!(stack.state, ThreadState::Sleeping { remaining_ms: Some(500_000..=600_001) })
     };
-    let result = target.wait_for_stack(false, is_sleeping);
+    let result = target.wait_for_stack(WITHOUT_PY_SPY, is_sleeping);
     assert!(result.problems[0].contains("pip install py-spy"), "{:?}", result.problems);
 
     kill(Pid::from_raw(target.pid()), Signal::SIGSTOP).unwrap();
-    let result = target.wait_for_stack(true, |stack| stack.state == ThreadState::Stopped);
+    let result = target.wait_for_stack(WITH_PY_SPY, |stack| stack.state == ThreadState::Stopped);
     assert_eq!(result.problems, [""; 0]);
     let innermost = &main_stack(&result).python_frames[0];
     assert_eq!((innermost.function.as_str(), innermost.line), ("load_batch", 5));
@@ -236,5 +242,5 @@ fn python_frames_are_read_from_a_stopped_process_too() {
     target.wait_for_state("T");
 
     kill(Pid::from_raw(target.pid()), Signal::SIGCONT).unwrap();
-    target.wait_for_stack(true, is_sleeping);
+    target.wait_for_stack(WITH_PY_SPY, is_sleeping);
 }

@@ -14,7 +14,7 @@ use nix::errno::Errno;
 
 /// The DWARF number of the stack pointer.
 const STACK_POINTER: usize = if cfg!(target_arch = "aarch64") { 31 } else { 7 };
-/// The position of the program counter, which is the last register.
+/// The index of the program counter in [`Registers`], where it is the last entry.
 const PROGRAM_COUNTER: usize = if cfg!(target_arch = "aarch64") { 32 } else { 16 };
 /// The bits of a return address without AArch64's pointer authentication code.
 const ADDRESS_MASK: u64 = if cfg!(target_arch = "aarch64") { (1 << 48) - 1 } else { u64::MAX };
@@ -82,7 +82,8 @@ impl Unwinder<'_> {
         let mut context = UnwindContext::new();
         let mut is_return_address = false;
         while addresses.len() < NATIVE_FRAMES_MAX {
-            // A return address may already belong to the next line or function.
+            // A return address may already belong to the next line or function, so look up the byte
+            // before it.
             let program_counter = registers[PROGRAM_COUNTER].unwrap_or(0);
             let instruction = program_counter.saturating_sub(u64::from(is_return_address));
             let mut mappings = self.mappings.iter();
@@ -186,7 +187,9 @@ impl UnwindStep<'_> {
                     evaluation.resume_with_register(Value::Generic(self.register(register)?))?
                 }
                 EvaluationResult::Complete => {
-                    return Ok(evaluation.value_result().ok_or(StackEnd::NoCaller)?.to_u64(!0)?);
+                    let value = evaluation.value_result().ok_or(StackEnd::NoCaller)?;
+                    let all_bits_mask = u64::MAX;
+                    return Ok(value.to_u64(all_bits_mask)?);
                 }
                 _ => return Err(StackEnd::NoCaller),
             };

@@ -11,7 +11,8 @@ use yard_watchdog::stack::ThreadState;
 /// The name of the threads that pause processes, by which concurrent samplers recognize each other.
 pub(crate) const SAMPLER_THREAD_NAME: &str = "yard-stacks";
 
-/// The position of a thread that is not running.
+/// The system call and two registers of a thread that is not running, from its `syscall` file in
+/// `/proc`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BlockedCall {
     /// The system call's number; -1 if the thread is in none.
@@ -78,7 +79,7 @@ impl BlockedCall {
         let sleep_for = |address, units_per_ms| ThreadState::Sleeping {
             remaining_ms: read_time_ms(pid, address, units_per_ms),
         };
-        // A call without descriptors is a sleep, or without a timeout a wait for a signal.
+        // A poll of no descriptors is a sleep. If it has no timeout either, it waits for a signal.
         let poll = |fd_count: u64, timeout_address, units_per_ms| match fd_count as u32 {
             0 if timeout_address == 0 => ThreadState::Signal,
             0 => sleep_for(timeout_address, units_per_ms),
@@ -90,7 +91,7 @@ impl BlockedCall {
             libc::SYS_pselect6 => poll(first, fifth, NS_PER_MS),
             libc::SYS_ppoll => poll(second, third, NS_PER_MS),
             #[cfg(target_arch = "x86_64")]
-            libc::SYS_select => poll(first, fifth, 1_000),
+            libc::SYS_select => poll(first, fifth, US_PER_MS),
             #[cfg(target_arch = "x86_64")]
             libc::SYS_poll => match (second as u32, u64::try_from(third as i32)) {
                 (0, Ok(timeout_ms)) => ThreadState::Sleeping { remaining_ms: Some(timeout_ms) },
@@ -114,7 +115,8 @@ impl BlockedCall {
                 ThreadState::Pipe => ThreadState::Pipe,
                 _ => ThreadState::Storage,
             },
-            // A call that continues after a stop has lost its number, but not its arguments.
+            // A call that continues after a stop has lost its number, but not its arguments. The
+            // first one is a clock id for `clock_nanosleep`, and a pointer for `nanosleep`.
             libc::SYS_restart_syscall => match wait_channel_state(pid, tid) {
                 ThreadState::Sleeping { .. } if first <= CLOCK_ID_MAX => {
                     self.clock_sleep_state(pid)
@@ -137,15 +139,16 @@ impl BlockedCall {
             let now = clock_gettime(clock);
             now.tv_sec as u64 * 1_000 + now.tv_nsec as u64 / NS_PER_MS
         };
-        let start_ms = match clock as libc::clockid_t {
+        // The call's time argument is either a duration, or a deadline on the given clock.
+        let origin_ms = match clock as libc::clockid_t {
             _ if flags as libc::c_int & libc::TIMER_ABSTIME == 0 => Some(0),
             libc::CLOCK_MONOTONIC => Some(now_ms(ClockId::Monotonic)),
             libc::CLOCK_REALTIME => Some(now_ms(ClockId::Realtime)),
             libc::CLOCK_BOOTTIME => Some(now_ms(ClockId::Boottime)),
             _ => None,
         };
-        let times_ms = read_time_ms(pid, time_address, NS_PER_MS).zip(start_ms);
-        let remaining_ms = times_ms.map(|(end_ms, start_ms)| end_ms.saturating_sub(start_ms));
+        let times_ms = read_time_ms(pid, time_address, NS_PER_MS).zip(origin_ms);
+        let remaining_ms = times_ms.map(|(end_ms, origin_ms)| end_ms.saturating_sub(origin_ms));
         ThreadState::Sleeping { remaining_ms }
     }
 
@@ -169,6 +172,8 @@ impl BlockedCall {
 }
 
 const NS_PER_MS: u64 = 1_000_000;
+#[cfg(target_arch = "x86_64")]
+const US_PER_MS: u64 = 1_000;
 /// The highest id of a system clock. No pointer is that low.
 const CLOCK_ID_MAX: u64 = 15;
 const EPOLL_CALLS: &[libc::c_long] = &[
@@ -204,7 +209,8 @@ const STORAGE_CALLS: [libc::c_long; 13] = [
     libc::SYS_statx,
 ];
 
-/// Reads a `timespec` or `timeval`, whose second field has `units_per_ms`. Rounds up.
+/// Reads a `timespec` or `timeval` from the process's memory, and rounds it up to milliseconds.
+/// `units_per_ms` gives the unit of its second field.
 fn read_time_ms(pid: i32, address: u64, units_per_ms: u64) -> Option<u64> {
     let seconds = memory::read_word(pid, address)?;
     let fraction = memory::read_word(pid, address.checked_add(8)?)?;
@@ -260,6 +266,7 @@ fn wait_channel_state(pid: i32, tid: i32) -> ThreadState {
     entry.map_or(ThreadState::Unknown, |(_, state)| *state)
 }
 
+/// Whether a thread is traced by a program other than a sampler.
 fn has_debugger(pid: i32, tid: i32) -> bool {
     let tracer_tid = Fields::thread_status(pid, tid).number("TracerPid").unwrap_or(0);
     procfs::read(tracer_tid, "comm").is_ok_and(|name| name.trim_end() != SAMPLER_THREAD_NAME)

@@ -1,5 +1,6 @@
 //! An address blocklist for a v2 cgroup: BPF programs that the kernel runs when a process connects,
-//! or sends without a connection. They stay attached for the lifetime of the cgroup.
+//! or sends without a connection. They stay attached until they are replaced, or the cgroup is
+//! removed.
 
 use crate::bpf::{
     self, EXIT_SEQUENCE_LEN, Hook, Instruction, R2, Verdict, exit_with, load_word,

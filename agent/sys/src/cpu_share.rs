@@ -1,17 +1,17 @@
 //! CPU binding: divides the CPUs that a process may use into equal subsets, called *CPU shares*,
-//! and selects one of them. This is unrelated to the `cpu.shares` weight of a cgroup.
+//! and selects one or more of them. This is unrelated to the `cpu.shares` weight of a cgroup.
 
 use nix::libc;
 
-/// Some of the equal subsets of the allowed CPUs.
+/// The CPU shares to which one process is bound.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CpuShare {
     /// The indices of the process's shares, from 0.
     pub indices: Vec<u32>,
     /// The number of shares.
     pub share_count: u32,
-    /// Groups of CPU numbers, such as NUMA nodes. The process also gets the whole group that
-    /// contains the first CPU of its share. If empty, it gets only its share.
+    /// Groups of CPU numbers, such as NUMA nodes. For each of its shares, the process also gets the
+    /// whole group that contains the share's first CPU. If empty, it gets only its shares.
     pub cpu_groups: Vec<Vec<u32>>,
 }
 

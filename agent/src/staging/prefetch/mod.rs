@@ -45,13 +45,13 @@ pub(crate) async fn run(
     clean_up_leftovers(&context, &stop).await;
     let mut tokio_tasks = JoinSet::new();
     // An entry stays until its cleanup is done, so that two prefetches never share a directory.
-    let mut releases: BTreeMap<AssignmentId, CancellationToken> = BTreeMap::new();
+    let mut release_tokens: BTreeMap<AssignmentId, CancellationToken> = BTreeMap::new();
     while !stop.is_cancelled() {
         let assignments = spare_rx.borrow_and_update().clone();
-        let obsolete = releases.iter().filter(|(id, _)| !assignments.contains_key(id));
+        let obsolete = release_tokens.iter().filter(|(id, _)| !assignments.contains_key(id));
         obsolete.for_each(|(_, release)| release.cancel());
         for (id, details) in assignments {
-            releases.entry(id).or_insert_with(|| {
+            release_tokens.entry(id).or_insert_with(|| {
                 let release = stop.child_token();
                 let prefetch = Prefetch {
                     context: context.clone(),
@@ -67,7 +67,7 @@ pub(crate) async fn run(
             () = stop.cancelled() => {}
             Ok(()) = spare_rx.changed() => {}
             Some(result) = tokio_tasks.join_next() => match result {
-                Ok(id) => drop(releases.remove(&id)),
+                Ok(id) => drop(release_tokens.remove(&id)),
                 Err(error) => tracing::error!(%error, "a prefetch panicked"),
             },
         }
@@ -86,7 +86,8 @@ struct Prefetch {
 }
 
 impl Prefetch {
-    /// Fetches the data, and protects it from eviction until the release. Returns the id.
+    /// Fetches the data, with retries. Then keeps the prefetch's directory, which protects the data
+    /// from eviction, until `release` is cancelled. Returns the assignment's id.
     async fn run_until_released(self, details: AssignmentDetails) -> AssignmentId {
         let job = details.job;
         let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
@@ -119,7 +120,7 @@ impl Prefetch {
         if let Some(shortage) = disk::detect_shortage(self.context.paths.root()) {
             return Err(format!("the node's disk has too few free {shortage}"));
         }
-        let staged = self.stage(details)?;
+        let staged = self.create_staged_assignment(details)?;
         self.until_released(async { ensure_account(&staged).await.map_err(|error| error.reason) })
             .await?;
         // The image and the code do not depend on each other.
@@ -135,7 +136,10 @@ impl Prefetch {
     }
 
     /// Creates the directory of the prefetch, with the input that a shim would have.
-    fn stage(&self, details: &AssignmentDetails) -> Result<StagedAssignment, String> {
+    fn create_staged_assignment(
+        &self,
+        details: &AssignmentDetails,
+    ) -> Result<StagedAssignment, String> {
         let launch =
             without_shared_paths(details.launch_spec().map_err(|error| error.to_string())?);
         let shim_input = ShimInput {
@@ -173,8 +177,8 @@ impl Prefetch {
     }
 }
 
-/// Removes the volumes and the result paths from a launch spec. A spare must not touch the files of
-/// the running attempt.
+/// Removes the volumes, inputs, outputs and other paths to shared files from a launch spec. A spare
+/// must not touch the files of the running attempt.
 fn without_shared_paths(launch: LaunchSpec) -> LaunchSpec {
     let logs = LogSettings { export_dir: None, ..launch.logs.clone() };
     LaunchSpec {

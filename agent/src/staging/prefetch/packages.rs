@@ -44,6 +44,7 @@ pub(super) async fn install(prefetch: &Prefetch, staged: &StagedAssignment) -> R
     if status.is_ok_and(|status| status.is_ok_and(|status| status.success())) {
         return Ok(());
     }
+    // The sub-program writes the reason to stdout, and the package installer writes to stderr.
     let (reason, installer_message) = messages.unwrap_or_default();
     let reason = if reason.is_empty() { "the installation was killed".into() } else { reason };
     // The installer's message may quote a secret.

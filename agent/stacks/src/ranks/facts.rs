@@ -67,14 +67,16 @@ fn is_python_launcher(argument: &str) -> bool {
     PYTHON_LAUNCHERS.contains(&argument.rsplit_once("/bin/").map_or(argument, |(_, name)| name))
 }
 
-/// The commands of spawned workers differ only in the numbers of descriptors.
+/// Hashes a command line without its digits, since the commands of spawned workers differ only in
+/// the numbers of file descriptors.
 fn command_hash(arguments: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
     arguments.replace(|character: char| character.is_ascii_digit(), "").hash(&mut hasher);
     hasher.finish()
 }
 
-/// Gives up if the process's memory is locked; the thread that waits for it is abandoned.
+/// Reads `environ` and `cmdline` in another thread, since that blocks while the process holds the
+/// lock of its memory map. After a timeout, returns `None` and abandons the thread.
 fn read_environment_and_arguments(pid: i32) -> Option<(String, String)> {
     let (sender, receiver) = mpsc::channel();
     let read = move |file| procfs::read(pid, file).unwrap_or_default();

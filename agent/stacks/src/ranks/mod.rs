@@ -106,8 +106,9 @@ pub(crate) struct RankProcesses {
     pub(crate) pids: Vec<i32>,
 }
 
-/// The job's own processes, in the order of their start.
+/// The job's processes, except those of exec sessions.
 struct ProcessTree<'a> {
+    /// In the order of their start.
     processes: Vec<&'a ProcessFacts>,
     by_pid: BTreeMap<i32, &'a ProcessFacts>,
     children: BTreeMap<i32, Vec<&'a ProcessFacts>>,
@@ -147,22 +148,25 @@ fn find_ranks_of_step(
 ) -> Vec<RankProcesses> {
     let tree = ProcessTree::new(processes);
     let groups = tree.groups();
-    let has_ranks = groups.iter().any(|group| group.variables != RankVariables::default());
+    let has_rank_variables = groups.iter().any(|group| group.variables != RankVariables::default());
     let mut programs: Vec<(u32, &ProcessFacts)> = Vec::new();
-    for group in
-        groups.iter().filter(|group| !has_ranks || group.variables != RankVariables::default())
+    for group in groups
+        .iter()
+        .filter(|group| !has_rank_variables || group.variables != RankVariables::default())
     {
         let is_started_by_group = |other: &&Group<'_>| {
             other.inherited == group.variables && other.variables != group.variables
         };
-        let started: Vec<&Group<'_>> = groups.iter().filter(is_started_by_group).collect();
+        let child_groups: Vec<&Group<'_>> = groups.iter().filter(is_started_by_group).collect();
         let number = group.rank_number().unwrap_or(first_rank);
-        if started.is_empty() && !group.is_lightning_worker() {
+        if child_groups.is_empty() && !group.is_lightning_worker() {
             let workers = tree.programs_of(group);
             let first_number = number.saturating_mul(workers.len() as u32);
             programs.extend((first_number..=u32::MAX).zip(workers));
-        } else if !started.is_empty() && started.iter().all(|other| other.is_lightning_worker()) {
-            programs.extend(tree.lightning_programs(number, &started));
+        } else if !child_groups.is_empty()
+            && child_groups.iter().all(|other| other.is_lightning_worker())
+        {
+            programs.extend(tree.lightning_programs(number, &child_groups));
         }
     }
     let program_pids: BTreeSet<i32> = programs.iter().map(|(_, program)| program.pid).collect();
@@ -206,7 +210,8 @@ impl ProcessFacts {
 }
 
 impl Group<'_> {
-    /// The rank from the variable that was set last.
+    /// The group's rank. A variable that the group's own launcher has set takes precedence over an
+    /// inherited one.
     fn rank_number(&self) -> Option<u32> {
         let RankVariables { yard_rank, mpi_rank, rank, local_rank, .. } = self.variables;
         let new_mpi_rank = mpi_rank.filter(|_| mpi_rank != self.inherited.mpi_rank);
@@ -267,9 +272,9 @@ impl<'a> ProcessTree<'a> {
         groups.into_values().collect()
     }
 
-    /// Whether a process was launched as another rank than its parent, whose group has `inherited`.
-    /// Other variables do not prove that: programs set `RANK` for themselves, and their children
-    /// inherit it.
+    /// Whether a process was launched as a different rank from its parent, whose group has the
+    /// variables `inherited`. Different variables alone do not prove that: programs set `RANK` for
+    /// themselves, and their children inherit it.
     fn starts_group(&self, process: &'a ProcessFacts, inherited: RankVariables) -> bool {
         let own = process.variables;
         if own == inherited || own == RankVariables::default() {
@@ -342,7 +347,8 @@ impl<'a> ProcessTree<'a> {
             + descendants.iter().map(|pid| self.by_pid[pid].stat.cpu_ticks).sum::<u64>()
     }
 
-    /// The ranks of the Lightning program that is the job's rank `number`, and started `workers`.
+    /// The global ranks and processes of one Lightning program. The job started that program as its
+    /// rank `number`, and the program then started `workers`.
     fn lightning_programs(
         &self,
         number: u32,
@@ -359,7 +365,8 @@ impl<'a> ProcessTree<'a> {
         parent.map(|parent| (first_rank, *parent)).into_iter().chain(others).collect()
     }
 
-    /// The descendants of a process, breadth first, without other ranks and helpers.
+    /// The descendants of a process, breadth first. Omits the programs in `program_pids` with their
+    /// descendants, and also Trainyard's own processes and Ray's services.
     fn descendants(&self, root: &ProcessFacts, program_pids: &BTreeSet<i32>) -> Vec<i32> {
         let mut found = vec![root.pid];
         let mut next_index = 0;
@@ -375,8 +382,9 @@ impl<'a> ProcessTree<'a> {
         found.into_iter().skip(1).filter(is_listed).collect()
     }
 
-    /// Ray's workers do a node's work, but descend from a daemon. They follow the driver, and
-    /// replace `ray start` as the program of the other nodes.
+    /// Adds Ray's busy workers to a node's only rank. They do the node's work, but descend from a
+    /// daemon instead of the rank's program. They are listed after the rank's processes, or replace
+    /// them if the rank's program is just `ray start`.
     fn add_ray_workers(&self, rank: &mut RankProcesses) {
         let workers = self.processes.iter().filter(|process| process.is_busy_ray_worker());
         let worker_pids: Vec<i32> = workers.map(|worker| worker.pid).collect();

@@ -2,6 +2,9 @@
 
 use super::*;
 
+/// The assignment's first rank, which a program without rank variables gets.
+const FIRST_RANK: u32 = 40;
+
 /// Finds the ranks in a tree with one process per line: its indentation gives its parent, and its
 /// line number its id. A line has a name and then facts, which descendants inherit if they are
 /// variables. Returns each rank with its process ids.
@@ -41,7 +44,7 @@ fn ranks_of(tree: &str) -> Vec<(u32, Vec<i32>)> {
         ancestors.push(process.clone());
         processes.push(process);
     }
-    find_ranks(&processes, 40).into_iter().map(|rank| (rank.rank, rank.pids)).collect()
+    find_ranks(&processes, FIRST_RANK).into_iter().map(|rank| (rank.rank, rank.pids)).collect()
 }
 
 #[test]
@@ -50,7 +53,7 @@ fn wrappers_helpers_and_exec_sessions_are_omitted() {
                 python\n   yard\nyard\nbash YARD_RANK=3 exec\n python cpu=999";
     assert_eq!(ranks_of(tree), [(3, vec![5, 6])]);
     assert_eq!(ranks_of("bash YARD_RANK=1 RANK=0"), [(1, vec![1])]);
-    assert_eq!(ranks_of("bash\n sleep"), [(40, vec![1, 2])]);
+    assert_eq!(ranks_of("bash\n sleep"), [(FIRST_RANK, vec![1, 2])]);
     assert_eq!(ranks_of("orted"), []);
 }
 
@@ -81,7 +84,7 @@ fn lightnings_first_process_is_a_rank_too() {
 }
 
 #[test]
-fn children_of_a_program_that_sets_its_own_variables_are_no_ranks() {
+fn children_of_a_program_that_sets_its_own_variables_are_not_ranks() {
     let under_mpi = "python MPI_RANK=3\n sh RANK=3 LOCAL_RANK=3\n  wandb";
     assert_eq!(ranks_of(under_mpi), [(3, vec![1, 2, 3])]);
     let lightning =
