@@ -8,8 +8,8 @@ use yard_agent_base::cgroup::{CgroupLimits, CgroupSupport};
 use yard_agent_base::paths::Paths;
 use yard_core::launch::MountSpec;
 
-/// The consumer name that stands for all temporary mounts in the key of a write-back volume's
-/// mount. The value must not change, because it is hashed into directory names.
+/// The exclusive consumer that all temporary mounts of a write-back volume pass to `mount_key`. The
+/// value must not change, because it is hashed into directory names.
 const TEMPORARY_MOUNTS_CONSUMER: &str = "visits";
 
 /// Where the files of a volume are on this node.

@@ -68,7 +68,8 @@ pub const BIND_LIST_FILE: &str = "volumes";
 /// The directory, below the job's scratch directory, for volumes without an absolute path.
 pub const JOB_MOUNT_ROOT_DIR: &str = "mounts";
 
-/// The placeholder consumer of a volume that has none. It cannot collide with an assignment's tag.
+/// The consumer name that stands in for a volume without consumers, so that such a volume can be
+/// released too. The name cannot collide with an assignment's tag.
 const NO_CONSUMER: &str = "nobody";
 
 /// The timeout of a mount.
@@ -100,7 +101,8 @@ pub async fn mount(
 }
 
 /// Waits until the server has received all data that jobs have written to the volume in
-/// `directory`. Fails if the server is unresponsive. Cancel-safe.
+/// `directory`. If a probe of the volume fails, so does the flush; with pending uploads, the probe
+/// is first retried for `RECOVERY_TIMEOUT`. Cancel-safe.
 ///
 /// # Errors
 /// Why some writes may be missing on the server.
@@ -235,8 +237,8 @@ async fn run_helper(
 }
 
 /// Executes a request in a helper process, which is killed after `time_limit`. If
-/// `should_await_exit`, also waits for the killed helper to exit, which may take long: the helper
-/// may ignore the signal while its server hangs.
+/// `should_await_exit`, also waits for the killed helper to exit. That may take long, because a
+/// process that is blocked on a hung server may not exit even after `SIGKILL`.
 pub async fn run_helper_with_options(
     yard_executable: &Path,
     request: &HelperRequest,
@@ -296,7 +298,7 @@ pub const MOUNT_CLIENT_CGROUP: &str = "volumes";
 
 /// The name of a volume's directory: a hash of everything that jobs must have in common to share a
 /// mount. If only one user may use the mount, `exclusive_owner` is that user's uid and gid. If only
-/// one consumer may, `exclusive_consumer` is its name.
+/// one consumer may use it, `exclusive_consumer` is that consumer's name.
 pub fn mount_key(
     spec: &MountSpec,
     credentials: Option<&str>,

@@ -1,9 +1,14 @@
 //! Finds the directory on which a job's volume is mounted, and creates it if that is allowed.
 //!
 //! **Invariant:** the path is traversed as the job's user, without following symlinks. Root creates
-//! `/mnt` and `/data` if they are missing. Apart from those, it creates a directory only in the
-//! job's scratch directory, directly in `/mnt` or `/data`, or in a directory below those two that
-//! only root can write to. So a job can neither probe nor change the directories of other users.
+//! `/mnt` and `/data` if they are missing. Apart from those two, root creates a directory only in
+//! these places:
+//!
+//! - below the job's scratch directory;
+//! - directly in `/mnt` or `/data`;
+//! - deeper below `/mnt` or `/data`, if only root can write to the parent directory.
+//!
+//! So a job can neither probe nor change the directories of other users.
 
 use super::bind::{DIRECTORY_OPEN_FLAGS, MountFailure, open_trusted_dir};
 use nix::errno::Errno;
@@ -49,7 +54,8 @@ impl MountPoint {
                 // at depth 1.
                 let should_create_as_root = !is_inside_volume
                     && (is_relative || depth <= 1 || is_writable_only_by_root(parent));
-                create_directory(parent, component, (!should_create_as_root).then_some(job_user))?;
+                let owner = if should_create_as_root { None } else { Some(job_user) };
+                create_directory(parent, component, owner)?;
             }
             open_as_job_user().map_err(|errno| explain_open_error(component, errno))
         };

@@ -176,7 +176,8 @@ fn a_volume_is_mounted_once_and_unmounted_with_its_last_consumer_as_root() {
     node.execute("a", "58-0", GRACEFUL_RELEASE).unwrap();
 }
 
-/// `fail_pending_io` can be called repeatedly while a job has the volume in its mount namespace.
+/// `fail_pending_io` leaves the volume mounted, both on the node and in a job's mount namespace,
+/// even if it is called repeatedly.
 #[test]
 fn a_volume_stays_mounted_when_its_pending_io_is_made_to_fail_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
@@ -228,8 +229,8 @@ fn a_hung_volume_can_be_force_unmounted_as_root() {
     node.execute("a", "57-0", mount_operation(&sshd, remote_dir.path(), &sshd.host_key())).unwrap();
     std::fs::write(remote_dir.path().join("file"), "").unwrap();
     sshd.freeze_connections();
-    // Run `ls` on a file of the volume, which must fail. `ls` on the mount point could succeed,
-    // since the empty directory briefly exists after the unmount.
+    // The reader must fail once the volume is unmounted. It lists a file, because `ls` on the mount
+    // point could succeed: the empty directory briefly exists after the unmount.
     let file = node.mount_point("a").join("file");
     let mut blocked_reader = Command::new("ls").arg(file).stderr(Stdio::null()).spawn().unwrap();
     node.execute("a", "57-0", VolumeOperation::Release { is_forced: true }).unwrap();

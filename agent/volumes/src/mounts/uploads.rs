@@ -25,8 +25,9 @@ pub struct PendingUploads {
 #[derive(Debug)]
 struct DirtyFile {
     state_path: PathBuf,
-    /// The modification time in the state file. It is JSON `null` if the time is unknown, or if the
-    /// file is still open; `null` matches any modification time.
+    /// The modification time in the state file; a different time later means that the job has
+    /// rewritten the file. JSON `null` if the time is unknown, or if the file is still open. Such a
+    /// file is awaited even if it is rewritten.
     modified_at: Value,
 }
 
@@ -101,9 +102,9 @@ impl PendingUploads {
         uploads
     }
 
-    /// Returns whether all files are uploaded, and drops those that it finds uploaded from the
-    /// list. A file that the job has deleted or rewritten meanwhile counts as uploaded, since a
-    /// file that changes every second would otherwise be awaited forever.
+    /// Returns whether all files are uploaded. A file that is found uploaded is not checked again.
+    /// A file that the job has deleted or rewritten meanwhile counts as uploaded, since a file that
+    /// changes every second would otherwise be awaited forever.
     pub fn poll_all_uploaded(&mut self) -> bool {
         while let Some(DirtyFile { state_path, modified_at }) = self.files.last() {
             let is_unchanged = |current_modified_at: Value| {

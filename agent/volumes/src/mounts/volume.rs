@@ -2,11 +2,13 @@
 //! reloads its secret. It reads its request from stdin, and writes errors to stderr. A volume's
 //! *client* is the program that mounts it, such as `s3fs`.
 //!
-//! A helper that mounts, unmounts or reloads a secret holds the volume's lock, which is released
-//! when it exits. Before a mounting helper takes that lock, it records its *consumer* (the
-//! assignment or temporary mount that uses the volume) as a file in `uses/`, so that no other
-//! helper removes the volume's directory meanwhile. Probes and flushes hold no lock, since they may
-//! hang.
+//! A *consumer* is an assignment or temporary mount that uses the volume. Each has a file in
+//! `uses/`.
+//!
+//! A helper holds the volume's lock while it mounts or unmounts the volume, or reloads its secret.
+//! The kernel releases the lock if the helper is killed. A mounting helper records its consumer
+//! before it takes the lock, so that no other helper removes the volume's directory meanwhile.
+//! Probes and flushes hold no lock, since they may hang.
 
 use super::bind::MountFailure;
 use super::client_log::{self, CLIENT_LOG_FILE};
@@ -405,7 +407,8 @@ impl<'a> VolumeDirectory<'a> {
         Ok(())
     }
 
-    /// Checks that the mount's client is alive.
+    /// Checks that the mount's client is alive. The server may still be unreachable: see
+    /// `query_server`.
     fn check_client_alive(self) -> Result<(), String> {
         let stats = nix::sys::statvfs::statvfs(&self.mount_point());
         stats.map(drop).map_err(|errno| format!("the volume is disconnected: {}", errno.desc()))
@@ -439,7 +442,7 @@ impl<'a> VolumeDirectory<'a> {
         })
     }
 
-    /// Looks up a unique file name, which no client can have cached.
+    /// Checks the server by looking up a unique file name, which no client can have cached.
     fn look_up_uncached_name(self, entry: &MountEntry) -> Result<(), String> {
         let now_wall_ns =
             SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos();

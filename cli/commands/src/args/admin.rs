@@ -3,8 +3,8 @@
 //!
 //! Clap derives flags and arguments from the field names, so these keep their released spelling:
 //! `life` is a lifetime, `member` a coordinator's id, and `needs` a list of required mount points.
-//! `after` is the flag `--in`, which is a Rust keyword. A file server is named by the `volume` that
-//! it serves.
+//! The flag `--in` has the field `after`, because `in` is a Rust keyword. A file server is named by
+//! the `volume` that it serves.
 
 use super::{ProvisioningArgs, ScaleArgs, StopPoolsArgs};
 use clap::{Args, Subcommand};

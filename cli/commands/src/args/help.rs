@@ -117,8 +117,8 @@ fn with_examples(command: Command, parent_path: &str) -> Command {
         .after_help(format!("Examples:\n  {}", text.replace('\n', "\n  ")))
 }
 
-/// Returns the examples of a command group that has none of its own: the first example, with its
-/// comment, of each of its first subcommands.
+/// Returns the examples for a command group that has none of its own. Each subcommand contributes
+/// its first example with the preceding comment, up to [`GROUP_EXAMPLES_MAX`] examples in total.
 fn group_examples(group: &Command, path: &str) -> String {
     let sections = group
         .get_subcommands()

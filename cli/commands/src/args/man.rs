@@ -40,7 +40,7 @@ fn render_page(command: &Command, path: &str, version: &str) -> ManPage {
         if path.is_empty() { OVERVIEW_FOOTER.strip_prefix("Examples:\n") } else { examples(path) };
     if let Some(examples_text) = examples_text {
         let mut section = Roff::new();
-        // Without filling, each command keeps its own line.
+        // `.nf` keeps roff from joining the lines into a paragraph, until `.fi`.
         section.control("SH", ["EXAMPLES"]).control("nf", []);
         for line in examples_text.lines() {
             section.text([roman(line)]);

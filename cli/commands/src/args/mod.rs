@@ -81,7 +81,8 @@ impl Cli {
         let parse = |command: clap::Command| {
             command.version(version).long_version(long_version).try_get_matches_from(&arguments)
         };
-        // Tools check the version before each run, and it needs none of the commands.
+        // Tools run `yard --version` often, so answer it without building the definitions of the
+        // commands. Clap returns the version text as an error, so the `?` always returns.
         if matches!(&arguments[..], [_, flag] if flag == "--version") {
             parse(clap::Command::new("yard"))?;
         }
@@ -381,7 +382,8 @@ mod tests {
             "yard submit",
         ] {
             let arguments = line.split(' ').map(OsString::from);
-            let result_with_fast_path = Cli::parse_arguments("1", "1", arguments).ok();
+            let version = "1";
+            let result_with_fast_path = Cli::parse_arguments(version, version, arguments).ok();
             let complete_result = parse(line).ok();
             assert_eq!(
                 format!("{result_with_fast_path:?}"),

@@ -38,10 +38,10 @@ impl FromArgMatches for SshTunnelArgs {
         let to_route = |destination| SshRoute { destination, arguments: Vec::new() };
         let mut routes: Vec<SshRoute> = destinations.into_iter().map(to_route).collect();
         for (argument, argument_position) in arguments.iter().zip(positions("ssh_arg")) {
-            let preceding_route = positions("ssh")
-                .filter(|position| *position < argument_position)
-                .count()
-                .checked_sub(1);
+            let earlier_route_count =
+                positions("ssh").filter(|position| *position < argument_position).count();
+            // `None` if the argument precedes every `--ssh`, and so applies to all routes.
+            let preceding_route = earlier_route_count.checked_sub(1);
             for (index, route) in routes.iter_mut().enumerate() {
                 if preceding_route.is_none_or(|preceding_index| preceding_index == index) {
                     route.arguments.push(argument.clone());

@@ -46,8 +46,8 @@ const FOREIGN_FLAGS: [(&str, &str); 29] = [
     ("--requirements", "--python"),
     ("--pip", "--python"),
 ];
-/// Foreign flags whose value applies to the whole job or to one process. The values of their `yard`
-/// equivalents apply to one node.
+/// Foreign flags whose value applies to the whole job or to one process, while the value of their
+/// `yard` equivalent applies to one node. The suggestion points out this difference.
 const FLAGS_WITH_PER_NODE_EQUIVALENT: [&str; 4] = ["-n", "--ntasks", "-c", "--cpus-per-task"];
 /// Subcommands and flags that users expect but that do not exist. Each entry has the parent
 /// command, the unknown argument, and the hint to print.

@@ -10,14 +10,17 @@ use std::io::IsTerminal;
 use yard_deploy::file::{ClusterFile, Pool};
 use yard_deploy::{Console, Mode, Options, Problem, Severity};
 
-/// Installs, upgrades or removes the cluster of a file.
+/// Installs, upgrades or removes the cluster that a cluster file describes.
 pub(crate) fn deploy(global: &GlobalArgs, args: &DeployArgs) -> Result<u8, Failure> {
     let console = Console {
         print: print_message,
         show_progress: show_progress_line,
         is_interactive: std::io::stdin().is_terminal(),
-        read_password: |description| read_passphrase(None, description).ok(),
-        confirm: |question, word| confirm_by_typing(question, word, false).is_ok(),
+        read_password: |description| read_passphrase(/* file */ None, description).ok(),
+        confirm: |question, word| {
+            let skip_confirmation = false;
+            confirm_by_typing(question, word, skip_confirmation).is_ok()
+        },
     };
     let mode = match (args.rollback, args.destroy) {
         (true, _) => Mode::Rollback,
@@ -69,7 +72,8 @@ fn check_pool(pool: &Pool) -> Option<Problem> {
     let subject = format!("pools.{}", pool.name);
     let flags = pool.flags.iter().map(String::as_str);
     let arguments = ["yard", "pool", "create", &pool.name].into_iter().chain(flags);
-    match Cli::parse_arguments("", "", arguments.map(Into::into)) {
+    let no_version = "";
+    match Cli::parse_arguments(no_version, no_version, arguments.map(Into::into)) {
         Ok(Cli { command: Command::Pool(PoolCommand::Create(args)), .. }) => {
             let failure = apply_provisioning_flags(&pool.name, None, &args.provisioning).err()?;
             Some(Problem::error(&subject, failure.message, failure.fix))
@@ -82,7 +86,7 @@ fn check_pool(pool: &Pool) -> Option<Problem> {
     }
 }
 
-/// The text of an error of clap, without its usage.
+/// Rewords a clap error for the cluster file: omits the usage text, and calls a flag a key.
 fn describe_flag_error(text: &str) -> String {
     let paragraphs = text.trim_start_matches("error: ").split("\n\n").map(str::trim);
     let is_usage =

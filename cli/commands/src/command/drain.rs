@@ -40,7 +40,8 @@ pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Fai
             gpu: args.gpu.clone().unwrap_or_default(),
             ..v1::DrainRequest::default()
         };
-        // After an eviction, all jobs are stopping.
+        // Fetch the node before the drain. After an eviction all its jobs are stopping, and those
+        // that were already stopping could not be told apart.
         let node_before = get_node(session, node).await?.node.unwrap_or_default();
         session.client.drain(request).await?;
         if let Some(gpu) = &args.gpu {
@@ -86,7 +87,8 @@ pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Fai
     Ok(())
 }
 
-/// Prints a drain's effect on the jobs that were not already stopping before it.
+/// Prints the drain's `effect` on the node's jobs. Jobs that were stopping before the drain are
+/// listed separately, as already stopping.
 fn print_effect_on_jobs(node_before: &v1::Node, job_ids: &[u64], effect: &str) {
     let (stopping_ids, running_ids): (Vec<u64>, Vec<u64>) =
         job_ids.iter().copied().partition(|id| is_stopping_on(node_before, *id));
@@ -105,7 +107,8 @@ fn is_stopping_on(node: &v1::Node, job_id: u64) -> bool {
         && assignments().all(|assignment| assignment.killed_by_cluster_ms.is_some())
 }
 
-/// Kills the jobs that are stopping on a node or, without `is_forced`, reports a slow stop.
+/// With `is_forced`, kills the jobs that are stopping on a node. Otherwise, suggests `--force` if
+/// they may take longer than [`SLOW_STOP_MS`] to stop.
 async fn kill_or_report_stopping_jobs(
     session: &Session,
     node: &v1::Node,

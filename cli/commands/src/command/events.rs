@@ -15,7 +15,8 @@ use yard_sdk::select;
 pub(crate) async fn events(session: &Session, args: &EventsArgs) -> Result<u8, Failure> {
     let (since_wall_ms, until_wall_ms) =
         resolve_period(args.since_wall_ms.map(PastTime::At), args.until_wall_ms.map(PastTime::At))?;
-    // The first event of a cluster has no time, and would otherwise precede every `--until`.
+    // The first event of a cluster has no time, which reads as 0. With `--until`, the period starts
+    // at 1 or later, since that event would otherwise match every `--until`.
     let period = until_wall_ms.map_or(since_wall_ms..u64::MAX, |end| since_wall_ms.max(1)..end);
     let jobs = select::resolve(session, &args.jobs).await?;
     let job_ids: Vec<u64> =
@@ -40,7 +41,8 @@ pub(crate) async fn events(session: &Session, args: &EventsArgs) -> Result<u8, F
         let request = v1::WatchJobsRequest { from_index, job_ids, ..Default::default() };
         session.client.watch_jobs(request)
     };
-    // Whether events since `--since` may have been evicted. The next event's time decides that.
+    // Set when the watch restarts at the oldest retained event. If that event is newer than
+    // `--since`, part of the requested period is no longer retained.
     let mut may_lack_events = false;
     let mut events = watch_from(from_index);
     // Events are printed as they arrive. JSON, YAML and CSV need the whole list first, so JSON

@@ -32,9 +32,10 @@ const JOB_END_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The command of a `run --pty` job. It only keeps the job running while the user's program runs in
 /// an exec session. The script reads the program's exit code from a FIFO, and exits with that code.
-/// If the session is killed, the FIFO closes, and the script exits with 129 (SIGHUP). A session
-/// that attaches creates the marker file `$f.on`. The script also exits if no session attaches
-/// within 5 minutes, for example because the terminal was closed.
+/// If the session is killed, the FIFO closes, and the script exits with 129 (SIGHUP).
+///
+/// The script also exits if no session attaches within 5 minutes, for example because the terminal
+/// was closed. It detects a session by the marker file `$f.on`, which [`ATTACH_SCRIPT`] creates.
 const KEEPALIVE_SCRIPT: &str = "f=\"$YARD_JOB_TEMP/.terminal-$YARD_ATTEMPT\"; \
     mkfifo -m 600 \"$f\" || exit 1; \
     (sleep 300; [ -e \"$f.on\" ] || : > \"$f\") & \
@@ -80,7 +81,7 @@ pub(super) async fn resolve_rank(
     let task_index = task.unwrap_or(0);
     // In the API, attempt 0 stands for the running attempt.
     let attempt = attempt.unwrap_or(0);
-    // `task` is `None` if the selector names no task, which `task_index` cannot express.
+    // The request has both fields, because only `task` can express that the selector names no task.
     Ok(v1::RankPlace { job_id: selected.job, task_index, attempt, rank, task })
 }
 
@@ -256,7 +257,7 @@ pub(crate) async fn run_on_terminal(
         return wait_for_job_end(&session, job_id).await;
     }
     drop(interrupts);
-    // The last argument becomes the script's `$0`.
+    // `yard` becomes the script's `$0`, and the user's command its `$@`.
     let attach_command = ["/bin/sh", "-c", ATTACH_SCRIPT, "yard"].map(String::from);
     let command = attach_command.into_iter().chain(user_command).collect();
     let target = v1::RankPlace { job_id, ..v1::RankPlace::default() };

@@ -116,13 +116,14 @@ async fn show(
         runs.iter().map(|run| metrics_by_task.get(&task_key(run)).copied()).collect();
     let listing = view::history::run_listing(&runs);
     let first_metric_column = listing.columns.len();
+    let already_shown_metric = None;
     metrics::print_with_metric_columns(
         session,
         listing,
         first_metric_column,
         &row_metrics,
         sort,
-        None,
+        already_shown_metric,
     )
     .map(|()| 0)
 }

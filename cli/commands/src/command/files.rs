@@ -74,9 +74,10 @@ async fn ls_top_level(session: &Session, job: &str, args: &FilesLsArgs) -> Resul
     // A task that has not run has no outputs.
     if let Some(TaskFiles { files: Ok(files), .. }) = tasks.first() {
         for node_index in 0..files.nodes().len() {
+            let top_level_path = "";
             let outputs_directory = v1::FilePlace {
                 root: v1::FileRoot::Output.into(),
-                ..files.location_on_node(node_index, "")
+                ..files.location_on_node(node_index, top_level_path)
             };
             for entry in list_on_node(session, &outputs_directory).await.unwrap_or_default() {
                 directories.entry(entry.name.clone()).or_insert(entry);
@@ -88,9 +89,8 @@ async fn ls_top_level(session: &Session, job: &str, args: &FilesLsArgs) -> Resul
     let has_managed_checkpoints = JobSpec::from_json(&details.spec)
         .is_ok_and(|spec| names_checkpoint(&spec, CheckpointName::NEWEST));
     let code_name = details.code.is_some().then_some(yard_sdk::files::CODE_DIRECTORY_NAME);
-    for name in
-        code_name.into_iter().chain(has_managed_checkpoints.then_some(CheckpointName::NEWEST))
-    {
+    let checkpoint_name = has_managed_checkpoints.then_some(CheckpointName::NEWEST);
+    for name in code_name.into_iter().chain(checkpoint_name) {
         let name = name.to_string();
         let kind = v1::FileKind::Directory.into();
         directories.entry(name.clone()).or_insert(v1::FileEntry {

@@ -36,10 +36,11 @@ pub(super) fn resolve_period(
 /// Warns if `--since` is in the future, because the empty result would be misleading. A user east
 /// of Greenwich makes this mistake by typing a local time.
 pub(super) fn warn_if_in_future(since_wall_ms: u64) {
-    warn_if_in_future_of_zone(since_wall_ms, "UTC");
+    warn_if_in_future_with_zone(since_wall_ms, "UTC");
 }
 
-fn warn_if_in_future_of_zone(since_wall_ms: u64, zone: &str) {
+/// Like [`warn_if_in_future`], for a command that reads times without an offset in `zone`.
+fn warn_if_in_future_with_zone(since_wall_ms: u64, zone: &str) {
     if since_wall_ms > yard_sdk::now_wall_ms() {
         let since_text = yard_present::text::timestamp(since_wall_ms);
         print_message(&format!(
@@ -56,7 +57,7 @@ pub(crate) async fn usage(session: &Session, args: &UsageArgs) -> Result<u8, Fai
     let resolve = |time| zone.resolve(time, now_wall_ms).map(PastTime::At);
     let (since_wall_ms, until_wall_ms) =
         resolve_period(Some(resolve(args.since)?), args.until.map(resolve).transpose()?)?;
-    warn_if_in_future_of_zone(since_wall_ms, zone.name());
+    warn_if_in_future_with_zone(since_wall_ms, zone.name());
     let workspace = args.workspace.clone().unwrap_or_default();
     let query =
         usage::Query { keys: args.by.clone(), since_wall_ms, until_wall_ms, workspace, zone };

@@ -17,7 +17,7 @@ pub(crate) fn items(path: &Path) -> Result<u8, Failure> {
         invalid(ManifestError { problem: error.to_string(), fix: "check the path" })
     })?;
     let mut reader = ManifestReader::new(&name, file).map_err(invalid)?;
-    // `print_to_stdout` would remove control characters from the values.
+    // Write to stdout directly: `print_to_stdout` would remove control characters from the values.
     let mut stdout = BufWriter::new(io::stdout().lock());
     let mut write_result = Ok(());
     while write_result.is_ok()

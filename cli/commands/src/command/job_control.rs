@@ -12,7 +12,7 @@ use yard_proto::v1;
 use yard_sdk::adjust::{describe_changes, resolve_time_limit_ms};
 use yard_sdk::select::{SelectedJob, resolve, resolve_one};
 
-/// If a kill is further away than this, the commands that stop jobs mention `--force`.
+/// If a job may take longer than this to stop, `cancel` and `node drain` suggest `--force`.
 pub(super) const SLOW_STOP_MS: u64 = 60_000;
 
 /// Resolves the job selectors. If they select many jobs, asks the user to confirm `action`.
@@ -138,7 +138,7 @@ pub(crate) async fn cancel(session: &Session, args: &CancelArgs) -> Result<u8, F
     .await
 }
 
-/// Kills those of the selected tasks that are being stopped.
+/// Kills the selected tasks that are being stopped, without waiting for their grace period.
 async fn kill_stopping_tasks(session: &Session, selected: &SelectedJob) -> Result<(), Failure> {
     let mut task_count = 0;
     for range in task_ranges(selected) {

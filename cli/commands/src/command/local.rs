@@ -63,7 +63,8 @@ pub(crate) async fn login(args: &LoginArgs) -> Result<u8, Failure> {
         ssh_tunnel::save(&context_directory, tunnel)?;
     }
     contexts.save(&config_directory)?;
-    // Through a tunnel, the call would need a second SSH login, which may prompt the user again.
+    // Skip the caching with a tunnel: it would need a second SSH login, which may prompt the user
+    // again.
     if tunnel.is_none() {
         cache_coordinators(&name, address_list).await;
     }
@@ -82,11 +83,11 @@ pub(crate) async fn login(args: &LoginArgs) -> Result<u8, Failure> {
 }
 
 /// Caches the addresses of all coordinators, so that a new context survives the loss of the one at
-/// which the user logged in. Errors are ignored, since every later command does the same.
+/// which the user logged in. Errors are ignored, since later commands cache the addresses too.
 async fn cache_coordinators(context_name: &str, address_list: String) {
     let options = ConnectOptions {
         context: Some(context_name.into()),
-        // `YARD_ADDR` may refer to another cluster.
+        // Override `YARD_ADDR`, which may refer to another cluster.
         address: Some(address_list),
         ..ConnectOptions::default()
     };

@@ -75,9 +75,9 @@ async fn print_logs_of_tasks(
             Ok(ReaderState::Closed) => break,
             Err(failure) => {
                 if failure.exit_code == exit::UNREACHABLE {
-                    // Probe the coordinators. If they respond, only a node is down. That node may
-                    // have run thousands of the selected tasks, so do not retry for the remaining
-                    // tasks.
+                    // Fetch the job to check that the coordinators respond. If so, only a node is
+                    // down. That node may have run thousands of the selected tasks, so do not retry
+                    // for the remaining tasks.
                     session.client.job(v1::GetJobRequest { job_id }).await?;
                     if !args.follow {
                         retries = Retries::Disabled;

@@ -215,7 +215,7 @@ pub(super) fn print_with_metric_columns(
         return Err(Failure::usage(format!("--sort: no task has the metric {name:?}"), hint));
     }
     names.retain(|name| Some(*name) != already_shown_metric);
-    // Move the sort metric to the first column.
+    // Make the sort metric the first of the metric columns.
     names.sort_by_key(|name| Some(*name) != sort_metric);
     let (column_count_max, wider_format) = match session.format {
         Format::Table => (view::metrics::COLUMNS_DEFAULT, Some("wide")),

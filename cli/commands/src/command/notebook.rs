@@ -105,7 +105,8 @@ async fn submit_notebook_job(
     fields.name.get_or_insert_with(|| "notebook".into());
     // The `custom` launcher runs the command only once, on the first node.
     fields.launch.get_or_insert_with(|| "custom".into());
-    // An idle notebook does not hang, so a queue's `auto_resume` must not restart it.
+    // Disable stall detection. An idle notebook would count as stalled, and a queue's `auto_resume`
+    // must not restart it for that.
     let default_overrides = ["stall.warn=none".to_string()];
     let label = [format!("labels.{NOTEBOOK_LABEL}=jupyterlab")];
     let field_overrides = [&default_overrides[..], &args.set, &label].concat();
@@ -118,7 +119,8 @@ async fn submit_notebook_job(
         let set = field_overrides.clone();
         JobSourceArgs { command, set, fields: fields.clone(), ..Default::default() }
     };
-    let preamble = callers_jupyter_script(&job_source("")).unwrap_or_default();
+    let no_preamble = "";
+    let preamble = jupyter_fallback_script(&job_source(no_preamble)).unwrap_or_default();
     let prepared = submit::prepare(global, &job_source(&preamble)).await?;
     let fails_on_warnings = false;
     let job_id = yard_sdk::submit::send(session, &prepared, fails_on_warnings).await?.job_id;
@@ -135,9 +137,10 @@ async fn submit_notebook_job(
     Ok(job_id)
 }
 
-/// A shell line that falls back to the `jupyter-lab` on the caller's `PATH`, which pipx or
-/// `pip install --user` put outside any environment. `None` if the job selects its own programs.
-fn callers_jupyter_script(source: &JobSourceArgs) -> Option<String> {
+/// Returns a shell line that makes the job fall back to the `jupyter-lab` on the user's own `PATH`.
+/// pipx and `pip install --user` install that program outside any Python environment. Returns
+/// `None` if the user has no `jupyter-lab`, or if the job sets `PATH`, `python` or an image.
+fn jupyter_fallback_script(source: &JobSourceArgs) -> Option<String> {
     let spec = submit::read_job(source).ok()?.check(&Features::all()).ok()?.spec;
     let sets_path = spec.env.keys().any(|name| name.as_str() == "PATH");
     if sets_path || spec.python.is_some() || spec.container_image().is_some() {

@@ -33,7 +33,8 @@ async fn warn_if_lease_not_allowed(session: &Session, args: &PoolArgs) {
     }
 }
 
-/// Warns about each pool whose fence time is extended. One pool's lease affects all of them.
+/// Warns about each pool whose fence time is longer than its setting. All pools are checked,
+/// because the longest lease of any pool can extend the fence times of the others.
 async fn warn_about_extended_fence_times(session: &Session) {
     let messages = match list_pools(&session.client).await {
         Ok(pools) => fence_time_messages(&pools),

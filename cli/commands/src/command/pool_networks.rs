@@ -50,10 +50,11 @@ fn parse_networks(list_name: &str, values: &[String]) -> Result<Vec<String>, Fai
     networks.collect()
 }
 
-/// Prints the pool's resulting restrictions, and warns about IPv6 that is still allowed and about
-/// nodes that cannot start jobs. Does nothing if neither flag is given.
+/// Prints the pool's resulting restrictions. Warns if all of IPv4 is denied while IPv6 is not, or
+/// if some nodes cannot start jobs. Does nothing if neither flag is given.
 pub(super) async fn report_restrictions(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
-    let Some(requested) = networks_with_flags(None, args)? else { return Ok(()) };
+    let no_current_networks = None;
+    let Some(requested) = networks_with_flags(no_current_networks, args)? else { return Ok(()) };
     let pool = super::pools::get_pool(session, &args.pool).await?;
     let v1::PoolNetworks { allow, deny } =
         pool.settings.and_then(|settings| settings.networks).unwrap_or_default();

@@ -139,7 +139,8 @@ pub(super) fn ignored_setting_error(setting: &str) -> Failure {
     )
 }
 
-/// Verifies that the cluster has stored `--on-demand-fallback`, and warns if it has no price.
+/// Verifies that the cluster has stored `--on-demand-fallback`. Warns if a shape has a price, but
+/// no `--fallback-price`.
 async fn verify_on_demand_fallback(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     if !args.provisioning.on_demand_fallback {
         return Ok(());
@@ -246,8 +247,8 @@ async fn update(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     let new_provisioning =
         provisioning::apply_provisioning_flags(pool, old_provisioning, &args.provisioning)?;
     let has_setup_flags = setup::has_setup_flags(&args.setup);
-    // Send the settings if they have changed, or if no other request follows.
-    if settings != current_settings || !(has_setup_flags || new_provisioning.is_some()) {
+    let has_other_requests = has_setup_flags || new_provisioning.is_some();
+    if settings != current_settings || !has_other_requests {
         let name = pool.clone();
         let settings = Some(settings);
         let request = v1::SetPoolRequest { pool: name, settings, ..Default::default() };

@@ -43,7 +43,8 @@ pub(super) async fn ui(
         user.name
     ));
     print_to_stdout(&format!("{url}\n"))?;
-    // The browser opens a temporary file that redirects to `url`. Dropping this value deletes it.
+    // The browser opens a temporary file that redirects to `url`. The file exists until this value
+    // is dropped.
     let _redirect_page = (!args.no_browser).then(|| super::notebook::open_in_browser(&url));
     let mut interrupts = super::run::listen_for_interrupts()?;
     tokio::select! {
