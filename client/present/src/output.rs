@@ -39,7 +39,7 @@ pub enum Tone {
     Plain,
     /// Succeeded or healthy.
     Good,
-    /// In progress.
+    /// In progress. Warnings and the bars of tables also use this color.
     Busy,
     /// Failed or unhealthy.
     Bad,
@@ -109,7 +109,7 @@ impl Column {
         Column { has_exit_causes: true, ..self }
     }
 
-    /// Keeps the title in CSV under which the column was released.
+    /// Sets the column's title in CSV, which must not change when the table's title does.
     pub(crate) fn with_csv_title(self, title: &'static str) -> Column {
         Column { csv_title: Some(title), ..self }
     }

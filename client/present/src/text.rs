@@ -285,6 +285,7 @@ impl Reader {
     }
 }
 
+/// Like [`describe_responsible_party`], but worded for `reader`.
 pub(crate) fn responsible_party_for(reader: Reader, cause: &v1::ExitCause) -> &'static str {
     if cause.kind == v1::ExitKind::DependencyFailed as i32 {
         return "a dependency's";

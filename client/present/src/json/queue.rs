@@ -1,8 +1,9 @@
 //! Queues, workspaces, users, their quotas, and scheduler settings.
 //!
 //! In the API and in the released JSON keys, `limit` (`HolderLimit`) is a quota, and `held`
-//! (`Holding`) is the usage that counts toward it. In this file, "share" means a workspace's fair
-//! share of the cluster. Fair-share usage is measured in GPUs, where 16 CPUs count as one GPU.
+//! (`Holding`) is the usage that counts toward it. In this file, "share" means a fraction of the
+//! cluster or of a node, never an assignment. Fair-share usage is measured in GPUs, where 16 CPUs
+//! count as one GPU.
 
 use super::{Amounts, convert_all, none_if_empty};
 use crate::text;

@@ -19,7 +19,7 @@ fn schemas() -> Map<String, Value> {
         Setting SsoLink Stacks Submitted TaskResult TaskRun TrialWithMetrics Usage User
         VolumeDetails Workspace
     );
-    generator.take_definitions(true)
+    generator.take_definitions(/* apply_transforms */ true)
 }
 
 /// The type of a schema in short notation, such as `[string]` or `Stamp|null`.

@@ -52,7 +52,8 @@ impl ResultsLocation {
 
     /// Where the merged results are, or why they no longer exist.
     pub fn results(&self) -> String {
-        let reason = match self {
+        // The reason is used only if the results no longer exist.
+        let deletion_reason = match self {
             ResultsLocation::DeletedWithVms => {
                 "deleted with the job's VMs, because batch.output was not on a volume; omit \
                  batch.output, and the cluster stores the results"
@@ -63,7 +64,7 @@ impl ResultsLocation {
                 "deleted, because the job was removed or logs.keep has passed"
             }
         };
-        self.file("results.jsonl").unwrap_or_else(|| reason.into())
+        self.file("results.jsonl").unwrap_or_else(|| deletion_reason.into())
     }
 
     /// Whether the job's results, merged or not, still exist.
@@ -90,10 +91,14 @@ mod tests {
 
     #[test]
     fn only_existing_results_have_a_path() {
-        assert_eq!(describe("items: a", false, false), "yard files cat 7:results/results.jsonl");
-        assert!(describe("items: a", true, false).contains("logs.keep"));
-        assert!(describe("items: a", false, true).starts_with("deleted"));
-        assert_eq!(describe("items: a, output: /b/", false, true), "/b/results.jsonl");
-        assert!(describe("items: a, output: /b", true, false).starts_with("deleted with"));
+        let (kept, deleted) = (false, true);
+        let (not_archived, archived) = (false, true);
+        let expected_command = "yard files cat 7:results/results.jsonl";
+        assert_eq!(describe("items: a", kept, not_archived), expected_command);
+        assert!(describe("items: a", deleted, not_archived).contains("logs.keep"));
+        assert!(describe("items: a", kept, archived).starts_with("deleted"));
+        assert_eq!(describe("items: a, output: /b/", kept, archived), "/b/results.jsonl");
+        let text = describe("items: a, output: /b", deleted, not_archived);
+        assert!(text.starts_with("deleted with"));
     }
 }

@@ -178,6 +178,7 @@ pub fn describe_scope(key: &v1::BudgetKey) -> String {
 }
 
 fn raise_limit_command(key: &v1::BudgetKey) -> String {
+    // The scope's text doubles as a flag with its value: `--pool gpu` or `--workspace vision`.
     format!("yard budget set --{} AMOUNT/{}", describe_scope(key), period_name(key.period()))
 }
 

@@ -37,7 +37,8 @@ pub(super) fn section(status: &v1::CheckpointStatus, is_array: bool) -> String {
     format!("\nmanaged checkpoints{task_suffix}\n{lines}")
 }
 
-/// One line for the safe checkpoint, and one each for newer and for older ones.
+/// A line for the newest safe checkpoint, and one for each of the following that exists: the
+/// job's stored last files, the checkpoint that is being copied, and the other durable steps.
 pub(super) fn lines(status: &v1::CheckpointStatus) -> Vec<String> {
     let safe = newest_safe(status);
     let mut lines = vec![format!("safe: {}", safe.map_or("none".into(), describe_copies))];
@@ -60,7 +61,7 @@ pub(crate) fn newest_safe(status: &v1::CheckpointStatus) -> Option<&v1::StoredCh
     status.checkpoints.iter().find(|checkpoint| checkpoint.is_safe && checkpoint.step.is_some())
 }
 
-/// The newest checkpoint, unless it is safe.
+/// The checkpoint that is still being copied: the newest one, unless that is already safe.
 pub(crate) fn copying(status: &v1::CheckpointStatus) -> Option<&v1::StoredCheckpoint> {
     status.checkpoints.first().filter(|newest| !newest.is_safe)
 }
@@ -78,7 +79,7 @@ pub(crate) fn durable_steps(status: &v1::CheckpointStatus) -> Vec<u64> {
 
 /// Such as `step 5, 2GiB, on n1, n2 and the coordinators`.
 fn describe_copies(checkpoint: &v1::StoredCheckpoint) -> String {
-    let name = name_of(checkpoint.step);
+    let name = checkpoint_name(checkpoint.step);
     if checkpoint.size_bytes == 0 {
         return name;
     }
@@ -98,11 +99,12 @@ fn describe_copies(checkpoint: &v1::StoredCheckpoint) -> String {
     format!("{name}, {}, on {location}", text::bytes(checkpoint.size_bytes))
 }
 
-fn name_of(step: Option<u64>) -> String {
+/// Names a stored checkpoint. One without a step has only the other files that the job left.
+fn checkpoint_name(step: Option<u64>) -> String {
     step.map_or("the job's last files".into(), |step| format!("step {step}"))
 }
 
-fn start_point(step: Option<u64>) -> String {
+fn describe_resume_point(step: Option<u64>) -> String {
     step.map_or("the beginning".into(), |step| format!("step {step}"))
 }
 
@@ -110,7 +112,7 @@ fn problem_and_fix(
     status: &v1::CheckpointStatus,
     warning: &v1::CheckpointWarning,
 ) -> (String, &'static str) {
-    let name = name_of(warning.step);
+    let name = checkpoint_name(warning.step);
     // The last capture of a job that succeeds includes the files after its last checkpoint.
     let files = match warning.step {
         Some(step) if status.task_state() == v1::TaskState::Succeeded => {
@@ -161,11 +163,12 @@ fn problem_and_fix(
     }
 }
 
-/// Where the task has resumed, or would resume.
+/// Says where the task has resumed or would resume. For a finished task, names its newest safe
+/// checkpoint instead.
 fn consequence(status: &v1::CheckpointStatus, warning: &v1::CheckpointWarning) -> String {
     use v1::TaskState::{Cancelled, Failed, Succeeded};
     if let Some(v1::CheckpointFallback { attempt, step }) = warning.fallback {
-        return format!("Attempt {attempt} started from {}", start_point(step));
+        return format!("Attempt {attempt} started from {}", describe_resume_point(step));
     }
     let safe_step = newest_safe(status).and_then(|checkpoint| checkpoint.step);
     // A safe step that is newer than the resume point cannot be read.
@@ -176,9 +179,10 @@ fn consequence(status: &v1::CheckpointStatus, warning: &v1::CheckpointWarning) -
         });
     }
     let mut consequence =
-        format!("The next attempt would start from {}", start_point(status.resume_step));
+        format!("The next attempt would start from {}", describe_resume_point(status.resume_step));
     if readable_safe_step != status.resume_step {
-        consequence += &format!(", or from {} if a node fails", start_point(readable_safe_step));
+        consequence +=
+            &format!(", or from {} if a node fails", describe_resume_point(readable_safe_step));
     }
     consequence
 }
@@ -214,8 +218,8 @@ mod tests {
         }
     }
 
-    fn text_of(status: &v1::CheckpointStatus) -> String {
-        warnings(status, false).join("\n")
+    fn warning_text(status: &v1::CheckpointStatus) -> String {
+        warnings(status, /* is_array */ false).join("\n")
     }
 
     #[test]
@@ -233,32 +237,32 @@ managed checkpoints of task 7
   copying: step 40, 2GiB, on n1
   also in durable storage: step 20, step 10
 ";
-        assert_eq!(section(&status, true), expected);
+        assert_eq!(section(&status, /* is_array */ true), expected);
         assert_eq!(lines(&v1::CheckpointStatus::default()), ["safe: none"]);
     }
 
     #[test]
     fn every_warning_names_the_step_at_risk_and_the_resume_point() {
         for problem in (0..).map_while(|number| CheckpointProblem::try_from(number).ok()) {
-            let text = text_of(&status_with(problem));
+            let text = warning_text(&status_with(problem));
             assert!(text.contains("step 40"), "{text}");
             assert!(text.contains(". The next attempt would start from step 30. "), "{text}");
         }
     }
 
     #[test]
-    fn a_start_from_the_beginning_is_stated() {
+    fn a_warning_says_when_the_task_starts_from_the_beginning() {
         let mut status = status_with(CheckpointProblem::UploadFailed);
         status.checkpoints = vec![stored(40, &["n1"], CheckpointStorage::Unspecified)];
         status.resume_step = Some(40);
         let expected = "checkpoint: cannot upload step 40 to durable storage: the quota is used \
                         up. The next attempt would start from step 40, or from the beginning if a \
                         node fails. The upload is retried.";
-        assert!(text_of(&status).starts_with(expected), "{}", text_of(&status));
+        assert!(warning_text(&status).starts_with(expected), "{}", warning_text(&status));
 
         let mut status = status_with(CheckpointProblem::Unreachable);
         status.warnings[0].fallback = Some(v1::CheckpointFallback { attempt: 2, step: None });
-        assert!(text_of(&status).contains(". Attempt 2 started from the beginning. "));
+        assert!(warning_text(&status).contains(". Attempt 2 started from the beginning. "));
     }
 
     #[test]
@@ -266,7 +270,7 @@ managed checkpoints of task 7
         let mut status = status_with(CheckpointProblem::CaptureFailed);
         status.set_task_state(v1::TaskState::Succeeded);
         status.warned_task_count = 3;
-        let texts = warnings(&status, true);
+        let texts = warnings(&status, /* is_array */ true);
         let expected = "checkpoint: task 0: cannot copy the job's last files (step 40): the quota \
                         is used up. The newest safe checkpoint is step 30. ";
         assert!(texts[0].starts_with(expected), "{texts:?}");

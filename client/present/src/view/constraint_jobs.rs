@@ -86,7 +86,7 @@ impl From<&v1::Holders> for JobList {
     }
 }
 
-/// The nodes and GPUs of a job, in parentheses.
+/// The numbers of nodes and GPUs, such as ` (2 nodes, 16 GPUs)`; empty if `node_count` is 0.
 fn usage_suffix(node_count: u32, gpu_parts: u64) -> String {
     let nodes = text::count(node_count.into(), "node");
     match (node_count, gpu_parts) {

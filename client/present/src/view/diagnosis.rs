@@ -10,7 +10,7 @@ pub const RETRY_REQUIREMENT: &str =
 const AUTO_RESUME_ADVICE: &str = "set auto_resume: true";
 
 /// Such as "a collective timed out while it waited for rank 1 on n2 in `load_batch` at data.py:88".
-/// `None` if the diagnosis says nothing.
+/// `None` if the kind of the failure is unknown.
 pub fn describe(diagnosis: &v1::Diagnosis) -> Option<String> {
     let (error, preposition) = match diagnosis.kind() {
         FailureKind::Program => ("an error of the program", "in"),
@@ -58,7 +58,8 @@ pub fn add_facts_and_hint(report: &mut v1::FailureReport, task: &str, has_auto_r
     }
 }
 
-/// For a job on hold: replaces the hint that `auto_resume` needs no action.
+/// Adapts the report of a job on hold. `auto_resume` cannot restart such a job, so the hint that no
+/// action is needed is replaced by the advice to run `yard release`.
 pub fn hint_at_release(report: &mut v1::FailureReport, job_id: u64) {
     let decision = report.resume.unwrap_or_default().decision();
     if matches!(decision, ResumeDecision::Pending | ResumeDecision::Resume) {
@@ -66,7 +67,7 @@ pub fn hint_at_release(report: &mut v1::FailureReport, job_id: u64) {
     }
 }
 
-/// Adds [`RETRY_REQUIREMENT`] to a report's hint, if that advises `auto_resume`.
+/// Adds [`RETRY_REQUIREMENT`] to a report's hint, if the hint advises setting `auto_resume`.
 pub fn add_retry_requirement(report: &mut v1::FailureReport) {
     if report.hint.contains(AUTO_RESUME_ADVICE) {
         report.hint += &format!(" ({RETRY_REQUIREMENT})");
@@ -76,18 +77,18 @@ pub fn add_retry_requirement(report: &mut v1::FailureReport) {
 /// Where an attempt failed, such as ", first at rank 1 on n2".
 pub(super) fn origin_suffix(report: &v1::FailureReport) -> String {
     let diagnosis = report.diagnosis.clone().unwrap_or_default();
-    let is_wait = matches!(diagnosis.kind(), FailureKind::Hang | FailureKind::CollectiveTimeout);
+    let is_hang = diagnosis.kind() == FailureKind::Hang;
+    let is_collective_timeout = diagnosis.kind() == FailureKind::CollectiveTimeout;
+    let has_culprit = diagnosis.culprit.is_some();
     let rank = diagnosis.culprit.as_ref().map(|culprit| culprit.rank).or(report.rank);
-    let mut suffix = match (rank, diagnosis.culprit.is_some()) {
-        (None, _) => String::new(),
-        // The rank may be the only one, so that no other waits for it.
-        (Some(rank), true) if diagnosis.kind() == FailureKind::Hang => {
-            format!(", stuck at rank {rank}")
-        }
-        (Some(rank), true) if is_wait => format!(", waiting for rank {rank}"),
-        (Some(_), false) if diagnosis.kind() == FailureKind::Hang => return String::new(),
-        (Some(rank), false) if is_wait => format!(", reported by rank {rank}"),
-        (Some(rank), _) => format!(", first at rank {rank}"),
+    let mut suffix = match rank {
+        None => String::new(),
+        // A hung rank may be the attempt's only rank, so the text must not say that others wait.
+        Some(rank) if is_hang && has_culprit => format!(", stuck at rank {rank}"),
+        Some(_) if is_hang => return String::new(),
+        Some(rank) if is_collective_timeout && has_culprit => format!(", waiting for rank {rank}"),
+        Some(rank) if is_collective_timeout => format!(", reported by rank {rank}"),
+        Some(rank) => format!(", first at rank {rank}"),
     };
     if !report.node.is_empty() {
         suffix += &format!(" on {}", report.node);
@@ -175,7 +176,7 @@ mod tests {
     }
 
     #[test]
-    fn a_hang_implies_no_other_rank_and_its_advice_mentions_retries() {
+    fn a_hung_rank_is_called_stuck_and_the_auto_resume_advice_mentions_retries() {
         let culprit = Some(v1::Culprit::default());
         let diagnosis = Some(v1::Diagnosis { kind: FailureKind::Hang.into(), culprit, step: None });
         let mut report = v1::FailureReport { diagnosis, ..timeout_report(None) };
@@ -188,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_held_job_is_advised_to_be_released_only_if_it_would_resume() {
+    fn the_hint_suggests_releasing_a_held_job_only_if_it_would_resume() {
         let hint_after = |decision: ResumeDecision| {
             let resume = Some(v1::ResumeStatus { decision: decision.into(), resume_count: 0 });
             let mut report = v1::FailureReport { resume, ..timeout_report(None) };

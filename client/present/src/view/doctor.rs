@@ -150,7 +150,8 @@ pub fn short_lease_notes(pools: &[v1::Pool], feature_level: u32) -> Vec<String> 
     pools.iter().filter_map(note_for).take(FINDINGS_PER_KIND_MAX).collect()
 }
 
-/// For released programs, which predate the default lease that grows.
+/// Kept for code written for earlier releases of the Rust SDK, which passes no feature level. It
+/// assumes a level at which the default lease does not yet grow with the cluster.
 #[doc(hidden)]
 pub fn lease_notes(pools: &[v1::Pool]) -> Vec<String> {
     short_lease_notes(pools, FLEET_LEASES_FEATURE_LEVEL - 1)
@@ -181,7 +182,8 @@ pub fn reservation_findings(reservations: &[v1::Reservation]) -> Vec<Finding> {
 const RECOMMENDED_RULES_FEATURE_LEVEL: u32 = 22;
 
 /// Notes about the rules of queues and about guarantees. They are not findings: a cluster works
-/// without the rules, and one that scales to zero has fewer GPUs than it guarantees.
+/// without the rules, and it is normal for a cluster that scales to zero to have fewer GPUs than it
+/// guarantees.
 pub fn scheduling_notes(scheduling: &v1::GetSchedulingResponse, feature_level: u32) -> Vec<String> {
     let mut notes: Vec<String> =
         scheduling.warnings.iter().map(|warning| format!("note: {warning}")).collect();

@@ -117,7 +117,7 @@ fn job_id(what: &What) -> Option<u64> {
 /// Converts an event to a line of text and a JSON object.
 pub fn to_item(event: &Event) -> Item {
     let (kind, description) = kind_and_description(event);
-    // The first event of a cluster precedes every log entry that has a time.
+    // A cluster's first event has the time 0, because no log entry has carried a time yet.
     let stamp = event.at.as_ref().filter(|stamp| stamp.wall_ms > 0);
     let timestamp = stamp.map_or(text::NONE.into(), |stamp| text::timestamp(stamp.wall_ms));
     let displayed_description = text::with_signal_name(&description);

@@ -35,7 +35,8 @@ impl From<&v1::ExplainResponse> for Report {
         let headline = if explanation.job_summary.is_empty() {
             format!("job {task} ({}) is {state}", job.name)
         } else {
-            // A task that has succeeded explains nothing, and would seem to contradict a failure.
+            // The task's state is omitted if it has succeeded: that would not explain the job's
+            // state, and would seem to contradict the headline of a failed job.
             if explanation.state() != v1::TaskState::Succeeded {
                 blocks.insert(0, Block::Statement(format!("task {task} is {state}")));
             }
@@ -77,12 +78,13 @@ fn task_label(job: &v1::Job, explanation: &v1::Explanation) -> String {
     text::job_selector(job.id, job.is_array.then_some(explanation.task_index))
 }
 
-/// The explanation without its headline, for callers that have just printed the task's state.
+/// The explanation for callers that have just printed the task's state. It omits the headline and
+/// the line about an array's other failed tasks.
 pub fn render_without_headline(response: &v1::ExplainResponse) -> String {
     report::render(&build_blocks(response))
 }
 
-/// The explanation without its headline, by topic, in the order of the text.
+/// The blocks of [`render_without_headline`], grouped by topic and in the same order.
 pub fn sections(response: &v1::ExplainResponse) -> Vec<Section> {
     let explanation = response.explanation.clone().unwrap_or_default();
     let now = response.now.unwrap_or_default();
@@ -388,7 +390,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_distinguishes_warnings_from_logs_that_resemble_them() {
+    fn a_report_keeps_warnings_other_remarks_and_log_lines_apart() {
         let stderr_tail = b"estimated start: never".to_vec().into();
         let report = Report::from(&explain_response(v1::Explanation {
             remarks: vec!["warning: the GPUs\nare idle".into(), "n1 is drained".into()],

@@ -19,7 +19,7 @@ pub struct PhaseShare {
     pub name: &'static str,
     /// The time in the phase.
     pub duration_ms: u64,
-    /// Its share, rounded so that the shares add up to exactly 1,000.
+    /// Its share in thousandths, rounded so that the shares of all phases add up to exactly 1,000.
     pub permille: u64,
 }
 
@@ -41,16 +41,17 @@ pub fn shares(times: &v1::PhaseTimes) -> Vec<PhaseShare> {
         PhaseShare { name, duration_ms, permille }
     };
     let mut shares = durations_by_name(times).map(to_share).to_vec();
-    // The largest remainders are rounded up.
-    let missing = PERMILLE.saturating_sub(shares.iter().map(|share| share.permille).sum());
+    // Each share was rounded down. To reach 1,000, those with the largest remainders gain 1 each.
+    let missing_permille = PERMILLE.saturating_sub(shares.iter().map(|share| share.permille).sum());
     let mut by_remainder: Vec<_> =
         shares.iter_mut().filter(|share| share.duration_ms > 0).collect();
     by_remainder.sort_by_key(|share| std::cmp::Reverse(scaled(share.duration_ms) % total_ms));
-    by_remainder.into_iter().zip(0..missing).for_each(|(share, _)| share.permille += 1);
+    by_remainder.into_iter().zip(0..missing_permille).for_each(|(share, _)| share.permille += 1);
     shares
 }
 
-/// One sentence on a job's goodput, without a subject: "87.3% of 2h5m".
+/// The share of a job's time that was spent training, such as "87.3% of 2h5m", or why that share is
+/// unknown.
 #[must_use]
 pub fn headline(goodput: &v1::Goodput, job: &v1::Job) -> String {
     if !goodput.has_progress_signal {
@@ -68,22 +69,22 @@ pub fn headline(goodput: &v1::Goodput, job: &v1::Job) -> String {
     format!("{} of {total}{task_suffix}", training_percent_text(&times))
 }
 
-/// Says which interval to choose, and why.
+/// Recommends a checkpoint interval, and gives the measurements that it is based on.
 #[must_use]
 pub fn describe_advice(advice: &v1::CheckpointAdvice) -> String {
-    // `text::duration` rounds down.
+    // `text::duration` rounds down, so adding half a second rounds to the nearest second.
     let suggested = text::duration(advice.suggested_interval_ms.saturating_add(HALF_SECOND_MS));
-    let present = match advice.interval_ms {
+    let current_behavior = match advice.interval_ms {
         Some(interval_ms) => format!("saves every {}", text::precise_duration(interval_ms)),
         None => "has reported too few checkpoints to show an interval".to_string(),
     };
     let interruptions = text::count(advice.interruption_count.into(), "interruption");
-    let working = text::duration(advice.working_ms);
-    let save = text::precise_duration(advice.save_ms);
+    let work_time = text::duration(advice.working_ms);
+    let save_time = text::precise_duration(advice.save_ms);
     let save_basis = if advice.is_save_measured { "a measured" } else { "an assumed" };
     format!(
-        "the job {present}; save a checkpoint about every {suggested}, which is best for \
-         {interruptions} in {working} of work and {save_basis} save time of {save}"
+        "the job {current_behavior}; save a checkpoint about every {suggested}, which is best for \
+         {interruptions} in {work_time} of work and {save_basis} save time of {save_time}"
     )
 }
 
@@ -147,8 +148,8 @@ fn durations_by_name(times: &v1::PhaseTimes) -> [(&'static str, u64); 9] {
     ]
 }
 
-/// The section of `yard show`. Most jobs without a progress signal are not trainings, so they get
-/// only the headline, unless they have hung or failed.
+/// The section of `yard show`. Most jobs without a progress signal do not train a model, so they
+/// get only the headline, unless they have hung or have had more than one attempt.
 fn section(goodput: &v1::Goodput, job: &v1::Job) -> String {
     let mut section = format!("\ngoodput {}\n", headline(goodput, job));
     let times = goodput.times.unwrap_or_default();
@@ -211,7 +212,7 @@ note: the job saves every 10m; save a checkpoint about every 1m9s, which is best
     }
 
     #[test]
-    fn advice_is_rounded_and_states_no_unobserved_interval() {
+    fn advice_rounds_the_suggestion_and_says_if_the_current_interval_is_unknown() {
         let advice = v1::CheckpointAdvice { suggested_interval_ms: 1_732, ..Default::default() };
         let description = describe_advice(&advice);
         let expected = "too few checkpoints to show an interval; save a checkpoint about every 2s,";

@@ -1,4 +1,5 @@
-//! Hangs: the rank that the others wait for, and where it is.
+//! Describes hung attempts, and their culprit: the rank that the others wait for, with its node and
+//! its location in the code.
 
 use super::report::Block;
 use crate::text;
@@ -151,7 +152,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn a_single_rank_is_not_the_odd_one() {
+    fn the_only_rank_of_an_attempt_is_called_stuck_rather_than_odd() {
         let ranks = vec![v1::RankRange { first: 17, len: 1 }];
         let groups = vec![v1::StackGroup { ranks, ..Default::default() }];
         let rendered = explain(v1::Hang { groups, auto_resume: true, ..sample_hang() });

@@ -54,6 +54,8 @@ pub fn sort_largest_first(rows: &[v1::UsageReportRow]) -> Vec<&v1::UsageReportRo
 /// the goodput precedes it if any row has one.
 #[must_use]
 pub fn usage_listing(group_title: &str, rows: &[v1::UsageReportRow], format: Format) -> Listing {
+    /// The number of columns that every usage report has, from the group's name to `IDLE`.
+    const FIXED_COLUMN_COUNT: usize = 7;
     let sorted_rows = sort_largest_first(rows);
     let largest = |hours_of: fn(v1::UsageAmounts) -> f64| {
         rows.iter().filter_map(|row| row.amounts).map(hours_of).fold(0.0, f64::max)
@@ -62,7 +64,7 @@ pub fn usage_listing(group_title: &str, rows: &[v1::UsageReportRow], format: For
     let cpu_hours_max = largest(|amounts| amounts.cpu_hours);
     let is_csv = format == Format::Csv;
     let shows_goodput = !is_csv && rows.iter().any(|row| row.phase_times.is_some());
-    let bar_column_index = 7 + usize::from(shows_goodput);
+    let bar_column_index = FIXED_COLUMN_COUNT + usize::from(shows_goodput);
     let placeholder = if is_csv { "" } else { NONE };
     let decimal_places: usize = if is_csv { 6 } else { 2 };
     let name_cell = |name: &str| if name.is_empty() { placeholder } else { name }.to_string();
@@ -77,7 +79,8 @@ pub fn usage_listing(group_title: &str, rows: &[v1::UsageReportRow], format: For
     let fraction_of = |part: f64, whole: f64| (whole > 0.0).then(|| (part / whole).min(1.0));
     let to_row = |row: &v1::UsageReportRow| {
         let amounts = row.amounts.unwrap_or_default();
-        // Lost hours are those after an attempt's last checkpoint.
+        // Lost hours are those between an attempt's last checkpoint and its failure, or its stop by
+        // the cluster.
         let lost_fraction = fraction_of(amounts.lost_gpu_hours, amounts.gpu_hours)
             .or(fraction_of(amounts.lost_cpu_hours, amounts.cpu_hours));
         let idle_fraction = fraction_of(amounts.idle_gpu_hours, amounts.gpu_hours);

@@ -43,7 +43,9 @@ pub fn pool_lines(pool: &v1::Pool) -> String {
     class_line.into_iter().chain(fence_line).chain(network_line).collect()
 }
 
-/// A warning for each extended fence time, and then the pool that causes them.
+/// A warning for each pool whose fence time is longer than its setting, followed by a note that
+/// names the cause: the pool with the longest lease. If the coordinator is too old to report
+/// effective leases, the only message is a note that says so.
 pub fn fence_time_messages(pools: &[v1::Pool]) -> Vec<String> {
     let longest_lease =
         pools.iter().filter_map(|pool| Some((pool.effective_lease_ms?, &pool.name))).max();

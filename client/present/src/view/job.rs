@@ -88,8 +88,8 @@ pub fn is_stalled(job: &v1::Job) -> bool {
     job.state == v1::JobState::Running as i32 && (job.silent_attempts > 0 || job.hang.is_some())
 }
 
-/// The `REASON/CAUSE` cell: the job's stall, why it waits for a managed pool, its pending reason,
-/// or its exit cause. The duration of a stall is included only if `now` is given.
+/// The `REASON/CAUSE` cell: the job's hang or stall, why it waits for a managed pool, its pending
+/// reason, or its exit cause. The duration of a hang or stall is included only if `now` is given.
 pub fn reason_cell(job: &v1::Job, now: Option<&v1::Stamp>) -> String {
     if let Some(hang) = job.hang.as_ref().filter(|_| is_stalled(job)) {
         return super::hang::reason_cell(hang, job.hung_attempts, now);
@@ -224,13 +224,14 @@ pub fn json_value(job: &v1::Job) -> Value {
     to_value(json::Job::from(job))
 }
 
-/// The text of `yard show`: the job's properties, the already rendered `timeline`, and the spec.
+/// The text of `yard show`: the job's properties, then `rendered_sections`, such as the timeline
+/// and the outputs, and then the spec.
 pub fn describe(
     job: &v1::Job,
     spec_json: &str,
     code: Option<&v1::CodeRef>,
     metrics: Option<&v1::TaskMetrics>,
-    timeline: &str,
+    rendered_sections: &str,
     now: &v1::Stamp,
 ) -> String {
     let format_stamp = |stamp: &Option<v1::Stamp>| {
@@ -263,6 +264,7 @@ pub fn describe(
         ("tasks", if job.is_array { describe_task_counts(job) } else { String::new() }),
         ("attempt", if job.attempt == 0 { String::new() } else { job.attempt.to_string() }),
         ("resumed", describe_resumes(job)),
+        // Without the placeholder `-`, the value is empty and the field is omitted.
         ("on", nodes_cell(job).trim_matches('-').to_string()),
         ("spares", describe_spares(job)),
         (
@@ -286,7 +288,7 @@ pub fn describe(
             if job.archived { "its logs, outputs and code have expired" } else { "" }.into(),
         ),
     ]);
-    out.push_str(timeline);
+    out.push_str(rendered_sections);
     if let Ok(mut spec) = serde_json::from_str::<Value>(spec_json) {
         elide_parameter_rows(&mut spec, job.id);
         hide_confidential(&mut spec);

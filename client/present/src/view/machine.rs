@@ -110,7 +110,8 @@ pub fn describe(facts: &v1::NodeFacts) -> String {
 
 /// A matrix of the connections between GPUs, which are numbered by their position in the list.
 /// `NV18` means 18 NVLinks; without NVLinks, a cell names the closest common ancestor in the PCI
-/// topology. MIG instances are omitted, and the matrix is empty for a single GPU.
+/// topology. MIG instances are omitted. The matrix is empty if there are fewer than two GPUs or too
+/// many for a screen, or if no GPU reports a connection.
 pub fn gpu_connections(gpus: &[v1::GpuFacts]) -> Vec<Vec<String>> {
     let physical_gpus: Vec<_> = gpus.iter().filter(|gpu| gpu.parent_uuid.is_empty()).collect();
     if !(2..=TOPOLOGY_GPUS_MAX).contains(&physical_gpus.len())

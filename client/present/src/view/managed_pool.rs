@@ -23,7 +23,7 @@ pub(super) fn cells(pool: Option<&v1::ManagedPool>) -> [String; 4] {
     let Some((pool, settings)) = pool.and_then(|pool| Some((pool, pool.settings.as_ref()?))) else {
         return COLUMN_TITLES.map(|_| NONE.into());
     };
-    let problem = match (&pool.instance, pool.paused_for_ms) {
+    let problem_suffix = match (&pool.instance, pool.paused_for_ms) {
         (None, _) => "; provider not connected",
         (Some(_), _) if exhausted_budget_findings(pool).next().is_some() => "; budget exhausted",
         (Some(_), _) if pool.waste.as_ref().is_some_and(|waste| waste.stopped) => "; stopped",
@@ -34,7 +34,7 @@ pub(super) fn cells(pool: Option<&v1::ManagedPool>) -> [String; 4] {
     };
     let min = settings.min.to_string();
     let max = settings.max.to_string();
-    [settings.provider.clone(), min, max, describe_machines(pool) + problem]
+    [settings.provider.clone(), min, max, describe_machines(pool) + problem_suffix]
 }
 
 /// The number of machines whose state satisfies `is_counted`.
