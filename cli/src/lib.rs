@@ -44,7 +44,8 @@ pub fn main_with_settings(build: BuildInfo, setting_names: &'static [&'static st
 /// single-threaded.
 fn run_internal_subprogram(build: BuildInfo) -> Option<ExitCode> {
     let mut arguments = std::env::args_os();
-    // The first argument of `sbatch` or `srun` may be a user's script with any name.
+    // Skip this if the program runs as a Slurm command: the first argument of `sbatch` or `srun`
+    // may be a user's script that has the name of a subprogram.
     let name = arguments
         .next()
         .filter(|program| !yard_cli::is_slurm_command(program))

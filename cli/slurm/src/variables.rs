@@ -5,8 +5,8 @@ use crate::description::Description;
 use crate::syntax::hostlist::format_counts;
 use yard_steps::protocol::{JobInfo, Variables};
 
-/// Variables with which the nodes direct MPI launchers to Trainyard's remote shell. In a Slurm job,
-/// those launchers read the allocation from `SLURM_*`, and use `srun`.
+/// Variables with which the nodes direct MPI launchers to Trainyard's remote shell. A Slurm job
+/// must not get them: there, the launchers read the allocation from `SLURM_*`, and use `srun`.
 pub(crate) const REMOTE_SHELL_VARIABLES: [&str; 8] = [
     "HYDRA_HOST_FILE",
     "HYDRA_LAUNCHER",
@@ -129,8 +129,9 @@ pub(crate) fn exports_all(export: Option<&str>) -> bool {
     })
 }
 
-/// A value of `--export` that selects the same variables, but sets none. Unlike the environment, a
-/// job's description is never encrypted.
+/// A value of `--export` that selects the same variables, but sets none. The result is stored in
+/// the job's description. Unlike the environment, that is never encrypted, so it must have no
+/// values.
 pub(crate) fn export_without_values(export: &str) -> String {
     let names = split_export_list(export).into_iter().filter_map(|item| item.split('=').next());
     Vec::from_iter(names).join(",")

@@ -45,12 +45,11 @@ async fn show(global: &GlobalArgs, path: &Path) -> Result<u8, Failure> {
     let result =
         backup::verify((file, path), BuildInfo::CURRENT.feature_level_max, &mut on_read).await;
     drop(progress);
-    let (description, report) = result.map_err(|error| unusable_backup_failure(&error))?;
+    let (header, report) = result.map_err(|error| unusable_backup_failure(&error))?;
     print_to_stdout(
-        &view::verified_backup_item(&description, &report)
-            .render(global.output.unwrap_or_default()),
+        &view::verified_backup_item(&header, &report).render(global.output.unwrap_or_default()),
     )?;
-    view::all_warnings(&description, &report).iter().for_each(|line| print_message(line));
+    view::all_warnings(&header, &report).iter().for_each(|line| print_message(line));
     let hint = "save another backup; `yard coordinator restore` can restore the rest of this one";
     if let Some(offset) = report.first_damage_offset {
         let error = BackupError::Damaged { part: format!("the stored files, at byte {offset}") };

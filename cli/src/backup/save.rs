@@ -51,12 +51,12 @@ pub(super) async fn save(
     let mut temp_file = temp_file.map_err(to_failure)?;
     let has_temp_name = temp_file.has_temporary_name();
     let (header, report, size_bytes) = tokio::select! {
-            biased;
-            // The temporary file contains keys, so a signal must not leave it behind. An unnamed
-            // file (`O_TMPFILE`) needs no cleanup: it disappears with the process.
-    failure = wait_for_stop_signal(), if has_temp_name => return Err(failure),
-            result = download_and_verify(session, (temp_file.file(), path), request) => result?,
-        };
+        biased;
+        // The temporary file contains keys, so a signal must not leave it behind. An unnamed file
+        // (`O_TMPFILE`) needs no cleanup: it disappears with the process.
+        failure = wait_for_stop_signal(), if has_temp_name => return Err(failure),
+        result = download_and_verify(session, temp_file.file(), path, request) => result?,
+    };
     if !report.missing.is_empty() && !args.allow_incomplete {
         return Err(view::incomplete_failure(
             "the backup would be incomplete",
@@ -129,11 +129,13 @@ async fn wait_for_stop_signal() -> Failure {
     Failure::new(exit::FAILED, "the backup was interrupted by a signal", RETRY_HINT)
 }
 
-/// Writes the backup to `file`, and verifies the bytes that reached the disk. Returns the backup's
-/// header, the verification report, and the size in bytes.
+/// Writes the backup to `file`, and verifies the bytes that reached the disk. `path` is the file's
+/// final name, for messages. Returns the backup's header, the verification report, and the size in
+/// bytes.
 async fn download_and_verify(
     session: &Session,
-    (file, path): (&mut File, &Path),
+    file: &mut File,
+    path: &Path,
     request: v1::SaveBackupRequest,
 ) -> Result<(BackupHeader, Report, u64), Failure> {
     let write_failure = |error: std::io::Error| {

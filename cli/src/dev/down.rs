@@ -22,7 +22,7 @@ pub(super) async fn stop(layout: &Layout) -> Result<(), Failure> {
         let noun = if machine_count == 1 { "machine" } else { "machines" };
         print_message(&format!("stopped {machine_count} {noun} of managed pools"));
     }
-    let mut killed_attempt_count = 0;
+    let mut killed_assignment_count = 0;
     let nodes = layout.nodes();
     // Stop the agents while the coordinators still run, because an agent contacts them on shutdown.
     let agents = nodes.iter().filter_map(|node| process::find_running(&layout.pid_file(node)));
@@ -35,7 +35,7 @@ pub(super) async fn stop(layout: &Layout) -> Result<(), Failure> {
         let join_result = tokio::task::spawn_blocking(kill_jobs).await;
         let no_fix = "";
         let kill_result = join_result.map_err(|error| Failure::local(&error, no_fix))?;
-        killed_attempt_count += kill_result.map_err(|error| Failure::local(&error, no_fix))?;
+        killed_assignment_count += kill_result.map_err(|error| Failure::local(&error, no_fix))?;
     }
     // Stop the coordinators concurrently. Since all of them stop, no leadership transfer is needed.
     let coordinator_names = layout.coordinators();
@@ -45,8 +45,8 @@ pub(super) async fn stop(layout: &Layout) -> Result<(), Failure> {
         coordinators.map(|daemon| async move { daemon.stop(EXIT_TIMEOUT_PER_SIGNAL).await }),
     )
     .await?;
-    if killed_attempt_count > 0 {
-        let attempts = yard_present::text::count(killed_attempt_count as u64, "running attempt");
+    if killed_assignment_count > 0 {
+        let attempts = yard_present::text::count(killed_assignment_count as u64, "running attempt");
         print_message(&format!("stopped {attempts}; interrupted jobs remain queued"));
     }
     print_message("the development cluster is stopped");

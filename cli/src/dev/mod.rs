@@ -85,11 +85,11 @@ async fn run(layout: &Layout, args: &DevArgs, build: BuildInfo) -> Result<u8, Fa
         "try in another terminal: yard run -- hostname, or yard ui; Ctrl-C stops the cluster",
     );
     let mut signals = SignalReceiver::install().map_err(|error| Failure::local(&error, ""))?;
-    let mut exited_daemons = Vec::new();
+    let mut reported_daemons = Vec::new();
     loop {
         tokio::select! {
             signal = signals.next() => if signal == Signal::Stop { break },
-            () = sleep(POLL_INTERVAL) => report_exited_daemons(layout, &mut exited_daemons),
+            () = sleep(POLL_INTERVAL) => report_exited_daemons(layout, &mut reported_daemons),
         }
         if !layout.exists()
             || list_daemons(layout).iter().all(|(_, running_process)| running_process.is_none())
@@ -103,17 +103,17 @@ async fn run(layout: &Layout, args: &DevArgs, build: BuildInfo) -> Result<u8, Fa
     Ok(0)
 }
 
-/// Reports each daemon that has exited. `exited_daemons` lists those already reported.
-fn report_exited_daemons(layout: &Layout, exited_daemons: &mut Vec<String>) {
+/// Reports each daemon that has exited, once per exit.
+fn report_exited_daemons(layout: &Layout, reported_daemons: &mut Vec<String>) {
     for (name, running_process) in list_daemons(layout) {
         match running_process {
-            Some(_) => exited_daemons.retain(|reported_name| *reported_name != name),
-            None if exited_daemons.contains(&name) => {}
+            Some(_) => reported_daemons.retain(|reported_name| *reported_name != name),
+            None if reported_daemons.contains(&name) => {}
             None => {
                 let log_path = layout.log_file(&name);
                 let fix = format!("see {}; `yard dev` starts it again", log_path.display());
                 print_message(&format!("the {name} process exited: {fix}"));
-                exited_daemons.push(name);
+                reported_daemons.push(name);
             }
         }
     }

@@ -34,8 +34,7 @@ pub(super) struct DaemonProcess {
 }
 
 /// Starts `yard` with `arguments` as a daemon in the background, and writes its PID file.
-/// `component` is the name of the daemon, from which its configuration, log and PID files get
-/// theirs.
+/// `component` is the daemon's name, after which its configuration, log and PID files are named.
 pub(super) fn start(
     layout: &Layout,
     component: &str,

@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 const STANDALONE_PROGRAM_PATH: &str = "/usr/local/bin/yard";
 /// The package's link to its program.
 pub(super) const PACKAGE_PROGRAM_PATH: &str = "/usr/bin/yard";
-/// The package's program. The link does not identify the package: Ruby's YARD has the same path.
+/// The package's program. The package is detected by this path and not by the link, because Ruby's
+/// YARD also installs `/usr/bin/yard`.
 const PACKAGE_EXECUTABLE_PATH: &str = "/usr/libexec/trainyard/yard";
 /// The directory of the package's units. A unit of the same name in `/etc` overrides one of these.
 pub(super) const PACKAGE_UNITS_DIR: &str = "/usr/lib/systemd/system";
@@ -27,7 +28,8 @@ pub(super) enum Layout {
 
 impl Layout {
     /// `Package` if the running program is that of a package that is installed below `root`. Any
-    /// other program installs itself, as a pool's first boot needs even if its image has a package.
+    /// other program is `Standalone`, and installs a copy of itself. The first boot of a pool's
+    /// machine relies on that, even if its image has the package.
     pub(super) fn detect(root: &Path) -> Layout {
         let packaged_program = prefix_with_root(root, Path::new(PACKAGE_EXECUTABLE_PATH));
         match plan::has_same_contents(Path::new("/proc/self/exe"), &packaged_program) {
@@ -46,7 +48,7 @@ impl Layout {
 
     /// The step that installs the program, unless the package has it.
     pub(super) fn program_step(self) -> Option<Step> {
-        (self == Layout::Standalone).then(|| Step::CopyExecutable(self.program().into()))
+        (self == Layout::Standalone).then(|| Step::CopyRunningProgram(self.program().into()))
     }
 
     /// The steps that install a unit with this text, and start it at boot. If the package has the

@@ -233,7 +233,8 @@ fn apply_or_print_steps(
         return Ok(None);
     }
     check_privileges(&args.root)?;
-    // A package is also installed in containers and chroots, which are images without systemd.
+    // The package may be installed in a container or a chroot, where systemd is not running. Treat
+    // that like an installation into an image.
     let is_packaged_image =
         layout == Layout::Package && !args.start && systemd::check_running().is_err();
     let is_this_machine = args.root == Path::new("/") && !is_packaged_image;
@@ -260,9 +261,10 @@ fn install(
     mut steps: Vec<Step>,
     has_identity: bool,
 ) -> Result<u8, Failure> {
-    // Agents run `py-spy`. One that lacks it downloads it from a coordinator.
+    // Agents run `py-spy`. Coordinators need it too, because an agent without `py-spy` downloads it
+    // from a coordinator.
     match (yard_agent_stacks::find_py_spy(), daemon) {
-        // The package has its own.
+        // The package includes `py-spy`.
         _ if layout == Layout::Package => {}
         (Some(source), Daemon::Agent | Daemon::Coordinator) => {
             let path = layout.program().with_file_name(yard_agent_stacks::PY_SPY_NAME);

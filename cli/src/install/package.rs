@@ -1,7 +1,8 @@
 //! The internal command `yard package`, which `scripts/release` and the scripts of the `.deb` and
 //! `.rpm` packages run.
 //!
-//! **Invariant.** It leaves alone a daemon whose unit runs another program than the package's.
+//! **Invariant.** The command never changes a daemon whose unit runs a program other than the
+//! package's.
 
 use super::layout::{self, Layout, PACKAGE_PROGRAM_PATH};
 use super::unit::{self, UnitPaths};
@@ -130,8 +131,8 @@ fn remove_daemons() -> Result<(), Failure> {
     if let Some(args) = &provider_args {
         provider::check_no_machines(args)?;
     }
-    // Uninstall the agent before the other daemons: that fails if jobs are running, and nothing
-    // must have been removed by then.
+    // Uninstall the agent before the other daemons: that step fails if jobs are running, and such a
+    // failure must leave every daemon installed.
     if let Some(args) = uninstall_args(Daemon::Agent) {
         remove::uninstall_agent(&args, /* force */ false)?;
     }

@@ -1,6 +1,6 @@
 //! An installation as a list of steps, which are printed for a dry run, or applied.
 //!
-//! **Invariants.** Steps are idempotent. A file that users edit is written once; later
+//! **Invariants.** An installation is idempotent. A file that users edit is written once; later
 //! installations only add missing settings to it. Files are written atomically.
 
 use super::account;
@@ -44,7 +44,7 @@ pub(super) enum Step {
         owner: String,
     },
     /// Copies the running executable to this path.
-    CopyExecutable(PathBuf),
+    CopyRunningProgram(PathBuf),
     /// Copies another program.
     CopyProgram {
         /// The program's path on this machine.
@@ -79,7 +79,7 @@ pub(super) enum Step {
         /// The account's name.
         owner: String,
     },
-    /// Removes a file that exists.
+    /// Removes a file. The step fails if the file does not exist.
     RemoveFile(PathBuf),
     /// Creates or replaces a symlink, such as the one that enables a unit.
     CreateSymlink {
@@ -129,7 +129,7 @@ impl InstallPlan {
                 Step::Chown { path, owner } => {
                     writeln!(text, "owner of {}, if it exists: {owner}", path.display())
                 }
-                Step::CopyExecutable(path) => {
+                Step::CopyRunningProgram(path) => {
                     writeln!(text, "program {}: a copy of this one", path.display())
                 }
                 Step::CopyProgram { source, path } => {
@@ -173,7 +173,7 @@ impl InstallPlan {
             Step::Chown { path, owner } => {
                 (self.ensure_owner(path, owner)?, format!("owner of {}", path.display()))
             }
-            Step::CopyExecutable(path) => {
+            Step::CopyRunningProgram(path) => {
                 // This link opens the running executable even if its path has been replaced since.
                 let source = Path::new("/proc/self/exe");
                 (install_executable(source, &self.local_path(path))?, path.display().to_string())

@@ -39,10 +39,7 @@ pub(super) struct ServiceDescription {
 /// The Unix account of a service: `--user`, or else the account in its installed unit, or else the
 /// unit's name.
 pub(super) fn account_name(args: &ServiceInstallArgs, daemon: Daemon) -> Result<String, Failure> {
-    let explicit_path = None;
-    let installed_unit_path =
-        super::install_paths(&args.install.root, explicit_path, &unit_path_string(daemon))
-            .with_root_prefix;
+    let installed_unit_path = super::prefix_with_root(&args.install.root, &daemon.unit_file());
     let installed_unit = std::fs::read_to_string(installed_unit_path).unwrap_or_default();
     let installed_user = installed_unit.lines().find_map(|line| line.strip_prefix("User="));
     let user = args.user.as_deref().or(installed_user).unwrap_or(daemon.unit_name()).to_string();
@@ -127,9 +124,7 @@ fn configuration_step(
             keep_existing: true,
         });
     }
-    let unused_default_path = "";
-    let prefixed_path =
-        super::install_paths(&args.install.root, Some(&path), unused_default_path).with_root_prefix;
+    let prefixed_path = super::prefix_with_root(&args.install.root, &path);
     let bytes = std::fs::read(prefixed_path).map_err(|error| Failure::local(&error, ""))?;
     let text = yard_common::decode::to_text(&bytes)
         .map_err(|error| Failure::usage(format!("{}: {}", path.display(), error.message), ""))?;
@@ -175,10 +170,6 @@ fn with_coordinators(text: &str, servers: &[String]) -> String {
     // Prepend the line: at the end of the file, it would belong to the last TOML table.
     let line_end = if text.contains("\r\n") { "\r\n" } else { "\n" };
     format!("{}{line_end}{text}", coordinators_line(servers))
-}
-
-fn unit_path_string(daemon: Daemon) -> String {
-    daemon.unit_file().display().to_string()
 }
 
 /// Reads a service token from a private file, and validates it.

@@ -93,8 +93,8 @@ WantedBy=multi-user.target
     )
 }
 
-/// The file that exists once `init`, `join` or `restore` has succeeded. After `join`, the Raft log
-/// exists only from the first start.
+/// The file that exists once `init`, `join` or `restore` has succeeded. The Raft log cannot serve
+/// this purpose: after `join`, it exists only once the coordinator has started.
 pub(super) fn coordinator_identity_file(data_dir: &Path) -> std::path::PathBuf {
     data_dir.join("identity").join(yard_runtime::identity::IDENTITY_FILE)
 }

@@ -55,7 +55,8 @@ pub(crate) const NUMBER_PATHS: [(&str, &[&str]); 14] = [
 
 impl Listing {
     /// Like [`Listing::render`], but CSV is fit for calculations: a missing number is an empty
-    /// cell, a bar is replaced by its value, and further columns have formatted amounts as numbers.
+    /// cell, and a bar is replaced by its value. Formatted amounts such as `64GiB` are repeated as
+    /// plain numbers in additional columns.
     pub fn render_with_numbers(&self, format: Format) -> String {
         if format != Format::Csv {
             return self.render(format);

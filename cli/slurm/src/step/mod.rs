@@ -1,4 +1,5 @@
-//! Runs the command of an `srun` as a step of a running job.
+//! Runs the command of an `srun` as a step of a running job. As in Slurm, a *task* here is one
+//! process of the step, which Trainyard calls a rank.
 //!
 //! - `plan` chooses its nodes and resources.
 //! - `streams` connects its standard streams.
@@ -30,7 +31,7 @@ use yard_steps::protocol::{Exit, Grant, JobInfo, TerminalSize, Variables};
 
 /// As in a shell, a process that a signal killed has this exit code plus the signal's number.
 const SIGNAL_EXIT_BASE: i32 = 128;
-/// The terminal of `--pty` if `srun` has none.
+/// The terminal size for `--pty` if `srun` does not run on a terminal.
 const DEFAULT_TERMINAL: TerminalSize = TerminalSize { columns: 80, rows: 24 };
 
 /// A step to run.
@@ -44,7 +45,7 @@ pub(crate) struct Step<'a> {
     pub(crate) job: &'a JobInfo,
 }
 
-/// The exit code of a shell for a process's exit.
+/// The exit code that a shell reports for a process that exited in this way.
 pub(crate) fn exit_code(exit: Exit) -> u8 {
     match exit {
         Exit::Code(code) | Exit::NotStarted(code) => code as u8,
@@ -64,14 +65,14 @@ impl Step<'_> {
         let mut options = Options::new(Program::Srun);
         options.add_environment(&self.variables);
         options.extend(self.options);
-        let raw_job_id = self.number("SLURM_JOB_ID").unwrap_or(0);
+        let raw_job_id = self.numeric_variable("SLURM_JOB_ID").unwrap_or(0);
         let is_quiet = options.has("quiet");
         let report = |line: &str| {
             if !is_quiet {
                 Program::Srun.report(line);
             }
         };
-        let job_cpus_per_task = self.number("SLURM_CPUS_PER_TASK");
+        let job_cpus_per_task = self.numeric_variable("SLURM_CPUS_PER_TASK");
         let request =
             StepRequest { options: &options, job: self.job, raw_job_id, job_cpus_per_task };
         let mut warnings = Vec::new();
@@ -98,10 +99,10 @@ impl Step<'_> {
 
         launch.ranks = self.plan_tasks(&plan, &grant);
         launch.variables.extend(self.step_variables(&options, &grant));
-        let tasks = self.pattern_values(&grant, &launch.ranks);
+        let values_by_task = self.pattern_values(&grant, &launch.ranks);
         let directory = self.directory(&options)?;
-        launch.input = streams::input(&options, &tasks[0], &directory)?;
-        let output = streams::output(&options, &tasks, &directory)?;
+        launch.input = streams::input(&options, &values_by_task[0], &directory)?;
+        let output = streams::output(&options, &values_by_task, &directory)?;
         let step_id = format!("{raw_job_id}.{}", grant.number);
         let describe = |notice: Notice<'_>| describe_notice(notice, &step_id);
         let result = client::run(connection, (self.job, &grant), launch, output, describe).await;
@@ -153,6 +154,7 @@ impl Step<'_> {
         })
     }
 
+    /// The step's working directory: the current one, or that of `--chdir`.
     fn directory(&self, options: &Options) -> Result<PathBuf, Failure> {
         let current = std::env::current_dir()
             .map_err(|error| Failure::io("read the current directory", &error))?;
@@ -195,6 +197,7 @@ impl Step<'_> {
         variables
     }
 
+    /// Places the tasks on the granted nodes, and gives each its own `SLURM_*` variables.
     fn plan_tasks(&self, plan: &StepPlan, grant: &Grant) -> Vec<RankPlan> {
         let mut tasks = plan.ranks(self.job, grant);
         let mut task_ids_by_node = vec![Vec::new(); grant.shares.len()];
@@ -226,11 +229,11 @@ impl Step<'_> {
     /// The values for the file names of each task.
     fn pattern_values(&self, grant: &Grant, tasks: &[RankPlan]) -> Vec<PatternValues<'_>> {
         let text = |name| self.variables.get(name).map(String::as_str);
-        let raw_job_id = self.number("SLURM_JOB_ID").unwrap_or(0);
+        let raw_job_id = self.numeric_variable("SLURM_JOB_ID").unwrap_or(0);
         let values = |(task, plan): (usize, &RankPlan)| PatternValues {
             raw_job_id,
-            array_job_id: self.number("SLURM_ARRAY_JOB_ID").unwrap_or(raw_job_id),
-            array_index: self.number("SLURM_ARRAY_TASK_ID"),
+            array_job_id: self.numeric_variable("SLURM_ARRAY_JOB_ID").unwrap_or(raw_job_id),
+            array_index: self.numeric_variable("SLURM_ARRAY_TASK_ID"),
             job_name: self.options.text("job-name").or(text("SLURM_JOB_NAME")).unwrap_or_default(),
             user: text("SLURM_JOB_USER").or(text("USER")).unwrap_or_default(),
             step: Some(grant.number),
@@ -241,7 +244,7 @@ impl Step<'_> {
         tasks.iter().enumerate().map(values).collect()
     }
 
-    fn number<T: std::str::FromStr>(&self, variable: &str) -> Option<T> {
+    fn numeric_variable<T: std::str::FromStr>(&self, variable: &str) -> Option<T> {
         number(self.variables.get(variable)?)
     }
 }

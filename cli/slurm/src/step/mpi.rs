@@ -12,8 +12,8 @@ use yard_steps::protocol::MpiProtocol;
 pub(crate) const MPI_TYPES: &str = "MPI plugin types are...\n\tnone\n\tpmi2\n\tpmix\n";
 /// How much of a program is searched. The names of its libraries are near the start of the file.
 const SEARCHED_BYTES_MAX: u64 = 2 << 20;
-/// How many words of a command are checked for such a program.
-const SEARCHED_WORDS_MAX: usize = 16;
+/// How many arguments of a command, from its start, are checked for an MPI program.
+const SEARCHED_ARGUMENTS_MAX: usize = 16;
 const LAUNCHERS: [&str; 4] = ["mpirun", "mpiexec", "mpiexec.hydra", "orterun"];
 /// The library names that identify Open MPI, and MPICH with its derivatives.
 const LIBRARIES: [(&str, MpiProtocol); 3] = [
@@ -36,14 +36,17 @@ pub(super) fn protocol(
         _ => name.starts_with("pmix").then_some(Some(MpiProtocol::Pmix)),
     });
     let requested = requested.map_err(|failure| failure.hint("use none, pmi2 or pmix"))?;
-    let is_on_nodes = !options.has("container-image");
-    // The program may follow a wrapper such as `env` or `numactl`. A launcher serves it itself.
+    // A program in a container image cannot be inspected from here.
+    let runs_on_host = !options.has("container-image");
+    // The MPI program may follow a wrapper such as `env` or `numactl`. The search stops at a
+    // launcher such as `mpirun`, which provides the protocol to the program that it starts.
     let is_launcher = |word: &str| LAUNCHERS.iter().any(|launcher| word.ends_with(launcher));
-    let words = command.iter().take(SEARCHED_WORDS_MAX);
-    let mut words = words.take_while(|word| is_on_nodes && !is_launcher(word));
+    let words = command.iter().take(SEARCHED_ARGUMENTS_MAX);
+    let mut words = words.take_while(|word| runs_on_host && !is_launcher(word));
     Ok(requested.unwrap_or_else(|| words.find_map(|word| linked_protocol(word, directory))))
 }
 
+/// The protocol of the MPI library that `program` is linked against, if any.
 fn linked_protocol(program: &str, directory: &Path) -> Option<MpiProtocol> {
     let path = if program.contains('/') {
         directory.join(program)

@@ -1,4 +1,7 @@
 //! Chooses the nodes, tasks, CPUs and GPUs of a step, by the rules of Slurm 22.05. No I/O.
+//!
+//! As in Slurm, a *task* here is one process of the step. In the functions below, `resources`
+//! includes the defaults that the step inherits from its job, and `explicit` does not.
 
 use crate::failure::Failure;
 use crate::options::{Options, Resources};
@@ -20,7 +23,8 @@ pub(super) struct StepPlan {
     pub(super) demand: Demand,
     /// Whether consecutive tasks are on different nodes.
     pub(super) is_cyclic: bool,
-    /// The GPUs that the step uses on each node if it reserves none; `None` for all of the job's.
+    /// How many GPUs the step uses on each node if it reserves none, as with `--overlap`. `None`
+    /// stands for all of the job's GPUs.
     shared_gpu_count: Option<u32>,
     gpu_binding: GpuBinding,
 }
@@ -29,9 +33,9 @@ pub(super) struct StepPlan {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum GpuBinding {
     All,
-    /// Each task has this many.
+    /// Each task sees this many GPUs.
     PerTask(u32),
-    /// This many tasks share one.
+    /// This many tasks share each GPU.
     Single(u32),
     /// The position of one GPU for each task on a node. The list repeats.
     Map(Vec<u32>),
@@ -40,11 +44,12 @@ pub(crate) enum GpuBinding {
 /// The request of an `srun`.
 #[derive(Debug)]
 pub(super) struct StepRequest<'a> {
-    /// The options of the command line, over those of the job's variables.
+    /// The options from the environment variables, overridden by those of the command line.
     pub(super) options: &'a Options,
     pub(super) job: &'a JobInfo,
     pub(super) raw_job_id: u64,
-    /// `SLURM_CPUS_PER_TASK`, which Slurm's `srun` does not read.
+    /// `SLURM_CPUS_PER_TASK`. Slurm's `srun` does not read it, so it is not in `options`. Here it
+    /// is the default only for a step that reserves an exact number of CPUs, as with `--exact`.
     pub(super) job_cpus_per_task: Option<u32>,
 }
 
@@ -55,7 +60,7 @@ pub(super) fn plan(
 ) -> Result<StepPlan, Failure> {
     let StepRequest { options, job, .. } = *request;
     let explicit = Resources::parse(&options.explicit())?;
-    let resources = Resources::parse(&without_overridden_gpus(options))?;
+    let resources = Resources::parse(&without_inherited_gpus(options))?;
     let required_nodes = required_nodes(request, &resources)?;
     let excluded_nodes = excluded_nodes(request, &resources)?;
     let usable_count = (job.nodes.len() - excluded_nodes.len()) as u32;
@@ -69,7 +74,7 @@ pub(super) fn plan(
     let overlaps = options.has("overlap") || options.has("external-launcher");
     let mut nodes = Vec::new();
     for task_count in task_counts {
-        let needed = node_needs(request, (&resources, &explicit), task_count, node_count)?;
+        let needed = node_needs(request, &resources, &explicit, task_count, node_count)?;
         nodes.push(NodeDemand { rank_count: task_count, reserved: needed });
     }
     let shared_gpu_count = Some(nodes[0].reserved.gpus).filter(|count| *count < job.capacity.gpus);
@@ -137,9 +142,10 @@ pub(super) fn step_failure(raw_job_id: u64, reason: &str) -> Failure {
     Failure::error(format!("Unable to create step for job {raw_job_id}: {reason}"))
 }
 
-/// The options without the job's GPU counts, and without any GPU option of the job if the command
-/// line has one. A step that requests no GPUs gets all of them.
-fn without_overridden_gpus(options: &Options) -> Options {
+/// Removes the GPU options that the step inherits from its job, so that a step that requests no
+/// GPUs gets all of them. The exception is `--gpus-per-task`, which is kept unless the step has a
+/// GPU option of its own.
+fn without_inherited_gpus(options: &Options) -> Options {
     let explicit = options.explicit();
     let has_gpu_request = GPU_OPTIONS.iter().any(|name| explicit.has(name));
     let mut options = options.clone();
@@ -178,8 +184,8 @@ fn task_counts(
     usable_count: u32,
     warnings: &mut Vec<String>,
 ) -> Vec<u32> {
-    let listed_count = Some(resources.required_nodes.len() as u32).filter(|count| *count > 0);
-    let filled_count = explicit
+    let listed_node_count = Some(resources.required_nodes.len() as u32).filter(|count| *count > 0);
+    let implied_node_count = explicit
         .tasks
         .zip(explicit.tasks_per_node)
         .map(|(tasks, per_node)| tasks.div_ceil(per_node));
@@ -192,8 +198,8 @@ fn task_counts(
         node_count = task_count;
     }
     if explicit.nodes.is_none() {
-        node_count = listed_count
-            .or(filled_count)
+        node_count = listed_node_count
+            .or(implied_node_count)
             .unwrap_or(node_count)
             .min(resources.tasks.unwrap_or(u32::MAX));
     }
@@ -202,7 +208,7 @@ fn task_counts(
     let is_contradicted =
         |per_node: &u32| *per_node != task_count / node_count && task_count > *per_node;
     if let Some(per_node) =
-        resources.tasks_per_node.filter(is_contradicted).filter(|_| filled_count.is_none())
+        resources.tasks_per_node.filter(is_contradicted).filter(|_| implied_node_count.is_none())
     {
         warnings.push(format!(
             "Warning: can't honor --ntasks-per-node set to {per_node} which doesn't match the \
@@ -216,7 +222,8 @@ fn task_counts(
 /// The resources for the tasks on one node.
 fn node_needs(
     request: &StepRequest<'_>,
-    (resources, explicit): (&Resources, &Resources),
+    resources: &Resources,
+    explicit: &Resources,
     task_count: u32,
     node_count: u32,
 ) -> Result<NodeCapacity, Failure> {
@@ -233,7 +240,8 @@ fn node_needs(
         && !request.options.has("whole");
     let cpus_per_task = resources.cpus_per_task.or(request.job_cpus_per_task.filter(|_| is_exact));
     let mut cpus = task_count.saturating_mul(cpus_per_task.unwrap_or(1));
-    // A default must not make a step fail that Slurm would run with one CPU per task.
+    // If the job's `SLURM_CPUS_PER_TASK` asks for more CPUs than the job has, reduce the request.
+    // Slurm would run such a step with one CPU per task, so it must not fail here.
     if resources.overcommits || resources.cpus_per_task.is_none() && task_count <= capacity.cpus {
         cpus = cpus.min(capacity.cpus);
     }
@@ -258,7 +266,8 @@ fn node_needs(
     })
 }
 
-/// Whether a value of `--distribution` is cyclic over the nodes. Its later parts concern sockets.
+/// Whether a value of `--distribution` is cyclic over the nodes; `None` if it is not supported.
+/// Only its first part is read: the others concern the placement within a node.
 pub(crate) fn parse_distribution(text: &str) -> Option<bool> {
     match text.split([':', ',']).next()? {
         "block" | "*" | "pack" | "Pack" | "nopack" | "NoPack" => Some(false),
@@ -288,6 +297,8 @@ pub(crate) fn requested_gpu_binding(options: &Options) -> Result<Option<GpuBindi
         .map_err(|failure| failure.hint("use none, closest, per_task:N, single:N or map_gpu:N,..."))
 }
 
+/// The binding of `--gpu-bind`, or else the one that `--gpus-per-task` or `--ntasks-per-gpu`
+/// implies.
 fn gpu_binding(options: &Options, resources: &Resources) -> Result<GpuBinding, Failure> {
     let per_task = resources.gpus_per_task.as_ref().map(|gpus| GpuBinding::PerTask(gpus.count));
     let per_gpu = resources.tasks_per_gpu.map(GpuBinding::Single);

@@ -13,6 +13,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use yard_steps::client::{Input, Output};
 
+/// The source of stdin, and the tasks that receive it. `values` are those of task 0.
 pub(super) fn input(
     options: &Options,
     values: &PatternValues<'_>,
@@ -27,6 +28,7 @@ pub(super) fn input(
         "none" => return Ok(Input::default()),
         _ => expand(pattern, values),
     };
+    // A pattern that gives another name for another task or node asks for a file per task.
     let other_task = PatternValues { task: 1, node_index: 1, node_name: "", ..*values };
     if name != expand(pattern, &other_task) {
         let hint = "redirect stdin in the task: sh -c 'program <in.$SLURM_PROCID'";
@@ -56,7 +58,7 @@ pub(super) fn output(
     let stdout_pattern = options.text("output");
     let stderr_pattern = options.text("error").or(stdout_pattern);
     if stderr_pattern.is_some() {
-        // Each task may have two files.
+        // Raise the limit on open files, since each task may have two files of its own.
         let limit = getrlimit(Resource::Nofile);
         let _ = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
     }
@@ -73,15 +75,18 @@ pub(super) fn output(
     Ok(files.output)
 }
 
+/// Opens each output file once, even if several tasks or streams write to it.
 struct Files<'a> {
     output: Output,
+    /// For each open file, its index among the destinations of `output`.
     destinations: BTreeMap<PathBuf, usize>,
     keeps_content: bool,
     directory: &'a Path,
 }
 
 impl Files<'_> {
-    /// The destination of a task's stream, whose default is `standard_stream`.
+    /// The index of the destination of a task's stream. `standard_stream` is the index of the
+    /// matching stream of `srun`, which is the default.
     fn destination(
         &mut self,
         pattern: Option<&str>,
@@ -106,9 +111,11 @@ impl Files<'_> {
     }
 }
 
-/// The job's log in Trainyard, if it would otherwise lack what is written to `file`.
+/// Opens the job's log in Trainyard, which is the stdout or stderr of the batch script's
+/// supervisor, to receive a copy of the output in `file`. Returns `None` if the supervisor has
+/// `file` open, because the supervisor then copies that output itself.
 fn job_log_for(file: &File, standard_stream: usize) -> Option<File> {
-    // A step's tasks may run on other nodes, where the pid means nothing.
+    // An `srun` inside a step may run on another node, where the supervisor's pid means nothing.
     let is_in_batch_script = std::env::var_os(yard_steps::NUMBER_VARIABLE).is_none();
     let pid: u32 =
         std::env::var(SUPERVISOR_PID_VARIABLE).ok().filter(|_| is_in_batch_script)?.parse().ok()?;

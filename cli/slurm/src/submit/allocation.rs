@@ -91,6 +91,7 @@ impl<'a> Allocation<'a> {
             };
             let send = async {
                 let _ = inputs.write(line.into()).await;
+                // Never finish, so that `receive_end` alone decides the result.
                 std::future::pending().await
             };
             tokio::select! {
@@ -165,7 +166,7 @@ impl<'a> Allocation<'a> {
     }
 }
 
-/// The value of `--immediate`.
+/// How long `--immediate` allows to wait for resources; `None` without that option.
 pub(crate) fn immediate_timeout(options: &Options) -> Result<Option<Duration>, Failure> {
     let seconds =
         options.parse("immediate", |text| if text.is_empty() { Some(1) } else { number(text) })?;

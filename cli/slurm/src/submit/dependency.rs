@@ -10,11 +10,11 @@ pub(super) struct Dependencies {
     pub(super) after: After,
     /// Whether the job waits for the user's earlier jobs with the same name.
     pub(super) is_singleton: bool,
-    /// One item for each job, as `squeue` shows it.
+    /// The conditions as `squeue` shows them: `singleton`, or one such as `afterok:7` for each job.
     pub(super) items: Vec<String>,
 }
 
-/// The job field.
+/// The field `after` of a job file: the ids of the jobs to wait for, by condition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub(super) struct After {
     ok: Vec<u64>,
@@ -30,7 +30,8 @@ pub(super) fn parse(text: &str) -> Result<Dependencies, Rejection> {
         return Err(rejection("alternatives with ? are not supported"));
     }
     let mut dependencies = Dependencies::default();
-    // A bare id continues the previous type, or else is the old form of `afterany`.
+    // An id without a kind has the kind of the previous condition. At the start of the list, it is
+    // Slurm's old form of `afterany`.
     let mut kind = "afterany";
     for condition in
         text.split(',').map(str::trim).filter(|condition| !["", "0"].contains(condition))

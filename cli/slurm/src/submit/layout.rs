@@ -30,7 +30,7 @@ pub(super) struct Layout {
 pub(super) struct NodeShare {
     pub(super) cpus: u32,
     pub(super) gpus: u32,
-    /// `None` for the same share of the node's memory as of its CPUs or GPUs.
+    /// `None` if the job gets memory in proportion to its share of the node's CPUs or GPUs.
     pub(super) memory_mib: Option<u64>,
 }
 
@@ -72,7 +72,7 @@ pub(super) fn plan(resources: &Resources, sizes: &[NodeSize]) -> Result<Layout, 
         ));
     }
     if resources.is_exclusive {
-        share = whole_node(share, resources, sizes);
+        share = exclusive_share(share, resources, sizes);
     }
     Ok(Layout {
         node_count,
@@ -116,11 +116,11 @@ fn node_range(
     warnings: &mut Vec<String>,
 ) -> Result<NodeRange, LayoutError> {
     let listed_count = resources.required_nodes.len() as u32;
-    let divisible_count = task_count.or(resources.gpus.as_ref().map(|gpus| gpus.count));
+    let task_or_gpu_count = task_count.or(resources.gpus.as_ref().map(|gpus| gpus.count));
     let mut range = match resources.nodes {
         Some(range) => range,
         None if listed_count > 0 => NodeRange { min: listed_count, max: listed_count },
-        None => NodeRange { min: 1, max: divisible_count.unwrap_or(1).clamp(1, GANG_NODES_MAX) },
+        None => NodeRange { min: 1, max: task_or_gpu_count.unwrap_or(1).clamp(1, GANG_NODES_MAX) },
     };
     if let Some(task_count) = task_count.filter(|count| *count < range.min) {
         warnings.push(too_few_tasks_warning(task_count, range.min));
@@ -154,8 +154,8 @@ fn share_on_node(
     }
     let gpus_for_tasks = resources.tasks_per_gpu.map(|count| tasks.div_ceil(count));
     let gpus = resources.gpus_on_node(tasks, node_count).or(gpus_for_tasks).unwrap_or(0);
-    let cpu_owners = if resources.overcommits { 1 } else { tasks };
-    let cpus = cpu_owners
+    let tasks_with_own_cpus = if resources.overcommits { 1 } else { tasks };
+    let cpus = tasks_with_own_cpus
         .saturating_mul(resources.cpus_per_task.unwrap_or(1))
         .max(gpus.saturating_mul(resources.cpus_per_gpu.unwrap_or(0)))
         .max(resources.cpus_per_node_min.unwrap_or(0));
@@ -163,8 +163,9 @@ fn share_on_node(
     Some(NodeShare { cpus, gpus, memory_mib: memory_mib.filter(|size_mib| *size_mib > 0) })
 }
 
-/// Adds the GPUs that every suitable node has. An exclusive job gets all CPUs of its nodes anyway.
-fn whole_node(share: NodeShare, resources: &Resources, sizes: &[NodeSize]) -> NodeShare {
+/// The share of an exclusive job. If the job requests no GPUs, it gets as many as every suitable
+/// node has. The CPUs need no change, because an exclusive job gets all CPUs of its nodes anyway.
+fn exclusive_share(share: NodeShare, resources: &Resources, sizes: &[NodeSize]) -> NodeShare {
     let suitable_sizes = sizes.iter().filter(|size| share.fits(size));
     let gpus = suitable_sizes.map(|size| size.gpus).min().unwrap_or(0);
     let has_gpu_request = resources.gpu_requests().next().is_some();

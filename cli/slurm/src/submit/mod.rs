@@ -88,7 +88,7 @@ pub(crate) async fn submit(
     let mut dependencies =
         dependency::parse(options.text("dependency").unwrap_or_default()).map_err(reject)?;
     if dependencies.is_singleton {
-        add_namesakes(session, name, &mut dependencies).await?;
+        add_singleton_dependencies(session, name, &mut dependencies).await?;
     }
     let inventory = session.inventory().await?;
     if inventory.pools.iter().any(|pool| pool.managed.is_some()) {
@@ -144,7 +144,7 @@ fn refusal_failure(program: Program, error: yard_sdk::Error) -> Failure {
         let hint = format!("--account names a workspace: {}", problem.message);
         return submission_failure(program, reason).hint(hint).hint(&problem.fix);
     }
-    // The lines of the job file would mean nothing to the user.
+    // Report each problem without its line: the user has never seen the generated job file.
     let problems =
         error.problems.iter().map(|problem| format!("{}: {}", problem.field, problem.message));
     let reason = problems.reduce(|all, next| format!("{all}; {next}")).unwrap_or(error.message);
@@ -152,7 +152,7 @@ fn refusal_failure(program: Program, error: yard_sdk::Error) -> Failure {
 }
 
 /// Makes the job wait for the user's unfinished jobs with the same name.
-async fn add_namesakes(
+async fn add_singleton_dependencies(
     session: &Session,
     name: &str,
     dependencies: &mut Dependencies,
@@ -175,7 +175,8 @@ async fn add_namesakes(
     jobs.retain(|job| {
         !view::state::has_ended(job) && Description::of(job).name == name && !after.contains(job.id)
     });
-    // In a chain that exceeds the limit, the older jobs finish before the newer ones.
+    // If the jobs exceed the limit, wait only for the newest. As singletons, those wait for the
+    // older ones in turn.
     after.any.extend(
         jobs.iter().take(DEPENDENCIES_MAX.saturating_sub(after.job_count())).map(|job| job.id),
     );

@@ -13,7 +13,8 @@ pub(super) struct Placement {
     pub(super) labels: BTreeMap<String, String>,
     /// The acceptable GPU models; empty for any.
     pub(super) gpu_models: Vec<String>,
-    /// The distinct sizes of the nodes, and of the machines that pools can create.
+    /// The distinct sizes of the nodes, and of the machines that pools can create. Empty if the
+    /// size of any machine type is unknown.
     pub(super) sizes: Vec<NodeSize>,
 }
 
@@ -24,30 +25,30 @@ pub(super) fn place(
     constraint: Option<&str>,
 ) -> Result<Placement, Rejection> {
     check_node_names(inventory, resources)?;
-    let machines = machines(inventory, queue);
+    let candidates = candidates(inventory, queue);
     let mut placement = Placement::default();
     placement.gpu_models.extend(resources.gpu_requests().find_map(|gpus| gpus.model.clone()));
     for feature in constraint.unwrap_or_default().split(['&', ',']).filter(|text| !text.is_empty())
     {
         add_feature(
             feature.trim_matches(['(', ')', '[', ']']),
-            &machines,
+            &candidates,
             resources,
             &mut placement,
         )?;
     }
-    let is_allowed = |machine: &&Machine<'_>| {
+    let is_allowed = |candidate: &&Candidate<'_>| {
         let is_listed =
-            |names: &[String]| names.iter().any(|name| Some(name.as_str()) == machine.name);
+            |names: &[String]| names.iter().any(|name| Some(name.as_str()) == candidate.name);
         let has_label = |(key, value): (&String, &String)| {
-            machine.labels.iter().any(|label| label.key == *key && label.value == *value)
+            candidate.labels.iter().any(|label| label.key == *key && label.value == *value)
         };
         (resources.required_nodes.is_empty() || is_listed(&resources.required_nodes))
             && !is_listed(&resources.excluded_nodes)
             && placement.labels.iter().all(has_label)
     };
     let sizes =
-        machines.iter().filter(is_allowed).map(|machine| machine.size(&placement.gpu_models));
+        candidates.iter().filter(is_allowed).map(|candidate| candidate.size(&placement.gpu_models));
     let sizes: BTreeSet<NodeSize> = sizes.collect();
     // A pool whose provider has not described its machines yet may have any size.
     let has_unknown_sizes = shapes(inventory, queue).any(|shape| shape.is_none());
@@ -55,7 +56,8 @@ pub(super) fn place(
 }
 
 /// A node, or a machine that a pool can create.
-struct Machine<'a> {
+struct Candidate<'a> {
+    /// `None` for a machine that does not exist yet.
     name: Option<&'a str>,
     amounts: v1::ResourceAmounts,
     /// The model of each GPU.
@@ -63,7 +65,7 @@ struct Machine<'a> {
     labels: &'a [v1::Label],
 }
 
-impl Machine<'_> {
+impl Candidate<'_> {
     fn size(&self, gpu_models: &[String]) -> NodeSize {
         let is_acceptable =
             |model: &&&str| gpu_models.is_empty() || gpu_models.iter().any(|name| name == **model);
@@ -75,26 +77,27 @@ impl Machine<'_> {
     }
 }
 
-fn machines<'a>(inventory: &'a Inventory, queue: &'a v1::Queue) -> Vec<Machine<'a>> {
+fn candidates<'a>(inventory: &'a Inventory, queue: &'a v1::Queue) -> Vec<Candidate<'a>> {
     let nodes = inventory.nodes_of(queue).map(|node| {
         let whole_gpus = node.gpus.iter().filter(|gpu| gpu.mig_profile.is_empty());
-        Machine {
+        Candidate {
             name: Some(&node.name),
             amounts: node.amounts.unwrap_or_default(),
             gpu_models: whole_gpus.map(|gpu| gpu.model.as_str()).collect(),
             labels: &node.labels,
         }
     });
-    let new_machines = shapes(inventory, queue).flatten().map(|shape| Machine {
+    let future_nodes = shapes(inventory, queue).flatten().map(|shape| Candidate {
         name: None,
         amounts: shape.amounts.unwrap_or_default(),
         gpu_models: vec![&shape.gpu_model; shape.gpus as usize],
         labels: &[],
     });
-    nodes.chain(new_machines).collect()
+    nodes.chain(future_nodes).collect()
 }
 
-/// The resources of each machine type of the queue's managed pools, if they are known.
+/// The resources of each machine type of the queue's managed pools; `None` for a type whose
+/// resources are unknown.
 fn shapes<'a>(
     inventory: &'a Inventory,
     queue: &'a v1::Queue,
@@ -123,13 +126,13 @@ fn check_node_names(inventory: &Inventory, resources: &Resources) -> Result<(), 
 /// Adds a feature of `--constraint`: GPU models separated by `|`, or a node label.
 fn add_feature(
     feature: &str,
-    machines: &[Machine<'_>],
+    candidates: &[Candidate<'_>],
     resources: &Resources,
     placement: &mut Placement,
 ) -> Result<(), Rejection> {
     let rejection = |hint: String| Rejection::new("Invalid feature specification", hint);
     let known_models: BTreeSet<&str> =
-        machines.iter().flat_map(|machine| machine.gpu_models.clone()).collect();
+        candidates.iter().flat_map(|candidate| candidate.gpu_models.clone()).collect();
     let mut models: Vec<String> = feature.split('|').map(str::to_ascii_lowercase).collect();
     models.retain(|model| known_models.contains(model.as_str()));
     if !models.is_empty() {
@@ -145,7 +148,7 @@ fn add_feature(
             })?;
         return Ok(());
     }
-    let labels = machines.iter().flat_map(|machine| machine.labels);
+    let labels = candidates.iter().flat_map(|candidate| candidate.labels);
     let labels = labels.filter(|label| feature == feature_name(label) || feature == label.value);
     let labels: BTreeSet<(&String, &String)> =
         labels.map(|label| (&label.key, &label.value)).collect();

@@ -73,7 +73,7 @@ pub(super) fn build(
         .text("array")
         .map(|text| parse_array(text).map_err(|error| error.into_failure(session.program)));
     let array = array.transpose()?;
-    let description = describe(session, options, plan, (script.as_ref(), array.as_ref()))?;
+    let description = describe(session, options, plan, script.as_ref(), array.as_ref())?;
     let settings = Settings {
         description: description.clone(),
         arguments: script.as_ref().map(|script| script.arguments.clone()).unwrap_or_default(),
@@ -113,7 +113,7 @@ pub(super) fn build(
         "priority": priority(options)?,
     });
     if share.gpus > 0 {
-        // Scripts compute with the numbers in `CUDA_VISIBLE_DEVICES`.
+        // Identify GPUs by index, because Slurm scripts expect numbers in `CUDA_VISIBLE_DEVICES`.
         job_file["resources"]["gpus"] =
             json!({"count": share.gpus, "model": plan.placement.gpu_models, "ids": "index"});
     }
@@ -121,7 +121,8 @@ pub(super) fn build(
         job_file["retry"] = json!("none");
         job_file["auto_resume"] = json!(false);
     }
-    // Fortran programs need `ulimit -s unlimited`, which users set before they submit.
+    // Pass a raised stack limit on to the job. Fortran programs need `ulimit -s unlimited`, which
+    // users set before they submit.
     match getrlimit(Resource::Stack).current {
         None => job_file["limits"]["stack"] = json!("max"),
         Some(bytes) if bytes > DEFAULT_STACK_BYTES => {
@@ -145,6 +146,7 @@ fn parse_array(text: &str) -> Result<Array, Rejection> {
     Array::parse(text).ok_or_else(|| Rejection::new("Invalid job array specification", hint))
 }
 
+/// The job's priority, which is the negated value of `--nice`.
 fn priority(options: &Options) -> Result<i32, Failure> {
     let parse_nice =
         |text: &str| if text.is_empty() { Some(DEFAULT_NICE) } else { text.parse().ok() };
@@ -174,7 +176,8 @@ fn describe(
     session: &Session,
     options: &Options,
     plan: &Plan<'_>,
-    (script, array): (Option<&Script>, Option<&Array>),
+    script: Option<&Script>,
+    array: Option<&Array>,
 ) -> Result<Description, Failure> {
     let submit_directory = std::env::current_dir();
     let submit_directory =
@@ -244,7 +247,8 @@ fn array_variables(array: &Array) -> Variables {
     variables::from_pairs(numbers.map(|(name, number)| (name, number.to_string())))
 }
 
-/// Resolves `.` and `..`, which a job's `workdir` may not contain.
+/// Resolves `.` and `..`, which a job's `workdir` may not contain. A `..` remains if the path
+/// cannot be resolved on this machine.
 fn normalize(path: &Path) -> PathBuf {
     let has_parent_references = path.components().any(|part| part == Component::ParentDir);
     let resolved = has_parent_references.then(|| path.canonicalize().ok()).flatten();

@@ -1,5 +1,6 @@
 //! Parses a command line as GNU `getopt_long` does, which Slurm's commands use. Clients rely on its
-//! details: `--job` abbreviates `--jobs`, `-nu USER` combines two options, and the last one wins.
+//! details: `--job` abbreviates `--jobs`, `-nu USER` combines two options, and the last value of a
+//! repeated option wins.
 //!
 //! An option is declared as `NAME[|ALIAS]...[=|=?]`. An alias of one letter is a short option. `=`
 //! requires a value, and `=?` accepts one that is attached to the option.
@@ -55,7 +56,7 @@ impl CommandLine {
     }
 }
 
-/// The name in a declaration.
+/// The option's name in a declaration, without its aliases.
 pub(crate) fn name_of(declaration: &'static str) -> &'static str {
     declaration.split(['|', '=']).next().unwrap_or(declaration)
 }

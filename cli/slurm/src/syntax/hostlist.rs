@@ -4,6 +4,8 @@ use super::{list, number};
 
 /// The most names that a list may expand to.
 const NAMES_MAX: usize = 100_000;
+/// The most digits to which the numbers of a range may be padded.
+const WIDTH_MAX: usize = 32;
 
 /// The names in a list, in order; `None` if it is invalid or too long.
 pub(crate) fn expand(text: &str) -> Option<Vec<String>> {
@@ -27,7 +29,7 @@ pub(crate) fn compress(names: &[impl AsRef<str>]) -> String {
     let format_group = |group: &[NumberedName<'_>]| match group {
         [name] => format!("{}{}", name.prefix, name.digits),
         _ => {
-            let ranges = group.chunk_by(NumberedName::precedes).map(|range| match range {
+            let ranges = group.chunk_by(NumberedName::directly_precedes).map(|range| match range {
                 [first, .., last] => format!("{}-{}", first.digits, last.digits),
                 _ => range[0].digits.into(),
             });
@@ -70,7 +72,8 @@ fn expand_ranges(ranges: &str) -> Option<Vec<String>> {
         let first: usize = number(first_text)?;
         let last: usize = number(last_text)?;
         let width = first_text.len();
-        if last.checked_sub(first)? > NAMES_MAX - numbers.len().min(NAMES_MAX) || width > 32 {
+        let remaining_count = NAMES_MAX - numbers.len().min(NAMES_MAX);
+        if last.checked_sub(first)? > remaining_count || width > WIDTH_MAX {
             return None;
         }
         numbers.extend((first..=last).map(|number| format!("{number:0width$}")));
@@ -84,7 +87,7 @@ struct NumberedName<'a> {
 }
 
 impl NumberedName<'_> {
-    fn precedes(&self, next: &NumberedName<'_>) -> bool {
+    fn directly_precedes(&self, next: &NumberedName<'_>) -> bool {
         let width = self.digits.len();
         let successor = number::<u64>(self.digits).and_then(|number| number.checked_add(1));
         successor.is_some_and(|number| format!("{number:0width$}") == next.digits)

@@ -1,22 +1,23 @@
 //! References to jobs, array tasks and steps: `7`, `7_3`, `7_[4-9]` and `7.0`.
 //!
-//! In Slurm, each task of an array also has a numeric id of its own, the *raw id*, and that of the
-//! last task is the array's. Trainyard has no such ids, so the raw id of any other task is
-//! computed. Scripts use it as a 32-bit seed, and derive ports from its last digits.
+//! In Slurm, each task of an array also has a numeric id of its own, the *raw id*. The raw id of
+//! the last task is the array's job id. Trainyard has no such ids, so the raw ids of the other
+//! tasks are computed. They must fit in 32 bits and differ in their last digits, because scripts
+//! use them as seeds and derive ports from them.
 
 use super::{indices, number};
 
-/// Raw ids are at least this number, and below twice this number.
+/// Computed raw ids are at least this number, and below twice this number.
 const RAW_ID_MIN: u64 = 1_000_000_000;
 /// The distance between the raw ids of consecutive jobs, modulo [`RAW_ID_MIN`]. Its ratio to that
 /// number has a continued fraction with small terms, which spreads the ids evenly: two arrays of N
-/// tasks share one only if their job ids differ by more than 200,000,000 / N.
+/// tasks share a raw id only if their job ids differ by more than 200,000,000 / N.
 const RAW_ID_STRIDE: u64 = 617_902_731;
 
 /// A job, or a part of it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct JobRef {
-    /// Until it is resolved, this may be the raw id of a task.
+    /// The job's id. Before [`JobRef::resolve_in`], this may be the raw id of a task instead.
     pub(crate) job: u64,
     /// The indices of array tasks, ascending; `None` for the whole job.
     pub(crate) tasks: Option<Vec<u32>>,
@@ -41,13 +42,14 @@ impl JobRef {
         Some(JobRef { job: number(job)?, tasks, step })
     }
 
+    /// Whether `job` is a computed raw id, rather than the id of a job.
     pub(crate) fn has_raw_id(&self) -> bool {
         (RAW_ID_MIN..2 * RAW_ID_MIN).contains(&self.job) && self.tasks.is_none()
     }
 
-    /// Replaces a raw id by its job and its task, if it belongs to this array.
+    /// If `job` is the raw id of a task of the job `array`, replaces it by that job and task.
     pub(crate) fn resolve_in(&mut self, array: u64, last_index: u32) {
-        let index = (self.job % RAW_ID_MIN + RAW_ID_MIN - first_raw_id(array)) % RAW_ID_MIN;
+        let index = (self.job % RAW_ID_MIN + RAW_ID_MIN - raw_id_offset(array)) % RAW_ID_MIN;
         if self.has_raw_id() && index < u64::from(last_index) {
             self.job = array;
             self.tasks = Some(vec![index as u32]);
@@ -69,12 +71,12 @@ pub(crate) fn raw_id(job: u64, index: u32, last_index: u32) -> u64 {
     if index == last_index {
         job
     } else {
-        RAW_ID_MIN + (first_raw_id(job) + u64::from(index)) % RAW_ID_MIN
+        RAW_ID_MIN + (raw_id_offset(job) + u64::from(index)) % RAW_ID_MIN
     }
 }
 
-/// The offset of the raw id of a job's task 0.
-fn first_raw_id(job: u64) -> u64 {
+/// How far the computed raw id of a job's task 0 is above [`RAW_ID_MIN`].
+fn raw_id_offset(job: u64) -> u64 {
     job % RAW_ID_MIN * RAW_ID_STRIDE % RAW_ID_MIN
 }
 

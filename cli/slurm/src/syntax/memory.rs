@@ -3,7 +3,7 @@
 use super::number;
 
 pub(crate) const MIB_BYTES: u64 = 1 << 20;
-/// The largest size, 1 EiB, so that products with counts saturate instead of overflowing.
+/// The largest size, 1 EiB, which still fits a `u64` when it is converted to bytes.
 const SIZE_MIB_MAX: u64 = 1 << 40;
 
 /// Parses a size such as `4000`, `14G` or `4GB` to mebibytes. Kibibytes are rounded up.

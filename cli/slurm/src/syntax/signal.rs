@@ -22,7 +22,7 @@ pub(crate) struct TimeLimitSignal {
 
 impl TimeLimitSignal {
     pub(crate) fn parse(text: &str) -> Option<TimeLimitSignal> {
-        // The flag `R` concerns only Slurm's reservations.
+        // The flag `R` is accepted but ignored, because it concerns only Slurm's reservations.
         let (flags, rest) = text.split_once(':').unwrap_or(("", text));
         let (signal, lead_s) = match rest.split_once('@') {
             Some((signal, lead)) => (signal, number(lead)?),

@@ -49,7 +49,7 @@ impl TimeLimit {
     }
 }
 
-/// Formats a duration as `squeue` does: `[[D-H]H:M]M:SS`.
+/// Formats a duration as `squeue` does: `M:SS`, `H:MM:SS` or `D-HH:MM:SS`.
 pub(crate) fn format_short(duration_ms: u64) -> String {
     let seconds = duration_ms / 1_000;
     match seconds {
@@ -105,6 +105,7 @@ fn parse_offset(text: &str) -> Option<jiff::SignedDuration> {
     Some(jiff::SignedDuration::from_secs(count * unit_s))
 }
 
+/// Parses a date, a time of day, or both, in the time zone of `now`.
 fn parse_civil(text: &str, now: &ZonedDateTime, direction: Direction) -> Option<ZonedDateTime> {
     let at =
         |date: Date, time: Time| now.time_zone().to_zoned_datetime(date.to_datetime(time)).ok();

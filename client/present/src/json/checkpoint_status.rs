@@ -39,13 +39,15 @@ impl From<&v1::CheckpointStatus> for ManagedCheckpoints {
     fn from(status: &v1::CheckpointStatus) -> Self {
         let safe = newest_safe(status).cloned().unwrap_or_default();
         let durable_steps = durable_steps(status);
-        let mut resumable = status.checkpoints.iter().filter(|stored| stored.step.is_some());
-        let storage = resumable.find_map(|stored| match stored.storage() {
+        let mut checkpoints_with_step =
+            status.checkpoints.iter().filter(|stored| stored.step.is_some());
+        let storage = checkpoints_with_step.find_map(|stored| match stored.storage() {
             v1::CheckpointStorage::Coordinators => Some("coordinators"),
             v1::CheckpointStorage::Bucket => Some("bucket"),
             v1::CheckpointStorage::Unspecified => None,
         });
-        // Only a status that stands for a whole array counts the tasks.
+        // `warned_task_count` is set only for an array. An array with a count of 0 has no warnings,
+        // so `is_array` does not matter then.
         let is_array = status.warned_task_count > 0;
         Self {
             task_index: status.task_index,

@@ -100,7 +100,8 @@ pub struct Usage {
     pub goodput: Option<UsageGoodput>,
 }
 
-/// Has no `keys`, and the time zone UTC: only the report and its request have the actual ones.
+/// The result has empty `keys` and the time zone UTC, because a row contains neither. The actual
+/// values are in the report and its request.
 impl From<&v1::UsageReportRow> for Usage {
     fn from(row: &v1::UsageReportRow) -> Self {
         let amounts = row.amounts.unwrap_or_default();
