@@ -72,7 +72,8 @@ pub enum Mode {
 pub struct Options {
     /// What to do.
     pub mode: Mode,
-    /// The running `yard`, which logs the user in. It is installed unless the file names another.
+    /// The running `yard`, which logs the user in. It is also the program to install, unless the
+    /// cluster file names another.
     pub own_program: PathBuf,
     /// Whether to stop after the checks.
     pub is_dry_run: bool,
@@ -86,7 +87,7 @@ pub struct Options {
     pub parallel_max: usize,
 }
 
-/// Runs a deployment. With [`Mode::Apply`], it returns the hosts.
+/// Runs a deployment. With [`Mode::Apply`], returns the table of the hosts.
 ///
 /// # Errors
 /// If a check or a step fails. Running it again continues from there.
@@ -119,6 +120,7 @@ pub fn run(
     if options.mode != Mode::Destroy {
         recover::recover(&mut deployment);
     }
+    // Only `Mode::Apply` has local files.
     if let Some(files) = files {
         let prepared = prepare::prepare(&deployment, files, &mut problems);
         console.stop_on_errors(&problems)?;

@@ -8,7 +8,8 @@ use std::process::Command;
 use std::time::Duration;
 
 const TIMEOUT: Duration = Duration::from_secs(5 * 60);
-/// These would select another cluster, or redirect the messages.
+/// Variables that `yard` must not inherit: they would select another cluster, or change how it
+/// reports errors.
 const IGNORED_VARIABLES: [&str; 6] = [
     "YARD_ADDR",
     "YARD_CONTEXT",
@@ -18,7 +19,7 @@ const IGNORED_VARIABLES: [&str; 6] = [
     "YARD_MESSAGE_FILE",
 ];
 
-/// Runs a program. Returns its stdout, or its messages if it fails.
+/// Runs a program with `input` as its stdin. Returns its stdout, or its stderr if it fails.
 pub(crate) fn run(program: &Path, arguments: &[&str], input: &str) -> Result<String, String> {
     let mut command = Command::new(program);
     for variable in IGNORED_VARIABLES {
@@ -36,8 +37,9 @@ pub(crate) fn version(program: &Path) -> Option<Version> {
     Version::parse(&run(program, &["--version"], "").ok()?)
 }
 
-/// Has the daemon's own installer validate a configuration file. If the hosts get another program,
-/// only their installer does that, before it restarts the daemon.
+/// Validates a daemon's configuration with a dry run of its installer. The check is skipped if the
+/// hosts get another program than the running one. That program's installer then validates the file
+/// on the host, before it restarts the daemon.
 pub(crate) fn check_config(deployment: &Deployment<'_>, role: Role, text: &str) -> Option<Problem> {
     if !deployment.file.programs.is_empty() {
         return None;
@@ -48,7 +50,7 @@ pub(crate) fn check_config(deployment: &Deployment<'_>, role: Role, text: &str) 
     std::fs::create_dir_all(path.parent()?).and_then(|()| std::fs::write(&path, text)).ok()?;
     let arguments = [name, "install", "--dry-run", "--root", root.to_str()?];
     let error = run(&deployment.options.own_program, &arguments, "").err()?;
-    // A position in the generated file would not help.
+    // Remove the path, line and column from the error: the user never sees the generated file.
     let position = format!("{}:", path.display());
     let message = match error.split_once(&position) {
         Some((_, rest)) => {

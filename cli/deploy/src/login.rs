@@ -44,9 +44,11 @@ pub(crate) fn log_in(
     let contexts = list_contexts(deployment).map_err(failed)?;
     let name = choose_name(&deployment.file.name, &status.cluster_id, &contexts);
     let existing = contexts.iter().find(|context| context.name == name);
-    // A tunnel needs each coordinator's host, so that it outlasts the failure of any of them.
-    let is_complete =
-        |context: &Context| [0, plan.coordinator_addresses.len()].contains(&context.ssh.len());
+    // A context either has no tunnel, or lists the host of every coordinator, so that its tunnel
+    // survives the failure of any of them.
+    let is_complete = |context: &Context| {
+        context.ssh.is_empty() || context.ssh.len() == plan.coordinator_addresses.len()
+    };
     if existing.is_some_and(is_complete)
         && yard(&["--context", &name, "cluster", "status"], "").is_ok()
     {
@@ -64,7 +66,8 @@ pub(crate) fn log_in(
     let reachable = status.members.iter().find(|coordinator| coordinator.reachable);
     let address = reachable.map_or(addresses[0], |coordinator| &coordinator.address);
     let mut arguments = vec!["login", address, "-", "--name", &name];
-    // Another machine may answer at a private address, but it cannot complete the login.
+    // A reachable port proves little, because an unrelated machine may have the same private
+    // address. So a failed direct login also falls back to the tunnel.
     if addresses.iter().all(|address| is_reachable(address)) && yard(&arguments, &token).is_ok() {
         return Ok(name);
     }
@@ -105,6 +108,7 @@ fn choose_name(wanted: &str, cluster_id: &str, contexts: &[Context]) -> String {
         let is_other = |context: &Context| context.cluster_id.as_deref() != Some(cluster_id);
         contexts.iter().any(|context| context.name == *name && is_other(context))
     };
+    // The name is truncated to leave space for the number.
     let numbered = (2..).map(|number| format!("{wanted:.58}-{number}"));
     let mut names = [wanted.to_string()].into_iter().chain(numbered);
     names.find(|name| !is_taken(name)).expect("there are more numbers than contexts")
@@ -120,7 +124,8 @@ fn tunnel_flags(deployment: &Deployment<'_>, plan: &Plan) -> Vec<String> {
     for index in plan.coordinator_addresses.keys() {
         flags.push(format!("--ssh={}", deployment.connections[*index].destination()));
         let arguments = deployment.connections[*index].file_arguments().iter();
-        // Waiting for a new VM to boot would delay the fallback to the next host.
+        // `ConnectionAttempts` waits for a new VM to boot. In a tunnel, it would delay the fallback
+        // to the next host.
         let is_kept =
             |argument: &&String| !argument.to_lowercase().starts_with("-oconnectionattempts");
         flags.extend(arguments.filter(is_kept).map(|argument| format!("--ssh-arg={argument}")));

@@ -71,7 +71,8 @@ impl LocalFiles {
 /// A plan, with the local files that it needs.
 pub(crate) struct Prepared {
     pub(crate) plan: Plan,
-    /// The program of each host. Without errors, no host lacks one.
+    /// The program of each host, by host index. If a host lacks one, an error is reported, and the
+    /// list is incomplete.
     pub(crate) programs: Vec<Program>,
     /// The cluster, if it exists and has a leader.
     pub(crate) view: Option<ClusterView>,
@@ -106,7 +107,7 @@ impl Prepared {
     }
 }
 
-/// Makes the plan, and adds all that is wrong to `problems`. With an error, the plan is incomplete.
+/// Makes the plan, and adds every problem to `problems`. After an error, the plan is incomplete.
 pub(crate) fn prepare(
     deployment: &Deployment<'_>,
     files: LocalFiles,
@@ -174,7 +175,8 @@ fn check_cluster(deployment: &Deployment<'_>, prepared: &Prepared) -> Vec<Proble
         problems.extend(membership::check_one_cluster(states));
         problems.extend(prepared.view.iter().flat_map(|view| membership::compare(states, view)));
     }
-    problems.extend(prepared.plan_pools(deployment, prepared.view.as_ref()).1);
+    let (_, pool_warnings) = prepared.plan_pools(deployment, prepared.view.as_ref());
+    problems.extend(pool_warnings);
     let provider = deployment.file.daemons.get(&Role::Provider);
     if provider.and_then(|provider| provider.config.get("driver")?.as_str()) == Some("local") {
         let message = "the driver `local` runs only jobs of the Unix account yard-provider";
@@ -189,8 +191,8 @@ fn check_coordinators_are_listed(
     prepared: &Prepared,
 ) -> Option<Problem> {
     let unlisted = membership::unlisted_coordinators(&deployment.states, prepared.view.as_ref()?);
-    let is_complete = deployment.states.len() == deployment.file.hosts.len();
-    (is_complete && prepared.plan.is_upgrade() && !unlisted.is_empty()).then(|| {
+    let are_all_connected = deployment.states.len() == deployment.file.hosts.len();
+    (are_all_connected && prepared.plan.is_upgrade() && !unlisted.is_empty()).then(|| {
         let message = "an upgrade must include all coordinators";
         Problem::error(&unlisted.join(", "), message, "add their hosts to the file")
     })
@@ -272,7 +274,8 @@ fn plan_daemons(deployment: &Deployment<'_>, plan: &mut Plan, files: &LocalFiles
             Err(problem) => problems.push(problem),
         }
     }
-    // The settings that differ between hosts have been validated with the file.
+    // One configuration per role suffices: the settings that differ between hosts were validated
+    // when the cluster file was read.
     for role in deployment.file.daemons.keys() {
         let mut changes = plan.daemons.iter().filter(|change| change.role == *role);
         if let Some(config) = changes.find_map(|change| change.config.as_ref()) {
@@ -282,7 +285,8 @@ fn plan_daemons(deployment: &Deployment<'_>, plan: &mut Plan, files: &LocalFiles
     problems
 }
 
-/// The address, without a port, that the host's daemons already use.
+/// The address, without a port, that the host's daemons already use. An agent's address is ignored
+/// if the file sets an `address` for the host, because that one replaces it.
 fn known_address(state: &HostState, view: Option<&ClusterView>) -> Option<String> {
     let coordinator = state.membership(Role::Coordinator).zip(view);
     let coordinator = coordinator.and_then(|(member, view)| view.status.coordinator(member.id));
@@ -296,7 +300,8 @@ fn known_address(state: &HostState, view: Option<&ClusterView>) -> Option<String
         .filter(|_| state.host.address.is_none() && state.membership(Role::Agent).is_some())
 }
 
-/// The port that a daemon listens on, according to the file, or else to its host.
+/// The port that a daemon listens on: from the cluster file, or else from the configuration on its
+/// host, or else the default.
 fn port_of(file: &ClusterFile, state: &HostState, role: Role) -> Option<u16> {
     let setting = |key: &str| {
         let in_file = file.daemons.get(&role).and_then(|daemon| daemon.config.get(key)?.as_str());

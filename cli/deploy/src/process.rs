@@ -34,7 +34,8 @@ pub(crate) fn run(
     mut input: impl Read + Send,
     timeout: Duration,
 ) -> io::Result<Output> {
-    // A background process of `ssh` would keep a pipe open after the program has exited.
+    // The output goes to files, because a background process of `ssh` would keep a pipe open after
+    // the program has exited.
     let stdout = tempfile::tempfile()?;
     let stderr = tempfile::tempfile()?;
     command.stdin(Stdio::piped()).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);

@@ -139,7 +139,9 @@ pub(crate) fn parse_glibc_version(text: &str) -> Option<(u32, u32)> {
     Some((numbers.next()?.parse().ok()?, numbers.next()?.parse().ok()?))
 }
 
-/// The places for `py-spy`, best first. `source` is the program, or the archive that contained it.
+/// The paths at which `py-spy` may be, best first: next to the program, next to `source`, and, if
+/// the program is the running one, on `PATH`. `source` is the program, or the archive that
+/// contained it.
 fn py_spy_candidates(program: &Path, source: &Path) -> Vec<PathBuf> {
     let mut neighbors = vec![program.to_path_buf(), source.to_path_buf()];
     let resolved = program.canonicalize().ok();

@@ -6,7 +6,7 @@ use crate::file::Role;
 use crate::host::{HostState, Installation, file_names};
 
 /// Undoes the updates that an interrupted run has not verified, and starts stopped coordinators.
-/// Failures are only printed, because the rest of the run may be their fix.
+/// Failures are only printed, because the rest of the run may fix their cause.
 pub(crate) fn recover(deployment: &mut Deployment<'_>) {
     let mut hosts = deployment.all_hosts();
     hosts.retain(|index| !recovery_commands(&deployment.states[*index]).is_empty());

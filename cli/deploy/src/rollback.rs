@@ -7,7 +7,7 @@ use crate::host::HostState;
 use crate::plan::{DaemonChange, Plan};
 use crate::{Deployment, Error, Problem};
 
-/// The reverse of an upgrade, so that no agent is newer than a coordinator for long.
+/// The reverse of an upgrade's order, so that no agent is newer than a coordinator for long.
 const ROLE_ORDER: [Role; 4] = [Role::Provider, Role::Portal, Role::Agent, Role::Coordinator];
 
 pub(crate) fn roll_back(deployment: &Deployment<'_>) -> Result<(), Error> {
@@ -27,13 +27,14 @@ pub(crate) fn roll_back(deployment: &Deployment<'_>) -> Result<(), Error> {
     }
     let of_role = |role| plan.daemons.iter().filter(move |change| change.role == role);
     let coordinators: Vec<&DaemonChange> = of_role(Role::Coordinator).collect();
-    let done_hosts = start_coordinators(deployment, &coordinators)?;
+    // A stopped coordinator that fails to start is rolled back immediately.
+    let rolled_back_hosts = start_coordinators(deployment, &coordinators)?;
     let (admin_host, view) = deployment.wait_for_cluster(&deployment.coordinator_hosts())?;
     let admin = Admin::new(&deployment.connections[admin_host]);
     let rollout = Rollout { deployment, admin, view: &view, test_user: None };
     for role in ROLE_ORDER {
         let is_done = |change: &&DaemonChange| {
-            role == Role::Coordinator && done_hosts.contains(&change.host_index)
+            role == Role::Coordinator && rolled_back_hosts.contains(&change.host_index)
         };
         rollout.update(role, of_role(role).filter(|change| !is_done(change)).collect())?;
     }
@@ -52,13 +53,14 @@ fn plan_rollback(states: &[HostState], view: Option<&ClusterView>) -> (Plan, Vec
     let mut plan = Plan::default();
     let mut problems = Vec::new();
     let upgrading = states.iter().filter(|state| state.installation.is_upgrading);
-    let before_upgrade: Vec<_> =
+    let programs_before_upgrade: Vec<_> =
         upgrading.map(|state| &state.installation.rollback_program).collect();
     for (index, state) in states.iter().enumerate() {
         let installation = &state.installation;
-        // The unfinished upgrade has not reached this host, whose record is from an earlier one.
+        // A host that an unfinished upgrade has not reached still has the right program. Its
+        // `rollback_program` is from an earlier upgrade, and must not be installed.
         let is_untouched =
-            !installation.is_upgrading && before_upgrade.contains(&&installation.program);
+            !installation.is_upgrading && programs_before_upgrade.contains(&&installation.program);
         if is_untouched || state.active_roles().next().is_none() {
             continue;
         }

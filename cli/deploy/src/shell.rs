@@ -9,7 +9,8 @@ pub(crate) fn join<S: AsRef<str>>(words: impl IntoIterator<Item = S>) -> String 
     words.into_iter().map(|word| quote(word.as_ref())).collect::<Vec<_>>().join(" ")
 }
 
-/// A command that prints `bytes`. It is built into the shell, so they never appear in `ps`.
+/// A command that prints `bytes`. `printf` is built into the shell, so the bytes never appear in
+/// `ps`.
 pub(crate) fn print_command(bytes: &[u8]) -> String {
     let mut format = String::new();
     for byte in bytes {

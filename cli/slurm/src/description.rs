@@ -15,7 +15,7 @@ pub(crate) const ANNOTATION: &str = "slurm";
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Description {
-    /// Unlike the name of a Trainyard job, it can be any text.
+    /// The job's name in Slurm. Unlike the name of a Trainyard job, it can be any text.
     pub(crate) name: String,
     pub(crate) comment: Option<String>,
     /// The Unix login of the submitter.
@@ -31,7 +31,7 @@ pub(crate) struct Description {
     pub(crate) may_requeue: bool,
     /// The highest index of an array.
     pub(crate) last_index: Option<u32>,
-    /// The requested number of tasks.
+    /// The requested number of Slurm tasks (`--ntasks`). These are ranks, not tasks of an array.
     pub(crate) task_count: Option<u32>,
     /// The CPUs of one task, which determine the number of tasks if none was requested.
     pub(crate) cpus_per_task: u32,
@@ -58,7 +58,8 @@ impl Description {
         index.map_or(job_id, |index| raw_id(job_id, index, self.last_index.unwrap_or(u32::MAX)))
     }
 
-    /// Warnings about the script's files that it probably cannot use as intended.
+    /// Warnings about a missing working directory, and about output files that are deleted with the
+    /// job.
     pub(crate) fn path_warnings(&self, is_directory: impl Fn(&str) -> bool) -> Vec<String> {
         let mut warnings = Vec::new();
         if !is_directory(&self.directory) {
@@ -70,7 +71,8 @@ impl Description {
         let is_temporary = |path: &str| {
             ["/tmp", "/var/tmp"].iter().any(|temporary| Path::new(path).starts_with(temporary))
         };
-        // A job whose working directory is there gets the node's own temporary directories.
+        // `/tmp` and `/var/tmp` are private to a job, unless its working directory is in one of
+        // them.
         let patterns = self.stdout_pattern.iter().chain(&self.stderr_pattern);
         for pattern in
             patterns.filter(|pattern| is_temporary(pattern) && !is_temporary(&self.directory))
@@ -82,7 +84,7 @@ impl Description {
         warnings
     }
 
-    /// The values for the names of the batch script's files.
+    /// The values of the placeholders, such as `%j`, in the names of the batch script's files.
     pub(crate) fn pattern_values<'a>(
         &'a self,
         job_id: u64,

@@ -66,7 +66,8 @@ pub(crate) fn find_on_search_path(name: &str) -> Option<PathBuf> {
     candidates.find(|path| path.is_file())
 }
 
-/// The path of this program. That on `PATH` is preferred: it may be a link that an upgrade moves.
+/// The path of this program. Its path on `PATH` is preferred, because that may be a link that an
+/// upgrade points to the new version.
 fn program_path() -> io::Result<PathBuf> {
     let program = std::env::current_exe()?.canonicalize()?;
     let is_this_program = |path: &PathBuf| {

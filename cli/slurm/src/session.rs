@@ -73,7 +73,8 @@ impl Session {
             Ok((response.nodes, response.page))
         });
         let (mut queues, pools, mut nodes) = tokio::try_join!(queues, pools, nodes)?;
-        // The queue `default` cannot be removed, so a cluster that does not use it closes it.
+        // Hide the queue `default` if it is closed. It cannot be removed, so a cluster that does
+        // not use it closes it instead.
         queues.retain(|queue| queue.name != DEFAULT_QUEUE || accepts_jobs(queue));
         queues.sort_by_key(|queue| (queue.name != DEFAULT_QUEUE, queue.id));
         nodes.retain(|node| node.state() != v1::NodeState::Removed);
@@ -100,7 +101,7 @@ impl Drop for Session {
     }
 }
 
-/// The queues and the machines of a cluster.
+/// The queues, pools and nodes of a cluster.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Inventory {
     /// The first one is the default partition: `default`, or else the oldest queue.

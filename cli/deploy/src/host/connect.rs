@@ -24,7 +24,8 @@ pub(crate) struct Connected {
 
 const PASSWORD_TRIES_MAX: usize = 3;
 
-type Attempt = Result<Connection, Problem>;
+/// A host's connection, or the problem that has prevented it.
+type ConnectResult = Result<Connection, Problem>;
 
 /// Connects to the hosts. Their sockets are kept in the private directory `socket_dir`.
 pub(crate) fn connect_all(
@@ -35,16 +36,16 @@ pub(crate) fn connect_all(
 ) -> Connected {
     console.step(&format!("connecting to {}", count(file.hosts.len() as u64, "host")));
     let hosts: Vec<_> = file.hosts.iter().enumerate().collect();
-    let attempts = parallel::map(&hosts, parallel_max, |(index, host)| {
+    let outcomes = parallel::map(&hosts, parallel_max, |(index, host)| {
         Connection::configure(host, &socket_dir.join(index.to_string()))
     });
-    let mut attempts = open_all(attempts, parallel_max.min(CONCURRENT_CONNECTS_MAX), console);
+    let mut outcomes = open_all(outcomes, parallel_max.min(CONCURRENT_CONNECTS_MAX), console);
     if console.is_interactive {
-        ask_for_sudo_password(&mut attempts, parallel_max, console);
+        ask_for_sudo_password(&mut outcomes, parallel_max, console);
     }
     let file_names = file_names(file);
     let installations = parallel::map(&hosts, parallel_max, |(index, host)| {
-        let connection = attempts[*index].as_ref().map_err(Problem::clone)?;
+        let connection = outcomes[*index].as_ref().map_err(Problem::clone)?;
         connection.check_privileges()?;
         Installation::observe(connection, &file_names).map_err(|error| {
             let message = format!("cannot inspect the host: {error}");
@@ -52,8 +53,8 @@ pub(crate) fn connect_all(
         })
     });
     let mut connected = Connected::default();
-    for ((host, attempt), installation) in file.hosts.iter().zip(attempts).zip(installations) {
-        match (attempt, installation) {
+    for ((host, outcome), installation) in file.hosts.iter().zip(outcomes).zip(installations) {
+        match (outcome, installation) {
             (Ok(connection), Ok(installation)) => {
                 connected.states.push(HostState { host: host.clone(), installation });
                 connected.connections.push(connection);
@@ -69,31 +70,38 @@ pub(crate) fn file_names(file: &ClusterFile) -> Vec<&str> {
     file.daemons.values().flat_map(|settings| settings.files.keys()).map(String::as_str).collect()
 }
 
-/// Opens the connections concurrently, except those for which `ssh` may have to ask a question.
-fn open_all(attempts: Vec<Attempt>, parallel_max: usize, console: &Console) -> Vec<Attempt> {
-    let mut proxies = BTreeSet::new();
-    let connections = attempts.iter().flatten();
+/// Opens the connections concurrently. On a terminal, those that are denied are tried again one at
+/// a time, so that `ssh` can ask for a password or a second factor.
+fn open_all(
+    outcomes: Vec<ConnectResult>,
+    parallel_max: usize,
+    console: &Console,
+) -> Vec<ConnectResult> {
+    // Hosts may share a jump host, whose key is saved only once.
+    let mut seen_proxies = BTreeSet::new();
+    let connections = outcomes.iter().flatten();
     let mut new_key_count: usize = connections
-        .filter(|connection| connection.proxy().is_some_and(|proxy| proxies.insert(proxy)))
+        .filter(|connection| connection.proxy().is_some_and(|proxy| seen_proxies.insert(proxy)))
         .map(Connection::save_jump_host_keys)
         .sum();
-    let attempts: Vec<Mutex<Attempt>> = attempts.into_iter().map(Mutex::new).collect();
+    let outcomes: Vec<Mutex<ConnectResult>> = outcomes.into_iter().map(Mutex::new).collect();
     let terminal = Mutex::new(());
-    let open = |attempt: &Mutex<Attempt>| {
-        let mut attempt = lock(attempt);
-        let Ok(connection) = &mut *attempt else { return false };
+    // Returns whether the host's key was unknown, and has been saved.
+    let open = |outcome: &Mutex<ConnectResult>| {
+        let mut outcome = lock(outcome);
+        let Ok(connection) = &mut *outcome else { return false };
         let mut result = connection.open(/* may_prompt */ false);
         let is_denied = |problem: &Problem| problem.message.contains("Permission denied");
         if console.is_interactive && result.as_ref().is_err_and(is_denied) {
-            let _only_prompt = lock(&terminal);
+            let _terminal_guard = lock(&terminal);
             result = connection.open(/* may_prompt */ true);
         }
         result.unwrap_or_else(|problem| {
-            *attempt = Err(problem);
+            *outcome = Err(problem);
             false
         })
     };
-    let has_new_key = parallel::map(&attempts, parallel_max, open);
+    let has_new_key = parallel::map(&outcomes, parallel_max, open);
     new_key_count += has_new_key.into_iter().filter(|is_new| *is_new).count();
     if new_key_count > 0 {
         console.note(&format!(
@@ -101,16 +109,16 @@ fn open_all(attempts: Vec<Attempt>, parallel_max: usize, console: &Console) -> V
             count(new_key_count as u64, "unknown host")
         ));
     }
-    attempts.into_iter().map(|attempt| attempt.into_inner().expect("no thread panics")).collect()
+    outcomes.into_iter().map(|outcome| outcome.into_inner().expect("no thread panics")).collect()
 }
 
-fn ask_for_sudo_password(attempts: &mut [Attempt], parallel_max: usize, console: &Console) {
-    let needs_password = parallel::map(attempts, parallel_max, |attempt| {
-        attempt.as_ref().is_ok_and(Connection::needs_sudo_password)
+fn ask_for_sudo_password(outcomes: &mut [ConnectResult], parallel_max: usize, console: &Console) {
+    let needs_password = parallel::map(outcomes, parallel_max, |outcome| {
+        outcome.as_ref().is_ok_and(Connection::needs_sudo_password)
     });
     let mut password = None;
-    for (attempt, _) in attempts.iter_mut().zip(needs_password).filter(|(_, needs)| *needs) {
-        let Ok(connection) = attempt else { continue };
+    for (outcome, _) in outcomes.iter_mut().zip(needs_password).filter(|(_, needs)| *needs) {
+        let Ok(connection) = outcome else { continue };
         // The password of the previous host is tried first.
         if password.clone().is_some_and(|password| connection.try_sudo_password(password)) {
             continue;

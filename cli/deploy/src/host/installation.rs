@@ -33,6 +33,7 @@ pub(crate) struct Daemon {
     pub(crate) config_text: Option<String>,
     /// The settings that the last deployment took from the cluster file.
     pub(crate) applied_settings: toml::Table,
+    /// Whether its systemd unit is installed.
     pub(crate) has_unit: bool,
     /// `None` until it has joined a cluster.
     pub(crate) membership: Option<Membership>,
@@ -43,7 +44,7 @@ pub(crate) struct Daemon {
 }
 
 impl Daemon {
-    /// Whether any part of it is on the host.
+    /// Whether the host has the daemon's unit, its certificate or its configuration.
     pub(crate) fn exists(&self) -> bool {
         self.has_unit || self.membership.is_some() || self.config_text.is_some()
     }
@@ -62,7 +63,7 @@ pub(crate) struct Installation {
     pub(crate) program: Option<InstalledProgram>,
     /// The program before the last upgrade.
     pub(crate) rollback_program: Option<InstalledProgram>,
-    /// The SHA-256 of each program that needs no upload.
+    /// The SHA-256 of each program that is already stored on the host, and so needs no upload.
     pub(crate) stored_programs: BTreeSet<String>,
     /// The state of each role, in the order of [`Role::ALL`].
     pub(crate) daemons: [Daemon; 4],
@@ -70,8 +71,11 @@ pub(crate) struct Installation {
     pub(crate) file_checksums: BTreeMap<String, String>,
     /// The flags that the last deployment took from the cluster file, by pool.
     pub(crate) applied_pool_flags: BTreeMap<String, Vec<String>>,
+    /// Whether the firewall rule of `provider install --restrict-metadata` is installed.
     pub(crate) has_metadata_rule: bool,
+    /// Whether an upgrade has reached this host, and has not finished on all hosts yet.
     pub(crate) is_upgrading: bool,
+    /// Whether `--destroy` has begun to remove the cluster, and has not finished.
     pub(crate) is_being_destroyed: bool,
 }
 
@@ -98,7 +102,7 @@ impl Installation {
         connection: &Connection,
         file_names: &[&str],
     ) -> Result<Installation, RemoteError> {
-        // This waits for the scripts of an interrupted deployment.
+        // Unlike `query`, `run` waits for the scripts of an interrupted deployment to finish.
         let mut output = connection.run(&format!("{FUNCTIONS}print_configurations"))?;
         let configured = Installation::parse(&output)?;
         let mut script = format!("{FUNCTIONS}print_programs\n");
@@ -191,7 +195,8 @@ fn parse_membership(pem: &str) -> Option<Membership> {
     Some(Membership { cluster_id: info.cluster.to_string(), id })
 }
 
-/// Decodes the text of a file as a daemon reads it, which may have a byte order mark.
+/// Decodes the hexadecimal contents of a file into the text that a daemon would read. The file may
+/// begin with a byte order mark.
 fn decode_hex(hex: &str) -> String {
     let decode_pair = |pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
     let bytes: Vec<u8> = hex.as_bytes().chunks(2).filter_map(decode_pair).collect();

@@ -1,4 +1,4 @@
-//! Copies programs into the hosts' stores, from which they are installed later.
+//! Copies programs into `PROGRAMS_DIR` on the hosts, from where they are installed later.
 
 use super::change;
 use crate::program::Program;
@@ -53,7 +53,8 @@ pub(crate) fn upload_programs(
     let report_progress = |byte_count: u64| {
         let sent_before = sent_bytes.fetch_add(byte_count, Ordering::Relaxed);
         let sent = sent_before + byte_count;
-        if sent >> 20 != sent_before >> 20 {
+        let has_reached_next_mib = sent >> 20 != sent_before >> 20;
+        if has_reached_next_mib {
             let line = format!("{} of {}", text::bytes(sent), text::bytes(total_bytes));
             (deployment.console.show_progress)(&line);
         }
@@ -65,7 +66,8 @@ pub(crate) fn upload_programs(
         if needs_upload(index) {
             change(connection, "prepare_upload")?;
             for part in parts(programs[&index]) {
-                // An interrupted deployment may still be writing its own upload.
+                // The name includes the pid, because an interrupted deployment may still be writing
+                // its own upload.
                 let upload = format!("{PROGRAMS_DIR}/.upload-{}-{}", std::process::id(), part.name);
                 let file = &archives[part.sha256].file;
                 let reader = CountingReader { file, offset: 0, on_read: &report_progress };

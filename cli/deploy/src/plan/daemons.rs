@@ -26,9 +26,9 @@ pub(crate) struct HostChoices {
 pub(crate) enum Action {
     /// It is installed, joins the cluster, and starts.
     Create,
-    /// It gets another program or other settings, and restarts.
+    /// It gets another program, other settings or its missing systemd unit, and restarts.
     Update,
-    /// It is complete, but stopped.
+    /// It is up to date but stopped, so it is only started.
     Start,
 }
 
@@ -96,10 +96,10 @@ pub(crate) fn plan_host(
 ) -> Result<Vec<DaemonChange>, Problem> {
     let installation = &state.installation;
     let program_sha256 = choices.program_sha256.as_str();
-    let has_program = |role: Role| installation.program_of(role) == Some(program_sha256);
-    // If only the installed file differs, the next restart of a daemon would change its version.
-    // Updating any one daemon replaces that file.
-    let mut is_installed_program_stale = state.active_roles().all(has_program)
+    let runs_wanted_program = |role: Role| installation.program_of(role) == Some(program_sha256);
+    // If all daemons run the wanted program but `/usr/local/bin/yard` is another one, their next
+    // restart would change their version. Updating any one daemon replaces that file.
+    let mut is_installed_program_stale = state.active_roles().all(runs_wanted_program)
         && installation.program.as_ref().is_none_or(|program| program.sha256 != program_sha256);
     let mut changes = Vec::new();
     for role in Role::ALL {
@@ -109,7 +109,7 @@ pub(crate) fn plan_host(
             continue;
         }
         let mut change = DaemonChange::of_program(host_index, role, program_sha256);
-        change.changes_program = daemon.membership.is_some() && !has_program(role);
+        change.changes_program = daemon.membership.is_some() && !runs_wanted_program(role);
         if is_listed {
             add_settings(&mut change, inputs, state, choices)?;
         }
@@ -176,7 +176,8 @@ fn wanted_settings(
     let daemon = state.installation.daemon(role);
     let is_new = daemon.membership.is_none();
     match role {
-        // Without any settings, `install` writes its commented template, which has this one.
+        // Without any settings, `install` writes its commented template, which sets `user`. A file
+        // that is generated here replaces the template, and so must set `user` too.
         Role::Coordinator if is_new && !required.is_empty() => {
             defaults.insert("user".into(), COORDINATOR_ACCOUNT.into());
         }
@@ -204,7 +205,8 @@ fn wanted_settings(
     WantedSettings { required, defaults }
 }
 
-/// The labels of all agents, and those of one host, which replace any with the same key.
+/// Combines the labels that all agents share with a host's own. An own label replaces a shared one
+/// with the same key.
 fn combine_labels(shared: &[toml::Value], own: &[String]) -> Vec<toml::Value> {
     let key_of = |label: &str| label.split('=').next().unwrap_or_default().to_string();
     let is_replaced = |label: &str| own.iter().any(|own_label| key_of(own_label) == key_of(label));

@@ -1,4 +1,4 @@
-//! Compares the hosts of the file with the members of the cluster that they belong to.
+//! Compares the hosts of the cluster file with the coordinators and nodes of their cluster.
 
 use crate::Problem;
 use crate::cluster::{ClusterView, Node};
@@ -65,7 +65,8 @@ pub(crate) fn unlisted_coordinators<'a>(
 pub(crate) fn compare(states: &[HostState], view: &ClusterView) -> Vec<Problem> {
     let mut problems: Vec<Problem> =
         states.iter().flat_map(|state| compare_host(state, view)).collect();
-    // A reinstalled host gets an error of its own.
+    // A node with the name of a listed host belongs to a reinstalled host, which gets an error from
+    // `choose_node_names` instead.
     let is_listed = |name: &&str| states.iter().any(|state| state.label() == *name);
     for name in unlisted_nodes(states, view).into_iter().filter(|name| !is_listed(name)) {
         let message = "the node is in the cluster but not in the file, so it is left as it is";

@@ -34,7 +34,8 @@ impl PoolChange {
         crate::shell::join(["yard", "pool", verb, &self.name].into_iter().chain(flags))
     }
 
-    /// What is stored to recognize the next change of the file.
+    /// The flags, with the checksum of the setup script in place of its path. They are stored on
+    /// the coordinators' hosts, so that a later deployment detects a change of the pool's entry.
     pub(crate) fn record(&self) -> Vec<String> {
         let checksum = self.setup_script.iter().map(|script| digest::sha256_hex(script));
         let setup_flag = checksum.map(|checksum| format!("{SETUP_FLAG}{checksum}"));
@@ -47,13 +48,15 @@ pub(crate) fn setup_path(flag: &str) -> Option<&Path> {
     flag.strip_prefix(SETUP_FLAG).map(Path::new)
 }
 
-/// The changes, and warnings about what has left the file. `applied` has the stored records.
+/// Returns the changes, and warnings about the pools and flags that were removed from the file.
+/// `applied` has the stored [`PoolChange::record`] of each pool.
 pub(crate) fn plan(
     file: &ClusterFile,
     file_contents: &BTreeMap<PathBuf, Vec<u8>>,
     applied: &BTreeMap<String, Vec<String>>,
     view: Option<&ClusterView>,
 ) -> (Vec<PoolChange>, Vec<Problem>) {
+    // A cluster that is yet to be created starts with only the pool `default`.
     let exists = |name: &str| view.map_or(name == "default", |view| view.pool(name).is_some());
     let mut wanted: BTreeMap<&str, &[String]> =
         file.hosts.iter().filter_map(|host| Some((host.pool.as_deref()?, &[][..]))).collect();
@@ -100,7 +103,7 @@ fn flag_name(flag: &str) -> &str {
     flag.split_once('=').map_or(flag, |(name, _)| name)
 }
 
-/// The same word for all flags that replace each other.
+/// The setting that a flag controls. Flags that replace each other have the same setting.
 fn setting_of(flag_name: &str) -> &str {
     match flag_name.trim_start_matches("--").trim_start_matches("no-") {
         "spot" | "reserved" | "dedicated" => "capacity",

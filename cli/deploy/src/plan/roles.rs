@@ -8,8 +8,8 @@ use std::net::IpAddr;
 use yard_common::limits::NAME_BYTES_MAX;
 use yard_common::name::is_name_without_underscore;
 
-/// Gives hosts the coordinator role, unless the file does. Existing coordinators keep it, so the
-/// order of the hosts matters only for new ones.
+/// Chooses the coordinators' hosts, unless the file gives that role to any host. Existing
+/// coordinators keep the role, so the order of the hosts matters only for new ones.
 pub(crate) fn assign_coordinators(states: &mut [HostState], wanted_count: Option<usize>) {
     if states.iter().any(|state| state.host.roles.contains(&Role::Coordinator)) {
         return;
@@ -22,8 +22,8 @@ pub(crate) fn assign_coordinators(states: &mut [HostState], wanted_count: Option
     }
 }
 
-/// The name with which each host would join: that of the file, or else the first one that no other
-/// node has among its SSH host, its host name and its label.
+/// The node name with which each host would join. This is its `name` in the file, or else the first
+/// of these that no other host would get: its SSH host, its host name, and its label.
 pub(crate) fn choose_node_names(
     states: &[HostState],
     hostnames: &[&str],
@@ -40,15 +40,15 @@ pub(crate) fn choose_node_names(
         .collect();
     let mut names: Vec<String> = Vec::new();
     for (index, state) in states.iter().enumerate() {
-        let is_unique = |rank: usize, name: &String| {
+        let is_unique = |position: usize, name: &String| {
             let has_name =
-                |other: &[Option<String>; 3]| other[..=rank].contains(&Some(name.clone()));
+                |other: &[Option<String>; 3]| other[..=position].contains(&Some(name.clone()));
             let mut others = candidates.iter().enumerate().filter(|(other, _)| *other != index);
             state.host.name.is_some() || !others.any(|(_, other)| has_name(other))
         };
-        let mut ranked = candidates[index].iter().enumerate();
-        let name =
-            ranked.find_map(|(rank, name)| name.clone().filter(|name| is_unique(rank, name)));
+        let mut own_candidates = candidates[index].iter().enumerate();
+        let name = own_candidates
+            .find_map(|(position, name)| name.clone().filter(|name| is_unique(position, name)));
         let is_joining =
             state.host.roles.contains(&Role::Agent) && state.membership(Role::Agent).is_none();
         if is_joining {

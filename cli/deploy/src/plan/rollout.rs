@@ -1,4 +1,4 @@
-//! The order in which running daemons are restarted.
+//! The order in which running daemons are restarted, and the checks before and after an update.
 
 use super::{DaemonChange, membership};
 use crate::Problem;
@@ -7,8 +7,8 @@ use crate::file::Role;
 use crate::host::HostState;
 use crate::version::Version;
 
-/// By default, this many batches follow the canary.
-const BATCH_COUNT: usize = 10;
+/// By default, at most this many batches follow the canary.
+const DEFAULT_BATCH_COUNT: usize = 10;
 /// The condition of a node whose agent has stopped and has not returned yet.
 const MAINTENANCE: &str = "Maintenance";
 
@@ -38,6 +38,7 @@ pub(crate) fn agent_batches<'a>(
         let state = &states[change.host_index];
         let node = membership::node_of(state, view);
         (
+            // First come nodes that are up, accept jobs, run few jobs, and have few other daemons.
             !node.is_some_and(|node| node.is_up()),
             !node.is_some_and(|node| node.accepts_jobs()),
             node.map(|node| node.job_ids.len()),
@@ -45,7 +46,7 @@ pub(crate) fn agent_batches<'a>(
         )
     });
     let Some((canary, others)) = changes.split_first() else { return Vec::new() };
-    let batch_size = batch_size.unwrap_or(others.len().div_ceil(BATCH_COUNT)).max(1);
+    let batch_size = batch_size.unwrap_or(others.len().div_ceil(DEFAULT_BATCH_COUNT)).max(1);
     [vec![*canary]].into_iter().chain(others.chunks(batch_size).map(<[_]>::to_vec)).collect()
 }
 

@@ -122,7 +122,7 @@ fn hosts_of_another_cluster_are_refused() {
 }
 
 #[test]
-fn nodes_that_only_one_side_knows_are_reported() {
+fn nodes_missing_from_the_cluster_or_from_the_file_are_reported() {
     let mut states = fresh_hosts(&cluster_file("hosts: [n1]"));
     install(&mut states[0], Role::Agent, 0);
     let view = ClusterView { nodes: vec![node(1, "n2")], ..ClusterView::default() };
@@ -133,7 +133,7 @@ fn nodes_that_only_one_side_knows_are_reported() {
 }
 
 #[test]
-fn the_canary_is_an_idle_node_and_batches_are_bounded() {
+fn the_canary_is_an_idle_node_and_a_lost_node_is_updated_last() {
     let file = cluster_file("hosts: ['n[00-21]']");
     let mut states = fresh_hosts(&file);
     let mut view = ClusterView::default();

@@ -4,7 +4,8 @@ use crate::cluster::{ClusterUser, ClusterView};
 use crate::file::{ClusterFile, User};
 use yard_common::name::is_user_name;
 
-/// The administrator and its account if both the SSH login and the local user are root.
+/// The name and the Unix account of a new administrator if no login is usable, as when the SSH
+/// logins and the local user are all root.
 const FALLBACK_ADMIN: &str = "trainer";
 
 /// The users of the file, with the administrator first. An existing user keeps its Unix account,
@@ -17,6 +18,7 @@ pub(crate) fn resolve(
     let admin = file.admin.clone().unwrap_or_else(|| default_admin(file, logins, view));
     let others = file.users.iter().filter(|user| user.name != admin.name).cloned();
     let mut users: Vec<User> = [admin.clone()].into_iter().chain(others).collect();
+    // An account that equals the user's name is the default, so it counts as not named.
     for user in users.iter_mut().filter(|user| user.account == user.name) {
         let existing = view.and_then(|view| view.user(&user.name));
         if let Some(existing) = existing.filter(|existing| !existing.unix.is_empty()) {
@@ -30,13 +32,15 @@ fn default_admin(file: &ClusterFile, logins: &[&str], view: Option<&ClusterView>
     let admins = || view.iter().flat_map(|view| &view.users).filter(|user| user.is_admin());
     let is_usable = |login: &&str| *login != "root" && is_user_name(&login.to_ascii_lowercase());
     let login = logins.iter().copied().find(is_usable);
-    // An administrator who is any of these logins stays, even if the hosts are reordered.
+    // An existing administrator whose Unix account is one of the logins is kept, even if the hosts
+    // are reordered.
     let with_account = |login: &&str| admins().find(|admin| admin.unix == *login);
     let existing = match login {
         Some(_) => logins.iter().rev().find_map(with_account),
         None => admins().next(),
     };
     let (name, account) = match (existing, login) {
+        // `resolve` fills in the Unix account of an existing user.
         (Some(admin), _) => (admin.name.clone(), admin.name.clone()),
         (None, Some(login)) => (login.to_ascii_lowercase(), login.to_string()),
         (None, None) => (FALLBACK_ADMIN.to_string(), FALLBACK_ADMIN.to_string()),
@@ -45,15 +49,16 @@ fn default_admin(file: &ClusterFile, logins: &[&str], view: Option<&ClusterView>
     listed.unwrap_or(User { name, account, uid: None })
 }
 
-/// The arguments of the `yard` commands that give the cluster `users`, the first as administrator.
+/// The arguments of the `yard` commands that add or update `users`. The first user becomes an
+/// administrator.
 pub(crate) fn commands(users: &[User], view: &ClusterView) -> Vec<Vec<String>> {
     let mut commands = Vec::new();
     for (index, user) in users.iter().enumerate() {
         let existing = view.user(&user.name);
         let mut flags = Vec::new();
-        let names_account = user.account != user.name;
+        let has_explicit_account = user.account != user.name;
         let needs_account = |existing: &ClusterUser| {
-            existing.unix.is_empty() || (names_account && existing.unix != user.account)
+            existing.unix.is_empty() || (has_explicit_account && existing.unix != user.account)
         };
         if existing.is_none_or(needs_account) {
             flags.push(format!("--unix={}", user.account));

@@ -14,7 +14,7 @@ use yard_common::unix_account::{
 
 const OTHER_ACCOUNT_FIX: &str = "set another `account` for the user in the cluster file";
 
-/// The accounts to create, and the problems of the others.
+/// The accounts to create, and the problems with existing or missing accounts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[must_use]
 pub(crate) struct AccountPlan {
@@ -94,8 +94,8 @@ pub(super) fn derived_uid(name: &str) -> u32 {
     uid_from_digest(digest.as_ref().try_into().expect("a SHA-256 digest has 32 bytes"))
 }
 
-/// The UIDs for a new account, best first: those that it has on other nodes, and then the
-/// configured or the derived one.
+/// The possible UIDs of a new account, best first: the UIDs that the account has on other nodes,
+/// and then the configured or the derived one.
 fn candidate_uids(
     name: &str,
     configured_uid: Option<u32>,

@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use yard_common::format_rounded_duration;
 
 const SYSTEMD_VERSION_MIN: u32 = 247;
-/// Certificates are backdated by an hour, so no two clocks may differ by that much.
+/// Certificates are backdated by an hour, so no two hosts' clocks may differ by that much. Each is
+/// compared with this computer's clock, and so may be off by half of that.
 const CLOCK_OFFSET_ERROR_MS: u64 = 30 * 60_000;
-/// The offset from which agents report their clock.
+/// The offset above which an agent, too, reports its clock as wrong.
 const CLOCK_OFFSET_WARNING_MS: u64 = 10_000;
 const MIB: u64 = 1 << 20;
 /// The space that the log of a new coordinator needs.
@@ -202,7 +203,8 @@ impl HostCheck<'_> {
             let message = format!("{PROGRAM_DIRECTORY} is mounted noexec, so yard cannot run");
             return Some(self.error(message, "mount its file system without noexec"));
         }
-        // The upload, a stored copy of the new and of the old program, and the installed copy.
+        // Four copies may exist: the upload, the stored new and old programs, and the installed
+        // one.
         let needed_bytes = self.program?.size_bytes.saturating_mul(4);
         self.low_space(PROGRAM_DIRECTORY, file_system, needed_bytes)
     }

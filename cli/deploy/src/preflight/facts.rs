@@ -32,7 +32,8 @@ pub(crate) struct HostFacts {
     /// The version of the C library, if it is glibc.
     pub(crate) glibc: Option<(u32, u32)>,
     pub(crate) has_cgroup_v2: bool,
-    /// By how much the clock is at least ahead of this computer's (positive), or behind it.
+    /// The smallest offset from this computer's clock that explains the host's clock reading. It is
+    /// positive if the host's clock is ahead.
     pub(crate) clock_offset_ms: i64,
     /// Whether an NTP service is enabled, if known.
     pub(crate) is_ntp_enabled: Option<bool>,
@@ -54,11 +55,11 @@ pub(crate) struct HostFacts {
     pub(crate) has_packaged_program: bool,
     /// The UIDs of the requested accounts that exist.
     pub(crate) accounts: BTreeMap<String, u32>,
-    /// The UIDs in `/etc/passwd`, and the derived UIDs that any account has.
+    /// The UIDs in `/etc/passwd`, and each `derived_uid` of a requested account that is in use.
     pub(crate) used_uids: BTreeSet<u32>,
-    /// The missing accounts whose name a group has.
+    /// The existing groups that have the name of a missing account.
     pub(crate) groups: BTreeSet<String>,
-    /// The owners of the home directories that exist for missing accounts.
+    /// For each missing account whose home directory already exists, the UID of that directory.
     pub(crate) home_owners: BTreeMap<String, u32>,
 }
 

@@ -16,7 +16,7 @@ pub(super) fn addresses(output: &str) -> Vec<IpAddr> {
         records(output).filter(move |(key, _)| *key == wanted_key).map(|(_, value)| value)
     };
     let routes: Vec<_> = lines("default_route").collect();
-    let mut ranked = Vec::new();
+    let mut keyed_addresses = Vec::new();
     for line in lines("address") {
         let Some((interface, address)) = parse_address(&line) else { continue };
         let route_index = routes.iter().position(|route| field(route, "dev") == Some(interface));
@@ -26,21 +26,21 @@ pub(super) fn addresses(output: &str) -> Vec<IpAddr> {
             continue;
         }
         let source = route_index.and_then(|index| field(&routes[index], "src")?.parse().ok());
-        let rank = (
+        let sort_key = (
             address.is_ipv6(),
             route_index.unwrap_or(usize::MAX),
             source != Some(address),
             interface.starts_with("ib"),
         );
-        if ranked.iter().all(|(_, other)| *other != address) {
-            ranked.push((rank, address));
+        if keyed_addresses.iter().all(|(_, other)| *other != address) {
+            keyed_addresses.push((sort_key, address));
         }
     }
-    ranked.sort_by_key(|(rank, _)| *rank);
-    ranked.into_iter().map(|(_, address)| address).collect()
+    keyed_addresses.sort_by_key(|(sort_key, _)| *sort_key);
+    keyed_addresses.into_iter().map(|(_, address)| address).collect()
 }
 
-/// Whether the address can mean the same machine on another host.
+/// Whether another host could use the address to reach this machine.
 pub(super) fn is_routable(address: IpAddr) -> bool {
     let is_link_local = match address {
         IpAddr::V4(address) => address.is_link_local(),

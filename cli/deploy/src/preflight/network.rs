@@ -29,7 +29,8 @@ pub(crate) struct Endpoint<'a> {
     pub(crate) connection: &'a Connection,
     /// The name or address that `ssh` connects to.
     pub(crate) ssh_hostname: &'a str,
-    /// The address, without a port, that its installed daemon already uses. It is only verified.
+    /// The address, without a port, that its installed daemon already uses. The check verifies this
+    /// address, and never replaces it.
     pub(crate) known_address: Option<&'a str>,
     pub(crate) coordinator_port: u16,
     /// 0 if the agent does not listen.
@@ -46,8 +47,8 @@ pub(crate) struct NetworkResult {
     pub(crate) problems: Vec<Problem>,
 }
 
-/// Chooses and verifies the addresses, on at most `parallel` hosts concurrently.
-pub(crate) fn check_network(endpoints: &[Endpoint<'_>], parallel: usize) -> NetworkResult {
+/// Chooses and verifies the addresses, on at most `parallel_max` hosts concurrently.
+pub(crate) fn check_network(endpoints: &[Endpoint<'_>], parallel_max: usize) -> NetworkResult {
     let mut ssh_hostname_counts: BTreeMap<&str, usize> = BTreeMap::new();
     for endpoint in endpoints {
         *ssh_hostname_counts.entry(endpoint.ssh_hostname).or_default() += 1;
@@ -67,7 +68,7 @@ pub(crate) fn check_network(endpoints: &[Endpoint<'_>], parallel: usize) -> Netw
     let query = |index: usize, script: &str| {
         endpoints[index].connection.query(script).map_err(|error| error.to_string())
     };
-    let runner = Runner { query: &query, parallel };
+    let runner = Runner { query: &query, parallel_max };
     runner.check(endpoints.iter().map(to_target).collect())
 }
 
@@ -76,10 +77,11 @@ type Query<'a> = dyn Fn(usize, &str) -> Result<String, String> + Sync + 'a;
 
 struct Runner<'a> {
     query: &'a Query<'a>,
-    parallel: usize,
+    parallel_max: usize,
 }
 
-/// A probe that the host `source` runs for a port and a candidate address of the host `target`.
+/// A probe that the host `source` runs against one port and one candidate address of the host
+/// `target`. `source`, `target` and `candidate` are indices.
 struct Request {
     source: usize,
     target: usize,
@@ -96,7 +98,7 @@ impl Runner<'_> {
         for is_first_round in [true, false] {
             let requests = plan_round(&targets, is_first_round);
             for (request, result) in self.probe(&requests, &targets, &mut problems) {
-                record(&mut targets[request.target], request, result);
+                record_result(&mut targets[request.target], request, result);
             }
         }
         let stop = |index: &usize| {
@@ -104,7 +106,8 @@ impl Runner<'_> {
             let message = format!("cannot stop the listener of the network check: {error}");
             Some(Problem::error(&targets[*index].label, message, "deploy again"))
         };
-        problems.extend(parallel::map(&listening_hosts, self.parallel, stop).into_iter().flatten());
+        problems
+            .extend(parallel::map(&listening_hosts, self.parallel_max, stop).into_iter().flatten());
         problems.extend(targets.iter().flat_map(|target| target.problems(&targets)));
         let addresses = targets.iter().map(|target| (target.label.clone(), target.address()));
         NetworkResult { addresses: addresses.collect(), problems }
@@ -116,13 +119,15 @@ impl Runner<'_> {
         let run_id = generate(&SystemRandom::new()).expect("the OS provides random numbers");
         let run_id = u64::from_le_bytes(run_id.expose());
         let nonce = |index: usize| format!("yard-{run_id:016x}-{index}");
-        let batch_count = targets.len().div_ceil(self.parallel.max(1));
+        let batch_count = targets.len().div_ceil(self.parallel_max.max(1));
+        // A listener must last for three phases: the start of all listeners, and two probe rounds.
         let lifetime_s = LISTENER_GRACE_S + batch_count * 3 * PROBE_TIMEOUT_S;
-        let hosts: Vec<_> =
-            (0..targets.len()).filter(|index| !targets[*index].free_ports().is_empty()).collect();
-        let outputs = parallel::map(&hosts, self.parallel, |index| {
+        let hosts: Vec<_> = (0..targets.len())
+            .filter(|index| !targets[*index].listener_ports().is_empty())
+            .collect();
+        let outputs = parallel::map(&hosts, self.parallel_max, |index| {
             let target = &targets[*index];
-            let ports = target.free_ports();
+            let ports = target.listener_ports();
             let script =
                 probes::listen_script(&ports, &nonce(*index), target.is_ipv6(), lifetime_s);
             (self.query)(*index, &script)
@@ -156,7 +161,7 @@ impl Runner<'_> {
     ) -> Vec<(&'a Request, ProbeResult)> {
         let batches: Vec<_> =
             requests.chunk_by(|left, right| left.source == right.source).collect();
-        let outputs = parallel::map(&batches, self.parallel, |batch| {
+        let outputs = parallel::map(&batches, self.parallel_max, |batch| {
             let script = probes::probe_script(batch.iter().map(|request| &request.probe));
             (self.query)(batch[0].source, &script)
         });
@@ -178,7 +183,7 @@ impl Runner<'_> {
 }
 
 /// The probes of a round, ordered by source. The first round tests each host's name and best
-/// candidate. The second tests the other candidates of the hosts whose best one has failed.
+/// candidate address. The second tests the remaining candidates, if the best one has failed.
 fn plan_round(targets: &[Target], is_first_round: bool) -> Vec<Request> {
     let mut requests = Vec::new();
     for (index, target) in targets.iter().enumerate() {
@@ -211,7 +216,7 @@ fn plan_round(targets: &[Target], is_first_round: bool) -> Vec<Request> {
     requests
 }
 
-fn record(target: &mut Target, request: &Request, result: ProbeResult) {
+fn record_result(target: &mut Target, request: &Request, result: ProbeResult) {
     let Request { source, role, .. } = *request;
     match (&request.probe, result) {
         (Probe::Resolve { .. }, result) => {

@@ -11,7 +11,8 @@ pub(super) const STOP_LISTENERS_SCRIPT: &str = "systemctl stop 'yard-preflight-*
 /// A test that one host runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Probe {
-    /// Connects to a port. A listener must answer with its nonce, but a daemon has none.
+    /// Connects to a port. A temporary listener must answer with its nonce. Without a nonce, the
+    /// port is a running daemon's, and any accepted connection counts.
     Connect { address: String, port: u16, nonce: Option<String> },
     /// Resolves a host name, and connects to nothing.
     Resolve { name: String },

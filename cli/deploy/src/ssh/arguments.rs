@@ -1,4 +1,5 @@
-//! The arguments of `ssh`. They add defaults only where the user's configuration has none.
+//! The arguments of `ssh`. Defaults for timeouts, host keys and connection sharing apply only if
+//! the user's SSH configuration does not set them.
 
 use crate::file::SshTarget;
 use crate::shell;
@@ -38,8 +39,8 @@ fn shared_with_jump_host(target: &SshTarget) -> Vec<String> {
     arguments
 }
 
-/// `ProxyJump` would not use the file's key and options for the jump host, so this spells out the
-/// command that it stands for.
+/// The `ProxyCommand` option that is equivalent to `ProxyJump`. Unlike `ProxyJump`, it also passes
+/// the cluster file's key and options to the connection to the jump host.
 fn jump_option(target: &SshTarget, jump: &str) -> String {
     let last_hop = for_jump_hosts(target, jump).pop().unwrap_or_default();
     format!("-oProxyCommand=ssh -W '[%h]:%p' {}", shell::join(last_hop).replace('%', "%%"))

@@ -45,11 +45,11 @@ pub(super) fn cause(stderr: &str) -> &str {
 
 /// Whether the server dropped the connection early, as it does when too many start concurrently.
 pub(super) fn is_transient(stderr: &str) -> bool {
-    let is_dropped = ["kex_exchange_identification", "Connection reset", "Connection closed"];
-    let is_final = ["Connection refused", "No route", "timed out"];
+    let dropped_messages = ["kex_exchange_identification", "Connection reset", "Connection closed"];
+    let permanent_messages = ["Connection refused", "No route", "timed out"];
     fix_for(stderr) == GENERAL_FIX
-        && is_dropped.iter().any(|text| stderr.contains(text))
-        && !is_final.iter().any(|text| stderr.contains(text))
+        && dropped_messages.iter().any(|text| stderr.contains(text))
+        && !permanent_messages.iter().any(|text| stderr.contains(text))
 }
 
 #[cfg(test)]

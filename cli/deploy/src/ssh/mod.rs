@@ -82,8 +82,9 @@ impl Connection {
         })
     }
 
-    /// Saves the unknown keys of the jump hosts, to which `ssh` passes none of its options. Returns
-    /// how many there were. A failure shows when the connection is opened.
+    /// Saves the unknown keys of the jump hosts, and returns their number. This takes separate
+    /// connections, because `ssh` does not apply its command-line options to a jump host. Failures
+    /// are ignored here, and are reported when the connection is opened.
     pub(crate) fn save_jump_host_keys(&self) -> usize {
         let Some(jump) = self.target.jump.as_deref().or(self.config.get("proxyjump")) else {
             return 0;
@@ -146,7 +147,7 @@ impl Connection {
         let is_accepted =
             self.run_as_root("true", io::empty()).is_ok_and(|output| output.is_success());
         if !is_accepted {
-            // After a wrong password, sudo would take the lines of a script for further tries.
+            // After a wrong password, sudo would read the lines of a script as further passwords.
             self.privilege = Privilege::Sudo;
         }
         is_accepted
@@ -156,17 +157,19 @@ impl Connection {
         &self.label
     }
 
-    /// Runs a script that changes nothing, and returns its stdout.
+    /// Runs a script without waiting for any other, and returns its stdout. The script must not
+    /// change the host's installation.
     pub(crate) fn query(&self, script: &str) -> Result<String, RemoteError> {
         self.run_script(script, "run_main")
     }
 
-    /// Runs a script once all earlier ones have finished, including those of a killed deployment.
+    /// Runs a script under the host's deployment lock, and returns its stdout. So it waits for
+    /// earlier calls of `run`, including those of a killed deployment.
     pub(crate) fn run(&self, script: &str) -> Result<String, RemoteError> {
         self.run_script(script, "run_main exclusively")
     }
 
-    /// Writes `contents` to a file. `path` needs no quoting.
+    /// Writes `contents` to a file. Panics if `path` would need shell quoting.
     pub(crate) fn upload(&self, contents: impl Read + Send, path: &str) -> Result<(), RemoteError> {
         assert_eq!(shell::quote(path), path, "login shells differ in their quoting");
         let output = self.run_as_root(&format!("dd bs=65536 status=none of={path}"), contents)?;

@@ -118,7 +118,8 @@ fn parse_job_arguments(
     Ok((!is_done).then_some((options, operands)))
 }
 
-/// Refuses unsupported options, and warns about ignored ones.
+/// Refuses unsupported options, and warns about ignored ones. Also validates the values of
+/// `--distribution` and `--gpu-bind`.
 fn check_support(program: Program, options: &Options) -> Result<(), Failure> {
     options.check_support()?.iter().for_each(|warning| program.warn(warning));
     let distribution = options.parse("distribution", crate::step::parse_distribution);

@@ -23,7 +23,8 @@ pub(super) const OPTIONS: &str = "account|accounts|A= allclusters|L allocations|
 const PROGRAM: Program = Program::Sacct;
 const DEFAULT_FIELDS: &str = "JobID,JobName,Partition,Account,AllocCPUS,State,ExitCode";
 const BRIEF_FIELDS: &str = "JobID,State,ExitCode";
-/// How long steps are read. They come from the nodes, and clients poll for the states of jobs.
+/// The time limit for reading the steps of all jobs. It is short, because steps are read from the
+/// nodes, and a slow node must not block the tools that poll `sacct` for job states.
 const STEPS_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn run(line: &CommandLine) -> Result<u8, Failure> {
@@ -99,7 +100,7 @@ fn build_query(line: &CommandLine, period: &Period) -> Result<Query, Failure> {
         jobs: line.items("jobs").into_iter().map(parse_id).collect::<Result<_, _>>()?,
         states: line.has("state").then_some(states),
         finished: Finished::Since(period.start_wall_ms),
-        rows: RowChoice {
+        row_choice: RowChoice {
             unfolds_pending: line.has("array"),
             has_earlier_attempts: line.has("duplicates"),
         },
@@ -111,14 +112,14 @@ fn build_query(line: &CommandLine, period: &Period) -> Result<Query, Failure> {
     Ok(query)
 }
 
-/// The time in which a job must have existed.
+/// The period of `--starttime` and `--endtime`. A job is listed if its lifetime overlaps it.
 struct Period {
     start_wall_ms: u64,
     end_wall_ms: u64,
 }
 
 impl Period {
-    /// The default is since midnight, or any time for jobs that are named.
+    /// By default, the period starts at midnight. With `--jobs`, it covers all time.
     fn parse(line: &CommandLine) -> Result<Period, Failure> {
         let now = jiff::ZonedDateTime::now();
         let parse = |text: &str| {
@@ -126,7 +127,8 @@ impl Period {
             parse_point(text, &now, Direction::Past).ok_or_else(failure)
         };
         let default_start = if line.has("jobs") { "1970-01-01" } else { "today" };
-        // The coordinator's clock may be ahead, and a new job must be listed anyway.
+        // An end of `now` means no limit: the coordinator's clock may be ahead of this one, and a
+        // new job must be listed anyway.
         let end = line.value("endtime").filter(|text| !text.eq_ignore_ascii_case("now"));
         Ok(Period {
             start_wall_ms: parse(line.value("starttime").unwrap_or(default_start))?,

@@ -54,19 +54,19 @@ async fn start_command(
     let (_, job) = yard_sdk::steps::connect(&session.cluster, allocation.job.id, None).await?;
     let mut kept_variables = variables.clone();
     variables::remove_job_variables(&mut kept_variables);
-    let mut child = Command::new(&command[0]);
+    let mut process = Command::new(&command[0]);
     for name in variables
         .keys()
         .filter(|name| name.starts_with("SLURM") && !kept_variables.contains_key(*name))
     {
-        child.env_remove(name);
+        process.env_remove(name);
     }
-    child.envs(variables::of_allocation(&allocation.job.description, allocation.job.id, &job));
-    child.envs(session.context.iter().map(|context| ("YARD_CONTEXT", context)));
+    process.envs(variables::of_allocation(&allocation.job.description, allocation.job.id, &job));
+    process.envs(session.context.iter().map(|context| ("YARD_CONTEXT", context)));
     let exec_failure = |error: std::io::Error| {
         Failure::error(format!("Unable to exec command \"{}\"", command[0])).hint(error.to_string())
     };
-    child.args(&command[1..]).spawn().map_err(exec_failure)
+    process.args(&command[1..]).spawn().map_err(exec_failure)
 }
 
 /// Holds the job until the command exits. Ctrl-C reaches the command through the terminal.

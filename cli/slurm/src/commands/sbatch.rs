@@ -118,7 +118,8 @@ fn script_options(content: &[u8], file_name: &str, ignores_pbs: bool) -> Result<
     let script = String::from_utf8_lossy(content);
     let mut options = Options::new(PROGRAM);
     let stray_words = options.add_arguments(&directives::words(&script, file_name)?)?;
-    // An invalid value, as in `--nodes = 2`, explains a stray word better.
+    // Report an invalid value before a stray word. In `--nodes = 2`, the invalid value `=` explains
+    // the mistake better than the stray word `2`.
     Resources::parse(&options)?;
     if let Some(word) = stray_words.first() {
         return Err(Failure::invalid_option(format!(
@@ -172,7 +173,8 @@ async fn wait(session: &Session, job_id: u64) -> Result<u8, Failure> {
     let query =
         Query { jobs: vec![JobRef { job: job_id, tasks: None, step: None }], ..Query::default() };
     let rows = status::read(session, &query).await?;
-    // The job's output file does not explain such a failure, and may not even exist.
+    // A failure such as a lost node has no exit status. The job's output file does not explain it,
+    // and may not even exist.
     let is_unexplained = |row: &&Record| {
         let has_exit_status = matches!(row.cause.kind(), ExitKind::Exited | ExitKind::Signaled);
         !has_exit_status && !matches!(row.state, State::Completed | State::Timeout)

@@ -30,8 +30,11 @@ struct Request {
 /// The processes that receive a signal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Recipients {
+    /// The running steps. This is the default.
     Steps,
+    /// `--batch`: only the shell of the batch script.
     BatchShell,
+    /// `--full`: the shell of the batch script and its children, including each `srun`.
     All,
 }
 
@@ -49,7 +52,8 @@ pub(super) async fn run(line: &CommandLine) -> Result<u8, Failure> {
         });
     }
     let mut failures = Vec::new();
-    // Canceling a job that has finished succeeds, but a signal to it is lost.
+    // A job without active rows has finished, or does not exist. Canceling it succeeds, but a
+    // signal cannot be delivered, which is an error.
     for reference in query.jobs.iter().filter(|_| request.signal.is_some()) {
         if !rows.iter().any(|row| row.job().id == reference.job) {
             failures.push(kill_failure(&reference.job.to_string(), "Invalid job id specified"));
@@ -116,6 +120,7 @@ async fn apply_to_job(
     request: Request,
 ) -> Vec<Failure> {
     let job_id = rows[0].job().id;
+    // The list is empty unless every reference to the job names a step.
     let steps: Option<Vec<&str>> =
         query.references_to(job_id).map(|reference| reference.step.as_deref()).collect();
     let steps = steps.unwrap_or_default();
@@ -153,6 +158,7 @@ async fn cancel(session: &Session, rows: &[Record], is_whole_job: bool) -> Resul
     for tasks in ranges {
         let request = v1::CancelRequest { job_id, tasks, ..v1::CancelRequest::default() };
         if let Err(error) = session.cluster.client.cancel(request).await {
+            // The error is ignored if the job has finished or was removed in the meantime.
             let job = status::get_job(session, job_id).await?;
             if job.is_some_and(|data| !yard_present::view::state::has_ended(&data.job)) {
                 return Err(error.into());

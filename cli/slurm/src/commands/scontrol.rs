@@ -57,7 +57,8 @@ fn job_references(arguments: &[&str]) -> Result<Vec<JobRef>, Failure> {
 }
 
 fn parse_job_id(id: &str) -> Result<JobRef, Failure> {
-    // A task means only itself by `$SLURM_JOB_ID`, even the last one, which has the array's id.
+    // In an array task, `$SLURM_JOB_ID` refers to that task alone. This holds even for the last
+    // task, whose `SLURM_JOB_ID` equals the id of the whole array.
     let variable = |name| std::env::var(name).ok();
     let own_task = variable("SLURM_ARRAY_JOB_ID").zip(variable("SLURM_ARRAY_TASK_ID"));
     let own_task = own_task.filter(|_| variable("SLURM_JOB_ID").as_deref() == Some(id));
@@ -102,13 +103,13 @@ async fn change_state(session: &Session, command: &str, reference: JobRef) -> Re
     Ok(())
 }
 
-async fn update(session: &Session, assignments: &[&str]) -> Result<(), Failure> {
+async fn update(session: &Session, settings: &[&str]) -> Result<(), Failure> {
     let mut request = v1::AdjustRequest::default();
     let mut job = None;
-    for assignment in assignments {
+    for setting in settings {
         let invalid =
-            || Failure::plain(format!("Invalid input: {assignment}")).hint("see `scontrol --help`");
-        let (key, value) = assignment.split_once('=').ok_or_else(invalid)?;
+            || Failure::plain(format!("Invalid input: {setting}")).hint("see `scontrol --help`");
+        let (key, value) = setting.split_once('=').ok_or_else(invalid)?;
         match key.to_ascii_lowercase().as_str() {
             "job" | "jobid" => {
                 job = Some(
@@ -116,6 +117,7 @@ async fn update(session: &Session, assignments: &[&str]) -> Result<(), Failure> 
                 )
             }
             "timelimit" => {
+                // In the request, 0 means no time limit.
                 request.time_limit_ms =
                     Some(TimeLimit::parse(value).ok_or_else(invalid)?.to_ms().unwrap_or(0))
             }

@@ -54,7 +54,7 @@ pub(super) async fn show(line: &CommandLine, arguments: &[&str]) -> Result<Strin
     Ok(paragraphs.iter().map(render).collect())
 }
 
-/// The names in a list, by default in that of the current job.
+/// Expands a list of nodes. An empty list stands for the nodes of the current job.
 fn node_names(list: &str) -> Result<Vec<String>, Failure> {
     let of_job =
         || std::env::var("SLURM_NODELIST").or_else(|_| std::env::var("SLURM_JOB_NODELIST"));
@@ -66,7 +66,7 @@ fn node_names(list: &str) -> Result<Vec<String>, Failure> {
     hostlist::expand(&list).ok_or_else(|| Failure::plain(format!("Invalid hostlist: {list}")))
 }
 
-/// The settings that clients read.
+/// The output of `show config`, with only the settings that tools built on Slurm read.
 fn configuration(cluster_name: &str) -> String {
     let settings = [
         ("AccountingStorageType", "accounting_storage/slurmdbd".into()),
@@ -173,12 +173,17 @@ async fn jobs(session: &Session, id: &str) -> Result<Vec<Paragraph>, Failure> {
     let mut jobs =
         if id.is_empty() { Vec::new() } else { vec![JobRef::parse(id).ok_or_else(invalid_id)?] };
     status::resolve_raw_ids(session, &mut jobs).await?;
-    let rows = RowChoice {
+    let row_choice = RowChoice {
         unfolds_pending: jobs.iter().any(|job| job.tasks.is_some()),
         ..RowChoice::default()
     };
-    let query =
-        Query { jobs, finished: Finished::Recent, needs_attempts: true, rows, ..Query::default() };
+    let query = Query {
+        jobs,
+        finished: Finished::Recent,
+        needs_attempts: true,
+        row_choice,
+        ..Query::default()
+    };
     let rows = status::read(session, &query).await?;
     if rows.is_empty() && !id.is_empty() {
         Err(invalid_id())
@@ -188,6 +193,7 @@ async fn jobs(session: &Session, id: &str) -> Result<Vec<Paragraph>, Failure> {
 }
 
 fn describe_job(row: &Record) -> Paragraph {
+    // Each pair is a key to print, and the name of the `squeue` field that has its value.
     let pairs = |pairs: &[(&str, &str)]| {
         Vec::from_iter(pairs.iter().map(|(key, field)| format!("{key}={}", value(row, field))))
             .join(" ")

@@ -48,6 +48,7 @@ pub(super) async fn run(line: &CommandLine) -> Result<u8, Failure> {
 }
 
 fn default_format(line: &CommandLine, inventory: &Inventory) -> String {
+    // The extra character is for the `*` that marks the default partition.
     let partition_width = inventory
         .queues
         .iter()
@@ -65,7 +66,8 @@ fn default_format(line: &CommandLine, inventory: &Inventory) -> String {
     }
 }
 
-/// A group for each selected node of each selected partition, ordered by partition and state.
+/// A group for each selected node of each selected partition, ordered by partition and state. A
+/// partition without selected nodes gets one empty group.
 fn single_node_groups(
     line: &CommandLine,
     inventory: &Inventory,

@@ -34,10 +34,11 @@ pub(super) async fn run(line: &CommandLine) -> Result<u8, Failure> {
         } else {
             Finished::Recent
         },
+        // States are filtered below, so that a named job in another state still has a row here.
         states: None,
         needs_attempts: sort_keys.is_some()
             || format.fields().any(|field| ATTEMPT_FIELDS.contains(&field.name)),
-        rows: RowChoice { unfolds_pending: line.has("array"), has_earlier_attempts: false },
+        row_choice: RowChoice { unfolds_pending: line.has("array"), has_earlier_attempts: false },
         ..Query::from_filters(line)?
     };
     let session = Session::open(Program::Squeue, line.value("clusters")).await?;

@@ -31,11 +31,11 @@ pub(super) async fn run(arguments: &[String]) -> Result<u8, Failure> {
         return Err(Failure::fatal("No command given to execute."));
     }
     check_support(PROGRAM, &options)?;
-    check_cpu_binding(&options);
+    warn_about_cpu_binding(&options);
     let variables = environment(PROGRAM);
     let job_id = options.text("jobid").or(variables.get("SLURM_JOB_ID").map(String::as_str));
     let Some(job_id) = job_id else { return run_in_new_job(&options, &command, variables).await };
-    let mut job = JobRef::parse(job_id)
+    let mut reference = JobRef::parse(job_id)
         .ok_or_else(|| Failure::invalid_option(format!("Invalid job id {job_id}")))?;
     for name in SUBMISSION_OPTIONS.into_iter().filter(|name| options.has(name)) {
         PROGRAM.warn(&format!(
@@ -43,9 +43,12 @@ pub(super) async fn run(arguments: &[String]) -> Result<u8, Failure> {
         ));
     }
     let is_current_job = variables.get("SLURM_JOB_ID").is_some_and(|current| current == job_id);
-    // Only a batch script and its steps have a raw id, whereas `salloc` may run in another job.
+    // Use the local shim only if this process runs inside that job. `SLURM_JOB_ID` does not prove
+    // this, because `salloc` sets it too, and may itself run in another job. So the id must be the
+    // raw id of an array task, which `salloc` never sets, or equal `YARD_JOB_ID`.
     let runs_in_job = is_current_job
-        && (job.has_raw_id() || variables.get("YARD_JOB_ID") == Some(&job.job.to_string()));
+        && (reference.has_raw_id()
+            || variables.get("YARD_JOB_ID") == Some(&reference.job.to_string()));
     let exit = match runs_in_job.then(Connection::to_own_job).transpose()?.flatten() {
         Some(mut connection) => {
             let job = connection.describe().await?;
@@ -55,16 +58,16 @@ pub(super) async fn run(arguments: &[String]) -> Result<u8, Failure> {
         }
         None => {
             let session = Session::open(PROGRAM, options.text("clusters")).await?;
-            status::resolve_raw_ids(&session, std::slice::from_mut(&mut job)).await?;
+            status::resolve_raw_ids(&session, std::slice::from_mut(&mut reference)).await?;
             let remote_step =
                 RemoteStep { session: &session, options: &options, command: &command };
-            remote_step.run(&job, variables, is_current_job).await?
+            remote_step.run(&reference, variables, is_current_job).await?
         }
     };
     Ok(exit_code(exit))
 }
 
-fn check_cpu_binding(options: &Options) {
+fn warn_about_cpu_binding(options: &Options) {
     let is_unbound = |word: &str| ["none", "no", "q", "quiet"].contains(&word);
     if options.text("cpu-bind").is_some_and(|binding| !binding.split(',').all(is_unbound)) {
         PROGRAM.warn("--cpu-bind is ignored: the tasks of a step share its CPUs");
@@ -84,16 +87,16 @@ async fn run_in_new_job(
     let session = Session::open(PROGRAM, job_options.text("clusters")).await?;
     let mut allocation =
         Allocation::request(&session, &job_options, step::program_name(command)).await?;
-    let job = JobRef { job: allocation.job.id, tasks: None, step: None };
+    let reference = JobRef { job: allocation.job.id, tasks: None, step: None };
     let remote_step = RemoteStep { session: &session, options: &step_options, command };
     let has_job_variables = false;
     let hold = async {
         allocation.hold().await;
-        // The step reports how the job has stopped it.
+        // The job has been stopped. Keep waiting for the step, which reports how it has exited.
         std::future::pending().await
     };
     let result = tokio::select! {
-        result = remote_step.run(&job, variables, has_job_variables) => result,
+        result = remote_step.run(&reference, variables, has_job_variables) => result,
         result = hold => result,
     };
     allocation.release(*result.as_ref().unwrap_or(&Exit::Code(1))).await;
@@ -108,7 +111,9 @@ struct RemoteStep<'a> {
 }
 
 impl RemoteStep<'_> {
-    /// `has_job_variables` is true in the shell of `salloc`, where the user may have changed them.
+    /// Runs the step. `has_job_variables` is true if `variables` already has this job's `SLURM_*`
+    /// variables, as in the shell of `salloc`. They are then kept, because the user may have
+    /// changed them.
     async fn run(
         &self,
         reference: &JobRef,

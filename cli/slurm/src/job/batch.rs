@@ -1,6 +1,6 @@
 //! Runs a batch script, and forwards the job's signals to it.
 
-use super::output::{OutputFiles, Tail};
+use super::output::{StdioFiles, Tail};
 use super::{
     Payload, connect_to_shim, environment, exit_of, state_directory, time_limit, write_pid_file,
 };
@@ -18,8 +18,8 @@ use yard_steps::protocol::{Exit, JobInfo};
 
 /// How often a stopped job checks whether the children of its script have exited.
 const GROUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// A stop this shortly before the time limit is attributed to it: the clocks of the node and the
-/// coordinator start at slightly different times.
+/// A stop at most this long before the time limit is attributed to the limit, because the node and
+/// the coordinator start counting at slightly different times.
 const TIME_LIMIT_TOLERANCE_MS: u64 = 2_000;
 
 /// Runs the script until it exits. `warnings` are written to its stderr.
@@ -42,7 +42,7 @@ pub(super) async fn supervise(
         array_index,
         node_name,
     );
-    let files = OutputFiles::open(settings, &values)?;
+    let files = StdioFiles::open(settings, &values)?;
     let _tail = Tail::start(&files);
     let log =
         |message: &str| drop(writeln!(&files.stderr, "{}-{node_name}: {message}", super::LOG_NAME));
@@ -112,9 +112,9 @@ async fn has_reached_time_limit() -> bool {
     connection.describe().await.is_ok_and(has_expired)
 }
 
-/// Terminates the script and its children, and waits for all of them. A shell without a trap dies
-/// first, and the node would then kill the programs that are still saving their state. The node
-/// kills everything after the job's grace period.
+/// Terminates the script and its children, and waits for all of them. Waiting only for the shell
+/// would not suffice: without a trap it exits first, and the node would then kill the programs that
+/// are still saving their state. The node kills everything after the job's grace period.
 async fn stop(mut shell: Child, pid: Pid) -> Result<Exit, Failure> {
     let _ = kill_process_group(pid, Signal::CONT);
     let _ = kill_process_group(pid, Signal::TERM);

@@ -65,7 +65,7 @@ fn slurm_variables(payload: &Payload, job: &JobInfo, inherited: &Variables) -> V
     let mut variables = variables::of_allocation(description, job_id, job);
     variables.extend(variables::of_node(
         &job.nodes[0].name,
-        0,
+        /* index */ 0,
         job.capacity.cpus,
         job.capacity.gpus,
     ));
@@ -104,7 +104,7 @@ async fn login_variables(variables: &Variables) -> io::Result<Variables> {
 fn link_commands(state_directory: &Path) -> io::Result<PathBuf> {
     let directory = state_directory.join("bin");
     std::fs::create_dir_all(&directory)?;
-    // Unlike the path of this process, that on the job's `PATH` remains valid after an upgrade.
+    // Prefer the `yard` on `PATH`: unlike this process's own path, it stays valid after an upgrade.
     let program =
         crate::links::find_on_search_path("yard").map_or_else(std::env::current_exe, Ok)?;
     for link in crate::command_names().into_iter().map(|name| directory.join(name)) {

@@ -1,7 +1,9 @@
-//! The command of a job without a script, and the exec session with which its client holds it.
+//! The *holder* is the command of a job without a script: it only keeps the job's resources
+//! allocated. The job's client, `salloc` or `srun`, attaches to it with an exec session.
 //!
-//! A session holds a lock for as long as it runs. To release the job, it stores the client's exit
-//! status in a file, and wakes the holder with a signal.
+//! The exec session holds a file lock for as long as it runs, which shows that the client is alive.
+//! To release the job, it stores the client's exit status in a file, and wakes the holder with a
+//! signal.
 
 use super::{
     Settings, connect_to_shim, read_pid_file, state_directory, time_limit, write_pid_file,
@@ -23,6 +25,7 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Waits until the job is released or stopped, and returns the status to exit with.
 pub(super) async fn hold(settings: &Settings) -> Result<Exit, Failure> {
     let connection = connect_to_shim()?;
+    // The job has no batch shell to signal.
     let signal_shell = |_| {};
     let signal_timer = time_limit::send_signal_when_due(connection, settings.signal, signal_shell);
     tokio::select! {
@@ -31,7 +34,8 @@ pub(super) async fn hold(settings: &Settings) -> Result<Exit, Failure> {
     }
 }
 
-/// Holds the lock until stdin closes, or has a line with the job's exit status.
+/// Runs in the exec session. Holds the lock until stdin closes, or until a line with the job's exit
+/// status arrives on it.
 pub(super) fn attach() -> Result<u8, Failure> {
     let failure = |error: std::io::Error| Failure::io("hold the job", &error);
     let directory = state_directory()?;
@@ -40,7 +44,7 @@ pub(super) fn attach() -> Result<u8, Failure> {
     let mut status = String::new();
     if std::io::stdin().read_line(&mut status).map_err(failure)? > 0 {
         fs::write(directory.join(STATUS_FILE), status).map_err(failure)?;
-        // Without a pid file, the holder has not checked for the status yet.
+        // Without a pid file, the holder is still starting, and finds the status without a signal.
         let _ = read_pid_file().map(|pid| kill_process(pid, Signal::USR1));
     }
     Ok(0)
@@ -67,8 +71,8 @@ async fn wait_for_release(needs_client: bool) -> Result<Exit, Failure> {
                 "the salloc or srun that requested this job has disconnected",
             ));
         }
-        // The steps get the job's grace period only while this process runs.
-        if is_stopping && !has_running_steps().await {
+        // Wait for the steps to exit: their grace period lasts only while this process runs.
+        if is_stopping && !cancel_running_steps().await {
             return Ok(Exit::Signal(Signal::TERM.as_raw()));
         }
         let poll_interval = if is_stopping { LOCK_POLL_INTERVAL / 20 } else { LOCK_POLL_INTERVAL };
@@ -79,7 +83,8 @@ async fn wait_for_release(needs_client: bool) -> Result<Exit, Failure> {
     }
 }
 
-async fn has_running_steps() -> bool {
+/// Asks all running steps to terminate. Returns whether there were any.
+async fn cancel_running_steps() -> bool {
     let Ok(mut connection) = connect_to_shim() else { return false };
     let command = yard_steps::protocol::StepCommand::Cancel;
     connection.control(None, command).await.is_ok_and(|step_count| step_count > 0)

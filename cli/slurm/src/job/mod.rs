@@ -24,7 +24,8 @@ use yard_proto::v1;
 use yard_steps::client::Connection;
 use yard_steps::protocol::Exit;
 
-/// The name of the sub-program. Stored jobs refer to it and to its actions, so they do not change.
+/// The name of the sub-program. Stored jobs contain this name and the names of its actions, so none
+/// of them may change.
 pub(crate) const SUBPROGRAM: &str = "slurm-job";
 /// The name with which its messages begin.
 pub(crate) const LOG_NAME: &str = "slurmstepd";
@@ -38,7 +39,7 @@ const PID_FILE: &str = "pid";
 pub(crate) enum Action {
     /// Runs the job.
     Run,
-    /// Keeps a job without a script alive, and releases it.
+    /// Keeps a job without a script alive while its client is connected, and then releases it.
     Attach,
     /// Sends a signal to the batch shell.
     SignalShell(i32),

@@ -16,9 +16,9 @@ use tokio::process::Command;
 /// How often the files are checked for new output.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// The open output files of a script, together with the file that it reads as stdin.
+/// The open files of a script's stdin, stdout and stderr.
 #[derive(Debug)]
-pub(super) struct OutputFiles {
+pub(super) struct StdioFiles {
     stdin: File,
     stdout: File,
     pub(super) stderr: File,
@@ -27,11 +27,11 @@ pub(super) struct OutputFiles {
     stderr_path: Option<PathBuf>,
 }
 
-impl OutputFiles {
+impl StdioFiles {
     pub(super) fn open(
         settings: &Settings,
         values: &PatternValues<'_>,
-    ) -> Result<OutputFiles, Failure> {
+    ) -> Result<StdioFiles, Failure> {
         let description = &settings.description;
         let to_path = |pattern: &Option<String>| match pattern.as_deref()? {
             "none" => Some(PathBuf::from("/dev/null")),
@@ -51,7 +51,7 @@ impl OutputFiles {
             let _ = (&stderr).write_all(failure.render(super::LOG_NAME).as_bytes());
             failure
         })?;
-        Ok(OutputFiles { stdin, stdout, stderr, stdout_path, stderr_path })
+        Ok(StdioFiles { stdin, stdout, stderr, stdout_path, stderr_path })
     }
 
     pub(super) fn attach<'a>(&self, command: &'a mut Command) -> io::Result<&'a mut Command> {
@@ -86,7 +86,7 @@ pub(super) struct Tail {
 }
 
 impl Tail {
-    pub(super) fn start(files: &OutputFiles) -> Tail {
+    pub(super) fn start(files: &StdioFiles) -> Tail {
         let mut stdout_file = open_at_end(&files.stdout_path);
         let mut stderr_file = files.stderr_path.as_deref().and_then(open_at_end);
         let (stop_sender, stop_receiver) = mpsc::channel();

@@ -31,7 +31,8 @@ pub(crate) const PAYLOAD_VARIABLES: [&str; 5] = [
     ENVIRONMENT_VARIABLE,
     ENCRYPTED_ENVIRONMENT_VARIABLE,
 ];
-/// The longest value of a variable. Linux allows 128 KiB, and two long values must fit a job.
+/// The longest value of a variable. Linux allows 128 KiB, and both the script and the environment
+/// must fit into the 256 KiB of a job spec.
 const VALUE_BYTES_MAX: usize = 120 * 1024;
 const KEY_FILE: &str = "slurm.key";
 const KEY_FILE_BYTES_MAX: usize = 1_024;

@@ -9,11 +9,12 @@ use yard_steps::protocol::StepCommand;
 
 /// How often the time limit is read, since `yard set` can change it.
 const POLL_INTERVAL_MS: u64 = 10_000;
-/// How long a job runs before it gets a signal whose lead exceeds its time limit. Slurm checks time
-/// limits at this interval, which gives programs the time to install their handlers.
+/// The earliest time after the job's start at which the signal is sent, so that programs can
+/// install their handlers first. Slurm checks time limits at this interval. For a short job, the
+/// delay is at most half of its time limit.
 const START_DELAY_MS: u64 = 30_000;
 
-/// Sends the signal once, to the steps or through `signal_shell`.
+/// Sends the signal once, to the steps or through `signal_shell`. Never returns.
 pub(super) async fn send_signal_when_due(
     connection: Connection,
     signal: Option<TimeLimitSignal>,

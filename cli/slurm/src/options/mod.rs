@@ -30,7 +30,7 @@ pub(crate) struct Options {
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Value {
     text: String,
-    is_inherited: bool,
+    is_from_environment: bool,
 }
 
 impl Options {
@@ -47,7 +47,7 @@ impl Options {
                 crate::commands::usage_failure(self.program, &error).with_invalid_option_code()
             })?;
         for (name, text) in line.options {
-            self.set(name, Value { text, is_inherited: false });
+            self.set(name, Value { text, is_from_environment: false });
         }
         Ok(line.operands)
     }
@@ -73,12 +73,12 @@ impl Options {
             let is_disabled_flag =
                 !declaration.ends_with('=') && ["0", "no"].contains(&text.as_str());
             if !is_disabled_flag {
-                self.set(name, Value { text: text.clone(), is_inherited: true });
+                self.set(name, Value { text: text.clone(), is_from_environment: true });
             }
         }
     }
 
-    /// Adds the values of other options, which replace these.
+    /// Adds the options of `other`. Its values replace existing ones.
     pub(crate) fn extend(&mut self, other: &Options) {
         for (name, value) in &other.values {
             self.set(name, value.clone());
@@ -92,7 +92,7 @@ impl Options {
     /// The options without those from the environment.
     pub(crate) fn explicit(&self) -> Options {
         let mut explicit = self.clone();
-        explicit.values.retain(|_, value| !value.is_inherited);
+        explicit.values.retain(|_, value| !value.is_from_environment);
         explicit
     }
 

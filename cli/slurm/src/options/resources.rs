@@ -1,4 +1,4 @@
-//! The options that request resources, for a job or for a step.
+//! The options that request resources, for a job or for a step. A *task* here is Slurm's: a rank.
 
 use super::Options;
 use crate::failure::Failure;
@@ -143,6 +143,7 @@ fn parse_gres(text: &str) -> Result<GpuRequest, Failure> {
 }
 
 fn parse_memory(options: &Options) -> Result<Option<Memory>, Failure> {
+    // An explicit memory option overrides all memory options from the environment.
     let explicit = options.explicit();
     let names = ["mem", "mem-per-cpu", "mem-per-gpu"];
     let options = if names.iter().any(|name| explicit.has(name)) { &explicit } else { options };

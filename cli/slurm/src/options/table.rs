@@ -131,7 +131,8 @@ pub(super) const GROUPS: &[Group] = &[
 pub(crate) const HETEROGENEOUS_HINT: &str =
     "heterogeneous jobs are not supported: use one job and give each srun its own --nodelist";
 
-/// The options that `SBATCH_NAME`, `SALLOC_NAME` and, for `srun`, `SLURM_NAME` set.
+/// The suffix of each variable, and the option that it sets. The variable's prefix is `SBATCH_`,
+/// `SALLOC_` or, for `srun`, `SLURM_`.
 pub(super) const ENVIRONMENT_OPTIONS: &[(&str, &str)] = &[
     ("ACCOUNT", "account"),
     ("ARRAY_INX", "array"),
@@ -165,7 +166,7 @@ pub(super) const ENVIRONMENT_OPTIONS: &[(&str, &str)] = &[
     ("WAIT", "wait"),
 ];
 
-/// The further variables that `srun` reads. Of two for one option, the later one wins.
+/// The further variables that `srun` reads. If two set the same option, the later entry wins.
 pub(super) const SRUN_ENVIRONMENT_OPTIONS: &[(&str, &str)] = &[
     ("SLURM_EXACT", "exact"),
     ("SLURM_EXPORT_ENV", "export"),

@@ -56,8 +56,8 @@ const fn field(name: &'static str, width: i32, value: fn(&Entry) -> String) -> F
     Field { name, width, value }
 }
 
-/// A field of usage that Trainyard reports in `yard top` and `yard usage`, and not for each step.
-/// Slurm leaves it empty as well on a cluster that does not sample usage.
+/// A usage field that is always empty: Trainyard reports usage in `yard top` and `yard usage`, but
+/// not per step. Slurm also leaves such a field empty on a cluster that does not sample usage.
 const fn unsampled(name: &'static str) -> Field {
     field(name, 10, |_| String::new())
 }
@@ -66,10 +66,10 @@ const FIELDS: &[Field] = &[
     field("Account", 10, |entry| entry.record.job().workspace.clone()),
     field("AllocCPUS", 10, |entry| entry.cpu_count().to_string()),
     field("AllocNodes", 10, |entry| entry.node_count().to_string()),
-    field("AllocTRES", 10, |entry| entry.of_job(Record::resources_text)),
+    field("AllocTRES", 10, |entry| entry.job_only(Record::resources_text)),
     field("Cluster", 10, |entry| entry.variable("SLURM_CLUSTER_NAME")),
     field("Comment", 14, |entry| {
-        entry.of_job(|row| row.description().comment.clone().unwrap_or_default())
+        entry.job_only(|row| row.description().comment.clone().unwrap_or_default())
     }),
     field("CPUTime", 10, |entry| time::format_long(entry.cpu_time_ms())),
     field("CPUTimeRAW", 10, |entry| (entry.cpu_time_ms() / 1_000).to_string()),
@@ -88,20 +88,20 @@ const FIELDS: &[Field] = &[
     field("NTasks", 8, |entry| {
         entry.step.as_ref().map(|step| step.task_count.to_string()).unwrap_or_default()
     }),
-    field("Partition", 10, |entry| entry.of_job(|row| row.job().queue.clone())),
-    field("Priority", 10, |entry| entry.of_job(|row| row.job().priority.to_string())),
-    field("QOS", 10, |entry| entry.of_job(|_| "normal".into())),
-    field("Reason", 22, |entry| entry.of_job(|row| row.reason.into())),
+    field("Partition", 10, |entry| entry.job_only(|row| row.job().queue.clone())),
+    field("Priority", 10, |entry| entry.job_only(|row| row.job().priority.to_string())),
+    field("QOS", 10, |entry| entry.job_only(|_| "normal".into())),
+    field("Reason", 22, |entry| entry.job_only(|row| row.reason.into())),
     field("ReqCPUS", 8, |entry| entry.cpu_count().to_string()),
-    field("ReqMem", 10, |entry| entry.of_job(requested_memory)),
+    field("ReqMem", 10, |entry| entry.job_only(requested_memory)),
     field("ReqNodes", 8, |entry| entry.node_count().to_string()),
-    field("ReqTRES", 10, |entry| entry.of_job(Record::resources_text)),
+    field("ReqTRES", 10, |entry| entry.job_only(Record::resources_text)),
     field("Start", 19, |entry| time_or_unknown(entry.record.start_wall_ms)),
     field("State", 10, |entry| entry.state().name().into()),
     field("Submit", 19, |entry| time::format_local(entry.record.submit_wall_ms())),
-    field("Timelimit", 10, |entry| entry.of_job(time_limit)),
-    field("User", 9, |entry| entry.of_job(|row| row.description().user.clone())),
-    field("WorkDir", 20, |entry| entry.of_job(|row| row.description().directory.clone())),
+    field("Timelimit", 10, |entry| entry.job_only(time_limit)),
+    field("User", 9, |entry| entry.job_only(|row| row.description().user.clone())),
+    field("WorkDir", 20, |entry| entry.job_only(|row| row.description().directory.clone())),
     unsampled("AveCPU"),
     unsampled("AveRSS"),
     unsampled("AveVMSize"),
@@ -137,7 +137,7 @@ impl Column {
         ATTEMPT_FIELDS.split(' ').any(|name| name == self.field.name)
     }
 
-    /// Whether the column has no real values.
+    /// The field's name if Trainyard does not sample its values, which are then empty or zero.
     pub(crate) fn unsampled_name(&self) -> Option<&'static str> {
         let name = self.field.name;
         (name.starts_with("Ave") || name.starts_with("Max") || name.ends_with("CPU"))
@@ -244,8 +244,8 @@ impl Entry {
         if self.record.state == State::Completing { State::Running } else { self.record.state }
     }
 
-    /// A value that steps leave empty.
-    fn of_job(&self, value: fn(&Record) -> String) -> String {
+    /// The value in a job's row; empty in the row of a step.
+    fn job_only(&self, value: fn(&Record) -> String) -> String {
         if self.step.is_some() { String::new() } else { value(&self.record) }
     }
 

@@ -5,7 +5,7 @@ use yard_present::text::single_line;
 
 /// The widest column.
 pub(crate) const WIDTH_MAX: usize = 4_096;
-/// The width of a column of `--Format`.
+/// The default width of a column of `--Format`.
 const LONG_FORMAT_WIDTH: usize = 20;
 
 /// A field of rows of type `Row`.
@@ -29,7 +29,7 @@ pub(crate) struct Format<Row: 'static> {
 #[derive(Debug)]
 struct Column<Row: 'static> {
     field: &'static Field<Row>,
-    /// 0 for the width of each value.
+    /// 0 if values are neither padded nor truncated.
     width: usize,
     is_right_aligned: bool,
     suffix: String,
@@ -47,7 +47,7 @@ impl<Row> Format<Row> {
             let field = fields.iter().find(|field| Some(field.letter) == letter);
             column_layout.suffix = letters.as_str().into();
             field
-                .map(|field| column_layout.of(field, 0))
+                .map(|field| column_layout.into_column(field, /* default_width */ 0))
                 .ok_or_else(|| format!("%{}", letter.unwrap_or(' ')))
         };
         Ok(Format { prefix, columns: parts.map(parse_column).collect::<Result<_, _>>()? })
@@ -65,7 +65,7 @@ impl<Row> Format<Row> {
             let default_width = if item.contains(':') { 0 } else { LONG_FORMAT_WIDTH };
             let field = fields.iter().find(|field| field.name.eq_ignore_ascii_case(name));
             field
-                .map(|field| column_layout.of(field, default_width))
+                .map(|field| column_layout.into_column(field, default_width))
                 .ok_or_else(|| name.to_string())
         };
         Ok(Format {
@@ -109,13 +109,14 @@ struct Layout {
 }
 
 impl Layout {
-    fn of<Row>(self, field: &'static Field<Row>, default_width: usize) -> Column<Row> {
+    fn into_column<Row>(self, field: &'static Field<Row>, default_width: usize) -> Column<Row> {
         let width = self.width.unwrap_or(default_width).min(WIDTH_MAX);
         Column { field, width, is_right_aligned: self.is_right_aligned, suffix: self.suffix }
     }
 }
 
-/// Parses `[.][WIDTH]`, and returns the rest.
+/// Parses `[.][WIDTH]`, and also returns the remaining text. A dot aligns the column to the right,
+/// and a leading `-` is ignored.
 fn parse_layout(text: &str) -> (Layout, &str) {
     let after_dot = text.trim_start_matches(['.', '-']);
     let rest = after_dot.trim_start_matches(|c: char| c.is_ascii_digit());

@@ -46,11 +46,11 @@ pub(crate) struct Query {
     pub(crate) nodes: Vec<String>,
     /// `None` for all.
     pub(crate) states: Option<Vec<State>>,
-    /// Which finished jobs are read unless `jobs` names them.
+    /// Which finished jobs are read. It applies only if `jobs` is empty.
     pub(crate) finished: Finished,
     /// Whether the rows need their nodes and their times.
     pub(crate) needs_attempts: bool,
-    pub(crate) rows: RowChoice,
+    pub(crate) row_choice: RowChoice,
 }
 
 /// A selection of finished jobs.
@@ -58,7 +58,9 @@ pub(crate) struct Query {
 pub(crate) enum Finished {
     #[default]
     None,
+    /// Those that finished within [`RECENT_JOB_AGE_MS`].
     Recent,
+    /// Those that are still in the cluster's state, rather than only in the history database.
     Unarchived,
     /// Those that finished at or after this time, in Unix milliseconds.
     Since(u64),
@@ -81,9 +83,9 @@ impl Query {
         })
     }
 
-    fn matches_job(&self, data: &JobData, is_own: bool) -> bool {
+    fn matches_job(&self, data: &JobData, only_own_jobs: bool) -> bool {
         let allows = |list: &[String], value: &String| list.is_empty() || list.contains(value);
-        (is_own
+        (only_own_jobs
             || allows(&self.users, &data.description.user)
             || allows(&self.users, &data.job.owner))
             && allows(&self.names, &data.description.name)
@@ -104,14 +106,15 @@ impl Query {
 
 /// Reads the rows, ordered by job id. A job that does not exist has none.
 pub(crate) async fn read(session: &Session, query: &Query) -> Result<Vec<Record>, Failure> {
-    // The user's name in Trainyard may differ from their login.
-    let is_own = query.users == [unix_login()];
+    // The coordinator selects the caller's own jobs, because the caller's name in Trainyard may
+    // differ from their Unix login.
+    let only_own_jobs = query.users == [unix_login()];
     let mut jobs = if query.jobs.is_empty() {
-        list_jobs(session, query, is_own).await?
+        list_jobs(session, query, only_own_jobs).await?
     } else {
         get_jobs(session, query).await?
     };
-    jobs.retain(|data| query.matches_job(data, is_own));
+    jobs.retain(|data| query.matches_job(data, only_own_jobs));
     jobs.sort_by_key(|data| data.job.id);
     let needs_attempts = query.needs_attempts || !query.nodes.is_empty();
     let jobs = stream::iter(jobs).map(|data| add_details(session, data, needs_attempts));
@@ -122,7 +125,7 @@ pub(crate) async fn read(session: &Session, query: &Query) -> Result<Vec<Record>
             query.jobs.is_empty()
                 || query.references_to(job_id).any(|reference| reference.includes_task(index))
         };
-        record::records(data, query.rows, includes_task)
+        record::records(data, query.row_choice, includes_task)
     });
     Ok(rows.filter(|row| query.matches_row(row)).collect())
 }
@@ -136,8 +139,8 @@ pub(crate) async fn resolve_raw_ids(
         return Ok(());
     }
     let query = Query { finished: Finished::Unarchived, ..Query::default() };
-    let is_own = false;
-    for data in list_jobs(session, &query, is_own).await?.iter().rev() {
+    let only_own_jobs = false;
+    for data in list_jobs(session, &query, only_own_jobs).await?.iter().rev() {
         if let Some(last_index) = data.description.last_index.filter(|_| data.job.is_array) {
             references
                 .iter_mut()
@@ -163,8 +166,13 @@ async fn get_jobs(session: &Session, query: &Query) -> Result<Vec<JobData>, Erro
     Ok(jobs.into_iter().flatten().collect())
 }
 
-async fn list_jobs(session: &Session, query: &Query, is_own: bool) -> Result<Vec<JobData>, Error> {
-    let mut request = v1::ListJobsRequest { mine: is_own, annotations: true, ..Default::default() };
+async fn list_jobs(
+    session: &Session,
+    query: &Query,
+    only_own_jobs: bool,
+) -> Result<Vec<JobData>, Error> {
+    let mut request =
+        v1::ListJobsRequest { mine: only_own_jobs, annotations: true, ..Default::default() };
     if let [name] = &query.names[..] {
         request.name = native_name(name);
     }
@@ -195,7 +203,7 @@ fn job_data(job: v1::Job, now: v1::Stamp) -> JobData {
     JobData { description: Description::of(&job), job, now, ..JobData::default() }
 }
 
-/// Reads an array's tasks, and the attempts if the job itself does not describe them.
+/// Reads an array's tasks. With `needs_attempts`, also reads the attempts of a job that has any.
 async fn add_details(
     session: &Session,
     mut data: JobData,

@@ -8,7 +8,8 @@ use crate::syntax::{hostlist, time};
 use std::collections::{BTreeMap, BTreeSet};
 use yard_proto::v1;
 
-/// A state of a Slurm node, in the order in which `sinfo` lists them.
+/// A state of a Slurm node, in the order in which `sinfo` lists them. `Mixed` and all later states
+/// accept jobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum NodeState {
     Down,

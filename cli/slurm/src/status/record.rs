@@ -1,7 +1,7 @@
 //! A row of `squeue` or `sacct`: a job or a task of an array. An array's pending tasks that have
 //! never started are *folded* into one row. No I/O.
 
-use super::state::{State, final_reason, pending_reason, task_state_of};
+use super::state::{State, non_pending_reason, pending_reason, task_state_of};
 use crate::description::Description;
 use crate::syntax::indices;
 use crate::syntax::memory::MIB_BYTES;
@@ -19,7 +19,7 @@ pub(crate) struct JobData {
     pub(crate) now: v1::Stamp,
     /// The tasks of an array.
     pub(crate) task_ranges: Vec<v1::TaskRun>,
-    /// Newest first; empty unless they are needed.
+    /// Newest first; empty unless the query needs attempts.
     pub(crate) attempts: Vec<v1::Attempt>,
 }
 
@@ -27,7 +27,7 @@ pub(crate) struct JobData {
 #[derive(Clone, Debug)]
 pub(crate) struct Record {
     pub(crate) data: Rc<JobData>,
-    /// Ascending; empty if the job is no array.
+    /// The indices of the row's array tasks, ascending; empty if the job is not an array.
     pub(crate) indices: Vec<u32>,
     /// Whether the row stands for the folded tasks, even if there is only one.
     pub(crate) is_folded: bool,
@@ -60,6 +60,7 @@ pub(super) fn records(
 ) -> Vec<Record> {
     let data = Rc::new(data);
     let job = &data.job;
+    // The key is the task's index and the attempt's number.
     let mut attempts: BTreeMap<(u32, u32), &v1::Attempt> = BTreeMap::new();
     for attempt in &data.attempts {
         attempts
@@ -76,7 +77,7 @@ pub(super) fn records(
     // The history keeps no tasks, so an archived array has one row.
     let has_array_tasks = !data.task_ranges.is_empty();
     let mut rows = Vec::new();
-    let mut pending_row: Option<Record> = None;
+    let mut folded_row: Option<Record> = None;
     for range in if has_array_tasks { &data.task_ranges[..] } else { &whole_job } {
         let template = Record::new(&data, range);
         for index in
@@ -87,7 +88,7 @@ pub(super) fn records(
                 && range.attempt == 0
                 && !choice.unfolds_pending
             {
-                pending_row
+                folded_row
                     .get_or_insert_with(|| Record { is_folded: true, ..template.clone() })
                     .indices
                     .push(index);
@@ -106,12 +107,12 @@ pub(super) fn records(
                 earlier
                     .into_iter()
                     .filter(|_| choice.has_earlier_attempts)
-                    .map(|attempt| row.for_earlier(attempt)),
+                    .map(|attempt| row.for_earlier_attempt(attempt)),
             );
             rows.push(current.into_iter().fold(row, Record::with_attempt));
         }
     }
-    rows.extend(pending_row);
+    rows.extend(folded_row);
     rows
 }
 
@@ -133,7 +134,7 @@ impl Record {
             reason: if state == State::Pending {
                 pending_reason(job, range.state())
             } else {
-                final_reason(state, cause)
+                non_pending_reason(state, cause)
             },
             cause,
             attempt_number: range.attempt,
@@ -157,10 +158,10 @@ impl Record {
         }
     }
 
-    fn for_earlier(&self, attempt: &v1::Attempt) -> Record {
+    fn for_earlier_attempt(&self, attempt: &v1::Attempt) -> Record {
         let cause = attempt.cause.unwrap_or_default();
         let state = State::of_failure(cause);
-        Record { state, reason: final_reason(state, cause), cause, ..self.clone() }
+        Record { state, reason: non_pending_reason(state, cause), cause, ..self.clone() }
             .with_attempt(attempt)
     }
 
@@ -172,7 +173,7 @@ impl Record {
         &self.data.description
     }
 
-    /// The index of the row's only task.
+    /// The array index of the row's task; `None` for a folded row, and if the job is not an array.
     pub(crate) fn index(&self) -> Option<u32> {
         self.indices.first().copied().filter(|_| !self.is_folded)
     }

@@ -15,11 +15,11 @@ pub(crate) enum State {
     NodeFail,
     Preempted,
     OutOfMemory,
-    /// An earlier attempt of a job.
+    /// An attempt that was stopped by a requeue, a suspension or a resize.
     Requeued,
 }
 
-/// Each state with its name and its code.
+/// Each state with its name and its code, in the order of [`State`], which indexes this array.
 const STATES: [(State, &str, &str); 11] = [
     (State::Pending, "PENDING", "PD"),
     (State::Running, "RUNNING", "R"),
@@ -55,7 +55,7 @@ impl State {
         }
     }
 
-    /// The state of a job whose last attempt had this cause.
+    /// The state of a failed task, or of an earlier attempt, with this exit cause.
     pub(crate) fn of_failure(cause: v1::ExitCause) -> State {
         match cause.kind() {
             ExitKind::TimedOut => State::Timeout,
@@ -125,12 +125,12 @@ pub(super) fn task_state_of(job: &v1::Job) -> TaskState {
 
 /// Slurm's reason for a pending task.
 pub(super) fn pending_reason(job: &v1::Job, state: TaskState) -> &'static str {
-    let holding_count =
+    let active_task_count =
         job.counts.map_or(0, |counts| counts.preparing + counts.running + counts.stopping);
     let reason = match state {
         _ if job.held.is_some() => PendingReason::Held,
         TaskState::Blocked => PendingReason::Dependency,
-        _ if job.running_max.is_some_and(|limit| holding_count >= limit) => {
+        _ if job.running_max.is_some_and(|limit| active_task_count >= limit) => {
             PendingReason::ArrayThrottle
         }
         _ => job.reason(),
@@ -151,8 +151,8 @@ pub(super) fn pending_reason(job: &v1::Job, state: TaskState) -> &'static str {
     }
 }
 
-/// Slurm's reason for a task that does not wait.
-pub(super) fn final_reason(state: State, cause: v1::ExitCause) -> &'static str {
+/// Slurm's reason for a task that is running or has finished.
+pub(super) fn non_pending_reason(state: State, cause: v1::ExitCause) -> &'static str {
     match (state, cause.kind()) {
         (State::Cancelled, ExitKind::DependencyFailed) => "DependencyNeverSatisfied",
         (State::Failed, ExitKind::Exited | ExitKind::Signaled) => "NonZeroExitCode",

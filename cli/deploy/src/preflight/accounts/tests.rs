@@ -30,7 +30,7 @@ fn assert_problem(plan: &AccountPlan, subject: &str, severity: Severity, text: &
 
 #[test]
 fn existing_accounts_are_checked() {
-    let check = |nodes| plan(&[user("ann", None)], false, nodes);
+    let check = |nodes| plan(&[user("ann", None)], /* create_accounts */ false, nodes);
     assert_eq!(check(&["account 1001 ann", "account 1001 ann"]), AccountPlan::default());
     assert_problem(&check(&["account 1001 ann", ""]), "n1", Error, "does not exist");
     assert_problem(&check(&["account 0 ann"]), "n0", Error, "UID 0");
@@ -40,7 +40,13 @@ fn existing_accounts_are_checked() {
 
 #[test]
 fn a_new_account_gets_the_existing_the_configured_or_the_derived_uid() {
-    let uids = |uid, nodes| new_uids(&plan(&[user("ann", uid), user("ann", None)], true, nodes));
+    let uids = |uid, nodes| {
+        new_uids(&plan(
+            &[user("ann", uid), user("ann", None)],
+            /* create_accounts */ true,
+            nodes,
+        ))
+    };
     assert_eq!(uids(Some(2000), &["", "account 1001 ann"]), [1001]);
     assert_eq!(uids(Some(2000), &["", ""]), [2000, 2000]);
     assert_eq!(uids(None, &[""]), [ANN_DERIVED_UID]);
@@ -50,10 +56,18 @@ fn a_new_account_gets_the_existing_the_configured_or_the_derived_uid() {
 #[test]
 fn a_used_uid_is_avoided_in_the_same_way_after_an_interruption() {
     let users = [user("ann", None)];
-    let first = plan(&users, true, &["used_uid 1000", "account 1000 ann", ""]);
+    let first =
+        plan(&users, /* create_accounts */ true, &["used_uid 1000", "account 1000 ann", ""]);
     assert_eq!(new_uids(&first), [ANN_DERIVED_UID, 1000]);
     let created = format!("account {ANN_DERIVED_UID} ann");
-    assert_eq!(new_uids(&plan(&users, true, &[&created, "account 1000 ann", ""])), [1000]);
+    assert_eq!(
+        new_uids(&plan(
+            &users,
+            /* create_accounts */ true,
+            &[&created, "account 1000 ann", ""]
+        )),
+        [1000]
+    );
 }
 
 #[test]
@@ -68,7 +82,7 @@ fn accounts_that_cannot_be_created_are_errors() {
         (vec![user("Ann@corp", None)], "", "lowercase"),
     ];
     for (users, lines, text) in cases {
-        assert_problem(&plan(&users, true, &[lines]), "n0", Error, text);
+        assert_problem(&plan(&users, /* create_accounts */ true, &[lines]), "n0", Error, text);
     }
-    assert_eq!(new_uids(&plan(&[ann()], true, &["home 2000 ann"])), [2000]);
+    assert_eq!(new_uids(&plan(&[ann()], /* create_accounts */ true, &["home 2000 ann"])), [2000]);
 }

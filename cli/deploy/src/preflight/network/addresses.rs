@@ -25,9 +25,9 @@ pub(super) struct Target {
     pub(super) candidates: Vec<Candidate>,
     /// A host name that is preferred to the chosen IP address if it resolves to that address.
     pub(super) name: Option<String>,
-    /// The addresses that `name` has on other hosts.
+    /// The addresses that `name` resolves to, as one list for each probe from another host.
     resolutions: Vec<Vec<IpAddr>>,
-    /// The addresses that `name` has on the host itself, if it connects to itself.
+    /// The addresses that `name` resolves to on the host itself, if the host probes itself.
     own_resolution: Option<Vec<IpAddr>>,
 }
 
@@ -35,7 +35,7 @@ pub(super) struct Target {
 pub(super) struct Port {
     pub(super) role: Role,
     pub(super) number: u16,
-    /// Whether the daemon does not listen yet.
+    /// Whether a temporary listener must answer the probes, because the daemon is not running.
     pub(super) needs_listener: bool,
     /// The answer of the listener, once it has started.
     pub(super) nonce: Option<String>,
@@ -120,13 +120,14 @@ impl Target {
         self.candidates = addresses.iter().map(|address| candidate(&address.to_string())).collect();
         self.name = ssh_hostname.filter(|_| ssh_address.is_none()).map(str::to_string);
         if self.candidates.is_empty() {
-            // This suffices for a single host. With several, their probes fail.
+            // Loopback suffices for a single host. With several hosts, the probes fail and report
+            // it.
             self.candidates.push(candidate("127.0.0.1"));
         }
     }
 
     /// The ports on which a listener has to be started.
-    pub(super) fn free_ports(&self) -> Vec<u16> {
+    pub(super) fn listener_ports(&self) -> Vec<u16> {
         self.ports.iter().filter(|port| port.needs_listener).map(|port| port.number).collect()
     }
 
@@ -184,7 +185,8 @@ impl Target {
         best.failures.iter().map(problem).collect()
     }
 
-    /// The first candidate that works, or else the one with the fewest failures.
+    /// The first candidate that works, or else the one with the fewest failures. Failures to reach
+    /// a coordinator are compared first.
     fn best_candidate(&self) -> &Candidate {
         let failure_counts = |candidate: &&Candidate| {
             let failures = candidate.failures.iter();
@@ -194,8 +196,9 @@ impl Target {
         self.candidates.iter().min_by_key(failure_counts).expect("a target has a candidate")
     }
 
-    /// A host resolves its own name even without DNS, so another host must confirm the name. On
-    /// the host itself, the name may mean a loopback address, as it does on Debian.
+    /// Whether `name` resolves to `address` on the hosts that have probed it. A host resolves its
+    /// own name even without DNS, so another host must confirm the name. On the host itself, the
+    /// name may resolve to a loopback address, as it does on Debian.
     fn name_resolves_to(&self, address: IpAddr) -> bool {
         let is_correct = |resolved: &Vec<IpAddr>, allows_loopback: bool| {
             let same_family = resolved.iter().filter(|other| other.is_ipv4() == address.is_ipv4());
@@ -205,8 +208,14 @@ impl Target {
                     .all(|other| *other == address || (allows_loopback && other.is_loopback()))
         };
         !self.resolutions.is_empty()
-            && self.resolutions.iter().all(|resolved| is_correct(resolved, false))
-            && self.own_resolution.iter().all(|resolved| is_correct(resolved, true))
+            && self
+                .resolutions
+                .iter()
+                .all(|resolved| is_correct(resolved, /* allows_loopback */ false))
+            && self
+                .own_resolution
+                .iter()
+                .all(|resolved| is_correct(resolved, /* allows_loopback */ true))
     }
 }
 
@@ -227,7 +236,7 @@ pub(super) fn assign_sources(targets: &mut [Target]) {
             };
         }
         target.ports.retain(|port| !port.sources.is_empty());
-        // The VMs of managed pools do not exist yet, and may be unable to resolve the name.
+        // Use the IP address: future VMs of managed pools may be unable to resolve the name.
         if has_provider {
             target.name = None;
         }

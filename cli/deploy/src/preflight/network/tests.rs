@@ -14,7 +14,7 @@ struct Machine {
     addresses: Vec<String>,
     ssh_hostname: Option<&'static str>,
     fixed_address: Option<&'static str>,
-    /// Further facts. Running daemons count as installed.
+    /// Further lines in the output of the facts script. Running daemons count as installed.
     facts: &'static str,
     /// Incoming `ADDRESS:PORT` pairs that its firewall drops.
     blocked: &'static [&'static str],
@@ -82,7 +82,7 @@ fn check(machines: &[Machine]) -> (NetworkResult, Network) {
     };
     let network = Mutex::new(Network::default());
     let query = |index, script: &str| Ok(network.lock().unwrap().run(machines, index, script));
-    let runner = Runner { query: &query, parallel: 2 };
+    let runner = Runner { query: &query, parallel_max: 2 };
     let result = runner.check(machines.iter().enumerate().map(to_target).collect());
     let network = network.into_inner().unwrap();
     assert!(network.nonces.is_empty(), "a listener is still running");
