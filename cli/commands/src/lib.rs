@@ -5,7 +5,7 @@
 //!   of `command`.
 //! - [`session`] connects to a cluster through `yard-sdk`; `yard-present` formats the results.
 //! - [`input`] and [`output`] use the standard streams; `output_writer` writes the logs of ranks;
-//!   `terminal` controls the local terminal.
+//!   `terminal` controls the local terminal; `download_progress` shows a progress line on it.
 //! - [`failure`] defines the error type, which carries an exit code; `outcome` maps a finished job
 //!   to an exit code.
 //! - `error_pages` embeds the manual pages of the error codes, for `yard explain`.

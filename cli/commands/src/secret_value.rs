@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_and_binary_data_are_unchanged() {
+    fn multi_line_quoted_and_binary_values_are_unchanged() {
         let cases: [(&[u8], usize); 5] = [
             (b"a\nb\n", 0),
             (b"a\r\nb\r\n", 1),

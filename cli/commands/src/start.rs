@@ -30,13 +30,15 @@ pub fn start(
             {
                 return report_failure(&failure);
             }
-            if error.use_stderr() && (is_json_error_format() || message_file::is_enabled()) {
+            // Clap also returns an error for `--help` and `--version`, which print to stdout.
+            let is_usage_error = error.use_stderr();
+            if is_usage_error && (is_json_error_format() || message_file::is_enabled()) {
                 let text = error.to_string();
                 let message = text.split("\n\nUsage:").next().unwrap_or_default();
                 return report_failure(&Failure::usage(message.trim_start_matches("error: "), ""));
             }
             let _ = error.print();
-            return if error.use_stderr() { exit::USAGE.into() } else { ExitCode::SUCCESS };
+            return if is_usage_error { exit::USAGE.into() } else { ExitCode::SUCCESS };
         }
     };
     let mut builder = if cli.command.is_daemon() {

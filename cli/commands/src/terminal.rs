@@ -26,7 +26,7 @@ pub(crate) fn is_interactive() -> bool {
     io::stdin().is_terminal() && io::stdout().is_terminal()
 }
 
-/// The terminal's size, or 80 by 24 if it is unknown.
+/// The size of the terminal on standard output, or 80 by 24 if it is unknown.
 pub(crate) fn size() -> TerminalSize {
     let window_size =
         tcgetwinsize(io::stdout()).ok().filter(|size| size.ws_col > 0 && size.ws_row > 0);

@@ -16,9 +16,10 @@ pub struct Console {
     pub show_progress: fn(&str),
     /// Whether the user can answer questions.
     pub is_interactive: bool,
-    /// Asks for the password that the argument describes.
+    /// Prompts for a password. The argument describes it in the prompt.
     pub read_password: fn(&str) -> Option<Password>,
-    /// Asks a question that the user confirms by typing the second argument.
+    /// Asks the question in the first argument. Returns whether the user confirms it by typing the
+    /// second argument.
     pub confirm: fn(&str, &str) -> bool,
 }
 
@@ -51,6 +52,7 @@ impl Console {
         Ok(())
     }
 
+    /// Erases the progress line, and prints `text`.
     pub(crate) fn line(&self, text: &str) {
         (self.show_progress)("");
         (self.print)(text);

@@ -15,7 +15,7 @@ use yard_present::text::count;
 
 /// How long coordinators that have just started may take to elect a leader.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(60);
-/// A step names this many hosts, and only counts more.
+/// The most hosts that a message names. For more, it gives only their count.
 const HOSTS_NAMED_MAX: usize = 6;
 
 /// One run of `yard deploy`. Hosts are identified by their index in `states` and `connections`.
@@ -41,14 +41,15 @@ impl Deployment<'_> {
         indices
     }
 
-    /// The flags that earlier runs have applied to each pool. The first coordinator's host is
-    /// written first, so its records win.
+    /// The flags that earlier runs have applied to each pool. If the coordinators' hosts disagree,
+    /// the earliest in the file takes precedence, because a run normally writes to that host first.
     pub(crate) fn applied_pool_flags(&self) -> BTreeMap<String, Vec<String>> {
         let hosts = self.coordinator_hosts().into_iter().rev();
         hosts.flat_map(|index| self.states[index].installation.applied_pool_flags.clone()).collect()
     }
 
-    /// Reads the cluster through a coordinator that is running; `None` if it has no leader.
+    /// Reads the cluster through a running coordinator, and returns the index of its host too.
+    /// `None` if no coordinator answers, for example because the cluster has no leader.
     pub(crate) fn read_cluster(&self) -> Option<(usize, ClusterView)> {
         let mut hosts = self.coordinator_hosts();
         hosts.retain(|index| {
@@ -57,7 +58,7 @@ impl Deployment<'_> {
         self.read_cluster_through(&hosts).ok()
     }
 
-    /// Waits for a leader. Returns the cluster, and the first of `hosts` that has answered.
+    /// Waits for a leader. Returns the first of `hosts` that has answered, and the cluster.
     pub(crate) fn wait_for_cluster(&self, hosts: &[usize]) -> Result<(usize, ClusterView), Error> {
         poll(ELECTION_TIMEOUT, || self.read_cluster_through(hosts)).map_err(|error| {
             let fix = "see `journalctl -u yard-coordinator` on the coordinators' hosts";
@@ -65,7 +66,8 @@ impl Deployment<'_> {
         })
     }
 
-    /// Runs commands with the functions of `host/change.sh`.
+    /// Runs shell commands on the host with this index, and returns their stdout. The commands may
+    /// call the functions of `host/change.sh`.
     pub(crate) fn change(&self, index: usize, commands: &str) -> Result<String, RemoteError> {
         host::change(&self.connections[index], commands)
     }
@@ -80,7 +82,8 @@ impl Deployment<'_> {
         Ok(self.on_hosts(action, &[index], |_| step())?.remove(0))
     }
 
-    /// Runs a step for several hosts concurrently. It fails once all are done, if any has failed.
+    /// Runs a step for several hosts concurrently. A failure on one host does not stop the others:
+    /// all failures are printed at the end, and one error is returned.
     pub(crate) fn on_hosts<R: Send>(
         &self,
         action: &str,

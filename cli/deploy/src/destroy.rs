@@ -1,7 +1,7 @@
 //! `yard deploy --destroy`: deletes the pools' VMs, and then removes the cluster from its hosts.
 //!
 //! **Invariant.** Without `--force`, nothing is uninstalled until each provider has confirmed that
-//! it has no VM left. Afterwards, nothing would delete such a VM.
+//! it has no VM left. Once the daemons are gone, nothing would delete a remaining VM.
 
 use crate::apply::{BACKUP_DIR, file_path};
 use crate::cluster::{Admin, ClusterView};
@@ -11,8 +11,9 @@ use crate::plan::membership;
 use crate::{Deployment, Error, login, shell};
 use yard_present::text::count;
 
-/// Coordinators come last, so that an interrupted run still finds the cluster.
-const ROLE_ORDER: [Role; 4] = [Role::Agent, Role::Portal, Role::Provider, Role::Coordinator];
+/// The order in which daemons are uninstalled. Coordinators come last, so that the run after an
+/// interrupted one still finds the cluster.
+const UNINSTALL_ORDER: [Role; 4] = [Role::Agent, Role::Portal, Role::Provider, Role::Coordinator];
 const FORCE_FIX: &str = "or pass --force, and delete the VMs with your cloud's tools";
 
 pub(crate) fn destroy(deployment: &Deployment<'_>) -> Result<(), Error> {
@@ -38,9 +39,10 @@ pub(crate) fn destroy(deployment: &Deployment<'_>) -> Result<(), Error> {
         return Err(Error::failed("nothing was changed", ""));
     }
     let coordinators = deployment.coordinator_hosts();
-    let are_vms_deleted =
+    // An interrupted run has set `is_being_destroyed` only after its attempt to delete the VMs.
+    let is_resumed =
         coordinators.iter().any(|index| states[*index].installation.is_being_destroyed);
-    if !coordinators.is_empty() && !are_vms_deleted {
+    if !coordinators.is_empty() && !is_resumed {
         match delete_vms(deployment, view.as_ref()) {
             Err(error) if options.is_forced => console.warn(&format!("{error}\nVMs may remain")),
             result => result?,
@@ -58,7 +60,7 @@ pub(crate) fn destroy(deployment: &Deployment<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// What the user should know before confirming.
+/// The lines to print before the confirmation: which data is deleted, and which hosts are skipped.
 fn describe_losses(states: &[HostState], view: Option<&ClusterView>) -> Vec<String> {
     let mut lines = vec!["This deletes all jobs, logs, outputs, checkpoints and secrets.".into()];
     let Some(view) = view else { return lines };
@@ -85,7 +87,8 @@ fn delete_vms(deployment: &Deployment<'_>, view: Option<&ClusterView>) -> Result
         return Ok(());
     }
     deployment.console.step("deleting the VMs of all pools");
-    // Only these daemons can delete VMs. If one does not start, the next step says what is missing.
+    // Deleting VMs needs the coordinators and the provider, so start those that are stopped. A
+    // failure to start is ignored here, because the calls below report the missing daemon.
     for role in [Role::Coordinator, Role::Provider] {
         for (index, state) in deployment.states.iter().enumerate() {
             let daemon = state.installation.daemon(role);
@@ -110,7 +113,7 @@ fn delete_vms(deployment: &Deployment<'_>, view: Option<&ClusterView>) -> Result
 }
 
 fn uninstall(deployment: &Deployment<'_>, hosts: &[usize]) -> Result<(), Error> {
-    for role in ROLE_ORDER {
+    for role in UNINSTALL_ORDER {
         let name = role.name();
         let has_role = |index: &usize| deployment.states[*index].installation.daemon(role).exists();
         let role_hosts: Vec<usize> = hosts.iter().copied().filter(has_role).collect();

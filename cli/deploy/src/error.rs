@@ -1,6 +1,6 @@
 //! Why a deployment has stopped.
 
-/// A failure. The problems of single hosts have already been printed.
+/// The failure of a deployment. The problems of individual hosts have already been printed.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{message}")]
 pub struct Error {

@@ -155,7 +155,8 @@ fn default_settings(
             "add --provider NAME and --shape SHAPE; `yard service ls` lists the providers",
         ));
     }
-    Ok(default_provisioning(args.min.max(args.initial).unwrap_or(0)))
+    let required_machine_count = args.min.max(args.initial).unwrap_or(0);
+    Ok(default_provisioning(required_machine_count))
 }
 
 fn check_machine_counts(

@@ -10,7 +10,8 @@ use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_proto::v1::limit_scope::What as QuotaScope;
 use yard_proto::v1::{self, HolderLimit as Quota};
 
-/// Applies the quota flags to the `current` quota of `scope`. Sends no request if nothing changes.
+/// Applies the quota flags to the `current` quota of `scope`. An unchanged quota is not sent,
+/// but a limit on a GPU model always is.
 pub(super) async fn update_quota(
     session: &Session,
     scope: QuotaScope,
@@ -98,8 +99,8 @@ fn apply_quota_flags(current: Quota, args: &QuotaArgs) -> Result<Quota, Failure>
     })
 }
 
-/// Accepts `unlimited` for `none`. That is not for the quotas on jobs, where `none` restores a
-/// user's default limit.
+/// Accepts `unlimited` as a synonym of `none`. `--jobs-max` and `--job-bytes-max` lack this
+/// synonym, because there `none` restores a user's default limit.
 fn unlimited_as_none(flag_value: &str) -> &str {
     if flag_value == "unlimited" { "none" } else { flag_value }
 }

@@ -517,8 +517,9 @@ impl<'a> JobFollower<'a> {
                 assignments.iter().map(|assignment| assignment.node.clone()).collect();
             self.print_placement(attempt, &nodes);
         }
+        let task_index = None;
         let selection = self
-            .retry_call(async |session| choose_default_ranks(session, job_id, None).await)
+            .retry_call(async |session| choose_default_ranks(session, job_id, task_index).await)
             .await?;
         selection.note.iter().for_each(|note| self.printer.print_message(note));
         self.shown_ranks = selection.ranks;
@@ -598,8 +599,9 @@ impl<'a> JobFollower<'a> {
         // Only some ranks of a large gang are shown, so the rank that failed first may be missing.
         if exit_code(job) != 0 && !self.shown_ranks.is_empty() {
             let job_id = self.job_id;
+            let task_index = None;
             let first_failed_rank = self
-                .retry_call(async |session| first_failed_rank(session, job_id, None).await)
+                .retry_call(async |session| first_failed_rank(session, job_id, task_index).await)
                 .await?;
             if let Some(rank) = first_failed_rank.filter(|rank| !self.shown_ranks.contains(rank)) {
                 self.printer
@@ -713,9 +715,9 @@ impl<'a> JobFollower<'a> {
         });
         // A second Ctrl-C detaches.
         let answer = tokio::select! {
-        result = read_answer => result.map_err(|error| Failure::local(&error, ""))?,
-                    _ = self.interrupts.recv() => Ok("d".into()),
-                };
+            result = read_answer => result.map_err(|error| Failure::local(&error, ""))?,
+            _ = self.interrupts.recv() => Ok("d".into()),
+        };
         match answer.unwrap_or_default().trim() {
             "d" | "detach" => Err(self.detach()),
             "c" | "cancel" => {

@@ -53,7 +53,7 @@ pub(super) async fn set_policy(session: &Session, queue_args: &QueueArgs) -> Res
     };
     session.client.set_queue_policy(request).await?;
     if queue_args.policy.auto_resume == Some(true) {
-        // Coordinators before 0.15.0 ignore the field.
+        // Coordinators before 0.15.0 ignore `auto_resume`, so check that it was stored.
         let request = v1::GetQueueRequest { queue: queue_args.queue.clone() };
         let policy = session.client.queue(request).await?.queue.and_then(|queue| queue.policy);
         if policy.is_none_or(|policy| policy.auto_resume.is_none()) {
@@ -183,7 +183,7 @@ pub(super) async fn reserve(session: &Session, args: &ReserveArgs) -> Result<u8,
     let text_below_table = "";
     super::queues_and_workspaces::print_single_row(session, listing, text_below_table)?;
     print_warnings(reservations.iter().flat_map(view::reservation_warnings));
-    // These include the guarantees for which the reservation leaves too few GPUs.
+    // The cluster-wide warnings name any guarantee for which the reservation leaves too few GPUs.
     print_warnings(warnings);
     Ok(0)
 }

@@ -75,8 +75,8 @@ pub(crate) async fn secret(session: &Session, command: &SecretCommand) -> Result
     Ok(0)
 }
 
-/// Reads a secret, and removes the characters that an editor or a shell added. Prints a note for
-/// each change. `description` names the value in the prompt.
+/// Reads a secret, and removes the characters that an editor or a shell added. Prints notes on
+/// the changes and on likely mistakes. `description` names the value in the prompt.
 pub(super) fn read_cleaned_secret_from_stdin(description: &str) -> Result<Vec<u8>, Failure> {
     let cleaned = secret_value::clean(read_raw_secret_from_stdin(description)?);
     cleaned.notes.iter().for_each(|note| print_message(&format!("note: {note}")));

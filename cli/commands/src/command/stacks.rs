@@ -2,7 +2,7 @@
 
 use crate::args::StacksArgs;
 use crate::download_progress::show_progress_line;
-use crate::failure::Failure;
+use crate::failure::{Failure, exit};
 use crate::session::Session;
 use std::pin::pin;
 use std::time::Duration;
@@ -17,10 +17,11 @@ const PROGRESS_DELAY: Duration = Duration::from_millis(300);
 /// Runs `yard stacks`.
 pub(crate) async fn stacks(session: &Session, args: &StacksArgs) -> Result<u8, Failure> {
     let selected = resolve_one(session, &args.job).await?;
+    let current_or_newest_attempt = 0;
     let request = v1::GetStacksRequest {
         job_id: selected.job,
         task: selected.only_task()?,
-        attempt: args.attempt.unwrap_or(0),
+        attempt: args.attempt.unwrap_or(current_or_newest_attempt),
         rank: args.rank,
         kept_only: false,
     };
@@ -28,8 +29,8 @@ pub(crate) async fn stacks(session: &Session, args: &StacksArgs) -> Result<u8, F
     let response = with_progress_line("sampling the ranks' stacks ...", fetch).await?;
     let detail = if args.full { Detail::Full } else { Detail::Compact };
     session.print_item(&stacks::item(&response, detail))?;
-    // The output says why no stack is available.
-    Ok(u8::from(response.groups.is_empty()))
+    // Having no stacks is a failure. It needs no message, because the printed item gives the cause.
+    Ok(if response.groups.is_empty() { exit::FAILED } else { 0 })
 }
 
 /// Adds the straggler to the explanation of a running gang.
@@ -38,6 +39,7 @@ pub(super) async fn add_straggler(session: &Session, response: &mut v1::ExplainR
     with_progress_line("checking for a straggler ...", check).await;
 }
 
+/// Awaits `call`. If that takes longer than [`PROGRESS_DELAY`], shows `line` until it returns.
 async fn with_progress_line<T>(line: &str, call: impl Future<Output = T>) -> T {
     let mut call = pin!(call);
     if let Ok(result) = timeout(PROGRESS_DELAY, &mut call).await {

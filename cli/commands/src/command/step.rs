@@ -21,13 +21,14 @@ const NOT_FOUND_EXIT_CODE: u8 = 127;
 /// A shell's exit code for a program that cannot be executed.
 const NOT_EXECUTABLE_EXIT_CODE: u8 = 126;
 
+/// Runs `yard step`, and returns the step's exit code.
 pub(super) async fn step(global: &GlobalArgs, args: &StepArgs) -> Result<u8, Failure> {
     let (mut connection, job) = connect(global, args).await?;
     let mut launch = build_launch(args, &job)?;
     let name = launch.name.clone();
     let report_wait = || print_message(&format!("step {name} waits for resources of other steps"));
     let wait_max = None;
-    let grant = connection.reserve(&name, demand(args, &job)?, wait_max, report_wait).await;
+    let grant = connection.reserve(&name, build_demand(args, &job)?, wait_max, report_wait).await;
     let grant = grant.map_err(Error::from)?;
     launch.ranks = plan_ranks(args, &job, &grant);
     let mut output = Output::standard_streams(launch.ranks.len());
@@ -37,10 +38,12 @@ pub(super) async fn step(global: &GlobalArgs, args: &StepArgs) -> Result<u8, Fai
         }
     }
     let title = format!("step {} ({name})", grant.number);
-    let ranks = text::count(launch.ranks.len() as u64, "rank");
+    let rank_count_text = text::count(launch.ranks.len() as u64, "rank");
     let describe = |notice: Notice<'_>| match notice {
         Notice::Started if args.quiet => None,
-        Notice::Started => Some(format!("{title}: starts {ranks} on {}", nodes_text(&job, &grant))),
+        Notice::Started => {
+            Some(format!("{title}: starts {rank_count_text} on {}", describe_nodes(&job, &grant)))
+        }
         Notice::Exited { exit: Exit::Code(0) | Exit::NotStarted(_), .. } => None,
         Notice::Exited { rank, node, exit } => {
             Some(format!("{title}: rank {rank} on {node}: {}", describe_exit(exit)))
@@ -54,6 +57,7 @@ pub(super) async fn step(global: &GlobalArgs, args: &StepArgs) -> Result<u8, Fai
     Ok(result.map_err(Error::from)?.outcome.exit.map_or(exit::NO_STATUS, exit_code))
 }
 
+/// Connects to the job that `--job` selects, or else to the job in which this process runs.
 async fn connect(global: &GlobalArgs, args: &StepArgs) -> Result<(Connection, JobInfo), Failure> {
     if let Some(selector) = &args.job {
         let session = Session::open(global).await?;
@@ -71,7 +75,8 @@ async fn connect(global: &GlobalArgs, args: &StepArgs) -> Result<(Connection, Jo
     Ok((connection, job))
 }
 
-fn demand(args: &StepArgs, job: &JobInfo) -> Result<Demand, Failure> {
+/// The nodes, ranks and resources that the flags request for the step.
+fn build_demand(args: &StepArgs, job: &JobInfo) -> Result<Demand, Failure> {
     let mut required_nodes = Vec::new();
     for text in &args.on {
         required_nodes.extend(select_nodes(text.trim(), job)?);
@@ -89,7 +94,7 @@ fn demand(args: &StepArgs, job: &JobInfo) -> Result<Demand, Failure> {
             args.gpus.unwrap_or(job.capacity.gpus).max(1)
         }
     };
-    let node = NodeDemand {
+    let per_node = NodeDemand {
         rank_count: args.ranks_per_node.unwrap_or(default_rank_count),
         reserved: NodeCapacity {
             cpus: args.cpus.unwrap_or(0),
@@ -97,10 +102,11 @@ fn demand(args: &StepArgs, job: &JobInfo) -> Result<Demand, Failure> {
             memory_bytes: 0,
         },
     };
-    Ok(Demand { nodes: vec![node; node_count], required_nodes, excluded_nodes: Vec::new() })
+    Ok(Demand { nodes: vec![per_node; node_count], required_nodes, excluded_nodes: Vec::new() })
 }
 
-/// The node ranks for a node's name, an index, or a range of indices.
+/// Resolves a value of `--on` to indices into `job.nodes`. The value is a node's name, an index, or
+/// a range of indices such as `0-3`.
 fn select_nodes(text: &str, job: &JobInfo) -> Result<Vec<u32>, Failure> {
     if let Some(index) = job.nodes.iter().position(|node| node.name == text) {
         return Ok(vec![index as u32]);
@@ -125,11 +131,13 @@ fn build_launch(args: &StepArgs, job: &JobInfo) -> Result<Launch, Failure> {
     for name in omitted_names {
         print_message(&format!("warning: the step does not get {name}, which is not UTF-8"));
     }
-    let job_names = job.node_variables.keys();
-    let unset_variables = job_names.filter(|name| is_in_job && !variables.contains_key(*name));
+    // If the job's script has unset a variable that its node provides, the ranks do not get it.
+    let node_variable_names = job.node_variables.keys();
+    let unset_variables =
+        node_variable_names.filter(|name| is_in_job && !variables.contains_key(*name));
     let unset_variables = unset_variables.cloned().collect();
     let given_variables = parse_variables(&args.env)?;
-    let given_names = given_variables.keys().cloned().collect();
+    let given_variable_names = given_variables.keys().cloned().collect();
     variables.extend(given_variables);
     let base_directory = if is_in_job {
         std::env::current_dir().map_err(|error| Failure::local(&error, "use --workdir"))?
@@ -142,7 +150,7 @@ fn build_launch(args: &StepArgs, job: &JobInfo) -> Result<Launch, Failure> {
     Ok(Launch {
         name: text::single_line(args.name.as_deref().unwrap_or(program_name)),
         arguments: wrap_shell_line(&args.command),
-        image: build_image(args, &base_directory, given_names)?,
+        image: build_image(args, &base_directory, given_variable_names)?,
         directory: directory.unwrap_or(base_directory).to_string_lossy().into_owned(),
         variables,
         unset_variables,
@@ -169,7 +177,8 @@ fn parse_variables(assignments: &[String]) -> Result<Variables, Failure> {
     assignments.iter().map(parse).collect()
 }
 
-/// The step's image. Relative sources of mounts start at `directory`.
+/// The step's image, if `--image` is given. The source of a mount may be relative to `directory`.
+/// `kept_variables` names the variables that the image does not override.
 fn build_image(
     args: &StepArgs,
     directory: &Path,
@@ -182,6 +191,7 @@ fn build_image(
     Ok(Some(Image { reference: reference.clone(), mounts, kept_variables, ..Image::default() }))
 }
 
+/// Assigns the ranks to the granted nodes. For the `torch` launcher, also sets their variables.
 fn plan_ranks(args: &StepArgs, job: &JobInfo, grant: &Grant) -> Vec<RankPlan> {
     let mut ranks = client::consecutive_ranks(grant);
     let world_size = ranks.len();
@@ -206,7 +216,8 @@ fn plan_ranks(args: &StepArgs, job: &JobInfo, grant: &Grant) -> Vec<RankPlan> {
     ranks
 }
 
-fn nodes_text(job: &JobInfo, grant: &Grant) -> String {
+/// The names of the step's nodes, or only their count if there are many.
+fn describe_nodes(job: &JobInfo, grant: &Grant) -> String {
     const NAMED_NODES_MAX: usize = 4;
     if grant.shares.len() > NAMED_NODES_MAX {
         return text::count(grant.shares.len() as u64, "node");

@@ -237,7 +237,7 @@ fn is_selected(args: &StopPoolsArgs, vm: &v1::Vm) -> bool {
 }
 
 /// Whether a VM's name may have been generated from a pool's name. The generator drops punctuation,
-/// and may shorten the pool's name or prefix it with `vm`.
+/// and may shorten the pool's name or prefix it with `vm`. A name without a dash matches any pool.
 fn is_named_after(vm: &v1::Vm, pool: &str) -> bool {
     let normalize =
         |name: &str| name.to_lowercase().replace(|c: char| !c.is_ascii_alphanumeric(), "");

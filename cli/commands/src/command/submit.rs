@@ -95,7 +95,8 @@ pub(crate) async fn dry_run(global: &GlobalArgs, args: &JobSourceArgs) -> Result
             print_message(&format!(
                 "note: validated locally only, not by a coordinator: {message}"
             ));
-            // A job file may be checked on a machine that does not have its code.
+            // A failed scan of the code is only a warning, because a job file may be checked on a
+            // machine that does not have its code.
             let to_warning = |error: Error| v1::Warning {
                 message: error.message,
                 fix: error.fix,

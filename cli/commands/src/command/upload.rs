@@ -50,6 +50,7 @@ pub(super) async fn put(session: &Session, args: &FilesPutArgs) -> Result<u8, Fa
     {
         (destination, source_name)
     } else if is_top_level_directory(&destination) {
+        // With an empty name, only the contents of the source directory are uploaded.
         (destination, String::new())
     } else {
         split_parent(destination)
@@ -120,9 +121,9 @@ impl Uploader {
             }
             for entry in entries {
                 let file_type = entry.file_type().map_err(to_failure)?;
-                // A name that is not UTF-8 cannot be part of a path in the API.
                 let target_path =
                     |name: &str| format!("{target}/{name}").trim_start_matches('/').to_string();
+                // A name that is not UTF-8 is skipped: it cannot be part of a path in the API.
                 match entry.file_name().to_str().map(target_path) {
                     Some(target) if file_type.is_dir() => {
                         pending_directories.push((entry.path(), target))

@@ -74,7 +74,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn first_failure_in_order_is_the_exit_code() {
+    fn exit_code_is_the_first_failure_or_with_any_the_first_code() {
         let wait_for_any = false;
         assert_eq!(combined_exit_code([0, 9, 7], wait_for_any), 9);
         assert_eq!(combined_exit_code([0], wait_for_any), 0);

@@ -30,14 +30,17 @@ pub(super) fn first_coordinator(
         &format!("--admin={}", admin.name),
         &format!("--unix={}", admin.account),
     ]);
-    let init =
+    let init_command =
         format!("XDG_CONFIG_HOME=\"$work/config\" quietly yard coordinator init {arguments}");
     deployment.on_host("create the cluster", change.host_index, || {
-        deployment.change(change.host_index, &scripts::create(change, "", &init)).map(drop)
+        deployment
+            .change(change.host_index, &scripts::create_and_enroll(change, &init_command))
+            .map(drop)
     })
 }
 
-/// Adds coordinators, and waits until they have caught up.
+/// Adds coordinators one by one, and waits until they have caught up and become voters. Even if
+/// `changes` is empty, waits briefly for any existing learners.
 pub(super) fn coordinators(
     deployment: &Deployment<'_>,
     plan: &Plan,
@@ -49,25 +52,30 @@ pub(super) fn coordinators(
         let label = deployment.states[index].label();
         deployment.console.step(&format!("adding the coordinator on {label}"));
         deployment.on_host("add the coordinator", index, || {
-            let flag = format!("--address={}", plan.coordinator_addresses[&index]);
+            let address_flag = format!("--address={}", plan.coordinator_addresses[&index]);
             let addresses = admin.status()?.addresses().join(",");
-            let join =
-                join_command(change, &admin.token(&["cluster", "token"])?, &addresses, &flag);
-            deployment.change(index, &scripts::create(change, "", &join)).map(drop)
+            let join = join_command(
+                change,
+                &admin.token(&["cluster", "token"])?,
+                &addresses,
+                &address_flag,
+            );
+            deployment.change(index, &scripts::create_and_enroll(change, &join)).map(drop)
         })?;
     }
-    let are_voters = || {
+    let check_voters = || {
         let status = admin.status()?;
         // With an even number of coordinators, one remains a learner.
         let learners = status.members.iter().filter(|member| member.role == "Learner");
-        if learners.count() > (status.members.len() + 1) % 2 {
+        let learner_count_max = (status.members.len() + 1) % 2;
+        if learners.count() > learner_count_max {
             status.check_healthy().map_err(RemoteError)?;
             return Err(RemoteError("they are still learners".into()));
         }
         Ok(())
     };
     let timeout = if changes.is_empty() { CONNECT_TIMEOUT } else { CATCH_UP_TIMEOUT };
-    poll(timeout, are_voters).map_err(|error| {
+    poll(timeout, check_voters).map_err(|error| {
         let message = format!("the new coordinators have not caught up: {error}");
         Error::failed(message, "see `journalctl -u yard-coordinator` on their hosts")
     })
@@ -84,34 +92,36 @@ pub(super) fn agents(
         return Ok(());
     }
     deployment.console.step(&format!("adding {}", deployment.describe_hosts("node", &changes)));
-    let addresses = admin.status().map_err(cluster_error)?.addresses().join(",");
+    let addresses = admin.status().map_err(cluster_unresponsive_error)?.addresses().join(",");
     let node_name = |change: &DaemonChange| plan.choices[change.host_index].node_name.as_str();
-    // By default, an SSH server allows only ten sessions on a connection.
-    let invitations = std::sync::Mutex::new(());
+    // Tokens are created one at a time. They all use the connection of `admin`, and by default an
+    // SSH server allows only ten sessions on a connection.
+    let invite_lock = std::sync::Mutex::new(());
     deployment.on_changes("add the node", &changes, |change| {
         let pool = deployment.states[change.host_index].host.pool.as_deref().unwrap_or("default");
         let token = {
-            let _only_session = invitations.lock().expect("no thread panics");
+            let _guard = invite_lock.lock().expect("no thread panics");
             admin.token(&["node", "invite", &format!("--pool={pool}")])?
         };
-        let flag = format!("--name={}", node_name(change));
-        let join = join_command(change, &token, &addresses, &flag);
-        deployment.change(change.host_index, &scripts::create(change, "", &join))
+        let name_flag = format!("--name={}", node_name(change));
+        let join = join_command(change, &token, &addresses, &name_flag);
+        deployment.change(change.host_index, &scripts::create_and_enroll(change, &join))
     })?;
-    let are_up = || {
+    let check_nodes_up = || {
         let nodes = admin.nodes()?;
         let is_up = |name: &str| nodes.iter().any(|node: &Node| node.name == name && node.is_up());
         let names = changes.iter().map(|change| node_name(change));
         let missing: Vec<&str> = names.filter(|name| !is_up(name)).collect();
         if missing.is_empty() { Ok(()) } else { Err(RemoteError(missing.join(", "))) }
     };
-    poll(CONNECT_TIMEOUT, are_up).map_err(|error| {
+    poll(CONNECT_TIMEOUT, check_nodes_up).map_err(|error| {
         let message = format!("these new nodes are not up: {error}");
         Error::failed(message, "see `journalctl -u yard-agent` on their hosts")
     })
 }
 
-/// Adds the instances of the portal or the provider, and waits until one is connected.
+/// Adds the instances of the portal or the provider one by one. After each, waits until the
+/// service has an active instance.
 pub(super) fn service(
     deployment: &Deployment<'_>,
     plan: &Plan,
@@ -133,7 +143,7 @@ pub(super) fn service(
             };
             let write_token =
                 format!("{} | write_file ./token 600", print_command(token.as_bytes()));
-            let create = scripts::create(change, "--token-file ./token", "");
+            let create = scripts::create_with_flags(change, "--token-file ./token");
             deployment.change(index, &format!("{write_token}\n{create}"))?;
             wait_for_service(admin, role).map_err(|error| {
                 let log = deployment.change(index, &format!("print_log {kind} 2>&1"));
@@ -144,7 +154,7 @@ pub(super) fn service(
     Ok(())
 }
 
-/// Waits until a service of this kind has a connected instance.
+/// Waits until a service of the kind `role` has an active instance.
 pub(super) fn wait_for_service(admin: Admin<'_>, role: Role) -> Result<(), RemoteError> {
     poll(CONNECT_TIMEOUT, || {
         let services = admin.services()?;
@@ -159,10 +169,12 @@ pub(super) fn wait_for_service(admin: Admin<'_>, role: Role) -> Result<(), Remot
     })
 }
 
-pub(super) fn cluster_error(error: RemoteError) -> Error {
+pub(super) fn cluster_unresponsive_error(error: RemoteError) -> Error {
     Error::failed(format!("the cluster does not respond: {error}"), REPEAT)
 }
 
+/// The shell command with which a new daemon joins the coordinators at `addresses`. The token is
+/// passed on stdin.
 fn join_command(change: &DaemonChange, token: &str, addresses: &str, flag: &str) -> String {
     let arguments = shell::join([change.role.name(), "join", addresses, "-", flag]);
     format!("{} | quietly yard {arguments}", print_command(token.as_bytes()))

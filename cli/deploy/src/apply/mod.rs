@@ -1,6 +1,7 @@
 //! Carries out a plan.
 //!
-//! - `create` adds daemons, and `update` restarts existing ones; `scripts` has their commands.
+//! - `create` adds daemons, and `update` restarts existing ones; `scripts` builds the shell
+//!   scripts of both.
 //! - `objects` adds users and pools.
 //! - `verify` checks the result with a test job.
 
@@ -22,7 +23,7 @@ use crate::version::Version;
 use crate::{Deployment, Error, host};
 use std::collections::BTreeMap;
 
-/// Where the backups before upgrades are kept, on a coordinator's host.
+/// The directory on a coordinator's host in which a backup is saved before each upgrade.
 pub(crate) const BACKUP_DIR: &str = "/var/backups/yard";
 const BACKUPS_KEPT: usize = 3;
 
@@ -38,11 +39,11 @@ pub(crate) fn apply(deployment: &Deployment<'_>, prepared: &Prepared) -> Result<
     let mut new_coordinators = plan.changes(Role::Coordinator, Action::Create);
     let mut outdated_coordinators = plan.changes(Role::Coordinator, Action::Update);
     let stopped_coordinators = plan.changes(Role::Coordinator, Action::Start);
-    let updated = start_coordinators(
+    let updated_hosts = start_coordinators(
         deployment,
         &[&outdated_coordinators[..], &stopped_coordinators].concat(),
     )?;
-    outdated_coordinators.retain(|change| !updated.contains(&change.host_index));
+    outdated_coordinators.retain(|change| !updated_hosts.contains(&change.host_index));
     let mut coordinator_hosts = deployment.coordinator_hosts();
     if coordinator_hosts.is_empty() {
         let first = new_coordinators.remove(0);
@@ -74,7 +75,8 @@ pub(crate) fn apply(deployment: &Deployment<'_>, prepared: &Prepared) -> Result<
     Ok(admin_host)
 }
 
-/// Stores the program on the hosts that install it. Returns its version, if there are any.
+/// Uploads the program to the hosts on which a daemon is created or updated. Returns the program's
+/// version, or `None` if there is no such host. Fails if a host has a newer version installed.
 fn upload(deployment: &Deployment<'_>, prepared: &Prepared) -> Result<Option<Version>, Error> {
     let installing = prepared.plan.daemons.iter().filter(|change| change.action != Action::Start);
     let programs: BTreeMap<usize, _> = installing
@@ -89,6 +91,7 @@ fn upload(deployment: &Deployment<'_>, prepared: &Prepared) -> Result<Option<Ver
     Ok(versions.first().copied())
 }
 
+/// Saves the current program of each host that is upgraded, for `--rollback`.
 fn keep_previous_programs(deployment: &Deployment<'_>, plan: &Plan) -> Result<(), Error> {
     let mut changes: Vec<&DaemonChange> =
         plan.daemons.iter().filter(|change| change.changes_program).collect();
@@ -110,8 +113,10 @@ fn back_up(
     let label = deployment.states[host_index].label();
     let path = format!("{BACKUP_DIR}/before-{version}-{}.backup", &program_sha256[..8]);
     deployment.console.step(&format!("saving a backup to {path} on {label}"));
-    let is_recent = format!("[ -e \"$state/upgrading\" ] && [ {path} -nt \"$state/upgrading\" ]");
-    let script = format!("if ! {{ {is_recent}; }}; then back_up {path} {BACKUPS_KEPT}; fi");
+    let is_saved_in_this_upgrade =
+        format!("[ -e \"$state/upgrading\" ] && [ {path} -nt \"$state/upgrading\" ]");
+    let script =
+        format!("if ! {{ {is_saved_in_this_upgrade}; }}; then back_up {path} {BACKUPS_KEPT}; fi");
     let result = Admin::new(&deployment.connections[host_index]).change(&script);
     result.map(drop).map_err(|error| {
         let fix = "fix the cause; or save a backup yourself, and pass --no-backup";
@@ -119,6 +124,8 @@ fn back_up(
     })
 }
 
+/// Updates `coordinators`, and then the daemons of the other roles. Finally starts the stopped
+/// daemons of those roles.
 fn update_daemons(
     rollout: &Rollout<'_>,
     plan: &Plan,
@@ -145,7 +152,8 @@ fn update_daemons(
     results.map(drop)
 }
 
-/// Nodes need their pools, and managed pools need their provider.
+/// Adds the pools, the nodes and the services. The order matters: a node needs its pool, and a
+/// managed pool needs its provider.
 fn add_nodes_and_services(
     deployment: &Deployment<'_>,
     prepared: &Prepared,

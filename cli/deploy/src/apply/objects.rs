@@ -1,4 +1,7 @@
 //! Adds the users, their Unix accounts and the pools.
+//!
+//! A pool's *record* lists the flags that were last applied to it from the cluster file. It is
+//! stored on the coordinators' hosts, so that the next run can detect a change of the file.
 
 use crate::cluster::{Admin, ClusterView};
 use crate::error::REPEAT;
@@ -28,7 +31,9 @@ pub(super) fn add_users(
 ) -> Result<(), Error> {
     for arguments in users::commands(&plan.users, view) {
         let command = format!("yard {}", shell::join(&arguments));
-        deployment.console.step(&format!("configuring the user {}", arguments[2]));
+        // The arguments start with `user add NAME` or `user set NAME`.
+        let name = &arguments[2];
+        deployment.console.step(&format!("configuring the user {name}"));
         let result = admin.change(&command);
         result
             .map_err(|error| Error::failed(format!("`{command}` has failed: {error}"), REPEAT))?;
@@ -36,6 +41,8 @@ pub(super) fn add_users(
     Ok(())
 }
 
+/// Creates or changes a pool, writes its record, and prints the warnings of the `yard pool`
+/// command.
 pub(super) fn apply_pool(
     deployment: &Deployment<'_>,
     admin: Admin<'_>,
@@ -44,6 +51,7 @@ pub(super) fn apply_pool(
     let name = &change.name;
     let command = change.command();
     deployment.console.step(&format!("configuring the pool {name}"));
+    // `quietly` saves the command's stderr in the file `messages`.
     let commands = match &change.setup_script {
         Some(script) => {
             format!(
@@ -51,11 +59,11 @@ pub(super) fn apply_pool(
                 print_command(script)
             )
         }
-        // All settings have left the file, so only the record changes.
+        // The file no longer has any settings for this pool, so only the record changes.
         None if !change.is_new && change.flags.is_empty() => String::new(),
         None => format!("quietly {command}\ncat messages\n"),
     };
-    let script = commands + &write_record(name, &change.record());
+    let script = commands + &write_record_command(name, &change.record());
     let output = admin.change(&script).map_err(|error| {
         Error::failed(format!("cannot configure the pool {name}: {error}"), REPEAT)
     })?;
@@ -66,7 +74,8 @@ pub(super) fn apply_pool(
     Ok(())
 }
 
-/// Makes the pools forget their failures and measurements, which came from other provider settings.
+/// Clears the failures and measurements of the file's managed pools. They date from the provider's
+/// previous settings.
 pub(super) fn reset_managed_pools(
     deployment: &Deployment<'_>,
     admin: Admin<'_>,
@@ -85,7 +94,7 @@ pub(super) fn reset_managed_pools(
     Ok(())
 }
 
-/// Gives each coordinator's host the records of the applied pools, so that they outlive any one.
+/// Copies the pool records to each coordinator's host, so that they survive the loss of any host.
 pub(super) fn copy_pool_records(
     deployment: &Deployment<'_>,
     prepared: &Prepared,
@@ -95,13 +104,14 @@ pub(super) fn copy_pool_records(
     records.extend(changes.iter().map(|change| (change.name.clone(), change.record())));
     let mut hosts: Vec<usize> = prepared.plan.coordinator_addresses.keys().copied().collect();
     hosts.retain(|index| deployment.states[*index].installation.applied_pool_flags != records);
-    let script: String = records.iter().map(|(name, flags)| write_record(name, flags)).collect();
+    let script: String =
+        records.iter().map(|(name, flags)| write_record_command(name, flags)).collect();
     deployment
         .on_hosts("record the pools", &hosts, |index| deployment.change(index, &script))
         .map(drop)
 }
 
-fn write_record(pool: &str, flags: &[String]) -> String {
+fn write_record_command(pool: &str, flags: &[String]) -> String {
     let print_json = print_command(serde_json::json!(flags).to_string().as_bytes());
     format!("{print_json} | write_file \"$state\"/pools/{} 600\n", shell::quote(pool))
 }

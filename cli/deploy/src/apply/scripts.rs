@@ -1,29 +1,43 @@
-//! The commands that change one daemon. They call the functions of `host/change.sh`.
+//! Builds the shell scripts that change one daemon. They call the functions of `host/change.sh`.
 
 use crate::plan::DaemonChange;
 use crate::shell::{self, print_command, quote};
 
-/// Installs a daemon with `install_flags`, runs `enroll`, and starts it.
-pub(super) fn create(change: &DaemonChange, install_flags: &str, enroll: &str) -> String {
-    let role = change.role.name();
-    format!("{}{enroll}\nrestart_daemon {role}\n", install(change, install_flags))
+const NO_INSTALL_FLAGS: &str = "";
+
+/// The script that installs a daemon, runs `enroll_command` to create or join the cluster, and
+/// starts the daemon.
+pub(super) fn create_and_enroll(change: &DaemonChange, enroll_command: &str) -> String {
+    create(change, NO_INSTALL_FLAGS, enroll_command)
 }
 
-/// Changes and restarts a daemon, and prints its pid. If it does not start, the change is undone.
+/// The script that installs a daemon with `install_flags`, and starts it.
+pub(super) fn create_with_flags(change: &DaemonChange, install_flags: &str) -> String {
+    create(change, install_flags, /* enroll_command */ "")
+}
+
+/// The script that changes and restarts a daemon, and prints its pid. If the daemon does not start,
+/// the script undoes the change.
 pub(super) fn update(change: &DaemonChange) -> String {
     let role = change.role.name();
     let mut paths: Vec<String> = change.files.keys().map(|name| file_path(name)).collect();
     if change.config.is_some() {
-        paths.extend([config_path(change), applied_path(change)]);
+        paths.extend([config_path(change), applied_settings_path(change)]);
     }
     format!(
         "save_undo_state {role} {}\nundo_on_failure {role}\n{}restart_daemon {role}\n\
          main_pid {role}\n",
         shell::join(paths),
-        install(change, ""),
+        install(change, NO_INSTALL_FLAGS),
     )
 }
 
+fn create(change: &DaemonChange, install_flags: &str, enroll_command: &str) -> String {
+    let role = change.role.name();
+    format!("{}{enroll_command}\nrestart_daemon {role}\n", install(change, install_flags))
+}
+
+/// The commands that write a daemon's files and configuration, and run `yard ROLE install`.
 fn install(change: &DaemonChange, flags: &str) -> String {
     let role = change.role.name();
     let write = |path: &str, mode: &str, contents: &[u8]| {
@@ -35,7 +49,7 @@ fn install(change: &DaemonChange, flags: &str) -> String {
     }
     if let Some(config) = &change.config {
         script += &write(&config_path(change), "644", config.text.as_bytes());
-        script += &write(&applied_path(change), "600", config.applied_text.as_bytes());
+        script += &write(&applied_settings_path(change), "600", config.applied_text.as_bytes());
     }
     let metadata_flag = if change.restricts_metadata { "--restrict-metadata" } else { "" };
     script += &format!("install_daemon {role} {} {metadata_flag} {flags}\n", change.program_sha256);
@@ -45,6 +59,7 @@ fn install(change: &DaemonChange, flags: &str) -> String {
     script
 }
 
+/// The path on a host of a daemon's file, such as its configuration or a key.
 pub(crate) fn file_path(name: &str) -> String {
     format!("/etc/yard/{name}")
 }
@@ -53,6 +68,7 @@ fn config_path(change: &DaemonChange) -> String {
     file_path(&format!("{}.toml", change.role.name()))
 }
 
-fn applied_path(change: &DaemonChange) -> String {
+/// The file in which a host records the settings that were last taken from the cluster file.
+fn applied_settings_path(change: &DaemonChange) -> String {
     format!("{}/applied/{}.toml", crate::host::STATE_DIR, change.role.name())
 }

@@ -1,9 +1,9 @@
-//! Restarts daemons with another program or other settings, under running jobs.
+//! Restarts daemons with a new program or new settings, while jobs keep running.
 //!
 //! **Invariants.** A coordinator is stopped only while all others are healthy. A daemon that fails
 //! its checks gets its previous program and settings back, and no further daemon is touched.
 
-use super::create::{cluster_error, wait_for_service};
+use super::create::{cluster_unresponsive_error, wait_for_service};
 use super::scripts;
 use crate::cluster::{Admin, ClusterView, Node, TestResult, poll};
 use crate::error::REPEAT;
@@ -15,7 +15,8 @@ use std::time::{Duration, Instant};
 
 /// How long the cluster may take to become healthy, before and after a coordinator's restart.
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long an agent may take to reconnect. The rest of its maintenance window is left for undoing.
+/// How long an agent may take to reconnect. This leaves time to undo a failed update before the
+/// node's maintenance window expires and it is marked `Lost`.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(40);
 /// How long a restarted daemon must keep running.
 const STABLE_TIME: Duration = Duration::from_secs(2);
@@ -26,7 +27,8 @@ pub(crate) struct Rollout<'a> {
     pub(crate) admin: Admin<'a>,
     /// The cluster before the first restart.
     pub(crate) view: &'a ClusterView,
-    /// The user who runs a test job on the canary; `None` for no test job.
+    /// The user who runs the test jobs that check the updated coordinators and the *canary*, which
+    /// is the first updated agent. `None` means no test jobs.
     pub(crate) test_user: Option<&'a str>,
 }
 
@@ -37,7 +39,7 @@ impl Rollout<'_> {
             Role::Coordinator => self.update_coordinators(changes),
             Role::Agent => self.update_agents(changes),
             Role::Portal | Role::Provider => changes.into_iter().try_for_each(|change| {
-                self.announce(&[change], "");
+                self.announce(&[change], /* suffix */ "");
                 self.update_batch(&[change], |_, _| wait_for_service(self.admin, role)).map(drop)
             }),
         }
@@ -45,27 +47,29 @@ impl Rollout<'_> {
 
     fn update_coordinators(&self, changes: Vec<&DaemonChange>) -> Result<(), Error> {
         let nodes = self.view.nodes.iter().filter(|node| !self.view.is_managed(node));
-        let idlest = nodes.filter(|node| node.accepts_jobs()).min_by_key(|node| node.job_ids.len());
-        let test = self.test_user.zip(idlest);
-        let test =
-            test.filter(|(user, node)| !changes.is_empty() && self.passes_baseline(user, node));
+        let least_busy_node =
+            nodes.filter(|node| node.accepts_jobs()).min_by_key(|node| node.job_ids.len());
+        let user_and_node = self.test_user.zip(least_busy_node);
+        let user_and_node = user_and_node
+            .filter(|(user, node)| !changes.is_empty() && self.passes_baseline(user, node));
         for change in rollout::coordinator_order(changes, &self.deployment.states, self.view) {
             self.update_coordinator(change)?;
         }
-        let Some((user, node)) = test else { return Ok(()) };
+        let Some((user, node)) = user_and_node else { return Ok(()) };
         self.repeat_test_job(user, node).map(drop).map_err(|error| {
             Error::failed(format!("with the updated coordinators, {error}"), REPEAT)
         })
     }
 
     fn update_coordinator(&self, change: &DaemonChange) -> Result<(), Error> {
-        self.announce(&[change], "");
+        self.announce(&[change], /* suffix */ "");
         self.admin.wait_until_healthy(HEALTH_TIMEOUT).map_err(|error| {
             let message = format!("cannot restart a coordinator while {error}");
             Error::failed(message, "start that one, or remove it with `yard cluster remove`")
         })?;
-        let own_admin = Admin::new(&self.deployment.connections[change.host_index]);
-        self.update_batch(&[change], |_, _| own_admin.wait_until_healthy(HEALTH_TIMEOUT)).map(drop)
+        let admin_on_this_host = Admin::new(&self.deployment.connections[change.host_index]);
+        self.update_batch(&[change], |_, _| admin_on_this_host.wait_until_healthy(HEALTH_TIMEOUT))
+            .map(drop)
     }
 
     fn update_agents(&self, changes: Vec<&DaemonChange>) -> Result<(), Error> {
@@ -89,36 +93,39 @@ impl Rollout<'_> {
         Ok(())
     }
 
-    /// Returns whether a test job of `test_user` has passed on the first node of the batch.
+    /// Updates a batch of agents. Returns whether a test job of `test_user` has passed afterwards,
+    /// on the first node of the batch.
     fn update_agent_batch(
         &self,
         batch: &[&DaemonChange],
         test_user: Option<&str>,
     ) -> Result<bool, Error> {
         let states = &self.deployment.states;
-        let nodes = self.admin.nodes().map_err(cluster_error)?;
+        let nodes = self.admin.nodes().map_err(cluster_unresponsive_error)?;
         let before = ClusterView { nodes, ..ClusterView::default() };
         let tested_host = &states[batch[0].host_index];
         let tested_node = membership::node_of(tested_host, &before);
         let test_user = test_user
             .filter(|user| tested_node.is_some_and(|node| self.passes_baseline(user, node)));
-        let has_passed = self.update_batch(batch, |change, restarted| {
+        let passed_by_host = self.update_batch(batch, |change, restarted_at| {
             let Some(node) = membership::node_of(&states[change.host_index], &before) else {
                 return Ok(false);
             };
-            self.wait_for_node(change, node, restarted)?;
+            self.wait_for_node(change, node, restarted_at)?;
             let test_user = test_user.filter(|_| change.host_index == batch[0].host_index);
             test_user.map_or(Ok(false), |user| self.repeat_test_job(user, node))
         })?;
-        Ok(has_passed.contains(&true))
+        Ok(passed_by_host.contains(&true))
     }
 
-    /// Runs a test job before an update. One that already fails would say nothing about the update.
+    /// Whether a test job passes on `node` before an update. If it does not, a failure after the
+    /// update would say nothing about the update.
     fn passes_baseline(&self, user: &str, node: &Node) -> bool {
         node.accepts_jobs() && self.admin.run_test_job(user, &[node]) == TestResult::Passed
     }
 
-    /// Runs the test job after an update. Returns `false` if other jobs have taken the node.
+    /// Runs the test job after an update. Returns `true` if it has passed, and `false` if it could
+    /// not run because other jobs have taken the node. Any other result is an error.
     fn repeat_test_job(&self, user: &str, node: &Node) -> Result<bool, RemoteError> {
         let has_new_jobs = || -> Result<bool, RemoteError> {
             let nodes = self.admin.nodes()?;
@@ -134,18 +141,18 @@ impl Rollout<'_> {
         }
     }
 
-    /// Waits until a node is as healthy as it was `before` its agent `restarted`.
+    /// Waits until a node is as healthy as it was `before` its agent was restarted.
     fn wait_for_node(
         &self,
         change: &DaemonChange,
         before: &Node,
-        restarted: Instant,
+        restarted_at: Instant,
     ) -> Result<(), RemoteError> {
         if !before.is_up() {
             return Ok(());
         }
         poll(RECONNECT_TIMEOUT, || {
-            let elapsed_ms = restarted.elapsed().as_millis() as u64;
+            let elapsed_ms = restarted_at.elapsed().as_millis() as u64;
             let nodes = self.admin.nodes()?;
             let after = nodes.iter().find(|node| node.id == before.id);
             let after = after.ok_or_else(|| RemoteError("the node was removed".into()))?;
@@ -154,7 +161,8 @@ impl Rollout<'_> {
         })
     }
 
-    /// Updates daemons concurrently. Each must pass `verify`, which gets the time of its restart.
+    /// Updates daemons concurrently. Each must keep running and pass `verify`, or its update is
+    /// undone. `verify` receives the time of the daemon's restart.
     fn update_batch<R: Send>(
         &self,
         batch: &[&DaemonChange],
@@ -165,12 +173,12 @@ impl Rollout<'_> {
         self.deployment.on_changes(&action, batch, |change| {
             let run = |commands: &str| self.deployment.change(change.host_index, commands);
             let pid = run(&scripts::update(change))?;
-            let restarted = Instant::now();
+            let restarted_at = Instant::now();
             std::thread::sleep(STABLE_TIME);
             let check_stable = format!("check_stable {role} {}", shell::quote(pid.trim()));
             let verify_and_commit = || -> Result<R, RemoteError> {
                 run(&check_stable)?;
-                let value = verify(change, restarted)?;
+                let value = verify(change, restarted_at)?;
                 run(&format!("{check_stable}\ncommit_update {role}"))?;
                 Ok(value)
             };
@@ -187,8 +195,9 @@ impl Rollout<'_> {
     }
 }
 
-/// Starts the stopped coordinators, without which the cluster may have no leader. One that does not
-/// start is updated immediately. Returns the indices of the hosts on which that has happened.
+/// Starts the stopped coordinators, without which the cluster may have no leader. If a coordinator
+/// fails to start and has a planned update, that update is applied immediately. Returns the indices
+/// of the hosts that were updated in this way.
 pub(crate) fn start_coordinators(
     deployment: &Deployment<'_>,
     changes: &[&DaemonChange],

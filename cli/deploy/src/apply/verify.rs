@@ -9,7 +9,7 @@ use yard_present::text::count;
 /// The test job runs on at most this many nodes.
 const TEST_NODES_MAX: usize = 8;
 
-/// Runs a test job, and checks the managed pools. It creates no VM, because that would cost money.
+/// Runs a test job, and checks the managed pools. No VM is created, because that would cost money.
 pub(crate) fn verify(
     deployment: &Deployment<'_>,
     plan: &Plan,
@@ -57,7 +57,8 @@ pub(crate) fn verify(
     Ok(())
 }
 
-/// Nodes of one pool, preferably new ones. Busy nodes are used only if none is idle.
+/// Chooses idle nodes of one unmanaged pool, preferably new ones. If no node is idle, chooses only
+/// the least busy one.
 fn choose_test_nodes<'a>(view: &'a ClusterView, new_names: &[&str]) -> Vec<&'a Node> {
     let mut nodes: Vec<&Node> =
         view.nodes.iter().filter(|node| node.accepts_jobs() && !view.is_managed(node)).collect();

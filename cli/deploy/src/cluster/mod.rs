@@ -1,9 +1,9 @@
 //! Administers a running cluster with the `yard` program on a coordinator's host.
 //!
-//! Each script logs in with that coordinator's keys, into a directory that is deleted afterwards.
-//! So a deployment needs no earlier login, and leaves no credentials on the host.
+//! Each script logs in with that coordinator's keys, and stores the credentials in a temporary
+//! directory. So a deployment needs no earlier login, and leaves no credentials on the host.
 //!
-//! - `view` has the JSON that is read, and `test_job` runs a job.
+//! - `view` has the types of the JSON that `yard` prints, and `test_job` runs a test job.
 
 mod test_job;
 mod view;
@@ -30,12 +30,13 @@ impl<'a> Admin<'a> {
         Admin { connection }
     }
 
-    /// Runs commands that change the cluster, with the functions of `change.sh`.
+    /// Runs shell commands that change the cluster, after earlier changes on the host have
+    /// finished. The commands may call the functions of `host/change.sh`. Returns their stdout.
     pub(crate) fn change(&self, commands: &str) -> Result<String, RemoteError> {
         host::change(self.connection, &format!("{}{commands}", login_commands(None)))
     }
 
-    /// Runs a command that prints a token.
+    /// Runs `yard` with `arguments` that create a token, and returns the token.
     pub(crate) fn token(&self, arguments: &[&str]) -> Result<Zeroizing<String>, RemoteError> {
         let output = Zeroizing::new(self.query(&format!("yard {}", shell::join(arguments)))?);
         Ok(Zeroizing::new(output.trim().to_string()))
@@ -63,7 +64,7 @@ impl<'a> Admin<'a> {
         })
     }
 
-    /// Waits until there is a leader, and all coordinators have its log.
+    /// Waits until there is a leader, and all coordinators are reachable and have caught up.
     pub(crate) fn wait_until_healthy(&self, timeout: Duration) -> Result<Status, RemoteError> {
         poll(timeout, || {
             let status = self.status()?;
@@ -77,7 +78,8 @@ impl<'a> Admin<'a> {
         Ok(parse_json::<List<T>>(&output)?.items)
     }
 
-    /// Runs commands without waiting for other scripts, and returns their stdout.
+    /// Runs shell commands, and returns their stdout. Unlike [`Self::change`], does not wait for
+    /// other scripts on the host.
     pub(crate) fn query(&self, commands: &str) -> Result<String, RemoteError> {
         self.connection.query(&format!("set -e\n{}{commands}", login_commands(None)))
     }
@@ -97,7 +99,7 @@ pub(crate) fn poll<T>(
     }
 }
 
-/// Logs in as `user`, or else as the first administrator.
+/// The shell commands that log in as `user`, or else as the first administrator.
 fn login_commands(user: Option<&str>) -> String {
     let flag = user.map_or(String::new(), |user| shell::quote(&format!("--user={user}")));
     format!("{}log_in {flag}\n", include_str!("log_in.sh"))

@@ -10,7 +10,8 @@ const QUEUE_WAIT_SECONDS: &str = "10";
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum TestResult {
     Passed,
-    /// The job was refused or stayed queued, for this reason. That says nothing about its nodes.
+    /// The job was refused or stayed queued, or its result could not be read, for this reason.
+    /// That says nothing about its nodes.
     NotRun(String),
     /// The job has started and has not succeeded, for this reason.
     Failed(String),

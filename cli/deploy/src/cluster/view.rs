@@ -2,7 +2,8 @@
 
 use serde::Deserialize;
 
-/// How many log entries a healthy coordinator may be behind on a busy cluster.
+/// A coordinator that lags by this many log entries is unhealthy. A smaller lag is normal on a busy
+/// cluster.
 const LAG_ENTRIES_MAX: u64 = 100;
 
 /// The objects of a running cluster.
@@ -60,7 +61,8 @@ impl Status {
         self.members.iter().map(|coordinator| coordinator.address.as_str()).collect()
     }
 
-    /// Fails with a description unless there is a leader, and all coordinators have its log.
+    /// Fails with a description unless there is a leader, and all coordinators are reachable and
+    /// have caught up.
     pub(crate) fn check_healthy(&self) -> Result<(), String> {
         if self.leader.is_none() {
             return Err("the cluster has no leader".into());
@@ -144,7 +146,7 @@ pub(crate) struct ClusterPool {
 pub(crate) struct Service {
     pub(crate) name: String,
     pub(crate) service_kind: String,
-    /// The instance that is connected.
+    /// The active instance, if any.
     pub(crate) active: Option<serde::de::IgnoredAny>,
 }
 

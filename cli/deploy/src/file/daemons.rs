@@ -58,8 +58,8 @@ fn read_provider(reader: &mut Reader<'_>, section: &Field<'_>, cluster: &mut Clu
 
 fn read_table(reader: &mut Reader<'_>, field: &Field<'_>) -> toml::Table {
     let entries = reader.mapping(field, "the settings as YAML: `{ KEY: VALUE }`");
-    let set_entries = entries.iter().filter(|(_, entry)| !entry.node.is_null());
-    set_entries
+    let non_null_entries = entries.iter().filter(|(_, entry)| !entry.node.is_null());
+    non_null_entries
         .filter_map(|(key, entry)| Some((key.to_string(), read_value(reader, entry)?)))
         .collect()
 }
@@ -75,8 +75,8 @@ fn read_value(reader: &mut Reader<'_>, field: &Field<'_>) -> Option<toml::Value>
     })
 }
 
-/// Converts an unquoted scalar. It is a number only if that loses no digit, so that an id such as
-/// `012345678901` and a version such as `1.10` remain text.
+/// Converts an unquoted scalar to a number, a boolean or text. It becomes a number only if no digit
+/// is lost, so that an id such as `012345678901` and a version such as `1.10` remain text.
 fn infer_type(text: &str) -> toml::Value {
     let integer = text.parse::<i64>().ok().filter(|integer| integer.to_string() == text);
     let is_exact =

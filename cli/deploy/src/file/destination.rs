@@ -20,6 +20,7 @@ pub(super) fn parse(text: &str) -> Result<SshTarget, Mistake> {
         Some((user, address)) => (Some(parse_login(user)?), address),
         None => (None, text),
     };
+    // The colons of an IPv6 address start no port, unless the address is in brackets.
     let (host, port) = match address.rsplit_once(':') {
         Some((host, port)) if !host.contains(':') || host.ends_with(']') => (host, Some(port)),
         _ => (address, None),
@@ -89,8 +90,8 @@ pub(crate) fn with_brackets(host: &str) -> String {
     if host.contains(':') { format!("[{host}]") } else { host.into() }
 }
 
-/// Whether the text has only letters, digits and `punctuation`, and starts with none of the latter
-/// but `_`.
+/// Whether the text has only ASCII letters, digits and `punctuation`, starts with a letter, a digit
+/// or `_`, and has at most [`WORD_BYTES_MAX`] bytes.
 pub(super) fn is_word(text: &str, punctuation: &str) -> bool {
     let is_valid =
         |character: char| character.is_ascii_alphanumeric() || punctuation.contains(character);
@@ -99,7 +100,8 @@ pub(super) fn is_word(text: &str, punctuation: &str) -> bool {
         && text.chars().all(is_valid)
 }
 
-/// Expands each range of Slurm (`[01-04,7]`) or Ansible (`[01:04]`). Leading zeros are kept.
+/// Expands each range, written as in Slurm (`[01-04,7]`) or in Ansible (`[01:04]`). Leading zeros
+/// are kept.
 pub(super) fn expand_ranges(pattern: &str) -> Result<Vec<String>, Mistake> {
     if pattern.len() > PATTERN_BYTES_MAX {
         let predicate = format!("is longer than {PATTERN_BYTES_MAX} bytes");
@@ -139,8 +141,8 @@ fn expand_numbers(ranges: &str) -> Result<Vec<String>, Mistake> {
         let (first_text, last_text) = range.split_once(['-', ':']).unwrap_or((range, range));
         let first: u32 = first_text.parse().map_err(|_| invalid())?;
         let last: u32 = last_text.parse().map_err(|_| invalid())?;
-        let further_count = last.checked_sub(first).ok_or_else(invalid)?;
-        if further_count as usize >= HOSTS_MAX - numbers.len() {
+        let count_after_first = last.checked_sub(first).ok_or_else(invalid)?;
+        if count_after_first as usize >= HOSTS_MAX - numbers.len() {
             return Err(too_many_hosts());
         }
         let width = first_text.len();

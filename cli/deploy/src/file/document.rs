@@ -1,8 +1,9 @@
 //! Turns the bytes of a cluster file into a tree whose root is a mapping. A plain list becomes the
-//! value of `hosts`. A file that was passed by mistake gets one error, which names its kind.
+//! value of `hosts`. Another kind of file, such as a job file or an SSH key, causes a single error
+//! that names that kind.
 
 use super::host_line::{group_name, strip_comment};
-use super::reader::{Mistake, Reader};
+use super::reader::{Mistake, Reader, WHOLE_FILE};
 use yard_common::decode::find_look_alike;
 use yard_common::limits::JOB_FILE_BYTES_MAX;
 use yard_common::spec;
@@ -16,13 +17,13 @@ pub(super) const LIST_FIX: &str =
 pub(super) fn parse(reader: &mut Reader<'_>, bytes: &[u8]) -> Option<Node> {
     if bytes.len() > JOB_FILE_BYTES_MAX {
         let message = format!("the file is larger than {JOB_FILE_BYTES_MAX} bytes");
-        reader.error_at(0, Mistake::new(message, LIST_FIX));
+        reader.error_at(WHOLE_FILE, Mistake::new(message, LIST_FIX));
         return None;
     }
     let text = match tree::decode_document(bytes) {
         Ok(text) => text,
         Err(problems) => {
-            report_syntax_errors(reader, &problems, "");
+            report_syntax_errors(reader, &problems, /* text */ "");
             return None;
         }
     };
@@ -41,7 +42,7 @@ pub(super) fn parse(reader: &mut Reader<'_>, bytes: &[u8]) -> Option<Node> {
         return Some(hosts_mapping(root));
     }
     if let Some(mistake) = recognize_other_yaml(&root) {
-        reader.error_at(0, mistake);
+        reader.error_at(WHOLE_FILE, mistake);
         return None;
     }
     Some(root)
@@ -61,6 +62,8 @@ fn content_lines(text: &str) -> Vec<Line<'_>> {
     lines.filter(|line| !matches!(line.text, "" | "---" | "...")).collect()
 }
 
+/// Whether the lines need the YAML parser, because they have a mapping or are a JSON list. Other
+/// lines are read as a plain list, even if they start with dashes.
 fn is_yaml(lines: &[Line<'_>]) -> bool {
     let starts_with_json_list = lines.first().is_some_and(|line| {
         line.text.starts_with('[') && group_name(line.text).is_none() && !has_ipv6(line.text)
@@ -94,6 +97,8 @@ fn has_unquoted_range(line: &str) -> bool {
     })
 }
 
+/// A list with one item per line, without its bullet. The items count as quoted, so that a host
+/// named `null` remains text.
 fn plain_list(lines: &[Line<'_>]) -> Node {
     let items = lines.iter().map(|line| {
         let after_bullet = line.text.strip_prefix(['-', '*', '\u{2022}']);
@@ -101,19 +106,20 @@ fn plain_list(lines: &[Line<'_>]) -> Node {
         let value = Value::Scalar(text.unwrap_or(line.text).into(), Style::Quoted);
         Node { value, at: location(line.number) }
     });
-    Node { value: Value::List(items.collect()), at: location(0) }
+    Node { value: Value::List(items.collect()), at: location(WHOLE_FILE) }
 }
 
 fn hosts_mapping(hosts: Node) -> Node {
-    let key = Key { text: "hosts".into(), at: location(0) };
-    Node { value: Value::Map(vec![(key, hosts)]), at: location(0) }
+    let key = Key { text: "hosts".into(), at: location(WHOLE_FILE) };
+    Node { value: Value::Map(vec![(key, hosts)]), at: location(WHOLE_FILE) }
 }
 
 fn location(line: u32) -> Location {
     Location { line, column: 0, origin: Origin::File }
 }
 
-/// Recognizes text that is no cluster file, and whose words could be mistaken for hosts.
+/// Recognizes text that is not a cluster file, but whose words could be mistaken for hosts. Returns
+/// the line number and the error to report.
 fn recognize_other_text(text: &str, lines: &[Line<'_>]) -> Option<(u32, Mistake)> {
     let other_kind = |line: u32, kind: &str, fix: &str| {
         Some((line, Mistake::new(format!("this is {kind}, not a cluster file"), fix)))
@@ -165,6 +171,7 @@ fn is_ssh_setting(line: &str) -> bool {
     ["hostname", "user", "port", "identityfile", "proxyjump"].contains(&keyword.as_str())
 }
 
+/// Recognizes YAML that is not a cluster file: a job file or an Ansible inventory.
 fn recognize_other_yaml(root: &Node) -> Option<Mistake> {
     let has_any = |keys: &[&str]| keys.iter().any(|key| root.get(key).is_some());
     let Value::Map(entries) = &root.value else { return None };
@@ -181,6 +188,8 @@ fn recognize_other_yaml(root: &Node) -> Option<Mistake> {
     }
 }
 
+/// Reports the parser's problems. If the offending line of `text` shows a common mistake, such as
+/// an unquoted range, reports that mistake instead.
 fn report_syntax_errors(reader: &mut Reader<'_>, problems: &spec::Problems, text: &str) {
     for problem in problems.list() {
         let line_index = (problem.at.line as usize).checked_sub(1);

@@ -8,7 +8,8 @@ use super::{Host, Source, SshTarget, ssh_command};
 use std::net::IpAddr;
 use yard_common::spec::text::NodeName;
 
-/// The hosts of a line. Each has only its `ssh` settings, and perhaps a `name`.
+/// The hosts and the warnings of a line. Each host has only its `ssh` settings, and perhaps a
+/// `name`.
 #[derive(Debug, Default)]
 pub(super) struct HostLine {
     pub(super) hosts: Vec<Host>,
@@ -34,7 +35,8 @@ pub(super) fn parse(source: Source<'_>, line: &str) -> Result<HostLine, Mistake>
         split_words(line).into_iter().partition(|word| word.contains('='));
     let address_count = patterns.iter().filter(|word| word.parse::<IpAddr>().is_ok()).count();
     let name_count = patterns.iter().filter(|word| is_host_name(word)).count();
-    if address_count > 0 && name_count > 0 && !line.contains([',', ';']) {
+    let resembles_etc_hosts = address_count > 0 && name_count > 0 && !line.contains([',', ';']);
+    if resembles_etc_hosts {
         parsed = parse_etc_hosts_line(line, &patterns)?;
     } else {
         for pattern in patterns {
@@ -101,13 +103,16 @@ fn parse_etc_hosts_line(line: &str, words: &[&str]) -> Result<HostLine, Mistake>
     }
     let name = names.iter().find(|name| !name.contains('.')).or(names.first());
     let ssh = SshTarget { host: parse_host(address)?, ..SshTarget::default() };
-    let host =
-        Host { ssh, name: name.map(|name| to_node_name(name)).transpose()?, ..Host::default() };
+    let host = Host {
+        ssh,
+        name: name.map(|name| alias_to_node_name(name)).transpose()?,
+        ..Host::default()
+    };
     let message = "an address that is followed by names is read as one host, as in /etc/hosts";
     Ok(HostLine { hosts: vec![host], warnings: vec![Mistake::new(message, list_fix)] })
 }
 
-fn to_node_name(alias: &str) -> Result<String, Mistake> {
+fn alias_to_node_name(alias: &str) -> Result<String, Mistake> {
     parse_node_name(&alias.to_ascii_lowercase().replace('_', "-"))
 }
 
@@ -134,7 +139,7 @@ fn apply_variable(
         match key.replace("ansible_ssh_", "ansible_").as_str() {
             "ansible_host" => {
                 let alias = std::mem::replace(&mut host.ssh.host, parse_host(value)?);
-                host.name = Some(to_node_name(&alias)?);
+                host.name = Some(alias_to_node_name(&alias)?);
             }
             "ansible_user" => host.ssh.user = Some(parse_login(value)?),
             "ansible_port" | "port" => host.ssh.port = Some(parse_port(value)?),
@@ -152,7 +157,8 @@ fn apply_variable(
     Ok(())
 }
 
-/// In a machine file of MPICH or Horovod, `n1:8` means eight processes.
+/// A warning if the SSH port may be meant as a process count. In a machine file of MPICH or
+/// Horovod, `n1:8` means eight processes.
 fn process_count_warning(target: &SshTarget) -> Option<Mistake> {
     let port = target.port.filter(|port| *port < 22 || (*port <= 256 && port % 8 == 0))?;
     let fix = "if it is the process count of an MPI machine file, remove it";

@@ -4,7 +4,7 @@ use super::destination::{self, parse_host, with_brackets};
 use super::document::LIST_FIX;
 use super::host_line::{self, parse_node_name, strip_comment};
 use super::limits::HOSTS_MAX;
-use super::reader::{Field, Mistake, Reader};
+use super::reader::{Field, Mistake, Reader, WHOLE_FILE};
 use super::{Host, Role, SshTarget, ssh};
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::limits::LABELS_MAX;
@@ -39,15 +39,15 @@ pub(super) fn read(reader: &mut Reader<'_>, root: &Field<'_>, defaults: &SshTarg
         }
     }
     if hosts.is_empty() && reader.error_count() == earlier_error_count {
-        let line = section.map_or(0, |section| section.line);
+        let line = section.map_or(WHOLE_FILE, |section| section.line);
         reader.error_at(line, Mistake::new("the file lists no hosts", LIST_FIX));
     }
-    assign_labels(&mut hosts);
+    assign_display_names(&mut hosts);
     check_duplicates(reader, &hosts, &entries);
     hosts
 }
 
-/// Reads a value that names hosts, in any format of a plain list.
+/// Reads the hosts of a text value. Each of its lines may have any format that `host_line` parses.
 pub(super) fn read_text(reader: &mut Reader<'_>, field: &Field<'_>) -> Vec<Host> {
     let Some(text) = reader.text(field) else { return Vec::new() };
     if text.trim().is_empty() {
@@ -166,7 +166,8 @@ fn port_of(host: &Host) -> u16 {
     host.ssh.port.unwrap_or(22)
 }
 
-fn assign_labels(hosts: &mut [Host]) {
+/// Sets each host's `label`, by which messages name it. The node's `labels` are unrelated.
+fn assign_display_names(hosts: &mut [Host]) {
     let mut ports: BTreeMap<String, BTreeSet<u16>> = BTreeMap::new();
     for host in hosts.iter() {
         ports.entry(host.ssh.host.clone()).or_default().insert(port_of(host));
@@ -182,7 +183,8 @@ fn assign_labels(hosts: &mut [Host]) {
     }
 }
 
-/// `entries` has the entry of each host.
+/// Reports each host that has the SSH destination, the `label` or the `address` of an earlier one.
+/// `entries[i]` is the entry of the file that defines `hosts[i]`.
 fn check_duplicates(reader: &mut Reader<'_>, hosts: &[Host], entries: &[Field<'_>]) {
     let mut target_lines = BTreeMap::new();
     let mut label_lines = BTreeMap::new();

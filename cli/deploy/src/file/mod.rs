@@ -47,7 +47,7 @@ pub struct ParsedFile {
     pub warnings: Vec<Problem>,
 }
 
-/// Where a cluster file is stored, which its relative paths depend on.
+/// The location of a cluster file, and the means to resolve and check the local paths in it.
 #[derive(Clone, Copy)]
 pub struct Source<'a> {
     /// The file's path, as messages show it. Its stem is the default name of the cluster.
@@ -76,8 +76,9 @@ pub fn read(path: &Path, mode: Mode) -> Result<ParsedFile, Vec<Problem>> {
     let absolute_path = std::path::absolute(path).map_err(read_error)?;
     let directory = absolute_path.parent().unwrap_or(&absolute_path);
     let home = std::env::home_dir();
-    // A missing key or program must not keep a user from deleting VMs that cost money.
-    let check_file = |path: &Path| if mode == Mode::Apply { check_file(path) } else { Ok(()) };
+    // Only `Mode::Apply` checks the local files. A missing key or program must not keep a user from
+    // deleting VMs that cost money.
+    let check_file = |path: &Path| if mode == Mode::Apply { check_readable(path) } else { Ok(()) };
     parse(&bytes, Source { path, directory, home: home.as_deref(), check_file: &check_file })
 }
 
@@ -155,7 +156,7 @@ fn default_name(path: &Path) -> String {
     if name.is_empty() { "cluster".into() } else { name }
 }
 
-fn check_file(path: &Path) -> io::Result<()> {
+fn check_readable(path: &Path) -> io::Result<()> {
     let metadata = std::fs::metadata(path)?;
     if metadata.is_dir() {
         return Err(io::ErrorKind::IsADirectory.into());

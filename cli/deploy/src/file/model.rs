@@ -6,7 +6,7 @@ use std::path::PathBuf;
 /// A validated cluster file.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ClusterFile {
-    /// The name of the context that the user is logged in to.
+    /// The cluster's name. The user's context gets this name, unless it is taken.
     pub name: String,
     /// At least one host, in the order of the file.
     pub hosts: Vec<Host>,
@@ -24,7 +24,8 @@ pub struct ClusterFile {
     pub programs: Vec<PathBuf>,
     /// The settings of each daemon for which the file has a section.
     pub daemons: BTreeMap<Role, DaemonSettings>,
-    /// The name of the provider's service, which pools refer to. By default, that of its driver.
+    /// The name of the provider's service, which pools refer to. By default, it is named after its
+    /// driver.
     pub provider_name: String,
     /// Whether only root and the provider may reach the metadata service of the provider's host.
     pub restrict_metadata: bool,
@@ -65,8 +66,8 @@ impl Role {
 /// A machine that is reached by SSH.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct Host {
-    /// How messages name the host: its `name`, or else its SSH host, with the port if another host
-    /// differs only in that. Labels are unique.
+    /// The unique name by which messages refer to the host: its `name`, or else its SSH host. The
+    /// port is appended to an SSH host that the file lists with several ports.
     pub label: String,
     /// How to connect, including the defaults of the file's `ssh` section.
     pub ssh: SshTarget,

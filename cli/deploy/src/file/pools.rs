@@ -8,7 +8,7 @@ use super::{ClusterFile, Pool};
 use std::collections::BTreeSet;
 use yard_common::spec::tree::{Style, Value};
 
-/// The flags without a value, each with the flag that `false` stands for.
+/// The flags without a value. Each is paired with the flag to pass if its key is `false`, if any.
 const SWITCHES: [(&str, Option<&str>); 9] = [
     ("spot", Some("dedicated")),
     ("reserved", Some("dedicated")),
@@ -22,7 +22,7 @@ const SWITCHES: [(&str, Option<&str>); 9] = [
 ];
 /// The flags that are repeated for each value. The others take values separated by commas.
 const REPEATABLE_FLAGS: [&str; 4] = ["price", "fallback-price", "resources", "setup-env"];
-/// The flags that all commands have, and that are no settings of a pool.
+/// The flags that all commands have, and that are not settings of a pool.
 const GLOBAL_FLAGS: [&str; 4] = ["help", "output", "context", "address"];
 
 pub(super) fn read(reader: &mut Reader<'_>, root: &Field<'_>, cluster: &mut ClusterFile) {
@@ -50,11 +50,15 @@ fn read_flags(reader: &mut Reader<'_>, pool: &Field<'_>) -> Vec<String> {
             flags.extend(read_flag(reader, &flag, &field));
         }
     }
-    // `spot: false` selects on-demand VMs only if no other key selects a kind of VM.
+    // `spot: false` and `reserved: false` each add `--dedicated`. Keep at most one, and none if
+    // `--spot` or `--reserved` is set. The exception is a pool that also has the key `dedicated`:
+    // its conflicting flags are kept, so that the command's parser reports them.
     let is_dedicated_implied = !seen_flags.contains("dedicated");
-    let mut has_kind = flags.iter().any(|flag| flag == "--spot" || flag == "--reserved");
-    if is_dedicated_implied || !has_kind {
-        flags.retain(|flag| flag != "--dedicated" || !std::mem::replace(&mut has_kind, true));
+    let mut has_capacity_flag = flags.iter().any(|flag| flag == "--spot" || flag == "--reserved");
+    if is_dedicated_implied || !has_capacity_flag {
+        flags.retain(|flag| {
+            flag != "--dedicated" || !std::mem::replace(&mut has_capacity_flag, true)
+        });
     }
     flags
 }

@@ -12,6 +12,9 @@ use yard_common::spec::closest_match;
 use yard_common::spec::problem::escaped_excerpt;
 use yard_common::spec::tree::{Node, Value};
 
+/// The line number of a problem that concerns the whole file. Real lines are numbered from 1.
+pub(super) const WHOLE_FILE: u32 = 0;
+
 /// What is wrong with a value, without its position in the file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Mistake {
@@ -24,7 +27,8 @@ impl Mistake {
         Mistake { message: message.into(), fix: fix.into() }
     }
 
-    /// A mistake whose message starts with the value.
+    /// A mistake whose message is the quoted value, followed by a `predicate` such as "is not a
+    /// port".
     pub(super) fn in_value(value: &str, predicate: &str, fix: impl Into<String>) -> Mistake {
         Mistake::new(format!("`{}` {predicate}", escaped_excerpt(value)), fix)
     }
@@ -34,14 +38,15 @@ impl Mistake {
 #[derive(Clone, Debug)]
 pub(super) struct Field<'a> {
     pub(super) node: &'a Node,
-    /// The keys that lead to the value, such as `hosts.port`. The line identifies a list's item.
+    /// The keys that lead to the value, such as `hosts.port`. The path has no list indices, since
+    /// `line` identifies the item.
     pub(super) path: String,
     pub(super) line: u32,
 }
 
 impl<'a> Field<'a> {
     pub(super) fn root(node: &'a Node) -> Field<'a> {
-        Field { node, path: String::new(), line: 0 }
+        Field { node, path: String::new(), line: WHOLE_FILE }
     }
 
     /// The entries of a mapping, including those without a value.
@@ -73,7 +78,8 @@ impl<'a> Field<'a> {
     }
 }
 
-/// The problems of one file. A method that returns `None` has reported an error.
+/// Reads the values of one file, and collects its problems. A method that returns `None` has
+/// reported an error.
 pub(super) struct Reader<'a> {
     pub(super) source: Source<'a>,
     problems: Vec<(u32, Problem)>,
@@ -92,7 +98,7 @@ impl<'a> Reader<'a> {
 
     /// The errors and warnings, in line order.
     pub(super) fn into_problems(mut self) -> Vec<Problem> {
-        let file = self.position(0);
+        let file = self.position(WHOLE_FILE);
         self.problems.sort_by_key(|(line, _)| *line);
         let mut problems: Vec<_> = self.problems.into_iter().map(|(_, problem)| problem).collect();
         let fix = "fix the problems above, and run the command again";
@@ -108,7 +114,7 @@ impl<'a> Reader<'a> {
         problems
     }
 
-    /// Reports an error on a line, or in the whole file if `line` is 0.
+    /// Reports an error on a line, which may be [`WHOLE_FILE`].
     pub(super) fn error_at(&mut self, line: u32, mistake: Mistake) {
         self.error_count += 1;
         if self.error_count <= PROBLEMS_MAX {
@@ -135,6 +141,7 @@ impl<'a> Reader<'a> {
         }
     }
 
+    /// Returns the value of `result`, or reports its mistake as an error of `field`.
     pub(super) fn accept<T>(&mut self, field: &Field<'_>, result: Result<T, Mistake>) -> Option<T> {
         result.map_err(|mistake| self.error(field, mistake)).ok()
     }
@@ -235,7 +242,7 @@ impl<'a> Reader<'a> {
 
     fn position(&self, line: u32) -> String {
         let file = self.source.path.display();
-        if line == 0 { file.to_string() } else { format!("{file}:{line}") }
+        if line == WHOLE_FILE { file.to_string() } else { format!("{file}:{line}") }
     }
 }
 

@@ -6,16 +6,18 @@ use super::{ClusterFile, Host, Role, hosts};
 use yard_common::spec::closest_match;
 use yard_common::spec::tree::Value;
 
-/// The valid numbers of coordinators. An even number tolerates no more failures than one fewer.
+/// The valid numbers of coordinators. An even number tolerates no more failures than the odd number
+/// below it.
 const COORDINATOR_COUNTS: [usize; 3] = [1, 3, 5];
 const COUNT_FIX: &str = "use 1, 3 or 5 coordinators; 3 tolerate the failure of one, and 5 of two";
 
-/// Checks the rules. `cluster` has at least one host.
+/// Checks the rules, applies the key `coordinators`, and sets the portal's default URL. `cluster`
+/// has at least one host.
 pub(super) fn apply(reader: &mut Reader<'_>, root: &Field<'_>, cluster: &mut ClusterFile) {
     let Some(hosts_field) = root.get("hosts") else { return };
-    let role_count = hosts_with(cluster, Role::Coordinator).len();
-    if role_count > 0 && !COORDINATOR_COUNTS.contains(&role_count) {
-        let message = format!("{role_count} hosts have the role `coordinator`");
+    let coordinator_host_count = hosts_with(cluster, Role::Coordinator).len();
+    if coordinator_host_count > 0 && !COORDINATOR_COUNTS.contains(&coordinator_host_count) {
+        let message = format!("{coordinator_host_count} hosts have the role `coordinator`");
         reader.error(&hosts_field, Mistake::new(message, COUNT_FIX));
     }
     if let Some(field) = root.get("coordinators") {
@@ -23,7 +25,7 @@ pub(super) fn apply(reader: &mut Reader<'_>, root: &Field<'_>, cluster: &mut Clu
             Value::Scalar(text, _) if text.parse::<f64>().is_ok());
         if is_count {
             let count = reader.parsed(&field, |text| parse_coordinator_count(text, cluster));
-            cluster.coordinator_count = count.filter(|_| role_count == 0);
+            cluster.coordinator_count = count.filter(|_| coordinator_host_count == 0);
         } else {
             assign_coordinators(reader, &field, cluster);
         }
@@ -47,7 +49,7 @@ pub(super) fn apply(reader: &mut Reader<'_>, root: &Field<'_>, cluster: &mut Clu
         reader.warn(&hosts_field, Mistake::new(message, "add `agent` to the `roles` of a host"));
     }
     check_pool_providers(reader, root, cluster);
-    default_portal_url(reader, &hosts_field, cluster);
+    set_default_portal_url(reader, &hosts_field, cluster);
 }
 
 fn hosts_with(cluster: &ClusterFile, role: Role) -> Vec<&Host> {
@@ -57,9 +59,10 @@ fn hosts_with(cluster: &ClusterFile, role: Role) -> Vec<&Host> {
 fn parse_coordinator_count(text: &str, cluster: &ClusterFile) -> Result<usize, Mistake> {
     let count = text.parse().ok().filter(|count| COORDINATOR_COUNTS.contains(count));
     let count = count.ok_or_else(|| Mistake::in_value(text, "is not a valid number", COUNT_FIX))?;
-    let role_count = hosts_with(cluster, Role::Coordinator).len();
-    if role_count > 0 && role_count != count {
-        let predicate = format!("differs from the number of hosts with that role, {role_count}");
+    let coordinator_host_count = hosts_with(cluster, Role::Coordinator).len();
+    if coordinator_host_count > 0 && coordinator_host_count != count {
+        let predicate =
+            format!("differs from the number of hosts with that role, {coordinator_host_count}");
         return Err(Mistake::in_value(text, &predicate, "remove `coordinators`"));
     }
     if count > cluster.hosts.len() {
@@ -69,7 +72,7 @@ fn parse_coordinator_count(text: &str, cluster: &ClusterFile) -> Result<usize, M
     Ok(count)
 }
 
-/// Gives the role to the hosts that `coordinators` lists.
+/// Gives the role `coordinator` to the hosts that the key `coordinators` lists.
 fn assign_coordinators(reader: &mut Reader<'_>, field: &Field<'_>, cluster: &mut ClusterFile) {
     let earlier_error_count = reader.error_count();
     let mut indices = Vec::new();
@@ -86,9 +89,11 @@ fn assign_coordinators(reader: &mut Reader<'_>, field: &Field<'_>, cluster: &mut
     }
     indices.sort_unstable();
     indices.dedup();
-    let role_count = hosts_with(cluster, Role::Coordinator).len();
+    let coordinator_host_count = hosts_with(cluster, Role::Coordinator).len();
     let has_role = |index: &usize| cluster.hosts[*index].roles.contains(&Role::Coordinator);
-    if role_count > 0 && (role_count != indices.len() || !indices.iter().all(has_role)) {
+    if coordinator_host_count > 0
+        && (coordinator_host_count != indices.len() || !indices.iter().all(has_role))
+    {
         let message = "the list differs from the hosts that have the role `coordinator`";
         reader.error(field, Mistake::new(message, "remove `coordinators`"));
     } else if !COORDINATOR_COUNTS.contains(&indices.len()) {
@@ -100,12 +105,14 @@ fn assign_coordinators(reader: &mut Reader<'_>, field: &Field<'_>, cluster: &mut
     }
 }
 
-/// The index of the one host that has the name or the SSH host of `reference`.
+/// The index of the one host that `reference` names, by its `label` or its SSH host. If `reference`
+/// has a port, the port must match too.
 fn find_host(hosts: &[Host], reference: &Host) -> Result<usize, Mistake> {
     let name = &reference.ssh.host;
     let is_match = |host: &Host| {
-        let has_port = reference.ssh.port.is_none_or(|port| host.ssh.port.unwrap_or(22) == port);
-        (host.label == *name || host.ssh.host == *name) && has_port
+        let is_port_match =
+            reference.ssh.port.is_none_or(|port| host.ssh.port.unwrap_or(22) == port);
+        (host.label == *name || host.ssh.host == *name) && is_port_match
     };
     let mut indices = (0..hosts.len()).filter(|index| is_match(&hosts[*index]));
     match (indices.next(), indices.next()) {
@@ -123,7 +130,8 @@ fn find_host(hosts: &[Host], reference: &Host) -> Result<usize, Mistake> {
     }
 }
 
-/// Another provider is only a warning, because the cluster may have one that the file lacks.
+/// Warns about each pool whose provider is not the one of this file. That is not an error, because
+/// the cluster may have a provider that the file lacks.
 fn check_pool_providers(reader: &mut Reader<'_>, root: &Field<'_>, cluster: &ClusterFile) {
     let pools = root.get("pools").map(|section| section.entries()).unwrap_or_default();
     for field in pools.iter().filter_map(|(_, pool)| pool.get("provider")) {
@@ -141,7 +149,11 @@ fn check_pool_providers(reader: &mut Reader<'_>, root: &Field<'_>, cluster: &Clu
 }
 
 /// Sets `portal.config.url`, which the portal requires, if the file does not.
-fn default_portal_url(reader: &mut Reader<'_>, hosts_field: &Field<'_>, cluster: &mut ClusterFile) {
+fn set_default_portal_url(
+    reader: &mut Reader<'_>,
+    hosts_field: &Field<'_>,
+    cluster: &mut ClusterFile,
+) {
     if cluster.daemons.get(&Role::Portal).is_some_and(|portal| portal.config.contains_key("url")) {
         return;
     }

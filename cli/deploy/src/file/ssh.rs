@@ -33,7 +33,7 @@ pub(super) fn read_settings(reader: &mut Reader<'_>, mapping: &Field<'_>) -> Ssh
     }
 }
 
-/// Parses `KEY=VALUE` or `KEY VALUE`, and returns the former.
+/// Parses `KEY=VALUE` or `KEY VALUE`, and returns it as `KEY=VALUE`.
 pub(super) fn parse_option(text: &str) -> Result<String, Mistake> {
     let (key, value) = text.trim().split_once(['=', ' ']).unwrap_or((text, ""));
     let value = value.trim_start_matches(['=', ' ']);
@@ -61,7 +61,8 @@ pub(super) fn with_defaults(target: SshTarget, defaults: &SshTarget) -> SshTarge
     }
 }
 
-/// Checks that a destination does not contradict the settings next to it.
+/// Checks that a destination such as `ann@a:22` does not contradict the `settings` that are given
+/// with it, as keys of its entry or as flags of its `ssh` command.
 pub(super) fn check_no_conflict(target: &SshTarget, settings: &SshTarget) -> Result<(), Mistake> {
     check_same("user", target.user.as_ref(), settings.user.as_ref())?;
     check_same("port", target.port, settings.port)?;

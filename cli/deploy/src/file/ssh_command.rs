@@ -7,7 +7,7 @@ use yard_common::spec::split_shell_words;
 
 /// The flags with a value. `-L`, `-R` and `-D` forward ports, and are ignored.
 const VALUE_FLAGS: &str = "pilJFoLRD";
-/// The flags without a value that only concern an interactive session.
+/// The flags without a value. They only concern an interactive session, and are ignored.
 const SESSION_FLAGS: &str = "AaCNqTtvXxY";
 
 /// Parses the text after `ssh`. As in OpenSSH, flags may follow the destination.

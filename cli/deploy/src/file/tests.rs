@@ -1,4 +1,4 @@
-//! Whole cluster files, as people save them, with their results.
+//! Tests that parse whole cluster files, in the forms in which users write them.
 
 use super::*;
 use crate::Severity;
@@ -35,6 +35,7 @@ fn errors(text: &str) -> Vec<String> {
         .collect()
 }
 
+/// Asserts that the file of each case has exactly one error, which contains the expected text.
 fn assert_single_errors(cases: &[(&str, &str)]) {
     let failures = cases.iter().filter_map(|(text, expected)| {
         let errors = errors(text);
@@ -124,7 +125,7 @@ fn ignored_and_ambiguous_parts_get_one_warning() {
 }
 
 #[test]
-fn other_kinds_of_files_are_named() {
+fn empty_files_and_other_kinds_of_files_get_one_specific_error() {
     assert_single_errors(&[
         ("", "0: the file lists no hosts"),
         ("# a\n\n", "0: the file lists no hosts"),
@@ -330,7 +331,7 @@ fn the_examples_of_the_reference_page_are_valid() {
 }
 
 #[test]
-fn local_paths_start_at_the_directory_of_the_file() {
+fn local_paths_are_relative_to_the_file_and_not_checked_for_destroy() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("lab.yaml");
     assert!(

@@ -72,7 +72,9 @@ fn find_conflict(earlier: &User, user: &User) -> Option<Mistake> {
         return Some(Mistake::in_value(&user.name, "is listed twice", "list each user once"));
     }
     let (earlier_uid, uid) = earlier.uid.zip(user.uid)?;
-    ((earlier_uid == uid) != (earlier.account == user.account)).then(|| {
+    let has_same_uid = earlier_uid == uid;
+    let has_same_account = earlier.account == user.account;
+    (has_same_uid != has_same_account).then(|| {
         let message = format!(
             "the account `{}` with UID {uid} conflicts with `{}` with UID {earlier_uid}",
             user.account, earlier.account
