@@ -6,12 +6,12 @@ use std::ops::{Range, RangeInclusive};
 
 /// The longest name that `useradd` accepts.
 pub const LOGIN_BYTES_MAX: usize = 32;
-/// The range of derived UIDs. Neither distributions nor systemd allocate from it, and it fits an
-/// `i32`.
+/// The range of [`uid_from_digest`]. Neither Linux distributions nor systemd allocate UIDs from
+/// this range, and it fits an `i32`.
 const DERIVED_UIDS: Range<u32> = 0x7000_0000..0x7ffe_0000;
 /// Lower UIDs belong to system accounts.
 const UID_MIN: u32 = 1_000;
-/// The owner of a node's public cache, `nobody`, and the invalid 16-bit UID.
+/// 65533 owns a node's public cache, 65534 is `nobody`, and 65535 is the invalid 16-bit UID.
 const SPECIAL_UIDS: RangeInclusive<u32> = 65_533..=65_535;
 
 /// Whether the UID is reserved for the system, for the owner of the node's public cache or for

@@ -60,8 +60,17 @@ fn measure_flush_rate(directory: &Path, record_bytes: usize, should_preallocate:
     f64::from(flush_count) / started_at.elapsed().as_secs_f64()
 }
 
-/// Measures proposals per second, and their median and 99th percentile latency in milliseconds.
-async fn measure_proposals(handle: &RaftHandle, client_count: usize) -> (f64, f64, f64) {
+/// The throughput and latency of proposals in one measurement.
+struct ProposalMeasurement {
+    proposals_per_second: f64,
+    /// The median latency.
+    p50_ms: f64,
+    /// The 99th percentile of the latency.
+    p99_ms: f64,
+}
+
+/// Measures `client_count` concurrent clients, each of which proposes one command at a time.
+async fn measure_proposals(handle: &RaftHandle, client_count: usize) -> ProposalMeasurement {
     let started_at = Instant::now();
     let mut client_tasks = tokio::task::JoinSet::new();
     for client_index in 0..client_count {
@@ -91,11 +100,11 @@ async fn measure_proposals(handle: &RaftHandle, client_count: usize) -> (f64, f6
     all_latencies_ms.sort_by(f64::total_cmp);
     let latency_at_quantile =
         |quantile: f64| all_latencies_ms[((all_latencies_ms.len() - 1) as f64 * quantile) as usize];
-    (
-        all_latencies_ms.len() as f64 / elapsed_seconds,
-        latency_at_quantile(0.5),
-        latency_at_quantile(0.99),
-    )
+    ProposalMeasurement {
+        proposals_per_second: all_latencies_ms.len() as f64 / elapsed_seconds,
+        p50_ms: latency_at_quantile(0.5),
+        p99_ms: latency_at_quantile(0.99),
+    }
 }
 
 async fn run_benchmarks(directory: &Path) {
@@ -125,7 +134,8 @@ async fn run_benchmarks(directory: &Path) {
     // The outer result reports a failure to propose, and the inner one a rejection.
     init_result.expect("the only coordinator becomes the leader").expect("the cluster is new");
     for client_count in [1, 4, 16, 64, 256] {
-        let (proposals_per_second, p50_ms, p99_ms) = measure_proposals(&handle, client_count).await;
+        let ProposalMeasurement { proposals_per_second, p50_ms, p99_ms } =
+            measure_proposals(&handle, client_count).await;
         println!("proposals_{client_count} {proposals_per_second:.0} 1/s");
         println!("proposals_{client_count}_p50 {p50_ms:.3} ms");
         println!("proposals_{client_count}_p99 {p99_ms:.3} ms");

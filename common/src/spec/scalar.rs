@@ -273,6 +273,8 @@ pub(crate) fn parse_integer(text: &str, min: i64, max: i64) -> Result<i64, Issue
     Err(issue.with_suggestion(Some(nearest_bound.to_string())))
 }
 
+/// Parses an amount of memory or CPUs. `example` is a valid amount, which the fix shows if there is
+/// no more specific advice.
 fn parse_amount<T: FromStr<Err = AmountError>>(text: &str, example: &str) -> Result<T, Issue> {
     let text = &*without_exponent(text);
     text.parse().map_err(|error: AmountError| {

@@ -6,8 +6,8 @@ use super::JobSpec;
 /// The beginning of the stored name of an entry from above the working directory.
 const PARENT_ENTRY_PREFIX: &str = "_up";
 
-/// The working directory in which all tasks of a job run, if it has several tasks and the directory
-/// is the user's own. `None` for a job in an image, since only a node knows whether the directory
+/// The working directory that all tasks of a job share, if the job has several tasks and an
+/// absolute `workdir`. `None` for a job in an image, since only a node knows whether the directory
 /// is part of the image.
 #[must_use]
 pub fn shared_workdir(spec: &JobSpec) -> Option<&str> {
@@ -18,14 +18,15 @@ pub fn shared_workdir(spec: &JobSpec) -> Option<&str> {
     is_shared.then_some(workdir)
 }
 
-/// The prefix that an entry gets among the undeclared files, if the job wrote it `levels`
+/// The prefix of the stored name of an undeclared file or directory that the job wrote `levels`
 /// directories above its working directory: `../results` is stored as `_up1_results`.
 #[must_use]
 pub fn parent_entry_prefix(levels: usize) -> String {
     format!("{PARENT_ENTRY_PREFIX}{levels}_")
 }
 
-/// The path that a job wrote, for a stored name that has a [`parent_entry_prefix`].
+/// Converts a stored name back to the path that the job wrote: `_up1_results` gives `../results`.
+/// `None` if the name does not start with a [`parent_entry_prefix`].
 #[must_use]
 pub fn parent_entry_path(stored_name: &str) -> Option<String> {
     let (levels, name) = stored_name.strip_prefix(PARENT_ENTRY_PREFIX)?.split_once('_')?;
@@ -38,7 +39,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_several_tasks_in_a_directory_of_the_user_share_it() {
+    fn only_an_absolute_workdir_of_several_tasks_without_an_image_is_shared() {
         for (fields, expected) in [
             ("workdir: /w\nsweep: {a: [1, 2]}", Some("/w")),
             ("workdir: /w\ncode: .\nsearch: {a: [1, 2], metric: m, goal: min}", Some("/w")),

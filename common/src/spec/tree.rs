@@ -249,17 +249,16 @@ fn parse_yaml_about(
 pub(crate) fn decode_text<'a>(bytes: &'a [u8], problems: &mut Problems) -> Option<Cow<'a, str>> {
     let mut report = |code, (line, column), message: String, fix: &str| {
         let location = Location { line, column, origin: Origin::File };
-        problems.push(issue_to_problem(
-            Issue::new(code, message, fix),
-            location,
-            String::new(),
-            String::new(),
-        ));
+        let issue = Issue::new(code, message, fix);
+        let no_field = String::new();
+        let no_value = String::new();
+        problems.push(issue_to_problem(issue, location, no_field, no_value));
     };
     if bytes.len() > JOB_FILE_BYTES_MAX {
         let message =
             format!("the file has {} bytes, and the limit is {JOB_FILE_BYTES_MAX}", bytes.len());
-        report(ErrorCode::FileTooLarge, (0, 0), message, "move the data into separate files");
+        let whole_file = (Location::WHOLE_FILE.line, Location::WHOLE_FILE.column);
+        report(ErrorCode::FileTooLarge, whole_file, message, "move the data into separate files");
         return None;
     }
     let text = match crate::decode::to_text(bytes) {
@@ -522,7 +521,7 @@ impl TreeBuilder<'_> {
 /// YAML splits `{lr: uniform(0, 1)}` at the comma, into `lr: uniform(0` and the key `1)` without a
 /// value. If `key` continues the last entry in this way, appends it there and returns true.
 fn join_split_call(entries: &mut [(Key, Node)], key: &Key, node: &Node) -> bool {
-    /// Limits the time that is spent on each key.
+    /// A longer value is not treated as a call, which limits the time that is spent on each key.
     const CALL_BYTES_MAX: usize = 1_024;
 
     let Some((_, Node { value: Value::Scalar(call, Style::Plain), at })) = entries.last_mut()

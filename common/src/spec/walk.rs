@@ -203,7 +203,8 @@ pub(crate) struct Walk<'a> {
     /// Whether the job was already accepted and stored. Rules that were added since then must not
     /// make it unreadable.
     pub(crate) is_stored_job: bool,
-    /// Whether the job is in its canonical form, where quotes do not make a parameter a string.
+    /// Whether the job is in its canonical form, the JSON that `JobSpec::to_json` writes. There, a
+    /// parameter's list of quoted values is untyped text. In a job file, such values are strings.
     pub(crate) is_canonical: bool,
     features: &'a Features,
     path: Vec<PathSegment>,

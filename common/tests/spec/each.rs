@@ -40,7 +40,7 @@ fn capitalized_booleans_are_typed_but_keep_their_text() {
 }
 
 #[test]
-fn a_json_string_that_changes_its_type_causes_a_note() {
+fn a_json_string_that_becomes_a_number_or_boolean_causes_a_note() {
     let notes = |text: &str| draft_with_rows(None, "p.json", text.as_bytes()).notes().concat();
     let note = notes(r#"[{"s":"10","t":"true"}]"#);
     assert!(note.contains("\"10\" in line 1") && note.contains("YARD_PARAM_S"), "{note}");

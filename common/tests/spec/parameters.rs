@@ -8,7 +8,8 @@ fn search_yaml(fields: &str) -> String {
     format!("command: a\nsearch: {{metric: loss, goal: min, samples: 1, {fields}}}\n")
 }
 
-/// Parses a job, and checks that its stored and its printed form mean the same.
+/// Parses a valid job. Also checks that its stored JSON gives the same job, that its resolved YAML
+/// gives the same parameters, and that its JSON for agents is valid.
 fn parse(yaml: &str) -> JobSpec {
     let draft = Draft::read(yaml.as_bytes(), None);
     let spec = draft.validate(&Features::all()).unwrap_or_else(|error| panic!("{yaml}{error}"));
@@ -152,7 +153,7 @@ fn a_text_with_an_ellipsis_is_one_value_of_a_sweep() {
 }
 
 #[test]
-fn an_ambiguous_or_mistyped_space_is_rejected_with_its_translation() {
+fn an_ambiguous_or_mistyped_search_space_is_rejected_with_a_fix() {
     for (fields, expected_fix) in [
         ("x: randint(1, 5)", "int 1..5 to include 5, or int 1..4"),
         ("x: {distribution: log_uniform, min: -9.21034, max: 0}", "log 1.000e-4..1.000e0"),

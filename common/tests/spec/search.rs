@@ -61,7 +61,7 @@ fn each_mistake_causes_one_problem_with_its_fix() {
 }
 
 #[test]
-fn a_batch_without_output_has_the_output_results() {
+fn a_batch_without_an_output_path_gets_an_output_named_results() {
     let output_names = |yaml: &str| -> Vec<String> {
         let spec = JobSpec::from_yaml(yaml).unwrap();
         assert_eq!(JobSpec::from_json(&spec.to_json()).unwrap(), spec);

@@ -16,8 +16,8 @@ pub const BATCH_BYTES_MAX: usize = 1 << 20;
 pub const BATCHES_IN_FLIGHT_MAX: usize = 2;
 /// Reads waiting for a confirmation of leadership. Further callers get an `Overloaded` error.
 pub const READS_WAITING_MAX: usize = 65_536;
-/// Size of the file that reserves space for the log on a full disk. Once the reserve is used up,
-/// the member accepts no more entries.
+/// Default size of the file that reserves space for the log on a full disk. Once the reserve is
+/// used up, the member accepts no more entries.
 pub const LOG_RESERVE_BYTES: u64 = 16 << 20;
 /// Log growth that triggers a snapshot. If the last snapshot is larger, its size is the threshold.
 pub const SNAPSHOT_TRIGGER_LOG_BYTES: u64 = 64 << 20;

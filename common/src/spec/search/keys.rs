@@ -8,7 +8,7 @@ use crate::spec::tree::{Node, Value};
 use crate::spec::walk::Walk;
 
 /// Checks an entry of `search` for a misspelled setting, or a parameter with the name of a setting.
-/// Returns whether the entry can be read.
+/// Returns `false` after reporting a problem; the caller must then skip the entry.
 pub(super) fn check_entry(
     key: &str,
     node: &Node,
@@ -19,7 +19,8 @@ pub(super) fn check_entry(
     let is_set_to_scalar =
         matches!(&node.value, Value::Scalar(text, _) if text != "none") && !node.is_null();
     let issue = match (is_setting, is_domain(node)) {
-        // `params` may have a parameter named `max`, and a metric may be named `loss(val)`.
+        // These two settings can look like a parameter's values: `params` if it has a parameter
+        // named `max`, and `metric` if it has the form of a call, such as `loss(val)`.
         (true, _) if key == "params" || key == "metric" && is_set_to_scalar => return true,
         (true, true) => Issue::new(
             ErrorCode::WrongType,

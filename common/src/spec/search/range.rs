@@ -14,7 +14,7 @@ pub(super) enum UpperEnd {
     Excluded,
 }
 
-/// Parses `LOW..HIGH`, optionally after a keyword such as `log` or `int`, and before `by STEP`.
+/// Parses `LOW..HIGH`. A keyword such as `log` or `int` may precede it, and `by STEP` may follow.
 pub(super) fn parse_range(text: &str) -> Result<Domain, Issue> {
     let not_a_range_issue =
         || Issue::new(ErrorCode::WrongType, "this is not a list or range", PARAMETER_FORMS_FIX);
@@ -59,7 +59,8 @@ pub(super) fn parse_range(text: &str) -> Result<Domain, Issue> {
     Ok(Distribution::Range { low, high, is_log, is_integer }.into())
 }
 
-/// The numbers from a lower to an upper end, with a step. They are integers if all three texts are.
+/// The values of a range with a step. `texts` has the lower end, the upper end and the step. The
+/// values are integers if all three are integers.
 pub(super) fn stepped_range(texts: [&str; 3], upper_end: UpperEnd) -> Result<Domain, Issue> {
     let are_integers = texts.iter().all(|text| is_integer(text));
     let [low, high, step] = texts.map(|text| Real::parse(text).map(Real::get));

@@ -138,8 +138,8 @@ impl Parameter {
         typed_value.cloned().unwrap_or_else(|| ParamValue::infer(text))
     }
 
-    /// A trial stores only the text of its value. So if different choices have the same text, as 10
-    /// and `'10'` do, all choices are spelled as JSON instead.
+    /// Spells all choices as JSON if two different choices have the same text, as `10` and `'10'`
+    /// do. The texts must differ, because a trial stores only the text of its value.
     fn with_distinct_choices(mut self) -> Parameter {
         let Distribution::Choice(choices) = &mut self.distribution else { return self };
         let mut value_by_text = std::collections::BTreeMap::new();

@@ -1,6 +1,6 @@
 //! Reads the values of a parameter, also in the spellings of Optuna, Ray Tune, Hydra and Weights &
 //! Biases (W&B). Each becomes a list or a range. A spelling whose meaning depends on the tool is
-//! rejected with its translation.
+//! rejected, and the suggested fix shows how to write it unambiguously.
 
 use super::range::{UpperEnd, parse_range, stepped_range};
 use super::space::{Domain, PARAMETER_FORMS_FIX};
@@ -103,7 +103,7 @@ fn read_call(node: &Node, function: &str, arguments: &str, walk: &mut Walk<'_>) 
         ("range", &[low, high]) => stepped_range([low, high, "1"], UpperEnd::Excluded),
         ("range", &[low, high, step]) => stepped_range([low, high, step], UpperEnd::Excluded),
         ("quniform", &[low, high, step]) => quantized_range(low, high, step),
-        (kind, &[low, high]) => range_of_kind(kind, low, high, ""),
+        (kind, &[low, high]) => range_of_kind(kind, low, high, None),
         _ => Err(wrong_type("this is not a known distribution", PARAMETER_FORMS_FIX)),
     };
     walk.ok_or_reject(node, domain)
@@ -156,12 +156,12 @@ fn read_range(node: &Node) -> Result<Domain, Issue> {
         (Some("true"), "float" | "uniform" | "loguniform") => "loguniform",
         _ => return Err(wrong_type("log does not fit here", "write log: true, or a distribution")),
     };
-    let step = text_of(&["step"])?.map_or(String::new(), |step| format!(" by {step}"));
-    range_of_kind(kind, &low, &high, &step)
+    let step = text_of(&["step"])?;
+    range_of_kind(kind, &low, &high, step.as_deref())
 }
 
-/// The range for the name of a distribution. `step` is empty, or ` by STEP`.
-fn range_of_kind(kind: &str, low: &str, high: &str, step: &str) -> Result<Domain, Issue> {
+/// Builds a range from the name of its distribution, `kind`, which is empty if the user gave none.
+fn range_of_kind(kind: &str, low: &str, high: &str, step: Option<&str>) -> Result<Domain, Issue> {
     let keyword = match kind {
         "" | "log" => kind,
         "uniform" | "float" | "interval" => "uniform",
@@ -174,11 +174,13 @@ fn range_of_kind(kind: &str, low: &str, high: &str, step: &str) -> Result<Domain
             return Err(wrong_type(&message, PARAMETER_FORMS_FIX));
         }
     };
+    let step_suffix = step.map_or(String::new(), |step| format!(" by {step}"));
     // The spaces keep the point of `0.` or `.5` apart from the range's dots.
-    parse_range(&format!("{keyword} {low} .. {high}{step}"))
+    parse_range(&format!("{keyword} {low} .. {high}{step_suffix}"))
 }
 
-/// The multiples of `step` in a range. Tools differ unless the range starts at such a multiple.
+/// The multiples of `step` from `low` to `high`. Fails unless `low` is such a multiple, because
+/// tools disagree about the values otherwise.
 fn quantized_range(low: &str, high: &str, step: &str) -> Result<Domain, Issue> {
     let domain = parse_range(&format!("{low} .. {high} by {step}"))?;
     let step_count = low.parse().unwrap_or(0.0_f64) / step.parse().unwrap_or(1.0_f64);

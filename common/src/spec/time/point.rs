@@ -198,7 +198,7 @@ fn parse_day_and_time(text: &str) -> Option<Time> {
     Some(Time::OfDay { day, clock_ms: time_of_day_ms })
 }
 
-/// Parses `9` or `12:30` on a 12-hour clock into milliseconds after 12:00.
+/// Parses `9` or `12:30` on a 12-hour clock into milliseconds after midnight or noon.
 fn parse_twelve_hour_time_ms(text: &str) -> Option<u64> {
     let clock_ms =
         parse_time_of_day_ms(text).or_else(|| parse_time_of_day_ms(&format!("{text}:00")))?;

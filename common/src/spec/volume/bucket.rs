@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_are_whole_units_within_their_limits() {
+    fn cache_time_and_part_size_must_be_whole_units_within_their_limits() {
         let cache_times_s =
             ["0s", "1s", "1500ms", "1h", "30d", "30d1s", "soon"].map(parse_cache_time_s);
         assert_eq!(cache_times_s, [None, Some(1), None, Some(3_600), Some(2_592_000), None, None]);

@@ -38,8 +38,8 @@ pub(super) enum SecretRequirement {
 /// true if the operation has full POSIX semantics across nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Abilities {
-    /// Whether renames are atomic. If not, they still work, but are implemented as a copy, file by
-    /// file for a directory.
+    /// Whether renames are atomic. If not, a rename still works, but copies the file, or each file
+    /// of a directory.
     pub renames: bool,
     /// Whether a file can be appended to.
     pub appends: bool,

@@ -4,13 +4,13 @@
 //! The *state hashes* cover the replies, the events and a rolling sample of the state's tables, up
 //! to a log entry that both members have applied. A *scan*, which the leader requests, hashes a few
 //! slices (fixed parts) of the state ([`scan`]). A member whose hashes are in the minority stops
-//! ([`verdict`]).
+//! ([`verdict`]). The reasons for this design are in docs/adr/0012.
 //!
 //! The same messages also carry:
 //!
 //! - The sender's record of the recipient's durable vote and log entries. If the recipient has lost
 //!   any of them, it was restarted from an older copy of its data directory, and it stops.
-//! - The sender's free disk space (docs/adr/0012).
+//! - The sender's free disk space, from which a leader decides whether to accept new work.
 //! - The sender's cluster time. A member that has just started cannot derive the current time from
 //!   the log alone (docs/adr/0006).
 //!
@@ -72,7 +72,7 @@ struct Inner {
     dependencies: Dependencies,
     recent_scans: RecentScans,
     received_statuses: Mutex<BTreeMap<MemberId, ReceivedStatus>>,
-    /// The number of slices whose hash matched another member's.
+    /// How often a slice's hash matched another member's. Each round counts the recent scans again.
     equal_slice_count: AtomicU64,
     /// The number of comparisons that found a difference, in the state hashes or in a scan.
     difference_count: AtomicU64,
@@ -111,7 +111,7 @@ impl ConsistencyChecker {
         }))
     }
 
-    /// The number of slices that matched another member's, and the number of differences found.
+    /// How often a slice's hash matched another member's, and how often a difference was found.
     pub(crate) fn match_and_difference_counts(&self) -> (u64, u64) {
         (
             self.0.equal_slice_count.load(Ordering::Relaxed),
@@ -436,7 +436,7 @@ impl ConsistencyChecker {
 
 /// The leader according to the highest committed vote that any member reported. A member must not
 /// rely on its own view alone: during a leader change, two members might each take the other for
-/// the leader.
+/// the leader, and in a tie both would stop.
 fn elected_leader(votes: impl Iterator<Item = Vote>) -> Option<MemberId> {
     let elected_leaders = votes.filter(|vote| vote.is_committed).map(|vote| vote.leader);
     elected_leaders.max().map(|leader| leader.member)

@@ -7,7 +7,8 @@
 //!
 //! If several groups tie, the leader's group wins, for two reasons: clients have received replies
 //! from the leader's state, and if the leader stopped, a member that may be wrong would take over
-//! immediately.
+//! immediately. If the leader is in none of the tied groups, the one with the lowest member id
+//! wins.
 
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::MemberId;

@@ -29,7 +29,7 @@ const CHECKS_BETWEEN_LEADERSHIP_TRANSFERS: u32 = 10;
 /// transfers the leadership to another member.
 pub(super) struct DiskMonitor {
     pub(super) disk_space: DiskSpace,
-    // Supplies the disk status of the other members.
+    /// Supplies the disk status of the other members.
     pub(super) consistency_checker: ConsistencyChecker,
     pub(super) consensus: Consensus,
     pub(super) env: Arc<dyn Env>,

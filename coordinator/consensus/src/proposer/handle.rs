@@ -206,8 +206,8 @@ impl RaftHandle {
         !lacks_space_for_new_work(disk_space, checker, &consensus.voters())
     }
 
-    /// The number of slices (fixed parts of the state) whose hashes matched another member's in
-    /// consistency checks, and the number of differences found.
+    /// How often the hash of a slice (a fixed part of the state) matched another member's in
+    /// consistency checks, and how often a check found a difference.
     #[must_use]
     pub fn consistency_match_and_difference_counts(&self) -> (u64, u64) {
         self.0.consistency_checker.match_and_difference_counts()
@@ -222,7 +222,7 @@ impl RaftHandle {
     }
 
     /// The last log entry with a command that was rejected for violating an invariant of the state,
-    /// and a description of that invariant.
+    /// and a description of that invariant. Covers only entries applied since this member started.
     #[must_use]
     pub fn last_invariant_violation(&self) -> Option<(LogIndex, String)> {
         self.0.shared_state.last_invariant_violation()
@@ -383,7 +383,7 @@ impl RaftHandle {
         })
     }
 
-    /// Adds a learner, and waits until it has caught up. A member id is never reused.
+    /// Adds a learner, and waits until it has nearly caught up. A member id is never reused.
     ///
     /// # Errors
     /// If this member is not the leader, or the change is not possible now.
@@ -473,8 +473,8 @@ impl RaftHandle {
         self.0.consensus.membership_index()
     }
 
-    /// The id of the latest membership in this member's log, whether or not it is applied. An entry
-    /// counts before its append is acknowledged.
+    /// The id of the latest membership in this member's log, whether or not it is applied. A new
+    /// membership entry shows here before this member acknowledges that it has appended the entry.
     pub fn appended_membership(&self) -> MembershipId {
         let appended_index = self.0.consensus.appended_membership_index();
         let (applied_index, state) = self.state();

@@ -94,7 +94,7 @@ struct ProposerLoop {
     role_watcher: RoleWatcher,
     /// `None` unless Raft has elected this member.
     own_leadership: Option<OwnLeadership>,
-    /// The other member that was last known to be the leader.
+    /// The leader that Raft reported when this member was last a follower, if it reported one.
     leader_hint: Option<MemberId>,
     /// A proposal that did not fit into the last entry.
     carried_over: Option<Proposal>,
@@ -355,7 +355,7 @@ impl ProposerLoop {
         }
     }
 
-    /// Refuses all queued proposals.
+    /// Publishes that there is no leader, and refuses all queued proposals.
     fn shut_down(mut self) {
         self.publish_leadership(Leadership::Follower { leader: None });
         self.proposer.queue.close();

@@ -101,8 +101,9 @@ impl Watchdog {
             }
             let flush_elapsed_ms = self.log.flush_elapsed_ms();
             let is_leader = matches!(role_watcher.current(), Role::Leader(_));
-            let health = detector
-                .observe(if is_leader { flush_elapsed_ms } else { 0 }, self.flush_timeout_ms);
+            // Only a leader acts on a stuck flush, so a follower always counts as healthy.
+            let leader_flush_elapsed_ms = if is_leader { flush_elapsed_ms } else { 0 };
+            let health = detector.observe(leader_flush_elapsed_ms, self.flush_timeout_ms);
             if health == FlushHealth::Healthy {
                 has_requested_transfer = false;
                 continue;
