@@ -252,7 +252,8 @@ impl Client {
                 RetryDecision::Redirect(_) | RetryDecision::Retry => {
                     self.lock_coordinators().rotation.advance_from(&address);
                     // A status has a source only if it was created locally, from a connection
-                    // error.
+                    // error. The status for this loop's own timeout has none, so that timeout
+                    // counts as a response.
                     let did_respond = std::error::Error::source(&status).is_none();
                     retry_state.record_failure(
                         &address,
@@ -268,11 +269,10 @@ impl Client {
                     backoff.next_delay(rand::random()).max(requested_retry_delay(&status))
                 }
             };
+            let is_out_of_time = Instant::now() + delay + TRY_DURATION_MIN > deadline;
             // Try every coordinator at least once, even if one that hangs has used up the retry
             // timeout.
-            if Instant::now() + delay + TRY_DURATION_MIN > deadline
-                && retry_state.tried_address_count() >= coordinator_count
-            {
+            if is_out_of_time && retry_state.tried_address_count() >= coordinator_count {
                 return Err(retries_exhausted_error(retry_state).into());
             }
             if !has_reported_wait && started_at.elapsed() >= WAIT_REPORT_DELAY {

@@ -24,14 +24,15 @@ pub enum ClientError {
     /// The identity cannot be used.
     #[error("cannot use the client certificate")]
     Tls(#[from] TlsError),
-    /// No coordinator responded. Contains each address with its last error.
+    /// The connection to every coordinator failed. Contains each address with its last error.
     #[error("no coordinator is reachable: {}", format_last_errors(.0))]
     Unreachable(Vec<(String, String)>),
     /// The client does not trust the server, which cannot prove that it belongs to the cluster that
     /// issued the token.
     #[error("this is not the cluster that issued the token: {0}")]
     Distrusted(String),
-    /// Coordinators responded, but none could serve the call in time, for example without a leader.
+    /// No coordinator could serve the call in time: for example, there was no leader, or a try got
+    /// no response before its timeout.
     #[error("the request timed out; last error: {0}")]
     TimedOut(String),
     /// The caller is not authenticated, or lacks the permission.
@@ -83,8 +84,8 @@ impl std::fmt::Display for Refusal {
     }
 }
 
-/// A [`ClientError`], with the details that [`Refusal`] lacks. Programs construct and destructure
-/// that released type, so it cannot get new fields.
+/// A [`ClientError`], with the details that [`Refusal`] lacks. `Refusal` cannot get new fields,
+/// because it is released, and programs construct and destructure it.
 #[derive(Debug)]
 #[non_exhaustive]
 pub struct DetailedError {

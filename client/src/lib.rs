@@ -1,8 +1,9 @@
 //! The gRPC client library: finds the leader, retries calls, and resumes broken streams.
 //!
-//! - [`Client`] has a method for each call that `yard` makes. A call tries one coordinator after
-//!   another, and follows hints to the leader, until it gets a result or its retry timeout expires.
-//!   All tries of a mutating call carry the same request id, so it takes effect at most once.
+//! - [`Client::call`] makes any unary call, and [`Client`] has shorthand methods for most of them.
+//!   A call tries one coordinator after another, and follows hints to the leader, until it gets a
+//!   result or its retry timeout expires. All tries of a mutating call carry the same request id,
+//!   so it takes effect at most once.
 //! - [`Watch`], [`Logs`] and [`FileStream`] are streams that resume after a failure, without gaps
 //!   or duplicates.
 //! - [`Exec`] and [`Forward`] are streams into a running job. They do not resume.

@@ -114,7 +114,7 @@ impl Watch {
         }
     }
 
-    /// Drops the stream, so that it is reopened: after a delay, if it keeps failing.
+    /// Drops the stream, so that it is reopened. Repeated failures delay the reopening.
     fn record_failure(&mut self, status: &Status) {
         self.reopen_pacer.record_failure(status);
         self.stream = None;

@@ -160,10 +160,11 @@ impl FileWriter {
         let Some(stream) = &mut self.stream else { return Ok(()) };
         stream.send(RequestPayload::Begin(header.clone())).await;
         if !header.is_directory {
-            let Reply::Offset(offset) = stream.next_reply().await? else {
+            let Reply::Offset(stored_bytes) = stream.next_reply().await? else {
                 return Err(unexpected_reply_error());
             };
-            *resume_offset = offset;
+            *resume_offset = stored_bytes;
+            // The hash covers the whole file, so the bytes that the node has are read too.
             let mut hasher = Sha256::default();
             let mut read_offset = 0;
             loop {
@@ -173,7 +174,8 @@ impl FileWriter {
                     break;
                 }
                 hasher.update(&chunk);
-                let skipped_bytes = offset.saturating_sub(read_offset).min(chunk.len() as u64);
+                let skipped_bytes =
+                    stored_bytes.saturating_sub(read_offset).min(chunk.len() as u64);
                 read_offset += chunk.len() as u64;
                 let unsent = chunk.slice(usize::try_from(skipped_bytes).unwrap_or(chunk.len())..);
                 // If the stream has closed, the response below has the reason.

@@ -257,7 +257,8 @@ async fn watch_waits_before_reopening_a_stream_that_keeps_closing() {
     let mut tasks = new_tokio_tasks();
     let progress_message = watch_response::What::Progress(Progress { applied_index: 7 });
     let progress = WatchResponse { what: Some(progress_message) };
-    // The first stream fails. The second reports only its position, and closes.
+    // The streams are used from the end of this list. The first to be opened fails. The next two
+    // each report only their position, and close.
     let event_streams = vec![
         vec![Ok(progress.clone())],
         vec![Ok(progress)],

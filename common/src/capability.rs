@@ -109,18 +109,19 @@ capabilities! {
     MANAGED_CHECKPOINTS "checkpoint.managed" "0.13.0" Always "checkpoints without checkpoint.dir",
     MANAGED_BATCH "batch.managed" "0.13.0" Always
         "batch scoring without batch.output, or with items from an input",
-    /// No job requires this capability: any other spare fetches the data when it takes over.
+    /// No job requires this capability: a spare without it fetches the data when it takes over.
     SPARE_PREFETCH "spare.prefetch" "0.13.0" Always "prefetching on spare nodes",
 
-    /// A job whose manifest has any other extension avoids older agents if it can: they do not read
-    /// UTF-16, or lines that end with CR alone.
+    /// A job requires this capability if its manifest has a CSV, TSV or JSON extension. A job with
+    /// any other manifest avoids older agents if it can: they do not read UTF-16, or lines that end
+    /// with CR alone.
     BATCH_MANIFESTS "batch.manifests" "0.14.0" Always "CSV, TSV, JSON and UTF-16 manifests",
     BATCH_RETRY "batch.retry" "0.14.0" Always "continuing a batch scoring job",
     PARAMS_VARIABLE "params.variable" "0.14.0" Always "YARD_PARAMS in sweeps and arrays",
     SEARCH_BEST_VALUE "search.best" "0.14.0" Always "searches with rank_by: best",
 
-    /// Without it, the node's ranks are missing from the stacks. Jobs with `auto_resume` require it
-    /// if enough nodes have it.
+    /// Without this capability, the node's ranks are missing from an attempt's stacks. Jobs with
+    /// `auto_resume` require the capability if enough nodes have it.
     PROBE "probe" "0.15.0" Always "yard stacks and hang detection",
     STEPS "steps" "0.18.0" Always "job steps and Slurm's commands",
 }

@@ -34,7 +34,8 @@ impl fmt::Display for CheckpointName {
     }
 }
 
-/// Splits off the number after `separator`, if there is one. Returns `None` if it is invalid.
+/// Returns the text before `separator`, and the number after it. Without a separator, returns the
+/// whole text and no number. Returns `None` if the number is invalid.
 fn strip_number(text: &str, separator: char) -> Option<(&str, Option<u64>)> {
     let Some((rest, digits)) = text.split_once(separator) else { return Some((text, None)) };
     let number = digits.parse().ok().filter(|_| !digits.starts_with('+'))?;

@@ -68,7 +68,7 @@ pub enum ConditionKind {
     /// An RDMA link that was up is down, and no other link replaces it.
     #[n(17)]
     LinkDown,
-    /// Such a link keeps going down.
+    /// An RDMA link keeps going down, and no other link replaces it.
     #[n(18)]
     LinkFlapping,
     /// A link runs below its earlier rate, or below that of identical ports.

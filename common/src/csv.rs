@@ -23,7 +23,8 @@ pub(crate) struct Field {
 }
 
 impl Field {
-    /// Whether the field is empty and unquoted. Spreadsheets pad their rows with such fields.
+    /// Whether the field is unquoted, and empty or all whitespace. Spreadsheets pad their rows with
+    /// such fields.
     pub(crate) fn is_blank(&self) -> bool {
         self.text.trim_start().is_empty() && !self.is_quoted
     }
@@ -40,7 +41,7 @@ pub(crate) struct Records<'a> {
     pub(crate) line: u32,
     pub(crate) separator: char,
     /// Whether unquoted values keep their surrounding spaces and may contain quotes, as in Python's
-    /// `csv` module. That suits data, which programs write.
+    /// `csv` module. This suits files that programs write, such as the manifests of batch scoring.
     pub(crate) is_verbatim: bool,
 }
 
@@ -87,8 +88,8 @@ impl<'a> Records<'a> {
         separator.is_some()
     }
 
-    /// Takes the separator from the next record, which is the header, if that has one. The error is
-    /// the message for a header with several.
+    /// Sets `separator` to the one that the next record, the header, uses. Changes nothing if the
+    /// header has no separator, and returns an error message if it has several different ones.
     pub(crate) fn detect_separator(&mut self) -> Result<(), String> {
         let mut is_in_quotes = false;
         let mut separators: Vec<char> = Vec::new();

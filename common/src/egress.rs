@@ -103,8 +103,8 @@ impl Policy {
                 rules.insert(text.parse().map_err(|_| text.as_str())?, is_allowed);
             }
         }
-        // Remove the entries for loopback addresses, which could override the one that is added
-        // next.
+        // Remove the entries for loopback addresses: a more specific one would override the entry
+        // for 127.0.0.0/8 that is added next.
         rules.retain(|network, _| !network.address.to_canonical().is_loopback());
         let loopback_host_bits = 24;
         rules.insert(Cidr::new(Ipv4Addr::LOCALHOST, loopback_host_bits), true);

@@ -165,8 +165,8 @@ fn parse_file_image(text: &str) -> Result<Option<FileImage>, BadReference> {
     ];
     for (transport, format) in transports {
         let Some(rest) = text.strip_prefix(transport) else { continue };
-        // In KServe and Helm, `oci://` refers to a registry. Here it names a directory, so such a
-        // URL is rejected with a fix.
+        // In KServe and Helm, `oci://` refers to a registry, but in Trainyard `oci:` names a
+        // directory. So a URL that starts with a domain is rejected with a fix.
         let url = rest.strip_prefix("//").filter(|_| transport == "oci:");
         if let Some(url) = url.filter(|url| url.split('/').next().is_some_and(is_domain)) {
             return invalid_reference(

@@ -32,8 +32,8 @@ pub const TENSORBOARD_EVENT_BYTES_MAX: u64 = 4 << 20;
 /// The maximum number of log lines of the Hugging Face Trainer that wait to be paired with a
 /// progress bar update. Above this limit, the oldest lines are reported unpaired.
 pub const UNPAIRED_LINES_MAX: usize = 65_536;
-/// The number of recent steps, and of checkpoints, from which the duration of a save is measured. A
-/// checkpoint that is reported more steps late than this is not measured.
+/// How many recent steps, and how many recent checkpoints, are kept to measure the duration of a
+/// save. A save is not measured if its step has been dropped when its checkpoint is reported.
 pub const RECENT_STEPS_MAX: usize = 512;
 
 const _: () = assert!(RECORDING_POINTS_MAX / SERIES_MAX >= SERIES_POINTS_MIN);

@@ -58,8 +58,8 @@ impl PatternParser {
         Some(Report { step: self.step, total_steps: self.total_steps, ..report })
     }
 
-    /// The range of the whole number of which `group` may have captured only a part. If the pattern
-    /// divides the digits among several groups, each keeps its own.
+    /// The range of the whole number of which `group` may have captured only a part. If that range
+    /// overlaps another named group, returns only the range of `group`.
     fn number_range(
         &self,
         pattern: &Regex,
@@ -67,11 +67,15 @@ impl PatternParser {
         line: &str,
         group: Match<'_>,
     ) -> Range<usize> {
+        // These parts of a pattern put a comma before a named group, or between a group and digits
+        // or a character class.
         let commas_separate_values =
             [",(?P<", ",(?<", r"),\d", "),["].iter().any(|part| pattern.as_str().contains(part));
-        let line =
-            if matches_comma_after(pattern, line, group) { &line[..group.end()] } else { line };
-        let range = self.number_finder.whole_number(line, group.range(), commas_separate_values);
+        // A comma that the pattern requires after the group ends the number.
+        let searched_text =
+            if requires_comma_after(pattern, line, group) { &line[..group.end()] } else { line };
+        let range =
+            self.number_finder.whole_number(searched_text, group.range(), commas_separate_values);
         let mut groups = pattern.capture_names().flatten().filter_map(|name| captures.name(name));
         let includes_other_group = groups.any(|other| {
             other.range() != group.range() && other.start() < range.end && range.start < other.end()
@@ -80,9 +84,9 @@ impl PatternParser {
     }
 }
 
-/// Whether a comma and a digit follow `group`, and the pattern asks for that comma. A wildcard such
-/// as `\S*` does not: it matches another character in that position equally well.
-fn matches_comma_after(pattern: &Regex, line: &str, group: Match<'_>) -> bool {
+/// Whether a comma and a digit follow `group`, and the pattern requires that comma: replacing the
+/// comma with `~` changes the match. A wildcard such as `\S*` matches either character.
+fn requires_comma_after(pattern: &Regex, line: &str, group: Match<'_>) -> bool {
     let (before, after) = line.split_at(group.end());
     let Some(after_comma) = after.strip_prefix(',') else { return false };
     let match_range = |text: &str| pattern.find(text).map(|whole_match| whole_match.range());
@@ -90,8 +94,8 @@ fn matches_comma_after(pattern: &Regex, line: &str, group: Match<'_>) -> bool {
         && match_range(line) != match_range(&format!("{before}~{after_comma}"))
 }
 
-/// The text to record for a named group, and a warning. `number_range` is the range of the whole
-/// number in `line`.
+/// Returns the text to record for a named group, if any, and a warning, if any. `number_range` is
+/// the range of the whole number in `line`.
 fn read_group<'a>(
     name: &str,
     line: &'a str,
@@ -103,22 +107,23 @@ fn read_group<'a>(
         let example = excerpt(whole_text);
         format!("{} is only a part of a number{EXAMPLE_SEPARATOR}{example}", excerpt(name))
     };
-    // A suffix as in `1.2k` may be a factor or a unit.
+    // A suffix as in `1.2k` may be a factor or a unit, so it is not applied, and causes a warning.
     let after_suffix = line[number_range.end..].strip_prefix(['k', 'K', 'M']);
     let has_factor = after_suffix.is_some_and(|rest| !rest.starts_with(char::is_alphanumeric));
     let factor_warning =
         has_factor.then(|| partial_warning(&line[number_range.start..=number_range.end]));
-    let is_integer_field = STEP_KEYS.contains(&name)
+    let is_reserved_field = STEP_KEYS.contains(&name)
         || ["total_steps", "_rank", "_time_ms", "_warning"].contains(&name);
-    if is_integer_field {
+    if is_reserved_field {
         let integer = text.strip_suffix(".0").unwrap_or(text);
         let is_integer =
             integer.parse::<u64>().is_ok() || number::without_group_separators(integer).is_some();
-        // Without its step, the whole line would be lost. So `epoch 1.5` keeps the captured 1.
+        // A step that is not an integer invalidates the whole report. So if the group has captured
+        // the `1` of `epoch 1.5`, record 1, with a warning.
         let is_partial = !is_integer && number_range.len() > group.len();
-        let step_text = if is_integer { text } else { group.as_str() };
+        let recorded_text = if is_integer { text } else { group.as_str() };
         let warning = factor_warning.or_else(|| is_partial.then(|| partial_warning(text)));
-        return (Some(step_text), warning);
+        return (Some(recorded_text), warning);
     }
     if number::parse(text).is_none() {
         let is_null = matches!(text, "null" | "None");
@@ -287,6 +292,7 @@ mod tests {
         PatternParser::new(&[pattern.into()]).parse(line).unwrap()
     }
 
+    /// The pattern that the user manual suggests.
     const MANUAL_PATTERN: &str = r"loss (?P<loss>[-+.\w]+)";
     const DIGITS_PATTERN: &str = r"loss\D+(?P<loss>[\d.]+)";
 
@@ -312,8 +318,8 @@ mod tests {
             ("tensor([-2.5e-05], device='cuda:0')", -2.5e-5),
             ("tensor(0.25, grad_fn=<Mean>)", 0.25),
         ] {
-            let greedy_pattern = r"loss \D*\d*?(?P<loss>\d)";
-            for pattern in [MANUAL_PATTERN, DIGITS_PATTERN, greedy_pattern] {
+            let one_digit_pattern = r"loss \D*\d*?(?P<loss>\d)";
+            for pattern in [MANUAL_PATTERN, DIGITS_PATTERN, one_digit_pattern] {
                 let report = parse_line(pattern, &format!("loss {text}"));
                 let expected = (vec![("loss".into(), value)], vec![]);
                 assert_eq!((report.values, report.problems), expected, "{pattern} on {text}");

@@ -12,7 +12,7 @@ const GROUP_SEPARATORS: [char; 5] = [',', '_', '\'', '\u{a0}', '\u{202f}'];
 const TRAILING_PUNCTUATION: [char; 7] = ['.', ',', ';', ':', ')', ']', '}'];
 /// Parts of the names with which Python prints numbers, as in `tensor(0.25)` or `np.float64(0.25)`.
 const NUMBER_TYPES: [&str; 5] = ["tensor", "float", "array", "np.int", "decimal"];
-/// Matches a number with a double-precision exponent, such as `1.0D-03`, but not `1d12` or `2D-3`.
+/// Matches a number with Fortran's `D` exponent, such as `1.0D-03`, but not `1d12` or `2D-3`.
 const FORTRAN_NUMBER: &str = r"\d+(?:\.\d*[dD][-+]?\d+|D[-+]\d\d+)\b";
 const UNICODE_MINUS: char = '\u{2212}';
 
@@ -43,8 +43,8 @@ impl NumberFinder {
         }
     }
 
-    /// The range of the whole number of which `capture` is a part. If the capture is no number, the
-    /// range is that of the capture, without trailing punctuation.
+    /// The range of the whole number of which `capture` is a part. If the capture is not a number,
+    /// returns the range of the capture without trailing punctuation.
     pub(crate) fn whole_number(
         &self,
         line: &str,
@@ -101,7 +101,7 @@ pub(crate) fn parse(text: &str) -> Option<f64> {
     let (integer, fraction) = text.split_at(text.find('.').unwrap_or(text.len()));
     match without_group_separators(integer) {
         Some(digits) => format!("{digits}{fraction}").parse().ok(),
-        // With a decimal comma, there must be no point.
+        // A comma can only be a decimal comma here. If the text also has a point, parsing fails.
         None => text.replacen(',', ".", 1).parse().ok(),
     }
 }
@@ -136,7 +136,7 @@ fn is_grouped(text: &str, separators: &[char]) -> bool {
 }
 
 /// Whether digits with separators are a list such as `0.1,0.2`: a comma follows a decimal point.
-/// `1.234,5` could also be one number.
+/// `1.234,5` does not count as a list, since it could also be one number in German notation.
 fn is_list(digits: &str) -> bool {
     digits.rsplit_once(',').is_some_and(|(before_comma, after_comma)| {
         before_comma.contains('.')
@@ -144,8 +144,8 @@ fn is_list(digits: &str) -> bool {
     })
 }
 
-/// Where the number begins whose first digit is at `digits_start`: at its minus sign or its leading
-/// decimal point, if it has one. The hyphen of `epoch-3` and the dots of `loss...3` are neither.
+/// The start of the number whose first digit is at `digits_start`, including any minus sign and
+/// leading decimal point. The hyphen of `epoch-3` and the dots of `loss...3` are not included.
 fn start_with_prefix(line: &str, digits_start: usize) -> usize {
     let mut start = digits_start;
     for prefixes in [&['.'][..], &['-', UNICODE_MINUS]] {

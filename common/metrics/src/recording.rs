@@ -205,8 +205,8 @@ impl Recorder {
                 last_point.map_or(self.first_step, |last_point| last_point.step.saturating_add(1));
             let index = last_point.map_or(0, |last_point| last_point.index + 1);
             let point = Point { index, step: report.step.unwrap_or(next_step), wall_ms, value };
-            let seen = StepTime { wall_ms, step: point.step };
-            self.step_timer.record_step(seen, report.step.is_some());
+            let is_numbered_by_job = report.step.is_some();
+            self.step_timer.record_step(StepTime { wall_ms, step: point.step }, is_numbered_by_job);
             self.last_points.insert(key.clone(), point);
             self.batch.series.entry(key).or_default().points.push(point);
             self.batch_point_count += 1;

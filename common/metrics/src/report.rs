@@ -57,7 +57,8 @@ impl Report {
         }
     }
 
-    /// Interprets an object whose scalars are all strings.
+    /// Interprets an object whose scalars are all strings. If a field such as the step is not an
+    /// integer, the report has only that problem, and no values.
     pub(crate) fn from_fields(fields: Map<String, Value>) -> Report {
         Report::try_from_fields(fields).unwrap_or_else(Report::from_problem)
     }

@@ -1,4 +1,5 @@
-//! The timing of an attempt's steps and saves, from which its goodput is computed.
+//! The timing of an attempt's training steps and *saves* (the writing of checkpoints), from which
+//! its goodput is computed.
 
 use crate::limits::RECENT_STEPS_MAX;
 use minicbor::{Decode, Encode};
@@ -41,7 +42,8 @@ pub struct StepTimes {
 }
 
 impl StepTimes {
-    /// Combines two versions. The result does not depend on their order, or on repetitions.
+    /// Combines two snapshots of one attempt's times. The result does not depend on their order, or
+    /// on repetitions.
     #[must_use]
     pub fn merge(ours: Option<StepTimes>, theirs: Option<StepTimes>) -> Option<StepTimes> {
         let Some((ours, theirs)) = ours.zip(theirs) else { return ours.or(theirs) };
@@ -64,7 +66,7 @@ pub(crate) struct StepTimer {
     recent_steps: VecDeque<ReportedStep>,
     /// The steps of the latest checkpoints, in ascending order.
     checkpoint_steps: VecDeque<u64>,
-    /// Whether the save of the last checkpoint awaits a later step.
+    /// Whether the save of the last checkpoint is still to be measured, which needs a later step.
     is_save_pending: bool,
 }
 
@@ -81,7 +83,8 @@ impl StepTimer {
         self.times
     }
 
-    /// Notes a value. Only steps that the job has numbered can be matched with its checkpoints.
+    /// Records the step and time of a metric value. Only steps that the job has numbered can be
+    /// matched with its checkpoints.
     pub(crate) fn record_step(&mut self, seen: StepTime, is_numbered_by_job: bool) {
         let StepTime { wall_ms, step } = seen;
         // Programs report their configuration and baselines at step 0, long before they train.
@@ -140,13 +143,11 @@ impl StepTimer {
             // A program may report a step before it saves that step, or afterwards.
             let steps = from.step..=to.step;
             let next_index = self.checkpoint_steps.partition_point(|step| *step < from.step);
+            let has_any_checkpoint =
+                self.checkpoint_steps.get(next_index).is_some_and(|step| steps.contains(step));
             if steps.contains(&checkpoint_step) {
                 with_save.add(from, to);
-            } else if !self
-                .checkpoint_steps
-                .get(next_index)
-                .is_some_and(|step| steps.contains(step))
-            {
+            } else if !has_any_checkpoint {
                 without_save.add(from, to);
             }
         }
@@ -186,9 +187,11 @@ mod tests {
 
     const STEP_MS: u64 = 100;
     const SAVE_MS: u64 = 2_000;
+    const IS_NUMBERED_BY_JOB: bool = true;
 
     /// The saves that are measured in a run of 1,005 steps that saves every 100 steps. Each
-    /// checkpoint is reported `report_delay_steps` later.
+    /// checkpoint is reported `report_delay_steps` later. With `saves_first`, the job saves a step
+    /// before it reports that step's value.
     fn measure(steps_per_value: u64, saves_first: bool, report_delay_steps: u64) -> SaveTimes {
         let mut timer = StepTimer::default();
         let mut wall_ms = 0;
@@ -197,7 +200,7 @@ mod tests {
             wall_ms += STEP_MS + save_ms;
             if step % steps_per_value == 0 {
                 let wall_ms = if saves_first { wall_ms } else { wall_ms - save_ms };
-                timer.record_step(StepTime { wall_ms, step }, true);
+                timer.record_step(StepTime { wall_ms, step }, IS_NUMBERED_BY_JOB);
             }
             if step >= 100 && step % 100 == report_delay_steps {
                 timer.record_checkpoint(step - report_delay_steps);
@@ -220,7 +223,7 @@ mod tests {
     fn baselines_and_earlier_steps_do_not_move_the_first_or_the_last_step() {
         let mut timer = StepTimer::default();
         for (wall_ms, step) in [(1, 0), (50, 10), (60, 20), (70, 20), (80, 2)] {
-            timer.record_step(StepTime { wall_ms, step }, true);
+            timer.record_step(StepTime { wall_ms, step }, IS_NUMBERED_BY_JOB);
         }
         let times = timer.times().unwrap();
         assert_eq!((times.first.wall_ms, times.last.wall_ms, times.last.step), (50, 60, 20));
