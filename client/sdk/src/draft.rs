@@ -37,6 +37,7 @@ mod source;
 mod terminal;
 mod timeouts;
 
+pub(crate) use rows::NO_CODE_DIRECTORY;
 pub use rows::ROWS_DIRECTORY;
 pub use source::{JobFields, JobSource};
 
@@ -262,8 +263,8 @@ fn parameter_file_path(source: &JobSource, draft: &Draft) -> Result<Option<PathB
 }
 
 impl UncheckedJob {
-    /// Applies the context of the submission: makes the job's relative paths absolute, and records
-    /// the directory in which the job starts.
+    /// Applies the context of the submission: makes the job's relative paths absolute, converts a
+    /// local `not_before` time to UTC, and records the directory in which the job starts.
     fn apply_submit_context(mut self, context: SubmitContext) -> Result<UncheckedJob, Error> {
         self.draft.text("checkpoint").map_or(Ok(()), crate::checkpoint_advice::check_short_form)?;
         self.resolve_local_start_time()?;
@@ -337,11 +338,10 @@ impl UncheckedJob {
     }
 
     /// The absolute path of the directory that is uploaded as the job's code. A relative path in a
-    /// job file is relative to that file.
+    /// job file is relative to that file. Returns `None` if no local directory is uploaded.
     fn code_root(&self, spec: &JobSpec) -> Result<Option<PathBuf>, Error> {
         let path = spec.code.as_ref().map(|path| path.as_str());
-        // As the value of `code`, `ROWS_DIRECTORY` is a marker: only in-memory files are uploaded.
-        let Some(path) = path.filter(|path| *path != ROWS_DIRECTORY) else { return Ok(None) };
+        let Some(path) = path.filter(|path| *path != NO_CODE_DIRECTORY) else { return Ok(None) };
         if let Cow::Owned(path) = expand_tilde(path) {
             return Ok(Some(path.into()));
         }
@@ -369,9 +369,9 @@ impl UncheckedJob {
         (!relative_path.contains("${")).then(|| interpreter_words.chain([script]).collect())
     }
 
-    /// The variables to add to the job's `env`: inherited variables, active virtual environments,
-    /// and a `PYTHONPATH` with the directory of a Python script. Variables that the job sets itself
-    /// are omitted.
+    /// The names and values of the variables to add to the job's `env`: inherited variables, active
+    /// Python environments, and a `PYTHONPATH` with the directory of a Python script. Variables
+    /// that the job sets itself are omitted.
     fn extra_variables(
         &self,
         spec: &JobSpec,
@@ -520,7 +520,8 @@ impl UncheckedJob {
 
     /// Notes on how the files were interpreted.
     pub fn notes(&self) -> impl Iterator<Item = &String> {
-        // With `--rows-per-task`, no task has a parameter, so notes about parameters do not apply.
+        // With `--rows-per-task`, tasks have no parameters, so omit the note that names the
+        // parameter of a single-column file.
         let notes = if self.extra_files.row_file_count == 0 {
             self.draft.notes()
         } else {

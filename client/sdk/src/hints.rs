@@ -6,7 +6,7 @@
 
 use crate::cluster::Cluster;
 use crate::code::UploadRecord;
-use crate::draft::ROWS_DIRECTORY;
+use crate::draft::NO_CODE_DIRECTORY;
 use std::path::{Path, PathBuf};
 use yard_common::spec::JobSpec;
 use yard_present::text::shell_quote;
@@ -87,15 +87,14 @@ fn missing_program(failure: &v1::FailureReport) -> Option<&str> {
     }
 }
 
-/// Coordinators before 0.12.1 name a missing program only in a sentence.
+/// Coordinators before 0.12.1 name a missing program only in a sentence among the report's `facts`.
 fn parse_missing_program_of_older_coordinator(facts: &[String]) -> Option<&str> {
     facts.iter().find_map(|fact| fact.strip_prefix("the program ")?.strip_suffix(": not found"))
 }
 
 /// Whether the job has uploaded a local directory, and not only generated files.
 fn has_uploaded_code(spec: &JobSpec) -> bool {
-    // `ROWS_DIRECTORY` means that only generated files were uploaded.
-    spec.code.as_ref().is_some_and(|code| code.as_str() != ROWS_DIRECTORY)
+    spec.code.as_ref().is_some_and(|code| code.as_str() != NO_CODE_DIRECTORY)
 }
 
 /// For a waiting job, which version of its files it will run. For a running job, how to edit them.
@@ -148,14 +147,15 @@ impl<'a> FailedJob<'a> {
         let stderr_hint = self.error_lines.iter().find_map(|line| {
             interactive_input_hint(line)
                 .or_else(|| self.missing_module_hint(line))
-                .or_else(|| missing_program_hint(line))
+                .or_else(|| python_not_found_hint(line))
                 .or_else(|| self.missing_file_hint(line))
         });
         stderr_hint.or_else(|| self.start_failure_hint(self.missing_program?))
     }
 
-    /// The hint for a rank that misses a file of a managed checkpoint, which another node may have.
-    /// All lines are examined, because launchers print a long summary after a rank's error.
+    /// The hint for a rank that cannot find a file of a managed checkpoint, probably because
+    /// another node wrote the file. Examines all of `error_text`, and not only `error_lines`,
+    /// because launchers print a long summary after a rank's error.
     fn unshared_checkpoint_hint(&self) -> Option<Hint> {
         let checkpoint = self.spec.checkpoint.as_ref()?;
         let is_gang = self.spec.nodes.max() > 1 || self.spec.roles.len() > 1;
@@ -301,8 +301,8 @@ fn interactive_input_hint(line: &str) -> Option<Hint> {
     some_hint(cause, "run it on your terminal: yard run --pty SCRIPT").filter(|_| waited_for_input)
 }
 
-/// The hint for a program that was not found, as a shell or `env` reports it.
-fn missing_program_hint(line: &str) -> Option<Hint> {
+/// The hint for a line in which a shell or `env` reports that `python` or `pip` was not found.
+fn python_not_found_hint(line: &str) -> Option<Hint> {
     let endings = [": command not found", ": not found", ": No such file or directory"];
     let line_start = endings.iter().find_map(|ending| line.strip_suffix(ending))?;
     python_program_hint(last_word(line_start))

@@ -79,7 +79,8 @@ pub async fn job_details(cluster: &Cluster, job_id: u64) -> Result<JobDetails, E
     })
 }
 
-/// The goodput of a job. `None` if the job has none, or if it cannot be read, which adds a warning.
+/// The goodput of a job, or `None` if it has none. If the call fails, adds a message to `warnings`
+/// and returns `None`.
 pub async fn goodput(
     cluster: &Cluster,
     job_id: u64,
@@ -346,7 +347,7 @@ pub async fn runs_with_parameters<'a>(
     Ok(runs)
 }
 
-/// The ranges of at least the first `count_min` tasks of a job, or of all if it has fewer.
+/// Lists a job's task ranges until they cover at least `count_min` tasks, or all of its tasks.
 async fn first_task_ranges(
     cluster: &Cluster,
     job_id: u64,

@@ -80,8 +80,8 @@ impl WrittenTime {
     }
 }
 
-/// The starts of the `week_count` weeks after `first_wall_ms`, in Unix milliseconds. Each has the
-/// same time of day in the user's time zone.
+/// The times 1 to `week_count` weeks after `first_wall_ms`, in Unix milliseconds. Each has the same
+/// weekday and time of day as `first_wall_ms` in the user's time zone.
 ///
 /// # Errors
 /// Returns a message with the problem and its fix if one of them is not exactly one instant.
@@ -97,8 +97,8 @@ fn weekly_repeats_in(
     const WEEK_MS: u64 = 7 * 24 * 3_600_000;
     let first_ms = i64::try_from(first_wall_ms).map_err(|_| OUT_OF_RANGE)?;
     let first = zone.to_datetime(Timestamp::from_millisecond(first_ms).map_err(|_| OUT_OF_RANGE)?);
-    let start_of_week = |week: u32| -> Result<u64, String> {
-        let datetime = add_ms(first, u64::from(week) * WEEK_MS).ok_or(OUT_OF_RANGE)?;
+    let wall_ms_after_weeks = |weeks: u32| -> Result<u64, String> {
+        let datetime = add_ms(first, u64::from(weeks) * WEEK_MS).ok_or(OUT_OF_RANGE)?;
         let instant = unique_instant(datetime, zone, None).map_err(|_| {
             format!(
                 "the clocks of your time zone skip or repeat {}; choose another time of day",
@@ -107,11 +107,11 @@ fn weekly_repeats_in(
         })?;
         Ok(to_wall_ms(instant))
     };
-    (1..=week_count).map(start_of_week).collect()
+    (1..=week_count).map(wall_ms_after_weeks).collect()
 }
 
-/// Parses a date or a time of day that has no UTC offset. These take precedence in both
-/// directions, so `12:00:00` is never a duration.
+/// Parses a date or a time of day that has no UTC offset. [`WrittenTime::parse`] tries this first
+/// for both past and future times, so `12:00:00` is never read as a duration.
 fn parse_wall_clock_time(text: &str) -> Option<Time> {
     let time = Time::parse(text, Direction::Future).ok()?;
     matches!(time, Time::Civil(_) | Time::OfDay { .. }).then_some(time)
@@ -143,7 +143,8 @@ fn find_day(
         Direction::Future => date.tomorrow().ok(),
         Direction::Past => date.yesterday().ok(),
     };
-    // A repeated time matches if either of its instants does, so that it is reported, not skipped.
+    // A time that occurs twice matches if either of its instants does. `unique_instant` then
+    // reports it as ambiguous, instead of this search moving on to another day.
     let is_in_direction = |datetime: &DateTime| {
         let instants = zone.to_ambiguous_timestamp(*datetime);
         match direction {
@@ -164,7 +165,8 @@ fn find_day(
     }
 }
 
-/// The only instant at which the clocks of `zone` show `datetime`, and `abbreviation` if given.
+/// The instant at which the clocks of `zone` show `datetime`. With `abbreviation`, the zone must
+/// also use that abbreviation at that instant. Fails unless there is exactly one such instant.
 fn unique_instant(
     datetime: DateTime,
     zone: &TimeZone,

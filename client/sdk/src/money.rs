@@ -41,7 +41,8 @@ pub fn parse_micros(amount: &str) -> Result<u64, ParseAmountError> {
     format!("{integer_part}{fraction:0<6}").parse().map_err(|_| ParseAmountError::TooLarge)
 }
 
-/// Whether a parsed amount may have been meant in thousands: in some locales, `5.000` is 5000.
+/// Whether the dot in `amount` may be meant as a thousands separator: in some locales, `5.000` is
+/// 5000. `micros` is the result of [`parse_micros`] for that amount.
 #[must_use]
 pub fn may_separate_thousands(amount: &str, micros: u64) -> bool {
     let decimal_places = amount
@@ -57,7 +58,8 @@ pub fn hourly_amount(price: &str) -> Option<&str> {
     ["h", "hr", "hour"].contains(&period.trim().to_lowercase().as_str()).then_some(amount)
 }
 
-/// Splits `a=1,b=2` into shapes and amounts. Any other text is one amount for all shapes.
+/// Splits `a=1,b=2` into pairs of a shape (a machine type) and an amount. Any other text is one
+/// amount for all shapes, and yields a single pair whose shape is `None`.
 #[must_use]
 pub fn split_prices(text: &str) -> Vec<(Option<&str>, &str)> {
     let pairs = text.split(',').map(|part| part.rsplit_once('='));

@@ -93,7 +93,7 @@ pub async fn retry_with_request_id(
     let retried_search = search.filter(|_| options.failed || !selected_job.tasks.is_empty());
     let tasks = match retried_search {
         Some(search) => {
-            trials::select(cluster, (&job, search), &response.spec, &selected_job.tasks, options)
+            trials::select(cluster, &job, search, &response.spec, &selected_job.tasks, options)
                 .await?
         }
         None if options.failed && response.batch.is_none() => {
@@ -149,8 +149,8 @@ pub async fn retry_with_request_id(
     Ok(())
 }
 
-/// Warns that some tasks of an array get a lower `YARD_TASK_COUNT` than before. A program that
-/// divides its data by that count would process other data, and succeed.
+/// Warns if repeating only `tasks` of an array lowers `YARD_TASK_COUNT`. A program that divides its
+/// data by that count would process the wrong data without failing.
 fn warn_of_task_count(cluster: &Cluster, original_spec: &JobSpec, tasks: &[TaskRange]) {
     let has_only_indices = original_spec.parameters(0).is_empty() && original_spec.batch.is_none();
     let selected_count: u32 = tasks.iter().map(|range| range.len).sum();
@@ -163,7 +163,7 @@ fn warn_of_task_count(cluster: &Cluster, original_spec: &JobSpec, tasks: &[TaskR
     }
 }
 
-/// Notes that a retry of some tasks has only their outputs, if the job declares any.
+/// If the job declares outputs, notes that the new job has only those of the repeated tasks.
 fn note_partial_outputs(cluster: &Cluster, job: &v1::Job, spec: &str) {
     if JobSpec::from_json(spec).is_ok_and(|parsed_spec| !parsed_spec.outputs.0.is_empty()) {
         let v1::Job { id: job_id, name, .. } = job;
@@ -174,8 +174,9 @@ fn note_partial_outputs(cluster: &Cluster, job: &v1::Job, spec: &str) {
     }
 }
 
-/// Submits `spec` with `submit`. If the original job did not succeed and has a managed checkpoint,
-/// the new job continues from it. Sends the user a note either way.
+/// Submits `spec` with `submit`. If the original job uses managed checkpoints and did not succeed,
+/// the new job continues from its newest checkpoint, and the user gets a note. If that is not
+/// possible, because the job is a search or has no checkpoint, the user gets an explanation.
 async fn submit_from_checkpoint<F: Future<Output = Result<SubmittedRetry, Error>>>(
     cluster: &Cluster,
     original_job: &v1::Job,
@@ -320,7 +321,8 @@ fn check_no_hidden_values(spec: &str, job: &v1::Job) -> Result<(), Error> {
     Err(Error::new(ErrorKind::Denied, message, format!("ask {owner} to retry the job")))
 }
 
-/// Submits one new job as a retry of `original_job`.
+/// Submits one new job as a retry of `original_job`. `new_bundle`, if given, replaces `code`.
+/// `tasks` is used only for the summary.
 async fn submit_retry(
     cluster: &Cluster,
     request_id: Option<&str>,
@@ -359,8 +361,8 @@ async fn submit_retry(
     Ok(SubmittedRetry { response, of: original_job.id, summary })
 }
 
-/// Replaces the error about missing code if another user owns the job. The attempt is still worth
-/// making: it succeeds if this user has uploaded the same files.
+/// Replaces the error about missing code with a clearer one if another user owns the job. The owner
+/// is not checked before the submission, which succeeds if this user has uploaded the same files.
 async fn explain_private_code(cluster: &Cluster, job: &v1::Job, error: Error) -> Error {
     if error.code.as_deref() != Some(code::BUNDLE_MISSING_ERROR) {
         return error;
@@ -377,8 +379,8 @@ async fn explain_private_code(cluster: &Cluster, job: &v1::Job, error: Error) ->
     Error { code: error.code, ..Error::new(ErrorKind::Denied, message, fix) }
 }
 
-/// The request id of one submission of a retry. It depends on the spec, because a retry may submit
-/// several jobs.
+/// The request id of one submission of a retry, derived from the caller's unique `text`. The id
+/// also depends on the spec, because a retry may submit several jobs.
 fn derive_request_id(text: &str, original_job_id: u64, spec: &str) -> Bytes {
     let mut hasher = Sha256::default();
     hasher.update(json!([text, original_job_id, spec]).to_string().as_bytes());

@@ -22,8 +22,8 @@ pub enum JobRef {
     Id(u64),
     /// One of the user's recent jobs: 1 is the newest, 2 is the one before it, and so on.
     Recent(u32),
-    /// The newest job with this name. Current jobs take precedence over archived ones, and within
-    /// each group the user's own jobs do.
+    /// The newest job with this name. Current jobs take precedence over archived ones. Within each
+    /// group, the user's own jobs take precedence over those of other users.
     Name(String),
 }
 

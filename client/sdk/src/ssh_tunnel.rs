@@ -1,7 +1,7 @@
 //! The SSH tunnel of a context, from `yard login --ssh`.
 //!
-//! It is stored in the context's directory, and not in `config.toml`: older programs refuse that
-//! file if it has an unknown key, and would then lose all contexts.
+//! The tunnel is stored in the context's directory, and not in `config.toml`. Older versions of
+//! `yard` refuse that file if it has an unknown key, and could then use none of the contexts.
 
 use crate::error::Error;
 use serde::{Deserialize, Serialize};
@@ -89,7 +89,7 @@ pub(crate) fn load(directory: &Path) -> Result<Option<SshTunnel>, Error> {
 
 /// Deletes the tunnel of a context that is replaced.
 pub(crate) fn delete(directory: &Path) {
-    // If the directory is not writable, saving the new identity fails as well.
+    // Ignore errors: if the directory is not writable, the caller fails to save the new identity.
     let _ = std::fs::remove_file(directory.join(FILE_NAME));
 }
 
@@ -108,7 +108,8 @@ fn normalize_destination(destination: &str) -> Result<String, Error> {
     Ok(if needs_url { format!("ssh://{address}") } else { destination.into() })
 }
 
-/// Later commands run in other directories.
+/// Makes the paths of [`FILE_OPTIONS`] absolute, because later commands use the stored arguments
+/// from other directories. Relative paths start at `directory`.
 fn with_absolute_paths(arguments: &[String], directory: &Path) -> Vec<String> {
     let to_absolute = |path: &str| match path.trim_start() {
         path if path == "none" || path.starts_with(['~', '%', '$']) => path.to_string(),

@@ -10,8 +10,8 @@ use yard_proto::v1;
 /// processes briefly.
 ///
 /// # Errors
-/// If the caller may not run commands in the job, if the task neither runs nor has kept stacks, or
-/// if the call fails.
+/// If the caller may not run commands in the job, if the task is not running and the cluster has
+/// kept no stacks of it, or if the call fails.
 pub async fn fetch(
     cluster: &Cluster,
     request: v1::GetStacksRequest,

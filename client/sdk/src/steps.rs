@@ -15,8 +15,8 @@ use yard_steps::protocol::JobInfo;
 /// The most bytes of the relay's error message that are reported.
 const MESSAGE_BYTES_MAX: usize = 4_096;
 
-/// Lists the steps of an attempt; 0 selects the last one. Without `task`, it is an attempt of the
-/// job's first task.
+/// Lists the steps of an attempt. An `attempt` of 0 selects the last attempt, and `task` defaults
+/// to the job's first task.
 ///
 /// # Errors
 /// If the call fails, or the attempt's first node is unavailable.
@@ -64,14 +64,15 @@ pub async fn connect(
     }
 }
 
-/// Copies bytes between a stream and the exec session of the relay, until the session closes.
+/// Copies bytes in both directions between `stream` and `exec`, until that exec session closes. The
+/// session runs the relay program, which connects its standard streams to the shim's socket.
 async fn relay(mut exec: Exec, stream: DuplexStream) -> Result<(), Error> {
     let (mut reader, mut writer) = tokio::io::split(stream);
     let inputs = exec.inputs();
     let send_requests = async {
         let mut buffer = vec![0; CHUNK_BYTES_MAX];
         while let Ok(len @ 1..) = reader.read(&mut buffer).await {
-            // The receiving side reports a closed session.
+            // Ignore errors: `receive_events` reports a closed session.
             let _ = inputs.write(buffer[..len].to_vec().into()).await;
         }
         let _ = inputs.end().await;

@@ -101,7 +101,8 @@ pub async fn send(
         // The coordinator's warnings are errors too, so get them from a dry run. Fail on the code's
         // warnings first, because even a dry run uploads the code, which may contain credentials.
         if bundle.iter().any(|bundle| !bundle.warnings.is_empty()) {
-            report_warnings(notify, prepared, bundle.as_deref(), &[], strict)?;
+            let coordinator_warnings = &[];
+            report_warnings(notify, prepared, bundle.as_deref(), coordinator_warnings, strict)?;
         }
         let dry_run = true;
         let dry_run_response = send_request(cluster, prepared, bundle.as_ref(), dry_run).await?;
@@ -139,7 +140,8 @@ pub fn scan(prepared: &PreparedJob) -> Result<Option<Arc<CodeBundle>>, Error> {
     Ok(Some(Arc::new(bundle)))
 }
 
-/// Warnings about uploaded files at the path of an output, usually the download of an earlier run.
+/// Warnings about uploaded files that are at the path of an output. Such files are usually the
+/// downloaded output of an earlier job.
 fn stale_output_warnings(spec: &JobSpec, bundle: &CodeBundle) -> Vec<String> {
     let workdir = Path::new(spec.workdir.as_ref().map_or("", |path| path.as_str()));
     let warnings = spec.outputs.0.iter().filter_map(|(name, output)| {

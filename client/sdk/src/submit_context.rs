@@ -97,8 +97,9 @@ fn normalize_lexically(path: &Path) -> PathBuf {
     normalized
 }
 
-/// The environment that provides `python3` through `path_variable`, the value of `PATH`, if it is
-/// of the kind that `variable_name` names. Dockerfiles and editors often set only `PATH`.
+/// The directory of the Python environment that has the first `python3` in `path_variable`, the
+/// value of `PATH`. `variable_name` selects the kind of environment: Conda or virtual. This finds
+/// environments that are not activated, since Dockerfiles and editors often set only `PATH`.
 fn python_env_on_path(variable_name: &str, path_variable: &str) -> Option<String> {
     let marker = if variable_name == "CONDA_PREFIX" { "conda-meta" } else { "pyvenv.cfg" };
     let bin = std::env::split_paths(path_variable).find(|bin| bin.join("python3").is_file())?;

@@ -45,7 +45,7 @@ pub async fn report(cluster: &Cluster, query: &Query) -> Result<v1::UsageReportR
         days = query.zone.days(query.since_wall_ms, until_wall_ms);
     }
     let request = v1::UsageReportRequest {
-        // A coordinator before 0.17.0 reads only this field.
+        // A coordinator before 0.17.0 reads this field instead of `groups`.
         group: groups.iter().find(|group| **group != UsageGroup::Day).map_or(0, |key| *key as i32),
         groups: groups.iter().map(|group| *group as i32).collect(),
         since_wall_ms: query.since_wall_ms,
@@ -103,7 +103,8 @@ impl Zone {
         match time {
             Time::At(wall_ms) => Ok(wall_ms),
             Time::Civil(civil_ms) => {
-                // Unlike a `WrittenTime`, a skipped time is accepted: some days have no midnight.
+                // Unlike `WrittenTime`, accept a time that daylight saving skips: a period often
+                // starts at midnight, and in some zones that is the skipped time.
                 let instant = civil_datetime(civil_ms)
                     .and_then(|datetime| self.0.to_timestamp(datetime).ok());
                 Ok(to_wall_ms(instant.unwrap_or(Timestamp::MAX)))
@@ -120,13 +121,14 @@ impl Zone {
     /// The start of the day that is `day_count` days before the one that includes `wall_ms`.
     #[must_use]
     pub fn start_of_earlier_day(&self, wall_ms: u64, day_count: u16) -> u64 {
-        let date = self.at(wall_ms).date().saturating_sub(jiff::Span::new().days(day_count));
+        let date =
+            self.datetime_at(wall_ms).date().saturating_sub(jiff::Span::new().days(day_count));
         date.to_zoned_datetime(self.0.clone()).map_or(0, |start| to_wall_ms(start.timestamp()))
     }
 
     /// The day that includes `since_wall_ms`, and the later ones that start before `until_wall_ms`.
     fn days(&self, since_wall_ms: u64, until_wall_ms: u64) -> Vec<v1::UsageDay> {
-        let first_date = self.at(since_wall_ms).date();
+        let first_date = self.datetime_at(since_wall_ms).date();
         let later_dates =
             std::iter::successors(first_date.tomorrow().ok(), |date| date.tomorrow().ok());
         let later_days = later_dates.map_while(|date| {
@@ -142,10 +144,10 @@ impl Zone {
 
     /// Formats a time as in RFC 3339, truncated to the second.
     fn format(&self, wall_ms: u64) -> String {
-        self.at(wall_ms).strftime("%FT%T%:z").to_string().replace("+00:00", "Z")
+        self.datetime_at(wall_ms).strftime("%FT%T%:z").to_string().replace("+00:00", "Z")
     }
 
-    fn at(&self, wall_ms: u64) -> ZonedDateTime {
+    fn datetime_at(&self, wall_ms: u64) -> ZonedDateTime {
         let timestamp = Timestamp::from_millisecond(wall_ms.try_into().unwrap_or(i64::MAX));
         timestamp.unwrap_or(Timestamp::MAX).to_zoned_datetime(self.0.clone())
     }

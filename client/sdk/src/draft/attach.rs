@@ -1,6 +1,6 @@
 //! `--attach`: files from outside of the job's code that are uploaded with it.
 
-use super::{ROWS_DIRECTORY, UncheckedJob};
+use super::{NO_CODE_DIRECTORY, UncheckedJob};
 use crate::error::Error;
 use crate::input;
 use std::path::{Path, PathBuf};
@@ -9,9 +9,6 @@ use std::path::{Path, PathBuf};
 const ATTACHMENT_DIRECTORY: &str = ".yard-attached";
 /// The size limit of one attached file, which is held in memory.
 const ATTACHMENT_BYTES_MAX: usize = 512 << 20;
-/// The value of `code` that uploads only in-memory files, and no local directory. An array job
-/// whose only uploads are its parameter rows has the same value.
-const NO_CODE_DIRECTORY: &str = ROWS_DIRECTORY;
 
 impl UncheckedJob {
     /// Reads the files and adds them to the job's upload.

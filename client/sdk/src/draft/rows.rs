@@ -18,7 +18,7 @@ use yard_common::spec::{Draft, JobSpec};
 /// a job's `code`: see `NO_CODE_DIRECTORY`.
 pub const ROWS_DIRECTORY: &str = ".yard-rows";
 /// The value of a job's `code` if only in-memory files are uploaded, and no local directory.
-const NO_CODE_DIRECTORY: &str = ROWS_DIRECTORY;
+pub(crate) const NO_CODE_DIRECTORY: &str = ROWS_DIRECTORY;
 /// The flag's name. Error messages show it as the origin of the fields that this module sets.
 pub(super) const ROWS_PER_TASK_FLAG: &str = "--rows-per-task";
 

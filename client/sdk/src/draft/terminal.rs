@@ -119,6 +119,7 @@ fn script_command(spec: &JobSpec, text: &str) -> Vec<String> {
         interpreter_words.join(" ")
     );
     let file_name = format!("yard-script.{extension}").trim_end_matches('.').to_string();
+    // As in an ordinary job, the arguments are appended to a single line of shell code.
     let text = if is_shell && !spec.args.is_empty() && !text.trim().contains('\n') {
         format!("{} \"$@\"", text.trim())
     } else {

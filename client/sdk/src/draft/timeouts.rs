@@ -1,7 +1,7 @@
-//! Keeps the timeouts that a job sets to their default values in the JSON that is submitted.
+//! Writes the timeouts that a job sets into the submitted JSON, even if they equal their defaults.
 //!
-//! The canonical form omits default values, and a coordinator warns that a queue shortens a timeout
-//! only if the job sets it.
+//! When a queue shortens a timeout, the coordinator warns only if the job sets that timeout. The
+//! canonical form omits default values, so the coordinator could not otherwise detect such a job.
 
 use crate::key_order;
 use serde_json::Value;

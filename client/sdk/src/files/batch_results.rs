@@ -8,8 +8,9 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::batch::Batch;
 use yard_proto::v1;
 
-/// Narrows a selection without tasks to the worker that merged the results, if `location` is in
-/// that output. Fails if the results are not merged.
+/// If `location` is in the `results` output of such a job and no task is selected, selects the
+/// worker that merged the results, or fails if they are not merged. Otherwise returns
+/// `selected_job` unchanged.
 pub(super) async fn select_results_task(
     cluster: &Cluster,
     selected_job: SelectedJob,

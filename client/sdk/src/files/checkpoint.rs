@@ -80,8 +80,8 @@ pub async fn describe(
     Ok(cluster.client.list_files(v1::ListFilesRequest { place: Some(root), page }).await?)
 }
 
-/// Runs `download`, which writes `located`, a file or directory of a checkpoint, to `target`. If
-/// the job replaces that checkpoint meanwhile, starts again with the newest one.
+/// Calls `download` to write `located` to `target`. `located` is a file or directory of a
+/// checkpoint. If the job replaces that checkpoint meanwhile, starts again with the newest one.
 pub(super) async fn download_consistently(
     cluster: &Cluster,
     files: &RemoteFiles<'_>,

@@ -43,7 +43,7 @@ struct LocalLayout {
     /// Whether to create a directory for each node, instead of a merged tree, if several nodes have
     /// files.
     per_node: bool,
-    /// Whether to create no directory for an empty output.
+    /// Whether an empty output is skipped, instead of becoming an empty local directory.
     skips_empty_outputs: bool,
 }
 
@@ -183,7 +183,7 @@ async fn download_tasks(
     Ok(total)
 }
 
-/// Downloads one file or directory, and reports the result as a [`Notice`].
+/// Like [`download_entry`], but starts the download of a checkpoint again if the job replaces it.
 async fn download_path(
     cluster: &Cluster,
     files: &RemoteFiles<'_>,
@@ -201,6 +201,7 @@ async fn download_path(
     }
 }
 
+/// Downloads one file or directory, and reports the result as a [`Notice`].
 async fn download_entry(
     cluster: &Cluster,
     files: &RemoteFiles<'_>,
@@ -225,8 +226,9 @@ async fn download_entry(
     if layout.per_node || layout.skips_empty_outputs {
         nodes_with_files.clear();
         for node in &located.nodes {
+            let start_after = "";
             let count_max = 1;
-            let first_page = files.list(*node, &located.path, "", count_max).await?;
+            let first_page = files.list(*node, &located.path, start_after, count_max).await?;
             if first_page.more || !first_page.entries.is_empty() {
                 nodes_with_files.push(*node);
             }
@@ -248,7 +250,8 @@ async fn download_entry(
             && !report.missing.is_empty()
             && files.is_checkpoint_replaced().await
         {
-            // The download starts again, so the missing files are not reported.
+            // Do not report the missing files: `download_consistently` starts again. The user sees
+            // this error only after the last try.
             let message = "the job replaces its checkpoints faster than they are downloaded";
             let fix = "use a faster connection, or wait until the job has finished";
             return Err(Error::new(ErrorKind::NotFound, message, fix));
@@ -271,7 +274,7 @@ async fn download_entry(
     Ok(total)
 }
 
-/// Downloads a directory into `target`, and warns if other files are there too.
+/// Downloads a directory into `target`, and warns if `target` also has files from elsewhere.
 async fn download_directory(
     cluster: &Cluster,
     files: &RemoteFiles<'_>,
@@ -280,8 +283,9 @@ async fn download_directory(
 ) -> Result<DownloadReport, Error> {
     let (report, paths) =
         download_and_list(files, located, target, DownloadOptions::default()).await?;
-    // After an incomplete download, any local file may be one of the missing ones. A checkpoint is
-    // never downloaded into a directory with other files.
+    // Do not warn after an incomplete download, since a local file that seems extra may be one of
+    // the missing ones. A checkpoint needs no warning: it is never downloaded into a directory with
+    // other files.
     if report.missing.is_empty() && !files.is_checkpoint() {
         warn(cluster, extra_files::warning(target, &paths));
     }

@@ -26,8 +26,9 @@ pub(super) fn warning(destination: &Path, downloaded_paths: &BTreeSet<String>) -
     describe(destination, extra_paths)
 }
 
-/// Like [`warning`], for a destination that has a directory for each task. The directories of tasks
-/// that are not selected are no concern, since they mix with nothing.
+/// Like [`warning`], for the top level of a destination that has a directory for each task. Ignores
+/// every entry that is named like a task index, even if that task is not selected: its files stay
+/// apart from the downloaded ones.
 pub(super) fn warning_for_tasks(destination: &Path) -> Option<String> {
     let entries = list(destination).filter(|(name, _)| name.parse::<u32>().is_err());
     let names = entries.map(|(name, is_directory)| display_name(name, is_directory));

@@ -232,8 +232,8 @@ impl FileLocation {
     }
 }
 
-/// Keeps the tasks that have written undeclared files. If no task has, keeps the first task, so
-/// that reading its files reports the error.
+/// Keeps the tasks that have written undeclared files. If there are none, keeps the first task, so
+/// that the user gets the error from reading its files.
 async fn keep_tasks_with_undeclared_files(tasks: Vec<TaskFiles<'_>>) -> Vec<TaskFiles<'_>> {
     let mut tasks_with_files = Vec::new();
     let mut first_task_without_files = None;
@@ -310,10 +310,13 @@ pub(super) async fn fetch_spec(cluster: &Cluster, job_id: u64) -> Result<Option<
     Ok(JobSpec::from_json(&response.spec).ok())
 }
 
-/// Whether a job declares the output `name`. Fails if the cluster does not store that output, since
-/// it has a path of the user's choice. Also fails for the name `best` in a search that has no such
-/// output: the user probably meant to select the best trial. Warns if the job's tasks share the
-/// output's path.
+/// Whether a job declares the output `name`; false if its `spec` is unknown. Warns if the job's
+/// tasks share the output's path.
+///
+/// # Errors
+/// If the job writes the output to a path of the user's choice, so that the cluster does not store
+/// it. Also if the job is a search without an output `best`, and `name` is `best`: the user
+/// probably meant to select the best trial.
 fn declares_output(
     cluster: &Cluster,
     spec: Option<&JobSpec>,

@@ -41,10 +41,13 @@ pub(super) fn resolve(spec: &JobSpec, job_id: u64, path: &str) -> Result<OutputP
     if let Some(output_path) = find_by_written_path(spec, path) {
         return Ok(output_path);
     }
-    let is_name = name.parse::<Ident>().is_ok();
-    // These cases have errors of their own, or outputs that the spec does not list.
+    let is_valid_name = name.parse::<Ident>().is_ok();
+    // Later checks have more specific errors for checkpoints and for `best`. Any other valid name
+    // may be an output that the spec does not list, if the job is a batch scoring job or declares
+    // no outputs.
     let is_best_trial = name == "best" && spec.search.is_some();
-    if is_checkpoint || is_best_trial || is_name && (spec.batch.is_some() || names.is_empty()) {
+    if is_checkpoint || is_best_trial || is_valid_name && (spec.batch.is_some() || names.is_empty())
+    {
         return unchanged;
     }
     let known_outputs = if names.is_empty() {
@@ -53,7 +56,7 @@ pub(super) fn resolve(spec: &JobSpec, job_id: u64, path: &str) -> Result<OutputP
         format!("its outputs are: {}", names.join(", "))
     };
     Err(Error::new(
-        if is_name { ErrorKind::NotFound } else { ErrorKind::Invalid },
+        if is_valid_name { ErrorKind::NotFound } else { ErrorKind::Invalid },
         format!("{path:?} is not in one of the directories of job {job_id}; {known_outputs}"),
         "begin it with the name of an output, or with workdir/, code/, logs/ or scratch/",
     ))

@@ -17,6 +17,8 @@ use yard_runtime::download::{
 
 /// The entries of an attempt's log directory that hold its outputs and the node's record of them.
 const OUTPUT_ENTRIES_IN_LOG_DIRECTORY: [&str; 2] = ["outputs", ".outputs"];
+/// The path of the root directory, relative to itself.
+const ROOT_PATH: &str = "";
 
 /// The files of one task of a job.
 #[derive(Debug)]
@@ -40,7 +42,9 @@ pub struct RemoteFiles<'a> {
     nodes: Vec<String>,
     /// The path that the user requested, relative to the root.
     path: String,
-    /// For a managed checkpoint: the name of the root in calls. [`RemoteFiles::locate`] pins it.
+    /// For a managed checkpoint: the name by which API calls address the root. It starts as the
+    /// name that the user gave. [`RemoteFiles::locate`] replaces it with a *pinned* name, which
+    /// refers to the same checkpoint even after the job saves a newer one.
     checkpoint_name: Option<Mutex<String>>,
 }
 
@@ -78,10 +82,11 @@ impl<'a> RemoteFiles<'a> {
         self.checkpoint_name.is_some()
     }
 
-    /// Whether the user's name for the checkpoint now refers to another one than the pinned name,
-    /// which can no longer be read.
+    /// Whether the job has replaced the pinned checkpoint: the pinned name is no longer found, but
+    /// the name that the user gave still refers to a checkpoint.
     pub(super) async fn is_checkpoint_replaced(&self) -> bool {
-        let pinned = checkpoint::describe(self.cluster, self.location_on_node(0, "")).await;
+        let pinned_root = self.location_on_node(0, ROOT_PATH);
+        let pinned = checkpoint::describe(self.cluster, pinned_root).await;
         pinned.is_err_and(|error| error.is_not_found())
             && checkpoint::describe(self.cluster, self.root_location.clone()).await.is_ok()
     }
@@ -114,11 +119,18 @@ impl<'a> RemoteFiles<'a> {
         }
     }
 
-    /// Selects the entry `name`, if that is the only entry of the root and is not a directory.
+    /// Lists the first `count_max` entries of the root on one node.
+    async fn list_root(&self, node_index: usize, count_max: u32) -> Result<ListingPage, Error> {
+        let start_after = "";
+        self.list(node_index, ROOT_PATH, start_after, count_max).await
+    }
+
+    /// Makes `name` the path to download, if on some node it is the only entry of the root and is
+    /// not a directory.
     pub(super) async fn select_only_file(&mut self, name: &str) {
         for node_index in 0..self.nodes.len() {
             let count_max = 2;
-            let Ok(page) = self.list(node_index, "", "", count_max).await else { continue };
+            let Ok(page) = self.list_root(node_index, count_max).await else { continue };
             if let [(entry_name, kind)] = page.entries.as_slice()
                 && entry_name == name
                 && *kind != RemoteEntryKind::Directory
@@ -136,7 +148,7 @@ impl<'a> RemoteFiles<'a> {
         let mut nodes_with_root = Vec::new();
         for (node_index, name) in self.nodes.iter().enumerate() {
             let count_max = 1;
-            let listing = self.list(node_index, "", "", count_max).await;
+            let listing = self.list_root(node_index, count_max).await;
             // "Not found" with an error code means that the node is lost. Such a node is kept, so
             // that the download reports it. The agent's own "not found" has no code.
             let lacks_root =
@@ -273,12 +285,12 @@ impl RemoteDirectory for RemoteFiles<'_> {
         node_index: usize,
         files: Vec<FileRequest>,
     ) -> Result<FileContents<'_>, Error> {
-        let place = Some(self.location_on_node(node_index, ""));
+        let place = Some(self.location_on_node(node_index, ROOT_PATH));
         let files = files.into_iter().map(requested_file).collect();
         let responses =
             self.cluster.client.read_files(v1::ReadFilesRequest { place, files }).await?;
         let contents = until_error(responses)
-            .map(|response| response.files.into_iter().map(content).collect());
+            .map(|response| response.files.into_iter().map(index_and_content).collect());
         Ok(contents.boxed_local())
     }
 
@@ -287,8 +299,8 @@ impl RemoteDirectory for RemoteFiles<'_> {
     }
 }
 
-/// The messages of a stream until it ends or breaks. The download then requests the rest, and
-/// reports the error of that request.
+/// The messages of a stream up to its first error. That error can be dropped, because the download
+/// requests the remaining data again, and reports the error if that request fails too.
 fn until_error<T, E>(messages: impl Stream<Item = Result<T, E>>) -> impl Stream<Item = T> {
     messages.scan((), |(), message| std::future::ready(message.ok()))
 }
@@ -298,7 +310,7 @@ fn requested_file(file: FileRequest) -> v1::RequestedFile {
     v1::RequestedFile { path: file.path, known_sha256 }
 }
 
-fn content(file: v1::FileResult) -> (usize, FileContent) {
+fn index_and_content(file: v1::FileResult) -> (usize, FileContent) {
     let content = match file.outcome() {
         v1::FileOutcome::Read => FileContent::Data(file.data),
         v1::FileOutcome::Unchanged => FileContent::Unchanged,

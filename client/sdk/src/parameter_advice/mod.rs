@@ -12,7 +12,7 @@ use yard_common::spec::placeholder::PARAM_PREFIX;
 use yard_common::spec::search::{Pass, Search};
 use yard_common::spec::{ArgumentSink, closest_match, find_argument_sink};
 
-/// The variables for parameters that a program mentions.
+/// The parameter variables that occur in the text of a program.
 #[derive(Debug, Default)]
 struct Mentions<'a> {
     /// Whether the program reads `YARD_PARAMS`, or computes the names of variables.
@@ -35,7 +35,8 @@ pub(crate) fn warning(prepared: &PreparedJob, bundle: Option<&CodeBundle>) -> Op
     };
     let texts = match files.program_texts() {
         Some(texts) => texts,
-        // The program is unknown, but a wrapper that drops the arguments may read the variables.
+        // The program's text is not available. Search only the script that drops the arguments,
+        // since that script may read the variables instead.
         None => match sink.as_ref()? {
             ArgumentSink::File(path) => files.read_named(path).into_iter().collect(),
             ArgumentSink::InlineScript => vec![spec.to_json()],
@@ -45,8 +46,8 @@ pub(crate) fn warning(prepared: &PreparedJob, bundle: Option<&CodeBundle>) -> Op
     Some(format!("search: {message}\n  fix: {fix}"))
 }
 
-/// The message and the fix if a parameter is not read. `sink` is the script that drops the
-/// parameters' arguments; `None` if the search passes none.
+/// The message and the fix if the program does not read a parameter. `sink` is the script that
+/// drops the arguments that carry the parameters; `None` if the search passes only variables.
 fn find_unread_parameters(
     search: &Search,
     sink: Option<&ArgumentSink>,

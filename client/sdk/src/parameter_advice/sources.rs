@@ -1,8 +1,8 @@
 //! Collects the texts that a job's program may consist of: its command, the files that the command
 //! names, and the files that those name in turn, as in an `import`.
 //!
-//! A file counts as named if its stem or its directory occurs as a word. That includes too many
-//! files rather than too few, since a missing one would cause a false warning.
+//! A text names a file if the file's stem or the name of its directory occurs in it as a word. This
+//! rule deliberately matches too many files, since a missed one would cause a false warning.
 
 use crate::code::CodeBundle;
 use crate::draft::PreparedJob;
@@ -19,7 +19,8 @@ use yard_runtime::archive::EntryKind;
 
 /// The extensions of programs that are not shell scripts.
 const PROGRAM_EXTENSIONS: [&str; 8] = ["py", "ipynb", "R", "jl", "js", "rb", "pl", "lua"];
-/// The extensions of the other files that may read a variable. Files without one are also searched.
+/// The extensions of the other files that may read a variable. Files without an extension are also
+/// searched.
 const OTHER_EXTENSIONS: [&str; 14] = [
     "sh", "bash", "yaml", "yml", "toml", "cfg", "gin", "jsonnet", "mk", "c", "cc", "cpp", "rs",
     "go",
@@ -89,7 +90,8 @@ impl<'a> JobFiles<'a> {
         Some(texts)
     }
 
-    /// The local file for a path in the command. In an image, only uploaded files are local ones.
+    /// The local file for a path in the command. If the job runs in an image, a path outside the
+    /// uploaded code refers to the image, and so has no local file.
     fn resolve(&self, word: &str) -> Option<PathBuf> {
         let code_path =
             ["${YARD_CODE_DIR}/", "$YARD_CODE_DIR/"].iter().find_map(|dir| word.strip_prefix(dir));
@@ -102,7 +104,8 @@ impl<'a> JobFiles<'a> {
         (is_local && path.is_file()).then_some(path)
     }
 
-    /// The source files that the program may use, by each word that names them.
+    /// The source files that the program may use, keyed by each word that names them. Returns
+    /// `None` if there are more than [`FILES_MAX`].
     fn candidate_files(&self, command_text: &str) -> Option<BTreeMap<String, Vec<PathBuf>>> {
         let mut paths = Vec::new();
         if let Some(bundle) = self.bundle {
@@ -140,7 +143,7 @@ impl<'a> JobFiles<'a> {
     }
 }
 
-/// The job's commands and arguments, a line for each.
+/// The job's commands and arguments as one text. Each word or shell text starts a new line.
 fn command_text(spec: &JobSpec) -> String {
     let role_commands = spec.roles.iter().map(|role| &role.command);
     let commands = spec.command.iter().chain(&spec.prepare).chain(role_commands);

@@ -13,7 +13,7 @@ const BOOT_TIMEOUT_MS_DEFAULT: u64 = 20 * 60_000;
 /// The boot timeouts that coordinators accept: one second to one day.
 pub const BOOT_TIMEOUT_MS_RANGE: RangeInclusive<u64> = 1_000..=24 * 3_600_000;
 
-/// The price that a shape lacks. Its VMs are then missing from costs and budgets.
+/// The kind of price that a shape lacks. VMs without a price are missing from costs and budgets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MissingPrice {
     /// The price of the pool's usual VMs.
@@ -22,8 +22,8 @@ pub enum MissingPrice {
     Fallback,
 }
 
-/// The settings of a pool that gets its first provider, without that provider and its shapes. The
-/// maximum is at least `machine_count`.
+/// The default settings of a pool that gets its first provider. The caller fills in the provider
+/// and the shapes. The pool's maximum size is at least `machine_count`.
 #[must_use]
 pub fn default_provisioning(machine_count: u32) -> v1::Provisioning {
     v1::Provisioning {
@@ -36,7 +36,7 @@ pub fn default_provisioning(machine_count: u32) -> v1::Provisioning {
     }
 }
 
-/// The first kind of price that any of a pool's shapes lacks.
+/// The kind of price that one of a pool's shapes lacks. A missing regular price takes precedence.
 #[must_use]
 pub fn missing_price(settings: &v1::Provisioning) -> Option<MissingPrice> {
     let shapes = || settings.shapes.iter();

@@ -18,7 +18,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The result of lowering a pool's maximum.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Removals {
-    /// How many machines are being removed, and what happens to their jobs; `None` if none is.
+    /// A sentence on how many machines are being removed, and what happens to their jobs. `None` if
+    /// no machine is being removed.
     pub summary: Option<String>,
     /// Whether the machines that stay are within the new maximum.
     pub is_within_max: bool,
@@ -57,8 +58,8 @@ pub async fn removal_candidates(
 }
 
 /// Waits briefly for the autoscaler to choose the machines that a lower maximum removes.
-/// `machines_before` is the result of [`removal_candidates`]. It must be listed before the change,
-/// since a stopped job leaves its machine quickly.
+/// `machines_before` is the result of [`removal_candidates`]. Call that function before lowering
+/// the maximum, because a machine stops listing a job soon after the job is stopped.
 ///
 /// # Errors
 /// If a call fails.

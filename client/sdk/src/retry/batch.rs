@@ -3,7 +3,7 @@
 use super::RetryOptions;
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind};
-use crate::feature_level::{self, EXPERIMENTS};
+use crate::feature_level::{self, EXPERIMENTS_LEVEL};
 use serde_json::Value;
 use yard_common::limits::DEPENDENCIES_MAX;
 use yard_common::spec::JobSpec;
@@ -11,11 +11,13 @@ use yard_common::spec::batch::Batch;
 use yard_present::cli_phrases::RETRY_WHOLE_JOB;
 use yard_proto::v1::{self, GetJobResponse};
 
-/// The `spec` of a retry of `original`, with the earlier jobs whose results it keeps. Reports to
-/// the user which results those are. `new_code` replaces the job's code.
+/// Takes the `spec` of a retry of `original`, and returns it with `batch.from` set to the earlier
+/// jobs whose results the retry keeps. Reports to the user which results those are. `new_code` is
+/// the code that replaces the job's code, if any.
 ///
 /// # Errors
-/// If only the failed items are to be scored, but there are none, or the other results are deleted.
+/// If the spec cannot be read, or a call fails. With `--failed`, also if no item has failed, the
+/// other results are deleted, or the cluster's feature level is too low.
 pub(super) async fn continue_job(
     cluster: &Cluster,
     original: &GetJobResponse,
@@ -45,11 +47,12 @@ pub(super) async fn continue_job(
     } else if supports_continuation(cluster).await? {
         let code = new_code.or(original.code.as_ref());
         earlier_jobs = find_earlier_jobs(cluster, original, &batch, code).await?;
-        // The cluster makes each of them a dependency. The items of dropped jobs are scored again.
+        // Each earlier job becomes a dependency, and the number of dependencies is limited. The
+        // items of the jobs that do not fit are scored again.
         earlier_jobs.truncate(earlier_job_count_max(&parsed_spec));
     } else {
         let problem = format!(
-            "cannot be continued below feature level {EXPERIMENTS} (yard cluster \
+            "cannot be continued below feature level {EXPERIMENTS_LEVEL} (yard cluster \
              raise-level)"
         );
         if options.failed {
@@ -76,11 +79,11 @@ fn earlier_job_count_max(spec: &JobSpec) -> usize {
 }
 
 async fn supports_continuation(cluster: &Cluster) -> Result<bool, Error> {
-    Ok(feature_level::fetch(cluster).await? >= EXPERIMENTS)
+    Ok(feature_level::fetch(cluster).await? >= EXPERIMENTS_LEVEL)
 }
 
-/// The ids of `original` and of the jobs that it continues, as far as they have results, newest
-/// first. Warns of results that are deleted, or that other code than `code` has computed.
+/// The ids of `original` and of the jobs that it continues, newest first. Omits jobs without
+/// results. Warns if results are deleted, or were computed with code that differs from `code`.
 async fn find_earlier_jobs(
     cluster: &Cluster,
     original: &GetJobResponse,
@@ -101,8 +104,12 @@ async fn find_earlier_jobs(
         if status.is_some_and(|status| status.done == 0) {
             continue;
         }
-        // The files in a `batch.output` outlive their job.
-        if !response.as_ref().map_or(!batch.is_managed(), |response| has_results(response, batch)) {
+        let results_exist = match &response {
+            Some(response) => has_results(response, batch),
+            // The job was removed. Only the files in a `batch.output` outlive their job.
+            None => !batch.is_managed(),
+        };
+        if !results_exist {
             cluster.emit_warning(format!(
                 "the results of job {job_id} were removed or have expired, so its items are \
                  scored again"

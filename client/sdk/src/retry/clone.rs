@@ -113,7 +113,8 @@ fn parse_spec(json: &str) -> Result<JobSpec, Error> {
     JobSpec::from_json(json).map_err(|_| unreadable_spec_error())
 }
 
-/// Selects all work, even if the job itself has only continued an earlier one.
+/// Selects all work. If the original only continued a batch scoring job or retried some trials, the
+/// clone still scores all items or runs the whole search.
 fn select_all(spec: &JobSpec) -> Result<Selected, Error> {
     let mut fields: JobFields = (**spec).clone();
     if let Some(batch) = &mut fields.batch {
@@ -137,7 +138,8 @@ fn select_task(spec: &JobSpec, job_id: u64, task: u32) -> Result<Selected, Error
         let message = format!("job {job_id} has no task {task}");
         return Err(Error::new(ErrorKind::NotFound, message, "choose one of its tasks"));
     }
-    // A large sweep does not fit in the rows of an array, so its task cannot keep its index.
+    // To keep its index, a task of a sweep needs an array with a row for every task. If the sweep
+    // is too large for that, fall back to a sweep with only this task's parameters.
     select_tasks(spec, vec![TaskRange::one(task)]).or_else(|_| {
         let parameters = spec.typed_parameters(task).into_iter();
         let sweep = parameters.map(|(name, value)| (name, json!({"typed": [value.to_json()]})));
@@ -162,8 +164,8 @@ fn select_tasks(spec: &JobSpec, tasks: Vec<TaskRange>) -> Result<Selected, Error
     Ok(Selected { spec, scope: CloneScope::Tasks(tasks) })
 }
 
-/// Whether the parameters of a sweep's tasks exceed the size of a spec. It stops at that size,
-/// because all of them could take gigabytes.
+/// Whether the parameters of all tasks of a sweep exceed the size limit of a spec. The count stops
+/// at that limit, because the parameters could take gigabytes.
 fn is_too_large_to_list(spec: &JobSpec) -> bool {
     let task_count = spec.task_count().filter(|_| spec.sweep.is_some()).unwrap_or(0);
     let mut total_bytes = 0;
@@ -219,7 +221,7 @@ async fn select_failed(
     }
     if let Some(search) = &original.search {
         let trials =
-            trials::select(cluster, (&job, search), &original.spec, all_tasks, &options).await?;
+            trials::select(cluster, &job, search, &original.spec, all_tasks, &options).await?;
         let spec = parse_spec(&trials::spec_with_retries(&original.spec, job.id, &trials))?;
         return Ok(Selected { spec, scope: CloneScope::Trials(trials) });
     }

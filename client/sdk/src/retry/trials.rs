@@ -12,11 +12,12 @@ use yard_common::spec::JobSpec;
 use yard_present::cli_phrases::RETRY_FAILED_TRIALS;
 use yard_proto::v1::{self, TrialState};
 
-/// The trials to run again, which are at least one: those of `selected_tasks`, or all if that list
-/// is empty. With `--failed`, only those without a result remain.
+/// The trials to run again: those of `selected_tasks`, or all if that list is empty. With
+/// `--failed`, only those without a result remain. Fails if no trial remains.
 pub(super) async fn select(
     cluster: &Cluster,
-    (job, search): (&v1::Job, &v1::SearchStatus),
+    job: &v1::Job,
+    search: &v1::SearchStatus,
     spec: &str,
     selected_tasks: &[TaskRange],
     options: &RetryOptions,
@@ -70,7 +71,8 @@ pub(super) fn spec_with_retries(spec: &str, job_id: u64, trials: &[TaskRange]) -
     spec.to_string()
 }
 
-/// The spec of a plain retry. If the job has retried some trials, the whole search runs again.
+/// The spec of a retry that selects no trials. If the original job itself only retried some trials,
+/// removes that restriction, so that the whole search runs again.
 pub(super) fn spec_without_retries(cluster: &Cluster, spec: String) -> String {
     let mut fields: Value = serde_json::from_str(&spec).unwrap_or_default();
     let Some(search) = fields.get_mut("search").and_then(Value::as_object_mut) else { return spec };
@@ -82,7 +84,7 @@ pub(super) fn spec_without_retries(cluster: &Cluster, spec: String) -> String {
     fields.to_string()
 }
 
-/// Warns if the search in `spec` keeps trials that have run other code than `new_code`.
+/// Warns if the search in `spec` keeps earlier trials, and `new_code` differs from `old_code`.
 pub(super) fn warn_of_other_code(
     cluster: &Cluster,
     spec: &str,
@@ -127,8 +129,9 @@ struct Candidate {
     has_failed: bool,
 }
 
-/// The trials of a search by task index, including its own that never got parameters.
-/// `retried_trials` are the trials that the search itself retries, from `first_task` on.
+/// The trials of a search, keyed by task index: those in `search.trials`, and the job's tasks that
+/// never got parameters. The job's tasks are numbered from `first_task`. If the job is itself a
+/// retry, `retried_trials` has the trial that each of its tasks retries, in order.
 fn candidates(
     job: &v1::Job,
     search: &v1::SearchStatus,
