@@ -25,7 +25,7 @@ pub const JOB_FILE_PROBLEMS_MAX: usize = 100;
 /// Tasks of one array.
 pub const ARRAY_TASKS_MAX: u32 = 1_000_000;
 /// Node groups of one task: sets of nodes with the same resources and command. A job with roles has
-/// a group per role.
+/// a group per role. The same limit applies to the entries of `any_of`.
 pub const NODE_GROUPS_MAX: usize = 16;
 /// Nodes of one gang, summed over its node groups.
 pub const GANG_NODES_MAX: u32 = 10_000;
@@ -76,7 +76,8 @@ pub const VOTERS_MAX: usize = 9;
 /// How long a job with `tolerant` isolation waits for a lost node to return, and how long that node
 /// keeps the job's ranks running after its last lease renewal: 6 hours.
 pub const TOLERANT_ISOLATION_TIMEOUT_MS: u64 = 6 * 3_600 * 1_000;
-/// The default lease duration of a node. A pool can set another.
+/// The default lease duration of a node in a small fleet. The default grows with the fleet (see
+/// [`crate::heartbeat`]), and a pool can set another duration.
 pub const LEASE_MS_DEFAULT: u64 = 3_000;
 /// The reports that one agent has sent, and that await an acknowledgment.
 pub const REPORTS_IN_FLIGHT_MAX: u64 = 256;
@@ -295,8 +296,8 @@ pub const CODE_BYTES_MAX: u64 = 256 << 20;
 pub const CODE_FILES_MAX: usize = 50_000;
 /// Size of a code bundle's file list, with its paths and hashes.
 pub const CODE_MANIFEST_BYTES_MAX: usize = 8 << 20;
-/// Files, directories and links of one evacuated output. If an output has more, its VM is not
-/// deleted.
+/// Files, directories and links of one evacuated output, or of one part of a managed checkpoint. If
+/// an output has more, its VM is not deleted.
 pub const EVACUATED_FILES_MAX: usize = 250_000;
 /// Size of the file list of one evacuated copy. A longer list is refused.
 pub const EVACUATED_LIST_BYTES_MAX: usize = 48 << 20;
@@ -417,7 +418,8 @@ const NODE_GPU_PARTS_FIT_U32: bool =
 pub const SEARCH_TRIALS_MAX: u32 = 2_000;
 /// Parameters of a search.
 pub const SEARCH_PARAMS_MAX: usize = 32;
-/// The size of `YARD_PARAMS`. Linux starts no program that has a variable of 128 KiB.
+/// Size of `YARD_PARAMS`. Linux cannot start a program with an environment variable of 128 KiB or
+/// more.
 pub const PARAMS_VARIABLE_BYTES_MAX: usize = 120 * 1024;
 /// Size of all trials of a search in the state.
 pub const SEARCH_BYTES_MAX: u64 = 1 << 20;

@@ -2,7 +2,8 @@
 //! line of JSON. The file is streamed, so it may be larger than the memory.
 //!
 //! Clients check a manifest with the same code with which workers read it. The agent's standalone
-//! helper includes this module, so it uses only the standard library, `csv` and `decode`.
+//! helper includes the source of this module. So the module may use only the standard library, and
+//! this crate's modules `csv` and `decode`.
 
 pub mod json;
 mod table;
@@ -47,7 +48,7 @@ pub enum ManifestFormat {
     JsonLines,
     /// A JSON array, or JSON Lines.
     Json,
-    /// A table whose header shows its separator.
+    /// A table whose separator is detected from the header, or declared in a `sep=` line.
     Csv,
     /// A table that is separated by tabs.
     Tsv,
@@ -79,7 +80,7 @@ impl ManifestFormat {
     }
 }
 
-/// The extension of a path's last component; empty if it has none.
+/// The extension of a path's last component, in lower case; empty if it has none.
 #[must_use]
 pub fn lowercase_extension(path: &str) -> String {
     let extension = path.rsplit_once('.').map_or("", |(_, extension)| extension);
@@ -101,7 +102,7 @@ pub struct ManifestReader<R> {
 
 enum Parser {
     Text {
-        /// `None` before the first item.
+        /// Whether every line so far is a JSON object; `None` before the first item.
         has_only_objects: Option<bool>,
         looks_like_table: bool,
     },
@@ -122,7 +123,8 @@ impl<R: Read> ManifestReader<R> {
         let mut stream = TextStream::new(source, format)?;
         let parser = match format {
             ManifestFormat::Text => {
-                // Excel's "Unicode Text". In UTF-8, lines with tabs are often meant as strings.
+                // Excel's "Unicode Text" format is a table with tabs, in UTF-16. A UTF-8 file gets
+                // no warning, because its lines with tabs are often meant as strings.
                 let first_line = stream.lookahead().trim_start().lines().next().unwrap_or_default();
                 let looks_like_table = stream.is_utf16() && first_line.trim_end().contains('\t');
                 Parser::Text { has_only_objects: None, looks_like_table }
@@ -202,7 +204,8 @@ fn start_json(stream: &mut TextStream<impl Read>) -> Result<Parser, ManifestErro
     if first_line_parts.is_some() && !other_lines.trim_start().is_empty() {
         return Ok(Parser::JsonLines);
     }
-    // This is how pandas writes a whole table by default, and how APIs wrap their lists.
+    // A single object with nested values is probably not one item: pandas writes a whole table that
+    // way by default, and APIs wrap their lists in an object.
     let may_contain_items = first_line_parts
         .is_none_or(|parts| parts.iter().any(|part| part.value.starts_with(['{', '['])));
     if text.starts_with('{') && may_contain_items {
@@ -223,7 +226,7 @@ fn read_array_element(stream: &mut TextStream<impl Read>) -> Result<String, Mani
     if value.len() > ITEM_BYTES_MAX {
         return Err(ManifestError::item_too_large(stream.line));
     }
-    // A JSON string has no line break, so this removes only indentation.
+    // Put the element on one line. No value changes, because JSON strings contain no line breaks.
     let element = value.lines().map(str::trim_ascii_start).collect();
     stream.advance(value.len())?;
     Ok(element)

@@ -10,7 +10,7 @@ const QUOTING_FIX: &str = "put a value with a separator or a line break in doubl
                            double any quote inside it";
 const HEADER_FIX: &str = "add a first line with the names of the columns; if this is a name, put \
                           it in double quotes";
-/// A column name with more words is probably a sentence of the first row.
+/// A column name with more words is probably a sentence, which suggests that the header is missing.
 const NAME_WORDS_MAX: usize = 5;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -40,14 +40,16 @@ pub(super) struct Table {
 struct Row {
     line: u32,
     fields: Vec<Field>,
-    /// Whether a byte-order mark precedes the row, as it does each part of concatenated files.
+    /// Whether a byte-order mark precedes the row. In a concatenation of files, such a mark shows
+    /// where the next file starts.
     starts_file: bool,
-    /// The line of the first row with only separators that was skipped directly before this one.
+    /// If rows with only separators were skipped directly before this row, the line of the first.
     empty_row_line: Option<u32>,
 }
 
 impl Table {
-    /// Consumes the header. Without `known_separator`, the header shows the separator.
+    /// Consumes the header. A `sep=` line above it declares the separator. Otherwise the separator
+    /// is `known_separator`, or else is detected from the header.
     pub(super) fn read_header(
         stream: &mut TextStream<impl Read>,
         known_separator: Option<char>,
@@ -141,8 +143,8 @@ impl Table {
         }
     }
 
-    /// Whether a record has several lines, each with as many separators as the header. With one
-    /// column, that would apply to every value with a line break.
+    /// Whether a record has several lines, each with as many separators as the header. Always false
+    /// for a table with one column, where every value with a line break would match.
     fn looks_like_several_rows(&self, fields: &[Field]) -> bool {
         if self.keys.len() < 2 || !fields.iter().any(|field| field.text.contains('\n')) {
             return false;
@@ -212,7 +214,8 @@ fn non_blank_texts(fields: &[Field]) -> impl Iterator<Item = &str> {
     fields.iter().map(|field| field.text.trim()).filter(|text| !text.is_empty())
 }
 
-/// Whether a column's name is a number, a URL or the path of a file.
+/// Whether a column's name is a number, a URL, an absolute path, or a file name with the same
+/// extension as the value below it.
 fn looks_like_value(name: &str, value_below: &str) -> bool {
     let is_number =
         name.parse::<f64>().is_ok() && name.contains(|character: char| character.is_ascii_digit());

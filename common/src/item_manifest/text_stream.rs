@@ -45,6 +45,7 @@ impl<R: Read> TextStream<R> {
         });
         stream.undecoded_bytes = content.to_vec();
         stream.encoding = encoding;
+        // `advance(0)` consumes nothing, but fills the lookahead.
         match (stream.decode_chunk().and_then(|()| stream.advance(0)), format_error) {
             (Err(decode_error), format_error) => Err(format_error.unwrap_or(decode_error)),
             // A line of text may start like another format, as with `<html>`.
@@ -62,7 +63,7 @@ impl<R: Read> TextStream<R> {
         self.encoding != Encoding::Utf8
     }
 
-    /// Consumes `len` bytes of the lookahead.
+    /// Consumes `len` bytes of the lookahead, and refills it from the source.
     pub(super) fn advance(&mut self, len: usize) -> Result<(), ManifestError> {
         self.line = self.line.saturating_add(count_line_breaks(&self.lookahead()[..len]));
         self.consumed_len += len;
@@ -156,9 +157,11 @@ impl<R: Read> TextStream<R> {
     }
 }
 
-/// A position in lines of UTF-8 that were decoded as part of a little-endian UTF-16 text.
+/// Detects UTF-8 lines that were appended to a little-endian UTF-16 file, and so were decoded as
+/// UTF-16. Returns a byte offset in `text` that is within those lines.
 fn find_appended_utf8(text: &str, is_end_of_file: bool) -> Option<usize> {
-    // The bytes of CRLF, as one code unit, are not an assigned character.
+    // The UTF-8 bytes of CRLF decode to U+0A0D. That code point is unassigned, so real text does
+    // not contain it.
     let line_break_index = text.find('\u{a0d}');
     if line_break_index.is_some() || !is_end_of_file {
         return line_break_index;
@@ -167,7 +170,8 @@ fn find_appended_utf8(text: &str, is_end_of_file: bool) -> Option<usize> {
     let start = text.trim_end_matches(|character: char| character > '\u{ff}').len();
     let bytes: Vec<u8> = text[start..].encode_utf16().flat_map(u16::to_le_bytes).collect();
     let lines = std::str::from_utf8(&bytes).ok().filter(|lines| lines.ends_with('\n'))?;
-    // In Gurmukhi and Gujarati, every second byte is that of LF. So require longer lines.
+    // In UTF-16 text in Gurmukhi or Gujarati, every second byte equals LF, which looks like lines
+    // of one byte. So require a longer line.
     let is_text = lines.lines().any(|line| line.len() > 1)
         && !lines.contains(|character: char| character.is_control() && !character.is_whitespace());
     is_text.then_some(start)

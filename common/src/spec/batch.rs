@@ -52,7 +52,7 @@ record! {
 impl Batch {
     /// The default `output`, which stands for the cluster's own storage. No such directory exists.
     pub const MANAGED_OUTPUT: &str = "/run/yard-results";
-    /// The output that has the results of a job without `output`.
+    /// The name of the job output that holds the results if `batch.output` is not set.
     pub const RESULTS_OUTPUT: &str = "results";
 
     /// Whether the cluster stores the results, because the job names no directory for them.
@@ -61,7 +61,7 @@ impl Batch {
         self.output.as_str() == Batch::MANAGED_OUTPUT
     }
 
-    /// Whether the job sets a field that continues earlier jobs.
+    /// Whether the job continues earlier jobs: it sets `from` or `rescore_failed`.
     #[must_use]
     pub fn is_continuation(&self) -> bool {
         !self.from.is_empty() || self.rescore_failed
@@ -102,12 +102,13 @@ pub(super) fn declare_results_output(job: &mut JobFields) {
     }
 }
 
-/// The issue of a job whose own outputs prevent it from having the output `results`.
+/// The issue if the cluster cannot add the output `results`, because the job declares a different
+/// output with that name, or already has the maximum number of outputs.
 pub(super) fn results_output_issue(job: &JobFields) -> Option<Issue> {
     let outputs = &job.outputs.0;
-    let namesake =
+    let output_with_same_name =
         outputs.iter().find(|(name, _)| name.as_str().eq_ignore_ascii_case(Batch::RESULTS_OUTPUT));
-    let (is_conflict, fix) = match namesake {
+    let (is_conflict, fix) = match output_with_same_name {
         Some((name, output)) => (
             name.as_str() != Batch::RESULTS_OUTPUT || *output != Output::Default,
             "rename this output, or set batch.output",

@@ -28,11 +28,12 @@ pub enum Each {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Row {
     params: Vec<(Ident, Text)>,
-    /// The values whose type [`ParamValue::infer`] does not give, by their position in `params`.
+    /// The values whose type cannot be inferred from their text, with their positions in `params`.
     typed_values: Vec<(usize, ParamValue)>,
 }
 
-/// A value of a row. It is untyped text, unless the row repeats a task of a sweep.
+/// A value of a row. It is untyped text, unless the row was generated to retry a task of a sweep,
+/// and must keep the type that the value had there.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Cell {
     text: Text,
@@ -51,7 +52,8 @@ impl SpecValue for Cell {
 
     fn write(&self, detail: JsonDetail) -> Json {
         match &self.typed_value {
-            // A plain list is not a valid cell, so this is always the canonical form.
+            // Always write the canonical form, `{typed: [..]}`. With `AllFields`, `write_values`
+            // would write a plain list, which is not a valid cell.
             Some(_) => write_values(&[], self.typed_value.as_slice(), JsonDetail::NonDefaultFields),
             None => self.text.write(detail),
         }
@@ -110,7 +112,7 @@ impl Each {
     }
 
     /// A dummy value that replaces the rows in the copy of a spec that agents receive.
-    pub(super) fn placeholder() -> Each {
+    pub(super) fn dummy_for_agents() -> Each {
         Each::File(LocalPath::rows_placeholder())
     }
 

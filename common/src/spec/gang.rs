@@ -247,6 +247,7 @@ fn check_node_selector(selector: &NodeSelector, map: &MapView<'_>, walk: &mut Wa
     }
 }
 
+// `Alternative` and `Role` implement `SpecValue` by hand only to set `LIST_MAX`.
 record! {
     /// An alternative node count and resources for a job: an entry of `any_of`.
     pub struct Alternative manual {

@@ -111,7 +111,7 @@ fn parse(text: &str, is_lenient: bool, problems: &mut Problems) -> Option<Node> 
         is_lenient,
         position: 0,
         line: 1,
-        column_cache: (0, 0),
+        column_cache: ColumnCache { position: 0, preceding_chars: 0 },
         node_count: 0,
         problems,
     };
@@ -155,21 +155,28 @@ struct Parser<'a> {
     /// The byte offset of the next unread byte.
     position: usize,
     line: u32,
-    /// The last computed location: its byte offset in `text`, and the number of characters before
-    /// it on the current line.
-    column_cache: (usize, u32),
+    column_cache: ColumnCache,
     node_count: usize,
     problems: &'a mut Problems,
+}
+
+/// The last position on the current line whose column is known.
+#[derive(Clone, Copy)]
+struct ColumnCache {
+    /// The byte offset in the text.
+    position: usize,
+    /// The number of characters before that offset on its line.
+    preceding_chars: u32,
 }
 
 impl Parser<'_> {
     /// The location of the next byte. The column is counted from the last cached location, so that
     /// a file with one long line takes linear time.
     fn location(&mut self) -> Location {
-        let (cached_position, cached_chars) = self.column_cache;
+        let cache = self.column_cache;
         let preceding_chars =
-            cached_chars + self.text[cached_position..self.position].chars().count() as u32;
-        self.column_cache = (self.position, preceding_chars);
+            cache.preceding_chars + self.text[cache.position..self.position].chars().count() as u32;
+        self.column_cache = ColumnCache { position: self.position, preceding_chars };
         Location { line: self.line, column: preceding_chars + 1, origin: Origin::File }
     }
 
@@ -190,7 +197,7 @@ impl Parser<'_> {
             for position in self.position..end {
                 if self.text.as_bytes()[position] == b'\n' {
                     self.line += 1;
-                    self.column_cache = (position + 1, 0);
+                    self.column_cache = ColumnCache { position: position + 1, preceding_chars: 0 };
                 }
             }
             self.position = end;
@@ -207,7 +214,8 @@ impl Parser<'_> {
         self.position + comment_length(rest).or_else(yaml_comment_length).unwrap_or(0)
     }
 
-    /// Skips whitespace, and consumes the next byte if it is `byte`. Returns whether it did.
+    /// Skips whitespace and any allowed comments, and consumes the next byte if it is `byte`.
+    /// Returns whether it did.
     fn consume(&mut self, byte: u8) -> bool {
         self.skip_space_and_comments();
         let is_match = self.peek() == Some(byte);

@@ -13,8 +13,9 @@
 //! - `walk` reads typed values from the nodes; [`scalar`], [`time`] and [`text`] define the formats
 //!   of single values.
 //! - The fields are declared in [`job`] and, by topic, in [`gang`], [`gpus`], [`run`], [`storage`],
-//!   [`policy`], [`retry`], [`mod@array`] and [`each`]. `rules` has the checks that involve several
-//!   fields, and `lints` the warnings about likely mistakes.
+//!   [`policy`], [`retry`], [`python`], [`metrics`], [`mod@array`], [`each`], [`search`] and
+//!   [`batch`]. `rules` has the checks that involve several fields, and `lints` the warnings about
+//!   likely mistakes.
 //! - [`parameter`] has the typed values of the parameters of sweeps and searches.
 //! - [`producer`] parses inputs that name the output of another job.
 //! - A field is declared in one place, with its name, type and default (`declare`). Reading,
@@ -207,14 +208,16 @@ impl JobSpec {
         ];
         let mut fields = self.fields.clone();
         if let Some(Array { each: Some(each), .. }) = &mut fields.array {
-            *each = Each::placeholder();
+            *each = Each::dummy_for_agents();
         }
         parameter::remove_typed_values(&mut fields);
         if let Some(search) = &mut fields.search {
-            // Every agent that runs trials takes their arguments from the launch spec.
+            // Reset `pass` to its default, so that it is omitted. No agent needs the field, because
+            // the launch spec already has the arguments of a trial.
             search.pass = search::Pass::Env;
         }
-        // Older agents cannot read `retry_trials`, and without it a grid cannot have `extends`.
+        // Older agents cannot read `retry_trials`. Remove `extends` too, because a grid search with
+        // `extends` is valid only if it has `retry_trials`.
         if let Some(search) = fields.search.as_mut().filter(|search| search.retry_trials.is_some())
         {
             search.retry_trials = None;

@@ -205,7 +205,8 @@ impl LauncherProgram {
     }
 }
 
-/// The launcher program that a command runs first, after any of the [`SETUP_COMMANDS`].
+/// The launcher program that a command runs, if any. In a shell text, only the first command after
+/// the [`SETUP_COMMANDS`] and variable assignments is checked.
 fn find_launcher_program(command: &Command) -> Option<&'static LauncherProgram> {
     match command {
         Command::Exec(words) => launcher_program_of(words.iter().map(|word| word.as_str())),

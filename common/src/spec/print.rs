@@ -22,7 +22,8 @@ const ONE_LINE_LIST_CHARS_MAX: usize = 70;
 pub(crate) fn resolved_yaml(spec: &JobSpec, source: &Node) -> String {
     let mut out = String::new();
     if let Json::Map(fields) = spec.fields.write_record(JsonDetail::AllFields) {
-        print_fields(&fields, Some(source), 0, &mut out);
+        let indent = 0;
+        print_fields(&fields, Some(source), indent, &mut out);
     }
     out
 }
@@ -65,7 +66,9 @@ pub fn schema(features: &Features) -> String {
     let Json::Map(values) = example.fields.write_record(JsonDetail::AllFields) else { return out };
     let mut writer = SchemaWriter { features, out: &mut out };
     for (field, (_, value)) in JobFields::fields().iter().zip(&values) {
-        writer.write_field(field, Some(value), "", String::new());
+        let parent_path = "";
+        let margin = String::new();
+        writer.write_field(field, Some(value), parent_path, margin);
     }
     out
 }
@@ -77,9 +80,9 @@ struct SchemaWriter<'a> {
 }
 
 impl SchemaWriter<'_> {
-    /// Writes `field` and its subfields. `value` is the field's default, or `None` for a required
-    /// field. `margin` is the text before the key: indentation, and possibly a `#` or the dash of a
-    /// list item.
+    /// Writes `field` and its subfields. `value` is the value to show, usually the field's default;
+    /// it is `None` for a required field. `margin` is the text before the key: indentation, and
+    /// possibly a `#` or the dash of a list item.
     fn write_field(
         &mut self,
         field: &FieldOutline,

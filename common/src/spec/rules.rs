@@ -422,7 +422,8 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
 
     /// Whether `name` is the environment variable of one of the job's parameters, inputs or
     /// outputs. Uses the job file's syntax tree and not the parsed job, so that an invalid input is
-    /// not also reported as an unknown placeholder.
+    /// not also reported as an unknown placeholder. For the same reason, an invalid `search` counts
+    /// as declaring every parameter.
     fn declares_variable(&self, name: &str) -> bool {
         let field_has_id =
             |key: &str, uppercase_id: &str| match self.map.get(key).map(|node| &node.value) {
@@ -529,7 +530,8 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
         if let Some(issue) = batch::results_output_issue(job) {
             self.report("outputs", issue);
         }
-        // Earlier versions accepted any variable, and their stored jobs must remain readable.
+        // Earlier versions accepted any variable at the start of `batch.items`, and their stored
+        // jobs must remain readable.
         let can_check_variable = !self.walk.is_stored_job
             && self.is_field_valid("inputs")
             && self.is_field_valid("code");

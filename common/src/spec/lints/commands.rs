@@ -22,9 +22,9 @@ const SECRET_VALUE_SUFFIXES: [&str; 6] =
 /// Variables whose names suggest a secret's value, but in which programs expect a path.
 const PATH_VARIABLES: [&str; 3] = ["GOOGLE_APPLICATION_CREDENTIALS", "SSH_KEY", "PGSSLKEY"];
 
-/// Runs the lints of this module and of [`super::launchers`]. `root` is the tree from which `job`
-/// was read. `read_script` returns the text of a script file that a command names. `walk` collects
-/// the warnings, each with the path of its field.
+/// Runs the lints of this module, of [`super::parameters`] and of [`super::launchers`]. `root` is
+/// the tree from which `job` was read. `read_script` returns the text of a script file that a
+/// command names. `walk` collects the warnings, each with the path of its field.
 pub(in crate::spec) fn lint_at_submission(
     job: &JobFields,
     root: &Node,
@@ -61,7 +61,7 @@ pub(in crate::spec) fn lint_at_submission(
         }
     }
     if let (Some(search), Some(node)) = (&job.search, root.get("search")) {
-        super::parameters::lint_values(search, node, walk);
+        super::parameters::lint_search_values(search, node, walk);
     }
     lint_secrets(job, root, walk);
     super::launchers::lint_launcher_and_signal(job, root, read_script, walk);

@@ -1,20 +1,24 @@
 //! Warns about values of a search's parameters that the program would probably misread.
 
+use super::variables::LintWarning;
 use crate::spec::parameter::{ParamValue, is_hydra_syntax, is_quoted_by_habit};
 use crate::spec::problem::escaped_excerpt;
 use crate::spec::search::{Distribution, Parameter, Pass, Search};
 use crate::spec::tree::{Node, Style, Value};
 use crate::spec::walk::Walk;
 
-/// `node` is the field `search`.
-pub(super) fn lint_values(search: &Search, node: &Node, walk: &mut Walk<'_>) {
+/// Adds at most one warning for each parameter that lists its values. `node` is the syntax tree of
+/// the field `search`.
+pub(super) fn lint_search_values(search: &Search, node: &Node, walk: &mut Walk<'_>) {
     for param in search.params.iter() {
         let Distribution::Choice(texts) = &param.distribution else { continue };
         let mut values = texts.iter().map(|text| param.typed_value(text.as_str()));
         let values_node = node.get("params").and_then(|params| params.get(&param.name));
         let values_node = values_node.or(node.get(&param.name)).unwrap_or(node);
         let warning = values.find_map(|value| lint_value(param, &value, search.pass));
-        let Some((message, fix)) = warning.or_else(|| lint_list(values_node)) else { continue };
+        let Some((message, fix)) = warning.or_else(|| lint_unquoted_choices(values_node)) else {
+            continue;
+        };
         let location = &values_node.at;
         walk.within("search", |walk| {
             walk.within(&param.name, |walk| walk.warn(location, message, fix));
@@ -23,7 +27,7 @@ pub(super) fn lint_values(search: &Search, node: &Node, walk: &mut Walk<'_>) {
 }
 
 /// Warns about an unquoted choice that is probably not meant as a string.
-fn lint_list(list: &Node) -> Option<(String, String)> {
+fn lint_unquoted_choices(list: &Node) -> Option<LintWarning> {
     let Value::List(items) = &list.value else { return None };
     items.iter().find_map(|item| {
         let Value::Scalar(text, Style::Plain | Style::Bare) = &item.value else { return None };
@@ -47,7 +51,8 @@ fn is_range(text: &str) -> bool {
     })
 }
 
-fn lint_value(param: &Parameter, value: &ParamValue, pass: Pass) -> Option<(String, String)> {
+/// Warns about a value that the program would misread in the argument format `pass`.
+fn lint_value(param: &Parameter, value: &ParamValue, pass: Pass) -> Option<LintWarning> {
     let name = escaped_excerpt(&param.name);
     let shown_value = escaped_excerpt(&value.to_text());
     match (pass, value) {

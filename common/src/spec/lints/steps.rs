@@ -2,8 +2,9 @@
 //!
 //! A shell exits with the status of its last command. So the crash of a training script is hidden
 //! by any later command, by a pipe, or by `wait`. A *step* is a command that does work, rather than
-//! only printing or configuring. An explicit `set +e` or `set +o pipefail` shows that the author
-//! intends this behavior, and suppresses the warning.
+//! only printing or configuring; it is unrelated to the job steps of `launch: steps`. An explicit
+//! `set +e` or `set +o pipefail` shows that the author intends to ignore failures, and suppresses
+//! the warning.
 
 use super::shell::{self, AndOrList, CommandList, Pipeline, Statement, Token};
 use crate::spec::interpreter::{self, InlineCode, Interpreter, normalize_script};
@@ -14,6 +15,8 @@ use std::collections::BTreeMap;
 const SCRIPTS_MAX: usize = 8;
 /// The maximum depth of shell function calls that are analyzed.
 const CALL_DEPTH_MAX: usize = 4;
+/// The default of the job file's field `shell`.
+pub(super) const DEFAULT_SHELL: [&str; 2] = ["/bin/bash", "-c"];
 
 /// Programs that only print or configure, so their failure does not mean that the job failed. This
 /// list and the following ones are space-separated.
@@ -115,7 +118,7 @@ pub(super) fn find_hidden_failure_in_shell_text(
 /// `text` takes effect only if `shell` is the job file's default.
 pub(super) fn effective_shell(shell: &[&str], text: &str) -> Vec<String> {
     let shebang = text.lines().next().and_then(|line| line.strip_prefix("#!"));
-    let words: Vec<&str> = match shebang.filter(|_| shell == ["/bin/bash", "-c"]) {
+    let words: Vec<&str> = match shebang.filter(|_| shell == DEFAULT_SHELL) {
         Some(line) => line.split_whitespace().collect(),
         None => shell.to_vec(),
     };
@@ -183,6 +186,7 @@ struct Step {
 
 impl FailureFinder<'_> {
     /// Analyzes the script `text`. `shell` is the program that runs it, followed by its options.
+    /// `file` is the file that contains the text; `None` if it is in the job's command itself.
     fn analyze_script(&mut self, shell: &[String], text: &str, file: Option<&str>) {
         let Some((program, arguments)) = shell.split_first() else { return };
         if self.remaining_script_count == 0 {
@@ -210,7 +214,7 @@ impl FailureFinder<'_> {
     }
 
     /// Analyzes the script that a command runs, if it is `bash -c TEXT`, `bash FILE` or
-    /// `./FILE.sh`.
+    /// `./FILE.sh`. `file` is the file that contains this command, if any.
     fn analyze_called_script(&mut self, words: &[Token], file: Option<&str>) {
         let texts: Vec<&str> = words.iter().map(|word| word.text.as_str()).collect();
         let shell_words = texts.iter().skip_while(|word| !is_posix_shell(word));
@@ -233,7 +237,7 @@ impl FailureFinder<'_> {
         };
         let Some(text) = (self.read_script)(path) else { return };
         let shell = if shell.is_empty() {
-            effective_shell(&["/bin/bash", "-c"], &normalize_script(&text))
+            effective_shell(&DEFAULT_SHELL, &normalize_script(&text))
         } else {
             shell
         };
@@ -420,8 +424,9 @@ fn first_program(pipeline: &Pipeline) -> Option<&str> {
     Some(&strip_command_prefixes(words).first()?.text)
 }
 
-/// Whether a command uses the exit status of the previous command, other than by printing it, or
-/// exits with a failure in any case.
+/// Whether a command uses the exit status of the previous command; printing the status does not
+/// count. Any `exit` or `return` counts unless its code is 0, because only that code can hide a
+/// failure.
 fn uses_previous_status(and_or_list: &AndOrList) -> bool {
     let Some(pipeline) = and_or_list.pipelines.first() else { return false };
     let Some(Statement::Simple(words) | Statement::Branches(words, _)) =
@@ -449,7 +454,7 @@ mod tests {
             "./again.sh" => Some("./again.sh".to_string()),
             _ => None,
         };
-        find_hidden_failure_in_shell_text(&["/bin/bash", "-c"], text, &read_script)
+        find_hidden_failure_in_shell_text(&DEFAULT_SHELL, text, &read_script)
             .map(|failure| (failure.step, failure.cause))
     }
 

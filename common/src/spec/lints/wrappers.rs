@@ -1,4 +1,5 @@
-//! Finds a wrapper script that does not pass its arguments on to the program that it starts.
+//! Finds a wrapper script that does not pass its arguments on to the program that it starts. Such a
+//! script is called the *sink* of those arguments.
 
 use super::shell::{self, Token};
 use super::steps::{self, ReadScript};
@@ -30,9 +31,10 @@ pub fn find_argument_sink(
         Command::Exec(words) => {
             let words: Vec<&str> =
                 words.iter().chain(&job.args).map(|word| word.as_str()).collect();
-            let is_own_shell_text = inline_script_index(&words) == Some(2);
-            if is_own_shell_text {
-                return sink_in_script(words[2], None, read_script, DEPTH_MAX);
+            // In `[bash, -c, TEXT]`, the text is the job's own shell text.
+            let text_index = 2;
+            if inline_script_index(&words) == Some(text_index) {
+                return sink_in_script(words[text_index], None, read_script, DEPTH_MAX);
             }
             sink_in_command(&words, read_script, DEPTH_MAX)
         }
@@ -42,14 +44,15 @@ pub fn find_argument_sink(
             if steps::effective_shell(&shell, &text).is_empty() {
                 return None;
             }
-            // The arguments are appended to a single line.
+            // A command of one line gets the arguments at its end. A script of several lines must
+            // pass them on itself.
             let suffix = if text.trim().contains('\n') { "" } else { " \"$@\"" };
             sink_in_script(&format!("{}{suffix}", text.trim()), None, read_script, DEPTH_MAX)
         }
     }
 }
 
-/// The sink of the arguments that follow `words`.
+/// The sink of the arguments that are appended to the command `words`, if there is one.
 fn sink_in_command(
     words: &[&str],
     read_script: ReadScript<'_>,
@@ -57,7 +60,8 @@ fn sink_in_command(
 ) -> Option<ArgumentSink> {
     let remaining_depth = remaining_depth.checked_sub(1)?;
     if let Some(index) = inline_script_index(words) {
-        // Without a word for `$0` after the text, the first argument takes that place.
+        // The word after the text becomes `$0`. If the command has no such word of its own, the
+        // first appended argument becomes `$0`, and is lost.
         if words.get(index + 1).is_none_or(|word| uses_arguments(word)) {
             return Some(ArgumentSink::InlineScript);
         }
@@ -67,14 +71,15 @@ fn sink_in_command(
     let mut operands = words.iter().copied().filter(|word| !word.starts_with('-'));
     let first_operand = operands.clone().next()?;
     let script_of_shell = operands.clone().skip_while(|word| !steps::is_posix_shell(word)).nth(1);
-    // A launcher such as `uv run` may precede the script, but `python3 a.py b.sh` does not run it.
+    // A runner such as `uv run` may precede the script. Only the first file name counts, because
+    // `python3 a.py b.sh` does not run `b.sh`.
     let script_by_name =
         operands.find(|word| word.contains('.')).filter(|word| word.ends_with(".sh"));
     let path = script_of_shell.or(script_by_name).unwrap_or(first_operand);
     let text = read_script(path)?;
     let text = normalize_script(&text);
     let is_shell_script = if text.starts_with("#!") {
-        !steps::effective_shell(&["/bin/bash", "-c"], &text).is_empty()
+        !steps::effective_shell(&steps::DEFAULT_SHELL, &text).is_empty()
     } else {
         script_of_shell.or(script_by_name).is_some()
     };
@@ -82,11 +87,12 @@ fn sink_in_command(
     is_shell_script.then(|| sink_in_script(&text, sink, read_script, remaining_depth))?
 }
 
-/// The sink of a script's arguments: `own_sink` if the script does not use them, and otherwise that
-/// of the only command that gets them.
+/// The sink of a script's arguments. If the script does not use them, the result is
+/// `sink_if_unused`. If exactly one command gets them, the search continues in that command.
+/// Otherwise the result is `None`.
 fn sink_in_script(
     script: &str,
-    own_sink: Option<ArgumentSink>,
+    sink_if_unused: Option<ArgumentSink>,
     read_script: ReadScript<'_>,
     remaining_depth: usize,
 ) -> Option<ArgumentSink> {
@@ -101,16 +107,18 @@ fn sink_in_script(
         [program, file] if [".", "source"].contains(&program.text.as_str()) => {
             ["option", "args"].iter().any(|part| file.text.contains(part))
         }
+        // `for NAME` without `in` iterates over the arguments.
         [keyword, _] if keyword.text == "for" => true,
         _ => words.iter().any(|word| uses_arguments(&word.raw)),
     };
-    // `strip_command_prefixes` removes assignments, such as `LR=$1`.
+    // An assignment such as `LR=$1` also uses the arguments. Search all tokens for one, because
+    // `strip_command_prefixes` has removed the assignments from `commands`.
     let has_assignment =
         tokens.iter().any(|token| token.raw.contains('=') && uses_arguments(&token.raw));
     let consumers: Vec<&[Token]> = commands.filter(is_consumer).collect();
     match consumers.as_slice() {
         _ if has_assignment => None,
-        [] => own_sink,
+        [] => sink_if_unused,
         [words] => {
             let texts: Vec<&str> = words.iter().map(|word| word.text.as_str()).collect();
             sink_in_command(&texts, read_script, remaining_depth)

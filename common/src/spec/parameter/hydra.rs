@@ -12,13 +12,13 @@ const ESCAPED_IN_KEYS: &str = "\\()[]{}:=, \t";
 pub(super) fn override_value(value: &ParamValue) -> String {
     match value {
         ParamValue::Text(text) if is_hydra_syntax(text) || is_quoted_by_habit(text) => text.clone(),
-        _ => element(value),
+        _ => format_value(value),
     }
 }
 
-/// Whether a string is itself a list, a mapping, a quoted string or a string with escaped commas of
-/// Hydra. Such a string is passed unchanged, because released job files write these values that
-/// way.
+/// Whether a string is already in Hydra's syntax: a list, a mapping, a quoted string, or a string
+/// with escaped commas. Such a string is passed unchanged, because job files for earlier releases
+/// write these values as strings.
 pub(in crate::spec) fn is_hydra_syntax(text: &str) -> bool {
     let is_wrapped_in = |open: char, close: char| {
         let Some(inner) = text.strip_prefix(open).and_then(|rest| rest.strip_suffix(close)) else {
@@ -40,9 +40,10 @@ pub(in crate::spec) fn is_hydra_syntax(text: &str) -> bool {
         || text.contains("\\,") && !needs_quotes(&text.replace("\\,", "-"))
 }
 
-/// Whether a string is probably meant as a number, a Boolean or null. Such a string is passed
-/// unchanged too: released job files had to quote `False`, `null` and `10_000`, and users quote
-/// `1e-4`, which PyYAML reads as a string anyway. `'10'` and `'3.10'` are usually ids and versions.
+/// Whether a string is probably meant as a number, a Boolean or null. Such a string is passed to
+/// Hydra without quotes. Job files for earlier releases had to quote `False`, `null` and `10_000`,
+/// and users quote `1e-4`, which PyYAML reads as a string anyway. `'10'` and `'3.10'` do not count,
+/// because they are usually ids and versions.
 pub(in crate::spec) fn is_quoted_by_habit(text: &str) -> bool {
     let is_number = |text: &str| matches!(ParamValue::infer(text), ParamValue::Number(_));
     is_keyword(text)
@@ -54,18 +55,19 @@ fn is_keyword(text: &str) -> bool {
     ["true", "false", "null"].iter().any(|keyword| text.eq_ignore_ascii_case(keyword))
 }
 
-fn element(value: &ParamValue) -> String {
+fn format_value(value: &ParamValue) -> String {
     match value {
         ParamValue::Text(text) if needs_quotes(text) => quote(text),
         ParamValue::Null | ParamValue::Bool(_) | ParamValue::Number(_) | ParamValue::Text(_) => {
             value.to_text()
         }
         ParamValue::List(items) => {
-            format!("[{}]", Vec::from_iter(items.iter().map(element)).join(","))
+            format!("[{}]", Vec::from_iter(items.iter().map(format_value)).join(","))
         }
         ParamValue::Map(entries) => {
-            let members =
-                entries.iter().map(|(key, value)| format!("{}:{}", escape(key), element(value)));
+            let members = entries
+                .iter()
+                .map(|(key, value)| format!("{}:{}", escape_key(key), format_value(value)));
             format!("{{{}}}", Vec::from_iter(members).join(","))
         }
     }
@@ -86,7 +88,8 @@ fn needs_quotes(text: &str) -> bool {
         || is_number
 }
 
-/// Puts a string in single quotes. Only the backslashes that precede a quote are doubled.
+/// Puts a string in single quotes, and escapes the quotes in it. Backslashes are doubled only if
+/// they precede a quote, including the closing one.
 fn quote(text: &str) -> String {
     let double_final_backslashes = |part: &str| {
         let backslashes = &part[part.trim_end_matches('\\').len()..];
@@ -95,7 +98,7 @@ fn quote(text: &str) -> String {
     format!("'{}'", Vec::from_iter(text.split('\'').map(double_final_backslashes)).join("\\'"))
 }
 
-fn escape(key: &str) -> String {
+fn escape_key(key: &str) -> String {
     let mut escaped = String::new();
     for character in key.chars() {
         if ESCAPED_IN_KEYS.contains(character) {

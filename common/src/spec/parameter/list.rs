@@ -1,8 +1,9 @@
 //! Reads and writes the listed values of one parameter.
 //!
-//! In the canonical form of a job, a list of strings has untyped texts. Typed values are stored as
-//! `{"typed": ["null", "\"10\"", "3.10"]}`: each is JSON inside a string, so that a program that
-//! rewrites the job with a JSON library keeps the digits of the numbers.
+//! In the canonical form of a job, a plain list of strings holds untyped texts, whose types are
+//! inferred. Typed values are stored as `{"typed": ["null", "\"10\"", "3.10"]}`. Each is JSON
+//! inside a string, so that a program that rewrites the job with a JSON library keeps the digits of
+//! the numbers.
 
 use super::ParamValue;
 use crate::ErrorCode;
@@ -44,7 +45,7 @@ impl ValueList {
         walk.ok_or_reject(node, ValueList::new(values.collect()))
     }
 
-    /// Reads a node that is the only value.
+    /// Reads `node` as the parameter's only value.
     pub(in crate::spec) fn read_constant(node: &Node, walk: &mut Walk<'_>) -> Option<ValueList> {
         let value = check_value(node, walk).then(|| ParamValue::from_node(node))?;
         walk.ok_or_reject(node, ValueList::new(vec![value]))
@@ -72,7 +73,8 @@ impl ValueList {
     }
 }
 
-/// Writes the values of a parameter: in the canonical form, or as the list that users would write.
+/// Writes the values of a parameter. `NonDefaultFields` gives the canonical form, and `AllFields`
+/// the list that users would write. `texts` is used only if `typed_values` is empty.
 pub(in crate::spec) fn write_values(
     texts: &[Text],
     typed_values: &[ParamValue],

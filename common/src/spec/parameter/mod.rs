@@ -100,7 +100,8 @@ impl ParamValue {
         }
     }
 
-    /// Whether the value's text alone has the same meaning, so that the type need not be stored.
+    /// Whether the type need not be stored: [`ParamValue::infer`] recovers this value from its
+    /// text, and with `Pass::Hydra` that text is also the value's override.
     pub(super) fn is_inferable(&self, pass: Pass) -> bool {
         let text = self.to_text();
         ParamValue::infer(&text) == *self
@@ -168,7 +169,7 @@ impl JobSpec {
     /// The parameters of every task as JSON for `array.each`, which keeps their types.
     #[must_use]
     pub fn parameter_rows_json(&self) -> String {
-        // A job without stored types may be on a cluster that would refuse them.
+        // If the job has no stored types, add none: its cluster may be too old to accept them.
         let has_types = self.needs_parameter_types();
         let is_plain_text = |value: &ParamValue| !has_types || value.is_inferable_in_row();
         let to_cell = |(name, value): (String, ParamValue)| {
@@ -216,7 +217,7 @@ impl JobSpec {
     }
 }
 
-/// Leaves only the text of the values of a sweep or a search.
+/// Removes the stored types from a sweep or a search, so that only the values' texts remain.
 pub(super) fn remove_typed_values(fields: &mut JobFields) {
     if let Some(sweep) = &mut fields.sweep {
         sweep.remove_typed_values();
