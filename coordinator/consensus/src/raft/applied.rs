@@ -160,8 +160,8 @@ impl SharedState {
 
     /// Locks the state. The state machine holds the lock for one entry at a time.
     pub(super) fn lock(&self) -> MutexGuard<'_, LockedState> {
-        // A half-applied state is never visible: an entry that violates an invariant is rolled back
-        // before the lock is released.
+        // Ignoring a poisoned lock does not expose a half-applied state: an entry that violates an
+        // invariant is rolled back before the lock is released.
         self.locked.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

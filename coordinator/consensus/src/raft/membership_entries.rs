@@ -1,14 +1,15 @@
 //! Tracks the membership entries that this process has appended to its log.
 //!
-//! openraft's metrics report such an entry too, but possibly only after its append was
-//! acknowledged. That is too late for node leases: see `yard_core::lease`.
+//! openraft's metrics report such an entry too, but possibly only after this member has
+//! acknowledged the append. That is too late for node leases: a member must renew no lease while
+//! its log has a membership entry that is not applied yet. See `yard_core::lease`.
 
 use crate::storage::{Entry, Payload};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use yard_common::id::LogIndex;
 
-/// The indexes of those entries that are still in the log. Clones share one set.
+/// The indexes of the appended membership entries that are still in the log. Clones share one set.
 #[derive(Clone, Default)]
 pub(super) struct MembershipEntries(Arc<Mutex<BTreeSet<LogIndex>>>);
 

@@ -424,8 +424,8 @@ impl Consensus {
         )
     }
 
-    /// Like [`Consensus::membership_index`], but includes an entry before its append is
-    /// acknowledged.
+    /// Like [`Consensus::membership_index`], but counts an entry as soon as its append begins, and
+    /// thus before this member acknowledges it to the leader.
     pub(crate) fn appended_membership_index(&self) -> LogIndex {
         // Only the metrics include the entries from before this process started.
         self.membership_index().max(self.membership_entries.latest().unwrap_or(LogIndex(0)))

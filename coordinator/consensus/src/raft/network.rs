@@ -182,8 +182,8 @@ impl Link {
                 SnapshotReply::Restart => break,
             }
         }
-        // Another snapshot has interrupted this one on the receiver. openraft retries after a
-        // delay.
+        // The receiver no longer has the earlier chunks, for example because another snapshot has
+        // interrupted this one. openraft retries after a delay.
         Err(StreamingError::Unreachable(Unreachable::from_string(
             "snapshot chunks arrived out of order",
         )))

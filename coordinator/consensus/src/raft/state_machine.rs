@@ -200,7 +200,8 @@ impl StateMachine {
         let entry = entry_from_raft(entry);
         let position = entry.position;
         let index = entry.position.index;
-        // Decode before taking the lock, so that no reader waits for the decoding.
+        // Decode before taking the lock, so that other users of the lock do not wait for the
+        // decoding.
         let decode_result = decode_commands(&self.build, &entry);
         let has_subscribers = self.shared_state.has_subscribers();
         let mut locked_state = self.shared_state.lock();

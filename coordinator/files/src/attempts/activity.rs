@@ -16,7 +16,8 @@ const FIRST_CHECKPOINTS_KEPT: usize = 2;
 /// What happened while an attempt ran. It is not recorded for a chain of several tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct AttemptActivity {
-    /// The first and the latest reported checkpoints, in ascending order of their steps.
+    /// The reported checkpoints, in ascending order of their steps. If there are too many, the
+    /// first few and the latest ones are kept.
     #[n(0)]
     pub checkpoints: Vec<ReportedCheckpoint>,
     /// The highest step from which a later attempt can resume.
@@ -82,7 +83,9 @@ impl AttemptActivity {
         }
     }
 
-    /// `since_ms` is in cluster time; `None` if the attempt has recovered.
+    /// Records that a hang has begun, changed or finished. `since_ms` is the cluster time of the
+    /// attempt's last progress, or `None` if the attempt has recovered. Beyond `ATTEMPT_HANGS_MAX`
+    /// hangs, the shortest one is dropped.
     fn record_hang_change(&mut self, since_ms: Option<u64>, changed_at: Stamp) {
         if changed_at.cluster_ms < self.hangs_changed_at_ms {
             return;
@@ -149,7 +152,8 @@ impl AllocationRecord {
 }
 
 impl HistoryTables {
-    /// Records an event that publishes a checkpoint, changes a hang, or loses a node.
+    /// Records an event that reports a published checkpoint, a change of a hang, or a lost node.
+    /// Ignores other events.
     pub(super) fn record_activity_event(&mut self, event: &Event, stamp: Stamp) {
         if let Event::CheckpointRecorded { job, task, attempt, step } = *event
             && let Some(activity) = self.activity_to_change(job, task, attempt)
@@ -166,6 +170,8 @@ impl HistoryTables {
         }
     }
 
+    /// The activity of an attempt that is still running. Marks the attempt's record as changed, so
+    /// that it is written to the journal.
     fn activity_to_change(
         &mut self,
         job: JobId,
@@ -203,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn replays_and_merges_give_the_same_limited_activity() {
+    fn activity_stays_within_its_limits_and_is_unchanged_by_replays_and_merges() {
         let mut complete = AttemptActivity::default();
         record_rounds(&mut complete, 0..100);
         let steps: Vec<u64> = complete.checkpoints.iter().map(|saved| saved.step).collect();

@@ -28,8 +28,8 @@ pub struct WatchdogFinding {
 }
 
 impl AllocationRecord {
-    /// The watchdog's finding about the task's attempt. `None` if there is none, or if the attempt
-    /// only had a hang from which it recovered.
+    /// The watchdog's finding about the task's attempt. `None` if there is none, if the attempt
+    /// succeeded, or if it only had a hang from which it recovered.
     pub fn finding_of(&self, task: TaskIndex) -> Option<&WatchdogFinding> {
         let finding = self.findings.get(&task)?;
         let has_succeeded = self.end_of(task).is_some_and(|end| end.cause.is_success());
@@ -43,7 +43,7 @@ impl AllocationRecord {
         evidence.map(|evidence| evidence.len()).sum()
     }
 
-    /// Records a conclusion, unless the attempt had moved on when it was applied.
+    /// Records a conclusion, unless it is outdated: see `accepts`.
     pub(super) fn record_conclusion(&mut self, command: &WatchdogCommand, applied_at: Stamp) {
         if !self.accepts(command, applied_at) {
             return;
@@ -68,12 +68,15 @@ impl AllocationRecord {
         }
     }
 
+    /// Whether a conclusion is still valid for the attempt. A conclusion about a hang needs an
+    /// attempt that has not finished, and a diagnosis needs a failed attempt that has no diagnosis
+    /// yet. A replayed conclusion must not overwrite a later one.
     fn accepts(&self, command: &WatchdogCommand, applied_at: Stamp) -> bool {
         let finding = self.findings.get(&command.task);
-        let is_replayed =
+        let has_later_conclusion =
             finding.is_some_and(|finding| finding.concluded_at_ms > applied_at.cluster_ms);
         let end = self.end_of(command.task);
-        let is_timely = match command.conclusion {
+        let fits_attempt_state = match command.conclusion {
             Conclusion::Hung(_) | Conclusion::Recovered | Conclusion::Restart => end.is_none(),
             Conclusion::Diagnosed(_) => {
                 end.is_some_and(|end| !end.cause.is_success())
@@ -82,8 +85,8 @@ impl AllocationRecord {
         };
         self.job == command.job
             && self.attempt_of(command.task) == Some(command.attempt)
-            && is_timely
-            && !is_replayed
+            && fits_attempt_state
+            && !has_later_conclusion
     }
 
     /// Adds another version of a finding, and keeps the later of the two.
@@ -112,6 +115,7 @@ mod tests {
     const ATTEMPT: AttemptNumber = AttemptNumber(1);
     const HANG: Hang = Hang { since_ms: 1, step: Some(20), culprit: None, restart_at_ms: None };
 
+    /// Applies a conclusion about task 0 of the allocation `id`, with the largest valid evidence.
     fn conclude(history: &AttemptHistory, id: u64, at_ms: u64, conclusion: Conclusion) {
         let evidence = Some(vec![0; EVIDENCE_BYTES_MAX].into());
         let allocation = AllocationId(id);

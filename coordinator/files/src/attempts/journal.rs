@@ -271,7 +271,9 @@ mod tests {
     }
 
     fn open_journal(disk: &MemoryDisk) -> (AttemptJournal, Vec<AllocationEntry>) {
-        let env: Arc<dyn Env> = Arc::new(TestEnv::new(disk.clone(), 1, 1_000_000));
+        let seed = 1;
+        let start_wall_ms = 1_000_000;
+        let env: Arc<dyn Env> = Arc::new(TestEnv::new(disk.clone(), seed, start_wall_ms));
         AttemptJournal::open(PathBuf::from("/attempts"), env)
     }
 

@@ -6,7 +6,8 @@
 //! records are evicted.
 //!
 //! There is one *record* per allocation. An *entry* is a record together with its allocation id. A
-//! *link* is a range of an allocation's tasks that have the same attempt number.
+//! *link* is a range of an allocation's tasks that have the same attempt number. A *gap* is an
+//! occasion on which this coordinator may have missed data that other coordinators have recorded.
 
 mod activity;
 mod finding;
@@ -43,7 +44,7 @@ use yard_core::watchdog::{Conclusion, WatchdogCommand};
 #[derive(Default)]
 pub struct AttemptHistory {
     tables: Mutex<HistoryTables>,
-    /// Counts the gaps: how often this coordinator missed records that other coordinators may have.
+    /// Counts the gaps since this coordinator started.
     gap_count_tx: watch::Sender<u64>,
 }
 
@@ -166,7 +167,8 @@ impl AttemptHistory {
         if let (Command::Report(report_batch), Ok(_)) = (command, &applied.reply) {
             tables.record_reports(report_batch, envelope.stamp);
         }
-        // Apply ignores a conclusion about a hang whose attempt has moved on, and emits no event.
+        // A conclusion about a hang is recorded only if it produced an event: apply emits none when
+        // it ignores the conclusion, for example because the attempt has finished.
         if let (Command::Watchdog(command), Ok(_)) = (command, &applied.reply)
             && (matches!(command.conclusion, Conclusion::Diagnosed(_))
                 || !applied.events.is_empty())
@@ -298,7 +300,8 @@ impl AttemptHistory {
         records.find(|record| record.end_of(task).is_some()).cloned()
     }
 
-    /// When the last attempt of a task before the allocation `id` finished, if its record remains.
+    /// When the task's previous attempt finished: its latest attempt on an allocation before `id`.
+    /// Only the records that the history still has are considered.
     pub fn previous_end(&self, job: JobId, task: TaskIndex, id: AllocationId) -> Option<Stamp> {
         let tables = self.lock();
         let ids = tables.allocations_by_job.get(&job)?;
@@ -330,7 +333,8 @@ impl AttemptHistory {
                 .links
                 .iter()
                 .flat_map(|link| tasks.range(link.tasks.first..link.tasks.end()));
-            // A task that was recalled from a chain has not run on that allocation.
+            // A task of a chain may have been recalled (returned to the queue) before it started.
+            // Such a task has not run on that allocation.
             let has_run = move |task: &&TaskIndex| {
                 record.has_one_task()
                     || record.start_of(**task).is_some()

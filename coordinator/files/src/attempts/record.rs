@@ -55,7 +55,8 @@ pub struct AllocationRecord {
     #[n(10)]
     #[cbor(default)]
     pub findings: BTreeMap<TaskIndex, WatchdogFinding>,
-    /// The checkpoints, hangs and first failure of the attempt; `None` if it has had none.
+    /// The checkpoints, hangs and first failure of the attempt. `None` if it has had none, and for
+    /// a chain of several tasks.
     #[n(11)]
     pub activity: Option<Box<AttemptActivity>>,
 }
@@ -154,8 +155,8 @@ impl AssignmentFailure {
 }
 
 impl AllocationRecord {
-    /// The global rank that caused a failure. `None` if the node reported no rank, or one that its
-    /// assignment does not have.
+    /// The global rank that caused a failure. `None` if the job has left the state, or if the node
+    /// reported no rank or one that its assignment does not have.
     pub fn global_rank_of(&self, state: &State, failure: &AssignmentFailure) -> Option<u32> {
         let task_shape = &state.jobs.get(self.job)?.compiled.shape;
         let groups = &task_shape.groups;
@@ -306,7 +307,9 @@ impl AllocationRecord {
         let Some(failure) = self.failures.iter().find(is_reported_exit) else {
             return end.cause.is_success().then_some(end.cause);
         };
-        // A stopped assignment reports the cause of its stop, which is the first rank's failure.
+        // When a rank fails, the other assignments of its gang are stopped, and they report that
+        // rank's cause as their own. So an assignment that repeats the cause of the root failure
+        // was only stopped.
         let is_failure_of_one_rank = matches!(
             failure.cause,
             ExitCause::Exited(_)

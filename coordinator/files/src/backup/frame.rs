@@ -277,6 +277,7 @@ pub(super) struct Reader<R> {
     file_hasher: Sha256,
     previous_crc: u32,
     state_bytes: u64,
+    /// Whether any damage was found so far. If so, the trailer cannot match, and is not checked.
     is_damaged: bool,
 }
 
@@ -404,6 +405,7 @@ impl<R: Read> Reader<R> {
         Ok(false)
     }
 
+    /// Advances past `len` buffered bytes, and adds them to the hash of the file.
     fn consume(&mut self, len: usize) {
         self.file_hasher.update(&self.buffer[self.buffer_position..self.buffer_position + len]);
         self.buffer_position += len;

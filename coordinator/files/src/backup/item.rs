@@ -17,7 +17,8 @@ pub enum ItemKey {
     /// A code bundle, by its owner and the hash of its file list.
     #[n(0)]
     Code(#[n(0)] PrincipalId, #[cbor(n(1), with = "minicbor::bytes")] Hash),
-    /// The copy of an output, of a part of a checkpoint, or of evacuated logs.
+    /// The copy of an output, of a part of a checkpoint, of batch scoring data, or of evacuated
+    /// logs.
     #[n(1)]
     Copy(#[n(0)] CopyLabel),
     /// A log replica, by its job and the name of its stream.

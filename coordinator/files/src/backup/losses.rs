@@ -68,8 +68,9 @@ pub struct Losses(JobsByKindAndCause);
 
 type JobsByKindAndCause = BTreeMap<(DataKind, String), BTreeSet<JobId>>;
 
-/// Marks a stored cause as that of lost checkpoints. Earlier versions do not know that kind, and
-/// would take a summary that has it for damaged.
+/// A backup stores lost checkpoints as [`DataKind::Other`], with this prefix before the cause.
+/// Earlier versions cannot decode [`DataKind::Checkpoints`], and would treat a summary that
+/// contains it as damaged.
 const CHECKPOINT_CAUSE_PREFIX: &str = "checkpoints: ";
 
 /// One group of losses. Displays as `code of jobs 3-5, 9: CAUSE`.

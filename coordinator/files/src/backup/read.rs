@@ -127,8 +127,8 @@ pub fn open(path: &Path, level_max: FeatureLevel) -> Result<RestoreContents, Bac
 /// read so far.
 ///
 /// # Errors
-/// If the file is not a backup, is truncated, or its state is damaged. Damaged items are listed in
-/// the report instead.
+/// If the file is not a backup, is truncated, has trailing bytes or a wrong SHA-256, or if its
+/// state is damaged. Damaged items are listed in the report instead.
 pub async fn verify(
     (source, path): (impl Read, &Path),
     level_max: FeatureLevel,

@@ -108,8 +108,8 @@ impl Backup<'_> {
                 }
             }
         }
-        // The code is written and checked first, so that missing code fails the backup early.
-        // Writing the outputs and logs can take hours.
+        // The code is written and checked before the outputs and logs, which can take hours, so
+        // that missing code fails the backup early.
         for items in [&plan.code, &plan.outputs_and_logs] {
             for item in items {
                 item_writer.write_item(&mut writer, item)?;

@@ -40,7 +40,8 @@ pub(super) fn build(settings: &BucketSettings) -> io::Result<Arc<dyn Client>> {
         Some(cause) => io::Error::other(format!("{error}: {cause}")),
         None => io::Error::other(error),
     })?);
-    // The library's errors could quote the file, so they are replaced.
+    // The errors of the `object_store` library could quote the secret file, so this error replaces
+    // them.
     let format_error = |format: &str| {
         io::Error::other(format!("{} must contain {format}", settings.credentials_file.display()))
     };
@@ -135,7 +136,8 @@ fn to_http_error(error: reqwest::Error) -> HttpError {
     } else if error.is_connect() {
         HttpErrorKind::Connect
     } else {
-        // All requests to the bucket can be repeated.
+        // The library retries errors of this kind. That is safe, because all requests to the bucket
+        // are idempotent.
         HttpErrorKind::Request
     };
     HttpError::new(kind, error.without_url())

@@ -1,9 +1,13 @@
-//! Deletes the objects that neither a stub nor a recent backup refers to.
+//! Deletes the objects that neither a stub nor a recent backup refers to. A *stub* is the small
+//! bundle in which the coordinators describe an object. A *pin* is an entry in the bucket that
+//! names the objects of one backup.
 //!
-//! A collection lists the objects, then the stubs, then the pins. That order makes it safe:
+//! A garbage collection lists the objects, then the stubs, then the pins. That order makes it safe:
 //!
-//! - An object that gets its stub later has a recent chunk, or `verify_upload` refuses it.
-//! - A backup writes its pin before it reads a stub. So if the stub is gone, the pin is visible.
+//! - An object that gets its stub after the stubs were listed is not deleted. Either it had a
+//!   recent chunk when the objects were listed, or `verify_upload` refuses it and it gets no stub.
+//! - A backup writes its pin before it reads a stub. So if a stub is in a backup but was removed
+//!   before the stubs were listed, the collection sees the backup's pin.
 
 use super::{Bucket, BucketError, modified_wall_ms};
 use crate::limits::{BUCKET_PINS_MAX, BUCKET_RESTORE_GRACE_MS};
@@ -34,19 +38,23 @@ struct ObjectSummary {
 #[derive(Clone, Copy)]
 pub(super) struct DeletionRule {
     pub(super) incarnation: Incarnation,
-    /// The time since this incarnation first used the bucket.
+    /// The time since this incarnation's first garbage collection.
     pub(super) incarnation_age_ms: u64,
     pub(super) delete_after_ms: u64,
 }
 
 impl DeletionRule {
+    /// Whether an unreferenced object may be deleted. Its `name` begins with the incarnation that
+    /// wrote it, and `age_ms` is the age of its newest chunk.
     pub(super) fn permits(self, name: &str, age_ms: u64) -> bool {
         let number = name.strip_prefix('i').and_then(|rest| rest.split_once('-')?.0.parse().ok());
         let is_deletable = match number.map(|number| Incarnation(number).cmp(&self.incarnation)) {
             Some(Ordering::Equal) => true,
-            // The operator may yet restore a newer backup, or recover the old data directories.
+            // The object predates a restore. It is needed again if the operator restores a newer
+            // backup, or recovers the old data directories.
             Some(Ordering::Less) => self.incarnation_age_ms >= BUCKET_RESTORE_GRACE_MS,
-            // This coordinator was replaced by a restore, or the cluster did not write the entry.
+            // The object belongs to a cluster that was restored after this one, or its name shows
+            // that no cluster wrote it.
             Some(Ordering::Greater) | None => false,
         };
         is_deletable && age_ms >= self.delete_after_ms
@@ -121,7 +129,8 @@ impl Bucket {
         self.put(&path, names.join("\n").into_bytes()).await
     }
 
-    /// Returns the remaining pins.
+    /// Deletes the pins that are older than `backup_days`, and the oldest ones beyond
+    /// `BUCKET_PINS_MAX`. Returns the remaining pins.
     async fn delete_expired_pins(&self) -> Result<Vec<ObjectMeta>, BucketError> {
         let mut pins = self.list(&self.path("backups")).await?;
         pins.sort_by_key(|pin| Reverse(pin.last_modified));
@@ -131,6 +140,7 @@ impl Bucket {
         Ok(pins)
     }
 
+    /// The age of the incarnation's marker in the bucket. Creates the marker if it does not exist.
     async fn incarnation_age_ms(&self, incarnation: Incarnation) -> Result<u64, BucketError> {
         let path = self.path(&format!("incarnations/{}", incarnation.0));
         match self.client().await?.head(&path).await {

@@ -8,7 +8,7 @@
 //!   PREFIX/CLUSTER/objects/NAME/00000000, ...   the chunks of an object
 //!   PREFIX/CLUSTER/objects/NAME/damaged         marks an object in which a read has found damage
 //!   PREFIX/CLUSTER/backups/ID                   a pin: the names of the objects of a backup
-//!   PREFIX/CLUSTER/incarnations/NUMBER          dates the first use of the bucket after a restore
+//!   PREFIX/CLUSTER/incarnations/NUMBER          dates an incarnation's first garbage collection
 //!   PREFIX/CLUSTER/checks/COORDINATOR           written to check a coordinator's access
 //! ```
 //!
@@ -68,7 +68,7 @@ pub enum BucketError {
         /// The cause.
         cause: String,
     },
-    /// A copy is in a bucket, but the coordinator has none.
+    /// A copy's data is in a bucket, but this coordinator has no bucket configured.
     #[error("cannot use the bucket: the coordinator's configuration has no `bucket.url`")]
     NotConfigured,
     /// The bucket responds, but the object with this name is incomplete or has wrong data.
@@ -112,7 +112,7 @@ impl BucketError {
 }
 
 impl Bucket {
-    /// Creates the access to a cluster's part of the bucket, without contacting it.
+    /// Creates a handle for a cluster's directory in the bucket, without contacting the bucket.
     pub fn new(settings: BucketSettings, cluster: ClusterId, env: Arc<dyn Env>) -> Bucket {
         let root = Path::from(format!("{}/{cluster}", settings.url.prefix));
         Bucket { settings, env, root, client: Mutex::default(), block_cache: Default::default() }
@@ -149,6 +149,9 @@ impl Bucket {
         if !self.is_complete(object, &chunks) {
             return Err(BucketError::Damaged(object.name.clone()));
         }
+        // A garbage collection selects an object whose newest chunk is older than
+        // `delete_after_ms`. That can only have happened during a long pause between two chunks, or
+        // after the last one. The limit is half of that age, to leave a margin.
         let times = chunks.iter().map(modified_wall_ms).chain([self.env.wall_ms()]);
         if garbage::longest_gap_ms(times.collect()) > self.settings.delete_after_ms / 2 {
             return Err(BucketError::Stalled);
@@ -156,7 +159,8 @@ impl Bucket {
         Ok(())
     }
 
-    /// Whether `entries`, which are sorted, are exactly the chunks of an object.
+    /// Whether `entries`, which are sorted, are exactly the chunks of an object. A damage mark is
+    /// an additional entry, so it makes the result false.
     fn is_complete(&self, object: &BucketObject, entries: &[ObjectMeta]) -> bool {
         let is_expected_chunk = |(index, entry): (u64, &ObjectMeta)| {
             let remaining_bytes = object.size_bytes - index * BUCKET_CHUNK_BYTES;

@@ -23,6 +23,8 @@ struct CachedBlock {
 }
 
 impl BlockCache {
+    /// The cache slot of a block, which is empty until the block is fetched. Adds the slot if it is
+    /// missing, and makes it the most recent one.
     fn entry(&self, object_name: &str, index: u64) -> Arc<OnceCell<Bytes>> {
         let mut blocks = lock(&self.0);
         let position = blocks

@@ -10,7 +10,7 @@ fn parse(text: &str) -> Result<Option<BucketSettings>, ConfigError> {
 }
 
 #[test]
-fn only_old_objects_of_this_incarnation_are_deleted_after_a_restore() {
+fn deletion_depends_on_the_age_and_the_incarnation_of_an_object() {
     let name = |number| object_name(Incarnation(number), WorkspaceId(1), JobId(7), &[3; 32]);
     let rule =
         DeletionRule { incarnation: Incarnation(2), incarnation_age_ms: 0, delete_after_ms: 100 };

@@ -204,8 +204,9 @@ impl BundleStore {
         })
     }
 
-    /// Returns the value of a successful read. If the read found damage, discards the damaged data
-    /// and returns `None`. Also returns `None` if the bundle was removed in the meantime. Blocks.
+    /// Returns the value of a successful read. If the read found damage, discards the damaged code
+    /// or marks the output copy as damaged, and returns `None`. Also returns `None` if the bundle
+    /// was removed in the meantime. Blocks.
     pub(super) fn value_or_handle_damage<T>(
         &self,
         bundle: &BundleFile,
@@ -215,7 +216,7 @@ impl BundleStore {
             Ok(value) => Ok(Some(value)),
             Err(ReadFault::Transient(error)) => Err(error),
             Err(fault @ ReadFault::Damaged(_)) => {
-                // This call discards the damaged data. The error that it returns is not needed.
+                // This call handles the damage. The error that it returns is not needed.
                 drop(self.handle_read_fault(bundle, fault));
                 Ok(None)
             }

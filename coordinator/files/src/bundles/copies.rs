@@ -77,7 +77,7 @@ impl Index {
     }
 
     /// The output copies of the same attempt and node as `first_label`, starting at that label.
-    /// Excludes evacuated logs and checkpoints.
+    /// Excludes evacuated logs, checkpoints and batch scoring data.
     fn outputs_of(&self, first_label: &CopyLabel) -> impl Iterator<Item = (&Bundle, &CopyInfo)> {
         let assignment_of = |label: &CopyLabel| (label.job, label.task, label.attempt, label.node);
         let assignment = assignment_of(first_label);
@@ -88,7 +88,9 @@ impl Index {
 }
 
 impl BundleStore {
-    /// Like [`BundleStore::open_copy`], but reads a stub itself, as replication and backups do.
+    /// Like [`BundleStore::open_copy`], but always reads the local bundle, as replication and
+    /// backups need. If the copy's data is in the bucket, that bundle is only a *stub* that
+    /// describes it.
     pub async fn open_bundle_of_copy(
         &self,
         label: CopyLabel,
@@ -204,7 +206,6 @@ impl BundleStore {
                 Some(Arc::clone(&bundle.file))
             })?;
             let Some(file) = file else { return Ok(false) };
-            // For a copy, "discarding" only marks it as damaged.
             Ok(store.value_or_handle_damage(&file, super::scrub::verify_bundle(&file))?.is_some())
         })
         .await
@@ -271,7 +272,8 @@ impl BundleStore {
             .await
     }
 
-    /// Lists the intact copies of the outputs that the attempt in `label` wrote on its node.
+    /// Lists the intact copies of the outputs that the attempt in `label` wrote on its node. The
+    /// list starts at the label's name, so pass an empty name to get all of them.
     pub async fn list_output_copies(
         &self,
         label: CopyLabel,

@@ -61,8 +61,7 @@ pub(super) struct TableOfContents {
     /// The hash and length of each content, in storage order. An upload's file list comes first.
     #[n(1)]
     pub(super) contents: Vec<ContentId>,
-    /// Identifies the output or the evacuated logs that the bundle is a copy of. `None` for job
-    /// code.
+    /// Identifies the copy that the bundle holds. `None` for job code.
     #[n(2)]
     pub(super) label: Option<CopyLabel>,
     /// Present if the bundle is an evacuated copy.
@@ -80,7 +79,7 @@ pub struct EvacuationRetention {
     #[cbor(n(1), with = "minicbor::bytes")]
     pub version: Hash,
     /// For evacuated logs: the names and sizes of the attempt's outputs, as an encoded
-    /// `OutputSizes`. Empty for an output.
+    /// `OutputListing`. Empty for any other copy.
     #[cbor(n(2), with = "minicbor::bytes")]
     pub output_listing: Vec<u8>,
     /// Present if the bundle is only a stub, and the copy's data is in the cluster's bucket.
@@ -88,8 +87,9 @@ pub struct EvacuationRetention {
     pub object: Option<BucketObject>,
 }
 
-/// Identifies a copy. It covers one attempt on one node, and holds either one output or the
-/// evacuated logs.
+/// Identifies a copy. A copy covers one attempt on one node, and holds one output, the evacuated
+/// logs, or one part of a managed checkpoint. Batch scoring data is the exception: see
+/// [`CopyLabel::of_batch_copy`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct CopyLabel {
     /// The job.
@@ -105,7 +105,7 @@ pub struct CopyLabel {
     #[n(3)]
     pub node: NodeId,
     /// The name of the output, `EVACUATED_LOGS_OUTPUT_NAME` for logs, or the name of a part of a
-    /// managed checkpoint.
+    /// managed checkpoint or of batch scoring data.
     #[n(4)]
     pub name: String,
 }

@@ -31,7 +31,8 @@ pub(super) const LAST_USE_WRITE_INTERVAL_MS: u64 = 10 * 60 * 1_000;
 pub(super) struct Bundle {
     pub(super) owner: PrincipalId,
     pub(super) usage: SpaceUsage,
-    /// The wall-clock time of the latest use of any of its contents.
+    /// The wall-clock time of the latest use of any of its contents. For an output copy, the time
+    /// at which it was first stored.
     pub(super) used_at_ms: u64,
     /// The time of last use that is recorded in the file.
     persisted_used_at_ms: u64,
@@ -281,9 +282,10 @@ impl Index {
         let usage = SpaceUsage::from_table(&table);
         let number = self.next_bundle_number;
         self.next_bundle_number += 1;
-        let [_, name] = self.file_names(number);
-        let writer = directory.create(&name).and_then(|file| Writer::new(file, table, used_at_ms));
-        let writer = writer.inspect_err(|_| self.files_to_delete.push(name))?;
+        let [_, temporary_name] = self.file_names(number);
+        let writer =
+            directory.create(&temporary_name).and_then(|file| Writer::new(file, table, used_at_ms));
+        let writer = writer.inspect_err(|_| self.files_to_delete.push(temporary_name))?;
         *self.accounts.entry(owner).or_default().usage_mut(is_evacuated) += usage;
         self.reservations.insert(number, Reservation { owner, is_evacuated, usage });
         Ok((number, writer))

@@ -6,7 +6,8 @@
 //! contents that it names is a *tree*.
 //!
 //! An output copy is *evacuated* if it comes from a node that is about to be deleted, and
-//! *ordinary* otherwise.
+//! *ordinary* otherwise. Parts of managed checkpoints and batch scoring data are stored like
+//! evacuated copies.
 //!
 //! **Invariants.**
 //! - A bundle gets its final name only after all of it is on the disk and each hash is verified.
@@ -18,7 +19,8 @@
 //!   stores the most (docs/adr/0066).
 //! - An evacuated copy is kept until it expires or its job is removed. One that does not fit is
 //!   refused (docs/adr/0064).
-//! - While the index is locked, no bundle data is read or written, and no file is deleted.
+//! - While the index is locked, no bundle data is read or written. No file is deleted either,
+//!   except by the first scan of the directory.
 
 mod backup;
 mod bundle_file;
@@ -155,7 +157,8 @@ pub struct BundleStore {
     /// Held while bundles are rewritten, so that each is rewritten only once.
     rewrite_lock: Arc<Mutex<()>>,
     damage_signal: Arc<Notify>,
-    /// Holds the data of the copies that are stubs.
+    /// Holds the data of large copies. For each of them, this store has only a *stub*: a small
+    /// bundle that names the object in the bucket.
     bucket: Option<Arc<Bucket>>,
     /// The parsed file lists of the trees that clients read recently, including trees that another
     /// coordinator stores.

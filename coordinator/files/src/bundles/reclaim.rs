@@ -135,6 +135,7 @@ impl BundleStore {
     }
 
     /// Replaces code bundles with new ones that have only the contents used since `cutoff_wall_ms`.
+    /// The bundles of one owner are merged, up to the size limits of one upload.
     fn compact(&self, bundle_numbers: &[u64], cutoff_wall_ms: u64) -> Result<(), BundleError> {
         if bundle_numbers.is_empty() {
             return Ok(());
@@ -216,8 +217,8 @@ impl BundleStore {
         Ok(())
     }
 
-    /// Handles a failed read: discards damaged data, and returns the error for the caller. Performs
-    /// blocking I/O.
+    /// Handles a failed read: discards damaged code or marks an output copy as damaged, and returns
+    /// the error for the caller. Performs blocking I/O.
     pub(super) fn handle_read_fault(&self, file: &BundleFile, fault: ReadFault) -> io::Error {
         let cause = match fault {
             ReadFault::Damaged(cause) => cause,
