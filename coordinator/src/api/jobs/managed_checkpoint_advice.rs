@@ -59,7 +59,8 @@ pub(super) fn launcher_warning(spec: &JobSpec) -> Option<v1::Warning> {
 }
 
 /// The warnings about the checkpoints of the task that `explanation` describes. With
-/// `covers_whole_job`, those of another task are given if that one has none.
+/// `covers_whole_job`, returns the warnings of another task of the array if the described task has
+/// none.
 pub(super) fn explanation_warnings(
     state: &State,
     (id, job): (JobId, &Job),
@@ -79,7 +80,8 @@ pub(super) fn explanation_warnings(
         }
     }
     let mut warnings = checkpoint_status::warnings(&status, is_array);
-    // A large array keeps the checkpoints of only some of its finished tasks.
+    // A large array keeps the checkpoints of only some of its finished tasks. So for an array, an
+    // empty list does not prove that the task saved nothing.
     let has_saved_nothing = !is_array && status.checkpoints.is_empty() && warnings.is_empty();
     if has_saved_nothing && status.task_state() == v1::TaskState::Succeeded {
         warnings.push(format!(

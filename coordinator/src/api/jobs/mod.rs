@@ -291,7 +291,8 @@ impl Api {
     }
 }
 
-/// The cluster time by which those of a job's `tasks` that are stopping have been killed.
+/// The latest kill deadline, in cluster time, of the stopping tasks among `tasks`. `None` for
+/// `tasks` selects all of the job's tasks.
 fn last_kill_at_ms(state: &State, id: JobId, tasks: Option<TaskRange>) -> Option<u64> {
     let job = state.jobs.get(id)?;
     let statuses = job.tasks.within(tasks.unwrap_or(job.tasks.range()));
@@ -482,7 +483,8 @@ fn job_annotations(job: &Job) -> Vec<v1::Parameter> {
 }
 
 /// A job's details as of the state's own time, for no particular caller: nothing in the spec is
-/// hidden, and the pending reason and the drains of its nodes are omitted.
+/// hidden, and the computed pending reason, the drains of its nodes and its managed checkpoints are
+/// omitted.
 pub(crate) fn job_details(state: &State, id: JobId, job: &Job) -> v1::GetJobResponse {
     v1::GetJobResponse {
         job: Some(v1::Job {

@@ -18,7 +18,8 @@ pub(crate) struct PendingReasonFinder<'a> {
     /// For each task shape and queue that was checked, whether such a job can never run. Has at
     /// most [`CHECKED_TASK_SHAPES_MAX`] entries.
     unsatisfiable_cache: BTreeMap<(TaskShapeId, QueueId), bool>,
-    /// Likewise, the nodes of each exclusive task shape that was checked.
+    /// For each exclusive task shape and queue that was checked, the smallest sets of nodes that
+    /// such a job could use. Has the same size limit.
     exclusive_nodes_cache: BTreeMap<(TaskShapeId, QueueId), Option<ExclusiveNodes<'a>>>,
     now_ms: u64,
     /// Computed on first use.
@@ -38,7 +39,7 @@ impl<'a> PendingReasonFinder<'a> {
 
     /// Sets the pending reason in `job_proto`, if it follows from the state or the forecast. Other
     /// reasons, such as a job with higher precedence, need a dry run of the scheduler for each job,
-    /// so only `explain` reports them. The checks are in the same order as there.
+    /// so only `explain` reports them. The checks are in the same order as in `explain`.
     pub(crate) fn set_reason(&mut self, id: JobId, job: &Job, job_proto: &mut v1::Job) {
         let lacks_reason = job_proto.reason() == v1::PendingReason::Unspecified;
         if job.state != JobState::Queued || !lacks_reason {
@@ -87,7 +88,8 @@ impl<'a> PendingReasonFinder<'a> {
     /// The reason for a quota that even the smallest of a job's task shapes would exceed now.
     fn exceeded_quota_reason(&mut self, id: JobId, job: &Job) -> Option<PendingReason> {
         let state = self.state;
-        // Repairs, and retries of a job with spares, need less than the task shape.
+        // A repair, or a retry of a job with spares, requests less than the task shape. Comparing
+        // the whole shape with the quotas could therefore give a false reason.
         let has_run = || job.tasks.iter().any(|(_, status)| status.attempt.0 > 0);
         let has_spares = job.compiled.sizing().spare_count > 0;
         if state.repairs_of(id).next().is_some() || has_spares && has_run() {

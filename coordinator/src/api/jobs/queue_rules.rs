@@ -9,7 +9,8 @@ use yard_core::sharing::ForcedPreemption;
 use yard_core::state::State;
 use yard_proto::v1::Warning;
 
-/// The warnings about a new job. They apply regardless of the nodes on which it runs.
+/// The warnings about the settings of a new job that its queue overrides. They apply regardless of
+/// the nodes on which the job runs.
 pub(super) fn submission_warnings(
     state: &State,
     submission: &JobSubmission,
@@ -26,7 +27,8 @@ pub(super) fn submission_warnings(
     warnings
 }
 
-/// When a job can be preempted although it sets `preemptible: false`; `None` if it cannot.
+/// Explains why a job can be preempted although it sets `preemptible: false`. `None` if the job
+/// does not set that, or if its queue honors the setting.
 pub(super) fn describe_forced_preemption(
     state: &State,
     queue: QueueId,

@@ -36,7 +36,7 @@ impl Api {
         let view = self.view(caller, request.page.as_ref()).await?;
         self.check_not_archived(&view, request.job_id).await?;
         let (id, job) = view.job(request.job_id)?;
-        let task = task_position(job, request.task, 0)?;
+        let task = task_position(job, request.task, /* index_or_zero */ 0)?;
         let steps = self.read_steps(&view, (id, job), task, AttemptNumber(request.attempt)).await?;
         // The page key is the number of steps on earlier pages.
         let skipped_count = page::after_number::<usize>(request.page.as_ref())?.unwrap_or(0);
@@ -53,7 +53,7 @@ impl Api {
         (id, job): (JobId, &Job),
         (task, status): (TaskIndex, &TaskStatus),
     ) -> Vec<v1::Remark> {
-        // The explanation itself reports a node that is unavailable.
+        // Ignore errors: the explanation already reports an unavailable node.
         let steps =
             self.read_steps(view, (id, job), task, status.attempt).await.unwrap_or_default();
         steps::describe_notable(&steps).into_iter().map(remark::note).collect()
@@ -72,6 +72,7 @@ impl Api {
         };
         let location = self.locate_attempt(view, id, job, task, attempt)?;
         let Some(first) = location.assignments.first() else { return Ok(Vec::new()) };
+        // A request for the prepare log with this special rank asks for the step records instead.
         let stream = v1::LogStream::Stderr.into();
         let request = ReadLogsRequest {
             assignment: Some(first.assignment),
@@ -94,7 +95,8 @@ impl Api {
         Ok(records.unwrap_or_default().into_iter().map(to_proto).collect())
     }
 
-    /// Reads a node's file of records; `None` if the node and its evacuated logs are unavailable.
+    /// Reads a node's file of step records: from its agent, or from its evacuated logs if the node
+    /// is lost or removed. `None` if that source is unavailable.
     async fn read_records_file(&self, node: NodeId, request: ReadLogsRequest) -> Option<Vec<u8>> {
         let mut file = Vec::new();
         let mut append = |message| {
@@ -123,7 +125,7 @@ fn step_to_proto(record: StepRecord, is_attempt_over: bool) -> v1::Step {
         Some(outcome) if outcome.is_canceled => v1::StepState::Cancelled,
         Some(_) if exit.is_some_and(|exit| exit.is_success()) => v1::StepState::Succeeded,
         Some(_) => v1::StepState::Failed,
-        // The shim has died, or its node has restarted.
+        // The step's outcome was never recorded, because the shim died or its node restarted.
         None if is_attempt_over => v1::StepState::Cancelled,
         None if record.number.is_some() => v1::StepState::Running,
         None => v1::StepState::Waiting,

@@ -88,8 +88,8 @@ impl Api {
     ) -> Result<v1::GetMachineResponse, Refusal> {
         let view = self.view(caller, None).await?;
         let machine_lookup = view.machine_named(&request.machine).map(|(_, machine)| machine);
-        // A pool keeps one entry per distinct error, so the same error of a later machine may have
-        // replaced this machine's entry.
+        // A pool keeps one entry per distinct error. If a later machine had the same error, the
+        // entry names that machine instead of this one, so also match entries by their error.
         let has_same_error = |pool, entry: &PoolError| {
             machine_lookup.as_ref().is_ok_and(|machine| {
                 (machine.pool, &machine.offering) == (pool, &entry.offering)

@@ -107,8 +107,8 @@ impl MemberService for Api {
         Ok(self.serve_stream_with(request, |api, message| api.forward(message)))
     }
 
-    /// Answers the leader's *lease sweep*: its question of when this coordinator last saw each
-    /// node, and its request for a promise not to renew the leases of unreachable nodes.
+    /// Answers a *lease sweep*. In it, the leader asks when this coordinator last saw each node,
+    /// and requests a promise not to renew the leases of unreachable nodes.
     async fn sweep(
         &self,
         request: Request<internal::LeaseSweepRequest>,
@@ -185,8 +185,8 @@ impl MemberService for Api {
         Ok(Response::new(self.handle_sealing_key_request(request.into_inner()).await?))
     }
 
-    /// Reports which files of a code upload (a file *tree*) this coordinator lacks, and keeps those
-    /// that it has for at least an hour.
+    /// Reports which files of a code upload (a file *tree*) this coordinator lacks, and protects
+    /// the other files from eviction for at least an hour.
     async fn hold_tree(
         &self,
         request: Request<internal::MissingCodeRequest>,

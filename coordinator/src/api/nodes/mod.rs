@@ -144,7 +144,7 @@ impl Api {
     }
 
     /// Adds what the node's control stream reveals: the coordinator that relays the stream, if any,
-    /// and further health conditions.
+    /// and the health conditions in the agent's last report, which supplement those in the state.
     fn with_control_stream_status(&self, node: v1::Node) -> v1::Node {
         let id = NodeId(node.id);
         let through_member_id = self.sessions.relaying_coordinator(id).map(|member| member.0);
@@ -259,7 +259,7 @@ impl Api {
         caller: &ApiCaller,
         request: v1::MaintenanceRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let state = self.fresh_state(LogIndex(0)).await?;
+        let state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
         let (actor, node) = resolve_actor_and_node(caller, &state, &request.node)?;
         let is_agent_back = request.back;
         let is_shutting_down = request.goes_down;
@@ -269,8 +269,8 @@ impl Api {
                 if required_level(&Command::Node(command.clone())) <= state.feature_level {
                     command
                 } else {
-                    // Keep the window short: only after it can the node be marked `Lost`, which
-                    // ends its attempts.
+                    // Keep the window short: the node cannot be marked `Lost` during it, and its
+                    // attempts end only once the node is `Lost`.
                     NodeCommand::SetMaintenance {
                         node,
                         duration_ms: duration_ms.min(SHUTDOWN_MAINTENANCE_DURATION_MS_MAX),
@@ -290,7 +290,7 @@ impl Api {
         caller: &ApiCaller,
         request: v1::SetNoticeRequest,
     ) -> Result<v1::Changed, Refusal> {
-        let state = self.fresh_state(LogIndex(0)).await?;
+        let state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
         let (actor, node) = resolve_actor_and_node(caller, &state, &request.node)?;
         let v1::SetNoticeRequest { request_id, kind, name, in_ms, lead_ms, .. } = request;
         // An unspecified kind (0) withdraws the notice.

@@ -117,7 +117,7 @@ impl Api {
                 ranks.push(v1::SilentRank { rank, node: node.clone(), silent_ms });
             }
         }
-        // Nodes are not trusted: two of them may report the same rank.
+        // Remove duplicates: the nodes' reports are not trusted, and two may name the same rank.
         ranks.sort_by_key(|entry| entry.rank);
         ranks.dedup_by_key(|entry| entry.rank);
         ranks

@@ -131,14 +131,15 @@ impl Api {
     }
 
     /// The secrets of a job, for a node that has one of its assignments. The job and the node's
-    /// pool determine which secrets are returned; the request cannot name any. It can only restrict
-    /// them to the existing secrets of volumes, with `volumes_only`.
+    /// pool determine which secrets are returned; the request cannot name any. With `volumes_only`,
+    /// only the secrets of volumes are returned, and a missing one is skipped instead of being an
+    /// error.
     pub(crate) async fn secrets_for_assignment(
         &self,
         node: NodeId,
         request: &internal::SecretsRequest,
     ) -> Result<internal::SecretsResponse, Refusal> {
-        let state = self.fresh_state(LogIndex(0)).await?;
+        let state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
         let allocation = state.allocations.get(AllocationId(request.allocation_id));
         let group_index = u8::try_from(request.group_index).ok();
         let allocation = allocation.filter(|allocation| {
@@ -210,7 +211,7 @@ impl Api {
     }
 
     /// Masks the values of a job's secrets in an excerpt of its logs. If a value cannot be
-    /// decrypted, the excerpt is withheld.
+    /// decrypted, returns [`WITHHELD_EXCERPT_TEXT`] instead of the excerpt.
     pub(crate) async fn mask_secrets(&self, state: &State, job: &Job, excerpt: &[u8]) -> Vec<u8> {
         if excerpt.is_empty() {
             return Vec::new();

@@ -13,7 +13,8 @@ use tokio::time::timeout;
 use yard_core::portal::{NotificationId, NotificationTrigger};
 use yard_core::state::State;
 
-/// After this time, the notification is sent without a report, and the portal's message says so.
+/// How long the preparation of a report may take. After that, the notification is sent without a
+/// report, and the portal's message says so.
 const PREPARATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The reports of one portal session. A notification has at most one, which is prepared once.
@@ -24,8 +25,8 @@ pub(super) struct FailureReports {
 }
 
 impl FailureReports {
-    /// The report for a notification; `Ready(None)` if there is none. The first call starts its
-    /// preparation.
+    /// The report for a notification. The first call starts its preparation. The result is
+    /// `Pending` until that has finished, and `Ready(None)` if it produced no report.
     pub(super) fn get(
         &mut self,
         api: &Api,

@@ -28,8 +28,8 @@ use yard_proto::internal::{
 /// connected.
 const OVERDUE_AGE_MS: u64 = 10_000;
 
-/// Decodes the first message of a portal's stream, its *hello*. Returns a description of that
-/// running portal, and warnings about its configuration.
+/// Decodes the first message of a portal's stream, its *hello*. Returns a description of the
+/// portal's instance, and warnings about its configuration.
 pub(super) fn parse_hello(
     state: &State,
     hello: &[u8],

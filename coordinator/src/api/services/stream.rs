@@ -232,7 +232,8 @@ impl Session {
                 biased;
                 Ok(()) = work_due => self.refresh_work().await?,
                 Some(()) = self.failure_reports.finish_next() => {
-                    // The work has changed, although the state has not.
+                    // A failure report is ready. Force a recomputation of the work, although the
+                    // state has not changed.
                     self.applied_index.mark_changed();
                     None
                 }

@@ -1,8 +1,9 @@
 //! Authorizes workers to store and read the intermediate data of their batch scoring job, and
-//! serves that data (docs/adr/0090).
+//! serves that data (docs/adr/0090). The item list and each finished batch are stored like an
+//! evacuated output, each as a separate *copy*.
 //!
-//! **Invariant.** A node has access to a job's copies only while it runs one of the job's workers,
-//! or of a job that names it in `batch.from`.
+//! **Invariant.** A node has access to a job's copies only while it runs a worker of that job, or a
+//! worker of a job that names that job in `batch.from`.
 
 use super::refusal::Refusal;
 use super::stored_files::StoredPath;
@@ -39,8 +40,9 @@ impl Api {
             .await
     }
 
-    /// Streams a file of the copy `JOB-PART` of the worker's job, or of one that it continues. A
-    /// missing copy is normal here, so it is an empty stream: an error makes the agent reconnect.
+    /// Streams a file of the copy `name`, which has the form `JOB-PART`. `JOB` is the worker's own
+    /// job, or one in its `batch.from`. A missing copy is normal here, so it yields an empty
+    /// stream: an error would make the agent reconnect.
     async fn read_file_of_earlier_job(
         &self,
         node: NodeId,
@@ -48,7 +50,7 @@ impl Api {
         name: &str,
         path: String,
     ) -> Result<ResponseStream<v1::ReadFileResponse>, Refusal> {
-        let state = self.fresh_state(LogIndex(0)).await?;
+        let state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
         let (earlier_id, part) = name.split_once('-').unwrap_or_default();
         let earlier_id = earlier_id.parse().ok().map(JobId);
         let earlier_id = earlier_id.filter(|id| may_read_copies_of(&state, *id, node, worker));
@@ -59,7 +61,8 @@ impl Api {
         Ok(self.read_whole_file(&label, path).await.unwrap_or_else(|_| Box::pin(stream::empty())))
     }
 
-    /// The label of a job's merged results, of one of its batches, or else of its item list.
+    /// The label of the copy that `part` selects: the job's merged results for `results`, a batch
+    /// for a number, and the item list for anything else.
     fn label_of(&self, id: JobId, job: &Job, part: &str) -> Option<CopyLabel> {
         if part != Batch::RESULTS_OUTPUT {
             let list_allocation_id = job.work_queue.as_ref()?.list_allocation_id?;
@@ -90,8 +93,9 @@ impl Api {
         worker: TaskId,
         name: &str,
     ) -> Result<PrincipalId, Refusal> {
-        // An outdated state may not have the grant that the worker has already received.
-        let state = self.fresh_state(LogIndex(0)).await?;
+        // Use a fresh state: an outdated one may lack the work that was already granted to the
+        // worker.
+        let state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
         owner_if_authorized(&state, node, worker, name).ok_or_else(no_worker_refusal)
     }
 }
@@ -114,8 +118,8 @@ fn owner_if_authorized(
     job.work_queue.as_ref()?.may_use_copy(worker.index, copy).then_some(job.owner)
 }
 
-/// Whether a worker runs on `node`, and its job is `earlier_id` or names it in `batch.from`.
-/// Submission has checked that the job's owner may read those results.
+/// Whether a worker runs on `node`, and its job either is `earlier_id` or lists `earlier_id` in
+/// `batch.from`. Submission has checked that the job's owner may read those results.
 fn may_read_copies_of(state: &State, earlier_id: JobId, node: NodeId, worker: TaskId) -> bool {
     let spec =
         job_if_on_node(state, node, worker).and_then(|job| JobSpec::from_json(&job.spec).ok());

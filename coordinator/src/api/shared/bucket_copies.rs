@@ -1,5 +1,7 @@
 //! Lets nodes upload evacuated copies straight to the cluster's bucket (docs/adr/0089). A node
-//! probes, requests a URL for each chunk, and finally sends the files of the stub.
+//! first sends a *probe*, a request without data that asks whether and where to upload the copy. It
+//! then requests a URL for each chunk, and finally sends the *stub*: the copy's manifest and
+//! checksums, which the coordinators store in place of the data.
 //!
 //! **Invariant.** The name of an object is derived from the label that the node was admitted for,
 //! so a node can neither write nor claim the object of another copy.
@@ -78,7 +80,8 @@ impl Api {
         Ok(PutOutputResponse { uses_bucket: true, chunk_url, ..Default::default() })
     }
 
-    /// Stores the stub of an uploaded object. `initial_data` and `messages` have the checksums.
+    /// Stores the stub of an uploaded object. The checksums of its blocks begin in `initial_data`,
+    /// and continue in `messages`.
     pub(super) async fn receive_stub(
         &self,
         (admission, quota): (Admission, EvacuationQuota),
@@ -101,7 +104,7 @@ impl Api {
         let bytes_max = bucket.settings.bytes_max;
         let fit_result = store.check_object_fits(copy, object.size_bytes, bytes_max, quota).await;
         fit_result.map_err(storage_refusal)?;
-        // This also limits the checksums, to those of data that really exists.
+        // Verifying the object's size also limits the size of the checksums that are read below.
         bucket.verify_upload(&object).await?;
         let checksums_len =
             object.size_bytes.div_ceil(BUCKET_BLOCK_BYTES) as usize * size_of::<u32>();
@@ -148,7 +151,7 @@ impl Api {
 
 impl From<BucketError> for Refusal {
     fn from(error: BucketError) -> Refusal {
-        // With `Unavailable`, an agent would take the coordinator itself for unreachable.
+        // Avoid `Unavailable`: an agent would conclude that the coordinator itself is unreachable.
         Refusal::without_error_code(Code::FailedPrecondition, error.to_string())
     }
 }

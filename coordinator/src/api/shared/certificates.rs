@@ -165,7 +165,8 @@ impl Api {
     }
 }
 
-/// Binds the request id of a token-authenticated call to the public key in its CSR.
+/// Binds the request id of a token-authenticated call to the public key in its certificate signing
+/// request (CSR).
 ///
 /// A retry gets the original reply, and with it a certificate for the key in the retry's CSR. With
 /// this binding, a retry with another key is a new request, which fails because the token is

@@ -16,8 +16,9 @@ use yard_proto::v1;
 
 impl Api {
     /// Describes the drains and notices that affect a task: those of the nodes on which the task
-    /// runs, of the nodes that it had to leave, and of the nodes that it waits for. If undraining a
-    /// node would help, the last line says how.
+    /// runs, of the nodes that it had to leave, and of the nodes that it waits for. For a waiting
+    /// task, also lists the nodes that have a bad link or need a burn-in test. If undraining a node
+    /// would help, the last line says how.
     pub(crate) fn describe_task_drains(
         &self,
         view: &View,
@@ -32,12 +33,12 @@ impl Api {
             nodes.extend(assignments.map(|(node, _)| node));
         }
         let mut undrain_hint = None;
-        let mut repair_lines = Vec::new();
+        let mut unhealthy_node_lines = Vec::new();
         let is_node_constraint = |constraint: &v1::Constraint| {
             matches!(constraint.what, Some(v1::constraint::What::Nodes(_)))
         };
         if explanation.constraints.iter().any(is_node_constraint) {
-            repair_lines = super::node_repairs::describe_for_job(view, job);
+            unhealthy_node_lines = super::node_repairs::describe_for_job(view, job);
             let pools =
                 view.state.queues.get(job.queue).map_or(&[][..], |queue| &queue.settings.pools);
             let is_blocked_by_drain = |node: &Node| {
@@ -61,7 +62,7 @@ impl Api {
         }
         describe_for_nodes(view, nodes)
             .into_iter()
-            .chain(repair_lines)
+            .chain(unhealthy_node_lines)
             .chain(undrain_hint)
             .collect()
     }

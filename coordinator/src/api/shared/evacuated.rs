@@ -34,7 +34,8 @@ pub(super) struct Admission {
 
 impl Api {
     /// Stores an evacuated copy. `label` identifies the copy, and `header` has its version, size
-    /// and expiry. If the request is only a probe, reports whether the copy is already stored.
+    /// and expiry. A *probe* (`header.is_probe`) has no data: it asks whether the copy is already
+    /// stored, or requests the bucket URL of a chunk.
     pub(super) async fn receive_evacuated(
         &self,
         label: CopyLabel,
@@ -103,8 +104,8 @@ impl Api {
         Ok(PutOutputResponse { is_stored: true, ..Default::default() })
     }
 
-    /// Admits the item list or a finished batch of a batch scoring job. It has no expiry:
-    /// `batch_copies` deletes it.
+    /// Admits the item list or a finished batch of a batch scoring job. The copy has no expiry:
+    /// `crate::batch_copies` deletes it when it is no longer needed.
     async fn admit_batch_copy(
         &self,
         label: CopyLabel,
@@ -138,8 +139,8 @@ impl Api {
                 "the node is not in a managed pool",
             ));
         }
-        // An allocation from before the last restore is an exception: the restore may have lost its
-        // job, although the job was never removed.
+        // A job that has left the state counts as removed, unless the allocation is from before the
+        // last restore: the restore may have lost that job, although it was never removed.
         let is_current_incarnation = allocation_id >= state.incarnation.first_number();
         let is_job_absent = label.job < state.jobs.next_id() && !state.jobs.contains(label.job);
         if is_current_incarnation && is_job_absent {
@@ -158,7 +159,7 @@ impl Api {
         id: PartId,
         header: &EvacuatedCopyHeader,
     ) -> Result<Admission, Refusal> {
-        let state = self.fresh_state(LogIndex(0)).await?;
+        let state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
         let part = state.checkpoints.part(id).filter(|part| part.holders.contains(&uploader));
         let (part, archive) =
             part.and_then(|part| Some((part, part.archive?))).ok_or_else(|| {
@@ -166,7 +167,8 @@ impl Api {
                 Refusal::without_error_code(Code::FailedPrecondition, message)
             })?;
         if header.is_probe && header.bucket_upload.is_none() {
-            // Older checkpoints may have been dropped in order to make space for this one.
+            // Older checkpoints may have been dropped to make space for this one. Delete their
+            // copies before the probe checks the free space.
             checkpoint_copies::delete_dropped(self).await;
         }
         Ok(Admission {
@@ -182,7 +184,7 @@ impl Api {
     }
 }
 
-/// Parses the file list of an evacuated copy, and checks its size.
+/// Parses the file list of an evacuated copy, and checks its number of entries.
 pub(super) async fn parse_evacuated_manifest(api: &Api, bytes: Bytes) -> Result<Manifest, Refusal> {
     let parse = move || Manifest::from_bytes(&bytes).map_err(io::Error::other);
     let manifest = run_blocking(&*api.env, parse).await;
@@ -259,10 +261,10 @@ mod tests {
     #[test]
     fn retention_tolerates_a_wrong_node_clock_and_is_limited() {
         let now_wall_ms = 5_000;
-        let expiry = |until_wall_ms, remaining_ms| {
+        let expiry = |expires_wall_ms, remaining_ms| {
             let version = vec![0; 32].into();
             let header = EvacuatedCopyHeader {
-                expires_wall_ms: until_wall_ms,
+                expires_wall_ms,
                 remaining_ms,
                 version,
                 ..Default::default()

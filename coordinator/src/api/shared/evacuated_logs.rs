@@ -80,6 +80,7 @@ impl EvacuatedLogs {
 
     /// The next message, in the order in which the streams were written.
     pub(crate) async fn next(&mut self) -> Result<Option<AgentPayload>, Refusal> {
+        // The oldest data comes first, and the ends of the streams come last.
         let sort_key = |cursor_index: &usize| {
             let Cursor { source, log, .. } = &self.cursors[*cursor_index];
             let WriteTime { is_after_last_mark, wall_ms, .. } = write_time_at(log, source.offset);

@@ -26,8 +26,8 @@ const STREAM_REPLICA_BYTES_MAX: usize = (LOG_REPLICA_HEAD_BYTES + LOG_REPLICA_TA
 const OFFSET_MAX: u64 = u64::MAX / 2;
 
 impl Api {
-    /// Stores the log chunks and end markers that an agent uploads. The response lists the indexes
-    /// of the refused ones.
+    /// Stores the log chunks and end markers that an agent uploads. The response lists the
+    /// positions in the request of those that were refused.
     pub(crate) async fn receive_log_replicas(
         &self,
         node: NodeId,

@@ -1,5 +1,5 @@
-//! Names the nodes that a job cannot use because of a network link or a burn-in test, for
-//! `yard why`.
+//! Names the nodes that a job cannot use because they have a bad network link or have not passed a
+//! burn-in test, for `yard why`.
 
 use super::read::View;
 use crate::limits::DESCRIBED_DRAINS_MAX;
@@ -14,8 +14,8 @@ const DESCRIBED_KINDS: [ConditionKind; 4] = [
     ConditionKind::BurnInFailed,
 ];
 
-/// A line for each such node that the job selects. Beyond [`DESCRIBED_DRAINS_MAX`], the rest are
-/// only counted.
+/// A line for each node that matches the job's selector, but has a bad link or has not passed a
+/// burn-in test. Beyond [`DESCRIBED_DRAINS_MAX`] nodes, the rest are only counted.
 pub(super) fn describe_for_job(view: &View, job: &Job) -> Vec<String> {
     let pools = view.state.queues.get(job.queue).map_or(&[][..], |queue| &queue.settings.pools);
     let nodes = view.state.nodes.iter().map(|(_, node)| node).filter(|node| node.is_unhealthy);

@@ -28,7 +28,7 @@ pub(crate) struct View {
 
 impl Api {
     /// A view of the local state, which may be stale. Use it only for checks that `State::apply`
-    /// makes again.
+    /// makes again, or to read the result of a write that this coordinator has just applied.
     pub(crate) fn local_view(&self, caller: &ApiCaller) -> Result<View, Refusal> {
         let user = caller.user()?;
         let (_, state) = self.raft.state();

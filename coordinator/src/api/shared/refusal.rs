@@ -59,7 +59,8 @@ impl Refusal {
     /// Converts the rejection of a command. The message shows names from `state` instead of ids.
     pub(crate) fn from_rejection(rejection: &Rejection, state: &State) -> Refusal {
         let status = rejection.to_proto();
-        // This rejection names no object, and the status has replaced its field by the flag.
+        // Keep the message of `to_proto` for an invalid argument: it may show the command-line flag
+        // instead of the field's name, and it has no ids to replace.
         if matches!(rejection, Rejection::InvalidArgument { .. }) {
             return status.into();
         }

@@ -1,5 +1,6 @@
-//! Answers the calls of `FileService` from a tree that coordinators store. The tree's file list is
-//! read once per call, and its data in one forward pass.
+//! Answers the calls of `FileService`, which list or read many files at a time, from a directory
+//! tree that coordinators store. The tree's file list is read once per call, and its data in one
+//! forward pass.
 
 use super::refusal::Refusal;
 use super::stored_files::{StoredPath, StoredTreeReader, describe_stored_entry};
@@ -114,7 +115,8 @@ struct ForwardReader {
     reader: StoredTreeReader,
     /// The position of `buffered` in the stream.
     offset: u64,
-    /// The data from the start of the last range on. Files with equal content share that range.
+    /// The data from the start of the last range on. It is kept because files with equal content
+    /// have the same range, so the next read may repeat it.
     buffered: Bytes,
     /// If set, no more reads are tried, because each would wait for the bucket again.
     is_bucket_unusable: bool,
@@ -146,8 +148,8 @@ impl ForwardReader {
     }
 }
 
-/// For `directory` and each directory below it, by its relative path, the positions of its entries
-/// in the manifest. Returns `None` if there is no such directory.
+/// Maps `directory` and each directory below it to the positions of its entries in the manifest.
+/// The keys are paths relative to `directory`. Returns `None` if `directory` does not exist.
 fn entry_indexes_by_directory(
     manifest: &Manifest,
     directory: &str,

@@ -3,8 +3,9 @@
 //! is stored as a directory tree, whose file list is also called its *manifest*.
 //!
 //! **Invariant.** A copy is stored under a *label*: its job, task, attempt, node and output name.
-//! An agent can upload only under the labels of attempts that ran on its own node, so an earlier
-//! attempt cannot overwrite the files of a later one.
+//! An agent can upload outputs and logs only under the labels of attempts that ran on its own node,
+//! so an earlier attempt cannot overwrite the files of a later one. Checkpoint parts and the data
+//! of batch scoring jobs have their own rules, in the module `evacuated`.
 
 use super::log_replicas::{may_have_evacuated_copies, ranks_on_node};
 use super::read::View;
@@ -192,9 +193,9 @@ impl Api {
         Ok(owner)
     }
 
-    /// Answers a request from this coordinator's own storage. Depending on the request, returns a
-    /// page of the list of evacuated copies, a listing of an attempt's outputs on one node, or a
-    /// chunk of an output or of a code bundle.
+    /// Answers a request without asking the other coordinators. Depending on the request,
+    /// returns a page of the list of evacuated copies, a listing of an attempt's outputs on one
+    /// node, or a chunk of an output or of a code bundle.
     pub(crate) async fn answer_from_local_storage(
         &self,
         request: &ReadOutputRequest,
@@ -310,8 +311,9 @@ impl Api {
         &self,
         stored_path: &StoredPath,
     ) -> Result<Vec<FileEntry>, Refusal> {
-        if stored_path.request.name.is_empty() && stored_path.request.code_manifest_hash.is_empty()
-        {
+        let is_root_of_all_outputs = stored_path.request.name.is_empty()
+            && stored_path.request.code_manifest_hash.is_empty();
+        if is_root_of_all_outputs {
             let directory =
                 |name| FileEntry { name, kind: FileKind::Directory.into(), ..FileEntry::default() };
             let responses = self.query_all_coordinators(&stored_path.request).await;
@@ -363,7 +365,7 @@ impl Api {
             let ReadOutputResponse { mut data, bucket_problem, .. } =
                 reader.read_chunk(position).await;
             if !bucket_problem.is_empty() {
-                // After `Unavailable`, a client would reopen the stream forever.
+                // Avoid `Unavailable`, which would make a client reopen the stream forever.
                 return Some((Err(Status::failed_precondition(bucket_problem)), None));
             }
             data.truncate(usize::try_from(read_end - position).unwrap_or(usize::MAX));
@@ -403,8 +405,8 @@ impl StoredTreeReader {
         }
     }
 
-    /// The chunk at `offset`. Its data is empty if no coordinator has it, or can read it from the
-    /// bucket.
+    /// The chunk at `offset`. Its data is empty if no coordinator can read the chunk, either from
+    /// its disk or from the bucket.
     pub(crate) async fn read_chunk(&mut self, offset: u64) -> ReadOutputResponse {
         let request = ReadOutputRequest { offset, ..self.request.clone() };
         let expected_hash = self.manifest_hash.clone();

@@ -126,7 +126,7 @@ impl Api {
         let delay_ms_max = 500;
         let mut backoff = Backoff::new(delay_ms_min, delay_ms_max);
         let mut leadership = self.raft.watch_leadership();
-        // The timeout for requests to the leader is longer than a failover takes.
+        // This timeout is longer than a failover takes, so the retries can outlast an election.
         let deadline = Instant::now() + self.timeouts.leader_request();
         for _ in 0..FORWARD_TRIES_MAX {
             let current_leadership = *leadership.borrow_and_update();
@@ -186,7 +186,8 @@ impl Api {
         leader: MemberId,
         forwarded_command: &ForwardedCommand,
     ) -> TryOutcome {
-        // Check here, because the leader's error would be worded for coordinators, not for users.
+        // Check the size here, because the leader's error would be worded for coordinators, not for
+        // users.
         if let Err(refusal) = check_size(&forwarded_command.command) {
             return TryOutcome::Refused(refusal);
         }

@@ -36,7 +36,7 @@ pub(crate) const AGENT_MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// volume first.
 const FILE_MESSAGE_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// The coordinators' copy of an attempt's files. The copy need not exist.
+/// Where the coordinators would store their copy of an attempt's files. The copy need not exist.
 struct StoredCopy {
     path: StoredPath,
     /// Whether the attempt's node is lost or removed, so that only the copy can be read.

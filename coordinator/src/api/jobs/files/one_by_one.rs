@@ -1,5 +1,5 @@
 //! Answers the calls of `FileService` with one request per directory page or file, for sources that
-//! cannot serve batches.
+//! cannot send many of them in one response: older agents, and the directory of all outputs.
 
 use crate::api::Api;
 use crate::api::shared::read::View;
@@ -17,7 +17,7 @@ use yard_runtime::download::join_relative;
 /// The most files of one call that are read concurrently. A node serves only a limited number of
 /// concurrent requests for one user.
 const CONCURRENT_FILES_MAX: usize = 4;
-/// The entries that one listing requests.
+/// The number of entries that are requested for each page of a listing.
 const PAGE_ENTRIES: u32 = 500;
 /// The most directories that wait to be listed. Further ones are omitted, and left to the client.
 const PENDING_PAGES_MAX: usize = 4_096;
@@ -65,7 +65,8 @@ pub(super) async fn list_tree(
     Ok(Box::pin(stream::iter([first_response]).chain(later_pages)))
 }
 
-/// Reads files below a directory. Large files are omitted even if the caller knows their hashes.
+/// Reads files below a directory. A file larger than `BATCHED_FILE_BYTES_MAX` is reported as
+/// omitted, even if the caller already has it unchanged.
 pub(super) fn read_files(
     api: &Api,
     view: &View,
@@ -94,7 +95,7 @@ impl Directory {
         v1::FilePlace { path, ..self.location.clone() }
     }
 
-    /// Lists one page, and adds the pages that it leads to.
+    /// Lists one page. Adds its subdirectories, and the directory's next page, to `pending_pages`.
     async fn list(
         &self,
         page: PendingPage,
@@ -126,7 +127,8 @@ impl Directory {
         Ok(v1::DirectoryPage { path, entries: response.entries, is_last })
     }
 
-    /// Fails only if the source is unavailable, so that the other files would fail too.
+    /// Reads one file. Fails only if the source is unavailable, since the other files would then
+    /// fail too. After any other error, the file is reported as omitted.
     async fn read(&self, index: u32, file: v1::RequestedFile) -> Result<v1::FileResult, Refusal> {
         let request = v1::ReadFileRequest {
             place: Some(self.location_of(&file.path)),

@@ -90,6 +90,7 @@ impl Api {
         let results: Vec<_> = queries.buffered(CONCURRENT_REQUESTS_MAX).collect().await;
         let mut response = v1::ListOutputsResponse::default();
         for (node_name, assignment, mut rows, mut copies) in results {
+            // Undeclared files have their own rows, so their copies must not be listed as outputs.
             copies.retain(|copy| rows.undeclared.iter().all(|row| row.name != copy.name));
             add_copies(&mut rows.outputs, &node_name, copies);
             for row in &mut rows.outputs {

@@ -148,9 +148,11 @@ impl Api {
         self.check_not_archived(view, place.job_id).await?;
         let (id, job) = view.job(place.job_id)?;
         view.check_may_access_files(job)?;
-        // Older clients send only `task_index`. It is used if `task` is absent.
-        let is_default_output = place.root() == v1::FileRoot::Output && place.task_index == 0;
-        let results_task = job.batch_results_task().filter(|_| is_default_output);
+        // Older clients send only `task_index`. It is used if `task` is absent. For the outputs of
+        // a batch scoring job, the default task is the one that has the merged results.
+        let is_output_of_default_task =
+            place.root() == v1::FileRoot::Output && place.task_index == 0;
+        let results_task = job.batch_results_task().filter(|_| is_output_of_default_task);
         let task = task_position(job, place.task.or(results_task), place.task_index)?;
         let attempt_location =
             self.locate_attempt(view, id, job, task, AttemptNumber(place.attempt))?;

@@ -64,8 +64,8 @@ impl Api {
     }
 }
 
-/// Ends `logs` with an error that clients retry when this coordinator stops. They would take an end
-/// without an error for the end of the logs.
+/// When this coordinator stops, ends `logs` with an error that makes clients retry. Without the
+/// error, clients would assume that the logs are complete.
 fn fail_at_shutdown(
     logs: ResponseStream<LogsResponse>,
     stop: CancellationToken,

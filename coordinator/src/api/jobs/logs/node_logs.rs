@@ -41,7 +41,7 @@ const REMOVED_MIDDLE_GAP_REASON: &str =
 /// The reason for a possible gap at the end of a removed node's replica.
 const REMOVED_END_GAP_REASON: &str = "the node was removed, and no coordinator has its full log; \
     this is a replica, which may lack the last seconds of the log";
-/// The reason why a removed node has no logs at all.
+/// The reason for the gap if no coordinator has any copy of a removed node's logs.
 const REMOVED_NO_COPY_REASON: &str = "the node was removed, and no coordinator that is up has a \
     copy: the log has expired, or the node was lost before it was copied";
 /// While a node sends nothing, how often to check whether it is lost or removed.
@@ -347,8 +347,9 @@ impl NodeLogs {
         self.outgoing_messages.extend(gaps);
     }
 
-    /// Sets the offset of the log stream with this local rank and stream, or removes the stream
-    /// from `request` if it has ended.
+    /// Sets the offset of a log stream in `request`. `source_key` is its local rank and its
+    /// `LogStream` value. A `next_offset` of `None` means that the stream has ended, and removes
+    /// it.
     fn advance_source(&mut self, source_key: (u32, i32), next_offset: Option<u64>) {
         let is_same_source = |source: &yard_proto::internal::LogSource| {
             (source.local_rank, source.stream) == source_key

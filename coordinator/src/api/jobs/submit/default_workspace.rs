@@ -26,7 +26,8 @@ impl Api {
         Ok(access::default_workspace(&grants).map(String::from))
     }
 
-    /// The workspace of an existing job. A submission that replaces this job must use the same one.
+    /// The workspace of an existing job, or `None` if the caller sees no such job. A submission
+    /// that replaces this job must use the same one.
     pub(super) async fn workspace_of_job(
         &self,
         caller: &ApiCaller,

@@ -20,8 +20,8 @@ pub(crate) fn with_image_defaults(
 ) -> Result<Option<JobSpec>, Refusal> {
     let pool_image = pool_image.and_then(|reference| reference.parse().ok()).map(Image::new);
     // `container_image()` is also `None` if the job explicitly asks for no image. The pool's image
-    // applies only if the field `image` is absent.
-    // The command of a job with steps always runs on the node.
+    // applies only if the field `image` is absent. A job with steps never gets the pool's image,
+    // because its command always runs directly on the node.
     let uses_pool_image = spec.image.is_none() && spec.launch != Launch::Steps;
     let image = spec.container_image().cloned().or(pool_image.filter(|_| uses_pool_image));
     let Some(mut image) = image else { return Ok(None) };

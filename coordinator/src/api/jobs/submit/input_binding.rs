@@ -49,11 +49,14 @@ impl Api {
             let (first_component, _) = split_output_and_path(path);
             input.job.is_some() || (first_component.contains(':') && !is_mounted)
         };
-        let has_source = spec.checkpoint.as_ref().is_some_and(|settings| settings.from.is_some());
-        // The results in a `batch.output` are files that the job reads as its user.
+        let has_checkpoint_source =
+            spec.checkpoint.as_ref().is_some_and(|settings| settings.from.is_some());
+        // `batch.from` needs binding only if the cluster stores the results. With `batch.output`,
+        // the earlier results are ordinary files, which the job reads as its user.
         let batch =
             spec.batch.as_ref().filter(|batch| batch.is_managed() && !batch.from.is_empty());
-        if !has_source && batch.is_none() && !spec.inputs.values().any(may_refer_to_job) {
+        if !has_checkpoint_source && batch.is_none() && !spec.inputs.values().any(may_refer_to_job)
+        {
             return Ok(None);
         }
         // Use a fresh view: in a stale one, a name could resolve to an older job.
@@ -139,13 +142,13 @@ impl Api {
     }
 }
 
-/// Binds one input.
+/// Binds the job references in one field: an input, `checkpoint.from` or `batch.from`.
 struct InputBinder<'a> {
     view: &'a View,
     workspace: WorkspaceId,
     /// The id of the submitted job, if it already has one. Only older jobs can be producers.
     submitted_job_id: Option<JobId>,
-    /// The input's field name, for errors.
+    /// The name of the field, for errors.
     field: String,
 }
 
@@ -222,8 +225,8 @@ impl InputBinder<'_> {
             let problem = format!("job {id} has several tasks; name one, as in {id}[0]{best}");
             return Err(self.invalid_input_error(&problem));
         }
-        // A job that exists already may have its own checkpoints, and the best trial may have run
-        // in an earlier search.
+        // Skip the check in two cases. If the submitted job already exists, it may have checkpoints
+        // of its own. And the best trial may have run in an earlier search.
         if job.state.is_terminal() && self.submitted_job_id.is_none() && !source.is_best {
             self.check_has_checkpoint(id, job, source.task)?;
         }
@@ -234,7 +237,7 @@ impl InputBinder<'_> {
         Ok(())
     }
 
-    /// Adds the jobs of `batch.from` to the dependencies, which keeps their stored batches.
+    /// Adds the jobs of `batch.from` to the dependencies, so that their stored batches are kept.
     fn bind_earlier_batch_jobs(
         &self,
         batch: &Batch,
@@ -338,8 +341,8 @@ impl InputBinder<'_> {
         }
     }
 
-    /// Checks that the submitted job's owner may read the files of the producer `job`, and that it
-    /// has the task that `producer` names.
+    /// Checks that the submitted job's owner may read the files of the producer `job`, and that
+    /// this job has the task that `producer` names.
     fn check_access_and_task(
         &self,
         id: JobId,

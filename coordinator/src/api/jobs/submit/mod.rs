@@ -50,7 +50,8 @@ use yard_runtime::digest::Hash;
 const FILE_NAME_BYTES_MAX: usize = 4_096;
 /// The longest UTF-8 encoding of a character.
 const UTF8_CHAR_BYTES_MAX: usize = 4;
-/// The longest time limit of a job that needs no checkpoints. The job of `yard init` has it.
+/// A job whose time limit is at most this long gets no warning about missing checkpoints. The job
+/// file that `yard init` writes has exactly this time limit.
 const SHORT_TIME_LIMIT_MS_MAX: u64 = 10 * 60 * 1_000;
 
 /// A job file that has been parsed and validated.
@@ -64,8 +65,8 @@ struct ParsedJob {
     /// The hash of the file that lists the job's Python packages. `None` if there is no such file,
     /// or this coordinator lacks the code.
     packages_sha256: Option<Hash>,
-    /// Whether the job file sets `workdir` or `code`, rather than defaulting to the submission
-    /// directory.
+    /// Whether the job file sets `workdir` or `code`. Otherwise the working directory defaults to
+    /// the submission directory.
     has_explicit_workdir: bool,
     /// Variables that refer to the submitting host, and are dropped if the job gets its pool's
     /// image.
@@ -659,8 +660,8 @@ fn spec_warnings(state: &State, submission: &JobSubmission, spec: &JobSpec) -> V
     warnings
 }
 
-/// A warning if a job sets `auto_resume`, but has no checkpoint to resume from. Tasks of arrays and
-/// short jobs are cheap to repeat.
+/// A warning if a job sets `auto_resume`, but has no checkpoint to resume from. Arrays and short
+/// jobs get no warning, since their tasks are cheap to repeat.
 fn resume_without_checkpoint_warning(spec: &JobSpec) -> Option<Warning> {
     let is_short = spec.time_limit.is_some_and(|limit| limit.ms() <= SHORT_TIME_LIMIT_MS_MAX);
     if spec.auto_resume != Some(true) || spec.checkpoint.is_some() || spec.is_array() || is_short {

@@ -1,8 +1,9 @@
-//! Keeps jobs off older agents if only a node can determine whether that matters, and the other
-//! nodes could run them:
+//! Keeps a job off older agents whose limitations might affect it, provided that the other nodes
+//! could run the job. Whether a limitation matters is not known at submission. The limitations are:
 //!
 //! - Older agents do not give a job access to the files that its image's `USER` owns.
-//! - They do not read a manifest in UTF-16, or one whose lines end with CR alone.
+//! - They do not read the item manifest of a batch scoring job if it is in UTF-16, or if its lines
+//!   end with CR alone.
 //! - They cannot be probed, so `auto_resume` does not restart a job that hangs on their nodes.
 
 use crate::api::jobs::requirements::find_group_with_too_few_nodes;

@@ -1,5 +1,5 @@
-//! Keeps jobs with typed parameters, or with the placeholder for them, out of a cluster whose older
-//! coordinators could not read them.
+//! Refuses jobs with typed parameters, or with the placeholder `${YARD_PARAMS}`, while the cluster
+//! may have older coordinators that cannot read them.
 
 use yard_common::id::FeatureLevel;
 use yard_common::spec::JobSpec;
@@ -31,7 +31,8 @@ pub(super) fn check_feature_level(
     Err(super::Refusal::invalid(field, &problem))
 }
 
-/// Whether a list of arguments has `${YARD_PARAMS}`. Older versions reject an unknown placeholder.
+/// Whether any of the job's argument lists has `${YARD_PARAMS}`. Shell commands do not count. Older
+/// versions reject an unknown placeholder.
 fn has_params_placeholder(spec: &JobSpec) -> bool {
     let role_commands = spec.roles.iter().map(|role| &role.command);
     let commands = spec.command.iter().chain(&spec.prepare).chain(role_commands);

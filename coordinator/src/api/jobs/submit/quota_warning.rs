@@ -22,19 +22,20 @@ pub(super) fn exceeded_quota_warning(
 ) -> Option<v1::Warning> {
     let subjects =
         QuotaSubjects { queue: submission.queue, workspace: submission.workspace, owner };
-    let unused_quotas = state.quota_table.without_usage();
+    let quotas_without_usage = state.quota_table.without_usage();
     let job = &submission.compiled;
     let warning_for = |shape: &TaskShape| {
         let gpu_model = only_gpu_model(shape);
         let request = minimum_resources(shape);
-        let excess = first_excess_on_model(state, &unused_quotas, &subjects, gpu_model, request);
+        let excess =
+            first_excess_on_model(state, &quotas_without_usage, &subjects, gpu_model, request);
         if let Some(excess) = excess {
             let excess = quota_excess_to_proto(state, &excess);
             return Some(constraint::request_exceeds_quota_warning(&excess));
         }
         let nodes = ExclusiveNodes::find(state, submission.queue, job, shape)?;
         let excess =
-            quota_excess_to_proto(state, &nodes.smallest_excess(&unused_quotas, &subjects)?);
+            quota_excess_to_proto(state, &nodes.smallest_excess(&quotas_without_usage, &subjects)?);
         Some(constraint::exclusive_nodes_exceed_quota_warning(&excess))
     };
     let (message, fix) = warning_for(&job.shape)?;

@@ -8,8 +8,9 @@ use yard_core::state::State;
 use yard_present::text;
 use yard_proto::v1::Warning;
 
-/// The warning, for the cases that the validation of the job file cannot count: a search that
-/// extends another, and a space that is finite but not a grid.
+/// A warning if some trials will repeat others. It covers only the cases in which the validation of
+/// the job file cannot count the combinations: a search that extends another, and a space that is
+/// finite but not a grid.
 pub(super) fn warning(
     state: &State,
     submission: &JobSubmission,
@@ -28,7 +29,8 @@ pub(super) fn warning(
         .flat_map(|trials| trials.iter().map(|(_, trial)| trial.parameter_values.clone()))
         .collect();
     let trial_count = search.trial_count() as usize;
-    let unused_points = finite_space::unused_points(&search.params, &used_points, 0);
+    let unused_points =
+        finite_space::unused_points(&search.params, &used_points, /* start */ 0);
     let unused_count = unused_points.take(trial_count).count();
     let repeat_count = Some(trial_count - unused_count).filter(|count| *count > 0)?;
     let message = format!(

@@ -1,4 +1,5 @@
-//! Checks of a job that need nothing but its spec, and that only the coordinator makes.
+//! Checks of a job that need only its spec and the feature level, and that only the coordinator
+//! makes.
 
 use crate::api::shared::refusal::Refusal;
 use yard_common::id::FeatureLevel;

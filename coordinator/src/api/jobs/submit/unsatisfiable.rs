@@ -47,7 +47,7 @@ pub(super) fn dry_run_warning(state: &State, explanation: &Explanation) -> Optio
             }
             _ => None,
         });
-    // The warning must name no other jobs, so none counts as visible.
+    // The warning must not name other jobs, so treat all jobs as invisible.
     let is_visible = |_: JobId| false;
     let explanation_message =
         message::explanation_to_proto(state, explanation, state.now_ms(), &is_visible);

@@ -100,7 +100,8 @@ fn ephemeral_checkpoint_warning(
         return None;
     }
     let pool = &pool_with_path_on_vm_disk(state, submission.queue, &submission.compiled, dir)?.name;
-    // An attempt fails if a checkpoint that the cluster has recorded is missing.
+    // With a format or in published mode, the cluster records the job's checkpoints. The next
+    // attempt then fails if the recorded checkpoint is missing.
     let (consequence, required_settings) =
         if checkpoint.format.is_some() || checkpoint.mode == CheckpointMode::Published {
             ("a reclaim fails the job", "")
