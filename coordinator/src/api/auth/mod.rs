@@ -49,7 +49,8 @@ pub(crate) struct ApiCaller {
 }
 
 impl ApiCaller {
-    /// The caller of a request.
+    /// The caller of a request. For a request that has not passed through [`AuthLayer`], returns a
+    /// caller without a certificate, which fails every check.
     pub(crate) fn from_request<T>(request: &Request<T>) -> ApiCaller {
         let caller = request.extensions().get::<ApiCaller>().cloned();
         caller.unwrap_or(ApiCaller {
@@ -226,8 +227,8 @@ where
 }
 
 impl<S> AuthService<S> {
-    /// Serves a request that is not a gRPC call. HTTP/1.1 is allowed only for downloading the
-    /// `yard` program.
+    /// Serves a request that is not a gRPC call: a download of the `yard` program, or a request for
+    /// a monitoring endpoint. Only the download may use HTTP/1.1.
     fn serve_non_grpc(
         &self,
         request: &http::Request<Body>,
@@ -323,9 +324,9 @@ fn add_membership_headers(coordinator: &LocalCoordinator, response: &mut http::R
     headers.insert(INCARNATION_HEADER, coordinator.incarnation.0.into());
 }
 
-/// Refuses a coordinator from another incarnation of the cluster, even if its certificate is valid:
-/// it must take no part in Raft or in anything else. A caller without the header is treated as
-/// being from the first incarnation.
+/// Refuses an RPC between coordinators if the caller is from another incarnation of the cluster,
+/// even if its certificate is valid: such a coordinator must take no part in Raft or in
+/// replication. A caller without the header is treated as being from the first incarnation.
 fn check_incarnation(
     coordinator: &LocalCoordinator,
     required: Permission,
@@ -444,7 +445,7 @@ fn check_certificate(
     }
     // Until this coordinator has caught up, its state may lack principals that were added after the
     // last snapshot, and include some that were revoked since. Other coordinators are admitted,
-    // because this one cannot catch up without them.
+    // because catching up requires their calls.
     if !coordinator.catch_up.is_done() && !matches!(peer.principal, Principal::Member(_)) {
         return Err(Refusal::unavailable(
             "this coordinator has just started, and has not caught up yet; try again",

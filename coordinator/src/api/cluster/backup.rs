@@ -106,7 +106,8 @@ impl Api {
             Refusal::unavailable(message)
         })?;
         // Wait until the local state includes every acknowledged change.
-        self.fresh_state(LogIndex(0)).await?;
+        let min_index = LogIndex(0);
+        self.fresh_state(min_index).await?;
         let (index, state) = self.raft.state();
         let mut encrypted_sealing_keys = None;
         if let Some(wrapping_key) = &wrapping_key {
@@ -136,7 +137,8 @@ impl Api {
         let pieces = stream::poll_fn(move |context| piece_rx.poll_recv(context));
         let stop = self.stop.clone();
         let shutdown = async move { stop.cancelled().await };
-        Ok(self.while_authorized(caller, None, Box::pin(pieces.take_until(Box::pin(shutdown)))))
+        let pieces = pieces.take_until(Box::pin(shutdown));
+        Ok(self.while_authorized(caller, /* job */ None, Box::pin(pieces)))
     }
 
     /// Encodes a backup on a blocking thread, and fetches the stored files that the thread

@@ -8,9 +8,9 @@ use crate::api::shared::refusal::Refusal;
 use std::collections::BTreeSet;
 use tonic::Code;
 use yard_common::ErrorCode;
-use yard_common::id::{FeatureLevel, MemberId, RequestId};
+use yard_common::id::{FeatureLevel, MemberId};
 use yard_core::command::{Actor, ClusterCommand, Command, FeatureLevelRaise};
-use yard_proto::{convert, v1};
+use yard_proto::v1;
 
 /// The maximum number of times that all coordinators are asked for their status. The request is
 /// repeated only if one of them did not respond.
@@ -67,15 +67,14 @@ impl Api {
             };
             return Err(version_too_old_error(message));
         }
-        // `State::apply` checks `supported_by` again, because a coordinator that joined in the
-        // meantime was not queried.
+        // A coordinator that joins in the meantime has not been queried, so `State::apply` compares
+        // `supported_by` with the coordinators in its own state.
         let version = self.build.version.into();
         let raise = FeatureLevelRaise { level, version, supported_by: required_members };
         let command = Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise));
         // The command includes the set of queried coordinators, which may differ in a retry. So
         // each call gets a new request id.
-        let random_bits = u128::from(self.env.random()) << 64 | u128::from(self.env.random());
-        let request_id = convert::request_id_to_bytes(RequestId::from_u128(random_bits));
+        let request_id = self.random_request_id();
         // Authorization has verified that the caller is an admin. The log records the leader as the
         // actor.
         let outcome = self.write(Actor::Leader, &request_id, command).await?;

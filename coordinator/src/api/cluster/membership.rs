@@ -1,5 +1,5 @@
 //! Membership changes and leadership transfers. Only the leader performs them. A follower returns
-//! the leader's address, and the client retries there.
+//! the leader's address, and the client retries there. Any coordinator can create a join token.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -162,7 +162,7 @@ impl Api {
     /// leader.
     ///
     /// Returns whether the data of coordinator `id` must be moved first. That is not needed if its
-    /// removal is already committed, or will be rejected.
+    /// removal is already committed, if it is the last voter, or if it is not in the cluster.
     pub(super) async fn prepare_removal(&self, id: MemberId) -> Result<bool, Refusal> {
         if self.was_removed(id) {
             return Ok(false);

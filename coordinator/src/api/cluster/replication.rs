@@ -96,7 +96,8 @@ impl Api {
     }
 }
 
-/// Removes the names of secrets from `status`: a viewer sees all jobs, but may not list secrets.
+/// Removes the names of secrets from `status`, for a caller whose cluster-wide role is only
+/// `Viewer`. That role may see all jobs, but may not list secrets.
 fn hide_secret_names(status: &mut v1::ReplicationStatusResponse) {
     let affected_by_kind = status
         .kinds

@@ -201,9 +201,9 @@ impl Api {
         })
     }
 
-    /// Starts to store an upload. If the store is full, runs its garbage collection and tries
-    /// again. The store evicts nothing until a garbage collection has given it the list of code
-    /// that is still needed: the code of unfinished jobs.
+    /// Starts to store an upload. If the store is full, collects its garbage and tries again. The
+    /// collection reports to the store which code unfinished jobs still need. Without that
+    /// list, the store evicts nothing.
     async fn begin_upload(
         &self,
         user: PrincipalId,
@@ -347,7 +347,8 @@ impl Api {
         })))
     }
 
-    /// Whether all coordinators report that they lack a tree. One that is down may still have it.
+    /// Whether all coordinators report that they lack a tree. False if a coordinator does not
+    /// respond, since that coordinator may still have the tree.
     async fn is_tree_lost(&self, (owner, tree_hash): TreeId) -> bool {
         let request = internal::MissingCodeRequest {
             owner_id: owner.0,
@@ -485,7 +486,7 @@ fn requesting_node(
     })
 }
 
-/// The tree of a job, if the job has code and an allocation on `node`.
+/// The tree of a job, if the job has code and `node` is one of its nodes or spares.
 fn assigned_job_tree(state: &State, node: NodeId, job_id: JobId) -> Option<TreeId> {
     let job = state.jobs.get(job_id)?;
     let allocations = state.nodes.get(node)?.allocations.iter().map(|(id, ())| *id);

@@ -19,8 +19,9 @@ pub(super) fn guarantee_warnings(state: &State) -> Vec<String> {
         warnings.push(warning.to_string());
     }
     warnings.extend(enforcement_warning(state).map(String::from));
-    let models = state.sharing.gpu_models.iter().map(|(slot, _)| Some(*slot));
-    warnings.extend([None].into_iter().chain(models).flat_map(|model| gpu_warnings(state, model)));
+    warnings.extend(overcommitted_gpu_warnings(state, /* model */ None));
+    let models = state.sharing.gpu_models.iter().map(|(slot, _)| *slot);
+    warnings.extend(models.flat_map(|slot| overcommitted_gpu_warnings(state, Some(slot))));
     warnings.extend(unusable_guarantee_warnings(state));
     let guaranteed_cpu_milli =
         entitlements().map(|entitlement| entitlement.cpu_milli).fold(0, u64::saturating_add);
@@ -65,15 +66,15 @@ fn enforcement_warning(state: &State) -> Option<&'static str> {
     }
 }
 
-/// Warnings if the guarantees on one GPU model, or on all GPUs for `None`, exceed those of the
-/// cluster, or those that a reservation leaves.
-fn gpu_warnings(state: &State, model: Option<GpuModelSlot>) -> Vec<String> {
+/// Warnings if more GPUs are guaranteed than the cluster has, or than remain during a reservation.
+/// Counts the GPUs of `model`, or all GPUs if `model` is `None`.
+fn overcommitted_gpu_warnings(state: &State, model: Option<GpuModelSlot>) -> Vec<String> {
     let guaranteed_parts_of = |workspace| {
         let guarantee = state.sharing.guarantee(workspace);
         let by_model = guarantee.gpu_parts_by_model;
-        let all_models = by_model.iter().map(|(_, parts)| parts);
-        let all_gpus = all_models.fold(guarantee.gpu_parts, u64::saturating_add);
-        (workspace, model.map_or(all_gpus, |slot| by_model.get(slot)))
+        let parts_per_model = by_model.iter().map(|(_, parts)| parts);
+        let total_parts = parts_per_model.fold(guarantee.gpu_parts, u64::saturating_add);
+        (workspace, model.map_or(total_parts, |slot| by_model.get(slot)))
     };
     let guarantees: BTreeMap<WorkspaceId, u64> =
         state.sharing.workspaces_with_guarantee().map(guaranteed_parts_of).collect();
@@ -118,8 +119,8 @@ fn gpu_warnings(state: &State, model: Option<GpuModelSlot>) -> Vec<String> {
     reservations().filter_map(warning_for).collect()
 }
 
-/// A warning for each workspace whose general GPU guarantee no job can use: jobs on a model with
-/// its own guarantee count only toward that one.
+/// A warning for each workspace whose *general* GPU guarantee, which names no model, no job can
+/// use. A job on a model that has its own guarantee counts only toward the model's guarantee.
 fn unusable_guarantee_warnings(state: &State) -> Vec<String> {
     let mut cluster_models = BTreeSet::new();
     for (_, node) in state.nodes.iter() {
@@ -143,7 +144,8 @@ fn unusable_guarantee_warnings(state: &State) -> Vec<String> {
     state.sharing.entitlements.iter().filter_map(|(id, _)| warning_for(*id)).collect()
 }
 
-/// `parts_by_model` has a workspace's guarantee on each GPU model of the cluster, or 0.
+/// Whether a workspace has a general guarantee, and also a guarantee on every GPU model.
+/// `parts_by_model` has one entry per model in the cluster, which is 0 if it has no guarantee.
 fn is_general_guarantee_unusable(general_parts: u64, parts_by_model: Vec<u64>) -> bool {
     general_parts > 0 && parts_by_model.into_iter().min().is_some_and(|parts| parts > 0)
 }
@@ -154,8 +156,8 @@ struct ReservedGpus {
     parts: u64,
 }
 
-/// The reserved GPU parts that serve no guarantee at a cluster time. A workspace's reservations
-/// serve its own guarantee.
+/// The GPU parts that reservations withhold from all guarantees at the cluster time `at_ms`. A
+/// workspace's reserved GPUs first cover its own guarantee, so only the excess is withheld.
 fn withheld_parts_at(
     at_ms: u64,
     reserved: &[ReservedGpus],

@@ -151,6 +151,7 @@ impl Api {
         let id = yard_convert::queue_id(&view.state, &request.queue)?;
         let capacity_order = Some(CapacityOrder::from_number("order", request.order)?);
         let settings = view.state.queues[id].settings.clone();
+        // In a command, `rules: None` keeps the queue's stored rules.
         let config = QueueConfig { capacity_order, rules: None, ..settings };
         self.write_and_acknowledge(
             caller,
@@ -247,8 +248,8 @@ impl Api {
             settings.map(|settings| yard_convert::pool_config_from_proto(&view.state, settings));
         let config = config.transpose()?.unwrap_or_default();
         let longest_lease_ms = self.leases.lease_limit_ms();
-        // No setting allows more than `LEASE_MS_MAX`. The state machine rejects such a lease, and
-        // names the valid range.
+        // Raising `longest_lease_ms` cannot help a lease above `LEASE_MS_MAX`. Leave that case to
+        // the state machine, whose rejection names the valid range.
         if config.lease_ms > longest_lease_ms && config.lease_ms <= LEASE_MS_MAX {
             let problem = format!(
                 "{} exceeds the longest lease that the coordinators allow, {}; \

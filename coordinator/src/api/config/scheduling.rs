@@ -68,6 +68,7 @@ impl Api {
                     .unwrap_or(current_policy.idle_gpus.stop_timeout_ms),
             },
         });
+        // In a command, `rules: None` keeps the queue's stored rules.
         let config = QueueConfig { policy, rules: None, ..settings.clone() };
         let command = ConfigCommand::SetQueue(id, config);
         self.write_and_acknowledge(caller, &request.request_id, Command::Config(command)).await
@@ -302,7 +303,8 @@ fn reservation_message(view: &View, reservation: &Reservation) -> v1::Reservatio
     }
 }
 
-/// The jobs that must stop for a reservation, if the caller may see them, ordered by id.
+/// The jobs that must stop for a reservation, if the caller may see them, ordered by id. For a job
+/// with several such attempts, reports the earliest stop and the latest release of resources.
 fn reservation_stops(view: &View, reservation: &Reservation) -> Vec<v1::ReservationStop> {
     let state = &view.state;
     let now_ms = view.now_ms();

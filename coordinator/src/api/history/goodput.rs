@@ -27,9 +27,11 @@ impl Api {
         Ok(v1::GetGoodputResponse { goodput })
     }
 
-    /// The note in `yard why` that suggests a checkpoint interval. An array gets none, because its
-    /// advice may be about another task. A history that cannot be read gives none either.
-    /// For a failed, cancelled or suspended job, the note would distract from the cause.
+    /// The note in `yard why` that suggests a checkpoint interval. There is no note:
+    ///
+    /// - for an array, because the advice may be about another task than the explained one;
+    /// - for a failed, cancelled or suspended job, because the note would distract from the cause;
+    /// - if the history cannot be read.
     pub(crate) async fn checkpoint_interval_note(
         &self,
         view: &View,
@@ -46,6 +48,8 @@ impl Api {
         Some(remark::note(goodput::describe_advice(&advice)))
     }
 
+    /// Measures the goodput of a job that is in the state. If the job has finished and the
+    /// measurement is incomplete, prefers the goodput that was recorded when the job finished.
     async fn read_goodput(
         &self,
         view: &View,

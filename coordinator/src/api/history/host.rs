@@ -65,7 +65,7 @@ impl HostCoordinator for LocalCoordinator {
             labels: job_labels(job),
             runs: task_runs,
             attempts: attempts_within_limit.collect(),
-            // The recorder adds it, since it needs the database.
+            // The recorder fills this in, since measuring goodput needs the database.
             goodput: None,
         }))
     }

@@ -43,9 +43,10 @@ serve!(ImageService [PullStream = v1::PullImageResponse] {
 impl Api {
     /// Returns an attempt's pinned digest to one of its nodes.
     ///
-    /// If there is no pin yet, the digest in the request becomes the pin. If the request has none,
-    /// the response may have none either. The node must then call again if `is_resolver_pending` is
-    /// set, and otherwise query the registry itself.
+    /// If there is no pin yet, the digest in the request becomes the pin. If the request has no
+    /// digest either, the resolver gets an empty response and must query the registry. Any other
+    /// node waits for the resolver's pin. If that wait fails, the response has
+    /// `is_resolver_pending`, and the node must call again.
     pub(crate) async fn pin_attempt_image(
         &self,
         node: NodeId,

@@ -71,7 +71,7 @@ impl Api {
 /// Whether an adjustment exceeds a maximum of the job's queue.
 fn needs_force(view: &View, job: &Job, adjustment: &JobAdjustment) -> bool {
     let queue = &view.state.queues[job.queue].settings;
-    // 0 stands for no limit.
+    // A requested time limit of 0 means no limit, which exceeds any maximum.
     let is_too_long = |limit_ms: u64| {
         queue.time_limit_max_ms.is_some_and(|max_ms| limit_ms == 0 || limit_ms > max_ms)
     };

@@ -44,7 +44,7 @@ impl Api {
         let mut next_key = None;
         while let Some(id) = allocation_ids.pop() {
             let record = self.attempts.get_record(id);
-            let allocation_attempts = attempts_on(&view.state, job, id, record.as_ref());
+            let allocation_attempts = attempts_of_allocation(&view.state, job, id, record.as_ref());
             attempts.extend(allocation_attempts.into_iter().filter(is_requested));
             if attempts.len() >= rows_max && !allocation_ids.is_empty() {
                 next_key = Some(id.to_string());
@@ -65,7 +65,7 @@ impl Api {
 }
 
 /// The finished and then the current attempts of one allocation.
-fn attempts_on(
+fn attempts_of_allocation(
     state: &State,
     job: &Job,
     id: AllocationId,

@@ -59,8 +59,8 @@ pub(super) fn mark_deleted_results(state: &State, details: &mut v1::GetJobRespon
     });
 }
 
-/// Drops the rows of the output `results` for the workers that have not merged the results, since
-/// that output is meant to be empty for them.
+/// Keeps the row of the output `results` only for the worker that has merged the results. For the
+/// other workers, that output is meant to be empty.
 pub(super) fn drop_rows_of_other_workers(job: &Job, rows: &mut Vec<v1::JobOutput>) {
     if job.work_queue.is_some()
         && JobSpec::from_json(&job.spec).is_ok_and(|spec| spec.has_managed_batch())

@@ -78,11 +78,13 @@ impl Api {
         let managed_status = explanation.managed_checkpoints.as_ref();
         let mut managed_warnings = managed_status.iter().flat_map(|status| &status.warnings);
         if managed_warnings.any(|warning| warning.fallback.is_some()) {
-            // That warning says where the attempt started, and also has the fix.
+            // A fallback warning says where the attempt started, and also has the fix. So drop the
+            // node's note about the same start.
             let start_warning_prefix = format!("{CHECKPOINT_NOTE_PREFIX}warning: attempt ");
             notes.retain(|note| !note.starts_with(&start_warning_prefix));
         }
-        // A managed checkpoint is recorded only once it is safe.
+        // `Job::checkpoint_of` has a managed checkpoint only once it is safe, so also check the
+        // status for one that was reported and is not safe yet.
         let has_reported_managed_checkpoint = managed_status
             .is_some_and(|status| !status.checkpoints.is_empty() || !status.warnings.is_empty());
         if job.checkpoint_of(task).is_none() && !has_reported_managed_checkpoint {
@@ -335,7 +337,8 @@ fn shared_output_warnings(spec: &JobSpec, compiled: &CompiledJob) -> Vec<Warning
     if compiled.array.is_none() {
         return Vec::new();
     }
-    // An index that is only a seed, for example, does not separate the tasks' files.
+    // The task index separates the tasks' files only if it is part of a path, and not if it is
+    // used as a seed, for example.
     let builds_task_path = command_text(spec)
         .split_whitespace()
         .any(|word| word.contains("YARD_TASK_INDEX") && word.contains('/'));

@@ -26,8 +26,9 @@ struct GpusOfModel<'a> {
 }
 
 impl<'a> ExclusiveNodes<'a> {
-    /// Visits all nodes. `None` if `shape` is not exclusive, if too few nodes suit it, or if the
-    /// resources of a managed pool's machines are not known yet.
+    /// Scans all nodes, and the machines that managed pools could add. `None` if `shape` is not
+    /// exclusive, if too few nodes suit it, or if the resources of a managed pool's machines are
+    /// not known yet.
     pub(super) fn find(
         state: &'a State,
         queue: QueueId,
@@ -63,12 +64,13 @@ impl<'a> ExclusiveNodes<'a> {
         })
     }
 
-    /// Whether the suitable nodes are enough only if they may differ in their GPU model.
+    /// Whether there are enough suitable nodes in total, but too few of any one GPU model.
     pub(super) fn need_mixed_models(&self) -> bool {
         self.gpus_by_model.is_empty()
     }
 
-    /// The smallest excess, if every choice of nodes exceeds one of `quotas`.
+    /// If the task would exceed one of `quotas` on every GPU model, returns the excess with the
+    /// smallest requested amount. `None` if the task stays within the quotas on some model.
     pub(super) fn smallest_excess(
         &self,
         quotas: &QuotaTable,
@@ -84,8 +86,8 @@ impl<'a> ExclusiveNodes<'a> {
     }
 }
 
-/// For each model that at least `node_count` nodes have, the GPUs of the `node_count` nodes with
-/// the fewest. All nodes of an exclusive gang have the same model.
+/// For each GPU model, sums the GPUs of the `node_count` nodes that have the fewest GPUs. Omits a
+/// model with fewer nodes than that, since all nodes of an exclusive gang have the same model.
 fn sum_smallest_by_model<'a>(
     gpus_per_node: &[GpusOfModel<'a>],
     node_count: usize,

@@ -56,7 +56,9 @@ impl Api {
             };
             if let Some(diagnosis) = diagnosis {
                 report.diagnosis = Some(diagnosis_to_proto(state, &record, &diagnosis));
-                tail = self.select_culprit(state, (attempt, &record), &diagnosis, report).await;
+                tail = self
+                    .point_report_at_culprit(state, (attempt, &record), &diagnosis, report)
+                    .await;
             }
         }
         diagnosis::add_facts_and_hint(
@@ -76,8 +78,10 @@ impl Api {
         tail
     }
 
-    /// Diagnoses an attempt for this request alone, if that is cheap or the leader's diagnosis may
-    /// be pending. The leader diagnoses single ranks only for `auto_resume`.
+    /// Diagnoses an attempt for this request, without committing the result. An attempt with one
+    /// assignment is always diagnosed: that is cheap, and the leader diagnoses a single rank only
+    /// for `auto_resume`. A larger gang is diagnosed only while the leader's diagnosis may still be
+    /// pending.
     async fn diagnose_now(
         &self,
         state: &State,
@@ -94,6 +98,7 @@ impl Api {
         if !findings.is_informative {
             return None;
         }
+        // This command is never proposed. It exists because `mask_culprit` takes a command.
         let mut command = WatchdogCommand {
             job: attempt.job,
             task: attempt.task,
@@ -107,9 +112,9 @@ impl Api {
         Some(diagnosis)
     }
 
-    /// Points the report at the culprit's logs, and returns the end of its stderr. That is empty if
-    /// no culprit is known.
-    async fn select_culprit(
+    /// Sets the report's rank and node to those whose logs have the culprit's output. Returns the
+    /// end of that stderr, which is empty if no culprit is known.
+    async fn point_report_at_culprit(
         &self,
         state: &State,
         (attempt, record): (FailedAttempt, &AllocationRecord),
@@ -123,7 +128,8 @@ impl Api {
         let locations = assignment_locations(job, attempt.allocation, &record.assignments, key);
         let on_node = locations.iter().zip(&record.assignments);
         let on_node = on_node.filter(|(location, _)| location.node == culprit.node);
-        // Under a launcher such as `torchrun`, all ranks of a node share the logs of its first.
+        // Prefer the assignment that contains the culprit's rank. There may be none: under a
+        // launcher such as `torchrun`, all workers of a node write to the logs of its first rank.
         let candidates = on_node.map(|(location, assignment)| {
             let local_rank = culprit.rank.checked_sub(location.first_rank);
             (location, *assignment, local_rank.filter(|rank| *rank < location.rank_count))
@@ -147,9 +153,10 @@ impl Api {
             report.is_stderr_of_waiting_rank = rank != culprit.rank;
             return worker_tail.into();
         }
-        let first_failure = record.most_relevant_failure_of(attempt.task);
-        let first_rank = first_failure.and_then(|failure| record.global_rank_of(state, failure));
-        report.is_stderr_of_waiting_rank = tail.is_empty() && first_rank != report.rank;
+        // If the tail is empty, the caller shows the stderr of the rank that failed instead.
+        let failure = record.most_relevant_failure_of(attempt.task);
+        let failed_rank = failure.and_then(|failure| record.global_rank_of(state, failure));
+        report.is_stderr_of_waiting_rank = tail.is_empty() && failed_rank != report.rank;
         tail
     }
 }
@@ -169,7 +176,8 @@ fn recorded_diagnosis(job: &Job, record: &AllocationRecord, task: TaskIndex) -> 
     let end = record.end_of(task)?;
     let last_failure = job.resume_record(task).and_then(|record| record.last_failure.as_ref());
     if let Some(failure) = last_failure.filter(|failure| failure.attempt == end.attempt) {
-        // Without a hang, `stall.kill` has stopped the attempt, which its cause already says.
+        // If no hang was recorded and there is no culprit, `stall.kill` has stopped the attempt.
+        // The exit cause already says so, and the diagnosis would add nothing.
         let is_plain_stall = failure.diagnosis.kind == ErrorKind::Hang
             && record.finding_of(task).is_none_or(|finding| finding.hang.is_none())
             && failure.diagnosis.culprit.is_none();
@@ -181,7 +189,8 @@ fn recorded_diagnosis(job: &Job, record: &AllocationRecord, task: TaskIndex) -> 
     finding.diagnosis.clone().or_else(|| hang.map(|hang| Diagnosis::of_hang(Some(hang))))
 }
 
-/// Converts a diagnosis. The record has the name of the culprit's node, even if that was removed.
+/// Converts a diagnosis. The culprit's node name comes from the record, which has it even
+/// after the node was removed.
 fn diagnosis_to_proto(
     state: &State,
     record: &AllocationRecord,

@@ -17,8 +17,9 @@ use yard_present::view::failure::{
     Cancellation, Dependency, Failure, NextAction, PoolImage, Program,
 };
 
-/// The last failed attempt of a task, or a task that failed or was cancelled without an attempt.
-pub(crate) struct FailedAttempt<'a> {
+/// The inputs of a failure report. The report is about the last failed attempt of a task, or about
+/// a task that failed or was cancelled without an attempt.
+pub(crate) struct FailureContext<'a> {
     /// The state, and the user who requests the explanation.
     pub(crate) view: &'a View,
     pub(crate) job_id: JobId,
@@ -36,7 +37,7 @@ pub(crate) struct FailedAttempt<'a> {
     pub(crate) root_failure: Option<AssignmentFailure>,
 }
 
-impl FailedAttempt<'_> {
+impl FailureContext<'_> {
     /// Collects all details on which the report's text depends.
     pub(crate) fn collect_details(&self) -> Failure {
         let compiled = &self.job.compiled;
@@ -58,7 +59,6 @@ impl FailedAttempt<'_> {
                 NextAction::Nothing
             },
             has_image: compiled.has_image(),
-            // The agent's version, if it is too old to support an image's `USER`.
             old_image_agent: self.old_agent_version(),
             pool_image: self.refused_pool_image(),
             // The pool's restrictions on the networks that jobs may reach.

@@ -56,9 +56,9 @@ impl Api {
         let Some(first_assignment) = assignments.first().copied() else { return Vec::new() };
         let first_node_findings = read_findings(first_assignment).await;
         let mut warnings = Vec::new();
-        // The first node may report that the nodes have not connected. With `launch: custom`, that
-        // node starts all processes, so its finding is enough. Otherwise the second node must
-        // confirm the finding.
+        // The first node may report that the nodes have not connected. With `launch: custom` or
+        // `launch: steps`, that node starts all processes, so its finding is enough. Otherwise the
+        // second node must confirm the finding.
         let reports_unconnected =
             |findings: &str| Finding::NODES_NOT_CONNECTED.active_line_in(findings).is_some();
         if let Some(second_assignment) =

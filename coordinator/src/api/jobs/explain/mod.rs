@@ -37,7 +37,7 @@ use crate::api::watchdog::hung_task;
 use crate::attempts::AllocationRecord;
 use crate::env::run_blocking;
 use failure_diagnosis::recorded_diagnosis_to_proto;
-use failure_report::FailedAttempt;
+use failure_report::FailureContext;
 use retried_task::last_retried_task;
 use std::io;
 use unreachable_nodes::unreachable_nodes_of;
@@ -203,24 +203,24 @@ impl Api {
     async fn add_remarks(
         &self,
         view: &View,
-        job: (JobId, &Job),
+        (id, job): (JobId, &Job),
         (task, status): (TaskIndex, &TaskStatus),
         covers_whole_job: bool,
         explanation: &mut v1::Explanation,
     ) {
         let state = &view.state;
-        explanation.managed_checkpoints = yard_convert::task_checkpoint_status(state, job, task);
-        let mut remarks = self.task_remarks(view, job, (task, status), explanation).await;
-        let (id, job_state) = job;
-        if covers_whole_job && job_state.compiled.reports_progress() {
-            let details = super::job_details(state, id, job_state);
+        explanation.managed_checkpoints =
+            yard_convert::task_checkpoint_status(state, (id, job), task);
+        let mut remarks = self.task_remarks(view, (id, job), (task, status), explanation).await;
+        if covers_whole_job && job.compiled.reports_progress() {
+            let details = super::job_details(state, id, job);
             explanation.job_summary = progress::summary(&details).unwrap_or_default();
         }
         let named_task = (!covers_whole_job).then_some(task);
-        remarks.extend(self.reported_metrics_note(job, named_task).await.map(remark::note));
+        remarks.extend(self.reported_metrics_note((id, job), named_task).await.map(remark::note));
         let checkpoint_warnings = managed_checkpoint_advice::explanation_warnings(
             state,
-            job,
+            (id, job),
             explanation,
             covers_whole_job,
         );
@@ -392,7 +392,8 @@ impl Api {
         let state = &view.state;
         let cause = status.cause.filter(|cause| !cause.is_success())?;
         let mut report = v1::FailureReport { cause: Some(cause.into()), ..Default::default() };
-        // The job of `yard plan` may fail this way. Its id can belong to a real job by now.
+        // The simulated job of `yard plan` can fail because of a dependency. A real job may have
+        // the same id by now, so the attempt history under that id must be ignored.
         let has_never_started = cause == ExitCause::DependencyFailed && status.attempt.0 == 0;
         let history_record =
             self.attempts.latest_ended_record(id, task).filter(|_| !has_never_started);
@@ -432,7 +433,7 @@ impl Api {
             history_record.as_ref().and_then(|record| record.root_failure_of(task).copied());
         let attempt = report.attempt;
         let is_retried = report.next() == v1::NextStep::Retry;
-        let failed_attempt = FailedAttempt {
+        let failure_context = FailureContext {
             view,
             job_id: id,
             job,
@@ -443,7 +444,7 @@ impl Api {
             is_retried,
             root_failure,
         };
-        let failure = failed_attempt.collect_details();
+        let failure = failure_context.collect_details();
         report.facts =
             failure.what_happened().into_iter().chain(failure.old_agent_note()).collect();
         report.facts.extend(cause_before_cancellation.map(|cause| {
@@ -452,7 +453,7 @@ impl Api {
         report.hint = failure.hint();
         report.missing_program = failure.missing_program().unwrap_or_default().into();
         let is_infrastructure_fault =
-            failed_attempt.is_relocated_for_missing_path() || failure.pool_image.is_some();
+            failure_context.is_relocated_for_missing_path() || failure.pool_image.is_some();
         if let Some(cause) = report.cause.as_mut().filter(|_| is_infrastructure_fault) {
             cause.set_fault(v1::Fault::Infra);
         }
@@ -505,7 +506,8 @@ impl Api {
         report.silent_ms =
             stalled_since_ms.map(|stalled_since_ms| now_ms.saturating_sub(stalled_since_ms));
         report.stall_cluster_ms = allocation.stall_stop_at_ms;
-        // Inactive ranks may only be waiting for one that spins. The hang names the right rank.
+        // During a hang, list no stalled ranks: they may only be waiting for a rank that spins.
+        // The description of the hang names the culprit instead.
         if allocation.hang.is_some() {
             return Some(report);
         }

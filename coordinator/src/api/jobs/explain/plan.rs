@@ -22,6 +22,7 @@ use yard_scheduler::Explanation;
 pub(crate) struct JobPlan {
     /// The copy of the state that has the job.
     pub(crate) state: Arc<State>,
+    /// The scheduler's explanation.
     pub(crate) explanation: Explanation,
     /// The explanation for the user.
     pub(crate) message: v1::Explanation,

@@ -1,7 +1,7 @@
 //! The parts of an explanation that come from scheduling policies: the estimated start,
 //! reservations, preemption, charges, operator locks and idle GPUs.
 
-use super::preemption_obstacles::{self, TaskOption};
+use super::preemption_obstacles::{self, GangVariant};
 use crate::api::jobs::queue_rules::describe_forced_preemption;
 use crate::api::shared::read::View;
 use yard_common::id::{AllocationId, JobId, TaskIndex};
@@ -154,13 +154,15 @@ pub(super) fn policy_remarks(
     remarks
 }
 
-/// When an attempt will be stopped for another workspace's reservation; `None` if it will not be.
+/// A warning that says when an attempt will be stopped for another workspace's reservation. `None`
+/// if no reservation conflicts with the attempt, or if the attempt is already stopping.
 pub(in crate::api::jobs) fn reservation_stop_warning(
     view: &View,
     id: AllocationId,
 ) -> Option<String> {
     let state = &view.state;
-    let allocation = state.allocations.get(id).filter(|attempt| attempt.stop_cause.is_none())?;
+    let allocation =
+        state.allocations.get(id).filter(|allocation| allocation.stop_cause.is_none())?;
     let conflicting_reservations = allocation.nodes().flat_map(|node_id| {
         state.reservations_of(node_id).filter(move |reservation| {
             let node = &state.nodes[node_id];
@@ -207,11 +209,11 @@ fn waiting_notes(state: &State, job: &Job, now_ms: u64) -> Vec<String> {
     if state.queues[job.queue].settings.policy().uses_fair_share {
         notes.push("the queue is ordered by fair share; see yard share ls".into());
     }
-    let options = TaskOption::list(state, job);
-    let usages = options.iter().map(|option| &option.usage);
+    let variants = GangVariant::list(state, job);
+    let usages = variants.iter().map(|variant| &variant.usage);
     let lowest_usage = usages.min_by_key(|usage| usage.charged_total().gpu_parts);
     notes.extend(lowest_usage.and_then(charge_note));
-    notes.extend(preemption_obstacles::describe(state, job, &options, now_ms));
+    notes.extend(preemption_obstacles::describe(state, job, &variants, now_ms));
     notes
 }
 

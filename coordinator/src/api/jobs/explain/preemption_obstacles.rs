@@ -7,8 +7,9 @@ use yard_core::job::NodeSize;
 use yard_core::sharing::{ResourceKind, VictimProfile};
 use yard_core::state::{Allocation, Job, Pool, QuotaUsage, QuotaUsageKey, State};
 
-/// A job's smallest gang on one size of node. The node decides the gang's GPU model and charge.
-pub(super) struct TaskOption {
+/// A job's smallest gang, as it would run on one size of node. The node size determines the gang's
+/// GPU model and charge.
+pub(super) struct GangVariant {
     /// The gang's resources, with their charge.
     pub(super) usage: QuotaUsage,
     resource_kind: ResourceKind,
@@ -16,10 +17,10 @@ pub(super) struct TaskOption {
     is_guaranteed: bool,
 }
 
-impl TaskOption {
-    /// The options of a job: one for each size of node that has its GPUs, in the pools that it may
-    /// use.
-    pub(super) fn list(state: &State, job: &Job) -> Vec<TaskOption> {
+impl GangVariant {
+    /// The variants of a job: one for each node size that has the requested GPUs, in the pools that
+    /// the job may use.
+    pub(super) fn list(state: &State, job: &Job) -> Vec<GangVariant> {
         let shape = &job.compiled.shape;
         let queue_pools = &state.queues[job.queue].settings.pools;
         let has_requested_gpus = |size: &&NodeSize| {
@@ -30,16 +31,16 @@ impl TaskOption {
                         && size.first_gpu.as_ref().is_some_and(|gpu| request.accepts(gpu))
             })
         };
-        let mut options = Vec::new();
+        let mut variants = Vec::new();
         for (_, pool) in state.pools.iter().filter(|(id, _)| may_use_pool(shape, queue_pools, *id))
         {
             let sizes = pool.node_sizes.iter().flatten().filter(has_requested_gpus);
-            options.extend(sizes.map(|size| TaskOption::new(state, job, pool, size)));
+            variants.extend(sizes.map(|size| GangVariant::new(state, job, pool, size)));
         }
-        options
+        variants
     }
 
-    fn new(state: &State, job: &Job, pool: &Pool, size: &NodeSize) -> TaskOption {
+    fn new(state: &State, job: &Job, pool: &Pool, size: &NodeSize) -> GangVariant {
         let shape = &job.compiled.shape;
         let mut usage = QuotaUsage { task_count: 1, ..QuotaUsage::default() };
         for group in &shape.groups {
@@ -66,11 +67,11 @@ impl TaskOption {
         let workspace_usage = state.quota_table.usage(QuotaUsageKey::Workspace(job.workspace));
         let total_usage = workspace_usage.plus_resources(&usage);
         let is_guaranteed = state.is_within_guarantee(profile, resource_kind, &total_usage);
-        TaskOption { usage, resource_kind, is_guaranteed }
+        GangVariant { usage, resource_kind, is_guaranteed }
     }
 
-    /// Whether the guarantee covers the gang on the resources of `victim`. A guarantee on one GPU
-    /// model gives no right to another.
+    /// Whether the workspace's guarantee would cover the gang on the resources of `victim`. A
+    /// guarantee on one GPU model does not cover another model.
     fn is_guaranteed_on(&self, victim: VictimProfile) -> bool {
         let kinds = [self.resource_kind, victim.resource_kind];
         self.is_guaranteed && (kinds[0] == kinds[1] || kinds.contains(&ResourceKind::Cpus))
@@ -82,13 +83,13 @@ impl TaskOption {
 pub(super) fn describe(
     state: &State,
     job: &Job,
-    options: &[TaskOption],
+    variants: &[GangVariant],
     now_ms: u64,
 ) -> Option<String> {
     let queue = &state.queues[job.queue];
     if !queue.settings.policy().may_preempt {
         let name = &queue.name;
-        return options.iter().any(|option| option.is_guaranteed).then(|| {
+        return variants.iter().any(|variant| variant.is_guaranteed).then(|| {
             format!("the job fits its workspace's guarantee, but queue {name} does not preempt")
         });
     }
@@ -97,7 +98,7 @@ pub(super) fn describe(
     let running_allocations =
         state.allocations.iter().filter(|(_, allocation)| allocation.stop_cause.is_none());
     for (_, allocation) in running_allocations {
-        if let Some(obstacle) = find_obstacle(state, job, options, allocation, now_ms) {
+        if let Some(obstacle) = find_obstacle(state, job, variants, allocation, now_ms) {
             *obstacle_counts.entry(obstacle).or_default() += 1;
         }
     }
@@ -111,7 +112,7 @@ pub(super) fn describe(
 fn find_obstacle(
     state: &State,
     job: &Job,
-    options: &[TaskOption],
+    variants: &[GangVariant],
     allocation: &Allocation,
     now_ms: u64,
 ) -> Option<&'static str> {
@@ -120,7 +121,7 @@ fn find_obstacle(
     };
     let victim = state.victim_profile(allocation);
     let usage = state.quota_table.usage(QuotaUsageKey::Workspace(victim.job.workspace));
-    let is_guaranteed = options.iter().any(|option| option.is_guaranteed_on(victim));
+    let is_guaranteed = variants.iter().any(|variant| variant.is_guaranteed_on(victim));
     if state.may_preempt(job.preemption_profile(), is_guaranteed, victim, &usage) {
         return (preemptible_at_ms > now_ms).then_some("within the minimum run time");
     }

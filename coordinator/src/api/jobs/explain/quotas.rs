@@ -8,8 +8,9 @@ use yard_proto::v1;
 use yard_proto::v1::change::What as ChangeKind;
 use yard_proto::v1::constraint::What as ConstraintKind;
 
-/// Makes the suggestion of a higher quota one that an administrator can apply. Warns if no quota
-/// would be enough, since the scheduler checks the quotas first and then reports nothing else.
+/// Rounds and rewords the suggestion of a higher quota, so that an administrator can apply it as it
+/// is. Also warns if too few nodes could ever run the job. The scheduler does not report that,
+/// because it checks the quotas first and stops at one that is exceeded.
 pub(super) fn refine_advice(state: &State, job: &Job, explanation: &mut v1::Explanation) {
     let exceeded_quota = explanation.constraints.iter().find_map(|obstacle| match &obstacle.what {
         Some(ConstraintKind::Limit(excess)) => Some(excess),

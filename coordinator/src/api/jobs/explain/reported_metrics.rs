@@ -12,8 +12,9 @@ use yard_core::state::Job;
 const LISTED_NAMES_MAX: usize = 20;
 
 impl Api {
-    /// A note about the first trial that has succeeded without the search's metric, or only about
-    /// `named_task`. `None` if there is no such trial, or the history cannot be read.
+    /// A note about the first trial that has succeeded without reporting the search's metric. If
+    /// `named_task` is set, only that trial is considered. `None` if there is no such trial, or if
+    /// the history cannot be read.
     pub(super) async fn reported_metrics_note(
         &self,
         (id, job): (JobId, &Job),
@@ -49,7 +50,7 @@ fn describe(metric: &str, mut names: Vec<&str>) -> String {
     if names.contains(&metric) {
         return format!("reported {metric} only from another rank; set metrics.rank to that rank");
     }
-    // The similar names come first, so that they are listed.
+    // Sort the names that contain the metric's name first, so that truncation keeps them.
     names.sort_by_key(|name| !name.to_lowercase().contains(&metric.to_lowercase()));
     let omitted = match names.len().saturating_sub(LISTED_NAMES_MAX) {
         0 => String::new(),

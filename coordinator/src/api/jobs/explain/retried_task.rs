@@ -1,5 +1,5 @@
-//! Finds the task of an array that a `retried` notification describes. The notification itself
-//! names only the job, and also stands for the later retries until it is delivered.
+//! Finds the task of an array that a `retried` notification describes. The notification names
+//! only the job. Until it is delivered, it also covers any further retries of the job's tasks.
 
 use crate::attempts::AttemptEnd;
 use std::collections::BTreeMap;
@@ -25,7 +25,9 @@ pub(super) fn last_retried_task<'a>(
             continue;
         }
         let ended_attempt = status.attempt.0.saturating_sub(is_running.into());
-        // The history is written after the state, so it may still lack the latest end.
+        // The attempt history is written after the state, so it may still lack the latest end. An
+        // unrecorded end counts as the latest if its task is waiting, and as the oldest if its task
+        // is already running again.
         let unrecorded_at_ms = if is_waiting { u64::MAX } else { 0 };
         for task in tasks.first..tasks.end() {
             let ended_at_ms = ended_at_ms_by_attempt.get(&(task, ended_attempt)).copied();
@@ -42,7 +44,8 @@ mod tests {
     use yard_common::id::AttemptNumber;
     use yard_core::command::Stamp;
 
-    /// Each task has failed once, at the given time if that is recorded.
+    /// Calls `last_retried_task` for tasks that have each failed once. Each task is given as its
+    /// phase and the time of its failure, which is `None` if the history lacks it.
     fn select(tasks: &[(TaskPhase, Option<u64>)]) -> Option<TaskIndex> {
         let attempt = AttemptNumber(1);
         let cause = ExitCause::Exited(1);

@@ -114,7 +114,7 @@ impl Api {
             let mut agent_stream = call_agent_for_small_response(
                 self,
                 node,
-                None,
+                /* user */ None,
                 coordinator_data_message::Payload::Log(request),
             )
             .await

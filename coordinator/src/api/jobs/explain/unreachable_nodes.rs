@@ -9,7 +9,8 @@ use yard_core::lease::RescheduleBlocker;
 use yard_core::state::{State, TaskStatus};
 use yard_proto::v1;
 
-/// The most node names in a description. It reuses the limit of the lists of stuck assignments.
+/// The maximum number of node names in a description. It equals the limit on reported stuck
+/// assignments.
 const LISTED_NODES_MAX: usize = REPORTED_STUCK_ASSIGNMENTS_MAX;
 
 /// The unreachable nodes of a task's current attempt, which the public API calls "unheard". `None`

@@ -1,6 +1,7 @@
-//! `FileService`: lists a tree, or reads many files, in one call. The source is the one that the
-//! calls for single paths would choose. If it cannot serve batches, as with an older agent, the
-//! coordinator makes those calls itself: see `one_by_one`.
+//! `FileService`: lists a tree, or reads many files, in one call. The files come from the same
+//! source (a node, a stored copy or a checkpoint) as in the calls for a single path. If that source
+//! cannot serve batches, as with an older agent, the coordinator makes one call per path instead:
+//! see `one_by_one`.
 
 use super::checkpoint::CheckpointFiles;
 use super::targets::FileTarget;
@@ -36,6 +37,7 @@ enum Source {
     Checkpoint(CheckpointFiles),
     /// A node, and the copy to use if the node is unreachable or no longer has the directory.
     Node(Box<FileTarget>, Option<StoredPath>),
+    /// No single source can serve the batch, so each path is requested separately.
     OneByOne,
 }
 
@@ -80,9 +82,10 @@ impl Api {
             AgentPayload::FileTree(response) => Some(response),
             _ => None,
         };
-        let mut from_node = self.request_batch(view, &target, location, Vec::new(), extract).await;
+        let no_files = Vec::new();
+        let mut from_node = self.request_batch(view, &target, location, no_files, extract).await;
         if let Some(copy) = copy
-            && lacks_directory(&mut from_node).await
+            && is_unreachable_or_lacks_directory(&mut from_node).await
             && let Ok(from_copy) = self.list_stored_tree(&copy).await
         {
             return Ok(from_copy);
@@ -99,7 +102,7 @@ impl Api {
     ) -> Result<ResponseStream<v1::ReadFilesResponse>, Refusal> {
         validate_requested_files(&files)?;
         let (target, copy) = match self.choose_batch_source(view, location).await? {
-            // An agent would take a request without files for a listing.
+            // An agent would interpret a request without files as a request for a listing.
             _ if files.is_empty() => return Ok(Box::pin(stream::empty())),
             Source::Stored(path) => return self.read_stored_files(&path, &files).await,
             Source::Checkpoint(checkpoint) => return Ok(checkpoint.read_files(&files)),
@@ -113,7 +116,7 @@ impl Api {
         let mut from_node =
             self.request_batch(view, &target, location, files.clone(), extract).await;
         if let Some(copy) = copy
-            && lacks_directory(&mut from_node).await
+            && is_unreachable_or_lacks_directory(&mut from_node).await
             && let Ok(from_copy) = self.read_stored_files(&copy, &files).await
         {
             return Ok(from_copy);
@@ -147,6 +150,7 @@ impl Api {
         })
     }
 
+    /// Asks a node to read `files` below `location`, or to list that tree if `files` is empty.
     async fn request_batch<T: Send + 'static>(
         &self,
         view: &View,
@@ -172,7 +176,7 @@ impl Api {
 
 /// Whether a node is unreachable, or no longer has the directory. Waits for the first message, and
 /// leaves it in the stream.
-async fn lacks_directory<T: Send + 'static>(
+async fn is_unreachable_or_lacks_directory<T: Send + 'static>(
     from_node: &mut Result<ResponseStream<T>, Refusal>,
 ) -> bool {
     let Ok(messages) = from_node else { return true };

@@ -46,7 +46,7 @@ pub(crate) struct CheckpointFiles {
     user: PrincipalId,
     /// The name that refers to this checkpoint even after newer ones are saved.
     pub(crate) pinned_name: CheckpointName,
-    /// The parts that have files, by position.
+    /// The parts that have files. A file's `part_index` is an index into this list.
     parts: Vec<PartLocation>,
     tree: Arc<CheckpointTree>,
     /// The requested path, relative to the checkpoint's root.
@@ -206,7 +206,8 @@ pub(crate) fn describe_task(state: &State, task: TaskId) -> String {
     }
 }
 
-/// The newest readable checkpoint that matches `name`, and that `attempt` saved, unless that is 0.
+/// The newest readable checkpoint that matches `name` and was saved by `attempt`. An `attempt` of 0
+/// matches every attempt.
 fn select_checkpoint(
     state: &State,
     task: TaskId,

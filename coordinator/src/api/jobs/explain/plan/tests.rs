@@ -22,8 +22,9 @@ const NODE_COUNT: u32 = 4;
 const HOUR_MS: u64 = 3_600_000;
 const SECOND_CHOICE_FITS: &str = "nodes: 9\nany_of: [{ nodes: 2, resources: { gpus: 1 } }]";
 
-/// The fields of a job with one GPU per node, the GPUs that its first task needs, and the reason
-/// for which it waits on any cluster. Job 0 is an array that is on hold.
+/// The jobs to test, which request one GPU per node. Each row has the job's extra YAML fields, the
+/// number of GPUs that its first task needs, and the reason why it waits even on an idle cluster,
+/// if any. Job 0, which the `after` fields name, is an array that is on hold.
 const JOBS: &[(&str, u64, Option<PendingReason>)] = &[
     ("name: plain", 1, None),
     ("nodes: 2", 2, None),
@@ -121,7 +122,7 @@ fn run_round(cluster: &mut TestCluster) {
     cluster.apply_ok(Actor::Leader, Command::Plan(round.plan));
 }
 
-/// The answers about one job.
+/// What `yard plan`, `yard why` and `yard ls` report about one job.
 struct Answers {
     plan: Explanation,
     why: Explanation,
@@ -164,8 +165,8 @@ fn plan_and_submit(cluster: &mut TestCluster, user: Actor, fields: &str) -> Answ
 }
 
 /// Checks that the answers agree with each other. `blocker` is the expected reason, if the job
-/// waits for something else than nodes.
-fn check(answers: &Answers, load: Load, blocker: Option<PendingReason>, case: &str) {
+/// waits for something other than nodes.
+fn assert_answers_agree(answers: &Answers, load: Load, blocker: Option<PendingReason>, case: &str) {
     let Answers { plan, why, listed_reason } = answers;
     let context = format!("{case}\nplan: {plan:?}\nwhy: {why:?}");
     let expected_reason = blocker.map_or(v1::PendingReason::Unspecified, Into::into);
@@ -228,7 +229,7 @@ fn plan_why_and_the_job_list_agree() {
                 let quota_blocker = quota.filter(|_| missing_gpus > 0).map(|(_, reason)| reason);
                 let case = format!("{fields:?}, {load:?}, {quota:?}, {missing_gpus} GPUs short");
                 let answers = plan_and_submit(&mut cluster, user, fields);
-                check(&answers, load, job_blocker.or(quota_blocker), &case);
+                assert_answers_agree(&answers, load, job_blocker.or(quota_blocker), &case);
             }
         }
     }

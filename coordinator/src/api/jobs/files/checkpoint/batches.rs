@@ -22,7 +22,8 @@ const GROUP_BYTES_MAX: u64 = BATCHED_FILE_BYTES_MAX as u64;
 struct FileGroup {
     part_index: usize,
     range: Range<u64>,
-    /// The sum of the files' sizes. Files with equal content share their range.
+    /// The sum of the files' sizes. It can exceed the length of `range`, because the archive stores
+    /// files with equal content only once.
     size_bytes: u64,
     /// Each file with its index in the request.
     files: Vec<(u32, ArchivedFile)>,
@@ -51,8 +52,10 @@ impl CheckpointFiles {
         }
         let read = move |group: FileGroup| {
             let part = self.parts[group.part_index].clone();
+            // The range may span several files, so `read_group` verifies them instead of the node.
+            let file = None;
             let reader =
-                PartReader::new(self.api.clone(), self.user, part, group.range.clone(), None);
+                PartReader::new(self.api.clone(), self.user, part, group.range.clone(), file);
             read_group(reader, group)
         };
         let results_with_data = stream::iter(group_neighbors(small_files)).then(read);

@@ -1,7 +1,8 @@
 //! Reads a range of the archive of a checkpoint's part, from durable storage or from a node.
 //!
-//! Each source verifies data before it sends it: a stored copy by its checksums, and a node by the
-//! hash of the file. So a read can continue with the next source where the previous one failed.
+//! Each source verifies a file's data before sending it: a stored copy by its checksums, and a node
+//! by the hash of the file. So a read can continue with the next source where the previous one
+//! failed. A node does not verify a range that names no file; the caller must do that.
 
 use crate::api::Api;
 use crate::api::jobs::files::{AGENT_MESSAGE_TIMEOUT, response_stream};
@@ -35,7 +36,7 @@ pub(super) struct PartReader {
     range: Range<u64>,
     /// The file that contains the range; `None` if the caller verifies the data itself.
     file: Option<ArchivedFile>,
-    /// The current source first.
+    /// The sources that have not failed, starting with the current one.
     sources: VecDeque<Source>,
     stored_copy: StoredTreeReader,
     /// The response of the current source, if that is a node.
@@ -58,7 +59,8 @@ pub(super) async fn read_manifest(
     user: PrincipalId,
     part: PartLocation,
 ) -> Result<PartManifest, Refusal> {
-    let mut reader = PartReader::new(api, user, part, 0..0, None);
+    // `read_manifest_once` sets the range, and verifies the data itself.
+    let mut reader = PartReader::new(api, user, part, 0..0, /* file */ None);
     loop {
         if let Some(manifest) = reader.read_manifest_once().await? {
             return Ok(manifest);
@@ -75,10 +77,12 @@ impl PartReader {
         range: Range<u64>,
         file: Option<ArchivedFile>,
     ) -> PartReader {
-        // Replicas come first, since the origin's node may be training.
+        // The holders start with the node that saved the part. Try that node last, since it may be
+        // training.
         let mut sources: VecDeque<_> =
             part.holders.iter().rev().cloned().map(Source::Node).collect();
-        // A part may become durable during the read, and its holders then delete their copies.
+        // Durable storage is the first choice for a durable part. Otherwise it is the last resort:
+        // the part may become durable during the read, and its holders then delete their copies.
         sources.insert(if part.is_durable { 0 } else { sources.len() }, Source::DurableStorage);
         let id = part.id;
         let assignment = AssignmentRef {
@@ -136,7 +140,7 @@ impl PartReader {
         Ok(bytes.map(|bytes| PartManifest { bytes: Bytes::copy_from_slice(bytes), data_offset }))
     }
 
-    /// Reads on until `prefix` has the first `len` bytes of the archive, or all of it.
+    /// Reads until `prefix` has the first `len` bytes of the archive, or the whole archive.
     async fn extend_prefix(&mut self, prefix: &mut BytesMut, len: u64) -> Result<(), Refusal> {
         self.range = prefix.len() as u64..len.min(self.part.size_bytes);
         self.node_pieces = None;
