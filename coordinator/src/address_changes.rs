@@ -190,7 +190,7 @@ impl AddressChanges {
         }
     }
 
-    /// A receiver that is notified of new changes.
+    /// A receiver that is notified when a change is added or verified.
     pub(crate) fn subscribe(&self) -> watch::Receiver<TrackedChanges> {
         self.changes.subscribe()
     }

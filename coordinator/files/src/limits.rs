@@ -20,7 +20,8 @@ pub const LOG_REPLICAS_RETENTION_MS: u64 = 14 * 24 * 3_600 * 1_000;
 
 /// Number of records in the attempt journal, one per allocation. The oldest are evicted first.
 pub const ATTEMPT_RECORDS_MAX: usize = 50_000;
-/// Number of checkpoints in the record of one attempt. The first two and the latest are kept.
+/// Number of checkpoints in the record of one attempt. Beyond this, the first two and the most
+/// recent ones are kept.
 pub const ATTEMPT_CHECKPOINTS_MAX: usize = 12;
 /// Number of hangs in the record of one attempt. The shortest are dropped.
 pub const ATTEMPT_HANGS_MAX: usize = 16;
@@ -70,8 +71,8 @@ pub const BUNDLES_PER_OWNER_MAX: usize = BUNDLES_MAX / 4;
 pub const BUNDLED_FILES_MAX: usize = 4_000_000;
 /// Number of files in one owner's bundles: a quarter of [`BUNDLED_FILES_MAX`].
 pub const BUNDLED_FILES_PER_OWNER_MAX: usize = BUNDLED_FILES_MAX / 4;
-/// Free disk space that eviction aims for if it cannot reach its normal target, such as
-/// [`BUNDLES_FREE_BYTES_MIN`], so that at least the Raft log can still grow.
+/// Free disk space that eviction aims for if its normal target, such as [`BUNDLES_FREE_BYTES_MIN`],
+/// is out of reach. This much still lets the Raft log grow.
 pub const FALLBACK_FREE_BYTES_MIN: u64 = 256 << 20;
 /// Size up to which a file that has no per-block checksums is hashed as a whole before any part of
 /// it is served. A larger one is verified only in the background. Such files exist only in

@@ -7,7 +7,7 @@
 
 use crate::database::{ReadTransaction, Result, WriteTransaction, lock, saturating_i64};
 use crate::limits::{CHANGE_PAGE_BYTES_MAX, DAMAGED_RECORDS_MAX, SCRUB_STEP_BYTES_MAX};
-use crate::records::decode_record;
+use crate::records::{SUBTRACT, decode_record};
 use crate::{audit, jobs, usage};
 use prost::Message;
 use rusqlite::{Params, Row, params};
@@ -201,15 +201,16 @@ impl WriteTransaction<'_> {
         copy: &HistoryRecord,
     ) -> Result<()> {
         self.execute("DELETE FROM records WHERE seq = ?", [seq])?;
-        let minus_sign = -1;
+        // The daily sums still include the damaged record. Its amounts cannot be trusted, so derive
+        // the amounts to subtract from the copy.
         match &copy.payload {
-            // The daily sums still include the damaged record, so subtract it.
             Some(Payload::Usage(record)) if damaged_version == copy.version => {
-                self.update_usage_sums(record, minus_sign)
+                self.update_usage_sums(record, SUBTRACT)
             }
-            Some(Payload::Usage(record)) => self
-                .update_usage_sums(&usage::record_at_version(record, damaged_version), minus_sign),
-            Some(Payload::Goodput(record)) => self.update_goodput_sums(record, minus_sign),
+            Some(Payload::Usage(record)) => {
+                self.update_usage_sums(&usage::record_at_version(record, damaged_version), SUBTRACT)
+            }
+            Some(Payload::Goodput(record)) => self.update_goodput_sums(record, SUBTRACT),
             _ => Ok(()),
         }
     }

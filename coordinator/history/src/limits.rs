@@ -30,18 +30,19 @@ pub const DEFAULT_USER_METRIC_BYTES_MAX: u64 = 4 << 30;
 pub const CHANGE_PAGE_BYTES_MAX: usize = 512 << 10;
 /// Expired records that one transaction deletes.
 pub const EXPIRED_RECORDS_PER_TRANSACTION_MAX: usize = 500;
-/// Points in one page of metric series. A single task with more points is downsampled to this.
+/// Points in one page of metric series. A page may exceed this by the points of its last task. A
+/// single task with more points is downsampled to this.
 pub const PAGE_POINTS_MAX: usize = 100_000;
 /// Values in one page of latest metric values. A page may exceed this by the values of its last
 /// task.
 pub const PAGE_VALUES_MAX: usize = 20_000;
-/// Rows of a usage report. Further rows are omitted, with a warning. A request with more days is
-/// rejected.
+/// Rows of a usage report. Further rows are omitted, with a warning. A request that lists more days
+/// than this is rejected.
 pub const USAGE_REPORT_ROWS_MAX: usize = 50_000;
-/// Bytes of the date of a day in the request for a usage report. A longer one is rejected.
+/// Bytes of each date in the request for a usage report. A longer date is rejected.
 pub const USAGE_DATE_BYTES_MAX: usize = 32;
-/// Lines in the goodput record of one job. Above this, the phases of each day are merged, and count
-/// as spread evenly over the job's part of that day.
+/// Lines in the goodput record of one job. Above this, the lines for the same day, pool and GPU
+/// model are merged. Their times then count as spread evenly over the merged period.
 pub const GOODPUT_LINES_MAX: usize = 256;
 /// Bytes of one text field in an audit record. Longer text is truncated.
 pub const AUDIT_TEXT_BYTES_MAX: usize = 512;
@@ -55,10 +56,11 @@ pub const EVICTIONS_PER_TRANSACTION_MAX: usize = 500;
 pub const DAMAGED_RECORDS_MAX: usize = 10_000;
 /// Bytes of records that one step of the background scrub verifies.
 pub const SCRUB_STEP_BYTES_MAX: usize = 4 << 20;
-/// Tasks of an array whose goodput is measured: the first ones that ran long enough to be sampled.
+/// Tasks of an array whose goodput is measured: the first ones that ran long enough to have system
+/// metrics.
 pub const GOODPUT_TASKS_MAX: usize = 256;
 /// Attempts of one job whose goodput is measured. The time of older ones is unknown.
 pub const GOODPUT_ATTEMPTS_MAX: usize = 2_000;
-/// Attempts of unfinished jobs whose goodput one usage report measures. Later jobs are left out,
-/// with a warning.
+/// Attempts whose goodput one usage report measures, in all unfinished jobs together. Further jobs
+/// are left out, with a warning.
 pub const GOODPUT_RUNNING_ATTEMPTS_MAX: usize = 10_000;

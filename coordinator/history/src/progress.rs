@@ -50,7 +50,8 @@ impl ReadTransaction<'_> {
     /// The ranges of entries whose audit and usage records are all in this database. A peer that
     /// has copied all of this database's changes can remove these ranges from its own gaps.
     pub fn recorded_ranges(&self, incarnation: Incarnation) -> Result<Vec<LogRange>> {
-        // A damaged record cannot be traced to its log entry, so no range is known to be complete.
+        // Damaged records are not traced to their log entries. So while any audit or usage record
+        // is damaged, no range is known to be complete.
         let is_from_log = |key: &String| key.starts_with("audit/") || key.starts_with("usage/");
         let damaged_keys = self.prune_damaged_and_build_fetch_request()?.keys;
         if damaged_keys.iter().any(is_from_log) {

@@ -13,9 +13,9 @@ use yard_common::id::{JobId, MemberId};
 use yard_proto::internal::history_record::Payload as RecordPayload;
 use yard_proto::internal::{HistoryCursor, HistoryPage, HistoryRecord};
 
-/// The signs with which a usage record enters the daily sums, or leaves them.
+/// The signs with which a usage or goodput record enters the daily sums, or leaves them.
 const ADD: i32 = 1;
-const SUBTRACT: i32 = -1;
+pub(crate) const SUBTRACT: i32 = -1;
 
 /// Appends a CRC-32, because SQLite does not checksum its data.
 pub(crate) fn append_checksum(mut bytes: Vec<u8>) -> Vec<u8> {
@@ -133,8 +133,8 @@ impl WriteTransaction<'_> {
     }
 
     pub(crate) fn put_one(&self, record: &HistoryRecord) -> Result<()> {
-        // Skip a record whose kind only a later release knows. Coordinators of that release store
-        // it.
+        // A record has no payload here if only a later release knows its kind. Skip it: the
+        // coordinators that run that release store it.
         let HistoryRecord { key, version, cluster_ms, payload: Some(payload) } = record else {
             return Ok(());
         };

@@ -92,6 +92,7 @@ impl DownloadTree {
             {
                 failed_source.peer_address = None;
             }
+            // A node that has failed as a source stays excluded.
             peer_address = peer_address.filter(|_| previous_reader.peer_address.is_some());
             // Serve the node directly: any other source might itself be reading from this node.
             can_read_from_peers = false;
@@ -241,8 +242,8 @@ impl DownloadSources {
 
 impl DownloadGuard {
     /// Switches this redirected download to this coordinator, and returns whether it did. That
-    /// requires that it is the oldest open one, that a direct slot is free, and that no direct
-    /// download has ended in the last `TAKEOVER_DELAY_MS`.
+    /// requires that this is the oldest redirected download that is still open, that a direct slot
+    /// is free, and that no direct download has ended in the last `TAKEOVER_DELAY_MS`.
     pub fn try_take_over(&self) -> bool {
         let mut downloads = self.sources.lock();
         let now_ms = self.env.monotonic_ms();

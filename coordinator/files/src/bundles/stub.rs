@@ -2,7 +2,8 @@
 //!
 //! A stub is an ordinary archive, so it is replicated, verified, backed up and deleted like any
 //! other copy. Its files are the manifest of the real archive, the checksums of that archive's
-//! blocks, and a note for `yard coordinator extract`. Its retention record names the object.
+//! blocks, and a note for `yard coordinator extract`. Its retention record names the *object*: the
+//! real archive in the bucket.
 
 use super::bundle_file::{BundleFile, ReadFault};
 use super::format::{ByteRange, DATA_OFFSET};
@@ -116,7 +117,7 @@ impl BundleStore {
     }
 
     /// Fails unless an object of `size_bytes` fits into the limit `bytes_max`, and into its owner's
-    /// quota. The object replaces any earlier one with the same label.
+    /// quota. An earlier object with the same label does not count, since the new one replaces it.
     pub async fn check_object_fits(
         &self,
         (owner, label): (PrincipalId, CopyLabel),
@@ -127,22 +128,26 @@ impl BundleStore {
         let bytes_by_owner = self.object_bytes_by_owner(Some(label)).await?;
         let owner_bytes = bytes_by_owner.get(&owner).copied().unwrap_or(0);
         let total_bytes = bytes_by_owner.into_values().fold(0, u64::saturating_add);
-        let limits = [
-            Some((total_bytes, bytes_max, false)),
-            (quota == EvacuationQuota::Half).then_some((owner_bytes, bytes_max / 2, true)),
-        ];
-        for (used_bytes, bytes_max, is_owner_quota) in limits.into_iter().flatten() {
-            if used_bytes.saturating_add(size_bytes) > bytes_max {
-                let shortage = Shortage::Bucket { used_bytes, bytes_max, is_owner_quota };
-                return Err(BundleError::Full(shortage));
+        let owner_bytes_max = bytes_max / 2;
+        let shortage = if total_bytes.saturating_add(size_bytes) > bytes_max {
+            Shortage::Bucket { used_bytes: total_bytes, bytes_max, is_owner_quota: false }
+        } else if quota == EvacuationQuota::Half
+            && owner_bytes.saturating_add(size_bytes) > owner_bytes_max
+        {
+            Shortage::Bucket {
+                used_bytes: owner_bytes,
+                bytes_max: owner_bytes_max,
+                is_owner_quota: true,
             }
-        }
-        Ok(())
+        } else {
+            return Ok(());
+        };
+        Err(BundleError::Full(shortage))
     }
 
     /// Whether any copy is a stub.
     pub async fn has_stubs(&self) -> Result<bool, BundleError> {
-        Ok(!self.object_bytes_by_owner(None).await?.is_empty())
+        Ok(!self.object_bytes_by_owner(/* excluded_label */ None).await?.is_empty())
     }
 
     /// The names of the objects of all stubs, including damaged stubs.

@@ -19,7 +19,7 @@ const START_WALL_MS: u64 = 1_000_000;
 fn open_code_store(disk: &MemoryDisk) -> BundleStore {
     BundleStore::new(
         "/packs".into(),
-        Arc::new(TestEnv::new(disk.clone(), 1, START_WALL_MS)),
+        Arc::new(TestEnv::new(disk.clone(), /* seed */ 1, START_WALL_MS)),
         CODE_STORE_SETTINGS,
     )
 }
@@ -254,7 +254,7 @@ async fn uploads_respect_space_limits_and_a_damaged_bundle_is_discarded() {
 }
 
 fn open_output_store(disk: &MemoryDisk, evacuated_bytes_max: u64) -> BundleStore {
-    let env = Arc::new(TestEnv::new(disk.clone(), 1, START_WALL_MS));
+    let env = Arc::new(TestEnv::new(disk.clone(), /* seed */ 1, START_WALL_MS));
     BundleStore::new(
         "/packs".into(),
         env,
@@ -325,7 +325,7 @@ async fn evacuated_copy_is_kept_until_it_expires_and_excess_copies_are_refused()
     assert_eq!(jobs_with_copies(&store).await, [1, 4]);
     tokio::time::advance(Duration::from_millis(BUNDLE_RETENTION_MS + 1)).await;
     store.collect_garbage(BTreeSet::new()).await.unwrap();
-    for store in [&store, &open_output_store(&disk, 0)] {
+    for store in [&store, &open_output_store(&disk, /* evacuated_bytes_max */ 0)] {
         let (_, retention, _) = store.describe_copy(copy_label(1)).await.unwrap().unwrap();
         assert_eq!(retention.unwrap().version, content_of("a").sha256);
         assert_eq!(

@@ -29,7 +29,7 @@ enum SpacePolicy {
     New(EvacuationQuota),
     /// A replica of another coordinator's bundle, with that bundle's time of last use. Nothing is
     /// evicted.
-    Replica(u64),
+    Replica { last_use_wall_ms: u64 },
 }
 
 impl BundleStore {
@@ -73,7 +73,8 @@ impl BundleStore {
         last_use_wall_ms: u64,
     ) -> Result<Upload, BundleError> {
         let table = TableOfContents { owner, contents, label, retention };
-        self.begin_with_space_policy(table, file_list, SpacePolicy::Replica(last_use_wall_ms)).await
+        self.begin_with_space_policy(table, file_list, SpacePolicy::Replica { last_use_wall_ms })
+            .await
     }
 
     async fn begin_with_space_policy(
@@ -95,7 +96,7 @@ impl BundleStore {
             let (number, writer) = store.reserve_space_and_begin_bundle(table, space_policy)?;
             let last_use_wall_ms = match space_policy {
                 SpacePolicy::New(_) => None,
-                SpacePolicy::Replica(last_use_wall_ms) => Some(last_use_wall_ms),
+                SpacePolicy::Replica { last_use_wall_ms } => Some(last_use_wall_ms),
             };
             let writer = Some(writer);
             Ok(Upload {
@@ -129,7 +130,7 @@ impl BundleStore {
                 )?;
                 index.begin_bundle(&**directory, table, now_wall_ms)
             })?,
-            SpacePolicy::Replica(last_use_wall_ms) => self.with_index(|index, directory| {
+            SpacePolicy::Replica { last_use_wall_ms } => self.with_index(|index, directory| {
                 index.begin_bundle_if_fits(&**directory, table, last_use_wall_ms)
             })?,
         }

@@ -29,6 +29,7 @@ const HEAD_OFFSET: u64 = blocks::TEXT_OFFSET;
 const RING_OFFSET: u64 = HEAD_OFFSET + LOG_REPLICA_HEAD_BYTES;
 /// The size of the range record: the magic number, four `u64` fields and a CRC-32.
 const RANGE_RECORD_BYTES: usize = 44;
+const FORMAT_MARKER_BYTES: usize = 4;
 /// The first bytes of every replica file. The last digit is the format version.
 const MAGIC: u64 = u64::from_le_bytes(*b"ydcopy01");
 
@@ -89,7 +90,7 @@ pub(super) struct StoredRanges {
 impl StoredRanges {
     /// Reads the range record. Returns `None` if the file is truncated, damaged or not a replica.
     pub(super) fn read(file: &dyn File) -> io::Result<Option<StoredRanges>> {
-        let mut bytes = [0; RANGE_RECORD_BYTES + 4];
+        let mut bytes = [0; RANGE_RECORD_BYTES + FORMAT_MARKER_BYTES];
         if file.read_at(0, &mut bytes)? < RANGE_RECORD_BYTES {
             return Ok(None);
         }
@@ -117,7 +118,7 @@ impl StoredRanges {
     }
 
     fn write(self, file: &dyn File) -> io::Result<()> {
-        let mut bytes = [0; RANGE_RECORD_BYTES + 4];
+        let mut bytes = [0; RANGE_RECORD_BYTES + FORMAT_MARKER_BYTES];
         let fields = [
             MAGIC,
             self.head_len,
@@ -368,7 +369,8 @@ mod tests {
             0,
             10,
         );
-        file.write_at(RANGE_RECORD_BYTES as u64, &[0; 4]).unwrap();
+        // Older versions wrote no format marker.
+        file.write_at(RANGE_RECORD_BYTES as u64, &[0; FORMAT_MARKER_BYTES]).unwrap();
         write_range(StoredRanges::read(&*file).unwrap().unwrap(), &*file, 10, 20);
         assert_eq!(
             readable_ranges(StoredRanges::read(&*file).unwrap().unwrap(), &*file),

@@ -12,7 +12,8 @@ use yard_metrics::steps::{self, StepTimes};
 use yard_watchdog::goodput::{Attempt, AttemptEnd, Checkpoint, StepSource, StepSpan, StepTime};
 
 impl ReadTransaction<'_> {
-    /// `is_final` means that the task has finished with this attempt.
+    /// Describes the attempt that `task` ran on an allocation. `is_final` means that the task has
+    /// finished, and that this was its last attempt.
     pub(super) fn read_attempt(
         &self,
         task: TaskRef,
@@ -56,15 +57,17 @@ impl ReadTransaction<'_> {
         })
     }
 
-    /// The steps that the first node with a recording has seen, or else the last one. Programs log
-    /// on their first or their last rank, and a gang may have thousands of nodes.
+    /// Reads an attempt's step times from the recording with the lowest rank or, if that has none,
+    /// from the one with the highest rank. Other recordings are not read: programs log on their
+    /// first or their last rank, and a gang may have thousands of nodes.
     fn read_step_times(
         &self,
         task: TaskRef,
         attempt: u32,
         source: StepSource,
     ) -> Result<Option<StepTimes>> {
-        let key = params![task.job.0, task.index, attempt, source == StepSource::Samples];
+        let is_system = source == StepSource::Samples;
+        let key = params![task.job.0, task.index, attempt, is_system];
         for order in ["ASC", "DESC"] {
             let sql = format!(
                 "SELECT latest, id FROM recordings
@@ -95,7 +98,8 @@ fn attempt_end(
     // A time limit is a planned stop, although it counts as the user's fault.
     let is_failure =
         matches!(fault, Fault::User | Fault::Infra) && end.cause != ExitCause::TimedOut;
-    // If the cluster interrupted the final attempt, the user has to submit its work again.
+    // A task's final attempt loses work only if the cluster interrupted it, because the user then
+    // has to submit that work again. An earlier attempt loses work unless it succeeded.
     let loses_work = if is_final {
         matches!(fault, Fault::Infra | Fault::Reclaim)
     } else {

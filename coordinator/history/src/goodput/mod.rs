@@ -1,8 +1,9 @@
 //! The goodput of jobs: how their time divides into training and overhead (docs/goodput.md).
 //!
-//! It is computed on demand from the attempt history, which has the starts, checkpoints, hangs and
-//! ends of attempts, and from the recordings, which have their first and last steps. When a job
-//! finishes, the result is stored in its record, and added to daily sums for usage reports.
+//! Goodput is computed on demand from two sources. The attempt history has the start, checkpoints,
+//! hangs and end of each attempt. The attempt's recordings (its metrics) have its first and last
+//! training steps. When a job finishes, the result is stored in its record, and added to daily sums
+//! for usage reports.
 
 mod attempts;
 mod sums;
@@ -42,8 +43,8 @@ struct MeasuredTask {
 }
 
 impl ReadTransaction<'_> {
-    /// The goodput of a job in the state. `None` if it has had no attempt, or if it is an array
-    /// without a task that ran long enough to be sampled.
+    /// The goodput of a job in the state. `None` if it has had no attempt, or if it is an array in
+    /// which no task ran long enough to have system metrics.
     pub fn job_goodput(
         &self,
         sources: GoodputSources<'_>,
@@ -52,8 +53,9 @@ impl ReadTransaction<'_> {
         Ok(summarize(&self.measure_tasks(sources, id)?))
     }
 
-    /// Adds the goodput to the record of a finished job, and returns the job's record for the daily
-    /// sums. `unstored_records` may include the usage records of the job's allocations.
+    /// Adds the goodput to `record`, the record of a finished job. Returns a separate goodput
+    /// record for the daily sums, if the job has one. `unstored_records` are not in the database
+    /// yet, and are searched for the usage records of the job's allocations.
     pub(crate) fn add_goodput_to_job_record(
         &self,
         sources: GoodputSources<'_>,
@@ -63,7 +65,8 @@ impl ReadTransaction<'_> {
     ) -> Result<Option<HistoryRecord>> {
         let tasks = self.measure_tasks(sources, id)?;
         let goodput = summarize(&tasks);
-        // A coordinator that lags may lack the recordings. Another one's record then replaces its.
+        // A coordinator that lags may lack the recordings, and so find no progress signal. A record
+        // with that signal gets a higher version, so that it replaces one without.
         let has_progress_signal = goodput.is_some_and(|goodput| goodput.has_progress_signal);
         record.version = record.version.saturating_add(i64::from(has_progress_signal));
         if let Some(Payload::Job(job_record)) = &mut record.payload {
@@ -88,6 +91,7 @@ impl ReadTransaction<'_> {
                 indexes_by_position.extend(positions.map(|positions| (positions.first, index)));
             }
         } else {
+            // The job's only task has position 0 and index 0.
             indexes_by_position.insert(0, 0);
         }
         let positions = indexes_by_position.keys().copied().collect();
@@ -101,7 +105,7 @@ impl ReadTransaction<'_> {
         entries_by_position.iter().map(measure).collect()
     }
 
-    /// `entries` are the allocations of the task's attempts, oldest first.
+    /// Builds a task's timeline. `entries` are the allocations of its attempts, oldest first.
     fn measure_task(
         &self,
         job: &Job,
@@ -142,7 +146,8 @@ struct TaskRef {
     index: TaskIndex,
 }
 
-/// Sums the timelines of a job's tasks. The advice is that for the task that wasted the most.
+/// Sums the timelines of a job's tasks. The checkpoint advice comes from the task that spent the
+/// most time on saving and on repeated work.
 fn summarize(tasks: &[MeasuredTask]) -> Option<v1::Goodput> {
     let mut times = PhaseTimes::default();
     tasks.iter().for_each(|task| times += task.timeline.phase_times());
@@ -169,7 +174,7 @@ fn times_to_proto(times: PhaseTimes) -> v1::PhaseTimes {
     message
 }
 
-/// The fields of a message, in the order of [`Phase::ALL`] and of the table `goodput`.
+/// The fields of `times`, in the order of [`Phase::ALL`] and of the columns of the table `goodput`.
 pub(crate) fn phase_fields(times: &mut v1::PhaseTimes) -> [&mut u64; Phase::ALL.len()] {
     [
         &mut times.waiting_ms,

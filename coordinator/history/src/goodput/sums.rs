@@ -1,7 +1,8 @@
 //! The daily sums of goodput, for usage reports.
 //!
-//! Each moment of a task is weighted by the resources of the attempt that runs or is waited for:
-//! its GPUs or, on nodes without any, its CPUs. Tasks without a progress signal are left out.
+//! A task's time is weighted by the resources of its running attempt or, while the task waits, of
+//! its next attempt. The weight is the number of GPUs that the attempt holds or, on nodes where it
+//! holds none, the number of CPUs. Tasks without a progress signal are left out.
 
 use super::{GoodputSources, MeasuredTask, phase_fields};
 use crate::DAY_MS;
@@ -29,7 +30,7 @@ pub struct RunningGoodput {
 
 /// The mean number of GPUs or CPUs of an allocation, by pool and GPU model.
 type Weights = BTreeMap<(String, String), f64>;
-/// The weighted times of each line of a record.
+/// The weighted times of each *line* of a record: of one pool, one GPU model and one period.
 type LineTimes = BTreeMap<LineKey, v1::PhaseTimes>;
 
 impl ReadTransaction<'_> {
@@ -59,7 +60,8 @@ impl ReadTransaction<'_> {
         Ok(running)
     }
 
-    /// A job's contribution to the sums; `None` if it has no progress signal.
+    /// Builds the record of a job's contribution to the sums. Returns `None` if no task has a
+    /// progress signal and a known usage. The record's version and time are left at 0.
     pub(super) fn goodput_record(
         &self,
         sources: GoodputSources<'_>,
@@ -95,6 +97,8 @@ impl ReadTransaction<'_> {
         }))
     }
 
+    /// The usage record of an allocation: computed until now if the allocation is still in the
+    /// state, and otherwise taken from `unstored_records` or from the database.
     fn usage_of_allocation(
         &self,
         sources: GoodputSources<'_>,
@@ -165,7 +169,8 @@ fn add_segments(line_times: &mut LineTimes, segments: &[Segment], weights: &Weig
     }
 }
 
-/// Above [`GOODPUT_LINES_MAX`], merges the lines of each pool, GPU model and day.
+/// Builds a record's lines. If there are more than [`GOODPUT_LINES_MAX`], merges those with the
+/// same pool, GPU model and day.
 fn to_lines(line_times: LineTimes) -> Vec<UsageLine> {
     let must_merge = line_times.len() > GOODPUT_LINES_MAX;
     let entries = Vec::from_iter(line_times);
@@ -207,6 +212,7 @@ mod tests {
         let line =
             UsageLine { gpu_model: "H100".into(), amounts: Some(amounts), ..Default::default() };
         let usage = UsageRecord { lines: vec![line], ..UsageRecord::default() };
+        // 4 GPU-hours in half an hour are 8 GPUs.
         let weights = weights_of(&usage, Stamp::default(), hour_ms / 2);
         let mut line_times = LineTimes::new();
         add_segments(&mut line_times, &timeline.segments, &weights);

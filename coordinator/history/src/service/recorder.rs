@@ -35,8 +35,8 @@ use yard_proto::internal::history_record::Payload as RecordPayload;
 
 /// How long entries are collected for one transaction.
 const BATCH_WINDOW: Duration = Duration::from_millis(250);
-/// How long the recorder waits for a new entry before it continues without one, and so the delay
-/// before a retry.
+/// How long the recorder waits for a new entry before it takes a step without one. On an idle
+/// cluster, this is the delay before a failed step is retried.
 const IDLE_STEP_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a query of the history waits for the recorder to catch up.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
@@ -275,13 +275,13 @@ fn next_batch(
         }
         match feed.advance() {
             Ok(Some(FeedStep::Entry(entry))) => {
-                let first_index = records.len();
+                let first_new_record = records.len();
                 records.extend(derive_records(host, &entry));
                 if let Some(states) = &entry.states {
-                    add_goodput_or_warn(host, &states.after, &mut records, first_index);
+                    add_goodput_or_warn(host, &states.after, &mut records, first_new_record);
                 }
                 batch_bytes +=
-                    records[first_index..].iter().map(Message::encoded_len).sum::<usize>();
+                    records[first_new_record..].iter().map(Message::encoded_len).sum::<usize>();
             }
             Ok(Some(FeedStep::Gap(new_gap))) => gap = Some(new_gap),
             Ok(Some(FeedStep::Empty)) => {}
@@ -327,34 +327,36 @@ async fn backfill_job_records(
     history.put(records.into()).await.map(|()| next_job)
 }
 
-/// Like [`add_goodput`]. If the database cannot be read, the records are stored without goodput.
+/// Calls [`add_goodput`] in its own read transaction. If the database cannot be read, logs a
+/// warning and leaves the records without goodput.
 fn add_goodput_or_warn(
     host: &dyn HostCoordinator,
     state: &State,
     records: &mut Vec<HistoryRecord>,
-    first_index: usize,
+    first_new_record: usize,
 ) {
-    if !records[first_index..].iter().any(|record| finished_job_id(record).is_some()) {
+    if !records[first_new_record..].iter().any(|record| finished_job_id(record).is_some()) {
         return;
     }
     let outcome = host.history().store.database().and_then(|database| {
-        database.read(|db| add_goodput(db, host, state, records, first_index))
+        database.read(|db| add_goodput(db, host, state, records, first_new_record))
     });
     if let Err(error) = outcome {
         tracing::warn!(%error, "cannot record the goodput of a finished job");
     }
 }
 
-/// Adds the goodput to the job records from `first_index` on, and appends their goodput records.
+/// Adds the goodput to each job record in `records[first_new_record..]`, and appends the goodput
+/// records of those jobs.
 fn add_goodput(
     db: &ReadTransaction<'_>,
     host: &dyn HostCoordinator,
     state: &State,
     records: &mut Vec<HistoryRecord>,
-    first_index: usize,
+    first_new_record: usize,
 ) -> Result<(), HistoryError> {
     let sources = GoodputSources { state, attempts: host.attempts(), now: state.clock };
-    for index in first_index..records.len() {
+    for index in first_new_record..records.len() {
         let Some(id) = finished_job_id(&records[index]) else { continue };
         let mut job_record = std::mem::take(&mut records[index]);
         let outcome = db.add_goodput_to_job_record(sources, id, &mut job_record, records);

@@ -7,8 +7,8 @@ use yard_common::id::{Incarnation, LogIndex};
 /// The job and the task to which all metrics of these tests belong.
 const JOB: u64 = 1;
 const TASK: u32 = 0;
-/// The continuation key that selects the first page of a read.
-const FIRST_PAGE: &str = "";
+/// The cursor with which a read of metrics starts at the beginning.
+const NO_CURSOR: &str = "";
 
 /// Scrubs (verifies) the whole database, and returns the number of records that are still damaged.
 fn scrub_and_count_damaged(database: &Database) -> usize {
@@ -27,11 +27,7 @@ fn repair(database: &Database, peer: &Database) {
 }
 
 fn metric_steps(database: &Database) -> Vec<u64> {
-    read_metrics(database, JOB, FIRST_PAGE).series[0]
-        .points
-        .iter()
-        .map(|point| point.step)
-        .collect()
+    read_metrics(database, JOB, NO_CURSOR).series[0].points.iter().map(|point| point.step).collect()
 }
 
 #[test]
@@ -59,11 +55,11 @@ fn each_kind_of_record_is_skipped_and_then_fetched_from_a_peer() {
     assert_eq!(read_job(), None);
     let absence = local_db.read(|db| db.absence_reason(JobId(1), &ALL_WORKSPACES)).unwrap();
     assert_eq!(absence, Some(AbsenceReason::Damaged));
-    assert!(read_metrics(&local_db, JOB, FIRST_PAGE).warnings[0].contains("damaged"));
+    assert!(read_metrics(&local_db, JOB, NO_CURSOR).warnings[0].contains("damaged"));
     assert_eq!(local_db.damaged_record_count(), 3, "the usage record has not been read yet");
     let page = local_db.read(|db| db.changes(Default::default())).unwrap();
     assert_eq!((page.records.len(), page.damaged_count), (5, 4));
-    // While any record is damaged, no range of the log counts as completely recorded.
+    // While an audit or usage record is damaged, no range of the log counts as completely recorded.
     assert_eq!(recorded_range_count(), 0);
 
     // This peer has none of the four damaged records.
@@ -75,7 +71,7 @@ fn each_kind_of_record_is_skipped_and_then_fetched_from_a_peer() {
     assert!(read_job().is_some());
     assert_eq!(gpu_hours(&local_db, &[]), [2.0]);
     assert_eq!(metric_steps(&local_db), Vec::from_iter(0..30));
-    assert_eq!(read_metrics(&local_db, JOB, FIRST_PAGE).warnings, [""; 0]);
+    assert_eq!(read_metrics(&local_db, JOB, NO_CURSOR).warnings, [""; 0]);
     assert_eq!(recorded_range_count(), 1);
 }
 

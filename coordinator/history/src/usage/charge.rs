@@ -110,7 +110,8 @@ pub fn allocation_record(
             device.map_or(if gpu_count > 0.0 { "unknown" } else { "" }, |device| &device.model);
         let price_per_hour = node.and_then(|node| hourly_price(state, node, cpu_count, gpu_count));
         let held = to_wall_ms(resources.granted_at_ms)..ended_at.wall_ms;
-        // A line's amounts are spread evenly, so the lost work needs lines of its own.
+        // A report treats a line's amounts as spread evenly over the line's period. So the time
+        // after the checkpoint, in which work was lost, gets separate lines.
         let lost_since_wall_ms = if lost_work.lost_fraction > 0.0 {
             checkpoint_wall_ms.clamp(held.start, held.end)
         } else {
@@ -124,7 +125,7 @@ pub fn allocation_record(
             let lost_hours = if is_lost { hours * lost_work.lost_fraction } else { 0.0 };
             let key = LineKey::new(period, pool_name(state, node), model);
             let line = lines.entry(key).or_insert_with_key(LineKey::empty_line);
-            // The first line starts with the grant, which ends the waits.
+            // The waits go into the first line only: it starts at the grant, when they ended.
             line.waits = line.waits.or(waits.take());
             let sum = line.amounts.get_or_insert_default();
             sum.gpu_hours += gpu_count * hours;
@@ -173,7 +174,8 @@ pub(crate) fn record_at_version(record: &UsageRecord, version: i64) -> UsageReco
     earlier_record
 }
 
-/// The period of a measurement, within its day. It is empty if the agent did not report its end.
+/// The period of an idle time measurement, truncated at midnight in UTC. The period is empty if the
+/// agent did not report its end.
 fn idle_period(idle_time: &GpuIdleTime) -> Range<u64> {
     let since_wall_ms = idle_time.since_wall_ms;
     let midnight_wall_ms = (since_wall_ms / DAY_MS + 1).saturating_mul(DAY_MS);
@@ -181,8 +183,9 @@ fn idle_period(idle_time: &GpuIdleTime) -> Range<u64> {
     since_wall_ms..end_wall_ms.clamp(since_wall_ms, midnight_wall_ms)
 }
 
-/// How long the attempts of an allocation waited for it. A later attempt of a task is left out if
-/// the record of the previous one was evicted.
+/// How long the tasks of an allocation waited for its grant: since the submission for a first
+/// attempt, and otherwise since the end of the previous attempt. A task is left out if the attempt
+/// history no longer has that previous attempt.
 fn wait_times(
     state: &State,
     attempts: &AttemptHistory,

@@ -63,7 +63,7 @@ pub(crate) struct RecordDay {
     seq: i64,
 }
 
-/// The days of a stored record; none unless it is a usage or goodput record.
+/// The days on which the stored record `seq` has lines. Only usage and goodput records have any.
 pub(crate) fn days_of(seq: i64, record: &HistoryRecord) -> impl Iterator<Item = RecordDay> + use<> {
     let lines = usage_of(record).into_iter().flat_map(|usage| &usage.lines);
     let days: BTreeSet<u32> = lines.map(|line| line.day).collect();
@@ -84,6 +84,7 @@ fn add_waits(sum: &mut Option<WaitTimes>, waits: WaitTimes) {
     sum.max_ms = sum.max_ms.max(waits.max_ms);
 }
 
+/// The groupings for which daily sums are stored.
 pub(crate) const GROUPINGS: [UsageGroup; 5] = [
     UsageGroup::Owner,
     UsageGroup::Workspace,
@@ -118,7 +119,7 @@ pub(crate) fn group_name<'a>(
         UsageGroup::Queue => &record.queue,
         UsageGroup::Pool => &line.pool,
         UsageGroup::Experiment => &record.experiment,
-        // Only a report knows the caller's days.
+        // A day's name depends on the caller's time zone, so the report supplies it.
         UsageGroup::Day => "",
     }
 }
@@ -180,8 +181,8 @@ impl WriteTransaction<'_> {
 }
 
 impl ReadTransaction<'_> {
-    /// The days of the records that an earlier version stored, before an upgrade or after a
-    /// rollback. Those records follow the last indexed one.
+    /// The rows that the table `usage_days` lacks, because an earlier version stored their records
+    /// before an upgrade or after a rollback. Such records come after the last indexed one.
     pub(crate) fn unindexed_usage_days(&self) -> Result<Vec<RecordDay>> {
         let sql = "SELECT body, seq FROM records NOT INDEXED
                    WHERE seq > (SELECT coalesce(max(seq), 0) FROM usage_days)

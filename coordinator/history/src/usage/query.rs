@@ -1,4 +1,5 @@
-//! The validated request for a usage report: its keys, and the periods of its rows.
+//! The validated request for a usage report: how its rows are grouped, and which periods they
+//! cover.
 
 use crate::DAY_MS;
 use crate::jobs::WorkspaceScopes;
@@ -18,15 +19,16 @@ pub struct InvalidUsageQuery {
 
 /// Selects and groups usage.
 pub struct UsageQuery {
-    /// The keys of a row.
+    /// The keys by which the rows are grouped, such as the owner and the day.
     pub groups: Vec<UsageGroup>,
     pub(super) scopes: WorkspaceScopes,
-    /// Ascending and adjacent: a period per day, or only one.
+    /// One period per day if the report is grouped by day, and otherwise a single one. The periods
+    /// are ascending and adjacent.
     pub(super) periods: Vec<RowPeriod>,
     now_wall_ms: u64,
 }
 
-/// The period of some rows of a report.
+/// A period for which a report has separate rows.
 pub(super) struct RowPeriod {
     /// Empty unless the report is grouped by day.
     pub(super) date: String,
@@ -35,7 +37,7 @@ pub(super) struct RowPeriod {
 }
 
 impl UsageQuery {
-    /// Validates a request. `scopes` replaces its `workspace`.
+    /// Validates a request. `scopes` selects the workspaces; `request.workspace` is ignored.
     pub fn new(
         request: &UsageReportRequest,
         scopes: WorkspaceScopes,

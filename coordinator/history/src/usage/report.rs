@@ -1,11 +1,14 @@
-//! Computes usage reports.
+//! Computes usage reports. A report sums the *lines* of usage and goodput records. Each line has
+//! the amounts for one pool and one GPU model, during a part of one day in UTC.
 //!
 //! **Invariant:** adjacent periods add up to the whole. A line is divided among periods in
-//! proportion to their overlap with it. A line without times of day counts in the period that has
-//! the noon of its day, which rounds both ends of each period to the nearest midnight in UTC.
+//! proportion to their overlap with it. A line that has only a day, and no times, counts entirely
+//! in the period that includes the noon of that day. For such lines, both ends of each period are
+//! thus rounded to the nearest midnight in UTC.
 //!
-//! The daily sums serve the days that are wholly within one row's period. They have the workspace
-//! and one other key. All other days are computed from their records.
+//! The stored daily sums are used for each day that is entirely within one period. Any other day is
+//! computed from its records. The sums are grouped by workspace and at most one other key, such as
+//! the owner, so a report with more such keys is computed from records alone.
 
 use super::{UsageQuery, add_waits, amount_columns, group_name, usage_of};
 use crate::DAY_MS;
@@ -108,7 +111,8 @@ impl ReadTransaction<'_> {
     }
 }
 
-/// The grouping of the daily sums that has all these keys, if there is one.
+/// The grouping of the stored daily sums from which a report with these keys can be computed.
+/// Returns `None` if there is more than one key other than the workspace and the day.
 fn summed_grouping(groups: &[UsageGroup]) -> Option<UsageGroup> {
     let mut other_groups =
         groups.iter().filter(|group| ![UsageGroup::Workspace, UsageGroup::Day].contains(group));
@@ -116,7 +120,7 @@ fn summed_grouping(groups: &[UsageGroup]) -> Option<UsageGroup> {
     other_groups.next().is_none().then_some(grouping)
 }
 
-/// The days in UTC within which a period starts or ends.
+/// The days in UTC on which a period starts or ends at a time other than midnight.
 fn divided_days(query: &UsageQuery) -> BTreeSet<u64> {
     let ends = query.periods.iter().flat_map(|period| [period.wall_ms.start, period.wall_ms.end]);
     ends.filter(|wall_ms| !wall_ms.is_multiple_of(DAY_MS)).map(|wall_ms| wall_ms / DAY_MS).collect()
@@ -133,7 +137,7 @@ struct RowKey {
     gpu_model: String,
 }
 
-/// A report while it is summed. Its rows have only their sums.
+/// A report that is being summed. Its rows get their names and periods only in `into_rows`.
 struct Report<'a> {
     query: &'a UsageQuery,
     rows: BTreeMap<RowKey, UsageReportRow>,
@@ -150,14 +154,16 @@ impl Report<'_> {
         let names = self.query.groups.iter().map(|&group| {
             if group == UsageGroup::Day { date.clone() } else { name_of(group).to_string() }
         });
-        // Bound the memory. The caller keeps only the first rows, and their sums stay complete.
+        // Drop the last row to limit the memory use. The caller keeps only the first
+        // `USAGE_REPORT_ROWS_MAX` rows, whose sums stay complete.
         if self.rows.len() > USAGE_REPORT_ROWS_MAX + 1 {
             self.rows.pop_last();
         }
         self.rows.entry(RowKey { period_index, names: names.collect(), gpu_model }).or_default()
     }
 
-    /// `None` if the sums are of another workspace, or of one of the [`divided_days`].
+    /// The report's row to which a row of daily sums is added. Returns `None` if the report does
+    /// not cover that workspace, or if the day is one of the [`divided_days`].
     fn row_of_daily_sums(&mut self, sums: &Row<'_>) -> Result<Option<&mut UsageReportRow>> {
         let day = day_span(sums.get(0)?);
         let scope: String = sums.get(1)?;
@@ -220,7 +226,8 @@ impl Report<'_> {
     }
 }
 
-/// Adds a `part` of a line that is spread over `span`.
+/// Adds to `row` the share of `line` that falls into `part`. The line is spread evenly over `span`,
+/// which includes `part`. Its waits count in the part that begins the span.
 fn add_part(row: &mut UsageReportRow, line: &UsageLine, span: &Range<u64>, part: &Range<u64>) {
     let span_ms = span.end - span.start;
     if let Some(mut amounts) = line.amounts {

@@ -10,8 +10,9 @@ use yard_proto::v1::{UsageDay, UsageReportRequest, UsageReportRow};
 const MINUTE_MS: u64 = 60_000;
 const NOW_WALL_MS: u64 = 10 * DAY_MS;
 
-/// A job that holds one GPU during a period, after it waited for as many milliseconds as its id.
-fn job_record(id: u64, period: Range<u64>) -> HistoryRecord {
+/// The usage of a job that holds one GPU during `period`, after it has waited for `id`
+/// milliseconds.
+fn usage_record(id: u64, period: Range<u64>) -> HistoryRecord {
     let mut waits = Some(WaitTimes { count: 1, total_ms: id, max_ms: id });
     let lines = split_days(period).map(|part| {
         let gpu_hours = (part.end - part.start) as f64 / HOUR_MS;
@@ -32,9 +33,10 @@ fn job_record(id: u64, period: Range<u64>) -> HistoryRecord {
     HistoryRecord { key: format!("usage/{id}"), payload, ..Default::default() }
 }
 
-/// A job that runs from 01:00 to 03:00 on day 1, as a version before 0.17.0 recorded it.
+/// The usage of a job that runs from 01:00 to 03:00 on day 1, as a version before 0.17.0 recorded
+/// it.
 fn record_without_times() -> HistoryRecord {
-    let mut record = job_record(0, DAY_MS + 60 * MINUTE_MS..DAY_MS + 180 * MINUTE_MS);
+    let mut record = usage_record(0, DAY_MS + 60 * MINUTE_MS..DAY_MS + 180 * MINUTE_MS);
     let Some(RecordPayload::Usage(usage)) = &mut record.payload else { unreachable!() };
     usage.lines[0] =
         UsageLine { start_ms: 0, duration_ms: 0, waits: None, ..usage.lines[0].clone() };
@@ -66,9 +68,10 @@ fn gpu_ms(row: &UsageReportRow) -> u64 {
 }
 
 #[test]
-fn any_period_and_keys_give_the_overlap_of_each_job() {
+fn each_job_counts_by_its_overlap_with_the_period_in_every_grouping() {
     let job_period = |id: u64| id * 9_876_543..id * 9_876_543 + (id % 7 + 1) * 23_456_789;
-    let database = database_with(&Vec::from_iter((0..30).map(|id| job_record(id, job_period(id)))));
+    let database =
+        database_with(&Vec::from_iter((0..30).map(|id| usage_record(id, job_period(id)))));
     let times = [0, 1, 345 * MINUTE_MS, job_period(9).start, DAY_MS, 3 * DAY_MS - 1, u64::MAX];
     let periods = times.iter().flat_map(|since| times.map(|until| *since..until));
     for period in periods {
@@ -99,8 +102,8 @@ fn any_period_and_keys_give_the_overlap_of_each_job() {
 
 #[test]
 fn a_job_is_split_at_the_days_of_the_caller() {
-    let database = database_with(&[job_record(0, 0..3 * DAY_MS)]);
-    // Midnight is at 18:15 in UTC, and then at 17:15.
+    let database = database_with(&[usage_record(0, 0..3 * DAY_MS)]);
+    // The caller's midnight is at 18:15 in UTC on the first day, and at 17:15 on the second.
     let days = [("a", 0), ("b", 1_095), ("c", 1_440 + 1_035)]
         .map(|(date, minutes)| UsageDay { date: date.into(), since_wall_ms: minutes * MINUTE_MS });
     let request = UsageReportRequest { days: days.into(), ..request(&[Day], 0..u64::MAX) };
@@ -112,14 +115,14 @@ fn a_job_is_split_at_the_days_of_the_caller() {
 #[test]
 fn usage_without_times_counts_once_and_is_marked_if_its_day_is_divided() {
     let database = database_with(&[record_without_times()]);
-    let minutes_and_mark = |period| {
+    let minutes_and_is_rounded = |period| {
         let rows = report(&database, &request(&[Owner], period));
         rows.first().map(|row| (gpu_ms(row) / MINUTE_MS, row.is_rounded))
     };
-    let around = |wall_ms| [0..wall_ms, wall_ms..u64::MAX].map(minutes_and_mark);
-    assert_eq!(around(DAY_MS), [None, Some((120, false))]);
-    assert_eq!(around(DAY_MS + 480 * MINUTE_MS), [Some((0, true)), Some((120, true))]);
-    assert_eq!(around(DAY_MS + 1_110 * MINUTE_MS), [Some((120, true)), Some((0, true))]);
+    let split_at = |wall_ms| [0..wall_ms, wall_ms..u64::MAX].map(minutes_and_is_rounded);
+    assert_eq!(split_at(DAY_MS), [None, Some((120, false))]);
+    assert_eq!(split_at(DAY_MS + 480 * MINUTE_MS), [Some((0, true)), Some((120, true))]);
+    assert_eq!(split_at(DAY_MS + 1_110 * MINUTE_MS), [Some((120, true)), Some((0, true))]);
 }
 
 #[test]
@@ -129,7 +132,7 @@ fn records_of_an_earlier_version_are_indexed_after_an_upgrade_or_a_rollback() {
         let open = || Database::open(Some(directory.path()), 1, Quotas::default()).unwrap();
         let database = open();
         database
-            .write(|db| db.put(&[job_record(6, 0..MINUTE_MS), record_without_times()]))
+            .write(|db| db.put(&[usage_record(6, 0..MINUTE_MS), record_without_times()]))
             .unwrap();
         database.write(|db| Ok(db.connection.execute_batch(sql)?)).unwrap();
         drop(database);
@@ -140,7 +143,7 @@ fn records_of_an_earlier_version_are_indexed_after_an_upgrade_or_a_rollback() {
 
 #[test]
 fn expired_records_leave_no_rows() {
-    let database = database_with(&[job_record(1, 0..2 * DAY_MS)]);
+    let database = database_with(&[usage_record(1, 0..2 * DAY_MS)]);
     database.write(|db| db.delete_expired(1, |_| false)).unwrap();
     let sql = "SELECT day FROM usage_days UNION SELECT day FROM waits UNION SELECT day FROM usage";
     assert_eq!(database.read(|db| db.query_value::<u32>(sql, [])).unwrap(), None);

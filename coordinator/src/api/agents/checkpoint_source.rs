@@ -20,8 +20,9 @@ use yard_core::state::{Job, State};
 /// The task whose checkpoint an attempt starts from.
 struct SourceTask {
     id: TaskId,
-    /// Whether it was chosen for having the same index in another array. Some tasks of an array
-    /// may have failed before their first checkpoint.
+    /// Whether the source job is an array, and this task was chosen because it has the same index
+    /// as the task that resumes. Such a source task may have failed before its first checkpoint.
+    /// That is no error if another task of its array has a checkpoint.
     is_matched_by_index: bool,
 }
 
@@ -31,7 +32,8 @@ impl Api {
     pub(super) async fn resume_from_source(
         &self,
         mut state: Arc<State>,
-        (node, allocation): (NodeId, AllocationId),
+        node: NodeId,
+        allocation: AllocationId,
         plan: ResumePlan,
     ) -> Result<ResumePlan, Refusal> {
         let Some((task, _)) = state.managed_task_of(allocation) else { return Ok(plan) };
@@ -45,13 +47,14 @@ impl Api {
             Ok(source) => source,
             Err(problem) => return Ok(ResumePlan { source_problem: Some(problem), ..plan }),
         };
-        let best = state.checkpoints.tasks.get(&source.id);
-        let best_number = best.and_then(|record| Some(record.best_available(&state)?.number));
+        let source_record = state.checkpoints.tasks.get(&source.id);
+        let best_number =
+            source_record.and_then(|record| Some(record.best_available(&state)?.number));
         if let Some(number) = best_number.filter(|_| chosen_number(&state, allocation).is_none()) {
             let event = CheckpointEvent::SourceChosen { allocation, number };
             let command = Command::Node(NodeCommand::ReportCheckpointEvent { node, event });
             self.write(Actor::Node(node), &self.random_request_id(), command).await?;
-            state = self.fresh_state(LogIndex(0)).await?;
+            state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
         }
         Ok(plan_from_source(&state, &source, chosen_number(&state, allocation), plan))
     }
@@ -79,7 +82,8 @@ impl Api {
         if producer.is_best {
             let no_result = || format!("no trial of job {id} has a result");
             let (index, trial) = source_job.best_trial().ok_or_else(no_result)?;
-            // The search may have inherited the trial from an earlier one.
+            // The search may have inherited the trial from an earlier search, which must be
+            // readable too.
             readable_job(trial.job)?;
             return Ok(SourceTask {
                 id: TaskId { job: trial.job, index },
@@ -89,7 +93,7 @@ impl Api {
         let is_matched_by_index = producer.task.is_none() && source_job.tasks.range().len > 1;
         let own_index = TaskIndices::for_job(&job.compiled).to_user_index(task.index);
         let user_index = producer.task.or(is_matched_by_index.then_some(own_index));
-        let index = task_position(source_job, user_index, 0)
+        let index = task_position(source_job, user_index, /* index_or_zero */ 0)
             .map_err(|_| format!("job {id} has no task {}", user_index.unwrap_or(0)))?;
         Ok(SourceTask { id: TaskId { job: id, index }, is_matched_by_index })
     }
@@ -101,6 +105,7 @@ fn chosen_number(state: &State, allocation: AllocationId) -> Option<u64> {
     record.attempt.as_ref()?.source_number
 }
 
+/// Completes `plan` with the source's chosen checkpoint, or with the reason why there is none.
 fn plan_from_source(
     state: &State,
     source: &SourceTask,

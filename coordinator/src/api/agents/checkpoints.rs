@@ -17,7 +17,7 @@ use yard_proto::internal::{
 };
 
 impl Api {
-    /// Commits a node's event.
+    /// Commits a checkpoint event that a node reports.
     pub(crate) async fn commit_checkpoint_event(
         &self,
         node: NodeId,
@@ -36,20 +36,21 @@ impl Api {
         request: &GetResumePlanRequest,
     ) -> Result<GetResumePlanResponse, Refusal> {
         // An outdated state could name a copy that the caller has just reported as lost.
-        let state = self.fresh_state(LogIndex(0)).await?;
+        let state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
         let allocation = AllocationId(request.allocation_id);
         let is_assigned =
             state.nodes.get(node).is_some_and(|node| node.allocations.contains(&allocation));
         let plan = state.resume_plan(allocation).filter(|_| is_assigned);
         let mut plan = plan.ok_or_else(|| Refusal::not_found("assignment", allocation))?;
         if plan.checkpoint.is_none() && !plan.is_unavailable {
-            plan = self.resume_from_source(state, (node, allocation), plan).await?;
+            plan = self.resume_from_source(state, node, allocation, plan).await?;
         }
         Ok(GetResumePlanResponse { plan: plan.to_payload()? })
     }
 
-    /// Presigns the download of the chunk at the request's offset. `NotFound` means that this
-    /// coordinator has no stub of the part.
+    /// Returns a presigned URL for one chunk of a part in the cluster's bucket: the chunk that
+    /// contains the request's offset. `NotFound` means that this coordinator has no stub of the
+    /// part.
     pub(crate) async fn checkpoint_chunk_url(
         &self,
         request: &ReadCheckpointPartRequest,
@@ -74,7 +75,7 @@ impl Api {
         request: ReadCheckpointPartRequest,
     ) -> Result<ResponseStream<ContentPiece>, Refusal> {
         let id = PartId::from_payload(&request.part)?;
-        let state = self.fresh_state(LogIndex(0)).await?;
+        let state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
         let no_copy_error = || Refusal::without_error_code(Code::NotFound, "it has no copy");
         let part = state.checkpoints.part(id).ok_or_else(no_copy_error)?;
         let copy =

@@ -40,6 +40,8 @@ impl Api {
             return Ok(InputSources { tasks, ..InputSources::default() });
         }
         if let Some(checkpoint) = self.checkpoint_files_at(&view, &file_location).await? {
+            // The pinned name takes the place of a node's name. The agent sends it back with each
+            // request, and so keeps reading this checkpoint even if a newer one is saved.
             let nodes = vec![checkpoint.pinned_name.to_string()];
             return Ok(InputSources { tasks: Vec::new(), nodes, notes: checkpoint.notes() });
         }
@@ -154,8 +156,9 @@ impl Api {
     }
 }
 
-/// The pinned name of a checkpoint, if an agent sends one instead of a node's name, and the input
-/// `output` may refer to that checkpoint.
+/// Returns `node_name` if it is really the pinned name of a checkpoint, and `output`, which the
+/// input names, can refer to that checkpoint. A *pinned* name, such as `checkpoint@40#7`, always
+/// refers to the same files.
 fn pinned_name<'a>(
     state: &State,
     producer: JobId,

@@ -335,7 +335,8 @@ impl Api {
                 return Err(refusal);
             }
         }
-        // Wait only now, so that callers without a valid token cannot delay joins.
+        // Wait for admission only after the token check, so that callers without a valid token
+        // cannot delay joins.
         self.overload.admission.joins.admit().await;
         // Restrict the inventory to the initial feature level. Otherwise, a join that is retried
         // after the level was raised would be a different request. The agent reports its full

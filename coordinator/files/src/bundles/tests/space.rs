@@ -158,7 +158,7 @@ async fn needed_code_survives_a_crash_at_any_step_of_a_compaction() {
 #[tokio::test(start_paused = true)]
 async fn after_a_restart_no_code_is_evicted_until_the_unfinished_jobs_are_known() {
     let disk = MemoryDisk::default();
-    let env: Arc<dyn Env> = Arc::new(TestEnv::new(disk, 1, START_WALL_MS));
+    let env: Arc<dyn Env> = Arc::new(TestEnv::new(disk, /* seed */ 1, START_WALL_MS));
     let open_store = || BundleStore::new("/packs".into(), Arc::clone(&env), CODE_STORE_SETTINGS);
     let store_before_restart = open_store();
     for name in ["a", "b"] {
