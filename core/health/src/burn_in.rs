@@ -2,11 +2,13 @@
 //!
 //! ```text
 //!   NotNeeded --fault--> AwaitingRepair --no fault--> Due --passes--> NotNeeded
-//!   any status --a requested health check-----------> Due --fails---> Failed
+//!   NotNeeded or Failed --a requested health check--> Due --fails---> Failed
 //! ```
 //!
-//! **Invariant:** the inventory in which the last fault has cleared already has the condition
-//! `BurnIn`, so the node gets no job in between.
+//! A new fault returns a `Due` node to `AwaitingRepair`.
+//!
+//! **Invariant:** the first inventory (the agent's report of its node) without the fault already
+//! has the condition `BurnIn`, so the node gets no job between its repair and its test.
 
 use crate::condition_tracker::truncated_reason;
 use minicbor::{Decode, Encode};
@@ -33,7 +35,8 @@ pub enum BurnInStatus {
         #[n(1)]
         since_wall_ms: u64,
     },
-    /// The node gets no work until a health check is requested, and it passes the test.
+    /// The node has failed the test. It gets no work until a requested health check repeats the
+    /// test, and the test passes.
     #[n(3)]
     Failed {
         /// The test's exit status and last output.
@@ -46,7 +49,8 @@ pub enum BurnInStatus {
 }
 
 impl BurnInStatus {
-    /// The status of a node with these conditions, while no test is running.
+    /// The next status of a node that now has these conditions. Not for use while the test is
+    /// running.
     #[must_use]
     pub fn with_conditions(&self, conditions: &[Condition], wall_ms: u64) -> BurnInStatus {
         let mut kinds = conditions.iter().map(|condition| condition.kind);
@@ -86,7 +90,7 @@ impl BurnInStatus {
         matches!(self, BurnInStatus::Due { .. })
     }
 
-    /// The condition that keeps work off the node, if any.
+    /// The condition that keeps work off the node, if any. `is_running` refers to the test.
     #[must_use]
     pub fn condition(&self, is_running: bool) -> Option<Condition> {
         let (kind, reason, since_wall_ms) = match self {
@@ -112,7 +116,7 @@ impl BurnInStatus {
 mod tests {
     use super::*;
 
-    fn conditions(kind: ConditionKind) -> [Condition; 1] {
+    fn single_condition(kind: ConditionKind) -> [Condition; 1] {
         let reason = String::new();
         [Condition {
             kind,
@@ -126,8 +130,9 @@ mod tests {
     #[test]
     fn the_test_is_due_when_a_blocking_hardware_fault_has_cleared() {
         let becomes_due = |kind: &ConditionKind| {
-            let faulty = BurnInStatus::NotNeeded.with_conditions(&conditions(*kind), 1);
-            assert_eq!(faulty.condition(false), None, "the node's other GPUs stay in service");
+            let faulty = BurnInStatus::NotNeeded.with_conditions(&single_condition(*kind), 1);
+            let is_running = false;
+            assert_eq!(faulty.condition(is_running), None, "the node's other GPUs stay in service");
             faulty.with_conditions(&[], 2).is_due()
         };
         let kinds = ConditionKind::ALL.into_iter().filter(becomes_due);
@@ -138,7 +143,7 @@ mod tests {
     #[test]
     fn only_a_request_repeats_a_failed_test() {
         let failed = BurnInStatus::Failed { reason: "bad".into(), since_wall_ms: 1 };
-        let fault = conditions(ConditionKind::GpuFault);
+        let fault = single_condition(ConditionKind::GpuFault);
         assert_eq!(failed.with_conditions(&fault, 2).with_conditions(&[], 3), failed);
         assert_eq!(failed.after_request(&fault, 2), failed);
         assert!(failed.after_request(&[], 2).is_due());

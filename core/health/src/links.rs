@@ -9,14 +9,16 @@ use std::collections::BTreeMap;
 use yard_common::condition::ConditionKind;
 use yard_core::command::Condition;
 
-/// A link flaps if it goes down this often within [`FLAP_WINDOW_MS`].
+/// A link flaps if it goes down this many times within [`FLAP_WINDOW_MS`].
 const FLAP_COUNT_MIN: usize = 3;
 /// A link stops flapping once it has not gone down for this long.
 const FLAP_WINDOW_MS: u64 = 10 * 60_000;
-/// For this long after a boot, links are still being trained and configured.
+/// For this long after a boot, links are still being trained and configured, so no new condition is
+/// raised.
 const BOOT_GRACE_MS: u64 = 2 * 60_000;
-/// A link is slow if it has at least this many siblings, and all of them are faster. Two ports of
-/// one card often serve different networks.
+/// A link is compared with its siblings only if it has at least this many, and is then slow if all
+/// of them are faster. One sibling is too few, since the two ports of one card often serve
+/// different networks.
 const SIBLINGS_MIN: usize = 2;
 /// The most links that are remembered. Further ones are not monitored.
 const LINKS_MAX: usize = 128;
@@ -24,29 +26,30 @@ const LINKS_MAX: usize = 128;
 /// One poll's result for a physical port.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkReading {
-    /// Such as `eth0` or `mlx5_0/1`.
+    /// The link's name, such as `eth0` or `mlx5_0/1`.
     pub name: String,
     /// Identifies the kind of adapter and network; empty if unknown. Links with the same model are
     /// *siblings*.
     pub model: String,
-    /// Whether multi-node jobs depend on it: an RDMA link that no other link can replace.
+    /// Whether multi-node jobs depend on the link: it is an RDMA link that no other link can
+    /// replace.
     pub is_critical: bool,
-    /// Whether it carries traffic.
+    /// Whether the link can carry traffic.
     pub state: LinkState,
     /// The negotiated rate in Mbit/s, if the driver reports one.
     pub rate_mbit: Option<u64>,
-    /// How often it has gone down, if the driver counts that. The counter can be reset.
+    /// How many times the link has gone down, if the driver counts that. The counter can be reset.
     pub down_count: Option<u64>,
 }
 
 /// The state of a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LinkState {
-    /// It can carry traffic.
+    /// The link can carry traffic.
     Up,
-    /// It cannot; with the kernel's name for its state.
+    /// The link cannot carry traffic. The value is the kernel's name for its state.
     Down(String),
-    /// An administrator has switched it off.
+    /// An administrator has switched the link off.
     Disabled,
 }
 
@@ -59,7 +62,7 @@ pub struct LinkHistory {
     /// The current conditions, sorted by kind.
     #[n(1)]
     pub conditions: Vec<Condition>,
-    /// The number of the last request to accept the links as they are.
+    /// The sequence number of the last operator request to accept the links as they are.
     #[n(2)]
     pub reset_number: u32,
 }
@@ -70,13 +73,14 @@ struct KnownLink {
     model: String,
     #[n(1)]
     is_critical: bool,
-    /// The highest rate at which it has run.
+    /// The highest rate at which the link has run.
     #[n(2)]
     best_rate_mbit: u64,
-    /// Whether an operator has accepted its rate, whatever that of its siblings.
+    /// Whether an operator has accepted the link's rate, so that it is not compared with the rates
+    /// of its siblings.
     #[n(3)]
     is_rate_accepted: bool,
-    /// When it last went down: at most [`FLAP_COUNT_MIN`] times, oldest first.
+    /// The most recent times at which the link went down, oldest first: at most [`FLAP_COUNT_MIN`].
     #[n(4)]
     down_times_wall_ms: Vec<u64>,
     #[n(5)]
@@ -107,7 +111,7 @@ impl LinkTracker {
     /// Forgets the history, and accepts `readings` as the normal state.
     pub fn reset(&mut self, reset_number: u32, readings: &[LinkReading]) {
         *self = LinkTracker::new(LinkHistory { reset_number, ..LinkHistory::default() });
-        self.learn(readings);
+        self.update_known_links(readings);
         self.history.links.values_mut().for_each(|link| link.is_rate_accepted = true);
     }
 
@@ -119,7 +123,7 @@ impl LinkTracker {
     /// Records a poll, `uptime_ms` after the boot. A link is down or slow only if two polls in a
     /// row find it so.
     pub fn record_poll(&mut self, readings: Vec<LinkReading>, wall_ms: u64, uptime_ms: u64) {
-        self.learn(&readings);
+        self.update_known_links(&readings);
         let previous_readings = self.previous_readings.replace(readings.clone());
         let Some(previous_readings) = previous_readings else { return };
         let is_booting = uptime_ms < BOOT_GRACE_MS;
@@ -151,11 +155,12 @@ impl LinkTracker {
         }
     }
 
-    /// Remembers the links that are up, and forgets those that were removed on purpose.
-    fn learn(&mut self, readings: &[LinkReading]) {
+    /// Remembers the links that are up. Forgets a link that is disabled or has a different model
+    /// now, and a non-critical link that has disappeared.
+    fn update_known_links(&mut self, readings: &[LinkReading]) {
         let links = &mut self.history.links;
-        // Ordinary interfaces come and go: clouds detach them, and containers take them.
-        links.retain(|name, link| match find(readings, name) {
+        // Non-critical interfaces may disappear: clouds detach them, and containers take them.
+        links.retain(|name, link| match find_reading(readings, name) {
             Some(reading) => reading.state != LinkState::Disabled && reading.model == link.model,
             None => link.is_critical,
         });
@@ -163,7 +168,7 @@ impl LinkTracker {
             if !links.contains_key(&reading.name) {
                 // A new link takes the place of a missing sibling, which was renamed or replaced.
                 let missing_sibling = links.iter().find(|(name, link)| {
-                    link.model == reading.model && find(readings, name).is_none()
+                    link.model == reading.model && find_reading(readings, name).is_none()
                 });
                 let old_name = missing_sibling.map(|(name, _)| name.clone());
                 let link = old_name.and_then(|name| links.remove(&name)).unwrap_or_default();
@@ -193,19 +198,19 @@ impl KnownLink {
         let minutes = FLAP_WINDOW_MS / 60_000;
         self.is_flapping.then(|| {
             let reason = format!("{name} went down {FLAP_COUNT_MIN} times in {minutes} minutes");
-            (kind_for(self.is_critical, ConditionKind::LinkFlapping), reason)
+            (condition_kind_for(self.is_critical, ConditionKind::LinkFlapping), reason)
         })
     }
 
     /// The condition and its reason, if the link is missing, down or slow in one poll.
     fn problem(&self, name: &str, readings: &[LinkReading]) -> Option<(ConditionKind, String)> {
-        let Some(reading) = find(readings, name) else {
+        let Some(reading) = find_reading(readings, name) else {
             return Some((ConditionKind::LinkDown, format!("{name} has disappeared")));
         };
         match &reading.state {
             LinkState::Disabled => None,
             LinkState::Down(state) => {
-                let kind = kind_for(reading.is_critical, ConditionKind::LinkDown);
+                let kind = condition_kind_for(reading.is_critical, ConditionKind::LinkDown);
                 Some((kind, format!("{name} is down ({state})")))
             }
             LinkState::Up => {
@@ -226,21 +231,24 @@ impl KnownLink {
     }
 }
 
-fn kind_for(is_critical: bool, blocking_kind: ConditionKind) -> ConditionKind {
+/// Returns `blocking_kind` for a critical link. Any other link only gets a warning.
+fn condition_kind_for(is_critical: bool, blocking_kind: ConditionKind) -> ConditionKind {
     if is_critical { blocking_kind } else { ConditionKind::LinkDegraded }
 }
 
-fn find<'a>(readings: &'a [LinkReading], name: &str) -> Option<&'a LinkReading> {
+fn find_reading<'a>(readings: &'a [LinkReading], name: &str) -> Option<&'a LinkReading> {
     readings.iter().find(|reading| reading.name == name)
 }
 
-/// How often a link went down between two polls.
+/// How many times a link went down between two polls.
 fn count_downs(name: &str, earlier_readings: &[LinkReading], readings: &[LinkReading]) -> u64 {
-    let (Some(earlier), Some(reading)) = (find(earlier_readings, name), find(readings, name))
+    let (Some(earlier), Some(reading)) =
+        (find_reading(earlier_readings, name), find_reading(readings, name))
     else {
         return 0;
     };
-    // InfiniBand's counter stops at 255, so a change of state counts even if the counter is still.
+    // InfiniBand's counter stops at 255, so a change of state counts even if the counter has not
+    // risen.
     let has_gone_down = earlier.state == LinkState::Up && reading.state != LinkState::Up;
     let counted = match (earlier.down_count, reading.down_count) {
         (Some(earlier_count), Some(count)) => count.saturating_sub(earlier_count),

@@ -301,6 +301,9 @@ impl fmt::Display for XidAction {
 mod tests {
     use super::*;
 
+    /// The `earlier_count` of an XID that occurs for the first time.
+    const NO_EARLIER_XIDS: usize = 0;
+
     fn default_action_and_blame(xid: u32) -> (XidAction, XidBlame) {
         let rule = xid_rule(xid, &XidOverrides::default());
         (rule.action, rule.blame)
@@ -321,19 +324,22 @@ mod tests {
 
     #[test]
     fn a_gpu_that_fell_off_the_bus_is_fatal_and_needs_a_reboot() {
-        let verdict = evaluate_xid(79, 0, &XidOverrides::default());
+        let verdict = evaluate_xid(79, NO_EARLIER_XIDS, &XidOverrides::default());
         assert!(verdict.is_fatal && verdict.blames_gpu && verdict.persists_until_reboot);
         assert_eq!(verdict.condition, Some(ConditionKind::GpuFault));
-        let verdict = evaluate_xid(119, 0, &XidOverrides::default());
+        let verdict = evaluate_xid(119, NO_EARLIER_XIDS, &XidOverrides::default());
         assert!(verdict.is_fatal && !verdict.persists_until_reboot);
     }
 
     #[test]
     fn a_contained_memory_error_is_a_gpu_fault_only_if_it_repeats() {
-        let verdict = evaluate_xid(XID_CONTAINED_MEMORY_ERROR, 0, &XidOverrides::default());
+        let verdict =
+            evaluate_xid(XID_CONTAINED_MEMORY_ERROR, NO_EARLIER_XIDS, &XidOverrides::default());
         assert!(!verdict.is_fatal && verdict.blames_gpu);
         assert_eq!(verdict.condition, Some(ConditionKind::GpuResetDue));
-        let repeat_verdict = evaluate_xid(XID_CONTAINED_MEMORY_ERROR, 1, &XidOverrides::default());
+        let earlier_count = 1;
+        let repeat_verdict =
+            evaluate_xid(XID_CONTAINED_MEMORY_ERROR, earlier_count, &XidOverrides::default());
         assert_eq!(repeat_verdict.condition, Some(ConditionKind::GpuFault));
     }
 
@@ -351,9 +357,12 @@ mod tests {
     fn overrides_replace_the_action_of_individual_xids() {
         let overrides =
             XidOverrides::new([(13, XidAction::Restart), (79, XidAction::Note)]).unwrap();
-        assert!(evaluate_xid(13, 0, &overrides).blames_gpu);
-        assert_eq!(evaluate_xid(79, 0, &overrides).condition, None);
-        assert_eq!(evaluate_xid(48, 0, &overrides), evaluate_xid(48, 0, &XidOverrides::default()));
+        assert!(evaluate_xid(13, NO_EARLIER_XIDS, &overrides).blames_gpu);
+        assert_eq!(evaluate_xid(79, NO_EARLIER_XIDS, &overrides).condition, None);
+        assert_eq!(
+            evaluate_xid(48, NO_EARLIER_XIDS, &overrides),
+            evaluate_xid(48, NO_EARLIER_XIDS, &XidOverrides::default())
+        );
         let duplicate_result = XidOverrides::new([(1, XidAction::Note), (1, XidAction::Drain)]);
         assert_eq!(duplicate_result, Err(XidOverridesError::Duplicate(1)));
         let too_many_result =

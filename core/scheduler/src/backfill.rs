@@ -36,8 +36,9 @@ pub(crate) enum HoldOutcome {
     /// Every task has a hold.
     AllHeld,
     /// Some tasks have no complete hold: the queue's backfill depth (its limit on holds) is
-    /// reached, the holds of jobs ahead leave too few resources, or the job waits for new machines
-    /// or for the end of a reservation.
+    /// reached, the holds of jobs ahead leave too few resources, a hold was refused because it
+    /// would keep resources idle, or the job waits for new machines or for the end of a
+    /// reservation.
     PartlyHeld,
     /// The remaining tasks get no hold, since they would exceed a quota once the tasks with holds
     /// have started.
@@ -144,8 +145,8 @@ impl Round<'_> {
     }
 
     /// Adds a task's hold in `option`, one of its `options`. The first task in line also gets an
-    /// extension, and a task that reclaims a guarantee also holds what it will preempt. Returns
-    /// whether the task got the hold.
+    /// extension, and a task that reclaims a guarantee also holds the resources of the attempts
+    /// that it will preempt. Returns whether the task got the hold.
     fn try_hold(
         &mut self,
         job_id: JobId,
@@ -167,7 +168,7 @@ impl Round<'_> {
         self.try_hold_with_quota(request, option, new_hold, &usage)
     }
 
-    /// Like [`Round::try_count_hold`], and also claims `usage` from the task's quotas.
+    /// Like [`Round::try_add_and_count_hold`], and also claims `usage` from the task's quotas.
     fn try_hold_with_quota(
         &mut self,
         request: &PlacementRequest<'_>,
@@ -177,7 +178,7 @@ impl Round<'_> {
     ) -> bool {
         let job_id = new_hold.hold.job;
         let has_promise = self.promises.next_of(job_id).is_some();
-        let is_held = self.try_count_hold(request, option, new_hold);
+        let is_held = self.try_add_and_count_hold(request, option, new_hold);
         if is_held && has_promise {
             self.commit_task_quota(job_id, &request.quota_subjects, usage);
         } else if is_held {
@@ -186,9 +187,10 @@ impl Round<'_> {
         is_held
     }
 
-    /// Adds a hold, and counts it toward the backfill depth and the job's held tasks. If the hold
-    /// is refused because it would keep resources idle, the tasks behind it get no holds either.
-    fn try_count_hold(
+    /// Adds a hold, and counts it toward the backfill depth and the job's held tasks. Returns
+    /// `false` if the hold is refused because it would keep resources idle. A refusal uses up the
+    /// whole backfill depth, so that later tasks without a promise get no holds either.
+    fn try_add_and_count_hold(
         &mut self,
         request: &PlacementRequest<'_>,
         option: &PoolOption<'_>,
@@ -252,9 +254,9 @@ impl Round<'_> {
 
     /// How many nodes the extension of `hold` may cover after its task has waited this long.
     ///
-    /// With fair share, a promised hold is ahead of all users, even of those who have used less.
-    /// One waiting task must not close the pool to them. So once the extension is as large as the
-    /// hold, it gains only one node each time the wait doubles.
+    /// With fair share, a promised hold is ahead of the jobs of all users, even of users with less
+    /// usage. One waiting task must not close the pool to those users. So once the extension is as
+    /// large as the hold, it gains only one node each time the wait doubles.
     fn extension_node_count(&self, hold: &Hold, waited_ms: u64) -> usize {
         let queue = &self.view.queues[self.view.jobs[hold.job].queue].settings;
         let is_reclaiming = self.promises.rank_of(hold.job) == PromiseRank::Reclaim;
@@ -388,7 +390,8 @@ impl Round<'_> {
         // The choice with the most assignments; of equal ones, the first.
         let largest_choice = choices.min_by_key(|(_, assignments)| Reverse(assignments.len()));
         let Some((option, assignments)) = largest_choice else { return HoldOutcome::NeverFits };
-        let new_hold = NewHold::new(Hold::new(job_id, HoldKind::Waiting, assignments), None);
+        let free_at_ms = None;
+        let new_hold = NewHold::new(Hold::new(job_id, HoldKind::Waiting, assignments), free_at_ms);
         let required_hold = NewHold { is_required: true, ..new_hold };
         self.try_hold_with_quota(request, option, required_hold, &option.min_usage);
         HoldOutcome::PartlyHeld
@@ -426,7 +429,8 @@ impl Round<'_> {
             let hold = self.build_hold(job_id, request, fit);
             let hold = Hold { starts_at_ms: hold.starts_at_ms.or(Some(reserved_until_ms)), ..hold };
             // The hold omits the reserved nodes, so it does not promise a start time.
-            self.try_count_hold(request, option, NewHold::new(hold, None));
+            let free_at_ms = None;
+            self.try_add_and_count_hold(request, option, NewHold::new(hold, free_at_ms));
             return HoldOutcome::PartlyHeld;
         }
         HoldOutcome::NeverFits

@@ -1,5 +1,6 @@
 //! Early turns: a single task is served ahead of its job's regular turn, because it has a promise,
-//! reclaims its workspace's guarantee, or was promoted by aging.
+//! reclaims its workspace's guarantee, or was promoted by aging. A *turn* is a job's chance to be
+//! placed in a round. A task is *served* once it has a placement, a hold or a preemption.
 
 use crate::job_classes::JobDuration;
 use crate::order::Turn;
@@ -24,7 +25,7 @@ impl Round<'_> {
 
     fn take_promised_turn(&mut self, turn: Turn) {
         let job_id = turn.job();
-        // An earlier turn of the job has served the task if the job's precedence has risen.
+        // If the job's precedence has risen, an earlier turn may have served its promises already.
         let unserved_count = self.promises.unserved_count(job_id);
         if unserved_count == 0 {
             return;
@@ -34,14 +35,15 @@ impl Round<'_> {
         } else {
             self.take_turn(turn)
         };
-        if self.promises.unserved_count(job_id) < unserved_count {
+        let is_served = self.promises.unserved_count(job_id) < unserved_count;
+        if is_served {
             return;
         }
         if turn.tier == Tier::Reclaim {
             return self.turn_order.demote_promise(turn);
         }
-        // The task got no hold. It keeps its place if it still waits for nodes, which other holds
-        // or a reservation may have taken for a while.
+        // The task got no hold. It keeps its promise if it still waits for nodes, since other holds
+        // or a reservation may have taken those nodes only temporarily.
         let waits_for_quota = matches!(
             turn_end,
             TurnEnd::Waiting(WaitReason::QuotaExceeded(_) | WaitReason::QuotaClaimedBy(_))
@@ -50,10 +52,12 @@ impl Round<'_> {
         self.promises.serve_without_hold(job_id, waits_for_nodes);
     }
 
-    /// Whether a task that fits its guarantee has to wait for attempts that it may not preempt,
-    /// and for longer than a preemption takes. It then waits among the queues, or its hold would
-    /// block the tasks that can reclaim their guarantees. A task behind another one's hold is
-    /// judged when it gets to the front.
+    /// Whether a task that fits its guarantee must wait for attempts that it may not preempt, and
+    /// for longer than a preemption takes. Such a task waits in the regular order of the queues
+    /// instead, since its hold would block the tasks that can reclaim their guarantees.
+    ///
+    /// Returns `false` if another reclaiming task already has a hold: this task is checked once it
+    /// is the first.
     pub(crate) fn is_reclaim_blocked(
         &mut self,
         job_id: JobId,
@@ -61,10 +65,12 @@ impl Round<'_> {
         options: &[PoolOption<'_>],
     ) -> bool {
         let has_firm_start = self.promises.next_of(job_id).is_some_and(|stored| stored.is_firm);
+        // Consider all attempts as victims, whenever they reach their minimum run time.
+        let horizon_ms = u64::MAX;
         if has_firm_start
             || self.promises.has_reclaiming_hold()
             || mutant!("blocked_reclaim_goes_first")
-            || self.find_victims(job_id, request, options, u64::MAX).is_some()
+            || self.find_victims(job_id, request, options, horizon_ms).is_some()
         {
             return false;
         }
@@ -74,7 +80,8 @@ impl Round<'_> {
         !fits.any(|fit| fit.start_moment.at_ms <= deadline_ms)
     }
 
-    /// When a preemption for a job would be complete at the latest, by the limits of its queue.
+    /// The latest time at which a preemption for a job would be complete: the minimum run time and
+    /// the longest stop of the job's queue, counted from now.
     pub(crate) fn reclaim_deadline_ms(&self, job_id: JobId) -> u64 {
         let queue = &self.view.queues[self.view.jobs[job_id].queue].settings;
         self.now_ms + queue.policy().min_run_ms + queue.stop_ms_max().unwrap_or(0)
@@ -105,7 +112,8 @@ impl Round<'_> {
     fn take_reclaim_turn(&mut self, turn: Turn) {
         let job_id = turn.job();
         if !self.might_fit_guarantee(job_id) {
-            // The other classes of the family have the same task shape.
+            // The other job classes of this job's family (see `job_classes`) have the same task
+            // shape, so they cannot fit the guarantee either.
             return self.turn_order.skip_classes_from(JobDuration::default());
         }
         if self.try_skip(turn) {

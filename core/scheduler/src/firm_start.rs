@@ -1,8 +1,10 @@
 //! Firm start times: a promise is *firm* if only an operator or a failure can delay its task.
 //!
-//! That requires three things. No job, present or future, can go ahead of the task. No owner can
-//! keep the held resources for longer than expected. And the task never exchanges those resources
-//! for others that are free later, or whose time is not firm.
+//! That requires three things:
+//! - No job, present or future, can go ahead of the task.
+//! - No owner of a running job can keep the held resources for longer than expected.
+//! - The task never exchanges those resources for others that are free later, or whose release
+//!   time is not firm.
 
 use crate::hold::{HeldAssignment, Hold, HoldKind};
 use crate::ledger::HoldId;
@@ -21,7 +23,8 @@ use yard_core::{fit, mutant};
 impl Round<'_> {
     /// Whether a new hold in `pool`, whose resources are free at `starts_at_ms`, is firm.
     pub(crate) fn is_start_firm(&self, pool: PoolId, hold: &Hold, starts_at_ms: u64) -> bool {
-        // Only a stored promise keeps others off the held resources while they are still in use.
+        // Only a stored promise keeps other jobs off the held resources while those are still in
+        // use.
         let Some(stored) = self.promises.next_of(hold.job) else { return false };
         let job = &self.view.jobs[hold.job];
         let may_use_pool = |job_id: JobId| {
@@ -29,8 +32,10 @@ impl Round<'_> {
             let queue_pools = &self.view.queues[other.queue].settings.pools;
             other.compiled.alternatives().any(|shape| fit::may_use_pool(shape, queue_pools, pool))
         };
+        // The candidates for promises are the holds that this round has made so far.
         let mut jobs_ahead = self.promises.candidates.iter().map(|ahead| ahead.promise.job);
-        // The attempts that this round starts may still become chains.
+        // The attempts that this round starts may still become chains, and so release their
+        // resources later than the ledger shows.
         let is_ledger_final = self.placements.is_empty() && self.view.repairs.is_empty();
         (stored.is_firm || is_ledger_final)
             && job.compiled.other_shapes.is_empty()
@@ -40,8 +45,8 @@ impl Round<'_> {
             && self.are_releases_firm(hold.nodes())
     }
 
-    /// Whether no job can go ahead of a promised task, and no owner can extend a time limit beyond
-    /// its start.
+    /// Whether no job can go ahead of a promised task, and no owner can extend the time limit of a
+    /// running job beyond the task's start.
     fn cannot_be_overtaken(&self, job_id: JobId, starts_at_ms: u64) -> bool {
         let view = self.view;
         let job = &view.jobs[job_id];
@@ -50,13 +55,15 @@ impl Round<'_> {
             return false;
         }
         if self.promises.rank_of(job_id) == PromiseRank::Reclaim {
-            // A task that waits for longer may have to let other guarantees go first.
+            // A task that starts after this deadline may have to let other workspaces reclaim their
+            // guarantees first.
             return starts_at_ms <= self.reclaim_deadline_ms(job_id);
         }
         let queue_priority = view.queues[job.queue].settings.priority;
         let has_guarantees = view.sharing.workspaces_with_guarantee().next().is_some();
         let are_promises_first = uses_fair_share(view, queue_priority);
         let may_overtake = |queue: &QueueConfig| {
+            // Jobs within their guarantee, and jobs that aging has promoted, precede the others.
             let has_higher_tiers = has_guarantees || queue.policy().effective_aging_ms().is_some();
             let allows_higher_priority = queue.job_priority_max > job.compiled.priority;
             has_guarantees && queue.enforces_guarantees()
@@ -68,7 +75,8 @@ impl Round<'_> {
         !queues().any(may_overtake)
     }
 
-    /// Whether nodes will be free when their attempts' limits say so, and then stay available.
+    /// Whether the attempts on `nodes` are certain to exit by their current time limits, and no
+    /// reservation takes the nodes afterwards.
     pub(crate) fn are_releases_firm(&self, mut nodes: impl Iterator<Item = NodeId>) -> bool {
         nodes.all(|node_id| {
             let mut allocation_ids = self.view.nodes[node_id].allocations.iter();
@@ -82,8 +90,9 @@ impl Round<'_> {
         })
     }
 
-    /// The resources of a job's firm promise, unless `best_fit` is as early and as firm, or those
-    /// resources will not be free in time after all.
+    /// The option and the fit of a job's firm promise, which the task must hold instead of
+    /// `best_fit`. Returns `None` if the job has no such promise, if `best_fit` is as early and as
+    /// firm, or if the promised resources will not be free in time after all.
     pub(crate) fn firm_fit_instead_of<'o, 'r>(
         &self,
         job_id: JobId,
@@ -121,8 +130,8 @@ impl Round<'_> {
         Some((option, EarliestFit { start_moment, assignments }))
     }
 
-    /// Holds the resources of the firm promises, for the part of a round that precedes their turns.
-    /// The caller removes these holds again.
+    /// Holds the resources of the firm promises, to protect them during the part of a round that
+    /// precedes the promises' turns. The caller must remove the returned holds.
     pub(crate) fn protect_firm_promises(&mut self) -> Vec<HoldId> {
         let mut hold_ids = Vec::new();
         for promise in self.view.sharing.promises() {

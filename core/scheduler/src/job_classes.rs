@@ -16,8 +16,8 @@ use yard_common::state::TaskState;
 use yard_core::sharing::{PreemptionProfile, QueuePosition};
 use yard_core::state::{Job, QuotaSubjects, State, Timer};
 
-/// A new index reads this many jobs before it groups them. Each job takes several cache misses, and
-/// the processor can overlap those of consecutive reads.
+/// [`JobClasses::from_state`] reads this many jobs before it groups them. Reading a job causes
+/// several CPU cache misses, and the processor can overlap those of consecutive reads.
 const READ_BATCH_LEN: usize = 256;
 
 /// Identifies a lane: a set of jobs that fair share and workspace guarantees treat alike, so that

@@ -3,10 +3,11 @@
 //! **Invariant.** A new attempt gets only resources that no hold needs for as long as the attempt
 //! may run.
 //!
-//! A node *kind* is a set of nodes with the same pool, zone and GPUs. An *open* node accepts tasks
-//! now; it leaves [`NodeKind::open_nodes`] if holds need all of its free CPUs. The *view* is the
-//! state at the start of the round. A [`Release`] is the resources that an allocation is expected
-//! to free on a node, and a [`Moment`] is an expected time, which may be unknown.
+//! A node *kind* is a set of nodes with the same pool, zone, GPUs, drain and reservations. An
+//! *open* node accepts tasks now; it leaves [`NodeKind::open_nodes`] if holds need all of its free
+//! CPUs. The *view* is the state at the start of the round. A [`Release`] is the resources that an
+//! allocation is expected to free on a node, and a [`Moment`] is an expected time, which may be
+//! unknown.
 
 use crate::cache::Cache;
 use crate::candidates::MinimumFree;

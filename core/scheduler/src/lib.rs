@@ -25,10 +25,10 @@
 //! - **Locality.** A node that has cached a job's data is preferred to one that fits better, unless
 //!   that would occupy an idle node (`locality`).
 //! - **Performance.** Pending jobs that are alike form one class (`job_classes`), and nodes of one
-//!   *kind* (the same pool, zone and GPUs) are sorted by free resources (`node_index`), so that a
-//!   round's work grows with its placements, not with the backlog. Both indexes are in the
-//!   [`Cache`], which is derived from the view alone: a plan with the cache equals a plan without
-//!   it.
+//!   *kind* (the same pool, zone, GPUs, drain and reservations) are sorted by free resources
+//!   (`node_index`), so that a round's work grows with its placements, not with the backlog. Both
+//!   indexes are in the [`Cache`], which is derived from the view alone: a plan with the cache
+//!   equals a plan without it.
 //! - **Managed pools.** The queue sets whether spot or dedicated pools are tried first. A gang
 //!   stays in one zone (`zones`), and holds a pool's nodes while it waits for the pool to grow.
 //!   [`forecast()`] computes which machines the waiting jobs need (`growth`).

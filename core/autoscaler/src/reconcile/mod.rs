@@ -42,10 +42,9 @@ const LISTS_BEFORE_GET_WITHOUT_ZONE: u32 = 3;
 /// The timing properties of a provider's driver.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PollingSettings {
-    /// How long after its creation `get_state` may still answer `NotFound` for a VM, in
-    /// milliseconds; 0 for a driver that is strongly consistent. A value that is too low lets a
-    /// running node be declared dead. A higher one only delays the confirmation that a young VM is
-    /// gone.
+    /// How long after a VM's creation a `get` call may still answer `NotFound`, in milliseconds; 0
+    /// for a driver that is strongly consistent. A value that is too low lets a running node be
+    /// declared dead. A higher one only delays the confirmation that a young VM is gone.
     pub visibility_delay_ms: u64,
     /// The interval between `list` calls, in milliseconds.
     pub list_interval_ms: u64,

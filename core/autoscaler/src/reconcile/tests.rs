@@ -238,8 +238,9 @@ fn not_found_is_trusted_only_after_the_visibility_delay() {
 
 #[test]
 fn a_delete_is_repeated_until_a_get_confirms_it() {
+    let visibility_delay_ms = 60_000;
     let mut harness = Harness::new(
-        60_000,
+        visibility_delay_ms,
         intent_list_for_vm_a(DesiredAction::Delete { should_save_boot_log: true }),
     );
     harness.run_until(20_000, fake_cloud(VmState::Running, &[]));
@@ -275,7 +276,7 @@ fn nothing_starts_while_disconnected_and_a_reboot_is_not_repeated() {
 }
 
 #[test]
-fn a_vm_without_an_intent_is_reported_as_unknown_but_not_deleted() {
+fn a_vm_without_an_intent_is_deleted_if_its_machine_was_and_otherwise_reported_as_unknown() {
     // The cloud lists three VMs without an intent. `a` gets one before it would be reported as
     // unknown, `late` belongs to a machine that was already deleted, and `old` remains unknown.
     let listed_names = ["a", "late", "old"];

@@ -417,6 +417,7 @@ impl TrackedVm {
         match state {
             // A VM that is being deleted may still run.
             VmState::Running | VmState::Deleting => Vec::new(),
+            // A spot VM that has disappeared counts as reclaimed.
             VmState::NotFound => vec![stopped_observation(is_spot)],
             VmState::Stopped { was_reclaimed }
             | VmState::Terminated { was_reclaimed, error: None } => {

@@ -38,12 +38,13 @@ pub(crate) fn measure_with_all_policies() {
     };
     let time_cold_rounds =
         |cluster: &TestCluster| (0..5).map(|_| time_cold_round(cluster)).collect();
-    (0..JOB_COUNT).for_each(|index| submit(&mut cluster, index, 0));
+    let normal_priority = 0;
+    (0..JOB_COUNT).for_each(|index| submit(&mut cluster, index, normal_priority));
     print_median_and_max("fill_cold", time_cold_rounds(&cluster));
     schedule_until_stable(&mut cluster, &mut cache);
     // Submit more jobs, so that `JOB_COUNT` are pending again.
     (cluster.state.pending_jobs.len() as u32..JOB_COUNT)
-        .for_each(|index| submit(&mut cluster, index, 0));
+        .for_each(|index| submit(&mut cluster, index, normal_priority));
     // Let the running jobs pass their minimum run time, so that they can be preempted.
     cluster.advance_time(11 * 60_000);
     schedule_until_stable(&mut cluster, &mut cache);

@@ -42,8 +42,8 @@ impl DryRun<'_> {
             TurnEnd::Waiting(WaitReason::ArrayThrottle) if has_holds => {
                 Some(WaitReason::NoFreeResources)
             }
-            // So does a task with a hold, and a task behind one of its own job: no other job is
-            // ahead of it.
+            // A task that has a hold also waits for nodes rather than for quota. The same is true
+            // if the task's own job has claimed the quota, since no other job is ahead of it then.
             TurnEnd::Waiting(WaitReason::QuotaClaimedBy(claimant))
                 if claimant == task.job || self.find_task_hold(&round).is_some() =>
             {
@@ -176,9 +176,12 @@ impl DryRun<'_> {
     pub(super) fn count_jobs_ahead(&self) -> u32 {
         let classes = JobClasses::from_state(self.view);
         let mut jobs_ahead = BTreeSet::new();
-        let mut turn_order = TurnOrder::new(&classes, self.view, self.now_ms, None);
+        let explained_job = None;
+        let mut turn_order = TurnOrder::new(&classes, self.view, self.now_ms, explained_job);
         while let Some(turn) = turn_order.next_turn() {
-            // Only a round can determine which tasks fit their guarantee. Those get a promise.
+            // Skip the turns that may reclaim a guarantee: only a round can determine which tasks
+            // fit their guarantee. Those that do get a promise, and the turn of that promise is
+            // counted.
             if turn.tier == Tier::Reclaim && !turn.is_promised() {
                 continue;
             }

@@ -45,7 +45,8 @@ impl DryRun<'_> {
     /// Checks that a node could run an assignment of a group if it were empty.
     fn check_fits_when_empty(&self, group: &Group, node: &Node) -> Result<(), Unfit> {
         self.view.check_node_allowed(self.task_shape(), self.queue_pools(), node)?;
-        fit::check_fits_when_empty(&self.demand(group, node.pool), None, node)
+        let any_gpu_model = None;
+        fit::check_fits_when_empty(&self.demand(group, node.pool), any_gpu_model, node)
     }
 
     /// Checks that an assignment of a group fits on a node now, ignoring holds. `free` is the

@@ -33,15 +33,17 @@ pub struct StartEstimate {
 pub enum Commitment {
     /// Nothing: other jobs may go ahead of the task.
     None,
-    /// The task keeps its place whatever fair share says, but a higher precedence may delay it.
+    /// The task has a promise: fair share cannot move other jobs ahead of it, but a job of higher
+    /// precedence may still delay it.
     Promised,
     /// Only an operator or a failure can delay the task beyond the estimate.
     Firm,
 }
 
 impl Commitment {
-    /// The commitment for an estimate that is earlier than the promised time.
-    fn without_time(self) -> Commitment {
+    /// The commitment for an estimate that is earlier than the promised time. Only the promised
+    /// time can be firm.
+    fn at_most_promised(self) -> Commitment {
         match self {
             Commitment::None => Commitment::None,
             Commitment::Promised | Commitment::Firm => Commitment::Promised,
@@ -63,7 +65,7 @@ pub enum EstimateBasis {
     NoHoldYet,
     /// The task has a hold, and waits for these jobs without a time limit.
     NoTimeLimit(Vec<JobId>),
-    /// The task fits the nodes that its workspace has reserved from that time, under this name.
+    /// The task fits the nodes of its workspace's future reservation with this name.
     Reservation(Box<str>),
 }
 
@@ -99,7 +101,8 @@ impl DryRun<'_> {
             let nodes = placement.assignments.iter().map(|assignment| assignment.node).collect();
             return build_estimate(Some(self.now_ms), EstimateBasis::ResourcesFree, nodes);
         }
-        // Ignore claims: the task's own claim may have taken the rest of a quota.
+        // Check the quotas without the claims of waiting jobs: the task's own claim may have taken
+        // the rest of a quota.
         let options =
             request.pool_options(view, &round.ledger.node_kinds, &round.quota_used).allowed;
         let waits_for_resources = matches!(
@@ -170,8 +173,8 @@ impl DryRun<'_> {
         releases_ms.fold(self.now_ms, u64::max)
     }
 
-    /// Returns an estimate that is earlier than `current_estimate`, if the task would start on an
-    /// idle cluster that consists of the nodes of one of its workspace's future reservations.
+    /// Returns an estimate that is earlier than `current_estimate`, if a future reservation of the
+    /// task's workspace has enough nodes that could run the task when they are empty.
     pub(super) fn estimate_start_by_reservation(
         &self,
         current_estimate: &StartEstimate,
@@ -183,7 +186,8 @@ impl DryRun<'_> {
             let node = &self.view.nodes[*node_id];
             let fits = |group| {
                 let demand = Demand::for_group(shape, group, &self.view.pools[node.pool]);
-                fit::check_fits_when_empty(&demand, None, node).is_ok()
+                let any_gpu_model = None;
+                fit::check_fits_when_empty(&demand, any_gpu_model, node).is_ok()
             };
             self.view.check_node_allowed(shape, queue_pools, node).is_ok()
                 && shape.groups.iter().all(fits)
@@ -197,7 +201,8 @@ impl DryRun<'_> {
         });
         let (name, reservation) =
             reservations.min_by_key(|(_, reservation)| reservation.window.starts_at_ms)?;
-        // On short notice, the attempts of other workspaces may leave after the start.
+        // If the reservation was made on short notice, attempts of other workspaces may release its
+        // nodes only after it has started.
         let view = self.view;
         let nodes = reservation.nodes.iter().map(|node_id| &view.nodes[*node_id]);
         let conflicts = nodes.flat_map(|node| view.reservation_conflicts(reservation.window, node));
@@ -213,7 +218,7 @@ impl DryRun<'_> {
             at_ms: Some(at_ms),
             basis: EstimateBasis::Reservation(name.clone()),
             nodes: Vec::new(),
-            commitment: current_estimate.commitment.without_time(),
+            commitment: current_estimate.commitment.at_most_promised(),
             ..current_estimate.clone()
         })
     }
@@ -287,7 +292,7 @@ impl DryRun<'_> {
                     .filter(|estimate| estimate.at_ms < current_estimate.at_ms.or(Some(u64::MAX)))
             })
             .map(|estimate| StartEstimate {
-                commitment: current_estimate.commitment.without_time(),
+                commitment: current_estimate.commitment.at_most_promised(),
                 ..estimate
             })
     }

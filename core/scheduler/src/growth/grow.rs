@@ -175,7 +175,13 @@ impl Forecaster<'_> {
             if let Some(node_count) =
                 self.shortest_sufficient_prefix_len(task, option_index, &nodes)
             {
-                return self.use_latent_nodes(task, option_index, &nodes[..node_count], None);
+                let offering_to_order = None;
+                return self.use_latent_nodes(
+                    task,
+                    option_index,
+                    &nodes[..node_count],
+                    offering_to_order,
+                );
             }
         }
         None
@@ -391,8 +397,8 @@ impl Forecaster<'_> {
         }))
     }
 
-    /// Orders one machine to measure the real resources of a shape, since the estimated ones barely
-    /// suffice for the task. Orders nothing if such a machine is already starting or ordered.
+    /// Orders one machine to measure the real resources of a shape, since the estimate does not
+    /// prove that the task fits. Orders nothing if such a machine is already starting or ordered.
     fn order_machine_to_measure(
         &mut self,
         task: UnplacedTask<'_>,
@@ -418,7 +424,9 @@ impl Forecaster<'_> {
                 return Ok(OrderOutcome::NotPlaced);
             }
             let nodes = self.next_stock_nodes(pool, offering, 1)?;
-            self.add_order(task, pool, offering, &nodes, None);
+            let gang_job = None;
+            self.add_order(task, pool, offering, &nodes, gang_job);
+            // The new machine's node is now in the round, and may be all that the task needs.
             for option_index in (0..task.options.len())
                 .filter(|option_index| task.options[*option_index].pool == pool)
             {

@@ -200,7 +200,9 @@ pub fn forecast(view: &State, now_ms: u64) -> Forecast {
     // repeated with a larger stock.
     loop {
         cache.refresh(&world.state, now_ms);
-        let round = Round::new(&cache, &world.state, now_ms, &inputs, WorkBudget::UNLIMITED, None);
+        let explained_job = None;
+        let round =
+            Round::new(&cache, &world.state, now_ms, &inputs, WorkBudget::UNLIMITED, explained_job);
         match Forecaster::new(round, &world).run() {
             Ok(forecast) => return forecast,
             Err(stock_exhausted) => world.add_stock(&stock_exhausted),

@@ -410,8 +410,9 @@ fn find_mismatch(
 ) -> Option<ShapeMismatch> {
     let (failed_check, demand) = task_shape.groups.iter().find_map(|group| {
         let demand = Demand::for_group(task_shape, group, &state.pools[node.pool]);
+        let any_gpu_model = None;
         let fit_result = fit::check_selector(task_shape, &[], node)
-            .and_then(|()| fit::check_fits_when_empty(&demand, None, node));
+            .and_then(|()| fit::check_fits_when_empty(&demand, any_gpu_model, node));
         Some((fit_result.err()?, demand))
     })?;
     let inventory = &node.inventory;

@@ -79,7 +79,8 @@ impl<'a> Forecaster<'a> {
             self.record_waits(task.job);
         }
         while let Some(turn) = self.round.turn_order.next_turn() {
-            // Who reclaims a guarantee first decides which jobs run, not how many machines do.
+            // Skip a promise that is already served. Also skip the early turns that reclaim a
+            // guarantee: they change which jobs run, but not how many machines are needed.
             let is_skipped = if turn.is_promised() {
                 self.round.promises.next_of(turn.job()).is_none()
             } else {
@@ -278,9 +279,10 @@ impl<'a> Forecaster<'a> {
         let job = &view.jobs[task.job];
         // A task in backoff needs machines only if its retry is due soon.
         let horizon_at_ms = now_ms + RETRY_HOLD_LEAD_TIME_MS;
-        let is_due_soon = job.tasks.get(task.index).is_some_and(|status| {
-!matches!(status.phase, TaskPhase::Backoff(retry_at_ms) if retry_at_ms > horizon_at_ms)
-});
+        let is_retry_distant =
+            |phase: TaskPhase| matches!(phase, TaskPhase::Backoff(at_ms) if at_ms > horizon_at_ms);
+        let is_due_soon =
+            job.tasks.get(task.index).is_some_and(|status| !is_retry_distant(status.phase));
         let shortage = self.round.repair_shortages.get(&task).filter(|_| is_due_soon).cloned();
         let Some(shortage) = shortage else { return Ok(false) };
         let Some(survivor_location) = &shortage.survivor_location else { return Ok(false) };
