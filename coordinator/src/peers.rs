@@ -61,8 +61,9 @@ const PUT_BUNDLE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 /// How long the leader may take for a forwarded read. That can be slow: to explain a job, the
 /// leader has to query agents.
 const FORWARDED_READ_TIMEOUT: Duration = Duration::from_secs(15);
-/// Like `FORWARDED_READ_TIMEOUT`, if the leader must first sample the stacks of a gang.
-const FORWARDED_MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(26);
+/// Replaces `FORWARDED_READ_TIMEOUT` for a read of a gang's straggler (its slowest rank), for which
+/// the leader must first sample the stacks of the ranks.
+const FORWARDED_STRAGGLER_READ_TIMEOUT: Duration = Duration::from_secs(26);
 
 /// How long a background transfer, such as a chunk of a stored file, may take. The coordinator may
 /// have to read a large file first, to verify it.
@@ -121,7 +122,8 @@ impl PeerError {
 pub(crate) struct Peers {
     tls: Arc<ClientTls>,
     env: Arc<dyn Env>,
-    /// The runtime that drives all connections, even those that a call of an agent has opened.
+    /// The runtime that drives all connections. That includes those that are opened on the agent
+    /// runtime (see `crate::overload`), while an agent's call is served.
     runtime: Handle,
     connections: Connections,
     incarnation: Incarnation,
@@ -387,7 +389,7 @@ impl Peers {
         self.await_call(to, PUT_BUNDLE_TIMEOUT, call).await.map(drop)
     }
 
-    /// Reads a chunk of an output copy from a coordinator.
+    /// Reads a chunk of an output copy from a coordinator, for a client that is waiting.
     pub(crate) async fn read_output(
         &self,
         to: MemberId,
@@ -399,7 +401,8 @@ impl Peers {
         self.await_call(to, self.timeouts.leader_request(), call).await
     }
 
-    /// Like [`Peers::read_output`], for a transfer that no client waits for.
+    /// Like [`Peers::read_output`], but with the longer timeout of a background transfer. Depending
+    /// on the request, the same RPC also reads job code, or lists evacuated copies.
     pub(crate) async fn pull_output(
         &self,
         to: MemberId,
@@ -449,7 +452,7 @@ impl Peers {
         let mut client = self.client(to, address, Purpose::BulkTransfers)?;
         let call_timeout = match request.read {
             Some(yard_proto::internal::forward_read_request::Read::Straggler(_)) => {
-                FORWARDED_MEASUREMENT_TIMEOUT
+                FORWARDED_STRAGGLER_READ_TIMEOUT
             }
             _ => FORWARDED_READ_TIMEOUT,
         };
@@ -520,7 +523,8 @@ impl Peers {
     }
 
     /// Asks the leader to relay `call`, which makes the node's agent open a data stream to this
-    /// coordinator. The reply says whether the leader has sent `call` on the node's control stream.
+    /// coordinator. The reply says whether the leader has queued `call` on the node's control
+    /// stream.
     pub(crate) async fn relay_data_call(
         &self,
         to: MemberId,
@@ -541,7 +545,8 @@ impl Peers {
     }
 }
 
-/// Holds the coordinator that reported this one as removed, if any. Clones share the value.
+/// Signals that this coordinator was removed from the cluster. It holds the id of the peer that
+/// reported the removal, if any. Clones share the value.
 #[derive(Clone, Default)]
 struct RemovalSignal(watch::Sender<Option<MemberId>>);
 

@@ -23,8 +23,8 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node may take to answer a probe with stacks, in addition to the sampling itself.
 const STACKS_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Probes the nodes of an attempt, and folds each answer as it arrives. The observation is empty if
-/// the attempt is over.
+/// Probes the nodes of an attempt, and adds each answer to one observation as it arrives. The
+/// observation is empty if the attempt is over.
 pub(crate) async fn observe_attempt(
     coordinator: &Arc<LocalCoordinator>,
     state: &State,
@@ -36,14 +36,14 @@ pub(crate) async fn observe_attempt(
     observation
 }
 
-/// Probes the nodes of an attempt for a caller that is waiting. The nodes that have not answered
-/// within `limit` are reported as such.
+/// Probes the nodes of an attempt, and passes each answer to `consume`. For each node that has not
+/// answered within `time_limit`, `consume` receives an error instead.
 pub(crate) async fn for_each_answer_within(
     coordinator: &Arc<LocalCoordinator>,
     state: &State,
     id: AllocationId,
     request: ProbeRequest,
-    limit: Duration,
+    time_limit: Duration,
     mut consume: impl FnMut(NodeProbe),
 ) {
     let assignments = state.allocations.get(id).into_iter().flat_map(|found| &found.assignments);
@@ -53,7 +53,7 @@ pub(crate) async fn for_each_answer_within(
         pending_nodes.remove(&answer.node);
         consume(answer);
     });
-    if timeout(limit, answers).await.is_err() {
+    if timeout(time_limit, answers).await.is_err() {
         for node in pending_nodes {
             consume(NodeProbe { node, probe: Err("the node does not answer".into()) });
         }
@@ -85,7 +85,7 @@ async fn for_each_answer(
             };
             if let Ok(probe) = &mut probe
                 && request.sample_count > 0
-                // A node of such a job has ranks only while a step runs there.
+                // In a job with steps, a node has ranks only while a step runs there.
                 && !job.compiled.has_steps()
             {
                 add_missing_ranks(probe, location.first_rank, location.rank_count);
@@ -131,8 +131,10 @@ async fn probe_node(
     timeout(reply_timeout, exchange).await.map_err(|_| "the node does not answer".to_string())?
 }
 
-/// Lists the ranks that the node should run and has not reported: as exited, or without stacks if
-/// the answer may be incomplete. It lists none if a launcher numbers the ranks in its own way.
+/// Adds to `probe` the ranks that the node should run but has not reported. Such a rank gets no
+/// process, which means that it has exited. If the probe has problems and so may be incomplete, the
+/// rank gets one process without stacks instead. Adds nothing if a reported rank is outside the
+/// expected range, because a launcher then numbers the ranks in its own way.
 fn add_missing_ranks(probe: &mut Probe, first_rank: u32, rank_count: u32) {
     let expected_ranks = first_rank..first_rank.saturating_add(rank_count);
     if probe.ranks.iter().any(|stacks| !expected_ranks.contains(&stacks.rank)) {

@@ -101,7 +101,8 @@ fn refuse_symlink(path: &Path) -> Result<(), ResetError> {
 /// deletes the sealing keys in `keys_dir`, because they could decrypt the secrets of any backup.
 ///
 /// # Errors
-/// If the coordinator is running, or a file cannot be removed.
+/// Those of [`inspect_data_dir`]. Also if `keys_dir` is a symlink, the coordinator is running, or a
+/// file cannot be removed.
 pub fn reset(data_dir: &Path, keys_dir: &Path) -> Result<DataDirSummary, ResetError> {
     let data_dir = &without_trailing_slash(data_dir);
     let keys_dir = &without_trailing_slash(keys_dir);
@@ -114,8 +115,8 @@ pub fn reset(data_dir: &Path, keys_dir: &Path) -> Result<DataDirSummary, ResetEr
         None
     };
     // Delete the sealing keys first, so that the secrets in any files that a crash leaves behind
-    // cannot be decrypted. Then delete the certificates, so that no coordinator can start from
-    // those files.
+    // cannot be decrypted. Then delete the CA keys and the certificate, so that no coordinator can
+    // start from those files.
     remove_keys(keys_dir).map_err(|error| ResetError::Remove(keys_dir.clone(), error))?;
     for subdirectory in [ca_dir, identity_dir] {
         remove_dir_if_exists(&subdirectory)?;

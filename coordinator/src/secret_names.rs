@@ -6,7 +6,8 @@ use yard_common::spec::JobSpec;
 use yard_core::launch;
 use yard_core::state::State;
 
-/// The secrets that a job names, and those of its volumes and its image.
+/// The names of the secrets that a job declares, of those of its volumes, and of the one with its
+/// image's registry credentials.
 pub(crate) fn job_secret_names(
     state: &State,
     workspace: WorkspaceId,

@@ -1,5 +1,6 @@
-//! Caches which rank slows a gang down. A measurement pauses the job's processes many times, so its
-//! result is reused for `STRAGGLER_CACHE_MS`.
+//! Caches the measurements that find a gang's *straggler*, the rank that slows it down. A
+//! measurement pauses the job's processes many times, so its result is reused for
+//! `STRAGGLER_CACHE_MS`.
 
 use crate::limits::{CACHED_STRAGGLERS_MAX, STRAGGLER_CACHE_MS};
 use std::collections::BTreeMap;
@@ -13,7 +14,7 @@ use yard_watchdog::straggler::Straggler;
 pub(crate) struct StragglerCache(Mutex<BTreeMap<(AllocationId, TaskIndex), CacheEntry>>);
 
 struct CacheEntry {
-    /// In cluster time.
+    /// When the measurement was first requested, in cluster time.
     started_at_ms: u64,
     measurement: Arc<OnceCell<Measurement>>,
 }
@@ -24,13 +25,13 @@ pub(crate) struct Measurement {
     pub(crate) straggler: Option<Straggler>,
     /// Why the ranks could not be compared; empty if they were.
     pub(crate) problem: String,
-    /// The job's CPU use on the straggler's node, for people.
+    /// A description of the job's CPU use on the straggler's node, which is shown to the user.
     pub(crate) cpu_use: Option<String>,
     pub(crate) at_wall_ms: u64,
 }
 
 impl StragglerCache {
-    fn lock_fresh(
+    fn lock_and_remove_expired(
         &self,
         now_ms: u64,
     ) -> MutexGuard<'_, BTreeMap<(AllocationId, TaskIndex), CacheEntry>> {
@@ -41,16 +42,17 @@ impl StragglerCache {
 
     /// An attempt's measurement, if it has finished and has not expired.
     pub(crate) fn get(&self, key: (AllocationId, TaskIndex), now_ms: u64) -> Option<Measurement> {
-        self.lock_fresh(now_ms).get(&key)?.measurement.get().cloned()
+        self.lock_and_remove_expired(now_ms).get(&key)?.measurement.get().cloned()
     }
 
-    /// The cell for an attempt's measurement; `None` if the cache is full.
+    /// The cell for an attempt's measurement, which is created empty if there is none. Returns
+    /// `None` if that would exceed the cache's limit.
     pub(crate) fn cell(
         &self,
         key: (AllocationId, TaskIndex),
         now_ms: u64,
     ) -> Option<Arc<OnceCell<Measurement>>> {
-        let mut entries = self.lock_fresh(now_ms);
+        let mut entries = self.lock_and_remove_expired(now_ms);
         if entries.len() >= CACHED_STRAGGLERS_MAX && !entries.contains_key(&key) {
             return None;
         }

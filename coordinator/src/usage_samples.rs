@@ -62,7 +62,7 @@ pub(crate) async fn fetch_gpu_utilization(
     });
     let answers: Vec<_> = answers.buffer_unordered(CONCURRENT_REQUESTS_MAX).collect().await;
     let mut percents_by_allocation: BTreeMap<u64, Vec<u32>> = BTreeMap::new();
-    for sample in answers.into_iter().flatten().flatten() {
+    for sample in answers.into_iter().filter_map(Result::ok).flatten() {
         if let Some((reference, percent)) = sample.assignment.zip(sample.gpu_busy_percent) {
             percents_by_allocation.entry(reference.allocation_id).or_default().push(percent);
         }

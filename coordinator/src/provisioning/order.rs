@@ -25,7 +25,7 @@ pub(crate) enum OrderError {
 /// coordinators and backups have. So every leader derives the same token, and the log holds no
 /// secret.
 pub(crate) fn join_token(authority: &Authority, machine_name: &str) -> Token {
-    // The HMAC inputs of tokens that users request begin with a digit, so none can equal this one.
+    // This HMAC input cannot equal that of a token that a user requests, which begins with a digit.
     authority.derive_token(TokenKind::Join, format!("machine.{machine_name}").as_bytes())
 }
 

@@ -63,7 +63,8 @@ pub(super) const BUCKET_PROBLEM_KEY: &str = "bucket";
 pub(super) struct Inventory {
     pub(super) entries: Vec<InventoryEntry>,
     /// The errors of the coordinator's last repair pass, keyed by the name of the item kind that
-    /// failed. Also has the problems of its history database.
+    /// failed. Also has the problems of its history database ([`HISTORY_PROBLEM_PREFIX`]) and its
+    /// problem with the bucket ([`BUCKET_PROBLEM_KEY`]).
     pub(super) problems: BTreeMap<String, String>,
     /// Whether the coordinator's software is old, so that [`legacy`] had to assemble the inventory,
     /// which is then incomplete.
@@ -231,7 +232,8 @@ async fn build_pages(
     Ok(run_blocking(&*coordinator.env, paginate).await?)
 }
 
-/// Waits briefly until this coordinator has applied `index`, the position of the caller's state.
+/// Waits briefly until this coordinator has applied `index`, the log index of the requesting
+/// coordinator's state.
 pub(super) async fn wait_for_applied_index(
     coordinator: &LocalCoordinator,
     index: LogIndex,

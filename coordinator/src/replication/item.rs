@@ -106,7 +106,7 @@ impl Item {
 pub(crate) struct ItemUsage {
     /// The user whose quota the item counts toward. Keys and attempt records have none.
     pub(crate) owner: Option<PrincipalId>,
-    /// The jobs that the item belongs to, in id order.
+    /// The jobs that the item belongs to, in id order. A key has none, and only code has several.
     pub(crate) jobs: Vec<JobId>,
     /// For a key, the secrets that it decrypts, as `workspace/name`.
     pub(crate) secrets: Vec<String>,

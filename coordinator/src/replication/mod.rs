@@ -1,10 +1,11 @@
 //! Replicates everything that coordinators store outside the Raft log (docs/adr/0065).
 //!
-//! An *item* is a sealing key, an attempt record, a code bundle, an output copy or a log replica. A
-//! coordinator's *inventory* lists its items. A *survey* compares the items that the state needs
-//! with the inventories of all coordinators. The *replication plan* assigns each missing copy to a
-//! coordinator, which *pulls* it in a *repair*, one pass over its assigned items. These terms are
-//! unrelated to the scheduler's plans and to the repair of a gang.
+//! An *item* is a sealing key, an attempt record, a code bundle, an output copy or a log replica.
+//! The parts of managed checkpoints are stored as output copies. A coordinator's *inventory* lists
+//! its items. A *survey* compares the items that the state needs with the inventories of all
+//! coordinators. The *replication plan* assigns each missing copy to a coordinator, which *pulls*
+//! it in a *repair*, one pass over its assigned items. These terms are unrelated to the scheduler's
+//! plans and to the repair of a gang.
 //!
 //! | module | purpose |
 //! |---|---|
@@ -114,7 +115,7 @@ pub(crate) struct Replication {
     /// Serializes the pushes of one user's code bundles to one coordinator.
     push_locks: quorum::PushLocks,
     status_cache: report::StatusCache,
-    /// The removal of a coordinator that this leader is preparing, if any.
+    /// On the leader: the drain that prepares the removal of a coordinator, if one is in progress.
     pub(crate) removal: tokio::sync::Mutex<removal::DrainSlot>,
 }
 

@@ -1,7 +1,7 @@
 //! Decides which copies to add, and which items are at risk. The input is a *survey*: a list of the
-//! stored items with the coordinators that have each, and a [`CoordinatorStatus`]
-//! for each coordinator. Every coordinator computes the same replication plan from the same survey,
-//! so they need no further agreement. An item is *required* if jobs cannot start without it.
+//! stored items with the coordinators that have each, and a [`CoordinatorStatus`] for each
+//! coordinator. All coordinators compute the same replication plan from the same survey, so they
+//! need no further agreement. An item is *required* if jobs cannot start without it.
 
 use super::item::{ItemKind, target_copy_count};
 use super::survey::{CoordinatorStatus, InventoryStatus, StatusByCoordinator, SurveyedItem};
@@ -31,8 +31,8 @@ pub(super) enum ReplicationHealth {
 ///   too old to list the item (`Legacy`), probably has a copy, so it counts as having one. That
 ///   does not apply while a coordinator is being removed. A `Legacy` candidate becomes a target
 ///   only for a required item.
-/// - A candidate whose last repair failed becomes a target, but may fail again. So the next
-///   candidate becomes a target too.
+/// - A candidate whose last repair failed for this kind of item becomes a target, but may fail
+///   again. So the next candidate becomes a target too.
 pub(super) fn pull_targets(
     surveyed: &SurveyedItem,
     statuses: &StatusByCoordinator,

@@ -131,9 +131,9 @@ async fn pull_code(
         missing_contents.push(contents[position as usize]);
         missing_ranges.push(ranges[position as usize].clone());
     }
+    let output_label = None;
     let upload = match last_used_wall_ms {
         Some(last_used_wall_ms) => {
-            let output_label = None;
             let retention = None;
             bundles
                 .begin_replica(
@@ -146,7 +146,7 @@ async fn pull_code(
                 )
                 .await?
         }
-        None => bundles.begin_upload(owner, manifest_bytes, missing_contents, None).await?,
+        None => bundles.begin_upload(owner, manifest_bytes, missing_contents, output_label).await?,
     };
     archive.copy_ranges(missing_ranges, upload).await
 }
@@ -193,7 +193,8 @@ async fn pull_output(
     archive.copy_ranges(ranges, upload).await
 }
 
-/// Extends the local replica of a log stream up to the end offset that the survey found.
+/// Extends the local replica of a log stream up to the end offset that the survey found. Also
+/// records the stream's final size, if the source knows it.
 async fn pull_log(
     local: &LocalCoordinator,
     from: MemberId,
@@ -202,7 +203,8 @@ async fn pull_log(
 ) -> Result<(), ReplicationError> {
     let local_extent = LogExtent::from_version(local_version);
     let target_extent = LogExtent::from_version(surveyed.version);
-    // A replica has a head and a tail. Complete the head first; otherwise, continue at the end.
+    // A replica has a head and a tail. If the local head is incomplete, continue it. Otherwise
+    // continue at the end of the tail.
     let mut offset = if local_extent.head_len < target_extent.head_len {
         local_extent.head_len
     } else {
@@ -226,8 +228,8 @@ async fn pull_log(
 }
 
 /// Pulls an attempt record by merging all records of the source, including those that are too old
-/// for the survey. Each source is merged only once per repair: a merge skips the records of removed
-/// jobs, so they stay missing, and each of them would cause another merge.
+/// for the survey. Each source is merged only once per repair. A merge skips the records of removed
+/// jobs, so without that limit, each such record would stay missing and cause another merge.
 async fn pull_attempt(
     local: &LocalCoordinator,
     from: MemberId,

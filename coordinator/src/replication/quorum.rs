@@ -100,7 +100,7 @@ pub(crate) async fn replicate_key(
 }
 
 /// Pushes an item to all other coordinators, and returns as soon as a majority of the voters has
-/// it.
+/// it. For code that this coordinator lacks, the pushes only find out which coordinators have it.
 async fn push_to_all(
     coordinator: &Arc<LocalCoordinator>,
     item: &Item,
@@ -174,9 +174,9 @@ pub(super) async fn has_complete_code(
     Ok(response.map_err(|error| ReplicationError::Peer(id, error))?.has_all_files)
 }
 
-/// A request for the contents (the data of files) that a coordinator lacks, as positions among
-/// those that `file_list` names. With an empty list, the response only says whether the coordinator
-/// has the whole tree.
+/// Builds a query for the file contents that a coordinator lacks. The response identifies them by
+/// their positions among the distinct contents in `file_list`. If `file_list` is empty, the
+/// response only says whether the coordinator has the whole tree.
 fn missing_files_request((owner, manifest_hash): TreeId, file_list: Bytes) -> MissingCodeRequest {
     MissingCodeRequest {
         owner_id: owner.0,

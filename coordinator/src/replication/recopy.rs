@@ -21,7 +21,8 @@ use yard_common::id::NodeId;
 use yard_common::state::NodeState;
 use yard_core::state::State;
 
-/// Requests copies after a start, after damage, and periodically. Never returns.
+/// Requests lost copies when the coordinator starts, when a damaged output copy is found, and
+/// periodically. Never returns.
 pub(super) async fn run(coordinator: &Arc<LocalCoordinator>) {
     let mut nodes_unqueried_since_restore = nodes_to_query_after_restore(coordinator);
     let mut backoff = RETRY_BACKOFF;
@@ -106,7 +107,7 @@ async fn request_copies(
         };
         if !resent_item_indexes.is_empty() {
             let item_count = resent_item_indexes.len();
-            tracing::info!(%node, items = item_count,  "requested lost copies from a node");
+            tracing::info!(%node, items = item_count, "requested lost copies from a node");
         }
         if needs_restore_query {
             nodes_unqueried_since_restore.remove(&node);

@@ -27,16 +27,17 @@ use yard_proto::internal::RepairRequest;
 /// The maximum number of rounds in one drain. In each round, all staying coordinators pull their
 /// missing items. In later rounds, other coordinators take over from those that failed.
 const ROUNDS_MAX: usize = 3;
-/// How long a poll waits for the drain to finish before it reports the remaining copies.
+/// How long a poll waits for the drain to finish before it reports the remaining copies. Also the
+/// shortest pause between two counts of those copies.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a drain's outcome stays valid, and how long a drain that no client polls still blocks
 /// other removals.
 const STALE_AFTER: Duration = Duration::from_secs(5);
-/// For how long the inventory of a leaving coordinator is requested again while that coordinator
-/// still answers heartbeats.
-const INVENTORY_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to retry the survey if the leaving coordinator answers heartbeats, but has not listed
+/// its items.
+const SURVEY_RETRY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The delay between those retries.
-const INVENTORY_RETRY_DELAY: Duration = Duration::from_millis(200);
+const SURVEY_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Holds the drain that is in progress, if any. There is at most one, since two leaving
 /// coordinators must not rely on each other's copies. The caller keeps this struct locked until the
@@ -158,13 +159,8 @@ async fn run_drain(
         );
         let lost_rows: Vec<&SurveyedItem> =
             current_survey.rows.iter().filter(|row| is_last_copy(row, &departure)).collect();
-        return Ok(build_outcome(
-            coordinator,
-            &current_survey,
-            leaving,
-            &lost_rows,
-            BTreeMap::new(),
-        ));
+        let no_problems = BTreeMap::new();
+        return Ok(build_outcome(coordinator, &current_survey, leaving, &lost_rows, no_problems));
     }
     let mut verified_coordinators = BTreeSet::new();
     let mut round = 1;
@@ -190,7 +186,8 @@ async fn run_drain(
             || (lost_rows.is_empty() && remaining_copies(&current_survey, leaving).copy_count == 0)
         {
             // An item that appeared or grew during this round does not count as lost: its node is
-            // still sending it to a second coordinator.
+            // still sending it to a second coordinator. Growth is proved only if the previous
+            // survey reached all of the item's holders.
             lost_rows.retain(|row| {
                 let previous_row = previous_survey.row(&row.item);
                 previous_row.is_some_and(|previous_row| {
@@ -210,7 +207,7 @@ async fn survey_including_leaving(
     coordinator: &Arc<LocalCoordinator>,
     leaving: MemberId,
 ) -> Result<Survey, ReplicationError> {
-    let deadline = Instant::now() + INVENTORY_TIMEOUT;
+    let deadline = Instant::now() + SURVEY_RETRY_TIMEOUT;
     loop {
         let survey = survey(coordinator).await?;
         if has_answered_survey(&survey, leaving)
@@ -219,7 +216,7 @@ async fn survey_including_leaving(
         {
             return Ok(survey);
         }
-        sleep(INVENTORY_RETRY_DELAY).await;
+        sleep(SURVEY_RETRY_DELAY).await;
     }
 }
 

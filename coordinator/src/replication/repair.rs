@@ -30,12 +30,13 @@ use yard_runtime::backoff::Backoff;
 pub(super) const REPAIR_INTERVAL_MS: u64 = 5 * 60 * 1_000;
 /// The delays after repairs that failed, or that could not reach a coordinator.
 pub(super) const RETRY_BACKOFF: Backoff = Backoff::new(1_000, REPAIR_INTERVAL_MS);
-/// How often the set of coordinators is compared with that of the last repair.
+/// How often to check whether the membership has changed since the last repair.
 const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a survey, as a multiple of the time that the survey took.
 pub(super) const SURVEY_PAUSE_FACTOR: u32 = 4;
 
-/// Repairs in the background, and applies the stores' retention, until the coordinator stops.
+/// Runs three background loops until the coordinator stops. They delete expired code and output
+/// copies, run repairs, and request lost copies from nodes.
 pub(crate) async fn run(local: Arc<LocalCoordinator>, stop: CancellationToken) {
     let background_loops = async {
         // Before the coordinator has caught up, its state may lack items that are needed.
@@ -50,8 +51,7 @@ pub(crate) async fn run(local: Arc<LocalCoordinator>, stop: CancellationToken) {
                 sleep(Duration::from_millis(REPAIR_INTERVAL_MS)).await;
             }
         };
-        let ((), (), ()) =
-            join3(retention_loop, repair_on_changes(&local), recopy::run(&local)).await;
+        let ((), (), ()) = join3(retention_loop, repair_loop(&local), recopy::run(&local)).await;
     };
     tokio::select! {
         () = stop.cancelled() => {}
@@ -59,8 +59,8 @@ pub(crate) async fn run(local: Arc<LocalCoordinator>, stop: CancellationToken) {
     }
 }
 
-/// Passes the stores the code that is still needed and the nodes that still serve their own
-/// outputs, and lets them delete their expired items.
+/// Deletes expired code and output copies. For that, the code store needs the list of code that is
+/// still in use, and the output store needs the nodes that still serve their own outputs.
 async fn apply_retention(local: &LocalCoordinator) -> Result<(), ReplicationError> {
     let (_, state) = local.raft.state();
     let find_in_use =
@@ -73,7 +73,9 @@ async fn apply_retention(local: &LocalCoordinator) -> Result<(), ReplicationErro
     Ok(local.output_copies.collect_garbage(no_needed_code).await?)
 }
 
-async fn repair_on_changes(local: &Arc<LocalCoordinator>) {
+/// Runs a repair at the start, after damage, after a change of the membership, on request, and
+/// periodically. Never returns.
+async fn repair_loop(local: &Arc<LocalCoordinator>) {
     let code_damaged = local.code_bundles.damage_signal();
     let output_damaged = local.output_copies.damage_signal();
     let log_damaged = local.log_replicas.damage_signal();
@@ -117,7 +119,8 @@ async fn repair_on_changes(local: &Arc<LocalCoordinator>) {
 /// Runs one survey and repair. Returns false if the repair failed or a coordinator was unreachable,
 /// so that it should soon be repeated.
 async fn run_background_repair(local: &Arc<LocalCoordinator>, should_wake_others: bool) -> bool {
-    if local.raft.peers().len() < 2 {
+    let is_only_coordinator = local.raft.peers().len() < 2;
+    if is_only_coordinator {
         lock(&local.replication.repair_errors).clear();
         return true;
     }
@@ -146,9 +149,10 @@ async fn run_background_repair(local: &Arc<LocalCoordinator>, should_wake_others
 
 /// Starts a repair on each other coordinator that has copies to pull.
 async fn wake_others(local: &Arc<LocalCoordinator>, survey: &Survey) {
+    let leaving = None;
     let mut target_ids = BTreeSet::new();
     for row in survey.rows.iter().filter(|row| !row.usage.is_attempt_running) {
-        target_ids.extend(pull_targets(row, &survey.status_by_coordinator, None));
+        target_ids.extend(pull_targets(row, &survey.status_by_coordinator, leaving));
     }
     target_ids.remove(&local.id);
     for id in target_ids {
@@ -317,8 +321,8 @@ async fn run_requested_repair(
 }
 
 /// Verifies the local copies of the items that a leaving coordinator also has, because they may
-/// become the only ones. If it is unreachable, verifies all local copies. Damaged copies then count
-/// as missing. Returns whether all were intact.
+/// become the only ones. If the leaving coordinator is unreachable, verifies all local copies. A
+/// copy that is found damaged counts as missing from then on. Returns whether all were intact.
 async fn verify_shared_copies(
     local: &LocalCoordinator,
     survey: &Survey,

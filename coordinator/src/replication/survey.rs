@@ -217,10 +217,11 @@ pub(super) async fn survey_with_timeout(
             now_wall_ms,
         );
         // Stores evict old attempt records and logs. Replicating more than a store can hold would
-        // never finish, so leave those out. For attempt records, use half of the limit: a full
-        // journal starts to evict the records of jobs that save no files as soon as they fill more
-        // than half of it.
-        remove_excess_rows(&mut rows, ItemKind::Attempt, ATTEMPT_RECORDS_MAX / 2, u64::MAX);
+        // never finish, so leave out the excess. For attempt records, use half of the limit: if the
+        // records of jobs that save no files take more than half of a full journal, the journal
+        // evicts them first.
+        let no_byte_limit = u64::MAX;
+        remove_excess_rows(&mut rows, ItemKind::Attempt, ATTEMPT_RECORDS_MAX / 2, no_byte_limit);
         let excess_logs = remove_excess_rows(
             &mut rows,
             ItemKind::Log,
@@ -242,8 +243,9 @@ pub(super) async fn survey_with_timeout(
 type EntriesByCoordinator = BTreeMap<MemberId, Arc<Vec<InventoryEntry>>>;
 
 impl SurveyCache {
-    /// Records the results of a survey. Returns the status and the entries of each coordinator. An
-    /// unreachable one gets its last known entries with [`Scope::All`], and otherwise none.
+    /// Records the results of a survey. Returns the status and the entries of each coordinator. For
+    /// an unreachable coordinator, the entries are the last known ones if `scope` is
+    /// [`Scope::All`], and are absent otherwise.
     fn update(
         &mut self,
         inventories: BTreeMap<MemberId, Result<Inventory, ReplicationError>>,

@@ -92,6 +92,7 @@ pub(super) async fn find_candidates(
 ) -> Result<BTreeMap<NodeId, Vec<UncopiedData>>, ReplicationError> {
     let mut copies = CopyInventory::default();
     for row in survey.rows.iter().chain(&survey.excess_logs) {
+        // An output has a row only if it has a copy. So without holders, that copy is damaged.
         let is_damaged = row.holders.is_empty() && row.unreachable_holders.is_empty();
         match &row.item {
             Item::Output(label) if is_damaged => copies.damaged.insert(label.clone()),
@@ -113,8 +114,8 @@ pub(super) async fn find_candidates(
     run_blocking(&*coordinator.env, scan_history).await
 }
 
-/// Returns the jobs of those `items` that the node has. If it does not respond, `fallback_filter`
-/// selects the items instead.
+/// Asks the node which of `items` it has, and returns the jobs of those items. If the node does not
+/// respond, `fallback_filter` selects the items instead.
 async fn confirm_with_node(
     coordinator: &LocalCoordinator,
     node: NodeId,
@@ -166,14 +167,9 @@ pub(super) async fn query_node(
             copy_again: should_copy_again,
         };
         let call = async {
-            let result = call_agent(
-                coordinator,
-                node,
-                None,
-                coordinator_data_message::Payload::FindUncopied(request),
-            )
-            .await;
-            let mut response = result.ok()?;
+            let charged_user = None;
+            let payload = coordinator_data_message::Payload::FindUncopied(request);
+            let mut response = call_agent(coordinator, node, charged_user, payload).await.ok()?;
             response.next().await.ok()?
         };
         let Ok(Some(agent_data_message::Payload::Uncopied(response))) =

@@ -6,8 +6,8 @@
 //! - The new incarnation is the Unix time of the restore in seconds, and is higher than the
 //!   backup's incarnation. So no other restore has the same one.
 //! - Log indexes and the ids of leases, allocations and coordinators start from a value that is
-//!   derived from the incarnation. So no number is issued again that was issued after the backup,
-//!   or by an earlier restore of the same backup.
+//!   derived from the incarnation. So the new cluster reuses no number that the old one issued
+//!   after the backup, or that an earlier restore of the same backup issued.
 //! - The restore changes the state with a single command.
 
 mod stored;

@@ -95,9 +95,10 @@ pub(super) async fn restore_stored_data(
         *id < state.allocations.next_id() && state.jobs.contains(record.job)
     });
     let mut report = Report::new(Some(state), &source_read_result, &receiver.outcomes);
-    read_errors
-        .iter()
-        .for_each(|message| report.missing.add(DataKind::AttemptHistory, message, []));
+    for message in &read_errors {
+        let no_known_jobs = [];
+        report.missing.add(DataKind::AttemptHistory, message, no_known_jobs);
+    }
     if let Err(error) =
         AttemptJournal::create(dir.attempts.clone(), Arc::clone(env), &attempt_records)
     {

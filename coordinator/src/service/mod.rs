@@ -115,10 +115,11 @@ impl Options {
         }
     }
 
-    /// Replaces the data directory. A `keys_dir` that was the default for the old data directory
-    /// becomes the default for the new one. The exception is an existing data directory whose
-    /// default key directory is missing, while the old `keys_dir` exists: clusters from before
-    /// feature level 6 have their keys there.
+    /// Replaces the data directory. If `keys_dir` was the default for the old data directory, it is
+    /// replaced by the default for the new one.
+    ///
+    /// Clusters from before feature level 6 have their keys in the old `keys_dir`. So it is kept if
+    /// it exists, and the new data directory exists without its default key directory.
     #[must_use]
     pub fn with_data_dir(self, data_dir: PathBuf) -> Options {
         let is_default = self.keys_dir == sealing_keys::default_keys_dir(&self.data_dir);
@@ -326,7 +327,8 @@ fn load_credentials(dir: &DataDir, env: &dyn Env) -> Result<Credentials, ServeEr
     Ok(Credentials { identity, authority })
 }
 
-/// Loads the saved address changes into `peers`. Returns the attempt journal and its history.
+/// Loads the coordinators' saved address changes into `peers`. Opens the attempt journal, and
+/// returns it with the attempt history that was loaded from it.
 fn load_attempts_and_addresses(
     dir: &DataDir,
     env: &Arc<dyn Env>,
@@ -642,8 +644,8 @@ async fn transfer_leadership_before_stop(coordinator: &LocalCoordinator) {
     let _ = timeout(coordinator.timeouts.leadership_transfer(), takeover).await;
 }
 
-/// Stops this coordinator when another one reports that this one was removed from the cluster. This
-/// one's state does not show the removal, so it would otherwise start elections forever.
+/// Stops this coordinator when a peer reports that it was removed from the cluster. The local state
+/// does not show the removal, so this coordinator would otherwise start elections forever.
 async fn stop_when_removed(coordinator: Arc<LocalCoordinator>, stop: CancellationToken) {
     tokio::select! {
         () = stop.cancelled() => return,

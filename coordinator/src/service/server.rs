@@ -26,8 +26,8 @@ use yard_runtime::tls::{AcceptedConnection, Incoming};
 
 /// Both the interval and the timeout of HTTP/2 pings on idle connections.
 const KEEPALIVE_PERIOD: Duration = Duration::from_secs(10);
-/// Replaces `KEEPALIVE_PERIOD` on the agent runtime. An answer may wait in its queue, and
-/// heartbeats make pings unnecessary.
+/// Replaces `KEEPALIVE_PERIOD` on the agent runtime. It is longer because the answer to a ping may
+/// wait in that runtime's queue, and because the agents' heartbeats make pings unnecessary.
 const AGENT_KEEPALIVE_PERIOD: Duration = Duration::from_secs(60);
 /// The most connections that wait for the agents' server to take them. Further ones are closed, and
 /// their agents try again.
@@ -148,7 +148,8 @@ async fn report_health(
         caught_up_rx.borrow_and_update();
         let status =
             if coordinator.is_ready() { ServingStatus::Serving } else { ServingStatus::NotServing };
-        reporter.set_service_status("", status).await;
+        let whole_server = "";
+        reporter.set_service_status(whole_server, status).await;
         tokio::select! {
             () = stop.cancelled() => return,
             change_result = leadership.changed() => {

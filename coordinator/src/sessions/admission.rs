@@ -1,5 +1,5 @@
-//! Makes a new control stream wait for its turn. After an election, all agents open theirs within
-//! seconds.
+//! Limits the rate at which the leader starts to serve new control streams, because after an
+//! election, all agents open their streams within seconds.
 
 use super::ResponseStream;
 use super::control::{granted_lease_ms, pong_message};
@@ -12,14 +12,15 @@ use yard_common::heartbeat;
 use yard_common::id::NodeId;
 use yard_proto::internal::CoordinatorMessage;
 
-/// The stream that `serve` returns, once the rate limit admits it. Until then, the agent receives a
-/// `Pong` per heartbeat interval, so that it does not time out and lose its place.
+/// Calls `serve` once the rate limit admits the control stream, and continues with the messages of
+/// the stream that it returns. Until then, the agent receives one `Pong` per heartbeat interval, so
+/// that it does not time out and lose its place in the queue.
 pub(crate) fn serve_when_admitted(
     coordinator: Arc<LocalCoordinator>,
     node: NodeId,
     serve: impl FnOnce() -> ResponseStream<CoordinatorMessage> + Send + 'static,
 ) -> ResponseStream<CoordinatorMessage> {
-    // A follower only names the leader, which is cheap.
+    // A follower needs no rate limit, because it only replies with the leader's address.
     if !coordinator.is_leader() || coordinator.overload.admission.control_streams.try_admit() {
         return serve();
     }

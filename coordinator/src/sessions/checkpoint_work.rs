@@ -15,7 +15,8 @@ impl SentCheckpointWork {
     /// not support managed checkpoints.
     pub(super) fn next_work_to_send(&mut self, state: &State, id: NodeId) -> Option<&NodeWork> {
         let node = state.nodes.get(id)?;
-        let is_current = self.0.as_ref().is_some_and(|(sent, _)| *sent == node.generation);
+        let is_current =
+            self.0.as_ref().is_some_and(|(generation, _)| *generation == node.generation);
         if is_current || !node.inventory.has_capability(capability::MANAGED_CHECKPOINTS) {
             return None;
         }

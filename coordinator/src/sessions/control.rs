@@ -197,7 +197,8 @@ struct ControlStream {
     inventory_proposal: Option<BoxFuture<'static, InventoryProposalResult>>,
     /// The highest fence of a desired set that was sent, or that the agent has reported.
     highest_fence: Fence,
-    /// The assignments of the last desired set, whose details were sent on this stream.
+    /// The assignments of the last desired set that this stream sent. The agent already has their
+    /// details.
     sent_assignments: BTreeSet<AssignmentId>,
     sent_membership: Option<MembershipId>,
     /// The pool setup that the agent has, as far as this stream knows.
@@ -315,8 +316,9 @@ impl ControlStream {
         self.send_queue.push_back(wrap_message(payload));
     }
 
-    /// Marks the stream as confirmed, and proposes the inventory of its first hello. If that has a
-    /// new boot id, commits the reboot before any later report is processed.
+    /// Marks the stream as confirmed, and proposes the inventory of its first hello. If the
+    /// inventory has a new boot id, waits until it is committed, so that the reboot is applied
+    /// before any later report.
     async fn confirm(&mut self) -> Result<(), CloseReason> {
         self.is_confirmed = true;
         let (_, state) = self.coordinator.raft.state();
@@ -559,15 +561,14 @@ impl ControlStream {
         let has_changed = agent_setup_id != pool_setup_id
             || path_checks != self.sent_path_checks
             || default_image != self.sent_default_image;
+        let supports_images = self.sent_preload_images.is_some();
         // An agent with image support may still be checking an image from its previous stream.
-        let needs_initial_message = pool_setup_id.has_setup()
-            || !path_checks.is_empty()
-            || self.sent_preload_images.is_some();
-        // This message also carries the feature level. The agent needs a raised level, because only
-        // from a certain level on may it report expired registry credentials.
-        let has_level_risen =
-            self.sent_preload_images.is_some() && self.inventory_level < state.feature_level;
-        if has_changed || has_level_risen || is_new_stream && needs_initial_message {
+        let needs_initial_message =
+            pool_setup_id.has_setup() || !path_checks.is_empty() || supports_images;
+        // The message also carries the feature level. The agent must learn when that rises, because
+        // it may report expired registry credentials only from a certain level on.
+        let has_level_risen = supports_images && self.inventory_level < state.feature_level;
+        if has_changed || has_level_risen || (is_new_stream && needs_initial_message) {
             self.sent_default_image = default_image.into();
             let encoded_path_checks =
                 path_checks.to_payload().map_err(|error| error.to_string())?;
@@ -675,7 +676,8 @@ impl ControlStream {
         }
     }
 
-    /// Sends the evacuation request of a managed machine, if it has changed.
+    /// Sends the node's evacuation request, if it has changed. For a node that is not a managed
+    /// machine, the request only says whether the cluster has a bucket.
     fn send_evacuation(&mut self, state: &State) {
         let has_bucket = self.coordinator.output_copies.bucket().is_ok()
             && self.agent_has_capability(capability::MANAGED_CHECKPOINTS);

@@ -1,4 +1,5 @@
-//! Builds the evacuation requests that the leader sends to managed machines (docs/adr/0064).
+//! Builds the evacuation requests that the leader sends to managed machines (docs/adr/0064). Other
+//! nodes receive the same message, but only to learn whether the cluster has a bucket.
 
 use crate::limits::NEEDED_CHECKPOINTS_MAX;
 use std::time::Duration;
@@ -27,7 +28,8 @@ impl SentEvacuation {
         has_bucket: bool,
     ) -> Option<Evacuate> {
         let node = state.nodes.get(node_id)?;
-        // The version that has added managed checkpoints has also added uploads to a bucket.
+        // Uploads to a bucket were added in the same version as managed checkpoints, so this
+        // capability stands for both.
         let has_bucket = has_bucket
             && state.feature_level >= feature::MANAGED_STORAGE
             && node.inventory.has_capability(capability::MANAGED_CHECKPOINTS);

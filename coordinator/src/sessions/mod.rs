@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn all_streams_end_with_the_leadership() {
+    fn losing_leadership_closes_all_streams() {
         let sessions = Sessions::default();
         sessions.start_accepting(LEADER);
         let stream = sessions.register(NODE).unwrap();

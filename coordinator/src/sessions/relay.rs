@@ -116,7 +116,8 @@ pub(crate) async fn relay_connection(
     let agent_side = Tunnel::new(inbound.map(|result| result.map(|chunk| chunk.data)), outbound_tx);
     let stop = local_coordinator.stop.clone();
     let (_, state) = local_coordinator.raft.state();
-    // A relayed connection carries a control stream or lease renewals.
+    // A relayed connection carries a control stream or lease renewals. Both have regular traffic,
+    // so the idle timeout of control streams applies.
     let idle_timeout = control::idle_timeout(state.nodes.len());
     let mut copy_tasks = JoinSet::new();
     // Copy in a separate Tokio task, so that data from the agent keeps flowing even while the

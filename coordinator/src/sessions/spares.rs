@@ -8,7 +8,7 @@ use yard_core::feature;
 use yard_core::state::State;
 use yard_proto::internal::SpareAssignments;
 
-/// The allocations of the last list that one control stream has sent.
+/// The allocations in the last [`SpareAssignments`] list that one control stream has sent.
 #[derive(Default)]
 pub(super) struct SentSpareAssignments(Option<Vec<AllocationId>>);
 
@@ -30,7 +30,7 @@ impl SentSpareAssignments {
     }
 }
 
-/// The allocations whose data a node prefetches as their spare.
+/// The allocations for which a node is a spare, and whose data it can prefetch now.
 fn allocations_to_prefetch(state: &State, node: NodeId) -> Vec<AllocationId> {
     // Older coordinators refuse to send code and secrets to a spare.
     if state.feature_level < feature::MANAGED_STORAGE {

@@ -141,8 +141,8 @@ impl Tickets {
     }
 }
 
-/// Sends a request to a node's agent, and waits until it opens the data stream. `user` is `None`
-/// for the cluster's own requests.
+/// Sends a request to a node's agent, and waits until the agent opens the data stream. The request
+/// counts toward the limit of `user`, which is `None` for the cluster's own requests.
 pub(crate) async fn call_agent(
     coordinator: &LocalCoordinator,
     node: NodeId,

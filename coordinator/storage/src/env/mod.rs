@@ -3,7 +3,8 @@
 //!
 //! **Invariant:** the rest of the coordinator gets these only from an [`Env`]. A whole cluster can
 //! therefore run in one thread, with a clock that the test advances and disks that lose unflushed
-//! writes. [`SystemEnv`] is the real implementation, and [`TestEnv`] the one for tests.
+//! writes. ARCHITECTURE.md lists the exceptions, such as the files that SQLite opens itself.
+//! [`SystemEnv`] is the real implementation, and [`TestEnv`] the one for tests.
 
 mod disk;
 mod memory;

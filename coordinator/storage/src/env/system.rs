@@ -22,7 +22,7 @@ pub struct SystemEnv;
 #[derive(Debug)]
 pub struct ExtraRuntime {
     handle: Handle,
-    /// `None` only while it is dropped.
+    /// `None` only during `drop`, which must take ownership of the runtime to shut it down.
     runtime: Option<Runtime>,
 }
 
