@@ -84,10 +84,8 @@ impl StorageError {
         let is_out_of_space = |source: &io::Error| {
             matches!(source.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
         };
-        matches!(
-        self,
-        StorageError::Io { operation: "create" | "write", source, .. } if is_out_of_space(source)
-        )
+        let StorageError::Io { operation, source, .. } = self else { return false };
+        matches!(*operation, "create" | "write") && is_out_of_space(source)
     }
 
     /// The error code, which names a page in `docs/errors`.

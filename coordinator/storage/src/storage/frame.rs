@@ -15,9 +15,9 @@
 //! invalid frame that is followed by a valid one. Damaged data has been acknowledged, so it must
 //! never be dropped.
 //!
-//! It can happen that a frame has just one byte in its first or last sector: the first byte of the
-//! magic, or the end mark. Losing such a sector loses no data: the checksums still match, and the
-//! frame counts as complete.
+//! A frame's first sector may hold only bytes of its magic, and its last sector only its end mark.
+//! Losing such a sector loses no data. So zeros are accepted in place of the magic and the end
+//! mark, and the frame counts as complete.
 
 use super::StorageError;
 use std::ops::Range;

@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{mpsc, oneshot};
 use yard_common::id::LogIndex;
 
-/// Called exactly once: when a write is durable, or when it has failed.
+/// Called exactly once for a write that was queued: when the write is durable, or has failed.
 pub type FlushCallback = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 
 /// A coordinator's Raft log. Clones refer to the same log, which closes when the last one is

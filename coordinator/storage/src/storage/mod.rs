@@ -14,6 +14,8 @@
 //! written in one piece is flushed before it is renamed to its final name. Damaged data is
 //! rejected, never repaired by dropping it. After a failed write or flush, nothing more is written
 //! and the process exits, because the kernel may have dropped the data that it could not write.
+//! Only a write that fails cleanly on a full disk may be retried: see
+//! [`StorageError::is_disk_full`].
 
 mod error;
 mod frame;

@@ -129,6 +129,7 @@ impl PromisesFile {
         self.highest_promised_leases.iter().map(to_record).collect()
     }
 
+    /// Appends the records as one frame and flushes it, or rewrites the file if they do not fit.
     fn persist(&mut self, records: &[PromiseRecord]) -> Result<(), StorageError> {
         let mut buffer = Vec::new();
         let frame_start = frame::begin(&mut buffer);

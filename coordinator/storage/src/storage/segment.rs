@@ -310,8 +310,8 @@ impl Segment {
     }
 }
 
-/// Writes a file's contents back, with zeros in place of a torn last frame, and flushes them. The
-/// contents must not be relied on before this.
+/// Writes a file's contents back, with zeros in place of a torn last frame, and flushes them. Until
+/// then, contents that were read at startup may not be durable, and must not be relied on.
 ///
 /// A flush alone is not enough. After a failed flush, Linux marks the pages as clean: they stay
 /// readable until the machine stops, but no later flush writes them. The bytes are overwritten in

@@ -309,7 +309,7 @@ async fn snapshot_installation_survives_a_crash_at_any_disk_step() {
     let net = TestNetwork::default();
     let leader = start_member_with_purged_log(&net).await;
     let mut failed_disk_count = 0;
-    // A disk step is one write or flush of the joiner's disk.
+    // A disk step is one modification or flush of the joiner's disk.
     for failing_step in (12..40).step_by(2) {
         // Each round needs a new member id.
         let id = failing_step;
@@ -328,7 +328,7 @@ async fn snapshot_installation_survives_a_crash_at_any_disk_step() {
         let state = joiner.wait_for_applied(index).await;
         assert_eq!(state.history_hash, leader_state.history_hash, "step {failing_step}");
         assert!(state.to_bytes() == leader_state.to_bytes(), "step {failing_step}");
-        // Ignore the result: the joiner has become a learner, on the first try or a later one.
+        // The call's result does not matter: the joiner has caught up, so it is a learner.
         drop(add_learner_call.await);
         joiner.stop().await.unwrap();
     }

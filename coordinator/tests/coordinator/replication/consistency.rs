@@ -35,8 +35,9 @@ async fn start_diverged_cluster(
     members[0].wait_until_leader().await;
     commit_user(&members[0], "first").await;
     // Two mechanisms compare the records of the state: a background scan, and a rolling digest to
-    // which each applied command adds the next record. Rejected commands advance the digest to its
-    // first table, so that it does not reach the corrupted record. Then only the scan can find it.
+    // which each applied command adds the next record. Send rejected commands until the digest
+    // starts a new pass, so that it will not reach the corrupted record. Then only the background
+    // scan can find that record.
     let completed_passes = || members[0].current_state().digest.completed_scan_count;
     let passes_before = completed_passes();
     while completed_passes() == passes_before {

@@ -85,7 +85,7 @@ async fn acknowledged_writes_survive_a_crash_at_any_disk_step() {
     let member = Member::start(&net, 1, &disk).await;
     member.init_cluster().await.unwrap();
     let initial_disk = member.kill(Crash::LoseUnflushed).await;
-    // A disk step is one write or flush.
+    // A disk step is one modification or flush.
     for failing_step in 1..60 {
         let disk = initial_disk.deep_copy();
         disk.fail_from_step(failing_step);

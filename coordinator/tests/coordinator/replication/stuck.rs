@@ -179,9 +179,10 @@ async fn start_three_gated_members(net: &TestNetwork) -> (Vec<Member>, GatedDisk
     for id in 1..=3 {
         let disk = MemoryDisk::default();
         let gate = FlushGate::default();
+        let seed = id;
         let start_wall_ms = 1_000;
         let env =
-            GatedEnv { inner: TestEnv::new(disk.clone(), id, start_wall_ms), gate: gate.clone() };
+            GatedEnv { inner: TestEnv::new(disk.clone(), seed, start_wall_ms), gate: gate.clone() };
         members.push(Member::start_with_env(net, id, &disk, Arc::new(env)).await.unwrap());
         gates.push(gate);
     }

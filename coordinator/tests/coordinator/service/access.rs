@@ -25,8 +25,10 @@ const IDENTITY_REVOKED: &str = "Y2015";
 
 /// The user who administers the test cluster.
 const ADMIN_NAME: &str = "ada";
+/// In a grant, an empty name stands for all workspaces.
+const ALL_WORKSPACES: &str = "";
 
-/// A grant of a role in a workspace, or in all workspaces if the name is empty.
+/// A grant of a role in a workspace, or in [`ALL_WORKSPACES`].
 fn grant(workspace: &str, role: v1::Role) -> v1::Grant {
     v1::Grant { workspace: workspace.into(), role: role.into() }
 }
@@ -84,7 +86,7 @@ async fn workspace_without_a_grant_appears_not_to_exist() {
 #[tokio::test]
 async fn viewer_cannot_submit() {
     let cluster = TestCluster::start().await;
-    let (mut eve, _) = cluster.add_user("eve", vec![grant("", v1::Role::Viewer)]).await;
+    let (mut eve, _) = cluster.add_user("eve", vec![grant(ALL_WORKSPACES, v1::Role::Viewer)]).await;
     let error = eve.submit("name: a\ncommand: 'true'\n").await.unwrap_err();
     assert_eq!(error.code(), Code::PermissionDenied, "{error}");
     let response = eve.users.who_am_i(v1::WhoAmIRequest {}).await.unwrap().into_inner();
@@ -129,7 +131,8 @@ async fn token_is_single_use_and_survives_an_invalid_request() {
 async fn revoking_a_certificate_or_disabling_a_user_takes_effect_immediately() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let (mut bob, identity) = cluster.add_user("bob", vec![grant("", v1::Role::User)]).await;
+    let (mut bob, identity) =
+        cluster.add_user("bob", vec![grant(ALL_WORKSPACES, v1::Role::User)]).await;
     bob.users.who_am_i(v1::WhoAmIRequest {}).await.unwrap();
     let revoke_request = v1::RevokeRequest {
         request_id: request_id(),
@@ -159,7 +162,7 @@ async fn revoking_a_certificate_or_disabling_a_user_takes_effect_immediately() {
 async fn revoking_a_user_invalidates_all_earlier_certificates() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let (mut bob, _) = cluster.add_user("bob", vec![grant("", v1::Role::User)]).await;
+    let (mut bob, _) = cluster.add_user("bob", vec![grant(ALL_WORKSPACES, v1::Role::User)]).await;
     let revoke_request = |name: &str| v1::RevokeRequest {
         request_id: request_id(),
         user: name.into(),
@@ -210,7 +213,7 @@ async fn revoking_a_user_invalidates_all_earlier_certificates() {
 #[tokio::test]
 async fn certificate_dated_after_a_future_revocation_is_accepted() {
     let cluster = TestCluster::start().await;
-    cluster.add_user("bob", vec![grant("", v1::Role::User)]).await;
+    cluster.add_user("bob", vec![grant(ALL_WORKSPACES, v1::Role::User)]).await;
     let mut admin = cluster.admin();
     // Each revocation advances the cutoff time before which bob's certificates are invalid. Revoke
     // until the cutoff is in the future, as it would be if a leader's clock had run ahead.
@@ -245,7 +248,7 @@ async fn certificate_dated_after_a_future_revocation_is_accepted() {
 #[tokio::test]
 async fn token_can_be_retried_only_with_the_same_key() {
     let cluster = TestCluster::start().await;
-    cluster.add_user("bob", vec![grant("", v1::Role::User)]).await;
+    cluster.add_user("bob", vec![grant(ALL_WORKSPACES, v1::Role::User)]).await;
     let token = cluster.admin().create_login_token("bob").await;
     let key = KeyWithCsr::new().unwrap();
     let shared_request_id = request_id();
@@ -345,7 +348,7 @@ async fn http_get(mut channel: tonic::transport::Channel, path: &str) -> (u16, S
 #[tokio::test]
 async fn every_response_carries_the_cluster_incarnation() {
     let cluster = TestCluster::start().await;
-    let (mut bob, _) = cluster.add_user("bob", vec![grant("", v1::Role::User)]).await;
+    let (mut bob, _) = cluster.add_user("bob", vec![grant(ALL_WORKSPACES, v1::Role::User)]).await;
     let incarnation_header = |metadata: &tonic::metadata::MetadataMap| {
         metadata
             .get(yard_proto::INCARNATION_HEADER)
@@ -406,7 +409,7 @@ async fn agent_can_request_maintenance_only_for_its_own_node() {
     assert_eq!(error.code(), Code::PermissionDenied, "{error}");
     // Users may request maintenance for any node, but they need at least the operator role.
     admin.nodes.maintenance(maintenance_request("n2")).await.unwrap();
-    let (mut bob, _) = cluster.add_user("bob", vec![grant("", v1::Role::User)]).await;
+    let (mut bob, _) = cluster.add_user("bob", vec![grant(ALL_WORKSPACES, v1::Role::User)]).await;
     let error = bob.nodes.maintenance(maintenance_request("n1")).await.unwrap_err();
     assert_eq!(error.code(), Code::PermissionDenied, "{error}");
     cluster.stop().await;
@@ -415,7 +418,7 @@ async fn agent_can_request_maintenance_only_for_its_own_node() {
 #[tokio::test]
 async fn owner_filter_does_not_reveal_which_users_exist() {
     let cluster = TestCluster::start().await;
-    let (mut bob, _) = cluster.add_user("bob", vec![grant("", v1::Role::User)]).await;
+    let (mut bob, _) = cluster.add_user("bob", vec![grant(ALL_WORKSPACES, v1::Role::User)]).await;
     bob.submit("name: a\nhold: true\ncommand: 'true'\n").await.unwrap();
     for (owner, job_count) in [("bob", 1), (ADMIN_NAME, 0), ("nobody", 0)] {
         let list_request = v1::ListJobsRequest { owner: owner.into(), ..Default::default() };
@@ -472,7 +475,7 @@ async fn explanation_hides_jobs_of_other_workspaces() {
 async fn open_streams_fail_when_their_user_is_disabled() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
-    let (mut bob, _) = cluster.add_user("bob", vec![grant("", v1::Role::User)]).await;
+    let (mut bob, _) = cluster.add_user("bob", vec![grant(ALL_WORKSPACES, v1::Role::User)]).await;
     let job = bob.submit("name: a\nhold: true\ncommand: 'true'\n").await.unwrap();
     let request = v1::WatchJobsRequest { job_ids: vec![job.job_id], ..Default::default() };
     let mut watch = bob.jobs.watch(request).await.unwrap().into_inner();

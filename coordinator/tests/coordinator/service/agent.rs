@@ -331,8 +331,8 @@ impl ControlStream {
         }
     }
 
-    /// Closes the stream, and waits until the coordinator has closed its side. Returns the messages
-    /// that had not been received yet.
+    /// Closes the stream, and waits until the coordinator has closed its side. Returns the
+    /// coordinator's messages that the test has not read yet.
     pub(crate) async fn close(self) -> Vec<ToAgent> {
         let ControlStream { outbound, mut inbound, .. } = self;
         drop(outbound);

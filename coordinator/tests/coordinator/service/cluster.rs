@@ -36,7 +36,7 @@ pub(crate) fn request_id() -> bytes::Bytes {
     u128::from(number).to_be_bytes().to_vec().into()
 }
 
-/// Reserves a loopback address for this process, even while its coordinator is stopped.
+/// Reserves a loopback address until this process exits, even while no coordinator listens on it.
 pub(crate) fn reserve_address() -> SocketAddr {
     // The socket stays bound without listening, so the kernel gives the port to no other process.
     let socket = tokio::net::TcpSocket::new_v4().unwrap();
@@ -55,7 +55,7 @@ pub(crate) struct TestCluster {
     pub(crate) init_result: NewCluster,
     /// Controls the running coordinator.
     pub(crate) handle: Handle,
-    service_join_handle: JoinHandle<Result<(), ServeError>>,
+    service_task: JoinHandle<Result<(), ServeError>>,
 }
 
 impl TestCluster {
@@ -79,9 +79,9 @@ impl TestCluster {
             build,
         };
         let init_result = init(options, Arc::new(SystemEnv)).await.unwrap();
-        let (handle, service_join_handle) =
+        let (handle, service_task) =
             TestCluster::spawn_and_wait_until_ready(&data_dir, listen_address, build).await;
-        TestCluster { temp_dir, data_dir, listen_address, init_result, handle, service_join_handle }
+        TestCluster { temp_dir, data_dir, listen_address, init_result, handle, service_task }
     }
 
     async fn spawn_and_wait_until_ready(
@@ -89,10 +89,10 @@ impl TestCluster {
         listen_address: SocketAddr,
         build: BuildInfo,
     ) -> (Handle, JoinHandle<Result<(), ServeError>>) {
-        let (handle, service_join_handle) =
+        let (handle, service_task) =
             TestCluster::spawn_coordinator(data_dir, listen_address, build).await;
         assert!(handle.wait_until_ready().await);
-        (handle, service_join_handle)
+        (handle, service_task)
     }
 
     async fn spawn_coordinator(
@@ -114,11 +114,11 @@ impl TestCluster {
     /// Like [`TestCluster::restart`], but simulates the program version `build`.
     pub(crate) async fn restart_with_build(mut self, build: BuildInfo) -> TestCluster {
         self.handle.shutdown();
-        timeout(TEST_TIMEOUT, &mut self.service_join_handle).await.unwrap().unwrap().unwrap();
-        let (handle, service_join_handle) =
+        timeout(TEST_TIMEOUT, &mut self.service_task).await.unwrap().unwrap().unwrap();
+        let (handle, service_task) =
             TestCluster::spawn_and_wait_until_ready(&self.data_dir, self.listen_address, build)
                 .await;
-        TestCluster { handle, service_join_handle, ..self }
+        TestCluster { handle, service_task, ..self }
     }
 
     /// Starts a copy of the cluster's current data directory at another address. The copy acts like
@@ -135,11 +135,11 @@ impl TestCluster {
         };
         assert!((0..10).any(try_copy));
         let listen_address = reserve_address();
-        let (handle, service_join_handle) =
+        let (handle, service_task) =
             TestCluster::spawn_and_wait_until_ready(&data_dir, listen_address, BuildInfo::CURRENT)
                 .await;
         let init_result = self.init_result.clone();
-        TestCluster { temp_dir, data_dir, listen_address, init_result, handle, service_join_handle }
+        TestCluster { temp_dir, data_dir, listen_address, init_result, handle, service_task }
     }
 
     /// Restarts the coordinator as the program version `build`, and does not wait until it is
@@ -150,28 +150,28 @@ impl TestCluster {
         build: BuildInfo,
     ) -> (TempDir, JoinHandle<Result<(), ServeError>>) {
         self.handle.shutdown();
-        timeout(TEST_TIMEOUT, &mut self.service_join_handle).await.unwrap().unwrap().unwrap();
-        let (_, service_join_handle) =
+        timeout(TEST_TIMEOUT, &mut self.service_task).await.unwrap().unwrap().unwrap();
+        let (_, service_task) =
             TestCluster::spawn_coordinator(&self.data_dir, self.listen_address, build).await;
-        (self.temp_dir, service_join_handle)
+        (self.temp_dir, service_task)
     }
 
     /// Restarts the coordinator with its log deleted. No other coordinator can supply the log, so
     /// it never catches up.
     pub(crate) async fn restart_without_log(mut self) -> TestCluster {
         self.handle.shutdown();
-        timeout(TEST_TIMEOUT, &mut self.service_join_handle).await.unwrap().unwrap().unwrap();
+        timeout(TEST_TIMEOUT, &mut self.service_task).await.unwrap().unwrap().unwrap();
         std::fs::remove_dir_all(self.data_dir.join("data")).unwrap();
-        let (handle, service_join_handle) =
+        let (handle, service_task) =
             TestCluster::spawn_coordinator(&self.data_dir, self.listen_address, BuildInfo::CURRENT)
                 .await;
-        TestCluster { handle, service_join_handle, ..self }
+        TestCluster { handle, service_task, ..self }
     }
 
     /// Shuts the coordinator down cleanly.
     pub(crate) async fn stop(self) {
         self.handle.shutdown();
-        timeout(TEST_TIMEOUT, self.service_join_handle).await.unwrap().unwrap().unwrap();
+        timeout(TEST_TIMEOUT, self.service_task).await.unwrap().unwrap().unwrap();
     }
 
     pub(crate) fn address(&self) -> String {
@@ -220,7 +220,8 @@ impl TestCluster {
         (self.clients_for(&identity), identity)
     }
 
-    /// Issues a user certificate directly with the coordinator's CA keys, bypassing the API.
+    /// Issues a user certificate directly with the coordinator's CA keys, bypassing the API. The
+    /// certificate is dated now, or at `valid_from_wall_ms` if that is later.
     pub(crate) fn issue_certificate(&self, user: PrincipalId, valid_from_wall_ms: u64) -> Identity {
         issue_user_identity(&self.data_dir, user, valid_from_wall_ms, &SystemEnv).unwrap()
     }

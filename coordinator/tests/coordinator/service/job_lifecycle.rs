@@ -307,7 +307,8 @@ async fn a_skipped_report_batch_or_a_newer_stream_closes_the_control_stream() {
     let agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let mut stream = agent.connect(&cluster).await;
     stream.expect_welcome().await;
-    stream.send_report_batch(2, &Vec::new()).await;
+    let second_batch_number = 2;
+    stream.send_report_batch(second_batch_number, &Vec::new()).await;
     let reason = stream.wait_for_goodbye().await;
     assert_eq!(reason, "received batch 2, expected batch 1");
     // A newer stream replaces the previous one.
@@ -330,6 +331,7 @@ async fn events_can_be_watched_across_a_restart() {
     let mut admin = cluster.admin();
     // The log was replayed, so events from before the restart can still be watched.
     admin.wait_for_job_state(&first_job, JobState::Queued).await;
+    // A `from_index` of 0 requests only new events.
     let request = v1::EventsRequest { from_index: 0, kinds: Vec::new() };
     let mut events = admin.cluster.events(request).await.unwrap().into_inner();
     let third_job = admin.submit("name: c\nhold: true\ncommand: 'true'\n").await.unwrap();
@@ -569,7 +571,8 @@ async fn out_of_range_rank_from_an_agent_is_omitted_from_the_failure_report() {
     cluster.stop().await;
 }
 
-/// A majority of the old voters could otherwise keep a lease alive that the new voters have ended.
+/// If leases were renewed during the change, a majority of the old voters could keep a lease alive
+/// that the new voters have ended.
 #[tokio::test]
 async fn no_lease_is_renewed_while_a_membership_change_is_not_applied() {
     let cluster = TestCluster::start().await;
@@ -579,19 +582,19 @@ async fn no_lease_is_renewed_while_a_membership_change_is_not_applied() {
     raft.add_learner_without_waiting(MemberId(2), absent_peer).await.unwrap();
     let lease_id = 1;
     let is_acknowledged = async || matches!(agent.renew(&cluster, lease_id).await, Answer::Ack(_));
-    let renews_again = async { while !is_acknowledged().await {} };
-    timeout(TEST_TIMEOUT, renews_again).await.expect("the learner's entry is applied");
+    let renewal_wait = async { while !is_acknowledged().await {} };
+    timeout(TEST_TIMEOUT, renewal_wait).await.expect("the learner's entry is applied");
 
     // The change needs the absent coordinator, so it is appended but never committed.
     let learner_index = raft.membership_index();
-    let is_appended = async {
+    let append_wait = async {
         while raft.membership_index() == learner_index {
             sleep(Duration::from_millis(5)).await;
         }
     };
     tokio::select! {
         result = raft.change_voters([MemberId(1), MemberId(2)].into()) => panic!("{result:?}"),
-        result = timeout(TEST_TIMEOUT, is_appended) => result.expect("the change is appended"),
+        result = timeout(TEST_TIMEOUT, append_wait) => result.expect("the change is appended"),
     }
     let Answer::Refusal(refusal) = agent.renew(&cluster, lease_id).await else { panic!("acked") };
     assert_eq!(RenewalRefusal::from_payload(&refusal).unwrap(), RenewalRefusal::MembershipChanging);

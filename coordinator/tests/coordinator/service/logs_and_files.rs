@@ -202,9 +202,7 @@ async fn unknown_task_or_rank_and_disconnected_agent_give_clear_errors() {
     let request = v1::LogsRequest { job_id: job.job_id, ..Default::default() };
     let status = admin.jobs.logs(request).await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable, "{status}");
-    let is_reported_unreachable =
-        |node| status.message().contains(&format!("node {node} is unreachable"));
-    assert!(is_reported_unreachable("n1") || is_reported_unreachable("n2"), "{status}");
+    assert!(status.message().contains("node n1 is unreachable"), "{status}");
     cluster.stop().await;
 }
 
@@ -278,7 +276,8 @@ async fn coordinator_restarted_from_a_snapshot_knows_the_running_attempts() {
     let request = v1::LogsRequest { job_id: job.job_id, ..Default::default() };
     let logs_call = tokio::spawn(async move { admin.jobs.logs(request).await });
     // The coordinator has itself asked for the log's tail, to explain and to diagnose the failure.
-    // It may have retried, and its tickets have expired. Only the user's call has a user id.
+    // Skip those data calls, whose tickets have expired, and any retries of them. Only the user's
+    // call has a user id.
     let mut call = wait_for_data_call(&mut stream).await;
     while call.user_id.is_none() {
         call = wait_for_data_call(&mut stream).await;
@@ -472,7 +471,9 @@ async fn failure_report_includes_the_stderr_tail_of_the_failed_rank() {
     admin.wait_for_job_state(&job, JobState::Failed).await;
     let request = v1::ExplainRequest { job_id: job.job_id, task_index: None };
     let explain_call = tokio::spawn(async move { admin.jobs.explain(request).await });
-    // The diagnosis of the failure reads longer tails first. They are empty.
+    // The diagnosis of the failure reads logs too, with longer tails. Answer its requests with no
+    // data, until the request for the failure report arrives.
+    let failure_report_tail_lines = 20;
     let mut diagnosis_streams = Vec::new();
     let (frame_tx, log_request, _inbound_stream) = loop {
         let call = wait_for_data_call(&mut stream).await;
@@ -481,7 +482,7 @@ async fn failure_report_includes_the_stderr_tail_of_the_failed_rank() {
         let coordinator_data_message::Payload::Log(log_request) = data_request else {
             panic!("{data_request:?}")
         };
-        if log_request.tail_lines == 20 {
+        if log_request.tail_lines == failure_report_tail_lines {
             break (frame_tx, log_request, inbound_stream);
         }
         frame_tx.send(data_message(DataFrame::End(internal::DataEnd {}))).await.unwrap();

@@ -51,6 +51,7 @@ struct JoinedCoordinator {
 }
 
 pub(crate) async fn create_coordinator_token(admin: &mut UserClients) -> Token {
+    // A `life_ms` of 0 requests the maximum lifetime.
     let request = v1::CreateMemberTokenRequest { request_id: request_id(), life_ms: 0 };
     let response = admin.cluster.create_member_token(request).await.unwrap().into_inner();
     response.token.unwrap().text.parse().unwrap()
@@ -449,6 +450,7 @@ async fn removal_is_rejected_if_it_would_lose_the_quorum() {
     wait_for_voter_count(&cluster.handle, 2).await;
 }
 
+/// Sends the join request of a coordinator at `address`, without starting that coordinator.
 pub(crate) async fn send_join_request(
     cluster: &TestCluster,
     token: &Token,

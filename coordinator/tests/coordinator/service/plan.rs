@@ -28,9 +28,11 @@ async fn a_dry_run_has_the_explanation_of_the_submitted_job() {
             dry_run: true,
             ..Default::default()
         };
-        let plan = admin.jobs.submit(request).await.unwrap().into_inner().plan.unwrap();
+        let dry_run_explanation =
+            admin.jobs.submit(request).await.unwrap().into_inner().plan.unwrap();
         let job_id = admin.submit(&spec).await.unwrap().job_id;
-        // The leader samples the trials of a search shortly after the submission.
+        // The leader samples the trials of a search shortly after the submission. Until then, the
+        // job's pending reason is `ArrayThrottle`.
         let explain_once_sampled = async {
             loop {
                 let request = v1::ExplainRequest { job_id, task_index: None };
@@ -42,13 +44,17 @@ async fn a_dry_run_has_the_explanation_of_the_submitted_job() {
                 sleep(Duration::from_millis(10)).await;
             }
         };
-        let why = timeout(TEST_TIMEOUT, explain_once_sampled).await.unwrap();
+        let job_explanation = timeout(TEST_TIMEOUT, explain_once_sampled).await.unwrap();
         let scheduling_part = |explanation| v1::Explanation {
             job_summary: String::new(),
             classified_remarks: None,
             ..explanation
         };
-        assert_eq!(scheduling_part(plan), scheduling_part(why), "{fields}");
+        assert_eq!(
+            scheduling_part(dry_run_explanation),
+            scheduling_part(job_explanation),
+            "{fields}"
+        );
     }
     cluster.stop().await;
 }

@@ -19,17 +19,23 @@ impl<'a> PoolRound<'a> {
         let mut machines_to_release = Vec::new();
         for (job, mut gang_machines) in self.unused_machines_by_waiting_job() {
             // Consider only as many machines as the pool has above its minimum, starting with those
-            // that have made the least boot progress. The others may remain from an earlier order
-            // that failed, because the pool must keep its minimum size. That order's failures must
-            // not count against the current one.
-            gang_machines.sort_by_key(|entry| {
-                (entry.machine.ready_at_ms.is_some(), entry.machine.phase, Reverse(entry.id))
+            // that have made the least boot progress. The other machines may have been kept from an
+            // earlier, failed order to preserve the pool's minimum size. That order's failures must
+            // not count against the current order.
+            gang_machines.sort_by_key(|pool_machine| {
+                (
+                    pool_machine.machine.ready_at_ms.is_some(),
+                    pool_machine.machine.phase,
+                    Reverse(pool_machine.id),
+                )
             });
             gang_machines.truncate(count_above_min);
-            let Some(oldest_entry) = gang_machines.iter().min_by_key(|entry| entry.id) else {
+            let Some(oldest_pool_machine) =
+                gang_machines.iter().min_by_key(|pool_machine| pool_machine.id)
+            else {
                 continue;
             };
-            let oldest_machine = oldest_entry.machine;
+            let oldest_machine = oldest_pool_machine.machine;
             let failure_reasons: Vec<&RebootOrRemovalReason> =
                 self.failure_reasons_since(job, oldest_machine.order).collect();
             if failure_reasons.is_empty() {
@@ -52,33 +58,39 @@ impl<'a> PoolRound<'a> {
                 self.incomplete_gangs.insert(job);
             }
         }
-        machines_to_release.sort_by_key(|entry| entry.id);
-        for entry in &machines_to_release {
-            self.drain_or_delete(*entry, RebootOrRemovalReason::OrderIncomplete, DrainPolicy::Wait);
+        machines_to_release.sort_by_key(|pool_machine| pool_machine.id);
+        for pool_machine in &machines_to_release {
+            self.drain_or_delete(
+                *pool_machine,
+                RebootOrRemovalReason::OrderIncomplete,
+                DrainPolicy::Wait,
+            );
         }
         !machines_to_release.is_empty()
     }
 
     /// The gang orders that have a machine that is still starting.
     pub(super) fn gang_orders_still_starting(&self) -> BTreeSet<OrderId> {
-        let starting_machines = self.machines.iter().filter(|entry| entry.is_starting());
-        let gang_machines = starting_machines.filter(|entry| entry.machine.gang_job.is_some());
-        gang_machines.map(|entry| entry.machine.order).collect()
+        let starting_machines =
+            self.machines.iter().filter(|pool_machine| pool_machine.is_starting());
+        let gang_machines =
+            starting_machines.filter(|pool_machine| pool_machine.machine.gang_job.is_some());
+        gang_machines.map(|pool_machine| pool_machine.machine.order).collect()
     }
 
     /// The machines that have never run a job, grouped by the waiting job that they were ordered
     /// for.
     fn unused_machines_by_waiting_job(&self) -> BTreeMap<JobId, Vec<PoolMachine<'a>>> {
-        let unused_machines = self.undecided_machines(|entry| {
-            entry.machine.is_active()
-                && entry.machine.unsaved_data.is_none()
-                && entry.has_never_run_jobs()
-                && !self.is_file_server(entry)
+        let unused_machines = self.undecided_machines(|pool_machine| {
+            pool_machine.machine.is_active()
+                && pool_machine.machine.unsaved_data.is_none()
+                && pool_machine.has_never_run_jobs()
+                && !self.is_file_server(pool_machine)
         });
         let mut machines_by_job: BTreeMap<JobId, Vec<PoolMachine<'a>>> = BTreeMap::new();
-        for entry in unused_machines {
-            if let Some(job) = self.state.waiting_gang_job(entry.machine) {
-                machines_by_job.entry(job).or_default().push(entry);
+        for pool_machine in unused_machines {
+            if let Some(job) = self.state.waiting_gang_job(pool_machine.machine) {
+                machines_by_job.entry(job).or_default().push(pool_machine);
             }
         }
         machines_by_job

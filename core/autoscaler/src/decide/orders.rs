@@ -7,8 +7,9 @@ use yard_core::provision::Offering;
 
 impl PoolRound<'_> {
     /// Adds a request for the machines that this pool lacks for its minimum and initial size. If
-    /// the pool has no connected provider, has exceeded its budget, or has an open circuit breaker,
-    /// removes all of its requests instead. If the breaker is half-open, keeps at most one.
+    /// the pool has no connected provider, has exhausted its budget, or has an open circuit
+    /// breaker, removes all of its requests instead. If the breaker is half-open, keeps at most
+    /// one.
     pub(super) fn adjust_order_requests(&mut self, requests: &mut Vec<OrderRequest>) {
         let pool_id = self.pool_id;
         let pool = self.pool;
@@ -71,9 +72,9 @@ impl PoolRound<'_> {
         for offering in offerings {
             if pool.resources(&offering.shape).is_none() {
                 let shape_info = pool.shape_infos.get(pool.shape_index(&offering.shape)?)?;
-                // Wait until the provider has answered the request to describe the shape.
+                // Return `None` until the provider has answered the request to describe the shape.
                 shape_info.described_resources.as_ref()?;
-                // It has answered, but without resources: it has rejected the shape.
+                // The provider has answered with an error, so skip this shape.
                 continue;
             }
             let backoff = pool.backoffs.iter().find(|backoff| backoff.offering == offering);

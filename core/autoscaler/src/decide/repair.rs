@@ -1,5 +1,6 @@
-//! Machine repair: a broken machine is rebooted once, and then replaced. This is unrelated to the
-//! repair of a gang that has lost nodes.
+//! Machine repair: a broken machine is rebooted once, and then replaced. A machine that still runs
+//! jobs is replaced without a reboot. This is unrelated to the repair of a gang that has lost
+//! nodes.
 //!
 //! A machine that never became ready stores no results (outputs and logs). So its repair is limited
 //! only by its boot timeout, and by the pool's circuit breaker, which pauses orders after repeated
@@ -25,8 +26,8 @@ const UNREACHABLE_TIMEOUT_MS: u64 = 5 * 60_000;
 /// How long a node may be unhealthy or cordoned before it is repaired. A node that passes its
 /// health check in this time is uncordoned instead. Capped at the pool's boot timeout.
 const UNHEALTHY_TIMEOUT_MS: u64 = 15 * 60_000;
-/// While many nodes are unreachable, how long an unreachable one is given before its reboot, and
-/// again before its replacement.
+/// While many nodes are unreachable, how long the autoscaler waits before it reboots one of them,
+/// and again before it replaces that node.
 const PARTITION_TIMEOUT_MS: u64 = 3_600_000;
 /// A node that is unhealthy again within this time after a reboot is replaced.
 const RELAPSE_WINDOW_MS: u64 = 3_600_000;

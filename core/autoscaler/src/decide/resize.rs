@@ -31,7 +31,6 @@ impl<'a> PoolRound<'a> {
         if excess_count == 0 || mutant!("resize_ignored") {
             return;
         }
-        // The candidates are active machines for which this round has not proposed a command yet.
         let candidates = self.undecided_machines(|pool_machine| {
             pool_machine.machine.is_active() && !self.is_file_server(pool_machine)
         });
@@ -43,6 +42,8 @@ impl<'a> PoolRound<'a> {
                 pool_machine.machine.unsaved_data.is_some()
                     || pool_machine.node.is_none_or(|node| node.allocations.is_empty())
             });
+        // Machines with unsaved data come last. Otherwise, remove the least ready ones first, and
+        // among those the newest.
         first_to_remove.sort_by_key(|pool_machine| {
             let machine = pool_machine.machine;
             let is_healthy = machine.unhealthy_since_ms.is_none();
@@ -97,6 +98,7 @@ impl<'a> PoolRound<'a> {
                     let cost = &stop_costs[&id];
                     cost.lost_work / cost.machine_count.min(remaining_count) as u128
                 });
+                // Ties go by allocation, so that the machines of one gang are chosen together.
                 (
                     per_machine_losses.sum::<u128>(),
                     allocations_on(*pool_machine).next(),

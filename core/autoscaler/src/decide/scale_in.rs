@@ -75,8 +75,8 @@ impl PoolRound<'_> {
     }
 
     /// Drains the machines that the cloud is about to reclaim. The drain starts one boot timeout
-    /// before the notice would drain them, so that they are replaced and save their results in
-    /// time. Their jobs are stopped by the cloud's notice, not by this drain.
+    /// before the drain for the cloud's notice, which leaves time to boot a replacement and to save
+    /// the results. Jobs are stopped by the cloud's notice, not by this drain.
     pub(super) fn drain_before_reclaim(&mut self) {
         for pool_machine in self
             .undecided_machines(|pool_machine| pool_machine.machine.phase == MachinePhase::Joined)
@@ -119,7 +119,8 @@ impl PoolRound<'_> {
         let reserved_nodes: BTreeSet<_> = surviving_nodes.map(|(node, _)| node).collect();
         let mut idle_machines = self.undecided_machines(|pool_machine| {
             let machine = pool_machine.machine;
-            // An operator who drained a node or put it into maintenance is working on it.
+            // Keep a node that an operator drained or put into maintenance, because the operator is
+            // working on it.
             let is_in_service =
                 |node: &Node| node.drain.is_none() && !node.is_away_for_maintenance(self.now_ms);
             machine.phase == MachinePhase::Joined
@@ -213,7 +214,7 @@ impl PoolRound<'_> {
             RebootOrRemovalReason::Resized => {
                 may_stay && (is_needed || pool_machine.node.is_some_and(|node| !node.is_idle()))
             }
-            // The cloud has withdrawn its notice.
+            // `may_stay` is true only if the cloud has withdrawn its notice.
             RebootOrRemovalReason::Reclaimed => may_stay,
             RebootOrRemovalReason::Operator
             | RebootOrRemovalReason::OrderIncomplete

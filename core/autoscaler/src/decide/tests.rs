@@ -228,11 +228,11 @@ fn shrinking_a_pool_loses_the_least_unsaved_work_including_that_of_whole_gangs()
         pool.cluster.advance_time(4 * MINUTE_MS);
         pool.place_checkpointing_job(&nodes[2..5]);
         pool.cluster.advance_time(5 * MINUTE_MS);
-        let is_response_to_stop = false;
+        let is_for_planned_stop = false;
         pool.cluster.report(
             nodes[0],
             checkpointed_allocation,
-            checkpoint_report(1, is_response_to_stop),
+            checkpoint_report(1, is_for_planned_stop),
         );
         pool.cluster.advance_time(MINUTE_MS);
         pool.cluster.order_machines(pool.pool_id, 1);

@@ -177,7 +177,7 @@ impl Simulation {
             match machine.phase {
                 MachinePhase::Requested => self.create_vm(id, behavior(self, id, &machine)),
                 MachinePhase::Draining if evacuation.is_none() => {
-                    self.cluster.report_evacuation(id, None)
+                    self.cluster.report_evacuation(id, /* unsaved_data */ None)
                 }
                 MachinePhase::Deleting => self.cluster.report_observation(id, Observation::Deleted),
                 MachinePhase::Booting
@@ -217,7 +217,7 @@ impl Simulation {
         }
     }
 
-    /// Lets each job that has a node run and succeed.
+    /// Runs each placed job to a successful exit.
     fn finish_jobs(&mut self) {
         let allocations = self.cluster.state.allocations.iter();
         let placements: Vec<_> =

@@ -1,5 +1,5 @@
-//! Crashes a store at every disk step (each write or flush) of a workload, and checks that no
-//! acknowledged write is lost.
+//! Crashes a store at every disk step (each modification or flush) of a workload, and checks that
+//! no acknowledged write is lost.
 //!
 //! The *reserve* is a file that sets disk space aside: on a full disk, it becomes the log's next
 //! segment. All log entries are created with `entry(term, index)`, in term 1.

@@ -1,6 +1,7 @@
 //! Damages every byte of a small storage directory in several ways. The store must either reject
 //! the damage or be unaffected by it. The exception is a zeroed sector at the end of the log, which
-//! looks like a write that a crash interrupted. A *frame* is one checksummed record in a file.
+//! looks like a write that a crash interrupted. A *frame* is the checksummed unit in which a file
+//! is written.
 
 use super::*;
 use std::fmt;
@@ -14,7 +15,7 @@ struct Fixture {
 
 /// The state in the fixture's snapshot.
 const SNAPSHOT_STATE: [u8; 300] = [5; 300];
-/// The file that reserves space for a full disk. It holds no data.
+/// The file that sets space aside in case the disk fills up. It holds no data.
 const RESERVE_FILE: &str = "reserve";
 const SECTOR_BYTES: usize = 512;
 
