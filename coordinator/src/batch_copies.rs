@@ -1,6 +1,7 @@
 //! The item lists and finished batches of batch scoring jobs without `batch.output`
-//! (docs/adr/0090). They are stored like evacuated outputs. They are deleted once their job has
-//! merged them. Those of any other finished job are kept for a retry (docs/adr/0094).
+//! (docs/adr/0090). These copies are stored like evacuated outputs, and are deleted once their job
+//! has finished and merged its results. If a job finishes without merging them, its copies are kept
+//! for a retry (docs/adr/0094).
 
 use crate::bundles::CopyLabel;
 use crate::member::LocalCoordinator;
@@ -49,8 +50,9 @@ pub(crate) async fn delete_obsolete(coordinator: &LocalCoordinator) {
     }
 }
 
-/// Whether the batches of a finished job are kept: it has not merged them, and either they have not
-/// expired, or an unfinished job depends on it, as its retry does.
+/// Whether the batches of a finished job are kept. They are kept only if the job has not merged
+/// them, and then until they expire. After that, they are kept while an unfinished job, such as a
+/// retry, depends on the job.
 fn is_kept_for_retry(state: &State, id: JobId, now_wall_ms: u64) -> bool {
     let Some(job) = state.jobs.get(id).filter(|job| job.batch_results_task().is_none()) else {
         return false;

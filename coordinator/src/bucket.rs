@@ -76,8 +76,8 @@ pub(crate) async fn problem(coordinator: &LocalCoordinator) -> Option<String> {
     [access_problem, collection_problem].into_iter().find_map(|problem| problem.borrow().clone())
 }
 
-/// Protects the objects that a backup's stubs refer to, and records in its summary that it does not
-/// contain them. Must be called before the stubs are read.
+/// Protects the objects that a backup's stubs refer to from deletion, and records in `summary` that
+/// the backup does not contain those objects. Must be called before the stubs are read.
 pub(crate) async fn pin_for_backup(
     coordinator: &LocalCoordinator,
     items: &[PlannedItem],
@@ -128,18 +128,19 @@ async fn collect_garbage(
 ) -> Result<Option<String>, CollectionError> {
     let listing = bucket.list_objects().await?;
     let referenced = list_referenced_objects(coordinator).await?;
-    // That list omits damaged stubs. With a single coordinator, no other stub protects the object.
+    // `referenced` omits the objects of damaged stubs. Keep those of this coordinator's damaged
+    // stubs too: with a single coordinator, no other stub protects them.
     let local_names = coordinator.output_copies.object_names().await?;
     let is_referenced = |name: &str| referenced.contains_key(name) || local_names.contains(name);
     let count = bucket.delete_garbage(&listing, coordinator.incarnation, is_referenced).await?;
     if count > 0 {
         tracing::info!(count, "deleted old objects from the bucket");
     }
-    let mut suspects: Vec<_> = referenced.into_values().collect();
-    suspects.retain(|(object, _)| !listing.has_intact(&object.name, object.size_bytes));
-    suspects.truncate(BUCKET_DAMAGE_CHECKS_MAX);
+    let mut objects_to_recheck: Vec<_> = referenced.into_values().collect();
+    objects_to_recheck.retain(|(object, _)| !listing.has_intact(&object.name, object.size_bytes));
+    objects_to_recheck.truncate(BUCKET_DAMAGE_CHECKS_MAX);
     let mut affected_jobs = BTreeSet::new();
-    for (object, job) in suspects {
+    for (object, job) in objects_to_recheck {
         // The upload may have finished after the listing.
         if !bucket.is_intact(&object).await? {
             affected_jobs.insert(job);

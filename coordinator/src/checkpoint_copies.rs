@@ -45,8 +45,9 @@ pub(crate) async fn delete_dropped(coordinator: &LocalCoordinator) {
     }
 }
 
-/// Whether a copy is of an absent job, and has outlived the retention. `member::removed_jobs`
-/// deletes the copies of removed jobs sooner, but keeps those of lost jobs.
+/// Whether a copy belongs to a job that is no longer in the state, and is older than the retention
+/// period. In practice this applies to lost jobs, because `member::removed_jobs` deletes the copies
+/// of removed jobs sooner.
 fn is_expired(state: &State, label: &CopyLabel, age_ms: u64) -> bool {
     let is_job_absent = label.job < state.jobs.next_id() && !state.jobs.contains(label.job);
     is_job_absent && age_ms > FINISHED_JOB_RETENTION_MS

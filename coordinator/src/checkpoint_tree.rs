@@ -9,7 +9,7 @@ use yard_runtime::digest::Hash;
 
 /// The files of a checkpoint. If several parts have a path, the first part provides it.
 pub(crate) struct CheckpointTree {
-    /// The hash of each part's manifest. They identify the tree.
+    /// The hash of each part's manifest. Together, the hashes are the tree's key in the cache.
     part_hashes: Vec<Hash>,
     /// The entries of all parts.
     pub(crate) manifest: Manifest,
@@ -57,7 +57,8 @@ impl CheckpointTree {
                 offset = offset.checked_add(content.len).ok_or_else(overflow_error)?;
             }
             for Entry { path, kind } in manifest.entries() {
-                // An earlier part may have a file where this one has a directory.
+                // Skip an entry whose parent is not a directory in the merged tree. That happens if
+                // an earlier part has a file where this part has a directory.
                 let parent = path.iter().rposition(|byte| *byte == b'/').map(|end| &path[..end]);
                 let is_directory =
                     |path: &[u8]| kinds_by_path.get(path) == Some(&EntryKind::Directory);

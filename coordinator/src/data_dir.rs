@@ -12,6 +12,8 @@
 //! | `history/` | the history database |
 //! | `life` | the cluster's incarnation; a missing file means the first incarnation |
 //! | `moved` | changes of coordinators' addresses that the Raft log does not have yet |
+//! | `lost-jobs` | the ranges of job ids that restores have skipped; only after a restore |
+//! | `joined-with` | the token id and the request id of the join; only after a join |
 //!
 //! **Invariant.** The directory is either complete or absent. [`init`] and [`crate::join`] build it
 //! in a staging directory next to its final path. They rename the staging directory once the new
@@ -134,7 +136,7 @@ pub enum InitError {
     /// Raft cannot be bootstrapped.
     #[error("cannot bootstrap the cluster")]
     Bootstrap(#[from] MembershipError),
-    /// The `Initialize` command was rejected.
+    /// One of the cluster's first commands, such as `Initialize`, was rejected.
     #[error("cannot initialize the cluster: {0}")]
     Rejected(Rejection),
     /// Raft stopped with a fatal error, such as a disk failure.
@@ -222,7 +224,8 @@ async fn bootstrap_cluster(
     };
     let peer = Peer { address: address.to_string() };
     let mut init_outcome = handle.init_cluster(peer, &Command::Cluster(initialize)).await;
-    // Only here, since the rules would refuse jobs that an upgraded or restored cluster accepts.
+    // Only a new cluster enables the recommended queue rules automatically. In an upgraded or
+    // restored cluster, they would refuse jobs that it has accepted so far.
     if matches!(init_outcome, Ok(Ok(_))) && build.feature_level_max >= feature::GUARANTEES {
         let enable_rules = Command::Sharing(SharingCommand::EnableRecommendedRules);
         init_outcome = handle.propose_when_leader(&enable_rules).await;

@@ -131,7 +131,7 @@ fn error_code_suffix(code: &str) -> String {
 /// enough, because another coordinator may have accepted the request.
 pub async fn join(options: JoinOptions) -> Result<JoinOutcome, JoinError> {
     validate_options(&options)?;
-    let atomic_dir = AtomicDir::new(&options.data_dir, "join")?;
+    let atomic_dir = AtomicDir::new(&options.data_dir, /* suffix */ "join")?;
     if let Some(outcome) = previous_join(&options) {
         return Ok(outcome);
     }

@@ -18,7 +18,7 @@
 //! | `checkpoint_copies`, `batch_copies` | which stored checkpoints and batches are still needed |
 //! | `checkpoint_tree` | the merged file list of a managed checkpoint's parts, and its cache |
 //! | `replication` | keeps enough copies of everything that is stored outside the Raft log |
-//! | `bucket` | checks the cluster's bucket, deletes its garbage, and protects it for backups |
+//! | `bucket` | checks the cluster's bucket, deletes its garbage, and pins objects for backups |
 //! | `sessions` | the control streams of agents, and requests to agents |
 //! | `assignment_location` | the nodes and the ranks of an attempt's assignments |
 //! | `lost_nodes` | whether a node is lost or removed |

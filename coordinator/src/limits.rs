@@ -168,7 +168,8 @@ pub const AFFECTED_NAMES_MAX: usize = 50;
 
 // --- Drains and cloud notices ----------------------------------------------------------------
 
-/// Nodes whose drains and notices are described for one job; further ones are only counted.
+/// Nodes that are described for one job because of a drain or a notice. The same limit applies to
+/// nodes with a bad link or without a passed burn-in test. Further ones are only counted.
 pub const DESCRIBED_DRAINS_MAX: usize = 8;
 
 // --- Volumes ---------------------------------------------------------------------------------
@@ -196,42 +197,34 @@ pub const METRIC_BATCH_BYTES_MAX: usize = 4 << 20;
 pub const METRIC_JOBS_MAX: usize = 1_000;
 /// Labels in one filter for jobs.
 pub const FILTER_LABELS_MAX: usize = 64;
+
+// --- Managed checkpoints ---------------------------------------------------------------------
+
 /// Files, directories and links in all parts of a managed checkpoint. A larger one cannot be listed
 /// or downloaded.
 pub const CHECKPOINT_ENTRIES_MAX: u64 = 500_000;
 /// Managed checkpoints whose file lists are cached for downloads. The least recently used one is
 /// dropped first.
 pub const CACHED_CHECKPOINT_TREES_MAX: usize = 4;
-/// The size of the stacks in one response. Larger ones are shortened, and the response says so.
+
+// --- Stacks, hangs and stragglers ------------------------------------------------------------
+
+/// Bytes of the stacks in one response. Larger ones are shortened, and the response says so.
 pub const STACKS_RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// The groups of ranks that the explanation of a hang lists. The smallest ones are omitted.
 pub const HANG_GROUPS_LISTED_MAX: usize = 256;
-/// The age from which an explanation warns that an attempt with `auto_resume` has no rhythm.
+/// How long an attempt with `auto_resume` must have run before an explanation warns that it has no
+/// rhythm, in milliseconds.
 pub const RHYTHM_EXPECTED_AFTER_MS: u64 = 60_000;
-/// How long the measurement of an attempt's straggler is reused.
+/// How long the measurement of an attempt's straggler is reused, in milliseconds.
 pub const STRAGGLER_CACHE_MS: u64 = 60_000;
-/// The attempts that are measured within that time. Further requests are answered with a problem.
+/// Attempts that are measured within [`STRAGGLER_CACHE_MS`]. Requests for further ones are asked to
+/// try again.
 pub const CACHED_STRAGGLERS_MAX: usize = 256;
-
-const _: () = assert!(SPEC_BYTES_MAX < COMMAND_BYTES_MAX);
-const _: () = assert!(COMMAND_BYTES_MAX as u64 <= QUEUED_PROPOSALS_KIB_MAX as u64 * 1024);
-const _: () = assert!(ENTRIES_READ_BYTES_MAX + 2 * COMMAND_BYTES_MAX < MEMBER_MESSAGE_BYTES_MAX);
-const _: () = assert!(SNAPSHOT_CHUNK_BYTES < MEMBER_MESSAGE_BYTES_MAX);
-const _: () = assert!(
-    LOG_VOTE_HEADROOM_BYTES < LOG_PREALLOCATION_STEP_BYTES
-        && LOG_VOTE_HEADROOM_BYTES < LOG_RESERVE_BYTES
-);
-const _: () = assert!(LOG_RANKS_MAX <= TICKETS_PER_USER_MAX && TICKETS_PER_USER_MAX < TICKETS_MAX);
-const _: () = assert!(MEMBER_MESSAGE_BYTES_MAX >= INTERNAL_MESSAGE_BYTES_MAX);
-const _: () = assert!(USER_CALLS_MAX * PUBLIC_REQUEST_BYTES_MAX < 100 << 20);
-const _: () =
-    assert!(2 * PUBLIC_REQUEST_BYTES_MAX + WAITING_CALL_OVERHEAD_BYTES < USER_BUFFERED_BYTES_MAX);
-const _: () = assert!(USER_CALLS_MAX < QUEUED_PROPOSALS_MAX / 8, "a user leaves room for others");
-const _: () = assert!(UNAUTHENTICATED_REQUEST_BYTES_MAX < PUBLIC_REQUEST_BYTES_MAX);
 
 // --- The cluster's bucket --------------------------------------------------------------------
 
-/// The smallest copy that is stored in the bucket. Smaller ones stay on the coordinators.
+/// The smallest copy that is stored in the bucket, in bytes. Smaller ones stay on the coordinators.
 pub const BUCKET_COPY_BYTES_MIN: u64 = 1 << 20;
 /// Objects that seem missing or damaged, and that one garbage collection checks again.
 pub const BUCKET_DAMAGE_CHECKS_MAX: usize = 64;
@@ -250,5 +243,23 @@ pub const DIAGNOSIS_READS_MAX: usize = 32;
 pub const DIAGNOSIS_NODES_MAX: usize = 4_096;
 /// Bytes at the end of a log stream that a diagnosis examines.
 pub const DIAGNOSIS_STREAM_BYTES_MAX: usize = 128 * 1_024;
-/// Size of the stacks that one node kept at a failure. Larger ones are ignored.
+/// Bytes of the stacks that one node kept at a failure. Larger ones are ignored.
 pub const FAILURE_STACKS_BYTES_MAX: usize = 1 << 20;
+
+// --- Relations between the limits ------------------------------------------------------------
+
+const _: () = assert!(SPEC_BYTES_MAX < COMMAND_BYTES_MAX);
+const _: () = assert!(COMMAND_BYTES_MAX as u64 <= QUEUED_PROPOSALS_KIB_MAX as u64 * 1024);
+const _: () = assert!(ENTRIES_READ_BYTES_MAX + 2 * COMMAND_BYTES_MAX < MEMBER_MESSAGE_BYTES_MAX);
+const _: () = assert!(SNAPSHOT_CHUNK_BYTES < MEMBER_MESSAGE_BYTES_MAX);
+const _: () = assert!(
+    LOG_VOTE_HEADROOM_BYTES < LOG_PREALLOCATION_STEP_BYTES
+        && LOG_VOTE_HEADROOM_BYTES < LOG_RESERVE_BYTES
+);
+const _: () = assert!(LOG_RANKS_MAX <= TICKETS_PER_USER_MAX && TICKETS_PER_USER_MAX < TICKETS_MAX);
+const _: () = assert!(MEMBER_MESSAGE_BYTES_MAX >= INTERNAL_MESSAGE_BYTES_MAX);
+const _: () = assert!(USER_CALLS_MAX * PUBLIC_REQUEST_BYTES_MAX < 100 << 20);
+const _: () =
+    assert!(2 * PUBLIC_REQUEST_BYTES_MAX + WAITING_CALL_OVERHEAD_BYTES < USER_BUFFERED_BYTES_MAX);
+const _: () = assert!(USER_CALLS_MAX < QUEUED_PROPOSALS_MAX / 8, "a user leaves room for others");
+const _: () = assert!(UNAUTHENTICATED_REQUEST_BYTES_MAX < PUBLIC_REQUEST_BYTES_MAX);

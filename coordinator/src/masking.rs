@@ -12,7 +12,8 @@ use yard_core::watchdog::{Conclusion, Diagnosis, Hang, WatchdogCommand};
 use yard_runtime::mask::Masker;
 use yard_watchdog::evidence::{Culprit, Evidence};
 
-/// Replaces each name if the job's secrets cannot be decrypted.
+/// The placeholder for each text that cannot be masked, because the job's secrets cannot be
+/// decrypted.
 const WITHHELD_NAME: &str = "(withheld)";
 
 /// A masker for the values of a job's secrets; `None` if a value cannot be decrypted.
@@ -52,7 +53,8 @@ pub(crate) async fn mask_culprit(coordinator: &LocalCoordinator, command: &mut W
     }
 }
 
-/// Masks the job's secrets in all text that it controls. Without a masker, that text is withheld.
+/// Masks the job's secrets in all text of `evidence` that the job controls. Without a masker, that
+/// text is withheld.
 pub(crate) fn mask_evidence(masker: Option<&Masker>, evidence: &mut Evidence) {
     mask_texts(masker, evidence.problems.iter_mut().chain(&mut evidence.kept_files));
     if let Some(Culprit { location, .. }) = &mut evidence.culprit {

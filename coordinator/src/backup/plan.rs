@@ -181,8 +181,9 @@ fn sources_of(row: &SurveyedItem, own_id: MemberId) -> Vec<MemberId> {
     sources
 }
 
-/// The sources whose copy fits `retention`. One coordinator may have a stub where another has the
-/// data, and a backup that paired either with the other's record would restore the wrong files.
+/// The sources whose copy refers to the same bucket object as `retention` does, or to none if
+/// `retention` refers to none. One coordinator may have a stub where another has the data. A backup
+/// that paired one's copy with the other's retention record would restore the wrong files.
 async fn sources_matching(
     coordinator: &LocalCoordinator,
     cache: &mut RetentionCache,
@@ -300,8 +301,9 @@ async fn add_copies(
         let reason = "the oldest ones exceed the limits of one coordinator";
         plan.summary.omitted.add(DataKind::Logs, reason, row.usage.jobs.iter().copied());
     }
-    // Put the items that have no other copy first, and then those of the latest jobs, in case a
-    // restore runs out of space. Checkpoints precede them all, before their jobs replace them.
+    // Put checkpoints first, so that they are read before their jobs replace them. Next come the
+    // items that only the coordinators have, and then those of the latest jobs, in case a restore
+    // runs out of space.
     plan.outputs_and_logs.sort_by_key(|item| {
         let is_checkpoint = item.key.data_kind() == DataKind::Checkpoints;
         (!is_checkpoint, !item.is_required, std::cmp::Reverse(item.key.job()))

@@ -17,8 +17,9 @@ use yard_watchdog::probe::Probe;
 
 /// How long a node may take to answer.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
-/// A rank has survived the errors in its stderr if its stdout continues for this long. A shorter
-/// time may be that of flushing a buffer at its exit.
+/// If a rank's stdout continues for longer than this after the end of its stderr, the rank has
+/// survived the errors in its stderr. Output within this time may be just a buffer that the rank
+/// flushed at its exit.
 const SURVIVAL_MS_MIN: u64 = 10_000;
 
 /// The end of one stream.
@@ -53,6 +54,7 @@ impl AssignmentLogs {
             tail.bytes.extend_from_slice(&chunk.data);
             tail.bytes.drain(..tail.bytes.len().saturating_sub(DIAGNOSIS_STREAM_BYTES_MAX));
             tail.written_wall_ms = chunk.written_wall_ms;
+            // Fail the read if the node sends a rank that was not requested.
             chunk.local_rank < location.rank_count
         })
         .await?;
@@ -64,8 +66,8 @@ impl AssignmentLogs {
         Some(String::from_utf8_lossy(&self.0.get(&(0, LogStream::Stderr))?.bytes))
     }
 
-    /// Adds each rank's logs. `failure` is the local rank that failed without being stopped, and
-    /// its exit.
+    /// Adds each rank's logs to `postmortem`. `failure` is the local rank that failed without being
+    /// stopped, and its exit.
     pub(super) fn add_to(
         &self,
         postmortem: &mut Postmortem,
@@ -74,6 +76,7 @@ impl AssignmentLogs {
     ) {
         let exit_of = |local_rank| failure.filter(|(failed, _)| *failed == local_rank);
         let mut local_ranks: Vec<u32> = (0..rank_count).collect();
+        // `Postmortem::add` needs the logs of the failed rank first.
         local_ranks.sort_by_key(|local_rank| exit_of(*local_rank).is_none());
         let empty_tail = StreamTail::default();
         for local_rank in local_ranks {
@@ -97,6 +100,8 @@ pub(super) async fn read_failure_stacks(
     coordinator: &LocalCoordinator,
     location: &AssignmentLocation,
 ) -> Option<Probe> {
+    // In a request for the prepare log, the special rank `FAILURE_STACKS_LOCAL_RANK` selects the
+    // stacks.
     let stream = LogStream::Stderr.into();
     let request = ReadLogsRequest {
         sources: vec![LogSource { local_rank: FAILURE_STACKS_LOCAL_RANK, stream, offset: 0 }],

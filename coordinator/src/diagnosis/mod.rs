@@ -1,8 +1,12 @@
 //! Diagnoses a failed attempt from its nodes' logs and stacks (docs/adr/0098).
 //!
-//! Usually the node that failed first has the error. All nodes are read only if its error may be
-//! the consequence of another rank's, and their stacks only after a timeout. Each answer is reduced
-//! as it arrives, so a large gang needs little memory.
+//! Usually the logs of the node that failed first show the error. The logs of all nodes are read
+//! only if that node shows no error, or one that another rank's failure may have caused. Stacks are
+//! read only if a collective timed out. Each answer is reduced to a few facts as it arrives, so a
+//! large gang needs little memory.
+//!
+//! A *log rank* is a process that the cluster started, and so has its own logs. If it is a launcher
+//! such as `torchrun`, it runs several of the program's ranks, its *workers*.
 
 mod logs;
 mod step;
@@ -30,12 +34,14 @@ use yard_watchdog::evidence::{Evidence, Location};
 use yard_watchdog::fold::Observation;
 use yard_watchdog::probe::NodeProbe;
 
-/// The lines that are read of each stream on the first nodes. A launcher's stream has the
-/// tracebacks of all its workers.
+/// The number of lines that are read from the end of each stream. It is large because a launcher's
+/// stream has the tracebacks of all its workers.
 const TAIL_LINES: u32 = 1_000;
-/// The lines that are read of each stream on the other nodes.
-const PEER_TAIL_LINES: u32 = 200;
-/// How long the logs of the other nodes are read, and then how long their stacks are.
+/// Replaces `TAIL_LINES` for the nodes other than the failed one, if there are more than
+/// `DIAGNOSIS_READS_MAX` of them to read.
+const LARGE_GANG_TAIL_LINES: u32 = 200;
+/// The time limit for reading the logs of all nodes other than the failed one. Reading the stacks
+/// has a separate limit of the same length.
 const GANG_READ_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// An attempt that ended with a non-zero exit code or a signal.
@@ -47,26 +53,29 @@ pub(crate) struct FailedAttempt {
     pub(crate) allocation: AllocationId,
 }
 
-/// A diagnosis. The names in it are not masked yet.
-pub(crate) struct Findings {
+/// A diagnosis and its evidence. The job's secrets are not yet masked in their function and file
+/// names.
+pub(crate) struct DiagnosisResult {
     pub(crate) diagnosis: Diagnosis,
     /// The encoded stacks at the failure.
     pub(crate) evidence: Option<Vec<u8>>,
-    /// Whether it says more than that the first rank to exit had an error of the program.
+    /// Whether the diagnosis adds information. It does not if it only attributes a program error to
+    /// the first rank that exited, or to no rank.
     pub(crate) is_informative: bool,
 }
 
 /// Why an attempt has no diagnosis.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unavailable {
-    /// The node of the failure did not answer, but may do so later.
-    ForNow,
-    /// That node, the job or the attempt's record is gone.
-    ForGood,
+    /// The node of the failure did not answer, or this coordinator does not have the record of the
+    /// failure yet. A retry may succeed.
+    Temporarily,
+    /// The node of the failure or the job is gone, or the logs cannot be located or classified.
+    Permanently,
 }
 
-/// The diagnosis of one attempt while it is in progress.
-struct Inquiry<'a> {
+/// The inputs that all phases of one attempt's diagnosis share.
+struct DiagnosisContext<'a> {
     coordinator: &'a LocalCoordinator,
     state: &'a State,
     attempt: FailedAttempt,
@@ -75,15 +84,16 @@ struct Inquiry<'a> {
     first_failure: AssignmentFailure,
 }
 
-/// A rank, and where it was.
-pub(crate) struct Suspect {
+/// A rank that may be the culprit, with its node and its location in the source code.
+pub(crate) struct LocatedRank {
     pub(crate) rank: u32,
     pub(crate) node: NodeId,
     pub(crate) location: Location,
 }
 
-/// The last lines that a worker wrote to the stderr of the launcher on a node, or else those of
-/// another worker. Returns that worker's rank too.
+/// The last lines that the worker `rank` wrote to the stderr of the launcher at `location`. If that
+/// worker wrote none, returns the lines of another worker. Also returns the rank of the worker
+/// whose lines they are.
 pub(crate) async fn worker_stderr_tail(
     coordinator: &LocalCoordinator,
     location: &AssignmentLocation,
@@ -97,19 +107,20 @@ pub(crate) async fn worker_stderr_tail(
     Some((rank, tail[tail.len().saturating_sub(FAILURE_TAIL_BYTES_MAX)..].to_vec()))
 }
 
-/// Reads the attempt's logs, and its stacks if they are needed.
+/// Diagnoses an attempt from its logs, and from its stacks if a collective timed out.
 pub(crate) async fn diagnose(
     coordinator: &LocalCoordinator,
     attempt: FailedAttempt,
-) -> Result<Findings, Unavailable> {
+) -> Result<DiagnosisResult, Unavailable> {
     let (_, state) = coordinator.raft.state();
-    let job = state.jobs.get(attempt.job).ok_or(Unavailable::ForGood)?;
+    let job = state.jobs.get(attempt.job).ok_or(Unavailable::Permanently)?;
     // A new leader may still be fetching the record from other coordinators.
-    let record = coordinator.attempts.get_record(attempt.allocation).ok_or(Unavailable::ForNow)?;
-    let first_failure = *record.root_failure_of(attempt.task).ok_or(Unavailable::ForNow)?;
+    let record =
+        coordinator.attempts.get_record(attempt.allocation).ok_or(Unavailable::Temporarily)?;
+    let first_failure = *record.root_failure_of(attempt.task).ok_or(Unavailable::Temporarily)?;
     let key = (attempt.job, attempt.task, attempt.number);
     let locations = assignment_locations(job, attempt.allocation, &record.assignments, key);
-    let inquiry = Inquiry {
+    let context = DiagnosisContext {
         coordinator,
         state: &state,
         attempt,
@@ -117,66 +128,70 @@ pub(crate) async fn diagnose(
         locations: &locations,
         first_failure,
     };
-    let postmortem = inquiry.read_logs().await?;
+    let postmortem = context.read_logs().await?;
     let Some(cause) = postmortem.root_cause() else {
         // A launcher has failed, and no rank has logged an error.
         let diagnosis = Diagnosis { kind: ErrorKind::Program, ..Diagnosis::UNKNOWN };
-        return Ok(Findings { diagnosis, evidence: None, is_informative: false });
+        return Ok(DiagnosisResult { diagnosis, evidence: None, is_informative: false });
     };
     let mut evidence = None;
     let culprit = match cause.kind {
         errors::ErrorKind::CollectiveTimeout => {
-            let stacks = inquiry.read_stacks(&postmortem).await;
-            let awaited = inquiry.awaited_rank(&postmortem, &stacks);
+            let stacks = context.read_stacks(&postmortem).await;
+            let awaited = context.awaited_rank(&postmortem, &stacks);
             evidence = (!stacks.groups.is_empty()).then(|| stacks.to_bytes(EVIDENCE_BYTES_MAX));
             awaited
         }
-        // Both ends of a connection report its loss.
+        // Both ends of a connection report its loss, so neither can be named as the culprit.
         errors::ErrorKind::Network => None,
         errors::ErrorKind::Program
         | errors::ErrorKind::Gpu
         | errors::ErrorKind::Storage
-        | errors::ErrorKind::Crash => inquiry.node_of(cause.log_rank).map(|node| Suspect {
+        | errors::ErrorKind::Crash => context.node_of(cause.log_rank).map(|node| LocatedRank {
             rank: cause.rank,
             node,
             location: cause.location.clone(),
         }),
     };
-    // Which ranks report a timeout first is a matter of chance, so their steps are not preferred.
+    // Prefer the step in the culprit's logs. Do not prefer that of `cause.rank`: which rank reports
+    // a timeout first is a matter of chance.
     let step_log_rank = culprit.as_ref().map(|culprit| postmortem.log_rank_of(culprit.rank));
     let step = match postmortem.step(step_log_rank) {
         Some(step) => Some(step),
         None => step::without_logs(coordinator, job, attempt).await,
     };
     let is_first_failure = record.global_rank_of(&state, &first_failure) == Some(cause.rank);
-    Ok(Findings {
+    Ok(DiagnosisResult {
         is_informative: cause.kind != errors::ErrorKind::Program || !is_first_failure,
         diagnosis: Diagnosis {
             kind: stored_kind(cause.kind),
             signature: cause.signature(culprit.as_ref().map(|culprit| &culprit.location)),
             step,
-            culprit: culprit.map(Suspect::into_culprit),
+            culprit: culprit.map(LocatedRank::into_culprit),
         },
         evidence,
     })
 }
 
-impl Inquiry<'_> {
+impl DiagnosisContext<'_> {
+    /// Reads the logs of the assignment that failed first, and those of other assignments if the
+    /// cause or the step is still unknown.
     async fn read_logs(&self) -> Result<Postmortem, Unavailable> {
         let failed_assignment = (self.first_failure.node, self.first_failure.group_index);
         let mut assignments = self.record.assignments.iter();
         let failed_index = assignments.position(|assignment| *assignment == failed_assignment);
-        let failed_index = failed_index.ok_or(Unavailable::ForGood)?;
+        let failed_index = failed_index.ok_or(Unavailable::Permanently)?;
         let failed_location = &self.locations[failed_index];
         let Some(logs) = AssignmentLogs::read(self.coordinator, failed_location, TAIL_LINES).await
         else {
             let is_gone = is_lost_or_removed(self.coordinator, failed_location.node);
-            return Err(if is_gone { Unavailable::ForGood } else { Unavailable::ForNow });
+            return Err(if is_gone { Unavailable::Permanently } else { Unavailable::Temporarily });
         };
         let mut postmortem = self.add_logs(Postmortem::default(), failed_index, logs).await?;
-        let needs_all = postmortem.root_cause().is_none_or(|cause| cause.kind.may_be_consequence());
+        let needs_all_nodes =
+            postmortem.root_cause().is_none_or(|cause| cause.kind.may_be_consequence());
         let mut indexes = BTreeSet::new();
-        if needs_all {
+        if needs_all_nodes {
             indexes.extend(0..self.locations.len().min(DIAGNOSIS_NODES_MAX));
         } else if postmortem.step(None).is_none() {
             // Often only the first rank logs its steps, or the last stage of a pipeline.
@@ -184,7 +199,7 @@ impl Inquiry<'_> {
         }
         indexes.remove(&failed_index);
         let tail_lines =
-            if indexes.len() <= DIAGNOSIS_READS_MAX { TAIL_LINES } else { PEER_TAIL_LINES };
+            if indexes.len() <= DIAGNOSIS_READS_MAX { TAIL_LINES } else { LARGE_GANG_TAIL_LINES };
         let reads = stream::iter(indexes).map(|index| async move {
             let location = &self.locations[index];
             (index, AssignmentLogs::read(self.coordinator, location, tail_lines).await)
@@ -216,12 +231,13 @@ impl Inquiry<'_> {
         };
         run_blocking(&*self.coordinator.env, parse).await.map_err(|error| {
             tracing::error!(%error, job = %self.attempt.job, "cannot classify a job's logs");
-            Unavailable::ForGood
+            Unavailable::Permanently
         })
     }
 
-    /// The local rank of an assignment that failed without being stopped, and its exit. Stopped
-    /// assignments report the cause of their stop, which is that of the first failure.
+    /// If a rank of `assignment` failed without being stopped, returns its local rank and its exit.
+    /// A stopped assignment reports the same cause as the first failure, so later failures with
+    /// that cause are ignored.
     fn own_failure_of(&self, assignment: (NodeId, u8)) -> Option<(u32, Exit)> {
         let failure = self.record.failures.iter().find(|failure| {
             (failure.node, failure.group_index) == assignment
@@ -233,12 +249,14 @@ impl Inquiry<'_> {
             ExitCause::Signaled(signal) => Exit::Signal(signal),
             _ => return None,
         };
-        // A launcher, whose exit has no rank, may have stopped the ranks of other nodes.
+        // A launcher may have stopped the ranks of other nodes, so ignore a later exit that looks
+        // like the result of a stop signal. The launcher's own exit has no local rank.
         let is_own = *failure == self.first_failure || !exit.may_follow_stop_signal();
         Some((failure.local_rank.filter(|_| is_own)?, exit))
     }
 
-    /// The folded stacks of the ranks that reported no error. The others were exiting.
+    /// The grouped stacks of the ranks that reported no timeout or lost connection. The ranks that
+    /// did were already exiting when they were sampled.
     async fn read_stacks(&self, postmortem: &Postmortem) -> Evidence {
         let waiting_ranks: BTreeSet<u32> = postmortem.waiting_ranks().collect();
         let reads = stream::iter(0..self.locations.len().min(DIAGNOSIS_NODES_MAX)).map(
@@ -260,17 +278,20 @@ impl Inquiry<'_> {
         observation.evidence()
     }
 
-    /// The rank for which a collective waited until it timed out.
-    fn awaited_rank(&self, postmortem: &Postmortem, stacks: &Evidence) -> Option<Suspect> {
+    /// The rank for which a collective waited until it timed out. The candidates are, in this
+    /// order: the culprit in `stacks`, the culprit of the attempt's hang, and the rank that the
+    /// logs identify. A candidate that contradicts the logs is skipped.
+    fn awaited_rank(&self, postmortem: &Postmortem, stacks: &Evidence) -> Option<LocatedRank> {
         let from_logs = |rank| {
             let node = self.node_of(postmortem.log_rank_of(rank))?;
-            Some(Suspect { rank, node, location: Location::default() })
+            Some(LocatedRank { rank, node, location: Location::default() })
         };
         let last = self.locations.last()?;
         let quiet_rank =
             postmortem.only_quiet_rank(last.first_rank.saturating_add(last.rank_count));
-        // The only rank that was sampled may have been waiting too, while the awaited one was not
-        // sampled.
+        // If only one rank was sampled, it may have been waiting too, for a rank that was not
+        // sampled. So accept the culprit in `stacks` only if the logs agree, if other ranks were
+        // sampled, or if no sampled rank is communicating.
         let from_stacks = stacks.culprit.as_ref().filter(|culprit| {
             let mut groups = stacks.groups.iter();
             quiet_rank == Some(culprit.rank)
@@ -280,23 +301,24 @@ impl Inquiry<'_> {
         let from_stacks = from_stacks.and_then(|culprit| {
             let mut nodes = self.locations.iter().map(|location| location.node);
             let node = nodes.find(|node| self.name_of(*node) == culprit.node)?;
-            Some(Suspect { rank: culprit.rank, node, location: culprit.location.clone() })
+            Some(LocatedRank { rank: culprit.rank, node, location: culprit.location.clone() })
         });
-        let located = [from_stacks, self.culprit_of_hang(postmortem)].into_iter().flatten();
-        let mut located = located.filter(|suspect| {
-            postmortem.named_rank().or(quiet_rank).is_none_or(|rank| rank == suspect.rank)
-        });
-        located.next().or_else(|| from_logs(postmortem.named_rank().or(quiet_rank)?))
+        let rank_in_logs = postmortem.named_rank().or(quiet_rank);
+        let mut candidates = [from_stacks, self.culprit_of_hang(postmortem)].into_iter().flatten();
+        candidates
+            .find(|candidate| rank_in_logs.is_none_or(|rank| rank == candidate.rank))
+            .or_else(|| from_logs(rank_in_logs?))
     }
 
-    /// The culprit of the attempt's hang, unless the logs show later steps.
-    fn culprit_of_hang(&self, postmortem: &Postmortem) -> Option<Suspect> {
+    /// The culprit of the attempt's hang, unless later steps in the logs show that the attempt
+    /// recovered from that hang.
+    fn culprit_of_hang(&self, postmortem: &Postmortem) -> Option<LocatedRank> {
         let hang = self.record.finding_of(self.attempt.task)?.hang.as_ref()?;
         let steps = hang.step.zip(postmortem.step(None));
         let has_recovered = steps.is_some_and(|(hung, last)| last > hung.saturating_add(1));
         let Culprit { rank, node, function, file, line } = hang.culprit.clone()?;
         let location = Location { function: function.into(), file: file.into(), line };
-        (!has_recovered).then_some(Suspect { rank, node, location })
+        (!has_recovered).then_some(LocatedRank { rank, node, location })
     }
 
     fn node_of(&self, log_rank: u32) -> Option<NodeId> {
@@ -311,7 +333,7 @@ impl Inquiry<'_> {
     }
 }
 
-impl Suspect {
+impl LocatedRank {
     /// The culprit as the state stores it, with names of a limited length.
     pub(crate) fn into_culprit(self) -> Culprit {
         let truncated =

@@ -1,4 +1,4 @@
-//! The step at which an attempt failed, if its logs show none.
+//! Determines the training step at which an attempt failed, if its logs show none.
 
 use super::FailedAttempt;
 use crate::member::LocalCoordinator;
@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use yard_coordinator_history::metrics::TaskKey;
 use yard_core::state::Job;
 
-/// The last step of the attempt's metrics, or else the step at which it resumed.
+/// The last step of the attempt's metrics, or else the result of [`resumed_step`].
 pub(super) async fn without_logs(
     coordinator: &LocalCoordinator,
     job: &Job,
@@ -29,12 +29,16 @@ async fn last_metric_step(coordinator: &LocalCoordinator, attempt: FailedAttempt
     own_values.map(|value| value.step).max()
 }
 
-/// An attempt that resumes at the step of the previous failure, and fails there again, shows no
-/// step of its own. Otherwise a checkpoint's step is no substitute: two different failures after
-/// one checkpoint would look equal.
+/// The step of the task's previous failure, if this attempt resumed from a checkpoint within one
+/// step of it, and saved no checkpoint itself. Such an attempt can fail again before it shows any
+/// step.
+///
+/// In other cases, the checkpoint's step is not used as the step of the failure: two different
+/// failures after one checkpoint would look equal.
 fn resumed_step(job: &Job, attempt: FailedAttempt) -> Option<u64> {
     let record = job.resume_record(attempt.task)?;
-    let has_saved = record.undiagnosed?.checkpoint_step.is_some();
+    let has_saved_checkpoint = record.undiagnosed?.checkpoint_step.is_some();
     let previous_step = record.last_failure.as_ref()?.diagnosis.step?;
-    (!has_saved && record.checkpoint_step?.abs_diff(previous_step) <= 1).then_some(previous_step)
+    (!has_saved_checkpoint && record.checkpoint_step?.abs_diff(previous_step) <= 1)
+        .then_some(previous_step)
 }

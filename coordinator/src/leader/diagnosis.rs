@@ -24,21 +24,23 @@ use yard_core::resume::needs_diagnosis;
 use yard_core::state::{Job, State};
 use yard_core::watchdog::{Conclusion, Diagnosis, WatchdogCommand};
 
-/// The pause before new events are read, so that a busy cluster's are read in batches.
+/// The pause before new events are read, so that the events of a busy cluster are read in batches.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
-/// How long a node that does not answer is waited for. Agents reconnect after a leader change.
+/// How long an awaited diagnosis is retried while the failed node does not answer. The node may
+/// only be reconnecting, as all agents do after a leader change.
 const NODE_TIMEOUT: Duration = Duration::from_secs(20);
-/// The pause before such a node is tried again.
+/// The pause before a diagnosis, or the commit of its result, is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The attempts that have yet to be diagnosed.
 #[derive(Default)]
 struct Backlog {
-    /// At most `RESUME_RECORDS_MAX` per job.
+    /// The attempts whose tasks await the diagnosis: at most `RESUME_RECORDS_MAX` per job.
     awaited: VecDeque<FailedAttempt>,
+    /// The attempts that are diagnosed only for the attempt history.
     optional: VecDeque<FailedAttempt>,
     /// The awaited attempts that are queued or in progress.
-    known: BTreeSet<(AllocationId, TaskIndex)>,
+    unfinished_awaited: BTreeSet<(AllocationId, TaskIndex)>,
 }
 
 /// Runs until `stop` is cancelled.
@@ -55,14 +57,14 @@ pub(super) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationTo
             diagnoses.push(diagnose_and_commit(Arc::clone(&coordinator), attempt));
         }
         let new_events = async {
-            // The coordinator, which `run` holds, owns the sender.
+            // This cannot fail: the sender belongs to the coordinator, which `run` keeps alive.
             let _ = last_index_rx.wait_for(|last_index| last_index.0 >= next_index).await;
             sleep(BATCH_DELAY).await;
         };
         tokio::select! {
             () = stop.cancelled() => return,
             Some(attempt) = diagnoses.next() => {
-                backlog.known.remove(&(attempt.allocation, attempt.task));
+                backlog.unfinished_awaited.remove(&(attempt.allocation, attempt.task));
             }
             () = new_events => {}
         }
@@ -71,7 +73,8 @@ pub(super) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationTo
 }
 
 impl Backlog {
-    /// The next attempt. Half of the capacity is reserved for awaited diagnoses.
+    /// The next attempt to diagnose while `running_count` diagnoses are in progress. Half of
+    /// `CONCURRENT_DIAGNOSES_MAX` is reserved for awaited diagnoses.
     fn pop(&mut self, running_count: usize) -> Option<FailedAttempt> {
         let has_spare_capacity = running_count < CONCURRENT_DIAGNOSES_MAX / 2;
         self.awaited
@@ -120,7 +123,7 @@ impl Backlog {
 
     fn add_if_awaited(&mut self, id: JobId, job: &Job, task: TaskIndex) {
         if let Some(awaited) = job.resume_record(task).and_then(|record| record.undiagnosed)
-            && self.known.insert((awaited.allocation, task))
+            && self.unfinished_awaited.insert((awaited.allocation, task))
         {
             let allocation = awaited.allocation;
             let number = awaited.attempt;
@@ -144,6 +147,8 @@ fn is_worth_diagnosing(job: &Job) -> bool {
     has_several_ranks && failed_count <= DIAGNOSED_ARRAY_FAILURES_MAX
 }
 
+/// Diagnoses an attempt, and commits the result if it is awaited or informative. Only awaited
+/// diagnoses are retried. Returns `attempt`, so that the caller knows which one has finished.
 async fn diagnose_and_commit(
     coordinator: Arc<LocalCoordinator>,
     attempt: FailedAttempt,
@@ -156,13 +161,13 @@ async fn diagnose_and_commit(
     let deadline = Instant::now() + NODE_TIMEOUT;
     let (diagnosis, evidence) = loop {
         match diagnose(&coordinator, attempt).await {
-            Ok(findings) if was_awaited || findings.is_informative => {
-                break (findings.diagnosis, findings.evidence);
+            Ok(result) if was_awaited || result.is_informative => {
+                break (result.diagnosis, result.evidence);
             }
             Ok(_) => return attempt,
             Err(_) if !is_still_awaited() => return attempt,
-            Err(Unavailable::ForNow) if Instant::now() < deadline => sleep(RETRY_DELAY).await,
-            Err(Unavailable::ForNow | Unavailable::ForGood) => {
+            Err(Unavailable::Temporarily) if Instant::now() < deadline => sleep(RETRY_DELAY).await,
+            Err(Unavailable::Temporarily | Unavailable::Permanently) => {
                 tracing::warn!(job = %attempt.job, "cannot read the logs of a failed attempt");
                 break (Diagnosis::UNKNOWN, None);
             }

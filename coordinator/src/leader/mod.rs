@@ -1,6 +1,6 @@
 //! The leader's duties: it runs the scheduler and the autoscaler, advances the cluster time,
-//! detects failures, hangs and idle GPUs, samples the trials of searches, changes the Raft
-//! membership, and accepts the streams of agents and services.
+//! detects failures, hangs and idle GPUs, diagnoses failed attempts, samples the trials of
+//! searches, changes the Raft membership, and accepts the streams of agents and services.
 //!
 //! **Invariant.** All of this work belongs to one leader id (a Raft term and a coordinator). The
 //! work starts once that leader's first entry is applied, and is stopped before any work starts

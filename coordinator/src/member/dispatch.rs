@@ -83,9 +83,10 @@ fn events_for_watches(entry: &AppliedEntry) -> EntryEvents {
     EntryEvents { index: entry.index, stamp, events, preemptors }
 }
 
-/// If `event` reports that a preempted attempt has finished: its allocation, and the job or
-/// reservation that displaced it. Events are hashed and cannot gain that field, so it is read from
-/// the states around the entry. A replay of the log has no such states.
+/// If `event` reports that a preempted attempt has finished, returns its allocation, and the job or
+/// reservation that displaced it. Events are hashed, so no field for the preemptor can be added to
+/// them. It is read from the states before and after the entry instead. During a replay of the log,
+/// those states are not available, and the result is `None`.
 fn find_preemptor(entry: &AppliedEntry, event: &Event) -> Option<(AllocationId, Preemptor)> {
     let Event::AttemptEnded { job, tasks, allocation, cause: ExitCause::Preempted, .. } = event
     else {
@@ -98,7 +99,8 @@ fn find_preemptor(entry: &AppliedEntry, event: &Event) -> Option<(AllocationId, 
     if let Some(hold) = holds.find(|hold| hold.victims.contains(allocation)) {
         return Some((*allocation, Preemptor::Job(hold.job)));
     }
-    // A job records only its last preempted task, but a reservation stops its victims together.
+    // A job records only its last preempted task. If a reservation preempted that task, the record
+    // applies to the job's other tasks too, since a reservation stops its victims together.
     let record = states.after.jobs.get(*job)?.last_preemption.as_ref()?;
     let applies =
         tasks.contains(record.task) || matches!(record.preemptor, Preemptor::Reservation(_));
@@ -312,7 +314,7 @@ fn node_of(command: &NodeCommand, reply: &Reply) -> Option<NodeId> {
         | NodeCommand::Remove(node) => Some(*node),
         NodeCommand::MarkLost(lost) => Some(lost.node),
         NodeCommand::LiftLeasePromises(lift) => Some(lift.node),
-        // This command changes a job, not a node.
+        // These commands change a job, not a node.
         NodeCommand::PinImage { .. } | NodeCommand::ReportCheckpointEvent { .. } => None,
     }
 }

@@ -10,8 +10,8 @@ use yard_common::id::MemberId;
 const STATUS_TIMEOUT: Duration = Duration::from_millis(200);
 
 impl LocalCoordinator {
-    /// The other voter that is best suited to become the leader. Returns `None` if there is no
-    /// other voter, or if this coordinator is not the leader.
+    /// The other voter that is best suited to become the leader. Returns `None` if no other voter
+    /// is responsive and has nearly all of the log, or if this coordinator is not the leader.
     ///
     /// A coordinator that has just started receives the whole log quickly, but needs a while to
     /// apply it, and cannot work as a leader until then. So the voter with the highest applied

@@ -7,8 +7,8 @@
 //! - The grantor receives each lease before any membership that was applied after that lease.
 //!   Leases and memberships both come from the applied state, so neither ever moves backward.
 //! - No renewal is acknowledged while the log has a membership that the grantor has not received.
-//! - No promise is requested until this coordinator has caught up. Before that, the grantor may not
-//!   know the longest lease that it granted before its restart.
+//! - Requests for promises are ignored until this coordinator has caught up. Before that, the
+//!   grantor may not know the longest lease that it granted before its restart.
 //! - Before every answer, the grantor records that this process is running. So if the process was
 //!   paused, the grantor detects that before it answers.
 
@@ -187,7 +187,9 @@ impl LeaseService {
         let interval_ms = grantor.proposed_interval_ms();
         let mut overload_delay_ms = 0;
         if grantor.overload().is_overloaded(now_ms) {
-            // Wherever the delay arises, a large fleet must not respond to it by reconnecting.
+            // The delay may arise where this coordinator cannot measure it, such as in the network.
+            // So report a minimum that grows with the heartbeat interval, and is 0 in a small
+            // fleet. The nodes of a large fleet then wait longer instead of all reconnecting.
             let large_fleet_delay_ms = 2 * (interval_ms - INTERVAL_MS_MIN);
             overload_delay_ms = grantor.overload().delay_ms(now_ms).max(large_fleet_delay_ms);
         }

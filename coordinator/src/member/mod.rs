@@ -121,7 +121,8 @@ pub(crate) struct LocalCoordinator {
     pub(crate) checkpoint_trees: CheckpointTreeCache,
     /// The slow ranks of the gangs that were measured recently.
     pub(crate) stragglers: StragglerCache,
-    /// Notified whenever a job is removed from the state.
+    /// Wakes the deletion of obsolete copies in `removed_jobs`. Notified when a job is removed from
+    /// the state, a node reports a checkpoint event, or a batch scoring job finishes.
     pub(crate) job_removed: Notify,
     /// Connections to the other coordinators.
     pub(crate) peers: Arc<Peers>,

@@ -1,22 +1,23 @@
 //! Limits the rate at which agents connect, join, open control streams and upload metrics. Lease
-//! renewals have no limit, so they go before all of this work.
+//! renewals have no limit, so they take precedence over all of this work.
 
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
 /// How often [`Admission::refill`] must be called.
 pub(super) const REFILL_INTERVAL: Duration = Duration::from_millis(250);
-/// The rate of each kind of work on a coordinator that is not overloaded. One core could not serve
-/// more handshakes.
+/// The rate limit for each kind of work on a coordinator that is not overloaded. One core could not
+/// serve TLS handshakes at a higher rate.
 const NORMAL_PER_SECOND: usize = 2_000;
 /// The lowest rate of each kind of work.
 const OVERLOADED_PER_SECOND_MIN: usize = 50;
 /// The time in which an overloaded coordinator admits a connection, or a control stream, from every
-/// node. It must be well below the time that the lease grantor excuses.
+/// node. It must be well below the time that the lease grantor excuses during an overload
+/// (`yard_core::lease::overload`), or nodes would be marked `Lost` while they wait.
 const RECONNECT_SECONDS: usize = 10;
 /// The time in which an overloaded coordinator admits a metric upload from every node.
 const UPLOAD_SECONDS: usize = 60;
-/// The time in which an overloaded coordinator lets the fleet double.
+/// The time in which an overloaded coordinator admits as many joins as the fleet has nodes.
 const DOUBLING_SECONDS: usize = 120;
 
 /// The rate limits of a coordinator.
@@ -38,9 +39,10 @@ impl Admission {
             (&self.joins, DOUBLING_SECONDS),
             (&self.metric_uploads, UPLOAD_SECONDS),
         ];
-        for (limit, seconds_per_fleet) in limits {
+        for (limit, seconds_for_all_nodes) in limits {
             let per_second = if is_overloaded {
-                (node_count / seconds_per_fleet).clamp(OVERLOADED_PER_SECOND_MIN, NORMAL_PER_SECOND)
+                (node_count / seconds_for_all_nodes)
+                    .clamp(OVERLOADED_PER_SECOND_MIN, NORMAL_PER_SECOND)
             } else {
                 NORMAL_PER_SECOND
             };
@@ -96,19 +98,20 @@ mod tests {
     #[test]
     fn an_overloaded_coordinator_admits_work_in_proportion_to_the_fleet() {
         let admission = Admission::default();
-        admission.refill(true, 10_000);
+        admission.refill(/* is_overloaded */ true, /* node_count */ 10_000);
         assert_eq!(admitted_count(&admission.connections), 250);
         assert_eq!(admitted_count(&admission.metric_uploads), 42);
-        admission.refill(true, 3);
+        admission.refill(/* is_overloaded */ true, /* node_count */ 3);
         assert_eq!(admitted_count(&admission.connections), 13);
-        admission.refill(false, 3);
-        admission.refill(false, 3);
+        admission.refill(/* is_overloaded */ false, /* node_count */ 3);
+        admission.refill(/* is_overloaded */ false, /* node_count */ 3);
         assert_eq!(admitted_count(&admission.connections), 500, "unused tokens expire");
     }
 
     #[tokio::test]
     async fn waiters_are_admitted_in_order_and_a_cancelled_one_uses_no_token() {
         let limit = RateLimit::default();
+        // Use up all tokens.
         admitted_count(&limit);
         let mut waiters = [(); 3].map(|()| Box::pin(limit.admit()));
         for waiter in &mut waiters {

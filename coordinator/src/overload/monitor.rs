@@ -12,13 +12,15 @@ use tokio_util::sync::CancellationToken;
 use yard_common::ErrorCode;
 use yard_core::lease::grantor::STALL_THRESHOLD_MS;
 
-/// An overloaded follower waits for its leader this many times as long as its own work waits. An
-/// election would make all agents reconnect, and the leader is probably just as slow.
-const DELAYS_UNTIL_ELECTION: u32 = 4;
+/// How long an overloaded follower waits for its leader before it starts an election, as a multiple
+/// of the delay of its own work. An election would make all agents reconnect, and the leader is
+/// probably just as slow.
+const ELECTION_WAIT_FACTOR: u32 = 4;
 /// The longest time that overload postpones an election.
 const ELECTION_WAIT_MAX: Duration = Duration::from_secs(5);
 
-// Each measurement also shows the lease grantor that this process is running.
+// Each measurement also shows the lease grantor that this process is running. So measurements must
+// be much more frequent than the gap from which the grantor assumes a pause of the process.
 const _: () = assert!(4 * REFILL_INTERVAL.as_millis() <= STALL_THRESHOLD_MS as u128);
 
 /// Measures periodically, until `stop` is cancelled.
@@ -42,7 +44,7 @@ pub(crate) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationTo
             coordinator.leases.record_own_delay(timer_delay.max(queue_delay.unwrap_or_default()));
         control.set_overloaded(overload_delay.is_some());
         control.admission.refill(overload_delay.is_some(), node_count);
-        let election_wait = DELAYS_UNTIL_ELECTION * overload_delay.unwrap_or_default();
+        let election_wait = ELECTION_WAIT_FACTOR * overload_delay.unwrap_or_default();
         coordinator.raft.postpone_elections(election_wait.min(ELECTION_WAIT_MAX));
         let is_reported = control.lasting_overload().is_some();
         if is_reported && !was_reported {
@@ -56,10 +58,12 @@ pub(crate) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationTo
     }
 }
 
-/// Measures the queue of a runtime, by spawning one empty task after another.
+/// Measures how long Tokio tasks wait in the queue of a runtime, by spawning one empty Tokio task
+/// after another.
 #[derive(Default)]
 struct QueueProbe {
-    /// When the latest task was spawned, and the task, which returns when it ran.
+    /// When the latest Tokio task was spawned, and its handle. The task's result is the instant at
+    /// which it ran.
     pending: Option<(Instant, JoinHandle<Instant>)>,
 }
 

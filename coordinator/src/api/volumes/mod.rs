@@ -159,8 +159,7 @@ fn parse_definition(text: &str) -> Result<Volume, Refusal> {
 }
 
 /// Refuses a job in these cases: a volume that it mounts does not exist; the node that served such
-/// a volume was removed; or the job writes outputs or checkpoints to a read-only or in-memory
-/// volume.
+/// a volume was removed; or [`check_persistent_paths`] fails.
 pub(crate) fn check_job_volumes(
     state: &State,
     workspace: WorkspaceId,
@@ -183,25 +182,7 @@ pub(crate) fn check_job_volumes(
     let Some(missing_name) =
         names.find(|name| workspace_volume(state, workspace, name.as_str()).is_none())
     else {
-        for PersistentPath { field, path, kind, is_read_only } in
-            persistent_paths(state, workspace, spec)
-        {
-            let prefix = format!("{path} is on a volume");
-            let problem = match kind {
-                _ if is_read_only => {
-                    format!("{prefix} that is read-only; mount a writable one there")
-                }
-                Some(VolumeKind::Tmpfs) => {
-                    format!(
-                        "{prefix} in memory, which is deleted with the attempt; mount a share \
-                         there"
-                    )
-                }
-                Some(_) | None => continue,
-            };
-            return Err(Refusal::invalid(&field, &problem));
-        }
-        return Ok(());
+        return check_persistent_paths(state, workspace, spec);
     };
     let workspace_name = state.workspaces.get(workspace).map_or("", |workspace| &workspace.name);
     let problem = format!(
@@ -209,6 +190,34 @@ pub(crate) fn check_job_volumes(
          --workspace {workspace_name}` lists them, and an operator adds one: yard mount create"
     );
     Err(Refusal::about_field(Code::NotFound, ErrorCode::NotFound, "mounts", &problem))
+}
+
+/// Refuses a job that writes outputs, checkpoints or batch results to a read-only or in-memory
+/// volume.
+fn check_persistent_paths(
+    state: &State,
+    workspace: WorkspaceId,
+    spec: &JobSpec,
+) -> Result<(), Refusal> {
+    for PersistentPath { field, path, kind, is_read_only } in
+        persistent_paths(state, workspace, spec)
+    {
+        let prefix = format!("{path} is on a volume");
+        let problem = match kind {
+            _ if is_read_only => {
+                format!("{prefix} that is read-only; mount a writable one there")
+            }
+            Some(VolumeKind::Tmpfs) => {
+                format!(
+                    "{prefix} in memory, which is deleted with the attempt; mount a share \
+                     there"
+                )
+            }
+            Some(_) | None => continue,
+        };
+        return Err(Refusal::invalid(&field, &problem));
+    }
+    Ok(())
 }
 
 /// A path on a volume to which a job writes data that must outlive its attempts.

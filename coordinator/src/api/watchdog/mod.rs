@@ -1,7 +1,7 @@
 //! What users see of the watchdog: the stacks of ranks, the details of a hang, and stragglers
 //! (docs/adr/0097).
 //!
-//! - `stacks`: samples the stacks of a running attempt, or reads those that were kept
+//! - `stacks`: samples the stacks of a running attempt, or reads those of a hang or failure
 //! - `stragglers`: measures the slow rank of a gang
 //! - `remarks`: explains why `auto_resume` does not restart a running attempt
 //! - `message`: converts evidence to API messages
@@ -28,7 +28,8 @@ serve!(WatchdogService [] {
 });
 
 impl Api {
-    /// The hang of a task's current attempt, with the places at which its ranks wait.
+    /// The hang of a task's current attempt, with the source locations at which its ranks wait.
+    /// Returns `None` if the attempt does not hang.
     pub(crate) async fn describe_hang(
         &self,
         state: &State,

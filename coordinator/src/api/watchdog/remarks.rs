@@ -29,7 +29,7 @@ const LONG_COMPUTATION: &str = "auto_resume does not restart this attempt: no ra
 const AWAITING_NEXT_PROBE: &str = "auto_resume has scheduled no restart, because the last probe of \
     the nodes was incomplete. The next probe follows within 10 minutes";
 
-/// A reason on a node why a hang is not restarted.
+/// A problem of a node that keeps `auto_resume` from restarting a hung attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum NodeObstacle {
     OldAgent,
@@ -38,8 +38,8 @@ enum NodeObstacle {
 }
 
 impl Api {
-    /// The remarks about `auto_resume` for a running task. Probes the nodes, without pausing a
-    /// process, only if the job has `auto_resume`.
+    /// The remarks about `auto_resume` for a running task. If the job has `auto_resume`, this may
+    /// probe the attempt's nodes. That probe pauses no process.
     pub(crate) async fn auto_resume_remarks(
         &self,
         state: &State,
@@ -73,14 +73,15 @@ impl Api {
             }
         };
         if warnings.is_empty() && needs_probe {
-            warnings.extend(self.probed_warning(state, id, hang).await);
+            warnings.extend(self.probe_for_warning(state, id, hang).await);
         }
         remarks.extend(warnings.into_iter().map(remark::warning));
         remarks
     }
 
-    /// Explains a missing rhythm, or a `hang` without a restart time.
-    async fn probed_warning(
+    /// Probes the attempt's nodes, and returns a warning that explains why `hang` has no restart
+    /// time. Without a hang, warns if the attempt has no rhythm of progress.
+    async fn probe_for_warning(
         &self,
         state: &State,
         id: AllocationId,
@@ -100,7 +101,8 @@ impl Api {
             }
         })
         .await;
-        // A node that has not answered may be the one that sees the progress.
+        // A node that has not answered may be the one that sees the progress, so the rhythm is
+        // unknown. Report such nodes instead, but only during a hang.
         if !unreachable_nodes.is_empty() {
             return hang.and(describe_obstacle(NodeObstacle::Unreachable, &unreachable_nodes));
         }
@@ -108,7 +110,8 @@ impl Api {
     }
 }
 
-/// The warning for an attempt whose nodes all answer. `hang` has no restart time.
+/// The warning for an attempt whose nodes have all answered the probe. `hang`, if there is one,
+/// must have no restart time.
 fn rhythm_warning(hang: Option<&v1::Hang>, has_rhythm: bool) -> Option<&'static str> {
     let Some(hang) = hang else { return (!has_rhythm).then_some(NO_PROGRESS_SIGNAL) };
     let ranges = hang.groups.iter().flat_map(|group| &group.ranks);
@@ -122,7 +125,8 @@ fn rhythm_warning(hang: Option<&v1::Hang>, has_rhythm: bool) -> Option<&'static 
     })
 }
 
-/// A warning for each obstacle on the attempt's nodes. Those that pass matter only during a hang.
+/// A warning for each obstacle on the attempt's nodes. The temporary obstacles, unreachable nodes
+/// and maintenance, are reported only during a hang.
 fn node_warnings(state: &State, allocation: &Allocation, now_ms: u64) -> Vec<String> {
     let warning_about = |obstacle: NodeObstacle| {
         let assignments = allocation.assignments.iter().filter(|assignment| !assignment.is_over());
@@ -144,7 +148,8 @@ fn node_warnings(state: &State, allocation: &Allocation, now_ms: u64) -> Vec<Str
     obstacles.into_iter().filter_map(warning_about).collect()
 }
 
-/// Names the first of the nodes, and counts the others. `None` if there is none.
+/// The warning about an obstacle. It names the first affected node, and counts the others. Returns
+/// `None` if `node_names` is empty.
 fn describe_obstacle(obstacle: NodeObstacle, node_names: &BTreeSet<String>) -> Option<String> {
     let first = node_names.first()?;
     let nodes = match node_names.len() - 1 {

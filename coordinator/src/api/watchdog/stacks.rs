@@ -25,13 +25,13 @@ use yard_watchdog::evidence::Evidence;
 use yard_watchdog::fold::Observation;
 use yard_watchdog::probe::ProbeRequest;
 
-/// A few samples, so that the most frequent stack of a busy rank is shown.
-const REQUEST: ProbeRequest =
+/// Requests several samples, so that the most frequent stack of a busy rank is shown.
+const SAMPLING_REQUEST: ProbeRequest =
     ProbeRequest { sample_count: 3, sample_interval_ms: 67, collects_library_state: false };
 /// How long the nodes may take. Clients abandon a call after 30 s.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// The folded stacks of one attempt.
+/// The stacks of one attempt, grouped by the ranks that share them.
 pub(super) struct AttemptEvidence {
     attempt: AttemptNumber,
     /// When the stacks were sampled or kept.
@@ -53,6 +53,7 @@ impl Api {
         let status = job.tasks.get(task).ok_or_else(|| Refusal::not_found("task", task))?;
         let is_array = job.compiled.array.is_some();
         let user_index = is_array.then(|| TaskIndices::for_job(&job.compiled).to_user_index(task));
+        // `request.attempt` is 0 unless the user has selected an attempt.
         let running_allocation = match status.phase {
             TaskPhase::Running(allocation) if request.attempt == 0 && !request.kept_only => {
                 Some(allocation)
@@ -104,7 +105,7 @@ impl Api {
             self,
             &view.state,
             allocation,
-            REQUEST,
+            SAMPLING_REQUEST,
             PROBE_TIMEOUT,
             |mut answer| {
                 if let (Ok(probe), Some(rank)) = (&mut answer.probe, only_rank) {
@@ -115,8 +116,9 @@ impl Api {
         )
         .await;
         let mut evidence = observation.evidence();
-        // A rank cannot stand out without the others.
+        // A culprit is found by comparing the ranks, so the stacks of a single rank show none.
         evidence.culprit.take_if(|_| only_rank.is_some());
+        // Encoding trims the evidence to the size limit.
         Evidence::from_bytes(&evidence.to_bytes(STACKS_RESPONSE_BYTES_MAX)).unwrap_or_default()
     }
 

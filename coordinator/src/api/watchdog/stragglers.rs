@@ -1,7 +1,7 @@
 //! Measures which rank slows a gang down, and caches the result for explanations.
 //!
 //! A measurement pauses the job's processes many times, so an attempt is measured only on request,
-//! only if it makes regular steps, and at most once per `STRAGGLER_CACHE_MS`.
+//! only if it makes progress at a regular rhythm, and at most once per `STRAGGLER_CACHE_MS`.
 
 use super::{message, select_task};
 use crate::api::Api;
@@ -26,7 +26,7 @@ use yard_watchdog::fold::Observation;
 use yard_watchdog::probe::ProbeRequest;
 use yard_watchdog::straggler::{self, Straggler};
 
-// Together, these timeouts are shorter than `FORWARDED_MEASUREMENT_TIMEOUT` in `peers`.
+// Together, these timeouts are shorter than `FORWARDED_STRAGGLER_READ_TIMEOUT` in `peers`.
 const RHYTHM_TIMEOUT: Duration = Duration::from_secs(1);
 const RANK_COUNT_TIMEOUT: Duration = Duration::from_secs(2);
 /// An overloaded node returns the samples that it has after 17 s.
@@ -34,7 +34,8 @@ const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(20);
 const CPU_USE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl Api {
-    /// Answers `GetStraggler`. The facts about the node are complete only on the leader.
+    /// Answers `GetStraggler`. The facts about the straggler's node are complete only if this
+    /// coordinator is the leader.
     pub(crate) async fn find_straggler(
         &self,
         view: &View,
@@ -63,7 +64,8 @@ impl Api {
         Ok(v1::GetStragglerResponse { straggler, problem })
     }
 
-    /// Adds the cached straggler to an attempt's status, or marks that the caller can request one.
+    /// Adds the cached straggler to an attempt's status. If none is cached, records whether the
+    /// caller may request a measurement.
     pub(crate) fn add_cached_straggler(
         &self,
         attempt_status: &mut v1::ProgressReport,
@@ -79,7 +81,8 @@ impl Api {
             attempt_status.straggler.is_none() && view.has_role_for_job(job, Role::Operator);
     }
 
-    /// Whether the attempt makes regular steps. The probe pauses no process.
+    /// Whether the attempt makes progress at a regular rhythm, and is not overdue. The probe pauses
+    /// no process.
     async fn has_rhythm(&self, state: &State, id: AllocationId) -> bool {
         let mut has_rhythm = false;
         for_each_answer_within(
@@ -99,8 +102,8 @@ impl Api {
         has_rhythm
     }
 
-    /// Whether the attempt has several ranks. A launcher may start them within a single one of the
-    /// job's ranks, which only a probe shows.
+    /// Whether the attempt has several ranks. Even if the job requests a single rank, that rank may
+    /// be a launcher that starts several. Only a probe shows those.
     async fn is_gang(&self, state: &State, job: &Job, id: AllocationId) -> bool {
         let groups = &job.compiled.shape.groups;
         if state.allocations[id].assignments.len() > 1

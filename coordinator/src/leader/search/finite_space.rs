@@ -1,19 +1,20 @@
-//! Enumerates the *points* of a search space without floating-point ranges: the combinations of its
-//! parameters' values.
+//! Enumerates the points of a finite search space, which is one without floating-point ranges. A
+//! *point* is one combination of the parameters' values.
 
 use super::sampler::value_at;
 use std::collections::BTreeSet;
 use yard_common::limits::SEARCH_TRIALS_MAX;
 use yard_common::spec::search::{Distribution, Parameter, Space};
 
-/// The most points that one scan checks: enough to pass all trials of a search, and to find as many
-/// unused points. If lists repeat a value, billions of indexes may have the same few points.
+/// The most points that one scan checks. That is enough to skip the points of all trials of a
+/// search, and to find as many unused ones. The limit is needed because, if lists of choices repeat
+/// a value, billions of indexes may map to the same few points.
 const SCANNED_POINTS_MAX: usize = 2 * SEARCH_TRIALS_MAX as usize;
 
 /// The value of each parameter.
 pub(crate) type Point = Vec<Box<str>>;
 
-/// The number of points, up to `u32::MAX`; `None` if the space is not finite.
+/// The number of points, saturating at `u32::MAX`; `None` if the space is not finite.
 pub(crate) fn point_count(space: &Space) -> Option<u32> {
     space.iter().try_fold(1u32, |count, param| {
         Some(count.saturating_mul(value_count(&param.distribution)?))
@@ -56,7 +57,8 @@ fn value_count(distribution: &Distribution) -> Option<u32> {
     }
 }
 
-/// The ends of a range of log-uniform integers, which is finite although a grid cannot have it.
+/// The inclusive bounds of a range of log-uniform integers; `None` for any other distribution. Such
+/// a range is finite, but has no `grid_size`, because a grid search cannot use it.
 fn log_integer_bounds(distribution: &Distribution) -> Option<(i64, i64)> {
     let Distribution::Range { low, high, is_log: true, is_integer: true } = distribution else {
         return None;

@@ -65,8 +65,8 @@ fn sample_by_tpe(search: &Search, ranking: &[Trial], task: TaskIndex) -> Vec<Box
     sample_parameters(search, tpe_ranking, task, resample_count)
 }
 
-/// Returns `point` if no trial has it, and otherwise a random point that no trial has. Only if
-/// there is none, it returns `point` again.
+/// Returns `point` if no trial has used it, and otherwise a random unused point. If no unused point
+/// is found, returns `point` nevertheless.
 fn avoid_repetition(
     search: &Search,
     used_points: &BTreeSet<Point>,

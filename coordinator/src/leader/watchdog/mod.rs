@@ -1,9 +1,9 @@
 //! The watchdog: probes attempts that may hang, and commits the verdicts of `yard-watchdog`
 //! (docs/adr/0097).
 //!
-//! An attempt gets a *round* of probes when a node begins or ceases to suspect it or to report it
-//! as inactive, and when its `Watch` asks for one. A new leader rebuilds its watches from the state
-//! and from the nodes' details.
+//! An attempt gets a *round* of probes when a node starts or stops reporting it as suspect or as
+//! inactive, and when its `Watch`, the state machine in `yard-watchdog`, schedules one. A new
+//! leader rebuilds its watches from the state and from the details that the nodes report.
 
 mod round;
 
@@ -23,10 +23,11 @@ use yard_core::state::{Allocation, State};
 
 /// How often the attempts are checked for rounds that are due.
 const TICK_INTERVAL: Duration = Duration::from_secs(2);
-/// An attempt that no node has reported is not watched before it has run for this long.
+/// An attempt that is not suspect, hung or stalled is watched only once it has run for this long.
 const WATCHED_AGE_MS_MIN: u64 = 10_000;
 
-/// The attempts under watch. The entry of one whose round is in progress is `None`.
+/// The attempts under watch. While an attempt's round is in progress, the round owns the
+/// `WatchedAttempt`, and its entry here is `None`.
 type Watchlist = BTreeMap<AllocationId, Option<WatchedAttempt>>;
 
 /// Runs until `stop` is cancelled.
@@ -82,7 +83,8 @@ fn take_due_attempts(
         if let Some(Some(watched)) = watchlist.get_mut(&id) {
             watched.record_signals(is_suspected, allocation.stalled_since_ms().is_some());
             if let Some(due_at_ms) = watched.due_at_ms().filter(|due_at_ms| *due_at_ms <= now_ms) {
-                // A large array of idle tasks must not delay the rounds of a training job.
+                // Sort suspect attempts first, so that a large array of idle tasks does not delay
+                // the rounds of a training job.
                 due.push((!is_suspected, due_at_ms, id));
             }
         }

@@ -1,6 +1,6 @@
 //! One round of the watchdog for one attempt: the probes, the verdict, and its commands.
 
-use crate::diagnosis::Suspect;
+use crate::diagnosis::LocatedRank;
 use crate::masking::mask_culprit;
 use crate::member::LocalCoordinator;
 use crate::probes::observe_attempt;
@@ -18,14 +18,15 @@ use yard_watchdog::evidence::{self, Evidence};
 use yard_watchdog::fold::Observation;
 use yard_watchdog::verdict::{self, Attempt, TRIAGE_REQUEST, Triage, Verdict, Watch};
 
-/// The description of a hang is replaced at most this often.
+/// The shortest time between two updates of a committed hang, unless the attempt is restarted.
 const UPDATE_INTERVAL_MS_MIN: u64 = 30_000;
 /// A change of a restart's time by less than this is not committed.
 const RESTART_TIME_TOLERANCE_MS: u64 = 15_000;
 
-/// The default for how long a gang with `auto_resume` may be silent without a rhythm. Some
-/// programs, such as Lightning with Rich, never log their progress.
-const UNATTENDED_SILENCE_MS: u64 = 30_000;
+/// How long a gang with `auto_resume` and without a rhythm may write no output before it is probed,
+/// unless the job changes `stall.warn`. Some programs, such as Lightning with its Rich progress
+/// bar, never log their progress, and so never get a rhythm.
+const AUTO_RESUME_SILENCE_LIMIT_MS: u64 = 30_000;
 
 /// A running attempt, and what the watchdog knows about it.
 pub(super) struct WatchedAttempt {
@@ -33,6 +34,7 @@ pub(super) struct WatchedAttempt {
     job: JobId,
     task: TaskIndex,
     number: AttemptNumber,
+    /// The settings and the state of the attempt, as the input of `watch`.
     attempt: Attempt,
     /// `None` if the job has disabled the watchdog.
     watch: Option<Watch>,
@@ -40,6 +42,7 @@ pub(super) struct WatchedAttempt {
     is_inactive: bool,
     /// Whether the nodes' reports have changed since the last round.
     has_new_signal: bool,
+    /// The cluster time of the last round that proposed a command; 0 if there was none.
     committed_at_ms: u64,
 }
 
@@ -94,6 +97,7 @@ impl WatchedAttempt {
     /// When the next round is due, in cluster time; `None` if never.
     pub(super) fn due_at_ms(&self) -> Option<u64> {
         let watch = self.watch.as_ref()?;
+        // A new signal makes a round due immediately.
         Some(if self.has_new_signal { 0 } else { watch.next_round_at_ms() })
     }
 
@@ -122,7 +126,7 @@ pub(super) async fn run(
 ) -> WatchedAttempt {
     watched.has_new_signal = false;
     if let Some((verdict, observation, now_ms)) = judge(&coordinator, &mut watched).await {
-        for command in commands(&coordinator, &watched, verdict, &observation, now_ms) {
+        for command in commands_for_verdict(&coordinator, &watched, verdict, &observation, now_ms) {
             watched.committed_at_ms = now_ms;
             if !commit(&coordinator, command).await {
                 watched.has_new_signal = true;
@@ -142,12 +146,13 @@ pub(super) fn is_gang(allocation: &Allocation, compiled: &CompiledJob) -> bool {
 /// The time without new output after which a gang without a rhythm is probed.
 fn silence_limit_ms(stall: &Stall, auto_resumes: bool) -> u64 {
     if auto_resumes && stall.warn == Stall::DEFAULT.warn {
-        return UNATTENDED_SILENCE_MS;
+        return AUTO_RESUME_SILENCE_LIMIT_MS;
     }
     stall.warn.or(Stall::DEFAULT.warn).map_or(u64::MAX, |warn| warn.ms())
 }
 
-/// Returns the verdict, the observation that it rests on, and its cluster time.
+/// Probes the attempt, and samples its stacks if necessary. Returns the verdict, the observation on
+/// which it is based, and the cluster time of the verdict.
 async fn judge(
     coordinator: &Arc<LocalCoordinator>,
     watched: &mut WatchedAttempt,
@@ -168,7 +173,7 @@ async fn judge(
 }
 
 /// The commands that bring the state up to date with `verdict`.
-fn commands(
+fn commands_for_verdict(
     coordinator: &LocalCoordinator,
     watched: &WatchedAttempt,
     verdict: Verdict,
@@ -200,16 +205,17 @@ fn commands(
         restart_at_ms: hang.restart_at_ms,
     };
     let may_update = watched.committed_at_ms + UPDATE_INTERVAL_MS_MIN <= now_ms;
-    let is_news = reported.is_none_or(|reported| may_update && differs(reported, &hang));
+    let should_report =
+        reported.is_none_or(|reported| may_update && differs_significantly(reported, &hang));
     let report = || command(Conclusion::Hung(hang), Some(&evidence));
     if matches!(verdict, Verdict::Restart(_)) {
         return vec![report(), command(Conclusion::Restart, None)];
     }
-    is_news.then(report).into_iter().collect()
+    should_report.then(report).into_iter().collect()
 }
 
 /// Whether `current` differs enough from `reported` to replace it.
-fn differs(reported: &Hang, current: &Hang) -> bool {
+fn differs_significantly(reported: &Hang, current: &Hang) -> bool {
     let rank = |hang: &Hang| hang.culprit.as_ref().map(|culprit| culprit.rank);
     let has_restart_moved = match (reported.restart_at_ms, current.restart_at_ms) {
         (Some(reported_ms), Some(current_ms)) => {
@@ -220,7 +226,8 @@ fn differs(reported: &Hang, current: &Hang) -> bool {
     has_restart_moved || rank(reported) != rank(current) || reported.step != current.step
 }
 
-/// Returns whether the command was applied or rejected, and so must not be proposed again.
+/// Proposes a command. Returns true if it was applied or rejected, and so must not be proposed
+/// again.
 async fn commit(coordinator: &Arc<LocalCoordinator>, mut command: WatchdogCommand) -> bool {
     mask_culprit(coordinator, &mut command).await;
     let job = command.job;
@@ -245,8 +252,8 @@ fn stored_culprit(
 ) -> Option<Culprit> {
     let mut nodes = allocation.assignments.iter().map(|assignment| assignment.node);
     let node = nodes.find(|node| yard_convert::node_name(state, *node) == culprit.node)?;
-    let suspect = Suspect { rank: culprit.rank, node, location: culprit.location.clone() };
-    Some(suspect.into_culprit())
+    let located_rank = LocatedRank { rank: culprit.rank, node, location: culprit.location.clone() };
+    Some(located_rank.into_culprit())
 }
 
 /// The task that runs on an allocation, unless it is being stopped.
