@@ -30,8 +30,9 @@ impl Round<'_> {
         }
     }
 
-    /// How many more nodes an attempt may get. A gang that grows restarts with a new time limit,
-    /// so it does not grow while one of its nodes is promised to a waiting task.
+    /// How many more nodes an attempt may get. While one of its nodes is promised to a waiting
+    /// task, the attempt gets only its missing spares: a gang that grows restarts with a new time
+    /// limit, which would delay that task.
     fn addable_node_count(&self, allocation: &Allocation) -> u32 {
         let node_count = self.view.usable_extra_node_count(allocation, self.now_ms);
         let promises = self.view.sharing.promises();

@@ -145,8 +145,8 @@ pub(crate) struct TurnOrder<'a> {
     /// The index of the last turn's lane, which is not in the ranking; `None` after one of
     /// `extra_turns`.
     current_lane: Option<usize>,
-    /// The turns of promises, and of promoted and deferred jobs. Each has its job's
-    /// class, and the classes of the family that follow it.
+    /// The turns outside the lanes: those of promises, and of promoted and deferred jobs. Each has
+    /// its job's class. A deferred turn may also have the remaining classes of its family.
     extra_turns: BTreeMap<Precedence, (ClassKey, Option<FamilyRemainder>)>,
     /// The remaining classes of the last turn's family.
     family_remainder: Option<FamilyRemainder>,
@@ -384,7 +384,8 @@ impl<'a> TurnOrder<'a> {
         }
     }
 
-    /// The turn for an entry of `extra_turns`; `None` if the job's owner has had a promotion.
+    /// The turn for an entry of `extra_turns`; `None` if the entry is a promotion, and the job's
+    /// owner has already had one in this round.
     fn to_extra_turn(&self, precedence: Precedence, class: ClassKey) -> Option<Turn> {
         let Precedence { stage, position, tier, standing, .. } = precedence;
         let is_for_one_gang = tier == Tier::Promoted;
@@ -392,6 +393,7 @@ impl<'a> TurnOrder<'a> {
         match standing {
             Standing::Promised(index) => {
                 let rank = self.state.sharing.promises()[index as usize].rank;
+                // `demote_promise` moves a turn to `Stage::Queues`, but leaves the stored rank.
                 let rank = if stage == Stage::Queues { without_reclaim(rank) } else { rank };
                 let promise_index = Some(index);
                 Some(Turn { tier: rank.into(), promise_index, is_for_one_gang: true, ..turn })
@@ -417,7 +419,8 @@ impl<'a> TurnOrder<'a> {
         }
     }
 
-    /// Repeats the turn of a promise among the queues, because its task cannot reclaim anything.
+    /// Gives a promise a second turn, in [`Stage::Queues`], after its task has failed to reclaim
+    /// its workspace's guarantee.
     pub(crate) fn demote_promise(&mut self, turn: Turn) {
         if let Some(index) = turn.promise_index {
             let precedence = Precedence::of_promise(self.state, index, PromiseRank::Guaranteed);

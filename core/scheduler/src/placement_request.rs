@@ -101,7 +101,8 @@ pub(crate) struct PoolOption<'a> {
     pub(crate) demands: Vec<Demand<'a>>,
     /// The minimum quota usage of the gang at its smallest size.
     pub(crate) min_usage: QuotaUsage,
-    /// How the gang counts toward guarantees and fair share. `min_usage` includes it.
+    /// How the gang counts toward guarantees and fair share. This is already applied to
+    /// `min_usage`.
     pub(crate) charge: Charge,
 }
 
@@ -109,7 +110,8 @@ pub(crate) struct PoolOption<'a> {
 pub(crate) struct PoolOptions<'a> {
     /// In order of preference.
     pub(crate) allowed: Vec<PoolOption<'a>>,
-    /// The first quota that excluded a pool.
+    /// Why a quota excluded an option, if one did. This is the first such excess, or for an
+    /// exclusive gang the one with the fewest GPUs.
     pub(crate) over_quota: Option<OverQuota>,
 }
 
@@ -373,7 +375,8 @@ impl<'a> PlacementRequest<'a> {
         options
     }
 
-    /// Like [`PlacementRequest::pool_options`], but counts only what an exclusive gang requests.
+    /// Like [`PlacementRequest::pool_options`], but checks quotas only against the requested
+    /// amounts, even for an exclusive gang, which gets whole nodes.
     pub(crate) fn options_for_requested_amounts(
         &self,
         view: &State,
@@ -424,7 +427,7 @@ impl<'a> PlacementRequest<'a> {
         options
     }
 
-    /// An option with its GPU model, and so with its charge.
+    /// A copy of `option` for `gpu_model`, with the charge that applies to that model.
     fn with_gpu_model(
         &self,
         view: &State,

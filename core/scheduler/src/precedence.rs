@@ -1,4 +1,4 @@
-//! The order of precedence among waiting jobs, as docs/scheduling.md lists it.
+//! The order of precedence among waiting jobs, as docs/reference/scheduling-rules.md lists it.
 
 use std::cmp::Reverse;
 use yard_common::id::JobId;
@@ -19,13 +19,16 @@ pub(crate) struct Precedence {
     pub(crate) position: QueuePosition,
 }
 
-/// The parts of a round. The tasks of the first two *reclaim* their workspace's guarantee: they fit
-/// it, and their queue enforces guarantees. They go first since they could preempt the others.
+/// The stages in which pending jobs get their turns. The first two are for tasks that *reclaim*
+/// their workspace's guarantee: such a task fits the guarantee, and its queue enforces guarantees.
+/// These tasks go first because they could preempt the tasks of the last stage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Stage {
-    /// The value is the index of the task's promise.
+    /// Reclaiming tasks that have a promise. The value is the index of that promise.
     PromisedReclaim(u32),
+    /// Reclaiming tasks without a promise.
     Reclaim,
+    /// All other turns, by the priority of their queue.
     Queues,
 }
 
@@ -96,9 +99,10 @@ impl Precedence {
         Precedence { tier, job_priority: Reverse(0), ..Precedence::without_policies(state, job_id) }
     }
 
-    /// The precedence of the promise with this index. With fair share, it is ahead of all jobs of
-    /// its queue's priority, so that no user can pass it by choosing a job priority. Otherwise it
-    /// is first among the jobs of its tier and priority.
+    /// The precedence of the promise with this index. A promise that reclaims a guarantee is ahead
+    /// of all queues. A promise that was promoted, or that competes by fair share, is ahead of all
+    /// jobs in queues of the same priority, so that no user can overtake it by choosing a job
+    /// priority. Any other promise is first among the jobs of its tier and priority.
     pub(crate) fn of_promise(state: &State, index: u32, rank: PromiseRank) -> Precedence {
         let promise = &state.sharing.promises()[index as usize];
         let base = Precedence::without_policies(state, promise.job);

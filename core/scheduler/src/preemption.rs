@@ -85,15 +85,18 @@ impl Round<'_> {
     ) -> bool {
         let found = self.find_victims(job_id, request, options, self.now_ms);
         let Some((option, victim_set)) = found else { return false };
-        if !self.improves_on_promise(job_id, &victim_set) {
+        if !self.is_no_worse_than_promise(job_id, &victim_set) {
             return false;
         }
         if !victim_set.victims.is_empty() {
             self.promises.serve(job_id);
-            self.start_preemption(job_id, request, option, victim_set, None);
+            let replaces = None;
+            self.start_preemption(job_id, request, option, victim_set, replaces);
             return true;
         }
-        // Without victims, the task only waits. A slow stop is no better than any other release.
+        // No new victim is needed, so the task only waits for attempts that are already stopping. A
+        // loss means that one of them is stopping slowly. The task then waits for an ordinary hold,
+        // as it would for a running attempt.
         if victim_set.loss > 0 {
             return false;
         }
@@ -104,12 +107,14 @@ impl Round<'_> {
         let hold = Hold::new(job_id, HoldKind::Preemption, victim_set.assignments);
         let new_hold = NewHold::new(hold, Some(victim_set.freed_at_ms));
         self.try_add_waiting_hold(option, NewHold { is_required: true, ..new_hold });
-        self.account_for_freed_resources(job_id, request, &usage);
+        self.count_preemption_hold(job_id, request, &usage);
         true
     }
 
-    /// Whether a task would start no later through a preemption than its promise says.
-    fn improves_on_promise(&self, job_id: JobId, victim_set: &VictimSet) -> bool {
+    /// Whether preempting `victim_set` would start a task no later than its promise says, and would
+    /// keep a firm start time firm. Also true if the task has no promised start time, or if that
+    /// time is overdue.
+    fn is_no_worse_than_promise(&self, job_id: JobId, victim_set: &VictimSet) -> bool {
         let Some(promise) = self.promises.next_of(job_id) else { return true };
         let is_reliable = |at_ms: &u64| overdue_at_ms(*at_ms) > Some(self.now_ms);
         let Some(starts_at_ms) = promise.starts_at_ms.filter(is_reliable) else { return true };
@@ -147,12 +152,13 @@ impl Round<'_> {
             awaited: Some(awaited).filter(|awaited| can_store_awaited && !awaited.is_empty()),
             replaces,
         });
-        self.account_for_freed_resources(job_id, request, &quota_usage_of(option, &assignments));
+        self.count_preemption_hold(job_id, request, &quota_usage_of(option, &assignments));
         self.ledger.add_hold(Hold::new(job_id, HoldKind::Preemption, assignments));
     }
 
-    /// Counts a task as held by a preemption, and sets its quota aside.
-    pub(crate) fn account_for_freed_resources(
+    /// Records that a task has a hold on the resources of stopping attempts, and sets `usage` aside
+    /// in the task's quotas.
+    pub(crate) fn count_preemption_hold(
         &mut self,
         job_id: JobId,
         request: &PlacementRequest<'_>,
@@ -162,9 +168,10 @@ impl Round<'_> {
         self.job_decisions.entry(job_id).or_default().held_task_count += 1;
     }
 
-    /// For a task that reclaims a guarantee: adds a hold on the resources of the attempts that it
-    /// can preempt once they have reached their minimum run time, if that is sooner than waiting.
-    /// Otherwise a borrower could always have one young attempt in the way.
+    /// For a task that reclaims a guarantee: finds victims that have not reached their minimum run
+    /// time yet. If preempting them later would start the task sooner than `new_hold` does, adds a
+    /// hold on their resources to `new_hold`. Without that hold, a workspace that borrows the
+    /// guaranteed resources could always block the task with one recently started attempt.
     pub(crate) fn plan_later_preemption(
         &mut self,
         request: &PlacementRequest<'_>,
@@ -175,7 +182,8 @@ impl Round<'_> {
         if self.cache.victim_index.has_no_preemptible_attempts() {
             return;
         }
-        // Keep to the time of the previous round, or the choice would follow the newest attempts.
+        // First try the preemption time that an earlier round has planned. Otherwise each round
+        // could choose newer attempts as victims, and so postpone the preemption.
         let planned_at_ms = self.promises.next_of(job_id).and_then(|stored| stored.preempts_at_ms);
         let mut horizons_ms =
             planned_at_ms.filter(|at_ms| *at_ms > self.now_ms).into_iter().chain([u64::MAX]);
@@ -363,8 +371,9 @@ impl Round<'_> {
     fn has_unused_guarantee(&self, profile: PreemptionProfile, quotas: &QuotaTable) -> bool {
         let usage = quotas.usage(QuotaUsageKey::Workspace(profile.workspace));
         let guarantee = self.view.sharing.guarantee(profile.workspace);
+        let gpu_parts_min = u64::from(profile.uses_gpus);
         self.view.queues[profile.queue].settings.uses_guarantees()
-            && guarantee.has_unused(&usage, profile.uses_gpus.into())
+            && guarantee.has_unused(&usage, gpu_parts_min)
     }
 
     /// A quick check whether a job could preempt any attempt now, if it were as small as possible.
@@ -416,8 +425,8 @@ impl Round<'_> {
             && self.view.may_preempt(rights.profile, rights.is_guaranteed, victim, &workspace_usage)
     }
 
-    /// The attempts that a task may preempt now, those with the least unsaved work first. For a
-    /// task with GPUs, attempts without GPUs come last, since they free none.
+    /// The attempts that a task may preempt at `rights.horizon_ms`, those with the least unsaved
+    /// work first. For a task with GPUs, attempts without GPUs come last, since they free none.
     pub(crate) fn preemptible_attempts(
         &self,
         rights: PreemptionRights,
@@ -441,9 +450,9 @@ impl Round<'_> {
         })
     }
 
-    /// The attempts that a task may preempt now, by profile, each with the time since which its
-    /// work is unsaved. As a side effect, iterating updates `wake_at_ms` from the attempts that
-    /// have not reached their minimum run time.
+    /// The attempts that a task may preempt at `rights.horizon_ms`, by profile, each with the time
+    /// since which its work is unsaved. As a side effect, iterating updates `wake_at_ms` from the
+    /// attempts that have not reached their minimum run time by then.
     fn preemptible_attempts_by_profile(
         &self,
         rights: PreemptionRights,

@@ -2,13 +2,14 @@
 //!
 //! - A hold is promised once it keeps free resources idle, or if its task reclaims a guarantee. It
 //!   stays promised until its task starts.
-//! - Without fair share, the holds ahead of a promise are promised too, so that it does not pass
-//!   them in the next round.
-//! - With fair share, only the first hold in line may keep resources idle. More promises would turn
-//!   fair share into the order in which jobs got their holds.
+//! - Without fair share, the holds ahead of a promise in its line are promised too. Otherwise the
+//!   promised task would overtake their tasks in the next round.
+//! - With fair share, only the first hold in a line may keep resources idle. More promises would
+//!   turn fair share into the order in which jobs got their holds. Holds that are already promised,
+//!   that reclaim a guarantee, or that set [`NewHold::is_required`] are exempt.
 //!
 //! A *line* is the waiting tasks of one pool and GPU model. A promise of an earlier round is
-//! *served* once its job has got a placement, a hold or a preemption for it.
+//! *served* once this round has handled its task, usually with a placement, a hold or a preemption.
 
 use crate::hold::{HeldAssignment, Hold};
 use crate::ledger::{HoldId, Ledger};
@@ -22,8 +23,8 @@ use yard_core::sharing::{Promise, PromiseRank};
 use yard_core::state::State;
 use yard_core::{feature, mutant};
 
-/// On a node without free GPUs, a hold counts as idling only if this many CPUs are free, in
-/// thousandths. A full node usually has a remainder that no job could use.
+/// On a node without free GPUs, a hold keeps CPUs idle only if this many are free, in thousandths,
+/// or as many as the hold needs. A full node usually has a remainder that no job could use.
 const IDLE_CPU_MILLI_MIN: u64 = 1_000;
 
 /// A promised start that is not firm is stored again once it has moved this much later.
@@ -36,13 +37,14 @@ pub(crate) type Line = (PoolId, Option<String>);
 pub(crate) struct RoundPromises<'a> {
     /// The stored promises that have not been served, by job.
     unserved: BTreeMap<JobId, VecDeque<&'a Promise>>,
-    /// The holds of waiting tasks, in the order in which they were made.
+    /// The waiting tasks that have got a hold, or have kept their promise without one, in the order
+    /// of their turns.
     pub(crate) candidates: Vec<Candidate>,
-    /// The rank of the current turn.
+    /// The tier of the current turn, in the form in which a promise stores it.
     pub(crate) turn_rank: PromiseRank,
 }
 
-/// The hold of a waiting task, which may become a promise.
+/// A waiting task that may get, or keep, a promise in this round.
 pub(crate) struct Candidate {
     /// The promise, without its assignments.
     pub(crate) promise: Promise,
@@ -57,12 +59,12 @@ pub(crate) struct NewHold {
     pub(crate) hold: Hold,
     /// Further holds for the same task.
     pub(crate) additional_holds: Vec<Hold>,
-    /// When the held resources will be free. Unlike the hold's start, this does not change from
-    /// round to round once it has passed.
+    /// When the held resources will be free; `None` if unknown. This time may be in the past. The
+    /// hold's start is never before now, and would then change in every round.
     pub(crate) free_at_ms: Option<u64>,
     /// See [`Promise::preempts_at_ms`].
     pub(crate) preempts_at_ms: Option<u64>,
-    /// Whether the hold must be made even if it is not the first in line.
+    /// Whether the hold may keep resources idle even if it is not the first in its line.
     pub(crate) is_required: bool,
 }
 
@@ -154,7 +156,7 @@ fn promise_without_resources(job: JobId, rank: PromiseRank) -> Promise {
 
 impl Round<'_> {
     /// Adds the hold of a waiting task to the ledger, and records whether it is promised. Returns
-    /// false, and adds nothing, if the hold would keep resources idle without being promised.
+    /// false, and adds nothing, if the hold would keep resources idle and fair share forbids that.
     pub(crate) fn try_add_waiting_hold(&mut self, option: &PoolOption<'_>, new: NewHold) -> bool {
         let job_id = new.hold.job;
         let is_firm =
@@ -166,8 +168,9 @@ impl Round<'_> {
             let unheld_before: Vec<_> = hold.nodes().map(|id| self.ledger.unheld_key(id)).collect();
             let hold_id = self.ledger.add_hold(hold);
             let mut assignments = self.ledger.holds[hold_id].assignments.iter().zip(unheld_before);
-            is_idling |= assignments
-                .any(|(held, before)| idles(held, before, self.ledger.unheld_key(held.node)));
+            is_idling |= assignments.any(|(held, before)| {
+                keeps_resources_idle(held, before, self.ledger.unheld_key(held.node))
+            });
             hold_ids.push(hold_id);
         }
         if self.view.feature_level < feature::GUARANTEES {
@@ -177,8 +180,8 @@ impl Round<'_> {
         let rank = self.promises.rank_of(job_id);
         let queue_priority = self.view.queues[self.view.jobs[job_id].queue].settings.priority;
         let uses_fair_share = uses_fair_share(self.view, queue_priority);
-        let is_committed = self.promises.serve(job_id).is_some() || rank == PromiseRank::Reclaim;
-        let may_idle = is_committed
+        let needs_promise = self.promises.serve(job_id).is_some() || rank == PromiseRank::Reclaim;
+        let may_idle = needs_promise
             || new.is_required
             || !uses_fair_share
             || !self.promises.has_ordinary_hold(&line);
@@ -194,13 +197,13 @@ impl Round<'_> {
                 ..promise_without_resources(job_id, rank)
             },
             hold: Some((hold_ids[0], line)),
-            is_promised: is_committed || is_idling && may_idle,
+            is_promised: needs_promise || is_idling && may_idle,
             uses_fair_share,
         });
         true
     }
 
-    /// The promises to store; `None` if the stored ones still hold.
+    /// The promises to store; `None` if the stored ones need no update.
     pub(crate) fn changed_promises(&self) -> Option<Vec<Promise>> {
         let mut promises = Vec::new();
         let mut lines_with_later_promise = BTreeSet::new();
@@ -218,7 +221,7 @@ impl Round<'_> {
             promises.push(Promise { assignments, ..candidate.promise.clone() });
         }
         promises.reverse();
-        // A round that stops early has not reached all promises.
+        // Keep the stored promises that the round has not served, as happens when it stops early.
         let stored_promises = self.view.sharing.promises();
         let is_unserved = |stored: &&Promise| {
             let mut unserved = self.promises.unserved.get(&stored.job).into_iter().flatten();
@@ -231,21 +234,26 @@ impl Round<'_> {
     }
 }
 
-/// Whether a promise need not be stored again. A start that follows another hold's end can move
-/// with the clock, and would otherwise cause a commit, and so a new round, in every round.
+/// Whether a promise equals the stored one, apart from a small delay of a start that is not firm. A
+/// start that follows the end of another hold can move with the clock. Storing each such move would
+/// make every round commit a plan, and so trigger another round.
 fn is_close_to(new: &Promise, stored: &Promise) -> bool {
-    let has_drifted = !new.is_firm
+    let is_small_delay = !new.is_firm
         && new.starts_at_ms.zip(stored.starts_at_ms).is_some_and(|(new_ms, stored_ms)| {
             (stored_ms..stored_ms + START_DRIFT_MS_MAX).contains(&new_ms)
         });
-    let starts_at_ms = if has_drifted { stored.starts_at_ms } else { new.starts_at_ms };
+    let starts_at_ms = if is_small_delay { stored.starts_at_ms } else { new.starts_at_ms };
     Promise { starts_at_ms, ..new.clone() } == *stored
 }
 
 /// Whether an assignment of a hold keeps free resources from other jobs, given the free and unheld
 /// resources of its node before and after the hold was added.
-fn idles(held: &HeldAssignment, before: FreeResourcesKey, after: FreeResourcesKey) -> bool {
-    // GPUs are useless without CPUs.
+fn keeps_resources_idle(
+    held: &HeldAssignment,
+    before: FreeResourcesKey,
+    after: FreeResourcesKey,
+) -> bool {
+    // If GPUs are free, any held CPUs count, since other jobs need CPUs to use those GPUs.
     let are_free_cpus_useful = before.gpu_parts > 0
         || held.gpus.total_parts() == 0
             && before.cpu_milli >= IDLE_CPU_MILLI_MIN.min(held.amounts.cpu_milli);

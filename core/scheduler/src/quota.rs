@@ -106,8 +106,9 @@ impl Round<'_> {
         self.claim_quota(job_id, keys_with_quota.map(|(key, ..)| key).collect(), min_usage);
     }
 
-    /// Like [`Round::claim_task_quota`], for a task with a promise or a preemption. Its quota is
-    /// kept from later jobs even if a job ahead has claimed that quota too.
+    /// Like [`Round::claim_task_quota`], for a task with a promise or a preemption. Later jobs
+    /// cannot use `min_usage` of any of the task's quotas, even of one that a job ahead has already
+    /// claimed.
     pub(crate) fn commit_task_quota(
         &mut self,
         job_id: JobId,

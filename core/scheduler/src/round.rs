@@ -41,7 +41,8 @@ pub(crate) enum WaitReason {
     NoFreeResources,
     /// The task does not fit now, and no further task of its class gets a hold.
     NoFurtherHolds,
-    /// The task would not fit even if all other jobs finished.
+    /// The task would not fit even if all other jobs finished. In a turn that reclaims a guarantee,
+    /// this may also mean that the task does not fit the guarantee.
     NeverFits,
 }
 
@@ -106,9 +107,10 @@ pub(crate) struct Round<'a> {
     pub(crate) placed_repairs: Vec<TaskId>,
     /// The tasks under repair that wait, each with what it lacks.
     pub(crate) repair_shortages: BTreeMap<TaskId, RepairShortage>,
-    /// The number of waiting tasks that have a hold, by pool and GPU model.
+    /// The number of waiting tasks that have a hold, by pool and GPU model. A refused hold counts
+    /// as `BACKFILL_DEPTH_MAX` holds, so that the backfill depth is then reached.
     pub(crate) hold_counts_by_pool: BTreeMap<(PoolId, Option<String>), u32>,
-    /// The number of waiting tasks that have a hold, by queue.
+    /// Like `hold_counts_by_pool`, but by queue.
     pub(crate) hold_counts_by_queue: BTreeMap<QueueId, u32>,
     /// In a dry run, the job that is being explained. The round ends after its turn.
     explained_job: Option<JobId>,
@@ -165,12 +167,15 @@ impl<'a> Round<'a> {
     /// Otherwise returns `Done` if all jobs were considered, and `Yielded` if the round stopped
     /// early.
     pub(crate) fn run_pending_job_turns(&mut self) -> TurnEnd {
-        let may_preempt = !self.cache.victim_index.has_no_preemptible_attempts();
+        let has_preemptible_attempts = !self.cache.victim_index.has_no_preemptible_attempts();
         while let Some(turn) = self.turn_order.next_turn() {
             if self.must_stop() {
                 return TurnEnd::Yielded;
             }
-            if self.explained_job.is_none() && !may_preempt && self.ledger.is_exhausted() {
+            if self.explained_job.is_none()
+                && !has_preemptible_attempts
+                && self.ledger.is_exhausted()
+            {
                 break;
             }
             if turn.is_early() {
@@ -243,15 +248,15 @@ impl<'a> Round<'a> {
         }
         // First check whether the whole class is stuck, even with no node excluded for lacking a
         // path. Then check this job, with the nodes that lack its paths.
-        let stuck_duration = self.stuck_duration(class, Vec::new());
-        let is_stuck = stuck_duration
+        let whole_class_stuck_duration = self.stuck_duration(class, Vec::new());
+        let is_stuck = whole_class_stuck_duration
             .or_else(|| self.stuck_duration(class, self.nodes_lacking_paths(turn.job())))
             .is_some();
         if !is_stuck || self.might_preempt(class.preemption_profile()) {
             return false;
         }
         self.claim_quota_for_skipped_job(turn.job(), class);
-        match stuck_duration {
+        match whole_class_stuck_duration {
             Some(duration) if !self.has_unclaimed_quota(&class.quota_subjects()) => {
                 self.turn_order.skip_classes_from(duration)
             }
@@ -328,7 +333,7 @@ impl<'a> Round<'a> {
             || self.remaining_work_budget.get() == 0 && has_advanced
     }
 
-    /// The pools in which the remaining quotas allow a task to run.
+    /// The pools, zones and GPU models in which the remaining quotas allow a task to run.
     pub(crate) fn pool_options<'r>(&self, request: &PlacementRequest<'r>) -> PoolOptions<'r> {
         request.pool_options(self.view, &self.ledger.node_kinds, &self.quota_used_or_claimed)
     }

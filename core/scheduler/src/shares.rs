@@ -1,8 +1,9 @@
 //! The usage that decides the order of lanes during a round: the fair-share usage of workspaces and
 //! users, and whether each workspace is below its guarantee. It includes the round's placements.
 //!
-//! The order reads these values several times for each turn, and only a placement changes them. So
-//! they are kept ready, and a lane finds them by index.
+//! A *lane* is a set of jobs that fair share treats alike; see [`LaneKey`]. The turn order reads
+//! these values several times for each turn, and only a placement changes them. So they are
+//! precomputed, and a lane finds them by index.
 
 use crate::job_classes::LaneKey;
 use std::collections::BTreeMap;
@@ -51,13 +52,17 @@ impl WorkspaceShare {
             is_below_gpu_guarantee: false,
             is_below_cpu_guarantee: false,
         };
-        share.compare_with_guarantee();
+        share.update_guarantee_flags();
         share
     }
 
-    fn compare_with_guarantee(&mut self) {
-        self.is_below_gpu_guarantee = self.guarantee.has_unused(&self.resources_in_use, 1);
-        self.is_below_cpu_guarantee = self.guarantee.has_unused(&self.resources_in_use, 0);
+    fn update_guarantee_flags(&mut self) {
+        let smallest_gpu_request_parts = 1;
+        let no_gpu_parts = 0;
+        self.is_below_gpu_guarantee =
+            self.guarantee.has_unused(&self.resources_in_use, smallest_gpu_request_parts);
+        self.is_below_cpu_guarantee =
+            self.guarantee.has_unused(&self.resources_in_use, no_gpu_parts);
     }
 }
 
@@ -83,7 +88,7 @@ impl Shares {
             let share = &mut self.workspaces[index];
             share.fair_share_usage = share.fair_share_usage.saturating_add(cost);
             share.resources_in_use = share.resources_in_use.plus_resources(usage);
-            share.compare_with_guarantee();
+            share.update_guarantee_flags();
         }
         if let Some(&index) = self.user_indexes.get(&(subjects.workspace, subjects.owner)) {
             self.user_usage[index] = self.user_usage[index].saturating_add(cost);

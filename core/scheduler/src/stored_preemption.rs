@@ -63,9 +63,9 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// The stored preemptions, at most one for each task that may start. An array has surplus ones
-    /// after its throttle was lowered. Their holds would block other preempting tasks, and then
-    /// leave the resources to jobs of lower priority.
+    /// The stored preemptions, at most one for each task that may start. An array has more than
+    /// that after its throttle was lowered. The holds of those surplus preemptions would block
+    /// other preempting tasks, and jobs of lower priority would later get the resources.
     fn needed_preemptions(&self) -> Vec<&'a Preemption> {
         let mut remaining_counts = BTreeMap::new();
         let mut preemptions = Vec::new();
@@ -81,8 +81,9 @@ impl<'a> Round<'a> {
         preemptions
     }
 
-    /// Holds a preemption's GPUs, and the amounts that its victims do not occupy anyway. Counting
-    /// those twice would keep another preempting task from starting on the same node.
+    /// Holds a preemption's GPUs, and its CPU, memory and disk less the amounts that its victims
+    /// still occupy. Holding the occupied amounts too would count them twice, and so keep another
+    /// preempting task from starting on the same node.
     fn hold_freed_part(&mut self, preemption: &Preemption) -> HoldId {
         let mut assignments = self.held_assignments(preemption.job, &preemption.assignments);
         let victims = preemption.victims.iter().filter_map(|id| self.view.allocations.get(*id));
@@ -135,12 +136,13 @@ impl<'a> Round<'a> {
             Some(option) => quota_usage_of(option, &assignments),
             None => uncharged_usage_of(&assignments),
         };
-        self.account_for_freed_resources(job_id, &request, &usage);
+        self.count_preemption_hold(job_id, &request, &usage);
         self.ledger.add_hold(Hold::new(job_id, HoldKind::Preemption, assignments));
     }
 
-    /// Preempts other attempts if one that the task waits for is overdue, or if others that lose
-    /// less would stop much sooner. Returns whether it did.
+    /// Preempts new victims in two cases: an attempt that the task waits for is overdue, or the
+    /// cheapest victims now are other attempts, which would stop much sooner. Returns whether it
+    /// preempted any.
     fn try_replace_victims(
         &mut self,
         preemption: &Preemption,

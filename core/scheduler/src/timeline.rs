@@ -84,7 +84,7 @@ pub(crate) struct Release {
 }
 
 impl Release {
-    /// Whether the allocation is stopping, and neither slowly nor overdue.
+    /// Whether the allocation is stopping, is due within `PROMPT_STOP_MS_MAX`, and is not overdue.
     pub(crate) fn is_stopping_promptly(&self, now_ms: u64) -> bool {
         let at_ms = self.moment.at_ms;
         self.is_stopping && at_ms <= now_ms + PROMPT_STOP_MS_MAX && !is_overdue(at_ms, now_ms)

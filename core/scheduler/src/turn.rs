@@ -59,6 +59,9 @@ impl Backlog {
 }
 
 impl<'a> Round<'a> {
+    /// Places as many of a job's tasks as the turn allows, and preempts or holds resources for the
+    /// tasks that do not fit. If no queued task remains, gangs whose backoff ends soon get holds,
+    /// unless this is an early turn that has already placed its one task.
     pub(crate) fn take_turn(&mut self, turn: Turn) -> TurnEnd {
         let view = self.view;
         let job_id = turn.job();

@@ -13,8 +13,9 @@ use yard_core::fit::Demand;
 use yard_core::state::{Node, QuotaTable, QuotaUsage, State};
 
 impl PlacementRequest<'_> {
-    /// Removes the options in which even the smallest nodes exceed a quota. The smallest such
-    /// excess replaces that of the bare request, which would understate what the gang needs.
+    /// Removes the options in which even the smallest nodes exceed a quota, and sets
+    /// `options.over_quota` to the excess with the fewest GPUs. That replaces any excess of the
+    /// requested amounts alone, which would understate what the gang needs.
     pub(crate) fn retain_whole_nodes_within_quota(
         &self,
         options: &mut PoolOptions<'_>,
@@ -37,8 +38,8 @@ impl PlacementRequest<'_> {
         options.over_quota = smallest_over_quota.or(options.over_quota);
     }
 
-    /// A lower bound on the gang's quota usage in an option; `None` if it has too few nodes, or if
-    /// its pool can order machines whose resources are not known yet.
+    /// A lower bound on the gang's quota usage in an option; `None` if the option has too few
+    /// nodes, or if its pool can order machines whose resources are not known yet.
     fn min_whole_node_usage(
         &self,
         view: &State,

@@ -44,7 +44,8 @@ impl Linter<'_> {
             })
     }
 
-    /// Whether the promised tasks are the first ones of `jobs` anyway.
+    /// Whether the promises leave the order of `jobs` unchanged: they belong to the first waiting
+    /// tasks of `jobs`, in the same order.
     fn are_promises_in_order(&self, jobs: &[JobId]) -> bool {
         let promises = self.view.sharing.promises();
         let waiting_tasks = jobs.iter().flat_map(|job_id| {
@@ -93,8 +94,8 @@ impl Linter<'_> {
         }
     }
 
-    /// Checks that an unplaced job does not fit the remaining resources without `withheld_nodes`.
-    /// Skips jobs that something other than a lack of nodes could block.
+    /// Checks that an unplaced job does not fit the resources that remain on nodes other than
+    /// `withheld_nodes`. Skips jobs that something other than a lack of nodes could block.
     fn check_unplaced_job(&mut self, job_id: JobId, withheld_nodes: &BTreeSet<NodeId>) {
         let view = self.view;
         let job = &view.jobs[job_id];

@@ -61,8 +61,8 @@ impl<'a> Linter<'a> {
         }
     }
 
-    /// Whether a node has room now for an assignment of the task's node group `group_index`; `None`
-    /// if the node is not eligible for it.
+    /// Whether an assignment of the task's group `group_index` fits on a node now; `None` if the
+    /// node is not eligible for that group.
     fn fits_if_eligible(&self, task: TaskId, (node_id, group_index): (NodeId, u8)) -> Option<bool> {
         let job = &self.view.jobs[task.job];
         let node = self.view.nodes.get(node_id)?;

@@ -15,7 +15,7 @@ use yard_common::id::NodeId;
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct DomainCandidate<'a> {
     level_index: usize,
-    /// In fractions of a GPU; see [`yard_common::gpu::GPU_PARTS`].
+    /// In fractions of a GPU; see [`yard_common::gpu::WHOLE_GPU_PARTS`].
     free_gpu_parts: u64,
     free_cpu_milli: u64,
     name: &'a str,

@@ -3,7 +3,7 @@
 //! assignment must fit the resources that the ledger has available.
 //!
 //! - `now`: where a gang can start now. `packing` chooses among nodes, and `domains` among
-//!   topology domains.
+//!   topology domains. `reliable` prefers nodes with few recent incidents.
 //! - `earliest`: where and when the gang will fit first, for a hold
 //! - `victims`: where the gang would fit after preemptions
 //! - `capable`: whether the gang would fit an empty cluster

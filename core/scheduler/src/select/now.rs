@@ -65,7 +65,8 @@ struct NodeQuery<'s> {
     required_domain: Option<RequiredDomain<'s>>,
     /// Whether nodes that have cached the job's data are preferred.
     prefers_locality: bool,
-    /// The only nodes to try, in order; `None`: all nodes, best fit first.
+    /// The only nodes to try after the request's preferred nodes, in order; `None`: all nodes, best
+    /// fit first.
     only_nodes: Option<&'s DomainNodes>,
 }
 

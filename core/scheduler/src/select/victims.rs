@@ -1,9 +1,10 @@
 //! Victim selection: the attempts to preempt so that a task fits. The victims should lose little
 //! work, and every one of them must be necessary.
 //!
-//! The exact problem is weighted set cover. This heuristic computes the **loss**, the work that a
-//! preemption would discard and the time that it takes, for a sample of nodes, and takes the
-//! cheapest nodes. It then drops each victim that the task can do without, most expensive first.
+//! The **loss** of a preemption is the work that it discards, plus the time that it takes.
+//! Minimizing the loss exactly is a weighted set cover problem. This heuristic computes the loss
+//! for a sample of nodes, and takes the cheapest nodes. It then drops each victim that the task can
+//! do without, most expensive first.
 //!
 //! An *option* is a pool, zone and GPU model that a gang could use. A *group* is those of a gang's
 //! nodes that share one resource request.
@@ -36,9 +37,11 @@ pub(crate) struct VictimSet {
     pub(crate) assignments: Vec<HeldAssignment>,
     /// When all victims have reached their minimum run time; at least now.
     pub(crate) preemptible_at_ms: u64,
-    /// When all of these attempts have released their resources at the latest.
+    /// When `victims` and `awaited` have released their resources at the latest; 0 if both are
+    /// empty.
     pub(crate) freed_at_ms: u64,
-    /// The total loss of the victims; see `VictimSelector::loss`.
+    /// The total loss of `victims`, and of the `awaited` attempts that are stopping slowly; see
+    /// `VictimSelector::loss`.
     pub(crate) loss: u128,
 }
 
@@ -63,8 +66,8 @@ impl WorkspaceVictims {
     /// counting the smallest of them. If `next_victim` has GPUs, only a victim with GPUs can be the
     /// smallest.
     ///
-    /// The workspace must still exceed its guaranteed quota after losing this much. Otherwise the
-    /// smallest victim would fit that quota again once it is requeued, and could itself preempt.
+    /// The workspace must still exceed its guarantee after losing this much. Otherwise the smallest
+    /// victim would fit the guarantee again once it is requeued, and could itself preempt.
     fn usage_without_smallest(&self, next_victim: &QuotaUsage) -> QuotaUsage {
         let key = |gpu_parts, cpu_milli| (gpu_parts, cpu_milli, AllocationId(0));
         let mut smaller_victims = self.usage_by_size.range(
@@ -134,10 +137,12 @@ impl Round<'_> {
     }
 }
 
-/// The orders in which to take victims on nodes, until one succeeds. The first is by loss.
+/// The orders in which the nodes are tried, until one order frees enough of them. The first order
+/// is by loss.
 ///
-/// A cheap victim can use up all that its workspace may lose, and so protect a larger one that
-/// would free more nodes. So each further order moves one more of the cheapest nodes to the end.
+/// A workspace may lose only the resources above its guarantee. A cheap victim can use up that
+/// amount, and so protect a larger attempt that would free more nodes. Each further order therefore
+/// moves one more of the cheapest occupied nodes to the end.
 fn node_orders(
     mut node_costs: Vec<NodeCost>,
     needed_node_count: usize,
@@ -368,8 +373,9 @@ impl<'t> VictimSelector<'t> {
     }
 
     /// The cost of preempting an attempt: by default, the time since its last checkpoint plus the
-    /// times for its stop and its restart, weighted by its resources. If it is already stopping,
-    /// only the remaining time of that stop counts.
+    /// times for its stop and its restart, weighted by its resources. A job that has opted out of
+    /// preemption adds `OPT_OUT_COST_MS` to that time. If the attempt is already stopping, only the
+    /// remaining time of that stop counts.
     fn loss(&self, allocation_id: AllocationId) -> u128 {
         let allocation = &self.round.view.allocations[allocation_id];
         let now_ms = self.round.now_ms;
@@ -399,7 +405,8 @@ impl<'t> VictimSelector<'t> {
             return false;
         }
         if allocation.stop_cause.is_some() {
-            // A prompt stop frees its resources anyway, and an overdue one may never do so.
+            // Only an attempt that is stopping slowly counts as a victim. One that is stopping
+            // promptly frees its resources anyway, and an overdue one may never free them.
             let release_at_ms = round.release_if_stopped_at(allocation_id, round.now_ms);
             return release_at_ms > round.now_ms + PROMPT_STOP_MS_MAX;
         }

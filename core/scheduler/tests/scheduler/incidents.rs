@@ -1,4 +1,5 @@
-//! Nodes with incidents: gangs use them last, and a restarted gang replaces a repeat offender.
+//! Nodes with incidents: gangs use them last, and a restarted gang replaces a node that has caused
+//! repeated hangs.
 
 use crate::node_failures::schedule;
 use crate::support::watchdog::*;
@@ -7,6 +8,9 @@ use yard_common::id::*;
 use yard_core::job::GangSizing;
 
 const CPU_COUNT: u64 = 4;
+/// The training steps at which a gang hangs.
+const FIRST_HANG_STEP: u64 = 10;
+const SECOND_HANG_STEP: u64 = 20;
 
 fn cluster_of(node_count: usize) -> (TestCluster, Vec<NodeId>) {
     let mut cluster = TestCluster::new();
@@ -27,7 +31,8 @@ fn add_incident(cluster: &mut TestCluster, node: NodeId, other_node: NodeId) {
     let job = cluster.submit(with_auto_resume(gang_of(2, CPU_COUNT)));
     let allocation = cluster.place(job, TaskRange::one(0), &[node, other_node]);
     cluster.start_all_ranks(allocation);
-    cluster.hang_and_restart(allocation, 1, node);
+    let hang_step = 1;
+    cluster.hang_and_restart(allocation, hang_step, node);
     cluster.cancel(job, None);
 }
 
@@ -46,7 +51,7 @@ fn a_gang_gets_the_nodes_with_the_fewest_incidents() {
 }
 
 #[test]
-fn a_short_job_on_one_node_ignores_incidents() {
+fn a_single_node_job_without_auto_resume_ignores_incidents() {
     let (mut cluster, nodes) = cluster_of(2);
     add_incident(&mut cluster, nodes[0], nodes[1]);
     cluster.submit(single_task_job());
@@ -54,15 +59,15 @@ fn a_short_job_on_one_node_ignores_incidents() {
 }
 
 #[test]
-fn a_restarted_gang_replaces_a_culprit_the_second_time_if_it_can() {
+fn a_gang_replaces_a_node_after_its_second_hang_if_another_node_is_free() {
     for (node_count, is_replaced) in [(3, true), (2, false)] {
         let (mut cluster, _) = cluster_of(node_count);
         cluster.submit(with_auto_resume(gang_of(2, CPU_COUNT)));
         let (first, first_nodes) = start_gang(&mut cluster);
-        cluster.hang_and_restart(first, 10, first_nodes[1]);
+        cluster.hang_and_restart(first, FIRST_HANG_STEP, first_nodes[1]);
         let (second, second_nodes) = start_gang(&mut cluster);
         assert_eq!(second_nodes, first_nodes);
-        cluster.hang_and_restart(second, 20, first_nodes[1]);
+        cluster.hang_and_restart(second, SECOND_HANG_STEP, first_nodes[1]);
         let (_, third_nodes) = start_gang(&mut cluster);
         assert_eq!(third_nodes[0], first_nodes[0]);
         assert_eq!(third_nodes[1] != first_nodes[1], is_replaced);
@@ -70,7 +75,7 @@ fn a_restarted_gang_replaces_a_culprit_the_second_time_if_it_can() {
 }
 
 #[test]
-fn a_spare_replaces_a_culprit_the_first_time() {
+fn a_spare_replaces_a_node_after_its_first_hang() {
     let (mut cluster, _) = cluster_of(3);
     // The node count includes the spare.
     let mut compiled = with_auto_resume(gang_of(3, CPU_COUNT));
@@ -78,6 +83,6 @@ fn a_spare_replaces_a_culprit_the_first_time() {
     cluster.submit(compiled);
     let (first, first_nodes) = start_gang(&mut cluster);
     let spare = cluster.state.allocations[first].spares()[0].node;
-    cluster.hang_and_restart(first, 10, first_nodes[1]);
+    cluster.hang_and_restart(first, FIRST_HANG_STEP, first_nodes[1]);
     assert_eq!(start_gang(&mut cluster).1, [first_nodes[0], spare]);
 }

@@ -16,6 +16,7 @@ use yard_core::limits::{
 };
 use yard_scheduler::{Cache, SchedulerInputs, WorkBudget, explain, lint, plan};
 
+const FIRST_TASK_INDEX: TaskIndex = 0;
 const ONE_CPU: u64 = 1;
 /// The last feature level before `REQUIRED_PATHS`.
 const LEVEL_BEFORE_REQUIRED_PATHS: FeatureLevel = feature::NODE_FAULTS;
@@ -75,7 +76,8 @@ fn report_path_checks(cluster: &mut TestCluster, node: NodeId, missing_directori
 /// The nodes and missing paths in a job's explanation, as text.
 fn explained_missing_paths(cluster: &TestCluster, job: JobId) -> String {
     let explanation =
-        explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0).unwrap();
+        explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, FIRST_TASK_INDEX)
+            .unwrap();
     let node_lists =
         explanation.constraints.into_iter().filter_map(|constraint| match constraint {
             yard_scheduler::Constraint::MissingPaths(nodes) => Some(nodes),

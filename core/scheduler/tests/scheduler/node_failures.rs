@@ -12,6 +12,7 @@ use yard_core::limits::{AVOIDED_NODES_MAX, CORDON_DURATION_MS, NODE_LOSSES_MAX};
 use yard_scheduler::{AvoidedNode, Cache, Constraint, SchedulerInputs, WorkBudget, explain, plan};
 
 const EXIT_FAILURE: ExitCause = ExitCause::Exited(1);
+const FIRST_TASK_INDEX: TaskIndex = 0;
 const ONE_CPU: u64 = 1;
 const FOUR_CPUS: u64 = 4;
 const EIGHT_CPUS: u64 = 8;
@@ -78,7 +79,8 @@ fn an_avoided_node_is_used_if_no_other_is_free() {
         (bad_node, bad_node)
     );
     let explanation =
-        explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0).unwrap();
+        explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, FIRST_TASK_INDEX)
+            .unwrap();
     assert_eq!(explanation.reason(), None, "it starts immediately: {explanation:?}");
 }
 
@@ -114,7 +116,8 @@ fn the_explanation_names_the_avoided_node() {
     let job = cluster.submit(compiled);
     start_and_fail_attempt(&mut cluster);
     let explanation =
-        explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, 0).unwrap();
+        explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, FIRST_TASK_INDEX)
+            .unwrap();
     let avoided = AvoidedNode { node, attempt: Some(AttemptNumber(1)), is_excluded: false };
     let constraint = Constraint::AvoidedNodes(vec![avoided]);
     assert_eq!(explanation.constraints.last(), Some(&constraint), "{explanation:?}");

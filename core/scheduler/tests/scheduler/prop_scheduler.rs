@@ -477,15 +477,16 @@ impl ReasonOracle<'_> {
 
     /// The pending jobs ahead of `job_id` that have tasks which the plan does not place.
     fn waiting_jobs_ahead(&self, job_id: JobId) -> Vec<JobId> {
-        // Another job's promise is ahead of the jobs with its priorities. The explained task may
-        // lack a promise even if its own job has one.
+        // A job with a promise is ahead of other jobs with the same queue priority and job
+        // priority. Promises of `job_id` are ignored, since they may belong to other tasks than the
+        // explained one.
         let precedence = |id: JobId| {
             let job = &self.state.jobs[id];
             let queue_priority = self.state.queues[job.queue].settings.priority;
             let mut promises = self.state.sharing.promises().iter();
             let has_promise = id != job_id && promises.any(|promise| promise.job == id);
-            let rank = (queue_priority, job.compiled.priority, has_promise);
-            (std::cmp::Reverse(rank), job.queue_position(id))
+            let priorities_and_promise = (queue_priority, job.compiled.priority, has_promise);
+            (std::cmp::Reverse(priorities_and_promise), job.queue_position(id))
         };
         let is_queue_open = |job: &Job| self.state.queues[job.queue].settings.starts_tasks;
         let has_waiting_tasks = |job_id: JobId, job: &Job| {

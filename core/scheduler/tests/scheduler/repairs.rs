@@ -34,7 +34,7 @@ fn start_on_three_nodes(
     rank_nodes
         .iter()
         .for_each(|node| drop(cluster.report(*node, allocation_id, ReportKind::Ready)));
-    rank_nodes.iter().for_each(|node| cluster.report_started(*node, allocation_id, 1));
+    rank_nodes.iter().for_each(|node| cluster.report_started(*node, allocation_id, ONE_TASK));
     (cluster, nodes, job, allocation_id)
 }
 
@@ -259,7 +259,7 @@ fn an_exclusive_gang_gets_no_spare_with_different_gpus() {
     rank_nodes
         .iter()
         .for_each(|node| drop(cluster.report(*node, allocation_id, ReportKind::Ready)));
-    rank_nodes.iter().for_each(|node| cluster.report_started(*node, allocation_id, 1));
+    rank_nodes.iter().for_each(|node| cluster.report_started(*node, allocation_id, ONE_TASK));
     cluster.mark_lost(spare);
     cluster.join_node("without-gpus", 4, &[]);
     assert_eq!(run_round(&cluster).plan.node_additions, None);
