@@ -109,8 +109,7 @@ pub enum Event {
     /// A finished job was removed from the state. It remains in the history database.
     #[n(8)]
     JobArchived(#[n(0)] JobId),
-    /// An attempt hangs or all its ranks have stalled, its culprit has become known, or it
-    /// continues.
+    /// A stall or hang of an attempt has begun or ended, or its culprit has become known.
     #[n(9)]
     StallChanged {
         /// The attempt's job.
@@ -122,7 +121,7 @@ pub enum Event {
         /// The attempt's number.
         #[n(2)]
         attempt: AttemptNumber,
-        /// When the stall began, in cluster time; `None` if a rank is active again.
+        /// When the stall or hang began, in cluster time; `None` if it has ended.
         #[n(3)]
         stalled_since_ms: Option<u64>,
         /// The rank that the others wait for, if it is known.

@@ -288,9 +288,9 @@ pub struct FreeResources {
     /// CPU, memory and disk.
     pub amounts: Amounts,
     /// The free fraction of each GPU in ten-thousandths (*parts*), by the GPU's index in the
-    /// inventory; 0 for an unhealthy GPU.
+    /// inventory; 0 for an unhealthy or drained GPU.
     pub gpu_parts: Vec<u16>,
-    /// Whether nothing runs on the node.
+    /// Whether the node holds no assignment, and is not a spare.
     pub is_idle: bool,
 }
 
@@ -380,10 +380,10 @@ fn check_grant(demand: &Demand<'_>, node: &Node, grant: &GpuGrant) -> Result<(),
             .is_some_and(|device| node.may_grant(device) && demand.gpus.accepts(device))
     };
     if demand.is_exclusive {
-        // An exclusive assignment gets all healthy GPUs of the node.
-        let healthy_gpus = node.grantable_devices().map(|(device_index, _)| device_index).collect();
+        // An exclusive assignment gets all GPUs of the node that are healthy and not drained.
+        let usable_gpus = node.grantable_devices().map(|(device_index, _)| device_index).collect();
         let fit_result = check_fits_when_empty(demand, None, node);
-        return if *grant == GpuGrant::whole(healthy_gpus) { fit_result } else { Err(Unfit::Gpus) };
+        return if *grant == GpuGrant::whole(usable_gpus) { fit_result } else { Err(Unfit::Gpus) };
     }
     let (count, parts) = match demand.gpus.count {
         GpuQuantity::None => (0, 0),

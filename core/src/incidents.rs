@@ -1,4 +1,5 @@
-//! The memory of bad nodes: each node's incidents of the last weeks (docs/adr/0098).
+//! Incidents: the faults that each node had, or was suspected of, in the last weeks
+//! (docs/adr/0098).
 
 use crate::limits::{INCIDENT_MEMORY_MS, NODE_INCIDENTS_MAX};
 use crate::state::Node;
@@ -84,16 +85,18 @@ impl Node {
 }
 
 impl Incident {
-    /// Each failed attempt of a gang, and each failed test, is a fault of its own, however soon it
-    /// follows the last.
+    /// Whether this incident follows `earlier` so closely that both are symptoms of one fault. A
+    /// failed test is always a separate fault. So is a hang or an error that follows another, since
+    /// each comes from a different attempt.
     fn is_same_fault(&self, earlier: &Incident) -> bool {
-        let is_culprit = |kind| matches!(kind, IncidentKind::Hang | IncidentKind::Error);
+        let is_hang_or_error = |kind| matches!(kind, IncidentKind::Hang | IncidentKind::Error);
         self.at_ms < earlier.at_ms.saturating_add(SAME_FAULT_MS)
             && self.kind != IncidentKind::FailedTest
-            && !(is_culprit(self.kind) && is_culprit(earlier.kind))
+            && !(is_hang_or_error(self.kind) && is_hang_or_error(earlier.kind))
     }
 
-    /// Faults cluster in time: a node is most likely to fail again on the day after a fault.
+    /// The incident's part of the node's score, which falls with its age. Faults cluster in time: a
+    /// node is most likely to fail again on the day after a fault.
     fn weight(&self, now_ms: u64) -> u32 {
         match now_ms.saturating_sub(self.at_ms) / DAY_MS {
             0 => 4,

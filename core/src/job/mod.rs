@@ -239,7 +239,7 @@ impl CompiledJob {
             && required_capabilities.any(|name| **name == *capability::MANAGED_CHECKPOINTS)
     }
 
-    /// Whether its command starts steps.
+    /// Whether the job's command starts job steps (`launch: steps`).
     #[must_use]
     pub fn has_steps(&self) -> bool {
         let mut required_capabilities = self.shape.selector.required_capabilities.iter().flatten();

@@ -100,8 +100,8 @@ impl CompiledJob {
     /// Like [`CompiledJob::occupancy_ms_max`], for clusters below the feature level `GUARANTEES`:
     /// `checkpoint.max_grace` does not count.
     pub(crate) fn legacy_occupancy_ms_max(&self) -> Option<u64> {
-        let notice_ms = self.checkpoint.map_or(0, |checkpoint| checkpoint.wait_ms);
+        let first_wait_ms = self.checkpoint.map_or(0, |checkpoint| checkpoint.wait_ms);
         let without_wait_ms = self.occupancy_ms_max()? - self.checkpoint_wait_ms_max();
-        Some(without_wait_ms.saturating_add(notice_ms))
+        Some(without_wait_ms.saturating_add(first_wait_ms))
     }
 }

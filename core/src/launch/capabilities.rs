@@ -81,8 +81,9 @@ pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>)
         .collect()
 }
 
-/// Whether the command evidently needs the agent to set `YARD_PARAMS`. For a search, the launch
-/// spec has that variable.
+/// Whether the agent must set `YARD_PARAMS`, because the job has parameters and its command or
+/// `args` mention that variable. A search is exempt, since the coordinator puts the variable into
+/// the launch spec of each trial.
 fn needs_params_variable(spec: &JobSpec) -> bool {
     let command_texts = spec.command.iter().flat_map(super::old_agents::command_texts);
     let mut texts = command_texts.chain(spec.args.iter().map(|argument| argument.as_str()));
@@ -92,9 +93,9 @@ fn needs_params_variable(spec: &JobSpec) -> bool {
 }
 
 /// Whether each task of an array gets its own directory below `checkpoint.dir`. This applies only
-/// with `checkpoint.mode: simple`. If `checkpoint.per_task` is set, it decides. The default is
-/// true, except for a command that builds a per-task path itself: such a job must keep finding its
-/// existing checkpoints.
+/// with `checkpoint.mode: simple`. The field `checkpoint.per_task` selects it. That field defaults
+/// to true, except for a command that builds a per-task path itself: such a job must keep finding
+/// its existing checkpoints.
 fn has_task_directories(spec: &JobSpec) -> bool {
     let is_array = spec.is_array();
     let contains_task_path = |text: &str| {

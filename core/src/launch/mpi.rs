@@ -118,10 +118,10 @@ pub(super) fn open_mpi_variables(spec: &JobSpec, gang: &Gang<'_>) -> Vec<Variabl
     // interface for a job that sets an exclude list. If neither list is set, the node itself
     // excludes its bridge interfaces.
     let variable_names = spec.env.keys().map(|name| name.as_str());
-    let command_words =
+    let command_and_args =
         spec.command.iter().flat_map(command_texts).chain(spec.args.iter().map(|arg| arg.as_str()));
     let has_exclude_list =
-        variable_names.chain(command_words).any(|text| text.contains("_tcp_if_exclude"));
+        variable_names.chain(command_and_args).any(|text| text.contains("_tcp_if_exclude"));
     let default_interface =
         is_on_one_machine.then_some("lo").or(subnet).filter(|_| !has_exclude_list);
     if let Some(interface) = requested_interface.or(default_interface) {

@@ -262,7 +262,9 @@ impl<'a> SharedSubnet<'a> {
         Some(SharedSubnet { capability_name, interfaces, has_agent_addresses })
     }
 
-    /// A key by which the best subnet sorts first.
+    /// A key by which the best subnet sorts first. It compares, in this order: whether all nodes
+    /// have RDMA, the speed of the slowest node, whether the subnet has the agents' addresses, and
+    /// the first node's address.
     fn sort_key(&self) -> (Reverse<bool>, Reverse<Option<u32>>, Reverse<bool>, Option<IpAddr>) {
         let has_rdma = self.interfaces.iter().all(|interface| interface.rdma_device.is_some());
         let speed_mbit = self.interfaces.iter().map(|interface| interface.speed_mbit).min();

@@ -1,5 +1,5 @@
-//! Rendezvous ports, on which the ranks of a gang first connect to each other. They are derived
-//! from the allocation, so all nodes agree on them without communicating.
+//! Rendezvous ports, on which the ranks of a gang first connect to each other. The default port is
+//! derived from the allocation id, so all nodes agree on it without communicating.
 
 use std::ops::Range;
 use yard_common::id::AllocationId;

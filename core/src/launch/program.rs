@@ -14,6 +14,15 @@ use yard_common::spec::text::Text;
 const ARGUMENT_BYTES_MAX: usize = 128 * 1024;
 const DEFAULT_SHELL: [&str; 2] = ["/bin/bash", "-c"];
 
+/// How a script is run from a file.
+struct ScriptInvocation {
+    /// The command line that precedes the file's path.
+    interpreter_command: Vec<String>,
+    /// The file name extension, without a dot.
+    extension: &'static str,
+    interpreter_kind: InterpreterKind,
+}
+
 /// Compiles a command, with `args` appended.
 pub(super) fn compile_command(spec: &JobSpec, command: &Command, args: &[Text]) -> Program {
     let args = args.iter().map(|arg| arg.as_str());
@@ -65,7 +74,7 @@ fn compile_shell_text(spec: &JobSpec, source: &str, args: &[&str]) -> Program {
     };
     let literal = |argument: &&str| Argument::Text((*argument).into());
     let args = args.iter().map(literal);
-    if let Some((interpreter_command, extension, interpreter_kind)) =
+    if let Some(ScriptInvocation { interpreter_command, extension, interpreter_kind }) =
         script_invocation(&shell_command, &text)
     {
         let interpreter_arguments =
@@ -85,12 +94,9 @@ fn compile_shell_text(spec: &JobSpec, source: &str, args: &[&str]) -> Program {
     Program { arguments: arguments.collect(), script: None }
 }
 
-/// How to run `text` from a file: the interpreter's command line, the file's extension, and the
-/// kind of interpreter. `None` if the text is passed to its interpreter as an argument instead.
-fn script_invocation(
-    shell_command: &[&str],
-    text: &str,
-) -> Option<(Vec<String>, &'static str, InterpreterKind)> {
+/// How to run `text` from a file. `None` if the text is passed to its interpreter as an argument
+/// instead.
+fn script_invocation(shell_command: &[&str], text: &str) -> Option<ScriptInvocation> {
     if let Some(invocation) = shebang_invocation(text).filter(|_| shell_command == DEFAULT_SHELL) {
         return Some(invocation);
     }
@@ -103,8 +109,11 @@ fn script_invocation(
         "perl" | "ruby" | "node" | "nodejs" | "julia" => false,
         _ => text.starts_with("#!") || !interpreter.is_shell() && is_multiline(),
     };
-    (prefers_file || is_too_long)
-        .then(|| (interpreter_command, interpreter.extension(), interpreter_kind_of(interpreter)))
+    (prefers_file || is_too_long).then(|| ScriptInvocation {
+        interpreter_command,
+        extension: interpreter.extension(),
+        interpreter_kind: interpreter_kind_of(interpreter),
+    })
 }
 
 fn interpreter_kind_of(interpreter: &Interpreter) -> InterpreterKind {
@@ -119,7 +128,7 @@ fn interpreter_kind_of(interpreter: &Interpreter) -> InterpreterKind {
 
 /// Like [`script_invocation`], for the interpreter that the text's `#!` line names. `None` if there
 /// is no such line, or if it names a shell that the default shell, Bash, can replace.
-fn shebang_invocation(text: &str) -> Option<(Vec<String>, &'static str, InterpreterKind)> {
+fn shebang_invocation(text: &str) -> Option<ScriptInvocation> {
     let shebang = text.lines().next()?.strip_prefix("#!")?;
     let interpreter_command: Vec<String> = shebang.split_whitespace().map(str::to_string).collect();
     let is_option = |argument: &&String| argument.starts_with('-') || argument.contains('=');
@@ -129,12 +138,10 @@ fn shebang_invocation(text: &str) -> Option<(Vec<String>, &'static str, Interpre
     let is_bash_compatible = interpreter
         .is_some_and(|interpreter| matches!(interpreter.name(), "bash" | "sh" | "dash" | "ash"));
     let extension = interpreter.map_or("", Interpreter::extension);
-    (!is_bash_compatible).then(|| {
-        (
-            interpreter_command.clone(),
-            extension,
-            interpreter.map_or(InterpreterKind::Other, interpreter_kind_of),
-        )
+    (!is_bash_compatible).then(|| ScriptInvocation {
+        interpreter_command: interpreter_command.clone(),
+        extension,
+        interpreter_kind: interpreter.map_or(InterpreterKind::Other, interpreter_kind_of),
     })
 }
 

@@ -97,18 +97,21 @@ pub(super) fn worker_spec(batch: &Batch) -> Box<WorkerSpec> {
 }
 
 /// Adds the typed parameters of a trial to its launch spec: `YARD_PARAMS`, and the arguments that
-/// depend on the type of a value. `texts` has the trial's value for each parameter. A launch spec
-/// can hold them because trials are never chained, and so they also reach older agents.
+/// depend on the type of a value. `value_texts` has the trial's value for each parameter, as text.
+/// Trials are never chained, so the launch spec serves only this trial. Since the values are in the
+/// launch spec, they reach older agents too.
 #[must_use]
 pub fn with_trial_parameters(
     mut launch: LaunchSpec,
     spec: &JobSpec,
-    texts: &[Box<str>],
+    value_texts: &[Box<str>],
 ) -> LaunchSpec {
     let Some(search) = &spec.search else { return launch };
     let mut named_values = Vec::new();
-    for (param, text) in search.params.iter().zip(texts) {
+    for (param, text) in search.params.iter().zip(value_texts) {
         let value = param.typed_value(text);
+        // The stored text may be spelled differently, for example as a quoted JSON string. The
+        // ranks then get the plain value in `YARD_PARAM_<NAME>` instead.
         if value.to_text() != **text {
             let name = format!("{PARAM_PREFIX}{}", param.variable.upper());
             launch.env.push(Variable::new(&name, value.to_text()));
@@ -119,7 +122,9 @@ pub fn with_trial_parameters(
     launch.env.extend(json.map(|json| Variable::new(PARAMS_VARIABLE, json)));
     let templates = parameter_arguments(spec);
     let arguments = &mut launch.program.arguments;
-    // A launcher may have replaced the job's program on this node.
+    // The job's program ends with one template per parameter, which is replaced below if the
+    // value's type matters. The templates are missing if a launcher has replaced that program on
+    // this node.
     if arguments.ends_with(&templates) {
         arguments.truncate(arguments.len() - templates.len());
         for ((param, (name, value)), template) in
@@ -136,7 +141,8 @@ pub fn with_trial_parameters(
     launch
 }
 
-/// An argument for each parameter of a trial, which passes its text. No shell parses the values.
+/// A template argument for each parameter of a trial, such as `--lr=${YARD_PARAM_LR}`. No shell
+/// parses the values.
 pub(super) fn parameter_arguments(spec: &JobSpec) -> Vec<Argument> {
     let Some(search) = &spec.search else { return Vec::new() };
     let flag_prefix = match search.pass {

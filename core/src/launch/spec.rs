@@ -505,7 +505,8 @@ pub struct GpuVisibility {
 /// The rendezvous port on which the first rank listens.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct RendezvousPort {
-    /// The port that the job file names; `None` means any free port.
+    /// The port that the job file names. `None` means the allocation's [`super::default_port`]; if
+    /// that port is in use, a single-node job gets any free port.
     #[n(0)]
     pub fixed_port: Option<u16>,
 }

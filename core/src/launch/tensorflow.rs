@@ -55,8 +55,7 @@ fn tensorflow_tasks<'a>(spec: &'a JobSpec, gang: &Gang<'a>) -> Vec<TensorflowTas
         for _ in 0..node.rank_count {
             let earlier_rank_count = rank_count_by_address.entry(node.address).or_default();
             let port = match (*earlier_rank_count, fixed_port) {
-                // The first rank at an address, usually the only one, uses the port that is known
-                // to be free.
+                // The first rank at an address, usually the only one, uses the rendezvous port.
                 (0, _) => "${YARD_MASTER_PORT}".to_string(),
                 (earlier_rank_count, Some(port)) => {
                     port.saturating_add(earlier_rank_count).to_string()

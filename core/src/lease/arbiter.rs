@@ -1,4 +1,4 @@
-//! Arbiters: how a node without a lease distinguishes a cluster without a leader from a network
+//! Arbiters: how a node without a lease distinguishes an outage of the coordinators from a network
 //! partition that isolates the node.
 //!
 //! A node that cannot renew its lease polls its arbiters. An arbiter *vouches* for the node if the
@@ -10,18 +10,19 @@
 //!        |------ VouchQuery(lease) ------->|                                 |
 //!        |<----- vouches, if it has -------|                                 |
 //!        |       no lease either           |<-- ArbiterTerms: promises ------|  lease expired
-//!   more than half vouch: its fence        |  persists each promise, and     |
+//!   at least half vouch: its fence         |  persists each promise, and     |
 //!   time restarts from the query           |  never vouches for that lease   |
-//!        |                                 |------- ArbiterTermsAck -------->|  half promised:
-//!        |                                 |                                 |  commits Lost
+//!        |                                 |------- ArbiterTermsAck -------->|  most promised:
+//!        |                                 |                                 |  commits MarkLost
 //! ```
 //!
 //! A poll is a vote among the node and its arbiters, in which the node votes for itself. The node
 //! needs more than half of the votes to win ([`wins_poll`]), and is marked `Lost` only after half
-//! of the voters have promised not to vouch ([`is_outvoted`](super::ArbiterSets::is_outvoted)).
-//! Those promises rule out a majority, so the node wins no poll that begins after its loss is
-//! committed. The ranks of a lost node are therefore killed within a fence time of that commit,
-//! whichever links and nodes have failed. No clocks are compared.
+//! of the poll's participants have promised not to vouch
+//! ([`is_outvoted`](super::ArbiterSets::is_outvoted)). Those promises rule out a majority, so the
+//! node wins no poll that begins after its loss is committed. The ranks of a lost node are
+//! therefore killed within a fence time of that commit, whichever links and nodes have failed. No
+//! clocks are compared.
 
 use super::arbiter_set::{ArbiterSetId, choose_arbiters, wins_poll};
 use crate::limits::{ARBITER_PROMISES_MAX, LABEL_BYTES_MAX, POLL_PARTICIPANTS_MAX};

@@ -7,13 +7,14 @@ use yard_common::heartbeat;
 use yard_common::id::PoolId;
 use yard_common::limits::LEASE_MS_DEFAULT;
 
-/// Coordinators grant the default lease of a fleet of this many times the nodes that have joined.
-/// That is well before any node requests such a lease, so a coordinator that lags refuses none.
+/// Coordinators already allow the default lease of a fleet that is this many times larger than the
+/// number of nodes that have joined. So they allow a longer lease well before any node requests it,
+/// and a coordinator that lags does not refuse that request.
 const FLEET_GROWTH_FACTOR: usize = 2;
 
 impl State {
     /// The lease duration of a pool's nodes in milliseconds: the pool's setting, or the default for
-    /// the size of the fleet if that is 0.
+    /// the fleet's size if the setting is 0.
     #[must_use]
     pub fn lease_ms(&self, pool: PoolId) -> u64 {
         match self.pools[pool].settings.lease_ms {

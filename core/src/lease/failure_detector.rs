@@ -1,10 +1,10 @@
 //! The leader's failure detector: collects the coordinators' votes on unreachable nodes, and
 //! derives commands from them. [`crate::lease`] describes the protocol, and defines a *promise*.
 //!
-//! A node without a lease *polls* its arbiters, and wins the poll if most of them vouch for it. Its
-//! arbiters are chosen from an *arbiter set*, which the leader replaces as the fleet changes. A job
-//! may have a *job lease* of its own, which is longer than its node's lease. A node is in
-//! *maintenance* during a planned stop of its agent.
+//! A node without a lease *polls* its arbiters, and wins the poll if at least half of them vouch
+//! for it. Its arbiters are chosen from an *arbiter set*, which the leader replaces as the fleet
+//! changes. A job may have a *job lease* of its own, which is longer than its node's lease. A node
+//! is in *maintenance* during a planned stop of its agent.
 
 use crate::command::{ClusterCommand, NodeCommand};
 use crate::lease::arbiter_tracker::ArbiterTracker;
@@ -48,8 +48,8 @@ pub struct FailureDetector {
     heartbeat_ages_ms: BTreeMap<NodeId, BTreeMap<MemberId, u64>>,
     /// When each voter last replied, or was first queried, by the leader's boot clock.
     replied_at_ms: BTreeMap<MemberId, u64>,
-    /// The vote on each node, with the lease and the membership that it is about.
-    votes: BTreeMap<NodeId, (LeaseId, Membership, LossVote)>,
+    /// The vote on each monitored node that is not `Lost`.
+    votes: BTreeMap<NodeId, OpenVote>,
     /// Since when each node has been unreachable, by the leader's boot clock.
     unreachable_since_ms: BTreeMap<NodeId, u64>,
     /// When each node's maintenance ended, by the leader's boot clock; `None` while it lasts.
@@ -63,13 +63,21 @@ pub struct FailureDetector {
     arbiter_tracker: ArbiterTracker,
 }
 
+/// A vote on a node's loss, with the lease and the membership that it is about.
+#[derive(Debug)]
+struct OpenVote {
+    lease: LeaseId,
+    membership: Membership,
+    vote: LossVote,
+}
+
 /// An expired lease whose node is not marked `Lost` yet. Times are from the leader's boot clock.
 #[derive(Clone, Copy, Debug)]
 struct ExpiredLease {
     /// When the leader learned that the lease had expired.
     detected_at_ms: u64,
-    /// The last time at which most of the node's arbiters were unreachable too. Until then, they
-    /// may have kept the node's ranks running by vouching for it.
+    /// The last time at which at least half of the node's arbiters were unreachable too. Until
+    /// then, they may have kept the node's ranks running by vouching for it.
     arbiters_unreachable_at_ms: Option<u64>,
 }
 
@@ -104,15 +112,15 @@ impl FailureDetector {
         self.expired_leases
             .retain(|(id, lease), _| state.nodes.get(*id).is_some_and(|node| node.lease == *lease));
         self.arbiter_tracker.forget_removed_nodes(state);
-        self.votes.retain(|id, (lease, vote_membership, _)| {
+        self.votes.retain(|id, open_vote| {
             let node = state.nodes.get(*id);
-            node.is_some_and(|node| node.state != NodeState::Lost && node.lease == *lease)
-                && vote_membership == membership
+            node.is_some_and(|node| node.state != NodeState::Lost && node.lease == open_vote.lease)
+                && open_vote.membership == *membership
         });
         for (id, node) in monitored_nodes(state).filter(|(_, node)| node.state != NodeState::Lost) {
             self.votes.entry(id).or_insert_with(|| {
                 let vote = LossVote::new(id, node.lease, membership.clone());
-                (node.lease, membership.clone(), vote)
+                OpenVote { lease: node.lease, membership: membership.clone(), vote }
             });
         }
     }
@@ -126,15 +134,15 @@ impl FailureDetector {
     /// leader, which the current leader would otherwise never learn of.
     #[must_use]
     pub fn promise_requests(&self, member: MemberId) -> Vec<(NodeId, LeaseId)> {
-        let requested_votes = self.votes.iter().filter(|(node, (_, membership, _))| {
+        let requested_votes = self.votes.iter().filter(|(node, open_vote)| {
             self.heartbeat_ages_ms.get(node).is_some_and(|heartbeat_ages_ms| {
                 let has_recent_heartbeat = heartbeat_ages_ms
                     .get(&member)
                     .is_some_and(|&age_ms| age_ms <= SUSPECT_AFTER_MS);
-                has_recent_heartbeat || is_suspect(membership, heartbeat_ages_ms)
+                has_recent_heartbeat || is_suspect(&open_vote.membership, heartbeat_ages_ms)
             })
         });
-        requested_votes.map(|(node, (lease, ..))| (*node, *lease)).collect()
+        requested_votes.map(|(node, open_vote)| (*node, open_vote.lease)).collect()
     }
 
     /// Records a coordinator's reply: the time since each node's last heartbeat, in milliseconds,
@@ -155,14 +163,14 @@ impl FailureDetector {
                 LeaseVote::Promised(promise) => {
                     // A coordinator cannot promise on behalf of another.
                     let is_from_sender = promise.member == sender;
-                    if let Some((_, _, vote)) =
+                    if let Some(OpenVote { vote, .. }) =
                         self.votes.get_mut(&promise.node).filter(|_| is_from_sender)
                     {
                         vote.on_promise(promise);
                     }
                 }
                 LeaseVote::NotPromised { node, heartbeat_age_ms } => {
-                    if let Some((_, _, vote)) = self.votes.get_mut(node) {
+                    if let Some(OpenVote { vote, .. }) = self.votes.get_mut(node) {
                         vote.on_not_promised(sender, *heartbeat_age_ms);
                     }
                 }
@@ -233,8 +241,8 @@ impl FailureDetector {
                 }
                 NodeState::Up | NodeState::Suspect | NodeState::Lost | NodeState::Removed => {}
             }
-            let vote = self.votes.get(&id).filter(|_| node.state != NodeState::Lost);
-            match vote.map_or(VoteOutcome::Undecided, |(_, _, vote)| vote.outcome()) {
+            let open_vote = self.votes.get(&id).filter(|_| node.state != NodeState::Lost);
+            match open_vote.map_or(VoteOutcome::Undecided, |open_vote| open_vote.vote.outcome()) {
                 VoteOutcome::Undecided => {}
                 VoteOutcome::LiftPromises(lift_promises) if !is_unreachable => {
                     commands.push(NodeCommand::LiftLeasePromises(lift_promises))

@@ -52,7 +52,8 @@ struct NodeRecord {
     /// When the last renewal arrived. Even a refused one shows that the node was alive.
     last_renewal_at_ms: Option<u64>,
     /// Missed heartbeats count from this time at the earliest: the node's join, or the end of a
-    /// stall in which this coordinator received nothing.
+    /// period in which this coordinator received nothing, because it was stalled or still catching
+    /// up.
     monitored_since_ms: u64,
     /// The reading of the overload tracker when the count of missed heartbeats last restarted.
     overload_mark: OverloadMark,
@@ -494,7 +495,7 @@ mod tests {
     use yard_common::id::LogIndex;
 
     #[test]
-    fn a_longer_interval_delays_suspicion_but_not_the_end_of_the_lease() {
+    fn a_longer_heartbeat_interval_delays_suspicion_but_not_the_end_of_the_lease() {
         let node = NodeId(1);
         let lease = LeaseId(1);
         let member = MemberId(1);

@@ -54,8 +54,15 @@ pub struct LeaseHolder {
     saved_deadlines_ms: [Option<u64>; 3],
     /// The send time of the latest arbiter poll that the node won; see [`Self::on_poll_won`].
     won_poll_sent_at_ms: Option<u64>,
-    /// The fence times from the leader: with several coordinators, and with a single one.
-    fence_times_ms: Option<(u64, u64)>,
+    /// The fence times that the leader has sent, if any.
+    fence_times: Option<FenceTimes>,
+}
+
+/// The fence times of the node's pool: with several coordinators, and with a single one.
+#[derive(Clone, Copy, Debug)]
+struct FenceTimes {
+    fence_ms: u64,
+    single_voter_fence_ms: u64,
 }
 
 /// The send time of the latest renewal that each coordinator acknowledged under one membership.
@@ -92,7 +99,7 @@ impl LeaseHolder {
             tallies: Vec::new(),
             saved_deadlines_ms: [None; 3],
             won_poll_sent_at_ms: None,
-            fence_times_ms: None,
+            fence_times: None,
         }
     }
 
@@ -135,7 +142,7 @@ impl LeaseHolder {
     }
 
     /// The current value of a deadline, or `None` if no majority has ever acknowledged a renewal.
-    /// The ranks that it governs must already be dead at that instant.
+    /// At that instant, the node kills the ranks that the deadline governs.
     ///
     /// A `fenced` or `tolerant` deadline comes from the latest membership under which a majority
     /// acknowledged, even if that makes it earlier. For example, a single coordinator grants a
@@ -163,7 +170,8 @@ impl LeaseHolder {
         }
     }
 
-    /// All deadlines, for the agent and its shims. A deadline that does not exist yet is 0.
+    /// All deadlines, for the agent and its shims. A deadline that does not exist yet is 0. So is
+    /// the end of the maintenance window, which the holder does not track.
     #[must_use]
     pub fn deadlines(&self) -> LeaseDeadlines {
         let deadline_ms = |kind| self.deadline_ms(kind).unwrap_or(0);
@@ -180,18 +188,25 @@ impl LeaseHolder {
     /// The lease times, with the fence times of the node's pool.
     #[must_use]
     pub fn times(&self) -> LeaseTimes {
-        self.fence_times_ms.map_or(self.base_times, |(fence_ms, single_voter_fence_ms)| {
-            self.base_times.with_fence_times(fence_ms, single_voter_fence_ms)
-        })
+        self.fence_times.map_or(
+            self.base_times,
+            |FenceTimes { fence_ms, single_voter_fence_ms }| {
+                self.base_times.with_fence_times(fence_ms, single_voter_fence_ms)
+            },
+        )
     }
 
     /// Records the fence times that the leader has sent for the node's pool.
     pub fn on_terms(&mut self, terms: &ArbiterTerms) {
-        self.fence_times_ms = Some((terms.fence_ms, terms.single_voter_fence_ms));
+        self.fence_times = Some(FenceTimes {
+            fence_ms: terms.fence_ms,
+            single_voter_fence_ms: terms.single_voter_fence_ms,
+        });
     }
 
-    /// Records that the node has *won* an arbiter poll: most of its arbiters have no lease either.
-    /// The cluster then has no leader, so `fenced` and `tolerant` ranks keep running.
+    /// Records that the node has *won* an arbiter poll: at least half of its arbiters have no lease
+    /// either. That indicates an outage of the coordinators, so `fenced` and `tolerant` ranks keep
+    /// running.
     pub fn on_poll_won(&mut self, poll: &ArbiterPoll) {
         if !mutant!("outage_kills_fenced_ranks") {
             self.won_poll_sent_at_ms = self.won_poll_sent_at_ms.max(Some(poll.sent_at_ms));

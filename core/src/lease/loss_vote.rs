@@ -42,7 +42,7 @@ pub enum VoteOutcome {
 }
 
 impl LossVote {
-    /// Starts a vote. `membership` is the latest one in the leader's own log.
+    /// Starts a vote. `membership` is the latest one that the leader has applied.
     #[must_use]
     pub fn new(node: NodeId, lease: LeaseId, membership: Membership) -> LossVote {
         LossVote { node, lease, membership, ballots: BTreeMap::new() }

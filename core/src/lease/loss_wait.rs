@@ -47,9 +47,9 @@ impl State {
             NodeState::Suspect => {}
         }
         let now_ms = self.now_ms();
-        let is_up_and_in_service =
+        let is_up_and_not_away =
             |node: &Node| node.state == NodeState::Up && !node.is_away_for_maintenance(now_ms);
-        let is_reachable = |arbiter| self.nodes.get(arbiter).is_some_and(is_up_and_in_service);
+        let is_reachable = |arbiter| self.nodes.get(arbiter).is_some_and(is_up_and_not_away);
         let eviction_rule = EvictionLimitRule::default();
         let node_count = self.nodes.len() as u64;
         let job_lease_ms =

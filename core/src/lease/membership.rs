@@ -6,9 +6,9 @@ use std::fmt;
 use yard_common::id::{LogIndex, MemberId};
 use yard_common::limits::VOTERS_MAX;
 
-/// Identifies a committed membership by the log position of its entry. Only committed memberships
-/// have ids, so an id is unambiguous even if a deposed leader wrote another membership at that
-/// position.
+/// Identifies a membership by the log position of its entry. Messages name only committed
+/// memberships, so an id in a message is unambiguous even if a deposed leader wrote another
+/// membership at that position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(transparent)]
 pub struct MembershipId(#[n(0)] pub LogIndex);

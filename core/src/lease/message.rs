@@ -173,8 +173,8 @@ pub enum LeaseVote {
         /// The node.
         #[n(0)]
         node: NodeId,
-        /// The time since the node's last heartbeat, minus the extra grace period that a node with
-        /// a long heartbeat interval gets.
+        /// The time since the node's last heartbeat, minus the allowances for a long heartbeat
+        /// interval and for the coordinator's own overload.
         #[n(1)]
         heartbeat_age_ms: u64,
     },

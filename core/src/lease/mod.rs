@@ -92,7 +92,8 @@
 //! the membership of the node's last renewal.
 //!
 //! An outage of the coordinators would kill every rank after F. So a node without a lease polls
-//! other nodes, its arbiters. If most of them have no lease either, F restarts: see [`arbiter`].
+//! other nodes, its arbiters. If at least half of them have no lease either, F restarts: see
+//! [`arbiter`].
 //!
 //! # What callers must do
 //!
@@ -107,7 +108,7 @@
 //! 5. Commit the commands that `FailureDetector::evaluate` returns. Apply must call
 //!    [`MarkLost::next_lease`] and [`LiftPromises::next_lease`].
 //! 6. After a restart, request no promise from the grantor until it has been given the highest
-//!    limit that it may have had before (`LeaseGrantor::raise_lease_limit`).
+//!    lease limit that it may have had before (`LeaseGrantor::raise_lease_limit`).
 //!
 //! `core/tests/suite/lease_model` checks the rules in every state of small clusters, and
 //! `core/tests/suite/lease_random` under random schedules. Both also check that weakening any rule

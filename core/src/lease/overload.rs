@@ -5,7 +5,7 @@
 //! many nodes arrive late. The second sign also reveals a congested network, and a fleet that is
 //! reconnecting. The time in which a coordinator was overloaded is *excused*: it does not count
 //! toward the age of a node's last heartbeat. The excused time has a limit, so that a dead node is
-//! found even if the overload never ends.
+//! detected even if the overload never ends.
 //!
 //! An excuse only delays the coordinator's promise not to renew a lease, so the safety of leases
 //! does not depend on this module.

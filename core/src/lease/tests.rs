@@ -424,7 +424,7 @@ fn a_coordinator_stall_does_not_make_an_unreachable_node_reachable() {
 }
 
 #[test]
-fn an_ack_after_the_lease_has_expired_extends_only_the_fence() {
+fn an_ack_after_the_lease_has_expired_extends_the_fenced_deadline_but_not_the_lease() {
     let three_voters = membership(1, &[1, 2, 3]);
     let mut holder = holder_with_renewals(&[1_000, 9_000]);
     assert!(holder.on_ack(&ack(1, 1_000, &three_voters)));

@@ -32,7 +32,7 @@ const MILLION: u64 = 1_000_000;
 /// them kills its ranks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DeadlineKind {
-    /// The expiry of the lease itself: no `strict` rank runs after it.
+    /// The expiry of the lease itself, when a node kills its `strict` ranks.
     Strict,
     /// When a node kills its `fenced` ranks. They survive a short coordinator outage.
     Fenced,
@@ -225,8 +225,8 @@ impl LeaseTimes {
         self.fence_ms.min(FENCE_MS_DEFAULT) / 12
     }
 
-    /// The time from a poll in which more than half of the node's arbiters vouched for it to the
-    /// deadline of this kind. `None` if polls do not extend that deadline.
+    /// The time from a poll that the node won to the deadline of this kind. `None` if polls do not
+    /// extend that deadline.
     #[must_use]
     pub fn timeout_after_poll_ms(&self, kind: DeadlineKind) -> Option<u64> {
         match kind {
