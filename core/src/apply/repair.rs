@@ -165,7 +165,8 @@ impl State {
         self.insert_repair(now_ms, TaskId { job: allocation.job, index: task_index }, repair);
     }
 
-    /// Lets the repair of a task proceed whose backoff was cut short.
+    /// Makes the times of a task's repair earlier, so that the next attempt may start now. Called
+    /// when the task's backoff is cut short.
     pub(super) fn start_repair_now(&mut self, now_ms: u64, task: TaskId) {
         let Some(mut repair) = self.repairs.get(&task).cloned() else { return };
         self.end_repairs(task.job, TaskRange::one(task.index));
@@ -175,8 +176,10 @@ impl State {
         self.insert_repair(now_ms, task, repair);
     }
 
-    /// Lets a task's repair look for a replacement of the node that caused its failure, if the gang
-    /// has a spare or the node has had another incident. Without one, the gang gets that node back.
+    /// Removes the node that caused a task's failure from the surviving nodes of its repair, so
+    /// that the scheduler searches for a replacement. This takes two recent incidents on the node,
+    /// or one if the gang has a spare. If no replacement is free, the gang may get the same node
+    /// again.
     pub(super) fn replace_culprit_node(&mut self, now_ms: u64, task: TaskId, culprit: NodeId) {
         let Some(mut repair) = self.repairs.get(&task).cloned() else { return };
         let incident_count =

@@ -30,18 +30,18 @@ pub(super) struct EndedAttempt<'a> {
 }
 
 impl State {
-    /// Whether `auto_resume` decides about this task's next attempt. A rule of `retry.on` for the
-    /// cause takes precedence.
+    /// Whether `auto_resume` decides about this task's next attempt. The retry policy decides
+    /// instead if a rule of `retry.on` matches the cause.
     pub(super) fn may_auto_resume(&self, task: TaskId, cause: ExitCause) -> bool {
         let job = &self.jobs[task.job];
-        let has_capacity = || {
+        let can_store_record = || {
             job.resume_record(task.index).is_some()
                 || job.resumes.as_ref().is_none_or(|records| records.len() < RESUME_RECORDS_MAX)
         };
         job.compiled.auto_resumes()
             && (cause == ExitCause::Stalled || needs_diagnosis(cause))
             && !job.compiled.retry.rules.iter().any(|rule| rule.pattern.matches(cause))
-            && has_capacity()
+            && can_store_record()
     }
 
     /// The verdict of `auto_resume`; `None` if the retry policy is to decide. A hang is decided
@@ -53,6 +53,8 @@ impl State {
         counts: RetryCounts,
     ) -> Option<RetryVerdict> {
         let EndedAttempt { task, attempt, allocation, cause, hang } = *ended;
+        // A program that does not number its checkpoints reports each as step 0. Such a checkpoint
+        // counts as progress only if the attempt ran for long enough.
         let checkpoint_step = self
             .checkpoint_step_of(task, attempt)
             .filter(|step| *step > 0 || runtime_ms >= PROGRESS_RUNTIME_MS_MIN);
@@ -79,7 +81,9 @@ impl State {
         (checkpoint.attempt == attempt).then_some(checkpoint.step)
     }
 
-    /// Handles the diagnosis of a failed attempt of any job.
+    /// Handles the diagnosis of a failed attempt: records an incident on the culprit's node and, if
+    /// the task waits for this diagnosis, decides whether it restarts. Also called for jobs without
+    /// `auto_resume`.
     pub(super) fn on_diagnosis(
         &mut self,
         context: &mut Context,
@@ -98,7 +102,8 @@ impl State {
         let decision = self.update_resume_record(task, |record| {
             record.record_failure(attempt, diagnosis.clone(), undiagnosed.checkpoint_step)
         });
-        // An error that repeats at one step is the program's, whichever node it appears on.
+        // An error that repeats at the same training step is the program's fault, so no node is
+        // blamed for it.
         if decision != ResumeDecision::Repeated {
             self.record_culprit(context, task.job, diagnosis);
         }
@@ -132,7 +137,8 @@ impl State {
         self.replace_culprit_node(context.now_ms, task, culprit.node);
     }
 
-    /// Decides about those of `tasks`, whose backoff is over, that still wait for a diagnosis.
+    /// Handles the end of the backoff of `tasks`. Those that still wait for a diagnosis are treated
+    /// as if their error were diagnosed as unknown.
     pub(super) fn on_diagnosis_timeout(
         &mut self,
         context: &mut Context,
@@ -206,8 +212,9 @@ impl State {
         }
     }
 
-    /// Updates the records of tasks that have entered `state`: only a task that is blocked or in
-    /// backoff waits for a diagnosis, and few finished tasks keep their records.
+    /// Updates the records of tasks that have entered `state`. A task stops waiting for a diagnosis
+    /// unless it is blocked or in backoff. The record of a finished task is dropped if the job has
+    /// more than `FINISHED_RESUME_RECORDS_MAX` records.
     pub(super) fn prune_resume_records(&mut self, job: JobId, tasks: TaskRange, state: TaskState) {
         let Some(records) = &mut self.jobs[job].resumes else { return };
         let may_await_diagnosis = state == TaskState::Backoff

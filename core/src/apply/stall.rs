@@ -57,7 +57,7 @@ impl State {
             .map(|(since_ms, timeout_ms)| since_ms.saturating_add(timeout_ms));
         self.set_stall_timer(id, stop_at_ms);
         let has_changed = stalled_since_ms.is_some() != old_stalled_since_ms.is_some();
-        // To users, an attempt that hangs is already stalled.
+        // Users already see a hung attempt as stalled, so it needs no further event.
         if has_changed && self.allocations[id].hang.is_none() {
             self.emit_stall_changed(context, id);
         }

@@ -132,7 +132,8 @@ impl State {
         self.check_quota(Some(job), &new_quota_subjects, &new_quota_usage)?;
         let experiment = self.join_experiment(context, replacement)?;
         self.reset_wait_if_request_changes(id, replacement.queue, &compiled);
-        // The replacement is held only if it says so itself.
+        // The replacement is not suspended, and is held only if it sets `starts_held`. Remove the
+        // operator locks that no longer apply.
         self.unlock(id, Lockable::Suspension);
         if !compiled.starts_held {
             self.unlock(id, Lockable::Hold);
@@ -167,7 +168,8 @@ impl State {
         job.image_pins = None;
         job.quota_bytes = quota_bytes;
         job.revision += 1;
-        // Such a task also has a record in the catalog, which would make its checkpoints managed.
+        // A task that was placed may also have a record of managed checkpoints. If that record
+        // stayed, the replacement's checkpoints would be treated as managed, whatever its settings.
         self.forget_checkpoints(context, id);
         context.mark_job_for_update(id);
         context.emit_changed(Object::Job(id));
@@ -180,8 +182,9 @@ impl State {
         Ok(Reply::Job(id))
     }
 
-    /// Keeps a job from using its promises or its age for another request than the one with which
-    /// it has waited.
+    /// If a replacement changes a job's queue or resource request, drops the job's promised holds.
+    /// If the new queue uses aging, also resets the job's waiting time. Without this, a job could
+    /// gain precedence by waiting with one request, and then use it for another.
     fn reset_wait_if_request_changes(&mut self, id: JobId, queue: QueueId, compiled: &CompiledJob) {
         let job = &self.jobs[id];
         if job.queue == queue && job.compiled.alternatives().eq(compiled.alternatives()) {

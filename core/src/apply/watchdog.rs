@@ -1,7 +1,7 @@
 //! Applies the conclusions of the leader's watchdog (docs/adr/0097).
 //!
-//! **Invariant:** the watchdog stops only attempts of jobs with `auto_resume`. A conclusion about
-//! an attempt that has moved on changes nothing.
+//! **Invariant:** the watchdog stops only attempts of jobs with `auto_resume`. A conclusion about a
+//! hang changes nothing once its attempt is no longer running.
 
 use super::Context;
 use super::validation::check_max_bytes;

@@ -11,7 +11,8 @@ use crate::limits::REASON_BYTES_MAX;
 use minicbor::{Decode, Encode};
 use yard_common::id::{AllocationId, NodeId};
 
-/// How many checkpoints in a row a job may replace before their capture, without a warning.
+/// A task gets a warning when its job has deleted or overwritten this many checkpoints in a row
+/// before they were captured.
 const SUPERSEDED_COUNT_BEFORE_WARNING: u32 = 3;
 
 /// A node's report about managed checkpoints.
@@ -43,7 +44,7 @@ pub enum CheckpointEvent {
     },
 }
 
-/// What happened to a part. Each text is the cause, for users.
+/// What happened to a part. The strings describe the cause of a failure to users.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum PartEvent {
     /// The origin has written the archive. Until the checkpoint is complete, it may write another.
@@ -89,10 +90,10 @@ pub enum PartEvent {
 impl TaskCheckpoints {
     /// Records an event that `node` has reported about a part.
     pub(crate) fn on_part_event(&mut self, node: NodeId, id: PartId, event: &PartEvent) {
-        let is_addressed = |checkpoint: &ManagedCheckpoint| {
+        let is_event_checkpoint = |checkpoint: &ManagedCheckpoint| {
             (checkpoint.attempt, checkpoint.number) == (id.attempt, id.number)
         };
-        let Some(index) = self.checkpoints.iter().position(is_addressed) else { return };
+        let Some(index) = self.checkpoints.iter().position(is_event_checkpoint) else { return };
         let checkpoint = &mut self.checkpoints[index];
         let Some(part) = checkpoint.parts.get_mut(id.position as usize) else { return };
         let is_capturing = !checkpoint.is_complete && part.origin == node;
@@ -152,8 +153,8 @@ impl TaskCheckpoints {
         self.warning = Some(CheckpointWarning { number, step: checkpoint.step(), problem });
     }
 
-    /// Warns if an attempt has ended without a capture of its last checkpoint, which no later one
-    /// can replace now.
+    /// Warns if the last checkpoint of an ended attempt was deleted or overwritten before its
+    /// capture. One such checkpoint is enough here, since the attempt cannot save another.
     pub(super) fn warn_if_last_checkpoint_was_superseded(&mut self, attempt: &CurrentAttempt) {
         if std::mem::take(&mut self.superseded_count) > 0 {
             self.warning = Some(CheckpointWarning {
@@ -180,7 +181,8 @@ impl TaskCheckpoints {
         }
     }
 
-    /// Frees space by dropping an older durable checkpoint, or else warns.
+    /// If the storage is full, frees space by dropping an older durable checkpoint. If it is not
+    /// full, or no checkpoint can be dropped, records the failure and warns.
     fn on_upload_failed(&mut self, index: usize, is_full: bool, cause: &str) {
         if is_full && self.drop_oldest_surplus_checkpoint() {
             return;

@@ -127,8 +127,8 @@ impl TaskCheckpoints {
         };
         let allocation = &state.allocations[attempt.allocation];
         let mut parts = checkpoint.parts.iter().zip(&allocation.assignments);
-        let is_origin_gone =
-            parts.any(|(part, assignment)| part.archive.is_none() && has_no_files(assignment));
+        let is_origin_gone = parts
+            .any(|(part, assignment)| part.archive.is_none() && is_checkpoint_dir_gone(assignment));
         let have_ranks_exited = attempt.have_ranks_exited(allocation);
         if is_captured && have_ranks_exited {
             if checkpoint.is_after_exit {
@@ -167,6 +167,8 @@ impl TaskCheckpoints {
         }
     }
 
+    /// Marks a complete checkpoint as safe when each of its parts has a second copy. Also clears
+    /// the task's warning once a durable checkpoint has resolved it.
     fn mark_safe_checkpoints(&mut self, state: &State) {
         let has_second_copy = |part: &Part| {
             part.durable.is_some()
@@ -183,7 +185,8 @@ impl TaskCheckpoints {
             }
             let is_resolved = |warning: &mut super::CheckpointWarning| {
                 let is_about_lost_copy = matches!(warning.problem, CheckpointProblem::CopyLost(_));
-                // A lost copy is still worth showing once its checkpoint is durable again.
+                // The warning about a lost copy stays even if its own checkpoint is durable. Only a
+                // newer durable checkpoint resolves it.
                 checkpoint.is_durable()
                     && checkpoint.number >= warning.number + u64::from(is_about_lost_copy)
             };
@@ -208,18 +211,19 @@ impl TaskCheckpoints {
         }
         let lacks_part = |report: &mut ReportedCheckpoint| {
             (0..).zip(&allocation.assignments).any(|(position, assignment)| {
-                has_no_files(assignment) && !report.absent_positions.contains(&position)
+                is_checkpoint_dir_gone(assignment) && !report.absent_positions.contains(&position)
             })
         };
         let mut report = attempt.latest_report.clone();
-        // A node may finish long before the one that writes the final model. The checkpoint can
-        // then not be captured again, but the other files must still be saved.
+        // A node may finish, and delete its files, long before another node writes the final model.
+        // The reported checkpoint then cannot be captured again. If the attempt has succeeded, its
+        // other files must still be saved, so capture those without a report.
         if report.take_if(lacks_part).is_some() && !has_succeeded {
             return;
         }
         let new_part = |assignment: &Assignment| Part {
             origin: assignment.node,
-            archive: has_no_files(assignment).then_some(Archive::EMPTY),
+            archive: is_checkpoint_dir_gone(assignment).then_some(Archive::EMPTY),
             holders: Vec::new(),
             replica_target: None,
             skips_replica: false,
@@ -249,7 +253,8 @@ impl TaskCheckpoints {
         let allocation =
             self.attempt.as_ref().map(|attempt| &state.allocations[attempt.allocation]);
         for checkpoint in &mut self.checkpoints {
-            // A safe checkpoint that loses a copy normally gets a durable one soon.
+            // A safe checkpoint that loses a copy normally gets a durable one soon, so it gets new
+            // replicas only while its upload fails.
             let needs_replicas =
                 checkpoint.is_complete && (!checkpoint.is_safe || checkpoint.has_failed_upload);
             for (position, part) in checkpoint.parts.iter_mut().enumerate() {
@@ -267,15 +272,16 @@ impl TaskCheckpoints {
         }
     }
 
-    /// Chooses the safe checkpoint to upload. An upload that works is finished first, so that
-    /// frequent checkpoints cannot keep all of them from becoming durable.
+    /// Chooses the safe checkpoint to upload. The current upload is finished first unless it has
+    /// failed, so that frequent checkpoints cannot keep all of them from becoming durable.
     fn choose_upload(&mut self, state: &State) {
         let can_upload = |checkpoint: &&ManagedCheckpoint| {
             checkpoint.is_safe && !checkpoint.is_durable() && checkpoint.is_available(state)
         };
         let current = self.uploading_number.and_then(|number| self.checkpoint(number));
         let current = current.filter(can_upload).filter(|current| !current.has_failed_upload);
-        // The files that a job left do not replace its last checkpoint.
+        // Only a resumable checkpoint makes the upload of older ones unnecessary. One without a
+        // report holds only the job's other files.
         let mut resumable = self.checkpoints.iter().filter(|checkpoint| checkpoint.is_resumable());
         let newest_durable = resumable.find(|checkpoint| checkpoint.is_durable());
         let newest_durable_number = newest_durable.map(|checkpoint| checkpoint.number);
@@ -290,14 +296,14 @@ impl CurrentAttempt {
     /// Whether no node can report another checkpoint, or change its files.
     pub(super) fn have_ranks_exited(&self, allocation: &Allocation) -> bool {
         (0..).zip(&allocation.assignments).all(|(position, assignment)| {
-            has_no_files(assignment)
+            is_checkpoint_dir_gone(assignment)
                 || assignment.is_over() && self.exited_positions.contains(&position)
         })
     }
 }
 
 /// Whether an assignment's checkpoint directory is deleted or unreachable.
-fn has_no_files(assignment: &Assignment) -> bool {
+fn is_checkpoint_dir_gone(assignment: &Assignment) -> bool {
     matches!(assignment.state, AssignmentState::Gone | AssignmentState::Reaped)
 }
 

@@ -10,7 +10,8 @@
 //!
 //! This file has the records. `lifecycle` moves them from state to state, `retention` decides which
 //! are kept, `replica` chooses the node for a copy, and `work` derives what each node must do.
-//! `unconfirmed` runs on the nodes, and decides which other archives they keep.
+//! `unconfirmed` runs on the nodes, and decides which replicas they keep although their work no
+//! longer lists them.
 //!
 //! **Invariant.** A safe checkpoint is forgotten only if a newer one is safe, or if one of its
 //! parts has no copy left.
@@ -66,7 +67,8 @@ pub struct TaskCheckpoints {
     /// The number of the safe checkpoint that is being uploaded to durable storage.
     #[n(3)]
     pub uploading_number: Option<u64>,
-    /// The latest problem, until a checkpoint at least as new is durable.
+    /// The latest problem. It is cleared when the affected checkpoint or a newer one is durable;
+    /// after [`CheckpointProblem::CopyLost`], only when a newer one is.
     #[n(4)]
     pub warning: Option<CheckpointWarning>,
     /// The step of a safe checkpoint that lost all copies of a part, until another one is safe.
@@ -111,7 +113,8 @@ pub struct CurrentAttempt {
     /// nodes are notified only when it changes.
     #[n(9)]
     pub announced_status: SaveStatus,
-    /// The number of the checkpoint that it starts from, among those of `checkpoint.from`.
+    /// If the attempt starts from the task that `checkpoint.from` names: the number of the chosen
+    /// checkpoint of that task.
     #[n(10)]
     pub source_number: Option<u64>,
 }
@@ -194,7 +197,8 @@ pub struct Part {
 /// Describes the archive of a part.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Archive {
-    /// The hash of its manifest. A node that knows it may read the archive, so users never see it.
+    /// The hash of its manifest. Knowing the hash allows a node to read the archive, so the hash is
+    /// never shown to users.
     #[n(0)]
     pub hash: Digest,
     /// Its size.
@@ -206,7 +210,8 @@ pub struct Archive {
     /// For a format in which each rank writes one last file: how many of those this part has.
     #[n(3)]
     pub rank_file_count: u32,
-    /// How many of those files all parts must have together; 0 if this part does not say.
+    /// How many of those files all parts must have together; 0 if this part's files do not show
+    /// that number.
     #[n(4)]
     pub required_rank_file_count: u32,
 }
@@ -327,7 +332,8 @@ impl ManagedCheckpoint {
         self.report.as_ref().map(|report| report.step)
     }
 
-    /// Whether the checkpoint is complete, and more than the files that a job left.
+    /// Whether the checkpoint is complete, and the job has reported it. Without a report, it holds
+    /// only other files, such as a final model.
     #[must_use]
     pub fn is_resumable(&self) -> bool {
         self.is_complete && self.report.is_some()

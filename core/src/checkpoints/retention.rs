@@ -21,9 +21,10 @@ impl TaskCheckpoints {
         self.checkpoints.retain(|checkpoint| kept_numbers.contains(&checkpoint.number));
 
         let may_resume = phase.is_some_and(|phase| !phase.state().is_terminal());
-        let local_number = self.newest_safe().filter(|_| may_resume).map(|newest| newest.number);
+        let number_kept_on_nodes =
+            self.newest_safe().filter(|_| may_resume).map(|newest| newest.number);
         for checkpoint in &mut self.checkpoints {
-            if checkpoint.is_durable() && Some(checkpoint.number) != local_number {
+            if checkpoint.is_durable() && Some(checkpoint.number) != number_kept_on_nodes {
                 checkpoint.parts.iter_mut().for_each(|part| part.holders.clear());
             }
         }
@@ -56,7 +57,8 @@ impl TaskCheckpoints {
         let newest_resumable = self.checkpoints.iter().find(|checkpoint| checkpoint.is_resumable());
         let newest_safe = newest_safe.filter(|_| !mutant!("safe_checkpoint_dropped_early"));
         let needed = [self.checkpoints.first(), newest_resumable, newest_safe, bypassed];
-        // Nodes read the resume point only before their ranks start, and so before any report.
+        // Keep the checkpoint that the current attempt resumes from until the attempt's first
+        // report. By then, all nodes have read it, since they do so before their ranks start.
         let starting_attempt =
             self.attempt.as_ref().filter(|attempt| attempt.latest_report.is_none());
         let resume_number = starting_attempt.and_then(|attempt| attempt.resume_number);

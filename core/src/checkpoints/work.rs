@@ -48,7 +48,7 @@ pub struct CaptureRequest {
     /// The assignment whose checkpoint directory has the files.
     #[n(1)]
     pub assignment: AssignmentId,
-    /// The job's report; `None` to capture only the files that are no checkpoint.
+    /// The job's report; `None` to capture only the job's other files, such as a final model.
     #[n(2)]
     pub report: Option<ReportedCheckpoint>,
     /// Whether this node has reported the checkpoint, and so must have files of it.
@@ -175,7 +175,8 @@ pub struct ResumePlan {
     /// of its own.
     #[n(3)]
     pub source: Option<String>,
-    /// Why `checkpoint.from` provides no checkpoint. The attempt then fails by the job's fault.
+    /// Why `checkpoint.from` provides no checkpoint. The attempt then fails, and the failure counts
+    /// as the job's fault.
     #[n(4)]
     pub source_problem: Option<String>,
 }
@@ -281,13 +282,14 @@ impl State {
                 continue;
             }
             // Of two assignments on the reporting node, either may have the files.
-            let is_alone =
+            let is_only_assignment_on_node =
                 attempt.nodes.iter().filter(|other_node| **other_node == node).count() == 1;
             work.captures.push(CaptureRequest {
                 part: PartId { task, attempt: attempt.number, number: checkpoint.number, position },
                 assignment: assignment_id,
                 report: report.cloned(),
-                is_reporter: is_alone && report.is_some_and(|report| report.reporter == node),
+                is_reporter: is_only_assignment_on_node
+                    && report.is_some_and(|report| report.reporter == node),
                 have_ranks_exited: save_status != SaveStatus::Running,
                 has_succeeded: checkpoint.is_after_exit
                     && allocation.final_cause(self.feature_level).is_success(),
@@ -306,7 +308,8 @@ impl State {
         if !part.nodes().any(|other_node| other_node == node) {
             return None;
         }
-        // The replica's node uploads, which spares the origin's network, and survives its loss.
+        // The last holder, normally the replica's node, uploads the part. So the upload does not
+        // load the origin's network, and continues if the origin is lost.
         let is_uploader = part.reachable_holders(self).last() == Some(node);
         let lacks_durable_copy = checkpoint.is_complete && part.durable.is_none();
         let is_upload_due = record.uploading_number == Some(checkpoint.number)
@@ -318,7 +321,8 @@ impl State {
         } else {
             ArchiveDuty::Keep
         };
-        // While uploads fail, one machine per part is kept, and not two.
+        // While uploads fail, only the uploader's machine is kept from deletion, instead of the
+        // machines of all holders.
         let blocks_deletion = lacks_durable_copy && (is_uploader || !checkpoint.has_failed_upload);
         Some(ArchiveWork {
             location: self.part_location(id, part)?,

@@ -117,7 +117,7 @@ pub enum JobCommand {
         trial_parameters: Vec<SampledParameters>,
     },
     /// Kills the attempts that are being stopped, without waiting for a checkpoint or for the end
-    /// of their grace period. The job may have finished already.
+    /// of their grace period. The command is accepted even if the job has already finished.
     #[n(12)]
     Kill {
         /// The job.

@@ -82,7 +82,7 @@ pub enum Actor {
 ///
 /// `cluster_ms` is the cluster time at which the leader took over, plus the time that the leader's
 /// own clock has counted since; see [`crate::clock`]. Time limits, back-off, aging and retention
-/// use only `cluster_ms`, so a wrong wall clock harms nothing.
+/// use only `cluster_ms`, so a wrong wall clock does not affect them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct Stamp {
     /// Cluster time in milliseconds; never decreases.

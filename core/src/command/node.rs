@@ -334,14 +334,15 @@ impl Inventory {
             self.capabilities = self.capabilities.map(without_volumes);
         }
         if level < feature::AUTO_RESUME {
-            self.replace_new_conditions();
+            self.downgrade_conditions();
         }
         self
     }
 
-    /// Drops the conditions of links, and reports the burn-in test as a failed health check, which
-    /// keeps work off the node at every feature level.
-    fn replace_new_conditions(&mut self) {
+    /// Removes the conditions that the feature level `AUTO_RESUME` introduced. Those of network
+    /// links are dropped. One about the burn-in test becomes a failed health check, which keeps
+    /// work off the node at every feature level.
+    fn downgrade_conditions(&mut self) {
         let is_new = |condition: &mut Condition| condition.required_level() > feature::INITIAL;
         let new_conditions: Vec<Condition> = self.conditions.extract_if(.., is_new).collect();
         let burn_in = new_conditions.into_iter().find(|condition| {

@@ -29,7 +29,7 @@ pub struct Plan {
     /// long.
     #[n(4)]
     pub policy_decisions: Option<Box<PolicyDecisions>>,
-    /// The promises that replace the stored ones; `None` if those are unchanged.
+    /// The promised holds that replace the stored ones; `None` if those are unchanged.
     #[n(5)]
     pub promises: Option<Vec<Promise>>,
 }

@@ -162,7 +162,7 @@ fn sharing_preconditions(command: &SharingCommand) -> Preconditions {
         SharingCommand::MarkIdle(..) | SharingCommand::StopIdle(_) => {
             BY_LEADER.with_required_level(feature::SHARING)
         }
-        // The leader enables them in a new cluster.
+        // The leader may issue this too, since it enables the recommended rules in a new cluster.
         SharingCommand::EnableRecommendedRules => {
             Preconditions::issued_by(RequiredActor::LeaderOrOperator)
                 .with_required_level(feature::GUARANTEES)

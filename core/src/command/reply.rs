@@ -16,7 +16,8 @@ pub enum Reply {
     /// Success without a value.
     #[n(0)]
     Done,
-    /// The job that this request, or an earlier one with the same id, created.
+    /// The job that this request created, replaced or accessed. A retried submission gets the job
+    /// that its first try created.
     #[n(1)]
     Job(#[n(0)] JobId),
     /// The command created this object.
@@ -54,7 +55,7 @@ pub enum Reply {
     /// The cluster's new incarnation.
     #[n(8)]
     NewIncarnation(#[n(0)] Incarnation),
-    /// The user whose login token was redeemed.
+    /// The user who has logged in, with a login token or through single sign-on.
     #[n(9)]
     LoggedIn(#[n(0)] PrincipalId),
     /// The id of a coordinator that joined.

@@ -1,4 +1,7 @@
 //! Guarantees and quotas on specific GPU models, and the slots of those models.
+//!
+//! A *slot* is the index under which the state counts the GPUs of one model. There are at most
+//! `NAMED_GPU_MODELS_MAX` slots.
 
 use crate::apply::Context;
 use crate::apply::validation::{check_range, limit_reached};
@@ -22,7 +25,7 @@ impl State {
         if gpu_parts == 0 && self.sharing.gpu_model_slot(gpu_model).is_none() {
             return Ok(());
         }
-        let slot = self.name_gpu_model(gpu_model)?;
+        let slot = self.get_or_assign_model_slot(gpu_model)?;
         let mut parts_by_model = self.sharing.guarantee(workspace).gpu_parts_by_model;
         parts_by_model.set(slot, gpu_parts);
         if parts_by_model == PartsByModel::default() {
@@ -45,15 +48,16 @@ impl State {
         if gpu_parts.is_none() && self.sharing.gpu_model_slot(gpu_model).is_none() {
             return Ok(());
         }
-        let slot = self.name_gpu_model(gpu_model)?;
+        let slot = self.get_or_assign_model_slot(gpu_model)?;
         self.quota_table.set_model_quota(scope, slot, gpu_parts);
         context.emit_changed(object);
         self.recall_tasks_over_quota(context, scope);
         Ok(())
     }
 
-    /// The slot of a GPU model. A new model gets one that no guarantee or quota refers to.
-    fn name_gpu_model(&mut self, model: &str) -> Result<GpuModelSlot, Rejection> {
+    /// Returns the slot of a GPU model. A model without a slot is assigned one that no guarantee or
+    /// quota refers to, which may take the slot from another model.
+    fn get_or_assign_model_slot(&mut self, model: &str) -> Result<GpuModelSlot, Rejection> {
         check_range("length of the GPU model", model.len(), 1, LABEL_BYTES_MAX)?;
         if let Some(slot) = self.sharing.gpu_model_slot(model) {
             return Ok(slot);

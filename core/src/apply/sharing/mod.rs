@@ -176,7 +176,7 @@ impl State {
         }
     }
 
-    /// Removes the entitlement and the fair-share accounts of a workspace.
+    /// Removes a workspace's entitlement, guarantees per GPU model, and fair-share accounts.
     pub(super) fn remove_fair_share_records(&mut self, workspace: WorkspaceId) {
         self.sharing.entitlements.remove(&workspace);
         self.sharing.model_guarantees.remove(&workspace);

@@ -1,4 +1,5 @@
-//! Keeps owners from undoing what an operator did to their jobs.
+//! Operator locks, which keep a job's owner from undoing an operator's restriction, such as a hold
+//! or a lower priority. Only an operator with the same or a wider scope may undo a locked change.
 
 use crate::command::{Actor, Object, Rejection, Role};
 use crate::detail;
@@ -28,8 +29,8 @@ impl State {
         Err(Rejection::WrongState(Object::Job(id), problem))
     }
 
-    /// Locks a setting that `actor` has restricted, unless that is the job's owner or the queue
-    /// does not restrict owners.
+    /// Locks a setting that `actor` has restricted as an operator. Does nothing if `actor` is the
+    /// job's owner, or if the job's queue does not restrict owners.
     pub(in crate::apply) fn lock(&mut self, actor: Actor, id: JobId, setting: Lockable) {
         let job = &self.jobs[id];
         if actor == Actor::User(job.owner)

@@ -94,8 +94,8 @@ impl State {
         preemption.assignments.iter().map(to_assignment).collect()
     }
 
-    /// Increments the revision of a job whose resources are unchanged, so that it keeps the holds
-    /// of its preemptions.
+    /// Increments a job's revision after a change that leaves its resource request the same. The
+    /// job's holds get the new revision too, since they would otherwise be dropped as outdated.
     pub(in crate::apply) fn increment_revision(&mut self, id: JobId) {
         self.jobs[id].revision += 1;
         if self.feature_level < feature::GUARANTEES {

@@ -1,4 +1,5 @@
-//! Stores the scheduler's promises, and drops those whose jobs no longer wait.
+//! Stores the scheduler's promised holds, and drops those whose jobs no longer wait. In this file,
+//! a *promise* is such a hold, and has nothing to do with leases.
 
 use crate::apply::Context;
 use crate::apply::recall::RecallScope;
@@ -8,8 +9,8 @@ use yard_common::id::JobId;
 use yard_common::state::TaskState;
 
 impl State {
-    /// Replaces the promises. Chains on their nodes end after the current task, since a promised
-    /// start counts only that task's time limit.
+    /// Replaces the stored promises. Each chain on a promised node ends after its current task,
+    /// since the promised start time allows only for that task's time limit.
     pub(in crate::apply) fn store_promises(&mut self, context: &mut Context, promises: &[Promise]) {
         self.set_promises(promises.to_vec());
         let assignments = promises.iter().flat_map(|promise| &promise.assignments);

@@ -11,7 +11,8 @@ use crate::state::State;
 use yard_common::gpu::GpuQuantity;
 use yard_common::id::{PrincipalId, QueueId, WorkspaceId};
 
-/// No job could be prepared in less time.
+/// The lowest value that a queue may set for `prepare_ms_max`. No job could be prepared in less
+/// time.
 const PREPARE_MS_MAX_MIN: u64 = 1_000;
 
 /// Validates a queue's rules.
@@ -47,12 +48,15 @@ impl State {
         Ok(())
     }
 
-    /// The rules of a new queue that sets none.
+    /// The rules for a queue that is created without any: the recommended ones if the cluster has
+    /// enabled them, and otherwise `None`.
     pub(in crate::apply) fn default_queue_rules(&self) -> Option<Box<QueueRules>> {
         let are_recommended = self.sharing.recommended_rules_marker.is_some();
         are_recommended.then(|| QueueRules::NONE.with_recommended_values().into())
     }
 
+    /// Turns on the recommended rules in all existing queues, and makes them the default for new
+    /// queues.
     pub(super) fn enable_recommended_rules(&mut self, context: &mut Context) {
         self.sharing.recommended_rules_marker = Some(true);
         for id in self.queues.iter().map(|(id, _)| id).collect::<Vec<_>>() {

@@ -1,4 +1,6 @@
 //! Creates, starts and expires reservations: nodes that run only one workspace's jobs for a period.
+//!
+//! A reservation may repeat. Each of its periods is an *occurrence*.
 
 use crate::apply::Context;
 use crate::apply::validation::{check_capacity, check_duration_range, check_name, check_range};
@@ -58,8 +60,8 @@ impl State {
     }
 
     /// Checks that the occurrences of a reservation are in order, and that the pool has enough
-    /// nodes for each. Only the next occurrence of a reservation has chosen its nodes, so the
-    /// others are checked by counting.
+    /// nodes for each. Nodes are chosen only for a reservation's next occurrence, so for later
+    /// ones, this compares the number of reserved nodes with the size of the pool.
     fn check_occurrences(&self, request: &NewReservation) -> Result<(), Rejection> {
         let starts: Vec<u64> = request.starts_wall_ms().collect();
         check_range("occurrences", starts.len(), 1, RESERVATION_OCCURRENCES_MAX)?;
@@ -73,7 +75,7 @@ impl State {
         }
         let others = self.sharing.reservations.iter().map(|(_, other)| &other.request);
         let others: Vec<_> = others.filter(|other| other.pool == request.pool).collect();
-        for (number, start) in (1u32..).zip(&starts) {
+        for (occurrence_number, start) in (1u32..).zip(&starts) {
             let overlaps = |other: &&NewReservation| {
                 other.starts_wall_ms().any(|other_start| {
                     other_start < start + request.duration_ms
@@ -82,12 +84,15 @@ impl State {
             };
             let overlapping: Vec<_> = others.iter().copied().filter(overlaps).collect();
             let reserved_count: u32 = overlapping.iter().map(|other| other.node_count).sum();
-            let is_counted =
-                |other: &&&NewReservation| number > 1 || other.later_starts_wall_ms.is_some();
+            // If the first occurrence overlaps only reservations that do not repeat, the caller
+            // detects a shortage when it chooses the nodes.
+            let involves_later_occurrence = |other: &&&NewReservation| {
+                occurrence_number > 1 || other.later_starts_wall_ms.is_some()
+            };
             if reserved_count + request.node_count > self.pools[request.pool].node_count
-                && let Some(other) = overlapping.iter().find(is_counted)
+                && let Some(other) = overlapping.iter().find(involves_later_occurrence)
             {
-                let problem = detail::occurrence_lacks_nodes(number, &other.name);
+                let problem = detail::occurrence_lacks_nodes(occurrence_number, &other.name);
                 return Err(Rejection::invalid("nodes", problem));
             }
         }
@@ -97,6 +102,8 @@ impl State {
     /// The reservation for a request, with as many of its nodes as are available.
     fn new_reservation(&self, context: &Context, request: NewReservation) -> Reservation {
         let window = window_of(context, &request);
+        // Delay the stops of other workspaces' attempts for a while: idle nodes may become
+        // available, and replace the busy ones.
         let settle_ms = ((window.starts_at_ms - context.now_ms) / 2).min(RESERVATION_SETTLE_MS_MAX);
         let settles_at_ms =
             (self.feature_level >= feature::GUARANTEES).then(|| context.now_plus_ms(settle_ms));

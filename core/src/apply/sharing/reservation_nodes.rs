@@ -8,7 +8,7 @@ use crate::{feature, mutant};
 use yard_common::id::{AllocationId, NodeId};
 use yard_common::state::NodeState;
 
-/// The harm that reserving a node does. The fields are compared from top to bottom.
+/// How much reserving a node would disturb other jobs. The fields are compared from top to bottom.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct NodeCost {
     /// The conflicts that must be stopped, although their jobs are not preemptible.
@@ -18,7 +18,7 @@ struct NodeCost {
     /// Whether a waiting job is preempting attempts on the node, or has a promised hold there whose
     /// start only an operator or a failure can delay.
     is_promised: bool,
-    /// The conflicts that are stopping already, but too slowly.
+    /// The conflicts that are already stopping, but may not be gone when the reservation begins.
     stopping_count: usize,
 }
 

@@ -1,4 +1,7 @@
-//! Keeps the waiting time of jobs, and sends a job that has had its turn to the back of the queue.
+//! Tracks the waiting time of jobs, which orders them in their queue.
+//!
+//! A job's *turn* ends when its failed attempts have used up one time limit, or when its owner
+//! requeues or suspends it. The job then moves to the back of the queue.
 
 use crate::feature;
 use crate::sharing::WaitClock;
@@ -9,13 +12,15 @@ use yard_common::id::JobId;
 use yard_common::limits::RETRY_HOLD_LEAD_TIME_MS;
 use yard_common::state::TaskState;
 
-/// Whether none of a job's remaining tasks could start, whatever resources were free.
+/// Whether a job waits for something other than resources, so that none of its pending tasks could
+/// start even on an idle cluster.
 fn is_blocked(job: &Job, now_ms: u64) -> bool {
     let counts = job.tasks.counts();
     if counts.in_state(TaskState::Queued) > 0 {
         return false;
     }
-    // A search blocks its trials briefly while it chooses their parameters.
+    // If the job itself has no blocker, its blocked tasks wait for the tasks of other arrays. The
+    // exception is a search, which blocks its trials briefly while it chooses their parameters.
     let awaits_other_arrays = job.allocation_count == 0 && job.search.is_none();
     if counts.in_state(TaskState::Blocked) > 0 {
         return job.blockers.is_blocking() || awaits_other_arrays;
@@ -67,7 +72,7 @@ impl State {
         let now_ms = self.now_ms();
         let clock = self.jobs[id].wait_clock_mut();
         let blocked_at_ms = clock.blocked_at_ms.map(|_| now_ms);
-        // A job that was submitted in this millisecond is ahead too.
+        // Add 1, so that a job that was submitted in this millisecond is ahead too.
         *clock = WaitClock { since_ms: now_ms + 1, blocked_at_ms, failed_run_ms: 0 };
     }
 
@@ -79,9 +84,10 @@ impl State {
         }
     }
 
-    /// Counts an attempt that ended with `cause` and will be retried. The job's turn is over, and
-    /// this returns true, once its own failures have used up one time limit. Otherwise a job could
-    /// keep its resources forever, by failing just before each limit.
+    /// Counts the runtime of an attempt that failed through the job's own fault and will be
+    /// retried. Once such attempts have used up one time limit, ends the job's turn and returns
+    /// true. Without this rule, a job could keep its resources forever, by failing just before each
+    /// time limit.
     pub(in crate::apply) fn count_retried_attempt(
         &mut self,
         id: JobId,
