@@ -119,29 +119,29 @@ impl LeaseDeadlines {
         }
     }
 
-    /// When processes with this isolation must be dead. `extra_lease_ms` is how much longer their
+    /// When processes with this isolation must be dead. `lease_excess_ms` is how much longer their
     /// job's lease is than the node's.
     #[must_use]
-    pub fn kill_at_ms(&self, isolation: Isolation, extra_lease_ms: u64) -> u64 {
+    pub fn kill_at_ms(&self, isolation: Isolation, lease_excess_ms: u64) -> u64 {
         let base_deadline_ms = match isolation {
             Isolation::Strict => self.expires_at_ms,
             Isolation::Fenced => self.fenced_until_ms,
             Isolation::Tolerant => self.tolerant_until_ms,
         };
-        base_deadline_ms.saturating_add(extra_lease_ms).max(self.maintenance_until_ms)
+        base_deadline_ms.saturating_add(lease_excess_ms).max(self.maintenance_until_ms)
     }
 
     /// When the processes with this isolation get their stop signal, given the job's `grace_ms`.
     /// The signal never comes before the node's lease expires. So `strict` ranks get a grace period
     /// only if their job's lease is longer than the node's. That grace period is at most a quarter
-    /// of the difference, `extra_lease_ms`.
+    /// of the difference, `lease_excess_ms`.
     #[must_use]
-    pub fn signal_at_ms(&self, isolation: Isolation, extra_lease_ms: u64, grace_ms: u64) -> u64 {
+    pub fn signal_at_ms(&self, isolation: Isolation, lease_excess_ms: u64, grace_ms: u64) -> u64 {
         let grace_limit_ms = match isolation {
-            Isolation::Strict => self.grace_ms_max.min(extra_lease_ms / 4),
+            Isolation::Strict => self.grace_ms_max.min(lease_excess_ms / 4),
             Isolation::Fenced | Isolation::Tolerant => self.grace_ms_max,
         };
-        let deadline_ms = self.kill_at_ms(isolation, extra_lease_ms);
+        let deadline_ms = self.kill_at_ms(isolation, lease_excess_ms);
         deadline_ms.saturating_sub(grace_ms.min(grace_limit_ms)).max(self.expires_at_ms)
     }
 }

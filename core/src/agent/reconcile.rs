@@ -48,8 +48,7 @@ impl AgentAutomaton {
                     // had a record on this node and may have started. Treat it as lost, so that it
                     // never starts twice.
                     record.instruction = ShimInstruction::Start;
-                    // Assume that all tasks of the chain have started, except those that the leader
-                    // has *recalled*: taken back into the queue.
+                    // Assume that the whole chain has started: a new record has no recalled tasks.
                     record.started_count = record.unrecalled_task_count;
                     record.stop_immediately(ExitCause::Lost(LostReason::Unknown), now_ms);
                 }

@@ -363,7 +363,8 @@ impl AssignmentRecord {
         self.transition_to(AssignmentState::Exited);
     }
 
-    /// Records the tasks that have started as exited, without a status. No process may remain.
+    /// Records an exit without a wait status for each task that has started but has no exit yet.
+    /// The caller must know that no process of the assignment remains.
     pub(super) fn record_unaccounted_exits(&mut self) -> Option<ReportKind> {
         let cause = self.stop.map_or(ExitCause::Lost(LostReason::Shim), |stop| stop.cause);
         let unaccounted_count = self.started_count.saturating_sub(self.exited_count) as usize;

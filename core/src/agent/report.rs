@@ -159,8 +159,8 @@ pub struct Exit {
     /// Why they exited. A task that exits after a stop signal has the cause of the stop.
     #[n(1)]
     pub cause: ExitCause,
-    /// How the ranks actually exited, if `cause` overrides that. It does not affect the task's
-    /// outcome, but a failure ends a stop's wait for a checkpoint.
+    /// How the ranks actually exited, if `cause` overrides that. This status does not affect the
+    /// task's outcome. If it is a failure, however, a stop no longer waits for a checkpoint.
     #[n(2)]
     pub overridden_status: Option<ExitCause>,
     /// The local rank (the index among this node's ranks) of the first process that failed, if the

@@ -11,7 +11,8 @@ use crate::{detail, feature, mutant};
 use std::cmp::Ordering;
 use yard_common::id::JobId;
 
-/// A job after an adjustment, in which 0 stands for no limit.
+/// Returns the job with the adjustment applied. A time limit or a `running_max` of 0 in the
+/// adjustment removes that limit.
 fn adjusted(compiled: &CompiledJob, adjustment: &JobAdjustment) -> CompiledJob {
     let mut adjusted = compiled.clone();
     adjusted.priority = adjustment.priority.unwrap_or(compiled.priority);
@@ -49,6 +50,7 @@ impl State {
         let compiled = adjusted(&job.compiled, adjustment);
         self.check_adjustment(id, adjustment, &compiled)?;
         let changes = compare_settings(&job.compiled, &compiled);
+        // An operator who lowers a setting may *lock* it, so that the owner cannot raise it again.
         for (setting, _) in changes.iter().filter(|(_, change)| change.is_gt()) {
             self.check_unlocked(context.actor, id, *setting)?;
         }
@@ -74,7 +76,8 @@ impl State {
         Ok(Reply::Done)
     }
 
-    /// Checks that the job's queue allows the adjusted job.
+    /// Checks that the job's queue allows the adjusted job. A forced adjustment is exempt from the
+    /// queue's limits and rules.
     fn check_adjustment(
         &self,
         id: JobId,
@@ -100,7 +103,7 @@ impl State {
         }
         let mut allocations = self.allocations_of(id).into_iter();
         if allocations.any(|allocation| self.promise_delayed_by(allocation, adjusted).is_some()) {
-            // The message does not name that job, which may be in another workspace.
+            // The message does not name the delayed job, which may be in another workspace.
             return Err(Rejection::invalid("time_limit", detail::delays_promised_job()));
         }
         Ok(())

@@ -94,7 +94,8 @@ impl State {
             allocation.cancelled_tasks.push(tasks);
         }
         if current_task.is_some_and(|current_task| tasks.contains(current_task)) {
-            // A script may requeue itself when it gets the stop signal at its time limit.
+            // A script may requeue itself when it gets the stop signal at its time limit. The
+            // requeue then replaces the timeout as the cause of the stop.
             let overrides_timeout = cause == ExitCause::Requeued
                 && allocation.stop_cause == Some(ExitCause::TimedOut)
                 && self.feature_level >= feature::STEPS;
@@ -122,7 +123,7 @@ impl State {
                 if notifies_nodes_of_cancel {
                     self.bump_gang_generations(context, id);
                 }
-                self.review_checkpoints_of(context, id);
+                self.mark_checkpoints_for_update(context, id);
             }
             return self.handle_repeated_stop(context, id, cause);
         }
@@ -215,7 +216,8 @@ impl State {
             is_retried |= matches!(verdict, RetryVerdict::Retry { .. });
             self.apply_verdict(context, job_id, subrange, status, cause, verdict);
         }
-        // A repair goes ahead of all queues, so a job whose turn is over gets none.
+        // A job's turn is over once its own failures have used up its time limit. Such a job gets
+        // no repair, which would schedule it ahead of all queues.
         let is_turn_over = is_retried && self.count_retried_attempt(job_id, cause, runtime_ms);
         if !is_turn_over {
             self.begin_repair(context.now_ms, allocation_id, tasks.first, cause);
@@ -245,7 +247,9 @@ impl State {
             status.retry_counts,
             runtime_ms,
         );
-        // With `auto_resume`, only node failures without progress between them add up.
+        // With `auto_resume`, only infrastructure failures without progress between them add up.
+        // An attempt has made progress if it saved a checkpoint, and either lost a node or ran for
+        // long enough.
         if compiled.auto_resumes()
             && (cause == ExitCause::NodeLost || runtime_ms >= PROGRESS_RUNTIME_MS_MIN)
             && self.checkpoint_step_of(task, attempt).is_some()
@@ -584,9 +588,10 @@ impl State {
             .unwrap_or_else(|| self.jobs[allocation.job].compiled.saves_results())
     }
 
-    /// Ends an allocation if the ranks of all its assignments have exited or been lost.
+    /// Ends an allocation if each of its assignments has exited or been lost. With
+    /// `ends_when_reaped`, an exited assignment must also be reaped.
     pub(super) fn end_allocation_if_over(&mut self, context: &mut Context, id: AllocationId) {
-        self.review_checkpoints_of(context, id);
+        self.mark_checkpoints_for_update(context, id);
         if self.allocations[id].is_over() {
             self.end_allocation(context, id);
         }

@@ -33,13 +33,14 @@ impl State {
         // Remember that this attempt reports checkpoints, so that a stop can wait for one.
         self.allocations[id].checkpoint_report_marker = Some(true);
         if let Some((task, _)) = self.managed_task_of(id) {
-            // An empty location stands for the checkpoint that the attempt resumed from. A stop
-            // need not wait for the copies: the attempt ends only after them.
+            // An empty location stands for the checkpoint that the attempt resumed from.
             if !report.uri.is_empty() {
                 self.update_checkpoints(context, task, |record, state| {
                     record.on_report(state, node, &report.uri, report.step);
                 });
             }
+            // A stop may proceed before the checkpoint is copied, since the attempt ends only after
+            // the copies are made.
             return self.on_new_checkpoint(context, id, report);
         }
         // Ignore an older step of the same attempt: reports from two nodes of a gang may arrive out

@@ -408,6 +408,7 @@ impl State {
     ) -> Result<Reply, Rejection> {
         self.check_queue_settings(change)?;
         let queue = self.queues.get_mut(id).ok_or(Rejection::NotFound(Object::Queue(id)))?;
+        // These optional fields keep their values if the change omits them.
         let capacity_order = change.capacity_order.or(queue.settings.capacity_order);
         let policy = change.policy.or(queue.settings.policy);
         let rules = change.rules.clone().or(queue.settings.rules.take());

@@ -11,8 +11,8 @@ use crate::watchdog::{Diagnosis, ErrorKind};
 use yard_common::id::{JobId, NodeId};
 
 impl State {
-    /// Adds an incident to a node's record. Returns whether it is new: one fault often has several
-    /// symptoms in quick succession.
+    /// Adds an incident to a node's record. Returns whether the incident is new: one fault often
+    /// has several symptoms in quick succession, which count once.
     pub(super) fn record_incident(
         &mut self,
         context: &mut Context,
@@ -54,9 +54,11 @@ impl State {
         let now_ms = context.now_ms;
         let culprit_count = |node: &Node| node.culprit_count(now_ms);
         let count = culprit_count(&self.nodes[culprit.node]);
-        // A node that has passed its check gets as many chances again. If many nodes are repeat
-        // offenders, the cause is a program or the network.
-        // Only `auto_resume` recognizes the repeated failures of a bug.
+        // - Cordon only at multiples of `CULPRITS_TO_CORDON`, so that a node that has passed its
+        //   health check needs as many incidents again.
+        // - Cordon only for a job with `auto_resume`: no other job recognizes an error that repeats
+        //   because of a bug in its program.
+        // - If many nodes have repeatedly run a culprit, the cause is a program or the network.
         if count.is_multiple_of(CULPRITS_TO_CORDON)
             && self.jobs[job].compiled.auto_resumes()
             && !self.nodes[culprit.node].is_cordoned
@@ -64,7 +66,8 @@ impl State {
         {
             let reason_key = cordon::repeated_culprit_key(count, CULPRIT_WINDOW_MS / DAY_MS);
             self.cordon_node(context, culprit.node, reason_key);
-            // Gangs already avoid the node if they can. One that needs it waits only for the check.
+            // Check the node immediately. Gangs already avoid it if they can, and a gang that needs
+            // the node should wait only for the health check.
             self.set_cordon_check_time(culprit.node, now_ms);
         }
     }

@@ -33,7 +33,8 @@ impl State {
                 self.cancel_or_requeue_tasks(context, *job, *tasks, reason, ExitCause::Cancelled)
             }
             JobCommand::Requeue { job, tasks } => {
-                self.cancel_or_requeue_tasks(context, *job, *tasks, "", ExitCause::Requeued)
+                let reason = "";
+                self.cancel_or_requeue_tasks(context, *job, *tasks, reason, ExitCause::Requeued)
             }
             JobCommand::Hold { job, reason } => self.hold_job(context, *job, reason),
             JobCommand::Release(job) => self.release_job(context, *job),
@@ -86,7 +87,8 @@ impl State {
         Ok(Reply::AffectedTaskCount(affected_count))
     }
 
-    /// Keeps owners from renewing their time limits by restarting their own jobs.
+    /// Ends a job's turn, which moves it to the back of its queue, if its owner has stopped it.
+    /// Otherwise owners could renew their time limits by restarting their own jobs.
     fn end_turn_if_stopped_by_owner(&mut self, context: &Context, id: JobId) {
         if context.actor == Actor::User(self.jobs[id].owner) {
             self.end_turn_in_queue(id);

@@ -106,7 +106,11 @@ impl State {
 
     /// Marks an allocation's task for [`State::advance_affected_checkpoints`], after one of its
     /// assignments has exited or was lost, or its stop has become a cancel.
-    pub(super) fn review_checkpoints_of(&self, context: &mut Context, allocation: AllocationId) {
+    pub(super) fn mark_checkpoints_for_update(
+        &self,
+        context: &mut Context,
+        allocation: AllocationId,
+    ) {
         context.checkpoint_tasks.extend(self.managed_task_of(allocation).map(|(task, _)| task));
     }
 
@@ -137,16 +141,12 @@ impl State {
         }
         // Falling back to an older checkpoint is not progress.
         if safe_number > old_safe_number {
-            self.record_checkpoint_progress(context, task, &record);
+            self.record_new_safe_checkpoint(context, task, &record);
         }
         let has_content = !record.checkpoints.is_empty() || record.warning.is_some();
-        let is_kept = !self.is_task_finished(task)
-            || has_content
-                && self
-                    .checkpoints
-                    .tasks_of_job(task.job)
-                    .nth(JOB_CHECKPOINTED_TASKS_MAX)
-                    .is_none();
+        let is_job_within_limit =
+            || self.checkpoints.tasks_of_job(task.job).nth(JOB_CHECKPOINTED_TASKS_MAX).is_none();
+        let is_kept = !self.is_task_finished(task) || has_content && is_job_within_limit();
         self.store_task_checkpoints(context, task, is_kept.then_some(record));
     }
 
@@ -184,8 +184,9 @@ impl State {
         }
     }
 
-    /// Records that the newest safe checkpoint is new work, if the current attempt has saved it.
-    fn record_checkpoint_progress(
+    /// Emits `CheckpointRecorded` for the newest safe checkpoint, and counts it as work done by the
+    /// attempt's machines. Does nothing unless the current attempt saved that checkpoint.
+    fn record_new_safe_checkpoint(
         &mut self,
         context: &mut Context,
         task: TaskId,

@@ -222,8 +222,8 @@ impl State {
     }
 
     /// Processes a command's consequences: updates jobs, fires due timers, updates the spares,
-    /// machines, reservations and preemptions that are affected, queues notifications, and drops
-    /// expired records.
+    /// machines, managed checkpoints, reservations, preemptions and promises that are affected,
+    /// queues notifications, and drops expired records.
     fn process_consequences(&mut self, context: &mut Context) {
         self.propagate_task_changes(context);
         self.fire_timers(context);

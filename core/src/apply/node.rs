@@ -218,7 +218,7 @@ impl State {
         }
         self.record_new_faults(context, id, inventory);
         if has_rebooted {
-            // A planned reboot stops the node's attempts first.
+            // A planned reboot stops the node's attempts first, so remaining ones indicate a crash.
             if !self.nodes[id].allocations.is_empty() {
                 self.require_burn_in_after_loss(context, id);
             }
@@ -360,7 +360,7 @@ impl State {
 
     /// Cancels the `TolerantIsolationLimit` timers of a node's earlier losses. Such a timer ends
     /// the `tolerant` jobs on a `Lost` node, and would fire too early: the node's ranks rely on the
-    /// full grace period from the latest loss.
+    /// full `TOLERANT_ISOLATION_TIMEOUT_MS` from the latest loss.
     fn cancel_tolerant_isolation_timers(&mut self, id: NodeId) {
         let earlier_timers =
             self.timers.iter().filter(|(_, timer)| *timer == Timer::TolerantIsolationLimit(id));
@@ -535,7 +535,8 @@ impl State {
             let problem = detail::not_drained();
             return Err(Rejection::WrongState(Object::Node(id), problem));
         }
-        // A drain that is cancelled before the node is empty was not followed by a repair.
+        // A node that was drained until it was empty may have been repaired, and so needs its
+        // burn-in test. No repair can have happened if the drain is cancelled earlier.
         let has_drained = node
             .drain
             .as_ref()

@@ -35,22 +35,25 @@ impl State {
         }
     }
 
-    /// Whether the cluster keeps work off the node while it has a health check to complete.
+    /// Whether the node has a burn-in test. Such a node gets no work until it has completed a
+    /// requested health check.
     pub(super) fn has_burn_in_test(&self, id: NodeId) -> bool {
         self.feature_level >= feature::AUTO_RESUME
             && self.nodes[id].inventory.has_capability(capability::BURN_IN)
     }
 
-    /// Makes a node that was lost or has crashed pass its burn-in test, if it has one. Only an
-    /// operator repeats a test that has failed.
+    /// Requests the burn-in test of a node that was lost or has crashed, if the node has one. Only
+    /// an operator repeats a test that has failed.
     pub(super) fn require_burn_in_after_loss(&mut self, context: &mut Context, id: NodeId) {
-        let has_failed = self.nodes[id].inventory.has_condition(ConditionKind::BurnInFailed);
-        if self.has_burn_in_test(id) && !has_failed {
+        let has_failed_burn_in =
+            self.nodes[id].inventory.has_condition(ConditionKind::BurnInFailed);
+        if self.has_burn_in_test(id) && !has_failed_burn_in {
             self.request_health_check(context, id);
         }
     }
 
-    /// Forgets a node's incidents, or makes its agent accept its links as they are.
+    /// With `forgets_incidents`, clears a node's incidents. With `forgets_links`, makes its agent
+    /// accept the current state of the node's network links as normal.
     pub(super) fn forget_node_history(
         &mut self,
         context: &mut Context,

@@ -124,7 +124,7 @@ impl State {
         let job = &self.jobs[placement.job];
         let quota_subjects = State::quota_subjects(job);
         let task_shape_id = job.task_shape_id;
-        let prepare_timeout_ms =
+        let ready_timeout_ms =
             job.compiled.prepare_timeout_ms.saturating_add(READY_TIMEOUT_SLACK_MS);
         let pool = self.nodes[validated_placement.assignments[0].node].pool;
         // A job's *results* are its outputs and its writes to remote volumes. It may write to its
@@ -150,7 +150,7 @@ impl State {
         // A single-node attempt has no peers to wait for: it starts as soon as it is prepared.
         let is_single_node = validated_placement.assignments.len() == 1;
         let state = if is_single_node { AttemptState::Running } else { AttemptState::Preparing };
-        let deadline_at_ms = context.now_ms.saturating_add(prepare_timeout_ms);
+        let deadline_at_ms = context.now_ms.saturating_add(ready_timeout_ms);
         self.timers.set(deadline_at_ms, Timer::Deadline(id));
         self.allocations.push(Allocation {
             job: placement.job,
@@ -282,8 +282,8 @@ impl State {
         let mut amounts = yard_common::Amounts::ZERO;
         for assignment in assignments {
             let sum = amounts.checked_add(&assignment.amounts);
-            // An overflow has no rejection of its own. The key is frozen, with "amounts" in place
-            // of a node's name.
+            // An overflow has no rejection of its own, so it reuses this one, with "amounts" in
+            // place of a node's name. Rejections are hashed, so that must never change.
             amounts = sum.ok_or_else(|| unfit_rejection("amounts", Unfit::CpuCapacity))?;
         }
         let quota_usage = charge.applied_to(QuotaUsage {

@@ -136,7 +136,8 @@ impl State {
             return (matches!(state, TaskState::Queued | TaskState::Backoff) && !awaits_diagnosis)
                 .then_some((*job, NotificationTrigger::Retried));
         }
-        // After a diagnosis, it is known only now that the task is retried.
+        // If a task waited for a diagnosis, its retry was undecided when its attempt ended. So the
+        // notification is sent when the task is queued.
         if let Event::TaskStateChanged { job, tasks, state: TaskState::Queued, cause } = event {
             let subscribed_job = self.jobs.get(*job)?;
             let attempt = subscribed_job.tasks.get(tasks.first)?.attempt;

@@ -6,16 +6,16 @@ use crate::agent::*;
 
 const CHECKPOINT_TIMEOUT_MS: u64 = 1_000;
 
-/// Which commands a shim has received: to send its ranks the stop signal, and to kill them.
+/// Which instructions a shim has received: to send its ranks the stop signal, and to kill them.
 #[derive(Debug, PartialEq, Eq)]
-struct ReceivedCommands {
+struct ReceivedInstructions {
     has_stop: bool,
     has_kill: bool,
 }
 
-const RUNNING: ReceivedCommands = ReceivedCommands { has_stop: false, has_kill: false };
-const SIGNALLED: ReceivedCommands = ReceivedCommands { has_stop: true, has_kill: false };
-const KILLED: ReceivedCommands = ReceivedCommands { has_stop: true, has_kill: true };
+const RUNNING: ReceivedInstructions = ReceivedInstructions { has_stop: false, has_kill: false };
+const SIGNALLED: ReceivedInstructions = ReceivedInstructions { has_stop: true, has_kill: false };
+const KILLED: ReceivedInstructions = ReceivedInstructions { has_stop: true, has_kill: true };
 
 fn checkpoint_report(number: u64) -> CheckpointReport {
     CheckpointReport { number, uri: "/c".into(), step: 10 * number, is_for_planned_stop: false }
@@ -28,17 +28,17 @@ fn request_stop(world: &mut World, checkpoint_timeout_ms: Option<u64>) {
     });
 }
 
-fn received_commands(world: &World) -> ReceivedCommands {
+fn received_instructions(world: &World) -> ReceivedInstructions {
     let shim = &world.node.shims[&FIRST_ASSIGNMENT];
-    ReceivedCommands { has_stop: shim.has_received_stop, has_kill: shim.has_received_kill }
+    ReceivedInstructions { has_stop: shim.has_received_stop, has_kill: shim.has_received_kill }
 }
 
-/// Advances the clock, fires the agent's timer if it is due, and returns the commands that the shim
-/// has received.
-fn commands_after(world: &mut World, duration_ms: u64) -> ReceivedCommands {
+/// Advances the clock, fires the agent's timer if it is due, and returns the instructions that the
+/// shim has received.
+fn instructions_after(world: &mut World, duration_ms: u64) -> ReceivedInstructions {
     world.advance_time(duration_ms);
     world.tick();
-    received_commands(world)
+    received_instructions(world)
 }
 
 /// The number of the assignment's last checkpoint, if the agent knows it to be *published*: stored
@@ -52,12 +52,12 @@ fn published_checkpoint_number(world: &World) -> Option<u64> {
 fn removing_the_checkpoint_timeout_sends_the_signal_and_starts_the_grace_period() {
     let mut world = world_with_running_task(Isolation::Tolerant, 1);
     request_stop(&mut world, Some(CHECKPOINT_TIMEOUT_MS));
-    assert_eq!(commands_after(&mut world, 300), RUNNING);
+    assert_eq!(instructions_after(&mut world, 300), RUNNING);
     request_stop(&mut world, None);
-    assert_eq!(received_commands(&world), SIGNALLED);
+    assert_eq!(received_instructions(&world), SIGNALLED);
     // The grace period of `PREEMPTION_STOP` is 10 seconds.
-    assert_eq!(commands_after(&mut world, 9_999), SIGNALLED);
-    assert_eq!(commands_after(&mut world, 1), KILLED);
+    assert_eq!(instructions_after(&mut world, 9_999), SIGNALLED);
+    assert_eq!(instructions_after(&mut world, 1), KILLED);
 }
 
 #[test]
@@ -68,10 +68,10 @@ fn the_delayed_signal_is_sent_without_a_coordinator_even_after_a_restart() {
     // A later desired set does not restart the delay.
     request_stop(&mut world, Some(CHECKPOINT_TIMEOUT_MS));
     restart_and_reconnect(&mut world);
-    assert_eq!(commands_after(&mut world, 499), RUNNING);
-    assert_eq!(commands_after(&mut world, 1), SIGNALLED);
-    assert_eq!(commands_after(&mut world, 9_999), SIGNALLED);
-    assert_eq!(commands_after(&mut world, 1), KILLED);
+    assert_eq!(instructions_after(&mut world, 499), RUNNING);
+    assert_eq!(instructions_after(&mut world, 1), SIGNALLED);
+    assert_eq!(instructions_after(&mut world, 9_999), SIGNALLED);
+    assert_eq!(instructions_after(&mut world, 1), KILLED);
 }
 
 #[test]

@@ -1,4 +1,5 @@
-//! Tests of GPU faults and full disks: which tasks are killed, and with which exit cause.
+//! Tests of GPU faults, full disks, kills and dead shims: which tasks are killed, and which exit
+//! cause is reported.
 //!
 //! In a report such as `0: exited 2#1`, 0 is the assignment, 2 the task index, and 1 the attempt. A
 //! *recalled* task never started, and returns to the queue.

@@ -49,7 +49,7 @@ fn a_single_node_task_is_prepared_and_started_in_one_step() {
     world.renew_lease();
     world.add_assignment(DesiredPhase::Run, Isolation::Fenced, 1);
     let desired_set = world.sent_sets.last().cloned().unwrap();
-    let actions = world.agent.as_mut().unwrap().step(Input::Desired(desired_set), 0);
+    let actions = world.agent.as_mut().unwrap().step(Input::Desired(desired_set), world.now_ms);
     assert!(matches!(
         &actions[..],
         [
@@ -66,10 +66,14 @@ fn consecutive_tasks_with_the_same_exit_are_reported_as_one_range() {
     // The chain has five tasks: 0 to 3 in attempt 1, and task 9 in attempt 2, which the fixture
     // adds to every chain of more than two tasks.
     let mut world = world_with_assignment(DesiredPhase::Run, Isolation::Fenced, 4);
-    world.node.step_shim(FIRST_ASSIGNMENT, ShimStep::Prepare, 0);
+    world.node.step_shim(FIRST_ASSIGNMENT, ShimStep::Prepare, world.now_ms);
     for exit_code in [0, 0, 3, 0, 0] {
-        world.node.step_shim(FIRST_ASSIGNMENT, ShimStep::StartNextTask, 0);
-        world.node.step_shim(FIRST_ASSIGNMENT, ShimStep::ExitTask(ExitCause::Exited(exit_code)), 0);
+        world.node.step_shim(FIRST_ASSIGNMENT, ShimStep::StartNextTask, world.now_ms);
+        world.node.step_shim(
+            FIRST_ASSIGNMENT,
+            ShimStep::ExitTask(ExitCause::Exited(exit_code)),
+            world.now_ms,
+        );
     }
     // The agent was busy, and receives all starts and exits in one batch.
     world.node.events.clear();
@@ -134,7 +138,7 @@ fn a_failed_prepare_step_fails_the_first_task_and_recalls_the_others() {
 fn a_recall_may_race_with_a_failure() {
     let mut world = world_with_assignment(DesiredPhase::Run, Isolation::Fenced, 1);
     let cause = ExitCause::PrepareFailed(PrepareStep::Code);
-    world.node.step_shim(FIRST_ASSIGNMENT, ShimStep::FailPrepare(cause), 0);
+    world.node.step_shim(FIRST_ASSIGNMENT, ShimStep::FailPrepare(cause), world.now_ms);
     update_desired(&mut world, FIRST_ASSIGNMENT, |assignment| assignment.startable_task_count = 0);
     world.deliver_all_events();
     restart_and_reconnect(&mut world);

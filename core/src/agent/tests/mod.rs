@@ -1,5 +1,6 @@
-//! Scenario tests for known cases, and random schedules for the rest. Both run the automaton in the
-//! fake environment of `world.rs`, which checks the invariants at every step.
+//! Tests of the agent's automaton: scenarios for known cases, and random sequences of operations
+//! for the rest. Both run in the fake environment of `world.rs`, which checks the invariants at
+//! every step.
 
 mod chaos;
 mod checkpoints;

@@ -12,9 +12,6 @@ use crate::limits::{AGENT_REPORT_BACKLOG_MAX, REPORTS_IN_FLIGHT_MAX};
 use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, Incarnation, Sequence};
 
-/// The time of the shim steps that happen while the agent is down.
-const STEP_TIME_MS: u64 = 0;
-
 #[test]
 fn a_desired_set_that_is_not_newer_is_ignored() {
     let mut world = world_with_assignment(DesiredPhase::Prepare, Isolation::Fenced, 1);
@@ -47,7 +44,7 @@ fn a_restarted_agent_reports_the_exact_status_of_an_exit_that_it_missed() {
     world.node.step_shim(
         FIRST_ASSIGNMENT,
         ShimStep::ExitTask(ExitCause::OutOfMemory),
-        STEP_TIME_MS,
+        world.now_ms,
     );
     restart_and_reconnect(&mut world);
     assert_eq!(take_reports(&mut world), ["0: exited 0#1 OutOfMemory"]);
@@ -108,8 +105,8 @@ fn an_agent_with_a_stale_disk_resets_and_reruns_no_task() {
 fn a_started_chain_without_shim_records_is_lost() {
     let mut world = world_with_running_task(Isolation::Fenced, 2);
     world.crash_agent();
-    world.node.step_shim(FIRST_ASSIGNMENT, EXIT_SUCCESSFULLY, STEP_TIME_MS);
-    world.node.step_shim(FIRST_ASSIGNMENT, ShimStep::StartNextTask, STEP_TIME_MS);
+    world.node.step_shim(FIRST_ASSIGNMENT, EXIT_SUCCESSFULLY, world.now_ms);
+    world.node.step_shim(FIRST_ASSIGNMENT, ShimStep::StartNextTask, world.now_ms);
     world.node.destroy_shim(FIRST_ASSIGNMENT);
     restart_and_reconnect(&mut world);
     step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::FinishKill);
@@ -154,8 +151,8 @@ fn after_a_reboot_recorded_exits_are_reported_and_the_running_task_is_lost() {
     // attempt.
     let mut world = world_with_running_task(Isolation::Fenced, 3);
     world.crash_agent();
-    world.node.step_shim(FIRST_ASSIGNMENT, EXIT_SUCCESSFULLY, STEP_TIME_MS);
-    world.node.step_shim(FIRST_ASSIGNMENT, ShimStep::StartNextTask, STEP_TIME_MS);
+    world.node.step_shim(FIRST_ASSIGNMENT, EXIT_SUCCESSFULLY, world.now_ms);
+    world.node.step_shim(FIRST_ASSIGNMENT, ShimStep::StartNextTask, world.now_ms);
     world.reboot();
     restart_and_reconnect(&mut world);
     assert_eq!(

@@ -23,7 +23,7 @@ pub(super) struct ReceivedReports {
     pub(super) is_ready: bool,
     pub(super) started_positions: Vec<u32>,
     pub(super) exits: BTreeMap<u32, Exit>,
-    /// The tasks that the coordinator withdrew before they started.
+    /// The tasks that the agent has reported as recalled: they will never start on the node.
     pub(super) recalled_positions: Vec<u32>,
     pub(super) is_reaped: bool,
 }

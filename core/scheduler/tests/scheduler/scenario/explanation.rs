@@ -52,9 +52,10 @@ fn format_constraint(constraint: &Constraint) -> String {
             groups.iter().map(format_group_counts).collect::<Vec<_>>().join("\n  ")
         }
         Constraint::JobsAhead(jobs) => {
-            let jobs = jobs
-                .iter()
-                .map(|(job, node_count)| format!("{job}{}", format_nodes_and_gpus(*node_count, 0)));
+            let gpu_parts = 0;
+            let jobs = jobs.iter().map(|(job, node_count)| {
+                format!("{job}{}", format_nodes_and_gpus(*node_count, gpu_parts))
+            });
             format!("kept for those ahead: job {}", join_with_commas(jobs))
         }
         Constraint::OccupyingJobs(occupying_jobs) => {

@@ -5,7 +5,8 @@
 //! pool NAME                              adds a pool
 //! queue NAME priority=5 pools=a,b [stopped]
 //! policy QUEUE depth=1 aging=1h min_run=1m [fair] [preempts] [shortest] [strict]
-//! rules QUEUE stop=5m [always]           sets the recommended rules; `always` preemptible
+//! rules QUEUE stop=5m [always]           sets the recommended rules;
+//!        with `always`, all jobs of the queue are preemptible
 //! close QUEUE, open QUEUE                stops or resumes the starting of the queue's tasks
 //! workspace NAME weight=2 gpus=8         adds a workspace with a weight and a guarantee
 //! workspace NAME gpus=8 model=h100       adds a workspace with a guarantee on one GPU model
@@ -276,7 +277,8 @@ impl ScriptRunner {
         }
     }
 
-    /// Sets the fields of a job, other than its groups, from the arguments of `submit`.
+    /// Sets the job-wide fields from the arguments of `submit`. Spares are added to the node count
+    /// of the last group.
     fn set_job_fields(&self, compiled: &mut CompiledJob, args: &Args<'_>) {
         compiled.shape.is_exclusive = args.has_flag("exclusive");
         compiled.shape.pool = args.get("pool").map(|name| self.pool_id(name));
@@ -442,14 +444,14 @@ impl ScriptRunner {
     fn run_attempt_command(&mut self, action: &str, allocation_id: &str, args: &Args<'_>) {
         let allocation_id = AllocationId(allocation_id.parse().expect("a number"));
         let allocation = self.cluster.state.allocations[allocation_id].clone();
-        let chain = allocation.chain.slice(0, 1);
+        let first_task = allocation.chain.slice(0, 1);
         // Unless `code=` is given, the exit cause of a stopped attempt is the cause of the stop.
         let rank_exit_cause = ExitCause::Exited(args.number_or("code", 1) as i32);
         let cause =
             allocation.stop_cause.filter(|_| args.get("code").is_none()).unwrap_or(rank_exit_cause);
-        let exit = Exit { link: chain.0[0], cause, overridden_status: None, rank: None };
+        let exit = Exit { link: first_task.0[0], cause, overridden_status: None, rank: None };
         let report_kinds = match action {
-            "start" => vec![ReportKind::Ready, ReportKind::Started(chain)],
+            "start" => vec![ReportKind::Ready, ReportKind::Started(first_task)],
             "checkpoint" => {
                 let is_for_planned_stop = false;
                 let step = self.cluster.now_ms;

@@ -119,7 +119,8 @@ impl ScriptRunner {
     pub(super) fn format_estimate(&self, job: JobId) -> String {
         let state = &self.cluster.state;
         let now_ms = self.cluster.now_ms;
-        let estimate = yard_scheduler::explain(state, now_ms, &self.inputs, job, 0)
+        let first_task = 0;
+        let estimate = yard_scheduler::explain(state, now_ms, &self.inputs, job, first_task)
             .and_then(|explanation| explanation.start_estimate);
         let Some(estimate) = estimate else { return "no estimate\n".into() };
         let nodes: Vec<_> = estimate.nodes.iter().map(|id| &*state.nodes[*id].name).collect();

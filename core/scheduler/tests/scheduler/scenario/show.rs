@@ -53,7 +53,8 @@ pub(crate) fn format_plan(state: &State, result: &RoundResult) -> String {
     or_nothing(placements.chain(format_other_decisions(state, result)).collect())
 }
 
-/// A plan that only changes promises prints `nothing` too; `promises` shows those.
+/// Replaces empty text with `nothing`. Plans are printed without their promises, so a plan that
+/// only changes promises also prints `nothing`.
 fn or_nothing(text: String) -> String {
     if text.is_empty() { "nothing\n".into() } else { text }
 }
