@@ -26,10 +26,11 @@ pub const RESERVATION_OCCURRENCES_MAX: usize = 105;
 /// A job on a reserved node is stopped this much earlier than its own settings require, so that the
 /// stop reaches the node, and the node reports the exit, before the reservation begins.
 pub const RESERVATION_STOP_MARGIN_MS: u64 = 2_000;
-/// After a reservation is created, jobs are stopped for it only when half of the time until its
-/// start has passed, or this time if it is shorter. Other nodes may become idle in the meantime.
+/// The longest delay before jobs are stopped for a new reservation. The delay is half of the time
+/// until the reservation starts, up to this limit. Other nodes may become idle in the meantime.
 pub const RESERVATION_SETTLE_MS_MAX: u64 = 30_000;
-/// The same delay after a reservation has replaced a node, since nodes often return together.
+/// The delay before jobs are stopped for a reservation that has just replaced a node. Nodes often
+/// return together, so an idle one may soon be available.
 pub const RESERVATION_REPLACEMENT_SETTLE_MS: u64 = 3_000;
 /// Users, and also workspaces, in the access list of a queue. More are rejected.
 pub const QUEUE_ACCESS_LIST_MAX: usize = 1_024;
@@ -41,8 +42,8 @@ pub const PREEMPTIONS_MAX: usize = 256;
 /// How long the scheduler reserves the resources that a preemption has freed for the preempting
 /// job. If the job has not started by then, they are released.
 pub const PREEMPTION_HOLD_MS: u64 = 30_000;
-/// The duration that is assumed for a job without a time limit. Such a job does not start on a node
-/// whose reservation begins within this time.
+/// The duration that is assumed for a job without a time limit. Unless it is preemptible, such a
+/// job does not start on a node where another workspace's reservation begins within this time.
 pub const ASSUMED_JOB_DURATION_MS: u64 = 24 * 3_600_000;
 /// The time that backfill allows for staging a job's data, and again for saving its outputs.
 pub const TRANSFER_ALLOWANCE_MS: u64 = 60_000;
@@ -156,7 +157,8 @@ pub const MISSING_PATH_CHECK_TIMEOUT_MS: u64 = 1_500;
 /// Tasks that wait for one path check, and are retried or failed as soon as it is answered. Further
 /// tasks wait for the check's timeout.
 pub const MISSING_PATH_WAITERS_MAX: usize = 1_024;
-/// How many times a task moves to another node because of a missing path, before it fails.
+/// How many times in a row a task moves to another node because of a missing path. After that, the
+/// retry policy decides.
 pub const RELOCATIONS_MAX: u16 = 2;
 
 // --- The setup of a pool ---------------------------------------------------------------------
@@ -215,8 +217,9 @@ pub const FINISHED_TASK_CHECKPOINTS_MAX: usize = 16;
 pub const DURABLE_CHECKPOINTS_MAX: usize = 3;
 /// Tasks of one job with managed checkpoints. Beyond this, a task loses them when it finishes.
 pub const JOB_CHECKPOINTED_TASKS_MAX: usize = 10_000;
-/// How long a node keeps a replica that was withdrawn before the node became its holder. If the
-/// node's report is committed even later, the node reports the copy as lost.
+/// How long a node keeps a checkpoint replica that its work no longer lists, if the state has not
+/// recorded the node as a holder. The node's report of the replica may still be committed. If that
+/// happens after this time, the node reports the copy as lost.
 pub const UNCONFIRMED_REPLICA_RETENTION_MS: u64 = 10 * 60 * 1_000;
 
 // --- Fencing ---------------------------------------------------------------------------------
@@ -262,7 +265,8 @@ pub const NOTICE_NAME_BYTES_MAX: usize = 128;
 
 // --- Repairs ---------------------------------------------------------------------------------
 
-/// After an attempt has run this long, its task's count of infrastructure retries is reset.
+/// After an attempt has run this long, its task's count of infrastructure retries is reset. A job's
+/// retry policy can set another time.
 pub const RETRY_RESET_RUNTIME_MS: u64 = 3_600_000;
 /// Gangs that are repaired concurrently. Further ones wait in their queues like any other task.
 pub const REPAIRS_MAX: usize = 256;
@@ -331,7 +335,8 @@ pub const BREAKER_PAUSES_MAX: u32 = 6;
 /// How long a new machine must run jobs to count as having done work. The loss of a machine within
 /// this time after it became ready is an early loss.
 pub const PROBATION_MS: u64 = 10 * 60_000;
-/// Consecutive early losses that open a pool's circuit breaker, however many offerings it has.
+/// Consecutive early losses that always open a pool's circuit breaker. In a pool with few
+/// offerings, fewer losses open it.
 pub const EARLY_LOSSES_MAX: u32 = 8;
 /// How long offerings are avoided after an early loss: 15 minutes.
 pub const OFFERING_AVOIDANCE_MS: u64 = 15 * 60_000;
@@ -371,8 +376,8 @@ pub const ARBITER_REMOVAL_TIMEOUT_MS: u64 = 3 * 60_000;
 pub const SEARCH_SAMPLES_MAX: usize = 64;
 /// Rungs of successive halving. A trial that has passed all of them runs to completion.
 pub const SEARCH_RUNGS_MAX: usize = 24;
-/// With `rank_by: best`, the best values that a trial keeps, in case a later attempt repeats the
-/// steps of some. Beyond this, the worst is dropped.
+/// Best values that a trial keeps with `rank_by: best`; the worst is dropped first. One is not
+/// enough, because a later attempt that repeats a step replaces that step's value.
 pub const TRIAL_BEST_VALUES_MAX: usize = 8;
 /// A search fails if this many trials have completed and none has reported the metric.
 pub const TRIALS_WITHOUT_METRIC_MAX: u32 = 3;
@@ -383,6 +388,36 @@ pub const TRIALS_WITHOUT_METRIC_MAX: u32 = 3;
 pub const SUBJECT_BYTES_MAX: usize = 1_024;
 /// Unused session tokens of one user.
 pub const USER_SESSION_TOKENS_MAX: usize = 16;
+
+// --- Hangs, `auto_resume` and bad nodes ------------------------------------------------------
+
+/// The largest evidence in a watchdog command. A larger one is rejected.
+pub const EVIDENCE_BYTES_MAX: usize = 32 * 1_024;
+/// The longest function or file name of a culprit. A command with a longer one is rejected.
+pub const CULPRIT_TEXT_BYTES_MAX: usize = 128;
+/// How many times in a row `auto_resume` restarts a task that has made no progress.
+pub const RESUMES_WITHOUT_PROGRESS_MAX: u32 = 3;
+/// A checkpoint without a step number counts as progress only if its attempt ran for this long. A
+/// program that saves and then fails immediately must not restart forever.
+pub const PROGRESS_RUNTIME_MS_MIN: u64 = 60_000;
+/// How many times in all `auto_resume` restarts one task.
+pub const RESUMES_MAX: u32 = 10_000;
+/// How long a failed task waits for its diagnosis. After that, its error counts as unknown.
+pub const DIAGNOSIS_TIMEOUT_MS: u64 = 60_000;
+/// The most tasks of one job for which `auto_resume` keeps a record. The retry policy decides about
+/// the failures of further tasks.
+pub const RESUME_RECORDS_MAX: usize = 1_000;
+/// The record of a finished task is dropped if its job has more records than this.
+pub const FINISHED_RESUME_RECORDS_MAX: usize = 100;
+/// A node is cordoned when it has run the culprit of this many failures within
+/// [`CULPRIT_WINDOW_MS`].
+pub const CULPRITS_TO_CORDON: usize = 3;
+/// See [`CULPRITS_TO_CORDON`].
+pub const CULPRIT_WINDOW_MS: u64 = 7 * 24 * 60 * 60 * 1_000;
+/// How long a node's incidents are remembered.
+pub const INCIDENT_MEMORY_MS: u64 = 28 * 24 * 60 * 60 * 1_000;
+/// The most incidents that are remembered per node. Older ones are forgotten.
+pub const NODE_INCIDENTS_MAX: usize = 16;
 
 // --- Relations between limits ----------------------------------------------------------------
 
@@ -404,33 +439,3 @@ const _: () = assert!(
 const _: () = assert!(STALL_SAMPLE_GAP_MS_MAX < STALL_REPORT_INTERVAL_MS);
 const _: () =
     assert!(REPAIRS_MAX < PLAN_PLACEMENTS_MAX && REPAIR_REAP_TIMEOUT_MS < REPAIR_RESERVATION_MS);
-
-// Hangs, `auto_resume` and bad nodes.
-
-/// The largest evidence in a watchdog command. A larger one is rejected.
-pub const EVIDENCE_BYTES_MAX: usize = 32 * 1_024;
-/// The longest function or file name of a culprit. A command with a longer one is rejected.
-pub const CULPRIT_TEXT_BYTES_MAX: usize = 128;
-/// How often in a row `auto_resume` restarts a task that has made no progress.
-pub const RESUMES_WITHOUT_PROGRESS_MAX: u32 = 3;
-/// A checkpoint whose step proves no progress counts as progress only if its attempt ran for this
-/// long. A program that saves and then fails immediately must not restart forever.
-pub const PROGRESS_RUNTIME_MS_MIN: u64 = 60_000;
-/// How often `auto_resume` restarts one task in all.
-pub const RESUMES_MAX: u32 = 10_000;
-/// How long a failed task waits for its diagnosis. After that, its error counts as unknown.
-pub const DIAGNOSIS_TIMEOUT_MS: u64 = 60_000;
-/// The most tasks of one job for which `auto_resume` keeps a record. The retry policy decides about
-/// the failures of further tasks.
-pub const RESUME_RECORDS_MAX: usize = 1_000;
-/// The record of a finished task is dropped if its job has more records than this.
-pub const FINISHED_RESUME_RECORDS_MAX: usize = 100;
-/// A node is cordoned when it has run the culprit of this many failures within
-/// [`CULPRIT_WINDOW_MS`].
-pub const CULPRITS_TO_CORDON: usize = 3;
-/// See [`CULPRITS_TO_CORDON`].
-pub const CULPRIT_WINDOW_MS: u64 = 7 * 24 * 60 * 60 * 1_000;
-/// How long a node's incidents are remembered.
-pub const INCIDENT_MEMORY_MS: u64 = 28 * 24 * 60 * 60 * 1_000;
-/// The most incidents that are remembered per node. Older ones are forgotten.
-pub const NODE_INCIDENTS_MAX: usize = 16;

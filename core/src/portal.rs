@@ -220,8 +220,9 @@ pub struct Notification {
     /// When the event happened, in milliseconds since 1970.
     #[n(1)]
     pub wall_ms: u64,
-    /// For a hang, the rank that the others wait for; the attempt may be restarted before the
-    /// delivery. Always `None` below `feature::AUTO_RESUME`, where no hang is recorded.
+    /// For a hang, the rank that the others wait for. It is stored here, because the hung attempt
+    /// may be gone by the time of the delivery. Always `None` below `feature::AUTO_RESUME`, where
+    /// no hang is recorded.
     #[n(2)]
     pub culprit: Option<Box<crate::watchdog::Culprit>>,
 }

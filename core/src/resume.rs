@@ -13,16 +13,17 @@ use yard_common::ExitCause;
 use yard_common::id::{AllocationId, AttemptNumber, TaskIndex};
 use yard_common::spec::JobSpec;
 
-/// What `auto_resume` remembers about one task.
+/// The failures and restarts of one task, on which `auto_resume` bases its decisions.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ResumeRecord {
-    /// The failed attempt whose diagnosis the task waits for, blocked or in backoff.
+    /// The failed attempt whose diagnosis the task waits for. Meanwhile, the task is blocked or in
+    /// backoff.
     #[n(0)]
     pub undiagnosed: Option<UndiagnosedAttempt>,
     /// The last failure that was diagnosed.
     #[n(1)]
     pub last_failure: Option<DiagnosedFailure>,
-    /// How often the task was restarted.
+    /// How many times the task was restarted.
     #[n(2)]
     pub resume_count: u32,
     /// How many of the latest restarts followed an attempt without progress.
@@ -90,8 +91,9 @@ pub fn needs_diagnosis(cause: ExitCause) -> bool {
     !cause.is_success() && matches!(cause, ExitCause::Exited(_) | ExitCause::Signaled(_))
 }
 
-/// Whether a job that does not set `auto_resume` gets its queue's default. A job that has disabled
-/// retries or hang detection evidently must not be restarted.
+/// Whether a job gets its queue's default for `auto_resume`. It does unless it sets `auto_resume`
+/// itself, or has disabled infrastructure retries or hang detection, which shows that its owner
+/// wants no restarts.
 #[must_use]
 pub fn follows_queue_default(spec: &JobSpec) -> bool {
     spec.auto_resume.is_none()
@@ -100,7 +102,8 @@ pub fn follows_queue_default(spec: &JobSpec) -> bool {
 }
 
 impl Job {
-    /// What `auto_resume` remembers about a task; `None` if the task has never failed.
+    /// The `auto_resume` record of a task; `None` if `auto_resume` has handled no failure of the
+    /// task, or the record was dropped after the task finished.
     #[must_use]
     pub fn resume_record(&self, task: TaskIndex) -> Option<&ResumeRecord> {
         self.resumes.as_ref()?.get(&task)
@@ -136,7 +139,8 @@ impl ResumeRecord {
         // A program that does not number its checkpoints reports each as step 0.
         let has_new_checkpoint =
             checkpoint_step > self.checkpoint_step || checkpoint_step == Some(0);
-        // If a checkpoint is beyond the failed step, that step counts within an epoch.
+        // If the checkpoint's step is beyond the failed step, the program evidently counts the
+        // latter from the start of each epoch. An equal step is then no sign of a repeated failure.
         let is_step_ambiguous = has_new_checkpoint && checkpoint_step > diagnosis.step;
         // A program may keep checkpoints that the cluster does not know of, so a failure at a later
         // step than all before it counts as progress too.

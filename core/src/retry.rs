@@ -40,7 +40,7 @@ pub struct RetryPolicy {
     #[n(1)]
     pub user: u16,
     /// The number of retries after the cluster has taken the resources back; `None` means
-    /// unlimited.
+    /// unlimited. Expired registry credentials and a lost sealing key spend this budget too.
     #[n(2)]
     pub preempted: Option<u16>,
     /// The backoff before the first retry of a budget. It doubles with each further retry.

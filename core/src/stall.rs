@@ -128,7 +128,7 @@ impl IdleTimer {
     pub fn ignore_next_usage(&mut self) {
         if self.idle_ms > 0 {
             let counters = &mut self.last_counters;
-            // A decrease of a counter is no activity.
+            // The next sample then appears to decrease these counters, which is not activity.
             (counters.cpu_us, counters.io_bytes, counters.net_bytes) =
                 (u64::MAX, u64::MAX, u64::MAX);
         }

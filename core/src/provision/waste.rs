@@ -30,7 +30,7 @@ pub struct Waste {
     #[n(2)]
     pub early_losses: u32,
     /// The newest order at the time of the last counted early loss. Machines of this order or an
-    /// older one existed at that time, so their losses belong to that same loss.
+    /// older one existed at that time, so their losses are not counted again.
     #[n(3)]
     pub newest_order_at_last_loss: Option<OrderId>,
     /// How long the pool has paid for machines while it ran no job.

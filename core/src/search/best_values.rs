@@ -18,15 +18,16 @@ pub struct BestValues {
     /// before it resumes, so it replaces only the value of the same step.
     #[n(1)]
     first_step: Option<u64>,
-    /// The step of the first value after the attempt has resumed. It replaces the earlier values
-    /// from that step on.
+    /// The step of the first value after the attempt has resumed. From that step on, the values of
+    /// earlier attempts are discarded.
     #[n(2)]
     first_resumed_step: Option<u64>,
 }
 
 impl BestValues {
     /// Records a value of an attempt whose checkpoint is from `resume_step`, which is 0 without a
-    /// checkpoint. Returns whether anything has changed.
+    /// checkpoint. Returns whether the value is an improvement, or the first since the attempt
+    /// resumed.
     pub fn observe(
         &mut self,
         objective: &Objective,

@@ -100,7 +100,7 @@ pub struct Trial {
     /// rung.
     #[n(4)]
     pub rungs_passed: u8,
-    /// Its latest metric value: at its last rung, or at the end of its last attempt.
+    /// Its latest metric value that a node has reported. Nodes do not report every value.
     #[n(5)]
     pub last_observation: Option<MetricObservation>,
     /// Whether the trial had no checkpoint to resume from when it was paused.
@@ -198,9 +198,9 @@ impl Trial {
             && self.result().is_some_and(|observation| observation.score.is_finite())
     }
 
-    /// A key that sorts the best trial first. Trials with a result come first, and then the others,
-    /// those with the most rungs first; the score breaks ties. Trials that failed or have no finite
-    /// score come last.
+    /// A key that sorts the best trial first. Trials with a result come first, by score. The others
+    /// follow by the number of rungs that they have reached, and then by score. Trials that failed
+    /// or have no finite score come last.
     fn sort_key(&self, objective: &Objective) -> impl Ord + use<> {
         let is_usable = |observation: &MetricObservation| {
             observation.score.is_finite() && self.status != TrialStatus::Failed
@@ -327,7 +327,8 @@ impl State {
         {
             return Some(AbortReason::GpuTimeExhausted);
         }
-        // Inherited trials do not count, because this search may run corrected code.
+        // From the feature level `EXPERIMENTS` on, inherited trials do not count as completed,
+        // because this search may run corrected code.
         let counts_inherited_trials = self.feature_level < feature::EXPERIMENTS;
         let completed_trials = search.trials.iter().filter(|(task, trial)| {
             trial.status == TrialStatus::Completed

@@ -174,7 +174,8 @@ fn completed_trials_rank_first_then_stopped_then_failed_ones() {
     assert_eq!(ranked_tasks, [5, 4, 3, 2, 0, 1, 6]);
 }
 
-/// Runs one attempt of a trial that is ranked by its best value. Reports after each value, twice.
+/// Runs one attempt of a trial that is ranked by its best value. Each value is reported twice, to
+/// check that a repeated report changes nothing.
 fn run_attempt(
     search: &mut Search,
     objective: &Objective,
@@ -231,10 +232,11 @@ proptest! {
 fn a_baseline_before_resuming_replaces_only_its_own_step() {
     let objective = Objective { halving: None, ranks_by_best: Some(true), ..default_objective() };
     let mut search = search_with_trials(2);
-    run_attempt(&mut search, &objective, 0, 0, &[(0, 9.0), (100, 0.1), (200, 0.5)]);
-    run_attempt(&mut search, &objective, 0, 0, &[(0, 9.0), (300, 0.4)]);
-    run_attempt(&mut search, &objective, 1, 0, &[(0, 0.1)]);
-    run_attempt(&mut search, &objective, 1, 0, &[(0, 0.2)]);
+    let resume_step = 0;
+    run_attempt(&mut search, &objective, 0, resume_step, &[(0, 9.0), (100, 0.1), (200, 0.5)]);
+    run_attempt(&mut search, &objective, 0, resume_step, &[(0, 9.0), (300, 0.4)]);
+    run_attempt(&mut search, &objective, 1, resume_step, &[(0, 0.1)]);
+    run_attempt(&mut search, &objective, 1, resume_step, &[(0, 0.2)]);
     assert_eq!([result_of(&search, 0), result_of(&search, 1)], [(100, 0.1), (0, 0.2)]);
 }
 
@@ -242,8 +244,9 @@ fn a_baseline_before_resuming_replaces_only_its_own_step() {
 fn a_trial_competes_at_a_rung_with_its_best_value_unless_it_has_diverged() {
     let objective = Objective { ranks_by_best: Some(true), ..default_objective() };
     let mut search = search_with_trials(3);
+    let resume_step = 0;
     for (task, values) in (0..).zip([[0.5, 0.5], [0.2, 0.9], [0.1, f64::NAN]]) {
-        run_attempt(&mut search, &objective, task, 0, &[(0, values[0]), (1, values[1])]);
+        run_attempt(&mut search, &objective, task, resume_step, &[(0, values[0]), (1, values[1])]);
     }
     let statuses: Vec<_> = search.trials.iter().map(|(_, trial)| trial.status).collect();
     assert_eq!(statuses, [Active, Active, Stopped]);

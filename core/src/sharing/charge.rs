@@ -56,7 +56,7 @@ pub struct Charge {
     /// Whether the attempt does not count toward its workspace's guarantee.
     #[n(1)]
     pub is_outside_guarantee: bool,
-    /// What the attempt is charged in addition to its resources.
+    /// The amount that the attempt is charged in addition to its allocated resources.
     #[n(2)]
     pub extra: GpusAndCpus,
 }
@@ -134,13 +134,14 @@ impl ChargedUsage {
 }
 
 impl Charge {
-    /// The value of `Allocation::charge`, which omits the default.
+    /// The charge as an allocation stores it: `None` for the default.
     pub(crate) fn stored(self) -> Option<Box<Charge>> {
         (self != Charge::default()).then(|| self.into())
     }
 
-    /// The usage of an attempt with this charge, or of a part of one. Only a usage that includes
-    /// the task itself gets the extra amount, so the parts of an attempt add up to the whole.
+    /// Returns `usage` with its `charged` field derived from this charge. `usage` is that of a
+    /// whole attempt, or of a part of one. Only a usage with a `task_count` above 0 gets the extra
+    /// amount, so that the parts of an attempt add up to the whole.
     #[must_use]
     pub fn applied_to(&self, usage: QuotaUsage) -> QuotaUsage {
         if *self == Charge::default() {
@@ -181,8 +182,8 @@ impl QuotaUsage {
 }
 
 impl State {
-    /// The charge of a gang in a queue. `node_count_of` gives the number of nodes of the group with
-    /// an index.
+    /// The charge of a gang in a queue. `node_count_of` maps the index of a group in `shape` to its
+    /// number of nodes.
     pub fn charge_for(
         &self,
         queue: &QueueConfig,
@@ -233,8 +234,9 @@ impl State {
     }
 }
 
-/// By how much a group's largest share of a node exceeds its GPUs or, without GPUs, its CPUs. Like
-/// `auto` amounts, this is the same on all nodes of a pool: the lowest for any node that fits.
+/// The extra charge of a group on one node: the amount by which its largest share of the node
+/// exceeds its GPUs, or its CPUs if it has no GPUs. Like `auto` amounts, the result is the same on
+/// all nodes of a pool: the lowest among the node sizes that can run the group.
 fn extra_per_node(pool: &Pool, group: &Group, gpu_model: Option<&str>) -> GpusAndCpus {
     let is_proportional = group.memory == RequestedAmount::Auto
         && (group.cpus == RequestedAmount::Auto || group.gpus.parts() == 0)
@@ -262,7 +264,8 @@ fn extra_per_node(pool: &Pool, group: &Group, gpu_model: Option<&str>) -> GpusAn
     }
 }
 
-/// The fraction of `total` that equals the largest fraction of a node's CPUs, memory or disk.
+/// Finds the largest fraction that `amounts` takes of a node's CPUs, memory or disk, and returns
+/// that fraction of `total`.
 fn largest_share(amounts: &Amounts, size: &NodeSize, total: u64) -> u64 {
     let share = |amount: u64, capacity: u64| {
         let share = (u128::from(total) * u128::from(amount)).checked_div(capacity.into());

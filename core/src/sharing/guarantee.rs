@@ -21,7 +21,7 @@ pub struct Guarantee {
 pub enum ResourceKind {
     /// The job requests no GPUs.
     Cpus,
-    /// The job requests GPUs; with their model, if it has a slot.
+    /// The job requests GPUs. The value is their model, if a guarantee or a quota has named it.
     Gpus(Option<GpuModelSlot>),
 }
 
@@ -40,8 +40,8 @@ impl Guarantee {
         self.unused_amount(total_usage, kind).is_some()
     }
 
-    /// Whether at least `gpu_parts` of any model are unused. If that is 0, or no GPUs are
-    /// guaranteed: whether any CPUs are unused.
+    /// Whether at least `gpu_parts` of the guarantee on some GPU model are unused. If `gpu_parts`
+    /// is 0, or no GPUs are guaranteed, returns whether any guaranteed CPUs are unused instead.
     #[must_use]
     pub fn has_unused(&self, total_usage: &QuotaUsage, gpu_parts: u64) -> bool {
         let has_at_least = |kind, amount: u64| {
@@ -92,7 +92,7 @@ impl Sharing {
         }
     }
 
-    /// The workspaces that have a guarantee. One may appear twice.
+    /// The workspaces that have a guarantee. A workspace may appear twice.
     pub fn workspaces_with_guarantee(&self) -> impl Iterator<Item = WorkspaceId> {
         let entitlements = self.entitlements.iter();
         let guarantees = entitlements

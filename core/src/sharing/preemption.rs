@@ -31,8 +31,8 @@ pub struct Preemption {
     /// none.
     #[n(5)]
     pub awaited: Option<Vec<AllocationId>>,
-    /// The first victim of an earlier preemption for the same task. This one takes its place,
-    /// because those victims are slow to stop.
+    /// If this preemption replaces an earlier one for the same task, whose victims are slow to
+    /// stop: the first of those victims, which identifies the earlier preemption.
     #[n(6)]
     pub replaces: Option<AllocationId>,
 }
@@ -135,8 +135,8 @@ impl State {
             || forced_preemption != ForcedPreemption::Never && !mutant!("borrower_opts_out")
     }
 
-    /// The cluster time from which an attempt may be preempted, at least for a guarantee; `None`
-    /// means never.
+    /// The cluster time at which an attempt reaches its queue's minimum run time, and so may be
+    /// preempted. `None` if it is already stopping, or may not be preempted even for a guarantee.
     #[must_use]
     pub fn preemptible_at_ms(&self, allocation: &Allocation) -> Option<u64> {
         let job = &self.jobs[allocation.job];
@@ -158,8 +158,8 @@ impl State {
         }
     }
 
-    /// Whether a job's task is within the guarantee, if its workspace's total usage is then
-    /// `total_usage`.
+    /// Whether a job's task is within its workspace's guarantee. `total_usage` is the workspace's
+    /// usage, including that task.
     #[must_use]
     pub fn is_within_guarantee(
         &self,

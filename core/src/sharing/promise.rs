@@ -20,7 +20,7 @@ pub struct Promise {
     /// The precedence that the task keeps.
     #[n(1)]
     pub rank: PromiseRank,
-    /// The held resources; empty while jobs with a higher precedence hold too many.
+    /// The held resources; empty while jobs with a higher precedence leave too few for a hold.
     #[n(2)]
     pub assignments: Vec<AssignmentChoice>,
     /// When the held resources will be free at the latest, in cluster time; `None` if unknown.
@@ -69,7 +69,8 @@ impl Sharing {
 }
 
 impl State {
-    /// A promise to another job that an attempt would delay if its job were changed to `changed`.
+    /// Finds a promise to another job that the attempt on allocation `id` would delay, if the
+    /// attempt's job were replaced by `changed`, for example with a longer time limit.
     #[must_use]
     pub fn promise_delayed_by(&self, id: AllocationId, changed: &CompiledJob) -> Option<&Promise> {
         let allocation = &self.allocations[id];
@@ -82,7 +83,7 @@ impl State {
             };
             let is_blocked = |held: &AssignmentChoice| {
                 allocation.nodes().any(|node| node == held.node)
-                    && !self.fits_next_to(promise, held, allocation.job, changed)
+                    && !self.fits_at_promised_start(promise, held, allocation.job, changed)
             };
             promise.job != allocation.job
                 && overruns_start
@@ -90,8 +91,9 @@ impl State {
         })
     }
 
-    /// Whether a promised assignment fits at its start, if a job is changed to `changed`.
-    fn fits_next_to(
+    /// Whether the promised assignment `held` fits on its node at the promised start, if
+    /// `changed_job` is replaced by `changed`.
+    fn fits_at_promised_start(
         &self,
         promise: &Promise,
         held: &AssignmentChoice,

@@ -56,8 +56,9 @@ pub struct Reservation {
     /// Its nodes, sorted.
     #[n(2)]
     pub nodes: Vec<NodeId>,
-    /// Until this cluster time, the choice of nodes is recent, and no job is stopped for it if that
-    /// can be avoided. Always `None` below `feature::GUARANTEES`.
+    /// Until this cluster time, newly chosen nodes may still be exchanged for idle ones, so no job
+    /// is stopped for the reservation if that can be avoided. Always `None` below
+    /// `feature::GUARANTEES`.
     #[n(3)]
     pub settles_at_ms: Option<u64>,
 }

@@ -8,7 +8,8 @@ use minicbor::{Decode, Encode};
 use yard_common::id::{PrincipalId, WorkspaceId};
 
 /// If a job's checkpoint wait and grace period must share a limited time, such as a queue's limit
-/// or the time until a deadline, this fraction of it is set aside for the grace period.
+/// or the time until a deadline, that time divided by this number is set aside for the grace
+/// period.
 pub(crate) const GRACE_FRACTION_DIVISOR: u64 = 4;
 
 /// What the users of a queue may request and do.
@@ -124,14 +125,16 @@ impl QueueConfig {
         self.rules().forced_preemption != ForcedPreemption::Always
     }
 
-    /// The effective limit on a stop: `stop_ms_max`, and at most the maximum time limit.
+    /// The effective limit on a stop: the lower of the rule `stop_ms_max` and the queue's maximum
+    /// time limit. `None` if the queue has no such rule.
     #[must_use]
     pub fn stop_ms_max(&self) -> Option<u64> {
         let stop_ms_max = self.rules().stop_ms_max.filter(|_| !mutant!("stop_not_limited"))?;
         Some(stop_ms_max.min(self.time_limit_max_ms.unwrap_or(u64::MAX)))
     }
 
-    /// The effective limit on preparation: `prepare_ms_max`, and at most the maximum time limit.
+    /// The effective limit on preparation: the lower of the rule `prepare_ms_max` and the queue's
+    /// maximum time limit. `None` if the queue has no such rule.
     #[must_use]
     pub fn prepare_ms_max(&self) -> Option<u64> {
         Some(self.rules().prepare_ms_max?.min(self.time_limit_max_ms.unwrap_or(u64::MAX)))

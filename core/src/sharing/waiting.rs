@@ -8,14 +8,15 @@ use yard_common::id::JobId;
 /// The waiting time of a job that has been blocked, or has had to queue again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct WaitClock {
-    /// The job's submission or its return to the back of the queue, plus the time for which it has
-    /// been blocked since. In cluster time.
+    /// The cluster time from which the job counts as waiting: its submission or its return to the
+    /// back of the queue, moved later by the time that it has since spent blocked.
     #[n(0)]
     pub since_ms: u64,
     /// When the job was blocked, if it is blocked now.
     #[n(1)]
     pub blocked_at_ms: Option<u64>,
-    /// How long the job's failed attempts have run since it last went to the back of the queue.
+    /// The total run time of the attempts that failed through the user's fault, since the job last
+    /// went to the back of the queue. Counted only for a job with a time limit.
     #[n(2)]
     pub failed_run_ms: u64,
 }

@@ -100,8 +100,9 @@ pub struct Allocation {
     /// The nodes of the gang that have failed; `None` if none has.
     #[n(23)]
     pub lost_nodes: Option<Vec<NodeId>>,
-    /// Until when an elastic attempt, one whose number of nodes may vary, may be stopped to restart
-    /// on more nodes, in cluster time. After that, its last checkpoint is too old.
+    /// The cluster time until which an elastic attempt may be stopped to restart on more nodes.
+    /// After that, its last checkpoint is too old. An attempt is *elastic* if its number of nodes
+    /// may vary.
     #[n(24)]
     pub may_grow_until_ms: Option<u64>,
     /// When the attempt last reported a checkpoint, in cluster time. Always `None` below
@@ -205,8 +206,8 @@ impl Allocation {
     }
 
     /// When the current attempt will have released its resources at the latest, in cluster time;
-    /// `u64::MAX` if it has no time limit. For a stop whose deadline is not recorded, this is a
-    /// time in the past.
+    /// `u64::MAX` if it has no time limit. For a stopping attempt with neither a recorded kill
+    /// deadline nor a wait for a checkpoint, this is 0.
     #[must_use]
     pub fn release_at_ms(&self, compiled: &CompiledJob) -> u64 {
         if let Some(kill_deadline_at_ms) = self.kill_deadline_at_ms {

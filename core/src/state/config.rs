@@ -153,7 +153,8 @@ impl Pool {
     }
 }
 
-/// A queue of pending tasks. The order of its jobs is in [`super::job::PendingIndex`].
+/// A queue of pending tasks. Its jobs that have a queued task are listed in
+/// [`super::job::PendingIndex`].
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Queue {
     /// Unique name.

@@ -168,6 +168,7 @@ mod tests {
             let is_stored = |actor, request_number| {
                 dedup.get(actor, RequestId::from_u128(request_number)).is_some()
             };
+            // Without the index by actor, the oldest request of all is evicted instead.
             assert_eq!((is_stored(bob, 0), is_stored(ann, 1)), (has_actor_index, !has_actor_index));
             assert_eq!(dedup.len(), DEDUP_ENTRIES_MAX);
         }

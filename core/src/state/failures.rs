@@ -103,16 +103,16 @@ impl FailuresByNode {
         });
     }
 
-    /// Removes and returns an attempt's failures on all nodes except `culprit`, the node that
-    /// caused them.
+    /// Removes and returns an attempt's failures on all nodes except `culprit_node`, which caused
+    /// them.
     pub(crate) fn remove_secondary_failures(
         &mut self,
         task: TaskIndex,
         attempt: AttemptNumber,
-        culprit: NodeId,
+        culprit_node: NodeId,
     ) -> Vec<FailureOnNode> {
         let is_secondary = |record: &mut FailureOnNode| {
-            (record.task, record.attempt) == (task, attempt) && record.node != culprit
+            (record.task, record.attempt) == (task, attempt) && record.node != culprit_node
         };
         self.0.extract_if(.., is_secondary).collect()
     }

@@ -1,4 +1,4 @@
-//! Job records, and the order of pending jobs.
+//! Job records, and the index of pending jobs.
 
 use super::checkpoint::Checkpoint;
 use super::failures::FailuresByNode;
@@ -104,7 +104,7 @@ pub struct Job {
     /// The latest preemption of one of the job's attempts, for another job or for a reservation.
     #[n(24)]
     pub last_preemption: Option<Box<PreemptionRecord>>,
-    /// What `auto_resume` remembers about the tasks that have failed; `None` if none has.
+    /// The `auto_resume` records of failed tasks; `None` if `auto_resume` has handled no failure.
     #[n(25)]
     pub resumes: Option<OrderedMap<TaskIndex, ResumeRecord>>,
     /// The job's waiting time; `None` if that is simply the time since its submission.
@@ -248,7 +248,8 @@ impl Job {
         let failed_count = self.tasks.counts().in_state(TaskState::Failed);
         let are_results_merged =
             self.work_queue.as_ref().is_some_and(|work_queue| work_queue.is_merged);
-        // Trials that fail again leave the search as it was, so its best trial stays usable.
+        // A retry of earlier trials may succeed even if all of them fail again, because the best
+        // trial that it has inherited stays usable.
         let is_retry = self.retried_trial(all_tasks.first).is_some();
         if are_results_merged {
             JobState::Succeeded
@@ -300,7 +301,7 @@ impl Job {
         self.failures_by_node.as_ref()?.node_to_avoid(now_ms, self.allocation_count > 0)
     }
 
-    /// The job's key in the pending index, which gives its position in its queue.
+    /// The job's key in the [`PendingIndex`].
     #[must_use]
     pub fn pending_key(&self, id: JobId) -> PendingKey {
         PendingKey {
@@ -316,7 +317,9 @@ fn inverted_priority(priority: i32) -> u32 {
     i32::MAX.abs_diff(priority)
 }
 
-/// The position of a job in its queue: higher priority first, then in order of submission.
+/// The key of a job in the [`PendingIndex`]. Within a queue, higher priorities sort first, and then
+/// earlier submissions. The scheduler's order may differ: it also depends on waiting time, fair
+/// share and guarantees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct PendingKey {
     /// The job's queue.
@@ -330,10 +333,10 @@ pub struct PendingKey {
     pub job: JobId,
 }
 
-/// The jobs with at least one queued task, sorted by queue, and then by position in the queue.
+/// The jobs with at least one queued task, sorted by queue, priority and submission.
 pub type PendingIndex = OrderedMap<PendingKey, ()>;
 
-/// The jobs of one queue that have a queued task, in order.
+/// The jobs of one queue that have a queued task, by priority and submission.
 pub fn pending_jobs_of(pending: &PendingIndex, queue: QueueId) -> impl Iterator<Item = JobId> {
     let first_key = PendingKey { queue, inverted_priority: 0, job: JobId(0) };
     let last_key = PendingKey { queue, inverted_priority: u32::MAX, job: JobId(u64::MAX) };

@@ -157,7 +157,7 @@ pub struct State {
     /// Jobs.
     #[n(24)]
     pub jobs: Table<JobId, Job>,
-    /// Jobs with a queued task, in the order of their queues.
+    /// Jobs with a queued task, by queue, priority and submission.
     #[n(25)]
     pub pending_jobs: PendingIndex,
     /// Dependencies, as pairs `(dependency, dependent)`: the second job is unfinished, and depends

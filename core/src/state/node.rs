@@ -84,7 +84,7 @@ pub struct Node {
     #[n(18)]
     #[cbor(default)]
     pub cordon_details: Option<Cordon>,
-    /// How often the node was cordoned since an attempt last succeeded on it.
+    /// How many times the node was cordoned since an attempt last succeeded on it.
     #[n(19)]
     #[cbor(default)]
     pub cordon_count: u32,
@@ -127,7 +127,8 @@ pub struct Node {
     /// no work until it has completed that check.
     #[n(30)]
     pub burn_in_check_number: Option<u32>,
-    /// How often operators have accepted the state of the node's network links; `None` for never.
+    /// How many times operators have accepted the current state of the node's network links as
+    /// normal; `None` if they never have.
     #[n(31)]
     pub link_reset_number: Option<u32>,
     /// The cluster time at which the node was last lost or rebooted, even if it ran no job.

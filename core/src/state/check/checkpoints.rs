@@ -9,7 +9,8 @@ use yard_common::id::TaskId;
 
 const RULE: Rule = Rule::Checkpoints;
 /// The checkpoints that a task may keep in addition to the durable ones: the newest, the newest
-/// complete, the newest safe, a bypassed one, the one being uploaded, and the one being restored.
+/// resumable, the newest safe, one that an attempt bypassed because it was unreachable, the one
+/// being uploaded, and the one being restored.
 const NEEDED_COUNT_MAX: usize = 6;
 
 pub(super) fn check(state: &State, checker: &mut Checker) {

@@ -80,7 +80,8 @@ pub enum Rule {
     /// Every referenced object exists.
     References,
     /// The scheduler's holds and repairs belong to pending tasks, and the nodes of those holds
-    /// exist. Fair-share accounts, preemptions and node reservations agree with the jobs and nodes.
+    /// exist. Fair-share accounts, preemptions, promised holds and node reservations agree with the
+    /// jobs and nodes.
     SchedulingRecords,
     /// At least one enabled user is an admin of the whole cluster.
     Admin,

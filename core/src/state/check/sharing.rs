@@ -1,6 +1,6 @@
 //! Checks the invariants of the scheduling policies: fair-share accounts match the running
-//! attempts, a preempting or promised job waits, and reservations refer to existing workspaces and
-//! nodes.
+//! attempts, a job that is preempting or has a promised hold has a waiting task, and reservations
+//! refer to existing workspaces and nodes.
 
 use super::{Checker, Rule};
 use crate::feature;

@@ -32,7 +32,8 @@ pub(super) fn check(state: &State, checker: &mut Checker) {
         }
         check_stall(state, id, allocation, checker);
         check_stop(state, id, allocation, checker);
-        // An attempt whose nodes have all returned it only waits for its processes to be reaped.
+        // An attempt that was recalled from all of its nodes needs no deadline: it only waits for
+        // its processes to be reaped.
         let is_preparing = allocation.state == AttemptState::Preparing
             && allocation.assignments.iter().any(|assignment| !assignment.is_over());
         checker.require(Rule::Timers, !is_preparing || allocation.deadline_at_ms.is_some(), || {
@@ -74,9 +75,9 @@ fn check_stall(state: &State, id: AllocationId, allocation: &Allocation, checker
     });
 }
 
-/// Only a stopping allocation has stop times. If it waits for a checkpoint, it has a timer, all of
-/// its nodes, and no cancelled task. Its deadlines are in this order: the current expiry of the
-/// wait, the limit up to which the wait can be extended, and the kill.
+/// Only a stopping allocation has stop times. If it waits for a checkpoint, it has a timer, has
+/// lost no node, and has no cancelled task. Its deadlines are in this order: the current expiry of
+/// the wait, the limit up to which the wait can be extended, and the kill.
 fn check_stop(state: &State, id: AllocationId, allocation: &Allocation, checker: &mut Checker) {
     let Some(stop_times) = allocation.stop_times() else { return };
     let are_deadlines_ascending = stop_times.checkpoint_wait.is_none_or(|wait| {
