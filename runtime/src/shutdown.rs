@@ -16,7 +16,7 @@ pub use tokio_util::sync::CancellationToken;
 pub enum Signal {
     /// Shut down gracefully: SIGTERM or SIGINT.
     Stop,
-    /// Reload the certificates and the log filter: SIGHUP.
+    /// Reload the certificate: SIGHUP.
     Reload,
 }
 

@@ -46,6 +46,8 @@ const LOG_FILE: &str = "process.log";
 const CREATED_MARKER: &str = "created";
 const SPOT_MARKER: &str = "spot";
 const DELETING_MARKER: &str = "deleting";
+/// The size limit of the file `account`.
+const ACCOUNT_NAME_BYTES_MAX: usize = 64;
 /// How much of the end of a log is read.
 const TAIL_BYTES_MAX: u64 = 64 * 1024;
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -98,7 +100,7 @@ impl VmStore {
                 )?;
             }
         }
-        let account = files::read_text(&path, 64)
+        let account = files::read_text(&path, ACCOUNT_NAME_BYTES_MAX)
             .map_err(|error| invalid_request_error(format_error_chain(&error)))?;
         Ok(VmStore { root, account_name: account })
     }
@@ -349,6 +351,8 @@ fn try_lock(path: &Path) -> io::Result<Option<File>> {
     }
 }
 
+/// Checks only the length and the characters. A leading hyphen must stay valid, because the `qemu`
+/// driver uses one in the name of its address lock.
 fn is_dns_label(name: &str) -> bool {
     let is_valid = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     (1..=63).contains(&name.len()) && name.bytes().all(is_valid)

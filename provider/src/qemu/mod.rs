@@ -44,7 +44,7 @@ const ADDRESS_FILE: &str = "address";
 const COMMAND_FILE: &str = "command";
 const CONSOLE_FILE: &str = "console.log";
 /// A reserved machine name. Its lock is held while an address is chosen for a new VM. No real
-/// machine has this name.
+/// machine has this name, since a DNS label cannot begin with a hyphen.
 const ADDRESS_LOCK_NAME: &str = "-addresses";
 /// The size limit of a console log. A larger one is truncated to its tail when the VM's state is
 /// read.

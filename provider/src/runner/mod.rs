@@ -222,6 +222,7 @@ impl CallExecutor {
             Action::DescribeShape(shape) => {
                 let mut resources = driver.describe_shape(shape).await?;
                 // A cloud's driver reports the size of the local disks as the disk capacity.
+                // Jobs cannot use that capacity if the first boot never sets up those disks.
                 if self.first_boot.cloud.is_some()
                     && self.first_boot.local_disks == first_boot::LocalDiskPolicy::Never
                 {

@@ -1,4 +1,5 @@
-//! Tests of downloads in batches. The results must equal those with one call per file.
+//! Tests of downloads in batches. The results must equal those with one call per file. The notation
+//! for a node's entries is that of [`FakeNodes`].
 
 use super::tests::{FakeError, FakeNodes, describe_tree, fake_nodes};
 use super::*;
@@ -9,15 +10,17 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-/// Fake nodes that serve batches. Each stream breaks after `items_per_call` items.
+/// Fake nodes that serve batches. Each stream ends early, after `items_per_call` items.
 struct BatchingNodes {
     nodes: FakeNodes,
     items_per_call: usize,
     /// The time that each call for a batch of files takes.
     delay: Duration,
+    /// The number of calls that read a single file.
     single_read_count: Cell<usize>,
+    /// The number of files whose data was sent in a batch.
     sent_file_count: Cell<usize>,
-    reports: RefCell<Vec<DownloadProgress>>,
+    progress_reports: RefCell<Vec<DownloadProgress>>,
 }
 
 impl BatchingNodes {
@@ -28,7 +31,7 @@ impl BatchingNodes {
             delay: Duration::ZERO,
             single_read_count: Cell::new(0),
             sent_file_count: Cell::new(0),
-            reports: RefCell::default(),
+            progress_reports: RefCell::default(),
         }
     }
 
@@ -79,9 +82,12 @@ impl RemoteDirectory for BatchingNodes {
         path: &str,
     ) -> Result<LocalBoxStream<'_, (String, ListingPage)>, FakeError> {
         let mut pages = Vec::new();
+        // For each page to list: its directory, and the name to start after.
         let mut pending_pages = vec![(String::new(), String::new())];
         while let Some((directory, start_after)) = pending_pages.pop() {
-            let page = self.list(node, &join_relative(path, &directory), &start_after, 0).await?;
+            let page = self
+                .list(node, &join_relative(path, &directory), &start_after, /* count_max */ 0)
+                .await?;
             for (name, kind) in &page.entries {
                 if *kind == RemoteEntryKind::Directory && name != ".." {
                     pending_pages.push((join_relative(&directory, name), String::new()));
@@ -109,7 +115,7 @@ impl RemoteDirectory for BatchingNodes {
     }
 
     fn report_progress(&self, progress: &DownloadProgress) {
-        self.reports.borrow_mut().push(*progress);
+        self.progress_reports.borrow_mut().push(*progress);
     }
 }
 
@@ -148,7 +154,8 @@ async fn batches_give_the_same_result_wherever_their_streams_break() {
 #[tokio::test]
 async fn an_interrupted_batch_resumes_without_a_call_per_file() {
     let directory = tempfile::tempdir().unwrap();
-    let remote = BatchingNodes::new(&["a=1 b=2 c=3 d=4 e=5", "a=1 b=2"], 2);
+    let remote =
+        BatchingNodes::new(&["a=1 b=2 c=3 d=4 e=5", "a=1 b=2"], /* items_per_call */ 2);
     download_all(&remote, directory.path()).await;
     assert_eq!((remote.single_read_count.get(), remote.sent_file_count.get()), (0, 5));
 }
@@ -176,7 +183,7 @@ async fn a_slow_download_reports_its_progress_and_its_end() {
     let delay = Duration::from_millis(200);
     let remote = BatchingNodes { delay, ..BatchingNodes::new(&["a=1 b=234"], usize::MAX) };
     download_all(&remote, directory.path()).await;
-    let reports = remote.reports.into_inner();
+    let reports = remote.progress_reports.into_inner();
     let summarize = |report: &DownloadProgress| {
         (report.files, report.total_files, report.bytes, report.total_bytes, report.is_last)
     };

@@ -1,8 +1,8 @@
 //! Transfers and compares many files of one node per call.
 //!
-//! **Invariants.** A batch only saves calls: each file that it does not settle is left to the
-//! caller, which reads it with a call of its own, and so learns why it failed. A local file is kept
-//! only if the remote file has the same SHA-256.
+//! **Invariants.** Batches are only an optimization. If a batch has no result for a file, the
+//! caller reads that file with a separate call, which also reports the cause of a failure. An
+//! existing local file is kept only if the remote file has the same SHA-256.
 
 use super::local_tree::LocalTree;
 use super::progress::ProgressMeter;
@@ -17,10 +17,10 @@ use yard_common::limits::{BATCHED_FILE_BYTES_MAX, FILE_BATCH_LEN_MAX};
 /// The most batches that are transferred concurrently. Creating files takes most of the time, and
 /// each batch does that on its own thread.
 const CONCURRENT_BATCHES_MAX: usize = 4;
-/// The limit on the paths of one batch, so that the request fits in a message.
+/// The limit on the total length of the paths in one batch, so that the request fits in a message.
 const BATCH_PATH_BYTES_MAX: usize = 256 * 1024;
-/// The data that is hashed between two chances to cancel the download, unless one file is larger.
-const HASH_STEP_BYTES: u64 = 64 << 20;
+/// A blocking task stops hashing after the file with which it reaches this many bytes.
+const HASHED_BYTES_PER_BLOCKING_TASK: u64 = 64 << 20;
 
 /// A remote file, and its path in the local tree.
 #[derive(Clone, Debug)]
@@ -29,7 +29,7 @@ pub(super) struct PlannedFile {
     pub(super) remote: RemoteFile,
 }
 
-/// By node and local path, whether the remote file equals the local file.
+/// Whether a remote file equals its local file. The key is the node's index and the local path.
 pub(super) type Comparisons = BTreeMap<(usize, String), bool>;
 
 /// The results of the batches of a download.
@@ -37,13 +37,14 @@ pub(super) type Comparisons = BTreeMap<(usize, String), bool>;
 pub(super) struct BatchResults {
     /// The local path and the size of each file that was written.
     pub(super) written: Vec<(String, u64)>,
-    /// The same for the files that already had the right content.
+    /// The local path and the size of each file that already had the right content.
     pub(super) kept: Vec<(String, u64)>,
     /// The files that need a call of their own.
     pub(super) remaining: Vec<PlannedFile>,
 }
 
-/// Downloads the small files among `files`, and finds those of any size that need no download.
+/// Downloads the small files among `files`. Also finds the files, of any size, that already exist
+/// locally with the right content.
 pub(super) async fn download_in_batches<R: RemoteDirectory>(
     remote: &R,
     local_tree: &LocalTree,
@@ -73,7 +74,7 @@ pub(super) async fn compare_in_batches<R: RemoteDirectory>(
     for files in split_into_batches(files) {
         let mut requests = with_local_hashes(local_tree, files).await;
         requests.retain(|(_, hash)| hash.is_some());
-        let record = async |answers: Vec<(PlannedFile, FileContent)>| {
+        let record_comparisons = async |answers: Vec<(PlannedFile, FileContent)>| {
             for (file, content) in answers {
                 let is_equal = match content {
                     FileContent::Unchanged => true,
@@ -84,12 +85,12 @@ pub(super) async fn compare_in_batches<R: RemoteDirectory>(
             }
             Ok(())
         };
-        read_batch(remote, requests, record).await?;
+        read_batch(remote, requests, record_comparisons).await?;
     }
     Ok(comparisons)
 }
 
-/// Groups files into batches, each of one node, and keeps their order.
+/// Groups files into batches, each of one node. The files of a node keep their order.
 fn split_into_batches(mut files: Vec<PlannedFile>) -> Vec<Vec<PlannedFile>> {
     files.sort_by_key(|file| file.remote.node);
     let mut batches: Vec<Vec<PlannedFile>> = Vec::new();
@@ -124,19 +125,20 @@ async fn download_batch<R: RemoteDirectory>(
     } else {
         with_local_hashes(local_tree, files).await
     };
+    // A large file is requested only if it has a local hash, since it may then be unchanged.
     let (requests, large_files): (Vec<_>, Vec<_>) =
         requests.into_iter().partition(|(file, hash)| {
             hash.is_some() || file.remote.len <= BATCHED_FILE_BYTES_MAX as u64
         });
     let mut results = BatchResults::default();
     results.remaining.extend(large_files.into_iter().map(|(file, _)| file));
-    let store = async |answers: Vec<(PlannedFile, FileContent)>| {
+    let store_answers = async |answers: Vec<(PlannedFile, FileContent)>| {
         let mut received_files = Vec::new();
         for (file, content) in answers {
             match content {
                 FileContent::Data(data) => received_files.push((file, data)),
                 FileContent::Unchanged => {
-                    meter.add_kept(1, file.remote.len);
+                    meter.add_kept(/* files */ 1, file.remote.len);
                     results.kept.push((file.local_path, file.remote.len));
                 }
                 FileContent::Omitted => results.remaining.push(file),
@@ -147,16 +149,17 @@ async fn download_batch<R: RemoteDirectory>(
         results.written.extend(written);
         Ok(())
     };
-    let unanswered_files = read_batch(remote, requests, store).await?;
+    let unanswered_files = read_batch(remote, requests, store_answers).await?;
     results.remaining.extend(unanswered_files);
     Ok(results)
 }
 
-/// A file to request, with the hash of its local file if that may be current.
+/// A file to request. The hash is that of an existing local file that may equal the remote file.
 type FileWithHash = (PlannedFile, Option<Hash>);
 
-/// Requests files of one node, and passes the answers of each message to `handle_answers`. Resumes
-/// an interrupted call, until a call answers nothing. Returns the files without an answer.
+/// Requests files of one node, and passes the answers of each message to `handle_answers`. Calls
+/// again for the unanswered files, until a call answers none of them. Returns the files that remain
+/// unanswered.
 async fn read_batch<R: RemoteDirectory>(
     remote: &R,
     mut files: Vec<FileWithHash>,
@@ -180,6 +183,7 @@ async fn read_batch<R: RemoteDirectory>(
         while let Some(message) = messages.next().await {
             let answers = message.into_iter().filter_map(|(index, content)| {
                 let (file, hash) = unanswered.remove(&index)?;
+                // `Unchanged` is a valid answer only to a request with a hash.
                 let is_valid = hash.is_some() || content != FileContent::Unchanged;
                 Some((file, if is_valid { content } else { FileContent::Omitted }))
             });
@@ -193,6 +197,7 @@ async fn read_batch<R: RemoteDirectory>(
     Ok(files.into_iter().map(|(file, _)| file).collect())
 }
 
+/// Pairs each file with the hash of its local file, if that has the expected size and mode.
 async fn with_local_hashes(local_tree: &LocalTree, files: Vec<PlannedFile>) -> Vec<FileWithHash> {
     let mut files = files.into_iter();
     let mut hashed_files = Vec::new();
@@ -201,11 +206,11 @@ async fn with_local_hashes(local_tree: &LocalTree, files: Vec<PlannedFile>) -> V
         let local_tree = local_tree.clone();
         let hash_some_files = move || {
             let mut hashed_bytes = 0;
-            while hashed_bytes < HASH_STEP_BYTES
+            while hashed_bytes < HASHED_BYTES_PER_BLOCKING_TASK
                 && let Some(file) = files.next()
             {
                 hashed_bytes = file.remote.len.saturating_add(hashed_bytes);
-                let hash = local_tree.hash_if_similar(&file.local_path, &file.remote);
+                let hash = local_tree.hash_if_metadata_matches(&file.local_path, &file.remote);
                 hashed_files.push((file, hash));
             }
             (files, hashed_files)

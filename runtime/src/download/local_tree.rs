@@ -49,7 +49,7 @@ pub async fn download_file<R: RemoteDirectory>(
     let is_executable = matches!(file.kind, RemoteEntryKind::File { executable: Some(true), .. });
     let remote_file =
         RemoteFile { node: file.nodes[0], path: file.path.clone(), len, is_executable };
-    let meter = ProgressMeter::start(remote, 1, len);
+    let meter = ProgressMeter::start(remote, /* total_files */ 1, len);
     fetch_resumable(remote, &remote_file, local_path, options, &meter).await
 }
 
@@ -152,7 +152,8 @@ impl LocalTree {
         let local_path = self.local_path(path);
         if self.was_empty {
             match File::create_new(&local_path) {
-                // Two names are the same file on a file system that ignores case.
+                // On a file system that ignores case, this download may have created the file under
+                // a name that differs only in case. It is then replaced below.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 file => return write(file?, &local_path),
             }
@@ -177,15 +178,19 @@ impl LocalTree {
 
     /// The hash of the local file at `path`, if that is a regular file with the size and the mode
     /// that a download of `remote_file` would give it.
-    pub(super) fn hash_if_similar(&self, path: &str, remote_file: &RemoteFile) -> Option<Hash> {
+    pub(super) fn hash_if_metadata_matches(
+        &self,
+        path: &str,
+        remote_file: &RemoteFile,
+    ) -> Option<Hash> {
         let local_path = self.local_path(path);
         let metadata = local_path.symlink_metadata().ok()?;
         let mode = metadata.permissions().mode();
-        let is_similar = metadata.is_file()
+        let metadata_matches = metadata.is_file()
             && metadata.len() == remote_file.len
             && (mode & 0o100 != 0) == remote_file.is_executable
             && (!self.options.is_job_input || mode & 0o644 == 0o644);
-        if !is_similar {
+        if !metadata_matches {
             return None;
         }
         let mut file = File::open(&local_path).ok()?;
@@ -278,7 +283,7 @@ async fn fetch_resumable<R: RemoteDirectory>(
         .map_err(local_error(&partial_path))?;
     let mut chunks = remote.read(file.node, &file.path, resume_offset);
     let mut stored_len = resume_offset;
-    meter.add_kept(0, resume_offset);
+    meter.add_kept(/* files */ 0, resume_offset);
     while let Some(chunk) = chunks.next().await {
         if chunk.is_err() && stored_len == 0 {
             // There is nothing to resume.
@@ -287,13 +292,13 @@ async fn fetch_resumable<R: RemoteDirectory>(
         let chunk = chunk.map_err(DownloadError::Remote)?;
         partial_file.write_all(&chunk).map_err(local_error(&partial_path))?;
         stored_len += chunk.len() as u64;
-        meter.add_received(0, chunk.len() as u64);
+        meter.add_received(/* files */ 0, chunk.len() as u64);
     }
     set_mode(&partial_file, file.is_executable, options)
         .and_then(|()| if options.is_job_input { Ok(()) } else { partial_file.sync_all() })
         .and_then(|()| fs::rename(&partial_path, local_path))
         .map_err(local_error(local_path))?;
-    meter.add_received(1, 0);
+    meter.add_received(/* files */ 1, /* bytes */ 0);
     Ok((stored_len, resume_offset))
 }
 

@@ -120,7 +120,16 @@ impl<R: RemoteDirectory> PathLookup<'_, R> {
     /// Lists the root directory on every node, to find the nodes that answer.
     async fn probe_nodes(&mut self) -> Result<(), DownloadError<R::Error>> {
         let remote = self.remote;
-        let list_root = |node| async move { (node, remote.list(node, "", "", 1).await) };
+        let list_root = |node| async move {
+            (
+                node,
+                remote
+                    .list(
+                        node, /* path */ "", /* start_after */ "", /* count_max */ 1,
+                    )
+                    .await,
+            )
+        };
         let results =
             stream::iter(0..remote.nodes().len()).map(list_root).buffered(CONCURRENT_NODES_MAX);
         let answers = self.record_failures_and_keep_answers(results.collect().await)?;

@@ -108,9 +108,9 @@ fn per_node_paths(
     let mut paths = BTreeSet::new();
     for path in colliding_paths {
         for (node, _) in &versions[*path] {
-            let mut path = join_relative(&node_directory_name(&nodes[*node], versions), path);
-            while !path.is_empty() && paths.insert(path.clone()) {
-                path = split_parent(&path).0.to_string();
+            let mut ancestor = join_relative(&node_directory_name(&nodes[*node], versions), path);
+            while !ancestor.is_empty() && paths.insert(ancestor.clone()) {
+                ancestor = split_parent(&ancestor).0.to_string();
             }
         }
     }
@@ -193,19 +193,21 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
         let BatchResults { written, kept, remaining } =
             download_in_batches(self.remote, &self.local_tree, other_files, &meter).await?;
         self.kept_file_count += kept.len();
-        // An interrupted download may not have flushed the files that are kept.
+        // Kept files are flushed too: the download that stored them may have been interrupted.
         let mut unflushed_paths = Vec::new();
         for (path, len) in written.into_iter().chain(kept) {
             unflushed_paths.push(path.clone());
             self.record_file(path, len);
         }
         self.write_files_separately(remaining, CONCURRENT_FILES_MAX, &meter).await?;
-        self.write_files_separately(files_with_partial_suffix, 1, &meter).await?;
+        self.write_files_separately(files_with_partial_suffix, /* concurrency */ 1, &meter).await?;
         let local_tree = self.local_tree.clone();
         let flush_result = run_blocking(move || local_tree.flush_files(&unflushed_paths)).await;
         flush_result.map_err(|error| DownloadError::Local(self.local_tree.local_path(""), error))
     }
 
+    /// Downloads each file with a call of its own. A file that its node cannot read is reported as
+    /// missing.
     async fn write_files_separately(
         &mut self,
         files: Vec<PlannedFile>,
@@ -241,7 +243,8 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
         self.downloaded_paths.insert(path);
     }
 
-    /// Compares the later versions of small files with the downloaded ones, in batches.
+    /// Compares the downloaded version of each small file with the other nodes' versions, in
+    /// batches.
     async fn compare_small_versions(
         &self,
         versions: &VersionsByPath,
@@ -253,7 +256,9 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
                 continue;
             };
             for (node, item) in later_versions {
-                // Reading a large file stops at its first difference, which hashing cannot do.
+                // Large files are left to `has_same_content`, which stops at the first difference,
+                // whereas a hash needs the whole file. A file is on another node than its entry if
+                // it replaces a symlink whose target only that other node has.
                 if let DownloadItem::File(file) = item
                     && file.node == *node
                     && file.len == first_file.len

@@ -78,8 +78,8 @@ pub trait RemoteDirectory {
         async { Ok(stream::empty().boxed_local()) }
     }
 
-    /// Reads many files in one call. Each item has the results for some of them, by their positions
-    /// in `files`.
+    /// Reads many files in one call. Each item has the results for some of the files, each with
+    /// its index in `files`.
     ///
     /// The stream may end early; by default it is empty. A download then calls again for the rest,
     /// and uses [`RemoteDirectory::read`] once a call returns nothing.
@@ -100,7 +100,8 @@ pub trait RemoteDirectory {
 pub struct FileRequest {
     /// The path, relative to the root.
     pub path: String,
-    /// The hash of the local file, if that may be current.
+    /// The hash of an existing local file that may equal the remote file. If the hashes match, the
+    /// result is [`FileContent::Unchanged`] instead of the data.
     pub known_sha256: Option<Hash>,
 }
 
@@ -114,7 +115,7 @@ pub enum FileContent {
     Data(Bytes),
     /// The file has the hash in the request.
     Unchanged,
-    /// The file is too large for this call, or cannot be read.
+    /// The file is too large for a batch, or cannot be read.
     Omitted,
 }
 

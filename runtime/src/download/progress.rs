@@ -49,11 +49,16 @@ impl<'a, R: RemoteDirectory> ProgressMeter<'a, R> {
     /// Counts complete files, and bytes that were received.
     pub(super) fn add_received(&self, files: u64, bytes: u64) {
         self.received_bytes.set(self.received_bytes.get().saturating_add(bytes));
-        self.add_kept(files, bytes);
+        self.advance(files, bytes);
     }
 
     /// Counts complete files, and bytes that an earlier download has stored.
     pub(super) fn add_kept(&self, files: u64, bytes: u64) {
+        self.advance(files, bytes);
+    }
+
+    /// Adds to the progress, and reports it if a report is due.
+    fn advance(&self, files: u64, bytes: u64) {
         let mut progress = self.progress.get();
         progress.files += files;
         progress.bytes = progress.bytes.saturating_add(bytes);

@@ -231,7 +231,7 @@ async fn list_in_one_call<R: RemoteDirectory>(
         listing.entries.extend(page.entries);
         listing.more = page.more;
     }
-    // An incomplete listing continues after its last name, so it needs one.
+    // Drop incomplete listings without entries: they have no last name to continue after.
     listings.retain(|_, listing| !listing.more || !listing.entries.is_empty());
     Ok(listings)
 }

@@ -13,7 +13,7 @@
 //! - A [`Trust`] is the CA certificates of a cluster.
 //!
 //! Invariants: the issuer chooses the names in a certificate, and never takes them from a signing
-//! request; private keys are generated where they are used and stay there, except in a
+//! request; a principal's private key is generated where it is used and stays there, except in a
 //! [`Credential`]; `Debug` output shows neither keys nor secrets.
 
 mod authority;

@@ -237,8 +237,9 @@ impl CertificateInfo {
         self.should_request_renewal(now_wall_ms, random) || !self.is_valid(now_wall_ms)
     }
 
-    /// When to renew: after two thirds of the lifetime, plus up to a tenth of it as jitter from
-    /// `random`, so that nodes that joined together do not renew together.
+    /// When to renew: after two thirds of the validity period, counted from its backdated start.
+    /// `random` adds up to a tenth of the period as jitter, so that nodes that joined together do
+    /// not renew together.
     #[must_use]
     pub fn renew_at_wall_ms(&self, random: u64) -> u64 {
         let lifetime_ms = self.not_after_wall_ms.saturating_sub(self.not_before_wall_ms);
@@ -297,7 +298,7 @@ mod tests {
     }
 
     #[test]
-    fn renewal_is_due_after_two_thirds_of_the_lifetime() {
+    fn renewal_and_replacement_depend_on_the_validity_period() {
         let current_certificate = CertificateInfo {
             principal: Principal::User(PrincipalId(1)),
             cluster: CLUSTER.parse().unwrap(),

@@ -214,7 +214,8 @@ where
     /// Lets `policy` decide about the connections that their clients mark as deferrable.
     #[must_use]
     pub fn with_deferral_policy(self, policy: DeferralPolicy) -> Self {
-        let gate = DeferralGate::new(policy, self.limits.handshakes_max / 2);
+        let handshakes_per_address_max = self.limits.handshakes_max / 2;
+        let gate = DeferralGate::new(policy, handshakes_per_address_max);
         Incoming { deferral_gate: Some(gate), ..self }
     }
 
@@ -240,9 +241,9 @@ where
         }
         let deadline = Instant::now() + Duration::from_millis(self.limits.handshake_timeout_ms);
         let gate = self.deferral_gate.clone();
-        let handshake = handshake(socket, address, self.tls.config(), gate, deadline);
-        let handshake = finish_connection(handshake, address, self.limiter.clone(), self.limits);
-        self.handshakes_by_age.push_back((address.ip(), self.handshakes.spawn(handshake)));
+        let handshake = perform_handshake(socket, address, self.tls.config(), gate, deadline);
+        let admission = admit_connection(handshake, address, self.limiter.clone(), self.limits);
+        self.handshakes_by_age.push_back((address.ip(), self.handshakes.spawn(admission)));
     }
 }
 
@@ -258,48 +259,49 @@ fn index_of_handshake_to_abort(source_addresses: &[IpAddr]) -> Option<usize> {
 }
 
 /// A connection whose handshake has succeeded.
-struct Handshaken<IO> {
+struct CompletedHandshake<IO> {
     stream: TlsStream<ReadAhead<IO>>,
     is_deferrable: bool,
 }
 
 /// Performs one handshake, unless the gate refuses the connection.
-async fn handshake<IO: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+async fn perform_handshake<IO: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     socket: IO,
     address: SocketAddr,
     config: Arc<ServerConfig>,
     gate: Option<DeferralGate>,
     deadline: Instant,
-) -> io::Result<Handshaken<IO>> {
+) -> io::Result<CompletedHandshake<IO>> {
     let acceptor = LazyConfigAcceptor::new(Acceptor::default(), ReadAhead::new(socket));
-    let start = timeout_at(deadline, acceptor).await??;
-    let is_deferrable = deferral::is_deferrable(&start.client_hello());
+    let started_handshake = timeout_at(deadline, acceptor).await??;
+    let is_deferrable = deferral::is_deferrable(&started_handshake.client_hello());
     let Some(gate) = gate.filter(|_| is_deferrable) else {
-        let stream = timeout_at(deadline, start.into_stream(config)).await??;
-        return Ok(Handshaken { stream, is_deferrable });
+        let stream = timeout_at(deadline, started_handshake.into_stream(config)).await??;
+        return Ok(CompletedHandshake { stream, is_deferrable });
     };
     let Some(permit) = gate.try_admit(address.ip()) else {
-        timeout_at(deadline, deferral::refuse(start.io)).await??;
+        timeout_at(deadline, deferral::refuse(started_handshake.io)).await??;
         return Err(io::Error::other("deferrable connections are at their limit"));
     };
-    // `into_stream` computes a signature immediately, so it must be called on that runtime too.
-    let task = permit.runtime.spawn(async move { start.into_stream(config).await });
+    // Call `into_stream` inside the task: it computes a signature before it returns its future, and
+    // that work belongs on the permit's runtime too.
+    let task = permit.runtime.spawn(async move { started_handshake.into_stream(config).await });
     let extended_timeout = Duration::from_millis(DEFERRABLE_HANDSHAKE_TIMEOUT_MS);
     let task_result = timeout(extended_timeout, AbortOnDropHandle::new(task)).await?;
-    Ok(Handshaken { stream: task_result??, is_deferrable })
+    Ok(CompletedHandshake { stream: task_result??, is_deferrable })
 }
 
 /// Waits for a handshake, and checks the connection against the limits. Returns `None` if the
 /// handshake fails, or the connection is rejected.
-async fn finish_connection<IO>(
-    handshake: impl Future<Output = io::Result<Handshaken<IO>>>,
+async fn admit_connection<IO>(
+    handshake: impl Future<Output = io::Result<CompletedHandshake<IO>>>,
     address: SocketAddr,
     limiter: ConnectionLimiter,
     limits: ListenerLimits,
 ) -> Option<AcceptedConnection<IO>> {
     let handshake_timeout = Duration::from_millis(limits.handshake_timeout_ms);
     let log_failure = |error| debug!(%address, %error, "TLS handshake failed");
-    let Handshaken { stream, is_deferrable } = handshake.await.map_err(log_failure).ok()?;
+    let CompletedHandshake { stream, is_deferrable } = handshake.await.map_err(log_failure).ok()?;
     let (_, connection) = stream.get_ref();
     // HTTP/1.1 has no pings that detect a dead peer. So only clients without a certificate may use
     // it, since their connections have a time limit.

@@ -30,15 +30,15 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// How long an answer to a ping may take.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
-/// Replaces `PING_INTERVAL` on a deferrable connection. It is longer than any heartbeat interval of
-/// agents, whose heartbeats make pings unnecessary.
+/// Replaces `PING_INTERVAL` on a deferrable connection. It is longer than any heartbeat interval,
+/// so a connection that carries an agent's heartbeats needs no pings.
 const DEFERRABLE_PING_INTERVAL: Duration = Duration::from_secs(30);
 /// Replaces `PING_TIMEOUT` on a deferrable connection. An overloaded server answers late, and a new
 /// connection would only add to its load.
 const DEFERRABLE_PING_TIMEOUT: Duration = Duration::from_secs(60);
-/// The size limit on the headers of one response. Errors are sent in headers. Those of this version
-/// are much smaller, but coordinators of the first release send up to 32 KiB of error details, in
-/// Base64.
+/// The size limit on the headers of one response. Errors are sent in headers, and coordinators of
+/// the first release send up to 32 KiB of error details, in Base64. The errors of this version are
+/// much smaller.
 const HEADERS_BYTES_MAX: u32 = 128 * 1024;
 
 /// The identity that the server must have.
@@ -81,7 +81,8 @@ pub enum ConnectError {
     /// The TLS handshake timed out.
     #[error("{0} does not answer")]
     TimedOut(String),
-    /// The handshake failed: one side does not trust the other, or does not support TLS 1.3.
+    /// The handshake failed. For example, one side does not trust the other or does not support
+    /// TLS 1.3, or an overloaded server refused a deferrable connection.
     #[error("the TLS handshake with {0} failed")]
     Handshake(String, #[source] io::Error),
     /// The server's certificate is not trusted.
@@ -143,11 +144,11 @@ where
         host: &str,
         port: u16,
     ) -> impl Future<Output = Result<TlsStream<IO>, ConnectError>> + Send + use<D, F, IO> {
-        self.connect_through(host, port, std::convert::identity)
+        self.connect_with_socket_wrapper(host, port, std::convert::identity)
     }
 
     /// Like [`Connector::connect`], with TLS on top of the result of `wrap_socket`.
-    fn connect_through<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+    fn connect_with_socket_wrapper<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         &self,
         host: &str,
         port: u16,
@@ -234,7 +235,7 @@ where
         let (Some(host), Some(port)) = (uri.host(), uri.port_u16()) else {
             return Box::pin(std::future::ready(Err(ConnectError::Address(uri.to_string()))));
         };
-        let connect_future = self.connect_through(host, port, ReadAhead::new);
+        let connect_future = self.connect_with_socket_wrapper(host, port, ReadAhead::new);
         Box::pin(async move { connect_future.await.map(TokioIo::new) })
     }
 }

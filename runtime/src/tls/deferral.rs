@@ -30,8 +30,9 @@ pub type DeferralPolicy = Arc<dyn Fn() -> Option<Handle> + Send + Sync>;
 #[derive(Clone)]
 pub(super) struct DeferralGate {
     policy: DeferralPolicy,
-    /// The most handshakes in progress from one address, such as that of a NAT gateway. Beyond its
-    /// overall limit, the listener would abort handshakes on which it has already spent time.
+    /// The most handshakes in progress from one address, such as that of a NAT gateway. Otherwise
+    /// one address could reach the listener's overall limit, and the listener would then abort
+    /// handshakes on which it has already spent time.
     handshakes_per_address_max: usize,
     handshake_counts: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
 }
@@ -84,7 +85,8 @@ pub(super) async fn refuse(mut socket: impl AsyncWrite + Unpin) -> io::Result<()
     socket.flush().await
 }
 
-/// Replaces the error of a handshake that the server has refused. Returns other errors unchanged.
+/// Converts the TLS alert that [`refuse`] sends into a `ResourceBusy` error with a readable
+/// message. Returns other errors unchanged.
 pub(super) fn explain_refusal(error: io::Error) -> io::Error {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(rustls::Error::AlertReceived(AlertDescription::UserCanceled)) => io::Error::new(
