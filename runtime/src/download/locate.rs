@@ -121,14 +121,8 @@ impl<R: RemoteDirectory> PathLookup<'_, R> {
     async fn probe_nodes(&mut self) -> Result<(), DownloadError<R::Error>> {
         let remote = self.remote;
         let list_root = |node| async move {
-            (
-                node,
-                remote
-                    .list(
-                        node, /* path */ "", /* start_after */ "", /* count_max */ 1,
-                    )
-                    .await,
-            )
+            let (root_path, start_after, count_max) = ("", "", 1);
+            (node, remote.list(node, root_path, start_after, count_max).await)
         };
         let results =
             stream::iter(0..remote.nodes().len()).map(list_root).buffered(CONCURRENT_NODES_MAX);
