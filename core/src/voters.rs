@@ -81,6 +81,7 @@ impl MembershipView {
             |id: &MemberId| !self.voters.contains(id) && !self.learners.contains(id);
         let mut departed_members =
             members.iter().filter(|(id, member)| member.is_leaving && is_outside_raft(id));
+        // During a change, `voters` omits the outgoing voters, although they are still in Raft.
         if let Some((id, _)) = departed_members.next().filter(|_| !self.is_changing_voters) {
             return MembershipStep::DeleteRecord(*id);
         }

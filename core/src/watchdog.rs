@@ -25,7 +25,7 @@ pub struct WatchdogCommand {
     /// The allocation on which the attempt runs or ran.
     #[n(3)]
     pub allocation: AllocationId,
-    /// The conclusion. If the attempt has moved on meanwhile, apply ignores it.
+    /// The conclusion. Apply ignores one about a hang if the attempt is no longer running.
     #[n(4)]
     pub conclusion: Conclusion,
     /// An encoded `yard_watchdog::evidence::Evidence`, of at most `EVIDENCE_BYTES_MAX`.
@@ -59,7 +59,7 @@ pub struct Hang {
     /// The last training step, if the job has step numbers.
     #[n(1)]
     pub step: Option<u64>,
-    /// The rank that the others wait for, if one stands out.
+    /// The rank that the others wait for, if it could be identified.
     #[n(2)]
     pub culprit: Option<Culprit>,
     /// When the watchdog will restart the attempt unless it recovers, in cluster time; `None` if it
@@ -132,13 +132,13 @@ pub enum ErrorKind {
     /// A process crashed, as with `SIGSEGV`.
     #[n(6)]
     Crash,
-    /// The logs could not be read.
+    /// The logs could not be read, or no diagnosis arrived in time.
     #[n(7)]
     Unknown,
 }
 
 impl Diagnosis {
-    /// The diagnosis of an attempt whose logs could not be read.
+    /// The diagnosis of an attempt whose logs could not be read, or were not diagnosed in time.
     pub const UNKNOWN: Diagnosis =
         Diagnosis { kind: ErrorKind::Unknown, signature: 0, step: None, culprit: None };
 
@@ -147,11 +147,11 @@ impl Diagnosis {
     #[must_use]
     pub fn of_hang(hang: Option<&Hang>) -> Diagnosis {
         let culprit = hang.and_then(|hang| hang.culprit.clone());
-        // The line is left out, because a rank that spins is found at any line of its loop.
-        let function = culprit.as_ref().map(|culprit| (&culprit.function, &culprit.file));
+        // The signature omits the line, because a rank that spins is found at any line of its loop.
+        let function_and_file = culprit.as_ref().map(|culprit| (&culprit.function, &culprit.file));
         Diagnosis {
             kind: ErrorKind::Hang,
-            signature: chained_hash(0, &function),
+            signature: chained_hash(0, &function_and_file),
             step: hang.and_then(|hang| hang.step),
             culprit,
         }

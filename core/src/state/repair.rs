@@ -3,7 +3,8 @@
 //! A **repair** is the time between an attempt that lost nodes and the next one. The task is
 //! scheduled ahead of the queues, and its surviving nodes are reserved for it. A repair holds no
 //! resources in the state's accounting. A **spare** does hold resources: it is like an assignment
-//! of the allocation, but is not in its node's desired set.
+//! of the allocation, but is not in its node's desired set. An *elastic* gang is one whose number
+//! of nodes may vary.
 
 use super::{Allocation, Node, State};
 use crate::fit;
@@ -111,10 +112,9 @@ impl Allocation {
             .chain(self.spares().iter().map(|spare| spare.node))
     }
 
-    /// The grace period of the attempt: the job's, shortened if a node has failed. A long one would
-    /// be wasted: ranks that lost a peer hang in a collective operation, where they can neither
-    /// save nor handle a signal. It would also delay the next attempt, which must not start while
-    /// they run.
+    /// The grace period of the attempt: the job's, shortened if a node has failed. Ranks that lost
+    /// a peer hang in a collective operation, where they can neither save nor handle a signal. So a
+    /// long grace period would only delay the next attempt, which must not start while they run.
     #[must_use]
     pub fn grace_ms(&self, job_grace_ms: u64) -> u64 {
         let is_infra_fault = self.stop_cause.is_some_and(|cause| cause.fault() == Fault::Infra);

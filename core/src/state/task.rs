@@ -36,7 +36,8 @@ pub enum TaskPhase {
     /// Waits in its queue.
     #[n(1)]
     Queued,
-    /// Waits for a retry. The field is the cluster time at which the wait ends, in milliseconds.
+    /// Waits for a retry, or for the diagnosis of its last attempt. The field is the cluster time
+    /// at which the wait ends, in milliseconds.
     #[n(2)]
     Backoff(#[n(0)] u64),
     /// Holds resources, and has not started yet.

@@ -14,8 +14,8 @@ pub enum Timer {
     /// A job's `not_before` time is reached.
     #[n(0)]
     NotBefore(#[n(0)] JobId),
-    /// The backoff of a range of a job's tasks expires. The index is that of the range's first
-    /// task.
+    /// The backoff of a range of a job's tasks expires, which also ends their wait for a diagnosis.
+    /// The index is that of the range's first task.
     #[n(1)]
     Backoff(#[n(0)] JobId, #[n(1)] TaskIndex),
     /// An allocation has not become ready in time, or has reached its time limit.
@@ -40,7 +40,8 @@ pub enum Timer {
     /// A cordoned node is asked to run a health check.
     #[n(8)]
     HealthCheck(#[n(0)] NodeId),
-    /// An attempt has been stalled (has shown no progress) for longer than its job allows.
+    /// An attempt has been stalled (its ranks have shown no activity) for longer than its job
+    /// allows.
     #[n(9)]
     Stall(#[n(0)] AllocationId),
     /// One task has been at the front of a chain for too long, while others wait behind it.
@@ -67,8 +68,9 @@ pub enum Timer {
     /// no second machine has confirmed them.
     #[n(16)]
     ShapeMeasurementExpiry(#[n(0)] PoolId),
-    /// A reservation starts or expires, or the resources that were freed for a preempting job are
-    /// no longer held for it.
+    /// A reservation starts or expires, or an attempt must be stopped to clear a reserved node.
+    /// Also set for the time at which the resources that were freed for a preempting job are no
+    /// longer held for it.
     #[n(17)]
     ReservationReview,
     /// The costs of machines are recorded. The budgets of pools and workspaces, and each pool's

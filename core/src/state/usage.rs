@@ -107,14 +107,14 @@ impl UsageTable {
         // If the duration reaches back before 1970 by the wall clock, the rest is charged to day 0.
         while remaining_ms > 0 {
             // A segment of the period that ends exactly at midnight belongs to the previous day.
-            let since_midnight_ms = (segment_end_wall_ms.max(1) - 1) % DAY_MS + 1;
+            let last_instant_wall_ms = segment_end_wall_ms.saturating_sub(1);
+            let since_midnight_ms = last_instant_wall_ms % DAY_MS + 1;
             let segment_ms = if segment_end_wall_ms == 0 {
                 remaining_ms
             } else {
                 remaining_ms.min(since_midnight_ms)
             };
-            let day = u32::try_from(segment_end_wall_ms.max(1).saturating_sub(1) / DAY_MS)
-                .unwrap_or(u32::MAX);
+            let day = u32::try_from(last_instant_wall_ms / DAY_MS).unwrap_or(u32::MAX);
             self.add_to_row(UsageKey { day, ..key.clone() }, resources, segment_ms);
             remaining_ms -= segment_ms;
             segment_end_wall_ms = segment_end_wall_ms.saturating_sub(segment_ms);

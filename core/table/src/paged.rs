@@ -201,6 +201,7 @@ impl<K: DenseId, T: Clone> Table<K, T> {
     /// The records from an id on, in order.
     pub fn iter_from(&self, first_id: K) -> impl Iterator<Item = (K, &T)> {
         let mut index = first_id.index();
+        // The rest of the current leaf, beginning with the slot at `index`.
         let mut slots = <&[Option<T>]>::default();
         std::iter::from_fn(move || {
             loop {
@@ -228,7 +229,9 @@ impl<K: DenseId, T: Clone> Table<K, T> {
             };
             index = match self.root.get(position)?.as_ref().map(|leaves| &leaves[leaf_index]) {
                 Some(Some(slots)) => return Some((index, &slots[slot_index..])),
+                // The leaf is absent, so continue at the next leaf.
                 Some(None) => index - slot_index + LEAF_LEN,
+                // The whole branch is absent, so continue at the next branch.
                 None => (branch_number + 1) * BRANCH_LEN * LEAF_LEN,
             };
         }

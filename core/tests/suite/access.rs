@@ -280,7 +280,8 @@ fn users_have_valid_and_unique_names() {
         let code = rejection_code(&mut cluster, add_user("eve", Some(unix_login)));
         assert_eq!(code, ErrorCode::InvalidArgument, "{unix_login:?}");
     }
-    apply_as_admin(&mut cluster, add_user("eve", Some(&too_long_login[1..])));
+    let longest_login = &too_long_login[1..];
+    apply_as_admin(&mut cluster, add_user("eve", Some(longest_login)));
 }
 
 #[test]
@@ -422,6 +423,7 @@ fn all_invalid_tokens_get_the_same_rejection() {
     apply_as_admin(&mut cluster, add_token_command(2, TokenScope::JoinPool(pool)));
     apply_as_admin(&mut cluster, add_token_command(3, TokenScope::JoinAsCoordinator));
     apply_as_admin(&mut cluster, add_token_command(4, TokenScope::RenewNodeCertificate(node)));
+    // An unknown token, a wrong secret, and three tokens whose scope is not a login.
     for (token_id, secret_sha256) in [
         (404, SECRET_SHA256),
         (1, [0; 32]),
@@ -442,6 +444,7 @@ fn all_invalid_tokens_get_the_same_rejection() {
     for token_id in [1, 3, 4, 404] {
         assert_eq!(cluster.apply_refused(Actor::TokenBearer, join(token_id)), Rejection::BadToken);
     }
+    // The tokens are valid until the last millisecond of their minute.
     cluster.now_ms += 59_999;
     cluster.apply_ok(Actor::TokenBearer, join(2));
     cluster.now_ms += 1;

@@ -423,6 +423,7 @@ fn the_time_limit_counts_from_the_start() {
 #[test]
 fn a_requeue_overrides_a_stop_at_the_time_limit() {
     use yard_core::feature::{GUARANTEES, STEPS};
+    // The level `STEPS` added this rule, and `GUARANTEES` is the level before it.
     for (level, expected_states) in [(GUARANTEES, "0:Failed"), (STEPS, "0:Queued")] {
         let mut cluster = TestCluster::at_level(level);
         let node = cluster.join_node("a", 4, &[]);

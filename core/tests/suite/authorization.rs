@@ -1,5 +1,6 @@
 //! Authorization of commands for every kind of actor, and the rejections that actors receive.
-//! Portal commands and the other sharing commands are tested in `portal.rs` and `sharing.rs`.
+//! No portal commands and only a few sharing commands are sent here; see `portal.rs` and
+//! `sharing.rs` for the rest.
 
 use crate::support::*;
 use std::collections::BTreeSet;
@@ -16,8 +17,8 @@ use yard_core::provision::{
 };
 use yard_core::sharing::SharingCommand;
 
-/// Identifies an actor of the fixture. The letters are arbitrary, but an uppercase one adds
-/// `cluster-` to a user's name, so that the names are distinct.
+/// Identifies an actor of the fixture. The letters are arbitrary. A user is named after the letter
+/// in lowercase, with `cluster-` before an uppercase one to keep the names distinct.
 type ActorKey = char;
 
 const LEADER: ActorKey = 'L';

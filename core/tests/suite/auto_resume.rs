@@ -18,7 +18,7 @@ use yard_core::watchdog::{Conclusion, ErrorKind, WatchdogCommand};
 
 const FAILURE: ExitCause = ExitCause::Exited(1);
 
-/// A job on the first two nodes of a cluster.
+/// A test cluster with two nodes, and a job that runs on them.
 struct Training {
     cluster: TestCluster,
     job: JobId,
@@ -27,10 +27,10 @@ struct Training {
 
 impl Training {
     fn new(compiled: CompiledJob) -> Training {
-        Training::on(TestCluster::new(), compiled)
+        Training::in_cluster(TestCluster::new(), compiled)
     }
 
-    fn on(mut cluster: TestCluster, compiled: CompiledJob) -> Training {
+    fn in_cluster(mut cluster: TestCluster, compiled: CompiledJob) -> Training {
         let nodes = ["a", "b"].map(|name| cluster.join_node(name, NODE_CPU_COUNT, NO_GPUS));
         let job = cluster.submit(compiled);
         Training { cluster, job, nodes }
@@ -47,15 +47,17 @@ impl Training {
         allocation
     }
 
-    /// Runs an attempt that saves a checkpoint if `checkpoint_step` is given, and then fails.
-    fn fail(&mut self, kind: ErrorKind, step: u64, checkpoint_step: Option<u64>) {
+    /// Runs an attempt that saves a checkpoint if `checkpoint_step` is given, and then fails. The
+    /// diagnosis is an error of this `kind` at `step`, with its culprit on the second node.
+    fn run_failing_attempt(&mut self, kind: ErrorKind, step: u64, checkpoint_step: Option<u64>) {
         let allocation = self.start();
         if let Some(checkpoint_step) = checkpoint_step {
-            let report = checkpoint_report(checkpoint_step, false);
+            let is_for_planned_stop = false;
+            let report = checkpoint_report(checkpoint_step, is_for_planned_stop);
             self.cluster.report(self.nodes[0], allocation, report);
         }
         self.cluster.end_all_ranks(allocation, FAILURE);
-        assert_eq!(self.state(), "0:Backoff", "the task waits for its diagnosis");
+        assert_eq!(self.task_states(), "0:Backoff", "the task waits for its diagnosis");
         self.cluster.conclude(self.job, allocation, error_at(kind, step, self.nodes[1]));
     }
 
@@ -71,7 +73,7 @@ impl Training {
         self.cluster.conclude(self.job, allocation, error_at(kind, 1, self.nodes[1]));
     }
 
-    fn state(&self) -> String {
+    fn task_states(&self) -> String {
         self.cluster.task_states(self.job)
     }
 
@@ -85,7 +87,8 @@ impl Training {
         incidents.map(|incident| incident.kind).collect()
     }
 
-    /// For each `StallChanged` of the last command: whether it stalled, and the culprit's rank.
+    /// For each `StallChanged` event of the last command: whether the attempt is now hung or
+    /// stalled, and the culprit's rank.
     fn stall_events(&self) -> Vec<(bool, Option<u32>)> {
         let events = self.cluster.last_events().iter().filter_map(|event| match event {
             Event::StallChanged { stalled_since_ms, culprit, .. } => {
@@ -113,7 +116,8 @@ pub(crate) fn add_sample_records(cluster: &mut TestCluster) {
     let hung_job = cluster.submit(gang_of(2, 1));
     let hung = start(cluster, hung_job);
     cluster.conclude(hung_job, hung, hang_at(3, nodes[0]));
-    // Each placement has replaced the scheduler's holds.
+    // Each plan replaces the scheduler's holds, so the placements above have removed those of the
+    // sample state. Add a new one.
     let job = cluster.submit(gang_of(2, NODE_CPU_COUNT));
     let hold = SchedulerHold { job, task: 0, nodes: nodes.to_vec(), starts_at_ms: 5 };
     cluster.apply_ok(Actor::Leader, Command::Plan(Plan { holds: vec![hold], ..Plan::default() }));
@@ -133,11 +137,11 @@ fn a_hang_is_reported_once_and_stops_no_job_without_auto_resume() {
     training.cluster.conclude(job, allocation, hang_at(20, nodes[1]));
     assert_eq!(training.stall_events(), []);
     training.cluster.conclude(job, allocation, Conclusion::Restart);
-    assert_eq!(training.state(), "0:Running");
+    assert_eq!(training.task_states(), "0:Running");
     training.cluster.conclude(job, allocation, Conclusion::Recovered);
     assert_eq!(training.stall_events(), [(false, None)]);
     training.cluster.end_all_ranks(allocation, FAILURE);
-    assert_eq!(training.state(), "0:Failed");
+    assert_eq!(training.task_states(), "0:Failed");
     assert_eq!(training.incidents(nodes[1]), [], "a pause is no incident");
 }
 
@@ -148,12 +152,15 @@ fn a_hung_gang_restarts_on_its_nodes_until_it_hangs_twice_at_one_step() {
     for step in [20, 35] {
         let allocation = training.start();
         training.cluster.hang_and_restart(allocation, step, nodes[step as usize % 2]);
-        assert_eq!(training.state(), "0:Queued");
+        assert_eq!(training.task_states(), "0:Queued");
         assert_eq!(training.cluster.state.repairs_of(job).count(), 1);
     }
     let allocation = training.start();
     training.cluster.hang_and_restart(allocation, 35, nodes[1]);
-    assert_eq!((&*training.state(), training.decision()), ("0:Failed", ResumeDecision::Repeated));
+    assert_eq!(
+        (&*training.task_states(), training.decision()),
+        ("0:Failed", ResumeDecision::Repeated)
+    );
     assert_eq!(training.incidents(nodes[1]), [IncidentKind::Hang]);
 }
 
@@ -171,49 +178,63 @@ fn a_restart_needs_a_hang_of_the_current_attempt_and_reachable_nodes() {
     let maintenance = NodeCommand::SetMaintenance { node: nodes[0], duration_ms: 60_000 };
     training.cluster.apply_ok(Actor::Node(nodes[0]), Command::Node(maintenance));
     training.cluster.conclude(job, second, Conclusion::Restart);
-    assert_eq!(training.state(), "0:Running");
+    assert_eq!(training.task_states(), "0:Running");
 }
 
 #[test]
 fn transient_errors_are_retried_for_as_long_as_checkpoints_advance() {
     let mut training = Training::with_auto_resume();
     for round in 1..=30 {
-        // The step counts within an epoch, so it is the same each time.
-        training.fail(ErrorKind::Storage, 5, Some(100 * round));
-        assert_eq!(training.state(), "0:Queued");
+        // The job counts its steps from the start of each epoch, so each failure is at step 5.
+        training.run_failing_attempt(ErrorKind::Storage, 5, Some(100 * round));
+        assert_eq!(training.task_states(), "0:Queued");
     }
-    training.fail(ErrorKind::Storage, 5, None);
-    assert_eq!((&*training.state(), training.decision()), ("0:Failed", ResumeDecision::Repeated));
+    training.run_failing_attempt(ErrorKind::Storage, 5, None);
+    assert_eq!(
+        (&*training.task_states(), training.decision()),
+        ("0:Failed", ResumeDecision::Repeated)
+    );
 }
 
 #[test]
-fn a_newer_checkpoint_does_not_excuse_the_same_error_at_the_same_step() {
+fn the_same_error_at_the_same_step_fails_the_task_despite_a_newer_checkpoint() {
     let mut training = Training::with_auto_resume();
-    training.fail(ErrorKind::Gpu, 15, Some(10));
-    training.fail(ErrorKind::Gpu, 15, Some(13));
-    assert_eq!((&*training.state(), training.decision()), ("0:Failed", ResumeDecision::Repeated));
+    training.run_failing_attempt(ErrorKind::Gpu, 15, Some(10));
+    training.run_failing_attempt(ErrorKind::Gpu, 15, Some(13));
+    assert_eq!(
+        (&*training.task_states(), training.decision()),
+        ("0:Failed", ResumeDecision::Repeated)
+    );
 }
 
 #[test]
 fn restarts_without_progress_are_limited() {
     let mut training = Training::with_auto_resume();
-    training.fail(ErrorKind::Storage, 100, Some(10));
+    training.run_failing_attempt(ErrorKind::Storage, 100, Some(10));
     for step in 0..RESUMES_WITHOUT_PROGRESS_MAX {
-        training.fail(ErrorKind::Storage, u64::from(20 + step), Some(10));
-        assert_eq!(training.state(), "0:Queued");
+        training.run_failing_attempt(ErrorKind::Storage, u64::from(20 + step), Some(10));
+        assert_eq!(training.task_states(), "0:Queued");
     }
-    training.fail(ErrorKind::Storage, 50, Some(10));
-    assert_eq!((&*training.state(), training.decision()), ("0:Failed", ResumeDecision::NoProgress));
+    training.run_failing_attempt(ErrorKind::Storage, 50, Some(10));
+    assert_eq!(
+        (&*training.task_states(), training.decision()),
+        ("0:Failed", ResumeDecision::NoProgress)
+    );
 }
 
 #[test]
 fn unnumbered_checkpoints_of_short_attempts_are_no_progress() {
     let mut training = Training::with_auto_resume();
-    training.fail(ErrorKind::Storage, 100, Some(0));
+    // A program that does not number its checkpoints reports each as step 0.
+    let unnumbered_checkpoint = Some(0);
+    training.run_failing_attempt(ErrorKind::Storage, 100, unnumbered_checkpoint);
     for step in 0..=RESUMES_WITHOUT_PROGRESS_MAX {
-        training.fail(ErrorKind::Storage, u64::from(step), Some(0));
+        training.run_failing_attempt(ErrorKind::Storage, u64::from(step), unnumbered_checkpoint);
     }
-    assert_eq!((&*training.state(), training.decision()), ("0:Failed", ResumeDecision::NoProgress));
+    assert_eq!(
+        (&*training.task_states(), training.decision()),
+        ("0:Failed", ResumeDecision::NoProgress)
+    );
 }
 
 #[test]
@@ -238,23 +259,23 @@ fn an_error_of_the_program_is_left_to_the_retry_policy() {
     compiled.retry.user = 1;
     let backoff_ms = compiled.retry.backoff_min_ms;
     let mut training = Training::new(compiled);
-    training.fail(ErrorKind::Program, 1, None);
-    assert_eq!(training.state(), "0:Backoff");
+    training.run_failing_attempt(ErrorKind::Program, 1, None);
+    assert_eq!(training.task_states(), "0:Backoff");
     training.cluster.advance_time(backoff_ms);
-    training.fail(ErrorKind::Program, 2, None);
+    training.run_failing_attempt(ErrorKind::Program, 2, None);
     assert_eq!(training.decision(), ResumeDecision::NotTransient);
-    assert_eq!(training.state(), "0:Failed");
+    assert_eq!(training.task_states(), "0:Failed");
     assert_eq!(training.incidents(training.nodes[1]), []);
 }
 
 #[test]
-fn a_retry_rule_takes_precedence() {
+fn a_retry_rule_takes_precedence_over_auto_resume() {
     let mut compiled = with_auto_resume(gang_of(2, 1));
     compiled.retry.rules = vec![RetryRule { pattern: CausePattern::Exactly(FAILURE), limit: 0 }];
     let mut training = Training::new(compiled);
     let allocation = training.start();
     training.cluster.end_all_ranks(allocation, FAILURE);
-    assert_eq!(training.state(), "0:Failed");
+    assert_eq!(training.task_states(), "0:Failed");
 }
 
 #[test]
@@ -264,24 +285,27 @@ fn a_task_without_a_diagnosis_restarts_a_few_times() {
         let allocation = training.start();
         training.cluster.end_all_ranks(allocation, FAILURE);
         training.cluster.advance_time(DIAGNOSIS_TIMEOUT_MS - 1);
-        assert_eq!(training.state(), "0:Backoff");
+        assert_eq!(training.task_states(), "0:Backoff");
         training.cluster.advance_time(1);
     }
-    assert_eq!((&*training.state(), training.decision()), ("0:Failed", ResumeDecision::NoProgress));
+    assert_eq!(
+        (&*training.task_states(), training.decision()),
+        ("0:Failed", ResumeDecision::NoProgress)
+    );
 }
 
 #[test]
-fn a_hold_does_not_excuse_an_error_of_the_program_from_the_feature_level_on() {
-    for (level, state) in
+fn a_program_error_fails_a_held_task_from_the_held_diagnoses_level_on() {
+    for (level, expected_states) in
         [(feature::FLEET_LEASES, "0:Blocked"), (feature::HELD_DIAGNOSES, "0:Failed")]
     {
         let compiled = with_auto_resume(gang_of(2, 1));
-        let mut training = Training::on(TestCluster::at_level(level), compiled);
+        let mut training = Training::in_cluster(TestCluster::at_level(level), compiled);
         let allocation = training.start();
         training.cluster.end_all_ranks(allocation, FAILURE);
         training.hold();
         training.diagnose(allocation, ErrorKind::Program);
-        assert_eq!(training.state(), state);
+        assert_eq!(training.task_states(), expected_states);
     }
 }
 
@@ -293,9 +317,9 @@ fn a_task_that_fails_during_a_hold_is_diagnosed_and_stays_blocked() {
     training.cluster.end_all_ranks(allocation, FAILURE);
     training.diagnose(allocation, ErrorKind::Storage);
     assert_eq!(training.decision(), ResumeDecision::Resume);
-    assert_eq!(training.state(), "0:Blocked");
+    assert_eq!(training.task_states(), "0:Blocked");
     training.release();
-    assert_eq!(training.state(), "0:Queued");
+    assert_eq!(training.task_states(), "0:Queued");
 }
 
 #[test]
@@ -307,10 +331,10 @@ fn a_released_task_waits_for_its_diagnosis_again() {
     training.cluster.advance_time(DIAGNOSIS_TIMEOUT_MS);
     training.release();
     training.cluster.advance_time(DIAGNOSIS_TIMEOUT_MS - 1);
-    assert_eq!(training.state(), "0:Backoff");
+    assert_eq!(training.task_states(), "0:Backoff");
     training.cluster.advance_time(1);
     assert_eq!(training.decision(), ResumeDecision::Resume);
-    assert_eq!(training.state(), "0:Queued");
+    assert_eq!(training.task_states(), "0:Queued");
 }
 
 #[test]
@@ -321,7 +345,7 @@ fn a_diagnosis_does_not_revive_a_cancelled_task() {
     training.cluster.end_all_ranks(allocation, FAILURE);
     training.cluster.cancel(job, None);
     training.cluster.conclude(job, allocation, error_at(ErrorKind::Gpu, 1, nodes[0]));
-    assert_eq!(training.state(), "0:Cancelled");
+    assert_eq!(training.task_states(), "0:Cancelled");
 }
 
 #[test]
@@ -331,7 +355,7 @@ fn a_repeated_culprit_is_cordoned_and_remembered_for_weeks() {
     for count in 1..=CULPRITS_TO_CORDON {
         assert!(!training.cluster.state.nodes[bad_node].is_cordoned);
         training.cluster.advance_time(CULPRIT_WINDOW_MS / 4);
-        training.fail(ErrorKind::Gpu, count as u64, None);
+        training.run_failing_attempt(ErrorKind::Gpu, count as u64, None);
     }
     assert!(training.cluster.state.nodes[bad_node].is_cordoned);
     let check_number = training.cluster.state.nodes[bad_node].requested_health_check_number;
@@ -344,7 +368,7 @@ fn a_repeated_culprit_is_cordoned_and_remembered_for_weeks() {
 }
 
 #[test]
-fn a_lost_node_has_an_incident_from_the_feature_level_on() {
+fn a_lost_node_has_an_incident_from_the_auto_resume_level_on() {
     for (level, incident_count) in [(feature::EXPERIMENTS, 0), (feature::AUTO_RESUME, 1)] {
         let mut cluster = TestCluster::at_level(level);
         let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
@@ -358,7 +382,7 @@ fn a_lost_node_has_an_incident_from_the_feature_level_on() {
 }
 
 #[test]
-fn an_array_keeps_a_limited_number_of_records() {
+fn an_array_keeps_a_limited_number_of_resume_records() {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let task_count = RESUME_RECORDS_MAX as u32 + 1;

@@ -95,7 +95,7 @@ impl RunningGang {
         let RunningGang { cluster, nodes, .. } = self;
         let allocation = cluster.place(self.job, FIRST_TASK, nodes);
         nodes.iter().for_each(|node| drop(cluster.report(*node, allocation, ReportKind::Ready)));
-        nodes.iter().for_each(|node| cluster.report_started(*node, allocation, 1));
+        nodes.iter().for_each(|node| cluster.report_started(*node, allocation, ONE_TASK));
         self.allocation = allocation;
     }
 
@@ -290,7 +290,9 @@ fn a_stop_is_immediate_if_the_job_or_an_agent_lacks_checkpoint_support() {
     assert_eq!(gang_without_policy.last_checkpoint(), None);
     let mut gang_with_old_agent = RunningGang::new();
     let node = gang_with_old_agent.nodes[1];
-    let inventory = node_inventory("b", 64, &[], 1);
+    // Like that of an old agent, this inventory has no capabilities.
+    let same_boot_number = 1;
+    let inventory = node_inventory("b", 64, &[], same_boot_number);
     gang_with_old_agent.cluster.apply_ok(
         Actor::Node(node),
         Command::Node(NodeCommand::UpdateInventory { node, inventory }),
@@ -412,7 +414,7 @@ fn each_array_task_has_a_checkpoint_and_only_some_are_kept_after_the_tasks_finis
     let allocations: Vec<_> =
         (0..task_count).map(|task| cluster.place(job, TaskRange::one(task), &[node])).collect();
     for (step, allocation) in (0..).zip(&allocations) {
-        cluster.report_started(node, *allocation, 1);
+        cluster.report_started(node, *allocation, ONE_TASK);
         cluster.report(node, *allocation, periodic_checkpoint(step));
     }
     let checkpoint_steps = |cluster: &TestCluster| -> Vec<u64> {

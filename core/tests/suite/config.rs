@@ -263,7 +263,8 @@ fn queue_settings_are_validated() {
 }
 
 #[test]
-fn the_default_lease_follows_the_fleet_and_its_limit_never_falls() {
+fn the_default_lease_follows_the_node_count_and_the_lease_limit_never_falls() {
+    // The limit is the longest lease that coordinators grant; `None` means the configured limit.
     let lease_and_limit_ms = |cluster: &TestCluster| {
         (cluster.state.lease_ms(cluster.pool), cluster.state.fleet_lease_ms_max())
     };
@@ -299,6 +300,7 @@ fn the_lease_and_description_of_a_pool_are_validated() {
         );
         assert_eq!(rejection.code(), ErrorCode::InvalidArgument, "{invalid_lease_ms}");
     }
+    // A lease of 0 selects the cluster's default.
     for valid_lease_ms in [0, 1_000, 60_000] {
         apply_as_admin(&mut cluster, ConfigCommand::SetPool(pool, with_lease(valid_lease_ms)));
     }

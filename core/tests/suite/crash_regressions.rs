@@ -76,7 +76,7 @@ fn a_node_cannot_start_or_finish_tasks_that_were_recalled_from_it() {
     let node_b = cluster.join_node("b", 4, &[]);
     let job = cluster.submit(array_of(4));
     let allocation = cluster.place(job, TaskRange { first: 0, len: 4 }, &[node_a]);
-    cluster.report_started(node_a, allocation, 1);
+    cluster.report_started(node_a, allocation, ONE_TASK);
     let recalled_tasks = cluster.state.allocations[allocation].chain.slice(1, 4);
     cluster.report(node_a, allocation, ReportKind::Recalled(recalled_tasks.clone()));
     cluster.place(job, TaskRange::one(1), &[node_b]);

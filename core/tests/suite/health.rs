@@ -71,8 +71,7 @@ fn a_drained_gpu_is_not_granted_but_the_other_gpu_is() {
     assert_eq!(cluster.state.nodes[node].free_devices().len(), 1);
     place_gpu_job(&mut cluster, node, 1).unwrap();
     // After a reboot, the GPUs may be listed in a different order.
-    let boot_number = 9;
-    let new_boot_id = node_inventory("b", 8, &["H100"], boot_number).boot_id;
+    let new_boot_id = BootId::from_u128(9);
     update_inventory(&mut cluster, node, |inventory| {
         inventory.boot_id = new_boot_id;
         inventory.devices.reverse();
@@ -322,11 +321,12 @@ fn complete_check(cluster: &mut TestCluster, node: NodeId, kinds: &[ConditionKin
 }
 
 #[test]
-fn a_node_is_tested_after_a_drain_a_crash_and_a_loss_but_not_after_a_planned_reboot() {
+fn a_burn_in_test_follows_a_drain_a_crash_and_a_loss_but_not_a_planned_reboot() {
     let mut cluster = TestCluster::new();
     let node = join_node_with_burn_in(&mut cluster);
     let admin = cluster.admin_actor();
-    let pass_test = |cluster: &mut TestCluster| {
+    // Asserts that the node takes no work until it has passed its burn-in test.
+    let pass_required_burn_in = |cluster: &mut TestCluster| {
         assert!(cluster.state.nodes[node].is_unhealthy);
         assert_eq!(cluster.state.check(), []);
         complete_check(cluster, node, &[]);
@@ -339,16 +339,18 @@ fn a_node_is_tested_after_a_drain_a_crash_and_a_loss_but_not_after_a_planned_reb
     let schedule = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
     cluster.apply_ok(admin, Command::Node(NodeCommand::Drain { node, schedule }));
     cluster.apply_ok(admin, Command::Node(NodeCommand::Undrain(node)));
-    pass_test(&mut cluster);
+    pass_required_burn_in(&mut cluster);
+    // The reboot of an idle node counts as planned, so the node takes work without a test.
     reboot(&mut cluster, 901);
     let job = cluster.submit(single_task_job());
     cluster.place(job, TaskRange::one(0), &[node]);
+    // The reboot of a node that has an attempt counts as a crash.
     reboot(&mut cluster, 902);
-    pass_test(&mut cluster);
+    pass_required_burn_in(&mut cluster);
     let lease = cluster.state.nodes[node].lease;
     cluster.apply_ok(Actor::Leader, Command::Node(NodeCommand::MarkSuspect { node, lease }));
     cluster.apply_ok(admin, Command::Node(NodeCommand::ConfirmDead(node)));
-    pass_test(&mut cluster);
+    pass_required_burn_in(&mut cluster);
 }
 
 #[test]
@@ -368,7 +370,7 @@ fn a_cordoned_node_that_fails_its_burn_in_test_waits_for_an_operator() {
 }
 
 #[test]
-fn below_their_feature_level_links_are_dropped_and_the_burn_in_test_is_a_failed_check() {
+fn at_an_older_level_link_conditions_are_dropped_and_a_burn_in_is_a_failed_check() {
     use ConditionKind::{BurnIn, CheckFailed, ClockSkew, LinkDown};
     let mut cluster = TestCluster::at_level(feature::EXPERIMENTS);
     let node = join_node_with_burn_in(&mut cluster);

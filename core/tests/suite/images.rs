@@ -80,7 +80,7 @@ fn each_attempt_has_its_own_pin_and_only_the_latest_digests_are_kept() {
         // The tag resolves to a new digest at every second attempt.
         cluster.apply_ok(Actor::Node(node), pin_command(node, allocation, attempt_index / 2));
         assert_eq!(cluster.state.image_digest(allocation), Some(Digest([attempt_index / 2; 32])));
-        cluster.report_started(node, allocation, 1);
+        cluster.report_started(node, allocation, ONE_TASK);
         cluster.apply_job_command(JobCommand::Requeue { job, tasks: None });
         cluster.report_exited(node, allocation, ExitCause::Requeued);
         cluster.report_reaped(node, allocation);

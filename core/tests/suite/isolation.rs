@@ -79,8 +79,9 @@ impl Fleet {
         };
         let pool = self.cluster.add_managed_pool("spot", settings);
         let machine_ids = self.cluster.order_machines(pool, count);
+        let gpu_count = 0;
         for machine_id in &machine_ids {
-            self.cluster.boot_machine(*machine_id, 0);
+            self.cluster.boot_machine(*machine_id, gpu_count);
         }
         self.run_for(2_000);
         machine_ids
@@ -105,15 +106,15 @@ impl Fleet {
         for node in nodes.iter().copied().map(NodeId) {
             let job = self.cluster.submit(CompiledJob { isolation, ..single_task_job() });
             let allocation = self.cluster.place(job, TaskRange::one(0), &[node]);
-            self.cluster.report_started(node, allocation, 1);
+            self.cluster.report_started(node, allocation, ONE_TASK);
             self.unreachable_nodes.insert(node);
         }
     }
 
     /// Advances time in steps of 500 ms. Each step runs the failure detector and commits its
-    /// commands. Then each reachable node acknowledges its arbiter *terms*: the *arbiter sets*,
-    /// which list the nodes that are each other's arbiters, and the promises that the detector
-    /// requests from it.
+    /// commands. Then each reachable node acknowledges its `ArbiterTerms`. Those include the
+    /// promises that the detector requests from the node, and the id of an *arbiter set*, the list
+    /// of nodes from which arbiters are chosen.
     fn run_for(&mut self, duration_ms: u64) {
         for _ in 0..duration_ms / 500 {
             self.cluster.advance_time(500);
@@ -294,7 +295,7 @@ fn a_longer_job_lease_is_sent_to_the_node_and_delays_its_loss() {
 }
 
 #[test]
-fn the_grace_period_of_tolerant_jobs_restarts_at_each_loss() {
+fn the_timeout_of_tolerant_jobs_restarts_at_each_loss() {
     let mut fleet = Fleet::with_nodes(3);
     fleet.partition_with_jobs(
         &[0],

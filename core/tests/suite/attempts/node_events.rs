@@ -109,8 +109,9 @@ fn reboots_until_failure(run_ms: u64, reset_runtime_ms: Option<u64>) -> usize {
 
 #[test]
 fn retry_counts_reset_after_a_long_healthy_run() {
-    assert_eq!(reboots_until_failure(60_000, None), 21, "retry.infra is 20");
-    assert_eq!(reboots_until_failure(3_600_000, None), REBOOTS_MAX);
+    let default_reset_ms = None;
+    assert_eq!(reboots_until_failure(60_000, default_reset_ms), 21, "retry.infra is 20");
+    assert_eq!(reboots_until_failure(3_600_000, default_reset_ms), REBOOTS_MAX);
     assert_eq!(reboots_until_failure(3_600_000, Some(7_200_000)), 21);
     assert_eq!(reboots_until_failure(60_000, Some(60_000)), REBOOTS_MAX);
 }

@@ -36,7 +36,8 @@ fn one_gpu_is_charged_as_the_largest_share_of_its_node() {
         let mut cluster = TestCluster::new();
         set_rules(&mut cluster, QueueRules { charges_largest_share, ..QueueRules::NONE });
         guarantee_gpus(&mut cluster, 1);
-        // The node has 8 GiB of memory.
+        // The node has 8 GiB of memory. A share of the node is charged as that share of its four
+        // GPUs: for example, 1.8 of its 2 CPUs count as 3.6 GPUs.
         let node = cluster.join_node("a", 2, &["h100"; 4]);
         let mut compiled = job_with_gpus(1);
         compiled.shape.groups[0].cpus = RequestedAmount::Exactly(cpu_milli);
@@ -65,10 +66,10 @@ fn jobs_that_are_always_preemptible_neither_use_nor_get_the_guarantee() {
     let rules = QueueRules { forced_preemption: ForcedPreemption::Always, ..QueueRules::NONE };
     cluster.queue = add_queue(&mut cluster, "spare", Some(rules));
     let job = cluster.submit(CompiledJob { preemptible: Some(false), ..job_with_gpus(1) });
-    let spare = try_place_on_gpu(&mut cluster, job, node, 1).unwrap();
+    let preemptible = try_place_on_gpu(&mut cluster, job, node, 1).unwrap();
     assert!(cluster.state.is_preemptible(&cluster.state.jobs[job]));
     assert!(is_protected(&cluster, regular));
-    assert!(!is_protected(&cluster, spare));
+    assert!(!is_protected(&cluster, preemptible));
 }
 
 #[test]
@@ -110,8 +111,9 @@ fn a_quota_on_a_model_counts_earlier_attempts_and_limits_only_that_model() {
     assert_eq!(cluster.state.quota_table.quotas().count(), 0);
 }
 
+/// Each GPU model that a guarantee or a quota names takes one of `NAMED_GPU_MODELS_MAX` slots.
 #[test]
-fn a_new_model_needs_a_slot_and_does_not_inherit_its_usage() {
+fn a_new_model_needs_a_free_slot_and_inherits_no_usage_from_that_slot() {
     let mut cluster = TestCluster::new();
     let admin = cluster.admin_actor();
     let course = add_workspace(&mut cluster, "course");

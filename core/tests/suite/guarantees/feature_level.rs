@@ -64,7 +64,7 @@ fn the_new_commands_are_refused_until_the_level_is_raised() {
 #[test]
 fn old_commands_store_no_new_fields_below_the_level() {
     let mut cluster = TestCluster::at_level(feature::AUTO_RESUME);
-    let ann = add_member(&mut cluster, "ann", Role::User);
+    let ann = add_workspace_user(&mut cluster, "ann", Role::User);
     let node = cluster.join_node("a", NODE_CPU_COUNT, &["h100"; 4]);
     let held_job = cluster.submit_as(ann, single_task_job());
     cluster.apply_job_command(JobCommand::Hold { job: held_job, reason: String::new() });

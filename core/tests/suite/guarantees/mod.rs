@@ -28,11 +28,12 @@ const WEEK_MS: u64 = 7 * DAY_MS;
 /// One GPU, in the unit of quotas and guarantees.
 const GPU_PARTS: u64 = 10_000;
 
-/// Adds a record with every field of this feature level, for the sample state of `schema.rs`.
+/// Adds records that use every field of the level `GUARANTEES`, for the sample state of
+/// `schema.rs`.
 pub(crate) fn add_sample_records(cluster: &mut TestCluster) {
     let holds = cluster.state.scheduler_holds.iter().map(|(_, hold)| hold.clone()).collect();
     let workspace = cluster.workspace;
-    let owner = add_member(cluster, "bea", Role::User);
+    let owner = add_workspace_user(cluster, "bea", Role::User);
     let allowed_workspaces = vec![workspace];
     let allowed_users = vec![cluster.admin];
     set_rules(cluster, QueueRules { allowed_workspaces, allowed_users, ..QueueRules::NONE });
@@ -71,13 +72,14 @@ pub(crate) fn add_sample_records(cluster: &mut TestCluster) {
     }];
     let policy_decisions = Some(PolicyDecisions { preemptions, ..Default::default() }.into());
     let promises = Some(vec![Promise { is_firm: true, preempts_at_ms: Some(9), ..promise }]);
-    // The placements' plans have replaced the scheduler's holds, so this one restores them.
+    // Each plan replaces the scheduler's holds, so the placements above have removed them. This
+    // plan restores them.
     let plan = Plan { holds, policy_decisions, promises, ..Plan::default() };
     cluster.apply_ok(Actor::Leader, Command::Plan(plan));
 }
 
 /// Adds a user with a role in `cluster.workspace`.
-fn add_member(cluster: &mut TestCluster, name: &str, role: Role) -> Actor {
+fn add_workspace_user(cluster: &mut TestCluster, name: &str, role: Role) -> Actor {
     let grant = RoleGrant { workspace: Some(cluster.workspace), role };
     cluster.add_user(name, vec![grant])
 }
@@ -210,7 +212,7 @@ fn workspace_usage(cluster: &TestCluster) -> QuotaUsage {
     cluster.state.quota_table.usage(QuotaUsageKey::Workspace(cluster.workspace))
 }
 
-/// A promise of a node's CPUs to a job without GPUs.
+/// A promised hold on one node, for a job without GPUs.
 fn promise_on(job: JobId, node: NodeId, starts_at_ms: Option<u64>) -> Promise {
     let assignments = vec![AssignmentChoice { node, group_index: 0, gpus: GpuGrant::NONE }];
     let rank = PromiseRank::Normal;
@@ -221,15 +223,16 @@ fn plan_with_promise(promise: Promise) -> Command {
     Command::Plan(Plan { promises: Some(vec![promise]), ..Plan::default() })
 }
 
-/// A request for one node for an hour, named `class`, which repeats in `later_count` more weeks.
+/// A request for a reservation named `class`, of one node for an hour. The reservation repeats
+/// weekly, `repeat_count` times after its first occurrence.
 fn weekly_reservation(
     cluster: &TestCluster,
     workspace: WorkspaceId,
     starts_in_ms: u64,
-    later_count: u64,
+    repeat_count: u64,
 ) -> NewReservation {
     let start_wall_ms = cluster.wall_offset_ms + cluster.now_ms + starts_in_ms;
-    let later_starts = (1..=later_count).map(|week| start_wall_ms + week * WEEK_MS);
+    let later_starts = (1..=repeat_count).map(|week| start_wall_ms + week * WEEK_MS);
     NewReservation {
         name: "class".into(),
         workspace,
@@ -238,6 +241,6 @@ fn weekly_reservation(
         node_count: 1,
         start_wall_ms,
         duration_ms: HOUR_MS,
-        later_starts_wall_ms: (later_count > 0).then(|| later_starts.collect()),
+        later_starts_wall_ms: (repeat_count > 0).then(|| later_starts.collect()),
     }
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn stubborn(compiled: CompiledJob) -> CompiledJob {
+fn with_long_grace_period(compiled: CompiledJob) -> CompiledJob {
     CompiledJob { grace_ms: 30 * DAY_MS, ..compiled }
 }
 
@@ -31,7 +31,7 @@ fn restrictions(job: JobId) -> [[Command; 2]; 5] {
 fn a_kill_ends_the_grace_period_of_the_selected_stopping_tasks() {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
-    let job = cluster.submit(stubborn(array_of(3)));
+    let job = cluster.submit(with_long_grace_period(array_of(3)));
     let allocations = [0, 1, 2].map(|task| cluster.place(job, TaskRange::one(task), &[node]));
     for allocation in allocations {
         cluster.report_started(node, allocation, ONE_TASK);
@@ -81,7 +81,7 @@ fn a_kill_on_a_node_affects_only_the_attempts_that_are_stopping_there() {
     let admin = cluster.admin_actor();
     let [node, other_node] = ["a", "b"].map(|name| cluster.join_node(name, 4, NO_GPUS));
     let allocations = [node, node, other_node].map(|node| {
-        let job = cluster.submit(stubborn(single_task_job()));
+        let job = cluster.submit(with_long_grace_period(single_task_job()));
         start(&mut cluster, job, node)
     });
     for allocation in &allocations[1..] {
@@ -139,7 +139,7 @@ fn an_array_task_that_is_preparing_receives_a_new_time_limit() {
 fn an_owner_cannot_undo_what_an_operator_did() {
     let mut cluster = cluster_with_recommended_rules();
     let admin = cluster.admin_actor();
-    let ann = add_member(&mut cluster, "ann", Role::User);
+    let ann = add_workspace_user(&mut cluster, "ann", Role::User);
     let job = cluster.submit_as(ann, array_of(4));
     for [restrict, undo] in restrictions(job) {
         cluster.apply_ok(admin, restrict.clone());
@@ -159,9 +159,9 @@ fn an_owner_cannot_undo_what_an_operator_did() {
 fn an_operator_of_a_workspace_cannot_undo_what_an_operator_of_the_cluster_did() {
     let mut cluster = cluster_with_recommended_rules();
     let admin = cluster.admin_actor();
-    let ann = add_member(&mut cluster, "ann", Role::User);
+    let ann = add_workspace_user(&mut cluster, "ann", Role::User);
     let [lead, deputy] =
-        ["lead", "deputy"].map(|name| add_member(&mut cluster, name, Role::Operator));
+        ["lead", "deputy"].map(|name| add_workspace_user(&mut cluster, name, Role::Operator));
     let job = cluster.submit_as(ann, array_of(4));
     for [restrict, undo] in restrictions(job) {
         cluster.apply_ok(lead, restrict.clone());
@@ -177,7 +177,7 @@ fn an_operator_of_a_workspace_cannot_undo_what_an_operator_of_the_cluster_did() 
 fn an_owner_may_restrict_a_locked_job_further_and_cancel_it() {
     let mut cluster = cluster_with_recommended_rules();
     let admin = cluster.admin_actor();
-    let ann = add_member(&mut cluster, "ann", Role::User);
+    let ann = add_workspace_user(&mut cluster, "ann", Role::User);
     let job = cluster.submit_as(ann, single_task_job());
     cluster.apply_ok(admin, adjust(job, priority(-5)));
     cluster.apply_ok(ann, adjust(job, priority(-9)));
@@ -192,7 +192,7 @@ fn an_owner_may_restrict_a_locked_job_further_and_cancel_it() {
 fn a_queue_without_rules_lets_owners_undo_everything() {
     let mut cluster = TestCluster::new();
     let admin = cluster.admin_actor();
-    let ann = add_member(&mut cluster, "ann", Role::User);
+    let ann = add_workspace_user(&mut cluster, "ann", Role::User);
     let job = cluster.submit_as(ann, array_of(4));
     for [restrict, undo] in restrictions(job) {
         cluster.apply_ok(admin, restrict);

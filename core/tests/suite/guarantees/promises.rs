@@ -1,4 +1,5 @@
-//! How long the state keeps a promise, and which extensions of time limits a promise forbids.
+//! How long the state keeps a promised hold (a `Promise`), and which extensions of time limits such
+//! a hold forbids.
 
 use super::*;
 
@@ -22,6 +23,7 @@ fn an_extension_that_delays_a_promised_start_must_be_forced() {
     // The grace period of 30 s must end in time too.
     cluster.apply_ok(admin, adjust(job, time_limit(70_000)));
     let expected_text = "would delay a job that is waiting";
+    // A limit of 0 removes the limit.
     for limit_ms in [70_001, WEEK_MS, 0] {
         assert_refused(&mut cluster, admin, adjust(job, time_limit(limit_ms)), expected_text);
     }

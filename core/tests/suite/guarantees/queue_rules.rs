@@ -12,6 +12,7 @@ fn rules_with_limits(stop_ms_max: u64, prepare_ms_max: u64) -> QueueRules {
     }
 }
 
+/// A job with a very long grace period and preparation timeout.
 fn slow_job() -> CompiledJob {
     CompiledJob { grace_ms: 30 * DAY_MS, prepare_timeout_ms: DAY_MS, ..single_task_job() }
 }
@@ -149,7 +150,7 @@ fn an_access_list_admits_its_users_and_its_workspaces() {
 fn a_job_cannot_be_moved_to_a_queue_that_does_not_admit_its_owner() {
     let mut cluster = TestCluster::new();
     let admin = cluster.admin_actor();
-    let ann = add_member(&mut cluster, "ann", Role::User);
+    let ann = add_workspace_user(&mut cluster, "ann", Role::User);
     let job = cluster.submit_as(ann, single_task_job());
     let rules = QueueRules { allowed_users: vec![cluster.admin], ..QueueRules::NONE };
     cluster.queue = add_queue(&mut cluster, "urgent", Some(rules));

@@ -50,7 +50,7 @@ fn a_reservation_exchanges_a_busy_node_for_one_that_has_become_idle() {
 }
 
 #[test]
-fn a_reservation_takes_the_idle_ones_of_the_nodes_that_return_together() {
+fn a_reservation_prefers_idle_nodes_when_several_nodes_return_together() {
     let mut cluster = TestCluster::new();
     let admin = cluster.admin_actor();
     let nodes = ["a", "b", "c"].map(|name| cluster.join_node(name, NODE_CPU_COUNT, NO_GPUS));
@@ -135,7 +135,7 @@ fn a_job_that_ends_in_time_is_not_stopped() {
 }
 
 #[test]
-fn below_the_feature_level_a_job_is_stopped_at_the_start() {
+fn below_the_guarantees_level_a_job_is_stopped_only_when_the_reservation_starts() {
     let mut cluster = TestCluster::at_level(feature::AUTO_RESUME);
     let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let allocation = start_new_job(&mut cluster, single_task_job(), node);
@@ -170,12 +170,12 @@ fn occurrences_must_be_in_order_and_not_too_many() {
     let mut cluster = TestCluster::new();
     let admin = cluster.admin_actor();
     cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
-    let later_count_max = RESERVATION_OCCURRENCES_MAX as u64 - 1;
-    let longest = weekly_reservation(&cluster, cluster.workspace, HOUR_MS, later_count_max);
+    let repeat_count_max = RESERVATION_OCCURRENCES_MAX as u64 - 1;
+    let longest = weekly_reservation(&cluster, cluster.workspace, HOUR_MS, repeat_count_max);
     let start_ms = longest.start_wall_ms;
     let with_later_start =
         |at_ms| NewReservation { later_starts_wall_ms: Some(vec![at_ms]), ..longest.clone() };
-    let too_long = weekly_reservation(&cluster, cluster.workspace, HOUR_MS, later_count_max + 1);
+    let too_long = weekly_reservation(&cluster, cluster.workspace, HOUR_MS, repeat_count_max + 1);
     let initial_state = cluster.state.clone();
     for (request, is_valid) in [
         (longest.clone(), true),

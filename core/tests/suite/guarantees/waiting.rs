@@ -12,7 +12,7 @@ fn is_ahead(cluster: &TestCluster, job: JobId, other_job: JobId) -> bool {
     position_of(job) < position_of(other_job)
 }
 
-/// Gives a job a limit of 4 s, and immediate retries.
+/// Gives a job a time limit of 4 s, and immediate retries.
 fn retrying(mut compiled: CompiledJob) -> CompiledJob {
     compiled.time_limit_ms = Some(4_000);
     compiled.retry.user = 1_000;
@@ -68,7 +68,7 @@ fn a_long_backoff_does_not_count_as_waiting() {
 }
 
 #[test]
-fn with_aging_a_job_cannot_use_its_age_for_another_request() {
+fn with_aging_a_job_loses_its_waiting_time_if_its_resource_request_changes() {
     let mut cluster = TestCluster::new();
     let admin = cluster.admin_actor();
     let policy = Some(QueuePolicy { aging_ms: Some(HOUR_MS), ..QueuePolicy::DEFAULT });
@@ -100,7 +100,7 @@ fn a_job_goes_behind_waiting_jobs_after_a_timeout_but_not_after_a_preemption() {
 fn a_job_goes_behind_waiting_jobs_if_its_owner_restarts_it() {
     let mut cluster = TestCluster::new();
     let admin = cluster.admin_actor();
-    let ann = add_member(&mut cluster, "ann", Role::User);
+    let ann = add_workspace_user(&mut cluster, "ann", Role::User);
     let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let job = cluster.submit_as(ann, single_task_job());
     start(&mut cluster, job, node);
@@ -118,8 +118,8 @@ fn a_job_goes_behind_waiting_jobs_if_its_owner_restarts_it() {
 }
 
 /// Fails two attempts of a job with a limit of 4 s, each after it has held its node for 3 s.
-/// Returns whether the job is ahead of a later one after each.
-fn places_after_two_failures(cause: ExitCause) -> [bool; 2] {
+/// Returns, after each failure, whether the job is still ahead of a job that was submitted later.
+fn is_ahead_after_each_of_two_failures(cause: ExitCause) -> [bool; 2] {
     let mut cluster = TestCluster::new();
     let job = cluster.submit(retrying(single_task_job()));
     let other_job = cluster.submit(single_task_job());
@@ -137,13 +137,13 @@ fn places_after_two_failures(cause: ExitCause) -> [bool; 2] {
 
 #[test]
 fn failing_just_before_each_time_limit_does_not_keep_a_job_in_front() {
-    assert_eq!(places_after_two_failures(ExitCause::Exited(1)), [true, false]);
+    assert_eq!(is_ahead_after_each_of_two_failures(ExitCause::Exited(1)), [true, false]);
 }
 
 #[test]
 fn failing_at_the_end_of_each_preparation_does_not_keep_a_job_in_front() {
     let cause = ExitCause::PrepareFailed(PrepareStep::Setup);
-    assert_eq!(places_after_two_failures(cause), [true, false]);
+    assert_eq!(is_ahead_after_each_of_two_failures(cause), [true, false]);
 }
 
 #[test]
@@ -152,10 +152,10 @@ fn an_array_keeps_its_place_for_the_tasks_that_have_not_run() {
     let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let array = cluster.submit(retrying(array_of(2)));
     let other_job = cluster.submit(single_task_job());
-    let places = [0, 1].map(|task| {
+    let is_ahead_after_each_task = [0, 1].map(|task| {
         let allocation = cluster.place(array, TaskRange::one(task), &[node]);
         cluster.run_to_end(node, allocation, ExitCause::TimedOut);
         is_ahead(&cluster, array, other_job)
     });
-    assert_eq!(places, [true, false]);
+    assert_eq!(is_ahead_after_each_task, [true, false]);
 }

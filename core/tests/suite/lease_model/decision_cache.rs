@@ -46,21 +46,21 @@ pub(crate) struct HolderStatus {
 }
 
 impl DecisionCache {
-    /// The cached result of [`World::ack_membership_for_renewal`]: the index of the membership
-    /// under which the member acknowledges the renewal, or `None` if it refuses.
+    /// The cached result of [`World::deliver_renewal`]: the index of the membership under which the
+    /// member acknowledges the renewal, or `None` if it refuses.
     pub(crate) fn renewal_result(
         &mut self,
         world: &World,
         member_state: &MemberState,
         log: &[Entry],
-        (lease, renewal_age): (u8, u8),
+        lease: u8,
+        renewal_age: u8,
     ) -> Option<u8> {
         let key_state = without_sent_messages(member_state);
         let appended_log = &log[..usize::from(member_state.appended_len)];
         let key = (key_state, appended_log.to_vec(), lease, renewal_age);
-        let compute_result = || {
-            world.ack_membership_for_renewal(member_state, appended_log, lease.into(), renewal_age)
-        };
+        let compute_result =
+            || world.deliver_renewal(member_state, appended_log, lease.into(), renewal_age);
         *self.renewal_results.entry(key).or_insert_with(compute_result)
     }
 

@@ -7,16 +7,17 @@
 //!
 //! Each test explores a few *worlds*: sets of parameters that allow different events. In all of
 //! them, members (coordinators) acknowledge, refuse and promise at any time, and renewals are lost,
-//! delayed, duplicated and reordered. Time advances in *steps* of `STEP_MS`. Their number is
-//! unlimited, since all ages beyond the longest wait are treated as equal. The model is limited to
-//! three members, one membership change (through its joint phase), one loss, and one *lift* of the
-//! promises: the commit of a new lease, which voids the promises about the old one. A "lifted
-//! lease" is that new lease.
+//! delayed, duplicated and reordered. Time advances in *steps* of `STEP_MS`. The number of steps is
+//! unlimited, since all events that are older than the longest wait are treated as equally old.
+//!
+//! The model is limited to three members, one membership change (through its joint phase), one
+//! loss, and one *lift* of the promises. A lift is the commit of a new lease, which voids the
+//! promises about the old one. A "lifted lease" is that new lease.
 //!
 //! The check takes about ten seconds without optimization. The automata run only once per distinct
 //! member state, so most of that time is spent on exploring states.
 //!
-//! Other tests weaken one rule at a time, and require the exploration to find a violation.
+//! The last two tests weaken one rule at a time, and require the exploration to find a violation.
 
 mod decision_cache;
 mod explore;

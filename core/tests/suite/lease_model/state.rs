@@ -287,7 +287,7 @@ impl ModelState {
             let age_max = if lease == self.holder_lease { expired_age } else { 0 };
             for age in 0..=age_max {
                 let Some(membership_index) =
-                    decision_cache.renewal_result(world, member_state, &self.log, (lease, age))
+                    decision_cache.renewal_result(world, member_state, &self.log, lease, age)
                 else {
                     continue;
                 };

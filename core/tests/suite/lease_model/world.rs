@@ -316,7 +316,7 @@ impl World {
 
     /// Delivers a renewal to a rebuilt copy of the member. Returns the index of the membership in
     /// its ack; `None` if it sends no ack.
-    pub(crate) fn ack_membership_for_renewal(
+    pub(crate) fn deliver_renewal(
         &self,
         member_state: &MemberState,
         log: &[Entry],
@@ -416,8 +416,7 @@ impl World {
                             sent_at_ms,
                             membership_index,
                         );
-                        // Deliver the ack at the time of its renewal: at the current time, the
-                        // holder would reject an older ack as too late.
+                        // The holder must count exactly the acks of voters.
                         let is_voter = ack.membership.is_voter(ack.member);
                         assert_eq!(holder.on_ack(&ack), is_voter, "{ack:?}");
                     }
