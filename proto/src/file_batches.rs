@@ -56,7 +56,7 @@ impl FileResult {
         FileResult { index, outcome: FileOutcome::Read.into(), data }
     }
 
-    /// The result for a file whose hash the caller knows.
+    /// The result for a file that the client already has: its hash is the request's `known_sha256`.
     #[must_use]
     pub fn unchanged(index: u32) -> FileResult {
         FileResult { index, outcome: FileOutcome::Unchanged.into(), data: Bytes::new() }

@@ -5,6 +5,7 @@
 //! - [`internal`] is the protocol among agents, coordinators and services.
 //! - [`convert`] converts between messages and the types of `yard-common`, and encodes errors.
 //! - [`rpcs`] lists every RPC, so that tests can check that the table of permissions is complete.
+//! - [`file_batches`] builds the responses of `FileService`.
 //! - [`instance`] has the timeouts and limits of the stream between the leader and a service.
 //! - [`unary`] is the shared implementation of all unary calls.
 //! - `limits` has the limits that this crate enforces.
@@ -74,14 +75,14 @@ pub const RELAY_TO_HEADER: &str = "yard-relay-to";
 /// The output name under which an agent evacuates the logs of an attempt. No real output can have
 /// this name.
 pub const EVACUATED_LOGS_OUTPUT_NAME: &str = ".logs";
+/// The name of the file, among the evacuated logs, that holds the [`internal::EvacuatedLogIndex`].
+pub const EVACUATED_LOG_INDEX_FILE: &str = "index";
+
 /// The size of the chunks in which the cluster's bucket stores an archive. It is part of the stored
 /// format.
 pub const BUCKET_CHUNK_BYTES: u64 = 4 * BUCKET_BLOCK_BYTES;
-/// The bytes of such an archive that share a checksum.
+/// The size of the blocks into which each chunk is divided. Each block has its own checksum.
 pub const BUCKET_BLOCK_BYTES: u64 = 4 << 20;
-
-/// The name of the file, among the evacuated logs, that holds the [`internal::EvacuatedLogIndex`].
-pub const EVACUATED_LOG_INDEX_FILE: &str = "index";
 
 pub use descriptor::{PUBLIC_DESCRIPTORS, Rpc, rpcs};
 

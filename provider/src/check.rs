@@ -108,7 +108,8 @@ impl CheckReport {
         }
     }
 
-    /// Reports whether a reservation is for the shape of `vm`, and holds the whole pool.
+    /// Reports whether a reservation is for the shape of `vm`, and has enough VMs for the pool's
+    /// maximum size.
     pub(crate) fn check_reserved_vms(
         &mut self,
         pool_check: &PoolCheck,
@@ -176,7 +177,7 @@ pub(crate) async fn run(
                     format!("{shape}: {cpu_count} CPUs, {memory_gib} GiB, {gpu_text}"),
                 );
                 if let Some(architecture) = driver.shape_architecture(shape).await {
-                    check_program(shape, architecture, first_boot, report);
+                    check_program_architecture(shape, architecture, first_boot, report);
                 }
             }
             // If the operator has specified the shape's resources, the driver need not know them.
@@ -196,7 +197,7 @@ pub(crate) async fn run(
 
 /// Warns if VMs would download a `yard` program for another architecture. The provider does not
 /// know the coordinators' architecture, and assumes its own.
-fn check_program(
+fn check_program_architecture(
     shape: &str,
     architecture: Architecture,
     first_boot: &first_boot::Settings,

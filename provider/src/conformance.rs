@@ -124,7 +124,8 @@ pub struct ConformanceTest {
 }
 
 impl ConformanceTest {
-    /// Opens the driver. `print_progress` receives a line for each step.
+    /// Prepares the test, and creates the driver but no VM.
+    /// `print_progress` receives a line for each step.
     ///
     /// # Errors
     /// If the driver's prerequisites are missing.
@@ -284,8 +285,8 @@ impl ConformanceTest {
     pub async fn delete_vm(&self, may_be_invisible: bool) -> Result<(), ProviderError> {
         let driver = &self.restarted_driver;
         let key = &self.vm.key;
-        let absence_trusted_at =
-            Instant::now() + self.visibility_delay * u32::from(may_be_invisible);
+        let delay = if may_be_invisible { self.visibility_delay } else { Duration::ZERO };
+        let absence_trusted_at = Instant::now() + delay;
         self.run_step("delete it", async || driver.delete(key).await).await?;
         self.run_step("it is gone", async || {
             let state = driver.get_state(key).await?;
@@ -359,8 +360,8 @@ impl ConformanceTest {
             })?;
             Ok((report, self.driver.describe_shape(&self.vm.offering.shape).await?))
         };
-        let (report, shape) = self.run_step(step_name, read_report).await?;
-        let findings = report.evaluate(&self.requirements, shape.gpu_count);
+        let (report, shape_resources) = self.run_step(step_name, read_report).await?;
+        let findings = report.evaluate(&self.requirements, shape_resources.gpu_count);
         findings.iter().for_each(|finding| (self.print_progress)(&finding.to_string()));
         if findings.iter().any(|finding| finding.outcome == Outcome::Failed) {
             return Err(invalid_request_error(

@@ -30,8 +30,10 @@ impl AwsDriver {
     ) {
         let settings = self.settings.vm_settings.for_pool(&pool.name);
         self.settings.vm_settings.check_pool_names(&pool.provider_pool_names, report);
-        settings.common.check_reservation(&sample_vms[0], report);
-        let reservation = self.find_reservation(&sample_vms[0], report).await;
+        // The first offering has the pool's own capacity type, rather than its fallback type.
+        let first_vm = &sample_vms[0];
+        settings.common.check_reservation(first_vm, report);
+        let reservation = self.fetch_reservation_or_report(first_vm, report).await;
         let mut shapes = BTreeMap::new();
         for vm in sample_vms {
             let shape = &vm.offering.shape;
@@ -70,8 +72,9 @@ impl AwsDriver {
         }
     }
 
-    /// The VM's reservation, if it has one that the provider can read.
-    async fn find_reservation(
+    /// Fetches the VM's reservation, if it has one. If the reservation cannot be read, adds the
+    /// reason to `report` and returns `None`.
+    async fn fetch_reservation_or_report(
         &self,
         vm: &NewVm,
         report: &mut CheckReport,
@@ -86,7 +89,8 @@ impl AwsDriver {
         }
     }
 
-    /// Checks what is the same for a shape in all zones.
+    /// Checks the properties of the VM's shape that do not depend on the zone: its EFA support and
+    /// its image. Returns `None` if the instance type cannot be fetched.
     async fn check_shape(&self, vm: &NewVm, report: &mut CheckReport) -> Option<ShapeDetails> {
         let shape = &vm.offering.shape;
         let instance_type = self.fetch_instance_type(shape).await;
@@ -220,7 +224,8 @@ impl AwsDriver {
     }
 }
 
-/// Checks that EC2 sells an instance type in the way that a VM without a reservation requests it.
+/// Checks that EC2 sells the instance type in the VM's usage class: spot or on-demand. This applies
+/// only to VMs without a reservation.
 fn check_usage_class(vm: &NewVm, instance_type: &InstanceType, report: &mut CheckReport) {
     let class = if vm.capacity_type == CapacityType::Spot { "spot" } else { "on-demand" };
     let supported_classes = &instance_type.supported_usage_classes.item;

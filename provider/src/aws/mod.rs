@@ -249,7 +249,8 @@ impl AwsDriver {
         })
     }
 
-    /// The first of the pool's subnets in the VM's zone, or else in that of its reservation.
+    /// The first of the pool's subnets that is in the VM's zone. A VM without a zone uses the zone
+    /// of its reservation, if it has one.
     async fn find_subnet(
         &self,
         vm: &NewVm,
@@ -267,7 +268,7 @@ impl AwsDriver {
         let zones = zones.join(", ");
         let reserved_zone = reservation.map(|reservation| &*reservation.availability_zone);
         let zone = vm.key.zone.as_deref().or(reserved_zone).unwrap_or_default();
-        // A VM without a zone matches any subnet. A zone can be given by its name or by its ID.
+        // An empty `zone` matches any subnet. A zone can be given by its name or by its ID.
         let is_in_zone = |subnet: &Subnet| {
             ["", &subnet.availability_zone, &subnet.availability_zone_id].contains(&zone)
         };

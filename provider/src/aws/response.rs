@@ -159,7 +159,8 @@ fn classify_error(code: &str, message: &str, default_kind: ProviderFailureKind) 
     ProviderError { kind, message: message.into() }
 }
 
-/// The cause and the fix of the errors of new accounts, whose messages name neither.
+/// Explains the errors that are typical of a new AWS account, because EC2's own messages name
+/// neither their cause nor the fix. `None` for other errors.
 fn account_problem(code: &str, message: &str) -> Option<&'static str> {
     match code {
         _ if code == "FreeTierRestrictionError" || message.contains("eligible for Free Tier") => {
@@ -214,7 +215,8 @@ impl Instance {
 }
 
 impl InstanceType {
-    /// The size of the instance store, if it is of the kind that a node uses.
+    /// The size of the instance store (the local disks). It is 0 if the store is not NVMe, because
+    /// a node uses only NVMe ones.
     pub(super) fn nvme_bytes(&self) -> u64 {
         let InstanceStore { total_size_in_g_b, nvme_support } = &self.instance_storage_info;
         if nvme_support == "unsupported" { 0 } else { total_size_in_g_b * 1_000_000_000 }

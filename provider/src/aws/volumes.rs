@@ -14,7 +14,8 @@ const GP3_LIMITS: DiskLimits = DiskLimits {
     iops: 3_000..=80_000,
     default_iops: 3_000,
 };
-/// The highest default throughput, in MiB/s. More would need IOPS that are billed too.
+/// The highest default throughput, in MiB/s. A higher throughput would require more than the
+/// default IOPS, at an additional cost.
 const DEFAULT_THROUGHPUT_MIB_MAX: u64 = 750;
 
 /// Marks every volume of the image for deletion with the VM, because an image can specify that its
@@ -57,8 +58,9 @@ pub(super) fn add_volumes(
     Ok(())
 }
 
-/// The performance to provision. By default, a gp3 volume gets the throughput that the instance
-/// type can sustain, so small instances pay for none.
+/// The throughput and IOPS to provision for the root volume. By default, a gp3 volume gets the
+/// throughput that the instance type can sustain, so that small instances do not pay for throughput
+/// that they cannot use.
 fn root_performance(
     volume_type: &str,
     configured: DiskPerformance,

@@ -48,8 +48,10 @@ impl AzureDriver {
         let settings = self.settings.vm_settings.for_pool(&pool.name);
         let location = &self.settings.location;
         self.settings.vm_settings.check_pool_names(&pool.provider_pool_names, report);
-        settings.common.check_reservation(&sample_vms[0], report);
-        self.check_permissions(settings, &sample_vms[0], report).await;
+        // The first offering has the pool's own capacity type, rather than its fallback type.
+        let first_vm = &sample_vms[0];
+        settings.common.check_reservation(first_vm, report);
+        self.check_permissions(settings, first_vm, report).await;
         if sample_vms.iter().any(|vm| vm.capacity_type == CapacityType::Spot) {
             self.check_spot_is_offered(report).await;
         }
@@ -63,7 +65,7 @@ impl AzureDriver {
             let result = self.get_in_region(id, COMPUTE_API_VERSION).await;
             report.add_result("placement", result.map(|_| last_path_segment(id).into()));
         }
-        if let Some(group_id) = settings.common.reservation(&sample_vms[0]) {
+        if let Some(group_id) = settings.common.reservation(first_vm) {
             self.check_reservation_group(pool, sample_vms, group_id, report).await;
         }
         let url = self.url(

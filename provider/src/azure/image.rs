@@ -72,8 +72,8 @@ pub(super) fn check_image_for_size(
     if !size_generations.is_empty() && !size_generations.contains(generation) {
         let shape = &vm.offering.shape;
         let problem = format!("{image_name} is of generation {generation}");
-        let fix = format!("{shape} needs an image of generation {size_generations}");
-        return report.add_failure("image", format!("{problem}, but {fix}"));
+        let requirement = format!("{shape} needs an image of generation {size_generations}");
+        return report.add_failure("image", format!("{problem}, but {requirement}"));
     }
     let architecture = properties["architecture"].str_or_empty();
     check_image(vm, &hardware(size), image_name, architecture, report);

@@ -1,5 +1,5 @@
-//! The limits of an Azure subscription. Azure reports them as `SkuNotAvailable`, which is also its
-//! code for a temporary shortage.
+//! Detects that an Azure subscription may not use a VM size, or spot VMs. Azure refuses such a
+//! request with `SkuNotAvailable`, which is also its code for a temporary shortage.
 
 use super::AzureDriver;
 use crate::check::CheckReport;
@@ -8,12 +8,13 @@ use crate::driver::NewVm;
 use serde_json::Value;
 use yard_core::provision::{CapacityType, ProviderError, ProviderFailureKind};
 
-/// The offers without spot VMs: free trials, and student, partner and Visual Studio benefits.
+/// The offers (Azure's word for types of subscription) without spot VMs: free trials, and student,
+/// partner and Visual Studio benefits.
 const OFFERS_WITHOUT_SPOT: &[&str] =
     &["FreeTrial", "AzureForStudents", "DreamSpark", "AzurePass", "MPN", "MSDN"];
 
 impl AzureDriver {
-    /// Why the subscription has no spot VMs, if its offer has none.
+    /// Returns a message with the cause and the fix if the subscription's offer has no spot VMs.
     async fn find_spot_problem(&self) -> Result<Option<String>, ProviderError> {
         let path = format!("/subscriptions/{}", self.settings.subscription);
         let url = self.url(&path, "2022-12-01", &[]);

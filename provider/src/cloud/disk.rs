@@ -8,7 +8,7 @@ use yard_common::Bytes;
 use yard_core::provision::{MachineResources, ProviderError};
 use yard_runtime::config::Section;
 
-/// Both clouds require this many IOPS for each MiB/s of throughput.
+/// AWS and Google Cloud require this many IOPS for each MiB/s of throughput.
 const IOPS_PER_MIB: u64 = 4;
 /// The largest value of `disk_iops`. Each disk type has a lower limit of its own.
 const IOPS_MAX: u64 = 1_000_000;
@@ -27,7 +27,7 @@ pub(crate) struct DiskLimits {
     /// In MiB per second.
     pub(crate) throughput_mib: RangeInclusive<u64>,
     pub(crate) iops: RangeInclusive<u64>,
-    /// The IOPS of a disk whose request has none.
+    /// The IOPS that the cloud provisions if the request does not specify any.
     pub(crate) default_iops: u64,
 }
 
@@ -84,9 +84,10 @@ impl DiskPerformance {
     }
 }
 
-/// Adds the disk capacity to a shape's resources. A node keeps its jobs' data on its local disks if
-/// they are at least as large as the boot disk. Otherwise the capacity depends on the pool, and
-/// remains unknown until a node reports it. `pools` has the settings of every pool.
+/// Sets a shape's disk capacity to `local_bytes`, the size of its local disks, if these are at
+/// least as large as the boot disk of every pool in `pools`. A node then keeps its jobs' data on
+/// the local disks. Otherwise the capacity depends on the pool, and remains unknown until a node
+/// reports it.
 pub(crate) fn with_local_disks<'a>(
     mut resources: MachineResources,
     local_bytes: u64,

@@ -15,7 +15,7 @@ const OPEN_MODULE_MODELS: &[&str] = &["gh200", "b200", "b300", "gb200", "gb300",
 /// Azure offers the A10 only as a virtual GPU. AWS's A10G is a whole device.
 const VIRTUAL_GPU_MODELS: &[&str] = &["a10"];
 const AMD_MODELS: &[&str] = &["mi25", "mi300x", "radeon", "v620", "v710"];
-/// How the names of the distributions' own images begin, on AWS, Azure and Google Cloud.
+/// The name prefixes of the distributions' own images on AWS, Azure and Google Cloud.
 const STOCK_IMAGE_PREFIXES: &[&str] = &[
     "ubuntu/images/",
     "ubuntu-minimal/images/",
@@ -96,8 +96,8 @@ impl Images {
     }
 }
 
-/// Reports whether an image suits the shape of `vm`. `image_architecture` is the cloud's name for
-/// it, and is empty if the cloud reports none.
+/// Reports whether an image suits the shape of `vm`. `image_architecture` is the image's CPU
+/// architecture as the cloud spells it, or empty if the cloud reports none.
 pub(crate) fn check_image(
     vm: &NewVm,
     hardware: &Hardware,
@@ -124,7 +124,7 @@ pub(crate) fn check_image(
             let problem = format!("{shape} has AMD GPUs, but agents detect only NVIDIA GPUs");
             return report.add_warning("shape", problem);
         }
-        if let Some(cause) = driver_problem(image_name, model) {
+        if let Some(cause) = gpu_driver_problem(image_name, model) {
             let problem = format!("{image_name} cannot drive the {model} of {shape}");
             return report.add_warning("image", format!("{problem}: {cause}; {}", fix(model)));
         }
@@ -140,8 +140,9 @@ enum GpuDriver {
     Proprietary,
 }
 
-/// The driver of an image that a cloud or a distribution publishes; `None` for other images.
-fn known_driver(image_name: &str) -> Option<GpuDriver> {
+/// Infers the GPU driver from the name of an image that a cloud or a distribution publishes.
+/// `None` for other images.
+fn known_gpu_driver(image_name: &str) -> Option<GpuDriver> {
     let name = image_name.to_lowercase();
     let has_any = |words: &[&str]| words.iter().any(|word| name.contains(word));
     let is_azure_hpc = has_any(&[":ubuntu-hpc:", ":almalinux-hpc:", ":azurelinux-hpc:"]);
@@ -157,9 +158,9 @@ fn known_driver(image_name: &str) -> Option<GpuDriver> {
     }
 }
 
-/// Why an image cannot drive a GPU model, if that is known.
-fn driver_problem(image_name: &str, model: &str) -> Option<&'static str> {
-    match known_driver(image_name)? {
+/// Why an image's GPU driver does not work with a GPU model; `None` if no problem is known.
+fn gpu_driver_problem(image_name: &str, model: &str) -> Option<&'static str> {
+    match known_gpu_driver(image_name)? {
         GpuDriver::Absent => Some("it has no NVIDIA driver"),
         _ if VIRTUAL_GPU_MODELS.contains(&model) => Some("this GPU needs NVIDIA's GRID driver"),
         GpuDriver::Open => PRE_TURING_MODELS
@@ -197,7 +198,7 @@ mod tests {
             (google, "p100", Some("proprietary")),
             ("our-own-image", "a10", None),
         ] {
-            match (driver_problem(image, model), expected_word) {
+            match (gpu_driver_problem(image, model), expected_word) {
                 (Some(problem), Some(word)) => assert!(problem.contains(word), "{problem}"),
                 (problem, _) => assert_eq!(problem, expected_word, "{image} on {model}"),
             }

@@ -4,7 +4,7 @@
 //! - `rest`: JSON APIs with bearer tokens
 //! - `cache`: an expiring cache, for credentials and catalogs
 //! - `settings`: endpoints, tags, and per-pool settings
-//! - `image`: images by GPU family and architecture
+//! - `image`: choosing an image by shape, GPU model or architecture
 //! - `disk`: the throughput and IOPS of boot disks, and the capacity of local disks
 //! - `patch`: the operator's changes to a request
 
@@ -96,8 +96,8 @@ pub(crate) fn no_such_vm_error(key: &VmKey) -> ProviderError {
     invalid_request_error(format!("this cluster has no VM named {}", key.name))
 }
 
-/// The result of looking up a reservation for a create call. If the provider may not read the
-/// reservation, this is `None`: the create call can still succeed, or reports the exact problem.
+/// Converts an `Invalid` error from fetching a reservation, such as a missing read permission, into
+/// `None`. The create call then proceeds: it either succeeds, or reports the exact problem.
 pub(crate) fn reservation_if_readable<T>(
     result: Result<Option<T>, ProviderError>,
 ) -> Result<Option<T>, ProviderError> {

@@ -25,7 +25,8 @@ pub(crate) trait TokenSource: Send + Sync {
 pub(crate) type ClassifyError = fn(&Value, ProviderFailureKind) -> ProviderError;
 
 /// Sends authenticated requests to one cloud's API, and caches the access token. The `operation`
-/// argument of its methods names the call in error messages.
+/// argument of its methods names the call in error messages, and is the unit of throttling in
+/// [`HttpClient`].
 pub(crate) struct RestClient {
     pub(crate) http: HttpClient,
     token_source: Box<dyn TokenSource>,

@@ -17,7 +17,7 @@ const PROGRAM_HEAD_BYTES_MAX: u64 = 1 << 20;
 #[derive(Debug, Deserialize)]
 pub(super) struct VmReport {
     python: String,
-    /// Empty with another C library.
+    /// The version of glibc; empty if the VM has another C library.
     glibc: String,
     /// As `uname -m` prints it.
     architecture: String,
@@ -35,15 +35,16 @@ pub(super) struct VmReport {
 struct Gpus {
     /// The GPUs on the PCI bus, with or without a driver.
     pci_count: u16,
-    /// The GPUs that the driver lists.
+    /// The GPUs that `nvidia-smi` lists.
     usable_count: u16,
     model: String,
+    /// The version of the NVIDIA driver.
     driver: String,
-    /// Why the driver could not be queried.
+    /// Why `nvidia-smi` failed.
     error: Option<String>,
 }
 
-/// The result of a TCP connection from the VM.
+/// The result of the VM's attempt to open a TCP connection.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 struct Connection {
@@ -53,12 +54,13 @@ struct Connection {
     error: Option<String>,
 }
 
-/// What a VM needs to become a node. This host's `yard` stands for that of the coordinators, which
-/// real VMs download.
+/// What a VM needs to become a node. Real VMs download the coordinators' `yard` program. The test
+/// assumes that this host's `yard` has the same requirements.
 #[derive(Debug)]
 pub(super) struct Requirements {
     architecture: &'static str,
-    /// `None` if the program names no version, as with static linking.
+    /// The oldest glibc with which the program runs. `None` if the program is unreadable, or names
+    /// no version, as with static linking.
     glibc_min: Option<GlibcVersion>,
     /// The architectures for which the configuration names another build.
     other_build_architectures: Vec<String>,
@@ -120,7 +122,8 @@ impl VmReport {
         })
     }
 
-    /// All findings about the VM, whose shape is described with `shape_gpu_count` GPUs.
+    /// All findings about the VM. `shape_gpu_count` is the number of GPUs that the provider's
+    /// driver reports for the VM's shape.
     pub(super) fn evaluate(
         &self,
         requirements: &Requirements,
@@ -242,7 +245,8 @@ impl Connection {
 }
 
 impl Outcome {
-    /// A finding with this outcome. The message quotes the VM, so it loses its control characters.
+    /// A finding with this outcome. Control characters are replaced with spaces, because the
+    /// message may contain text from the VM.
     fn because(self, message: impl AsRef<str>) -> Finding {
         Finding { outcome: self, message: message.as_ref().replace(char::is_control, " ") }
     }
@@ -292,8 +296,10 @@ mod tests {
             "outbound": [{"address": "a:443"}], "coordinators": [{"address": "b:7100"}],
         });
         json_patch::merge(&mut report, changes);
+        // The console also has a prefix, a login prompt, and a later report that is truncated.
         let console = format!("[9.1] first-boot: {REPORT_PREFIX}{report}login:\n{REPORT_PREFIX}{{");
-        let findings = VmReport::find(&console).unwrap().evaluate(requirements, 1);
+        let shape_gpu_count = 1;
+        let findings = VmReport::find(&console).unwrap().evaluate(requirements, shape_gpu_count);
         findings.iter().map(|finding| finding.to_string() + "\n").collect()
     }
 
@@ -345,7 +351,9 @@ mod tests {
         ] {
             vm.write("bin/nvidia-smi", &format!("#!/bin/sh\n{nvidia_smi}\n"));
             let (_, console) = vm.boot();
-            let findings = VmReport::find(&console).unwrap().evaluate(&requirements(), 0);
+            let shape_gpu_count = 0;
+            let findings =
+                VmReport::find(&console).unwrap().evaluate(&requirements(), shape_gpu_count);
             let output: String = findings.iter().map(Finding::to_string).collect();
             for expected_line in [
                 "ok       Python 3.",
@@ -370,7 +378,9 @@ mod tests {
     #[test]
     fn the_required_glibc_is_read_from_the_program() {
         let program = std::env::current_exe().unwrap();
-        let requirements = Requirements::of_program(&program, &Default::default(), true);
+        let should_check_gpus = true;
+        let requirements =
+            Requirements::of_program(&program, &Default::default(), should_check_gpus);
         // Rust's standard library needs at least this version.
         assert!(requirements.glibc_min >= GlibcVersion::parse("2.17"), "{requirements:?}");
     }

@@ -22,9 +22,10 @@ const TRIPLE_QUOTE: &str = "\"\"\"";
 const UNPACK_COMMAND: &str = "base64 -d | gzip -d | \
     awk '/^#/ { file = \"/run/yard-first-boot/\" substr($0, 2); next } { print >file }'";
 
-/// Shell commands that turn off automatic upgrades. These hold the package manager's lock during
-/// the pool's setup script, and replace NVIDIA's libraries under the loaded kernel module. apt
-/// reads its setting whenever one of its timers fires, so the timers can keep running.
+/// Shell commands that turn off automatic upgrades. An upgrade could hold the package manager's
+/// lock while the pool's setup script needs it, or replace NVIDIA's libraries with ones that do not
+/// match the loaded kernel module. apt reads its setting whenever one of its timers fires, so its
+/// timers can keep running.
 const DISABLE_UPGRADES_COMMANDS: &str = r#"
 [ ! -d /etc/apt/apt.conf.d ] ||
 printf 'APT::Periodic::%s "0";\n' Enable Unattended-Upgrade >/etc/apt/apt.conf.d/zz-yard
@@ -48,7 +49,8 @@ pub(super) struct CloudConfig<'a> {
     /// The contents of the scripts' `settings.json`.
     pub(super) script_settings: serde_json::Value,
     pub(super) allows_automatic_upgrades: bool,
-    /// Plain words that cloud-init prints on the console.
+    /// Text that cloud-init prints on the console. It is not quoted, so it must have no characters
+    /// that are special in YAML or the shell.
     pub(super) console_marker: Option<&'static str>,
 }
 
@@ -154,10 +156,11 @@ fn pack_scripts(scripts: impl Iterator<Item = Script>) -> String {
         let _ = writeln!(code, "#{file_name}");
         for line in source.lines() {
             let statement = line.trim_start();
+            // Indent by one space per level, instead of four.
             let indent = " ".repeat((line.len() - statement.len()) / 4);
             let docstring = statement.strip_prefix(TRIPLE_QUOTE);
             if docstring.is_some_and(|text| text.ends_with(TRIPLE_QUOTE)) {
-                // The docstring may be the whole body of a class.
+                // Leave a statement, because the docstring may be the whole body of a class.
                 let _ = writeln!(code, "{indent}pass");
             } else if !statement.is_empty() && !statement.starts_with('#') {
                 let _ = writeln!(code, "{indent}{statement}");

@@ -33,10 +33,11 @@ impl FakeVm {
         vm.write("bin/journalctl", "#!/bin/sh\necho '1 INFO a: noise'; echo '2 WARN a: odd'\n");
         let (_, block) = user_data.split_once("bootcmd:\n- |\n ").unwrap();
         let mut commands = block.replace("\n ", "\n");
-        for before in [' ', '>', '"'] {
+        // Move the absolute paths in the commands into the VM's root directory.
+        for preceding_char in [' ', '>', '"'] {
             for directory in ["run/", "etc/"] {
-                let moved = format!("{before}{}", vm.path(directory).display());
-                commands = commands.replace(&format!("{before}/{directory}"), &moved);
+                let path_in_vm = format!("{preceding_char}{}", vm.path(directory).display());
+                commands = commands.replace(&format!("{preceding_char}/{directory}"), &path_in_vm);
             }
         }
         let mut shell = vm.command("sh");
@@ -57,6 +58,7 @@ impl FakeVm {
         fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
     }
 
+    /// Creates a symlink at `path` that points to `target`.
     pub(super) fn link(&self, path: &str, target: &str) {
         let path = self.path(path);
         fs::create_dir_all(path.parent().unwrap()).unwrap();
@@ -84,7 +86,8 @@ impl FakeVm {
         format!("timeout 30 {} {} 0", line.strip_suffix(" / 10").unwrap(), self.0.path().display())
     }
 
-    /// A command that runs in the VM's root directory.
+    /// A command whose working directory is the VM's root, and whose `PATH` begins with the VM's
+    /// fake programs.
     pub(super) fn command(&self, program: &str) -> Command {
         let mut command = Command::new(program);
         command.env_clear().env("CALLS", self.path("calls")).stderr(Stdio::inherit());

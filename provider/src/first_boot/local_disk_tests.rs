@@ -1,13 +1,14 @@
 //! Tests of `local_disks.py` on loop devices, which a fake sysfs describes as a cloud's disks. Each
 //! boot has its own mount namespace. Striping needs the kernel's RAID driver, and is tested in QEMU
-//! by `provider/tests/test_boot.py`.
+//! by `provider/tests/test_boot.py`. The suffix `_as_root` marks the tests that must run as root.
 
 use super::fake_vm::FakeVm;
 use super::{LocalDiskPolicy, Settings};
 use std::fs;
 
 const AWS_MODEL: &str = "Amazon EC2 NVMe Instance Storage        ";
-const IN_USE: &str = "local disks hold the agent's directory";
+/// The message with which the script reports that the agent uses the local disks.
+const DISKS_USED_MESSAGE: &str = "local disks hold the agent's directory";
 /// Shell commands that write the node's identity and an output, as an agent would.
 const WRITE_FILES: &str = "cd var/lib/yard/agent; echo my-key >identity/key; echo my-model >output";
 const READ_FILES: &str = "cd var/lib/yard/agent; cat identity/key; cat output 2>&1 || true";
@@ -51,7 +52,8 @@ impl Fixture {
         stdout
     }
 
-    /// Boots the VM between two lists of shell commands, and returns all output.
+    /// Runs the shell commands `before`, the first-boot service, and the commands `after`, all in
+    /// one mount namespace. Returns their output.
     fn boot(&self, before: &str, after: &str) -> String {
         self.shell(&format!("{before}\n{}\n{after}", self.vm.service_command()))
     }
@@ -78,17 +80,20 @@ fn data_survives_a_reboot_and_the_identity_survives_the_loss_of_the_disk_as_root
     fixture.add_disk("nvme1n1", AWS_MODEL);
     // The disk claims to be larger than any boot disk.
     fixture.vm.write("sys/block/nvme1n1/size", &(1u64 << 50).to_string());
-    assert_has(&fixture.boot("", WRITE_FILES), &["formatting nvme1n1", IN_USE]);
+    assert_has(&fixture.boot("", WRITE_FILES), &["formatting nvme1n1", DISKS_USED_MESSAGE]);
     let entries_on_boot_disk = fs::read_dir(fixture.vm.path("var/lib/yard/agent")).unwrap();
     assert_eq!(entries_on_boot_disk.count(), 0, "the agent must not start before the mount");
 
     // Reboot, and then restart the service.
     let output = fixture.boot(&fixture.vm.service_command(), READ_FILES);
-    assert_has(&output, &[IN_USE, "already set up", "my-key\nmy-model\n"]);
+    assert_has(&output, &[DISKS_USED_MESSAGE, "already set up", "my-key\nmy-model\n"]);
     assert!(!output.contains("warning"), "{output}");
 
     let output = fixture.boot("wipefs --all --quiet dev/nvme1n1", READ_FILES);
-    assert_has(&output, &["warning: the local disks were erased", IN_USE, "my-key\ncat: output"]);
+    assert_has(
+        &output,
+        &["warning: the local disks were erased", DISKS_USED_MESSAGE, "my-key\ncat: output"],
+    );
 
     let output = fixture.boot("mv sys/block/nvme1n1 detached", READ_FILES);
     assert_has(&output, &["using the boot disk", "are lost", "my-key\n"]);
@@ -118,7 +123,7 @@ fn only_blank_ephemeral_disks_are_formatted_as_root() {
         assert_has(&fixture.boot("", ""), &["not used: nvme1n1, nvme2n1: found data"]);
     }
     fixture.add_disk("nvme3n1", "nvme_card0");
-    assert_has(&fixture.boot("", ""), &["formatting nvme3n1", IN_USE]);
+    assert_has(&fixture.boot("", ""), &["formatting nvme3n1", DISKS_USED_MESSAGE]);
     assert_eq!(fixture.checksums("nvme[012]n1"), checksums);
 }
 
@@ -145,7 +150,7 @@ fn a_disk_is_left_alone_if_it_is_small_or_the_operator_or_the_image_claims_it_as
 }
 
 #[test]
-fn a_mount_of_the_image_is_reused_and_a_planted_directory_is_not_as_root() {
+fn an_existing_mount_is_reused_but_not_a_directory_that_a_user_owns_as_root() {
     let mut fixture = Fixture::new(LocalDiskPolicy::Always, "");
     fixture.add_disk("sdb", "Virtual Disk");
     fixture.vm.link("dev/disk/cloud/azure_resource", fixture.vm.path("sdb").to_str().unwrap());
@@ -156,9 +161,9 @@ fn a_mount_of_the_image_is_reused_and_a_planted_directory_is_not_as_root() {
     );
     let mount = "mount dev/sdb mnt";
     assert_has(&fixture.boot(&format!("{mount} -o noexec"), ""), &["not used: sdb: found data"]);
-    assert_has(&fixture.boot(mount, WRITE_FILES), &[IN_USE, "/mnt, with"]);
+    assert_has(&fixture.boot(mount, WRITE_FILES), &[DISKS_USED_MESSAGE, "/mnt, with"]);
     let output = fixture.boot(mount, &format!("cat mnt/readme; {READ_FILES}"));
     assert_has(&output, &["kept\nmy-key\nmy-model\n"]);
     let output = fixture.boot(&format!("{mount}; chown nobody mnt/yard-*"), READ_FILES);
-    assert_has(&output, &["are lost", IN_USE, "my-key\ncat: output"]);
+    assert_has(&output, &["are lost", DISKS_USED_MESSAGE, "my-key\ncat: output"]);
 }

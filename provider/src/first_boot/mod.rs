@@ -2,7 +2,8 @@
 //!
 //! - `settings`: the operator's additions
 //! - `cloud_config`: packs the scripts that run in the VM, and starts one of them
-//! - `join.py`: the script of a machine; `report.py`: that of `yard provider test`
+//! - `join.py`: the main script of a pool's VMs, which installs the agent and joins the cluster
+//! - `report.py`: the main script of the VM of `yard provider test`
 //! - `local_disks.py` and `vm.py`: the modules that both scripts use
 //!
 //! All work starts from `bootcmd`, which cloud-init runs at every boot. The other modules of

@@ -139,7 +139,8 @@ fn vm_rejects_a_wrong_digest_and_joins_only_once() {
     let forged_program = b"#!/bin/sh\necho forged >>\"$CALLS\"\n";
     let vm =
         FakeVm::new(RECORDING_PROGRAM.as_bytes(), &[forged_program, RECORDING_PROGRAM.as_bytes()]);
-    // cloud-init may write this file again after the `bootcmd`.
+    // cloud-init may write this file again after the `bootcmd`, which makes it world-readable. The
+    // script must make it private again.
     let instance_data_path = "run/cloud-init/instance-data.json";
     vm.write(instance_data_path, &vm.read(instance_data_path));
     let (code, console) = vm.boot();

@@ -26,7 +26,7 @@ const REQUIRED_PERMISSIONS: &[&str] = &[
     "compute.zoneOperations.list",
 ];
 
-/// The resources that one check has fetched, by path.
+/// The API resources, such as subnets and images, that one check has fetched, by path.
 type ResourceCache = BTreeMap<String, Result<Value, ProviderError>>;
 
 impl GcpDriver {
@@ -213,8 +213,8 @@ fn find_quota<'a>(quotas: &'a [Value], metric: &str) -> Option<&'a Value> {
     quotas.iter().find(|quota| quota["metric"] == metric)
 }
 
-/// Spot VMs count against the standard quota, unless the project has a nonzero `PREEMPTIBLE_`
-/// quota.
+/// The `PREEMPTIBLE_` quota of `metric`, if `vm` is a spot VM and that quota is nonzero. In all
+/// other cases, the VM counts against the standard quota.
 fn find_spot_quota<'a>(quotas: &'a [Value], vm: &NewVm, metric: &str) -> Option<&'a Value> {
     find_quota(quotas, &format!("PREEMPTIBLE_{metric}")).filter(|quota| {
         vm.capacity_type == CapacityType::Spot && quota["limit"].number_or_zero() > 0.0

@@ -17,15 +17,17 @@ const PERSISTENT_DISK_SERIES: &[&str] = &[
     "a2", "c2", "c2d", "c3", "c3d", "custom", "e2", "f1", "g1", "g2", "m1", "m2", "m3", "n1", "n2",
     "n2d", "t2a", "t2d",
 ];
-/// How the names of the other machine types that also support Persistent Disk begin.
-const DUAL_TYPE_PREFIXES: &[&str] = &["a3-edgegpu", "a3-highgpu", "a3-megagpu", "h3-", "z3-"];
+/// The name prefixes of the machine types that boot from Hyperdisk by default, but also support
+/// Persistent Disk.
+const BOTH_DISK_TYPES_PREFIXES: &[&str] = &["a3-edgegpu", "a3-highgpu", "a3-megagpu", "h3-", "z3-"];
 
 /// The machine series of a shape, such as `g2`.
 pub(super) fn series(shape: &str) -> &str {
     shape.split('-').next().unwrap_or_default()
 }
 
-/// The type of the boot disk. Google's default for older series is a hard disk.
+/// The type of the boot disk. The request always names one, because Google's default for older
+/// series is a slow hard disk.
 pub(super) fn boot_disk_type<'a>(shape: &str, settings: &'a VmSettings) -> &'a str {
     settings.common.disk_type.as_deref().unwrap_or(default_disk_type(shape))
 }
@@ -38,7 +40,8 @@ fn default_disk_type(shape: &str) -> &'static str {
     }
 }
 
-/// The performance to provision. The speed of other types than Hyperdisk follows from their size.
+/// The throughput and IOPS to provision for the boot disk. They are set only for Hyperdisk
+/// Balanced: the speed of a Persistent Disk follows from its size.
 pub(super) fn boot_disk_performance(
     disk_type: &str,
     settings: &VmSettings,
@@ -59,15 +62,16 @@ fn bundled_ssd_count(machine_type: &Value) -> u64 {
     machine_type["bundledLocalSsds"]["partitionCount"].number_or_zero() as u64
 }
 
-/// The size of a machine type's own local SSDs; 0 if unknown. Google reports only their number, and
-/// other series have larger SSDs.
+/// The total size of a machine type's own local SSDs; 0 if unknown. Google reports only their
+/// number, so the size is known only for the series whose SSDs have `LOCAL_SSD_GIB` each.
 pub(super) fn bundled_ssd_bytes(shape: &str, machine_type: &Value) -> u64 {
     let has_standard_ssds = matches!(series(shape), "a2" | "a3" | "a4" | "c3" | "c3d");
     if has_standard_ssds { (bundled_ssd_count(machine_type) * LOCAL_SSD_GIB) << 30 } else { 0 }
 }
 
 /// Adds local SSDs to a create request, unless the machine type or the operator's patch has some.
-/// A VM matches its reservation only if it has the same local SSDs, so those take precedence.
+/// A VM matches its reservation only if it has the same local SSDs, so the reservation's SSDs take
+/// precedence over `configured_count`.
 pub(super) fn add_local_ssds(
     body: &mut Value,
     zone_path: &str,
@@ -152,7 +156,7 @@ pub(super) fn check_disks(
 
 fn supports_persistent_disk(shape: &str) -> bool {
     default_disk_type(shape) == "pd-balanced"
-        || DUAL_TYPE_PREFIXES.iter().any(|prefix| shape.starts_with(prefix))
+        || BOTH_DISK_TYPES_PREFIXES.iter().any(|prefix| shape.starts_with(prefix))
 }
 
 #[cfg(test)]

@@ -114,8 +114,8 @@ impl GcpDriver {
         Err(transient_error(format!("{description}: more than {PAGES_MAX} pages")))
     }
 
-    /// The description of a machine type in any zone.
-    async fn find_machine_type(&self, shape: &str) -> Result<Value, ProviderError> {
+    /// Fetches the description of a machine type from any zone that offers it.
+    async fn fetch_machine_type_in_any_zone(&self, shape: &str) -> Result<Value, ProviderError> {
         let Settings { project, default_zone, .. } = &self.settings;
         // Try the default zone first, because lists omit custom machine types.
         let path = format!("projects/{project}/zones/{default_zone}/machineTypes/{shape}");
@@ -182,14 +182,15 @@ impl Driver for GcpDriver {
     }
 
     async fn describe_shape(&self, shape: &str) -> Result<MachineResources, ProviderError> {
-        let machine_type = self.find_machine_type(shape).await?;
+        let machine_type = self.fetch_machine_type_in_any_zone(shape).await?;
         let local_bytes = disks::bundled_ssd_bytes(shape, &machine_type);
         let pools = self.settings.vm_settings.all().map(|settings| &settings.common);
         Ok(cloud::disk::with_local_disks(response::resources(&machine_type), local_bytes, pools))
     }
 
     async fn shape_architecture(&self, shape: &str) -> Option<Architecture> {
-        Some(response::hardware(shape, &self.find_machine_type(shape).await.ok()?).architecture)
+        let machine_type = self.fetch_machine_type_in_any_zone(shape).await.ok()?;
+        Some(response::hardware(shape, &machine_type).architecture)
     }
 
     async fn create(&self, vm: &NewVm) -> Result<(), ProviderError> {

@@ -7,7 +7,8 @@ use crate::driver::NewVm;
 use serde_json::Value;
 use yard_core::provision::{PoolCheck, ProviderError};
 
-/// How the names of the machine types begin whose reservations are always dense.
+/// The name prefixes of the machine types whose reservations always have the deployment type
+/// `DENSE`.
 const DENSE_TYPE_PREFIXES: &[&str] = &["a3-ultragpu", "a4-", "a4x-"];
 
 /// The parts of the setting `reservation`, which is `NAME`, `projects/OWNER/reservations/NAME` or

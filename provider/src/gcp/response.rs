@@ -18,7 +18,8 @@ pub(super) fn classify_error(error: &Value, default_kind: ProviderFailureKind) -
         .unwrap_or(error["status"].str_or_empty());
     let message = first_error["message"].as_str().unwrap_or(error["message"].str_or_empty());
     let kind = match code {
-        // These have no code of their own. A trial account has no GPUs, whatever its quotas are.
+        // The next two errors have no code of their own, so their message identifies them. The
+        // first is not a quota error: a trial account has no GPUs, whatever its quotas are.
         _ if message.contains("in the free tier") => ProviderFailureKind::Invalid,
         _ if message.contains("does not have available resources") => ProviderFailureKind::Capacity,
         _ if code.contains("RESOURCE_POOL_EXHAUSTED") || code.starts_with("IP_SPACE_EXHAUSTED") => {
