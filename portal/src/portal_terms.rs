@@ -30,7 +30,8 @@ const PHRASES: &[[&str; 2]] = &[
         "up to 20,000 rows can be uploaded as files with --rows-per-task N; for more, put them",
         "put the rows",
     ],
-    // Nor can the state machine. `tests/test_editor.py` compares these with its rejection.
+    // These phrases are from rejections of the state machine, which cannot use `cli_phrases`
+    // either. `tests/test_editor.py` compares them with such a rejection.
     ["time_limit (--time-limit)", "time_limit"],
     ["set one with --time-limit", "set `time_limit`"],
 ];

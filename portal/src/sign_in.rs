@@ -120,7 +120,8 @@ fn page_for_browser(app: &App, headers: &HeaderMap, next_url: &str, notice: Mark
     render_page(app, next_url, html! { (notice) (link) })
 }
 
-/// Shows why a sign-in has failed, on a sign-in page that still leads to `next_url`.
+/// Shows why a sign-in has failed. After a refusal (401) or a server error, the response is a
+/// sign-in page that still leads to `next_url`. Any other error is returned as it is.
 fn offer_retry(app: &App, headers: &HeaderMap, next_url: &str, error: WebError) -> Response {
     if error.status != StatusCode::UNAUTHORIZED && !error.status.is_server_error() {
         return error.into_response();

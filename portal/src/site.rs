@@ -11,9 +11,9 @@ use url::Url;
 
 const URL_BYTES_MAX: usize = 512;
 /// The first path segments with which the portal's path prefix must not begin. A proxy may or may
-/// not remove the prefix, so it would be ambiguous. Do not add to this list: that would refuse a
-/// released configuration.
-const ROUTE_SEGMENTS: [&str; 12] = [
+/// not remove the prefix, so such a prefix could not be distinguished from a route. Do not add to
+/// this list: that would refuse configurations that released versions accept.
+const RESERVED_SEGMENTS: [&str; 12] = [
     "api",
     "assets",
     "auth",
@@ -69,7 +69,7 @@ impl FromStr for PublicUrl {
             .path()
             .split('/')
             .nth(1)
-            .filter(|first_segment| ROUTE_SEGMENTS.contains(first_segment))
+            .filter(|first_segment| RESERVED_SEGMENTS.contains(first_segment))
         {
             Some(first_segment) => {
                 Err(format!("/{first_segment} is a page of the portal; give its base address"))
@@ -111,7 +111,7 @@ fn is_page_named_like_prefix(prefix: &str, rest: &str) -> bool {
     let segment = prefix.trim_start_matches('/');
     let path = rest.split('?').next().unwrap_or_default();
     let is_queue_name = |name: &str| {
-        let is_page = ROUTE_SEGMENTS.contains(&name) || SHARED_SEGMENTS.contains(&name);
+        let is_page = RESERVED_SEGMENTS.contains(&name) || SHARED_SEGMENTS.contains(&name);
         yard_common::name::is_name(name) && !is_page && name != "healthz"
     };
     match path.strip_prefix('/') {

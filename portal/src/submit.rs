@@ -70,11 +70,12 @@ pub(crate) async fn submit(user: &AuthenticatedUser, submission: Submission) -> 
     };
     if let Some(job_id) = clone {
         let original = user.client.job(v1::GetJobRequest { job_id }).await?;
-        add_kept_parts(&mut request, &spec, original).map_err(|error| locate(error, &text))?;
+        add_inherited_parts(&mut request, &spec, original)
+            .map_err(|error| add_line_numbers(error, &text))?;
     }
     let response = user.client.call_detailed(request).await;
     let response = response.map_err(|DetailedError { error, field, .. }| {
-        locate(with_field(error.into(), field.as_deref()), &text)
+        add_line_numbers(with_field(error.into(), field.as_deref()), &text)
     })?;
     user.add_warnings(view::price::notes(&response.prices));
     user.add_warnings(response.warnings.iter().map(view::submission::format_warning));
@@ -105,7 +106,11 @@ pub(crate) fn validate(text: &str, is_clone: bool) -> Result<JobSpec> {
         let problem = Problem::new(ErrorCode::InvalidArgument, "array.each", message, fix);
         problems.push(Problem { value: path.into(), ..problem });
     }
-    if problems.is_empty() { Ok(spec) } else { Err(locate(WebError::invalid_job(problems), text)) }
+    if problems.is_empty() {
+        Ok(spec)
+    } else {
+        Err(add_line_numbers(WebError::invalid_job(problems), text))
+    }
 }
 
 /// The names of the variables whose values are replaced by [`HIDDEN`].
@@ -119,7 +124,7 @@ fn variable<'a>(spec: &'a JobSpec, name: &str) -> Option<&'a str> {
 
 /// Adds the parts of the original job that the text of its clone cannot contain: the uploaded code,
 /// and the confidential values. A coordinator reveals those values only to the job's owner.
-fn add_kept_parts(
+fn add_inherited_parts(
     request: &mut v1::SubmitRequest,
     spec: &JobSpec,
     original: v1::GetJobResponse,
@@ -206,7 +211,7 @@ fn field_in_message(error: &WebError) -> Option<&str> {
 }
 
 /// Adds the line in the job file to each problem that has only a field.
-fn locate(mut error: WebError, text: &str) -> WebError {
+fn add_line_numbers(mut error: WebError, text: &str) -> WebError {
     if let Ok(root) = job_file::parse(text) {
         for problem in error.problems.iter_mut().filter(|problem| problem.line == 0) {
             problem.line = job_file::line_of(&root, &problem.field);
@@ -227,7 +232,7 @@ mod tests {
             ..Default::default()
         };
         let mut request = v1::SubmitRequest { spec: text.into(), ..Default::default() };
-        add_kept_parts(&mut request, &validate(text, true)?, original).map(|()| request)
+        add_inherited_parts(&mut request, &validate(text, true)?, original).map(|()| request)
     }
 
     #[test]
@@ -259,7 +264,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clone_names_the_parts_that_it_cannot_keep() {
+    fn a_clone_reports_the_parts_that_it_cannot_inherit() {
         let original = "command: a\ncode: .\nenv: {A_TOKEN: '***'}";
         let codes = |has_code, text| {
             let problems = clone_request(original, has_code, text).unwrap_err().problems;

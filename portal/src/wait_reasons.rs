@@ -12,10 +12,10 @@ use yard_client::Client;
 use yard_present::view;
 use yard_proto::v1::{self, constraint::What as Kind};
 
-/// How many lines of a constraint a reason's `detail` includes. In the node counts, the third line
-/// says why the nodes are not free.
+/// How many lines of a constraint a reason's `detail` includes. In a constraint that counts nodes,
+/// the third line says why the nodes are not free.
 const DETAIL_LINES_MAX: usize = 3;
-/// The further lines of a quota constraint have a command for administrators.
+/// The same limit for a quota constraint, whose further lines have a command for administrators.
 const QUOTA_LINES_MAX: usize = 2;
 /// A cached reason that is older than this is fetched again, but is still shown in the meantime.
 const REFRESH_AGE: Duration = Duration::from_secs(3);

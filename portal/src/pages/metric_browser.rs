@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use yard_present::text;
 
 const FILTER_PARAMETER: &str = "metric";
-/// The number of the page of charts, from 1.
+/// The query parameter that selects a page of charts. Pages are numbered from 1.
 const PAGE_PARAMETER: &str = "metric_page";
 const CHARTS_PER_PAGE: usize = 12;
 const LISTED_NAMES_MAX: usize = 5_000;

@@ -22,7 +22,8 @@ use yard_present::view::metrics::point_listing;
 use yard_proto::v1;
 use yard_sdk::select;
 
-/// The most runs times ranks in one file: as many as a chart has curves.
+/// The limit on the number of runs times the number of ranks in one file. A chart has at most this
+/// many curves.
 const CURVES_MAX: usize = COLOR_COUNT;
 
 /// The relative URL of the points of `runs`, with further query `parameters`.
@@ -63,7 +64,7 @@ pub(super) async fn download(viewer: AuthenticatedUser) -> Result<Response> {
             all_series.extend(response.series.into_iter().map(|series| (run.job, series)));
         }
     }
-    // The coordinator treats a name that ends with `*` as a prefix.
+    // Compare the name again, because the coordinator treats one that ends with `*` as a prefix.
     all_series.retain(|(_, series)| {
         name.as_ref().is_none_or(|name| *name == series.name)
             && metric_names::matches_filter(&series.name, &filter)
@@ -75,13 +76,13 @@ pub(super) async fn download(viewer: AuthenticatedUser) -> Result<Response> {
     let stem = name.as_deref().unwrap_or("metrics").replace('/', "-");
     let file_name = encode_segment(&format!("job-{first_job_id}-{stem}.csv"));
     let disposition = format!("attachment; filename*=UTF-8''{file_name}");
-    // A file can have several hundred thousand rows.
+    // Render on a blocking thread, because a file can have several hundred thousand rows.
     let csv = tokio::task::spawn_blocking(move || render_csv(&all_series)).await;
     let headers = [(CONTENT_TYPE, "text/csv; charset=utf-8"), (CONTENT_DISPOSITION, &disposition)];
     Ok((headers, csv.expect("rendering does not panic")).into_response())
 }
 
-/// Without any rank, returns one entry that selects the default.
+/// Without any rank, returns a single `None`, which selects the lowest rank of each metric.
 fn parse_ranks(texts: &[String]) -> Result<Vec<Option<u32>>> {
     if texts.is_empty() {
         return Ok(vec![None]);

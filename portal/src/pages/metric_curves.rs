@@ -28,7 +28,8 @@ pub(super) struct PlottedRun {
 /// The latest value of each metric of a run, by name.
 pub(super) type LatestValues = BTreeMap<String, f64>;
 
-/// Reads series, because the call for latest values cannot select one task of an array.
+/// Reads the latest value of each metric of a run. The values come from the run's series, because
+/// `LatestMetricsRequest` cannot select one task of an array.
 pub(super) async fn read_latest_values(
     viewer: &AuthenticatedUser,
     run: &PlottedRun,
@@ -72,7 +73,8 @@ pub(super) async fn read_chart_of_best_runs(
     Ok(Chart { title, ..chart })
 }
 
-/// A run without the metric gets an empty curve, so that it has the same color in all charts.
+/// The chart of the metric `name`. A run without that metric gets an empty curve, so that each run
+/// has the same color in all charts.
 fn chart_of_metric(
     name: &str,
     runs: &[PlottedRun],

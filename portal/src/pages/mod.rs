@@ -1,5 +1,6 @@
-//! The web pages and their routes. Three modules render only parts of pages: `job_frame` (a job's
-//! title and tabs), `runs` (leaderboards and curves) and `timeline` (a task's attempts).
+//! The web pages and their routes. Some modules render only parts of pages: `job_frame` (a job's
+//! title and tabs), `job_buttons` (its actions), `runs` (leaderboards and curves), `timeline` (a
+//! task's attempts) and the `*_card` modules. `job_focus` chooses the task that a tab opens.
 //!
 //! Charts: `task_charts` (the metrics and resource use of a task), `metric_browser` (a filtered
 //! page of charts), `metric_curves` (reads curves), `metric_names` (their order and groups),

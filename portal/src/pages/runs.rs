@@ -41,8 +41,9 @@ pub(super) struct RunQuery {
     metric: String,
     /// `min` or `max`: which value of the metric is best. If empty, it is chosen automatically.
     goal: String,
+    /// Shows only the runs in this state; all runs if empty.
     state: String,
-    /// The key of the page of the table.
+    /// The key that selects a page of the table; empty for the first page.
     after: String,
 }
 

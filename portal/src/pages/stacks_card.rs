@@ -35,7 +35,8 @@ pub(super) async fn render(viewer: &AuthenticatedUser, frame: &JobFrame) -> Mark
     html! { details #earlier-stacks .card { summary { (title) } (render_stacks(&response)) } }
 }
 
-/// Only the stack of the odd rank, or the only stack, is unfolded.
+/// Renders each group of ranks with its stack. A group starts unfolded only if it contains the
+/// culprit (the *odd rank*), or if it is the only group.
 fn render_stacks(response: &v1::GetStacksResponse) -> Markup {
     let groups = stacks::folded_groups(response, GROUPS_SHOWN_MAX);
     let omitted_count = response.groups.len() - groups.len();

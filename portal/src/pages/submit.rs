@@ -1,7 +1,7 @@
 //! `/submit`: submits a new job or a clone, from a form or from YAML. `view` renders the page.
 //!
 //! The portal stores no drafts. Each request carries the whole job, and `editor.js` keeps a copy in
-//! the browser, under the name of its user.
+//! the browser, separately for each user.
 
 mod view;
 
@@ -23,7 +23,7 @@ use view::EditorPage;
 use yard_common::spec::Draft;
 use yard_common::spec::tree::Node;
 
-/// A larger form is not converted for a user who is not signed in.
+/// If a user without a session posts a larger form, the sign-in page does not show the job as YAML.
 const ANONYMOUS_FORM_BYTES_MAX: usize = 64 << 10;
 const EXAMPLE_JOB_FILE: &str =
     "name: hello\nnodes: 1\ncommand: echo \"hello from $YARD_NODE_NAME\"\n";
@@ -35,8 +35,11 @@ const EXAMPLE_JOB_FILE: &str =
 pub(super) struct EditorQuery {
     /// `yaml` opens the YAML tab.
     mode: String,
+    /// The id of the job to clone.
     clone: Option<u64>,
+    /// Clones only this task.
     task: Option<u32>,
+    /// Clones only the failures.
     failed: bool,
 }
 
@@ -190,7 +193,8 @@ impl Content {
     }
 }
 
-/// Whether `text`, which parses to `root`, has comments.
+/// Whether `text`, which parses to `root`, has comments. Formatting `root` drops the comments, but
+/// keeps each `#` that is part of a value.
 fn has_comments(text: &str, root: &Node) -> bool {
     text.matches('#').count() > job_file::to_yaml(root).matches('#').count()
 }
@@ -206,7 +210,8 @@ async fn select_tasks(
     let text = content.to_yaml()?;
     let mut root = job_file::parse(&text)?;
     let clones = tokio::try_join!(query.load_clone(user), new_query.load_clone(user));
-    // The page loads its clone again, and must not show the warnings about the other one.
+    // Drop the warnings of both loads. The page loads the clone that it shows again, and so gets
+    // only the warnings about that clone.
     user.clear_warnings();
     let (Some(old), Some(new)) = clones? else { return Ok(Outcome::default()) };
     if has_comments(&text, &root) {
@@ -231,6 +236,7 @@ fn author_key(user: &AuthenticatedUser) -> String {
     format!("{}:{}", user.user.id, user.user.name)
 }
 
+/// Submits the editor's job. The action `check` only validates it with the cluster.
 async fn submit_job(
     user: &AuthenticatedUser,
     form: &PostedForm,

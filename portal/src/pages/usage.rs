@@ -99,8 +99,9 @@ fn merge_rows(rows: &[v1::UsageReportRow]) -> v1::UsageReportRow {
         total_ms: total.total_ms + waits.total_ms,
         max_ms: total.max_ms.max(waits.max_ms),
     });
-    // Phase times are weighted by GPUs, or else by CPUs, so the two kinds cannot be added.
-    let weighted_rows = rows.iter().filter(|row| gpu_rows.is_empty() || !row.gpu_model.is_empty());
+    // Phase times are weighted by GPUs in a row with GPUs, and otherwise by CPUs. The two kinds
+    // cannot be added, so the rows without GPUs count only if the group has no others.
+    let phase_rows = rows.iter().filter(|row| gpu_rows.is_empty() || !row.gpu_model.is_empty());
     v1::UsageReportRow {
         gpu_model: gpu_rows.iter().map(describe_model).collect::<Vec<_>>().join(", "),
         amounts: Some(UsageAmounts {
@@ -112,7 +113,7 @@ fn merge_rows(rows: &[v1::UsageReportRow]) -> v1::UsageReportRow {
             cost: sum(|usage| usage.cost),
             priced_cpu_hours: sum(|usage| usage.priced_cpu_hours),
         }),
-        phase_times: weighted_rows.filter_map(|row| row.phase_times).reduce(add_phase_times),
+        phase_times: phase_rows.filter_map(|row| row.phase_times).reduce(add_phase_times),
         waits,
         ..rows[0].clone()
     }

@@ -1,6 +1,7 @@
 //! The requested changes to a pool, and the settings that result. These functions send no requests.
 //!
-//! **Invariant:** a setting that the request does not name keeps its value.
+//! **Invariant:** a setting that the request does not name keeps its value. The exception is
+//! `running`, which a request that sets `max` resets.
 
 use super::budgets::BudgetChanges;
 use crate::error::{Problem, Result, WebError};
@@ -162,7 +163,8 @@ impl PoolChanges {
         *self != general_changes
     }
 
-    /// A shape that stays in the list keeps its declared resources, and by default its prices.
+    /// The new list of shapes. A shape that stays in the list keeps its declared resources, and
+    /// keeps its prices unless the request replaces them.
     fn shapes(&self, current: Vec<v1::ShapeChoice>) -> Result<Vec<v1::ShapeChoice>> {
         let current_or_new_shape = |name: String| {
             let existing = current.iter().find(|shape| shape.name == name).cloned();
@@ -220,7 +222,8 @@ impl PoolChanges {
     }
 }
 
-/// Parses an amount of money into millionths. `text` is the whole value of the field.
+/// Parses `amount`, an amount of money, into millionths. `text` is the whole value of the field,
+/// which an error quotes.
 pub(super) fn parse_micros(field: &str, text: &str, amount: &str) -> Result<u64> {
     money::parse_micros(amount.trim()).map_err(|error| {
         let (reason, fix) = match error {

@@ -133,7 +133,8 @@ async fn add_provider(
     Ok(())
 }
 
-/// Gives a pool without prices its new shapes and their prices, which a budget needs.
+/// If `settings` give a pool its first prices, applies them now, because a budget needs prices. The
+/// pool keeps its old size until its budgets are set.
 async fn set_first_prices(
     caller: &AuthenticatedUser,
     name: &str,
@@ -217,9 +218,9 @@ async fn check_shapes(caller: &AuthenticatedUser, name: &str, fix: &str) -> Resu
 }
 
 /// The outcome of a saved pool: its size, its highest cost, and the problems that it has now.
-async fn report(caller: &AuthenticatedUser, name: &str, result: &str) -> Result<Outcome> {
+async fn report(caller: &AuthenticatedUser, name: &str, past_participle: &str) -> Result<Outcome> {
     let pool = get(caller, name).await?;
-    let mut parts = vec![format!("pool {name} {result}")];
+    let mut parts = vec![format!("pool {name} {past_participle}")];
     if let Some(managed) = &pool.managed
         && let Some(settings) = &managed.settings
     {

@@ -1,12 +1,14 @@
 //! Reads CSV and TSV as Python's `csv` module does. The parser of job parameters is too strict for
-//! a preview, which should show any file, and only has its start.
+//! a preview, which must show any file and may have only the file's start.
 
 use super::Table;
 
-/// On a tie, the last one is chosen.
+/// The separators that can be detected. The most frequent one in the first record is chosen, and on
+/// a tie the last one in this list.
 const SEPARATORS: [char; 3] = ['\t', ';', ','];
 
-/// The first record has the titles. Without `separator`, it is detected from that record.
+/// Parses a table whose first record has the titles. A `sep=` line in the file overrides
+/// `separator`. With neither, the separator is detected from the first record.
 pub(super) fn parse(
     source: &str,
     separator: Option<char>,

@@ -75,13 +75,14 @@ pub(super) fn parse_lines(source: &str, is_truncated: bool) -> Result<Table, Str
     Ok(table)
 }
 
-/// Also accepts `NaN` and `Infinity`, which Python writes.
+/// Checks that `source` is JSON. Also accepts `NaN` and `Infinity`, which Python writes.
 fn validate(source: &str) -> serde_json::Result<()> {
     let standard_json = source.replace("NaN", "0").replace("Infinity", "0");
     serde_json::from_str::<IgnoredAny>(&standard_json).map(drop)
 }
 
-/// The keys of a valid object, each with the JSON of its value. Any other value is one field.
+/// The keys of an object, each with the JSON of its value. `source` must be valid JSON. If it is
+/// not an object, it becomes one field with the key [`VALUE_TITLE`].
 fn fields(source: &str) -> Vec<(String, &str)> {
     if !source.starts_with('{') {
         return vec![(VALUE_TITLE.into(), source)];

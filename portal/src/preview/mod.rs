@@ -57,7 +57,7 @@ pub(crate) fn extension(name: &str) -> String {
     name.rsplit_once('.').unwrap_or_default().1.to_ascii_lowercase()
 }
 
-/// `head` is the start of a file of `size_bytes`.
+/// Builds the preview from `head`, the first bytes of a file whose whole size is `size_bytes`.
 pub(crate) fn build(format: Format, head: &[u8], size_bytes: u64) -> Preview {
     let is_truncated = (head.len() as u64) < size_bytes;
     let Some(source) = decode::to_text(head, is_truncated) else {

@@ -8,7 +8,7 @@ use yard_present::view::access::role_in;
 use yard_proto::v1::{self, JobState};
 use yard_sdk::pages::all_pages;
 
-/// The cluster's queues, pools and nodes, and the viewer's share of them.
+/// The cluster's queues, pools and nodes, and the resources that the viewer holds in each queue.
 pub(crate) struct Resources {
     queues: Vec<v1::Queue>,
     pools: Vec<v1::Pool>,
@@ -21,7 +21,8 @@ pub(crate) struct Allowance {
     pub(crate) queues: Vec<v1::Queue>,
     /// The quotas that all members share: those of the workspace and of the queues.
     pub(crate) team_quotas: Vec<Quota>,
-    /// The same with the viewer's own quotas; `None` if the viewer cannot submit to the workspace.
+    /// `team_quotas` plus the viewer's own quotas; `None` if the viewer cannot submit to the
+    /// workspace.
     pub(crate) own_quotas: Option<Vec<Quota>>,
     pub(crate) routes: Vec<Route>,
     pub(crate) supplies: Vec<GpuSupply>,

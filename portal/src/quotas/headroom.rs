@@ -7,7 +7,8 @@
 use super::{Quota, Resource, Scope};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The most models whose quotas are combined, should a later coordinator allow more than eight.
+/// The most models whose quotas are combined. Each model doubles the number of cuts, so this limits
+/// the work if a later coordinator allows quotas on more than eight models.
 const LIMITED_MODELS_MAX: usize = 10;
 const UNLIMITED: u64 = u64::MAX;
 
@@ -33,7 +34,8 @@ pub(crate) fn gpus_left(quotas: &[Quota], routes: &[Route]) -> Option<u64> {
         .filter(|model| left(None, Some(*model)) != UNLIMITED)
         .take(LIMITED_MODELS_MAX)
         .collect();
-    // A cut passes through the quotas of the models in `mask`, and through those of the queues.
+    // The capacity of one cut. The bits of `mask` select the models that count with their own
+    // quota. The routes of all other models count with the quotas of their queues.
     let cut = |mask: u32| {
         let masked = limited_models.iter().enumerate().filter(|(bit, _)| (mask >> bit) & 1 == 1);
         let cut_models: Vec<&str> = masked.map(|(_, model)| *model).collect();
@@ -91,6 +93,7 @@ impl Key<'_> {
     }
 }
 
+/// The GPU parts that one quota still allows. An exhausted quota on running tasks allows none.
 fn gpus_allowed_by(quota: &Quota) -> u64 {
     match quota.resource {
         Resource::Gpus | Resource::GpusOfModel(_) => quota.remaining(),
@@ -141,9 +144,10 @@ mod tests {
     }
 
     #[test]
-    fn the_total_equals_the_best_of_all_allocations() {
+    fn the_total_equals_the_largest_allocation_found_by_brute_force() {
         let routes = routes(&[["p", "a"], ["p", "b"], ["q", "a"], ["q", "b"]]);
         let scopes = [["", ""], ["", "a"], ["", "b"], ["p", ""], ["q", ""], ["p", "a"], ["q", "b"]];
+        // One base-3 number encodes a limit for each scope, and another an amount for each route.
         let digit = |number: u64, position: usize| number / 3_u64.pow(position as u32) % 3;
         for limits in 0..3_u64.pow(7) {
             let to_quota = |(index, [queue, model]): (usize, [&str; 2])| {

@@ -58,21 +58,22 @@ impl Quota {
 }
 
 pub(crate) fn of_workspace(workspace: &v1::Workspace) -> Vec<Quota> {
-    collect(Scope::Workspace, workspace.limit, workspace.held, &workspace.model_limits)
+    from_limits(Scope::Workspace, workspace.limit, workspace.held, &workspace.model_limits)
 }
 
 pub(crate) fn of_queue(queue: &v1::Queue) -> Vec<Quota> {
-    collect(Scope::Queue(queue.name.clone()), queue.limit, queue.held, &queue.model_limits)
+    from_limits(Scope::Queue(queue.name.clone()), queue.limit, queue.held, &queue.model_limits)
 }
 
 pub(crate) fn of_user(user: &v1::User) -> Vec<Quota> {
-    collect(Scope::User, user.limit, user.held, &user.model_limits)
+    from_limits(Scope::User, user.limit, user.held, &user.model_limits)
 }
 
-/// A queue's per-user quotas. Their usage is `None` without `usage`.
+/// A queue's per-user quotas. Without `usage`, the `used` field of each is `None`.
 pub(crate) fn of_user_in_queue(queue: &v1::Queue, usage: Option<&OwnUsage>) -> Vec<Quota> {
     let scope = Scope::UserInQueue(queue.name.clone());
-    let mut quotas = collect(scope, queue.limit_each_owner, None, &queue.model_limits_each_owner);
+    let mut quotas =
+        from_limits(scope, queue.limit_each_owner, None, &queue.model_limits_each_owner);
     for quota in &mut quotas {
         quota.used = usage.and_then(|usage| usage.amount(&queue.name, &quota.resource));
     }
@@ -97,7 +98,7 @@ pub(crate) fn is_queue_usable(queue: &v1::Queue, workspace: &str, user: &str) ->
         && queue.settings.as_ref().is_some_and(|settings| settings.accepts && settings.starts)
 }
 
-fn collect(
+fn from_limits(
     scope: Scope,
     limit: Option<v1::HolderLimit>,
     usage: Option<v1::Holding>,

@@ -59,7 +59,7 @@ impl GpuSupply {
 }
 
 /// Each of `queues` with each GPU model of its pools. While the cluster has no GPUs, each queue has
-/// one route without a model, so that the quotas still have a result.
+/// one route without a model. Without any route, the quotas would appear to allow no GPUs.
 pub(crate) fn routes(queues: &[v1::Queue], supplies: &[GpuSupply]) -> Vec<Route> {
     let mut routes = Vec::new();
     for queue in queues {
@@ -126,7 +126,8 @@ fn orderable_vm_count(name: &str, managed: &v1::ManagedPool) -> u64 {
     max.saturating_sub(managed_pool::count_machines(managed, |_| true)).into()
 }
 
-/// The resources of each shape: as measured, or else as declared, or else as described.
+/// The resources of each shape: those measured on a VM, or else those declared in the pool's
+/// settings, or else those described by the provider.
 fn shape_resources(managed: &v1::ManagedPool) -> impl Iterator<Item = &v1::ShapeResources> {
     let shapes = managed.settings.iter().flat_map(|settings| &settings.shapes);
     shapes.zip(&managed.shapes).filter_map(|(shape, status)| {

@@ -1,5 +1,6 @@
-//! The names of jobs, and the progress of searches and batch scoring jobs. A list of jobs counts
-//! only tasks: it shows a trial that was stopped early as cancelled, and has no items.
+//! The names of jobs, and the progress of searches and batch scoring jobs. The task counts in a
+//! list of jobs cannot show that progress: they count a trial that was stopped early as cancelled,
+//! and do not count items.
 
 use super::RowDetails;
 use futures_util::{StreamExt, stream};
@@ -12,7 +13,8 @@ use yard_proto::v1;
 
 const CONCURRENT_CALLS_MAX: usize = 8;
 const PROGRESS_LIFETIME: Duration = Duration::from_secs(1);
-/// A job that has not started can be replaced, and so change its name and kind.
+/// Even a summary without progress expires, because a job that has not started can be replaced,
+/// which may change its name and kind.
 const NAME_LIFETIME: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]

@@ -2,8 +2,8 @@
 //! provider. Each tab has its own flow, and each flow its own cookie.
 //!
 //! A cookie's value is the *seed* from which the flow's state, nonce and PKCE verifier are derived,
-//! so the portal stores nothing, and a flow survives a restart. The cookies are named after a fixed
-//! number of *slots*, and a new flow evicts the oldest ones beyond the limits.
+//! so the portal stores nothing, and a flow survives a restart. Each cookie is named after one of
+//! a fixed number of *slots*. A new flow evicts the oldest flows if they exceed the limits below.
 
 use crate::oidc::FlowSecrets;
 use crate::sessions::{new_secret, sha256};
@@ -24,7 +24,7 @@ const NEXT_URL_BYTES_MAX: usize = 2_000;
 
 /// One single sign-on of a browser tab.
 pub(super) struct Flow {
-    /// The other fields, after a random value.
+    /// The cookie's value: a random secret and then the other fields, separated by dots.
     seed: String,
     started_wall_ms: u64,
     /// The relative URL to open after the sign-in.
@@ -33,7 +33,7 @@ pub(super) struct Flow {
     pub(super) link_token: String,
 }
 
-/// A flow that a request has in a cookie.
+/// A flow that was read from one of a request's cookies.
 pub(super) struct StoredFlow {
     slot: usize,
     pub(super) flow: Flow,
@@ -71,7 +71,7 @@ impl Flow {
         now_wall_ms.saturating_sub(self.started_wall_ms) > FLOW_LIFETIME_MS
     }
 
-    /// The `Set-Cookie` values that add this flow to those of a request.
+    /// The `Set-Cookie` values that store this flow, and delete the request's flows that it evicts.
     pub(super) fn store(&self, site: &Site, headers: &HeaderMap) -> Vec<String> {
         let mut stored_flows = read_all(site, headers);
         stored_flows.sort_by_key(|stored| Reverse(stored.flow.started_wall_ms));

@@ -95,7 +95,7 @@ pub(super) fn toolbar_and_dialogs(viewer: &AuthenticatedUser) -> Markup {
     }
 }
 
-/// `tables.js` fills in the selected jobs.
+/// The dialog that confirms an operation. `tables.js` fills in the selected jobs.
 fn dialog(operation: Operation, list_url: &str) -> Markup {
     let title = format!("{} the selected jobs", operation.label());
     html! {
@@ -202,7 +202,7 @@ fn parse_job_ids(list: &str) -> Result<BTreeSet<u64>> {
     Ok(job_ids)
 }
 
-/// The number of changed jobs, the failures, and the warnings.
+/// The messages for the next page: how many jobs were changed, then the failures, then `warnings`.
 fn messages(
     operation: Operation,
     results: &[JobResult],

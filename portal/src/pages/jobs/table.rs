@@ -37,8 +37,9 @@ pub(super) const COLUMNS: [Column<JobRow>; 7] = [
 #[derive(Clone)]
 pub(super) struct JobRow {
     job: v1::Job,
-    /// The time from the submission until the job finished, or until now. A list of jobs lacks
-    /// their start times. `None` for a job that has never run.
+    /// The time from the submission until the job finished, or until now. It includes the
+    /// time in the queue, because a list of jobs lacks their start times. `None` for a job that has
+    /// never run.
     duration_ms: Option<u64>,
     /// The time since the job finished or, if it is unfinished, since its submission.
     age_ms: u64,
@@ -67,6 +68,7 @@ impl JobRow {
         STATE_ORDER.iter().take_while(|state| **state != self.job.state()).count() as u64
     }
 
+    /// A sort key that orders jobs by their GPUs, and then by their number of nodes.
     fn gpus_then_nodes(&self) -> u64 {
         self.job.gpu_parts.saturating_mul(1 << 20).saturating_add(self.job.nodes.into())
     }
@@ -144,12 +146,12 @@ async fn render(
 }
 
 fn state_cell(job: &v1::Job) -> Markup {
-    // The status of a queued job already names its hold.
-    let has_hidden_hold =
+    // For a queued job, the Status column already shows that it is held.
+    let needs_held_badge =
         job.held.is_some() && job.ended.is_none() && job.state() != JobState::Queued;
     html! {
         (badge(&text::job_state(job.state)))
-        @if has_hidden_hold { " " (badge("Held")) }
+        @if needs_held_badge { " " (badge("Held")) }
         @if job.hang.is_some() && view::job::is_stalled(job) { " " (badge("Hung")) }
     }
 }
@@ -231,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn a_running_job_shows_its_hold() {
+    fn a_running_job_that_is_held_has_a_badge() {
         let is_marked = |held, ended| {
             let job =
                 v1::Job { state: JobState::Running.into(), held, ended, ..Default::default() };

@@ -21,9 +21,15 @@ pub(super) struct AttemptSummary {
 }
 
 impl AttemptSummary {
-    /// An attempt whose record is missing or not needed.
+    /// A summary that is made without the attempt's record, which is missing or not needed.
     pub(super) fn with_one_rank(number: u32, cause: Option<v1::ExitCause>) -> AttemptSummary {
         AttemptSummary { number, rank_count: 1, first_ranks: vec![0], cause, ..Default::default() }
+    }
+
+    /// Whether `number` selects this attempt. The number 0 selects every attempt, so it finds the
+    /// latest one in a list that is sorted newest first.
+    pub(super) fn is_selected_by(&self, number: u32) -> bool {
+        number == 0 || number == self.number
     }
 
     pub(super) fn failure(&self) -> Option<v1::ExitCause> {
@@ -52,6 +58,7 @@ impl AttemptSummary {
         summary
     }
 
+    /// Makes `rank` the first of the failed ranks, if the attempt has such a rank.
     fn blame(&mut self, rank: Option<u32>) {
         if let Some(rank) = rank.filter(|rank| *rank < self.rank_count) {
             self.failed_ranks.retain(|other| *other != rank);
@@ -60,7 +67,8 @@ impl AttemptSummary {
     }
 }
 
-/// The recorded attempts of a task, newest first.
+/// The recorded attempts of a task, newest first. If `focus` names a rank of one of them, that rank
+/// becomes the attempt's first failed rank.
 pub(super) async fn fetch(
     viewer: &AuthenticatedUser,
     job_id: u64,
@@ -75,9 +83,8 @@ pub(super) async fn fetch(
     let records = viewer.client.attempts(request).await?.attempts;
     let mut attempts: Vec<_> = records.iter().map(AttemptSummary::from_record).collect();
     attempts.dedup_by_key(|attempt| attempt.number);
-    let is_focus = |attempt: &&mut AttemptSummary| {
-        task == focus.task && [0, attempt.number].contains(&focus.attempt)
-    };
+    let is_focus =
+        |attempt: &&mut AttemptSummary| task == focus.task && attempt.is_selected_by(focus.attempt);
     if let Some(attempt) = attempts.iter_mut().find(is_focus) {
         attempt.blame(focus.rank);
     }
@@ -90,8 +97,8 @@ pub(super) fn rank_count_max(job: &v1::Job) -> u32 {
     job.groups.iter().map(group_ranks).fold(0, u32::saturating_add)
 }
 
-/// The rank whose exit ended a failed attempt, if the record shows it. A rank that was only stopped
-/// with its gang can have the attempt's exit cause too.
+/// The rank whose exit ended a failed attempt, if exactly one rank has the attempt's exit cause.
+/// Several ranks with that cause are ambiguous: some may only have been stopped with their gang.
 fn only_failed_rank(attempt: &v1::Attempt) -> Option<u32> {
     let failure = attempt.cause.filter(is_failure)?;
     let mut failed = attempt.shares.iter().filter(|assignment| assignment.exit == Some(failure));

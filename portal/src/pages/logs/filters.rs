@@ -1,5 +1,5 @@
 //! The form of the Logs tab: the search text, and lists of tasks, attempts and ranks that mark
-//! failures. A list that would be too long has a field for any other number next to it.
+//! failures. A long list is shortened, and gets a field in which the user can type any number.
 
 use super::attempts::{AttemptSummary, rank_count_max};
 use super::query::{LogAddress, LogQuery, Ranks};
@@ -114,7 +114,7 @@ impl Filters<'_> {
 
     fn rank_fields(&self) -> Markup {
         let number = self.shown_log.map_or(self.query.attempt, |log| log.attempt);
-        let attempt = self.attempts.iter().find(|attempt| [0, attempt.number].contains(&number));
+        let attempt = self.attempts.iter().find(|attempt| attempt.is_selected_by(number));
         let rank_count = attempt.map_or(rank_count_max(self.job), |attempt| attempt.rank_count);
         let failed_ranks = attempt.map_or(&[][..], |attempt| &attempt.failed_ranks);
         let requested = self.query.ranks().unwrap_or_default();
@@ -147,8 +147,8 @@ impl Choice {
     }
 }
 
-/// A list of numbers. The entry `default` was chosen by the page, and is submitted as an empty
-/// value, so that the page chooses again for another task or attempt.
+/// A drop-down list of `choices`. `default` is the entry that the page chose, rather than the user.
+/// It is submitted as an empty value, so that the page chooses again for another task or attempt.
 fn select(
     label: &str,
     name: &str,

@@ -10,7 +10,8 @@ use std::cmp::Reverse;
 use std::collections::VecDeque;
 use yard_proto::v1;
 
-/// One pass over a job's tasks. Its number is a part of a [`Cursor`].
+/// The tasks that one pass over a job lists. A search makes either the single pass `All`, or
+/// `Failed` and then `NotFailed`. The numbers appear in URLs, as part of a [`Cursor`].
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Pass {
     All = 0,
@@ -18,7 +19,7 @@ enum Pass {
     NotFailed = 2,
 }
 
-/// A place in the list.
+/// The position of a log in the list. A search can continue from there on its next page.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Cursor {
     pass: Pass,
@@ -49,6 +50,7 @@ pub(super) struct LogList<'a> {
     task_ranges: VecDeque<v1::TaskRun>,
     /// The remaining logs of the current task.
     logs: VecDeque<ListedLog<'a>>,
+    /// The log at which a continued search starts. `None` once the first task has been listed.
     start: Option<Cursor>,
 }
 
@@ -126,11 +128,11 @@ impl<'a> LogList<'a> {
 
     async fn fetch_tasks(&mut self, mut request: v1::ListTasksRequest) -> Result<()> {
         let response = self.viewer.client.tasks(request.clone()).await?;
-        let is_listed = |range: &v1::TaskRun| {
+        let needs_listing = |range: &v1::TaskRun| {
             let was_listed = self.pass == Pass::NotFailed && range.state() == v1::TaskState::Failed;
             !was_listed && range.attempt >= self.query.attempt.max(1)
         };
-        self.task_ranges = response.runs.into_iter().filter(is_listed).collect();
+        self.task_ranges = response.runs.into_iter().filter(needs_listing).collect();
         let next_key = response.page.unwrap_or_default().next_key;
         if !next_key.is_empty() {
             request.page.get_or_insert_default().after_key = next_key;
@@ -150,7 +152,7 @@ impl<'a> LogList<'a> {
         };
         for attempt in in_search_order(recorded, range.attempt) {
             let is_selected = |rank: &u32| match self.ranks {
-                _ if ![0, attempt.number].contains(&self.query.attempt) => false,
+                _ if !attempt.is_selected_by(self.query.attempt) => false,
                 Some(Ranks::One(selected)) => *rank == selected,
                 _ => self.query.stream != "prepare" || attempt.first_ranks.contains(rank),
             };
@@ -212,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cursor_survives_a_url() {
+    fn a_cursor_round_trips_and_invalid_ones_are_rejected() {
         let cursor = Cursor { pass: Pass::NotFailed, task: 99_999, attempt: 2, rank: 7 };
         assert_eq!(Cursor::parse(&cursor.to_parameter()).ok(), Some(cursor));
         assert!(["3.0.1.0", "1.2", "x"].iter().all(|text| Cursor::parse(text).is_err()));

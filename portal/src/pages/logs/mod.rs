@@ -89,7 +89,7 @@ async fn render_log(
     // Without the records, the log may still be readable. If not, reading it reports why.
     let attempts = attempts.unwrap_or_default();
     let address_of = |number: u32| {
-        let attempt = attempts.iter().find(|attempt| [0, attempt.number].contains(&number));
+        let attempt = attempts.iter().find(|attempt| attempt.is_selected_by(number));
         let failed_rank = attempt.and_then(|attempt| attempt.failed_ranks.first().copied());
         LogAddress {
             job_id: job.id,
@@ -126,7 +126,7 @@ fn content_or_error(content: Result<Markup>) -> Markup {
     content.unwrap_or_else(|error| html! { p.banner.bad { (error.message_with_fix()) } })
 }
 
-/// A sentence about the log that matters most.
+/// A banner that points the user to the most relevant log, such as that of a failed rank.
 struct Notice {
     text: String,
     /// The attempt that the sentence is about; 0 means the latest.
@@ -135,10 +135,10 @@ struct Notice {
     tone: &'static str,
 }
 
-/// The reason for the focus, or else the last failure of a task that has run again.
+/// The reason why `focus` was chosen, or else the latest failure among `attempts`.
 fn choose_notice(job: &v1::Job, focus: &Focus, attempts: &[AttemptSummary]) -> Option<Notice> {
     if let Some(text) = focus.reason.clone() {
-        // Only the focus on a failure names its attempt.
+        // `focus.attempt` is nonzero only if the focus is on a failure.
         let is_problem = focus.attempt > 0 || job.hang.is_some();
         let tone = if is_problem { "bad" } else { "busy" };
         return Some(Notice { text, attempt: focus.attempt, tone });

@@ -7,8 +7,8 @@ use crate::logs::read::Extent;
 use crate::logs::{Position, Source};
 use serde::Deserialize;
 
-/// Without a task, an attempt or a rank, a search covers all of them, and the page otherwise shows
-/// the one that matters most.
+/// The query parameters of the Logs tab. If no task, attempt or rank is selected, a search covers
+/// all of them. Without a search, the page shows the most relevant one, such as the failed rank.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct LogQuery {
@@ -17,7 +17,7 @@ pub(crate) struct LogQuery {
     pub(super) attempt: u32,
     /// A rank, or `all`.
     rank: String,
-    /// Typed numbers that replace `task` and `rank`, whose lists have a limited length.
+    /// Numbers that the user typed because the lists lack them. They override `task` and `rank`.
     other_task: Option<u32>,
     other_rank: Option<u32>,
     /// `stdout`, `stderr` or `prepare`. If empty, both stdout and stderr.
@@ -51,7 +51,7 @@ pub(super) enum Ranks {
     One(u32),
 }
 
-/// The logs of one attempt, or one of them.
+/// Identifies the logs of one attempt: those of one rank or of all, and optionally one stream.
 #[derive(Clone, Copy)]
 pub(super) struct LogAddress<'a> {
     pub(super) job_id: u64,
@@ -62,7 +62,7 @@ pub(super) struct LogAddress<'a> {
 }
 
 impl LogQuery {
-    /// Applies the parameters that replace others.
+    /// Applies the parameters that override others: `everywhere`, `other_task` and `other_rank`.
     pub(super) fn normalize(mut self) -> LogQuery {
         if self.searches_everywhere && self.is_search() {
             return LogQuery { search_text: self.search_text, ..LogQuery::default() };

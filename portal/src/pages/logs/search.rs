@@ -19,10 +19,11 @@ use yard_present::text;
 use yard_proto::v1;
 
 const CONCURRENT_LOGS_MAX: usize = 8;
-/// A page starts no further log after this time, or once it has this many matches and problems.
+/// After this time, a page does not start to search another log.
 const START_TIMEOUT: Duration = Duration::from_secs(5);
+/// With this many matches and problems, a page does not start to search another log.
 const PAGE_LINES_MAX: usize = 500;
-/// The limit for each of several logs, so that one of them cannot fill the page.
+/// The most matches per log if a search covers several logs, so that one cannot fill the page.
 const MATCHES_PER_LOG_MAX: usize = 50;
 
 #[derive(Default)]

@@ -21,7 +21,8 @@ struct WindowView<'a> {
     query: &'a LogQuery,
     /// The log that the user selected.
     log: LogAddress<'a>,
-    /// The part of `log` that the window is from: one stream, if the text to find is in it.
+    /// The log that was read. It equals `log`, unless the last occurrence of the highlighted text
+    /// was looked up and found: then it is only the stream that contains that occurrence.
     read_log: LogAddress<'a>,
     extent: Extent,
     window: Window,
@@ -111,7 +112,7 @@ impl WindowView<'_> {
                     a.button href=(read_log.url(&[("from", &from), highlight])) { "Later lines" }
                 }
                 @if !query.is_live() {
-                    // Only a link to a position needs to select one stream.
+                    // A link to a position selects one stream. Following the end shows both again.
                     @let stream = if log.stream == "prepare" { log.stream } else { "" };
                     a.button href=(log.url(&[("stream", stream)])) { "Follow the end" }
                 }

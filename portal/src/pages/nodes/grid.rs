@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use yard_proto::v1;
 
 const CELLS_MAX: usize = 5_000;
-/// Up to this many cells are large enough for the node's name.
+/// In a grid with at most this many cells, each cell is large enough to show its node's name.
 const NAMED_CELLS_MAX: usize = 48;
 
 /// A node's health and allocation in one word. The variants are ordered from worst to best.
@@ -70,7 +70,8 @@ impl Status {
     }
 }
 
-/// The table has the same nodes, so keyboards and screen readers skip the cells.
+/// Renders the grid. Keyboard navigation and screen readers skip its cells, because the table below
+/// the grid has the same nodes.
 pub(super) fn render(nodes: &[v1::Node]) -> Markup {
     let mut nodes_by_pool: BTreeMap<&str, Vec<&v1::Node>> = BTreeMap::new();
     for node in nodes.iter().take(CELLS_MAX) {

@@ -180,7 +180,7 @@ fn storage_table(facts: &v1::NodeFacts) -> Markup {
     html::table("Disks and volumes", &["Location", "Kind", ">Free", "Problem"], rows)
 }
 
-/// Missing capabilities come first.
+/// A table of a node's capabilities, with the missing ones first.
 fn capability_table(capabilities: &[v1::NodeCapability]) -> Markup {
     // `lacks` is why the capability is missing, and `found` names the programs that provide it.
     let mut capabilities = Vec::from_iter(capabilities);

@@ -59,7 +59,7 @@ pub(in crate::pages) async fn page(
     let status_links = status_links(&viewer.relative_url, &nodes, filter.status);
     nodes.retain(|node| filter.status.is_none_or(|status| Status::of(node) == status));
     nodes.sort_by_cached_key(|node| natural_sort_key(&node.name));
-    // The cells keep their places, whatever the order of the table.
+    // Render the grid before the table is sorted, so that its cells are always ordered by name.
     let grid = grid::render(&nodes);
     sorting.apply(&COLUMNS, &mut nodes)?;
     let (shown_nodes, next_key) = html::page_at(&nodes, filter.offset, DEFAULT_PAGE_SIZE as usize);
@@ -171,10 +171,11 @@ fn row(node: &v1::Node, jobs: &HashMap<u64, JobSummary>) -> Markup {
     }
 }
 
-fn allocation_cell(used: u64, total: u64, format: fn(u64) -> String, kind: &str) -> Markup {
+/// The allocated and the total amount of a resource. `model` is empty, except for GPUs.
+fn allocation_cell(used: u64, total: u64, format: fn(u64) -> String, model: &str) -> Markup {
     html! {
         td {
-            (format_allocation(used, total, format)) " " span.muted { (kind) }
+            (format_allocation(used, total, format)) " " span.muted { (model) }
             (meter(used as f64 / total as f64))
         }
     }

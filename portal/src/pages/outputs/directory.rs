@@ -1,6 +1,6 @@
 //! A directory in an output: thumbnails of its images, and a table of its other entries.
 
-use super::{OutputUrls, file_name, output_urls, path_card};
+use super::{OutputUrls, output_urls, path_card, render_file_name};
 use crate::files::{FileQuery, image};
 use crate::html;
 use maud::{Markup, html};
@@ -52,14 +52,14 @@ fn thumbnail(entry: &v1::FileEntry, urls: &OutputUrls) -> Markup {
     html! {
         a href=(urls.preview) {
             img.user-image loading="lazy" src=(urls.image_source(entry)) alt="";
-            (file_name(&entry.name))
+            (render_file_name(&entry.name))
             small.muted { (text::bytes(entry.size_bytes)) }
         }
     }
 }
 
 fn row(entry: &v1::FileEntry, urls: &OutputUrls) -> Markup {
-    let name = file_name(&entry.name);
+    let name = render_file_name(&entry.name);
     let kind = if entry.not_utf8 { FileKind::Other } else { entry.kind() };
     html! {
         tr {
@@ -67,7 +67,7 @@ fn row(entry: &v1::FileEntry, urls: &OutputUrls) -> Markup {
                 @match kind {
                     FileKind::Directory => a href=(urls.browse) { (name) "/" },
                     FileKind::File => a href=(urls.preview) { (name) },
-                    FileKind::Link => { (name) " → " (file_name(&entry.link_target)) }
+                    FileKind::Link => { (name) " → " (render_file_name(&entry.link_target)) }
                     FileKind::Other | FileKind::Unspecified => {
                         (name) span.muted { " (cannot be downloaded)" }
                     }

@@ -81,7 +81,8 @@ fn render_preview(Preview { content, notes }: &Preview) -> Markup {
     }
 }
 
-/// Unlike `html::table`, this gives no meaning to any character of a title.
+/// Does not use `html::table`, which treats a leading `>` in a title as an alignment mark. These
+/// titles come from the file, and must be shown unchanged.
 fn render_table(table: &Table) -> Markup {
     let columns = 0..table.titles.len();
     let numeric_columns: Vec<bool> = columns.map(|column| table.is_numeric(column)).collect();

@@ -39,7 +39,8 @@ pub(super) struct OutputsQuery {
     /// Shows a file as text, whatever its format.
     #[serde(rename = "text")]
     as_text: bool,
-    /// Makes a live page load an image again after it has changed.
+    /// Ignored here. It changes an image's URL when the file changes, so that a live page loads the
+    /// image again.
     #[serde(rename = "version")]
     _version: String,
 }
@@ -136,6 +137,8 @@ pub(super) async fn add_output_warnings(
     }
 }
 
+/// The URLs of `path` on `node`, in the task and the attempt of `query`. With an empty `node`, the
+/// URLs name no node. With an empty `path`, `browse` is the list of all outputs.
 pub(super) fn output_urls(job_id: u64, query: &FileQuery, node: &str, path: &str) -> OutputUrls {
     let attempt = attempt_text(query);
     let url_with_suffix = |suffix| {
@@ -156,7 +159,8 @@ fn attempt_text(query: &FileQuery) -> String {
     if query.attempt == 0 { String::new() } else { query.attempt.to_string() }
 }
 
-/// Opens the same path in another task or attempt, which may have run on another node.
+/// The form that opens the same path in another task or attempt. It omits the node, because that
+/// task or attempt may have run on another one.
 fn task_and_attempt_form(job: &v1::Job, query: &FileQuery) -> Markup {
     let task = query.task.map(|task| task.to_string()).unwrap_or_default();
     html! {
@@ -180,7 +184,7 @@ async fn render_path(
     as_text: bool,
 ) -> Result<Markup> {
     let location = query.locate(viewer, job_id).await?;
-    // With the node in its links, a thumbnail needs no search for it.
+    // Put the node into all links, so that the request for each thumbnail need not find it again.
     let query = FileQuery { node: location.node.clone(), ..query.clone() };
     let client = &viewer.client;
     match files::list_if_directory(client, &location, &query.after, directory::PAGE_SIZE).await? {
@@ -202,10 +206,10 @@ fn path_card(job_id: u64, query: &FileQuery, buttons: Markup, body: Markup) -> M
                     @for parent in parents {
                         span.muted { " / " }
                         a href=(output_urls(job_id, query, &query.node, parent).browse) {
-                            (file_name(parent.rsplit('/').next().unwrap_or_default()))
+                            (render_file_name(parent.rsplit('/').next().unwrap_or_default()))
                         }
                     }
-                    span.muted { " / " } (file_name(query.file_name()))
+                    span.muted { " / " } (render_file_name(query.file_name()))
                     @if !query.node.is_empty() { span.muted { " on " (query.node) } }
                 }
                 (buttons)
@@ -215,8 +219,9 @@ fn path_card(job_id: u64, query: &FileQuery, buttons: Markup, body: Markup) -> M
     }
 }
 
-/// A name that a job has chosen. Its writing direction does not affect the text around it.
-fn file_name(name: &str) -> Markup {
+/// Renders a file name, which a job chose and so is untrusted. The `bdi` element keeps the name's
+/// writing direction from affecting the text around it.
+fn render_file_name(name: &str) -> Markup {
     html! { bdi { (text::sanitize(name).replace(['\n', '\t'], "\u{fffd}")) } }
 }
 

@@ -134,7 +134,8 @@ impl Overview<'_> {
         Some(format!("No files ({reason})."))
     }
 
-    /// The outputs with `under` or an absolute `path`; empty if there are none.
+    /// The card that lists the outputs whose job field has `under` or an absolute `path`. The
+    /// cluster does not store those. Empty if there are none.
     fn paths_card(&self) -> Markup {
         let job = &self.frame.job;
         let outputs = self.spec.iter().flat_map(|spec| &spec.outputs.0);

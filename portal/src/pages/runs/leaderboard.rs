@@ -98,17 +98,18 @@ pub(super) fn table(
     }
 }
 
-fn actions(run: &Run, better_run: Option<&Run>, cancelable_job_id: Option<u64>) -> Markup {
+/// The links and buttons of a row. `best_run` is `None` if no run is the best, or if `run` is.
+fn actions(run: &Run, best_run: Option<&Run>, cancelable_job_id: Option<u64>) -> Markup {
     let is_cancelable =
         cancelable_job_id == Some(run.job_id) && !FINISHED_STATES.contains(&run.state.as_str());
     html! {
         @if let Some(task) = run.task.filter(|_| is_cancelable) {
             (row_actions::cancel_button(task))
         }
-        @if let Some(best_run) = better_run {
+        @if let Some(best_run) = best_run {
             @let selectors = [best_run.selector(), run.selector()];
-            @let changes = [("run", &*selectors[0]), ("run", &*selectors[1])];
-            a href=(with_query("compare", &changes)) { "Compare with best" }
+            @let run_parameters = [("run", &*selectors[0]), ("run", &*selectors[1])];
+            a href=(with_query("compare", &run_parameters)) { "Compare with best" }
         }
         @if run.step > 0 || !UNSTARTED_STATES.contains(&run.state.as_str()) {
             (row_actions::log_and_output_links(run.job_id, run.task))

@@ -55,7 +55,7 @@ pub(super) async fn read_page(
     let mut tasks = Vec::new();
     for (state_position, (state, count)) in counts.into_iter().enumerate() {
         let is_listed = count > 0 && matches_filter(&state_name(state), query);
-        // One more task is read, whose position is the key of the next page.
+        // Read one task more than the page shows. Its position is the key of the next page.
         if is_listed && state_position >= start.state_position && tasks.len() <= PAGE_SIZE {
             let first = if state_position == start.state_position { start.task } else { 0 };
             let count_max = PAGE_SIZE + 1 - tasks.len();
@@ -93,8 +93,8 @@ pub(super) async fn read_in_state(
     Ok(task_ranges.iter().flat_map(tasks_in_range).take(count_max).collect())
 }
 
-/// A search has few enough trials to read them all. That is necessary, because the API cannot
-/// filter by the states that only trials have.
+/// Reads one page of a search's trials. The API cannot filter by the states that only trials have,
+/// so all trials are read; a search has few enough for that. The key of a page is a row offset.
 async fn read_trial_page(
     viewer: &AuthenticatedUser,
     job: &v1::Job,
@@ -161,7 +161,7 @@ fn matches_filter(state_name: &str, query: &RunQuery) -> bool {
     query.state.is_empty() || query.state.eq_ignore_ascii_case(state_name)
 }
 
-/// A `TaskRun` is a range of consecutive tasks with the same status.
+/// The tasks of a `TaskRun`, which is the API's name for consecutive tasks with the same status.
 fn tasks_in_range(same_status: &v1::TaskRun) -> impl Iterator<Item = Task> {
     let v1::TaskRange { first, len } = same_status.tasks.unwrap_or_default();
     (first..first.saturating_add(len)).map(|index| Task {

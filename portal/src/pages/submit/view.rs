@@ -187,6 +187,7 @@ fn render_clone_notes(clone: &EditableClone, query: &EditorQuery) -> Markup {
     }
 }
 
+/// The `datalist` elements from which the form's inputs suggest names.
 async fn render_suggestions(user: &AuthenticatedUser) -> Markup {
     // Errors are ignored: without suggestions, the form still works and keeps the user's input.
     let (workspaces, queues, pools) =
@@ -234,16 +235,19 @@ impl FormTab<'_> {
                     div.inputs { @for input in section.inputs { (self.render_input(input)) } }
                 };
                 @if section.title.is_empty() { div.card { (inputs) } } @else {
-                    details.card open[section.inputs.iter().any(|input| self.is_used(input.path))] {
+                    @let is_open =
+                        section.inputs.iter().any(|input| self.has_value_or_problem(input.path));
+                    details.card open[is_open] {
                         summary { (section.title) }
                         (inputs)
                     }
                 }
             }
-            details.card open[self.is_used(OTHER_FIELDS)] {
+            details.card open[self.has_value_or_problem(OTHER_FIELDS)] {
                 summary { "Other fields" }
                 div.completing {
-                    (self.render_control(OTHER_FIELDS, "Any other job fields, as YAML", "", true))
+                    @let label = "Any other job fields, as YAML";
+                    (self.render_control(OTHER_FIELDS, label, "", /* is_multiline */ true))
                 }
             }
         }
@@ -253,7 +257,7 @@ impl FormTab<'_> {
         self.problems.iter().filter(move |problem| self.values.input_of(problem) == name)
     }
 
-    fn is_used(&self, name: &str) -> bool {
+    fn has_value_or_problem(&self, name: &str) -> bool {
         !self.values.get(name).is_empty() || self.problems_at(name).next().is_some()
     }
 
@@ -277,7 +281,8 @@ impl FormTab<'_> {
         }
     }
 
-    /// A labeled input with its problems. Browsers focus the first input that has `autofocus`.
+    /// A labeled input with its problems. Each invalid input gets `autofocus`, and the browser
+    /// focuses the first of them.
     fn render_control(&self, name: &str, label: &str, hint: &str, is_multiline: bool) -> Markup {
         let id = format!("input-{name}");
         let value = self.values.get(name);
