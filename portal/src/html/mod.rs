@@ -43,8 +43,8 @@ pub(crate) fn badge(state: &str) -> Markup {
     html! { span.badge.(class) { (state) } }
 }
 
-/// Renders a message in the CLI's style: text in backticks becomes `<code>`, and other timestamps
-/// are shown in the browser's time zone.
+/// Renders a message in the CLI's style: text in backticks becomes `<code>`, and timestamps outside
+/// backticks are shown in the browser's time zone.
 pub(crate) fn with_inline_code(text: &str) -> Markup {
     html! {
         @for (index, part) in text::sanitize(text).split('`').enumerate() {

@@ -5,7 +5,8 @@ use crate::app::AuthenticatedUser;
 use crate::assets;
 use maud::{Markup, html};
 
-/// An entry of the main navigation. The first of its pages is the link's target and its label.
+/// An entry of the main navigation. It links to the first of its pages that the user may see, and
+/// has that page's label.
 struct Section {
     /// An SVG path.
     icon: &'static str,
@@ -104,7 +105,7 @@ pub(super) fn sidebar(viewer: &AuthenticatedUser) -> Markup {
     }
 }
 
-/// The tabs of the current section; empty if it has only one page.
+/// The tabs of the current section; empty unless the user may see at least two of its pages.
 pub(super) fn section_tabs(viewer: &AuthenticatedUser) -> Markup {
     let section = SECTIONS.iter().find(|section| section.is_current(viewer));
     let pages = section.map(|section| section.visible_pages(viewer)).unwrap_or_default();

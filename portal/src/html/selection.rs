@@ -17,8 +17,8 @@ pub(crate) fn header_cell() -> Markup {
     }
 }
 
-/// The cell that selects a job or a task, such as `812` or `812[3]`. `operations` are the names of
-/// the toolbar's buttons that apply to it.
+/// The cell with the checkbox of one row. `selector` names the row's job or task, such as `812` or
+/// `812[3]`. `operations` are the names of the toolbar's buttons that apply to the row.
 pub(crate) fn cell(selector: &str, label: &str, operations: &[&str]) -> Markup {
     html! {
         td.select {

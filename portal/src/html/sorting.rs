@@ -8,7 +8,8 @@ use std::cmp::Reverse;
 
 /// A column of a table whose rows have the type `T`.
 pub(crate) struct Column<T> {
-    /// A leading `>` right-aligns the column. In lower case, the title is the value of `sort`.
+    /// A leading `>` right-aligns the column. The query parameter `sort` names the column by the
+    /// rest of its title, in lower case.
     pub(crate) title: &'static str,
     pub(crate) order: Order<T>,
 }
@@ -25,7 +26,7 @@ pub(crate) enum Order<T> {
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Sorting {
-    /// Empty: the rows keep their order.
+    /// The name of the column to sort by. If it is empty, the rows keep their order.
     sort: String,
     reverse: bool,
 }
@@ -108,7 +109,7 @@ pub(crate) fn natural_sort_key(text: &str) -> Vec<u8> {
     let mut key = Vec::new();
     for part in text.as_bytes().chunk_by(|a, b| a.is_ascii_digit() == b.is_ascii_digit()) {
         if part[0].is_ascii_digit() {
-            // A longer number is larger.
+            // Put the count of digits before a number, so that a longer number sorts later.
             key.extend([b'0', u8::try_from(part.len()).unwrap_or(u8::MAX)]);
         }
         key.extend(part.iter().map(u8::to_ascii_lowercase));

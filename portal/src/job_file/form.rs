@@ -109,6 +109,7 @@ impl FormValues {
     }
 
     pub(crate) fn from_job_file(mut root: Node) -> FormValues {
+        // Expand the short form `image: NAME`, because the input's path is `image.ref`.
         let image = get_mut(&mut root, &["image"]).filter(|image| scalar_text(image).is_some());
         if let Some(image) = image {
             *image = mapping([("ref", image.clone())]);
@@ -153,6 +154,7 @@ impl FormValues {
             }
             Err(error) => problems.extend(error.problems),
         }
+        // Use the short form `image: NAME` if `ref` is the image's only field.
         if let Some(image) = get_mut(&mut root, &["image"])
             && matches!(&image.value, Value::Map(entries) if entries.len() == 1)
             && let Some(reference) = take(image, &["ref"])
@@ -162,7 +164,8 @@ impl FormValues {
         if problems.is_empty() { Ok(root) } else { Err(WebError::invalid_job(problems)) }
     }
 
-    /// The name of the input at which a problem is shown.
+    /// The name of the input at which a problem is shown. An input for the problem's field is
+    /// chosen if it is filled in, or if [`OTHER_FIELDS`] does not set the same top-level field.
     pub(crate) fn input_of(&self, problem: &Problem) -> &'static str {
         let is_within = |path: &str, parent: &str| {
             path.strip_prefix(parent)
@@ -220,16 +223,16 @@ impl Input {
                 super::parse_value(value).map_err(|_| syntax_problem("invalid YAML", fix))
             }
             InputKind::SingleLine => Ok(bare(value.trim())),
-            // The line is not quoted, because it may contain a secret.
-            InputKind::Lines(format) => format.parse(value).map_err(|number| {
+            // The message gives the line's number but not its text, which may contain a secret.
+            InputKind::Lines(format) => format.parse(value).map_err(|line_number| {
                 let fix = format!("write {}, on at most {SPEC_ENTRIES_MAX} lines", format.syntax);
-                syntax_problem(&format!("cannot read line {number}"), &fix)
+                syntax_problem(&format!("cannot read line {line_number}"), &fix)
             }),
         }
     }
 
-    /// The input's value for a field, if a browser would return it unchanged, and it parses to the
-    /// same field.
+    /// Formats a field as this input's value. Returns `None` unless a browser would post the value
+    /// unchanged, and the value would parse to the same field.
     fn format_exactly(&self, field: &Node, is_without_shell: bool) -> Option<String> {
         let value = match (&self.kind, &field.value) {
             (InputKind::Command, Value::List(words)) => {
@@ -260,7 +263,8 @@ impl Input {
         let (InputKind::Lines(_), Value::Map(entries)) = (&self.kind, &mut field.value) else {
             return None;
         };
-        let format = |entries| self.format_exactly(&node(Value::Map(entries)), false);
+        let is_without_shell = false;
+        let format = |entries| self.format_exactly(&node(Value::Map(entries)), is_without_shell);
         let (exact_entries, other_entries): (Vec<_>, Vec<_>) =
             entries.iter().cloned().partition(|entry| format(vec![entry.clone()]).is_some());
         let value = format(exact_entries)?;

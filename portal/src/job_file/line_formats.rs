@@ -11,7 +11,8 @@ pub(crate) struct LineFormat {
     is_list: bool,
     /// Returns the key, which is empty in a list, and the value.
     parse_line: fn(&str) -> Option<(&str, Node)>,
-    /// May omit parts of the value; the caller compares the parsed line with it.
+    /// Formats a key and its value as a line. The line may omit parts of the value: the form
+    /// detects that by parsing the line again.
     format_entry: fn(&str, &Node) -> Option<String>,
 }
 
@@ -84,7 +85,8 @@ pub(super) const NOTIFICATIONS: LineFormat = LineFormat {
 };
 
 impl LineFormat {
-    /// Fails with the number of the first line that is malformed or beyond the limit, from 1.
+    /// Parses an input's text. The error is the number, counted from 1, of the first line that
+    /// exceeds the limit on entries, or else of the first malformed line.
     pub(super) fn parse(&self, lines: &str) -> Result<Node, usize> {
         let filled_lines = lines.lines().zip(1..).filter(|(line, _)| !line.trim().is_empty());
         if let Some((_, number)) = filled_lines.clone().nth(SPEC_ENTRIES_MAX) {

@@ -19,7 +19,8 @@ use yard_common::ErrorCode;
 use yard_common::spec::tree::{self, Key, Node, Style, Value};
 use yard_common::spec::{Draft, JobSpec};
 
-/// The fields with parameters, whose types the canonical form encodes in its own way.
+/// The fields that hold parameters. The canonical form has its own encoding of their types, so
+/// [`from_canonical`] takes these fields from the job's resolved YAML instead.
 const PARAMETER_FIELDS: [&[&str]; 3] = [&["sweep"], &["search", "params"], &["array", "each"]];
 
 /// Parses YAML or JSON, whose root must be a mapping.
@@ -33,7 +34,8 @@ pub(crate) fn parse(text: &str) -> Result<Node> {
     Err(WebError::invalid_job(vec![Problem::new(ErrorCode::WrongType, "", &message, fix)]))
 }
 
-/// Converts a job's canonical form to the tree of the job file that a user would write.
+/// Converts a job's canonical form, which is JSON, to the tree of the job file that a user would
+/// write.
 pub(crate) fn from_canonical(json: &str) -> Result<Node> {
     let spec = JobSpec::from_json(json).map_err(|problems| WebError::from(&problems))?;
     let mut root = parse_unchecked(json)?;
@@ -48,6 +50,7 @@ pub(crate) fn from_canonical(json: &str) -> Result<Node> {
             }
         }
     }
+    // The JSON may spell out a lease that is not set, which a user would omit.
     if spec.isolation.lease.is_none() {
         take(&mut root, &["isolation", "lease"]);
     }
@@ -151,7 +154,7 @@ fn scalar_text(node: &Node) -> Option<&str> {
     }
 }
 
-/// Whether quotes change the meaning of this text.
+/// Whether a job file reads this text as a keyword, such as `null`, unless it is in quotes.
 fn is_keyword(text: &str) -> bool {
     matches!(text, "null" | "none" | "true" | "false")
 }
@@ -163,6 +166,7 @@ fn parse_value(text: &str) -> Result<Node> {
     parse_unchecked(&text)
 }
 
+/// Parses YAML or JSON without the checks and limits that [`parse_value`] applies first.
 fn parse_unchecked(text: &str) -> Result<Node> {
     match tree::parse_document(text) {
         (Some(root), problems) if problems.is_empty() => Ok(root),

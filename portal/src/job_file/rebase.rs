@@ -4,8 +4,8 @@ use super::form::is_same;
 use super::{get_mut, mapping, merge, take};
 use yard_common::spec::tree::{Node, Value};
 
-/// Changes `edited`, a copy of `old`, in each field in which `new` differs from `old`. Returns the
-/// paths of the fields whose edits were replaced.
+/// Applies the differences between `old` and `new` to `edited`, which is the user's edited copy of
+/// `old`. If both sides changed a field, `new` wins. Returns the paths of those fields.
 pub(crate) fn rebase(edited: &mut Node, old: &Node, new: &Node) -> Vec<String> {
     let added_names = field_names(new).into_iter().filter(|name| old.get(name).is_none());
     let mut replaced_paths = Vec::new();

@@ -101,8 +101,8 @@ fn has_plain_syntax(text: &str) -> bool {
         && !text.contains(": ")
 }
 
-/// Whether some YAML parser would read the unquoted text as a Boolean, or as a number with other
-/// digits. The job file parser refuses such values.
+/// Whether YAML parsers disagree on the unquoted text: some read `no` as a Boolean, or `010` and
+/// `1:30` as the numbers 8 and 90. The job file parser refuses such values.
 fn is_ambiguous(text: &str) -> bool {
     let lowercase = text.to_ascii_lowercase();
     let unsigned = lowercase.trim_start_matches(['+', '-']);

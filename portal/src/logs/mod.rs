@@ -3,7 +3,7 @@
 //!
 //! - `terminal`: turns bytes into the lines that a terminal would show
 //! - `window`: collects the lines of a window; `scan`: finds a text
-//! - `read`: the calls that feed both; `download`: the bytes as they were written
+//! - `read`: fetches a log for `window` and `scan`; `download`: the bytes as they were written
 
 mod download;
 pub(crate) mod read;
@@ -79,7 +79,8 @@ impl fmt::Display for Position {
     }
 }
 
-/// A request for the streams that the parameter `stream` names. The caller selects the log.
+/// A request for the streams that the query parameter `stream` names. The caller adds the task, the
+/// attempt and the ranks.
 pub(crate) fn stream_request(job_id: u64, stream_name: &str) -> Result<v1::LogsRequest> {
     let stream = match stream_name {
         "" | "prepare" => LogStream::Unspecified,

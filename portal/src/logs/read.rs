@@ -15,13 +15,15 @@ use yard_client::{LogItem, Logs};
 use yard_proto::v1;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
-/// How many bytes before its end are read to fill a window. If one amount has too few lines, as a
-/// progress bar does, the next is tried. The last amount limits how long a page takes.
+/// To fill a window, reading starts this many bytes before the window's end. If that gives too few
+/// lines, as with a progress bar, the next amount is tried. The last amount limits how long a page
+/// takes.
 const WINDOW_LOOKBACKS_BYTES: [u64; 3] = [64 << 10, 512 << 10, 4 << 20];
-/// The same for finding the last match.
+/// Like [`WINDOW_LOOKBACKS_BYTES`], for finding the last match.
 const FIND_LOOKBACKS_BYTES: [u64; 3] = [1 << 20, 64 << 20, u64::MAX];
-/// Several ranks share a lookback, but each gets at least this much.
+/// A lookback is divided among the requested ranks, but each rank gets at least this much.
 const LOOKBACK_BYTES_MIN: u64 = 8 << 10;
+/// The lookback for the lines before the offset of [`Extent::Around`].
 const CONTEXT_BYTES: u64 = 16 << 10;
 
 /// Which window of a log to read.
@@ -67,7 +69,7 @@ impl<'a> LogReader<'a> {
             Extent::Tail => self.window_before(request, u64::MAX).await,
             Extent::Before(offset) => self.window_before(request, offset).await,
             Extent::From(ref starts) => {
-                let starts = self.within_streams(request, starts).await?;
+                let starts = self.clamp_to_stream_sizes(request, starts).await?;
                 self.fill(starting_at(request, &starts), Fill::From(starts)).await
             }
             Extent::Around(anchor) => {
@@ -86,7 +88,7 @@ impl<'a> LogReader<'a> {
         matcher: &AhoCorasick,
         matches_max: usize,
     ) -> SearchedLog {
-        let starts = self.within_streams(&request, starts).await;
+        let starts = self.clamp_to_stream_sizes(&request, starts).await;
         let mut scan =
             Scan::new(matcher.clone(), starts.as_deref().unwrap_or_default(), matches_max);
         let search = async {
@@ -133,12 +135,12 @@ impl<'a> LogReader<'a> {
             let starts = starts_before(&ends, lookback_bytes, request.ranks.len());
             let longer_window =
                 self.fill(starting_at(request, &starts), Fill::Until(ends.clone())).await?;
-            // A read that timed out lacks the last lines.
+            // A read that timed out lacks the last lines, so keep the previous, shorter window.
             if Instant::now() >= self.deadline && !window.lines.is_empty() {
                 break;
             }
             window = longer_window;
-            if window.is_full || is_whole_log(&starts) {
+            if window.has_dropped_lines || is_whole_log(&starts) {
                 break;
             }
         }
@@ -156,9 +158,10 @@ impl<'a> LogReader<'a> {
         Ok(window)
     }
 
-    /// Limits positions from a URL to the sizes of their streams. An agent before 0.17.1 takes a
-    /// greater offset as proof that the job has truncated its log, and shifts the log's offsets.
-    async fn within_streams(
+    /// Limits positions from a URL to the sizes of their streams, and omits those of unknown
+    /// streams. An agent before 0.17.1 takes an offset beyond the size as proof that the job has
+    /// truncated its log, and shifts the log's offsets.
+    async fn clamp_to_stream_sizes(
         self,
         request: &v1::LogsRequest,
         positions: &[Position],
@@ -179,8 +182,8 @@ impl<'a> LogReader<'a> {
         request: &v1::LogsRequest,
         offset_max: u64,
     ) -> Result<BTreeMap<Source, u64>> {
-        // No byte is this new, so only the end of each stream is sent. A replica has no write
-        // times, and sends its last line too.
+        // No byte was written after `u64::MAX`, so a node sends only each stream's end offset. A
+        // log replica has no write times, so `tail_lines` limits it to its last line.
         let request = v1::LogsRequest { since_wall_ms: u64::MAX, tail_lines: 1, ..request.clone() };
         let mut sizes = BTreeMap::new();
         let record_size = |item| {
@@ -212,7 +215,8 @@ impl<'a> LogReader<'a> {
             if item?.is_none_or(|item| consume(item).is_break()) {
                 return Ok(Outcome::Finished);
             }
-            // Items take CPU time, and the next one is usually ready.
+            // Let other tasks run: an item takes CPU time, and the next one is usually ready, so
+            // this loop would otherwise rarely yield.
             tokio::task::yield_now().await;
         }
         Ok(Outcome::TimedOut)
@@ -223,12 +227,14 @@ impl<'a> LogReader<'a> {
     }
 }
 
+/// The position at which to start reading each stream, given its end and the lookback that all
+/// ranks share.
 fn starts_before(
     ends: &BTreeMap<Source, u64>,
-    total_bytes: u64,
+    lookback_bytes: u64,
     rank_count: usize,
 ) -> Vec<Position> {
-    let bytes = (total_bytes / rank_count.max(1) as u64).max(LOOKBACK_BYTES_MIN);
+    let bytes = (lookback_bytes / rank_count.max(1) as u64).max(LOOKBACK_BYTES_MIN);
     ends.iter().map(|(source, end)| source.at(end.saturating_sub(bytes))).collect()
 }
 

@@ -1,7 +1,7 @@
 //! Finds the lines of a log that contain a text, ignoring escape sequences and ASCII case.
 //!
-//! It searches segments instead of running a terminal. That is many times faster, and also finds
-//! text that was overwritten.
+//! The search examines each *segment*, which is a line or one state of a progress bar, instead of
+//! running a terminal. That is many times faster, and also finds text that was overwritten.
 
 use super::terminal::{self, StyledLine};
 use super::{
@@ -46,6 +46,7 @@ pub(crate) struct Scan {
 struct Buffer {
     offset: u64,
     bytes: Vec<u8>,
+    /// The byte of the stream that precedes `bytes`; 0 if it is not known.
     previous_byte: u8,
 }
 
@@ -56,7 +57,8 @@ pub(crate) fn matcher(search_text: &str) -> Result<AhoCorasick> {
 }
 
 impl Match {
-    /// The matching line. If the segment erases the match itself, the line is its plain text.
+    /// The matching line, as a terminal shows it. If the segment's own escape sequences erase the
+    /// match, the result is the segment's text without those sequences.
     pub(crate) fn line(&self, matcher: &AhoCorasick) -> StyledLine {
         let lines = terminal::lines_of(&self.bytes, self.position.offset);
         lines.into_iter().find(|line| matcher.is_match(&line.text)).unwrap_or_else(|| {
@@ -101,14 +103,19 @@ impl Scan {
                     buffer.offset = chunk.offset;
                 }
                 buffer.bytes.extend_from_slice(&chunk.data);
-                self.search(source, false);
+                let is_at_end = false;
+                self.search(source, is_at_end);
             }
             LogItem::Gap(gap) => {
                 let source = Source { rank: gap.rank, stream: gap.stream() };
-                self.search(source, true);
+                let is_at_end = true;
+                self.search(source, is_at_end);
                 self.gaps.push(format!("{}: {}", source.stream_name(), gap_message(&gap)));
             }
-            LogItem::End(end) => self.search(Source { rank: end.rank, stream: end.stream() }, true),
+            LogItem::End(end) => {
+                let is_at_end = true;
+                self.search(Source { rank: end.rank, stream: end.stream() }, is_at_end);
+            }
         }
         if self.has_more_matches { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
     }
@@ -117,11 +124,13 @@ impl Scan {
     fn search(&mut self, source: Source, is_at_end: bool) {
         let Some(mut buffer) = self.buffers.remove(&source) else { return };
         let bytes = match buffer.bytes.as_slice() {
-            // A newline may follow, which makes this the end of an ordinary line.
+            // Hold back a final carriage return: a newline may follow, which would make it the end
+            // of an ordinary line.
             [bytes @ .., b'\r'] if !is_at_end => bytes,
             bytes => bytes,
         };
-        // An escape sequence inside a match hides it from a search of the raw bytes.
+        // Skipping ahead searches the raw bytes, and so would miss a match that has an escape
+        // sequence inside it.
         let may_skip = !bytes.contains(&ESCAPE) || !self.matcher.is_match(&strip_escapes(bytes));
         let mut start = 0;
         while start < bytes.len() {
@@ -129,9 +138,11 @@ impl Scan {
                 start += skippable_len(&self.matcher, &bytes[start..]);
             }
             let rest = &bytes[start..];
-            let line_len = segment_len(rest)
+            let complete_len = segment_len(rest)
                 .or_else(|| (is_at_end && rest.len() <= SEGMENT_BYTES_MAX).then_some(rest.len()));
-            let Some(segment) = rest.get(..line_len.unwrap_or(SEGMENT_BYTES_MAX)) else { break };
+            let Some(segment) = rest.get(..complete_len.unwrap_or(SEGMENT_BYTES_MAX)) else {
+                break;
+            };
             let is_match = self.matcher.is_match(&strip_escapes(segment));
             if is_match {
                 let previous_byte = bytes[..start].last().unwrap_or(&buffer.previous_byte);
@@ -142,7 +153,7 @@ impl Scan {
             if self.has_more_matches {
                 break;
             }
-            start += match line_len {
+            start += match complete_len {
                 Some(len) => len,
                 None if is_match => char_start(rest, SEGMENT_BYTES_MAX - 1),
                 None => char_start(rest, SEGMENT_BYTES_MAX - OVERLAP_BYTES),

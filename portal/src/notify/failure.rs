@@ -12,7 +12,7 @@ use yard_proto::v1;
 const LINE_CHARACTERS_MAX: usize = 500;
 const LOG_LINES_MAX: usize = 5;
 
-/// `None` if the notification has no failure report.
+/// The failure's details for a webhook; `None` if the notification has no failure report.
 pub(super) fn describe(notification: &Notification, job_url: &str) -> Option<JobFailure> {
     let job = notification.job.as_ref()?;
     let report = notification.failure.as_ref()?;

@@ -17,9 +17,10 @@ pub(super) fn build(notification: &Notification, portal_url: &PublicUrl, is_slac
     let event = notification.event.as_str();
     let url = format!("{portal_url}jobs/{}", job.id);
     let title = format!("Job {} ({})", job.id, job.name);
-    // A job that has finished since its retry has the cause of its last attempt instead.
+    // If a retried job has finished since, its cause is that of its last attempt and not that of
+    // the retry, so no failure is described.
     let is_failure = event == "failed" || event == "retried" && job.ended.is_none();
-    // The cause of an array may be that of another task than the retried one.
+    // An array's own cause may come from a task other than the retried one.
     let cause = if event == "retried" && job.is_array {
         notification.failure.as_ref().and_then(|report| report.cause.as_ref())
     } else {
@@ -27,9 +28,9 @@ pub(super) fn build(notification: &Notification, portal_url: &PublicUrl, is_slac
     };
     let cause = cause.filter(|_| is_failure);
     let diagnosis = notification.diagnosis.as_ref().filter(|_| cause.is_some());
-    let mut cause = cause.map_or(String::new(), |cause| format!(": {}", text::cause(cause)));
+    let mut cause_suffix = cause.map_or(String::new(), |cause| format!(": {}", text::cause(cause)));
     if let Some(description) = diagnosis.and_then(view::diagnosis::describe) {
-        cause += &format!(": {description}");
+        cause_suffix += &format!(": {description}");
     }
     let verb = match event {
         "retried" => "is being retried",
@@ -41,7 +42,7 @@ pub(super) fn build(notification: &Notification, portal_url: &PublicUrl, is_slac
     let culprit = notification.culprit.as_ref().or(current_culprit).filter(|_| event == "stalled");
     let culprit_suffix = culprit
         .map_or(String::new(), |culprit| format!(": {}", view::hang::describe_culprit(culprit)));
-    let owner_and_event = format!("of {} {verb}{cause}{culprit_suffix}", job.owner);
+    let owner_and_event = format!("of {} {verb}{cause_suffix}{culprit_suffix}", job.owner);
     let failure = failure::describe(notification, &url).filter(|_| is_failure);
     let missing_report_note = if is_failure && failure.is_none() {
         format!(". No diagnosis is available: see the job's page, or `yard why {}`", job.id)
@@ -128,8 +129,18 @@ mod tests {
         Notification { event: "failed".into(), job: Some(job), failure, ..Default::default() }
     }
 
-    fn body(notification: &Notification, is_slack: bool) -> Value {
-        build(notification, &PublicUrl("https://portal/".parse().unwrap()), is_slack)
+    fn portal_url() -> PublicUrl {
+        PublicUrl("https://portal/".parse().unwrap())
+    }
+
+    fn slack_body(notification: &Notification) -> Value {
+        let is_slack = true;
+        build(notification, &portal_url(), is_slack)
+    }
+
+    fn json_body(notification: &Notification) -> Value {
+        let is_slack = false;
+        build(notification, &portal_url(), is_slack)
     }
 
     #[test]
@@ -144,13 +155,13 @@ mod tests {
                         > Whose fault: the job's: the code failed, or exceeded a limit\n\
                         > Try: ask for more memory: resources.memory\n\
                         <https://portal/jobs/16/logs?attempt=2&rank=1|Open the logs>";
-        assert_eq!(body(&notification, true)["text"], expected);
-        let data = &body(&notification, false)["data"];
+        assert_eq!(slack_body(&notification)["text"], expected);
+        let data = &json_body(&notification)["data"];
         assert_eq!(data["text"], "Job 16 (train) of ann failed: OutOfMemory");
         assert_eq!(data["failure"]["hint"], "ask for more memory: resources.memory");
         for event in ["started", "retried"] {
             let late_event = Notification { event: event.into(), ..notification.clone() };
-            assert_eq!(body(&late_event, false)["data"].get("failure"), None);
+            assert_eq!(json_body(&late_event)["data"].get("failure"), None);
         }
     }
 
@@ -159,8 +170,7 @@ mod tests {
         let notification = Notification { failure: None, ..failed(ExitCause::OutOfMemory) };
         let ending = "failed: OutOfMemory. No diagnosis is available: see the job's page, \
                       or `yard why 16`";
-        for text in
-            [&body(&notification, true)["text"], &body(&notification, false)["data"]["text"]]
+        for text in [&slack_body(&notification)["text"], &json_body(&notification)["data"]["text"]]
         {
             assert!(text.as_str().unwrap().ends_with(ending), "{text}");
         }
@@ -175,7 +185,7 @@ mod tests {
         job.ended = None;
         job.cause = Some(ExitCause::Exited(1).into());
         let expected = "Job 16 (train) of ann is being retried: OutOfMemory";
-        assert_eq!(body(&notification, false)["data"]["text"], expected);
+        assert_eq!(json_body(&notification)["data"]["text"], expected);
     }
 
     #[test]
@@ -189,19 +199,19 @@ mod tests {
         report.diagnosis.clone_from(&diagnosis);
         report.stderr_tail = "<!here>\n".repeat(100).into();
         notification.diagnosis = diagnosis;
-        let message = body(&notification, true);
+        let message = slack_body(&notification);
         let text = message["text"].as_str().unwrap();
         assert!(text.contains("a GPU error in rank 0") && text.contains("&lt;!channel&gt;"));
         assert!(text.contains("Whose fault: probably not the job's"), "{text}");
         assert!(text.len() < 2_000 && !text.contains("<!"), "{text}");
         assert_eq!(text.matches("&lt;!here&gt;").count(), 5);
-        assert_eq!(body(&notification, false)["data"]["failure"]["diagnosis"]["kind"], "Gpu");
+        assert_eq!(json_body(&notification)["data"]["failure"]["diagnosis"]["kind"], "Gpu");
     }
 
     #[test]
     fn a_cause_of_a_later_version_is_still_delivered() {
         let mut notification = failed(ExitCause::Exited(1));
         notification.job.as_mut().unwrap().cause.as_mut().unwrap().kind = 9_999;
-        assert!(body(&notification, true)["text"].as_str().unwrap().contains("of ann failed"));
+        assert!(slack_body(&notification)["text"].as_str().unwrap().contains("of ann failed"));
     }
 }

@@ -13,8 +13,8 @@ const METRIC_ROWS_MAX: usize = 50;
 /// The most significant digits that are shown to distinguish close numbers.
 const DIGITS_MAX: usize = 8;
 
-/// Renders a column for each of `sides`. `values_by_run` has an entry for each too. `metric_names`
-/// are the metrics to compare, in order.
+/// Renders a column for each run. `sides` and `values_by_run` both have one entry per run.
+/// `metric_names` are the metrics to compare, in order.
 pub(super) fn render(
     sides: &[ComparisonSide],
     metric_names: &[&str],
@@ -67,8 +67,8 @@ fn run_heading(index: usize, side: &ComparisonSide) -> Markup {
 }
 
 fn field_cells(field: &diff::DifferingField) -> Markup {
-    // Only sampled parameters are rounded. Other text, such as a version, may only look like a
-    // number.
+    // Only parameters with many decimals, such as sampled ones, are rounded. Other text, such as a
+    // version, may only look like a number.
     let parse_fraction = |value: &Option<String>| {
         let text = value.as_ref().filter(|text| text.contains('.') && text.len() > DIGITS_MAX)?;
         text.parse::<f64>().ok().filter(|_| field.is_parameter())

@@ -19,8 +19,8 @@ pub(super) async fn load(viewer: &AuthenticatedUser, frame: &JobFrame) -> Option
     measured
 }
 
-/// Renders the card. Most jobs without a progress signal are not trainings, so their card is empty
-/// unless they have hung or restarted.
+/// Renders the card. Most jobs without a progress signal are not training jobs, so their card is
+/// empty unless they have hung or restarted.
 pub(super) fn render(job: &v1::Job, measured: &v1::Goodput) -> Markup {
     let has_hung = measured.times.is_some_and(|times| times.hung_ms > 0);
     if !measured.has_progress_signal && !has_hung && job.attempt < 2 {

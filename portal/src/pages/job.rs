@@ -1,5 +1,4 @@
-//! `/jobs/ID`: how far a job is, whether it is healthy, and what went wrong. `/jobs/ID/spec`: its
-//! job file.
+//! `/jobs/ID`: a job's progress, its health, and what went wrong. `/jobs/ID/spec`: its job file.
 //!
 //! - `stats`: the numbers at the top, from `progress` and `usage`
 //! - `status`: the explanation of `yard why`, with `failure` and `waiting` for those two topics
@@ -42,7 +41,7 @@ pub(super) async fn summary_page(
     // The frame holds the job, and renders the title, actions and tabs around each of its pages.
     let frame = JobFrame::load(&viewer, job_id, query.task).await?;
     let spec = JobSpec::from_json(&frame.details.spec).ok();
-    let content = async {
+    let charts = async {
         if frame.is_whole_array() {
             // The `runs` module shows an array as a table with one "run" per task.
             let metrics = runs::render_array(&viewer, &frame, &query).await?;
@@ -51,16 +50,16 @@ pub(super) async fn summary_page(
             Ok(task_charts::render(&viewer, &frame).await)
         }
     };
-    let (status, history, steps, goodput, stacks, content, ()) = tokio::join!(
+    let (status, history, steps, goodput, stacks, charts, ()) = tokio::join!(
         status::render(&viewer, &frame, spec.as_ref()),
-        usage::History::load(&viewer, &frame),
+        usage::AttemptHistory::load(&viewer, &frame),
         progress::Steps::load(&viewer, &frame),
         goodput_card::load(&viewer, &frame),
         stacks_card::render(&viewer, &frame),
-        content,
+        charts,
         outputs::add_output_warnings(&viewer, &frame)
     );
-    let content = content?;
+    let charts = charts?;
     let history = history?;
     let measurements = stats::Measurements {
         history: &history,
@@ -78,9 +77,9 @@ pub(super) async fn summary_page(
             (card("Details", details::render(&frame, spec.as_ref())))
         }
         (stacks)
-        (content.metrics)
+        (charts.metrics)
         @if let Some(goodput) = &goodput { (goodput_card::render(&frame.job, goodput)) }
-        (render_attempts(&frame, attempts, content.resources))
+        (render_attempts(&frame, attempts, charts.resources))
     };
     let summary_tab_path = "";
     Ok(frame.wrap_in_page(&viewer, summary_tab_path, body).respond(&viewer))

@@ -51,7 +51,8 @@ pub(super) fn render(viewer: &AuthenticatedUser, frame: &JobFrame) -> Markup {
         @if permissions.may_submit {
             a.button href=(clone_url(&frame.details, task)) { "Clone and edit" }
         }
-        // A task's page has no button that affects the whole job, which a user would not expect.
+        // A task's page omits the buttons that affect the whole job, because a user would expect
+        // them to affect only the task.
         @if permissions.may_rerun && task.is_none() { (rerun_button(job, &viewer.user.name)) }
         @if job.ended.is_none() && permissions.may_control {
             @if task.is_none() {
@@ -68,7 +69,8 @@ pub(super) fn render(viewer: &AuthenticatedUser, frame: &JobFrame) -> Markup {
     }
 }
 
-/// The editor with a copy of one task, of the failed tasks of an array, or else of the whole job.
+/// The URL of the editor with a copy of one task, of the failed tasks of an array, or else of the
+/// whole job.
 pub(super) fn clone_url(details: &v1::GetJobResponse, task: Option<u32>) -> String {
     let Some(job) = &details.job else { return "submit".into() };
     let has_failed_tasks = job.is_array && job.counts.is_some_and(|counts| counts.failed > 0);

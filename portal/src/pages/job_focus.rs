@@ -20,20 +20,20 @@ pub(super) struct Focus {
 }
 
 impl JobFrame {
-    /// The failed or hung task, attempt and rank; else the best trial; else the first task. If the
-    /// frame has a task, the focus stays within that task. A task that runs again after a failure
-    /// opens on its latest attempt.
+    /// Chooses the failed or hung task, attempt and rank; else the best trial or the task with a
+    /// batch scoring job's results; else the first task. If the frame has a task, the focus stays
+    /// within that task. A task that runs again after a failure opens on its latest attempt.
     pub(super) async fn focus(&self, viewer: &AuthenticatedUser) -> Focus {
         match self.problem_focus(viewer).await {
             Some(focus) => focus,
-            None => self.result_focus(viewer).await,
+            None => self.focus_without_problem(viewer).await,
         }
     }
 
     /// Like [`Self::focus`], but the best trial or the merged results of a batch scoring job come
     /// before a failed task. This suits pages that show outputs.
     pub(super) async fn outputs_focus(&self, viewer: &AuthenticatedUser) -> Focus {
-        match result_task(&self.details).filter(|_| self.task.is_none()) {
+        match result_focus(&self.details).filter(|_| self.task.is_none()) {
             Some(focus) => focus,
             None => self.focus(viewer).await,
         }
@@ -63,11 +63,11 @@ impl JobFrame {
         Some(Focus { task, attempt: 0, rank, reason })
     }
 
-    async fn result_focus(&self, viewer: &AuthenticatedUser) -> Focus {
+    async fn focus_without_problem(&self, viewer: &AuthenticatedUser) -> Focus {
         if !self.job.is_array || self.task.is_some() {
             return Focus { task: self.task, ..Focus::default() };
         }
-        if let Some(focus) = result_task(&self.details) {
+        if let Some(focus) = result_focus(&self.details) {
             return focus;
         }
         let page = Some(v1::Page { size: 1, ..Default::default() });
@@ -93,7 +93,8 @@ pub(super) fn log_rank(culprit: &v1::Culprit, attempt: &v1::Attempt) -> Option<u
     on_node().next().map(|assignment| assignment.first_rank)
 }
 
-/// Whether an explanation could name a failure or a hang. An explanation is expensive.
+/// Whether an explanation could name a failure or a hang. This check avoids the expensive request
+/// for one.
 fn may_have_problem(job: &v1::Job) -> bool {
     let counts = job.counts.unwrap_or_default();
     let has_failed_task = counts.failed > 0 || counts.backoff > 0;
@@ -109,7 +110,7 @@ fn failure_focus(task: Option<u32>, explanation: &v1::Explanation) -> Option<Foc
 }
 
 /// The best trial of a search, or the task that has the merged results of a batch scoring job.
-fn result_task(details: &v1::GetJobResponse) -> Option<Focus> {
+fn result_focus(details: &v1::GetJobResponse) -> Option<Focus> {
     let focus = |task: u32, role: &str| Focus {
         task: Some(task),
         reason: Some(format!("Task {task} {role}.")),
@@ -168,7 +169,7 @@ mod tests {
                 search: Some(v1::SearchStatus { trials, has_best: true, ..Default::default() }),
                 ..Default::default()
             };
-            result_task(&details)?.task
+            result_focus(&details)?.task
         };
         assert_eq!([best_task_of(7), best_task_of(6)], [Some(2), None]);
     }

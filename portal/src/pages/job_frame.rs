@@ -21,9 +21,11 @@ pub(super) struct JobFrame {
     pub(super) job: v1::Job,
     /// The coordinator's whole response, from which `job` is copied.
     pub(super) details: v1::GetJobResponse,
-    /// The selected task of an array.
+    /// The selected task of an array. If the URL selects none, a tab may set its default task here
+    /// after loading.
     pub(super) task: Option<u32>,
-    /// The status of `task`; `None` for a whole job, and for a task of an archived job.
+    /// The status of the task that the URL selects; `None` if it selects none, or if the job is
+    /// archived.
     pub(super) task_status: Option<v1::TaskRun>,
 }
 

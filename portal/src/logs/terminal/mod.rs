@@ -1,8 +1,8 @@
 //! A terminal emulator for one stream of a log. `anstyle-parse` parses the escape sequences,
 //! `screen` applies them, and `style` decodes colors.
 //!
-//! It differs from a real terminal only to keep output visible: a newline ends an unterminated
-//! escape sequence, and clearing the screen moves the screen's rows to the scrollback.
+//! Two differences from a real terminal keep output visible: a newline ends an unterminated escape
+//! sequence, and clearing the screen moves the screen's rows to the scrollback.
 
 mod row;
 mod screen;
@@ -18,8 +18,9 @@ use anstyle_parse::{Params, Parser, Perform};
 use row::char_width;
 use screen::{COLUMNS_MAX, Erase, Screen};
 
-/// The parser stores an operating system command, which can be a whole image. It receives only this
-/// many bytes of a sequence, and then only the control characters that can end it.
+/// The parser buffers an operating system command (OSC) sequence, which can hold a whole image. So
+/// the parser receives only this many bytes of any sequence, and after them only the control
+/// characters that can end the sequence.
 const SEQUENCE_BYTES_MAX: u64 = 1 << 10;
 const CONTINUATION_BYTES_MAX: usize = 3;
 
@@ -31,7 +32,7 @@ pub(crate) struct Terminal {
     may_start_inside_char: bool,
     /// The offset in the stream of the next character.
     offset: u64,
-    /// The first bytes of the next character.
+    /// The bytes of a character whose remaining bytes have not arrived yet.
     partial_char: Vec<u8>,
     /// The offset of the escape sequence that the parser is in.
     sequence_offset: Option<u64>,
@@ -68,9 +69,9 @@ impl Terminal {
         for chunk in bytes.utf8_chunks() {
             self.advance_text(chunk.valid());
             let invalid = chunk.invalid();
-            let may_continue = self.offset + invalid.len() as u64 == end_offset
+            let is_partial_char = self.offset + invalid.len() as u64 == end_offset
                 && str::from_utf8(invalid).is_err_and(|error| error.error_len().is_none());
-            if may_continue {
+            if is_partial_char {
                 self.partial_char = invalid.to_vec();
             } else if !invalid.is_empty() {
                 self.advance(char::REPLACEMENT_CHARACTER, invalid.len());
@@ -98,7 +99,7 @@ impl Terminal {
     }
 
     /// The number of rows on the screen above its last row.
-    pub(crate) fn full_row_count(&self) -> usize {
+    pub(crate) fn row_count_without_last(&self) -> usize {
         self.screen.row_count() - 1
     }
 
@@ -155,6 +156,7 @@ impl Terminal {
         fitting_bytes.take_while(|byte| (b' '..=b'~').contains(byte)).count()
     }
 
+    /// Interprets one character, which takes `len` bytes in the stream.
     fn advance(&mut self, character: char, len: usize) {
         let char_offset = self.offset;
         self.offset += len as u64;
@@ -215,7 +217,7 @@ impl Perform for Controls<'_> {
     }
 
     fn osc_dispatch(&mut self, _params: &[&[u8]], is_bell_terminated: bool) {
-        // The other terminator is an escape sequence itself.
+        // The other terminator, `ESC \`, is an escape sequence itself, and ends in `esc_dispatch`.
         if is_bell_terminated {
             *self.sequence_offset = None;
         }
@@ -282,7 +284,8 @@ impl Perform for Controls<'_> {
 /// The lines that a terminal shows for `bytes`, which start at `offset` in their stream.
 pub(crate) fn lines_of(bytes: &[u8], offset: u64) -> Vec<StyledLine> {
     let mut terminal = Terminal::new(offset);
-    terminal.feed(bytes, 1);
+    let write_order = 1;
+    terminal.feed(bytes, write_order);
     terminal.flush();
     terminal.take_scrollback()
 }

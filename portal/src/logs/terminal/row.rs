@@ -3,7 +3,7 @@
 use super::Style;
 use std::ops::Range;
 
-/// A line has at most this many changes of style. The rest of it is plain.
+/// A line has at most this many styled spans. The rest of the line is plain.
 const SPANS_MAX: usize = 256;
 /// Fills the second column of a wide character.
 const WIDE_CHAR_FILLER: char = '\0';
@@ -28,7 +28,8 @@ pub(crate) struct Span {
 
 pub(super) struct Row {
     pub(super) offset: u64,
-    /// 0 if the row stands for one that was written before the first byte that was read.
+    /// As in [`StyledLine`]. It is 0 for a placeholder: a row that was written before the first
+    /// byte that was read, and whose text is therefore unknown.
     pub(super) write_order: u64,
     cells: Vec<Cell>,
 }

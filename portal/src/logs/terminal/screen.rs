@@ -33,7 +33,7 @@ pub(super) struct Screen {
     pub(super) style: Style,
     /// The offset in the stream that a new row gets.
     pub(super) offset: u64,
-    /// The order that a changed row gets.
+    /// The write order that a row gets when it is created or printed to; see [`StyledLine`].
     pub(super) write_order: u64,
     /// The lines that have left the screen, oldest first.
     pub(super) scrollback: Vec<StyledLine>,
@@ -175,7 +175,8 @@ impl Screen {
     pub(super) fn erase_in_display(&mut self, erase: Erase) {
         match erase {
             Erase::All => return self.clear(),
-            // This is the other form of the command `clear`.
+            // Some versions of the command `clear` move to the top left corner, and erase from
+            // there.
             Erase::ToEnd if self.is_at_home => return self.clear(),
             Erase::ToEnd => self.rows.truncate(self.cursor.row + 1),
             Erase::ToStart => {

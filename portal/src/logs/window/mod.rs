@@ -19,8 +19,8 @@ const CONTEXT_LINES_MAX: usize = 40;
 #[derive(Default)]
 pub(crate) struct Window {
     pub(crate) lines: Vec<Line>,
-    /// Whether the window has no space for more lines.
-    pub(crate) is_full: bool,
+    /// Whether earlier lines were read but did not fit. Only [`Fill::Until`] sets this.
+    pub(crate) has_dropped_lines: bool,
     /// Where the window starts, in each stream that has earlier bytes.
     pub(crate) starts: Vec<Position>,
     /// Where the window ends, in each stream.
@@ -50,6 +50,7 @@ pub(super) enum Fill {
 pub(super) struct WindowBuilder {
     fill: Fill,
     streams: BTreeMap<Source, StreamLines>,
+    /// The number of items so far, which serves as the write order of their lines.
     item_count: u64,
     is_full: bool,
     has_more: bool,
@@ -95,13 +96,13 @@ impl WindowBuilder {
                 }
             }
         }
-        let has_all_streams = match &self.fill {
+        let has_reached_all_ends = match &self.fill {
             Fill::Until(ends) => ends.iter().all(|(source, end)| {
                 self.streams.get(source).map_or(0, |stream| stream.offset) >= *end
             }),
             Fill::From(_) | Fill::Around(_) => true,
         };
-        if self.has_more && has_all_streams {
+        if self.has_more && has_reached_all_ends {
             ControlFlow::Break(())
         } else {
             ControlFlow::Continue(())
@@ -132,10 +133,11 @@ impl WindowBuilder {
             });
             let excess_count = window.lines.len() - fitting_lines.count();
             window.lines.drain(..excess_count);
-            window.is_full = excess_count > 0;
+            window.has_dropped_lines = excess_count > 0;
         }
-        // A stream has no line here if other lines displaced its own, or if it erased all of them.
-        let default_starts = if window.is_full { &window.ends } else { &read_starts };
+        // A stream may have no line in the window. If other lines displaced its own, it starts at
+        // its end. If it erased all of its lines, it starts where reading began.
+        let default_starts = if window.has_dropped_lines { &window.ends } else { &read_starts };
         let start_of = |default: &Position| {
             let first_line = window.lines.iter().find(|line| line.source == default.source);
             first_line.map_or(*default, Line::position)
@@ -174,6 +176,7 @@ impl WindowBuilder {
                 stream.feed(piece, self.item_count);
             }
             if boundary.is_some() {
+                // Keep more than fits, so that `finish` can detect that lines were dropped.
                 stream.keep_last(LINES_MAX + 1, 2 * TEXT_BYTES_MAX);
             } else if stream.line_count() > line_count {
                 self.is_full = self.has_enough_lines();
@@ -185,7 +188,8 @@ impl WindowBuilder {
 
     fn add_gap(&mut self, gap: &v1::LogGap) {
         let source = Source { rank: gap.rank, stream: gap.stream() };
-        // A gap at the end offset may explain why the stream ends there.
+        // A gap that begins exactly at the end offset is kept, because it may explain why the
+        // stream ends there.
         if self.is_full || self.end_offset(source).is_some_and(|end| gap.offset > end) {
             self.has_more = true;
             return;
@@ -238,7 +242,7 @@ impl StreamLines {
 
     /// The number of lines, without the last one, which may be incomplete.
     fn line_count(&self) -> usize {
-        self.lines.len() + self.terminal.full_row_count()
+        self.lines.len() + self.terminal.row_count_without_last()
     }
 
     fn feed(&mut self, mut bytes: &[u8], write_order: u64) {

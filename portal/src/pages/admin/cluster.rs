@@ -16,11 +16,12 @@ use yard_present::view::doctor::{self, Finding, finding};
 use yard_present::view::{access, replication};
 use yard_proto::v1;
 
-/// How long opening the page waits for the replication survey, which is slow in a large cluster.
-/// The page's next update waits for it.
+/// How long the first load of the page waits for the replication survey, which is slow in a large
+/// cluster. When the open page polls for an update, it waits without this limit.
 const SURVEY_WAIT_MAX: Duration = Duration::from_millis(120);
 
-/// A part of the page that not every request gets.
+/// The data for a part of the page. It is missing if the user may not see it, or if its call fails
+/// or is too slow.
 enum Part<T> {
     Loaded(T),
     /// Why the part is missing.
@@ -78,7 +79,8 @@ async fn fetch_replication(viewer: &AuthenticatedUser) -> Part<v1::ReplicationSt
         return Part::Missing("You need a role in the whole cluster to see this.".into());
     }
     let survey = viewer.client.replication_status(v1::ReplicationStatusRequest::default());
-    if viewer.page_version.is_some() {
+    let is_poll = viewer.page_version.is_some();
+    if is_poll {
         return Part::new(survey.await);
     }
     let result = tokio::time::timeout(SURVEY_WAIT_MAX, survey).await;

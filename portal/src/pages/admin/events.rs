@@ -1,7 +1,8 @@
 //! `/events`: the cluster's recent events, newest first.
 //!
-//! The API streams events forward from a log index. So a page reads ever larger ranges of the log,
-//! each before the previous one, until it is full or has searched enough.
+//! The API streams events only forward from a log index. So a page reads ranges of the Raft log
+//! from the newest backward, each larger than the one before, until the page is full or has
+//! searched [`SEARCHED_EVENTS_MAX`] events.
 
 use crate::access::Access;
 use crate::app::AuthenticatedUser;
@@ -38,7 +39,8 @@ pub(super) struct EventFilter {
     search_text: String,
     kind: String,
     job: Option<u64>,
-    /// The page has the events before this one, given as `INDEX.POSITION`.
+    /// The position, as `INDEX.POSITION`, at which the previous page stopped. This page shows older
+    /// events.
     after: String,
 }
 
@@ -114,6 +116,7 @@ async fn read_page(
         let from_index = end.index.saturating_sub(range_len).max(1);
         let range = read_range(viewer, &kinds, from_index, end).await?;
         searched_count += range.events.len();
+        // One row more than fits shows that there is a next page.
         let missing_count = PAGE_SIZE + 1 - rows.len();
         rows.extend(range.events.iter().rev().map(to_row).filter(is_match).take(missing_count));
         if rows.len() > PAGE_SIZE {

@@ -16,8 +16,8 @@ use yard_proto::v1;
 /// The most rows of a table that has no pages.
 pub(super) const ROWS_SHOWN_MAX: usize = 200;
 
-/// A shell command, which one click selects. Even parts are literal text, and odd ones are values,
-/// which are quoted.
+/// A shell command, which one click selects. `parts` alternate between literal text, which comes
+/// first, and values, which are quoted for the shell.
 pub(super) fn command(parts: &[&str]) -> Markup {
     let quote_value = |(index, part): (usize, &&str)| {
         if index % 2 == 1 { text::shell_quote(part) } else { part.to_string() }
@@ -40,7 +40,8 @@ pub(super) fn finding_banner(problem: &str, fix: &str) -> Markup {
     banner(Tone::Plain, &format!("{problem}; {fix}"))
 }
 
-/// A label whose color does not follow from its text. `class` is `good`, `warn`, `bad` or `dim`.
+/// A label whose color does not follow from its text. `class` is `good`, `busy`, `warn`, `bad` or
+/// `dim`.
 pub(super) fn colored_badge(class: &str, label: &str) -> Markup {
     html! { span.badge.(class) { (label) } }
 }
@@ -101,14 +102,17 @@ pub(super) fn budget_meter(entry: &v1::Budget) -> Markup {
     }
 }
 
-/// The requested workspace. If `name` is empty, the user's default one, or else the first.
+/// The workspace with this name. If `name` is empty, the user's default workspace is chosen, unless
+/// that is `default` or the user has none. Then the candidates are a workspace in which the user
+/// has an explicit role, `default`, and the first of `workspaces`, in that order.
 pub(super) fn choose_workspace<'a>(
     workspaces: &'a [v1::Workspace],
     grants: &[v1::Grant],
     name: &str,
 ) -> Result<&'a v1::Workspace> {
     let find = |name: &str| workspaces.iter().find(|workspace| workspace.name == name);
-    // A user's own team comes before the workspace `default`, to which a cluster-wide role leads.
+    // A cluster-wide role makes `default` the default workspace, but a user's own team is more
+    // useful.
     let own_workspace = || grants.iter().find_map(|grant| find(&grant.workspace));
     let workspace = match (name, access::default_workspace(grants)) {
         ("", Some(access::DEFAULT_WORKSPACE) | None) => {

@@ -1,5 +1,6 @@
 //! `/pools/NAME/delete`: the consequences of deleting a pool, and its two steps. First the pool is
-//! stopped, which deletes its VMs. The page follows their deletion, and then offers the second.
+//! stopped, which deletes its VMs. The page shows their progress, and once they are gone, it
+//! enables the button that deletes the pool itself.
 
 use super::parts::{command, finding_banner};
 use super::pool_form::RUNNING_JOBS_OPTIONS;

@@ -146,7 +146,7 @@ fn render_card(user: &AuthenticatedUser, pool: &v1::Pool, budgets: &[v1::Budget]
                 (description_list(&[
                     ("Provider", &"None: an operator adds the nodes"),
                     ("Size", &nodes),
-                    ("Each node has at least", &describe_smallest_node(pool)),
+                    ("Each node has at least", &describe_node_minimums(pool)),
                 ]))
             }
             @for budget in budgets.iter().filter(is_of_pool) { (budget_meter(budget)) }
@@ -159,6 +159,7 @@ fn render_nodes(user: &AuthenticatedUser, name: &str, nodes: &[v1::Node]) -> Mar
     let is_schedulable =
         |node: &v1::Node| node.state() == v1::NodeState::Up && node.conditions.is_empty();
     let mut sorted_nodes = Vec::from_iter(nodes);
+    // Nodes that accept no jobs come first.
     sorted_nodes.sort_by_key(|node| is_schedulable(node));
     let rows = html! {
         @for node in sorted_nodes.iter().take(ROWS_SHOWN_MAX) {
@@ -266,7 +267,7 @@ fn describe_capacity(settings: &v1::Provisioning) -> String {
     }
 }
 
-fn describe_smallest_node(pool: &v1::Pool) -> String {
+fn describe_node_minimums(pool: &v1::Pool) -> String {
     let Some(amounts) = pool.floor else { return String::new() };
     format!("{} CPUs, {} memory", text::cpus(amounts.cpu_milli), text::bytes(amounts.memory_bytes))
 }

@@ -38,7 +38,7 @@ pub(super) async fn page(
     budgets.retain(|budget| budget.key.as_ref().is_some_and(|key| key.workspace == *name));
     let allowance = Allowance::new(workspace, &viewer.user, resources, &scheduling.reservations);
     let body = html! {
-        (render_answer(workspace, &allowance))
+        (render_summary(workspace, &allowance))
         @for budget in &budgets { div.card { (budget_meter(budget)) } }
         @if !allowance.routes.is_empty() { (render_routes(&allowance)) }
         (card("Quotas that apply", quota_table(allowance.all_quotas())))
@@ -85,7 +85,8 @@ pub(super) fn quota_table(quotas: &[Quota]) -> Markup {
     }
 }
 
-fn render_answer(workspace: &v1::Workspace, allowance: &Allowance) -> Markup {
+/// The top of the page: how many GPUs the workspace and the viewer may still use, and why.
+fn render_summary(workspace: &v1::Workspace, allowance: &Allowance) -> Markup {
     let Allowance { team_quotas, own_quotas, routes, supplies, .. } = allowance;
     let team_left = quotas::gpus_left(team_quotas, routes);
     let own_left = own_quotas.as_ref().map(|own_quotas| quotas::gpus_left(own_quotas, routes));
@@ -103,12 +104,12 @@ fn render_answer(workspace: &v1::Workspace, allowance: &Allowance) -> Markup {
                     None => { " has " strong { "no limit" } " on its total GPUs" },
                 }
             }
-            p { (explain(team_quotas, routes)) }
+            p { (explain_limit(team_quotas, routes)) }
             @if let (Some(own_quotas), Some(Some(parts))) = (own_quotas, own_left) {
                 @if team_left != Some(parts) {
                     p {
                         "You may still use " strong { (describe_gpus(parts)) } ". "
-                        (explain(own_quotas, routes))
+                        (explain_limit(own_quotas, routes))
                     }
                 }
             }
@@ -125,8 +126,8 @@ fn render_answer(workspace: &v1::Workspace, allowance: &Allowance) -> Markup {
     }
 }
 
-/// The sentence that says which quota limits the total.
-fn explain(quotas: &[Quota], routes: &[Route]) -> Markup {
+/// The sentence that says which quota limits the total number of GPUs that are left.
+fn explain_limit(quotas: &[Quota], routes: &[Route]) -> Markup {
     let has_limit = routes.iter().any(|route| quotas::tightest_quota(quotas, route).is_some());
     let total = quotas::gpus_left(quotas, routes);
     // One quota explains the total if it leads to the same total alone.
@@ -148,6 +149,7 @@ fn explain(quotas: &[Quota], routes: &[Route]) -> Markup {
     }
 }
 
+/// The GPUs that are left on each *route*, which is a pair of a queue and a GPU model.
 fn render_routes(allowance: &Allowance) -> Markup {
     let Allowance { team_quotas, own_quotas, routes, .. } = allowance;
     let all_quotas = allowance.all_quotas();

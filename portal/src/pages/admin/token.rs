@@ -1,7 +1,7 @@
 //! `/token`: creates a bearer token for the REST API, and shows it once.
 //!
 //! **Invariant:** a token is a second secret for the session that created it, and so expires with
-//! that session. It is no certificate, and is not valid at the coordinators. Only `yard portal
+//! that session. It is not a certificate, and is not valid at the coordinators. Only `yard portal
 //! token`, with a renewable login, creates a token with a lifetime of its own.
 
 use super::parts::command;

@@ -32,7 +32,8 @@ pub(in crate::pages) fn copyable_command(command: &str) -> Markup {
 pub(super) fn leading_command(text: &str) -> Option<&str> {
     let is_safe = |c: char| c.is_ascii_alphanumeric() || " -_./:=+@%[]'".contains(c);
     let safe_text = text.split(|c| !is_safe(c)).next()?;
-    // Within an argument, a period or a colon is not followed by a space.
+    // A period or a colon ends the command only if a space follows, since an argument may contain
+    // either.
     let clause = safe_text.split(". ").next()?.split(": ").next()?;
     let command = clause.trim_end_matches([' ', '.', ':']);
     command.starts_with(PROGRAM).then_some(command)
@@ -42,12 +43,13 @@ pub(super) fn leading_command(text: &str) -> Option<&str> {
 pub(super) fn page_for(command: &str, job_id: u64) -> Option<PageLink> {
     let words: Vec<&str> = command.split(' ').skip(1).collect();
     let link = |url: String, label: String| Some(PageLink { url, label });
+    // A word without lower-case letters is a placeholder, such as `NODE`.
     let is_name = |word: &str| word.chars().any(char::is_lowercase);
     match words[..] {
         ["logs", ref arguments @ ..] => logs_page(arguments, job_id),
         ["why" | "show" | "results", selector] => {
             let job = JobSelector::parse(selector)?;
-            link(job.url(""), job.name())
+            link(job.summary_url(), job.name())
         }
         ["node", "ls"] => link("nodes".into(), "the node list".into()),
         ["node", "show", name] if is_name(name) => {
@@ -91,7 +93,11 @@ impl JobSelector {
         Some(JobSelector { job_id: job_id.parse().ok()?, task })
     }
 
-    pub(super) fn url(self, tab_suffix: &str) -> String {
+    pub(super) fn summary_url(self) -> String {
+        self.url("")
+    }
+
+    fn url(self, tab_suffix: &str) -> String {
         job_url(self.job_id, tab_suffix, self.task)
     }
 

@@ -14,7 +14,7 @@ use yard_proto::v1::{self, ExitKind, TaskState};
 /// The most characters of a log line that a link searches for.
 const FIND_CHARS_MAX: usize = 120;
 
-/// Renders the failure. It is folded once the task is queued or runs again.
+/// Renders the failure. It is folded unless the task has failed, is in backoff or was canceled.
 pub(super) fn render(explained: &Explained<'_>, report: &v1::FailureReport) -> Markup {
     let Explained { frame, explanation, now, prose, permissions } = explained;
     let job_id = frame.job.id;
@@ -99,14 +99,15 @@ fn visible_text(line: &str) -> String {
     text.rsplit('\r').find(|part| !part.is_empty()).unwrap_or_default().into()
 }
 
-/// The log of the failed attempt and rank, at the last of the quoted `lines`.
+/// The URL that opens the log of the failed attempt and rank at the last of the quoted `lines`.
 fn log_line_url(logs_url: &str, report: &v1::FailureReport, lines: &[String]) -> String {
     let last_line = lines.iter().map(|line| line.trim()).rfind(|line| !line.is_empty());
     let last_line: String = last_line.unwrap_or_default().chars().take(FIND_CHARS_MAX).collect();
     let is_preparation = report.cause.unwrap_or_default().kind() == ExitKind::PrepareFailed;
     let url = with_query(logs_url, &[("attempt", &report.attempt.to_string())]);
     if report.is_stderr_of_waiting_rank {
-        // The report does not name that rank, so search all ranks.
+        // The lines come from a rank that waited for the failed one. The report does not name that
+        // rank, so search all ranks.
         return with_query(&url, &[("q", &last_line)]);
     }
     let rank = report.rank.map(|rank| rank.to_string()).unwrap_or_default();

@@ -4,12 +4,13 @@ use crate::app::AuthenticatedUser;
 use crate::pages::job_frame::JobFrame;
 use yard_proto::v1;
 
-/// The latest values of a job come in pages, without a filter by task. Only the first page is read.
+/// The most tasks whose latest metrics are read. The API has no filter by task, and only its first
+/// page is read, so no steps are shown for a later task.
 const TASKS_MAX: u32 = 1_000;
 /// The number of points from which the speed is measured.
 const POINTS_MAX: u32 = 16;
 
-/// How far a task that reports metrics is.
+/// The progress of a task that reports metrics.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Steps {
     pub(super) current: u64,

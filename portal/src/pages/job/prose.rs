@@ -17,11 +17,12 @@ pub(super) struct Prose {
     job_id: u64,
     /// The URL of each node, and of each phrase such as `queue default`.
     url_by_name: BTreeMap<String, String>,
-    /// The subcommands, such as `release`, for which the page has a dialog, with its action.
+    /// The page's dialogs. Each pair is the `yard` subcommand that a dialog replaces, such as
+    /// `retry`, and the dialog's action, such as `rerun`.
     dialogs: Vec<(&'static str, &'static str)>,
 }
 
-/// The start of a text as HTML.
+/// The first `len` bytes of a text, rendered as HTML.
 struct Span {
     len: usize,
     markup: Markup,
@@ -84,7 +85,8 @@ impl Prose {
         }
     }
 
-    /// Renders `text` with a capital first letter, unless it begins with a name.
+    /// Renders `text` with a capital first letter, unless it begins with a link, code, or a word
+    /// that is not all lower-case letters, such as `n1`.
     pub(super) fn sentence(&self, text: &str) -> Markup {
         let first_word = text.split([' ', ':', ';', ',']).next().unwrap_or_default();
         let is_plain_word = first_word.chars().all(|c| c.is_ascii_lowercase());
@@ -112,6 +114,8 @@ impl Prose {
         maud::PreEscaped(output)
     }
 
+    /// The code, command, timestamp or link with which `rest` begins, if any. `before` is the text
+    /// that precedes `rest`.
     fn special_span(&self, before: &str, rest: &str) -> Option<Span> {
         if let Some((code, _)) = rest.strip_prefix('`').and_then(|rest| rest.split_once('`')) {
             let is_command = commands::leading_command(code) == Some(code);
@@ -218,11 +222,11 @@ fn leading_word(text: &str) -> &str {
     text.split(is_separator).next().unwrap_or_default().trim_end_matches('.')
 }
 
-/// A reference of the form `job 8` or `job 8[6]`, without its first word.
+/// A link for the `8` or `8[6]` with which `rest` begins, if the word `job` precedes it.
 fn job_span(before: &str, rest: &str) -> Option<Span> {
     let selector = rest.split([' ', ',', ';', ':', ')', '.']).next()?;
     let job = JobSelector::parse(selector).filter(|_| before.ends_with("job "))?;
-    Some(Span { len: selector.len(), markup: html::link(&job.url(""), selector) })
+    Some(Span { len: selector.len(), markup: html::link(&job.summary_url(), selector) })
 }
 
 /// An RFC 3339 timestamp in UTC, which the browser shows in its time zone.

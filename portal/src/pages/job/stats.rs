@@ -1,7 +1,7 @@
 //! The numbers at the top of a job's page: progress, finish, duration, usage and goodput.
 
 use super::progress::Steps;
-use super::usage::{ATTEMPTS_MAX, History, Usage};
+use super::usage::{ATTEMPTS_MAX, AttemptHistory, Usage};
 use crate::html::{self, stat_card};
 use crate::pages::job_frame::JobFrame;
 use maud::{Markup, html};
@@ -13,7 +13,7 @@ const UNKNOWN: &str = "–";
 
 /// The responses from which the numbers are computed, in addition to the job itself.
 pub(super) struct Measurements<'a> {
-    pub(super) history: &'a History,
+    pub(super) history: &'a AttemptHistory,
     pub(super) steps: Option<Steps>,
     pub(super) goodput: Option<&'a v1::Goodput>,
     pub(super) start_in_ms: Option<u64>,
@@ -74,7 +74,7 @@ fn progress_card(frame: &JobFrame, steps: Option<Steps>) -> Markup {
 
 fn finish_card(frame: &JobFrame, measurements: &Measurements<'_>, usage: &Usage) -> Markup {
     let now = frame.now();
-    let time_in = |delay_ms: u64| html::timestamp(now.wall_ms.saturating_add(delay_ms));
+    let absolute_time = |delay_ms: u64| html::timestamp(now.wall_ms.saturating_add(delay_ms));
     let latest_attempt = measurements.history.attempts.first();
     if frame.has_finished() {
         let task_end = frame.task.and(latest_attempt).and_then(|attempt| attempt.ended);
@@ -90,7 +90,9 @@ fn finish_card(frame: &JobFrame, measurements: &Measurements<'_>, usage: &Usage)
     }
     if !frame.is_running() {
         return match measurements.start_in_ms {
-            Some(delay_ms) => stat_card("Estimated start", in_time(delay_ms), time_in(delay_ms)),
+            Some(delay_ms) => {
+                stat_card("Estimated start", relative_time(delay_ms), absolute_time(delay_ms))
+            }
             None => stat_card("Estimated finish", UNKNOWN, "not running"),
         };
     }
@@ -107,26 +109,26 @@ fn finish_card(frame: &JobFrame, measurements: &Measurements<'_>, usage: &Usage)
         (Some(remaining_ms), Some(limit_in_ms)) if remaining_ms > limit_in_ms => {
             let limit = text::duration(limit_in_ms);
             let warning = html! { span.danger { "but its time limit is in " (limit) } };
-            stat_card("Estimated finish", in_time(remaining_ms), warning)
+            stat_card("Estimated finish", relative_time(remaining_ms), warning)
         }
         (Some(remaining_ms), _) => {
-            stat_card("Estimated finish", in_time(remaining_ms), time_in(remaining_ms))
+            stat_card("Estimated finish", relative_time(remaining_ms), absolute_time(remaining_ms))
         }
         (None, Some(limit_in_ms)) => {
-            stat_card("Time limit", in_time(limit_in_ms), time_in(limit_in_ms))
+            stat_card("Time limit", relative_time(limit_in_ms), absolute_time(limit_in_ms))
         }
         (None, None) if is_stalled => stat_card("Estimated finish", UNKNOWN, "no progress"),
         (None, None) => stat_card("Estimated finish", UNKNOWN, "no speed or total is known"),
     }
 }
 
-/// An array makes progress as long as one of its running tasks does.
+/// Whether a job is stalled or hung. An array counts as stalled only if all its running tasks hang.
 fn is_whole_job_stalled(job: &v1::Job) -> bool {
     let running_count = job.counts.unwrap_or_default().running;
     view::job::is_stalled(job) && (!job.is_array || job.hung_attempts >= running_count.max(1))
 }
 
-fn in_time(delay_ms: u64) -> Markup {
+fn relative_time(delay_ms: u64) -> Markup {
     html! { small { "in " } (text::duration(delay_ms)) }
 }
 
@@ -139,21 +141,22 @@ fn remaining_ms(frame: &JobFrame, steps: Option<Steps>, usage: &Usage) -> Option
         return view::progress::remaining_ms(&frame.details);
     }
     let Progress { done, total, .. } = progress(frame, None).filter(|tasks| tasks.done > 0)?;
-    let elapsed_ms = array_duration_ms(frame, usage);
+    let elapsed_ms = job_duration_ms(frame, usage);
     Some((elapsed_ms as f64 * total.saturating_sub(done) as f64 / done as f64) as u64)
 }
 
-/// The time since an array's first attempt or, if that is not known, since its submission.
-fn array_duration_ms(frame: &JobFrame, usage: &Usage) -> u64 {
+/// The time from the first attempt or, if that is not known, from the submission, until the job's
+/// end or now.
+fn job_duration_ms(frame: &JobFrame, usage: &Usage) -> u64 {
     let submitted_at_ms = frame.job.submitted.unwrap_or_default().cluster_ms;
     let end_at_ms = frame.job.ended.unwrap_or(frame.now()).cluster_ms;
     end_at_ms.saturating_sub(usage.first_granted_at_ms.unwrap_or(submitted_at_ms))
 }
 
-fn duration_card(frame: &JobFrame, history: &History, usage: &Usage) -> Markup {
+fn duration_card(frame: &JobFrame, history: &AttemptHistory, usage: &Usage) -> Markup {
     let submitted_at_ms = frame.job.submitted.unwrap_or_default().cluster_ms;
     let Some(first_granted_at_ms) = usage.first_granted_at_ms else {
-        let since_submission = text::duration(array_duration_ms(frame, usage));
+        let since_submission = text::duration(job_duration_ms(frame, usage));
         return match frame.latest_attempt_number() {
             0 if frame.has_finished() => stat_card("Duration", UNKNOWN, "never started"),
             0 => stat_card("Waiting for", since_submission, "since its submission"),
@@ -162,21 +165,22 @@ fn duration_card(frame: &JobFrame, history: &History, usage: &Usage) -> Markup {
         };
     };
     let wait = text::duration(first_granted_at_ms.saturating_sub(submitted_at_ms));
-    let is_shared = |attempt: &v1::Attempt| attempt.tasks.is_some_and(|tasks| tasks.len > 1);
+    let covers_several_tasks =
+        |attempt: &v1::Attempt| attempt.tasks.is_some_and(|tasks| tasks.len > 1);
     let detail = match frame.latest_attempt_number() {
         _ if history.is_partial => "without the earliest attempts".into(),
-        _ if frame.task.is_some() && history.attempts.iter().any(is_shared) => {
+        _ if frame.task.is_some() && history.attempts.iter().any(covers_several_tasks) => {
             "together with neighboring tasks".into()
         }
         count @ 2.. if !frame.is_whole_array() => format!("in {count} attempts"),
         _ => format!("after waiting {wait}"),
     };
     let duration_ms =
-        if frame.is_whole_array() { array_duration_ms(frame, usage) } else { usage.held_ms };
+        if frame.is_whole_array() { job_duration_ms(frame, usage) } else { usage.held_ms };
     stat_card("Duration", text::precise_duration(duration_ms), detail)
 }
 
-fn usage_card(frame: &JobFrame, history: &History, usage: &Usage) -> Markup {
+fn usage_card(frame: &JobFrame, history: &AttemptHistory, usage: &Usage) -> Markup {
     let has_gpus = frame.job.gpu_parts > 0;
     let label = if has_gpus { "GPU-hours" } else { "CPU-hours" };
     let search = frame.details.search.as_ref().filter(|_| has_gpus && frame.is_whole_array());
@@ -222,7 +226,7 @@ mod tests {
         let job = v1::Job { attempt: 1, counts, ..Default::default() };
         let frame = JobFrame { job, details: Default::default(), task: None, task_status: None };
         let render_with_limit = |limit_ms| {
-            let mut history = History::default();
+            let mut history = AttemptHistory::default();
             let deadline_cluster_ms = Some(limit_ms);
             history.attempts.push(v1::Attempt { deadline_cluster_ms, ..Default::default() });
             let steps = Some(Steps { current: 40, total: Some(100), step_ms: Some(1_000.0) });
@@ -230,9 +234,11 @@ mod tests {
                 Measurements { history: &history, steps, goodput: None, start_in_ms: None };
             render(&frame, &measurements).into_string()
         };
-        let in_time = render_with_limit(90_000);
-        assert!(in_time.contains("40 of 100 steps") && in_time.contains("in </small>1m<"));
-        assert!(!in_time.contains("time limit"));
+        let within_limit = render_with_limit(90_000);
+        assert!(
+            within_limit.contains("40 of 100 steps") && within_limit.contains("in </small>1m<")
+        );
+        assert!(!within_limit.contains("time limit"));
         assert!(render_with_limit(30_000).contains("but its time limit is in 30s"));
     }
 

@@ -112,8 +112,8 @@ fn prose_with_dialogs(
     prose
 }
 
-/// The summary of a whole array, followed by the explanation of its most relevant task. That is
-/// folded unless the task needs attention.
+/// The summary of a whole array, followed by the explanation of its most relevant task. The
+/// explanation is folded unless the array needs attention.
 fn render_array(explained: &Explained<'_>, task_body: Markup) -> Markup {
     let Explained { frame, explanation, prose, .. } = explained;
     let JobFrame { job, details, .. } = frame;
@@ -178,7 +178,7 @@ fn render_section(
             waiting::render(explained, workspace)
         }
         (Topic::Hang, _) => {
-            // The Logs tab opens the odd rank by default.
+            // The URL needs no rank, because the Logs tab opens the culprit's log by default.
             let logs_url = job_url(explained.frame.job.id, "/logs", explained.task());
             html! { (prose.blocks(blocks)) div.row { a.button href=(logs_url) { "Open the log" } } }
         }

@@ -1,8 +1,8 @@
 //! The time, the GPU-hours and the cost of a job's attempts.
 //!
-//! The history records usage by workspace and owner, but not by job. So the page adds up the
-//! attempts, and estimates their cost by the history's rule: a job pays for its share of a VM's
-//! GPUs or, without GPUs, of its CPUs.
+//! The history database records usage by workspace and owner, but not by job. So the page adds up
+//! the attempts, and estimates their cost by the database's rule: a job pays for its fraction of a
+//! VM's GPUs or, without GPUs, of its CPUs.
 
 use crate::app::AuthenticatedUser;
 use crate::error::Result;
@@ -15,17 +15,18 @@ use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_proto::v1;
 
 const HOUR_MS: f64 = 3_600_000.0;
-/// The most attempts that are added up. The attempts of a larger array are not read.
+/// The most attempts that are added up. If an array has more tasks than this, none of its attempts
+/// are read.
 pub(super) const ATTEMPTS_MAX: u32 = 1_000;
 /// The most nodes whose price is read. Further nodes are assumed to cost as much as the first.
 const PRICED_NODES_MAX: usize = 8;
 
 /// The attempts of the job or the task that a page shows.
 #[derive(Default)]
-pub(super) struct History {
+pub(super) struct AttemptHistory {
     /// Newest first.
     pub(super) attempts: Vec<v1::Attempt>,
-    /// Whether there are further attempts.
+    /// Whether some attempts are missing from `attempts`.
     pub(super) is_partial: bool,
     /// For each node whose price was read, that price; `None` if it has none.
     price_by_node: BTreeMap<String, Option<VmPrice>>,
@@ -37,7 +38,7 @@ struct VmPrice {
     resources: v1::ShapeResources,
 }
 
-/// The sums over a [`History`].
+/// The sums over an [`AttemptHistory`].
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Usage {
     /// The cluster time at which the first attempt got its resources.
@@ -46,17 +47,21 @@ pub(super) struct Usage {
     pub(super) held_ms: u64,
     pub(super) gpu_hours: f64,
     pub(super) cpu_hours: f64,
-    /// Whether the sums omit an assignment with automatic CPUs whose node has been removed.
+    /// Whether the sums omit an assignment whose CPUs are unknown: the job requested no explicit
+    /// amount, and the node has been removed.
     pub(super) has_unknown_cpus: bool,
     /// In millionths of the currency; `None` if no node has a known price.
     pub(super) cost_micros: Option<f64>,
 }
 
-impl History {
-    pub(super) async fn load(viewer: &AuthenticatedUser, frame: &JobFrame) -> Result<History> {
+impl AttemptHistory {
+    pub(super) async fn load(
+        viewer: &AuthenticatedUser,
+        frame: &JobFrame,
+    ) -> Result<AttemptHistory> {
         let job = &frame.job;
         if job.attempt == 0 || frame.is_whole_array() && job.task_count > ATTEMPTS_MAX {
-            return Ok(History { is_partial: job.attempt > 0, ..History::default() });
+            return Ok(AttemptHistory { is_partial: job.attempt > 0, ..AttemptHistory::default() });
         }
         let request = v1::AttemptsRequest {
             job_id: job.id,
@@ -70,7 +75,7 @@ impl History {
         let is_partial = !page.unwrap_or_default().next_key.is_empty()
             || lacks_first_attempt && !attempts.is_empty();
         let price_by_node = load_prices(viewer, job, &attempts, &pools.unwrap_or_default()).await;
-        Ok(History { attempts, is_partial, price_by_node })
+        Ok(AttemptHistory { attempts, is_partial, price_by_node })
     }
 
     pub(super) fn usage(&self, frame: &JobFrame) -> Usage {
@@ -109,7 +114,8 @@ impl History {
         hours: f64,
     ) {
         let gpus = assigned_gpu_parts(job, assignment) as f64 / f64::from(WHOLE_GPU_PARTS);
-        // The amounts are absent once the node is removed, as the VMs of a pool soon are.
+        // An assignment has no amounts once its node is removed, which happens soon in a managed
+        // pool. The job's request is used instead.
         let group = job.groups.iter().find(|group| group.name == assignment.group);
         let cpu_milli = assignment.amounts.map(|amounts| amounts.cpu_milli);
         let cpu_milli = cpu_milli.or(group.and_then(|group| group.cpu_milli));
@@ -122,12 +128,13 @@ impl History {
         usage.cpu_hours += cpu_milli / 1e3 * hours;
         let price = self.price_by_node.get(&assignment.node).or(self.price_by_node.values().next());
         let Some(Some(VmPrice { hourly_micros, resources })) = price else { return };
-        let share = if gpus > 0.0 {
+        let vm_fraction = if gpus > 0.0 {
             gpus / f64::from(resources.gpus.max(1))
         } else {
             cpu_milli / resources.amounts.unwrap_or_default().cpu_milli.max(1) as f64
         };
-        *usage.cost_micros.get_or_insert(0.0) += *hourly_micros as f64 * share.min(1.0) * hours;
+        *usage.cost_micros.get_or_insert(0.0) +=
+            *hourly_micros as f64 * vm_fraction.min(1.0) * hours;
     }
 }
 
@@ -150,8 +157,8 @@ async fn load_prices(
     join_all(nodes.into_iter().take(PRICED_NODES_MAX).map(load_price)).await.into_iter().collect()
 }
 
-/// The record of a deleted machine expires after a day. Its price is then still known if the job's
-/// pool has a single shape.
+/// The price of a machine. `machine` is `None` once the record of a deleted machine has expired,
+/// after a day. The price is then still known if the job's pool has a single shape.
 fn vm_price(machine: Option<&v1::Machine>, job: &v1::Job, pools: &[v1::Pool]) -> Option<VmPrice> {
     let pool_name = machine.map_or(&job.pool, |machine| &machine.pool);
     let pool = pools.iter().find(|pool| pool.name == *pool_name)?.managed.as_ref()?;
@@ -191,7 +198,7 @@ mod tests {
             ..Default::default()
         };
         let resources = v1::ShapeResources { gpus: 8, ..Default::default() };
-        let history = History {
+        let history = AttemptHistory {
             attempts: vec![
                 attempt(2, stamp(9), None),
                 attempt(1, stamp(1), stamp(3)),
@@ -217,7 +224,12 @@ mod tests {
             let groups = vec![v1::Group { cpu_milli, ..Default::default() }];
             let job = v1::Job { groups, ..Default::default() };
             let mut usage = Usage::default();
-            History::default().add_assignment(&mut usage, &job, &v1::AttemptShare::default(), 3.0);
+            AttemptHistory::default().add_assignment(
+                &mut usage,
+                &job,
+                &v1::AttemptShare::default(),
+                3.0,
+            );
             usage
         };
         assert_eq!(usage_with(Some(2_000)), Usage { cpu_hours: 6.0, ..Usage::default() });

@@ -114,8 +114,9 @@ async fn render(
     Ok(Page { refresh_interval: RefreshInterval::Never, ..Page::new(title, body) }.respond(user))
 }
 
-/// The providers that a pool can get, connected ones first. A managed pool must keep one, and a
-/// pool with manually added nodes cannot get one. `dev_names` need not be services yet.
+/// The providers that a pool can get, as values and labels, with connected ones first. A managed
+/// pool must keep a provider, and a pool with manually added nodes cannot get one. `dev_names` are
+/// the providers that `yard ui` can start, which are offered even if they are not services yet.
 fn provider_options<'a>(
     pool: &v1::Pool,
     services: &'a [v1::Service],

@@ -62,7 +62,8 @@ pub(super) fn of_pool(pool: &v1::Pool) -> Values {
 pub(super) fn edited(posted: &Values) -> Values {
     let value_of = |name: &str| posted.get(name).map_or("", |value| value.trim());
     let is_changed = |name: &str| value_of(name) != value_of(&format!("{ORIGINAL_PREFIX}{name}"));
-    // The prices in the form also apply to the shapes that were added.
+    // If the shapes have changed, the prices count as changed too, so that they apply to the added
+    // shapes.
     let is_repriced = |name: &str| {
         is_changed("shapes")
             && (name == "price" || name == "fallback_price" && has_fallback(posted))
@@ -134,7 +135,8 @@ fn parse_number(values: &Values, name: &str) -> Result<Option<u32>> {
     values.get(name).map(parse).transpose()
 }
 
-/// An empty choice is one whose input the form did not show.
+/// Parses the value of a drop-down list. An empty value means that the form did not show the list,
+/// and so requests no change.
 fn parse_choice<T: DeserializeOwned>(values: &Values, name: &str) -> Result<Option<T>> {
     let parse = |text: &String| {
         let to_error =
