@@ -291,10 +291,10 @@ exports! {
         // SAFETY: callers pass a NUL-terminated string.
         let uuid = unsafe { CStr::from_ptr(uuid) }.to_string_lossy();
         if script::read_gpus().iter().any(|gpu| gpu.uuid == uuid) {
-write_out(out, intern_handle(&uuid))
-} else {
-NOT_FOUND
-}
+            write_out(out, intern_handle(&uuid))
+        } else {
+            NOT_FOUND
+        }
     }
     fn nvmlDeviceGetName(device: nvmlDevice_t, out: *mut c_char, capacity: c_uint) {
         resolve_gpu(device).map_or_else(|code| code, |gpu| write_string(out, capacity, &gpu.name))

@@ -1,4 +1,4 @@
-//! Finds the rank that the others wait for. In doubt it names no rank, rather than a wrong one.
+//! Finds the rank that the others wait for. If the stacks are ambiguous, no rank is named.
 
 use crate::fold::Observation;
 use crate::rank::{RankSummary, Status};
@@ -12,11 +12,12 @@ pub(crate) enum Reason {
     Stopped,
     /// Others communicate, and it does not.
     Absent,
-    /// All others communicate, and it has exited.
+    /// It has exited, and all remaining ranks communicate.
     Exited,
-    /// All ranks communicate, and it is behind or in a different call.
+    /// All remaining ranks communicate, and it is behind or in a different call.
     Mismatched,
-    /// No rank communicates, and all others are in one place, such as a loop that polls a file.
+    /// No rank communicates. It is the only remaining rank, or it is in a different place than the
+    /// others, which may be polling a file.
     Different,
 }
 
@@ -36,10 +37,13 @@ pub(crate) fn find(observation: &Observation) -> Option<(&RankSummary, Reason)> 
         return (!is_whole_gang).then_some((first, Reason::Stopped));
     }
     if communicating.is_empty() {
-        let is_alone =
+        let is_only_remaining_rank =
             non_communicating.len() == 1 && unknown.is_empty() && !observation.is_incomplete;
-        let culprit =
-            if is_alone { Some(non_communicating[0]) } else { odd_one_out(&non_communicating) };
+        let culprit = if is_only_remaining_rank {
+            Some(non_communicating[0])
+        } else {
+            odd_one_out(&non_communicating)
+        };
         return culprit.map(|summary| (summary, Reason::Different));
     }
     if !non_communicating.is_empty() {
@@ -60,8 +64,8 @@ pub(crate) fn find(observation: &Observation) -> Option<(&RankSummary, Reason)> 
         return Some((first, Reason::Exited));
     }
     // A rank that makes an extra collective call waits alone, while the others finish.
-    if let [last] = communicating[..] {
-        return Some((last, Reason::Mismatched));
+    if let [only_waiting] = communicating[..] {
+        return Some((only_waiting, Reason::Mismatched));
     }
     odd_one_out(&communicating).map(|summary| (summary, Reason::Mismatched))
 }
@@ -97,8 +101,9 @@ fn absent_rank<'a>(
     non_communicating.iter().copied().min_by_key(may_be_victim)
 }
 
-/// The first rank of the minority, if the ranks are in two places; or the only rank that is alone,
-/// if they are in more. The stages of a pipeline are each in a place of their own.
+/// The rank whose call path differs from the others'. With two call paths, this is the first rank
+/// of the minority. With more, one rank must be alone on its call path, and no other rank may be:
+/// in a pipeline, each stage has a call path of its own.
 fn odd_one_out<'a>(summaries: &[&'a RankSummary]) -> Option<&'a RankSummary> {
     let mut groups: BTreeMap<u64, Vec<&RankSummary>> = BTreeMap::new();
     for summary in summaries {

@@ -64,7 +64,8 @@ pub struct LogTail<'a> {
     pub stdout: &'a str,
     /// The last lines of stderr.
     pub stderr: &'a str,
-    /// Whether stdout continued for several seconds after the end of stderr.
+    /// Whether stdout continued for several seconds after the end of stderr. The program has then
+    /// survived the errors in stderr, so they are ignored.
     pub has_outlived_stderr: bool,
     /// How the process failed, if it is known to have done so without being stopped.
     pub exit: Option<Exit>,
@@ -75,12 +76,14 @@ pub struct LogTail<'a> {
 pub struct RootCause {
     /// The kind of error.
     pub kind: ErrorKind,
-    /// The rank that had the error. For a timeout or a network error, it only reported it.
+    /// The rank that had the error. For a timeout or a network error, this rank only reported the
+    /// error, and another rank may have caused it.
     pub rank: u32,
     /// The log rank whose logs have the error.
     pub log_rank: u32,
     /// The innermost frame of the job's own code in the error's traceback.
     pub location: Location,
+    /// What identifies the error, without the parts that differ between attempts.
     identity: String,
 }
 
@@ -89,22 +92,23 @@ pub struct RootCause {
 pub struct Postmortem {
     /// The errors, in the order in which their logs were added.
     errors: Vec<RootCause>,
-    /// The last step of each log rank that was added.
-    steps: BTreeMap<u32, Option<u64>>,
+    /// The last training step of each log rank that was added.
+    last_steps: BTreeMap<u32, Option<u64>>,
     /// The most workers that one launcher has reported.
     worker_count: u32,
     /// The rank that a timeout's message names as missing.
     named_rank: Option<u32>,
 }
 
-/// Whether a log ends with the summary of `torchrun`, which hides the errors before it.
+/// Whether a log contains the failure summary of `torchrun`. The summary follows the workers' own
+/// errors, so a short tail of that log may not show them.
 #[must_use]
 pub fn has_launcher_summary(log_text: &str) -> bool {
     log_text.lines().any(|line| line.starts_with(launcher::ROOT_CAUSE_HEADING))
 }
 
-/// The lines of a launcher's log that are marked with `rank`, or else with the first rank that has
-/// any. Returns that rank too.
+/// Returns a rank, and the lines of a launcher's log that have its prefix, such as `[rank3]:`. That
+/// rank is `rank` if it has any lines, and otherwise the first rank that does.
 #[must_use]
 pub fn worker_lines(log_text: &str, rank: u32) -> Option<(u32, Vec<&str>)> {
     let ranks = || log_text.lines().filter_map(|line| stream::split_rank_prefix(line).0);
@@ -139,8 +143,8 @@ impl Exit {
         matches!(self.signal(), Some(SIGSEGV | SIGBUS))
     }
 
-    /// The error of a process that has logged none. The cluster recognizes a kill for lack of
-    /// memory earlier, so any other `SIGKILL` came from outside the program.
+    /// The error of a process that has logged none. An out-of-memory kill is recognized before the
+    /// logs are read, so a `SIGKILL` here came from outside the program.
     fn to_error(self) -> LoggedError {
         let (kind, identity) = match self.signal() {
             Some(signal @ (SIGABRT | SIGBUS | SIGKILL | SIGSEGV)) => {
@@ -179,7 +183,7 @@ impl Postmortem {
         let stdout = stream::read(tail.stdout);
         let stderr = stream::read(tail.stderr);
         let ordinary_text = [stdout.ordinary_text, stderr.ordinary_text].concat();
-        self.steps.insert(tail.log_rank, last_step(&ordinary_text));
+        self.last_steps.insert(tail.log_rank, last_step(&ordinary_text));
         self.named_rank = self.named_rank.or(stderr.awaited_rank).or(stdout.awaited_rank);
         let launcher =
             if stderr.launcher.worker_count() > 0 { stderr.launcher } else { stdout.launcher };
@@ -188,7 +192,8 @@ impl Postmortem {
         let errors = if uses_stderr { stderr.errors } else { stdout.errors };
         let mut exits = launcher.exits;
         if tail.exit.is_none() {
-            // A launcher that is being stopped reports one of its workers as the root cause too.
+            // The launcher may only have been stopped, and then still reports a worker as the root
+            // cause. Ignore the exits that such a stop can explain.
             exits.retain(|(_, exit)| *exit != Exit::Code(1) && !exit.may_follow_stop_signal());
         }
         // The exit of a process says less than any error in its logs.
@@ -219,6 +224,7 @@ impl Postmortem {
     /// The error that ended the attempt; `None` if no log has an error, and no exit is known.
     #[must_use]
     pub fn root_cause(&self) -> Option<&RootCause> {
+        // A rank's own error takes precedence over those that may be its consequences.
         self.errors.iter().min_by_key(|error| match error.kind {
             ErrorKind::Program | ErrorKind::Gpu | ErrorKind::Storage | ErrorKind::Crash => 0,
             ErrorKind::CollectiveTimeout => 1,
@@ -231,8 +237,8 @@ impl Postmortem {
         self.errors.iter().filter(|error| error.kind.may_be_consequence()).map(|error| error.rank)
     }
 
-    /// Whether stacks are those of a rank. A launcher whose workers have already exited is sampled
-    /// as if it were one.
+    /// Whether `stacks` belong to one of the program's ranks. If the workers of a launcher have
+    /// already exited, the node samples the launcher itself as if it were a rank.
     #[must_use]
     pub fn is_rank(&self, stacks: &RankStacks) -> bool {
         self.worker_count == 0 || launcher::is_worker(stacks)
@@ -244,14 +250,15 @@ impl Postmortem {
         self.named_rank
     }
 
-    /// The only rank that has reported nothing, if the logs of all `log_rank_count` were added.
+    /// The rank that has reported no timeout or lost connection, if all other ranks have. `None`
+    /// unless the logs of all `log_rank_count` log ranks were added.
     #[must_use]
     pub fn only_quiet_rank(&self, log_rank_count: u32) -> Option<u32> {
         let mut waiting_ranks: Vec<u32> = self.waiting_ranks().collect();
         waiting_ranks.sort_unstable();
         waiting_ranks.dedup();
         let rank_count = log_rank_count.checked_mul(self.worker_count.max(1))?;
-        let is_one_missing = self.steps.len() == log_rank_count as usize
+        let is_one_missing = self.last_steps.len() == log_rank_count as usize
             && waiting_ranks.len() + 1 == rank_count as usize
             && *waiting_ranks.last()? < rank_count;
         let is_quiet = |rank: &u32| waiting_ranks.binary_search(rank).is_err();
@@ -264,11 +271,12 @@ impl Postmortem {
         rank / self.worker_count.max(1)
     }
 
-    /// The last step in the logs of `log_rank`, or else in the first logs that have one. How far
-    /// the other ranks get after a rank has failed is a matter of chance.
+    /// The last training step in the logs of `log_rank`, or else in those of the lowest log rank
+    /// that has one. Pass the culprit's log rank: how far the other ranks get after its failure is
+    /// a matter of chance.
     #[must_use]
     pub fn step(&self, log_rank: Option<u32>) -> Option<u64> {
-        let own_step = log_rank.and_then(|log_rank| *self.steps.get(&log_rank)?);
-        own_step.or_else(|| self.steps.values().find_map(|step| *step))
+        let own_step = log_rank.and_then(|log_rank| *self.last_steps.get(&log_rank)?);
+        own_step.or_else(|| self.last_steps.values().find_map(|step| *step))
     }
 }

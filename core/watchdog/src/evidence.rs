@@ -89,14 +89,15 @@ pub struct Culprit {
     /// The name of its node.
     #[n(1)]
     pub node: String,
-    /// Where it is. If it waits for one of its child processes, this is where that child is.
+    /// Where it is. If it waits for a child process or a thread that runs the job's Python code,
+    /// this is where that process or thread is.
     #[n(2)]
     pub location: Location,
 }
 
 /// The problem that trimmed evidence reports.
 const TRIMMED_PROBLEM: &str = "some stacks were shortened or omitted to fit the size limit";
-/// The most frames per thread, and threads per group, in each successive attempt to fit a limit.
+/// The levels of trimming that are tried in turn, as (frames per thread, threads per group).
 const TRIM_LEVELS: [(usize, usize); 5] = [(64, 16), (32, 8), (16, 4), (12, 1), (0, 0)];
 
 impl Evidence {
@@ -115,11 +116,11 @@ impl Evidence {
         let culprit_rank = self.culprit.as_ref().map(|culprit| culprit.rank);
         let has_culprit =
             |group: &StackGroup| culprit_rank.is_some_and(|rank| group.ranks.contains(&rank));
-        // The first pass spares the threads of the culprit.
-        for spares_culprit in [true, false] {
+        // The first pass leaves the culprit's group intact.
+        for keeps_culprit_group in [true, false] {
             for (frames_max, threads_max) in TRIM_LEVELS {
                 let groups = trimmed.groups.iter_mut();
-                for group in groups.filter(|group| !(spares_culprit && has_culprit(group))) {
+                for group in groups.filter(|group| !(keeps_culprit_group && has_culprit(group))) {
                     group.threads.truncate(threads_max);
                     group.threads.iter_mut().for_each(|thread| thread.frames.truncate(frames_max));
                 }

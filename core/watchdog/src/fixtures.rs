@@ -24,11 +24,11 @@ pub(crate) fn native(function: &str, object: &str) -> Frame {
 }
 
 /// A stack in a function of the job's own code.
-pub(crate) fn own(function: &str, line: u32, state: ThreadState) -> SampledStack {
+pub(crate) fn own_code(function: &str, line: u32, state: ThreadState) -> SampledStack {
     python(&[(function, "/job/data.py", line), ("main", "/job/train.py", 200)], state)
 }
 
-/// A stack in a function of `torch.distributed` that line `line` has called.
+/// A stack in `function` of `torch.distributed`, called from `line` of the training script.
 pub(crate) fn distributed(function: &str, line: u32) -> SampledStack {
     let file = format!("{TORCH}/distributed/distributed_c10d.py");
     python(&[(function, &file, 3_252), ("main", "/job/train.py", line)], ThreadState::Lock)
@@ -39,13 +39,13 @@ pub(crate) fn all_reduce(line: u32) -> SampledStack {
 }
 
 /// A stack that waits for a GPU.
-pub(crate) fn item() -> SampledStack {
+pub(crate) fn gpu_wait() -> SampledStack {
     let native_frames = vec![native("cuStreamSynchronize", "/usr/lib/libcuda.so.1")];
-    SampledStack { native_frames, ..own("log_loss", 30, ThreadState::Running) }
+    SampledStack { native_frames, ..own_code("log_loss", 30, ThreadState::Running) }
 }
 
-/// A stack of a C program in `function` of Open MPI, which currently runs `inner_function`. That
-/// one is linked into the program.
+/// A stack of a C program in `function` of Open MPI, which has called `inner_function`. The inner
+/// function is linked statically, so it seems to be the program's own.
 pub(crate) fn mpi(function: &str, inner_function: &str) -> SampledStack {
     let main = Frame { file: "/job/solve.c".into(), line: 40, ..native("main", "/job/solve") };
     let native_frames =

@@ -42,7 +42,8 @@ pub(crate) struct Call {
     /// The function, as the program called it.
     pub(crate) name: String,
     pub(crate) kind: CallKind,
-    /// How many of the innermost Python frames belong to the call. They differ between ranks.
+    /// How many of the innermost Python frames belong to the call. These frames differ between
+    /// ranks in the same call, so [`call_path_hash`] omits them.
     inner_frame_count: usize,
 }
 
@@ -71,7 +72,8 @@ pub(crate) fn communication_call(stack: &SampledStack) -> Option<Call> {
     }
     let native_frames = &stack.native_frames;
     if let Some(name) = native_frames.iter().rev().find_map(mpi_name) {
-        return named_call(name, 0);
+        let inner_python_frame_count = 0;
+        return named_call(name, inner_python_frame_count);
     }
     let innermost_python = python_frames.first();
     let is_backward = innermost_python.is_some_and(|frame| frame.file.contains("torch/autograd/"));
@@ -176,6 +178,7 @@ fn inner_native_frame_count(stack: &SampledStack) -> usize {
     stack.native_frames.iter().rposition(is_library).map_or(0, |index| index + 1)
 }
 
+/// The call of the library function `name`; `None` if that function involves no other rank.
 fn named_call(name: &str, inner_frame_count: usize) -> Option<Call> {
     let lowercase_name = name.to_ascii_lowercase();
     if LOCAL_CALLS.iter().any(|prefix| lowercase_name.starts_with(prefix)) {
@@ -196,6 +199,8 @@ fn mpi_name(frame: &Frame) -> Option<&str> {
     name.starts_with("MPI_").then_some(name)
 }
 
+/// Whether a native frame is in a communication library or a device runtime, where a thread may
+/// wait for other ranks.
 fn is_waiting_library(frame: &Frame) -> bool {
     let library = file_name(&frame.object);
     COMMUNICATION_FUNCTIONS.iter().any(|prefix| frame.function.starts_with(prefix))

@@ -1,5 +1,6 @@
-//! Hang detection: whether a job has stopped making progress, and which rank the others wait for.
-//! Everything here is a pure function of the nodes' observations (docs/adr/0097).
+//! Analyzes attempts: whether one hangs, which rank the others wait for, why one failed, and how a
+//! task's time was spent. Everything here is a pure function of the nodes' observations
+//! (docs/adr/0097).
 //!
 //! - `culprit`: the rank that the others wait for
 //! - [`counters`]: step counters in logs

@@ -7,9 +7,10 @@ use minicbor::{Decode, Encode};
 const OVERDUE_AFTER_MS_MIN: u64 = 15_000;
 /// Progress is overdue after this many usual intervals.
 const OVERDUE_INTERVAL_COUNT: u64 = 3;
-/// A hang is named within this time, or within [`NAMING_INTERVAL_COUNT`] intervals if that is more.
-const NAMING_DEADLINE_MS_MIN: u64 = 60_000;
-const NAMING_INTERVAL_COUNT: u64 = 10;
+/// A hang is to be reported within this time of the last progress, or within
+/// [`REPORT_DEADLINE_INTERVAL_COUNT`] usual intervals if that is longer.
+const REPORT_DEADLINE_MS_MIN: u64 = 60_000;
+const REPORT_DEADLINE_INTERVAL_COUNT: u64 = 10;
 /// The time that a node needs to report overdue progress, and the leader to judge it.
 const JUDGING_DURATION_MS: u64 = 32_000;
 
@@ -32,7 +33,7 @@ pub struct ProbeRequest {
 /// A node's observation of one assignment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Probe {
-    /// The stacks of the ranks that still have a process, sorted by rank.
+    /// The stacks of the ranks that still have a process, sorted by job step and rank.
     #[n(0)]
     pub ranks: Vec<RankStacks>,
     /// The progress that this node has seen; `None` if it has seen none. Often only the node of
@@ -67,7 +68,8 @@ pub struct Progress {
     /// The time since the last progress of any kind.
     #[n(1)]
     pub age_ms: u64,
-    /// The usual time between two signs of progress; `None` until the job has a rhythm.
+    /// The usual time between two signs of progress. `None` until the job has a *rhythm*, that is,
+    /// until it has advanced often enough for further progress to be expected.
     #[n(2)]
     pub interval_ms: Option<u64>,
     /// The longest pause after which the attempt made progress again.
@@ -83,15 +85,15 @@ impl Progress {
     }
 
     /// The age at which the progress is overdue; `None` without a rhythm. Earlier pauses extend it,
-    /// but only so far that a hang is still named in time.
+    /// but only so far that a hang is still reported in time.
     #[must_use]
     pub fn overdue_after_ms(&self) -> Option<u64> {
         let interval_ms = self.interval_ms?;
         let usual_ms = interval_ms.saturating_mul(OVERDUE_INTERVAL_COUNT).max(OVERDUE_AFTER_MS_MIN);
-        let naming_deadline_ms =
-            interval_ms.saturating_mul(NAMING_INTERVAL_COUNT).max(NAMING_DEADLINE_MS_MIN);
+        let report_deadline_ms =
+            interval_ms.saturating_mul(REPORT_DEADLINE_INTERVAL_COUNT).max(REPORT_DEADLINE_MS_MIN);
         let pause_ms = self.longest_pause_ms.saturating_add(self.longest_pause_ms / 2);
-        Some(usual_ms.max(pause_ms.min(naming_deadline_ms - JUDGING_DURATION_MS)))
+        Some(usual_ms.max(pause_ms.min(report_deadline_ms - JUDGING_DURATION_MS)))
     }
 }
 

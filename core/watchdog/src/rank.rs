@@ -39,7 +39,7 @@ pub(crate) struct RankSummary {
     pub(crate) is_debugged: bool,
     /// Whether the stacks of any thread show work, as opposed to waiting or polling.
     pub(crate) stacks_show_work: bool,
-    /// Whether any thread of any process runs in most samples.
+    /// Whether any thread of any process is running in its most frequent stack.
     pub(crate) has_running_thread: bool,
     /// Whether the thread at `location` is in an installed package, or waits for a subprocess.
     is_in_package_or_subprocess: bool,
@@ -243,7 +243,7 @@ fn is_main_thread_always(process: &Process, state: ThreadState) -> bool {
 /// Whether a thread's samples show work. Any of these signs is enough:
 /// - at least [`WORKING_ACTIVITIES_MIN`] different activities;
 /// - two or more activities, including a layer of a neural network;
-/// - two or more source lines, and at least one sample in a collective.
+/// - two or more source lines, and at least one sample in a collective or an indirect wait.
 fn shows_work(thread: &Thread) -> bool {
     let mut activities = BTreeSet::new();
     let mut source_lines = BTreeSet::new();

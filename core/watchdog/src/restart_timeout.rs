@@ -37,10 +37,12 @@ pub(crate) fn is_certain_hang(observation: &Observation, working_ranks: &BTreeSe
         }
         Some((_, Reason::Different)) => false,
         Some((_, Reason::Exited | Reason::Mismatched)) | None => {
+            // Ranks that never leave their collectives are deadlocked if a rank has exited, or if
+            // they are in different collectives.
             let has_exited = matches!(culprit, Some((_, Reason::Exited)));
             let live_ranks =
                 || observation.ranks.values().filter(|summary| summary.status != Status::Exited);
-            let is_frozen = |summary: &RankSummary| {
+            let is_always_in_collective = |summary: &RankSummary| {
                 summary.status == Status::Communicating(CallKind::Collective)
                     && summary.communicating_sample_count == summary.sample_count
             };
@@ -48,7 +50,7 @@ pub(crate) fn is_certain_hang(observation: &Observation, working_ranks: &BTreeSe
                 live_ranks().map(|summary| &summary.location.function).collect();
             working_ranks.is_empty()
                 && !observation.is_incomplete
-                && live_ranks().all(is_frozen)
+                && live_ranks().all(is_always_in_collective)
                 && (has_exited || collectives.len() > 1)
         }
     }
@@ -65,8 +67,8 @@ pub(crate) fn choose(observation: &Observation, has_rhythm: bool) -> RestartTime
     };
     if !is_any_rank_awaited(observation) {
         // Without a rhythm, this may be a server or a notebook, which is idle on purpose.
-        let may_last = !has_rhythm || non_communicating_ranks().any(computes);
-        return if may_last { RestartTimeout::Unlimited } else { RestartTimeout::Long };
+        let may_be_healthy = !has_rhythm || non_communicating_ranks().any(computes);
+        return if may_be_healthy { RestartTimeout::Unlimited } else { RestartTimeout::Long };
     }
     let may_be_slow = |summary: &RankSummary| {
         summary.computes_in_package_or_subprocess()

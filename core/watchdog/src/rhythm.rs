@@ -1,7 +1,8 @@
 //! The rhythm of an attempt on one node: turns its logs, metrics and checkpoints into [`Progress`].
 //!
-//! Each counter, the metrics and the checkpoints have a cadence of their own. An advance of any of
-//! them is progress. All times are milliseconds on one clock, which the caller chooses.
+//! Each log counter, the metrics and the checkpoints have their own *cadence*: the times at which
+//! they advanced. An advance of any of them is progress. A cadence becomes a *rhythm* once further
+//! advances can be expected. All times are milliseconds on one clock, which the caller chooses.
 
 mod cadence;
 mod log;
@@ -16,7 +17,7 @@ use std::collections::BTreeMap;
 /// Identifies one log, such as a rank's stdout, among those of an attempt.
 pub type LogId = u64;
 
-/// The steps that a job reports itself.
+/// A source of steps that the job reports explicitly, as opposed to the counters in its logs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReportKind {
     /// The steps of its metrics.
@@ -53,10 +54,12 @@ pub struct Tracker {
     output_at_ms: Option<u64>,
     #[n(6)]
     new_output_at_ms: Option<u64>,
+    /// The end of the last period in which the job was not observed.
     #[n(7)]
     unobserved_until_ms: u64,
 }
 
+/// The last step and the cadence of one [`ReportKind`].
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 struct Reports {
     #[n(0)]
@@ -158,7 +161,8 @@ impl Tracker {
     }
 
     fn main_counter(&self) -> Option<(&Counter, &Cadence)> {
-        // Of equal candidates, the last is chosen. That must be the one of the lowest rank.
+        // `max_by_key` returns the last of equal candidates. Iterate in reverse, so that the log of
+        // the lowest rank wins a tie.
         let candidates = self.logs.values().rev().filter_map(Log::main_counter);
         candidates.max_by_key(|(counter, _)| counter.rank())
     }
@@ -170,8 +174,9 @@ impl Tracker {
         self.logs.values().flat_map(Log::rhythms).chain(reported)
     }
 
-    /// The shortest usual interval of the cadences that continue. A cadence has stopped
-    /// if it was already overdue at the last progress, like the bar of an earlier evaluation.
+    /// The shortest usual interval among the rhythms that have not stopped. A rhythm has stopped if
+    /// it was already overdue when another one last advanced, like the progress bar of an earlier
+    /// evaluation.
     fn interval_ms(&self) -> Option<u64> {
         let newest_at_ms = self.rhythms().map(|cadence| cadence.last_at_ms).max()?;
         let current_rhythms = self.rhythms().filter(|cadence| !cadence.has_stopped(newest_at_ms));

@@ -16,8 +16,8 @@ pub struct RankStacks {
     /// data loader workers. Launchers and shells above it are omitted.
     #[n(1)]
     pub processes: Vec<Process>,
-    /// The number and name of the rank's step, such as `1 (train)`. Each step numbers its own
-    /// ranks.
+    /// The number and name of the job step (`launch: steps`) that started the rank, such as `1
+    /// (train)`. Each job step numbers its own ranks.
     #[n(2)]
     pub step: Option<String>,
 }

@@ -14,7 +14,7 @@ pub const REQUEST: ProbeRequest =
 const SAMPLES_MIN: u32 = 8;
 /// How much less than the median of the others a straggler waits, in percentage points.
 const GAP_PERCENT_MIN: u32 = 25;
-/// The square of the number of standard errors by which the gap must exceed chance.
+/// The square of the z-score that the gap must reach: three standard errors.
 const SIGNIFICANCE_SQUARED: u64 = 9;
 
 /// The rank that slows its gang down.
@@ -56,8 +56,8 @@ pub fn find_in(observation: &Observation) -> Option<Straggler> {
     let mean_percent = u64::from(lowest_percent + median_percent) / 2;
     let is_significant = u64::from(gap_percent).pow(2) * u64::from(slowest.sample_count)
         >= SIGNIFICANCE_SQUARED * 2 * mean_percent * (100 - mean_percent);
-    let is_alone = 3 * (waiting_percent(others[0]) - lowest_percent) >= gap_percent;
-    (gap_percent >= GAP_PERCENT_MIN && is_significant && is_alone).then(|| Straggler {
+    let is_apart_from_next = 3 * (waiting_percent(others[0]) - lowest_percent) >= gap_percent;
+    (gap_percent >= GAP_PERCENT_MIN && is_significant && is_apart_from_next).then(|| Straggler {
         rank: slowest.rank,
         node: slowest.node.clone(),
         location: slowest.working_location.clone(),
@@ -73,7 +73,7 @@ fn waiting_percent(summary: &RankSummary) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{all_reduce, answers, own, sampled};
+    use crate::fixtures::{all_reduce, answers, own_code, sampled};
     use crate::stack::ThreadState::Running;
 
     /// The straggler among ranks that wait in these numbers of 30 samples.
@@ -81,7 +81,7 @@ mod tests {
         let rank = |waiting_count: &u32| {
             sampled([
                 (*waiting_count, all_reduce(212)),
-                (30 - waiting_count, own("load", 8, Running)),
+                (30 - waiting_count, own_code("load", 8, Running)),
             ])
         };
         find(&answers(waiting_counts.iter().map(rank)))

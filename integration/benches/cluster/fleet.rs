@@ -36,8 +36,8 @@ const ELECTED_MESSAGE: &str = "this coordinator is now the leader";
 const REACHABLE_MESSAGE: &str = "node is reachable again";
 
 struct Fleet {
-    /// The first process runs the agents that the `lost` scenario pauses, and the second the one
-    /// agent that the `throttled` scenario pauses.
+    /// Process 0 runs the agents that the `lost` scenario pauses. Process 1 runs the single agent
+    /// that the `throttled` scenario pauses. The others run the remaining agents.
     agent_processes: Vec<AgentsProcess>,
     cluster: BenchCluster,
     client: Client,
@@ -87,7 +87,9 @@ impl Fleet {
     /// Starts all nodes except those that the `grow` scenario adds.
     async fn start(node_count: usize) -> Fleet {
         let lease_ms = heartbeat::recommended_lease_ms(node_count).unwrap_or(LEASE_MS_DEFAULT);
-        let cluster = BenchCluster::start_with_coordinators(1, 3);
+        let real_node_count = 1;
+        let coordinator_count = 3;
+        let cluster = BenchCluster::start_with_coordinators(real_node_count, coordinator_count);
         let started_at = Instant::now();
         let initial_count = node_count - scenario_node_count(node_count);
         // The nodes that the `lost` scenario pauses have a process of their own.

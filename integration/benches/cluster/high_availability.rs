@@ -395,8 +395,8 @@ fn outage_after(ack_times: &[Instant], fault_at: Instant) -> Duration {
     pairs.map(|pair| pair[1].duration_since(pair[0])).max().unwrap_or(DOWNTIME)
 }
 
-/// Adds to `results` the number of acknowledged jobs that the cluster has lost, and of those that
-/// it has more than once.
+/// Adds to `results` the number of acknowledged jobs that the cluster has lost, and the number of
+/// submits that created more than one job.
 async fn record_lost_and_duplicated_jobs(
     client: &Client,
     acked_submits: &[AckedSubmit],

@@ -30,8 +30,9 @@ pub(crate) fn run() {
     let cluster = BenchCluster::start(1);
     cluster.yard(&["dev", "stop"]);
     let directory = cluster.dev_dir().join("coordinator/history");
-    let database =
-        Database::open(Some(&directory), 1, Quotas::default()).expect("the database opens");
+    let database_id = 1;
+    let database = Database::open(Some(&directory), database_id, Quotas::default())
+        .expect("the database opens");
     let started_at = Instant::now();
     let now_wall_ms = yard_sdk::now_wall_ms();
     for first_id in (0..JOB_COUNT).step_by(JOBS_PER_TRANSACTION as usize) {

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use yard_client::Client;
 use yard_proto::v1;
 
-/// Slightly below what a user's default quota allows.
+/// The jobs are divided among users, so that each user stays within the default quota.
 const JOBS_PER_USER: usize = 125_000;
 
 pub(crate) fn run(job_count: usize) {
@@ -22,13 +22,11 @@ pub(crate) fn run(job_count: usize) {
                  --cpus 0.4 --memory 1GiB -- seq 1000";
     // The bytes that `seq 1000` prints.
     let bytes_per_rank = 3_893;
-    measure_follow("ranks", 4, many_ranks_args, 1_000 * bytes_per_rank);
-    measure_follow(
-        "log",
-        1,
-        "--cpus 1 --set logs.max_per_rank=16GiB -- head -c 10GB /dev/zero",
-        10_000_000_000,
-    );
+    let node_count = 4;
+    measure_follow("ranks", node_count, many_ranks_args, 1_000 * bytes_per_rank);
+    let large_log_args = "--cpus 1 --set logs.max_per_rank=16GiB -- head -c 10GB /dev/zero";
+    let node_count = 1;
+    measure_follow("log", node_count, large_log_args, 10_000_000_000);
     new_runtime().block_on(measure_many_jobs(job_count));
 }
 

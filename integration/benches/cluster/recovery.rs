@@ -18,6 +18,8 @@ use yard_proto::v1;
 
 /// The number of nodes in each cluster.
 const NODE_COUNT: u16 = 1;
+/// The initial number of coordinators in the measurements of catching up and of snapshots.
+const COORDINATOR_COUNT: u16 = 3;
 /// The number of jobs in the state when the coordinators restart or a new one joins.
 const JOB_COUNT: usize = 100_000;
 /// Enough jobs for the Raft log to trigger several snapshots.
@@ -93,7 +95,7 @@ async fn measure_cold_start(coordinator_count: u16) {
 
 /// Submits enough jobs to trigger snapshots, and prints the stalls that they cause.
 async fn measure_snapshot_stalls() {
-    let cluster = Arc::new(BenchCluster::start_with_coordinators(NODE_COUNT, 3));
+    let cluster = Arc::new(BenchCluster::start_with_coordinators(NODE_COUNT, COORDINATOR_COUNT));
     cluster.raise_job_quota().await;
     let should_poll = Arc::new(AtomicBool::new(true));
     let poller_should_poll = Arc::clone(&should_poll);
@@ -167,7 +169,7 @@ fn print_stalls(ack_times: &[Instant], snapshot_periods: &[(Instant, Instant)]) 
 }
 
 async fn measure_catch_up() {
-    let cluster = Arc::new(BenchCluster::start_with_coordinators(NODE_COUNT, 3));
+    let cluster = Arc::new(BenchCluster::start_with_coordinators(NODE_COUNT, COORDINATOR_COUNT));
     submit_many(&cluster, JOB_COUNT).await;
     let client = cluster.client();
     let array_field = format!(r#","array":"0-{}""#, TASKS_PER_ARRAY - 1);
@@ -195,7 +197,7 @@ async fn measure_catch_up() {
         let status =
             client.status(v1::StatusRequest::default()).await.expect("the coordinator responds");
         let newest_member = status.members.iter().max_by_key(|member| member.id);
-        if status.members.len() == 4
+        if status.members.len() == usize::from(COORDINATOR_COUNT) + 1
             && newest_member.and_then(|member| member.lag_entries).is_some_and(|lag| lag < 100)
         {
             break;

@@ -107,9 +107,10 @@ async fn encode_output_copy(job: JobId, task: u32) -> Vec<u8> {
     let disk = MemoryDisk::default();
     // Give later tasks newer copies, so that a full store does not evict the last task's copy.
     let wall_ms = yard_sdk::now_wall_ms() + u64::from(task) - 60_000;
+    let seed = 1;
     let store = BundleStore::new(
         "/".into(),
-        Arc::new(TestEnv::new(disk.clone(), 1, wall_ms)),
+        Arc::new(TestEnv::new(disk.clone(), seed, wall_ms)),
         OUTPUT_STORE_SETTINGS,
     );
     let label =

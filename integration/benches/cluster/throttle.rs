@@ -46,6 +46,7 @@ impl Drop for CpuThrottle {
 /// The path of the cgroup that controls the CPU time of a process, relative to its hierarchy.
 fn cpu_cgroup_of(pid: u32, is_v1: bool) -> String {
     let text = fs::read_to_string(format!("/proc/{pid}/cgroup")).expect("the process runs");
+    // The line of cgroup v2 has an empty list of controllers.
     let wanted_controller = if is_v1 { "cpu" } else { "" };
     let path = text.lines().find_map(|line| {
         let (_id, rest) = line.split_once(':')?;

@@ -33,6 +33,9 @@ const LINK_MBIT_PER_SECOND: u32 = 40;
 const CODE_BYTES: usize = 10_000_000;
 /// The node counts of the gangs.
 const GANG_SIZES: [u8; 4] = [1, 8, 16, 64];
+// The `code` line of a job file.
+const WITH_CODE: &str = "code: .\n";
+const WITHOUT_CODE: &str = "";
 /// The metric that counts complete or partial code transfers from the coordinator to a node.
 const COORDINATOR_TRANSFERS_METRIC: &str = "yard_code_reads_total{from=\"coordinator\"}";
 
@@ -43,7 +46,8 @@ fn main() {
         println!("# give: code");
         return;
     }
-    measure("nodes", "", &GANG_SIZES);
+    let default_agent_settings = "";
+    measure("nodes", default_agent_settings, &GANG_SIZES);
     // In this run the agents do not listen, so they cannot serve the code to each other.
     measure("nodes_alone", "listen = \"none\"\n", &GANG_SIZES[..2]);
 }
@@ -53,7 +57,9 @@ fn main() {
 /// transfers from the coordinator (`_sent`).
 fn measure(result_prefix: &str, agent_settings: &str, gang_sizes: &[u8]) {
     let host_count = gang_sizes.iter().max().copied().unwrap_or(1);
-    let cluster = MultiHostCluster::start_with_coordinators(1, host_count, agent_settings);
+    let coordinator_count = 1;
+    let cluster =
+        MultiHostCluster::start_with_coordinators(coordinator_count, host_count, agent_settings);
     // The virtual network has one machine for each agent, and one for the coordinator.
     for machine in
         (1..=host_count).map(|number| cluster.host_machine(number)).chain([COORDINATOR_MACHINE])
@@ -64,10 +70,10 @@ fn measure(result_prefix: &str, agent_settings: &str, gang_sizes: &[u8]) {
     let mut seed = u64::from(std::process::id()) | 1;
     for node_count in gang_sizes {
         // Warm-up.
-        time_gang_ms(&cluster, *node_count, "");
+        time_gang_ms(&cluster, *node_count, WITHOUT_CODE);
         println!(
             "{result_prefix}_{node_count}_without_code {:.0} ms",
-            time_gang_ms(&cluster, *node_count, "")
+            time_gang_ms(&cluster, *node_count, WITHOUT_CODE)
         );
         seed = write_random_code(&cluster, seed);
         // Upload the code first, with a job that never starts, so that the upload is not measured.
@@ -75,7 +81,7 @@ fn measure(result_prefix: &str, agent_settings: &str, gang_sizes: &[u8]) {
         let transfers_before = cluster.metric(COORDINATOR_TRANSFERS_METRIC);
         println!(
             "{result_prefix}_{node_count} {:.0} ms",
-            time_gang_ms(&cluster, *node_count, "code: .\n")
+            time_gang_ms(&cluster, *node_count, WITH_CODE)
         );
         println!(
             "{result_prefix}_{node_count}_sent {} copies",
@@ -83,13 +89,13 @@ fn measure(result_prefix: &str, agent_settings: &str, gang_sizes: &[u8]) {
         );
         println!(
             "{result_prefix}_{node_count}_again {:.0} ms",
-            time_gang_ms(&cluster, *node_count, "code: .\n")
+            time_gang_ms(&cluster, *node_count, WITH_CODE)
         );
     }
 }
 
-/// Runs a gang to completion, and returns the duration in milliseconds. `code_field` is the job
-/// file's `code` line, or empty.
+/// Runs a gang to completion, and returns the duration in milliseconds. `code_field` is `WITH_CODE`
+/// or `WITHOUT_CODE`.
 fn time_gang_ms(cluster: &MultiHostCluster, node_count: u8, code_field: &str) -> f64 {
     let job_text = format!(
         "nodes: {node_count}\nresources: {{cpus: 0.01, memory: 16MiB}}\n\

@@ -58,6 +58,7 @@ const PARTITIONED_HOST_COUNT: usize = 2;
 const FLEET_SIZE: u8 = 5;
 /// The name of the random stream that chooses when a fault or a stop occurs.
 const TIMING_RNG_NAME: &str = "phase";
+const TIMING_RNG_SEED: u64 = 1;
 
 fn main() {
     let args: Vec<String> = std::env::args().collect();
@@ -85,7 +86,7 @@ fn run_trials(
     fleet: &mut Fleet,
     trials: impl Iterator<Item = FaultTrial>,
 ) -> Vec<(FaultTrial, TrialOutcome)> {
-    let mut rng = SeededRng::new(1, TIMING_RNG_NAME);
+    let mut rng = SeededRng::new(TIMING_RNG_SEED, TIMING_RNG_NAME);
     let mut results = Vec::new();
     for trial in trials {
         let trial = FaultTrial { fault_delay_ms: rng.in_range(0, 500), ..trial };
@@ -163,7 +164,7 @@ fn measure_gang_repair() {
 /// Counts the training steps that planned stops lose.
 fn measure_planned_stops() {
     let fleet = Fleet::start(2);
-    let mut rng = SeededRng::new(1, TIMING_RNG_NAME);
+    let mut rng = SeededRng::new(TIMING_RNG_SEED, TIMING_RNG_NAME);
     for (name, stop_reason) in [("drain", StopReason::Drain), ("time_limit", StopReason::TimeLimit)]
     {
         let run_once = |_| {

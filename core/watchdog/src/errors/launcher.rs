@@ -14,7 +14,8 @@ const WORKERS_MAX: usize = 1_024;
 /// The workers that a launcher's messages mention.
 #[derive(Debug, Default)]
 pub(super) struct LauncherReport {
-    /// The workers that exited without being stopped, the first failure first.
+    /// The ranks and exits of failed workers: first the launcher's root cause, and then the workers
+    /// whose exit cannot be due to the launcher stopping them.
     pub(super) exits: Vec<(u32, Exit)>,
     pids: BTreeSet<u32>,
     is_in_summary: bool,
@@ -29,7 +30,7 @@ impl LauncherReport {
         u32::try_from(self.pids.len()).unwrap_or(u32::MAX)
     }
 
-    /// Returns whether the line is one of the launcher's.
+    /// Returns whether the line was consumed as a message of the launcher.
     pub(super) fn read_line(&mut self, line: &str) -> bool {
         if let Some((_, rest)) = line.split_once("] Sending process ") {
             self.add_pid(rest);
@@ -37,7 +38,7 @@ impl LauncherReport {
         }
         if line.contains("errors.ChildFailedError:") {
             self.is_in_summary = true;
-            // The line also ends the launcher's own traceback.
+            // Do not consume the line: the caller needs it to end the launcher's own traceback.
             return false;
         }
         if !self.is_in_summary {
@@ -79,7 +80,8 @@ impl LauncherReport {
     }
 }
 
-/// Whether a process runs Python code other than the launcher's. An exiting one runs none.
+/// Whether a rank's main thread runs Python code other than the launcher's. A process that is
+/// already exiting, and has only library frames left, does not count.
 pub(super) fn is_worker(stacks: &RankStacks) -> bool {
     let main_thread = stacks.processes.first().and_then(|process| process.threads.first());
     main_thread.and_then(|thread| thread.stacks.first()).is_some_and(|stack| {

@@ -172,7 +172,7 @@ const PATTERNS: [(ErrorKind, &[&str]); 6] = [
     ),
 ];
 
-/// Exceptions that are the program's, whatever their message mentions.
+/// Exceptions that count as [`ErrorKind::Program`], even if their message matches a pattern.
 const PROGRAM_EXCEPTIONS: [&str; 12] = [
     "AssertionError",
     "AttributeError",
@@ -189,7 +189,7 @@ const PROGRAM_EXCEPTIONS: [&str; 12] = [
 ];
 
 /// Texts of exceptions that only show that a process was stopped, or that its child has failed.
-const CONSEQUENCES: [&str; 6] = [
+const STOP_OR_CHILD_FAILURE_TEXTS: [&str; 6] = [
     "ChildFailedError",
     "SignalException",
     "SIGTERMException",
@@ -220,8 +220,8 @@ pub(super) fn is_program_exception(line: &str) -> bool {
     exception_type(line).is_some_and(|name| PROGRAM_EXCEPTIONS.contains(&name))
 }
 
-pub(super) fn is_consequence(line: &str) -> bool {
-    CONSEQUENCES.iter().any(|text| line.contains(text))
+pub(super) fn is_stop_or_child_failure(line: &str) -> bool {
+    STOP_OR_CHILD_FAILURE_TEXTS.iter().any(|text| line.contains(text))
 }
 
 /// Whether a line is a warning or a note, including those of glog such as `[W1230 22:16:03 ...`.

@@ -7,8 +7,8 @@ use crate::counters::{is_line_end, last_step};
 use crate::evidence::Location;
 use std::collections::BTreeMap;
 
-/// A program has survived an error if this many lines with step counters follow it.
-const SURVIVED_STEP_LINES_MIN: usize = 3;
+/// A program has survived an error if it logs this many different steps afterwards.
+const SURVIVED_STEPS_MIN: usize = 3;
 /// A program has survived an error if this many ordinary lines follow it.
 const SURVIVED_LINES_MIN: usize = 200;
 /// Only this many bytes of a line are examined.
@@ -47,14 +47,15 @@ enum Relation {
     Caused,
     /// It occurred while the previous error was handled.
     DuringHandling,
-    /// It is that of a destructor or a background thread, and does not end the program.
+    /// It comes from a destructor or a background thread, and does not end the program.
     Background,
 }
 
 /// Reads the lines of one rank.
 #[derive(Debug, Default)]
 struct RankReader {
-    /// Oldest first, each with the length that the stream's ordinary text had at its end.
+    /// The errors, oldest first. Each has an *offset*: the length of the stream's ordinary text
+    /// when the error ended. The ordinary text from that offset on was written after the error.
     errors: Vec<(LoggedError, usize)>,
     /// The location so far, while a traceback is being read.
     traceback: Option<Location>,
@@ -81,10 +82,11 @@ pub(super) fn read(text: &str) -> StreamReport {
         }
     }
     for (rank, reader) in readers {
-        // A launcher's stream has the unmarked errors of several ranks.
+        // Only a rank's last error counts. But the lines without a rank prefix may come from all
+        // workers of a launcher, so one error per worker is kept of those.
         let is_shared = rank.is_none() && report.launcher.worker_count() > 1;
-        let count = if is_shared { report.launcher.worker_count() as usize } else { 1 };
-        let first_index = reader.errors.len().saturating_sub(count);
+        let kept_count = if is_shared { report.launcher.worker_count() as usize } else { 1 };
+        let first_index = reader.errors.len().saturating_sub(kept_count);
         for (mut error, offset) in reader.errors.into_iter().skip(first_index) {
             // After a failed assertion, any later call to the GPU fails with its own message.
             if has_device_assertion && matches!(error.kind, ErrorKind::Gpu | ErrorKind::Crash) {
@@ -99,7 +101,8 @@ pub(super) fn read(text: &str) -> StreamReport {
 }
 
 impl RankReader {
-    /// Returns whether the line is part of an error.
+    /// Returns whether the line is part of an error. `offset` is the current length of the stream's
+    /// ordinary text.
     fn read_line(&mut self, line: &str, offset: usize) -> bool {
         if line.ends_with("Traceback (most recent call last):") {
             self.traceback = Some(Location::default());
@@ -125,7 +128,7 @@ impl RankReader {
         }
         let location = self.traceback.take().unwrap_or_default();
         let relation = std::mem::take(&mut self.relation);
-        if relation != Relation::Background && !patterns::is_consequence(line) {
+        if relation != Relation::Background && !patterns::is_stop_or_child_failure(line) {
             self.add_exception(line, location, relation, offset);
         }
         true
@@ -135,7 +138,11 @@ impl RankReader {
         let known = patterns::find(line).filter(|_| !patterns::is_program_exception(line));
         let error = match known {
             Some((kind, pattern)) => LoggedError { kind, identity: pattern.into(), location },
-            None => LoggedError { kind: ErrorKind::Program, identity: fixed_words(line), location },
+            None => LoggedError {
+                kind: ErrorKind::Program,
+                identity: without_variable_words(line),
+                location,
+            },
         };
         // A wrapper script reports the failure of its child, whose error precedes this one.
         let is_wrapper = line.starts_with("subprocess.CalledProcessError");
@@ -143,7 +150,7 @@ impl RankReader {
         match self.errors.last_mut() {
             Some(_) if is_wrapper && error.kind == ErrorKind::Program => {}
             Some((earlier, earlier_offset)) if is_chained => {
-                if !explains(earlier.kind, error.kind, relation) {
+                if !is_earlier_decisive(earlier.kind, error.kind, relation) {
                     *earlier = error;
                 }
                 *earlier_offset = offset;
@@ -159,7 +166,7 @@ impl RankReader {
             return true;
         }
         let Some((kind, pattern)) = patterns::find(line) else { return false };
-        if patterns::is_warning(line) || patterns::is_consequence(line) {
+        if patterns::is_warning(line) || patterns::is_stop_or_child_failure(line) {
             return true;
         }
         let error = LoggedError { kind, identity: pattern.into(), location: Location::default() };
@@ -176,7 +183,7 @@ impl RankReader {
 }
 
 /// Whether the earlier of two chained exceptions is the one that matters.
-fn explains(earlier: ErrorKind, later: ErrorKind, relation: Relation) -> bool {
+fn is_earlier_decisive(earlier: ErrorKind, later: ErrorKind, relation: Relation) -> bool {
     match (earlier, later) {
         (ErrorKind::Gpu | ErrorKind::CollectiveTimeout | ErrorKind::Crash, _) => true,
         // A `finally` block may wait for ranks that never arrive.
@@ -207,6 +214,7 @@ fn may_be_exception(line: &str) -> bool {
         && name.chars().any(char::is_lowercase)
 }
 
+/// Whether the ordinary text after an error shows that the program continued.
 fn has_survived(later_text: &str, worker_count: u32) -> bool {
     // The other workers of a launcher keep writing until it has noticed the failure.
     if worker_count > 1 {
@@ -214,7 +222,7 @@ fn has_survived(later_text: &str, worker_count: u32) -> bool {
     }
     let mut steps: Vec<u64> = later_text.lines().filter_map(last_step).collect();
     steps.dedup();
-    steps.len() >= SURVIVED_STEP_LINES_MIN || later_text.lines().count() >= SURVIVED_LINES_MIN
+    steps.len() >= SURVIVED_STEPS_MIN || later_text.lines().count() >= SURVIVED_LINES_MIN
 }
 
 /// Parses `  File "/code/train.py", line 7, in main`, unless the file belongs to a library.
@@ -243,8 +251,9 @@ pub(super) fn split_rank_prefix(line: &str) -> (Option<u32>, &str) {
     split.map_or((None, line), |(rank, text)| (Some(rank), text))
 }
 
-/// The words of a message that contain no digits, dots or slashes, after its exception type.
-fn fixed_words(line: &str) -> String {
+/// The first word of a message, which is its exception type, and the other words that contain no
+/// digit, `.`, `/` or `@`. This omits numbers, paths and addresses.
+fn without_variable_words(line: &str) -> String {
     let is_variable = |letter: char| letter.is_ascii_digit() || "./@".contains(letter);
     let words = line.split_whitespace().enumerate();
     let fixed = words.filter(|(index, word)| *index == 0 || !word.contains(is_variable));

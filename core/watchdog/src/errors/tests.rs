@@ -135,7 +135,7 @@ fn chained_exceptions_are_judged_by_the_one_that_matters() {
 }
 
 #[test]
-fn a_failed_assertion_in_a_kernel_makes_later_gpu_errors_the_programs() {
+fn gpu_errors_after_a_failed_kernel_assertion_are_program_errors() {
     let stderr = "Indexing.cu:1553: indexSelectLargeIndex: block: [6,0,0], thread: [0,0,0] \
                   Assertion `srcIndex < srcSelectDimSize` failed.\n"
         .to_string()
@@ -190,7 +190,7 @@ fn a_workers_traceback_is_extracted_from_the_launchers_log() {
 }
 
 #[test]
-fn the_awaited_rank_is_the_only_one_without_a_complaint_or_the_named_one() {
+fn the_awaited_rank_is_the_only_one_without_an_error_or_the_one_that_a_message_names() {
     let dump_signal = "[rank2]:[E1230 22:16:04.1 ProcessGroupNCCL.cpp:1746] [PG ID 0 Rank 2] \
                        Received a dump signal due to a collective timeout from  rank 0 and we will \
                        try our best to dump the debug info. This can be caused by network errors.";

@@ -17,9 +17,9 @@ const GROUPS_WITH_THREADS_MAX: usize = 256;
 const GROUP_THREADS_MAX: usize = 32;
 /// The most distinct problems that are kept.
 const PROBLEMS_MAX: usize = 16;
-/// The most kept files that are listed.
+/// The most files with library state that the evidence lists.
 const KEPT_FILES_MAX: usize = 64;
-/// The location of a rank that has no process.
+/// The function name that is shown as the location of a rank that has exited.
 const EXITED_FUNCTION: &str = "exit";
 
 /// What the nodes of one attempt answered to one probe.
@@ -27,7 +27,7 @@ const EXITED_FUNCTION: &str = "exit";
 pub struct Observation {
     /// The ranks, by their job step and their number.
     pub(crate) ranks: BTreeMap<(Option<String>, u32), RankSummary>,
-    /// The progress of all nodes together: the most recent one.
+    /// The progress of all nodes, combined by [`merge_progress`].
     pub(crate) progress: Option<Progress>,
     pub(crate) new_output_age_ms: Option<u64>,
     pub(crate) output_age_ms: Option<u64>,
@@ -37,13 +37,18 @@ pub struct Observation {
     /// The lowest rank of each group, and its threads.
     threads_by_group: BTreeMap<GroupKey, (u32, Vec<ThreadStack>)>,
     pub(crate) kept_files: BTreeSet<String>,
-    /// The nodes that have each problem: the first one by name, and their number.
+    /// For each problem, the alphabetically first node that has it, and the number of such nodes.
     problems: BTreeMap<String, (String, usize)>,
 }
 
-/// Ranks with equal keys are folded: their job step, their call path, and whether they are stopped
-/// or have exited.
-type GroupKey = (Option<String>, u64, bool, bool);
+/// Ranks with equal keys are folded into one group.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct GroupKey {
+    job_step: Option<String>,
+    call_path_hash: u64,
+    is_stopped: bool,
+    has_exited: bool,
+}
 
 /// Folds the stacks of all ranks, and names the rank that the others wait for.
 #[must_use]
@@ -123,8 +128,8 @@ impl Observation {
 
     fn add_rank(&mut self, node: &str, stacks: &RankStacks) {
         let summary = RankSummary::new(node, stacks);
-        // A launcher may number the ranks differently, so that a supposedly missing one is on
-        // another node.
+        // A launcher may number the ranks in its own way. One node may then report a rank as
+        // missing while another node has observed it, and the observation must win.
         let is_observed =
             |known: &RankSummary| !matches!(known.status, Status::Exited | Status::Unknown);
         let rank_key = (summary.step.clone(), summary.rank);
@@ -155,12 +160,12 @@ impl Observation {
 }
 
 fn group_key(summary: &RankSummary) -> GroupKey {
-    (
-        summary.step.clone(),
-        summary.call_path_hash,
-        summary.is_stopped,
-        summary.status == Status::Exited,
-    )
+    GroupKey {
+        job_step: summary.step.clone(),
+        call_path_hash: summary.call_path_hash,
+        is_stopped: summary.is_stopped,
+        has_exited: summary.status == Status::Exited,
+    }
 }
 
 fn shown_location(summary: &RankSummary) -> Location {
@@ -170,7 +175,8 @@ fn shown_location(summary: &RankSummary) -> Location {
     summary.location.clone()
 }
 
-/// Ranks may report at different rates, so the attempt has the rhythm of its most frequent one.
+/// Takes the most recent progress, the highest step and the longest pause. Ranks may report at
+/// different rates, so the attempt's interval is the shortest one.
 fn merge_progress(first: Progress, second: Progress) -> Progress {
     let mut merged = if first.age_ms <= second.age_ms { first } else { second };
     merged.step = first.step.max(second.step);

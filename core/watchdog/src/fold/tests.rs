@@ -16,14 +16,14 @@ fn culprit_rank(stacks: impl IntoIterator<Item = SampledStack>) -> Option<u32> {
 
 #[test]
 fn equal_stacks_are_folded_and_the_absent_rank_is_named() {
-    let probes = waiting_for(frozen(own("load_batch", 88, Running)));
+    let probes = waiting_for(frozen(own_code("load_batch", 88, Running)));
     let groups = evidence(&probes).groups;
     assert_eq!((&groups[0].ranks[..], groups[0].is_communicating), (&[0, 1, 3][..], true));
     let location = Location { function: "all_reduce".into(), file: "train.py".into(), line: 212 };
     assert_eq!(groups[0].location, location);
     assert_eq!(groups.len(), 2);
     assert_eq!(culprit(&probes).unwrap(), "2 n2 load_batch data.py:88");
-    assert_eq!(culprit_rank([own("load_batch", 88, Lock), all_reduce(212)]), Some(0));
+    assert_eq!(culprit_rank([own_code("load_batch", 88, Lock), all_reduce(212)]), Some(0));
 }
 
 #[test]
@@ -32,8 +32,8 @@ fn ranks_wait_in_backward_on_gpus_and_in_mpi() {
     let frames = [("_engine_run_backward", &*graph, 9), ("main", "/job/train.py", 210)];
     let native_frames = vec![native("c10d::Reducer::finalize_backward", "/libtorch_cpu.so")];
     let backward = SampledStack { native_frames, ..python(&frames, Poll) };
-    for waiting in [backward, item(), mpi("PMPI_Allreduce", "opal_progress")] {
-        assert_eq!(culprit_rank([waiting, own("load_batch", 88, Pipe)]), Some(1));
+    for waiting in [backward, gpu_wait(), mpi("PMPI_Allreduce", "opal_progress")] {
+        assert_eq!(culprit_rank([waiting, own_code("load_batch", 88, Pipe)]), Some(1));
     }
     // Reading the clock is no communication, and polling does not separate ranks.
     let ranks = [mpi("PMPI_Bcast", "poll"), mpi("PMPI_Wtime", "now"), mpi("PMPI_Bcast", "yield")];
@@ -79,8 +79,8 @@ fn rank_that_waits_for_a_worker_is_located_in_that_worker() {
 #[test]
 fn of_several_absent_ranks_a_victim_is_not_named() {
     let waiting = || all_reduce(212);
-    let victim = || own("load", 5, Lock);
-    let lock_holder = || own("load", 9, Running);
+    let victim = || own_code("load", 5, Lock);
+    let lock_holder = || own_code("load", 9, Running);
     assert_eq!(culprit_rank([waiting(), victim(), lock_holder(), waiting()]), Some(2));
     assert_eq!(culprit_rank([waiting(), victim(), lock_holder(), victim()]), Some(2));
     assert_eq!(culprit_rank([waiting(), victim(), victim(), victim()]), None);
@@ -89,7 +89,7 @@ fn of_several_absent_ranks_a_victim_is_not_named() {
 #[test]
 fn exited_and_lagging_ranks_are_named() {
     assert_eq!(culprit(&waiting_for(Vec::new())).unwrap(), "2 n2 exit :0");
-    let mut probes = answers([item(), item(), item()].map(frozen));
+    let mut probes = answers([gpu_wait(), gpu_wait(), gpu_wait()].map(frozen));
     probes[0].probe.as_mut().unwrap().lagging_nccl_ranks = vec![1];
     assert_eq!(culprit(&probes).unwrap(), "1 n1 log_loss data.py:30");
 }
@@ -105,11 +105,12 @@ fn unanswered_nodes_are_reported_and_prevent_a_guess() {
 
 #[test]
 fn evidence_of_a_large_gang_fits_its_limit_and_keeps_the_culprit() {
-    let stack = |rank| if rank == 9_999 { own("load_batch", 88, Lock) } else { all_reduce(212) };
+    let stack =
+        |rank| if rank == 9_999 { own_code("load_batch", 88, Lock) } else { all_reduce(212) };
     let whole = evidence(&answers((0..16_384).map(stack).map(frozen)));
     assert_eq!(Evidence::from_bytes(&whole.to_bytes(1_024)).unwrap(), whole);
 
-    let stack = |rank| if rank == 7 { own("load_batch", 88, Lock) } else { all_reduce(rank) };
+    let stack = |rank| if rank == 7 { own_code("load_batch", 88, Lock) } else { all_reduce(rank) };
     let scattered = evidence(&answers((0..500).map(stack).map(frozen)));
     for bytes_max in [100, 1_000, 32_768] {
         let bytes = scattered.to_bytes(bytes_max);

@@ -112,7 +112,7 @@ pub struct Attempt {
     pub spans: Vec<StepSpan>,
     /// Its first and its latest checkpoints, in ascending order.
     pub checkpoints: Vec<Checkpoint>,
-    /// The periods in which it hung, ordered by their start. One that lasts ends at `u64::MAX`.
+    /// The periods in which it hung, ordered by their start. An ongoing hang ends at `u64::MAX`.
     pub hangs: Vec<Range<u64>>,
     /// The number of saves whose duration was measured.
     pub measured_save_count: u64,

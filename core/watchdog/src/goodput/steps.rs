@@ -5,7 +5,7 @@ use super::{Attempt, Checkpoint, StepSource, StepSpan, StepTime, Task, scale};
 
 /// How long after a step the agent's samples show it, at most.
 pub(super) const SAMPLE_LAG_MS: u64 = 5_000;
-/// A node reports the checkpoint from which an attempt resumes within this time of its start.
+/// Within this time after an attempt starts, its node reports the checkpoint from which it resumes.
 const RESUME_REPORT_DELAY_MS: u64 = 3_000;
 
 /// The estimates for one attempt.
@@ -119,7 +119,8 @@ fn training_since_ms(attempt: &Attempt, span: &StepSpan, resume_step: Option<u64
     let started_at_ms = attempt.started_at_ms.unwrap_or(attempt.granted_at_ms);
     let elapsed_ms = span.first.at_ms.saturating_sub(started_at_ms);
     let unseen_step_count = resume_step.and_then(|step| span.first.step.checked_sub(step));
-    // Steps that cannot have fit into the elapsed time are counted from another origin.
+    // If these steps cannot have fit into the elapsed time, the counter did not start at
+    // `resume_step`, so the estimate is discarded.
     let unseen_ms = unseen_step_count
         .and_then(|step_count| duration_of_steps_ms(attempt, span, step_count))
         .filter(|unseen_ms| *unseen_ms <= elapsed_ms.saturating_add(elapsed_ms / 2));
@@ -143,6 +144,7 @@ fn duration_of_steps_ms(attempt: &Attempt, span: &StepSpan, step_count: u64) -> 
     Some(scale(working_ms, step_count, span_step_count))
 }
 
+/// The longest delay between a step and the time that the span's source records for it.
 fn lag_ms_max(span: &StepSpan) -> u64 {
     match span.source {
         StepSource::Samples => SAMPLE_LAG_MS,

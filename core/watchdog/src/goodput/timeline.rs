@@ -26,7 +26,8 @@ pub struct Segment {
     pub phase: Phase,
     /// The period, which is not empty.
     pub period: Range<u64>,
-    /// The index of the attempt that runs or is waited for; after the last attempt, its index.
+    /// The index in [`Task::attempts`] of the attempt that runs or is waited for. The time after
+    /// the last attempt belongs to that attempt.
     pub attempt_index: usize,
     /// The part of a period of training that went into saves, spread evenly over it.
     saving_ms: u64,
@@ -105,7 +106,7 @@ struct Builder {
 }
 
 impl Builder {
-    /// Assigns the time up to `until_ms` to a phase, unless it already has one.
+    /// Assigns `phase` to the time before `until_ms` that has no phase yet.
     fn add(&mut self, phase: Phase, until_ms: u64) {
         let period = self.remaining.start..until_ms.min(self.remaining.end);
         if !period.is_empty() {
@@ -171,8 +172,9 @@ fn running_phases(
 ) -> Vec<(Phase, u64)> {
     let Some(best_source) = best_source else { return vec![(Phase::Unknown, u64::MAX)] };
     let Some(first_step_at_ms) = estimate.spans.iter().map(|span| span.first.at_ms).min() else {
-        // Checkpoints are too rare to show that an attempt has not reached its first step. An
-        // attempt that completed the task must have worked, but was too short to be sampled.
+        // No step was seen, so the attempt was still starting, with two exceptions. If checkpoints
+        // are the only source, they are too rare to prove that. And an attempt that completed the
+        // task must have worked, even if it was too short to be sampled.
         let has_completed =
             attempt.end.is_some_and(|end| !end.loses_work && end.failed_at_ms.is_none());
         let is_starting = best_source != StepSource::Checkpoints && !has_completed;
@@ -190,7 +192,8 @@ fn running_phases(
     let kept_until_ms = checkpoint.map(|checkpoint| checkpoint.reported.at_ms);
     let kept_until_ms = kept_until_ms.or(estimate.unreported_checkpoint_at_ms);
     phases.extend(kept_until_ms.map(|kept_until_ms| (Phase::Training, kept_until_ms)));
-    // After the checkpoint for a planned stop, the ranks only wait for its copies and their signal.
+    // After the checkpoint for a planned stop, no work is lost: the ranks only wait for the
+    // checkpoint to be copied, and for their stop signal.
     let is_planned = checkpoint.is_some_and(|checkpoint| checkpoint.is_for_planned_stop);
     phases.push((if is_planned { Phase::Saving } else { Phase::Repeated }, u64::MAX));
     phases

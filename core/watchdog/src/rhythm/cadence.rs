@@ -11,7 +11,7 @@ const STOPPED_INTERVAL_COUNT: u64 = 3;
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct Cadence {
-    /// Only for a counter in a log.
+    /// Always `None` for metrics and checkpoints.
     #[n(0)]
     pub(super) first_advance: Option<Advance>,
     /// When the last advance was observed.
@@ -19,7 +19,7 @@ pub(super) struct Cadence {
     pub(super) last_at_ms: u64,
     #[n(2)]
     pub(super) advance_count: u64,
-    /// The newest comes last.
+    /// The recent intervals between advances. The newest comes last.
     #[n(3)]
     intervals_ms: Vec<u64>,
 }
@@ -46,15 +46,16 @@ impl Cadence {
 
     /// Records the total number of advances. Returns whether it has grown.
     pub(super) fn record(&mut self, advance_count: u64, at_ms: u64) -> bool {
-        let Some(new_count @ 1..) = advance_count.checked_sub(self.advance_count) else {
+        let Some(new_advance_count @ 1..) = advance_count.checked_sub(self.advance_count) else {
             return false;
         };
-        // Many advances after a long gap are a burst from a buffer, and the next burst will take as
-        // long. After a short gap, the job is faster than the observations.
+        // After a short gap, several advances mean that the job is faster than the observations, so
+        // the gap is divided among them. After a long gap, they are a burst from a buffer, and the
+        // next burst will take as long. Then the whole gap is the interval.
         let interval_ms = match at_ms.saturating_sub(self.last_at_ms) {
             0 if !self.intervals_ms.is_empty() => None,
-            0 => Some(RESOLUTION_MS / new_count),
-            gap_ms if gap_ms <= 2 * RESOLUTION_MS => Some(gap_ms / new_count),
+            0 => Some(RESOLUTION_MS / new_advance_count),
+            gap_ms if gap_ms <= 2 * RESOLUTION_MS => Some(gap_ms / new_advance_count),
             gap_ms => Some(gap_ms),
         };
         self.intervals_ms.extend(interval_ms);

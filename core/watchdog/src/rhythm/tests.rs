@@ -60,7 +60,7 @@ fn steps_within_one_observation_are_a_rhythm() {
 }
 
 #[test]
-fn pauses_extend_the_wait_only_so_far_that_a_hang_is_named_in_time() {
+fn pauses_extend_the_wait_only_so_far_that_a_hang_is_reported_in_time() {
     for (pause_ms, overdue_after_ms) in [(14_000, 21_000), (900_000, 28_000)] {
         let mut attempt = Attempt::default();
         attempt.train(0..10, 1_000);

@@ -18,14 +18,17 @@ pub const TRIAGE_REQUEST: ProbeRequest =
 const STACKS_REQUEST: ProbeRequest =
     ProbeRequest { sample_count: 10, sample_interval_ms: 170, collects_library_state: false };
 
-/// Stacks are not sampled in a pause that is shorter than this.
+/// If an attempt has a rhythm and its ranks are active, stacks are sampled only once its pause has
+/// lasted this long.
 const FIRST_SAMPLING_AFTER_MS: u64 = 20_000;
 /// The time between rounds grows with the length of a pause, within these limits.
 const ROUND_INTERVAL_MS_MIN: u64 = 4_000;
 const ROUND_INTERVAL_MS_MAX: u64 = 120_000;
-/// The time between the rounds of an attempt that makes progress, or was stalled for long.
+/// The time between rounds if no deadline is pending. It is also the longest time between the
+/// rounds of a hang that will not be restarted.
 const IDLE_ROUND_INTERVAL_MS: u64 = 10 * 60_000;
-/// After this many reports that an attempt recovered from, only longer pauses are reported.
+/// A *false alarm* is a reported hang from which the attempt recovered. After this many, a pause is
+/// reported only if it is twice as long as the longest false alarm, or is a certain hang.
 const FALSE_ALARMS_MAX: u32 = 3;
 /// Evidence is collected this long before `stall.kill` stops an attempt.
 const KILL_LEAD_MS: u64 = 20_000;
@@ -93,8 +96,9 @@ pub enum Triage {
 pub struct Watch {
     pause: Option<Pause>,
     next_round_at_ms: u64,
-    /// How often the attempt recovered from a reported hang, and the longest such time of quiet.
+    /// How often the attempt recovered from a reported hang.
     false_alarm_count: u32,
+    /// The longest time without a sign of life among those hangs.
     longest_false_alarm_ms: u64,
 }
 
@@ -106,6 +110,7 @@ impl Attempt {
         warn_ms.into_iter().chain(self.evidence_deadline_ms()).min()
     }
 
+    /// The time without output after which evidence is collected, ahead of `stall.kill`.
     fn evidence_deadline_ms(&self) -> Option<u64> {
         self.stall_kill_ms.map(|kill_ms| kill_ms.saturating_sub(KILL_LEAD_MS).max(kill_ms / 2))
     }
@@ -158,8 +163,9 @@ impl Watch {
         attempt: &Attempt,
         now_ms: u64,
     ) -> Verdict {
-        let has_alarmed_often = self.false_alarm_count >= FALSE_ALARMS_MAX;
-        let learned_quiet_ms = if has_alarmed_often { 2 * self.longest_false_alarm_ms } else { 0 };
+        let has_many_false_alarms = self.false_alarm_count >= FALSE_ALARMS_MAX;
+        let learned_quiet_ms =
+            if has_many_false_alarms { 2 * self.longest_false_alarm_ms } else { 0 };
         let Some(pause) = self.update_pause(observation, attempt, now_ms) else {
             return self.verdict_without_pause(observation, attempt, now_ms);
         };
@@ -177,10 +183,10 @@ impl Watch {
             self.next_round_at_ms = now_ms + round_interval_ms(length_ms);
             return Verdict::Alive;
         }
-        let naming_at_ms = pause.naming_at_ms(attempt, learned_quiet_ms);
+        let report_at_ms = pause.report_at_ms(attempt, learned_quiet_ms);
         let is_confirmed = pause.is_confirmed() || attempt.inactive_since_ms.is_some();
-        if !is_confirmed || now_ms < naming_at_ms && !pause.is_reported {
-            let wait_ms = naming_at_ms.saturating_sub(now_ms);
+        if !is_confirmed || now_ms < report_at_ms && !pause.is_reported {
+            let wait_ms = report_at_ms.saturating_sub(now_ms);
             self.next_round_at_ms =
                 now_ms + wait_ms.clamp(ROUND_INTERVAL_MS_MIN, ROUND_INTERVAL_MS_MAX);
             return Verdict::Undecided;
@@ -188,14 +194,15 @@ impl Watch {
         pause.is_reported = true;
         let hang = pause.hang(observation, attempt, now_ms);
         let is_due = hang.restart_at_ms.is_some_and(|restart_at_ms| restart_at_ms <= now_ms);
-        let is_restarted = is_due && pause.has_fresh_library_state;
+        // A restart waits for a probe that has collected the state of libraries, as evidence.
+        let should_restart = is_due && pause.has_fresh_library_state;
         let backoff_ms = match hang.restart_at_ms {
             Some(at_ms) => round_interval_ms(length_ms).min(at_ms.saturating_sub(now_ms)),
             None => (length_ms / 2).clamp(ROUND_INTERVAL_MS_MIN, IDLE_ROUND_INTERVAL_MS),
         };
         self.next_round_at_ms =
-            now_ms + if is_restarted { ROUND_INTERVAL_MS_MIN } else { backoff_ms };
-        if is_restarted { Verdict::Restart(hang) } else { Verdict::Hung(hang) }
+            now_ms + if should_restart { ROUND_INTERVAL_MS_MIN } else { backoff_ms };
+        if should_restart { Verdict::Restart(hang) } else { Verdict::Hung(hang) }
     }
 
     /// Begins, continues or ends the attempt's pause.
@@ -214,12 +221,13 @@ impl Watch {
             };
         let since_ms = now_ms.saturating_sub(rhythm.map_or(silence_ms, |progress| progress.age_ms));
         let is_over = |pause: &mut Pause| match rhythm {
-            // The node that saw the rhythm does not answer, or its agent was restarted.
-            None if pause.has_rhythm() => {
-                observation.progress.is_some_and(|progress| pause.ended_by(progress.age_ms, now_ms))
-            }
+            // The rhythm is missing from the answers: its node does not answer, or that node's
+            // agent was restarted. Only new progress ends the pause then.
+            None if pause.has_rhythm() => observation
+                .progress
+                .is_some_and(|progress| pause.is_ended_by_activity(progress.age_ms, now_ms)),
             None if observation.is_incomplete => false,
-            _ => !is_suspect || pause.ended_by(now_ms - since_ms, now_ms),
+            _ => !is_suspect || pause.is_ended_by_activity(now_ms - since_ms, now_ms),
         };
         if let Some(pause) = self.pause.take_if(is_over)
             && pause.is_reported
@@ -242,8 +250,9 @@ impl Watch {
     ) -> Verdict {
         let silence_ms = silence_ms(observation, attempt, now_ms);
         let remaining_ms = match observation.progress {
-            // A node whose own rhythm has ended, while that of others continues, suspects the
-            // attempt permanently, and so cannot signal the next pause.
+            // Normally a node signals the next pause by suspecting the attempt. A node whose own
+            // rhythm has ended, while that of others continues, suspects it permanently. In that
+            // case, schedule a round for the time at which progress would be overdue.
             Some(progress @ Progress { interval_ms: Some(_), .. }) => progress
                 .overdue_after_ms()
                 .filter(|_| attempt.is_suspected)

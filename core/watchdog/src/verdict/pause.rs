@@ -1,4 +1,8 @@
 //! What successive probes have shown during one pause of an attempt.
+//!
+//! A *clear* sign of life, such as work in the stacks, substantial I/O or new output, means that
+//! the pause is no hang. A *weak* one, such as little I/O or repeated output, only delays the
+//! restart. A hang is *certain* if the attempt cannot continue without help, whatever it logs.
 
 use super::{Attempt, Hang};
 use crate::fold::Observation;
@@ -10,7 +14,8 @@ use crate::restart_timeout::{
 use crate::stack::ThreadState;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A hang is named after this time without a sign of life, or after [`QUIET_INTERVALS`] intervals.
+/// A hang is reported after this time without a sign of life, or after [`QUIET_INTERVALS`] usual
+/// intervals of progress if that is longer.
 const QUIET_MS_MIN: u64 = 30_000;
 const QUIET_INTERVALS: u64 = 3;
 /// Times that are computed from the ages in different answers may differ by this much.
@@ -24,14 +29,15 @@ const WEAK_IO_BYTES_PER_S: u64 = 4 << 10;
 const WEAK_PAGE_FAULTS_PER_S: u64 = 200;
 /// Unless a hang is certain, it is observed for at least this long before a restart.
 const OBSERVATION_MS_MIN: u64 = 2 * 60_000;
-/// Unless a hang is certain, it lasts at least this many longest pauses, and this many intervals.
+/// Unless a hang is certain, a restart waits for this multiple of the attempt's longest earlier
+/// pause, and for [`RESTART_INTERVALS_MIN`] usual intervals of progress.
 const RESTART_PAUSES_MIN: u64 = 3;
 const RESTART_INTERVALS_MIN: u64 = 30;
 /// The time that a rank gets after a sleep to make progress.
 const WAKE_UP_MS: u64 = 60_000;
 /// How often in a row a probe is repeated because a node did not answer, or was busy.
 const PROBE_REPEATS_MAX: u32 = 3;
-/// The most places that are remembered.
+/// The most entries of `Pause::places`.
 const PLACES_MAX: usize = 1_024;
 
 /// A time without progress.
@@ -40,8 +46,10 @@ pub(super) struct Pause {
     pub(super) since_ms: u64,
     /// Whether the pause is currently reported as a hang.
     pub(super) is_reported: bool,
-    /// Whether the latest request asked for the state of libraries.
+    /// Whether the latest request asked for the state of libraries: NCCL's RAS status and PyTorch's
+    /// flight recorder.
     pub(super) has_fresh_library_state: bool,
+    /// Whether any request has done so since the last clear sign of life.
     has_library_state: bool,
     lagging_nccl_ranks: BTreeSet<u32>,
     kept_files: BTreeSet<String>,
@@ -52,9 +60,10 @@ pub(super) struct Pause {
     worked_at_ms: u64,
     /// When a probe last showed a rank in a new place.
     moved_at_ms: u64,
-    has_weak_life: bool,
-    /// The numbers of consecutive probes without a sign of life, and with a certain hang.
-    still_probe_count: u32,
+    has_weak_sign_of_life: bool,
+    /// The number of consecutive probes without a clear sign of life.
+    quiet_probe_count: u32,
+    /// The number of consecutive probes that showed a certain hang.
     certain_probe_count: u32,
     /// The number of consecutive probes that a node did not answer.
     incomplete_probe_count: u32,
@@ -64,7 +73,8 @@ pub(super) struct Pause {
     counters: BTreeMap<u32, (u64, u64)>,
     /// Where the ranks that do not communicate have been: the function and the call path.
     places: BTreeSet<(String, u64)>,
-    /// No restart comes before this time: the end of a sleep, or an earlier leader's deadline.
+    /// Unless the hang is certain, no restart comes before this time: the end of a rank's sleep, or
+    /// an earlier leader's deadline.
     restart_not_before_ms: u64,
     restart_at_ms: Option<u64>,
 }
@@ -88,8 +98,9 @@ impl Pause {
         self.rhythm.is_some()
     }
 
-    /// Whether something that happened `age_ms` ago happened after the start of the pause.
-    pub(super) fn ended_by(&self, age_ms: u64, now_ms: u64) -> bool {
+    /// Whether activity that occurred `age_ms` ago is later than the start of the pause, and so
+    /// ends it.
+    pub(super) fn is_ended_by_activity(&self, age_ms: u64, now_ms: u64) -> bool {
         now_ms.saturating_sub(age_ms) > self.since_ms + AGE_TOLERANCE_MS
     }
 
@@ -100,16 +111,18 @@ impl Pause {
 
     /// Whether the last probe showed a clear sign of life, and no certain hang.
     pub(super) fn shows_life(&self) -> bool {
-        self.still_probe_count == 0 && self.certain_probe_count == 0
+        self.quiet_probe_count == 0 && self.certain_probe_count == 0
     }
 
-    /// Whether two probes agree. The rates of I/O are known only from the second one.
+    /// Whether two consecutive probes indicate a hang. One is not enough, because I/O rates are
+    /// known only from the second probe on.
     pub(super) fn is_confirmed(&self) -> bool {
-        self.still_probe_count >= 2 || self.is_certain()
+        self.quiet_probe_count >= 2 || self.is_certain()
     }
 
-    /// When the pause is to be reported, if it continues like this.
-    pub(super) fn naming_at_ms(&self, attempt: &Attempt, learned_quiet_ms: u64) -> u64 {
+    /// When the pause is to be reported as a hang, if nothing changes. `learned_quiet_ms` is the
+    /// minimum time without a sign of life that earlier false alarms call for.
+    pub(super) fn report_at_ms(&self, attempt: &Attempt, learned_quiet_ms: u64) -> u64 {
         let quiet_ms_min =
             if self.has_rhythm() { QUIET_MS_MIN } else { QUIET_MS_MIN.min(attempt.stall_warn_ms) };
         if self.certain_probe_count > 0 {
@@ -122,12 +135,12 @@ impl Pause {
         self.alive_at_ms().saturating_add(quiet_ms.max(learned_quiet_ms))
     }
 
-    /// Whether the next probe is to collect the state of libraries: the one that will probably name
-    /// the hang, and the one before a restart.
+    /// Decides and records whether the next probe collects the state of libraries. Two probes do:
+    /// the one that will probably lead to the report of a hang, and the one before a restart.
     pub(super) fn request_library_state(&mut self, attempt: &Attempt, now_ms: u64) -> bool {
-        let may_name = !self.shows_life() || attempt.inactive_since_ms.is_some();
+        let may_report = !self.shows_life() || attempt.inactive_since_ms.is_some();
         let may_restart = self.restart_at_ms.is_some_and(|restart_at_ms| restart_at_ms <= now_ms);
-        self.has_fresh_library_state = may_restart || may_name && !self.has_library_state;
+        self.has_fresh_library_state = may_restart || may_report && !self.has_library_state;
         self.has_library_state |= self.has_fresh_library_state;
         self.has_fresh_library_state
     }
@@ -139,7 +152,7 @@ impl Pause {
         if let Some(age_ms) = observation.new_output_age_ms {
             self.new_output_at_ms = now_ms.saturating_sub(age_ms);
         }
-        self.has_weak_life |= observation.output_age_ms.is_some_and(|age_ms| {
+        self.has_weak_sign_of_life |= observation.output_age_ms.is_some_and(|age_ms| {
             now_ms.saturating_sub(age_ms) > self.alive_at_ms() + AGE_TOLERANCE_MS
         });
     }
@@ -150,7 +163,10 @@ impl Pause {
         self.incomplete_probe_count =
             if observation.is_incomplete { self.incomplete_probe_count + 1 } else { 0 };
         let should_repeat = (1..=PROBE_REPEATS_MAX).contains(&self.incomplete_probe_count);
-        self.has_library_state &= !(should_repeat && self.has_fresh_library_state);
+        if should_repeat && self.has_fresh_library_state {
+            // The library state is discarded with the observation, so request it again.
+            self.has_library_state = false;
+        }
         should_repeat
     }
 
@@ -165,7 +181,7 @@ impl Pause {
         let (first_at_ms, previous_at_ms) = self.sampled_at_ms.unwrap_or((now_ms, now_ms));
         self.sampled_at_ms = Some((first_at_ms, now_ms));
         let mut working_ranks = BTreeSet::new();
-        // A rank that could not be observed has no counters either.
+        // Skip a rank that has neither stacks nor counters. Any real process has page faults.
         let is_observed =
             |summary: &&RankSummary| summary.status != Status::Unknown || summary.page_faults > 0;
         for summary in observation.ranks.values().filter(is_observed) {
@@ -173,7 +189,8 @@ impl Pause {
                 working_ranks.insert(summary.rank);
             }
             if summary.status == Status::NotCommunicating {
-                self.record_place(summary, now_ms, first_at_ms == now_ms);
+                let is_first_probe = first_at_ms == now_ms;
+                self.record_place(summary, now_ms, is_first_probe);
             }
         }
         let is_debugged = observation.ranks.values().any(|summary| summary.is_debugged);
@@ -183,21 +200,22 @@ impl Pause {
         let has_new_output = self.new_output_at_ms > self.since_ms + AGE_TOLERANCE_MS
             && self.new_output_at_ms > previous_at_ms.min(now_ms.saturating_sub(AGE_TOLERANCE_MS));
         self.certain_probe_count = if is_certain { self.certain_probe_count + 1 } else { 0 };
-        self.still_probe_count += 1;
+        self.quiet_probe_count += 1;
         if is_working {
             self.worked_at_ms = now_ms;
         }
         if (is_working || has_new_output) && !is_certain {
             self.has_library_state = false;
-            self.has_weak_life = false;
+            self.has_weak_sign_of_life = false;
             self.restart_at_ms = None;
         }
         if is_working || has_new_output {
-            self.still_probe_count = 0;
+            self.quiet_probe_count = 0;
         }
     }
 
-    /// Describes the pause as a hang.
+    /// Describes the pause as a hang, and updates the time of its restart. A restart never comes
+    /// before the job's `stall.kill` has elapsed.
     pub(super) fn hang(
         &mut self,
         observation: &Observation,
@@ -221,7 +239,7 @@ impl Pause {
         // The previous restart may have interrupted a healthy pause, which now recurs.
         let is_repeated = self.step().is_some() && self.step() == attempt.previous_hang_step;
         let timeout_ms = match restart_timeout::choose(observation, self.has_rhythm()) {
-            RestartTimeout::Short if !self.has_weak_life && !is_repeated => {
+            RestartTimeout::Short if !self.has_weak_sign_of_life && !is_repeated => {
                 SHORT_RESTART_TIMEOUT_MS
             }
             RestartTimeout::Short | RestartTimeout::Long => LONG_RESTART_TIMEOUT_MS,
@@ -239,26 +257,29 @@ impl Pause {
         deadlines_ms.into_iter().max()
     }
 
-    /// Returns whether the rank is clearly working.
+    /// Records the rank's I/O and page faults. Returns whether its I/O rate or its stacks clearly
+    /// show work.
     fn record_counters(&mut self, summary: &RankSummary, elapsed_ms: u64) -> bool {
         let counters = (summary.io_bytes, summary.page_faults);
-        let previous = self.counters.insert(summary.rank, counters).unwrap_or(counters);
+        let (previous_io_bytes, previous_page_faults) =
+            self.counters.insert(summary.rank, counters).unwrap_or(counters);
         let per_s = |count: u64, previous_count: u64| {
             count.saturating_sub(previous_count).saturating_mul(1_000) / elapsed_ms.max(1)
         };
-        let io_bytes_per_s = per_s(counters.0, previous.0);
+        let io_bytes_per_s = per_s(summary.io_bytes, previous_io_bytes);
         if summary.is_communicating() {
             return summary.stacks_show_work || io_bytes_per_s >= COMMUNICATING_IO_BYTES_PER_S;
         }
-        self.has_weak_life |= io_bytes_per_s >= WEAK_IO_BYTES_PER_S
-            || per_s(counters.1, previous.1) >= WEAK_PAGE_FAULTS_PER_S;
+        self.has_weak_sign_of_life |= io_bytes_per_s >= WEAK_IO_BYTES_PER_S
+            || per_s(summary.page_faults, previous_page_faults) >= WEAK_PAGE_FAULTS_PER_S;
         summary.stacks_show_work || io_bytes_per_s >= WORKING_IO_BYTES_PER_S
     }
 
-    /// A rank in a new place has finished one wait, and begins another. Only its first sleep there
-    /// defers a restart, or a loop that polls would do so forever.
+    /// Records where a rank is. A rank in a new place has finished one wait and begun another,
+    /// which defers the restart. A sleep also defers it, but only when the place is new: otherwise
+    /// a polling loop would defer the restart forever.
     fn record_place(&mut self, summary: &RankSummary, now_ms: u64, is_first_probe: bool) {
-        // A rank that spins is on another line in each probe.
+        // A spinning rank is on a different line in each probe, so only its function counts.
         let call_path_hash =
             if summary.thread_state == ThreadState::Running { 0 } else { summary.call_path_hash };
         let is_new = self.places.len() < PLACES_MAX

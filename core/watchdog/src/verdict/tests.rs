@@ -20,10 +20,11 @@ const ATTEMPT: Attempt = Attempt {
     is_reachable: true,
 };
 
-/// The seconds after the last step at which a hang was first named, and at which it was restarted.
+/// The seconds after the last step at which a hang was first reported and at which it was
+/// restarted, and how often stacks were sampled.
 #[derive(Debug, Default)]
 struct Outcome {
-    named_s: Option<u64>,
+    reported_s: Option<u64>,
     restarted_s: Option<u64>,
     sampling_count: u32,
 }
@@ -41,7 +42,7 @@ fn run(mut watch: Watch, attempt: &Attempt, observe: impl Fn(u64) -> Vec<NodePro
             let mut observation = Observation::of(&observe(elapsed_s(now_ms)));
             let verdict = watch.judge(&mut observation, attempt, now_ms);
             if matches!(verdict, Verdict::Hung(_) | Verdict::Restart(_)) {
-                outcome.named_s.get_or_insert(elapsed_s(now_ms));
+                outcome.reported_s.get_or_insert(elapsed_s(now_ms));
             }
             if matches!(verdict, Verdict::Restart(_)) {
                 assert!(request.collects_library_state);
@@ -67,6 +68,7 @@ fn with_rhythm(mut probes: Vec<NodeProbe>, age_s: u64) -> Vec<NodeProbe> {
     probes
 }
 
+/// Like [`run`], with a new watch, for an attempt that made one step per second.
 fn watch(attempt: &Attempt, observe: impl Fn(u64) -> Vec<NodeProbe>) -> Outcome {
     run(Watch::new(attempt, None), attempt, |elapsed_s| with_rhythm(observe(elapsed_s), elapsed_s))
 }
@@ -77,19 +79,20 @@ fn watch_rank(attempt: &Attempt, stack: impl Fn(u64) -> SampledStack) -> Outcome
 }
 
 fn sleep(line: u32, remaining_s: u64) -> SampledStack {
-    own("load", line, Sleeping { remaining_ms: Some(remaining_s * 1_000) })
+    own_code("load", line, Sleeping { remaining_ms: Some(remaining_s * 1_000) })
 }
 
+/// Asserts that the hang was reported within 40 s, and restarted within 15 s after `earliest_s`.
 #[track_caller]
 fn assert_restarted(outcome: &Outcome, earliest_s: u64) {
-    assert!(outcome.named_s.is_some_and(|named_s| named_s <= 40), "{outcome:?}");
+    assert!(outcome.reported_s.is_some_and(|reported_s| reported_s <= 40), "{outcome:?}");
     let expected_s = earliest_s..earliest_s + 15;
     assert!(outcome.restarted_s.is_some_and(|at_s| expected_s.contains(&at_s)), "{outcome:?}");
 }
 
 #[test]
-fn certain_hangs_are_restarted_when_they_are_named() {
-    for stack in [own("load", 8, Stopped), sleep(8, 3_600), distributed("barrier", 9)] {
+fn certain_hangs_are_restarted_as_soon_as_they_are_reported() {
+    for stack in [own_code("load", 8, Stopped), sleep(8, 3_600), distributed("barrier", 9)] {
         assert_restarted(&watch_rank(&ATTEMPT, |_| stack.clone()), 30);
     }
     assert_restarted(&watch(&ATTEMPT, |_| waiting_for(Vec::new())), 30);
@@ -97,24 +100,24 @@ fn certain_hangs_are_restarted_when_they_are_named() {
 
 #[test]
 fn idle_and_spinning_ranks_get_three_minutes() {
-    for stack in [own("load", 8, Lock), sleep(8, 1), all_reduce(212), all_reduce(9)] {
+    for stack in [own_code("load", 8, Lock), sleep(8, 1), all_reduce(212), all_reduce(9)] {
         assert_restarted(&watch_rank(&ATTEMPT, |_| stack.clone()), 180);
     }
     assert_restarted(
-        &watch_rank(&ATTEMPT, |elapsed_s| own("spin", elapsed_s as u32, Running)),
+        &watch_rank(&ATTEMPT, |elapsed_s| own_code("spin", elapsed_s as u32, Running)),
         180,
     );
 }
 
 #[test]
 fn doubtful_hangs_get_ten_minutes() {
-    assert_restarted(&watch_rank(&ATTEMPT, |_| own("upload", 8, Socket)), 600);
+    assert_restarted(&watch_rank(&ATTEMPT, |_| own_code("upload", 8, Socket)), 600);
     assert_restarted(&watch_rank(&ATTEMPT, |_| python(&[], Lock)), 600);
     assert_restarted(&watch(&ATTEMPT, |_| answers([frozen(sleep(8, 3_600))])), 600);
     let repeated = Attempt { previous_hang_step: Some(20), ..ATTEMPT };
-    assert_restarted(&watch_rank(&repeated, |_| own("load", 8, Lock)), 600);
+    assert_restarted(&watch_rank(&repeated, |_| own_code("load", 8, Lock)), 600);
     let repeats_a_line = |_| {
-        let mut probes = waiting_for(frozen(own("load", 8, Lock)));
+        let mut probes = waiting_for(frozen(own_code("load", 8, Lock)));
         first_probe(&mut probes).output_age_ms = Some(0);
         probes
     };
@@ -124,12 +127,12 @@ fn doubtful_hangs_get_ten_minutes() {
 #[test]
 fn work_in_other_threads_and_commands_is_waited_for() {
     let native_frames = vec![native("gomp_barrier_wait", &format!("{TORCH}/lib/libgomp.so.1"))];
-    let mut solver = frozen(SampledStack { native_frames, ..own("solve", 8, Lock) });
+    let mut solver = frozen(SampledStack { native_frames, ..own_code("solve", 8, Lock) });
     solver[0].threads.append(&mut frozen(python(&[], Running))[0].threads);
     assert_restarted(&watch(&ATTEMPT, |_| waiting_for(solver.clone())), 600);
 
     let timer = python(&[], Sleeping { remaining_ms: Some(3_600_000) });
-    let command = [own("pack", 8, ThreadState::Child), python(&[], Running), timer];
+    let command = [own_code("pack", 8, ThreadState::Child), python(&[], Running), timer];
     let command: Vec<_> = command.into_iter().flat_map(frozen).collect();
     assert_restarted(&watch(&ATTEMPT, |_| waiting_for(command.clone())), 600);
 
@@ -143,17 +146,17 @@ fn work_in_other_threads_and_commands_is_waited_for() {
 fn restart_waits_for_a_sleep_for_each_new_place_and_for_stall_kill() {
     assert_restarted(&watch_rank(&ATTEMPT, |elapsed_s| sleep(8, 400 - elapsed_s.min(400))), 460);
     let outcome =
-        watch_rank(&ATTEMPT, |elapsed_s| own("load", elapsed_s.min(450) as u32 / 150, Lock));
+        watch_rank(&ATTEMPT, |elapsed_s| own_code("load", elapsed_s.min(450) as u32 / 150, Lock));
     assert!(outcome.restarted_s.is_some_and(|at_s| at_s >= 450 + 180), "{outcome:?}");
     let with_kill = Attempt { stall_kill_ms: Some(900_000), ..ATTEMPT };
     assert_restarted(&watch_rank(&with_kill, |_| sleep(8, 9_000)), 900);
 }
 
 #[test]
-fn some_hangs_are_named_but_never_restarted() {
-    let stopped = |_| own("load", 8, Stopped);
+fn some_hangs_are_reported_but_never_restarted() {
+    let stopped = |_| own_code("load", 8, Stopped);
     let has_unanswered_node = |_| {
-        let mut probes = waiting_for(frozen(own("load", 8, Stopped)));
+        let mut probes = waiting_for(frozen(own_code("load", 8, Stopped)));
         probes[3].probe = Err("the node does not answer".into());
         probes
     };
@@ -164,7 +167,7 @@ fn some_hangs_are_named_but_never_restarted() {
         watch(&ATTEMPT, has_unanswered_node),
         watch(&ATTEMPT, |_| answers([frozen(python(&[("svd", &solver, 9)], Running))])),
     ] {
-        assert!(outcome.named_s.is_some() && outcome.restarted_s.is_none(), "{outcome:?}");
+        assert!(outcome.reported_s.is_some() && outcome.restarted_s.is_none(), "{outcome:?}");
         assert!(outcome.sampling_count < 20, "{outcome:?}");
     }
 }
@@ -174,33 +177,35 @@ fn work_during_a_pause_is_not_a_hang() {
     let layer = python(&[("forward", &format!("{TORCH}/nn/modules/linear.py"), 9)], Running);
     let functions = ["parse", "lower", "fuse", "emit"];
     let saves = |elapsed_s: u64| {
-        let mut processes = frozen(own("save", 8, Running));
+        let mut processes = frozen(own_code("save", 8, Running));
         processes[0].counters.io_bytes = elapsed_s << 20;
         waiting_for(processes)
     };
     let prints = |_| {
-        let mut probes = waiting_for(frozen(own("generate", 8, Running)));
+        let mut probes = waiting_for(frozen(own_code("generate", 8, Running)));
         first_probe(&mut probes).new_output_age_ms = Some(4_000);
         probes
     };
     for outcome in [
-        watch(&ATTEMPT, |_| waiting_for(sampled(functions.map(|name| (2, own(name, 8, Running)))))),
+        watch(&ATTEMPT, |_| {
+            waiting_for(sampled(functions.map(|name| (2, own_code(name, 8, Running)))))
+        }),
         watch(&ATTEMPT, |_| waiting_for(sampled([(9, sleep(8, 0)), (1, layer.clone())]))),
         watch(&ATTEMPT, |_| waiting_for(sampled([(9, sleep(8, 0)), (1, all_reduce(9))]))),
         watch(&ATTEMPT, saves),
         watch(&ATTEMPT, prints),
-        watch_rank(&ATTEMPT, |_| own("load", 8, Debugged)),
+        watch_rank(&ATTEMPT, |_| own_code("load", 8, Debugged)),
     ] {
-        assert!(outcome.named_s.is_none() && outcome.sampling_count < 40, "{outcome:?}");
+        assert!(outcome.reported_s.is_none() && outcome.sampling_count < 40, "{outcome:?}");
     }
 }
 
 #[test]
 fn noise_does_not_hide_a_hang() {
-    let polls = ["poll", "exists", "backoff"].map(|name| (3, own(name, 8, Running)));
+    let polls = ["poll", "exists", "backoff"].map(|name| (3, own_code(name, 8, Running)));
     assert_restarted(&watch(&ATTEMPT, |_| waiting_for(sampled(polls.clone()))), 180);
     let prints_while_stopped = |_| {
-        let mut probes = waiting_for(frozen(own("load", 8, Stopped)));
+        let mut probes = waiting_for(frozen(own_code("load", 8, Stopped)));
         first_probe(&mut probes).new_output_age_ms = Some(0);
         probes
     };
@@ -208,24 +213,27 @@ fn noise_does_not_hide_a_hang() {
 }
 
 #[test]
-fn gang_without_a_rhythm_is_named_only_if_a_rank_is_awaited() {
-    let spinning = || frozen(own("load", 8, Running));
+fn gang_without_a_rhythm_is_reported_only_if_a_rank_is_awaited_or_all_are_inactive() {
+    let spinning = || frozen(own_code("load", 8, Running));
     let outcome = run(Watch::new(&ATTEMPT, None), &ATTEMPT, |_| waiting_for(spinning()));
-    assert!(outcome.named_s.is_some_and(|named_s| (600..620).contains(&named_s)), "{outcome:?}");
+    assert!(
+        outcome.reported_s.is_some_and(|reported_s| (600..620).contains(&reported_s)),
+        "{outcome:?}"
+    );
     assert!(outcome.restarted_s.is_some_and(|at_s| at_s >= 720), "{outcome:?}");
     let outcome = run(Watch::new(&ATTEMPT, None), &ATTEMPT, |_| answers([spinning(), spinning()]));
-    assert_eq!(outcome.named_s, None);
+    assert_eq!(outcome.reported_s, None);
 
     let idle = Attempt { inactive_since_ms: Some(LAST_STEP_AT_MS), ..ATTEMPT };
     let outcome = run(Watch::new(&idle, None), &idle, |_| answers([frozen(sleep(8, 9_000))]));
-    assert_eq!((outcome.named_s, outcome.restarted_s), (Some(19), None));
+    assert_eq!((outcome.reported_s, outcome.restarted_s), (Some(19), None));
 }
 
 #[test]
 fn new_leader_keeps_the_reported_deadline_and_notices_progress() {
     let restart_at_ms = Some(LAST_STEP_AT_MS + 400_000);
     let reported = Some(Hang { since_ms: LAST_STEP_AT_MS, step: Some(20), restart_at_ms });
-    let observe = |age_s| with_rhythm(waiting_for(frozen(own("load", 8, Lock))), age_s);
+    let observe = |age_s| with_rhythm(waiting_for(frozen(own_code("load", 8, Lock))), age_s);
     assert_restarted(&run(Watch::new(&ATTEMPT, reported), &ATTEMPT, observe), 400);
     let mut watch = Watch::new(&ATTEMPT, reported);
     let triage = watch.triage(&Observation::of(&observe(1)), &ATTEMPT, LAST_STEP_AT_MS + 90_000);
@@ -235,13 +243,13 @@ fn new_leader_keeps_the_reported_deadline_and_notices_progress() {
 #[test]
 fn pause_is_not_judged_while_the_node_with_the_progress_does_not_answer() {
     let observe = |elapsed_s| {
-        let mut probes = with_rhythm(waiting_for(frozen(own("load", 8, Lock))), elapsed_s);
+        let mut probes = with_rhythm(waiting_for(frozen(own_code("load", 8, Lock))), elapsed_s);
         if elapsed_s > 25 {
             probes[0].probe = Err("the node does not answer".into());
         }
         probes
     };
-    assert_eq!(run(Watch::new(&ATTEMPT, None), &ATTEMPT, observe).named_s, None);
+    assert_eq!(run(Watch::new(&ATTEMPT, None), &ATTEMPT, observe).reported_s, None);
 }
 
 #[test]
@@ -249,7 +257,7 @@ fn probe_that_a_busy_node_refused_is_repeated() {
     let mut watch = Watch::new(&ATTEMPT, None);
     for (elapsed_s, is_refused) in [(30, false), (35, true), (40, false)] {
         let now_ms = LAST_STEP_AT_MS + elapsed_s * 1_000;
-        let mut probes = with_rhythm(waiting_for(frozen(own("load", 8, Lock))), elapsed_s);
+        let mut probes = with_rhythm(waiting_for(frozen(own_code("load", 8, Lock))), elapsed_s);
         let _ = watch.triage(&Observation::of(&probes), &ATTEMPT, now_ms);
         if is_refused {
             probes[2].probe = Err("try again".into());
@@ -267,7 +275,7 @@ fn recurring_pause_is_reported_only_a_few_times() {
         let now_ms = LAST_STEP_AT_MS + elapsed_s * 1_000;
         // Steps for 100 s, and then none for 100 s.
         let age_s = (elapsed_s % 200).saturating_sub(100);
-        let probes = with_rhythm(waiting_for(frozen(own("load", 8, Lock))), age_s);
+        let probes = with_rhythm(waiting_for(frozen(own_code("load", 8, Lock))), age_s);
         let mut observation = Observation::of(&probes);
         if matches!(watch.triage(&observation, &ATTEMPT, now_ms), Triage::Sample(_))
             && matches!(watch.judge(&mut observation, &ATTEMPT, now_ms), Verdict::Hung(_))
