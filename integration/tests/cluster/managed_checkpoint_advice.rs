@@ -86,20 +86,21 @@ fn likely_mistakes_are_reported_at_submission() {
         .assert_stderr_has(&["this is a URL, not a path", "omit checkpoint.dir"]);
     dry_run("checkpoint: {format: huggingface}\nnodes: 2")
         .assert_stderr_has(&["also set save_on_each_node"]);
-    let unused_directory = "nor its code mentions $YARD_CHECKPOINT_DIR";
-    let jobs = ["checkpoint: {format: huggingface}", "checkpoint: {format: huggingface}\ncode: ."];
-    for fields in jobs {
-        dry_run(fields).assert_stderr_has(&[unused_directory]);
+    let unused_directory_warning = "nor its code mentions $YARD_CHECKPOINT_DIR";
+    let job_variants =
+        ["checkpoint: {format: huggingface}", "checkpoint: {format: huggingface}\ncode: ."];
+    for fields in job_variants {
+        dry_run(fields).assert_stderr_has(&[unused_directory_warning]);
     }
     write_file(&cluster, "settings.py", "OUT = os.environ['YARD_CHECKPOINT_DIR']");
-    for fields in jobs {
+    for fields in job_variants {
         let result = dry_run(fields);
         assert!(!result.stderr.contains("checkpoint"), "{result}");
     }
 }
 
 #[test]
-fn checkpoints_in_the_working_directory_are_noticed() {
+fn checkpoints_in_the_working_directory_cause_a_warning() {
     let cluster = Cluster::start(1);
     write_job(&cluster, "checkpoint: {format: s-*}\ncode: .", "echo weights > s-1");
     run_ok(&cluster, &["run", "job.yaml"]).assert_stderr_has(&[

@@ -7,7 +7,7 @@ use crate::world::{Cluster, Home, await_true};
 use std::fs;
 use std::path::PathBuf;
 
-const PUBLISHED: &str = "checkpoint: {mode: published}";
+const PUBLISHED_MODE_FIELD: &str = "checkpoint: {mode: published}";
 
 /// Defines `save STEP`, which saves and reports a checkpoint with one file.
 const SAVE_FUNCTION: &str = r#"
@@ -17,7 +17,8 @@ const SAVE_FUNCTION: &str = r#"
       yard report --checkpoint step-$1 --step $1
     }"#;
 
-/// Each rank saves a shard and its own version of `config`. Rank 0 reports them, and then fails.
+/// Each rank saves a shard and its own version of `config`. Rank 0 reports the checkpoint, and then
+/// exits with code 3. A job that resumes from the checkpoint prints its shards.
 const SHARDED_SCRIPT: &str = r#"
     if [ -n "$YARD_RESUME_FROM" ]; then
       echo "resumed $YARD_RESUME_STEP:" $(cat $YARD_RESUME_FROM/shard-*); exit
@@ -31,6 +32,7 @@ const SHARDED_SCRIPT: &str = r#"
     yard report --checkpoint step-7 --step 7
     exit 3"#;
 
+/// Writes `job.yaml`, with `script` as its command. The script can call [`SAVE_FUNCTION`].
 fn write_job_file(home: &Home, fields: &str, script: &str) {
     let lines = SAVE_FUNCTION.lines().chain(script.lines()).filter(|line| !line.is_empty());
     let command: String = lines.map(|line| format!("  {}\n", line.trim())).collect();
@@ -45,6 +47,7 @@ fn submit(home: &Home, fields: &str, script: &str) -> String {
     stdout_of(home, &["submit", "job.yaml"]).trim().into()
 }
 
+/// Waits up to a minute for a job to finish. Returns the exit code of `yard wait`.
 fn wait(home: &Home, job: &str) -> i32 {
     home.yard(&["wait", job, "--timeout", "1m"]).run().exit_code
 }
@@ -80,7 +83,7 @@ fn await_stored_parts(home: &Home, count: u64) {
 fn checkpoint_of_a_failed_gang_is_downloaded_continued_and_backed_up() {
     let cluster = Cluster::start(2);
     let home = &cluster.home;
-    let job = submit(home, &format!("nodes: 2\n{PUBLISHED}"), SHARDED_SCRIPT);
+    let job = submit(home, &format!("nodes: 2\n{PUBLISHED_MODE_FIELD}"), SHARDED_SCRIPT);
     assert_eq!(wait(home, &job), 3);
     let checkpoint = format!("{job}:checkpoint");
     home.yard(&["files", "ls", &job]).run_ok().assert_stdout_has(&["checkpoint"]);
@@ -115,8 +118,9 @@ fn checkpoint_of_a_failed_gang_is_downloaded_continued_and_backed_up() {
 }
 
 #[test]
-fn checkpoint_without_a_durable_copy_is_read_from_an_intact_holder_as_root() {
+fn checkpoint_without_a_durable_copy_is_read_from_a_node_with_an_intact_copy_as_root() {
     let mut hosts = MultiHostCluster::start(2);
+    // Make the coordinator refuse all copies, so that only the nodes have the checkpoint.
     let settings_path = hosts.home.path("m1.toml");
     let settings = fs::read_to_string(&settings_path).expect("the file exists");
     fs::write(settings_path, settings + "evacuated_mib = 0\n").expect("the test owns the file");
@@ -125,7 +129,7 @@ fn checkpoint_without_a_durable_copy_is_read_from_an_intact_holder_as_root() {
     hosts.await_coordinators();
     let home = &hosts.home;
     let script = "seq 200000 > $YARD_CHECKPOINT_DIR/tail; save 1";
-    let job = submit(home, PUBLISHED, script);
+    let job = submit(home, PUBLISHED_MODE_FIELD, script);
     assert_eq!(wait(home, &job), 0);
     let expected: String = (1..=200_000).map(|number| format!("{number}\n")).collect();
     let path = format!("{job}:checkpoint/tail");
@@ -140,7 +144,8 @@ fn checkpoint_without_a_durable_copy_is_read_from_an_intact_holder_as_root() {
         *bytes.last_mut().expect("the archive has a file") ^= 1;
         fs::write(archive, bytes).expect("the test can write the archive");
     };
-    // Damage each copy alone, and then both.
+    // A second flip repairs a copy. So the loop damages only the copy on n1, and then only the copy
+    // on n2. The flip after the loop leaves both damaged.
     for flipped_nodes in [&["n1"][..], &["n1", "n2"]] {
         flipped_nodes.iter().for_each(|node| flip_last_byte(node));
         assert!(stdout_of(home, &["files", "cat", &path]) == expected, "{flipped_nodes:?}");
@@ -152,7 +157,7 @@ fn checkpoint_without_a_durable_copy_is_read_from_an_intact_holder_as_root() {
 }
 
 #[test]
-fn running_job_has_its_kept_steps_and_a_finished_one_its_final_files() {
+fn kept_steps_of_a_running_job_and_final_files_of_a_finished_job_are_downloaded() {
     let cluster = Cluster::start(1);
     let home = &cluster.home;
     let script = r#"
@@ -162,7 +167,7 @@ fn running_job_has_its_kept_steps_and_a_finished_one_its_final_files() {
         done
         until [ -e go-3 ]; do sleep 0.02; done
         echo final > $YARD_CHECKPOINT_DIR/model"#;
-    let job = submit(home, PUBLISHED, script);
+    let job = submit(home, PUBLISHED_MODE_FIELD, script);
     let checkpoint = format!("{job}:checkpoint");
     let open_gate = |number: u64| {
         fs::write(work_path(home, &format!("go-{number}")), "").expect("the disk has space");
@@ -178,10 +183,13 @@ fn running_job_has_its_kept_steps_and_a_finished_one_its_final_files() {
     assert_eq!(names_in(home, "newest"), ["step-2"]);
     home.yard(&["files", "get", &format!("{checkpoint}@1/step-1/weights")]).run_ok();
     assert_eq!(read(home, "weights"), "weights 1 of task 0\n");
-    let result = home.yard(&["files", "ls", &format!("{checkpoint}@5")]);
-    result.run_expecting(exit_code::NOT_FOUND).assert_stderr_has(&["the kept steps are 2, 1"]);
+    let list_unknown_step = home.yard(&["files", "ls", &format!("{checkpoint}@5")]);
+    list_unknown_step
+        .run_expecting(exit_code::NOT_FOUND)
+        .assert_stderr_has(&["the kept steps are 2, 1"]);
 
-    // An interrupted download is resumed only from the same checkpoint.
+    // An interrupted download is resumed only from the same checkpoint. Fake the marker file that
+    // an interrupted download of step 2 leaves.
     let marker_path = work_path(home, "newest/.yard-checkpoint");
     fs::write(marker_path, format!("{job}[0]:checkpoint@2#2")).expect("the disk has space");
     let result = home.yard(&["files", "get", &format!("{checkpoint}@1"), "newest"]).run();
@@ -203,7 +211,7 @@ fn retried_tasks_continue_from_their_own_checkpoints() {
         if [ -e retried ]; then cat "$YARD_RESUME_FROM/weights"; exit 0; fi
         [ $YARD_TASK_INDEX = 5 ] || save 1
         exit 1"#;
-    let job = submit(home, &format!("array: 3-5\n{PUBLISHED}"), script);
+    let job = submit(home, &format!("array: 3-5\n{PUBLISHED_MODE_FIELD}"), script);
     assert_ne!(wait(home, &job), 0);
     let path = format!("{job}[4]:checkpoint/step-1/weights");
     assert_eq!(stdout_of(home, &["files", "cat", &path]), "weights 1 of task 4\n");
@@ -224,7 +232,8 @@ fn retried_tasks_continue_from_their_own_checkpoints() {
 fn job_does_not_start_from_a_job_without_a_checkpoint() {
     let cluster = Cluster::start(1);
     let home = &cluster.home;
-    let source = submit(home, &format!("name: first\nhold: true\n{PUBLISHED}"), "exit 1");
+    let source =
+        submit(home, &format!("name: first\nhold: true\n{PUBLISHED_MODE_FIELD}"), "exit 1");
     let from_source = "checkpoint: {mode: published, from: first}";
     let job = submit(home, from_source, "echo started");
     home.yard(&["release", &source]).run_ok();

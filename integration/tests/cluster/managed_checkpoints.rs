@@ -6,8 +6,8 @@ use serde_json::Value;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Each rank saves its own shard of step 7, and rank 0 reports the checkpoint once the test has
-/// seen both. A later attempt prints what it finds.
+/// Each rank saves its own shard of step 7, and rank 0 reports the checkpoint once all ranks have
+/// saved. An attempt that resumes from the checkpoint prints its shards.
 const SHARDED_SCRIPT: &str = r#"
     if [ -n "$YARD_RESUME_FROM" ]; then
       echo "resumed $YARD_RESUME_STEP:" $(cat $YARD_RESUME_FROM/*); exit
@@ -47,7 +47,8 @@ fn files_in(directory: &Path, prefix: &str) -> Vec<PathBuf> {
     matches.map(|entry| entry.path()).collect()
 }
 
-/// The number of copies that a coordinator stores, anywhere in its data directory.
+/// Counts the checkpoint parts that coordinators store anywhere below `directory`. They are stored
+/// like output copies, as `output-*.pack`.
 fn stored_copy_count(directory: &Path) -> usize {
     let copies = files_in(directory, "output-").into_iter();
     let count = copies.filter(|path| path.extension().is_some_and(|end| end == "pack")).count();
@@ -56,15 +57,15 @@ fn stored_copy_count(directory: &Path) -> usize {
 }
 
 /// The number of the host that runs rank 0 of [`SHARDED_SCRIPT`].
-fn first_host(home: &Home) -> u8 {
+fn host_of_rank_0(home: &Home) -> u8 {
     let name = fs::read_to_string(home.work_dir().join("first-node")).expect("rank 0 has run");
     name.trim().trim_start_matches('n').parse().expect("hosts are numbered")
 }
 
 #[test]
-fn a_gang_resumes_with_the_shards_of_a_lost_node_that_no_coordinator_has_as_root() {
+fn a_gang_resumes_from_replicas_on_other_nodes_after_losing_a_node_as_root() {
     let mut hosts = MultiHostCluster::start_with_short_lease(3);
-    // Only replicas on other nodes remain if the coordinator refuses all copies.
+    // Make the coordinator refuse all copies, so that only the nodes have the checkpoint.
     let settings_path = hosts.home.path("m1.toml");
     let settings = fs::read_to_string(&settings_path).expect("the file exists");
     fs::write(&settings_path, settings + "evacuated_mib = 0\n").expect("the test owns the file");
@@ -74,7 +75,7 @@ fn a_gang_resumes_with_the_shards_of_a_lost_node_that_no_coordinator_has_as_root
 
     let job = submit(&hosts.home, "nodes: 2\ncheckpoint: {mode: published}", SHARDED_SCRIPT);
     await_safe_step(&hosts.home, &job, 7);
-    hosts.switch_host_off(first_host(&hosts.home));
+    hosts.switch_host_off(host_of_rank_0(&hosts.home));
     hosts.yard(&["wait", &job]).run_ok();
     let logs = hosts.yard(&["logs", &job]).run_ok();
     assert_eq!(logs.stdout.matches("resumed 7: shard0 shard1\n").count(), 2, "{logs}");
@@ -101,7 +102,7 @@ fn damaged_copies_on_nodes_are_replaced_by_the_durable_one_as_root() {
 }
 
 #[test]
-fn a_job_says_so_if_it_starts_again_because_no_copy_is_left() {
+fn a_job_without_any_copy_of_its_checkpoint_starts_from_the_beginning_with_a_note() {
     let cluster = Cluster::start(1);
     let script = r#"echo "start '$*'"
         [ $YARD_ATTEMPT = 1 ] || exit 0
@@ -136,7 +137,7 @@ fn delete_checkpoint_copies(directory: &Path) {
 }
 
 #[test]
-fn a_stop_waits_for_the_checkpoint_that_it_requests_and_only_three_are_kept() {
+fn a_stop_waits_for_the_requested_checkpoint_and_only_three_checkpoints_are_kept() {
     let cluster = Cluster::start(2);
     let script = r#"step=$((YARD_RESUME_STEP + 1))
         state=$(cat ${YARD_RESUME_FROM:-/dev/null})

@@ -1,5 +1,6 @@
 //! A cluster that is set up by hand, as documented: without `yard dev`.
 
+use crate::exit_code;
 use crate::world::yard::RunningCommand;
 use crate::world::{Home, Port, await_true};
 use std::fs;
@@ -97,7 +98,7 @@ fn node_joins_runs_jobs_is_drained_and_moves_to_another_pool() {
     home.yard(&["wait", &job, "--timeout", "1m"]).run_ok();
 
     // A node can be removed only after it is drained.
-    home.yard(&["node", "rm", "n1"]).run_expecting(1);
+    home.yard(&["node", "rm", "n1"]).run_expecting(exit_code::REJECTED);
     home.yard(&["node", "drain", "n1"]).run_ok();
     home.yard(&["node", "rm", "n1"]).run_ok();
     assert_eq!(home.yard(&["node", "ls", "-o", "name"]).run_ok().stdout, "");

@@ -51,8 +51,8 @@ impl ReplicatedCluster {
     }
 }
 
-/// Returns the name that `yard dev` gives to a coordinator's process. It assumes that the
-/// coordinators joined in the order of those names.
+/// Returns the name that `yard dev` gives to a coordinator's process. This is correct only if
+/// `coordinator-N` joined as the Nth coordinator, and so has the id N.
 pub(crate) fn coordinator_process_name(id: u64) -> String {
     match id {
         1 => COORDINATOR.into(),
@@ -76,7 +76,8 @@ fn killing_leaders_disturbs_no_job_or_client() {
     let args = ["run", "--cpus", "0.1", "--memory", "32MiB", "--", "bash", "-c", &script];
     let attached_run = cluster.yard(&args).spawn();
     let rank = await_some("the job runs", || {
-        (gate.await_rank_starts(0, 1).len() == 1).then(|| gate.await_process_of_rank(0))
+        (gate.await_rank_starts(/* rank */ 0, /* count */ 1).len() == 1)
+            .then(|| gate.await_process_of_rank(0))
     });
     let mut acked_jobs: Vec<u64> = (0..5).map(|_| cluster.submit(&["--", "true"])).collect();
     let mut killed_leaders = Vec::new();
@@ -189,7 +190,7 @@ fn coordinators_are_discovered_and_a_removed_leader_hands_over() {
     cluster.yard(&["cluster", "transfer-leader"]).run_ok();
     let leader = replicated.await_leader();
     assert_ne!(leader, 2);
-    cluster.yard(&["cluster", "transfer-leader", "9"]).run_expecting(1);
+    cluster.yard(&["cluster", "transfer-leader", "9"]).run_expecting(exit_code::REJECTED);
 
     let gate = Gate::new(cluster, "held");
     let job = gate.submit(cluster, &[]);
@@ -337,7 +338,7 @@ fn second_coordinator_joins_a_cluster_with_jobs_and_leaves() {
     let reset_args = ["coordinator", "reset", "--folder", &data_directory];
     cluster
         .yard(&[&reset_args[..], &["--yes"]].concat())
-        .run_expecting(1)
+        .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&["stop it first"]);
     cluster.yard(&["cluster", "remove", "2", "--yes"]).run_ok();
     // The remaining coordinator keeps working alone.

@@ -15,12 +15,12 @@ use yard_agent_base::paths::Paths;
 /// The size of the test that kills processes at random.
 struct Workload {
     task_count: u32,
-    kill_count: u32,
+    kill_count_max: u32,
 }
 
-const DEFAULT_WORKLOAD: Workload = Workload { task_count: 24, kill_count: 12 };
+const DEFAULT_WORKLOAD: Workload = Workload { task_count: 24, kill_count_max: 12 };
 /// Used in the slow test tier, which sets `YARD_ALL_MOMENTS`.
-const LARGE_WORKLOAD: Workload = Workload { task_count: 200, kill_count: 120 };
+const LARGE_WORKLOAD: Workload = Workload { task_count: 200, kill_count_max: 120 };
 /// The time within which all tasks must finish.
 const WORKLOAD_TIMEOUT: Duration = Duration::from_secs(1_200);
 const KILL_INTERVAL_MS_MIN: u64 = 100;
@@ -91,8 +91,7 @@ impl Node<'_> {
     }
 
     /// Kills a process that a job needs, and returns its description. `victim_choice` is a random
-    /// number that selects the kind of process. The choice is weighted: ranks are killed most
-    /// often.
+    /// number in `0..8` that selects the kind of process. Half of its values select a rank.
     fn kill_random_process(
         &self,
         victim_choice: u64,
@@ -134,7 +133,7 @@ fn is_marker_file(path: &Path) -> bool {
 #[test]
 fn volumes_are_cleaned_up_despite_random_kills_as_root() {
     let is_large = std::env::var_os("YARD_ALL_MOMENTS").is_some();
-    let Workload { task_count, kill_count: kill_count_max } =
+    let Workload { task_count, kill_count_max } =
         if is_large { LARGE_WORKLOAD } else { DEFAULT_WORKLOAD };
     let seed = std::env::var("YARD_SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
     let mut rng = SeededRng::new(seed, "kills of volumes");

@@ -198,7 +198,8 @@ impl Drop for SmallDiskCluster {
     }
 }
 
-/// Returns the exit cause of a job's last attempt, or an empty string, and the number of attempts.
+/// Returns the exit cause of a job's last attempt, and the number of attempts. The cause is empty
+/// if there is no attempt, or if the last one has not finished.
 fn last_cause_and_attempt_count(cluster: &Cluster, job: u64) -> (String, usize) {
     let attempts = cluster.json(&["show", &job.to_string(), "--attempts"]);
     let attempt_list = attempts["items"].as_array().cloned().unwrap_or_default();

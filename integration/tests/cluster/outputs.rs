@@ -113,7 +113,7 @@ fn undeclared_files_and_empty_outputs_are_reported() {
     assert!(!job_without_new_files.run_ok().stderr.contains("warning"));
     assert!(!cluster.dev_path("n1").join("logs/1/0.1/outputs").exists());
 
-    // The files of an attempt that failed are reported after a later one succeeds.
+    // The undeclared files of a failed attempt are reported even if a later attempt succeeds.
     let fields = "code: .\nretry: {user: 1, backoff: 10ms}";
     let result = yard_with_job_file(
         &cluster,
@@ -191,7 +191,7 @@ fn a_cancelled_job_keeps_an_output_that_is_too_large_to_copy() {
     let run_command =
         yard_with_job_file(&cluster, "run", "code: .\noutputs: {model: {path: w}}", &script)
             .spawn();
-    gate.await_rank_starts(0, 1);
+    gate.await_rank_starts(/* rank */ 0, /* count */ 1);
     cluster.yard(&["cancel", "last"]).run_ok();
     let result = run_command.wait();
     result.assert_stderr_has(&[
@@ -208,7 +208,7 @@ fn output_is_copied_even_if_the_job_ends_while_the_coordinator_is_down() {
     let gate = Gate::new(&cluster, "gate");
     let script = format!("echo w > $YARD_OUTPUT_MODEL/w; {}", gate.script());
     yard_with_job_file(&cluster, "submit", "outputs: [model]", &script).run_ok();
-    gate.await_rank_starts(0, 1);
+    gate.await_rank_starts(/* rank */ 0, /* count */ 1);
     cluster.kill(COORDINATOR);
     gate.open_with_exit_code(0);
     let outputs_record = cluster.dev_path("n1").join("logs/0/0.1/.outputs");
@@ -252,7 +252,7 @@ fn files_in_the_working_directory_survive_a_reboot_of_the_node_as_root() {
     let flags = ["submit", "--code", ".", "--set", "outputs={model: {path: w}}"];
     fs::write(hosts.home.work_dir().join("train.py"), "").expect("a file can be written");
     hosts.yard(&[&flags[..], &SMALL_JOB, &["--", "sh", "-c", &script]].concat()).run_ok();
-    gate.await_rank_starts(0, 1);
+    gate.await_rank_starts(/* rank */ 0, /* count */ 1);
     hosts.switch_host_off(1);
     hosts.switch_host_on(1);
     for (path, text) in [("0:model/w", "w\n"), ("0:workdir/log", "l\n")] {
@@ -262,9 +262,10 @@ fn files_in_the_working_directory_survive_a_reboot_of_the_node_as_root() {
 }
 
 #[test]
-fn an_array_input_is_rejected_if_its_job_retried_only_some_tasks() {
+fn an_input_from_a_retry_of_only_some_array_tasks_is_rejected() {
     let cluster = Cluster::start(1);
     let marker = cluster.home.path("failed");
+    // Task 1 fails only in its first run, in which `mkdir` succeeds.
     let script =
         format!("echo 1 > $YARD_OUTPUT_R/r; test $YARD_TASK_INDEX = 0 || ! mkdir {marker:?}");
     yard_with_job_file(&cluster, "run", "name: sweep\narray: 0-1\noutputs: [r]", &script).run();

@@ -1,17 +1,19 @@
-//! Progress tracking on nodes, and the library state that is kept when progress stops.
+//! Progress tracking on nodes, and the *library state* that is saved next to a job's logs when its
+//! progress stops: the status of NCCL, and the dumps of PyTorch's flight recorder.
 //!
 //! NCCL's RAS server and PyTorch's dump pipe are faked by `fake_nccl_job.py`.
 
 use crate::world::{Cluster, await_true};
 use std::fs;
 
-/// Submits the fake job on two nodes, and waits until it hangs.
-fn submit_hanging_job(cluster: &Cluster, reporting: &str) -> u64 {
+/// Submits the fake job on two nodes, and waits until it hangs. `step_source` selects where the job
+/// reports its steps: `log` or `metrics`.
+fn submit_hanging_job(cluster: &Cluster, step_source: &str) -> u64 {
     let script = cluster.home.path("fake_nccl_job.py");
     fs::write(&script, include_str!("fake_nccl_job.py")).expect("a file can be written");
     let script = script.display().to_string();
     let flags = ["--nodes", "2", "--set", "auto_resume=true", "--"];
-    let job = cluster.submit(&[&flags[..], &["python3", &script, reporting]].concat());
+    let job = cluster.submit(&[&flags[..], &["python3", &script, step_source]].concat());
     await_true("the job hangs", || {
         cluster.yard(&["logs", &job.to_string()]).run().stdout.contains("hanging")
     });
@@ -30,7 +32,8 @@ fn await_kept_file(cluster: &Cluster, job: u64, name: &str) -> String {
     cluster.yard(&["files", "cat", &format!("{job}:logs/{name}")]).run_ok().stdout
 }
 
-/// Waits until the leader has probed both nodes, which it does only for a suspect attempt.
+/// Waits for the library state of a hanging job, and checks its content. The nodes save that state
+/// when the leader probes them, which the leader does once the attempt is suspect.
 fn assert_library_state_is_kept(cluster: &Cluster, job: u64) {
     for rank in 0..2 {
         let dump = await_kept_file(cluster, job, &format!("flight-recorder-{rank}"));

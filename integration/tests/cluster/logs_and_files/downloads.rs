@@ -40,8 +40,9 @@ fn train_job_nodes(cluster: &Cluster) -> [String; 2] {
     if rank_on_n1 == "0\n" { ["n1", "n2"] } else { ["n2", "n1"] }.map(String::from)
 }
 
-/// Asserts that `directory` holds the merged output `model` of both nodes. The second node's
-/// version of a differing file must be in a subdirectory named after that node.
+/// Asserts that `directory` holds the output `model` of [`SHARDED_JOB_YAML`], merged from both
+/// nodes. If the nodes wrote different versions of a file, the second node's version must be in a
+/// subdirectory named after that node.
 fn assert_merged(cluster: &Cluster, directory: &str, second_node: &str) {
     let content_of = |path: &str| read_work_file(cluster, &format!("{directory}/{path}"));
     let contents = ["ckpt/shard0", "ckpt/shard1", "config", "log", "last"].map(content_of);
@@ -117,12 +118,12 @@ fn lost_output_part_fails_the_download_and_the_consuming_job() {
     let lost_message = format!("node {second_node} is lost");
     cluster
         .yard(&["files", "get", "train:model"])
-        .run_expecting(1)
+        .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&[&lost_message, "bad\\xff"]);
     assert_eq!(read_work_file(&cluster, "model/log"), "0\n");
     cluster
         .yard(&["files", "ls", "train:model"])
-        .run_expecting(1)
+        .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&[&lost_message]);
     // `optional` allows an output that was never written, not one that was lost.
     let consumer_yaml =
@@ -166,7 +167,7 @@ fn one_command_reads_all_tasks_of_a_sweep() {
     // `last` selects the most recent job. It is held, so none of its tasks has an output.
     cluster
         .yard(&["files", "get", "last:run", "none"])
-        .run_expecting(1)
+        .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&["3 of 3 tasks"]);
 }
 

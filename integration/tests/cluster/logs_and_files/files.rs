@@ -146,7 +146,9 @@ fn files_are_uploaded_to_a_running_job_and_followed_as_they_grow() {
     await_printed("one\ntwo\nthree\n");
     gate.open_with_exit_code(SUCCESS_EXIT_CODE);
     assert_eq!(follower.wait().exit_code, 0);
-    put_data_dir("scratch/in").run_expecting(1).assert_stderr_has(&["a running job"]);
+    put_data_dir("scratch/in")
+        .run_expecting(exit_code::REJECTED)
+        .assert_stderr_has(&["a running job"]);
 }
 
 #[test]

@@ -112,6 +112,7 @@ async fn the_sdk_waits_for_an_agent_that_is_down_for_longer_than_the_retry_timeo
 fn following_resumes_after_a_graceful_restart_of_the_coordinator() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "restarted");
+    // Make the gate's script print a second line after the gate opens, just before it exits.
     let wait_then_print = gate.script().replace("exit $(cat", "echo after; exit $(cat");
     let script = format!("echo before; {wait_then_print}");
     let job = cluster.submit(&["--", "bash", "-c", &script]).to_string();

@@ -16,7 +16,7 @@ fn oversized_log_keeps_its_head_and_tail() {
     let script = format!("seq 3000000; {}", gate.script());
     let size_limit = "logs.max_per_rank=1MiB";
     let job = cluster.submit(&["--set", size_limit, "--", "bash", "-c", &script]);
-    gate.await_rank_starts(0, 1);
+    gate.await_rank_starts(/* rank */ 0, /* count */ 1);
     let path = await_log_file(&cluster, "n1", job, "0.out");
     let metadata = || path.metadata().expect("the log file exists");
     // The middle of the file becomes a hole, so count its allocated blocks, of 512 bytes each.
@@ -53,7 +53,7 @@ fn reader_over_the_per_node_limit_reports_the_limit_and_waits() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "talk");
     let job = cluster.submit(&["--", "bash", "-c", &format!("echo hello; {}", gate.script())]);
-    gate.await_rank_starts(0, 1);
+    gate.await_rank_starts(/* rank */ 0, /* count */ 1);
     let stderr_file = cluster.home.path("stderr");
     let redirect_wrapper = ["sh", "-c", "exec \"$@\" 2>>\"$STDERR_FILE\"", "sh"];
     let spawn_reader = |_| {

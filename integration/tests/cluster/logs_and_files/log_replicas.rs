@@ -11,8 +11,8 @@ use crate::world::trio::{COORDINATOR_IDS, COORDINATOR_PORT, NODE_MACHINE, Trio, 
 use crate::world::{Cluster, SMALL_JOB, await_true};
 use std::path::Path;
 
-/// A replica file's header records the final size of its log stream, once that has ended. This is
-/// the offset of the size's low byte in the file.
+/// The offset, in a replica file, of the low byte of the log stream's final size. The file's header
+/// records that size once the stream has ended.
 const FINAL_SIZE_OFFSET: usize = 64;
 
 /// Waits until a coordinator's replica of the stdout of a job's first rank contains `expected`.
@@ -114,7 +114,7 @@ fn every_coordinator_serves_the_replicas_of_a_partitioned_node_as_root() {
     let script = format!("echo first; echo last; {}", gate.script());
     let args = [&["submit"][..], &SMALL_JOB, &["--", "bash", "-c", &script]].concat();
     let job = cluster.yard(&args).run_ok().stdout.trim().to_string();
-    gate.await_rank_starts(0, 1);
+    gate.await_rank_starts(/* rank */ 0, /* count */ 1);
     let has_replica = |coordinator_id: &u8| {
         let replica = cluster.data_dir(*coordinator_id).join(format!("copies/{job}.0.1.0.out"));
         std::fs::read(replica).unwrap_or_default().windows(5).any(|window| window == b"last\n")

@@ -1,5 +1,7 @@
-//! Downloads of many files per call. Only such a call can find that a file is already downloaded,
-//! so the note about those files shows that the download did not fall back to a call per file.
+//! Batched downloads, which read many files per call.
+//!
+//! Only a batched download skips the files that are already downloaded, and prints a note that
+//! counts them. The tests expect this note, so they fail if a download uses one call per file.
 
 use crate::world::{Cluster, SMALL_JOB, await_true};
 use std::fs;
@@ -7,13 +9,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// More than one page of a listing, and more than one message of data.
+/// Enough files to need more than one page of a listing, and more than one message of data.
 const SMALL_FILE_COUNT: usize = 450;
-/// With `empty` and `large`.
+/// The number of all files: the small ones, `empty` and `large`.
 const FILE_COUNT: usize = SMALL_FILE_COUNT + 2;
 
-/// Creates small files, of which many are equal, an empty one, and one that is too large for a
-/// batch.
+/// Creates the directory to download, and returns its path. It has small files, of which many are
+/// equal, an empty file, and a file that is too large for a batch.
 fn create_source(cluster: &Cluster) -> PathBuf {
     let source = cluster.home.path("source");
     for directory in ["a/b", "a.b/no files"] {
@@ -33,8 +35,8 @@ fn assert_same_tree(expected: &Path, actual: &Path) {
     assert!(diff.status.success(), "{diff:?}");
 }
 
-/// Downloads `remote_path`, damages the result, and checks that a second download repairs exactly
-/// the damaged files.
+/// Downloads `remote_path`, whose content equals `source`, to the directory `name`. Then damages
+/// the result, and checks that further downloads repair exactly the damaged files.
 fn assert_downloads_and_resumes(cluster: &Cluster, remote_path: &str, source: &Path, name: &str) {
     let destination = cluster.home.work_dir().join(name);
     let download = || cluster.yard(&["files", "get", remote_path, name]).run_ok();
@@ -66,8 +68,8 @@ fn many_files_are_downloaded_from_a_node_as_an_input_and_from_a_copy() {
     assert_downloads_and_resumes(&cluster, "make:data", &source, "from-node");
 
     let diff_command = format!("diff -r {} $YARD_INPUT_DATA", source.display());
-    let consumer = ["--set", "inputs={data: \"make:data\"}", "--", &diff_command];
-    cluster.yard(&[&["run"][..], &SMALL_JOB, &consumer].concat()).run_ok();
+    let consumer_args = ["--set", "inputs={data: \"make:data\"}", "--", &diff_command];
+    cluster.yard(&[&["run"][..], &SMALL_JOB, &consumer_args].concat()).run_ok();
 
     await_true("the output has a copy", || {
         cluster.json(&["show", "make"])["outputs"][0]["copies"].as_u64() > Some(0)

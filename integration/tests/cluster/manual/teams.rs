@@ -73,8 +73,8 @@ fn check_stream_ends_when_role_is_revoked(cluster: &Cluster, job: u64) {
     assert_eq!(follow_process.wait().exit_code, exit_code::DENIED);
 }
 
-/// The guide created `ci-new.credential` for the user `ci`, and then revoked it by a rotation that
-/// wrote a newer `ci.credential`.
+/// The guide created `ci-new.credential` for the user `ci`. It then rotated that user's
+/// credentials, which revoked `ci-new.credential` and wrote a newer `ci.credential`.
 fn check_only_newest_credential_is_valid(cluster: &Cluster) {
     yard_as_user(cluster, "ci-new", &["ls"])
         .run_expecting(exit_code::DENIED)

@@ -24,7 +24,7 @@ const PHASES: [&str; 9] = [
 
 /// Takes 1 s to start, and runs 60 steps of 50 ms. Saving a checkpoint at step 20 takes 0.5 s. The
 /// first attempt fails after step 50.
-const TRAINING: &str = r#"
+const TRAINING_SCRIPT: &str = r#"
 import json, os, socket, subprocess, time
 
 time.sleep(1)
@@ -71,7 +71,7 @@ fn assert_at_least(goodput: &Value, bounds_ms: &[(&str, u64)]) {
 fn a_job_that_fails_once_shows_its_phases_even_after_it_is_archived() {
     let cluster = Cluster::start(1);
     let script = cluster.home.work_dir().join("train.py");
-    fs::write(&script, TRAINING).unwrap();
+    fs::write(&script, TRAINING_SCRIPT).unwrap();
     let checkpoint_dir = cluster.home.path("checkpoints");
     let fields = format!(
         "checkpoint: {{dir: {}, mode: published}}\n{RETRY_ONCE}\n\
@@ -159,7 +159,7 @@ fn a_running_job_that_restarted_from_scratch_is_advised_to_save() {
 }
 
 #[test]
-fn a_stall_is_hung_time_and_a_suspension_is_waiting() {
+fn a_stall_counts_as_hung_time_and_a_suspension_as_waiting_time() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "gate");
     let steps = "for step in 1 2 3; do sleep 0.1; yard report loss=1 --step $step; done";

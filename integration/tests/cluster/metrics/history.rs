@@ -119,7 +119,7 @@ fn archived_job_is_listed_shown_and_removed_only_by_authorized_users() {
     assert_job_is_hidden_from(&outsider, &archived_job);
 
     yard_from_line(&cluster, "experiment rm e --yes")
-        .run_expecting(1)
+        .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&["has not finished"]);
     cluster.yard(&["cancel", &held_job]).run_ok();
     yard_from_line(&cluster, "experiment rm e --yes").run_ok();
@@ -193,18 +193,20 @@ fn full_database_evicts_jobs_and_metrics_but_keeps_audit_records() {
 }
 
 #[test]
-fn usage_splits_a_job_between_adjacent_periods_and_has_its_waits() {
+fn usage_splits_a_job_between_adjacent_periods_and_reports_its_wait_times() {
     let cluster = Cluster::start(1);
     let fields = "retry: {user: 1, backoff: 300ms..300ms}";
     let job = submit_script_job(&cluster, fields, "sleep 0.2; [ $YARD_ATTEMPT = 2 ]");
     cluster.yard(&["wait", &job]).run_ok();
     let ended_wall_ms = cluster.json(&["show", &job])["ended"]["wall_ms"].as_u64().unwrap();
-    // This is within the second attempt.
+    // The boundary between the two periods is within the second attempt.
     let boundary_wall_ms = ended_wall_ms - 100;
     let boundary = yard_common::spec::time::format_rfc3339(boundary_wall_ms);
     let usage = |arguments: &[&str]| {
         json_items(&cluster, &[&["usage", "--by", "workspace,user"], arguments].concat()).remove(0)
     };
+    // The usage grows until the second attempt's allocation is released, so wait until two
+    // consecutive reports agree.
     let whole = await_some("the release of the second attempt", || {
         Some(usage(&[])).filter(|whole| whole["cpu_hours"] == usage(&[])["cpu_hours"])
     });
@@ -315,7 +317,7 @@ fn a_damaged_database_is_reported_and_stops_no_job() {
     );
     assert!(yard_from_line(&cluster, "cluster status").run_ok().stdout.contains("job history"));
     yard_from_line(&cluster, "cluster snapshot save backup")
-        .run_expecting(1)
+        .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&["job history"]);
 
     cluster.kill("coordinator");

@@ -17,6 +17,7 @@ use yard_proto::v1::SubmitRequest;
 /// for a snapshot.
 const LARGE_JOB_COUNT: usize = 350;
 const LARGE_JOB_PADDING_BYTES: usize = 220_000;
+const NO_PADDING: usize = 0;
 
 fn open_database(data_directory: &Path) -> Connection {
     Connection::open(data_directory.join("history/history.db")).unwrap()
@@ -99,7 +100,7 @@ fn lock_all_databases(trio: &Trio) -> [Connection; 3] {
 fn a_stall_of_all_history_recorders_is_reported_and_loses_nothing_as_root() {
     let mut trio = start_with_small_history();
     let locks = lock_all_databases(&trio);
-    let submitted_jobs = submit_held_jobs(&trio, 100, 0);
+    let submitted_jobs = submit_held_jobs(&trio, 100, NO_PADDING);
     trio.kill(3);
     trio.restart(3);
     trio.yard_at(1, "audit").run_ok().assert_stderr_has(&["lacks the latest changes"]);
@@ -114,11 +115,11 @@ fn ten_thousand_submissions_survive_a_stall_crashes_and_compaction_as_root() {
     let locks = lock_all_databases(&trio);
     // The third coordinator will need the leader's snapshot.
     trio.kill(3);
-    let mut submitted_jobs = submit_held_jobs(&trio, 9_600, 0);
+    let mut submitted_jobs = submit_held_jobs(&trio, 9_600, NO_PADDING);
     submitted_jobs.extend(submit_held_jobs(&trio, LARGE_JOB_COUNT, LARGE_JOB_PADDING_BYTES));
     trio.kill(2);
     trio.restart(2);
-    submitted_jobs.extend(submit_held_jobs(&trio, 50, 0));
+    submitted_jobs.extend(submit_held_jobs(&trio, 50, NO_PADDING));
     assert_eq!(submitted_jobs.len(), 10_000);
 
     // Unlock only the second coordinator's database. That coordinator must then recover from its
@@ -179,11 +180,11 @@ fn records_are_written_from_the_log_once_full_disks_have_space_as_root() {
         extra_config: settings,
         ..TrioOptions::default()
     });
-    let mut submitted_jobs = submit_held_jobs(&trio, 10, 0);
+    let mut submitted_jobs = submit_held_jobs(&trio, 10, NO_PADDING);
     assert_audited(&trio, 1, &submitted_jobs);
     let filler_files = COORDINATOR_IDS.map(|id| trio.disk_path(id).join("filler"));
     filler_files.iter().for_each(|path| fs::write(path, vec![1; 64 << 20]).unwrap());
-    submitted_jobs.extend(submit_held_jobs(&trio, 300, 0));
+    submitted_jobs.extend(submit_held_jobs(&trio, 300, NO_PADDING));
     trio.yard_at(1, "audit").run_ok().assert_stderr_has(&["MiB of the disk are free"]);
     filler_files.iter().for_each(|path| fs::remove_file(path).unwrap());
     COORDINATOR_IDS.into_iter().for_each(|id| assert_audited(&trio, id, &submitted_jobs));

@@ -108,6 +108,7 @@ fn an_experiment_lists_every_task_with_its_parameters() {
         "[ $YARD_PARAM_LR = 5 ] || yard report lr=3",
     );
     let csv = cluster.yard(&["experiment", "show", "e", "-o", "csv"]).run_ok().stdout;
+    // A parameter and a metric are both named `lr`. They are the last two columns.
     let trailing_columns: Vec<_> =
         csv.lines().filter_map(|line| line.splitn(6, ',').last()).collect();
     assert_eq!(trailing_columns, ["lr,metrics.lr", "7,3.0", "5,"]);

@@ -11,8 +11,8 @@ use yard_metrics::tfevents::{file_header, scalar_record};
 fn stale_lines_of_a_metrics_file_are_ignored() {
     let cluster = Cluster::start(1);
     fs::write(cluster.home.work_dir().join("m.jsonl"), "{\"stale\": 1}\n").unwrap();
-    // The third job overwrites the file with the bytes that the second left there. They must still
-    // count as new.
+    // The third job overwrites the file with the same bytes that the second wrote. Its line must
+    // still count as new.
     for redirect in [">>", ">", ">"] {
         let script = format!(r#"printf '{{"iter": 5, "val": {{"a": NaN}}}}' {redirect} m.jsonl"#);
         let job = run_script_job(&cluster, "metrics: {file: $NAME.jsonl}\nenv: {NAME: m}", &script);

@@ -64,8 +64,9 @@ fn nodes_fetch_code_from_each_other_even_if_a_serving_agent_dies() {
     let checksum = write_random_file(&cluster, 2);
     fs::write(cluster.home.work_dir().join("job.yaml"), CHECKSUM_JOB_YAML)
         .expect("a file can be written");
-    // The agent must die during its download. Finding the agents is slow on a busy machine, so it
-    // is done first, and the downloads are slowed to 12 seconds until the agent is dead.
+    // An agent that serves the code must be killed while it is still downloading that code itself.
+    // Finding the agents' processes is slow on a busy machine, so find them in advance. Until the
+    // kill, throttle the coordinator so that its two downloads would take 12 seconds.
     let agents: Vec<Process> = cluster.host_numbers().map(|host| cluster.agent(host)).collect();
     let old_connections: BTreeSet<String> = agents.iter().flat_map(peer_connections).collect();
     cluster.network.limit_bandwidth(COORDINATOR_MACHINE, 4);

@@ -2,6 +2,7 @@
 //! reads the served files with `libnfs`. Real mounts are tested in the virtual machine.
 
 use super::hosts::{MultiHostCluster, USER_MACHINE};
+use crate::exit_code;
 use crate::world::await_true;
 use std::fs;
 use std::process::Command;
@@ -35,7 +36,9 @@ fn file_server_serves_only_the_nodes_of_the_cluster() {
         let args = ["fileserver", "create", "data", "--node", "n1", "--path", path];
         hosts.yard(&args)
     };
-    create_file_server("/etc").run_expecting(1).assert_stderr_has(&["/etc belongs to the system"]);
+    create_file_server("/etc")
+        .run_expecting(exit_code::REJECTED)
+        .assert_stderr_has(&["/etc belongs to the system"]);
     create_file_server(&path)
         .run_ok()
         .assert_stderr_has(&["n1 serves", "mounts: [{name: data, path: /data}]"]);
@@ -72,7 +75,7 @@ fn file_server_serves_only_the_nodes_of_the_cluster() {
         run_nfs_tool(&hosts, n2_machine, &["nfs-cat", "nfs:out"]).as_deref(),
         Some("result\n")
     );
-    let rejection = hosts.yard(&["fileserver", "rm", "data"]).run_expecting(1);
+    let rejection = hosts.yard(&["fileserver", "rm", "data"]).run_expecting(exit_code::REJECTED);
     rejection.assert_stderr_has(&[&format!("still in use by job {job}")]);
     let server_list = hosts.yard(&["fileserver", "ls"]).run_ok().stdout;
     assert!(server_list.contains(&job), "{server_list}");
@@ -83,7 +86,7 @@ fn file_server_serves_only_the_nodes_of_the_cluster() {
     hosts.yard(&["node", "drain", "n1"]).run_ok().assert_stderr_has(&["keeps serving data"]);
     hosts
         .yard(&["node", "rm", "n1"])
-        .run_expecting(1)
+        .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&["n1 serves the volume data"]);
     hosts
         .yard(&["fileserver", "rm", "data"])

@@ -49,8 +49,8 @@ for _ in range((int(os.environ["YARD_WORLD_SIZE"]) - 1) * CONNECTIONS if server 
 print("met on", split_address(own_address or rank0)[0].rsplit(".", 1)[0])
 "#;
 
-/// Runs a job on two hosts, and returns the lines of its stdout, sorted. `launcher` is inserted
-/// into the job's YAML after `launch:`, so a caller can append lines with other job fields to it.
+/// Runs a job on two hosts, and returns the lines of its stdout, sorted. `launcher` is the value of
+/// the job field `launch`, and may be followed by lines with other job fields.
 fn run_on_two_hosts(hosts: &MultiHostCluster, launcher: &str, command: &str) -> Vec<String> {
     let job_yaml = format!(
         "nodes: 2\nresources: {{cpus: 0.2, memory: 1GiB}}\nretry: none\nlaunch: {launcher}\n\

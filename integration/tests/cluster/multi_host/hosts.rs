@@ -45,8 +45,9 @@ printf '127.0.0.1 localhost\n%s %s\n' "$1" "$0" >/dev/shm/names &&
   mount --bind /dev/shm/names /etc/hosts && shift || exit 1
 while :; do "$@"; sleep 0.1; done
 "#;
-/// Runs before [`INIT_SCRIPT`] on a host with a private disk. It hides all of the cluster's home
-/// but the host's own disk and configuration, and links `disk` to the former.
+/// Runs before [`INIT_SCRIPT`] on a host with a private disk. It hides everything in the cluster's
+/// home directory, except for the host's own disk and configuration file. It also creates the
+/// symlink `disk`, which points to that disk.
 const PRIVATE_DISK_SCRIPT: &str = r#"
 cd "$HOME" && mount -t tmpfs -o mode=700 tmpfs "$HOME" && mkdir "$HOME/$0" &&
   mount --no-canonicalize --bind "$0" "$HOME/$0" && cp "$0.toml" "$HOME" &&
@@ -105,7 +106,8 @@ impl MultiHostCluster {
     }
 
     /// Starts hosts that see neither each other's directories, nor those of the coordinator or the
-    /// user. The lease is long enough for a busy machine, and short enough to wait for.
+    /// user. The lease is 8 seconds: long enough if the computer that runs the tests is busy, and
+    /// short enough for a test to wait until it expires.
     pub(crate) fn start_with_private_disks(host_count: u8) -> MultiHostCluster {
         let mut cluster =
             MultiHostCluster::start_without_hosts(1, "longest_lease_ms = 8000\n", host_count);
@@ -276,8 +278,9 @@ impl MultiHostCluster {
         self.home.path(&format!("n{host}.toml"))
     }
 
-    /// Joins a host to the cluster as a node, and boots it. If `settings` begin with a `cgroup`
-    /// line, the placeholder `NODE` in them is replaced by the host's name.
+    /// Joins a host to the cluster as a node, and boots it. `settings` are extra lines for the
+    /// agent's configuration. If they begin with a `cgroup` line, the first `NODE` in them is
+    /// replaced by the host's name.
     fn join_host(&mut self, host: u8, settings: &str) {
         let name = format!("n{host}");
         let machine = self.host_machine(host);
@@ -352,7 +355,7 @@ impl MultiHostCluster {
         self.home.path(&format!("n{host}"))
     }
 
-    /// The path at which each host with a private disk sees its own.
+    /// The path at which a host with a private disk sees that disk. It is the same on all hosts.
     pub(crate) fn own_disk_path(&self) -> PathBuf {
         self.home.path("disk")
     }

@@ -9,8 +9,8 @@ use std::net::UdpSocket;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// A job file without its command. It has only two ranks per host, because the ranks of both MPI
-/// libraries busy-wait.
+/// A job file that ends with `command: `, to which a test appends the command. The job has only two
+/// ranks per host, because the ranks of both MPI libraries busy-wait.
 const JOB_WITHOUT_COMMAND: &str = "nodes: 4\nranks_per_node: 2\n\
     resources: {cpus: 0.2, memory: 512MiB}\n\
                    launch: mpi\nretry: {infra: 0}\ncommand: ";

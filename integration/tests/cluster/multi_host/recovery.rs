@@ -34,8 +34,8 @@ fn run_and_check(fleet: &mut Fleet, trial: FaultTrial) -> Vec<TrialOutcome> {
             rank_counts, [node_count; 2],
             "each attempt starts each rank once: {trial:?}: {outcome:#?}"
         );
-        // After a freeze, a host's ranks run briefly before it can kill them, even if they are
-        // strict.
+        // When a frozen host resumes, its ranks run briefly before their shims can kill them, even
+        // with `strict` isolation.
         let is_strictly_isolated = trial.isolation == "strict" && trial.fault != Fault::Freeze;
         let have_all_ranks_died = matches!(trial.fault, Fault::PowerOff | Fault::Reboot)
             && node_count == 1

@@ -39,7 +39,8 @@ impl Fixture {
         write_work_file(&self.cluster.home, name, text);
     }
 
-    /// Writes the project `mylib` into a directory of the job's code.
+    /// Writes the project `mylib` into a directory of the job's code. `dependencies` are separated
+    /// by spaces.
     fn write_project(&self, directory: &str, dependencies: &str) {
         write_mylib_project(&self.cluster.home, directory, dependencies);
     }
@@ -271,6 +272,7 @@ fn pip_uses_an_http_index_and_does_not_need_it_again_after_an_edit_as_root() {
         write_work_file(&hosts.home, "README", readme);
         let result = hosts.yard_run_command(job_yaml).run_ok();
         assert!(result.stdout.starts_with("/src/mylib.py "), "{result}");
+        // The second job must succeed without the index.
         drop(index.take());
     }
 }

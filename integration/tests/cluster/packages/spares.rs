@@ -8,6 +8,9 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
+/// The `former_spare` argument of [`await_spare`] that accepts any spare.
+const NO_FORMER_SPARE: &str = "";
+
 /// Saves a checkpoint in the first attempt, and prints it in the second.
 const TRAINING_SCRIPT: &str = r#"greet
 if [ $YARD_ATTEMPT != 1 ]; then cat $YARD_RESUME_FROM/weights; exit; fi
@@ -15,8 +18,9 @@ mkdir $YARD_CHECKPOINT_DIR/step-7; echo trained > $YARD_CHECKPOINT_DIR/step-7/we
 yard report --checkpoint $YARD_CHECKPOINT_DIR/step-7 --step 7
 echo $$ > $DIR/rank.pid; exec sleep 600"#;
 
-/// Submits a job with one node and one spare. It installs a package with a `uv` that first runs
-/// `uv_hook`. The variable `DIR` names the test's home directory.
+/// Submits a job with one node and one spare. The job installs a package through a wrapper of `uv`,
+/// which first runs the shell code `uv_hook`. In the hook and in `script`, `$DIR` is the test's
+/// home directory.
 fn submit(cluster: &Cluster, uv_hook: &str, flags: &[&str], script: &str) -> u64 {
     let wheels = cluster.home.work_dir().join("wheels");
     let programs = cluster.home.path("uv-wrapper");
@@ -66,7 +70,7 @@ fn a_spare_takes_over_with_the_code_packages_and_checkpoint_that_it_has_prefetch
         copies.retain(|copy| copy.extension().is_some_and(|extension| extension == "pack"));
         copies
     };
-    let (running_node, first_spare) = await_spare(&cluster, job, "");
+    let (running_node, first_spare) = await_spare(&cluster, job, NO_FORMER_SPARE);
     let await_prefetch = |spare: &str| {
         await_true("the spare has prefetched", || {
             count_log_lines(&cluster, spare, "prefetched the job's data") == 1
@@ -75,13 +79,15 @@ fn a_spare_takes_over_with_the_code_packages_and_checkpoint_that_it_has_prefetch
     await_prefetch(&first_spare);
     await_true("the checkpoint is durable", || !durable_copies().is_empty());
 
-    // The replacement becomes a spare after the last event of the checkpoint.
+    // Replace the spare once the checkpoint is durable. The new spare must fetch the checkpoint,
+    // although no further checkpoint event occurs.
     cluster.yard(&["node", "drain", &first_spare, "--reason", "fan"]).run_ok();
     await_true("the former spare has cleaned up", || {
         !has_prefetch_directory(&cluster, &first_spare)
     });
     let (_, spare) = await_spare(&cluster, job, &first_spare);
     await_prefetch(&spare);
+    // An archive has the prefix `new-` until it is complete.
     await_true("the spare has the checkpoint", || {
         let archives = entries(&cluster.dev_path(&spare).join("checkpoints"));
         archives.iter().any(|archive| !archive.to_string_lossy().contains("/checkpoints/new-"))
@@ -93,7 +99,7 @@ fn a_spare_takes_over_with_the_code_packages_and_checkpoint_that_it_has_prefetch
     let bundle_inodes = code_bundle_inodes(&cluster, &spare);
     assert_eq!(bundle_inodes.len(), 1);
 
-    // Leave the spare no other source of the checkpoint.
+    // Remove all other copies of the checkpoint, so that only the prefetched one can be restored.
     cluster.kill(&first_spare);
     durable_copies().iter().for_each(|copy| fs::remove_file(copy).expect("the copy exists"));
     lose_node(&cluster, &running_node, rank);
@@ -116,7 +122,7 @@ fn a_failed_or_hung_prefetch_harms_nothing_and_leaves_no_process() {
     let secret_flags = ["--set", "secrets={TOKEN: {secret: index, as: env}}"];
     let job = submit(&cluster, uv_hook, &secret_flags, "echo $$ > $DIR/rank.pid; exec sleep 600");
     let rank = Process::find(await_pids(&cluster.home.path("rank.pid"), 1)[0]).expect("it runs");
-    let (_, spare) = await_spare(&cluster, job, "");
+    let (_, spare) = await_spare(&cluster, job, NO_FORMER_SPARE);
     await_true("the failure is logged", || {
         count_log_lines(&cluster, &spare, "the Python package installer failed") > 0
     });
@@ -135,7 +141,7 @@ fn a_failed_or_hung_prefetch_harms_nothing_and_leaves_no_process() {
     hung_process.await_exit();
     let hung_process = restart_and_await_hang(2);
     assert!(rank.is_alive());
-    assert_eq!(await_spare(&cluster, job, "").1, spare);
+    assert_eq!(await_spare(&cluster, job, NO_FORMER_SPARE).1, spare);
 
     cluster.yard(&["cancel", &job.to_string()]).run_ok();
     hung_process.await_exit();

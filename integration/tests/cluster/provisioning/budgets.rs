@@ -54,7 +54,9 @@ fn an_exhausted_budget_lets_running_jobs_finish_and_starts_nothing_else() {
         .run_ok()
         .assert_stdout_has(&[exhausted_message, raise_advice]);
     yard_command(&cluster, "ls").run_ok().assert_stdout_has(&["budget exhausted"]);
-    yard_command(&cluster, "doctor").run_expecting(1).assert_stdout_has(&[exhausted_message]);
+    yard_command(&cluster, "doctor")
+        .run_expecting(exit_code::REJECTED)
+        .assert_stdout_has(&[exhausted_message]);
     yard_command(&cluster, "pool show vms")
         .run_ok()
         .assert_stdout_has(&[exhausted_message, "of 0.01 per month"]);
@@ -123,7 +125,7 @@ fn exhausted_workspace_budget_affects_only_paid_vms_and_is_hidden_from_others() 
     ann.yard(&["budget", "set", "--workspace", "default", "1/day"])
         .run_expecting(exit_code::DENIED);
     yard_command(&cluster, "budget set --workspace team 100000/day").run_ok();
-    gate.await_rank_starts(0, 2);
+    gate.await_rank_starts(/* rank */ 0, /* count */ 2);
 }
 
 #[test]

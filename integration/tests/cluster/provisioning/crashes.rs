@@ -67,18 +67,18 @@ impl CrashSpec {
 }
 
 /// A cluster whose provider uses the fake cloud.
-struct TestCluster {
+struct FakeCloudCluster {
     provider: RunningCommand,
     cluster: Cluster,
 }
 
-impl TestCluster {
-    fn start() -> TestCluster {
+impl FakeCloudCluster {
+    fn start() -> FakeCloudCluster {
         let cluster = Cluster::start(1);
         create_private_dir(&cluster.home.path("vms"));
         let script = repository_root().join("integration/tests/cluster/provisioning/fake_cloud.py");
         add_script_provider(&cluster, &script);
-        TestCluster { provider: start_script_provider(&cluster), cluster }
+        FakeCloudCluster { provider: start_script_provider(&cluster), cluster }
     }
 
     /// Returns a path in the fake cloud's directory.
@@ -169,8 +169,8 @@ impl TestCluster {
         await_true("the fault strikes", || {
             self.cloud_path("fault.struck").exists() || is_vm_deleted()
         });
-        // The fake cloud consumes `fault.json` when it kills the victim, so a remaining file means
-        // that the call did not happen.
+        // The fake cloud renames `fault.json` when the call begins, so a remaining file means that
+        // the call did not happen.
         if fs::remove_file(self.cloud_path("fault.json")).is_ok() {
             return false;
         }
@@ -266,7 +266,7 @@ impl TestCluster {
 }
 
 fn run_crashes(seeds: Range<u64>) {
-    let mut cluster = TestCluster::start();
+    let mut cluster = FakeCloudCluster::start();
     seeds.map(CrashSpec::new).for_each(|crash| cluster.run_crash(crash));
     cluster.check_foreign_vms();
 }

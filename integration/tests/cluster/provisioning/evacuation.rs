@@ -211,8 +211,9 @@ fn a_spot_machine_copies_long_logs_and_undeclared_files_but_not_a_tiny_attempt()
     // The log has 4.8 MB, which is more than a log replica holds.
     let log_job = run_in_pool(&cluster, &[], "seq 700000", 0);
     let notes_job = run_in_pool(&cluster, &["--code", "."], "echo notes > ../notes.txt", 0);
-    // The copies are the logs of the last two jobs, and the undeclared files. They are made in the
-    // order of the jobs, so a copy of the first job would displace the last one.
+    // Three copies are expected: the logs of `log_job`, and the logs and undeclared files of
+    // `notes_job`. Copies are made in the order of the jobs. So if `tiny_job` were copied, it would
+    // be among the first three, and the checks below would find a copy too many or one missing.
     await_true("both jobs are copied", || stored_copies(&cluster, COORDINATOR, "pack").len() >= 3);
     local_agent(&cluster, &await_machines(&cluster, "p", 1, "Idle")[0]).kill();
     await_empty_pool(&cluster);
@@ -220,6 +221,7 @@ fn a_spot_machine_copies_long_logs_and_undeclared_files_but_not_a_tiny_attempt()
     assert_eq!(cluster.yard(&["logs", &tiny_job]).run_ok().stdout, "tiny\n");
     let logs = cluster.yard(&["logs", &log_job, "--raw"]).run_ok();
     assert!(logs.stdout == seq_output(700_000), "{}", logs.stderr);
+    // The prefix `_up1_` marks a file from the parent of the working directory.
     let notes =
         cluster.yard(&["files", "cat", &format!("{notes_job}:workdir/_up1_notes.txt")]).run_ok();
     assert_eq!(notes.stdout, "notes\n");

@@ -3,6 +3,7 @@
 
 use super::{await_machines, create_local_pool, local_agent, local_vms, machines, subdirectories};
 use crate::documents::repository_root;
+use crate::exit_code;
 use crate::world::gate::Gate;
 use crate::world::yard::{RunningCommand, program};
 use crate::world::{Cluster, SMALL_JOB, await_true, process};
@@ -114,7 +115,7 @@ fn the_example_program_provides_a_pool() {
     let config = cluster.dev_path("cloud.toml").display().to_string();
     cluster
         .yard(&["provider", "--config", &config])
-        .run_expecting(1)
+        .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&["in use by another process"]);
     process::Process::find(provider.pid().cast_signed()).expect("the provider runs").terminate();
     await_true("the provider has exited", || provider.try_exit_code() == Some(0));

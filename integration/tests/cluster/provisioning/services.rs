@@ -254,7 +254,7 @@ fn standby_instance_takes_over_an_order_and_the_machine_downloads_the_program() 
     // Simulate an upgrade that replaces the `yard` file before the coordinator first reads it.
     home.install(Path::new("/bin/true"));
     home.yard_with_program(&program(), &CREATE_POOL_ARGS).run_ok();
-    let doctor = home.yard_with_program(&program(), &["doctor"]).run_expecting(1);
+    let doctor = home.yard_with_program(&program(), &["doctor"]).run_expecting(exit_code::REJECTED);
     // Y3010: a managed pool's provider is not connected.
     assert!(doctor.stdout.contains("Y3010"), "{doctor}");
     home.install(&program());

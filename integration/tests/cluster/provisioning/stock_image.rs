@@ -21,7 +21,7 @@ const PRINT_ACCOUNT_SCRIPT: &str =
     "touch ~/file && echo $(id -un) $(id -u) $(id -G) $(stat -c %a ~)";
 
 /// Runs [`PRINT_ACCOUNT_SCRIPT`] in a pool, and waits until the job's logs contain `expected`.
-fn run_and_await_logs(cluster: &Cluster, pool: &str, expected: &str) {
+fn print_account_and_await_logs(cluster: &Cluster, pool: &str, expected: &str) {
     let job = cluster.submit(&[
         "--pool",
         pool,
@@ -99,14 +99,14 @@ fn a_fresh_node_gets_gpus_from_its_setup_and_creates_accounts_as_root() {
     });
 
     // The uid and gid 2089378578 are derived from the account's name.
-    run_and_await_logs(&cluster, "fresh", "yard-admin 2089378578 2089378578 700\n");
-    for (login, pool, expected) in [
+    print_account_and_await_logs(&cluster, "fresh", "yard-admin 2089378578 2089378578 700\n");
+    for (unix_account, pool, expected) in [
         ("fixed", "fresh", "fixed 43210 43210 700\n"),
         ("daemon", "fresh", "the node has a system account of this name"),
         ("fixed", "default", "yard pool set POOL --create-accounts"),
     ] {
-        cluster.yard(&["user", "set", "admin", "--unix", login]).run_ok();
-        run_and_await_logs(&cluster, pool, expected);
+        cluster.yard(&["user", "set", "admin", "--unix", unix_account]).run_ok();
+        print_account_and_await_logs(&cluster, pool, expected);
     }
 }
 

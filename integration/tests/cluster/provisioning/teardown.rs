@@ -15,8 +15,10 @@ use std::fs;
 const UNKNOWN_VM: &str = "gpu-3f9k2m0c7tq1x";
 
 /// The example provider with two changes. It starts with two VMs that the cluster does not know:
-/// `UNKNOWN_VM`, and `database`, whose name lacks the format of machine names. And its deletions
-/// fail while the file `locked` exists. `EXAMPLE` is replaced by the example provider's directory.
+/// [`UNKNOWN_VM`], and `database`, whose name lacks the format of machine names. Also, its
+/// deletions fail while the file `locked` exists.
+///
+/// `EXAMPLE` is replaced by the example provider's directory.
 const FAKE_CLOUD_SCRIPT: &str = r#"
 import sys
 sys.path.insert(0, EXAMPLE)
@@ -133,7 +135,7 @@ fn stopping_all_pools_keeps_only_the_machine_with_unsaved_results() {
     let gate = Gate::new(&cluster, "job");
     let running_job = gate.submit(&cluster, &["--pool", "busy"]);
     assert_eq!(cluster.wait(cluster.submit(&["--pool", "full", "--", "seq", "300000"])), 0);
-    gate.await_rank_starts(0, 1);
+    gate.await_rank_starts(/* rank */ 0, /* count */ 1);
     let machine_with_unsaved_logs = await_machines(&cluster, "full", 1, "Idle").remove(0);
 
     yard_command(&cluster, "pool stop busy typo --yes").run_expecting(exit_code::NOT_FOUND);

@@ -4,6 +4,7 @@
 use super::providers::{add_script_provider, start_script_provider};
 use super::{await_machines, machines};
 use crate::documents::repository_root;
+use crate::exit_code;
 use crate::world::gate::Gate;
 use crate::world::process::{Process, processes_mentioning_path};
 use crate::world::yard::{CommandResult, RunningCommand};
@@ -17,6 +18,8 @@ use yard_runtime::identity::Identity;
 /// The most VMs that a pool may order, under any failure, before it runs the test's job or raises
 /// an alarm.
 const VMS_MAX: usize = 10;
+/// The exit code of a `yard` command that succeeds.
+const SUCCESS: i32 = 0;
 
 /// A cluster with a provider and one managed pool. The pool's name selects the failure that
 /// `troubled_cloud.py` simulates.
@@ -33,7 +36,10 @@ impl Fixture {
             repository_root().join("integration/tests/cluster/provisioning/troubled_cloud.py");
         add_script_provider(&cluster, &script);
         let fixture = Fixture { _provider: start_script_provider(&cluster), cluster };
-        fixture.run_yard(&format!("pool create {pool} --provider cloud --price 3600 {flags}"), 0);
+        fixture.run_yard(
+            &format!("pool create {pool} --provider cloud --price 3600 {flags}"),
+            SUCCESS,
+        );
         fixture
     }
 
@@ -107,7 +113,7 @@ fn pool_tries_other_offerings_and_then_on_demand_after_early_spot_reclaims() {
     assert_eq!(tried_offerings, ["A a spot", "A b spot", "B a spot", "B b spot", "A a dedicated"]);
     await_machines(&fixture.cluster, "reclaims", 1, "Busy");
     fixture
-        .run_yard("pool show reclaims", 0)
+        .run_yard("pool show reclaims", SUCCESS)
         .assert_stdout_has(&["avoiding", "A in zone a, A in zone b"]);
 }
 
@@ -119,14 +125,14 @@ fn a_pool_whose_vms_are_stopped_early_raises_an_alarm_with_the_cause_and_the_cos
         fixture.doctor_report().contains("circuit breaker is open")
     });
     let cause = "lost 3 times in a row soon after their boot (last: stopped or deleted";
-    fixture.run_yard("doctor", 1).assert_stdout_has(&[
+    fixture.run_yard("doctor", exit_code::REJECTED).assert_stdout_has(&[
         cause,
         "at a cost of",
         "--reset-backoff",
         "Y3014",
     ]);
     let job = fixture.cluster.submit(&["--pool", "stops", "--", "true"]);
-    fixture.run_yard(&format!("why {job}"), 0).assert_stdout_has(&[cause, "next try in"]);
+    fixture.run_yard(&format!("why {job}"), SUCCESS).assert_stdout_has(&[cause, "next try in"]);
     assert_eq!(fixture.created_vms().len(), 3);
 }
 
@@ -142,7 +148,7 @@ fn vm_with_an_at_risk_notice_still_runs_the_job() {
     runtime
         .block_on(async { Client::connect(&options).unwrap().set_notice(notice).await.unwrap() });
     fixture
-        .run_yard("run --pool risky --cpus 0.1 --memory 32MiB -- printenv YARD_NODE_NAME", 0)
+        .run_yard("run --pool risky --cpus 0.1 --memory 32MiB -- printenv YARD_NODE_NAME", SUCCESS)
         .assert_stdout_has(&[&node]);
     assert_eq!(fixture.created_vms().len(), 1);
 }
@@ -155,14 +161,14 @@ fn vm_image_without_gpus_is_reported_until_the_backoff_is_reset() {
     let expected_problem =
         format!("shape gpu is described with 2 GPUs, and machine {machine} has none");
     fixture
-        .run_yard("doctor", 1)
+        .run_yard("doctor", exit_code::REJECTED)
         .assert_stdout_has(&[&expected_problem, "check the GPU driver of the VM image"]);
     fixture
-        .run_yard(&format!("why {job}"), 0)
+        .run_yard(&format!("why {job}"), SUCCESS)
         .assert_stdout_has(&[&expected_problem, "yard pool set gpus --reset-backoff"]);
     fixture
-        .run_yard("pool show gpus", 0)
+        .run_yard("pool show gpus", SUCCESS)
         .assert_stdout_has(&[&expected_problem, &format!("measured on {machine}")]);
-    fixture.run_yard("pool set gpus --reset-backoff", 0);
+    fixture.run_yard("pool set gpus --reset-backoff", SUCCESS);
     await_some("a new VM is ordered", || machines(&fixture.cluster, "gpus").into_iter().nth(1));
 }

@@ -16,9 +16,8 @@ const FOREIGN_NAMES: [&str; 2] = ["speech", "ben"];
 ///
 /// `job` is a running job of Ben in `speech`, with code and outputs.
 pub(super) fn check_isolation(cluster: &Cluster, job: u64) {
-    // The user `guest` serves as a cross-check: it has Ann's role, and is also a viewer of
-    // `speech`. If the guest gets a different answer than Ann does, the request names an existing
-    // object.
+    // The user `guest` has Ann's role, and is also a viewer of `speech`. A different answer for the
+    // guest proves that a request names an object that exists, and is only hidden from Ann.
     cluster.yard(&["user", "add", "guest", "--workspace", "vision", "--role", "admin"]).run_ok();
     cluster.yard(&["user", "set", "guest", "--workspace", "speech", "--role", "viewer"]).run_ok();
     cluster.yard(&["user", "credential", "guest", "--file", "guest.credential"]).run_ok();

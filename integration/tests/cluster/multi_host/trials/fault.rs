@@ -68,12 +68,14 @@ pub(crate) struct FaultTrial {
     pub(crate) fault: Fault,
     pub(crate) extra_failure: ExtraFailure,
     pub(crate) old_attempt_fate: OldAttemptFate,
+    /// The value of the job field `isolation`: `fenced` or `strict`.
     pub(crate) isolation: &'static str,
     /// The number of jobs that the fault hits at the same time.
     pub(crate) job_count: usize,
     /// The number of nodes of each job, and how many of them the fault hits.
     pub(crate) total_and_failed_nodes: (usize, usize),
-    /// The delay before the fault. It varies the age of the last lease renewal.
+    /// The delay before the fault. Different delays let the fault hit at different times after the
+    /// last lease renewal.
     pub(crate) fault_delay_ms: u64,
 }
 
@@ -198,8 +200,8 @@ impl FaultTrial {
     fn start_jobs(&self, fleet: &Fleet) -> Vec<u64> {
         let (node_count, _) = self.total_and_failed_nodes;
         // The trial must show that a gang resumes on its surviving hosts. The scheduler prefers the
-        // first hosts anyway, so resuming on those would prove nothing. Drain them for now, so that
-        // the gang starts on the last hosts.
+        // first hosts anyway, so resuming on those would prove nothing. Drain them while the gangs
+        // start, so that the gangs run on the last hosts.
         let unused_host_count = if node_count > 1 {
             fleet.hosts.host_numbers().len() - node_count * self.job_count
         } else {

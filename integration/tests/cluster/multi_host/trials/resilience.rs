@@ -95,8 +95,8 @@ fn start_jobs(fleet: &Fleet, gang_sizes: &[usize]) -> Vec<(u64, Vec<RankRecord>)
 /// Lets the jobs finish, and reports whether they or their nodes were disturbed.
 fn finish_jobs(fleet: &Fleet, jobs: &[(u64, Vec<RankRecord>)]) -> DisturbanceReport {
     fleet.hosts.await_coordinators();
-    // Gives a new leader enough time to mark nodes `Lost`, in case it receives no heartbeat from
-    // them.
+    // If a new leader receives no heartbeats from a node, the report must show it. So wait long
+    // enough for that leader to mark the node `Lost`.
     std::thread::sleep(Duration::from_secs(5));
     let mut report = DisturbanceReport {
         rank_count: 0,

@@ -70,7 +70,8 @@ impl Witness {
         records
     }
 
-    /// Reads the record in the file `name`. Returns `None` if that is not a record of `job`.
+    /// Reads the record in the file `name`, which has the form `JOB.ATTEMPT.RANK.NODE.START_US`.
+    /// Returns `None` if the file is not a complete record of `job`.
     fn read_record(&self, job: u64, name: &str) -> Option<RankRecord> {
         let parts: Vec<&str> = name.strip_prefix(&format!("{job}."))?.split('.').collect();
         let [attempt, rank, node, started_at_us] = parts[..] else { return None };
