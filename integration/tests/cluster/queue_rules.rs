@@ -5,7 +5,7 @@ use crate::world::gate::Gate;
 use crate::world::{Cluster, await_true};
 
 #[test]
-fn a_new_cluster_has_the_recommended_rules_and_queues_refuse_what_theirs_forbid() {
+fn a_new_cluster_has_the_recommended_rules_and_a_queue_enforces_its_rules() {
     let cluster = Cluster::start_with_flags(1, &["--gpus-fake", "1"]);
     let yard = |line: &str| cluster.yard(&line.split(' ').collect::<Vec<_>>());
     yard("scheduler show").run_ok().assert_stdout_has(&["recommended rules: on"]);
@@ -35,7 +35,7 @@ fn a_new_cluster_has_the_recommended_rules_and_queues_refuse_what_theirs_forbid(
         .assert_stderr_has(&["1 unfinished job above it"]);
 
     yard("queue set team --prepare-max 1m").run_ok().assert_stderr_has(&["keep their deadline"]);
-    // 15 minutes is also the default.
+    // A job that sets the timeout gets the warning, even if it sets the default of 15 minutes.
     submit("--workspace default --set prepare_timeout=15m")
         .run_ok()
         .assert_stderr_has(&["shortens it from 15m to 1m"]);
@@ -122,7 +122,8 @@ fn why_explains_the_choice_of_nodes_for_an_exclusive_job() {
     let cluster = Cluster::start_with_flags(2, &["--gpus-fake", "2"]);
     let yard = |line: &str| cluster.yard(&line.split(' ').collect::<Vec<_>>());
 
-    // Only n2 is small enough for the quota, and another job uses it.
+    // With one of its GPUs drained, n2 is the only node that is small enough for the quota. But
+    // another job uses it.
     yard("node drain n2 --gpu GPU-fake-n2-0").run_ok();
     yard("workspace create vision --gpus-max 1").run_ok();
     let gate = Gate::new(&cluster, "occupant");
@@ -156,6 +157,7 @@ fn the_advice_for_an_exceeded_quota_can_be_applied() {
     let plan = plan_with_gpus("0.5").json();
     assert_eq!(plan["constraint_details"][0]["quota"]["gpu_model"], "fake", "{plan}");
     assert_eq!(plan["changes"][0], "raise the limit on fake gpus of workspace vision to 2");
+    // The value is 2 GPUs, in ten-thousandths of a GPU.
     assert_eq!(plan["change_details"][0]["value"], 20_000, "{plan}");
     assert!(plan["warnings"][0].is_null(), "{plan}");
 

@@ -7,9 +7,9 @@ use crate::world::network::Network;
 use crate::world::trio::{COORDINATOR_IDS, COORDINATOR_PORT, NODE_MACHINE, Trio, TrioOptions};
 use std::time::{Duration, Instant};
 
-/// The time after which a node is marked `Lost` if a majority of the coordinators receives no
-/// heartbeat from it.
-const LOSS_DETECTION_TIME: Duration = Duration::from_secs(8);
+/// How long a test keeps a partition to show that the node is not marked `Lost`. Without relaying,
+/// that would happen after about 3 seconds, the default lease.
+const PARTITION_DURATION: Duration = Duration::from_secs(8);
 
 /// Runs a job to completion, and reads its logs through the given coordinator.
 fn run_job_and_read_logs(trio: &Trio, coordinator: u8) {
@@ -58,7 +58,7 @@ fn node_that_reaches_only_the_leader_keeps_its_lease_as_root() {
         COORDINATOR_IDS.into_iter().filter(|coordinator| *coordinator != leader).collect();
     followers.iter().for_each(|coordinator| partition_node_from(&trio, *coordinator));
     let partitioned_at = Instant::now();
-    while partitioned_at.elapsed() < LOSS_DETECTION_TIME {
+    while partitioned_at.elapsed() < PARTITION_DURATION {
         run_job_and_read_logs(&trio, leader);
     }
     run_job_and_read_logs(&trio, followers[0]);

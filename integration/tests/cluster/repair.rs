@@ -17,7 +17,7 @@ while sleep 0.05; do
   if [ $RANK = 0 ] && [ -e $DIR/save ]; then yard report --checkpoint $DIR --step 1; fi
 done"#;
 
-/// Submits the test job. Returns its id and its control directory.
+/// Submits a job that runs [`RANK_SCRIPT`]. Returns its id and its control directory.
 fn submit(cluster: &Cluster, flags: &[&str]) -> (String, PathBuf) {
     let control_directory = cluster.home.path("control");
     fs::create_dir(&control_directory).expect("the disk has space");
@@ -27,8 +27,8 @@ fn submit(cluster: &Cluster, flags: &[&str]) -> (String, PathBuf) {
     (job.to_string(), control_directory)
 }
 
-/// Waits until `count` ranks of an attempt run, checks their world size, and returns their
-/// processes.
+/// Waits until `count` ranks of an attempt run, checks that their world size is `count`, and
+/// returns their processes.
 fn await_ranks(control_directory: &Path, attempt: u32, count: u32) -> Vec<Process> {
     let await_rank = |rank| {
         let pid = await_pids(&control_directory.join(format!("pid.{attempt}.{rank}")), 1)[0];

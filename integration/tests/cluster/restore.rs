@@ -307,8 +307,8 @@ fn run_with_output(cluster: &Cluster, text: &str) -> String {
     job.to_string()
 }
 
-/// Saves a backup with the request that earlier client releases send. They read only backup formats
-/// 1 to 3.
+/// Saves a backup with the request of earlier client releases, which read only backup formats 1
+/// to 3. Returns the backup's bytes.
 fn save_backup_as_old_client(cluster: &Cluster) -> Result<Vec<u8>, ClientError> {
     let identity = Identity::load(&cluster.home.path("config/yard/contexts/dev"));
     let options =
@@ -485,8 +485,8 @@ fn cluster_is_restored_from_one_of_three_data_directories() {
     await_true("coordinator 2 is up to date", || {
         coordinator_status(cluster, 2).is_some_and(|member| member["lag_entries"] == 0)
     });
-    // The attempt journal stores the attempt history, which locates a job's logs and outputs. It is
-    // written once a second.
+    // The restored cluster needs the attempt history to locate a job's logs and outputs. Wait for
+    // it to reach the attempt journal, which is written only once a second.
     let attempt_journal = cluster.dev_path("coordinator-2/attempts/attempts.book");
     let journal_header = "ydbook01";
     await_true("the journal has more than its header", || {

@@ -78,8 +78,8 @@ fn worse_trials_stop_at_their_rung_and_a_dependent_job_gets_the_best_output() {
         .assert_stderr_has(&["is not a search"]);
 }
 
-/// A script that trains for three steps, and logs each to its trial's file. It saves a checkpoint
-/// on request, and resumes from it.
+/// A script that trains for three steps, and logs each to the file `trial-INDEX`. It saves a
+/// checkpoint on request, and resumes from that checkpoint.
 const RESUMABLE_SCRIPT: &str = "for step in $(seq $((YARD_RESUME_STEP + 1)) 3); do
       echo $X $step >> trial-$YARD_TASK_INDEX
       yard report loss=$X --step $step
@@ -122,6 +122,8 @@ fn a_promoted_trial_repeats_no_step() {
 #[test]
 fn paused_trial_is_promoted_when_the_better_one_fails() {
     let cluster = Cluster::start(1);
+    // The worse trial (`x` = 2) trains only after the better one has reached its last step. The
+    // better trial then waits for the file `fail`, and fails.
     let script = format!(
         "[ $X = 1 ] || until grep -qs '1 3' trial-0; do sleep 0.02; done\n{RESUMABLE_SCRIPT}
          [ $X = 2 ] || {{ until [ -e fail ]; do sleep 0.02; done; exit 3; }}"

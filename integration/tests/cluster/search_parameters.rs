@@ -21,12 +21,12 @@ fn typed_values_reach_the_program_and_the_results() {
         let fields = format!("search: {{{params}, metric: mAP, goal: maximize, pass: {pass}}}");
         let job = run_script_job(&cluster, &fields, script);
         let logs = cluster.yard(&["logs", &format!("{job}[0]")]).run_ok().stdout;
-        let (variable, arguments) = logs.split_once('\n').unwrap();
+        let (params_json, arguments) = logs.split_once('\n').unwrap();
         assert_eq!(arguments.trim_end(), format!("<10>{expected_arguments}"));
         let expected = json!({
             "a": true, "b": false, "c": null, "d": [64, 8], "e": "10", "f.G": 3.1, "h": "x, \"y\"",
         });
-        assert_eq!(serde_json::from_str::<Value>(variable).unwrap(), expected);
+        assert_eq!(serde_json::from_str::<Value>(params_json).unwrap(), expected);
         let results = json_items(&cluster, &["results", &job]);
         assert_eq!(results[0]["typed_parameters"], expected);
         assert_eq!(results[1]["typed_parameters"]["e"], 10);
@@ -82,7 +82,8 @@ fn parameters_that_would_not_reach_the_program_get_a_warning() {
     ] {
         fs::write(cluster.home.work_dir().join(name), text).unwrap();
     }
-    for (pass, flags, command, expected) in [
+    // An empty `expected_warning` means that there must be no warning.
+    for (pass, flags, command, expected_warning) in [
         ("flags", "--code .", &["bash", "drops.sh"][..], "in drops.sh, write \"$@\""),
         ("hydra", "", &["cd . && sh outer.sh"], "in drops.sh, write \"$@\""),
         ("flags", "--code .", &["bash -c \"python3 train.py\""], "after -c"),
@@ -99,10 +100,10 @@ fn parameters_that_would_not_reach_the_program_get_a_warning() {
         let flags: Vec<&str> = flags.split_whitespace().collect();
         let arguments = [&["submit", "--dry-run", "--set", &search][..], &flags, &["--"], command];
         let stderr = cluster.yard(&arguments.concat()).run_ok().stderr;
-        assert!(stderr.contains(expected), "{command:?}: {stderr}");
+        assert!(stderr.contains(expected_warning), "{command:?}: {stderr}");
         assert_eq!(
             stderr.contains("warning: search"),
-            !expected.is_empty(),
+            !expected_warning.is_empty(),
             "{command:?}: {stderr}"
         );
     }

@@ -163,6 +163,8 @@ fn printed_secret_is_always_masked_in_why_and_optionally_in_logs() {
         cluster.yard(&["secret", "set", "hub"]).input("\u{feff}canary-value \r\n").run_ok();
     set_result.assert_stderr_has(&["byte-order mark", "white space"]);
     let run_failing_job = |logs_field: &str| {
+        // The secret is split across two writes. The word after it is only a prefix of the secret,
+        // and must not be masked.
         let script = "printf '[%s' ${KEY:0:4} >&2; printf '%s] canary' ${KEY:4} >&2; exit 1";
         let secrets_field = "secrets={KEY: {secret: hub, as: env}}";
         let job = cluster.submit(&[

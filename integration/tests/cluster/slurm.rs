@@ -8,7 +8,7 @@ use crate::world::{Cluster, await_true, require_root};
 use std::fs;
 use std::path::Path;
 
-/// A cluster, and a user who has installed the commands.
+/// A cluster, and a user who has run `yard slurm install`.
 struct SlurmUser {
     cluster: Cluster,
 }
@@ -27,31 +27,35 @@ impl SlurmUser {
     }
 
     /// Runs a script, and returns its trimmed stdout.
-    fn output(&self, script: &str) -> String {
+    fn run_script(&self, script: &str) -> String {
         self.shell(script).run_ok().stdout.trim().to_string()
     }
 
-    fn await_output(&self, script: &str, expected: &str) {
-        await_true(&format!("`{script}` prints {expected}"), || self.output(script) == expected);
+    fn await_stdout(&self, script: &str, expected: &str) {
+        await_true(&format!("`{script}` prints {expected}"), || {
+            self.run_script(script) == expected
+        });
     }
 }
 
 #[test]
 fn an_array_runs_steps_and_is_requeued_like_submitit() {
     let user = SlurmUser::new(Cluster::start(2));
-    let task = "echo $SLURM_ARRAY_TASK_ID:$SLURM_PROCID:${SLURM_RESTART_COUNT-0}\n\
-                if [ $SLURM_PROCID${SLURM_RESTART_COUNT-} = 1 ]; then\n\
-                  trap '' TERM; scontrol requeue $SLURM_JOB_ID; exit 255\n\
-                fi\n";
-    fs::write(user.cluster.home.work_dir().join("task"), task).expect("a file can be written");
+    // In each task's first attempt, rank 1 requeues the task, as submitit does.
+    let task_script = "echo $SLURM_ARRAY_TASK_ID:$SLURM_PROCID:${SLURM_RESTART_COUNT-0}\n\
+                       if [ $SLURM_PROCID${SLURM_RESTART_COUNT-} = 1 ]; then\n\
+                         trap '' TERM; scontrol requeue $SLURM_JOB_ID; exit 255\n\
+                       fi\n";
+    fs::write(user.cluster.home.work_dir().join("task"), task_script)
+        .expect("a file can be written");
     let options = "--wait --parsable -N2 --mem=100 -a 3,5%1 --open-mode=append --wckey=submitit";
     let result =
         user.shell(&format!("sbatch {options} --wrap 'srun -o logs/%a_%t sh task'")).run_ok();
     result.assert_stderr_has(&["--wckey is ignored"]);
     let job = result.stdout.trim();
-    assert_eq!(user.output("cat logs/?_1"), "3:1:0\n3:1:1\n5:1:0\n5:1:1");
+    assert_eq!(user.run_script("cat logs/?_1"), "3:1:0\n3:1:1\n5:1:0\n5:1:1");
     assert_eq!(
-        user.output(&format!("sacct -nP -j {job}_5 -o JobID,State,NodeList")),
+        user.run_script(&format!("sacct -nP -j {job}_5 -o JobID,State,NodeList")),
         format!("{job}_5|COMPLETED|n[1-2]\n{job}_5.batch|COMPLETED|n1\n{job}_5.0|COMPLETED|n[1-2]")
     );
     user.cluster.yard(&["logs", &format!("{job}[5]")]).run_ok().assert_stdout_has(&["5:1:1"]);
@@ -62,22 +66,22 @@ fn secrets_reach_the_script_but_are_not_stored_in_the_job() {
     let user = SlurmUser::new(Cluster::start(1));
     let submit = "HF_TOKEN=canary_1 sbatch --parsable --hold --export=ALL,WANDB_API_KEY=canary_2 \
                   -o out --wrap 'srun printenv HF_TOKEN WANDB_API_KEY; srun env | grep ^BATCH_'";
-    let run = |job: &str| {
-        user.output(&format!("scontrol release {job}"));
+    let release_and_read_log = |job: &str| {
+        user.run_script(&format!("scontrol release {job}"));
         user.cluster.yard(&["wait", job]).run();
-        user.output("cat out")
+        user.run_script("cat out")
     };
-    let job = user.output(submit);
+    let job = user.run_script(submit);
     let stored_job = user.cluster.yard(&["show", &job, "-o", "json"]).run_ok().stdout;
     assert!(
         stored_job.contains("BATCH_ENCRYPTED_ENV") && !stored_job.contains("canary"),
         "{stored_job}"
     );
-    assert_eq!(run(&job), "canary_1\ncanary_2");
+    assert_eq!(release_and_read_log(&job), "canary_1\ncanary_2");
 
-    let job = user.output(submit);
-    user.output("rm $XDG_CONFIG_HOME/yard/slurm.key");
-    assert!(run(&job).contains("the job does not get HF_TOKEN, WANDB_API_KEY"));
+    let job = user.run_script(submit);
+    user.run_script("rm $XDG_CONFIG_HOME/yard/slurm.key");
+    assert!(release_and_read_log(&job).contains("the job does not get HF_TOKEN, WANDB_API_KEY"));
 }
 
 #[test]
@@ -88,11 +92,11 @@ fn a_canceled_script_gives_its_programs_the_grace_period() {
     fs::write(user.cluster.home.work_dir().join("program"), program)
         .expect("a file can be written");
     let script = "srun -N1 -n1 -w n2 bash program step & bash program child; true";
-    let job = user.output(&format!("sbatch --parsable -N2 --wrap '{script}'"));
-    user.await_output("echo ready-*", "ready-child ready-step");
-    user.output(&format!("scancel {job}"));
-    user.await_output(&format!("sacct -nXP -j {job} -o State"), "CANCELLED");
-    assert_eq!(user.output("echo saved-*"), "saved-child saved-step");
+    let job = user.run_script(&format!("sbatch --parsable -N2 --wrap '{script}'"));
+    user.await_stdout("echo ready-*", "ready-child ready-step");
+    user.run_script(&format!("scancel {job}"));
+    user.await_stdout(&format!("sacct -nXP -j {job} -o State"), "CANCELLED");
+    assert_eq!(user.run_script("echo saved-*"), "saved-child saved-step");
 }
 
 #[test]
@@ -113,20 +117,23 @@ fn an_allocation_and_status_commands_outlast_a_coordinator_restart() {
     gate.open_with_exit_code(0);
     let result = salloc.wait();
     assert_eq!((result.exit_code, result.stdout.as_str()), (3, "n1\nn2\n"), "{result}");
-    user.await_output("sacct -nXP -o State,ExitCode", "FAILED|3:0");
+    user.await_stdout("sacct -nXP -o State,ExitCode", "FAILED|3:0");
 }
 
 #[test]
 fn the_id_of_a_task_is_a_small_integer_that_commands_accept() {
     let user = SlurmUser::new(Cluster::start(1));
     let job =
-        user.output("sbatch --parsable -a 0-1%1 -o id --wrap 'echo $SLURM_JOB_ID; sleep 600'");
-    user.await_output("cat id 2>/dev/null | wc -l", "1");
-    let task_id: i32 = user.output("cat id").parse().expect("the id has 31 bits");
-    assert_eq!(user.output(&format!("squeue -h -j {task_id} -o %i")), format!("{job}_0"));
-    assert_eq!(user.output(&format!("srun --jobid {task_id} printenv SLURM_ARRAY_TASK_ID")), "0");
-    user.output(&format!("scancel {task_id}"));
-    user.await_output(&format!("sacct -nXP -j {job} -o State"), "CANCELLED\nRUNNING");
+        user.run_script("sbatch --parsable -a 0-1%1 -o id --wrap 'echo $SLURM_JOB_ID; sleep 600'");
+    user.await_stdout("cat id 2>/dev/null | wc -l", "1");
+    let task_id: i32 = user.run_script("cat id").parse().expect("the id has 31 bits");
+    assert_eq!(user.run_script(&format!("squeue -h -j {task_id} -o %i")), format!("{job}_0"));
+    assert_eq!(
+        user.run_script(&format!("srun --jobid {task_id} printenv SLURM_ARRAY_TASK_ID")),
+        "0"
+    );
+    user.run_script(&format!("scancel {task_id}"));
+    user.await_stdout(&format!("sacct -nXP -j {job} -o State"), "CANCELLED\nRUNNING");
 }
 
 #[test]
@@ -135,10 +142,10 @@ fn a_script_requeues_itself_when_it_is_stopped_at_its_time_limit() {
     let script = "test -n \"$SLURM_RESTART_COUNT\" && exit\n\
                   trap \"scontrol requeue $SLURM_JOB_ID; exit\" TERM\n\
                   touch ready; sleep 600 & wait";
-    let job = user.output(&format!("sbatch --parsable --wrap '{script}'"));
-    user.await_output("echo read*", "ready");
+    let job = user.run_script(&format!("sbatch --parsable --wrap '{script}'"));
+    user.await_stdout("echo read*", "ready");
     user.cluster.yard(&["set", &job, "--time-limit", "2s"]).run_ok();
-    user.await_output(&format!("sacct -nXPD -j {job} -o State"), "REQUEUED\nCOMPLETED");
+    user.await_stdout(&format!("sacct -nXPD -j {job} -o State"), "REQUEUED\nCOMPLETED");
 }
 
 #[test]
@@ -157,13 +164,14 @@ fn a_job_starts_the_machines_of_an_empty_pool() {
         ["pool", "create", "cloud", "--provider", "local", "--shape", "1cpu-512mb", "--max", "2"];
     user.cluster.yard(&pool).run_ok();
     user.cluster.yard(&["queue", "create", "cloud", "--pools", "cloud"]).run_ok();
+    // Once the provider has reported that the shape has one CPU, a request for two is refused.
     await_true("the shape is known", || {
         user.shell("sbatch --test-only -p cloud -c2 --wrap true").run().exit_code == 1
     });
-    user.output(
+    user.run_script(
         "sbatch --wait -p cloud -n2 -o out --wrap 'srun printenv YARD_MANAGED_NODE SLURM_NNODES'",
     );
-    assert_eq!(user.output("sort out"), "2\n2\ntrue\ntrue");
+    assert_eq!(user.run_script("sort out"), "2\n2\ntrue\ntrue");
 }
 
 #[test]
@@ -173,8 +181,8 @@ fn pyxis_options_run_a_step_in_an_image_as_root() {
     let image = Image::busybox_with_name("pyxis").write_layout(&user.cluster.home.path("image"));
     let options =
         format!("--container-image={image} --container-mounts=.:/code --container-workdir=/code");
-    let output = user.output(&format!(
+    let stdout = user.run_script(&format!(
         "touch here; srun {options} sh -c 'echo $(cat /name) $SLURM_PROCID $PWD h*'"
     ));
-    assert_eq!(output, "pyxis 0 /code here");
+    assert_eq!(stdout, "pyxis 0 /code here");
 }

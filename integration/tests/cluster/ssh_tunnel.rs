@@ -2,6 +2,9 @@
 //!
 //! `yard` runs in an empty network namespace, which only its `ssh` leaves. So a command that
 //! bypasses the tunnel fails.
+//!
+//! A *master* is the background `ssh` process whose connection later commands share
+//! (`ControlMaster`).
 
 use crate::exit_code::{DENIED, NOT_FOUND, UNREACHABLE, USAGE};
 use crate::user::invite;
@@ -55,8 +58,9 @@ impl Laptop<'_> {
         self.configure(self.cluster.yard(args)).wrapped_in(&["unshare", "--net"])
     }
 
-    /// Logs in at `localhost`, so that the coordinator's own address is learned later. The path of
-    /// the SSH configuration is relative, and later commands run in another directory.
+    /// Builds the login command, with two deliberate complications. It connects to `localhost`, so
+    /// the client learns the coordinator's own address only later. It also names the SSH
+    /// configuration by a relative path, although later commands run in another directory.
     fn login(&self, token: &str, flags: &[&str]) -> YardCommand {
         let address = format!("localhost:{}", self.cluster.port.number);
         let args = ["login", &address, "-", "--name", "lab", "--ssh-arg=-Fssh_config"];
@@ -88,7 +92,8 @@ fn commands_streams_and_the_sdk_use_the_tunnel_as_root() {
     assert_eq!(context["items"][0]["cluster_id"], cluster_id, "{context}");
     laptop.yard(&["config", "contexts"]).run_ok().assert_stdout_has(&["SSH", "head"]);
 
-    // The command returns although the master remains, so the master holds none of its pipes.
+    // `run_ok` waits until the command's stdout and stderr are closed. So this also checks that the
+    // master, which keeps running, has not inherited them.
     laptop.yard(&["ls"]).run_ok();
     let master = laptop.await_only_master();
     laptop.yard(&["portal", "token"]).run_ok();
@@ -130,7 +135,8 @@ fn check_exec_and_forward(laptop: &Laptop<'_>) {
 
     let local_port = Port::reserve();
     let ports = format!("{}:{job_port}", local_port.number);
-    // The test must reach the local port. Dropping the command kills it, and its `ssh` must exit.
+    // This command runs in the test's network namespace, so that the test can reach the local port.
+    // When it is dropped and so killed, its `ssh` must exit too.
     let _forward = laptop.configure(laptop.cluster.yard(&["forward", &job, &ports])).spawn();
     let mut stream =
         await_some("the port is open", || TcpStream::connect(local_port.address()).ok());
@@ -158,9 +164,10 @@ fn check_certificate_renewal(laptop: &Laptop<'_>) {
         .expect("the request is valid");
     let identity = key.into_identity(&issued.certificate, authority.trust().clone());
     identity.expect("the key matches").save(&directory).expect("the disk has space");
-    assert!(certificate().should_request_renewal(now_wall_ms, 0));
+    let no_jitter = 0;
+    assert!(certificate().should_request_renewal(now_wall_ms, no_jitter));
     let result = laptop.yard(&["ls"]).run_ok();
-    assert!(!certificate().should_request_renewal(now_wall_ms, 0), "{result}");
+    assert!(!certificate().should_request_renewal(now_wall_ms, no_jitter), "{result}");
 }
 
 #[test]
@@ -173,7 +180,8 @@ fn a_fallback_behind_a_jump_host_replaces_a_lost_host_as_root() {
     let flags = ["--ssh", "first", "--ssh", "ssh://root@second", "--ssh-arg=-J", "--ssh-arg=jump"];
     laptop.login(&invite(&cluster, "ann"), &flags).run_ok();
     laptop.yard(&["ls"]).run_ok();
-    // With a jump host, there would be a second process.
+    // `-J` applies only to the second host. If the first used it too, there would be a second
+    // process.
     laptop.await_only_master();
 
     drop(first);
@@ -181,10 +189,12 @@ fn a_fallback_behind_a_jump_host_replaces_a_lost_host_as_root() {
     let jump_process = await_some("ssh uses the jump host", || {
         laptop.ssh_processes().into_iter().find(|ssh| ssh.command_line().trim().ends_with("jump"))
     });
-    // Ctrl-C in the command that started it must not disconnect other commands.
+    // All commands share this process, so Ctrl-C in the command that started it must not kill it.
     let status = fs::read_to_string(format!("/proc/{}/status", jump_process.pid)).unwrap();
     let ignored_signals = status.lines().find_map(|line| line.strip_prefix("SigIgn:\t")).unwrap();
-    assert_ne!(u64::from_str_radix(ignored_signals, 16).unwrap() & 0b10, 0, "SIGINT is ignored");
+    let ignored_mask = u64::from_str_radix(ignored_signals, 16).unwrap();
+    let sigint_bit = 0b10;
+    assert_ne!(ignored_mask & sigint_bit, 0, "SIGINT is ignored");
 
     // Logging in without `--ssh` removes the tunnel.
     let login = ["login", &cluster.port.address(), "-", "--name", "lab"];
@@ -218,7 +228,8 @@ fn a_failed_login_shows_the_error_of_ssh_as_root() {
         .run_expecting(UNREACHABLE)
         .assert_stderr_has(&["Bad configuration option"]);
 
-    // TLS runs through the tunnel, so the token of another cluster is not sent.
+    // TLS verifies the coordinator through the tunnel too, so the client does not send it a token
+    // that another cluster issued.
     let other_cluster = Cluster::start(1);
     other_cluster.yard(&["user", "add", "ann"]).run_ok();
     laptop
@@ -248,6 +259,7 @@ fn a_hung_host_is_skipped_and_a_refused_login_is_not_repeated_as_root() {
     drop(first);
     laptop.await_only_master().terminate();
     await_true("no ssh remains", || laptop.ssh_processes().is_empty());
+    // Make the second host refuse the user's key, and log each run of `ssh`.
     fs::write(cluster.home.path("second/user.pub"), "").unwrap();
     let script_path = laptop.directory.join("ssh");
     let log_path = cluster.home.path("ssh.log");

@@ -6,7 +6,7 @@ use crate::world::{Cluster, Home, await_true};
 use std::fs;
 use std::path::Path;
 
-const GANG: &str = "resources: { cpus: 0.1, memory: 256MiB }\nnodes: 2";
+const GANG_FIELDS: &str = "resources: { cpus: 0.1, memory: 256MiB }\nnodes: 2";
 /// Rank 1 spins, and the others poll in a collective.
 const MPI_PROGRAM: &str = "#include <mpi.h>
 void load_batch() { for (;;) {} }
@@ -18,11 +18,12 @@ int main(int count, char **arguments) {
   MPI_Allreduce(&rank, &sum, 1, MPI_INT, MPI_SUM, MPI_COMM_WORLD);
 }
 ";
-/// Needs no module from a file.
+/// Sleeps in `load_batch`. It imports only a built-in module, so it also runs with
+/// [`python_layer`].
 pub(crate) const SLEEPING_PROGRAM: &str =
     "import time\ndef load_batch():\n    time.sleep(9999)\nload_batch()\n";
 
-/// Waits until `yard stacks` prints all `parts`, and returns its output.
+/// Waits until `yard stacks` prints all `parts`, and returns its stdout.
 pub(crate) fn await_stacks(home: &Home, job: &str, parts: &[&str]) -> String {
     let mut output = String::new();
     await_true(&format!("the stacks contain {parts:?}"), || {
@@ -34,7 +35,8 @@ pub(crate) fn await_stacks(home: &Home, job: &str, parts: &[&str]) -> String {
     output
 }
 
-/// An image layer with this machine's Python as `/opt/python/bin/python3`, and no library modules.
+/// An image layer with this machine's Python as `/opt/python/bin/python3`. Of the standard library,
+/// it has only the `encodings` modules that Python needs to start.
 pub(crate) fn python_layer() -> Layer {
     let program = "/usr/bin/python3";
     let read = |path: &str| fs::read(path).expect("Python is installed");
@@ -55,18 +57,19 @@ fn submit(cluster: &Cluster, spec: &str) -> String {
     cluster.yard(&["submit", "-"]).input(spec).run_ok().stdout.trim().to_string()
 }
 
-fn write(cluster: &Cluster, name: &str, text: &str) -> String {
+fn write_work_file(cluster: &Cluster, name: &str, text: &str) -> String {
     let path = cluster.home.work_dir().join(name);
     fs::write(&path, text).expect("a file can be written");
     path.display().to_string()
 }
 
-/// Runs [`MPI_PROGRAM`] with a library, and checks its stacks. In `fields`, `PROGRAM` is its path.
+/// Compiles [`MPI_PROGRAM`] with an MPI library, runs it, and checks its stacks. In the job's
+/// `fields`, `PROGRAM` stands for the path of the compiled program.
 fn assert_spinning_rank_is_found(cluster: &Cluster, library: &str, fields: &str) {
-    let source = write(cluster, "train.c", MPI_PROGRAM);
+    let source = write_work_file(cluster, "train.c", MPI_PROGRAM);
     let program = cluster.home.path(library).display().to_string();
     run_tool(&format!("mpicc.{library}"), &["-g", &source, "-o", &program]);
-    let job = submit(cluster, &format!("{GANG}\n{}", fields.replace("PROGRAM", &program)));
+    let job = submit(cluster, &format!("{GANG_FIELDS}\n{}", fields.replace("PROGRAM", &program)));
     let summary =
         "rank 0 on n1 in MPI_Allreduce at train.c:8; rank 1 on n2 in load_batch at train.c:2\n";
     await_stacks(&cluster.home, &job, &[summary]);
@@ -89,12 +92,13 @@ fn spinning_mpi_rank_is_found_under_each_launcher() {
 #[test]
 fn wrappers_and_exec_sessions_are_omitted() {
     let cluster = Cluster::start(1);
-    let program = write(&cluster, "train.py", SLEEPING_PROGRAM);
+    let program = write_work_file(&cluster, "train.py", SLEEPING_PROGRAM);
     let job = cluster.submit(&["--", "sh", "-c", &format!("timeout 9999 python3 {program} | cat")]);
     let job = job.to_string();
     let summary = "rank 0 on n1 in load_batch at train.py:3\n";
     await_stacks(&cluster.home, &job, &[summary]);
-    // Without the mark of its session, this process would look like a rank of a launcher.
+    // `YARD_RANK` makes this process look like a rank. Only `YARD_EXEC_SESSION` in its environment
+    // shows that it is not one.
     let script = "touch started; YARD_RANK=7 exec sleep 9999";
     let _session = cluster.yard(&["exec", &job, "--", "sh", "-c", script]).spawn();
     await_true("the session has started", || cluster.home.work_dir().join("started").exists());
@@ -107,9 +111,10 @@ fn rank_that_waits_for_a_hung_file_system_has_a_stack_as_root() {
     let cluster = Cluster::start(1);
     let filesystem = HungFilesystem::mount();
     let script = format!("def load_batch():\n    open({:?})\nload_batch()\n", filesystem.file());
-    let job = cluster.submit(&["--", "python3", &write(&cluster, "train.py", &script)]);
+    let job = cluster.submit(&["--", "python3", &write_work_file(&cluster, "train.py", &script)]);
     await_true("a process is blocked", || filesystem.has_pending_request());
-    // Any process that inspects all mounts may have sent that request, before the rank did.
+    // Poll, because the rank may not be blocked yet: the pending request can also come from any
+    // process that inspects all mounts.
     let expected = ["in load_batch at train.py:2", "waiting for a file system"];
     await_stacks(&cluster.home, &job.to_string(), &expected);
 }
@@ -128,7 +133,7 @@ fn node_without_py_spy_downloads_it_from_a_coordinator() {
         "directory = {:?}\ncgroup = \"none\"\njobs_as_agent = true\nlisten = \"none\"\n",
         home.path("vm/agent")
     );
-    let config_file = write(&cluster, "vm.toml", &config);
+    let config_file = write_work_file(&cluster, "vm.toml", &config);
     let agent_command = |args: &[&str]| {
         let args = [&["agent"], args, &["--config", &config_file]].concat();
         home.yard_with_program(&program, &args).env("PATH", Path::new("/nonexistent"))
@@ -139,7 +144,11 @@ fn node_without_py_spy_downloads_it_from_a_coordinator() {
     await_true("py-spy is downloaded", || home.path("vm/py-spy").exists());
 
     cluster.yard(&["node", "drain", "n1"]).run_ok();
-    let job = cluster.submit(&["--", "python3", &write(&cluster, "train.py", SLEEPING_PROGRAM)]);
+    let job = cluster.submit(&[
+        "--",
+        "python3",
+        &write_work_file(&cluster, "train.py", SLEEPING_PROGRAM),
+    ]);
     await_stacks(home, &job.to_string(), &["rank 0 on vm in load_batch at train.py:3"]);
     fs::remove_file(home.path("vm/py-spy")).expect("a file can be removed");
     await_stacks(home, &job.to_string(), &["py-spy is not installed; run `pip install py-spy`"]);

@@ -44,14 +44,14 @@ fn await_blocked_ranks(cluster: &Cluster, job: &str) -> Value {
 }
 
 #[test]
-fn stacks_are_folded_masked_and_need_the_permission_of_exec() {
+fn stacks_are_grouped_and_masked_and_need_exec_permission() {
     let cluster = Cluster::start(2);
     cluster.yard(&["secret", "set", "hub"]).input(SECRET).run_ok();
     let job = submit(&cluster, PROGRAM, "secrets: { KEY: { secret: hub, as: env } }");
     let stacks = await_blocked_ranks(&cluster, &job);
-    let odd_threads = &stacks["groups"][1]["threads"];
-    assert_eq!(odd_threads[0]["state"], "Pipe", "{stacks}");
-    assert_eq!(odd_threads[1]["thread_name"], "\x1b[2J***", "{stacks}");
+    let rank_2_threads = &stacks["groups"][1]["threads"];
+    assert_eq!(rank_2_threads[0]["state"], "Pipe", "{stacks}");
+    assert_eq!(rank_2_threads[1]["thread_name"], "\x1b[2J***", "{stacks}");
 
     let text = cluster.yard(&["stacks", &job]).run_ok().stdout;
     let summary = "3 ranks in exchange at train.py:5; rank 2 on n2 in load_batch at train.py:3\n";
@@ -96,7 +96,7 @@ fn job_without_stacks_gets_an_explanation() {
 }
 
 #[test]
-fn hang_names_its_rank_everywhere_and_its_stacks_are_kept() {
+fn commands_name_the_culprit_of_a_hang_and_the_stacks_are_kept() {
     let cluster = Cluster::start(2);
     cluster.yard(&["secret", "set", "hub"]).input(SECRET).run_ok();
     let program = PROGRAM.replace("load_batch", &format!("load_{SECRET}"));

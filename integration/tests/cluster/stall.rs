@@ -120,7 +120,7 @@ fn stalled_gang_is_flagged_and_its_outlier_rank_is_named() {
 
     control.wake(0);
     await_true("the job is active again", || cluster.job(job)["silent_attempts"] == 0);
-    // If the leader has named the stall as a hang, the event follows its next probe.
+    // If the leader has also reported a hang, the event is emitted only after its next probe.
     await_true("the event is emitted", || stall_transitions(&cluster, job).last() == Some(&false));
     assert!(stall_transitions(&cluster, job).iter().filter(|is_stalled| **is_stalled).count() <= 1);
     assert_eq!([0, 1].map(|rank| await_pids(&control.file(&rank.to_string()), 1)), rank_pids);

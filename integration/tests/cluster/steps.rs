@@ -10,13 +10,13 @@ use serde_json::{Value, json};
 use std::fs;
 
 /// The command that runs or submits a Bash script as a job with steps on two nodes.
-fn job(cluster: &Cluster, subcommand: &str, fields: &str, script: &str) -> YardCommand {
+fn job_command(cluster: &Cluster, subcommand: &str, fields: &str, script: &str) -> YardCommand {
     let spec = format!("nodes: 2\nlaunch: steps\ncommand: {}\n{fields}\n", Value::from(script));
     cluster.yard(&[subcommand, "-", "--cpus", "1", "--memory", "512MiB"]).input(&spec)
 }
 
 fn submit(cluster: &Cluster, fields: &str, script: &str) -> String {
-    job(cluster, "submit", fields, script).run_ok().stdout.trim().to_string()
+    job_command(cluster, "submit", fields, script).run_ok().stdout.trim().to_string()
 }
 
 fn await_explanation(cluster: &Cluster, job: &str, text: &str) {
@@ -38,7 +38,7 @@ fn a_step_behaves_like_a_local_program() {
         yard step -- no-such-program; echo "exit code $?"
         yard step --nodes 3 -- true; echo "exit code $?"
     "#;
-    let result = job(&cluster, "run", "code: .", script).run_ok();
+    let result = job_command(&cluster, "run", "code: .", script).run_ok();
     let lines: Vec<&str> =
         result.stdout.lines().map(|line| line.trim_start_matches("[r0] ")).collect();
     let expected = "0/4 n1|1/4 n1|2/4 n2|3/4 n2|1 later unset /data file|400000|y|exit code 7|\
@@ -140,7 +140,9 @@ fn ranks_find_each_other_through_torch_and_mpi() {
         yard step --launch openmpi --ranks-per-node 2 -- python3 -c "$sum" pmix
         mpirun -n 2 python3 -c "$sum" mpirun
     "#;
-    job(&cluster, "run", "", script).run_ok().assert_stdout_has(&["torch 2", "pmix 4", "mpirun 2"]);
+    job_command(&cluster, "run", "", script)
+        .run_ok()
+        .assert_stdout_has(&["torch 2", "pmix 4", "mpirun 2"]);
 }
 
 #[test]
@@ -157,14 +159,14 @@ fn each_step_has_its_own_image_as_root() {
          yard step --on 1 --image {second} -- cat /name\n\
          yard step --image oci:/no/such/image -- true || echo refused"
     );
-    let result = job(&cluster, "run", "", &script).run_ok();
+    let result = job_command(&cluster, "run", "", &script).run_ok();
     result.assert_stdout_has(&["firstfirst\n", "mounted", "second", "refused"]);
     assert!(!result.stdout.contains("changed"), "{result}");
     result.assert_stderr_has(&["/no/such/image"]);
 }
 
 #[test]
-fn other_jobs_have_no_steps() {
+fn a_job_without_launch_steps_cannot_run_steps() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "plain");
     let job = gate.submit(&cluster, &[]).to_string();

@@ -9,7 +9,7 @@ use crate::world::{Cluster, SMALL_JOB};
 use serde_json::{Value, json};
 use std::fs;
 
-/// An array with one slot, whose short tasks the node receives in chains.
+/// An array that runs one task at a time. Its tasks are short, so the node receives them in chains.
 const SERIAL_ARRAY: &str = "array: {indices: '0-15', max_running: 1}";
 
 fn yard_run(cluster: &Cluster, fields: &str, script: &str) -> YardCommand {
@@ -57,7 +57,7 @@ fn a_task_gets_the_files_that_prepare_wrote_for_its_own_parameters() {
 }
 
 #[test]
-fn files_above_the_code_directory_are_named_and_kept() {
+fn files_above_the_code_directory_are_reported_and_kept() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "gate");
     let script = format!(
@@ -76,11 +76,11 @@ fn files_above_the_code_directory_are_named_and_kept() {
         "../results is downloaded as _up1_results",
     ]);
     cluster.yard(&["files", "get", "0:workdir", "got"]).run_ok();
-    let got = cluster.home.work_dir().join("got");
+    let download_dir = cluster.home.work_dir().join("got");
     let contents = ["_up1_results/w", "_up2_x", "_up4_y"]
-        .map(|path| fs::read_to_string(got.join(path)).unwrap_or_default());
+        .map(|path| fs::read_to_string(download_dir.join(path)).unwrap_or_default());
     assert_eq!(contents, ["model\n", "x\n", "y\n"]);
-    assert_eq!(got.read_dir().expect("the download exists").count(), 3);
+    assert_eq!(download_dir.read_dir().expect("the download exists").count(), 3);
 }
 
 #[test]
@@ -126,7 +126,7 @@ fn trials_that_share_an_output_path_get_a_warning_at_submission_and_when_it_is_r
 }
 
 #[test]
-fn a_download_names_the_other_files_in_its_destination_and_keeps_them() {
+fn a_download_warns_of_other_files_in_its_destination_and_keeps_them() {
     let cluster = Cluster::start(1);
     let fields = "outputs: [model]\narray: {indices: '0-1'}";
     yard_run(&cluster, fields, "cd $YARD_OUTPUT_MODEL; touch config shard-$YARD_TASK_INDEX")

@@ -35,7 +35,7 @@ fn a_retry_runs_only_the_failed_trials_and_keeps_the_other_results() {
         assert_eq!(sorted_values(&cluster, "last"), sorted_values(&cluster, &job), "{space}");
     }
     cluster.yard(&["retry", "last", "--failed"]).run().assert_stderr_has(&["no failed trials"]);
-    // Trial 3 has replaced trial 1.
+    // The retry repeated the failed trial 1 as trial 3, so the new job has no trial 1.
     cluster
         .yard(&["retry", "last[1]"])
         .run_expecting(exit_code::NOT_FOUND)
@@ -60,6 +60,7 @@ fn a_retry_whose_trials_fail_again_keeps_the_search_usable() {
 #[test]
 fn a_canceled_grid_is_completed_even_if_its_retry_is_canceled_too() {
     let cluster = Cluster::start(1);
+    // The trial with `x` = 3 hangs unless the file `go` exists when it starts.
     let script = "printf $X >> started; [ $X != 3 ] || [ -e go ] || sleep 600
                   echo trial $X; yard report loss=$X";
     submit_search(&cluster, "x: [4, 3, 1, 2], max_running: 1", "", script);
@@ -77,7 +78,7 @@ fn a_canceled_grid_is_completed_even_if_its_retry_is_canceled_too() {
     let expected = "1:Succeeded@0 2:Succeeded@0 3:Succeeded@0 4:Succeeded@0";
     assert_eq!(ranking(&cluster, "last"), expected);
     assert_eq!(cluster.yard(&["logs", "last:best"]).run_ok().stdout.trim(), "trial 1");
-    // A trial with a result runs again next to that result.
+    // If a trial that has a result is retried, the ranking lists both the old and the new result.
     retry_and_wait(&cluster, &["last[0]"]);
     assert_eq!(ranking(&cluster, "last"), format!("{expected} 4:Succeeded@0"));
 }
@@ -111,7 +112,8 @@ fn the_best_value_of_a_trial_survives_its_resumption() {
     let job = submit_search(&cluster, "x: [2, 1], rank_by: best", &job_fields, script);
     cluster.yard(&["wait", &job]).run_ok();
     assert_eq!(ranking(&cluster, &job), "1:Succeeded@2 2:Succeeded@2");
-    // The baseline at step 0 does not hide the first attempt's curve.
+    // The second attempt begins with a report for step 0, which must not hide the first attempt's
+    // points up to its checkpoint.
     let points = json_items(&cluster, &["metrics", &format!("{job}:best")]);
     let steps: Vec<_> = points.iter().map(|point| point["step"].as_u64().unwrap()).collect();
     assert_eq!(steps, [1, 2, 0, 3, 4]);

@@ -67,14 +67,14 @@ fn data_moves_to_a_replacement_coordinator_and_last_copies_are_kept() {
 
     // Before a coordinator is removed, the remaining one verifies its copies, and replaces damaged
     // ones with those of the leaving coordinator.
-    let text_in_job_1_output_and_logs = "CODE-OF-1";
-    let text_in_job_2_code = "code-of-2";
+    let text_in_output_and_logs = "CODE-OF-1";
+    let text_in_held_job_code = "code-of-2";
     let remaining_coordinator = &fixture.coordinators[&second_id];
-    corrupt_text(&remaining_coordinator.bundle_files("outputs"), text_in_job_1_output_and_logs);
-    corrupt_text(&remaining_coordinator.bundle_files("packs"), text_in_job_2_code);
+    corrupt_text(&remaining_coordinator.bundle_files("outputs"), text_in_output_and_logs);
+    corrupt_text(&remaining_coordinator.bundle_files("packs"), text_in_held_job_code);
     corrupt_text(
         &files_in(&remaining_coordinator.directory.join("copies")),
-        text_in_job_1_output_and_logs,
+        text_in_output_and_logs,
     );
     let removal = fixture.remove_coordinator(first_id, &[]);
     assert!(removal.exit_code == 0 && !removal.stderr.contains("lost"), "{removal}");

@@ -26,7 +26,7 @@ pub(crate) struct BucketServer {
     kind: BucketKind,
     directory: PathBuf,
     ip_address: String,
-    /// The first one serves the bucket. SeaweedFS needs the others for its own components.
+    /// The first port serves the bucket. SeaweedFS needs the others for its own components.
     ports: [Port; 8],
     process: Option<Child>,
 }

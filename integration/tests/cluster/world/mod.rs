@@ -225,7 +225,8 @@ impl Home {
         self.build_command(&self.program, config_dir, args)
     }
 
-    /// Builds a command with another version of `yard`, for the user of this home.
+    /// Builds a command for the user of this home that runs `program`, such as another version of
+    /// `yard` or the SDK's example.
     pub(crate) fn yard_with_program<S: AsRef<std::ffi::OsStr>>(
         &self,
         program: &Path,

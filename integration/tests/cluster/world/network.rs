@@ -23,7 +23,7 @@ impl Network {
     /// Creates the switch and the machines. Needs root.
     pub(crate) fn new(machine_count: u8) -> Network {
         super::require_root();
-        // The PID alone could be that of a killed test whose namespaces still exist. So the name
+        // A killed test may have had the same PID, and its namespaces may still exist. So the name
         // also has a practically random number: the last digits of the process's age in
         // nanoseconds.
         let started_at = std::fs::metadata("/proc/self").and_then(|metadata| metadata.modified());

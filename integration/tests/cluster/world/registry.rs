@@ -110,8 +110,8 @@ impl Registry {
     }
 
     /// Configures a registry on loopback with a self-signed certificate. Adds that certificate to
-    /// the CA file of `other_registry`, so that agents that trust one trust both. `extra_args` are
-    /// passed to `openssl req`.
+    /// the CA file of `other_registry`, so that agents that trust `other_registry` also trust the
+    /// new one. `extra_args` are passed to `openssl req`.
     pub(crate) fn self_signed(extra_args: &[&str], other_registry: &Registry) -> Registry {
         let registry = Registry::new("127.0.0.1");
         let path_of = |name: &str| registry.temp_dir.path(name).display().to_string();
