@@ -46,7 +46,7 @@ impl NodeCheckpoints {
     }
 
     /// A part that has no durable copy yet, and for which this machine must not be deleted.
-    pub(crate) fn undurable_part(&self) -> Option<PartLocation> {
+    pub(crate) fn part_blocking_deletion(&self) -> Option<PartLocation> {
         let work = self.work.borrow();
         let archive = work.as_ref()?.archives.iter().find(|archive| archive.blocks_deletion)?;
         Some(archive.location.clone())

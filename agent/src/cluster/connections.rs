@@ -69,7 +69,7 @@ impl Connections {
     }
 
     /// A timeout of `heartbeat_count` intervals, or more if the coordinator at `address` is slow.
-    pub(crate) fn timeout_at(&self, address: &str, heartbeat_count: u32) -> Duration {
+    pub(crate) fn timeout_for_address(&self, address: &str, heartbeat_count: u32) -> Duration {
         let normal_timeout = heartbeat_count * self.heartbeat_interval();
         let member = self.member_at(address);
         member.map_or(normal_timeout, |member| self.response_times.timeout(member, normal_timeout))

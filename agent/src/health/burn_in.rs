@@ -72,7 +72,7 @@ impl BurnIn {
     }
 
     /// Adds the test to a requested health check whose other parts have completed.
-    pub(crate) fn finish_check(&mut self, check_number: u32) {
+    pub(crate) fn add_to_health_check(&mut self, check_number: u32) {
         self.pending_check_number = self.pending_check_number.max(Some(check_number));
         self.is_newly_requested = true;
     }

@@ -372,7 +372,7 @@ impl HealthMonitor {
                 {
                     tracing::info!("previously failed GPUs are healthy again");
                 }
-                self.burn_in.finish_check(check_number);
+                self.burn_in.add_to_health_check(check_number);
                 // A self-check also retries the removal of leftover job files. Publish the check's
                 // result first, since a failure of that retry may raise a new condition that blocks
                 // the node.

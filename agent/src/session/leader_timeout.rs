@@ -25,7 +25,7 @@ impl LeaderTimeout {
 
     /// When the wait times out. A later call may return a later time.
     pub(crate) fn deadline(&mut self, connections: &Connections, route: &Route) -> Instant {
-        let timeout = connections.timeout_at(&route.address, LEADER_TIMEOUT_HEARTBEATS);
+        let timeout = connections.timeout_for_address(&route.address, LEADER_TIMEOUT_HEARTBEATS);
         self.longest_timeout = self.longest_timeout.max(timeout);
         self.started_at + self.longest_timeout
     }

@@ -647,7 +647,7 @@ pub(crate) async fn open(
 ) -> Result<Result<Streaming<CoordinatorMessage>, tonic::Status>, StreamError> {
     let connections = &cluster.connections;
     let expected_server = ExpectedServer::Any(PrincipalKind::Member);
-    let open_timeout = connections.timeout_at(&route.address, LEADER_TIMEOUT_HEARTBEATS);
+    let open_timeout = connections.timeout_for_address(&route.address, LEADER_TIMEOUT_HEARTBEATS);
     let (mut client, open_timeout) = match &route.relay_address {
         None => (connections.client_for_address(&route.address)?, open_timeout),
         Some(relay_address) => {

@@ -1,7 +1,7 @@
 //! What all steps of a deployment share: the file, the connected hosts, and the console.
 
 use crate::cluster::{Admin, ClusterView, poll};
-use crate::error::REPEAT;
+use crate::error::RERUN_FIX;
 use crate::file::{ClusterFile, Role};
 use crate::host::{self, HostState};
 use crate::plan::DaemonChange;
@@ -104,7 +104,7 @@ impl Deployment<'_> {
     }
 
     /// A phrase such as "the agent on n1", "the agents on n1, n2" or "20 agents".
-    pub(crate) fn describe_hosts(&self, noun: &str, changes: &[&DaemonChange]) -> String {
+    pub(crate) fn describe_daemons(&self, noun: &str, changes: &[&DaemonChange]) -> String {
         let labels: Vec<&str> =
             changes.iter().map(|change| self.states[change.host_index].label()).collect();
         match labels.len() {
@@ -158,6 +158,6 @@ impl Deployment<'_> {
             [only] => only.subject.clone(),
             several => count(several.len() as u64, "host"),
         };
-        Err(Error::failed(format!("cannot {action} on {hosts}"), REPEAT))
+        Err(Error::failed(format!("cannot {action} on {hosts}"), RERUN_FIX))
     }
 }

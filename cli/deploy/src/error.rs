@@ -17,4 +17,5 @@ impl Error {
 }
 
 /// The fix for most failures.
-pub(crate) const REPEAT: &str = "fix the cause, and run the command again; it continues from here";
+pub(crate) const RERUN_FIX: &str =
+    "fix the cause, and run the command again; it continues from here";

@@ -1,7 +1,7 @@
 //! Logs the user in to the deployed cluster, and out of a destroyed one.
 
 use crate::cluster::{Admin, Status};
-use crate::error::REPEAT;
+use crate::error::RERUN_FIX;
 use crate::plan::Plan;
 use crate::{Deployment, Error, local};
 use serde::Deserialize;
@@ -38,7 +38,7 @@ pub(crate) fn log_in(
     let failed = |reason: String| {
         Error::failed(
             format!("the cluster is deployed, but you are not logged in: {reason}"),
-            REPEAT,
+            RERUN_FIX,
         )
     };
     let contexts = list_contexts(deployment).map_err(failed)?;
@@ -61,7 +61,7 @@ pub(crate) fn log_in(
     }
     let user = &plan.users[0].name;
     deployment.console.step(&format!("logging in as {user}"));
-    let token = admin.token(&["user", "invite", user]).map_err(|error| failed(error.0))?;
+    let token = admin.create_token(&["user", "invite", user]).map_err(|error| failed(error.0))?;
     let addresses = status.addresses();
     let reachable = status.members.iter().find(|coordinator| coordinator.reachable);
     let address = reachable.map_or(addresses[0], |coordinator| &coordinator.address);

@@ -22,7 +22,8 @@ pub(crate) fn roll_back(deployment: &Deployment<'_>) -> Result<(), Error> {
     console.stop_on_errors(&problems)?;
     if deployment.options.is_dry_run {
         let changes: Vec<&DaemonChange> = plan.daemons.iter().collect();
-        console.line(&format!("would roll back {}", deployment.describe_hosts("daemon", &changes)));
+        console
+            .line(&format!("would roll back {}", deployment.describe_daemons("daemon", &changes)));
         return Ok(());
     }
     let of_role = |role| plan.daemons.iter().filter(move |change| change.role == role);

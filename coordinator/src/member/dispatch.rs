@@ -148,10 +148,10 @@ fn dispatch_entry(coordinator: &LocalCoordinator, entry: &AppliedEntry) {
     }
     coordinator.recent_events.push(entry_events);
     if effects.removes_jobs || effects.may_drop_checkpoints {
-        coordinator.job_removed.notify_one();
+        coordinator.copy_cleanup_wakeup.notify_one();
     }
     if batch_copies::has_finished_batch_job(coordinator, entry) {
-        coordinator.job_removed.notify_one();
+        coordinator.copy_cleanup_wakeup.notify_one();
     }
     if effects.affects_nfs_exports || effects.affects_node_addresses {
         let (_, state) = coordinator.raft.state();

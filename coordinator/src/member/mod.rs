@@ -123,7 +123,7 @@ pub(crate) struct LocalCoordinator {
     pub(crate) stragglers: StragglerCache,
     /// Wakes the deletion of obsolete copies in `removed_jobs`. Notified when a job is removed from
     /// the state, a node reports a checkpoint event, or a batch scoring job finishes.
-    pub(crate) job_removed: Notify,
+    pub(crate) copy_cleanup_wakeup: Notify,
     /// Connections to the other coordinators.
     pub(crate) peers: Arc<Peers>,
     /// The keys that sign certificates, if this coordinator has them.

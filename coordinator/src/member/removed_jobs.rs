@@ -102,7 +102,7 @@ pub(crate) async fn run(
             batch_copies::delete_obsolete(&coordinator).await;
             // If a job was removed during the scan, `Notify` has stored the notification, and this
             // wait ends immediately.
-            let _ = timeout(SCAN_INTERVAL_MAX, coordinator.job_removed.notified()).await;
+            let _ = timeout(SCAN_INTERVAL_MAX, coordinator.copy_cleanup_wakeup.notified()).await;
         }
     };
     tokio::select! {

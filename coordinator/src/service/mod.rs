@@ -499,7 +499,7 @@ impl Service {
             replication: Default::default(),
             checkpoint_trees: Default::default(),
             stragglers: Default::default(),
-            job_removed: Default::default(),
+            copy_cleanup_wakeup: Default::default(),
             peers,
             authority,
             certificate: Arc::new(certificate),

@@ -26,7 +26,7 @@ use yard_common::gpu::GpuGrant;
 use yard_common::id::{JobId, NodeId};
 use yard_core::limits::{ASSUMED_JOB_DURATION_MS, BACKFILL_DEPTH_MAX};
 use yard_core::mutant;
-use yard_core::sharing::{Backfill, PromiseRank};
+use yard_core::sharing::{Backfill, PromiseTier};
 use yard_core::state::QuotaUsage;
 
 /// The result of holding resources for a job.
@@ -162,7 +162,7 @@ impl Round<'_> {
         if is_first_in_line {
             new_hold.additional_holds.extend(self.build_extension(&new_hold.hold, request, option));
         }
-        if self.promises.rank_of(job_id) == PromiseRank::Reclaim {
+        if self.promises.tier_of(job_id) == PromiseTier::Reclaim {
             self.plan_later_preemption(request, options, &mut new_hold);
         }
         self.try_hold_with_quota(request, option, new_hold, &usage)
@@ -180,7 +180,7 @@ impl Round<'_> {
         let has_promise = self.promises.next_of(job_id).is_some();
         let is_held = self.try_add_and_count_hold(request, option, new_hold);
         if is_held && has_promise {
-            self.commit_task_quota(job_id, &request.quota_subjects, usage);
+            self.claim_task_quota_unconditionally(job_id, &request.quota_subjects, usage);
         } else if is_held {
             self.claim_task_quota(job_id, &request.quota_subjects, usage);
         }
@@ -259,7 +259,7 @@ impl Round<'_> {
     /// large as the hold, it gains only one node each time the wait doubles.
     fn extension_node_count(&self, hold: &Hold, waited_ms: u64) -> usize {
         let queue = &self.view.queues[self.view.jobs[hold.job].queue].settings;
-        let is_reclaiming = self.promises.rank_of(hold.job) == PromiseRank::Reclaim;
+        let is_reclaiming = self.promises.tier_of(hold.job) == PromiseTier::Reclaim;
         let interval_count = waited_ms / HOLD_EXTENSION_INTERVAL_MS;
         let node_count = interval_count.min(HOLD_EXTENSION_NODES_MAX) as usize;
         if is_reclaiming || !uses_fair_share(self.view, queue.priority) {

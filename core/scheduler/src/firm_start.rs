@@ -17,7 +17,7 @@ use yard_common::ExitCause;
 use yard_common::id::{JobId, NodeId, PoolId};
 use yard_common::state::TaskState;
 use yard_core::command::QueueConfig;
-use yard_core::sharing::{Promise, PromiseRank};
+use yard_core::sharing::{Promise, PromiseTier};
 use yard_core::{fit, mutant};
 
 impl Round<'_> {
@@ -54,7 +54,7 @@ impl Round<'_> {
         if !queues().all(|queue| queue.rules().restricts_owners) {
             return false;
         }
-        if self.promises.rank_of(job_id) == PromiseRank::Reclaim {
+        if self.promises.tier_of(job_id) == PromiseTier::Reclaim {
             // A task that starts after this deadline may have to let other workspaces reclaim their
             // guarantees first.
             return starts_at_ms <= self.reclaim_deadline_ms(job_id);

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap, btree_map};
 use std::ops::Bound;
 use yard_common::id::JobId;
 use yard_core::mutant;
-use yard_core::sharing::{AccountKey, PromiseRank, QueuePosition};
+use yard_core::sharing::{AccountKey, PromiseTier, QueuePosition};
 use yard_core::state::State;
 
 /// One job's chance to place tasks or to get holds.
@@ -217,7 +217,7 @@ impl<'a> TurnOrder<'a> {
         for (index, promise) in (0u32..).zip(state.sharing.promises()) {
             let class = ClassKey::for_job(promise.job, &state.jobs[promise.job]);
             if !mutant!("promise_loses_its_place") {
-                let precedence = Precedence::of_promise(state, index, promise.rank);
+                let precedence = Precedence::of_promise(state, index, promise.tier);
                 turn_order.extra_turns.insert(precedence, (class, None));
             }
         }
@@ -392,11 +392,17 @@ impl<'a> TurnOrder<'a> {
         let turn = Turn { position, class, tier, promise_index: None, is_for_one_gang };
         match standing {
             Standing::Promised(index) => {
-                let rank = self.state.sharing.promises()[index as usize].rank;
-                // `demote_promise` moves a turn to `Stage::Queues`, but leaves the stored rank.
-                let rank = if stage == Stage::Queues { without_reclaim(rank) } else { rank };
+                let stored_tier = self.state.sharing.promises()[index as usize].tier;
+                // `demote_promise` moves a turn to `Stage::Queues`, but leaves the stored tier.
+                let promise_tier =
+                    if stage == Stage::Queues { without_reclaim(stored_tier) } else { stored_tier };
                 let promise_index = Some(index);
-                Some(Turn { tier: rank.into(), promise_index, is_for_one_gang: true, ..turn })
+                Some(Turn {
+                    tier: promise_tier.into(),
+                    promise_index,
+                    is_for_one_gang: true,
+                    ..turn
+                })
             }
             Standing::Unpromised if tier == Tier::Promoted && self.has_had_promotion(turn) => None,
             Standing::Unpromised => Some(turn),
@@ -423,7 +429,7 @@ impl<'a> TurnOrder<'a> {
     /// its workspace's guarantee.
     pub(crate) fn demote_promise(&mut self, turn: Turn) {
         if let Some(index) = turn.promise_index {
-            let precedence = Precedence::of_promise(self.state, index, PromiseRank::Guaranteed);
+            let precedence = Precedence::of_promise(self.state, index, PromiseTier::Guaranteed);
             self.extra_turns.insert(precedence, (turn.class, None));
         }
     }

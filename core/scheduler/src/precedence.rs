@@ -2,7 +2,7 @@
 
 use std::cmp::Reverse;
 use yard_common::id::JobId;
-use yard_core::sharing::{PromiseRank, QueuePosition};
+use yard_core::sharing::{PromiseTier, QueuePosition};
 use yard_core::state::State;
 
 /// Lower values are served first. The order of the fields is the order of precedence.
@@ -55,24 +55,24 @@ pub(crate) enum Standing {
     Unpromised,
 }
 
-impl From<PromiseRank> for Tier {
-    fn from(rank: PromiseRank) -> Tier {
-        match rank {
-            PromiseRank::Reclaim => Tier::Reclaim,
-            PromiseRank::Promoted => Tier::Promoted,
-            PromiseRank::Guaranteed => Tier::Guaranteed,
-            PromiseRank::Normal => Tier::Normal,
+impl From<PromiseTier> for Tier {
+    fn from(tier: PromiseTier) -> Tier {
+        match tier {
+            PromiseTier::Reclaim => Tier::Reclaim,
+            PromiseTier::Promoted => Tier::Promoted,
+            PromiseTier::Guaranteed => Tier::Guaranteed,
+            PromiseTier::Normal => Tier::Normal,
         }
     }
 }
 
-impl From<Tier> for PromiseRank {
-    fn from(tier: Tier) -> PromiseRank {
+impl From<Tier> for PromiseTier {
+    fn from(tier: Tier) -> PromiseTier {
         match tier {
-            Tier::Reclaim => PromiseRank::Reclaim,
-            Tier::Promoted => PromiseRank::Promoted,
-            Tier::Guaranteed => PromiseRank::Guaranteed,
-            Tier::Normal | Tier::Deferred(_) => PromiseRank::Normal,
+            Tier::Reclaim => PromiseTier::Reclaim,
+            Tier::Promoted => PromiseTier::Promoted,
+            Tier::Guaranteed => PromiseTier::Guaranteed,
+            Tier::Normal | Tier::Deferred(_) => PromiseTier::Normal,
         }
     }
 }
@@ -103,18 +103,18 @@ impl Precedence {
     /// of all queues. A promise that was promoted, or that competes by fair share, is ahead of all
     /// jobs in queues of the same priority, so that no user can overtake it by choosing a job
     /// priority. Any other promise is first among the jobs of its tier and priority.
-    pub(crate) fn of_promise(state: &State, index: u32, rank: PromiseRank) -> Precedence {
+    pub(crate) fn of_promise(state: &State, index: u32, tier: PromiseTier) -> Precedence {
         let promise = &state.sharing.promises()[index as usize];
         let base = Precedence::without_policies(state, promise.job);
         let Reverse(queue_priority) = base.queue_priority;
-        let precedence = match rank {
-            PromiseRank::Reclaim => Precedence { stage: Stage::PromisedReclaim(index), ..base },
-            PromiseRank::Guaranteed | PromiseRank::Normal
+        let precedence = match tier {
+            PromiseTier::Reclaim => Precedence { stage: Stage::PromisedReclaim(index), ..base },
+            PromiseTier::Guaranteed | PromiseTier::Normal
                 if !uses_fair_share(state, queue_priority) =>
             {
-                Precedence { tier: rank.into(), ..base }
+                Precedence { tier: tier.into(), ..base }
             }
-            PromiseRank::Promoted | PromiseRank::Guaranteed | PromiseRank::Normal => {
+            PromiseTier::Promoted | PromiseTier::Guaranteed | PromiseTier::Normal => {
                 Precedence::in_tier(state, promise.job, Tier::Promoted)
             }
         };
@@ -122,9 +122,9 @@ impl Precedence {
     }
 }
 
-/// The rank of a promise whose task cannot reclaim its guarantee.
-pub(crate) fn without_reclaim(rank: PromiseRank) -> PromiseRank {
-    if rank == PromiseRank::Reclaim { PromiseRank::Guaranteed } else { rank }
+/// The tier of a promise whose task cannot reclaim its guarantee.
+pub(crate) fn without_reclaim(tier: PromiseTier) -> PromiseTier {
+    if tier == PromiseTier::Reclaim { PromiseTier::Guaranteed } else { tier }
 }
 
 /// Whether the queues with this priority use fair share. All of them do if one does.

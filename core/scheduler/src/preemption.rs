@@ -164,7 +164,7 @@ impl Round<'_> {
         request: &PlacementRequest<'_>,
         usage: &QuotaUsage,
     ) {
-        self.commit_task_quota(job_id, &request.quota_subjects, usage);
+        self.claim_task_quota_unconditionally(job_id, &request.quota_subjects, usage);
         self.job_decisions.entry(job_id).or_default().held_task_count += 1;
     }
 

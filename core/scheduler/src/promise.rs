@@ -19,7 +19,7 @@ use crate::precedence::{uses_fair_share, without_reclaim};
 use crate::round::Round;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use yard_common::id::{JobId, NodeId, PoolId};
-use yard_core::sharing::{Promise, PromiseRank};
+use yard_core::sharing::{Promise, PromiseTier};
 use yard_core::state::State;
 use yard_core::{feature, mutant};
 
@@ -41,7 +41,7 @@ pub(crate) struct RoundPromises<'a> {
     /// of their turns.
     pub(crate) candidates: Vec<Candidate>,
     /// The tier of the current turn, in the form in which a promise stores it.
-    pub(crate) turn_rank: PromiseRank,
+    pub(crate) turn_tier: PromiseTier,
 }
 
 /// A waiting task that may get, or keep, a promise in this round.
@@ -81,7 +81,7 @@ impl<'a> RoundPromises<'a> {
         for promise in view.sharing.promises() {
             unserved.entry(promise.job).or_default().push_back(promise);
         }
-        RoundPromises { unserved, candidates: Vec::new(), turn_rank: PromiseRank::Normal }
+        RoundPromises { unserved, candidates: Vec::new(), turn_tier: PromiseTier::Normal }
     }
 
     /// The stored promise of the job's next task.
@@ -101,21 +101,21 @@ impl<'a> RoundPromises<'a> {
     /// Serves the promise of a task that got no hold. The promise is dropped unless `is_kept`.
     pub(crate) fn serve_without_hold(&mut self, job_id: JobId, is_kept: bool) {
         let Some(stored) = self.serve(job_id).filter(|_| is_kept) else { return };
-        let promise = promise_without_resources(job_id, stored.rank);
+        let promise = promise_without_resources(job_id, stored.tier);
         let candidate = Candidate { promise, hold: None, is_promised: true, uses_fair_share: true };
         self.candidates.push(candidate);
     }
 
-    /// The rank that the hold of the job's next task gets.
-    pub(crate) fn rank_of(&self, job_id: JobId) -> PromiseRank {
-        let Some(stored) = self.next_of(job_id) else { return self.turn_rank };
-        without_reclaim(stored.rank).min(self.turn_rank)
+    /// The tier that the hold of the job's next task gets.
+    pub(crate) fn tier_of(&self, job_id: JobId) -> PromiseTier {
+        let Some(stored) = self.next_of(job_id) else { return self.turn_tier };
+        without_reclaim(stored.tier).min(self.turn_tier)
     }
 
     /// Whether a task that reclaims a guarantee has got a hold in this round.
     pub(crate) fn has_reclaiming_hold(&self) -> bool {
         let mut held = self.candidates.iter().filter(|candidate| candidate.hold.is_some());
-        held.any(|candidate| candidate.promise.rank == PromiseRank::Reclaim)
+        held.any(|candidate| candidate.promise.tier == PromiseTier::Reclaim)
     }
 
     /// The promise for a hold, if the hold is promised so far.
@@ -143,15 +143,15 @@ impl<'a> RoundPromises<'a> {
     /// Whether a task that does not reclaim a guarantee has a hold in a line.
     fn has_ordinary_hold(&self, line: &Line) -> bool {
         self.candidates.iter().any(|candidate| {
-            candidate.promise.rank != PromiseRank::Reclaim
+            candidate.promise.tier != PromiseTier::Reclaim
                 && candidate.hold.as_ref().is_some_and(|(_, other_line)| other_line == line)
         })
     }
 }
 
-fn promise_without_resources(job: JobId, rank: PromiseRank) -> Promise {
+fn promise_without_resources(job: JobId, tier: PromiseTier) -> Promise {
     let assignments = Vec::new();
-    Promise { job, rank, assignments, starts_at_ms: None, is_firm: false, preempts_at_ms: None }
+    Promise { job, tier, assignments, starts_at_ms: None, is_firm: false, preempts_at_ms: None }
 }
 
 impl Round<'_> {
@@ -177,10 +177,10 @@ impl Round<'_> {
             return true;
         }
         let line = (option.pool, option.gpu_model.clone());
-        let rank = self.promises.rank_of(job_id);
+        let tier = self.promises.tier_of(job_id);
         let queue_priority = self.view.queues[self.view.jobs[job_id].queue].settings.priority;
         let uses_fair_share = uses_fair_share(self.view, queue_priority);
-        let needs_promise = self.promises.serve(job_id).is_some() || rank == PromiseRank::Reclaim;
+        let needs_promise = self.promises.serve(job_id).is_some() || tier == PromiseTier::Reclaim;
         let may_idle = needs_promise
             || new.is_required
             || !uses_fair_share
@@ -194,7 +194,7 @@ impl Round<'_> {
                 starts_at_ms: new.free_at_ms,
                 is_firm,
                 preempts_at_ms: new.preempts_at_ms,
-                ..promise_without_resources(job_id, rank)
+                ..promise_without_resources(job_id, tier)
             },
             hold: Some((hold_ids[0], line)),
             is_promised: needs_promise || is_idling && may_idle,

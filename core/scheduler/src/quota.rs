@@ -109,7 +109,7 @@ impl Round<'_> {
     /// Like [`Round::claim_task_quota`], for a task with a promise or a preemption. Later jobs
     /// cannot use `min_usage` of any of the task's quotas, even of one that a job ahead has already
     /// claimed.
-    pub(crate) fn commit_task_quota(
+    pub(crate) fn claim_task_quota_unconditionally(
         &mut self,
         job_id: JobId,
         subjects: &QuotaSubjects,

@@ -67,7 +67,7 @@ impl<'a> Round<'a> {
         let job_id = turn.job();
         let job = &self.view.jobs[turn.job()];
         self.spend_work_budget(1);
-        self.promises.turn_rank = turn.tier.into();
+        self.promises.turn_tier = turn.tier.into();
         self.choose_alternative(job_id);
         let shape = self.next_task_shape(job_id);
         let mut request = PlacementRequest::for_shape(view, job, &shape, self.now_ms)

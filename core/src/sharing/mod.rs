@@ -31,7 +31,7 @@ pub(crate) use operator_lock::Lockable;
 pub use operator_lock::{OperatorLocks, OperatorScope};
 pub use policy::{Backfill, IdleGpuPolicy, QueuePolicy};
 pub use preemption::{Preemption, PreemptionProfile, PreemptionRecord, Preemptor, VictimProfile};
-pub use promise::{Promise, PromiseRank};
+pub use promise::{Promise, PromiseTier};
 pub use reservation::{NewReservation, Reservation, ReservationWindow};
 pub(crate) use rules::GRACE_FRACTION_DIVISOR;
 pub use rules::{ForcedPreemption, QueueRules};

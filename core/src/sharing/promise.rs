@@ -19,7 +19,7 @@ pub struct Promise {
     pub job: JobId,
     /// The precedence that the task keeps.
     #[n(1)]
-    pub rank: PromiseRank,
+    pub tier: PromiseTier,
     /// The held resources; empty while jobs with a higher precedence leave too few for a hold.
     #[n(2)]
     pub assignments: Vec<AssignmentChoice>,
@@ -37,7 +37,7 @@ pub struct Promise {
 /// Why a task was ahead when it got its promise, highest precedence first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
-pub enum PromiseRank {
+pub enum PromiseTier {
     /// The task fits its workspace's guarantee, and its queue enforces guarantees.
     #[n(0)]
     Reclaim,

@@ -111,7 +111,10 @@ impl Counters {
 
     /// The counter that most probably counts training steps.
     pub(crate) fn main(&self) -> Option<&Counter> {
-        self.all.iter().filter(|counter| counter.may_be_main()).max_by_key(|counter| counter.rank())
+        self.all
+            .iter()
+            .filter(|counter| counter.may_be_main())
+            .max_by_key(|counter| counter.main_counter_priority())
     }
 
     fn record(&mut self, reading: &Reading, epoch: Option<u64>, mentions_training: bool) {
@@ -228,7 +231,7 @@ impl Counter {
     }
 
     /// Orders the candidates for the main counter: the greatest is the best.
-    pub(crate) fn rank(&self) -> impl Ord + use<> {
+    pub(crate) fn main_counter_priority(&self) -> impl Ord + use<> {
         let has_advanced = self.advance_count > 0;
         let is_fine_grained = self.key.kind != Kind::Epoch;
         let is_global_step = self.key.kind == Kind::Step && !self.has_reset;

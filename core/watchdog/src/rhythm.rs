@@ -164,7 +164,7 @@ impl Tracker {
         // `max_by_key` returns the last of equal candidates. Iterate in reverse, so that the log of
         // the lowest rank wins a tie.
         let candidates = self.logs.values().rev().filter_map(Log::main_counter);
-        candidates.max_by_key(|(counter, _)| counter.rank())
+        candidates.max_by_key(|(counter, _)| counter.main_counter_priority())
     }
 
     /// The cadences that are established.

@@ -169,7 +169,7 @@ impl Shim {
             NodeRole::StartsRanks | NodeRole::StartsLauncher => {
                 [running_task.live_main_pids(), running_task.step_pids.clone()].concat()
             }
-            NodeRole::RunsRemoteCommands => self.remote_command_pids(),
+            NodeRole::RunsRemoteCommands => self.non_auxiliary_child_pids(),
         };
         if let Some(running_task) =
             self.running_task.as_mut().filter(|_| has_signal && !top_level_pids.is_empty())

@@ -119,7 +119,7 @@ impl Shim {
         if !is_useful {
             return None;
         }
-        let mut pids = self.remote_command_pids();
+        let mut pids = self.non_auxiliary_child_pids();
         pids.extend(pids.clone().into_iter().flat_map(process::descendants));
         pids.truncate(PIDS_MAX);
         let (task, attempt) =

@@ -138,12 +138,12 @@ impl Shim {
 
     /// Whether a remote command, or a process that it has left behind, is still running.
     fn has_remote_command_processes(&self) -> bool {
-        !self.remote_command_pids().is_empty()
+        !self.non_auxiliary_child_pids().is_empty()
     }
 
     /// The live children, except exec sessions and other auxiliary processes. On a node that runs
     /// remote commands, they all belong to those commands.
-    pub(super) fn remote_command_pids(&self) -> Vec<i32> {
+    pub(super) fn non_auxiliary_child_pids(&self) -> Vec<i32> {
         self.live_children().into_iter().filter(|pid| !self.is_auxiliary(*pid)).collect()
     }
 

@@ -60,7 +60,7 @@ async fn resolve_removal_targets(
             Err(failure) => return Err(failure),
         };
         if args.force
-            && let Some(vm) = unknown_vms::find_and_wait_for_report(session, name).await?
+            && let Some(vm) = unknown_vms::find_vm_and_wait_for_report(session, name).await?
         {
             unknown_vm_list.push(vm);
             continue;

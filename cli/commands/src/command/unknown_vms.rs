@@ -55,7 +55,7 @@ pub(super) fn print_findings(findings: &[Finding]) {
 ///
 /// # Errors
 /// If a call fails, or the VM is foreign: its name shows that the cluster did not create it.
-pub(super) async fn find_and_wait_for_report(
+pub(super) async fn find_vm_and_wait_for_report(
     session: &Session,
     name: &str,
 ) -> Result<Option<UnknownVm>, Failure> {

@@ -2,7 +2,7 @@
 
 use super::scripts;
 use crate::cluster::{Admin, Node, poll};
-use crate::error::REPEAT;
+use crate::error::RERUN_FIX;
 use crate::file::Role;
 use crate::plan::{Action, DaemonChange, Plan};
 use crate::shell::{self, print_command};
@@ -56,7 +56,7 @@ pub(super) fn coordinators(
             let addresses = admin.status()?.addresses().join(",");
             let join = join_command(
                 change,
-                &admin.token(&["cluster", "token"])?,
+                &admin.create_token(&["cluster", "token"])?,
                 &addresses,
                 &address_flag,
             );
@@ -91,7 +91,7 @@ pub(super) fn agents(
     if changes.is_empty() {
         return Ok(());
     }
-    deployment.console.step(&format!("adding {}", deployment.describe_hosts("node", &changes)));
+    deployment.console.step(&format!("adding {}", deployment.describe_daemons("node", &changes)));
     let addresses = admin.status().map_err(cluster_unresponsive_error)?.addresses().join(",");
     let node_name = |change: &DaemonChange| plan.choices[change.host_index].node_name.as_str();
     // Tokens are created one at a time. They all use the connection of `admin`, and by default an
@@ -101,7 +101,7 @@ pub(super) fn agents(
         let pool = deployment.states[change.host_index].host.pool.as_deref().unwrap_or("default");
         let token = {
             let _guard = invite_lock.lock().expect("no thread panics");
-            admin.token(&["node", "invite", &format!("--pool={pool}")])?
+            admin.create_token(&["node", "invite", &format!("--pool={pool}")])?
         };
         let name_flag = format!("--name={}", node_name(change));
         let join = join_command(change, &token, &addresses, &name_flag);
@@ -137,9 +137,9 @@ pub(super) fn service(
         deployment.console.step(&format!("adding the {kind} on {label}"));
         deployment.on_host(&format!("add the {kind}"), index, || {
             let token = if admin.services()?.iter().any(|service| service.name == name) {
-                admin.token(&["service", "token", name])?
+                admin.create_token(&["service", "token", name])?
             } else {
-                admin.token(&["service", "add", name, "--kind", kind])?
+                admin.create_token(&["service", "add", name, "--kind", kind])?
             };
             let write_token =
                 format!("{} | write_file ./token 600", print_command(token.as_bytes()));
@@ -170,7 +170,7 @@ pub(super) fn wait_for_service(admin: Admin<'_>, role: Role) -> Result<(), Remot
 }
 
 pub(super) fn cluster_unresponsive_error(error: RemoteError) -> Error {
-    Error::failed(format!("the cluster does not respond: {error}"), REPEAT)
+    Error::failed(format!("the cluster does not respond: {error}"), RERUN_FIX)
 }
 
 /// The shell command with which a new daemon joins the coordinators at `addresses`. The token is

@@ -4,7 +4,7 @@
 //! stored on the coordinators' hosts, so that the next run can detect a change of the file.
 
 use crate::cluster::{Admin, ClusterView};
-use crate::error::REPEAT;
+use crate::error::RERUN_FIX;
 use crate::plan::pools::PoolChange;
 use crate::plan::{Plan, users};
 use crate::preflight::create_accounts_script;
@@ -35,8 +35,9 @@ pub(super) fn add_users(
         let name = &arguments[2];
         deployment.console.step(&format!("configuring the user {name}"));
         let result = admin.change(&command);
-        result
-            .map_err(|error| Error::failed(format!("`{command}` has failed: {error}"), REPEAT))?;
+        result.map_err(|error| {
+            Error::failed(format!("`{command}` has failed: {error}"), RERUN_FIX)
+        })?;
     }
     Ok(())
 }
@@ -65,7 +66,7 @@ pub(super) fn apply_pool(
     };
     let script = commands + &write_record_command(name, &change.record());
     let output = admin.change(&script).map_err(|error| {
-        Error::failed(format!("cannot configure the pool {name}: {error}"), REPEAT)
+        Error::failed(format!("cannot configure the pool {name}: {error}"), RERUN_FIX)
     })?;
     output
         .lines()

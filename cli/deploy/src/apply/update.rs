@@ -6,7 +6,7 @@
 use super::create::{cluster_unresponsive_error, wait_for_service};
 use super::scripts;
 use crate::cluster::{Admin, ClusterView, Node, TestResult, poll};
-use crate::error::REPEAT;
+use crate::error::RERUN_FIX;
 use crate::file::Role;
 use crate::plan::{Action, DaemonChange, membership, rollout};
 use crate::ssh::RemoteError;
@@ -57,7 +57,7 @@ impl Rollout<'_> {
         }
         let Some((user, node)) = user_and_node else { return Ok(()) };
         self.repeat_test_job(user, node).map(drop).map_err(|error| {
-            Error::failed(format!("with the updated coordinators, {error}"), REPEAT)
+            Error::failed(format!("with the updated coordinators, {error}"), RERUN_FIX)
         })
     }
 
@@ -190,7 +190,7 @@ impl Rollout<'_> {
     }
 
     fn announce(&self, batch: &[&DaemonChange], suffix: &str) {
-        let daemons = self.deployment.describe_hosts(batch[0].role.name(), batch);
+        let daemons = self.deployment.describe_daemons(batch[0].role.name(), batch);
         self.deployment.console.step(&format!("updating {daemons}{suffix}"));
     }
 }
@@ -208,7 +208,7 @@ pub(crate) fn start_coordinators(
     };
     let stopped: Vec<&DaemonChange> = changes.iter().copied().filter(is_stopped).collect();
     if !stopped.is_empty() {
-        let daemons = deployment.describe_hosts("coordinator", &stopped);
+        let daemons = deployment.describe_daemons("coordinator", &stopped);
         deployment.console.step(&format!("starting {daemons}"));
     }
     let updated = deployment.on_changes("start the coordinator", &stopped, |change| {

@@ -37,7 +37,10 @@ impl<'a> Admin<'a> {
     }
 
     /// Runs `yard` with `arguments` that create a token, and returns the token.
-    pub(crate) fn token(&self, arguments: &[&str]) -> Result<Zeroizing<String>, RemoteError> {
+    pub(crate) fn create_token(
+        &self,
+        arguments: &[&str],
+    ) -> Result<Zeroizing<String>, RemoteError> {
         let output = Zeroizing::new(self.query(&format!("yard {}", shell::join(arguments)))?);
         Ok(Zeroizing::new(output.trim().to_string()))
     }

@@ -136,7 +136,7 @@ impl<'a> Forecaster<'a> {
         // orders.
         let request = PlacementRequest::for_shape(view, job, &task_shape, self.round.now_ms)
             .with_required_paths(view, job);
-        self.round.promises.turn_rank = turn.tier.into();
+        self.round.promises.turn_tier = turn.tier.into();
         let waiting_count = self.round.backlog(job_id).waiting_count().min(turn.tasks_max());
         let mut unplaced_count = waiting_count;
         let mut options = self.round.pool_options(&request);

@@ -215,8 +215,8 @@ fn workspace_usage(cluster: &TestCluster) -> QuotaUsage {
 /// A promised hold on one node, for a job without GPUs.
 fn promise_on(job: JobId, node: NodeId, starts_at_ms: Option<u64>) -> Promise {
     let assignments = vec![AssignmentChoice { node, group_index: 0, gpus: GpuGrant::NONE }];
-    let rank = PromiseRank::Normal;
-    Promise { job, rank, assignments, starts_at_ms, is_firm: false, preempts_at_ms: None }
+    let tier = PromiseTier::Normal;
+    Promise { job, tier, assignments, starts_at_ms, is_firm: false, preempts_at_ms: None }
 }
 
 fn plan_with_promise(promise: Promise) -> Command {

@@ -50,7 +50,7 @@ pub(super) async fn wait_for_uploads(session: &SessionState) -> Option<Evacuatio
     };
     let _ =
         timeout(UPLOAD_TIMEOUT, session.checkpoints.work.subscribe().wait_for(is_settled)).await;
-    let part = session.checkpoints.undurable_part()?;
+    let part = session.checkpoints.part_blocking_deletion()?;
     let job = part.id.task.job;
     let reason = format!(
         "a checkpoint of job {job} has no durable copy yet; `yard show {job}` gives the cause"

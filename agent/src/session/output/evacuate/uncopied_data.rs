@@ -29,7 +29,7 @@ pub(crate) async fn describe_uncopied_data(session: &SessionState) -> Option<Str
     if session.file_server.may_store_volume_data(&session.paths) {
         return Some("the volumes that it serves".into());
     }
-    if let Some(part) = session.checkpoints.undurable_part() {
+    if let Some(part) = session.checkpoints.part_blocking_deletion() {
         return Some(format!("a checkpoint of job {}", part.id.task.job));
     }
     // Until the leader has sent the checkpoint work, a restarted agent does not know which of its

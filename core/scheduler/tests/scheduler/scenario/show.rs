@@ -68,7 +68,7 @@ pub(crate) fn format_promises(state: &State, now_ms: u64) -> String {
         let minutes = format_minutes_until(promise.starts_at_ms, now_ms);
         let firm_suffix = if promise.is_firm { ", firm" } else { "" };
         let name = &state.jobs[promise.job].compiled.name;
-        format!("{name} is promised [{nodes}] in {minutes}m: {:?}{firm_suffix}\n", promise.rank)
+        format!("{name} is promised [{nodes}] in {minutes}m: {:?}{firm_suffix}\n", promise.tier)
     };
     or_nothing(state.sharing.promises().iter().map(format_line).collect())
 }
