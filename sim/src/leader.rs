@@ -22,6 +22,8 @@ use yard_scheduler::{SchedulerInputs, WorkBudget, plan};
 const BATCH_COMMANDS_MAX: usize = 64;
 /// The maximum number of proposed batches that are not applied yet.
 const BATCHES_IN_FLIGHT_MAX: usize = 4;
+/// How long queued commands wait for others to join their batch.
+const BATCH_DELAY_US: Micros = US_PER_MS;
 /// The delay before a round of the scheduler, and so the minimum time between two rounds.
 const PLAN_DELAY_US: Micros = 100 * US_PER_MS;
 /// The interval between rounds of failure detection.
@@ -128,8 +130,8 @@ pub struct Session {
     /// The agent's latest acknowledgment of its arbiter and fencing settings. These are called its
     /// "terms", as in a contract; they are unrelated to Raft's terms.
     pub arbiter_terms_ack: Option<ArbiterTermsAck>,
-    /// The boot in which the agent runs. Until the state has recorded this boot, its desired set
-    /// still lists attempts that ended with the reboot, and must not be sent to this agent.
+    /// The boot in which the agent runs. Until the state has recorded this boot, the node's desired
+    /// set still lists attempts that ended with the reboot, and must not be sent to this agent.
     boot_id: BootId,
 }
 
@@ -252,7 +254,7 @@ impl World {
         leadership.queued_proposals.push_back(proposal);
         if !leadership.is_batch_scheduled {
             leadership.is_batch_scheduled = true;
-            self.schedule_leader_work(member_index, US_PER_MS, LeaderWork::ProposeBatch);
+            self.schedule_leader_work(member_index, BATCH_DELAY_US, LeaderWork::ProposeBatch);
         }
     }
 
@@ -291,7 +293,8 @@ impl World {
         if let Some(leadership) = self.members[member_index].leadership_mut() {
             leadership.batches_in_flight.push_back((log_index, waiters));
         }
-        self.append_entry(member_index, commands, None);
+        let new_voter_sets = None;
+        self.append_entry(member_index, commands, new_voter_sets);
         self.schedule_batch_if_needed(member_index);
     }
 
@@ -302,7 +305,7 @@ impl World {
             && leadership.batches_in_flight.len() < BATCHES_IN_FLIGHT_MAX
         {
             leadership.is_batch_scheduled = true;
-            self.schedule_leader_work(member_index, US_PER_MS, LeaderWork::ProposeBatch);
+            self.schedule_leader_work(member_index, BATCH_DELAY_US, LeaderWork::ProposeBatch);
         }
     }
 
@@ -726,7 +729,8 @@ impl World {
         commands: Vec<(Envelope, Command)>,
     ) {
         if self.members[member_index].is_active_leader() {
-            self.append_entry(member_index, commands, None);
+            let new_voter_sets = None;
+            self.append_entry(member_index, commands, new_voter_sets);
         }
     }
 }

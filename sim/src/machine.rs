@@ -54,10 +54,11 @@ pub struct Machine {
     pub gpu_models: Vec<&'static str>,
     /// Whether the agent is of the previous version, which reports no capabilities.
     pub has_old_agent: bool,
-    /// Whether a current agent reports that it supports managed checkpoints.
+    /// Whether an agent of the current version reports that it supports managed checkpoints.
     pub supports_managed_checkpoints: bool,
-    /// The node's generation in the latest work for managed checkpoints. Older work is ignored,
-    /// since a real stream is ordered, and starts with a confirmation of the leadership.
+    /// The node's generation in the latest `CheckpointWork` message. Older messages are ignored,
+    /// because a real agent cannot receive them: its control stream is ordered, and the leader
+    /// confirms its leadership when the stream opens.
     pub checkpoint_generation: Generation,
     /// How the current inventory differs from the original hardware.
     pub inventory_change: InventoryChange,

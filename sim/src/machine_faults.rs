@@ -157,12 +157,12 @@ impl World {
                     self.machines[machine_index].maintenance_started_at_us,
                 );
             }
-            let is_in_maintenance = self.machines[machine_index].is_in_maintenance
+            let is_stopped_for_maintenance = self.machines[machine_index].is_in_maintenance
                 && self.machines[machine_index].agent.is_none();
             self.ground_truth.set_fault_active(
                 machine_index,
                 MachineFaultKind::Maintenance,
-                is_in_maintenance,
+                is_stopped_for_maintenance,
             );
             self.ground_truth.set_fault_active(
                 machine_index,

@@ -87,7 +87,8 @@ impl Member {
     #[must_use]
     pub fn new(id: MemberId, voters: &[MemberId], clock: Clock) -> Member {
         let state = State::default();
-        let grantor = LeaseGrantor::new(id, state.membership.clone(), LeaseTimes::DEFAULT, 0);
+        let now_ms = 0;
+        let grantor = LeaseGrantor::new(id, state.membership.clone(), LeaseTimes::DEFAULT, now_ms);
         Member {
             id,
             start_count: 0,

@@ -70,7 +70,7 @@ pub enum LeaderWork {
     ProposeBatch,
     /// Runs the scheduler.
     Plan,
-    /// Runs the failure detector, and advances searches.
+    /// Runs the failure detector, advances searches, and runs the watchdog.
     DetectFailures,
     /// Fires the state's timers that are due.
     Tick,
@@ -229,7 +229,7 @@ pub enum Message {
     CheckpointWork { generation: Generation, work: Rc<NodeWork> },
     /// An agent reports an event of managed checkpoints.
     CheckpointEvent { event_id: u64, event: Box<CheckpointEvent> },
-    /// That event is committed.
+    /// The `CheckpointEvent` with this id is committed.
     CheckpointEventCommitted { event_id: u64 },
     /// The commands that a deposed leader had queued, which it forwards to the new leader.
     ForwardedCommands { commands: Vec<(yard_core::command::Envelope, Command)> },

@@ -360,6 +360,7 @@ pub const MUTANTS: &[Mutant] = &[
         "jobs are stopped when a reservation begins",
         "reservation_on_time",
     ),
+    // The watchdog and `auto_resume`.
     mutant(
         "any_hung_job_restarted",
         "the watchdog restarts jobs without auto_resume",

@@ -11,8 +11,8 @@ use crate::world::World;
 /// The first seed whose coordinators get overloaded.
 pub const FIRST_OVERLOAD_SEED: u64 = 5_000_000;
 
-/// The longest overload. A coordinator excuses only a limited time, so after a much longer one it
-/// would rightly mark an unlucky node `Lost`.
+/// The longest overload. A coordinator does not count its own overload toward a node's heartbeat
+/// age, but only up to a limit. A much longer overload could rightly get a node marked `Lost`.
 const DURATION_MS_MAX: u64 = 18_000;
 /// The shortest time between two overloads, in which every reachable node renews its lease.
 const RECOVERY_US: Micros = 10 * US_PER_SECOND;

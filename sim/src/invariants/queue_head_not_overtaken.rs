@@ -137,17 +137,30 @@ impl Invariant for QueueHeadNotOvertaken {
         if queued_count(job) == 0 {
             return Ok(());
         }
-        let needed_count = needed_node_count(state, job) as usize;
-        let node_counts = count_nodes_by_pool_and_model(state, job, first_new_allocation);
-        if node_counts.iter().any(|(_, available_count)| *available_count >= needed_count)
-            || node_counts.iter().all(|(eligible_count, _)| *eligible_count < needed_count)
-        {
-            return Ok(());
-        }
-        Err(format!(
-            "first job {id} needs {needed_count} nodes; (eligible, available): {node_counts:?}"
-        ))
+        check_capacity_left(state, id, job, first_new_allocation)
     }
+}
+
+/// Checks that the allocations from `first_new_allocation` on have left capacity for the queue head
+/// on enough nodes, unless too few nodes are eligible anyway.
+fn check_capacity_left(
+    state: &State,
+    id: JobId,
+    job: &Job,
+    first_new_allocation: AllocationId,
+) -> Result<(), String> {
+    let needed_count = needed_node_count(state, job) as usize;
+    let node_counts = count_nodes_by_pool_and_model(state, job, first_new_allocation);
+    let is_capacity_left =
+        node_counts.iter().any(|(_, available_count)| *available_count >= needed_count);
+    let lacks_eligible_nodes =
+        node_counts.iter().all(|(eligible_count, _)| *eligible_count < needed_count);
+    if is_capacity_left || lacks_eligible_nodes {
+        return Ok(());
+    }
+    Err(format!(
+        "first job {id} needs {needed_count} nodes; (eligible, available): {node_counts:?}"
+    ))
 }
 
 /// The number of nodes that a job's next task waits for. From the feature level `SHARING` on, only
@@ -164,8 +177,9 @@ fn needed_node_count(state: &State, job: &Job) -> u32 {
 fn is_eligible(state: &State, job: &Job, node: &Node) -> bool {
     let shape = state.task_shapes.get(job.task_shape_id);
     let demand = Demand::for_group(shape, &shape.groups[0], &state.pools[node.pool]);
+    let any_gpu_model = None;
     fit::check_selector(shape, &state.queues[job.queue].settings.pools, node).is_ok()
-        && fit::check_fits_when_empty(&demand, None, node).is_ok()
+        && fit::check_fits_when_empty(&demand, any_gpu_model, node).is_ok()
 }
 
 /// Whether a node accepts tasks, apart from short interruptions. The scheduler puts no holds on

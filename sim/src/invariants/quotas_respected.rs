@@ -1,7 +1,8 @@
-//! No new allocation takes a queue, workspace or owner over its quota, or an array over its
-//! throttle, the maximum number of running tasks. Usage is counted from the allocations themselves.
-//! An allocation that was granted before a quota or throttle was set, and has not started, may
-//! start only within the new limit. Part of property P3, which the parent module defines.
+//! No new allocation takes a queue, workspace or owner over its quota of tasks or GPUs, or an array
+//! over its throttle, the maximum number of running tasks. Usage is counted from the allocations
+//! themselves. An allocation that was granted before a quota or throttle was set, and has not
+//! started, may start only within the new limit. Part of property P3, which the parent module
+//! defines.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -140,7 +141,8 @@ impl Invariant for QuotasRespected {
             }
         }
         match step.command {
-            // Since the first request, a recalled task may have started before its recall arrived.
+            // A repeated request is not checked again. In the meantime, a task that the first one
+            // recalled may have started before the recall reached its node.
             _ if step.result.reply.is_err() || step.is_repeated_request => Ok(()),
             Command::Config(ConfigCommand::SetQuota(scope, _)) => check_quota(state, *scope),
             Command::Job(JobCommand::Adjust { job, adjustment })

@@ -5,7 +5,7 @@
 //! A *growth fault* is a user fault in the first attempt after an elastic gang has grown, if the
 //! first node to fail had a new assignment, or had lost its old one while the gang was stopping. It
 //! is excusable: the cluster need not charge it to the budget. With `auto_resume`, more faults are
-//! excusable; `resumes` has their limits.
+//! excusable; the module `resumes` limits their number.
 
 mod resumes;
 
@@ -31,7 +31,7 @@ struct TaskHistory {
     last_fault: Option<Fault>,
     /// The allocation of the last attempt, if that was stopped so that the gang could grow.
     allocation_before_growth: Option<AllocationId>,
-    /// Has no faults unless the job has `auto_resume`.
+    /// The faults that `auto_resume` may excuse. None are recorded for a job without it.
     resumes: ResumeHistory,
 }
 

@@ -1,13 +1,14 @@
 //! A managed checkpoint that was shown as safe is never lost while one copy of each of its parts
-//! survives, until a newer one is safe (P10 in the parent module). By the ground truth of copies:
+//! survives, until a newer one is safe (P10 in the parent module). These rules are checked against
+//! the copies that really exist:
 //!
-//! 1. When it becomes safe, each part has had two copies, or a durable one.
-//! 2. The state keeps it, and the last copy of a part is not deleted.
-//! 3. No attempt resumes from an older one while each part has a copy that is durable, or on a node
-//!    that is not marked `Lost`.
+//! 1. When the checkpoint becomes safe, each part has had two copies, or a durable one.
+//! 2. The state keeps the checkpoint, and the last copy of a part is not deleted.
+//! 3. No attempt resumes from an older checkpoint while each part has a copy that is durable, or on
+//!    a node that is not marked `Lost`.
 //!
-//! Only copies that the state has ever listed count. It does not know those that a spare has
-//! prefetched, or whose reports have not arrived.
+//! A copy counts as surviving only if the state has listed it at some time. The state does not know
+//! the copies that a spare has prefetched, or whose reports have not arrived.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -19,14 +20,16 @@ use yard_core::checkpoints::ManagedCheckpoint;
 use yard_core::event::Event;
 use yard_core::state::State;
 
-/// How often the tasks in which no node is involved are checked. They are many, and rarely change.
+/// The number of log entries between two checks of all tasks. Otherwise only the active tasks are
+/// checked, since the others are many and rarely change.
 const FULL_CHECK_INTERVAL_ENTRIES: u64 = 64;
 
 /// Tracks the checkpoint that was last shown as safe for each task.
 #[derive(Debug, Default)]
 pub struct SafeCheckpointsSurvive {
     shown: BTreeMap<TaskId, ShownCheckpoint>,
-    /// The tasks in which a node was involved after the previous command.
+    /// The tasks that were *active* after the previous command: a node ran them, or held or fetched
+    /// a part of their checkpoints.
     active_tasks: BTreeSet<TaskId>,
 }
 
@@ -86,7 +89,9 @@ impl SafeCheckpointsSurvive {
         let record = state.checkpoints.tasks.get(&task);
         if let Some(safe) = record.and_then(|record| record.newest_safe()) {
             let shown = self.shown.entry(task).or_insert_with(|| ShownCheckpoint::new(safe));
-            if safe.number > shown.number || safe.number < shown.number && !shown.survives(copies) {
+            let is_newer = safe.number > shown.number;
+            let replaces_destroyed = safe.number < shown.number && !shown.survives(copies);
+            if is_newer || replaces_destroyed {
                 *shown = ShownCheckpoint::new(safe);
             }
             if safe.number == shown.number {
@@ -106,6 +111,8 @@ impl ShownCheckpoint {
         }
     }
 
+    /// Records the places that the state now lists for each part. Fails if a part that is new here
+    /// has never had a second copy or a durable one.
     fn add_listed_places(
         &mut self,
         task: TaskId,
@@ -125,7 +132,8 @@ impl ShownCheckpoint {
         Ok(())
     }
 
-    /// Whether each part has a listed copy that no fault has destroyed, in an accepted place.
+    /// Whether each part has a listed copy that no fault has destroyed, in a place for which
+    /// `is_accepted` holds.
     fn survives_in(&self, copies: &CheckpointCopies, is_accepted: impl Fn(Place) -> bool) -> bool {
         self.places.iter().all(|(key, places)| {
             places.iter().any(|place| is_accepted(*place) && !copies.was_destroyed(*place, *key))
@@ -166,7 +174,7 @@ impl ShownCheckpoint {
         let Some(record) = state.checkpoints.tasks.get(&task) else { return Ok(()) };
         let Some(attempt) = &record.attempt else { return Ok(()) };
         let chosen = attempt.resume_number.and_then(|number| record.checkpoint(number));
-        let is_as_new =
+        let is_at_least_as_new =
             chosen.is_some_and(|chosen| chosen.number >= self.number || chosen.step() > self.step);
         let is_reachable = |place| match place {
             Place::Machine(index) => {
@@ -175,7 +183,7 @@ impl ShownCheckpoint {
             }
             Place::Durable => true,
         };
-        if is_as_new || !self.survives_in(copies, is_reachable) {
+        if is_at_least_as_new || !self.survives_in(copies, is_reachable) {
             return Ok(());
         }
         Err(format!(

@@ -2,8 +2,8 @@
 //! at a rung never change. A trial starts only once it has parameters and has passed every rung at
 //! which it has a score. A search that is not cancelled or aborted runs all its trials.
 //!
-//! An acknowledged job is never lost, and ends in exactly one terminal state. These rules give
-//! trials the same guarantee.
+//! These rules extend the parent module's property P1 to trials: an acknowledged job is never lost,
+//! and ends in exactly one terminal state.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -63,6 +63,22 @@ fn may_start(trial: Option<&Trial>) -> bool {
     trial.is_some_and(|trial| usize::from(trial.rungs_passed) == trial.rung_scores.len())
 }
 
+fn is_unfinished(trial: &Trial) -> bool {
+    matches!(trial.status, TrialStatus::Active | TrialStatus::Paused)
+}
+
+/// Whether one command may turn `previous` into `current`.
+fn may_follow(previous: &Trial, current: &Trial) -> bool {
+    let keeps_parameters_and_scores = current.parameter_values == previous.parameter_values
+        && current.rung_scores.starts_with(&previous.rung_scores);
+    let valid_rungs_passed = previous.rungs_passed..=current.rung_scores.len() as u8;
+    let is_decision_unchanged =
+        current.status == previous.status && current.rungs_passed == previous.rungs_passed;
+    keeps_parameters_and_scores
+        && valid_rungs_passed.contains(&current.rungs_passed)
+        && (is_unfinished(previous) || is_decision_unchanged)
+}
+
 /// Checks that each trial of a search follows from its previous state, and then updates
 /// `previous_trials`.
 fn check_and_update_trials(
@@ -70,8 +86,6 @@ fn check_and_update_trials(
     job: &Job,
     previous_trials: &mut BTreeMap<TaskIndex, Trial>,
 ) -> Result<(), String> {
-    let is_unfinished =
-        |trial: &Trial| matches!(trial.status, TrialStatus::Active | TrialStatus::Paused);
     let was_ended_early = !job.cancellations.is_empty()
         || job.has_reached_failure_limit()
         || job.search.as_ref().is_some_and(|search| search.abort_reason.is_some());
@@ -79,15 +93,7 @@ fn check_and_update_trials(
         let previous_trial = previous_trials.get(&task);
         let current_trial = job.trial(task);
         let is_valid_transition = previous_trial.is_none_or(|previous_trial| {
-            current_trial.is_some_and(|current_trial| {
-                current_trial.parameter_values == previous_trial.parameter_values
-                    && current_trial.rung_scores.starts_with(&previous_trial.rung_scores)
-                    && (previous_trial.rungs_passed..=current_trial.rung_scores.len() as u8)
-                        .contains(&current_trial.rungs_passed)
-                    && (is_unfinished(previous_trial)
-                        || (current_trial.status, current_trial.rungs_passed)
-                            == (previous_trial.status, previous_trial.rungs_passed))
-            })
+            current_trial.is_some_and(|current_trial| may_follow(previous_trial, current_trial))
         });
         let is_lost = job.finished_at.is_some()
             && match current_trial {

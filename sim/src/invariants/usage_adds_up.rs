@@ -10,14 +10,22 @@ use yard_core::command::Command;
 use yard_core::event::Event;
 use yard_core::state::State;
 
+/// GPUs that are held, and whose time is not yet in the total.
+#[derive(Clone, Copy, Debug, Default)]
+struct HeldGpus {
+    /// The start of the time that has not been added yet.
+    since_ms: u64,
+    /// The amount in GPU parts, which are fractions of a GPU.
+    parts: u64,
+}
+
 /// Adds up the GPU time that allocations have held.
 #[derive(Debug, Default)]
 pub struct UsageAddsUp {
-    /// For each current allocation: when it was granted, and the GPU parts (fractions of a GPU)
-    /// that its assignments hold.
-    grant_time_and_parts: BTreeMap<AllocationId, (u64, u64)>,
-    /// When the spares were last counted, and the GPU parts that all of them held then.
-    spare_sample_time_and_parts: (u64, u64),
+    /// The GPUs that the assignments of each current allocation have held since its grant.
+    assignment_gpus: BTreeMap<AllocationId, HeldGpus>,
+    /// The GPUs of all spares, as of the last sample.
+    spare_gpus: HeldGpus,
     /// The total so far, in GPU parts times milliseconds.
     gpu_part_ms: u128,
 }
@@ -25,22 +33,22 @@ pub struct UsageAddsUp {
 impl UsageAddsUp {
     /// Adds the spares' GPU time since the last sample, and takes a new sample.
     fn accrue_spare_usage(&mut self, state: &State, now_ms: u64) {
-        let (sampled_at_ms, parts) = self.spare_sample_time_and_parts;
-        self.gpu_part_ms += u128::from(now_ms.saturating_sub(sampled_at_ms)) * u128::from(parts);
+        let HeldGpus { since_ms, parts } = self.spare_gpus;
+        self.gpu_part_ms += u128::from(now_ms.saturating_sub(since_ms)) * u128::from(parts);
         let spares = state.allocations.iter().flat_map(|(_, allocation)| allocation.spares());
-        self.spare_sample_time_and_parts =
-            (now_ms, spares.map(|spare| spare.gpus.total_parts()).sum());
+        let current_parts = spares.map(|spare| spare.gpus.total_parts()).sum();
+        self.spare_gpus = HeldGpus { since_ms: now_ms, parts: current_parts };
     }
 
     /// Adds the GPU time of assignments that a gang has lost. A rebooted machine releases its GPUs
     /// while the gang's other nodes still hold theirs.
     fn accrue_lost_assignments(&mut self, state: &State, now_ms: u64) {
-        for (id, (granted_at_ms, parts)) in &mut self.grant_time_and_parts {
+        for (id, HeldGpus { since_ms, parts }) in &mut self.assignment_gpus {
             let Some(allocation) = state.allocations.get(*id) else { continue };
             let current_parts: u64 =
                 allocation.assignments.iter().map(|assignment| assignment.gpus.total_parts()).sum();
             let released_parts = u128::from(*parts - current_parts);
-            self.gpu_part_ms += u128::from(now_ms - *granted_at_ms) * released_parts;
+            self.gpu_part_ms += u128::from(now_ms - *since_ms) * released_parts;
             *parts = current_parts;
         }
     }
@@ -69,14 +77,16 @@ impl Invariant for UsageAddsUp {
                                 .iter()
                                 .map(|assignment| assignment.gpus.total_parts())
                                 .sum();
-                            self.grant_time_and_parts.entry(*allocation).or_insert((now_ms, parts));
+                            self.assignment_gpus
+                                .entry(*allocation)
+                                .or_insert(HeldGpus { since_ms: now_ms, parts });
                         }
                         Event::AllocationReleased(allocation) => {
-                            if let Some((granted_at_ms, parts)) =
-                                self.grant_time_and_parts.remove(allocation)
+                            if let Some(HeldGpus { since_ms, parts }) =
+                                self.assignment_gpus.remove(allocation)
                             {
                                 self.gpu_part_ms +=
-                                    u128::from(now_ms - granted_at_ms) * u128::from(parts);
+                                    u128::from(now_ms - since_ms) * u128::from(parts);
                             }
                         }
                         _ => {}

@@ -109,9 +109,10 @@ impl WaitsRespected {
         for (id, allocation) in
             state.allocations.iter().filter(|(_, allocation)| !is_started_gang(allocation))
         {
+            let may_start_no_more_tasks =
+                allocation.startable_task_count <= allocation.started_task_count;
             let is_recalled = held_or_suspended_job == Some(allocation.job)
-                || changes_limit
-                    && allocation.startable_task_count <= allocation.started_task_count
+                || changes_limit && may_start_no_more_tasks
                 || closed_queue == Some(state.jobs[allocation.job].queue)
                 || allocation
                     .assignments

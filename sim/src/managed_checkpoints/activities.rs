@@ -1,6 +1,7 @@
-//! A model of how an agent carries out its `NodeWork`. As in the real agent, an *activity* is
-//! aborted when the work no longer lists it. Until then, replications and uploads are repeated, and
-//! the other activities run once. Events are retried until they commit.
+//! A model of how an agent carries out its `NodeWork` for managed checkpoints. Each item of that
+//! work is an *activity*. As in the real agent, an activity is aborted when the work no longer
+//! lists it. Until then, replications and uploads are repeated, a prefetch is retried until it
+//! succeeds, and the other activities run once. Events are sent again until they are committed.
 
 use super::{ArchiveKey, Place, StorageCondition};
 use crate::clock::{Micros, US_PER_MS, US_PER_SECOND};
@@ -29,12 +30,13 @@ const REPEAT_DELAY_US: Micros = 10 * US_PER_SECOND;
 pub struct CheckpointWorker {
     /// The latest work; `None` until the leader has sent it.
     pub(super) work: Option<Rc<NodeWork>>,
-    pub(super) activities: BTreeMap<Activity, Progress>,
+    pub(super) activities: BTreeMap<Activity, ActivityState>,
     unconfirmed_replicas: UnconfirmedReplicas,
 }
 
 impl CheckpointWorker {
-    /// Whether the agent keeps an archive even if its work does not name it.
+    /// Whether the agent keeps an archive even if its work does not list it. That applies to a
+    /// replica that the state has not confirmed yet.
     pub(super) fn retains(&self, archive: &ArchiveKey) -> bool {
         self.unconfirmed_replicas.hashes().any(|hash| hash == archive.hash)
     }
@@ -51,13 +53,19 @@ pub(super) enum Activity {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Progress {
+pub(super) struct ActivityState {
     /// When the next try finishes; `None` if no try is left.
     due_at_us: Option<Micros>,
     /// The events that are not committed yet, in order.
     pub(super) events: VecDeque<CheckpointEvent>,
-    /// The id of the first of those, and when it was last sent.
-    sent: Option<(u64, Micros)>,
+    /// The last transmission of the first of `events`; `None` until that event is sent.
+    sent: Option<SentEvent>,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct SentEvent {
+    id: u64,
+    at_us: Micros,
 }
 
 /// The result of one try of an activity.
@@ -102,7 +110,7 @@ impl World {
         for activity in &listed {
             worker.activities.entry(*activity).or_insert_with(|| {
                 let due_at_us = Some(self.now_us + self.rng.log_uniform(10, 2_500) * US_PER_MS);
-                Progress { due_at_us, ..Progress::default() }
+                ActivityState { due_at_us, ..ActivityState::default() }
             });
         }
         worker.unconfirmed_replicas.update(work, machine.clock.boot_ms(self.now_us));
@@ -120,22 +128,26 @@ impl World {
         let work = host.checkpoint_worker.work.clone().unwrap_or_default();
         let (_, recipient) = host.connection();
         let mut activities = std::mem::take(&mut host.checkpoint_worker.activities);
-        for (activity, progress) in &mut activities {
-            let is_due = progress.due_at_us.is_some_and(|due_at_us| due_at_us <= self.now_us);
+        for (activity, activity_state) in &mut activities {
+            let is_due = activity_state.due_at_us.is_some_and(|due_at_us| due_at_us <= self.now_us);
             if is_due
-                && progress.events.is_empty()
+                && activity_state.events.is_empty()
                 && let Some((part, outcome)) = self.try_activity(machine_index, *activity, &work)
             {
-                progress.due_at_us =
+                activity_state.due_at_us =
                     outcome.next_try_delay_us.map(|delay_us| self.now_us + delay_us);
                 let events = outcome.events.into_iter();
-                progress.events.extend(events.map(|event| CheckpointEvent::Part(part, event)));
+                activity_state
+                    .events
+                    .extend(events.map(|event| CheckpointEvent::Part(part, event)));
             }
-            let is_awaited =
-                progress.sent.is_some_and(|(_, at_us)| self.now_us < at_us + RESEND_INTERVAL_US);
-            if let Some(event) = progress.events.front().filter(|_| !is_awaited) {
-                let event_id = progress.sent.map_or_else(|| self.rng.next_u64(), |(id, _)| id);
-                progress.sent = Some((event_id, self.now_us));
+            let was_sent_recently = activity_state
+                .sent
+                .is_some_and(|sent| self.now_us < sent.at_us + RESEND_INTERVAL_US);
+            if let Some(event) = activity_state.events.front().filter(|_| !was_sent_recently) {
+                let event_id =
+                    activity_state.sent.map_or_else(|| self.rng.next_u64(), |sent| sent.id);
+                activity_state.sent = Some(SentEvent { id: event_id, at_us: self.now_us });
                 let message = Message::CheckpointEvent { event_id, event: Box::new(event.clone()) };
                 self.send(Party::Machine(machine_index), recipient, message);
             }
@@ -149,15 +161,15 @@ impl World {
     /// Handles the leader's confirmation that an event is committed.
     pub(crate) fn on_checkpoint_event_committed(&mut self, machine_index: usize, event_id: u64) {
         let Some(host) = &mut self.machines[machine_index].agent else { return };
-        for progress in host.checkpoint_worker.activities.values_mut() {
-            if progress.sent.take_if(|(sent_id, _)| *sent_id == event_id).is_some() {
-                progress.events.pop_front();
+        for activity_state in host.checkpoint_worker.activities.values_mut() {
+            if activity_state.sent.take_if(|sent| sent.id == event_id).is_some() {
+                activity_state.events.pop_front();
             }
         }
     }
 
-    /// Reads an archive from the first source that has it. Returns that source, and the reports of
-    /// the copies that should have existed.
+    /// Reads an archive from the first source that has it. Returns that source, and a `CopyLost`
+    /// event for each reachable holder that was tried and had no copy.
     pub(super) fn read_archive(
         &self,
         machine_index: usize,

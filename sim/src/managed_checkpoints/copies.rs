@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use yard_common::image::Digest;
 use yard_core::checkpoints::{PartId, PartLocation};
 
-/// Identifies the contents of an archive. A part that is captured twice has two.
+/// Identifies the contents of an archive. A part that is captured twice has two different keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ArchiveKey {
     pub part: PartId,

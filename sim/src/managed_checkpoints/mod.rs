@@ -32,7 +32,7 @@ use yard_core::job::{CheckpointPolicy, CompiledJob};
 /// The first seed with managed checkpoints.
 pub const FIRST_CHECKPOINT_SEED: u64 = 2_000_000;
 
-/// For how long durable storage keeps its condition.
+/// The interval at which the `StorageCondition` is drawn again.
 const STORAGE_PERIOD_US: u64 = 12 * US_PER_SECOND;
 
 /// Whether durable storage accepts uploads.
@@ -44,7 +44,7 @@ enum StorageCondition {
 }
 
 impl World {
-    /// Gives managed checkpoints to many jobs.
+    /// Decides at random whether a new job gets managed checkpoints, and if so, configures them.
     pub(crate) fn maybe_manage_checkpoints(
         &mut self,
         compiled: &mut CompiledJob,
@@ -63,8 +63,9 @@ impl World {
         behavior.run_time_range_ms = (run_min_ms.max(3_000), run_max_ms.max(12_000));
     }
 
-    /// Sends a node its work. Unlike a real leader, it also repeats unchanged work, since the
-    /// simulated network loses messages. The agent ignores those repetitions.
+    /// Sends a node its work for managed checkpoints. Unlike a real leader, the simulated one also
+    /// repeats unchanged work, since the simulated network loses messages. The agent ignores those
+    /// repetitions.
     pub(crate) fn send_checkpoint_work(&mut self, member_index: usize, node: NodeId) {
         if !self.scenario.has_managed_checkpoints {
             return;
@@ -107,7 +108,7 @@ impl World {
     }
 
     /// Deletes the durable copies of dropped checkpoints, as the coordinators do, and records the
-    /// coverage points that the catalog has reached.
+    /// coverage points that the state's checkpoints have reached.
     pub(crate) fn supervise_checkpoints(&mut self) {
         let Some(member_index) = self.up_to_date_member_index() else { return };
         let catalog = &self.members[member_index].state.checkpoints;
@@ -160,7 +161,7 @@ impl World {
 
     /// Describes an archive that is still on a machine. Once all jobs have finished and storage
     /// works, every checkpoint must become durable or be dropped, and no node needs an archive.
-    /// The run does not wait for unconfirmed replicas to expire.
+    /// Unconfirmed replicas, which an agent keeps until they expire, are ignored.
     pub(crate) fn describe_leftover_archive(&self) -> Option<String> {
         (0..self.machines.len()).find_map(|machine_index| {
             let place = Place::Machine(machine_index);

@@ -2,7 +2,7 @@
 //! and delays the assignment's end until the last one is copied.
 
 use super::Place;
-use super::activities::{Activity, Progress};
+use super::activities::{Activity, ActivityState};
 use crate::clock::{Micros, US_PER_MS};
 use crate::message::ShimWork;
 use crate::shim::Shim;
@@ -35,7 +35,7 @@ impl World {
         let is_finished = if work == ShimWork::PreparationFinished && shim.is_active() {
             self.try_restore(machine_index, id)
         } else if work == ShimWork::Reaped && !shim.is_reaped && shim.started_count > 0 {
-            self.is_save_finished(machine_index, id)
+            self.try_finish_save(machine_index, id)
         } else {
             true
         };
@@ -45,7 +45,8 @@ impl World {
         !is_finished
     }
 
-    /// Returns whether the restore has succeeded, or has failed the preparation.
+    /// Tries to restore an assignment's checkpoint, and returns whether the restore is over. It is
+    /// over once it has succeeded, or has failed and so failed the preparation.
     fn try_restore(&mut self, machine_index: usize, id: AssignmentId) -> bool {
         let member_index = self.up_to_date_member_index();
         let plan =
@@ -99,24 +100,24 @@ impl World {
     }
 
     /// Reports that the ranks have exited, and returns whether the assignment may end. The real
-    /// stage has a timeout. This one times out only while faults are injected, so that a wait
-    /// without end fails the run.
-    fn is_save_finished(&mut self, machine_index: usize, id: AssignmentId) -> bool {
+    /// stage has a timeout. The model times out only while faults are injected, so that an
+    /// endless wait afterwards fails the run.
+    fn try_finish_save(&mut self, machine_index: usize, id: AssignmentId) -> bool {
         if self.phase == Phase::InjectingFaults && self.rng.chance_permille(10) {
             return true;
         }
         self.step_agent(machine_index, Input::Saving(id));
         let Some(host) = &mut self.machines[machine_index].agent else { return false };
         let worker = &mut host.checkpoint_worker;
-        let progress = worker.activities.entry(Activity::Save(id)).or_insert_with(|| {
+        let activity_state = worker.activities.entry(Activity::Save(id)).or_insert_with(|| {
             let has_new_files = self.rng.chance_permille(300);
-            let mut progress = Progress::default();
-            progress
+            let mut activity_state = ActivityState::default();
+            activity_state
                 .events
                 .push_back(CheckpointEvent::RanksExited { assignment: id, has_new_files });
-            progress
+            activity_state
         });
-        let Some(work) = worker.work.as_ref().filter(|_| progress.events.is_empty()) else {
+        let Some(work) = worker.work.as_ref().filter(|_| activity_state.events.is_empty()) else {
             return false;
         };
         let listed = work.assignments.iter().find(|listed| listed.id == id);

@@ -81,7 +81,8 @@ pub(super) struct PartitionRun<'a> {
 /// Draws a clock that is exact, or drifts by the tolerated maximum in either direction.
 fn draw_clock(rng: &mut Rng) -> Clock {
     let drift_ppm = rng.pick(&[-1_000, 0, 1_000]);
-    Clock::new(0, drift_ppm)
+    let booted_at_us = 0;
+    Clock::new(booted_at_us, drift_ppm)
 }
 
 impl PartitionRun<'_> {

@@ -16,6 +16,9 @@ use yard_core::provision::{
 };
 use yard_core::state::State;
 
+/// How far ahead `wakes_on_time` checks for decisions if the leader has no wake-up time at all.
+const IDLE_HORIZON_MS: u64 = 600 * MINUTE_MS;
+
 /// The names of the invariants that are specific to managed pools.
 pub const INVARIANTS: &[&str] = &[
     // At the end, each VM belongs to a machine. If restoring a backup has removed that machine from
@@ -142,7 +145,7 @@ impl World {
         }
         let now_ms = self.cluster_ms();
         let wake_times = decisions.wake_at_ms.into_iter().chain(self.state.timers.next_due_at_ms());
-        let wake_at_ms = wake_times.min().unwrap_or(now_ms + 600 * MINUTE_MS);
+        let wake_at_ms = wake_times.min().unwrap_or(now_ms + IDLE_HORIZON_MS);
         if wake_at_ms <= now_ms {
             self.record_violation(
                 "wakes_on_time",

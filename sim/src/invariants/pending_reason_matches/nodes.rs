@@ -194,6 +194,8 @@ impl<'a> Oracle<'a> {
         let devices = nodes().flat_map(|node| node.grantable_devices().map(|(_, device)| device));
         let mut models: BTreeSet<Option<&str>> =
             devices.map(|device| Some(device.model.as_str())).collect();
+        // A job without GPUs needs no model, which is `None`. An exclusive job gets its nodes' GPUs
+        // anyway, so those nodes must all have the same model, or no GPUs.
         if shape.groups.iter().all(|group| group.gpus.count == GpuQuantity::None) {
             if !shape.is_exclusive {
                 models.clear();

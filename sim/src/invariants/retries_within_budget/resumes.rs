@@ -1,7 +1,9 @@
-//! The faults that `auto_resume` need not charge to a task's budgets.
+//! Counts the *excusable* faults: those that `auto_resume` need not charge to a task's retry
+//! budgets.
 //!
-//! - A hang or an error is excusable, unless the error is diagnosed as the program's in time. Only
-//!   [`RESUMES_WITHOUT_PROGRESS_MAX`] of them are, before and after each sign of progress.
+//! - A hang or an error is excusable, unless a diagnosis blames the error on the program while the
+//!   task still waits for that diagnosis. Each sign of progress excuses one such fault. Without
+//!   progress, at most [`RESUMES_WITHOUT_PROGRESS_MAX`] in a row are excusable.
 //! - An infrastructure fault is excusable once a later attempt has saved a checkpoint.
 
 use std::collections::BTreeSet;
@@ -14,9 +16,9 @@ use yard_core::watchdog::{Conclusion, ErrorKind, WatchdogCommand};
 /// The history of one task of a job with `auto_resume`.
 #[derive(Debug, Default)]
 pub(super) struct ResumeHistory {
-    /// The hangs, and the errors that are not known to be the program's.
+    /// The number of hangs, and of errors that no diagnosis has blamed on the program.
     transient_fault_count: u32,
-    /// The failed attempt whose diagnosis would still be in time.
+    /// The failed attempt for whose diagnosis the task may still be waiting.
     undiagnosed_attempt: Option<AttemptNumber>,
     /// The steps at which attempts hung or failed. Each may be a sign of progress.
     failed_steps: BTreeSet<u64>,
@@ -27,7 +29,8 @@ pub(super) struct ResumeHistory {
 }
 
 impl ResumeHistory {
-    /// Records that an attempt saved a checkpoint, after `infra_fault_count` such faults.
+    /// Records that an attempt saved a checkpoint. That excuses the `infra_fault_count`
+    /// infrastructure faults of the earlier attempts.
     pub(super) fn record_saving_attempt(&mut self, infra_fault_count: u32) {
         self.saving_attempt_count += 1;
         self.excusable_infra_count = infra_fault_count;
@@ -53,13 +56,16 @@ impl ResumeHistory {
         }
     }
 
+    /// Records the task's new state. A task waits for a diagnosis only while it is blocked or in
+    /// backoff.
     pub(super) fn record_task_state(&mut self, state: TaskState) {
         if !matches!(state, TaskState::Backoff | TaskState::Blocked) {
             self.undiagnosed_attempt = None;
         }
     }
 
-    /// The most user faults that are excusable. One that awaits its diagnosis always is.
+    /// The maximum number of excusable user faults. A fault that awaits its diagnosis is always
+    /// excusable.
     pub(super) fn excusable_user_count(&self) -> u32 {
         let progress_count = self.saving_attempt_count + self.failed_steps.len() as u32;
         let resumes_max = progress_count + (progress_count + 1) * RESUMES_WITHOUT_PROGRESS_MAX;
