@@ -48,7 +48,8 @@ pub(super) fn with_checkpoint_and_tracker(
     }
     let Some(settings) = &mut launch.checkpoint else { return launch };
     settings.are_reports_accepted = job.compiled.checkpoint.is_some();
-    // The nodes ask for a managed checkpoint when they prepare, and share no directory.
+    // The remaining settings do not apply to managed checkpoints. Their nodes share no directory,
+    // and ask a coordinator which checkpoint to resume from.
     if settings.managed.is_some() {
         return launch;
     }

@@ -57,7 +57,8 @@ pub fn job_checkpoint_status(
     Some(v1::CheckpointStatus { warned_task_count, ..status })
 }
 
-/// The jobs that would lose their newest checkpoint with a node.
+/// The jobs that would lose a needed checkpoint if `node` were lost. A task needs its newest safe
+/// checkpoint, any newer one, and any that an attempt had to bypass.
 #[must_use]
 pub fn jobs_with_checkpoint_only_on(state: &State, node: NodeId) -> BTreeSet<JobId> {
     let is_only_on_node = |part: &Part| {
@@ -104,7 +105,7 @@ fn stored_checkpoint(state: &State, checkpoint: &ManagedCheckpoint) -> v1::Store
     }
 }
 
-/// The warnings of a task. A step that is lost or unreachable gets only one.
+/// The warnings of a task. A step that is lost or unreachable gets only one warning about that.
 fn warnings(
     state: &State,
     record: &TaskCheckpoints,
@@ -142,8 +143,8 @@ fn warnings(
     warnings
 }
 
-/// The step that the current attempt could not resume from, and where it started instead. `None`
-/// once the checkpoint that it did resume from has been dropped.
+/// The step that the current attempt could not resume from, and where the attempt started instead.
+/// `None` if it skipped no step, or once the checkpoint that it did resume from has been dropped.
 fn skipped_step(record: &TaskCheckpoints) -> Option<(u64, v1::CheckpointFallback)> {
     let attempt = record.attempt.as_ref()?;
     let step = match attempt.resume_number {
@@ -179,7 +180,7 @@ mod tests {
     use yard_common::id::{AllocationId, AttemptNumber};
     use yard_core::checkpoints::{Archive, CurrentAttempt, ReportedCheckpoint};
 
-    /// A safe checkpoint whose only holder is not a reachable node.
+    /// A safe checkpoint of two parts, 7 bytes each, whose only holder is not a reachable node.
     fn checkpoint(step: u64, durable: Option<DurableStorage>) -> ManagedCheckpoint {
         let part = Part {
             origin: NodeId(1),

@@ -263,13 +263,13 @@ fn compile_launch_spec(
     launch.map(|launch| LaunchSpec {
         locality: job.compiled.locality.clone(),
         auto_resume_marker: job.compiled.auto_resume_marker,
-        ..launch::with_pool_volumes(with_timeouts_of(launch, &job.compiled), pool_volumes)
+        ..launch::with_pool_volumes(with_compiled_timeouts(launch, &job.compiled), pool_volumes)
     })
 }
 
 /// Replaces the timeouts of the job's spec by those of the compiled job, which its queue may have
 /// shortened.
-fn with_timeouts_of(mut launch: LaunchSpec, compiled: &CompiledJob) -> LaunchSpec {
+fn with_compiled_timeouts(mut launch: LaunchSpec, compiled: &CompiledJob) -> LaunchSpec {
     launch.stop.grace_ms = compiled.grace_ms;
     launch.prepare_timeout_ms = Some(compiled.prepare_timeout_ms);
     if let Some(prepare) = &mut launch.prepare {
@@ -423,6 +423,7 @@ fn chain_tasks(job: &Job, spec: Option<&JobSpec>, chain: &Chain) -> Vec<ChainTas
     entries
 }
 
+/// The parameters of a task. Each has a `json_value` only if the spec determines its type.
 fn detail_parameters(
     job: &Job,
     spec: &JobSpec,

@@ -34,9 +34,11 @@ pub fn last_diagnosis_to_proto(state: &State, job: &Job) -> Option<v1::Diagnosis
     let status = job.tasks.get(task).filter(|_| job.compiled.array.is_none())?;
     let failure = job.resume_record(task)?.last_failure.as_ref()?;
     // While a new attempt is running, the cause belongs to the previous one.
-    let ended_attempt = status.attempt.0.checked_sub(status.phase.allocation().is_some().into())?;
+    let has_current_attempt = status.phase.allocation().is_some();
+    let ended_attempt = status.attempt.0.checked_sub(u32::from(has_current_attempt))?;
     let cause = status.cause?;
-    (failure.attempt.0 == ended_attempt && (cause == ExitCause::Stalled || needs_diagnosis(cause)))
+    let is_diagnosable = cause == ExitCause::Stalled || needs_diagnosis(cause);
+    (failure.attempt.0 == ended_attempt && is_diagnosable)
         .then(|| diagnosis_to_proto(state, &failure.diagnosis))
 }
 

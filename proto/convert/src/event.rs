@@ -11,8 +11,8 @@ use yard_core::state::State;
 use yard_proto::v1::{self, event::What as EventBody};
 
 /// Converts an event to the bodies of its API messages. An event about tasks gives one body per
-/// contiguous range of *user indices*, the task numbers that users see. They differ from the
-/// state's task *positions* in an array with gaps. An internal event gives no body, and any other
+/// contiguous range of *user indices*, the task numbers that users see. In an array with gaps, user
+/// indices differ from the state's task *positions*. An internal event gives no body, and any other
 /// event gives one.
 ///
 /// `state` is the state after the command. Only names and indices are read from it, so a later
@@ -83,7 +83,7 @@ pub fn event_to_proto(state: &State, event: &Event) -> Vec<EventBody> {
             })
         }
         Event::StallChanged { job, task, attempt, stalled_since_ms, culprit } => {
-            // The API calls a stall "silence".
+            // The API calls a stall or a hang "silence".
             EventBody::Silence(v1::SilenceChanged {
                 job_id: job.0,
                 tasks: single_task_range(job, task),

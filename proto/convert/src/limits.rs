@@ -10,7 +10,8 @@ pub(crate) const LAUNCH_BYTES_MAX: usize = 1024 * 1024;
 
 // --- API messages ----------------------------------------------------------------------------
 
-/// The maximum number of nodes that a job's summary lists by name; further ones are only counted.
+/// The maximum number of nodes that the summary of a job or a checkpoint lists by name; further
+/// ones are only counted.
 pub(crate) const SUMMARY_NODES_MAX: usize = 8;
 /// The maximum size of each string that describes a service instance; a longer one is rejected.
 pub(crate) const INSTANCE_TEXT_BYTES_MAX: usize = 1_024;

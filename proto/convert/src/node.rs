@@ -115,6 +115,7 @@ pub fn node_summary_to_proto(
         used: Some((&node.used_amounts).into()),
         gpus: gpus_to_proto(node),
         gpus_free: to_u32(node.free_devices().positions().count()),
+        // `gpus_bad` counts both unhealthy and drained GPUs.
         gpus_bad: to_u32(inventory.devices.len() - node.grantable_devices().count()),
         labels: inventory.labels.iter().map(label_to_proto).collect(),
         address: inventory.address.clone(),
@@ -222,6 +223,7 @@ fn requested_burn_in_condition(node: &Node) -> Option<Condition> {
     (node.awaits_burn_in() && !node.inventory.has_condition(kind)).then(|| Condition {
         kind,
         device_index: None,
+        // The time 0 means unknown.
         since_wall_ms: 0,
         reason: "the burn-in test is requested".into(),
         persists_until_reboot: false,

@@ -13,7 +13,8 @@ use yard_proto::v1;
 pub fn search_status(state: &State, job: &Job, now_ms: u64) -> Option<v1::SearchStatus> {
     let (policy, search) = job.as_search()?;
     let ranking = search.ranking(&policy.objective);
-    // A trial of an earlier search has the types of that search, as long as its job exists.
+    // A trial may come from an earlier search that this job retries. Its parameters then have the
+    // types of that search, as long as the earlier job is in the state.
     let mut typed_space_by_job = BTreeMap::new();
     let trials = ranking.iter().map(|&(task, trial)| {
         let space: &Space = typed_space_by_job
@@ -79,9 +80,9 @@ pub fn batch_status(job: &Job, now_ms: u64) -> Option<v1::BatchStatus> {
         failed: work_queue.failed_item_count,
         items_per_second: f64::from(recent_item_count) * 1_000.0 / elapsed_ms.max(1) as f64,
         merged: work_queue.is_merged,
-        // The index of a worker equals its position.
+        // No conversion is needed: a worker's user index equals its position.
         results_task: work_queue.results_task(),
-        // The state alone does not show this.
+        // The state alone does not show whether the results were deleted, so the caller sets this.
         results_deleted: false,
     })
 }

@@ -11,7 +11,8 @@ use yard_core::state::{QuotaUsageKey, State};
 use yard_proto::convert::ConvertError;
 use yard_proto::v1;
 
-/// The start of an access list's entry for a removed workspace or user. No name contains a `#`.
+/// An access list shows a removed workspace or user as this prefix, followed by the id. That cannot
+/// be mistaken for a name, since no name contains a `#`.
 const REMOVED_PREFIX: &str = "removed#";
 
 /// Returns the `current` rules with the fields that `update` sets. `State::apply` validates the
@@ -113,6 +114,8 @@ fn access_list_to_proto<Id: Copy + Display>(
     v1::AccessList { names: ids.iter().map(entry_of).collect(), hidden: 0 }
 }
 
+/// The ids that `update` names, or `current` if there is no update. The entry of a removed
+/// workspace or user is accepted only if `current` has its id.
 fn updated_access_list<Id: Copy + Display + Ord>(
     current: &[Id],
     update: Option<&v1::AccessList>,

@@ -16,7 +16,7 @@ pub fn culprit_to_proto(state: &State, culprit: &Culprit) -> v1::Culprit {
     }
 }
 
-/// The hang of one of the job's attempts, without the places of its ranks.
+/// The hang of one of the job's attempts. Leaves `groups` (the ranks, grouped by stack) empty.
 pub fn hang_to_proto(state: &State, job: &Job, hang: &Hang) -> v1::Hang {
     v1::Hang {
         since_cluster_ms: hang.since_ms,

@@ -54,7 +54,7 @@ fn ready_report(sequence: u64) -> Report {
 }
 
 #[test]
-fn every_payload_round_trips() {
+fn lease_report_and_command_payloads_round_trip() {
     let node = NodeId(3);
     let lease = LeaseId(8);
     let membership = Membership::new(MembershipId(LogIndex(4)), [MemberId(1), MemberId(2)]);
@@ -160,7 +160,9 @@ proptest! {
 
     /// Nearly valid input exercises more of the decoders than random bytes do.
     #[test]
-fn one_corrupt_byte_causes_no_panic(index in any::<prop::sample::Index>(), byte in any::<u8>()) {
+    fn one_corrupt_byte_causes_no_panic(
+        index in any::<prop::sample::Index>(), byte in any::<u8>(),
+    ) {
         let mut bytes = desired_set(4).to_payload().unwrap().to_vec();
         let offset = index.index(bytes.len());
         bytes[offset] = byte;

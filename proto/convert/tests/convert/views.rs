@@ -2,8 +2,8 @@
 //! submission to its exit.
 //!
 //! - A *detail* is the message that describes an assignment to its agent.
-//! - A task's *position* counts from 0. Its *user index* is the one in the job file, where an array
-//!   may have gaps.
+//! - A task's *user index* is the one in the job file, where an array may have gaps. In such an
+//!   array, its *position* counts from 0 without gaps. Otherwise the two are equal.
 //! - If only one task of an array fits at a time, the scheduler places half of the queued tasks as
 //!   one chain.
 
@@ -265,7 +265,7 @@ fn an_assignment_detail_has_its_job_launch_spec_gpus_and_gang() {
 
 #[test]
 fn ranks_use_the_network_that_all_their_nodes_are_on() {
-    let mut cluster = cluster_at_the_highest_level();
+    let mut cluster = cluster_at_the_highest_feature_level();
     let nodes = [cluster.join_node("n1", 4), cluster.join_node("n2", 4)];
     for (node, address) in nodes.into_iter().zip(["10.1.0.1", "10.1.0.2"]) {
         let address = address.parse().unwrap();
@@ -531,7 +531,7 @@ fn pages_have_a_size_limit_and_a_continuation_key() {
     assert_eq!((info.applied_index, &*info.next_key), (cluster.state.applied_index.0, "812"));
 }
 
-fn cluster_at_the_highest_level() -> TestCluster {
+fn cluster_at_the_highest_feature_level() -> TestCluster {
     let mut cluster = TestCluster::new();
     for level in 1..=FEATURE_LEVEL_MAX.0 {
         let level = FeatureLevel(level);
@@ -544,7 +544,7 @@ fn cluster_at_the_highest_level() -> TestCluster {
 
 #[test]
 fn queue_rules_survive_other_changes_and_the_removal_of_a_listed_workspace() {
-    let mut cluster = cluster_at_the_highest_level();
+    let mut cluster = cluster_at_the_highest_feature_level();
     let admin = Actor::User(PrincipalId(0));
     let queue = QueueId(0);
     let message_of =
@@ -583,7 +583,7 @@ fn queue_rules_survive_other_changes_and_the_removal_of_a_listed_workspace() {
 
 #[test]
 fn guarantees_show_charged_usage_and_quotas_show_allocated_gpus() {
-    let mut cluster = cluster_at_the_highest_level();
+    let mut cluster = cluster_at_the_highest_feature_level();
     let workspace = WorkspaceId(0);
     let one_gpu = u64::from(WHOLE_GPU_PARTS);
     let scope = QuotaScope::Workspace(workspace);
@@ -597,7 +597,7 @@ fn guarantees_show_charged_usage_and_quotas_show_allocated_gpus() {
     ] {
         cluster.apply_ok(Actor::User(PrincipalId(0)), Command::Sharing(command));
     }
-    // One GPU, with as much memory as four GPUs have.
+    // A task that holds one GPU, but four GPUs' share of the memory, is charged for four GPUs.
     let charge = Charge {
         gpu_model: cluster.state.sharing.gpu_model_slot("h100"),
         is_outside_guarantee: false,
@@ -618,7 +618,7 @@ fn guarantees_show_charged_usage_and_quotas_show_allocated_gpus() {
 
 #[test]
 fn agents_and_users_get_the_timeouts_that_the_queue_has_shortened() {
-    let mut cluster = cluster_at_the_highest_level();
+    let mut cluster = cluster_at_the_highest_feature_level();
     let enable_rules = Command::Sharing(SharingCommand::EnableRecommendedRules);
     cluster.apply_ok(Actor::Leader, enable_rules);
     let node = cluster.join_node("n1", 0);
