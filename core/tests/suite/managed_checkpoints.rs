@@ -13,11 +13,13 @@ use yard_core::feature;
 use yard_core::job::{CompiledJob, GangSizing};
 use yard_core::limits::*;
 
+// The ids of the first four nodes that join.
 const A: NodeId = NodeId(0);
 const B: NodeId = NodeId(1);
 const C: NodeId = NodeId(2);
 const D: NodeId = NodeId(3);
 const SUCCESS: ExitCause = ExitCause::Exited(0);
+// For `Training::report_exit`: whether the node has files that no checkpoint contains.
 const NEW_FILES: bool = true;
 const NO_NEW_FILES: bool = false;
 
@@ -38,6 +40,7 @@ impl Training {
         training
     }
 
+    /// A job that is not placed yet, in a cluster of `node_count` nodes.
     fn queued(node_count: u32, compiled: CompiledJob) -> Training {
         let mut cluster = TestCluster::new();
         for index in 0..node_count {
@@ -108,15 +111,16 @@ impl Training {
         self.record().checkpoints[0].parts[0].replica_target
     }
 
-    /// Reports a step from the attempt's first node.
-    fn report(&mut self, step: u64) {
+    /// Reports, from the attempt's first node, that the job has saved a checkpoint at `step`.
+    fn report_step(&mut self, step: u64) {
         let is_for_planned_stop = true;
         let report = checkpoint_report(step, is_for_planned_stop);
         self.cluster.report(self.nodes[0], self.allocation, report);
     }
 
-    /// Reports an event of a part of the newest checkpoint.
-    fn send(&mut self, node: NodeId, position: usize, event: PartEvent) {
+    /// Reports an event of the newest checkpoint's part at `position`, which is the position of the
+    /// part's origin in the gang.
+    fn report_part_event(&mut self, node: NodeId, position: usize, event: PartEvent) {
         let (id, _) =
             self.record().checkpoints[0].identified_parts(self.task).nth(position).unwrap();
         self.cluster.apply_ok(Actor::Node(node), part_event_command(node, id, event));
@@ -145,7 +149,7 @@ impl Training {
     }
 
     fn save_safe(&mut self, step: u64) {
-        self.report(step);
+        self.report_step(step);
         self.capture();
         self.replicate();
     }
@@ -155,7 +159,7 @@ impl Training {
         self.upload();
     }
 
-    fn exit(&mut self, node: NodeId, cause: ExitCause, has_new_files: bool) {
+    fn report_exit(&mut self, node: NodeId, cause: ExitCause, has_new_files: bool) {
         self.cluster.report_exited(node, self.allocation, cause);
         let assignment = AssignmentId { allocation: self.allocation, group_index: 0 };
         let event = CheckpointEvent::RanksExited { assignment, has_new_files };
@@ -171,14 +175,14 @@ impl Training {
         self.cluster.apply_job_command(JobCommand::Requeue { job: self.task.job, tasks: None });
     }
 
-    fn operate(&mut self, command: NodeCommand) {
+    fn apply_as_admin(&mut self, command: NodeCommand) {
         self.cluster.apply_ok(self.cluster.admin_actor(), Command::Node(command));
     }
 
     fn destroy_node(&mut self, node: NodeId) {
         self.cluster.mark_lost(node);
-        self.operate(NodeCommand::ConfirmDead(node));
-        self.operate(NodeCommand::Remove(node));
+        self.apply_as_admin(NodeCommand::ConfirmDead(node));
+        self.apply_as_admin(NodeCommand::Remove(node));
     }
 
     fn restore_backup(&mut self) {
@@ -189,10 +193,11 @@ impl Training {
 }
 
 /// The step that a plan resumes from, and the newer step that it cannot read.
-fn steps_of(plan: &ResumePlan) -> (Option<u64>, Option<u64>) {
+fn resume_and_unavailable_steps(plan: &ResumePlan) -> (Option<u64>, Option<u64>) {
     (plan.checkpoint.as_ref().map(|point| point.step), plan.unavailable_step)
 }
 
+/// The capture of a part with `rank_file_count` of the 4 rank files that the checkpoint needs.
 fn captured_rank_files(rank_file_count: u32) -> PartEvent {
     PartEvent::Captured(Archive { rank_file_count, required_rank_file_count: 4, ..ARCHIVE })
 }
@@ -214,7 +219,8 @@ pub(crate) fn add_sample_records(cluster: &mut TestCluster) {
     let allocation = cluster.place(job, TaskRange::one(0), &nodes);
     // The placement's plan has replaced the holds, so restore them.
     cluster.apply_ok(Actor::Leader, Command::Plan(Plan { holds, ..Plan::default() }));
-    // Capture, replicate and upload the first step; only capture and replicate the second.
+    // Step 1 is captured, replicated and uploaded, step 2 is captured and replicated, and step 3 is
+    // only reported.
     for (step, stage_count) in [(1, 3), (2, 2), (3, 0)] {
         let is_for_planned_stop = false;
         cluster.report(nodes[0], allocation, checkpoint_report(step, is_for_planned_stop));
@@ -232,18 +238,18 @@ pub(crate) fn add_sample_records(cluster: &mut TestCluster) {
 #[test]
 fn a_checkpoint_is_the_union_of_the_gangs_parts() {
     let mut training = Training::new(4, &[A, B, C]);
-    training.report(10);
+    training.report_step(10);
     let is_reporter = [A, B, C].map(|node| training.work(node).captures[0].is_reporter);
     assert_eq!(is_reporter, [true, false, false]);
-    training.send(A, 0, PartEvent::Captured(ARCHIVE));
-    training.send(B, 1, PartEvent::Captured(Archive { entry_count: 0, ..ARCHIVE }));
+    training.report_part_event(A, 0, PartEvent::Captured(ARCHIVE));
+    training.report_part_event(B, 1, PartEvent::Captured(Archive { entry_count: 0, ..ARCHIVE }));
     // Only a part's origin can capture it.
-    training.send(A, 2, PartEvent::Captured(ARCHIVE));
+    training.report_part_event(A, 2, PartEvent::Captured(ARCHIVE));
     assert_eq!(training.states(), "10:reported");
-    training.send(C, 2, PartEvent::Captured(ARCHIVE));
-    training.send(B, 0, PartEvent::Replicated);
+    training.report_part_event(C, 2, PartEvent::Captured(ARCHIVE));
+    training.report_part_event(B, 0, PartEvent::Replicated);
     assert_eq!((training.states(), training.shown_step()), ("10:complete".into(), None));
-    training.send(A, 2, PartEvent::Replicated);
+    training.report_part_event(A, 2, PartEvent::Replicated);
     assert_eq!((training.states(), training.shown_step()), ("10:safe".into(), Some(10)));
 
     training.cluster.mark_lost(A);
@@ -256,26 +262,26 @@ fn a_checkpoint_is_the_union_of_the_gangs_parts() {
 #[test]
 fn a_checkpoint_is_complete_only_with_the_files_of_every_rank() {
     let mut training = Training::new(2, &[A, B]);
-    training.report(10);
-    training.send(A, 0, captured_rank_files(2));
-    training.send(B, 1, captured_rank_files(1));
+    training.report_step(10);
+    training.report_part_event(A, 0, captured_rank_files(2));
+    training.report_part_event(B, 1, captured_rank_files(1));
     assert_eq!(training.states(), "10:reported");
-    training.send(B, 1, captured_rank_files(2));
+    training.report_part_event(B, 1, captured_rank_files(2));
     assert_eq!(training.states(), "10:complete");
 }
 
 #[test]
 fn missing_rank_files_block_neither_the_next_checkpoint_nor_the_end_of_the_attempt() {
     let mut training = Training::new(2, &[A]);
-    training.report(10);
-    training.send(A, 0, captured_rank_files(3));
-    training.report(20);
-    training.send(A, 0, captured_rank_files(3));
+    training.report_step(10);
+    training.report_part_event(A, 0, captured_rank_files(3));
+    training.report_step(20);
+    training.report_part_event(A, 0, captured_rank_files(3));
     assert_eq!(training.states(), "20:reported");
     // The files are captured once more after the exit.
-    training.exit(A, ExitCause::Exited(1), NO_NEW_FILES);
+    training.report_exit(A, ExitCause::Exited(1), NO_NEW_FILES);
     assert_eq!(training.save_status(A), SaveStatus::Copying);
-    training.send(A, 0, captured_rank_files(3));
+    training.report_part_event(A, 0, captured_rank_files(3));
     assert_eq!((training.states(), training.save_status(A)), ("".into(), SaveStatus::Done));
     assert_eq!(training.problem(), Some(CheckpointProblem::RankFilesMissing));
 }
@@ -283,7 +289,7 @@ fn missing_rank_files_block_neither_the_next_checkpoint_nor_the_end_of_the_attem
 #[test]
 fn the_replica_and_the_upload_skip_to_the_newest_checkpoint_independently() {
     let mut training = Training::new(2, &[A]);
-    [10, 20, 30].into_iter().for_each(|step| training.report(step));
+    [10, 20, 30].into_iter().for_each(|step| training.report_step(step));
     training.capture();
     training.replicate();
     assert_eq!(training.states(), "30:reported 10:safe");
@@ -299,13 +305,13 @@ fn the_replica_and_the_upload_skip_to_the_newest_checkpoint_independently() {
 
 #[test]
 fn the_replica_goes_to_another_zone_or_else_another_rack() {
-    let target_with = |placements: [(&str, &str); 4]| {
+    let target_with = |racks_and_zones: [(&str, &str); 4]| {
         let mut training = Training::new(4, &[A, B]);
-        for (node, (rack, zone)) in [A, B, C, D].into_iter().zip(placements) {
+        for (node, (rack, zone)) in [A, B, C, D].into_iter().zip(racks_and_zones) {
             let labels = vec![("rack".into(), rack.into()), ("zone".into(), zone.into())];
-            training.cluster.change_inventory(node, |inventory| inventory.labels = labels);
+            training.cluster.update_inventory(node, |inventory| inventory.labels = labels);
         }
-        training.report(10);
+        training.report_step(10);
         training.capture();
         training.replica_target()
     };
@@ -317,11 +323,11 @@ fn the_replica_goes_to_another_zone_or_else_another_rack() {
 #[test]
 fn the_replica_moves_if_its_target_drains_or_is_lost() {
     let mut training = Training::new(3, &[A]);
-    training.report(10);
+    training.report_step(10);
     training.capture();
     assert_eq!(training.replica_target(), Some(B));
     let schedule = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
-    training.operate(NodeCommand::Drain { node: B, schedule });
+    training.apply_as_admin(NodeCommand::Drain { node: B, schedule });
     assert_eq!(training.replica_target(), Some(C));
     training.cluster.mark_lost(C);
     assert_eq!(training.duties(A), [ArchiveDuty::Upload], "no node is left for a replica");
@@ -340,13 +346,13 @@ fn a_spare_prefetches_the_safe_checkpoint_until_it_is_released() {
     };
     assert_eq!(prefetch_count(&training, C), 2);
     let schedule = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
-    training.operate(NodeCommand::Drain { node: C, schedule });
+    training.apply_as_admin(NodeCommand::Drain { node: C, schedule });
     let assignments = vec![AssignmentChoice { node: D, group_index: 0, gpus: whole_gpus([]) }];
     let node_additions = Some(vec![NodeAddition { allocation: training.allocation, assignments }]);
     let plan = Plan { node_additions, ..Plan::default() };
     training.cluster.apply_ok(Actor::Leader, Command::Plan(plan));
     assert_eq!((prefetch_count(&training, C), prefetch_count(&training, D)), (0, 2));
-    training.cluster.change_inventory(A, |inventory| inventory.address = "moved".into());
+    training.cluster.update_inventory(A, |inventory| inventory.address = "moved".into());
     assert_eq!(training.work(D).archives[0].location.holders[0].address, "moved");
 }
 
@@ -356,20 +362,20 @@ fn the_newest_durable_checkpoints_are_kept_and_only_the_last_stays_on_nodes() {
     (1..=DURABLE_CHECKPOINTS_MAX as u64 + 2).for_each(|step| training.save_durable(step));
     assert_eq!(training.states(), "5:durable 4:durable 3:durable");
     assert_eq!([training.duties(A), training.duties(B)], [[ArchiveDuty::Keep]; 2]);
-    training.exit(A, SUCCESS, NO_NEW_FILES);
+    training.report_exit(A, SUCCESS, NO_NEW_FILES);
     training.reap();
     assert_eq!(training.states(), "5:durable");
     assert!(training.cluster.state.checkpoints.by_node.is_empty());
 }
 
 #[test]
-fn a_full_quota_drops_older_checkpoints_but_never_the_last_durable_one() {
+fn full_storage_drops_older_checkpoints_but_never_the_last_durable_one() {
     let mut training = Training::new(3, &[A]);
     [10, 20].into_iter().for_each(|step| training.save_durable(step));
     training.save_safe(30);
-    training.send(B, 0, storage_full());
+    training.report_part_event(B, 0, storage_full());
     assert_eq!((training.states(), training.problem()), ("30:safe 20:durable".into(), None));
-    training.send(B, 0, storage_full());
+    training.report_part_event(B, 0, storage_full());
     assert_eq!(training.states(), "30:safe 20:durable");
     assert_eq!(training.problem(), Some(CheckpointProblem::UploadFailed("full".into())));
     let blocks_deletion = [A, B].map(|node| training.work(node).archives[0].blocks_deletion);
@@ -386,42 +392,46 @@ fn a_full_quota_drops_older_checkpoints_but_never_the_last_durable_one() {
 #[test]
 fn a_stop_waits_until_the_last_checkpoint_is_safe() {
     let mut training = Training::new(2, &[A, B]);
-    training.report(10);
+    training.report_step(10);
     training.requeue();
-    training.report(20);
-    training.exit(A, ExitCause::Requeued, NO_NEW_FILES);
+    training.report_step(20);
+    training.report_exit(A, ExitCause::Requeued, NO_NEW_FILES);
     assert_eq!(training.save_status(A), SaveStatus::Running);
-    training.exit(B, ExitCause::Requeued, NO_NEW_FILES);
-    for _ in [10, 20] {
+    training.report_exit(B, ExitCause::Requeued, NO_NEW_FILES);
+    for _step in [10, 20] {
         training.capture();
         assert_eq!(training.save_status(A), SaveStatus::Copying);
         training.replicate();
     }
     assert_eq!([A, B].map(|node| training.save_status(node)), [SaveStatus::Done; 2]);
     training.reap();
-    assert_eq!(steps_of(&training.start_attempt(&[A, B])), (Some(20), None));
+    assert_eq!(resume_and_unavailable_steps(&training.start_attempt(&[A, B])), (Some(20), None));
 }
 
 #[test]
 fn a_stop_does_not_wait_for_a_copy_that_cannot_succeed() {
     let mut training = Training::new(1, &[A]);
-    training.report(10);
+    training.report_step(10);
     training.requeue();
-    training.exit(A, ExitCause::Requeued, NO_NEW_FILES);
+    training.report_exit(A, ExitCause::Requeued, NO_NEW_FILES);
     training.capture();
     assert_eq!(training.save_status(A), SaveStatus::Copying);
-    training.send(A, 0, storage_full());
+    training.report_part_event(A, 0, storage_full());
     assert_eq!(training.save_status(A), SaveStatus::Done);
     training.reap();
-    assert_eq!(steps_of(&training.start_attempt(&[A])), (Some(10), None), "one copy is enough");
+    assert_eq!(
+        resume_and_unavailable_steps(&training.start_attempt(&[A])),
+        (Some(10), None),
+        "one copy is enough"
+    );
 }
 
 #[test]
 fn a_cancel_waits_only_for_the_capture() {
     let mut training = Training::new(2, &[A]);
-    training.report(10);
+    training.report_step(10);
     training.requeue();
-    training.exit(A, ExitCause::Requeued, NO_NEW_FILES);
+    training.report_exit(A, ExitCause::Requeued, NO_NEW_FILES);
     training.capture();
     training.cluster.cancel(training.task.job, None);
     assert_eq!(training.save_status(A), SaveStatus::Done);
@@ -439,30 +449,30 @@ fn most_events_of_a_gang_notify_only_the_nodes_of_one_part() {
         let events = training.cluster.last_events().iter();
         events.filter(|event| matches!(event, Event::DesiredSetChanged { .. })).count()
     };
-    training.report(10);
+    training.report_step(10);
     training.capture();
-    training.send(B, 0, PartEvent::Replicated);
+    training.report_part_event(B, 0, PartEvent::Replicated);
     assert_eq!(notification_count(&training), 2);
     training.replicate();
-    gang.iter().for_each(|node| training.exit(*node, SUCCESS, NO_NEW_FILES));
+    gang.iter().for_each(|node| training.report_exit(*node, SUCCESS, NO_NEW_FILES));
     training.cluster.report_reaped(A, training.allocation);
     assert_eq!(notification_count(&training), 1);
 }
 
 #[test]
-fn a_bypassed_checkpoint_is_used_if_its_nodes_return_before_the_job_passes_its_step() {
+fn an_unreachable_checkpoint_is_used_if_its_nodes_return_before_the_job_passes_its_step() {
     let mut training = Training::new(4, &[A]);
     training.save_durable(10);
     training.save_safe(50);
     [A, B].into_iter().for_each(|node| training.cluster.mark_lost(node));
-    assert_eq!(steps_of(&training.start_attempt(&[C])), (Some(10), Some(50)));
+    assert_eq!(resume_and_unavailable_steps(&training.start_attempt(&[C])), (Some(10), Some(50)));
     training.save_durable(20);
     assert_eq!(training.states(), "20:durable 50:safe 10:durable");
     training.cluster.mark_reachable(B);
     assert_eq!(training.duties(B), [ArchiveDuty::Upload]);
     training.requeue();
     training.reap();
-    assert_eq!(steps_of(&training.start_attempt(&[C])), (Some(50), None));
+    assert_eq!(resume_and_unavailable_steps(&training.start_attempt(&[C])), (Some(50), None));
     training.upload();
     [60, 70].into_iter().for_each(|step| training.save_durable(step));
     assert_eq!(training.states(), "70:durable 60:durable 20:durable");
@@ -473,7 +483,7 @@ fn a_checkpoint_without_any_copy_of_a_part_is_reported_as_lost() {
     let mut training = Training::new(4, &[A]);
     training.save_durable(10);
     training.save_safe(20);
-    training.send(A, 0, copy_lost(Some(B)));
+    training.report_part_event(A, 0, copy_lost(Some(B)));
     assert_eq!(training.problem(), Some(CheckpointProblem::CopyLost("damaged".into())));
     assert_eq!(training.shown_step(), Some(20));
     training.destroy_node(A);
@@ -481,9 +491,9 @@ fn a_checkpoint_without_any_copy_of_a_part_is_reported_as_lost() {
         (training.shown_step(), training.problem()),
         (Some(10), Some(CheckpointProblem::Lost))
     );
-    assert_eq!(steps_of(&training.start_attempt(&[C])), (Some(10), Some(20)));
+    assert_eq!(resume_and_unavailable_steps(&training.start_attempt(&[C])), (Some(10), Some(20)));
     // An attempt must not start from the beginning if its checkpoint disappears meanwhile.
-    training.send(C, 0, copy_lost(None));
+    training.report_part_event(C, 0, copy_lost(None));
     assert!(training.cluster.state.resume_plan(training.allocation).unwrap().is_unavailable);
 }
 
@@ -492,7 +502,7 @@ fn a_node_that_is_not_involved_in_a_task_cannot_change_its_checkpoints() {
     let mut training = Training::new(3, &[A]);
     training.save_safe(10);
     let old_record = training.record().clone();
-    training.send(C, 0, copy_lost(Some(A)));
+    training.report_part_event(C, 0, copy_lost(Some(A)));
     assert_eq!(*training.record(), old_record);
 }
 
@@ -503,7 +513,7 @@ fn files_that_appear_after_the_last_checkpoint_are_saved_only_after_a_success() 
     {
         let mut training = Training::new(2, &[A]);
         training.save_safe(10);
-        training.exit(A, cause, NEW_FILES);
+        training.report_exit(A, cause, NEW_FILES);
         assert_eq!(training.states(), expected_states);
     }
 }
@@ -512,8 +522,8 @@ fn files_that_appear_after_the_last_checkpoint_are_saved_only_after_a_success() 
 fn final_files_are_saved_if_the_job_has_deleted_its_checkpoint() {
     let mut training = Training::new(2, &[A]);
     training.save_durable(10);
-    training.exit(A, SUCCESS, NEW_FILES);
-    training.send(A, 0, PartEvent::Superseded);
+    training.report_exit(A, SUCCESS, NEW_FILES);
+    training.report_part_event(A, 0, PartEvent::Superseded);
     training.capture();
     training.replicate();
     training.reap();
@@ -525,9 +535,9 @@ fn final_files_are_saved_if_the_job_has_deleted_its_checkpoint() {
 fn final_files_are_saved_if_another_node_has_finished_long_before() {
     let mut training = Training::new(2, &[A, B]);
     training.save_durable(10);
-    training.exit(B, SUCCESS, NO_NEW_FILES);
+    training.report_exit(B, SUCCESS, NO_NEW_FILES);
     training.cluster.report_reaped(B, training.allocation);
-    training.exit(A, SUCCESS, NEW_FILES);
+    training.report_exit(A, SUCCESS, NEW_FILES);
     assert_eq!(training.states(), "files:reported 10:durable");
     assert_eq!([A, B].map(|node| training.work(node).captures.len()), [1, 0]);
 }
@@ -536,9 +546,9 @@ fn final_files_are_saved_if_another_node_has_finished_long_before() {
 fn the_last_checkpoint_is_uploaded_even_if_the_final_files_are_durable_first() {
     let mut training = Training::new(2, &[A]);
     training.save_safe(10);
-    training.send(B, 0, storage_full());
-    training.exit(A, SUCCESS, NEW_FILES);
-    training.send(A, 0, PartEvent::Superseded);
+    training.report_part_event(B, 0, storage_full());
+    training.report_exit(A, SUCCESS, NEW_FILES);
+    training.report_part_event(A, 0, PartEvent::Superseded);
     training.capture();
     training.replicate();
     training.reap();
@@ -552,13 +562,13 @@ fn the_last_checkpoint_is_uploaded_even_if_the_final_files_are_durable_first() {
 fn a_restored_cluster_resumes_from_the_listed_checkpoint_and_makes_replicas() {
     let mut training = Training::new(2, &[A]);
     training.save_durable(10);
-    training.report(20);
+    training.report_step(20);
     training.restore_backup();
     assert_eq!(training.states(), "10:durable");
-    // The restore has skipped the node ids that follow B.
-    assert_eq!(steps_of(&training.start_attempt(&[B])), (Some(10), None));
-    training.report(15);
+    assert_eq!(resume_and_unavailable_steps(&training.start_attempt(&[B])), (Some(10), None));
+    training.report_step(15);
     training.capture();
+    // The restore has left unused node ids after B, so the search for a target must wrap around.
     assert_eq!(training.replica_target(), Some(A));
 }
 
@@ -583,7 +593,7 @@ fn a_replaced_job_does_not_inherit_managed_checkpoints() {
 fn removing_a_job_releases_its_copies() {
     let mut training = Training::new(2, &[A]);
     training.save_safe(10);
-    training.exit(A, SUCCESS, NO_NEW_FILES);
+    training.report_exit(A, SUCCESS, NO_NEW_FILES);
     training.reap();
     assert_eq!(training.duties(B), [ArchiveDuty::Upload]);
     training.cluster.apply_job_command(JobCommand::Remove(training.task.job));
@@ -595,29 +605,29 @@ fn a_job_that_keeps_replacing_its_checkpoints_gets_a_warning() {
     let mut training = Training::new(1, &[A]);
     for step in 1..=3 {
         assert_eq!(training.problem(), None);
-        training.report(step);
-        training.send(A, 0, PartEvent::Superseded);
+        training.report_step(step);
+        training.report_part_event(A, 0, PartEvent::Superseded);
     }
     assert_eq!(training.problem(), Some(CheckpointProblem::KeepsBeingReplaced));
 }
 
 #[test]
-fn the_cause_in_a_warning_is_limited() {
+fn the_cause_in_a_warning_is_truncated() {
     let mut training = Training::new(1, &[A]);
-    training.report(10);
-    training.send(A, 0, PartEvent::CaptureFailed("€".repeat(REASON_BYTES_MAX).into()));
+    training.report_step(10);
+    training.report_part_event(A, 0, PartEvent::CaptureFailed("€".repeat(REASON_BYTES_MAX).into()));
     let expected_cause = "€".repeat(REASON_BYTES_MAX / "€".len()).into();
     assert_eq!(training.problem(), Some(CheckpointProblem::CaptureFailed(expected_cause)));
 }
 
 #[test]
-fn beyond_the_limit_a_task_loses_its_checkpoints_when_it_finishes() {
+fn a_finished_task_loses_its_checkpoints_if_its_job_has_too_many_checkpointed_tasks() {
     let task_count_max = JOB_CHECKPOINTED_TASKS_MAX as u32;
     for (other_task_count, is_kept) in [(task_count_max - 1, true), (task_count_max, false)] {
         let mut training = Training::queued(2, array_of(task_count_max + 1));
         training.start_attempt(&[A]);
         training.save_durable(10);
-        training.exit(A, SUCCESS, NO_NEW_FILES);
+        training.report_exit(A, SUCCESS, NO_NEW_FILES);
         for index in 1..=other_task_count {
             let other_task = TaskId { index, ..training.task };
             training.cluster.state.checkpoints.tasks.insert(other_task, TaskCheckpoints::default());

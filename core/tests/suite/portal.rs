@@ -4,7 +4,7 @@
 //! `i 1`. Tests in which the issuer does not matter give only the id. `Actor::TokenBearer` is a
 //! caller that has only a token.
 
-use crate::support::{TestCluster, feature_level_raise, single_task_job};
+use crate::support::{NO_GPUS, NODE_CPU_COUNT, TestCluster, feature_level_raise, single_task_job};
 use yard_common::id::{JobId, PrincipalId, TaskRange, TokenId};
 use yard_common::spec::JobSpec;
 use yard_common::{ErrorCode, ExitCause};
@@ -357,7 +357,7 @@ fn run_job_that_fails_three_times(cluster: &mut TestCluster) -> JobId {
     compiled.subscriptions = subscriptions(&JobSpec::from_yaml(yaml).expect("valid").notify);
     // Two retries after faults of the user's code.
     compiled.retry.user = 2;
-    let node = cluster.join_node("n", 4, &[]);
+    let node = cluster.join_node("n", NODE_CPU_COUNT, NO_GPUS);
     let job = cluster.submit(compiled);
     for _ in 0..3 {
         cluster.advance_time(600_000);

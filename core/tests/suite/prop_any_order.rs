@@ -6,7 +6,7 @@
 //! whose disk was rolled back, and third-party clients.
 
 use crate::guarantees::arbitrary as arbitrary_sharing;
-use crate::provisioning::arbitrary;
+use crate::provisioning::arbitrary as arbitrary_provisioning;
 use crate::support::{self, *};
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -68,7 +68,7 @@ impl Scenario {
             }
         }
         if level >= feature::PROVISIONING {
-            arbitrary::add_pools(&mut cluster);
+            arbitrary_provisioning::add_pools(&mut cluster);
         }
         arbitrary_sharing::add_reserving_workspace(&mut cluster);
         Scenario { cluster, last_boot_number: 9 }
@@ -97,7 +97,7 @@ impl Scenario {
         // The highest 48 of the 256 selector values produce provisioning commands.
         if selector >= 208 && self.cluster.state.feature_level >= feature::PROVISIONING {
             let (actor, command) =
-                arbitrary::provisioning_command(&self.cluster, first_seeds(seeds));
+                arbitrary_provisioning::provisioning_command(&self.cluster, first_seeds(seeds));
             return self.apply_ignoring_rejection(actor, command);
         }
         let [variant_seed, time_seed, .., actor_seed] = seeds;

@@ -70,7 +70,7 @@ impl Side {
     /// A cluster with one node, and no jobs yet.
     fn empty() -> Side {
         let mut cluster = TestCluster::new();
-        let node = cluster.join_node("n", 16, &[]);
+        let node = cluster.join_node("n", 16, NO_GPUS);
         Side { cluster, node, array: None, separate_jobs: Vec::new() }
     }
 
@@ -154,7 +154,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-fn an_array_behaves_like_separate_jobs(
+    fn an_array_behaves_like_separate_jobs(
         operations in vec(any_operation(), 1..40),
         user_retries in 0..3u16,
     ) {

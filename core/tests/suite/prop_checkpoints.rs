@@ -1,5 +1,7 @@
-//! Random histories of one gang with managed checkpoints, which reach deeper than the histories of
-//! many jobs do. The test cluster audits each command. In addition, a safe checkpoint must stay
+//! Random histories of one gang with managed checkpoints. All operations affect the same task, so
+//! they reach later stages of its checkpoints than the histories in `prop_state.rs` do.
+//!
+//! The test cluster audits the state after each command. In addition, a safe checkpoint must stay
 //! until it is replaced or lost, and a stop must end once the nodes have done their work.
 
 use crate::support::checkpoints::*;
@@ -93,6 +95,7 @@ impl Scenario {
         }
     }
 
+    /// Cancels or requeues the job, or commits a restore from a backup.
     fn interrupt(&mut self, seed: u8) {
         let job = self.task.job;
         let admin = self.cluster.admin_actor();
@@ -119,7 +122,7 @@ impl Scenario {
             4 => (admin, NodeCommand::Remove(node)),
             5 => (admin, NodeCommand::Drain { node, schedule }),
             6 => (admin, NodeCommand::Undrain(node)),
-            7 => return self.cluster.change_inventory(node, |inventory| inventory.address += "x"),
+            7 => return self.cluster.update_inventory(node, |inventory| inventory.address += "x"),
             _ => (Actor::Leader, NodeCommand::MarkReachable { node, lease }),
         };
         let _ = self.cluster.apply(actor, None, Command::Node(command));
@@ -169,7 +172,8 @@ proptest! {
         let record = scenario.record();
         let status = record.save_status(&scenario.cluster.state);
         prop_assert!(status.is_none_or(|status| status == SaveStatus::Done), "{record:#?}");
-        // Only a checkpoint that cannot be read may still keep machines from being deleted.
+        // A checkpoint that is not durable keeps machines from being deleted. Such a checkpoint may
+        // remain only if it is unreadable, or if the current attempt resumed from it.
         for checkpoint in record.checkpoints.iter().filter(|checkpoint| !checkpoint.is_durable()) {
             let is_resume_point = record.attempt.as_ref().and_then(|attempt| attempt.resume_number)
                 == Some(checkpoint.number);

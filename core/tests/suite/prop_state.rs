@@ -321,8 +321,9 @@ impl Scenario {
                 self.cluster.report(node, allocation, ReportKind::Stalled { inactive_for_ms });
             }
             7 if seed % 3 == 1 => {
-                let answers_stop = seed > 170;
-                self.cluster.report(node, allocation, checkpoint_report(seed.into(), answers_stop));
+                let is_for_planned_stop = seed > 170;
+                let report = checkpoint_report(seed.into(), is_for_planned_stop);
+                self.cluster.report(node, allocation, report);
             }
             7 if seed % 3 == 2 => {
                 drop(self.cluster.report(node, allocation, ReportKind::CheckpointProgress))
@@ -466,13 +467,13 @@ impl Scenario {
         self.apply_and_check_rejection(Actor::Node(node), command);
     }
 
-    /// Applies a command, and asserts that a rejection leaves the tables unchanged.
+    /// Applies a command, and asserts that a rejection leaves the state's contents unchanged.
     fn apply_and_check_rejection(&mut self, actor: Actor, command: Command) {
-        let tables_before = encoded_tables(&self.cluster.state);
+        let contents_before = encoded_contents(&self.cluster.state);
         if self.cluster.apply(actor, None, command).reply.is_err() {
             assert_eq!(
-                encoded_tables(&self.cluster.state),
-                tables_before,
+                encoded_contents(&self.cluster.state),
+                contents_before,
                 "a refused command changed the state"
             );
         }
@@ -480,7 +481,7 @@ impl Scenario {
 }
 
 /// The encoded state, without its log position, clock and hashes.
-fn encoded_tables(state: &State) -> Vec<u8> {
+fn encoded_contents(state: &State) -> Vec<u8> {
     let empty_state = State::default();
     let mut state = state.clone();
     state.applied_index = empty_state.applied_index;

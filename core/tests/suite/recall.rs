@@ -240,7 +240,7 @@ fn removing_a_pool_from_a_queue_recalls_the_queues_unstarted_tasks_in_that_pool(
 
 /// Places an array as four chains of ten tasks on one node, and starts the second chain.
 fn place_four_chains(cluster: &mut TestCluster) -> (JobId, Vec<AllocationId>) {
-    let node = cluster.join_node("a", 8, &[]);
+    let node = cluster.join_node("a", 8, NO_GPUS);
     let job = cluster.submit(array_of(40));
     let tasks_of_chain = |chain_index: u32| TaskRange { first: 10 * chain_index, len: 10 };
     let allocations: Vec<_> = (0..4)

@@ -15,7 +15,7 @@ fn rejection_cases() -> Vec<(Rejection, &'static str)> {
     let mut cluster = TestCluster::new();
     let admin = cluster.admin_actor();
     let node_cpu_count = 1;
-    let node = cluster.join_node("a", node_cpu_count, &[]);
+    let node = cluster.join_node("a", node_cpu_count, NO_GPUS);
     let job = cluster.submit(single_task_job());
     let queue = cluster.queue;
     let reject_config =
@@ -130,7 +130,7 @@ fn messages_show_names_instead_of_ids() {
     let mut cluster = TestCluster::new();
     let admin = cluster.admin_actor();
     let queue = cluster.queue;
-    let node = cluster.join_node("a", 1, &[]);
+    let node = cluster.join_node("a", 1, NO_GPUS);
     let cases = [
         (Command::Node(NodeCommand::Undrain(node)), "node a is neither drained nor cordoned"),
         (

@@ -101,7 +101,7 @@ fn sample_state(level: FeatureLevel) -> State {
 }
 
 /// The state contains a digest of its own records, and each tick hashes a few more records into it.
-/// Ticks until the digest has covered all of them.
+/// This function applies enough ticks for the digest to cover all records.
 fn complete_digest(cluster: &mut TestCluster) {
     for _ in 0..50 {
         cluster.advance_time(100);
@@ -133,7 +133,8 @@ fn add_managed_pools(cluster: &mut TestCluster) {
         Command::Config(ConfigCommand::AddQueue("cheap".into(), queue_config)),
     );
     let machine_ids = cluster.order_machines(pool, 4);
-    let nodes = [0, 1, 2].map(|index| cluster.boot_machine(machine_ids[index], 1));
+    let nodes =
+        [0, 1, 2].map(|index| cluster.boot_machine(machine_ids[index], /* gpu_count */ 1));
     cluster.apply_ok(
         Actor::Leader,
         Command::Cluster(ClusterCommand::RotateArbiters { persisted_set_number: 1 }),
@@ -418,8 +419,8 @@ fn add_checkpoints(cluster: &mut TestCluster) {
     // The placement's plan has replaced the holds, so restore them.
     cluster.apply_ok(Actor::Leader, Command::Plan(Plan { holds, ..Plan::default() }));
     cluster.report_started(node, allocation, ONE_TASK);
-    let answers_stop = false;
-    cluster.report(node, allocation, checkpoint_report(9, answers_stop));
+    let is_for_planned_stop = false;
+    cluster.report(node, allocation, checkpoint_report(9, is_for_planned_stop));
     // The node's shutdown begins the planned stop.
     cluster.apply_ok(
         Actor::Node(node),

@@ -1,4 +1,5 @@
-//! Searches that rank trials by their best value, and that retry the failed trials of another.
+//! Hyperparameter searches that rank trials by their best value, or that retry the failed trials of
+//! an earlier search.
 
 use crate::support::*;
 use proptest::collection::vec;
@@ -18,8 +19,8 @@ fn objective() -> Objective {
     Objective { metric: "loss".into(), maximizes: false, halving: None, ranks_by_best: Some(true) }
 }
 
-/// Submits a search with `trial_count` tasks, and gives each its parameter: the trial's index, or
-/// the parameter of the trial that it retries.
+/// Submits a search with `trial_count` trials, and sets their only parameter. A new trial gets its
+/// index as the value, and a retry gets the value of the original trial.
 fn start_search(
     cluster: &mut TestCluster,
     trial_count: usize,
@@ -72,14 +73,16 @@ fn run_trial(
     cluster.report_reaped(node, allocation);
 }
 
-/// Adds a search whose trials have best values, and a search that retries its failed trial.
+/// Adds two searches to the sample state of `schema.rs`. The trials of the first have best values,
+/// and the second retries the failed trial of the first.
 pub(crate) fn add_sample_records(cluster: &mut TestCluster) {
     let node = cluster.join_node("trials", NODE_CPU_COUNT, NO_GPUS);
     let holds = cluster.state.scheduler_holds.iter().map(|(_, hold)| hold.clone()).collect();
-    let job = start_search(cluster, 2, None, None);
+    let job = start_search(cluster, /* trial_count */ 2, None, None);
     run_trial(cluster, node, TaskId { job, index: 0 }, &[3, 1, 2], ExitCause::Exited(0));
     run_trial(cluster, node, TaskId { job, index: 1 }, &[4], ExitCause::Exited(1));
-    start_search(cluster, 1, Some(job), Some(vec![1]));
+    let failed_trials = vec![1];
+    start_search(cluster, failed_trials.len(), Some(job), Some(failed_trials));
     // The placements' plans have replaced the holds, so restore them.
     cluster.apply_ok(Actor::Leader, Command::Plan(Plan { holds, ..Plan::default() }));
 }
@@ -87,7 +90,9 @@ pub(crate) fn add_sample_records(cluster: &mut TestCluster) {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
-    /// Each round has the values and the success of a run of each parameter.
+    /// Each round is one search, which retries the failed trials of the previous round. For each
+    /// parameter value, a round gives the metric values of its trial, and whether that trial
+    /// succeeds.
     #[test]
     fn retries_keep_each_parameter_once_and_the_best_value_wins(
         rounds in vec(vec((vec(any::<u8>(), 1..4), any::<bool>()), TRIAL_COUNT), 1..4),

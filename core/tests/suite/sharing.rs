@@ -56,7 +56,7 @@ fn commit_preemption(
     // Each plan replaces all of the scheduler's holds, so placing the victim drops them. Save them
     // here, and restore them with the preemption's plan.
     let holds = cluster.state.scheduler_holds.iter().map(|(_, hold)| hold.clone()).collect();
-    let node = cluster.join_node("contested", 1, &[]);
+    let node = cluster.join_node("contested", 1, NO_GPUS);
     let preemptible = Some(victim_kind == VictimKind::Preemptible);
     let victim_job = cluster.submit(CompiledJob { preemptible, ..single_task_job() });
     let victim_allocation = cluster.place(victim_job, TaskRange::one(0), &[node]);
@@ -125,7 +125,7 @@ fn the_hold_for_a_preemptor_starts_to_expire_when_its_last_victim_has_stopped() 
 #[test]
 fn overlapping_reservations_share_no_node_and_lost_nodes_are_replaced() {
     let mut cluster = TestCluster::new();
-    let [node_a, node_b, node_c] = ["a", "b", "c"].map(|name| cluster.join_node(name, 1, &[]));
+    let [node_a, node_b, node_c] = ["a", "b", "c"].map(|name| cluster.join_node(name, 1, NO_GPUS));
     let [first_request, overlapping_request] =
         ["first", "second"].map(|name| reservation_request(name, 2, &cluster));
     let later_request = NewReservation {
@@ -159,7 +159,7 @@ fn users_cannot_change_entitlements_scheduler_settings_or_reservations() {
         cluster.admin_actor(),
         Command::Access(AccessCommand::AddUser { name: "ann".into(), unix_login: None, grants }),
     );
-    cluster.join_node("a", 1, &[]);
+    cluster.join_node("a", 1, NO_GPUS);
     for command in [
         SharingCommand::SetEntitlement(WorkspaceId(0), Entitlement::default()),
         SharingCommand::Configure(SchedulerSettings::default()),

@@ -32,7 +32,7 @@ fn populated_state() -> State {
         vec![AssignmentChoice { node: node_a, group_index: 0, gpus: whole_gpus([0]) }];
     let placement = Placement { job: backoff_job, tasks: vec![TaskRange::one(0)], assignments };
     let allocation = cluster.try_place(placement).expect("the job fits on the node");
-    cluster.report_started(node_a, allocation, 1);
+    cluster.report_started(node_a, allocation, ONE_TASK);
     cluster.report_exited(node_a, allocation, ExitCause::Exited(1));
     let finished_job = cluster.submit(single_task_job());
     cluster.cancel(finished_job, None);
@@ -51,7 +51,7 @@ fn populated_state() -> State {
     let provider = cluster.add_provider("cloud");
     let pool = cluster.add_managed_pool("gpu", machines::default_provisioning_settings(provider));
     let machine_ids = cluster.order_machines(pool, 1);
-    cluster.boot_machine(machine_ids[0], 2);
+    cluster.boot_machine(machine_ids[0], /* gpu_count */ 2);
     crate::managed_checkpoints::add_sample_records(&mut cluster);
     cluster.state
 }
@@ -96,7 +96,8 @@ fn corruptions() -> Vec<(Rule, Corruption)> {
 }
 
 fn checkpoint_corruptions() -> Vec<(Rule, Corruption)> {
-    /// Its checkpoints are being captured, safe and durable, in that order.
+    /// The record of the only task with managed checkpoints. Its first checkpoint is being
+    /// captured, the second is safe, and the third is durable.
     fn record(state: &mut State) -> &mut TaskCheckpoints {
         let task = *state.checkpoints.tasks.first().expect("a record").0;
         state.checkpoints.tasks.get_mut(&task).expect("a record")

@@ -1,4 +1,4 @@
-//! Per-user quotas on the coordinator memory that jobs occupy.
+//! Per-user quotas on the coordinator memory that jobs occupy, and the eviction of finished jobs.
 
 use crate::support::*;
 use yard_common::id::*;
@@ -12,9 +12,10 @@ use yard_core::limits::{
 };
 use yard_core::state::QuotaUsageKey;
 
-/// The bytes that count toward the quota for a job from [`TestCluster::submission`], whose spec is
-/// the 2 bytes `{}`.
-const SMALL_JOB_BYTES: u64 = JOB_RECORD_BYTES + 2;
+/// The size of the spec `{}`, which [`TestCluster::submission`] gives every job.
+const SMALL_SPEC_BYTES: usize = 2;
+/// The bytes that a job with that spec counts toward the quota.
+const SMALL_JOB_BYTES: u64 = JOB_RECORD_BYTES + SMALL_SPEC_BYTES as u64;
 
 fn user_id(actor: Actor) -> PrincipalId {
     match actor {
@@ -105,7 +106,7 @@ fn every_user_has_a_default_quota() {
         |_| try_submit(&mut cluster, ann, single_task_job(), SPEC_BYTES_MAX).unwrap();
     let dependencies: Vec<JobId> = (0..DEPENDENCIES_MAX).map(submit_large_job).collect();
     let mut submit_dependent =
-        |actor| try_submit(&mut cluster, actor, held_dependent_of(&dependencies), 2);
+        |actor| try_submit(&mut cluster, actor, held_dependent_of(&dependencies), SMALL_SPEC_BYTES);
     let bytes_per_dependent_job =
         DEPENDENCIES_MAX as u64 * (SPEC_BYTES_MAX as u64 + JOB_RECORD_BYTES) + SMALL_JOB_BYTES;
     let jobs_within_quota = OWNER_JOB_BYTES_MAX / bytes_per_dependent_job;
@@ -120,7 +121,7 @@ fn every_user_has_a_default_quota() {
     let doubled_quota =
         QuotaLimits { job_bytes: Some(2 * OWNER_JOB_BYTES_MAX), ..Default::default() };
     set_quota(&mut cluster, QuotaScope::Owner(user_id(ann)), doubled_quota);
-    try_submit(&mut cluster, ann, held_dependent_of(&dependencies), 2).unwrap();
+    try_submit(&mut cluster, ann, held_dependent_of(&dependencies), SMALL_SPEC_BYTES).unwrap();
 }
 
 #[test]

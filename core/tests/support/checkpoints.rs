@@ -3,7 +3,7 @@
 use super::*;
 use yard_core::checkpoints::*;
 
-/// An archive with one file, whose format does not count the files of ranks.
+/// An archive with one file, in a checkpoint format that does not require a file from each rank.
 pub const ARCHIVE: Archive = Archive {
     hash: yard_common::image::Digest([1; 32]),
     size_bytes: 100,
@@ -25,7 +25,7 @@ pub fn part_event_command(node: NodeId, part: PartId, event: PartEvent) -> Comma
     Command::Node(NodeCommand::ReportCheckpointEvent { node, event })
 }
 
-/// Each node's generation and work; nothing if no task has managed checkpoints.
+/// Each node's generation and checkpoint work. The map is empty if no task has managed checkpoints.
 pub(super) fn work_by_node(state: &State) -> BTreeMap<NodeId, (Generation, NodeWork)> {
     let nodes = state.nodes.iter().filter(|_| !state.checkpoints.tasks.is_empty());
     nodes.map(|(id, node)| (id, (node.generation, state.checkpoint_work(id)))).collect()
@@ -40,20 +40,13 @@ impl TestCluster {
             capability::GANG_CONNECTIONS,
             capability::SAVE,
         ];
+        let peer_port = "7101";
         let capabilities = names.map(|name| Capability {
             name: name.into(),
-            details: if name == capability::GANG_CONNECTIONS { "7101" } else { "" }.into(),
+            details: if name == capability::GANG_CONNECTIONS { peer_port } else { "" }.into(),
             unavailable_reason: None,
         });
-        self.change_inventory(node, |inventory| inventory.capabilities = Some(capabilities.into()));
-    }
-
-    /// Makes a node report a changed inventory.
-    pub fn change_inventory(&mut self, node: NodeId, change: impl FnOnce(&mut Inventory)) {
-        let mut inventory = (*self.state.nodes[node].inventory).clone();
-        change(&mut inventory);
-        let command = Command::Node(NodeCommand::UpdateInventory { node, inventory });
-        self.apply_ok(Actor::Node(node), command);
+        self.update_inventory(node, |inventory| inventory.capabilities = Some(capabilities.into()));
     }
 
     /// The events with which the nodes would report that their captures, replicas and uploads have
@@ -61,8 +54,9 @@ impl TestCluster {
     pub fn due_part_events(&self) -> Vec<(NodeId, PartId, PartEvent)> {
         let mut events = Vec::new();
         for (node, (_, work)) in work_by_node(&self.state) {
-            let is_due = |id: &PartId| self.state.checkpoints.part(*id).unwrap().archive.is_none();
-            let captures = work.captures.iter().map(|request| request.part).filter(is_due);
+            let is_uncaptured =
+                |id: &PartId| self.state.checkpoints.part(*id).unwrap().archive.is_none();
+            let captures = work.captures.iter().map(|request| request.part).filter(is_uncaptured);
             events.extend(captures.map(|part| (node, part, PartEvent::Captured(ARCHIVE))));
             for archive in work.archives {
                 let event = match archive.duty {
@@ -76,8 +70,8 @@ impl TestCluster {
         events
     }
 
-    /// Applies a checkpoint event that the seeds select. Most are due, and the others are any event
-    /// from any node that is involved in the task.
+    /// Applies a checkpoint event that the seeds select. This is often one of the
+    /// `due_part_events`, and otherwise any event from any node that is involved in a task.
     pub fn report_arbitrary_checkpoint_event(&mut self, seeds: [u8; 4]) {
         let [kind_seed, part_seed, node_seed, detail_seed] = seeds;
         let due_event = pick(self.due_part_events(), part_seed).filter(|_| kind_seed < 140);
@@ -85,8 +79,8 @@ impl TestCluster {
             self.apply_ok(Actor::Node(node), part_event_command(node, part, event));
             return;
         }
-        let index = self.state.checkpoints.by_node.iter().map(|(key, ())| *key);
-        let Some((node, task)) = pick(index.collect(), node_seed) else { return };
+        let node_tasks = self.state.checkpoints.by_node.iter().map(|(key, ())| *key);
+        let Some((node, task)) = pick(node_tasks.collect(), node_seed) else { return };
         let record = self.state.checkpoints.tasks.get(&task).unwrap();
         let parts =
             record.checkpoints.iter().flat_map(|checkpoint| checkpoint.identified_parts(task));

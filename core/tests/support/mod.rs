@@ -159,7 +159,8 @@ impl TestCluster {
             assert!(violations.is_empty(), "after {command:?}:\n{violations:#?}");
         }
         for (id, (generation, work)) in old_work.into_iter().flatten() {
-            // The leader sends a node its work for checkpoints only if its generation has changed.
+            // The leader sends a node its checkpoint work only when the node's generation changes.
+            // So a command that keeps the generation must not change the work.
             if self.state.nodes.get(id).is_some_and(|node| node.generation == generation) {
                 assert_eq!(self.state.checkpoint_work(id), work, "node {id} after {command:?}");
             }

@@ -47,7 +47,7 @@ impl TestCluster {
             self.report(*node, allocation, ReportKind::Ready);
         }
         for node in &nodes {
-            self.report_started(*node, allocation, 1);
+            self.report_started(*node, allocation, ONE_TASK);
         }
     }
 
@@ -62,7 +62,8 @@ impl TestCluster {
         }
     }
 
-    /// Lets a running gang hang at `step` because of `node`, and has it stopped.
+    /// Commits that a running gang hangs at `step` because of `node` and must restart. Then reports
+    /// that all its ranks have exited.
     pub fn hang_and_restart(&mut self, allocation: AllocationId, step: u64, node: NodeId) {
         let job = self.state.allocations[allocation].job;
         self.conclude(job, allocation, hang_at(step, node));

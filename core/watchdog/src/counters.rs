@@ -2,7 +2,7 @@
 //! without configuration.
 //!
 //! A counter *advances* when it shows a higher value that it has not shown recently. So a redrawn
-//! bar is no progress, and neither are ranks that repeat their values in one log.
+//! bar does not count as progress, and neither do ranks that repeat their values in a shared log.
 
 mod line;
 mod tokens;
@@ -12,12 +12,12 @@ pub(crate) use line::CounterKey;
 use line::{Kind, Purpose, Reading};
 use minicbor::{Decode, Encode};
 
-/// The counters that are followed in one log. A further one replaces the one that changed least
-/// recently.
+/// The maximum number of counters per log. At this limit, a new counter replaces the one that
+/// changed least recently.
 const COUNTERS_MAX: usize = 16;
-/// How many recent values of a counter do not count as an advance.
+/// How many recent values a counter remembers. Showing one of them again is not an advance.
 const RECENT_VALUES_MAX: usize = 4;
-/// The advances after which a counter or metric shows a rhythm.
+/// The number of advances after which a counter or metric shows a rhythm of progress.
 pub(crate) const RHYTHM_ADVANCE_COUNT: u64 = 3;
 /// The number of steps that an epoch of unknown length is assumed to have.
 const UNKNOWN_EPOCH_LEN: u64 = 1_000_000;
@@ -39,7 +39,8 @@ pub(crate) fn is_line_end(character: char) -> bool {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Step {
     pub(crate) number: u64,
-    /// Whether the difference of two numbers is a number of steps. If not, they are only ordered.
+    /// Whether `number` counts steps exactly. An estimate, which assumes `UNKNOWN_EPOCH_LEN`, only
+    /// shows which of two steps is later.
     pub(crate) is_exact: bool,
 }
 
@@ -59,6 +60,7 @@ pub(crate) struct Counters {
 pub(crate) struct Counter {
     #[n(0)]
     pub(crate) key: CounterKey,
+    /// The first position that the log showed.
     #[n(1)]
     first: Position,
     /// The position of the last advance.
@@ -152,11 +154,15 @@ impl Counter {
     fn move_to(&mut self, position: Position) {
         let previous = self.recent.last().copied().unwrap_or(position);
         let is_next_epoch = position.epoch > previous.epoch;
-        // A small decrease is another rank that is behind, or a restart from a checkpoint.
-        let has_fallen = position.value < previous.value
+        // A small decrease within an epoch is not a reset. It comes from another rank that is
+        // behind, or from a restart from a checkpoint.
+        let has_started_again = position.value < previous.value
             && (is_next_epoch || position.value <= previous.value / 2 && previous.value > 2);
-        let repeats_total = is_next_epoch && Some(position.value) == self.key.total;
-        if has_fallen || repeats_total && position.value == previous.value {
+        // If a log shows only the last step of each epoch, the reset itself is never visible.
+        let repeats_total = is_next_epoch
+            && Some(position.value) == self.key.total
+            && position.value == previous.value;
+        if has_started_again || repeats_total {
             self.has_reset = true;
             self.recent.clear();
         }
@@ -188,7 +194,8 @@ impl Counter {
         match (self.key.kind, epoch) {
             (Kind::Epoch, _) => exact(value).filter(|_| !self.has_fractions),
             (_, Some(epoch)) if is_per_epoch => {
-                // The length that this attempt has observed would be unknown to the next one.
+                // Do not use an epoch length that this attempt has observed. The next attempt would
+                // not know that length, so the steps of the two could not be compared.
                 let epoch_len = self.key.total.unwrap_or(UNKNOWN_EPOCH_LEN);
                 let number = epoch.saturating_mul(epoch_len).saturating_add(value);
                 Some(Step { number, is_exact: self.key.total.is_some() })
@@ -200,21 +207,22 @@ impl Counter {
         }
     }
 
-    /// Whether the job is expected to keep advancing this counter, or to start it again. That is
-    /// not so for preparation, or for a finished bar that may have been preparation.
+    /// Whether this counter has advanced often enough, and the job is expected to keep advancing or
+    /// to restart it. That is not expected of a finished counter, unless it clearly belongs to
+    /// training. A counter of preparation qualifies only in a form such as `step 3`.
     pub(crate) fn shows_rhythm(&self) -> bool {
         // A bar is redrawn only ten times a second, so one advance can stand for many steps.
         let is_fast_bar = self.key.kind == Kind::Bar
             && self.reached.value >= self.first.value.saturating_add(RHYTHM_ADVANCE_COUNT);
         let is_named_step = self.key.kind == Kind::Step;
-        let is_expected = match self.key.purpose {
+        let is_expected_to_continue = match self.key.purpose {
             Purpose::Training => {
                 is_named_step || self.mentions_training || self.has_reset || !self.is_finished()
             }
             Purpose::Evaluation => !self.is_finished(),
             Purpose::Preparation => is_named_step && !self.is_finished(),
         };
-        is_expected && (is_fast_bar || self.advance_count >= RHYTHM_ADVANCE_COUNT)
+        is_expected_to_continue && (is_fast_bar || self.advance_count >= RHYTHM_ADVANCE_COUNT)
     }
 
     fn is_finished(&self) -> bool {
@@ -230,7 +238,8 @@ impl Counter {
         is_counting && (self.key.purpose == Purpose::Training || self.key.kind == Kind::Step)
     }
 
-    /// Orders the candidates for the main counter: the greatest is the best.
+    /// The sort key of a candidate for the main counter: the greatest key wins. The criteria are
+    /// listed from the most to the least important.
     pub(crate) fn main_counter_priority(&self) -> impl Ord + use<> {
         let has_advanced = self.advance_count > 0;
         let is_fine_grained = self.key.kind != Kind::Epoch;

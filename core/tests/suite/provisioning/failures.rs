@@ -97,10 +97,9 @@ fn the_breaker_opens_half_opens_and_closes() {
     cloud.cluster.apply_refused(Actor::Leader, Command::Provision(order_during_pause));
     cloud.cluster.advance_time(BREAKER_PAUSE_MS);
     // A machine whose agent never starts does not close the breaker.
-    let probe_machine = cloud.order_machine();
-    let token_bearer = Actor::TokenBearer;
-    cloud.cluster.apply_ok(token_bearer, cloud.cluster.join_command(probe_machine));
-    cloud.force_delete(probe_machine, RebootOrRemovalReason::Unreachable);
+    let half_open_machine = cloud.order_machine();
+    cloud.cluster.apply_ok(Actor::TokenBearer, cloud.cluster.join_command(half_open_machine));
+    cloud.force_delete(half_open_machine, RebootOrRemovalReason::Unreachable);
     assert_eq!(remaining_pause_ms(&cloud), 2 * BREAKER_PAUSE_MS);
     cloud.cluster.advance_time(2 * BREAKER_PAUSE_MS);
     let (id, _) = cloud.add_ready_machine();

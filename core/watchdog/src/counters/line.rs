@@ -36,22 +36,22 @@ const PREPARATION_WORDS: &[&str] = &[
     "tokenizing", "split", "resolving", "extracting", "scanning", "saving", "writing", "compiling",
     "capturing", "building", "linking", "installing", "shards", "nvcc",
 ];
-/// Words that begin a line about a wait, whose numbers count tries.
+/// Words that mark a line about waiting. The numbers in such a line count tries, not steps.
 const WAITING_WORDS: &[&str] = &["retrying", "waiting", "polling", "reconnecting"];
-/// Words next to which a fraction is no progress.
+/// Words that show that an adjacent fraction does not measure progress, as in `retry 2/5`.
 #[rustfmt::skip]
 const OTHER_QUANTITIES: &[&str] = &[
     "retry", "retries", "attempt", "attempts", "try", "tries", "restart", "rank", "ranks", "gpu",
     "gpus", "node", "nodes", "worker", "workers", "member", "mem", "memory", "disk", "queue", "acc",
     "accuracy", "correct",
 ];
-/// Units after which a number is a size or a duration.
+/// Units that mark the preceding number as a size or a duration.
 #[rustfmt::skip]
 const UNITS: &[&str] = &[
     "b", "kb", "mb", "gb", "tb", "kib", "mib", "gib", "tib", "bytes", "us", "ms", "s", "sec",
     "seconds",
 ];
-/// A higher epoch is a Unix time.
+/// The highest training epoch. A higher number after `epoch` is a Unix time.
 const EPOCH_MAX: u64 = 100_000_000;
 
 /// The form of a counter.
@@ -75,7 +75,7 @@ pub(crate) enum Kind {
     Fraction,
 }
 
-/// What a counter counts, judged by the words before it.
+/// The kind of work that a counter counts, judged by the words in its line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub(crate) enum Purpose {
@@ -96,9 +96,10 @@ pub(crate) struct CounterKey {
     pub(super) kind: Kind,
     #[n(1)]
     pub(super) purpose: Purpose,
-    /// The positions of the name's prefix and stem in their tables.
+    /// The indices of the name's prefix in `NAME_PREFIXES`, and of its stem in `NAMES`.
     #[n(2)]
     name: Option<(usize, usize)>,
+    /// Whether the name is a plural, such as `steps`.
     #[n(3)]
     pub(super) is_plural: bool,
     #[n(4)]
@@ -143,12 +144,12 @@ pub(super) fn parse(text: &str) -> Line {
     if readings.is_empty() {
         return Line::default();
     }
-    let epoch = readings.iter().find(|reading| reading.key.kind == Kind::Epoch).copied();
+    let epoch_reading = readings.iter().find(|reading| reading.key.kind == Kind::Epoch).copied();
     let is_heading = readings.len() == 1 && has_word(&tokens[..1], &["epoch"]);
     Line {
-        epoch: epoch.map(|epoch| epoch.value),
-        // Keras prints `Epoch 1/10` for the first epoch.
-        announced_epoch: epoch
+        epoch: epoch_reading.map(|epoch| epoch.value),
+        // Keras prints `Epoch 1/10` for epoch 0, so subtract 1 from a heading that has a total.
+        announced_epoch: epoch_reading
             .filter(|_| is_heading)
             .map(|epoch| epoch.value.saturating_sub(epoch.key.total.is_some().into())),
         mentions_training: has_word(&tokens, TRAINING_WORDS),
@@ -177,7 +178,7 @@ fn read_counter(text: &str, tokens: &[Token<'_>], index: usize) -> Option<Readin
     if !is_plausible || !is_bar && has_word(before, WAITING_WORDS) {
         return None;
     }
-    // The words that describe `[12/60]` follow it.
+    // The words that describe a fraction may follow it, as in `[12/60] compiling`.
     let is_described_after = kind == Kind::Fraction && !has_word(tokens, TRAINING_WORDS);
     let label = if is_described_after { tokens } else { skip_earlier_bar(before) };
     let purpose = if has_word(label, PREPARATION_WORDS) || is_bar && is_transfer(text, tokens) {
@@ -198,8 +199,8 @@ fn read_counter(text: &str, tokens: &[Token<'_>], index: usize) -> Option<Readin
     Some(Reading { key, value, millionths: millionths.unwrap_or(0) })
 }
 
-/// Reads the `/60` or ` of 60` after a value, if there is one. Returns the total and the remaining
-/// tokens; `None` if the value is part of a date or a path.
+/// Reads the `/60` or ` of 60` after a value. Returns the total, if there is one, and the remaining
+/// tokens. Returns `None` if the value is part of a date or a path.
 fn read_total<'a>(after: &'a [Token<'a>]) -> Option<(Option<u64>, &'a [Token<'a>])> {
     let [Token::Symbol(b'/') | Token::Word("of"), rest @ ..] = skip_space(after) else {
         return Some((None, after));
@@ -301,7 +302,8 @@ fn is_counting_fraction(line: &[Token<'_>], before: &[Token<'_>], after: &[Token
     let is_date = matches!(after, [Space, Number { .. }, Symbol(b':'), Number { .. }, ..]);
     let label = trim_end(before, |token| matches!(token, Space | Symbol(_)));
     let previous_word = &label[label.len().saturating_sub(1)..];
-    // In `rank 0 [12/60]`, the word belongs to another number; in `12/60 acc 0.9`, to the next.
+    // Only a word directly before the fraction, or a plural after it, names its quantity. In
+    // `rank 0 [12/60]` and `12/60 acc 0.9`, the words belong to the other numbers.
     let is_other_quantity = has_word(previous_word, OTHER_QUANTITIES)
         || matches!(after, [Space, Word(word), ..] if word.ends_with('s')
             && is_among(word, OTHER_QUANTITIES));
@@ -312,7 +314,8 @@ fn is_counting_fraction(line: &[Token<'_>], before: &[Token<'_>], after: &[Token
         && !has_word(line, WAITING_WORDS)
 }
 
-/// The tokens after a bar of tqdm. Other text continues the line of a bar, which never ends it.
+/// Drops a tqdm bar from the start of `before`. A bar has no line ending, so the next output
+/// continues its line, and the bar's label must not be taken for the label of that output.
 fn skip_earlier_bar<'a>(before: &'a [Token<'a>]) -> &'a [Token<'a>] {
     let has_bar = before.windows(2).any(|pair| pair == [Token::Symbol(b'%'), Token::Symbol(b'|')]);
     let bar_end = before.iter().rposition(|token| *token == Token::Symbol(b']'));

@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// The log in which `N` of `template` counts from 10 to 20.
+/// A log that repeats `template` with `{N}` replaced by each number from 10 to 20.
 fn log_of(template: &str) -> String {
     let line = |value: u32| template.replace("{N}", &value.to_string()) + "\n";
     (10..=20).map(line).collect()
@@ -99,7 +99,7 @@ fn times_sizes_and_retries_are_not_counters() {
 }
 
 #[test]
-fn repeated_values_are_no_progress() {
+fn repeated_values_are_not_progress() {
     assert_eq!(advance_count(&log_of("\r 33%|███ | 20/60 [00:{N}<00:06,  6.50it/s]")), 0);
     // Two ranks that share a log have stopped at different steps.
     assert_eq!(advance_count(&log_of("rank 0 step 19\nrank 1 step 20")), 1);
@@ -139,7 +139,7 @@ fn a_resumed_attempt_gives_the_same_step() {
 }
 
 #[test]
-fn a_finished_preparation_is_no_rhythm() {
+fn preparation_and_finished_bars_outside_training_show_no_rhythm() {
     for template in [
         "Loading checkpoint shards: 50%|█ | {N}/20 [00:03<00:06,  6.50it/s]",
         "Generating train split: {N}00 examples [00:03, 650 examples/s]",

@@ -1,6 +1,6 @@
 //! Splits a log line into words, numbers and symbols, and drops terminal escape sequences.
 
-/// The tokens of a line that are examined. Counters come early in their lines.
+/// The maximum number of tokens that are read from a line. Counters come early in their lines.
 const TOKENS_MAX: usize = 256;
 const ESCAPE: u8 = 0x1b;
 
@@ -40,7 +40,9 @@ pub(super) fn tokenize(line: &str) -> Vec<Token<'_>> {
             0x80.. => (Token::Graphic, run_len(rest, |byte| !byte.is_ascii())),
             symbol => (Token::Symbol(symbol), 1),
         };
-        if token != Token::Space || tokens.last().is_some_and(|last| *last != Token::Space) {
+        let is_redundant_space =
+            token == Token::Space && tokens.last().is_none_or(|last| *last == Token::Space);
+        if !is_redundant_space {
             tokens.push(token);
         }
         start += len;
@@ -55,6 +57,7 @@ fn run_len(bytes: &[u8], belongs: impl Fn(u8) -> bool) -> usize {
 /// The length of the control sequence (ECMA-48) at the start of `bytes`.
 fn escape_sequence_len(bytes: &[u8]) -> usize {
     match bytes.get(1) {
+        // Three bytes surround the parameters: the escape, the bracket and the final byte.
         Some(b'[') => 3 + run_len(&bytes[2..], |byte| (0x20..0x40).contains(&byte)),
         _ => 1,
     }
