@@ -16,7 +16,10 @@
 //!   faults of the network, disks and clocks. Both checkers verify every run.
 //! - `cluster`: the real program, with real processes, disks, signals and network partitions. Its
 //!   `faults` module injects faults under load, and runs both checkers.
+//! - `training`: the Hugging Face and Lightning examples, on hosts that fail during training
 //! - `vm`: an emulated machine with systemd, run by `scripts/test-vm`
+//!
+//! `checkers`, `turmoil` and `training` are modules of the test binary `cluster`.
 //!
 //! `yard-under-test` is the program that the tests run, and can also act as its next version
 //! (docs/adr/0014). `yard-echo` is a server for test jobs, and `yard-witness` is a job that records

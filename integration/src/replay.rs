@@ -187,8 +187,8 @@ fn check_requests_were_sent(
     Ok(())
 }
 
-/// The highest log index up to `index` that has a [`LogRecord`]. Entries that do not concern the
-/// model have none.
+/// The highest log index up to `index` that has a [`LogRecord`], or 0 if there is no such index.
+/// Entries that do not concern the model have no record.
 fn last_recorded_index(log: &[LogRecord], index: u64) -> u64 {
     let record_count = log.partition_point(|record| record.index <= index);
     record_count.checked_sub(1).map_or(0, |last| log[last].index)

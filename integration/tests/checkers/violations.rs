@@ -28,6 +28,8 @@ const fn status_answer(phase: Phase, is_held: bool) -> Answer {
 }
 
 const WRONG_STATE: Answer = Answer::Refused(Refusal::WrongState);
+/// The placeholder that a read passes to [`Scenario::record_call`] as its request id.
+const NO_REQUEST_ID: u128 = 0;
 
 impl Scenario {
     /// Records a call that is answered before the next call starts. `request_id` is ignored if the
@@ -66,7 +68,7 @@ impl Scenario {
 
     fn is_linearizable(&self) -> bool {
         let limits = SearchLimits::default();
-        let is_schedulable = |_job| false;
+        let is_schedulable = |_job_file_number| false;
         objects::check_linearizability(&self.recorder.history(), &[], is_schedulable, limits)
             .is_ok()
     }
@@ -85,7 +87,7 @@ fn scenario_without_a_violation_passes() {
     let mut scenario = scenario_with_submitted_job();
     scenario.append_to_log(2, 8, Call::Cancel(0), Answer::TasksAffected(1));
     scenario.record_call(8, Call::Cancel(0), Answer::TasksAffected(1), 3);
-    scenario.record_call(0, Call::Show(0), status_answer(Phase::Cancelled, false), 2);
+    scenario.record_call(NO_REQUEST_ID, Call::Show(0), status_answer(Phase::Cancelled, false), 2);
     scenario.check_by_replay().unwrap();
     assert!(scenario.is_linearizable());
 }
@@ -94,7 +96,7 @@ fn scenario_without_a_violation_passes() {
 fn lost_acknowledged_cancel_is_detected() {
     let scenario = scenario_with_submitted_job();
     scenario.record_call(8, Call::Cancel(0), Answer::TasksAffected(1), 2);
-    scenario.record_call(0, Call::Show(0), status_answer(Phase::Waiting, false), 2);
+    scenario.record_call(NO_REQUEST_ID, Call::Show(0), status_answer(Phase::Waiting, false), 2);
     assert!(matches!(scenario.check_by_replay(), Err(ReplayError::WrongClientOutcome { .. })));
     assert!(!scenario.is_linearizable());
 }
@@ -102,7 +104,7 @@ fn lost_acknowledged_cancel_is_detected() {
 #[test]
 fn lost_acknowledged_submit_is_detected() {
     let scenario = scenario_with_submitted_job();
-    scenario.record_call(0, Call::Show(0), Answer::Refused(Refusal::NotFound), 1);
+    scenario.record_call(NO_REQUEST_ID, Call::Show(0), Answer::Refused(Refusal::NotFound), 1);
     assert!(scenario.check_by_replay().is_err() && !scenario.is_linearizable());
 }
 
@@ -112,7 +114,12 @@ fn stale_read_is_detected_whether_its_index_is_correct_or_wrong() {
         let mut scenario = scenario_with_submitted_job();
         scenario.append_to_log(2, 8, Call::Cancel(0), Answer::TasksAffected(1));
         scenario.record_call(8, Call::Cancel(0), Answer::TasksAffected(1), 2);
-        scenario.record_call(0, Call::Show(0), status_answer(Phase::Waiting, false), index);
+        scenario.record_call(
+            NO_REQUEST_ID,
+            Call::Show(0),
+            status_answer(Phase::Waiting, false),
+            index,
+        );
         assert!(
             matches!(scenario.check_by_replay(), Err(ReplayError::WrongClientOutcome { .. })),
             "index {index}"
@@ -124,7 +131,7 @@ fn stale_read_is_detected_whether_its_index_is_correct_or_wrong() {
 #[test]
 fn read_of_a_future_change_is_detected() {
     let mut scenario = scenario_with_submitted_job();
-    scenario.record_call(0, Call::Show(0), status_answer(Phase::Cancelled, false), 1);
+    scenario.record_call(NO_REQUEST_ID, Call::Show(0), status_answer(Phase::Cancelled, false), 1);
     scenario.append_to_log(2, 8, Call::Cancel(0), Answer::TasksAffected(1));
     scenario.record_call(8, Call::Cancel(0), Answer::TasksAffected(1), 2);
     assert!(scenario.check_by_replay().is_err() && !scenario.is_linearizable());
@@ -156,7 +163,7 @@ fn undone_cancel_is_detected() {
     let mut scenario = scenario_with_submitted_job();
     scenario.append_to_log(2, 8, Call::Cancel(0), Answer::TasksAffected(1));
     scenario.record_call(8, Call::Cancel(0), Answer::TasksAffected(1), 2);
-    scenario.record_call(0, Call::Show(0), status_answer(Phase::Cancelled, false), 2);
+    scenario.record_call(NO_REQUEST_ID, Call::Show(0), status_answer(Phase::Cancelled, false), 2);
     scenario.append_to_log(3, 9, Call::Hold(0), Answer::TasksAffected(1));
     scenario.record_call(9, Call::Hold(0), Answer::TasksAffected(1), 3);
     assert!(matches!(scenario.check_by_replay(), Err(ReplayError::InvalidLog { index: 3, .. })));
@@ -183,7 +190,7 @@ fn effect_of_an_unsent_or_failed_request_is_detected() {
     let pending = scenario.recorder.begin(1, Some(8), Call::Hold(0), 0);
     scenario.recorder.end(pending, Outcome::Failed, 0);
     assert!(matches!(scenario.check_by_replay(), Err(ReplayError::WrongClientOutcome { .. })));
-    scenario.record_call(0, Call::Show(0), status_answer(Phase::Waiting, true), 2);
+    scenario.record_call(NO_REQUEST_ID, Call::Show(0), status_answer(Phase::Waiting, true), 2);
     assert!(!scenario.is_linearizable());
 }
 
@@ -195,11 +202,21 @@ fn call_with_an_unknown_outcome_may_or_may_not_take_effect() {
         if took_effect {
             scenario.append_to_log(2, 8, Call::Hold(0), Answer::TasksAffected(1));
         }
-        scenario.record_call(0, Call::Show(0), status_answer(Phase::Waiting, took_effect), 2);
+        scenario.record_call(
+            NO_REQUEST_ID,
+            Call::Show(0),
+            status_answer(Phase::Waiting, took_effect),
+            2,
+        );
         scenario.check_by_replay().unwrap();
         assert!(scenario.is_linearizable());
         // A second read with the opposite answer contradicts the log.
-        scenario.record_call(0, Call::Show(0), status_answer(Phase::Waiting, !took_effect), 2);
+        scenario.record_call(
+            NO_REQUEST_ID,
+            Call::Show(0),
+            status_answer(Phase::Waiting, !took_effect),
+            2,
+        );
         assert!(scenario.check_by_replay().is_err());
         assert_eq!(
             scenario.is_linearizable(),
@@ -242,7 +259,7 @@ fn gpu_that_is_allocated_twice_is_detected() {
             observations.push(observation(20, GpuEvent::Freed(1)));
         }
         let history = scenario.recorder.history();
-        let is_schedulable = |_job| true;
+        let is_schedulable = |_job_file_number| true;
         let result = objects::check_linearizability(
             &history,
             &observations,
@@ -321,24 +338,24 @@ fn linearizability_search_that_exceeds_its_limits_fails() {
         start_sequence: 50,
         end_sequence: Some(51),
     });
-    let job = JobModel { is_schedulable: false };
+    let job_model = JobModel { is_schedulable: false };
     let limits = |steps_max, configurations_max| SearchLimits { steps_max, configurations_max };
     assert!(matches!(
-        linearizability::check(&job, &calls, limits(1_000, 10_000)),
+        linearizability::check(&job_model, &calls, limits(1_000, 10_000)),
         Err(CheckError::LimitExceeded(_))
     ));
     assert!(matches!(
-        linearizability::check(&job, &calls, limits(1_000_000, 50)),
+        linearizability::check(&job_model, &calls, limits(1_000_000, 50)),
         Err(CheckError::LimitExceeded(_))
     ));
-    let result = linearizability::check(&job, &calls, SearchLimits::default());
+    let result = linearizability::check(&job_model, &calls, SearchLimits::default());
     assert!(matches!(result, Err(CheckError::Violation { call_index: 13, .. })), "{result:?}");
     // The search supports at most 64 calls that are open, that is, started but not ended.
     let open_call =
         CallInterval { step: step(Call::Hold(0), None), start_sequence: 0, end_sequence: None };
     let open_calls: Vec<_> =
         (0..65).map(|start| CallInterval { start_sequence: start, ..open_call.clone() }).collect();
-    let result = linearizability::check(&job, &open_calls, SearchLimits::default());
+    let result = linearizability::check(&job_model, &open_calls, SearchLimits::default());
     assert!(matches!(result, Err(CheckError::LimitExceeded(_))), "65 calls are open");
 }
 

@@ -103,8 +103,8 @@ fn node_whose_agent_stays_down_is_marked_lost() {
     // `nodes_held` lists the nodes that are allocated to the job.
     let node = cluster.job(job)["nodes_held"][0].as_str().expect("a node").to_string();
     cluster.kill(&node);
-    // When the lease expires, the job is retried on the other node. The old rank keeps running,
-    // because its node has no agent to stop it.
+    // When the lease expires, the job is retried on the other node. The old rank keeps running:
+    // its node has no agent to stop it, and its shim kills it only after the fence time.
     gate.await_rank_starts(/* rank */ 0, /* count */ 2);
     assert!(rank.is_alive(), "a rank without its agent must not be fenced yet");
     let node_json = cluster.json(&["node", "show", &node]);

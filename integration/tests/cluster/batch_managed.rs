@@ -110,9 +110,9 @@ fn results_of_several_workers_are_one_output_of_the_job() {
     );
     let fields = "exclusive: true\nbatch: {items: in.jsonl, workers: 2, size: 10}";
     let job = submit_doubling_job(&cluster, fields, &hook);
-    // Cancel the first task, so that the results are not where a request without a task would find
-    // the outputs of any other array.
     await_request(&cluster, 50);
+    // Cancel the first task, so that another task stores the results. A request that names no task
+    // must still find them, although for an ordinary array it reads the first task's outputs.
     cluster.yard(&["cancel", &format!("{job}[0]")]).run_ok();
     fs::write(control_dir(&cluster).join("continue"), "").unwrap();
     let failure_warning = format!("1 item failed; see yard files cat {job}:results/failed.jsonl");
@@ -147,7 +147,8 @@ fn each_worker_reads_the_files_of_its_own_copy_of_an_input_or_the_code() {
     for number in 1..=4 {
         fs::write(code_dir.join(format!("{number}.txt")), number.to_string()).unwrap();
     }
-    // All nodes are on one host, so a path of another node would be readable too.
+    // All nodes are on one host, so a worker could also read another node's copy. The hook
+    // therefore asserts that each path is in the worker's own copy.
     let hook = format!(
         "{USE_BOTH_WORKERS}\n    roots = (os.environ['YARD_INPUT_DATA'] + '/', 'numbers/')\n    \
          assert all(path.startswith(roots) for path in batch['items'])"
@@ -178,12 +179,13 @@ fn finished_batches_survive_the_loss_of_their_node() {
         format!("{USE_BOTH_WORKERS}\n    if items[0] == 50: wait_for(lambda: exists('continue'))");
     let fields = "exclusive: true\nbatch: {items: in.jsonl, workers: 2, size: 10}";
     let job = submit_doubling_job(cluster, fields, &hook);
-    let blocked = await_request(cluster, 50);
-    // The blocked worker may hold one more batch.
+    let blocked_request = await_request(cluster, 50);
+    // The blocked worker may already have been granted its next batch, so up to two batches stay
+    // unfinished.
     await_true("the other batches are done", || {
         cluster.json(&["show", &job])["batch"]["done"].as_u64() >= Some(80)
     });
-    let program = Process::find(blocked.pid).unwrap();
+    let program = Process::find(blocked_request.pid).unwrap();
     let shim = program.shim();
     let node = ["n1", "n2"].into_iter().find(|node| shim.has_open_file_in(&cluster.dev_path(node)));
     let node = node.unwrap();

@@ -8,8 +8,12 @@ use std::fs;
 use std::ops::Range;
 
 const ITEMS: Range<u64> = 0..12;
-/// A worker that doubles numbers, and appends each one that it has scored to `scored`. A file named
-/// `block-N`, `fail-N` or `kill-N` makes it wait, fail, or fail from then on, at the item `N`.
+/// A worker that doubles numbers, and appends each one that it has scored to `scored`. Files in the
+/// control directory change what it does with the batch that contains the item `N`:
+///
+/// - `block-N`: it waits until that file is removed.
+/// - `fail-N`: it replies with an error.
+/// - `kill-N`: it replies with an error to this and all later batches, until it is restarted.
 const WORKER: &str = "import json, os, sys, time
 control = CONTROL
 is_dead = False
@@ -31,15 +35,16 @@ for line in sys.stdin:
         with open(f'{control}/scored', 'a') as file: print(*items, file=file)
     print(json.dumps(reply), flush=True)";
 
-struct Scoring {
+/// A one-node cluster whose working directory has `worker.py` and the manifest `in.jsonl`.
+struct ScoringFixture {
     cluster: Cluster,
     /// The job's `batch.output`; `None` if the cluster stores the results.
     output: Option<&'static str>,
 }
 
-impl Scoring {
-    fn start(output: Option<&'static str>) -> Scoring {
-        let scoring = Scoring { cluster: Cluster::start(1), output };
+impl ScoringFixture {
+    fn start(output: Option<&'static str>) -> ScoringFixture {
+        let scoring = ScoringFixture { cluster: Cluster::start(1), output };
         let control_dir = scoring.cluster.home.path("control");
         fs::create_dir(&control_dir).unwrap();
         scoring.write("worker.py", WORKER.replace("CONTROL", &json!(control_dir).to_string()));
@@ -59,7 +64,7 @@ impl Scoring {
     }
 
     /// Replaces the files that control the worker, and forgets which items it has scored.
-    fn control(&self, names: &[&str]) {
+    fn set_control_files(&self, names: &[&str]) {
         let control_dir = self.cluster.home.path("control");
         fs::remove_dir_all(&control_dir).and_then(|()| fs::create_dir(&control_dir)).unwrap();
         for name in names.iter().chain(&["scored"]) {
@@ -67,20 +72,20 @@ impl Scoring {
         }
     }
 
-    fn submit(&self, fields: &str, items: &str) -> String {
+    fn submit(&self, fields: &str, manifest: &str) -> String {
         let output = self.output.map(|path| format!(", output: {path}")).unwrap_or_default();
-        let fields = format!("code: .\n{fields}\nbatch: {{items: {items}, size: 3{output}}}");
+        let fields = format!("code: .\n{fields}\nbatch: {{items: {manifest}, size: 3{output}}}");
         submit_script_job(&self.cluster, &fields, "python3 -S worker.py")
     }
 
-    /// Returns the new job's id, and the messages.
+    /// Runs `yard retry`. Returns the new job's id, and the command's stderr.
     fn retry(&self, arguments: &[&str]) -> (String, String) {
         let result = self.cluster.yard(&[&["retry", "-o", "json"], arguments].concat()).run_ok();
         (result.stdout.parse::<Value>().unwrap()["id"].to_string(), result.stderr)
     }
 
-    /// Cancels a job once it is blocked, and has counted `done_count` items.
-    fn cancel_at(&self, job: &str, done_count: u64) {
+    /// Cancels a job once its worker is blocked and `done_count` items are counted as done.
+    fn cancel_when_blocked(&self, job: &str, done_count: u64) {
         await_true("the worker is blocked", || {
             self.cluster.home.path("control/blocked").exists()
                 && self.cluster.json(&["show", job])["batch"]["done"] == done_count
@@ -122,29 +127,30 @@ impl Scoring {
     }
 }
 
-/// Continues a canceled job twice, and then scores its failed item. Returns the first job.
-fn check_retries_score_only_missing_items(scoring: &Scoring) -> String {
+/// Retries a cancelled job twice to finish it, and once more to score its failed item. Returns the
+/// id of the first job.
+fn check_retries_score_only_missing_items(scoring: &ScoringFixture) -> String {
     let cluster = &scoring.cluster;
-    scoring.control(&["fail-1", "block-3"]);
+    scoring.set_control_files(&["fail-1", "block-3"]);
     let first_job = scoring.submit("", "in.jsonl");
-    scoring.cancel_at(&first_job, 3);
+    scoring.cancel_when_blocked(&first_job, 3);
     for command in ["show", "why"] {
         let result = cluster.yard(&[command, &first_job]).run_ok();
         let text = result.stdout + &result.stderr;
         assert!(text.contains(&format!("only the others: yard retry {first_job}")), "{text}");
     }
 
-    scoring.control(&["block-9"]);
+    scoring.set_control_files(&["block-9"]);
     let (second_job, _) = scoring.retry(&[&first_job]);
-    scoring.cancel_at(&second_job, 9);
+    scoring.cancel_when_blocked(&second_job, 9);
     assert_eq!(scoring.scored_items(), [3, 4, 5, 6, 7, 8]);
 
-    scoring.control(&[]);
+    scoring.set_control_files(&[]);
     let (third_job, _) = scoring.retry(&[&second_job]);
     scoring.assert_results(&third_job, ITEMS, Some(1));
     assert_eq!(scoring.scored_items(), [9, 10, 11]);
 
-    scoring.control(&[]);
+    scoring.set_control_files(&[]);
     let (fourth_job, _) = scoring.retry(&[&third_job, "--failed"]);
     scoring.assert_results(&fourth_job, ITEMS, None);
     assert_eq!(scoring.scored_items(), [1]);
@@ -155,17 +161,18 @@ fn check_retries_score_only_missing_items(scoring: &Scoring) -> String {
 
 #[test]
 fn retries_keep_the_results_that_the_cluster_stores() {
-    check_retries_score_only_missing_items(&Scoring::start(None));
+    check_retries_score_only_missing_items(&ScoringFixture::start(None));
 }
 
 #[test]
 #[ignore = "slow: runs five jobs in turn"]
 fn retries_keep_the_results_in_a_shared_directory() {
-    let scoring = Scoring::start(Some("out"));
+    let scoring = ScoringFixture::start(Some("out"));
     let first_job = check_retries_score_only_missing_items(&scoring);
     let entries = fs::read_dir(scoring.cluster.home.work_dir().join("out")).unwrap();
     assert!(entries.flatten().all(|entry| !entry.path().is_dir()), "no batches remain");
-    // The results now belong to a job that a retry of the first one does not continue.
+    // The directory now holds the results of a later job. Another retry of the first job does not
+    // continue that later job, so it must fail instead of overwriting the results.
     let (stale_job, _) = scoring.retry(&[&first_job]);
     scoring.cluster.yard(&["wait", &stale_job]).run_expecting(1);
     scoring.cluster.yard(&["why", &stale_job]).run_ok().assert_stdout_has(&["(written by job"]);
@@ -174,19 +181,19 @@ fn retries_keep_the_results_in_a_shared_directory() {
 #[test]
 #[ignore = "slow: runs seven jobs, and waits for the periodic deletion of copies"]
 fn a_retry_reports_changed_code_and_items_and_deleted_results() {
-    let scoring = Scoring::start(None);
+    let scoring = ScoringFixture::start(None);
     let cluster = &scoring.cluster;
-    scoring.control(&["block-6"]);
+    scoring.set_control_files(&["block-6"]);
     let first_job = scoring.submit("", "in.jsonl");
-    scoring.cancel_at(&first_job, 6);
+    scoring.cancel_when_blocked(&first_job, 6);
 
     let changed_items = || ITEMS.map(|item| if item == 4 { 44 } else { item });
     scoring.write_items(changed_items());
-    scoring.control(&["block-9"]);
+    scoring.set_control_files(&["block-9"]);
     let (second_job, messages) = scoring.retry(&[&first_job, "--code", "."]);
     assert!(messages.contains("computed with other code"), "{messages}");
     assert_ne!(cluster.yard(&["rm", "--yes", &first_job]).run().exit_code, 0, "it is in use");
-    scoring.cancel_at(&second_job, 9);
+    scoring.cancel_when_blocked(&second_job, 9);
     assert_eq!(scoring.scored_items(), [44, 6, 7, 8]);
     await_true("the user is warned", || {
         let details = cluster.yard(&["show", &second_job]).run_ok();
@@ -194,27 +201,27 @@ fn a_retry_reports_changed_code_and_items_and_deleted_results() {
     });
 
     cluster.yard(&["rm", "--yes", &first_job]).run_ok();
-    scoring.control(&[]);
+    scoring.set_control_files(&[]);
     let (third_job, messages) = scoring.retry(&[&second_job]);
     assert!(messages.contains(&format!("job {first_job} were removed")), "{messages}");
     scoring.assert_results(&third_job, changed_items(), None);
     assert_eq!(scoring.scored_items(), [0, 1, 2, 9, 10, 11]);
 
     // A complete job is repeated as a whole.
-    scoring.control(&[]);
+    scoring.set_control_files(&[]);
     let (repeated_job, _) = scoring.retry(&[&third_job]);
     scoring.assert_results(&repeated_job, changed_items(), None);
     assert!(changed_items().eq(scoring.scored_items()));
 
-    scoring.control(&["block-3"]);
+    scoring.set_control_files(&["block-3"]);
     let expiring_job = scoring.submit("logs: {keep: 1s}", "in.jsonl");
-    scoring.cancel_at(&expiring_job, 3);
+    scoring.cancel_when_blocked(&expiring_job, 3);
     await_true("the batches have expired", || {
         let details = cluster.yard(&["show", &expiring_job]).run_ok();
         (details.stdout + &details.stderr).contains("the finished items were deleted")
     });
     let copy_count = || crate::batch_managed::intermediate_copies(cluster).len();
-    scoring.control(&[]);
+    scoring.set_control_files(&[]);
     let (last_job, messages) = scoring.retry(&[&expiring_job]);
     assert!(messages.contains("have expired"), "{messages}");
     scoring.assert_results(&last_job, changed_items(), None);
@@ -223,11 +230,11 @@ fn a_retry_reports_changed_code_and_items_and_deleted_results() {
 
 #[test]
 fn a_spreadsheet_is_scored_by_a_program_that_is_restarted_when_it_stops_working() {
-    let scoring = Scoring::start(None);
+    let scoring = ScoringFixture::start(None);
     let rows: String = ITEMS.map(|item| format!("{item};\"a\r\nb\"\r\n")).collect();
     let text = format!("\u{feff}n;text\r\n{rows};\r\n");
     scoring.write("in.CSV", Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes)));
-    scoring.control(&["kill-6"]);
+    scoring.set_control_files(&["kill-6"]);
     let job = scoring.submit("", "in.CSV");
     scoring.assert_results(&job, ITEMS, None);
     let logs = scoring.cluster.yard(&["logs", &job]).run_ok();

@@ -7,7 +7,8 @@ use crate::world::yard::CommandResult;
 use crate::world::{COORDINATOR, Cluster, await_some, await_true};
 use std::fs;
 
-/// Saves 39 MB, which are three chunks, as step 7. A later attempt verifies them.
+/// Saves a checkpoint of 39 MB as step 7, which the bucket stores in three chunks. An attempt that
+/// resumes from the checkpoint verifies its contents.
 const TRAINING_JOB_YAML: &str = r#"
 resources: {cpus: 0.1, memory: 128MiB}
 checkpoint: {mode: published, notice: 0s}
@@ -20,11 +21,13 @@ command: |
   yard report --checkpoint weights --step 7
   exec sleep 1000
 "#;
-/// Hard links make the output exceed 256 MiB, although its archive has only 6.9 MB.
+/// Writes an output that is copied to the bucket because it exceeds 256 MiB. It consists of hard
+/// links to one file, so its archive has only 6.9 MB.
 const LARGE_OUTPUT_SCRIPT: &str =
     "cd $YARD_OUTPUT_MODEL; seq 1000000 > weights; for n in $(seq 40); do ln weights $n; done";
-/// Tests set this after their uploads, which could exceed it on a busy machine.
-const SHORT_GRACE: &str = "bucket.delete_after = \"10s\"\n";
+/// Shortens the time until unused objects are deleted. Tests apply this setting only after their
+/// uploads, because an upload could take longer than that on a busy machine.
+const SHORT_DELETE_AFTER_SETTING: &str = "bucket.delete_after = \"10s\"\n";
 
 /// A cluster with one node, and a bucket.
 struct Fixture {
@@ -35,10 +38,14 @@ struct Fixture {
 
 impl Fixture {
     fn start(kind: BucketKind, settings: &str) -> Fixture {
-        Fixture::start_with(&[COORDINATOR], kind, settings)
+        Fixture::start_with_coordinators(&[COORDINATOR], kind, settings)
     }
 
-    fn start_with(coordinators: &'static [&str], kind: BucketKind, settings: &str) -> Fixture {
+    fn start_with_coordinators(
+        coordinators: &'static [&str],
+        kind: BucketKind,
+        settings: &str,
+    ) -> Fixture {
         let count_flag = format!("--coordinators={}", coordinators.len());
         let cluster = Cluster::start_with_flags(1, &[&count_flag]);
         let server = BucketServer::start(kind, &cluster.home.path("bucket"), "127.0.0.1");
@@ -76,7 +83,7 @@ impl Fixture {
 
     /// Suspends a job once its checkpoint is safe, which with one node means durable. Then erases
     /// the node's own copy.
-    fn suspend_and_erase_node(&self, job: &str) {
+    fn suspend_and_erase_node_copy(&self, job: &str) {
         let show = || self.cluster.json(&["show", job]);
         await_true("step 7 is safe", || show()["checkpoint"]["step"] == 7);
         self.cluster.yard(&["suspend", job]).run_ok();
@@ -87,7 +94,8 @@ impl Fixture {
         archives.into_iter().for_each(|archive| fs::remove_file(archive.unwrap().path()).unwrap());
     }
 
-    fn resume(&self, job: &str) -> CommandResult {
+    /// Resumes a job, waits until it has succeeded, and returns the result of `yard logs`.
+    fn resume_and_read_logs(&self, job: &str) -> CommandResult {
         self.cluster.yard(&["resume", job]).run_ok();
         self.cluster.yard(&["wait", job]).run_ok();
         self.cluster.yard(&["logs", job]).run_ok()
@@ -140,10 +148,10 @@ impl Fixture {
 fn check_checkpoint_resumes_and_is_deleted(kind: BucketKind) {
     let fixture = Fixture::start(kind, "");
     let job = fixture.submit_training_job();
-    fixture.suspend_and_erase_node(&job);
+    fixture.suspend_and_erase_node_copy(&job);
     assert_eq!(fixture.chunks_of(&job).len(), 3);
     fixture.assert_coordinators_have_only_stubs();
-    fixture.resume(&job).assert_stdout_has(&["resumed 7"]);
+    fixture.resume_and_read_logs(&job).assert_stdout_has(&["resumed 7"]);
     let logs = fixture.log_of("n1") + &fixture.log_of(COORDINATOR);
     assert!(!logs.contains("direct download"), "the node needs no coordinator to read it: {logs}");
     assert!(!logs.contains("Signature=") && !logs.contains("sig="), "{logs}");
@@ -153,7 +161,7 @@ fn check_checkpoint_resumes_and_is_deleted(kind: BucketKind) {
     let text = download.run_ok().stdout;
     assert!(text.lines().map(|line| line.parse::<u32>().unwrap()).eq(1..=5_000_000));
 
-    fixture.restart_with(SHORT_GRACE);
+    fixture.restart_with(SHORT_DELETE_AFTER_SETTING);
     fixture.cluster.yard(&["rm", &job, "--yes"]).run_ok();
     await_true("the garbage is deleted", || fixture.server.chunk_paths().is_empty());
 }
@@ -181,12 +189,12 @@ fn an_unreachable_bucket_is_reported_and_loses_nothing() {
     fixture.restart_with("");
     fixture.await_stdout(&["doctor"], &["cannot use the bucket s3://sets/yard"]);
     fixture.server.restart();
-    fixture.suspend_and_erase_node(&job);
+    fixture.suspend_and_erase_node_copy(&job);
 
     // With a wrong key, the checkpoint is unavailable, but must not count as lost.
     let credentials = fs::read(fixture.server.credentials_file()).unwrap();
     fs::write(fixture.server.credentials_file(), "AKIAX:wrong").unwrap();
-    fixture.restart_with(SHORT_GRACE);
+    fixture.restart_with(SHORT_DELETE_AFTER_SETTING);
     fixture.cluster.yard(&["resume", &job]).run_ok();
     let failure = "cannot read its copy: cannot use the bucket";
     await_true("the restore fails", || fixture.log_of("n1").contains(failure));
@@ -203,13 +211,13 @@ fn an_unreachable_bucket_is_reported_and_loses_nothing() {
 fn a_damaged_object_is_reported_and_never_restored() {
     let fixture = Fixture::start(BucketKind::S3, "");
     let job = fixture.submit_training_job();
-    fixture.suspend_and_erase_node(&job);
-    fixture.restart_with(SHORT_GRACE);
+    fixture.suspend_and_erase_node_copy(&job);
+    fixture.restart_with(SHORT_DELETE_AFTER_SETTING);
     fixture.server.corrupt(&fixture.chunks_of(&job)[1]);
     let download = fixture.cluster.yard(&["files", "cat", &format!("{job}:checkpoint/weights")]);
     assert_ne!(download.run().exit_code, 0);
     fixture.await_stdout(&["doctor"], &[&format!("job {job} is missing or damaged in the bucket")]);
-    fixture.resume(&job).assert_stderr_has(&["starts from the beginning", "step 7"]);
+    fixture.resume_and_read_logs(&job).assert_stderr_has(&["starts from the beginning", "step 7"]);
 }
 
 #[test]
@@ -234,7 +242,7 @@ fn evacuated_results_are_read_from_the_bucket_within_its_limit() {
     fixture.await_stdout(&["pool", "show", "p"], &["is kept", "bucket.size_mib"]);
 
     fixture.server.stop();
-    // The restart empties the cache of blocks.
+    // The restart empties the coordinator's cache of bucket data, which could serve the download.
     fixture.restart_with("");
     let download = fixture.cluster.yard(&["files", "get", &format!("{job}:model"), "model"]);
     let result = download.run();
@@ -245,10 +253,10 @@ fn evacuated_results_are_read_from_the_bucket_within_its_limit() {
 #[ignore = "slow: needs an S3 server"]
 fn no_object_is_deleted_while_a_coordinator_is_down() {
     let coordinators = &[COORDINATOR, "coordinator-2", "coordinator-3"];
-    let fixture = Fixture::start_with(coordinators, BucketKind::S3, "");
+    let fixture = Fixture::start_with_coordinators(coordinators, BucketKind::S3, "");
     let kept_job = fixture.run_job_with_large_output();
     let removed_job = fixture.run_job_with_large_output();
-    fixture.restart_with(SHORT_GRACE);
+    fixture.restart_with(SHORT_DELETE_AFTER_SETTING);
     fixture.cluster.kill("coordinator-3");
     fixture.cluster.yard(&["rm", &removed_job, "--yes"]).run_ok();
     fixture.await_stdout(&["doctor"], &["cannot delete old objects from the bucket"]);
@@ -256,14 +264,15 @@ fn no_object_is_deleted_while_a_coordinator_is_down() {
     fixture.cluster.start_stopped_daemons();
     await_true("the garbage is deleted", || fixture.chunks_of(&removed_job).is_empty());
 
-    // A coordinator that loses its stubs fetches them again, and not the data.
+    // A coordinator that loses its stubs fetches only the stubs again, not the bucket's data.
     let has_copies = |name: &&&str| {
         let files = fs::read_dir(fixture.cluster.dev_path(name).join("outputs"));
         files.is_ok_and(|mut files| files.next().is_some())
     };
-    let holder = await_some("a coordinator has copies", || coordinators.iter().find(has_copies));
-    fixture.cluster.kill(holder);
-    fs::remove_dir_all(fixture.cluster.dev_path(holder).join("outputs")).unwrap();
+    let coordinator_with_stubs =
+        await_some("a coordinator has copies", || coordinators.iter().find(has_copies));
+    fixture.cluster.kill(coordinator_with_stubs);
+    fs::remove_dir_all(fixture.cluster.dev_path(coordinator_with_stubs).join("outputs")).unwrap();
     fixture.cluster.start_stopped_daemons();
     fixture.await_stdout(&["cluster", "status"], &["fully replicated"]);
     fixture.assert_coordinators_have_only_stubs();
@@ -282,7 +291,7 @@ fn a_backup_keeps_the_objects_of_a_job_that_is_removed_later() {
     result.assert_stderr_has(&["s3://sets/yard, which keeps it for this backup for 7 days"]);
     assert!(fs::metadata(&backup).unwrap().len() < 1_000_000);
     let later_job = fixture.run_job_with_large_output();
-    fixture.restart_with(SHORT_GRACE);
+    fixture.restart_with(SHORT_DELETE_AFTER_SETTING);
     cluster.yard(&["rm", &saved_job, "--yes"]).run_ok();
     cluster.yard(&["rm", &later_job, "--yes"]).run_ok();
     await_true("the garbage is deleted", || fixture.chunks_of(&later_job).is_empty());

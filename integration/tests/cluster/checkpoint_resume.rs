@@ -50,8 +50,8 @@ fn a_program_that_reports_nothing_resumes_from_its_last_complete_checkpoint() {
         yard_stdout(&cluster, "logs", job).contains("0  previous=0"),
         "the first attempt gets no resume flag"
     );
-    // A suspend must not wait for the default `checkpoint.notice`, which exceeds the test's
-    // timeout.
+    // A job with a `format` but no `signal` or `every` is assumed to ignore checkpoint requests, so
+    // the suspend does not wait for the default `checkpoint.notice`.
     cluster.yard(&["suspend", &job.to_string()]).run_ok();
     await_true("the job has stopped", || {
         cluster.json(&["why", &job.to_string()])["progress"].is_null()

@@ -16,6 +16,8 @@ const LINKS: [(u8, u8); 6] = [(1, 2), (2, 1), (1, 3), (3, 1), (2, 3), (3, 2)];
 
 /// A set of blocked links, as a bit mask over [`LINKS`].
 type Partition = u8;
+/// The healthy network, in which no link is blocked.
+const NO_LINKS_BLOCKED: Partition = 0;
 /// The partition in which every link is blocked.
 const ALL_LINKS_BLOCKED: Partition = 0b11_1111;
 
@@ -33,7 +35,7 @@ impl PartitionedCluster {
         let coordinators = Trio::start(TrioOptions::default());
         PartitionedCluster {
             coordinators,
-            current_partition: 0,
+            current_partition: NO_LINKS_BLOCKED,
             acked_jobs: BTreeMap::new(),
             submit_count: 0,
         }
@@ -110,15 +112,20 @@ fn distinct_partitions() -> Vec<Partition> {
     let canonical_form = |partition| {
         permutations.map(|permutation| permute_hosts(partition, permutation)).into_iter().min()
     };
-    (0..64).filter(|partition| canonical_form(*partition) == Some(*partition)).collect()
+    (0..=ALL_LINKS_BLOCKED)
+        .filter(|partition| canonical_form(*partition) == Some(*partition))
+        .collect()
 }
 
 #[test]
 fn there_are_sixteen_distinct_partitions() {
     assert_eq!(distinct_partitions().len(), 16);
-    assert!(has_connected_majority(0) && !has_connected_majority(ALL_LINKS_BLOCKED));
+    assert!(has_connected_majority(NO_LINKS_BLOCKED) && !has_connected_majority(ALL_LINKS_BLOCKED));
     // Each of the three pairs of hosts can be disconnected in three ways: 3 * 3 * 3.
-    assert_eq!((0..64).filter(|partition| !has_connected_majority(*partition)).count(), 27);
+    assert_eq!(
+        (0..=ALL_LINKS_BLOCKED).filter(|partition| !has_connected_majority(*partition)).count(),
+        27
+    );
 }
 
 /// Tests the 16 distinct partitions, or all 64 if `YARD_ALL_CUTS=1` is set. The suffix `_as_root`
@@ -126,7 +133,8 @@ fn there_are_sixteen_distinct_partitions() {
 #[test]
 fn only_a_connected_majority_accepts_writes_in_every_partition_as_root() {
     let should_test_all = std::env::var_os("YARD_ALL_CUTS").is_some();
-    let partitions = if should_test_all { (0..64).collect() } else { distinct_partitions() };
+    let partitions =
+        if should_test_all { (0..=ALL_LINKS_BLOCKED).collect() } else { distinct_partitions() };
     let mut cluster = PartitionedCluster::start();
     let mut longest_wait_with_majority = Duration::ZERO;
     let mut longest_wait_after_healing = Duration::ZERO;
@@ -144,7 +152,7 @@ fn only_a_connected_majority_accepts_writes_in_every_partition_as_root() {
         } else {
             cluster.assert_no_ack(&situation)
         }
-        cluster.set_partition(0);
+        cluster.set_partition(NO_LINKS_BLOCKED);
         longest_wait_after_healing = longest_wait_after_healing
             .max(cluster.submit_until_acked(&format!("after it healed, {situation}")));
         cluster.coordinators.await_caught_up();

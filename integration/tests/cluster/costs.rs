@@ -71,8 +71,8 @@ struct TaskCost {
 fn cheapest_task(trace: &str) -> Option<TaskCost> {
     // Each line is a pid and a system call.
     let lines: Vec<(&str, &str)> = trace.lines().filter_map(|line| line.split_once(' ')).collect();
-    // The shim creates one log directory for each task, named `TASK.ATTEMPT`. For the first task,
-    // it tries twice, since the job's directory is missing.
+    // The shim creates one log directory for each task, named `TASK.ATTEMPT`. The first task's
+    // `1.1` is ignored: the shim calls `mkdir` for it twice, since the job's directory is missing.
     let is_task_start = |call: &str| {
         call.contains("mkdir(") && call.contains(".1\", 0700") && !call.contains("/1.1\"")
     };

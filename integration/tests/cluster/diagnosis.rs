@@ -1,17 +1,18 @@
 //! The diagnosis of failed attempts, and what `auto_resume` does with it. The scripts print the
-//! messages of CUDA and Gloo, because this tier has neither.
+//! error messages of CUDA and Gloo, so that these tests need neither library.
 
 use crate::world::{Cluster, await_some, await_true};
 use serde_json::Value;
 use std::fs;
 
 const CUDA_ERROR: &str = "RuntimeError: CUDA error: unspecified launch failure";
-const PEER_CLOSED: &str =
+const PEER_CLOSED_ERROR: &str =
     "RuntimeError: [gloo/transport/tcp/pair.cc:553] Connection closed by peer";
-const TIMEOUT: &str = "RuntimeError: [gloo/transport/tcp/unbound_buffer.cc:78] Timed out waiting \
-                       3000ms for recv operation to complete";
-/// `steps N` prints steps up to N, and `raise TEXT` prints a traceback.
-const FUNCTIONS: &str = r#"
+const TIMEOUT_ERROR: &str = "RuntimeError: [gloo/transport/tcp/unbound_buffer.cc:78] Timed out \
+                             waiting 3000ms for recv operation to complete";
+/// Shell functions for the scripts: `steps N` prints steps up to N, and `raise TEXT` prints a
+/// traceback.
+const SHELL_FUNCTIONS: &str = r#"
 steps() { for step in $(seq $1); do echo "step $step"; done; }
 raise() {
   printf 'Traceback (most recent call last):\n  File "/code/train.py", line 31, in train\n' >&2
@@ -22,7 +23,7 @@ raise() {
 /// Runs a script until its job has finished, and returns the job's id.
 fn run_script(cluster: &Cluster, fields: &str, script: &str) -> String {
     let file = cluster.home.path("train.sh");
-    fs::write(&file, format!("{FUNCTIONS}{script}")).expect("a file can be written");
+    fs::write(&file, format!("{SHELL_FUNCTIONS}{script}")).expect("a file can be written");
     let spec =
         format!("resources: {{ cpus: 0.1, memory: 64MiB }}\n{fields}\ncommand: [bash, {file:?}]\n");
     let job = cluster.yard(&["submit", "-"]).input(&spec).run_ok().stdout.trim().to_string();
@@ -59,7 +60,8 @@ fn await_recorded_diagnosis(cluster: &Cluster, job: &str) -> Value {
 fn auto_resume_restarts_after_transient_errors_unless_they_repeat() {
     let cluster = Cluster::start(1);
     let fields = "ranks_per_node: 2\nauto_resume: true";
-    // Rank 1 fails later in each of five attempts: more often than is allowed without progress.
+    // Rank 1 fails in five attempts, each time at a later step. Without that progress, the job
+    // would not be restarted so often.
     let script = format!(
         "[ $YARD_ATTEMPT = 6 ] && exit 0; [ $YARD_RANK = 0 ] && exec sleep 600\n\
          steps $((YARD_ATTEMPT * 5)); raise '{CUDA_ERROR}'; exit 1"
@@ -110,7 +112,7 @@ fn without_auto_resume_a_failure_is_only_explained() {
     let script = format!(
         "if [ $YARD_RANK = 1 ]; then raise 'ValueError: bad batch'; touch {marker}; \
          exec sleep 600; fi; until [ -e {marker} ]; do sleep 0.05; done; \
-         raise '{PEER_CLOSED}'; exit 1"
+         raise '{PEER_CLOSED_ERROR}'; exit 1"
     );
     let job = run_script(&cluster, "nodes: 2", &script);
     assert_outcome(&cluster, &job, "Failed", 1);
@@ -124,7 +126,7 @@ fn after_a_timeout_the_awaited_rank_is_named() {
     let cluster = Cluster::start(2);
     // The ranks must run for three seconds before their stacks are kept.
     let script = format!(
-        "[ $YARD_RANK = 1 ] && exec sleep 600; steps 19; sleep 3.5; raise '{TIMEOUT}'; exit 1"
+        "[ $YARD_RANK = 1 ] && exec sleep 600; steps 19; sleep 3.5; raise '{TIMEOUT_ERROR}'; exit 1"
     );
     for fields in ["nodes: 2", "ranks_per_node: 2"] {
         let job = run_script(&cluster, fields, &script);

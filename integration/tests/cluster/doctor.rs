@@ -37,6 +37,7 @@ fn fence_time_that_a_long_lease_extends_is_reported() {
     let pool = cluster.json(&["pool", "show", "default"]);
     assert_eq!([&pool["fence_ms"], &pool["effective_fence_ms"]], [10_000, 180_000]);
     let job = cluster.job(cluster.submit(&["--hold", "--", "true"]));
+    // `cut_off_ms` is how long the job's ranks outlive a partition.
     assert_eq!(job["cut_off_ms"], 180_000);
 
     let result = set_pool(&["--fence", "3m"]).run_ok();

@@ -37,21 +37,24 @@ fn events_are_filtered_and_name_the_preemptor() {
 #[test]
 fn commands_read_times_in_the_local_zone_and_name_flags_in_range_errors() {
     let cluster = Cluster::start(1);
-    let berlin = "CET-1CEST,M3.5.0,M10.5.0/3";
-    let yard_in = |zone: &str, line: &str, time: &str| {
+    let berlin_zone = "CET-1CEST,M3.5.0,M10.5.0/3";
+    // `line` ends with a flag, and `time` is that flag's value, which may contain spaces.
+    let yard_in_zone = |zone: &str, line: &str, time: &str| {
         let word_count = line.split(' ').count();
         let line = format!("{line}{time}");
         cluster.yard(&line.splitn(word_count, ' ').collect::<Vec<_>>()).env("TZ", Path::new(zone))
     };
     std::fs::write(cluster.home.work_dir().join("job.yaml"), "command: 'true'\n").unwrap();
     let submit = "submit job.yaml --dry-run --set=not_before=";
-    yard_in(berlin, submit, "2099-06-01 9am").run_ok().assert_stdout_has(&["2099-06-01T07:00:00Z"]);
+    yard_in_zone(berlin_zone, submit, "2099-06-01 9am")
+        .run_ok()
+        .assert_stdout_has(&["2099-06-01T07:00:00Z"]);
     let reserve = "reserve --nodes 1 --for 1h --workspace default --from=";
     for line in [submit, reserve, "node drain n1 --at=", "events --since="] {
-        yard_in(berlin, line, "2027-03-28 02:30")
+        yard_in_zone(berlin_zone, line, "2027-03-28 02:30")
             .run_expecting(exit_code::USAGE)
             .assert_stderr_has(&["does not exist in your time zone"]);
-        yard_in("Europe/Berlim", line, "9am")
+        yard_in_zone("Europe/Berlim", line, "9am")
             .run_expecting(exit_code::USAGE)
             .assert_stderr_has(&["TZ=Europe/Berlim is not a known time zone"]);
     }

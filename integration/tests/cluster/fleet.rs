@@ -60,7 +60,9 @@ fn a_starved_coordinator_reports_its_overload_and_evicts_only_the_dead_node() {
         // Each pause is shorter than `STALL_THRESHOLD_MS` (1 s). After a longer one, the lease
         // grantor would conclude that the coordinator itself had been stopped.
         scope.spawn(|| {
-            for _ in (0..150).take_while(|_| is_starving.load(Ordering::Relaxed)) {
+            // The limit lets this thread exit even if the test fails.
+            let pause_count_max = 150;
+            for _ in (0..pause_count_max).take_while(|_| is_starving.load(Ordering::Relaxed)) {
                 coordinator.freeze();
                 sleep(Duration::from_millis(700));
                 coordinator.thaw();

@@ -708,7 +708,7 @@ fn the_hardware_check_reports_what_passes_fails_and_is_skipped() {
 #[test]
 fn idle_gpus_appear_in_system_metrics_and_usage() {
     let GpuCluster { cluster, .. } = &GpuCluster::new(2, "");
-    // A short stall warning makes the agent sample every second.
+    // A short `stall.warn` threshold makes the agent sample every second.
     let job = cluster.submit(&["--gpus=2", "--set=stall.warn=9s", "--", "sleep", "1000"]);
     let usage_row = await_some("idle time is recorded", || {
         Some(cluster.json(&["usage"])["items"][0].take())

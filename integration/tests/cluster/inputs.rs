@@ -60,7 +60,7 @@ fn cached_input_is_copied_again_only_when_its_source_changes() {
         first_run.stdout.starts_with("1\n") && first_run.stdout.contains("/cache/inputs/"),
         "{first_run}"
     );
-    // The copy's path depends only on the source, so only the inode reveals a second copy.
+    // A second copy of an unchanged source would get the same path, so only the inode reveals it.
     let inode_of_copy = || {
         let copy_path = first_run.stdout.lines().nth(1).expect("the job prints the copy's path");
         fs::metadata(copy_path).expect("the copy remains cached").ino()

@@ -19,8 +19,8 @@ use yard_proto::v1;
 use yard_runtime::identity::{PrincipalKind, Token, TokenKind};
 use yard_runtime::tls::{ClientTls, ExpectedServer, channel};
 
-/// The read and write timeout of the tests' sockets. It is far longer than any of the coordinator's
-/// timeouts for idle connections.
+/// The read and write timeout of the tests' sockets. It is far longer than the 5 s after which the
+/// coordinator closes a connection that has not finished its TLS handshake.
 const SOCKET_TIMEOUT: Duration = Duration::from_secs(20);
 
 fn connect(cluster: &Cluster) -> TcpStream {

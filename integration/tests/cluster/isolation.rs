@@ -57,7 +57,8 @@ fn job_isolation_defaults_to_that_of_its_pool() {
 #[test]
 fn job_is_requeued_only_after_confirm_dead_if_most_nodes_are_unreachable_as_root() {
     let mut hosts = MultiHostCluster::start_with_short_lease(3);
-    // A node has stored the arbiter set once its file holds the addresses of both other nodes.
+    // A node has stored the arbiter set once its file holds the addresses of both other nodes. The
+    // address of every host begins with `10.77.`.
     let has_arbiters = |host: u8| {
         let file = hosts.home.path(&format!("n{host}/agent/identity/arbiters"));
         let bytes = std::fs::read(file).unwrap_or_default();

@@ -6,7 +6,7 @@ use crate::world::{Cluster, SMALL_JOB};
 
 const NEVER_CONNECTED_WARNING: &str = "warning: the 2 nodes never connected to each other";
 
-fn small_job_command(cluster: &Cluster, args: &[&str]) -> YardCommand {
+fn yard_run_command(cluster: &Cluster, args: &[&str]) -> YardCommand {
     cluster.yard(&[&["run"][..], &SMALL_JOB, args].concat())
 }
 
@@ -14,7 +14,7 @@ fn small_job_command(cluster: &Cluster, args: &[&str]) -> YardCommand {
 fn nodes_that_never_connect_are_reported_by_run_show_and_why() {
     let cluster = Cluster::start(2);
     let result =
-        small_job_command(&cluster, &["--nodes", "2", "--launch", "torch", "--", "true"]).run_ok();
+        yard_run_command(&cluster, &["--nodes", "2", "--launch", "torch", "--", "true"]).run_ok();
     assert!(
         result.stderr.contains(NEVER_CONNECTED_WARNING) && result.stderr.contains("num_nodes"),
         "{result}"
@@ -36,11 +36,11 @@ fn a_script_that_leaves_nodes_idle_is_reported_at_submission_and_at_the_end() {
     let script = cluster.home.path("idle.sh");
     std::fs::write(&script, "#!/bin/bash\ntrue\n").expect("a file can be written");
     let script = script.to_string_lossy();
-    let result = small_job_command(&cluster, &["--nodes", "2", &script]).run_ok();
+    let result = yard_run_command(&cluster, &["--nodes", "2", &script]).run_ok();
     assert!(result.stderr.contains("the script runs once"), "{result}");
     assert!(result.stderr.contains("warning: only the first of 2 nodes ran anything"), "{result}");
     let script_using_both_nodes = "for host in n1 n2; do $YARD_RSH $host true; done";
-    let result = small_job_command(
+    let result = yard_run_command(
         &cluster,
         &["--nodes", "2", "--launch", "custom", "--", script_using_both_nodes],
     )
@@ -54,7 +54,7 @@ fn a_checkpoint_signal_that_was_never_delivered_is_reported_by_show() {
     // A checkpoint is requested 599 s before the time limit of 10 minutes, so after one second.
     let checkpoint_field = "checkpoint={dir: /c, signal: USR1, notice: 599s}";
     let wait_for_request = "until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done";
-    small_job_command(
+    yard_run_command(
         &cluster,
         &["--set", checkpoint_field, "--time-limit", "10m", "--", wait_for_request],
     )

@@ -264,8 +264,8 @@ fn gpu_job_in_an_image_reads_the_nccl_configuration_of_its_node() {
     let wrapper = ["unshare", "--mount", "sh", "-c", &add_files_to_etc, "sh"];
     let settings = format!("gpus_fake = 1\n[images]\ncdi_dirs = [{cdi_dir:?}]");
     let _agent = join_other_node(&cluster, &node_dir, &wrapper, &settings);
-    let image = Image::busybox().write_layout(&cluster.home.path("layout"));
-    let fields = format!("image: '{image}'\n{OTHER_NODE_SELECTOR}");
+    let reference = Image::busybox().write_layout(&cluster.home.path("layout"));
+    let fields = format!("image: '{reference}'\n{OTHER_NODE_SELECTOR}");
     let script = "cat /etc/nccl.conf /etc/topo.xml; \
                   (: >>/etc/topo.xml) || test -e /etc/private.xml || echo protected";
     let stdout = jobs.run(&format!("{fields}\n{ONE_GPU_FIELD}"), script);

@@ -25,7 +25,10 @@ fn image_is_fetched_once_and_each_job_resolves_its_tag_once() {
     let job = jobs.submit(&private_image_field(&reference), "cat /name; echo $YARD_IMAGE_DIGEST");
     assert_eq!(jobs.await_success(&job), format!("first\n{digest}\n"));
     assert_eq!(jobs.show_json(&job)["image_digests"][0]["digest"], digest);
-    assert_eq!(registry.take_request_summaries(), requests_of_one_pull(&first_image, "1"));
+    assert_eq!(
+        registry.take_request_summaries(),
+        requests_of_one_pull(&first_image, /* tag */ "1")
+    );
 
     // The same reference in the syntax of NVIDIA's enroot, which has `#` after the registry.
     let enroot_style_field = private_image_field(&reference.replacen('/', "#", 1));
@@ -48,7 +51,7 @@ fn image_is_fetched_once_and_each_job_resolves_its_tag_once() {
     jobs.await_success(
         &jobs.submit(&format!("{enroot_style_field}\narray: 0-3"), "grep -q second /name"),
     );
-    let mut expected_requests = requests_of_one_pull(&second_image, "1");
+    let mut expected_requests = requests_of_one_pull(&second_image, /* tag */ "1");
     expected_requests.retain(|request| !request.contains(&first_image.layers[0].digest));
     assert_eq!(registry.take_request_summaries(), expected_requests);
     let pinned_field = private_image_field(&format!("{reference}@{digest}"));
@@ -268,6 +271,7 @@ fn registry_password_appears_in_no_file_response_or_command_line() {
         format!("{}\nworkdir: {}", private_image_field(&reference), gate.directory().display());
     let job = jobs.submit(&fields, &format!("env; {}", gate.script()));
     gate.await_process_of_rank(0);
+    // The registry has no tag `10`.
     let missing_image_job = jobs.submit(&private_image_field(&format!("{reference}0")), "true");
     jobs.assert_fails(&missing_image_job, IMAGE_USER_FAULT, "no such image");
     for job in [&job, &missing_image_job] {

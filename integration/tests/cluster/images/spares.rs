@@ -28,12 +28,13 @@ fn a_spare_takes_over_without_pulling_the_private_image_again() {
         format!("{}\nspares: 1", private_image_field(&registry.put_image("app:1", &image)));
     let script = "cat /name; [ $YARD_ATTEMPT != 1 ] || exec sleep 6001";
     let submission = jobs.job_command("submit", &fields, script);
-    // The job file of `JobRunner` allows no retries.
+    // `JobRunner` disables retries, but this job needs one to move to the spare.
     let job_file = cluster.home.work_dir().join("job.yaml");
     let job_yaml = fs::read_to_string(&job_file).expect("the file exists");
     fs::write(&job_file, job_yaml.replace("retry: none\n", "")).expect("a file can be written");
     let job = submission.run_ok().stdout.trim().to_string();
-    let (running_node, spare) = await_spare(&cluster, job.parse().expect("it is an id"), "");
+    let job_id = job.parse().expect("it is an id");
+    let (running_node, spare) = await_spare(&cluster, job_id, /* former_spare */ "");
     await_true("the spare has prefetched", || {
         count_log_lines(&cluster, &spare, "prefetched the job's data") == 1
     });
