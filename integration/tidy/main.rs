@@ -2,8 +2,8 @@
 //!
 //! Each module has one kind of rule. A rule is a pure function from files to its violations
 //! ([`repo::Finding`]). One test gives each rule small bad inputs, to show that the rule can fail.
-//! Another applies it to the real repository. If that fails, it prints the remedy, and then every
-//! violation as `file:line: message`.
+//! Another test applies the rule to the real repository. On failure, that test prints the remedy,
+//! and then every violation as `file:line: message`.
 //!
 //! Rules that the compiler or clippy can check are not repeated here: see `Cargo.toml`,
 //! `clippy.toml` and `core/clippy.toml`.

@@ -95,7 +95,7 @@ impl App {
             .map(SessionSecret::Cookie)
     }
 
-    /// The session for a bearer token. The caller must still check that the coordinators accept it.
+    /// The session for a bearer token. The caller must still [`authenticate`] that session.
     pub(crate) fn session_for_token(&self, secret: &str) -> Result<Arc<Session>> {
         let invalid_token_error = |fix| WebError::unauthenticated("the token is not valid", fix);
         match &self.mode {
@@ -165,6 +165,7 @@ impl AuthenticatedUser {
         lock(&self.warnings).clear();
     }
 
+    /// The warnings so far, reworded so that they name no CLI flags or gRPC fields.
     pub(crate) fn warnings(&self) -> Vec<String> {
         lock(&self.warnings).iter().map(|text| crate::portal_terms::reword(text)).collect()
     }

@@ -1,7 +1,8 @@
 //! Editable copies of jobs, with notes on the parts that a copy keeps and those that it cannot.
 //!
-//! The text of a clone never contains a confidential value. `submit` adds those values and the
-//! uploaded code, from the job that the submission names as its `clone`.
+//! The text of a clone never contains a confidential value. When the clone is submitted, the module
+//! `submit` takes those values and the uploaded code from the original job, whose id is in
+//! `Submission::clone`.
 
 use crate::actions::Outcome;
 use crate::app::AuthenticatedUser;
@@ -127,7 +128,8 @@ pub(crate) async fn submit(
         .await
 }
 
-/// Warns of inputs that are outputs of archived jobs. Submission checks the jobs beyond the limit.
+/// Warns of inputs that are outputs of archived jobs. Only the first [`LISTED_ITEMS_MAX`] inputs
+/// from other jobs are checked here. The rest are checked when the clone is submitted.
 async fn warn_of_expired_inputs(user: &AuthenticatedUser, spec: &JobSpec) {
     let producers =
         spec.inputs.iter().filter_map(|(name, input)| Some((name, input.job.as_ref()?.id()?.0)));
@@ -155,7 +157,7 @@ impl Comparison<'_> {
     }
 
     fn confidential_names(&self) -> Option<String> {
-        Some(list(self.spec.confidential_env_names())).filter(|names| !names.is_empty())
+        Some(format_list(self.spec.confidential_env_names())).filter(|names| !names.is_empty())
     }
 
     fn has_failed_dependency(&self) -> bool {
@@ -194,7 +196,7 @@ impl Comparison<'_> {
             format!("Hidden values are kept if you leave `{HIDDEN}` unchanged: {names}.")
         }));
         if !self.cloned.dropped_dependencies.is_empty() && !self.has_failed_dependency() {
-            let jobs = list(&self.cloned.dropped_dependencies);
+            let jobs = format_list(&self.cloned.dropped_dependencies);
             notes.push(format!(
                 "`after` is removed, because job {id} has already waited for {jobs}."
             ));
@@ -210,8 +212,8 @@ impl Comparison<'_> {
         notes
     }
 
-    /// Why the original's code cannot be kept. It is still usable if the same files were uploaded
-    /// for another job of this user.
+    /// A warning if the original's code cannot be kept. The clone can still use that code if the
+    /// same files were uploaded for another job of this user.
     fn code_warning(&self) -> Option<String> {
         let v1::Job { id, owner, archived, .. } = self.original;
         self.spec.code.as_ref()?;
@@ -238,7 +240,7 @@ impl Comparison<'_> {
             warnings.push(format!(
                 "job {id} never ran, because one of its dependencies ({}) was not satisfied; the \
                  new job waits for no job unless you set `after`",
-                list(&self.cloned.dropped_dependencies)
+                format_list(&self.cloned.dropped_dependencies)
             ));
         }
         warnings
@@ -266,14 +268,14 @@ impl Comparison<'_> {
                 _ => format!(
                     "Only these tasks of job {id} run again, with the same indices and parameters: \
                      {}.",
-                    list(tasks)
+                    format_list(tasks)
                 ),
             },
             CloneScope::ParametersOf(task) => {
                 format!("The new job runs the parameters of {id}[{task}] once, as its task 0.")
             }
             CloneScope::Trials(trials) => {
-                format!("Only these trials of job {id} run again: {}.", list(trials))
+                format!("Only these trials of job {id} run again: {}.", format_list(trials))
             }
             CloneScope::UnscoredItems => {
                 format!("Only the items of job {id} that have no result are scored again.")
@@ -286,11 +288,15 @@ impl Comparison<'_> {
         if parameters.is_empty() {
             return String::new();
         }
-        format!(" and {}", list(parameters.iter().map(|(name, value)| format!("`{name}={value}`"))))
+        format!(
+            " and {}",
+            format_list(parameters.iter().map(|(name, value)| format!("`{name}={value}`")))
+        )
     }
 }
 
-fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
+/// Joins the first [`LISTED_ITEMS_MAX`] items with commas, and appends the number of the others.
+fn format_list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
     let mut items = items.into_iter();
     let listed: Vec<String> =
         items.by_ref().take(LISTED_ITEMS_MAX).map(|item| item.to_string()).collect();

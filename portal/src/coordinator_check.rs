@@ -22,7 +22,8 @@ struct State {
     is_running: bool,
     finished_at: Option<Instant>,
     members: Vec<v1::Member>,
-    /// The alarms of single coordinators. The other alarms depend on the user, and are not shared.
+    /// The alarms that concern a specific coordinator. The other alarms depend on the user, and are
+    /// not shared.
     alarms: Vec<v1::Alarm>,
 }
 
@@ -52,6 +53,7 @@ impl CoordinatorCheck {
         }
     }
 
+    /// If a check is due, marks it as running and returns true. The caller must then run it.
     fn try_begin(&self) -> bool {
         let mut state = lock(&self.0);
         let is_due = !state.is_running

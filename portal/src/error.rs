@@ -126,7 +126,8 @@ impl From<&yard_common::spec::Problems> for WebError {
 
 impl From<SdkError> for WebError {
     fn from(SdkError { kind, code, message, fix, problems }: SdkError) -> WebError {
-        // The message of an invalid job lists its problems as a terminal shows them.
+        // For an invalid job, `message` is formatted for a terminal, so build a new one from the
+        // problems.
         if !problems.is_empty() {
             return WebError::invalid_job(problems.into_iter().map(Into::into).collect());
         }
@@ -170,7 +171,7 @@ mod tests {
     use yard_proto::v1;
 
     #[test]
-    fn problems_from_a_coordinator_give_one_line_and_a_code() {
+    fn problem_list_of_a_coordinator_becomes_a_one_line_error_with_a_code() {
         let problem = v1::Problem {
             code: "Y2001".into(),
             field: "queue".into(),

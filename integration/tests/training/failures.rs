@@ -9,7 +9,7 @@ const FOUR_RANKS: &str = "nodes: 2\nranks_per_node: 2\nlaunch: torch";
 const FOUR_RANKS_ON_ONE_NODE: &str = "ranks_per_node: 4\nlaunch: torch";
 const TORCHRUN: &str = "nodes: 2\nlaunch: torchrun";
 
-/// Runs failing.py until its job has finished, and returns the job's id and description.
+/// Runs failing.py until its job has finished, and returns its id and the JSON of `yard show`.
 fn run_gang(cluster: &Cluster, shape: &str, fault: &str, auto_resume: bool) -> (String, Value) {
     let python = python_bin_dir().join("python");
     let program = path_in_crate("tests/training/failing.py");
@@ -32,7 +32,7 @@ fn run_gang(cluster: &Cluster, shape: &str, fault: &str, auto_resume: bool) -> (
 #[ignore = "slow: needs PyTorch"]
 fn a_timeout_names_the_awaited_rank_and_its_line() {
     for shape in [TWO_RANKS, FOUR_RANKS, FOUR_RANKS_ON_ONE_NODE, TORCHRUN] {
-        // A node that is the culprit repeatedly would be cordoned.
+        // Each shape gets a new cluster, because a node that is repeatedly the culprit is cordoned.
         let cluster = Cluster::start(2);
         let (job, shown) = run_gang(&cluster, shape, "sleep", /* auto_resume */ false);
         assert!(shown["state"] == "Failed" && shown["attempt"] == 1, "{shown:#}");
@@ -45,8 +45,11 @@ fn a_timeout_names_the_awaited_rank_and_its_line() {
         assert!(has_line || shape == TORCHRUN, "{shape}: {why}");
         let culprit = &cluster.json(&["why", &job])["failure"]["diagnosis"]["culprit"];
         assert!(culprit["function"].is_null() || culprit["function"] == "load_batch", "{culprit}");
-        let node_index = usize::from(shape == TWO_RANKS);
-        assert_eq!(culprit["node"], shown["attempts"][0]["shares"][node_index]["node"], "{shape}");
+        let culprit_node_index = usize::from(shape == TWO_RANKS);
+        assert_eq!(
+            culprit["node"], shown["attempts"][0]["shares"][culprit_node_index]["node"],
+            "{shape}"
+        );
     }
 }
 
@@ -54,7 +57,7 @@ fn a_timeout_names_the_awaited_rank_and_its_line() {
 #[ignore = "slow: needs PyTorch"]
 fn auto_resume_restarts_after_a_timeout_or_a_cuda_error_but_not_after_a_value_error() {
     for shape in [TWO_RANKS, FOUR_RANKS, TORCHRUN] {
-        // A node that is the culprit repeatedly would be cordoned.
+        // Each shape gets a new cluster, because a node that is repeatedly the culprit is cordoned.
         let cluster = Cluster::start(2);
         for (fault, kind, state, attempt_count) in [
             ("sleep", "CollectiveTimeout", "Succeeded", 2),

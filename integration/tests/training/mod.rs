@@ -171,7 +171,7 @@ fn power_cycle(hosts: &mut MultiHostCluster, host: u8) {
 }
 
 /// Powers a host off during one run: inside a save if `run_number` is even, and shortly after the
-/// start of a save if it is odd. Returns the path of the downloaded final checkpoint.
+/// start of a save if it is odd. Returns the path of the downloaded model.
 fn run_with_power_loss(
     hosts: &mut MultiHostCluster,
     example: &Example,
@@ -295,7 +295,7 @@ impl TrainingRun {
         condition: impl Fn() -> bool,
     ) {
         let mut poll_count = 0_u32;
-        wait_until(description, 5, || {
+        wait_until(description, /* poll_interval_ms */ 5, || {
             poll_count += 1;
             assert!(
                 !poll_count.is_multiple_of(1_000) || !self.has_succeeded(hosts),
@@ -305,7 +305,7 @@ impl TrainingRun {
         });
     }
 
-    /// Waits until the job has succeeded, and downloads its final checkpoint. Returns that path.
+    /// Waits until the job has succeeded, and downloads its output `model`. Returns that path.
     fn await_success_and_download(&self, hosts: &MultiHostCluster) -> PathBuf {
         let poll_interval_ms = 1_000;
         wait_until("the job has succeeded", poll_interval_ms, || self.has_succeeded(hosts));

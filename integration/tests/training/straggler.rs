@@ -26,7 +26,7 @@ fn start_gang(cluster: &Cluster, slow_rank: &str) -> String {
 
 #[test]
 #[ignore = "slow: needs PyTorch"]
-fn why_names_the_straggler_and_caches_it() {
+fn why_names_the_straggler_and_reuses_the_measurement() {
     let cluster = Cluster::start(2);
     let job = start_gang(&cluster, "3");
     let why = cluster.yard(&["why", &job]).run_ok();

@@ -123,7 +123,7 @@ pub(crate) fn random_schedule(seed: u64) -> Vec<(u64, FaultEvent)> {
             }
             _ => continue,
         }
-        // If the last event ends an outage of a link, that link gets no new outage until then.
+        // If an outage of a link was just added, that link gets no other until this one ends.
         let last_event = schedule.last().map(|(_, event)| *event);
         if matches!(last_event, Some(FaultEvent::ReleaseMessages(..) | FaultEvent::Heal(..))) {
             link_healthy_at_ms[lower_id][higher_id] = end_at_ms + 1;

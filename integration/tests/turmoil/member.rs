@@ -30,8 +30,8 @@ impl Member {
         let Member { id, data_dir, disk, clock_skew } = self;
         let connections = Connections::new(shared.trace.clone());
         // If the coordinator is killed, its connections hand their TCP streams to this guard, which
-        // closes them in a deterministic order. So the guard must be dropped last, and it is: the
-        // host's main future is dropped after all spawned Tokio tasks.
+        // closes them in a deterministic order. The guard must therefore be dropped last. That
+        // holds because the host's main future is dropped after all spawned Tokio tasks.
         let _close_guard = connections.close_guard();
         shared.register_connections(id, connections.clone());
         let env = Arc::new(SimEnv::new(disk, seed, clock_skew, connections));

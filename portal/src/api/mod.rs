@@ -157,7 +157,8 @@ impl ApiBuilder {
 
     /// Registers a POST of the REST API, and a second route for HTML forms, which has the same path
     /// without `/api/v1`. After a form is posted, the browser is redirected to the page of the job,
-    /// node or pool in the path, or to the page of the job that the action has submitted.
+    /// node or pool in the path. If the action has submitted a job or deleted that object, its
+    /// [`Outcome`] selects the page instead.
     fn register_post_and_form<P: RequestPart, B: RequestPart, F>(
         &mut self,
         path: &str,
@@ -175,8 +176,8 @@ impl ApiBuilder {
             let result = async { operation(user, id, input::parse_form(&body)?).await }.await;
             match result {
                 Ok(outcome) => {
-                    let new_job_url = outcome.flash_and_get_job_url(&session);
-                    app.site.redirect(&new_job_url.unwrap_or(object_url))
+                    let next_page_url = outcome.flash_and_get_job_url(&session);
+                    app.site.redirect(&next_page_url.unwrap_or(object_url))
                 }
                 Err(error) => {
                     *crate::mutex::lock(&session.flash_messages) =

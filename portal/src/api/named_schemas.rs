@@ -46,7 +46,8 @@ fn replace_map_with_ref(field: &mut Value, maps: &mut Schemas) {
     *field = with_description_of(field, reference);
 }
 
-/// Such as `String`, `NullableUint32` or `MetricValue`.
+/// The name of the type that a schema describes, such as `String`, `NullableUint32` or
+/// `MetricValue`.
 fn type_name(schema: &Value) -> String {
     if let Some((_, name)) = schema["$ref"].as_str().and_then(|path| path.rsplit_once('/')) {
         return name.into();
@@ -63,8 +64,8 @@ fn type_name(schema: &Value) -> String {
 }
 
 /// Converts the schema with which editors validate a job field into one for client generators: a
-/// union of a named object, a list and scalars. It has no defaults, which a generated client would
-/// send as if the user had set them.
+/// union of a named object, a list and scalars. The result has no defaults, because a generated
+/// client would send them as if the user had set them.
 ///
 /// An object is added to `schemas`, and named after the field's `key`: `job` becomes `JobSpec`.
 fn simplify(schema: &Value, key: &str, schemas: &mut Schemas) -> Value {
@@ -132,7 +133,7 @@ fn pascal_case(snake_case: &str) -> String {
 mod tests {
     use super::*;
 
-    /// The paths of the objects and enumerations below `value`.
+    /// The paths of the objects and enumerations that are defined inline below `value`.
     fn unnamed_types(value: &Value, path: &str) -> Vec<String> {
         let children: Vec<(String, &Value)> = match value {
             Value::Object(map) => map.iter().map(|(key, child)| (key.clone(), child)).collect(),

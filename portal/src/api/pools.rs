@@ -1,5 +1,5 @@
-//! The REST operations on one pool. The forms for them are pages of their own, which keep what was
-//! typed if a change is refused.
+//! The REST operations on one pool. No form routes are registered here: the pool forms have their
+//! own pages, which keep the user's input if a change is refused.
 
 use super::ApiBuilder;
 use crate::actions::NoParameters;

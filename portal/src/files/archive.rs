@@ -29,7 +29,8 @@ pub(super) async fn send_tar_archive(
         for entry in response.entries {
             let path = join_relative(&directory, &entry.name);
             let size_bytes = entry.size_bytes;
-            send_bytes(&sender, tar_header(&join_relative(&root_name, &path), &entry)?).await?;
+            let path_in_archive = join_relative(&root_name, &path);
+            send_bytes(&sender, tar_header_or_placeholder(&path_in_archive, &entry)?).await?;
             match entry.kind() {
                 v1::FileKind::Directory if !entry.not_utf8 => {
                     pending_listings.push((path, String::new()))
@@ -39,7 +40,8 @@ pub(super) async fn send_tar_archive(
                         place: Some(location_of(&path)),
                         ..Default::default()
                     };
-                    send_file(client.read_file(request), 0, size_bytes, &sender).await?;
+                    send_file(client.read_file(request), /* offset */ 0, size_bytes, &sender)
+                        .await?;
                     let padding_bytes = size_bytes.next_multiple_of(TAR_BLOCK_BYTES) - size_bytes;
                     send_bytes(&sender, vec![0; padding_bytes as usize]).await?;
                 }
@@ -53,7 +55,7 @@ pub(super) async fn send_tar_archive(
 
 /// The tar header of an entry. For an entry that cannot be downloaded, returns the header and the
 /// content of a short text file that replaces it.
-fn tar_header(path: &str, entry: &v1::FileEntry) -> io::Result<Vec<u8>> {
+fn tar_header_or_placeholder(path: &str, entry: &v1::FileEntry) -> io::Result<Vec<u8>> {
     let mut archive = tar::Builder::new(Vec::new());
     let mut header = tar::Header::new_gnu();
     header.set_mtime(entry.modified_wall_ms / 1_000);

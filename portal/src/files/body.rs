@@ -30,8 +30,8 @@ where
     (headers, streamed_body(write_body)).into_response()
 }
 
-/// `write_body` produces the body in a background Tokio task, which stops when the client
-/// disconnects.
+/// A response body that `write_body` produces in a background Tokio task. The task stops when the
+/// client disconnects.
 pub(super) fn streamed_body<F>(write_body: impl FnOnce(BodySender) -> F) -> Body
 where
     F: Future<Output = io::Result<()>> + Send + 'static,
@@ -51,7 +51,7 @@ where
 
 /// The value of a `Content-Disposition` header. `kind` is `attachment` or `inline`.
 pub(super) fn content_disposition(kind: &str, name: &str) -> String {
-    // `curl -J` reads only the parameter without an encoding.
+    // `curl -J` ignores `filename*`, so an ASCII version of the name is also sent as `filename`.
     let plain_name = name.replace(|c: char| !c.is_ascii_alphanumeric() && !".-".contains(c), "_");
     format!("{kind}; filename=\"{plain_name}\"; filename*=UTF-8''{}", encode_segment(name))
 }
@@ -60,8 +60,8 @@ pub(crate) async fn send_bytes(sender: &BodySender, bytes: impl Into<Bytes>) -> 
     sender.send(Ok(bytes.into())).await.map_err(|_| io::ErrorKind::BrokenPipe.into())
 }
 
-/// Sends a file from `offset` up to `end`. If the file has grown beyond that, the rest
-/// is left out.
+/// Sends a file from `offset` up to `end`, even if the file has grown since. The next chunk of
+/// `file` must start at `offset`.
 pub(super) async fn send_file(
     mut file: FileStream,
     mut offset: u64,

@@ -27,7 +27,8 @@ pub(crate) async fn download(
     let location = query.locate(&user, job_id).await?;
     let client = user.client.clone();
     let name = query.file_name().to_string();
-    if list_if_directory(&client, &location, "", 1).await?.is_none() {
+    let listing = list_if_directory(&client, &location, /* after_key */ "", /* size */ 1).await?;
+    if listing.is_none() {
         return download_file(&client, &location, &name, &headers).await;
     }
     let response = attachment_response(&format!("{name}.tar"), |sender| {
@@ -42,17 +43,18 @@ async fn download_file(
     name: &str,
     headers: &HeaderMap,
 ) -> Result<Response> {
-    let (head, etag) = tokio::join!(read_head(client, location, 1), fetch_etag(client, location));
+    let (head, etag) =
+        tokio::join!(read_head(client, location, /* len */ 1), fetch_etag(client, location));
     let size_bytes = head?.size_bytes;
     let changed_error = || {
         let message = format!("cannot resume the download of {name}: the file has changed");
         WebError::new(StatusCode::PRECONDITION_FAILED, message, "download it from the start")
     };
     let response = match range::select(headers, size_bytes, etag.as_deref()) {
-        Selection::Whole => open_range(client, location, name, 0..size_bytes).await?,
+        Selection::Whole => range_response(client, location, name, 0..size_bytes).await?,
         Selection::Part(range) => {
             let content_range = format!("bytes {}-{}/{size_bytes}", range.start, range.end - 1);
-            let part = open_range(client, location, name, range).await?;
+            let part = range_response(client, location, name, range).await?;
             // The job may have replaced the file between the comparison and the opening.
             let is_conditional =
                 headers.contains_key("if-range") || headers.contains_key("if-match");
@@ -72,8 +74,9 @@ async fn download_file(
     Ok(([(ACCEPT_RANGES, "bytes")], etag.map(|etag| [(ETAG, etag)]), response).into_response())
 }
 
-/// Opens the file before it returns, so that a failure can still set the HTTP status.
-async fn open_range(
+/// A response that streams a range of a file. The first chunk is read before the response is
+/// returned, so that a failure to open the file can still set the HTTP status.
+async fn range_response(
     client: &Client,
     location: &v1::FilePlace,
     name: &str,
@@ -84,7 +87,8 @@ async fn open_range(
     let mut file =
         client.read_file(v1::ReadFileRequest { place, offset: start, len, follow: false });
     let mut data = file.next().await?.unwrap_or_default().data;
-    // A `len` of 0 has no limit, and an empty file may have grown.
+    // For an empty file `len` is 0, which requests the whole file. Drop any bytes that were written
+    // to the file since its size was read.
     data.truncate(usize::try_from(len).unwrap_or(usize::MAX));
     let response = attachment_response(name, move |sender| async move {
         let offset = start + data.len() as u64;
@@ -94,14 +98,14 @@ async fn open_range(
     Ok(([(CONTENT_LENGTH, len)], response).into_response())
 }
 
-/// The file's validator; `None` if its version cannot be determined.
+/// The file's `ETag`; `None` if its version cannot be determined.
 async fn fetch_etag(client: &Client, location: &v1::FilePlace) -> Option<String> {
     let (entry, attempt) = tokio::join!(find_entry(client, location), attempt_of(client, location));
     Some(etag(&v1::FilePlace { attempt: attempt?, ..location.clone() }, &entry?))
 }
 
-/// The number of the attempt whose files `location` refers to; 0 for a checkpoint, which its pinned
-/// name identifies.
+/// The number of the attempt whose files `location` refers to. For a checkpoint, the attempt 0 (the
+/// latest) is not resolved, because the pinned name already identifies the content.
 async fn attempt_of(client: &Client, location: &v1::FilePlace) -> Option<u32> {
     let (output_name, _) = split_output_and_path(&location.path);
     let is_pinned = CheckpointName::parse(output_name).is_some_and(|name| name.number.is_some());
@@ -116,8 +120,9 @@ async fn attempt_of(client: &Client, location: &v1::FilePlace) -> Option<u32> {
     Some(client.attempts(request).await.ok()?.attempts.first()?.attempt)
 }
 
-/// On a node, the size and the modification time show that a file has changed. Checkpoints and the
-/// coordinators' copies have no such time, but never change at one location.
+/// Hashes a file's location, size and modification time. On a node, the size and the time show that
+/// a file has changed. Checkpoints and the coordinators' copies have no modification time, but
+/// their content at a given location never changes.
 fn etag(location: &v1::FilePlace, entry: &v1::FileEntry) -> String {
     let v1::FilePlace { job_id, task, attempt, node, path, .. } = location;
     let task = task.unwrap_or(0);
@@ -133,7 +138,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn each_source_of_other_content_changes_the_validator() {
+    fn etag_changes_with_the_size_the_time_and_the_location() {
         let place = || v1::FilePlace { path: "checkpoint#1/a".into(), ..Default::default() };
         let entry = v1::FileEntry::default;
         let etags = [

@@ -1,8 +1,9 @@
 //! Serves a user's image for an `<img>` element.
 //!
-//! **Invariant.** The media type is one of ours, and no response can run as a page. Raster formats
-//! are recognized by their first bytes, whatever the file's name. SVG can contain scripts, which an
-//! `<img>` element never runs; opened directly, it is a download, and is sandboxed in any case.
+//! **Invariant.** The media type comes from a fixed list, and no response can run as a page. Raster
+//! formats are recognized by their first bytes, whatever the file's name. An SVG file can contain
+//! scripts, which an `<img>` element never runs. If its URL is opened directly, the browser
+//! downloads the file. In addition, every image is sandboxed.
 
 use super::body::{content_disposition, send_bytes, send_file, streamed_body};
 use crate::error::{Result, WebError};
@@ -18,7 +19,8 @@ use yard_proto::v1;
 pub(crate) const IMAGE_BYTES_MAX: u64 = 20 << 20;
 pub(crate) const SVG_TYPE: &str = "image/svg+xml";
 const EXTENSIONS: [&str; 8] = ["avif", "bmp", "gif", "jpeg", "jpg", "png", "svg", "webp"];
-/// Plotting libraries put styles and raster images into their SVG files.
+/// The content security policy of an image. It allows inline styles and embedded raster images,
+/// because plotting libraries put both into their SVG files.
 const IMAGE_POLICY: &str = "default-src 'none'; style-src 'unsafe-inline'; img-src data:; sandbox";
 
 /// Whether a file is probably an image, for listings, which do not read files.
@@ -38,7 +40,7 @@ pub(crate) fn media_type(name: &str, head: &[u8]) -> Option<&'static str> {
         ("image/gif", has_at(0, b"GIF87a") || has_at(0, b"GIF89a")),
         ("image/webp", has_at(0, b"RIFF") && has_at(8, b"WEBP")),
         ("image/avif", has_at(4, b"ftypavif")),
-        // Text can start with these letters too, but has no zeros in the reserved field.
+        // A text file can start with `BM` too, so also require the zeros of BMP's reserved field.
         ("image/bmp", has_at(0, b"BM") && has_at(6, &[0; 4])),
         (SVG_TYPE, is_svg()),
     ];

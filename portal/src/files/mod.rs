@@ -54,10 +54,11 @@ impl FileQuery {
         let FileQuery { path, mut node, task, attempt, .. } = self.clone();
         let path = path.trim_matches('/').to_string();
         let task = match task {
-            None => user.client.job(v1::GetJobRequest { job_id }).await?.batch.and_then(
-                // Only one worker of a batch scoring job has its results.
-                |status| status.results_task,
-            ),
+            // For a batch scoring job, the default task is the one that has the merged results.
+            None => {
+                let details = user.client.job(v1::GetJobRequest { job_id }).await?;
+                details.batch.and_then(|status| status.results_task)
+            }
             Some(_) => task,
         };
         crate::queries::require_task_if_array(user, job_id, task).await?;
@@ -66,7 +67,8 @@ impl FileQuery {
             // All calls of a download must read the same checkpoint.
             let root = self.output_place(job_id, &node, output_name);
             let pinned_name = checkpoint::describe(user, root).await?.pinned_name;
-            return Ok(self.output_place(job_id, "", &join_relative(&pinned_name, path_in_output)));
+            let pinned_path = join_relative(&pinned_name, path_in_output);
+            return Ok(self.output_place(job_id, /* node */ "", &pinned_path));
         }
         if node.is_empty() || path.is_empty() {
             let request = v1::ListOutputsRequest { job_id, task, attempt, warnings_only: false };
@@ -200,7 +202,8 @@ pub(crate) async fn read_head(
 pub(crate) async fn find_entry(client: &Client, location: &v1::FilePlace) -> Option<v1::FileEntry> {
     let (parent, name) = location.path.rsplit_once('/')?;
     let directory = v1::FilePlace { path: parent.into(), ..location.clone() };
-    let listing = client.list_files(list_request(directory, key_before(name), 1)).await.ok()?;
+    let request = list_request(directory, key_before(name), /* size */ 1);
+    let listing = client.list_files(request).await.ok()?;
     listing.entries.into_iter().find(|entry| entry.name == name)
 }
 
@@ -223,7 +226,8 @@ fn key_before(name: &str) -> String {
 /// Whether a symlink is the reason why a node refuses to open `location`.
 async fn crosses_symlink(client: &Client, location: &v1::FilePlace) -> bool {
     let mut ancestor = location.clone();
-    // Walk up to the deepest entry that can be listed. That is the one that cannot be opened.
+    // Walk up to the deepest path component that its parent directory lists. That component is the
+    // one that the node has refused to open.
     while let Some(parent_len) = ancestor.path.rfind('/') {
         if let Some(entry) = find_entry(client, &ancestor).await {
             return entry.kind() == v1::FileKind::Link;

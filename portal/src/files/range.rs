@@ -19,7 +19,8 @@ pub(super) enum Selection {
     PreconditionFailed,
 }
 
-/// `etag` is the file's strong validator with its quotes, or `None` if it has none.
+/// Decides how to answer a request for a file. `etag` is the file's strong `ETag` with its quotes,
+/// or `None` if it has none.
 pub(super) fn select(headers: &HeaderMap, size_bytes: u64, etag: Option<&str>) -> Selection {
     let is_current = |tag: &str| Some(tag) == etag;
     let tags = |name| header(headers, name).map(|list| list.split(',').map(str::trim));
@@ -30,7 +31,7 @@ pub(super) fn select(headers: &HeaderMap, size_bytes: u64, etag: Option<&str>) -
     if tags("if-none-match").is_some_and(|mut tags| tags.any(is_weak_match)) {
         return Selection::NotModified;
     }
-    // A date never matches, because no response has `Last-Modified`.
+    // A date in `If-Range` never matches, because no response has `Last-Modified`.
     if headers.contains_key("if-range") && !header(headers, "if-range").is_some_and(is_current) {
         return Selection::Whole;
     }

@@ -13,8 +13,10 @@ use std::ops::Range;
 type Levels = [u8; 3];
 
 const LEVEL_MAX: u8 = 15;
-/// The colors of a log in both themes. The background is at least as light as those in `logs.css`.
+/// The text color of a log, in both themes.
 const DEFAULT_FOREGROUND: Levels = [13, 13, 14];
+/// The background that contrast is checked against. It is at least as light as the dark backgrounds
+/// in `logs.css`, so text that is legible on this color is legible on those too.
 const DEFAULT_BACKGROUND: Levels = [2, 2, 2];
 /// The contrast ratio of level AA in WCAG 2.
 const CONTRAST_MIN: f32 = 4.5;
@@ -88,7 +90,8 @@ fn to_levels(RgbColor(red, green, blue): RgbColor) -> Levels {
     [red, green, blue].map(|value| value.saturating_add(step / 2) / step)
 }
 
-/// Lightens or darkens `color` until it is legible on `background`. White or black always is.
+/// Lightens or darkens `color` until it is legible on `background`. This always succeeds, because
+/// either white or black has enough contrast with any background.
 fn legible_color(mut color: Levels, background: Levels) -> Levels {
     let should_lighten = contrast([LEVEL_MAX; 3], background) >= CONTRAST_MIN;
     for _ in 0..LEVEL_MAX {

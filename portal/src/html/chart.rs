@@ -57,7 +57,8 @@ pub(crate) fn settings_bar() -> Markup {
 }
 
 impl Chart {
-    /// Whether any series has more than one point. If not, the chart is rendered as numbers.
+    /// Whether the chart is a step function, or any series has more than one point. If not, the
+    /// chart is rendered as numbers.
     pub(crate) fn has_curve(&self) -> bool {
         self.is_stepped || self.series.iter().any(|series| series.y.len() > 1)
     }
@@ -205,13 +206,13 @@ mod tests {
     }
 
     #[test]
-    fn a_single_value_is_a_number() {
+    fn a_single_value_is_shown_as_a_number_without_a_curve() {
         let page = render_sizes(&[2048.0]);
         assert!(page.contains("<strong>2KiB</strong>") && !page.contains("data-chart"), "{page}");
     }
 
     #[test]
-    fn a_value_that_is_not_finite_is_a_gap_and_is_named() {
+    fn nan_is_a_gap_in_the_curve_and_is_shown_as_the_last_value() {
         let page = render_sizes(&[1.0, f64::NAN]);
         assert!(page.contains("[1.0,null]") && page.contains("<strong>NaN</strong>"), "{page}");
     }

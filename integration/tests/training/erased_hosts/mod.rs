@@ -88,7 +88,8 @@ fn start_hosts() -> MultiHostCluster {
     MultiHostCluster::start_with_private_disks(2)
 }
 
-/// Runs a program once undisturbed, and once with a power-off at each moment, in a random order.
+/// Runs a program twice, and compares the final weights. The first run is undisturbed. The second
+/// has one power-off for each of `moments`, in a random order.
 fn compare_with_undisturbed_run(
     hosts: &mut MultiHostCluster,
     program: &Program,
@@ -97,7 +98,8 @@ fn compare_with_undisturbed_run(
     let mut rng = seeded_rng(program.name);
     let save_count = run::SAVES_PER_POWER_OFF_MAX * moments.len() as u64 + 3;
     super::build_stall_library(hosts);
-    let expected = Run::submit(hosts, program, save_count, None).finish();
+    let undisturbed_run = Run::submit(hosts, program, save_count, /* stalled_save */ None);
+    let expected = undisturbed_run.finish();
     let first_stalled_save = Some(2);
     let mut run = Run::submit(hosts, program, save_count, first_stalled_save);
     for moment in shuffled(moments, &mut rng) {

@@ -1,4 +1,4 @@
-//! The training scripts of the trials, and how their results are compared.
+//! The training scripts of these tests, and how their results are compared.
 
 use crate::training::assert_same_weights;
 use std::collections::BTreeMap;
@@ -11,13 +11,13 @@ pub(super) struct Program {
     pub(super) name: &'static str,
     /// The job file, relative to this crate.
     pub(super) job_file: &'static str,
-    /// Changes to the job file.
+    /// Changes to the job file, as arguments of `--set`.
     pub(super) settings: &'static [&'static str],
     pub(super) needs_pytorch: bool,
-    /// Maps a number of saves to the command that trains for so long.
+    /// Maps a number of saves to the command that trains until it has saved that many times.
     pub(super) command: fn(u64) -> String,
     pub(super) steps_per_save: u64,
-    /// Maps a save to the file or directory that it creates first.
+    /// Maps the number of a save to the file or directory that it creates first.
     pub(super) checkpoint_name: fn(u64) -> String,
     /// The files in which a save may be interrupted. `{}` stands for the checkpoint's name.
     pub(super) files_to_interrupt: &'static [&'static str],

@@ -1,7 +1,8 @@
 //! One job, and the power-offs of its hosts.
 //!
-//! `stall.c` stalls the job in a chosen save, so that a tiny training lasts for all power-offs on a
-//! machine of any speed. Each power-off starts from such a stall, and moves it to a later save.
+//! `stall.c` blocks the job in the middle of a chosen save. This *stall* keeps a short training run
+//! from finishing before the last power-off, even on a fast machine. Each power-off begins while
+//! the job is stalled, and moves the stall to a later save.
 
 use super::program::Program;
 use crate::multi_host::hosts::MultiHostCluster;
@@ -14,7 +15,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use yard_common::spec::policy::Checkpoint;
 
-/// By how many saves one power-off moves the stall.
+/// One power-off moves the stall forward by at most this many saves.
 pub(super) const SAVES_PER_POWER_OFF_MAX: u64 = 4;
 /// A random moment is at most this long after the job continues. That covers a few saves, and the
 /// scan, capture, copy and upload that follow.
@@ -26,18 +27,22 @@ const SLOW_LINK_MBIT_PER_S: u32 = 2;
 const FAST_LINK_MBIT_PER_S: u32 = 10_000;
 const POLL_INTERVAL_MS: u64 = 200;
 
-/// Files on each host's disk. The job appends the step from which it resumes to the first, and the
-/// first file that it saves to the second.
+/// The file on each host's disk to which a rank appends the step from which it resumes.
 const RESUME_STEPS_FILE: &str = "resume-steps";
+/// The file on each host's disk to which `stall.c` appends the path of the first checkpoint file
+/// that a process writes.
 const FIRST_WRITES_FILE: &str = "first-writes";
+/// The file on each host's disk from which `stall.c` reads where to stall.
 const STALL_RULE_FILE: &str = "stall-rule";
+/// A pattern for [`Run::stall_in`] that matches every file of the save's checkpoint.
+const ANY_CHECKPOINT_FILE: &str = "{}";
 
 /// When a host is powered off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Moment {
-    /// While it has written half of a checkpoint's file.
+    /// When the host has written half of a checkpoint file.
     DuringSave,
-    /// While a part is being copied from or to it.
+    /// While a part is being copied from or to the host.
     DuringCopy,
     /// While the safe checkpoint is not durable, so that only the other host's copies remain.
     DuringUpload,
@@ -61,9 +66,10 @@ pub(super) struct Run<'a> {
     stalled_save: u64,
     /// The number of stall rules so far. Each has its own flag file.
     rule_count: u32,
-    /// The last step that was shown as safe, and the hosts that have not been erased since.
+    /// The last step that was shown as safe.
     safe_step: u64,
-    safe_step_holders: Vec<u8>,
+    /// The hosts that had a copy of `safe_step`, and have not been erased since.
+    hosts_with_safe_step: Vec<u8>,
     /// The lowest step from which the current attempt may resume.
     required_step: u64,
 }
@@ -82,12 +88,12 @@ impl<'a> Run<'a> {
             stalled_save: 0,
             rule_count: 0,
             safe_step: 0,
-            safe_step_holders: Vec::new(),
+            hosts_with_safe_step: Vec::new(),
             required_step: 0,
         };
         run.prepare_disks();
         if let Some(save) = stalled_save {
-            run.stall_in(save, "{}");
+            run.stall_in(save, ANY_CHECKPOINT_FILE);
         }
         let disk = run.hosts.own_disk_path().display().to_string();
         let script = format!(
@@ -139,13 +145,14 @@ impl<'a> Run<'a> {
                     self.await_steps("a checkpoint is durable", |steps| steps.durable > 0);
                     victims = self.hosts.host_numbers().collect();
                 }
-                self.stall_in(self.stalled_save + SAVES_PER_POWER_OFF_MAX - 1, "{}");
+                self.stall_in(self.stalled_save + SAVES_PER_POWER_OFF_MAX - 1, ANY_CHECKPOINT_FILE);
                 std::thread::sleep(Duration::from_millis(rng.in_range(0, RANDOM_DELAY_MS_MAX)));
             }
         }
         victims.iter().for_each(|host| self.hosts.switch_host_off(*host));
         let steps = self.shown_steps();
-        // A stalled save proves its moment. For the others, the job's status must.
+        // Check that the power-off did not miss its moment. A stalled save cannot finish, so
+        // `DuringSave` needs no check.
         match moment {
             Moment::DuringCopy => assert!(steps.copying > steps.safe, "too late: {steps:?}"),
             Moment::DuringUpload => assert!(steps.safe > steps.durable, "too late: {steps:?}"),
@@ -161,8 +168,10 @@ impl<'a> Run<'a> {
 
     /// Lets the job finish, and returns the directory of its downloaded weights.
     pub(super) fn finish(mut self) -> PathBuf {
-        self.stall_in(u64::from(u32::MAX), "{}");
-        wait_until("the job has succeeded", 1_000, || self.details()["state"] == "Succeeded");
+        let unreachable_save = u64::from(u32::MAX);
+        self.stall_in(unreachable_save, ANY_CHECKPOINT_FILE);
+        let has_succeeded = || self.details()["state"] == "Succeeded";
+        wait_until("the job has succeeded", /* poll_interval_ms */ 1_000, has_succeeded);
         self.check_resume_step();
         let source = format!("{}:{}", self.job_id, self.program.result_name);
         let destination = format!("download-{}", self.job_id);
@@ -204,12 +213,14 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// Lets the job continue until it writes `file` in a save.
+    /// Lets the job continue until it writes `file` in the save with the number `save`. In `file`,
+    /// `{}` stands for the checkpoint's name.
     fn stall_in(&mut self, save: u64, file: &str) {
         self.stalled_save = save;
         self.rule_count += 1;
         let checkpoint = (self.program.checkpoint_name)(save);
-        // Every save writes a file such as `last.ckpt`, so wait for this save's first file.
+        // A name without `{}`, such as `last.ckpt`, is written by every save. The rule must then
+        // apply only once the first file of the chosen save exists.
         let required_name = if file.contains("{}") { "" } else { &checkpoint };
         let rule = format!(
             "{}\n{}/{required_name}\n{}\n",
@@ -234,7 +245,7 @@ impl<'a> Run<'a> {
     fn await_stall(&self) -> u8 {
         let is_stalled = |host: &u8| self.hosts.disk(*host).join(self.stall_flag_name()).exists();
         let mut poll_count = 0_u32;
-        wait_until("the job stalls in a save", 20, || {
+        wait_until("the job stalls in a save", /* poll_interval_ms */ 20, || {
             poll_count += 1;
             if poll_count.is_multiple_of(100) {
                 assert!(self.details()["state"] != "Succeeded", "the job did not stall");
@@ -244,7 +255,7 @@ impl<'a> Run<'a> {
         self.hosts.host_numbers().find(is_stalled).expect("a flag file is never deleted")
     }
 
-    /// Checks where the current attempt has started, and returns that step.
+    /// Checks the step from which the current attempt has resumed, and returns that step.
     fn check_resume_step(&self) -> u64 {
         let read_records = |name: &str| -> String {
             let files = self.hosts.host_numbers().map(|host| self.hosts.disk(host).join(name));
@@ -256,8 +267,9 @@ impl<'a> Run<'a> {
         assert_eq!(steps, [step; 2], "each rank must start once");
         let required_step = self.required_step;
         assert!(step >= required_step, "step {required_step} was lost");
-        // A program that ignored its checkpoint would reach the same weights. Lightning may resume
-        // a little later, because it can overwrite `last.ckpt` between its report and its capture.
+        // A program that ignored its checkpoint would reach the same weights, so also check which
+        // checkpoint it wrote first. Lightning may resume a few saves after `step`, because it can
+        // overwrite `last.ckpt` after that file was reported and before it is captured.
         let next_save = step / self.program.steps_per_save + 1;
         let next_saves = next_save..=next_save + SAVES_PER_POWER_OFF_MAX;
         let mut next_checkpoints = next_saves.map(self.program.checkpoint_name);
@@ -276,16 +288,18 @@ impl<'a> Run<'a> {
         for host in self.hosts.host_numbers() {
             self.hosts.network.limit_bandwidth(self.hosts.host_machine(host), SLOW_LINK_MBIT_PER_S);
         }
-        self.stall_in(self.stalled_save + 1, "{}");
+        self.stall_in(self.stalled_save + 1, ANY_CHECKPOINT_FILE);
         step
     }
 
-    /// Lets the job save, and waits until a host has received less than half of the other's part.
+    /// Lets the job save, and waits until a host is receiving the other host's part, but has less
+    /// than half of it.
     fn await_partial_copy(&mut self) {
         self.save_over_slow_links();
-        // A capture writes a temporary file too, but not for as long as a slow copy does.
+        // A capture also writes a partial file, but only briefly. A file that is partial in two
+        // consecutive polls is therefore a slow copy.
         let mut earlier_files = BTreeSet::new();
-        wait_until("a copy is partly written", 500, || {
+        wait_until("a copy is partly written", /* poll_interval_ms */ 500, || {
             let files = self.partial_archives();
             let is_copying = !files.is_disjoint(&earlier_files);
             earlier_files = files;
@@ -307,14 +321,15 @@ impl<'a> Run<'a> {
     fn update_required_step(&mut self, steps: ShownSteps, resume_step: u64, victims: &[u8]) {
         if steps.safe > resume_step && steps.safe != self.safe_step {
             self.safe_step = steps.safe;
-            self.safe_step_holders = self.hosts.host_numbers().collect();
+            self.hosts_with_safe_step = self.hosts.host_numbers().collect();
         }
-        self.safe_step_holders.retain(|host| !victims.contains(host));
-        let surviving_step = if self.safe_step_holders.is_empty() { 0 } else { self.safe_step };
+        self.hosts_with_safe_step.retain(|host| !victims.contains(host));
+        let surviving_step = if self.hosts_with_safe_step.is_empty() { 0 } else { self.safe_step };
         self.required_step = surviving_step.max(steps.durable);
     }
 
-    /// Runs `yard node COMMAND`, and repeats it while it is refused, as `rm` is during an attempt.
+    /// Runs `yard node COMMAND` for each node, and retries until it succeeds. For example, `rm` is
+    /// refused while the node still has an attempt.
     fn run_node_command(&self, command: &str, nodes: &[String]) {
         for node in nodes {
             wait_until(&format!("`yard node {command} {node}` succeeds"), POLL_INTERVAL_MS, || {
@@ -340,7 +355,7 @@ impl<'a> Run<'a> {
             self.run_node_command("rm", &nodes);
         }
         self.prepare_disks();
-        self.stall_in(self.stalled_save + 1, "{}");
+        self.stall_in(self.stalled_save + 1, ANY_CHECKPOINT_FILE);
         for host in self.hosts.host_numbers() {
             if victims.contains(&host) {
                 self.hosts.switch_erased_host_on(host);

@@ -11,11 +11,11 @@ use std::fs;
 use trial::Program::{Mpi, Stock, Torch, Torchrun};
 use trial::{ALL_RANKS, Bench, Program, Trial};
 
-/// A hang must be named within this time after the last step.
+/// The culprit of a hang must be named within this time after the last step.
 const NAMING_S_MAX: u64 = 60;
 
-/// A program, its event, the rank that has it, a variable that changes the program, and the
-/// function that must be named.
+/// The hang trials. Each row has the program, its event, the rank that has the event, an optional
+/// environment variable that changes the program, and the function that must be named.
 const HANGS: [(Program, &str, i32, &str, &str); 30] = [
     (Torch, "poll_file", 1, "", "poll_file"),
     (Torch, "spin", 3, "DDP", "spin"),
@@ -49,7 +49,8 @@ const HANGS: [(Program, &str, i32, &str, &str); 30] = [
     (Torch, "skip_collective", 2, "", "barrier"),
 ];
 
-/// A program, its event, the rank that has it, and its lengths in seconds.
+/// The pauses of healthy runs. Each row has the program, its event, the rank that has the event,
+/// and the lengths of the pause in seconds. Each length is one trial.
 const PAUSES: [(Program, &str, i32, &[u64]); 25] = [
     (Stock, "trainer_evaluate", ALL_RANKS, &[120]),
     (Stock, "trainer_save", 0, &[150]),
@@ -81,7 +82,7 @@ const PAUSES: [(Program, &str, i32, &[u64]); 25] = [
 #[test]
 fn stopped_rank_is_named_and_its_gang_is_restarted() {
     let bench = Bench::start();
-    let trial = Trial::hang(Mpi, "stop", 3, "");
+    let trial = Trial::hang(Mpi, "stop", /* rank */ 3, /* env_variable */ "");
     let job = bench.submit_at_event(&trial, "auto_resume: true");
     assert_eq!(bench.cluster.wait(job), 0);
     assert_eq!(bench.cluster.job(job)["attempt"], 2);
@@ -91,8 +92,8 @@ fn stopped_rank_is_named_and_its_gang_is_restarted() {
 #[test]
 fn awaited_rank_is_named_with_its_line_and_a_new_leader_sees_the_recovery() {
     let bench = Bench::start();
-    let trial = Trial::hang(Mpi, "poll_file", 2, "");
-    let job = bench.submit_at_event(&trial, "");
+    let trial = Trial::hang(Mpi, "poll_file", /* rank */ 2, /* env_variable */ "");
+    let job = bench.submit_at_event(&trial, /* extra_job_fields */ "");
     let why = await_some("the rank is named", || {
         let why = bench.cluster.yard(&["why", &job.to_string()]).run_ok().stdout;
         why.contains("the odd rank is rank 2 on n2").then_some(why)
@@ -100,6 +101,7 @@ fn awaited_rank_is_named_with_its_line_and_a_new_leader_sees_the_recovery() {
     assert!(why.contains("poll_file") && why.contains("solve.c:24"), "{why}");
     bench.cluster.kill("coordinator");
     bench.cluster.start_stopped_daemons();
+    // The hung rank polls for this file, so creating it ends the hang.
     fs::write(bench.directory(&trial).join("missing"), "").expect("a file can be written");
     assert_eq!(bench.cluster.wait(job), 0);
     assert_eq!(bench.cluster.job(job)["attempt"], 1);
@@ -108,13 +110,14 @@ fn awaited_rank_is_named_with_its_line_and_a_new_leader_sees_the_recovery() {
 #[test]
 #[ignore = "slow: needs PyTorch 2, and takes 10 minutes"]
 fn hangs_are_named_in_time_and_resumed() {
-    let trials = HANGS.map(|(program, event, rank, variable, function)| Trial {
-        function,
-        ..Trial::hang(program, event, rank, variable)
+    let trials = HANGS.map(|(program, event, rank, env_variable, expected_function)| Trial {
+        expected_function,
+        ..Trial::hang(program, event, rank, env_variable)
     });
     let mut failures = Vec::new();
     Bench::start().run_all(&trials, |trial, outcome| {
-        let is_correct = outcome.culprit == Some((trial.rank.into(), trial.function.to_string()))
+        let is_correct = outcome.culprit
+            == Some((trial.rank.into(), trial.expected_function.to_string()))
             && outcome.first_report.contains(&format!("rank {} on", trial.rank))
             && outcome.named_after_s.is_some_and(|after_s| after_s <= NAMING_S_MAX)
             && outcome.has_succeeded

@@ -1,4 +1,7 @@
 //! Runs many trials concurrently on one cluster, and measures their outcomes.
+//!
+//! Here a *trial* is one test job, and is unrelated to searches. Its *event* is the hang or the
+//! pause that the program performs at one step.
 
 use super::super::{path_in_crate, python_bin_dir};
 use crate::world::Cluster;
@@ -43,10 +46,10 @@ pub(super) struct Trial {
     pub(super) rank: i32,
     /// The length of a pause; 0 for a hang.
     pub(super) length_s: u64,
-    /// A variable that is set for the program, if not empty.
-    pub(super) variable: &'static str,
+    /// The name of an environment variable that is set for the program; empty for none.
+    pub(super) env_variable: &'static str,
     /// The function in which the rank hangs.
-    pub(super) function: &'static str,
+    pub(super) expected_function: &'static str,
 }
 
 /// What happened to a trial. Times count from the last step of the first attempt.
@@ -56,8 +59,9 @@ pub(super) struct Outcome {
     pub(super) attempt_count: u64,
     /// The rank and the function that the attempt history names.
     pub(super) culprit: Option<(i64, String)>,
-    /// The text of the first event that reports a hang, and its time.
+    /// The text of the first entry of `yard events` that reports a hang; empty if there is none.
     pub(super) first_report: String,
+    /// The time of that report.
     pub(super) named_after_s: Option<u64>,
 }
 
@@ -78,9 +82,9 @@ impl Trial {
         program: Program,
         event: &'static str,
         rank: i32,
-        variable: &'static str,
+        env_variable: &'static str,
     ) -> Trial {
-        Trial { program, event, rank, length_s: 0, variable, function: "" }
+        Trial { program, event, rank, length_s: 0, env_variable, expected_function: "" }
     }
 
     pub(super) fn pause(program: Program, event: &'static str, rank: i32, length_s: u64) -> Trial {
@@ -88,9 +92,9 @@ impl Trial {
     }
 
     pub(super) fn name(&self) -> String {
-        let Trial { program, event, rank, length_s, variable, .. } = self;
+        let Trial { program, event, rank, length_s, env_variable, .. } = self;
         let ranks = if *rank == ALL_RANKS { "all".to_string() } else { format!("rank{rank}") };
-        format!("{program:?}{variable}-{event}-{ranks}-{length_s}s").to_lowercase()
+        format!("{program:?}{env_variable}-{event}-{ranks}-{length_s}s").to_lowercase()
     }
 
     /// Healthy Python runs have only two ranks, to save memory.
@@ -118,12 +122,13 @@ impl Bench {
         self.cluster.home.path(&trial.name())
     }
 
-    /// Submits a trial whose event comes before its first step, and that is probed after 2 s.
-    pub(super) fn submit_at_event(&self, trial: &Trial, fields: &str) -> u64 {
+    /// Submits a trial that starts at [`EVENT_STEP`], so that its event occurs immediately. The job
+    /// is probed once it has stalled for 2 s.
+    pub(super) fn submit_at_event(&self, trial: &Trial, extra_job_fields: &str) -> u64 {
         let directory = self.directory(trial);
         fs::create_dir(&directory).expect("a directory can be created");
         fs::write(directory.join("step"), EVENT_STEP.to_string()).expect("a file can be written");
-        self.submit(trial, &format!("stall: {{ warn: 2s }}\n{fields}"))
+        self.submit(trial, &format!("stall: {{ warn: 2s }}\n{extra_job_fields}"))
     }
 
     /// Runs the trials with `auto_resume`, and prints and checks the outcome of each.
@@ -171,7 +176,7 @@ impl Bench {
         Some((culprit["rank"].as_i64()?, culprit["function"].as_str()?.to_string()))
     }
 
-    fn submit(&self, trial: &Trial, fields: &str) -> u64 {
+    fn submit(&self, trial: &Trial, extra_job_fields: &str) -> u64 {
         let directory = self.directory(trial);
         fs::create_dir_all(&directory).expect("a directory can be created");
         let script = |name: &str| path_in_crate("tests/training/hangs").join(name);
@@ -184,15 +189,16 @@ impl Bench {
             Program::Torchrun => ("torchrun".to_string(), &*torchrun, script("train.py")),
             Program::Stock => (launch("torch"), "python3", script("stock.py")),
         };
-        let Trial { event, rank, length_s, variable, .. } = trial;
-        let variable = if variable.is_empty() { "UNUSED" } else { variable };
+        let Trial { event, rank, length_s, env_variable, .. } = trial;
+        let env_variable = if env_variable.is_empty() { "UNUSED" } else { env_variable };
         let job_yaml = format!(
             "nodes: 2\nlaunch: {launch}\n\
              resources: {{ cpus: 0.01, memory: {memory} }}\nstop: {{ grace: 2s }}\n\
              env: {{ PATH: '{python_bin_dir}:/usr/bin:/bin', OMP_NUM_THREADS: '1', \
              OMPI_MCA_mpi_yield_when_idle: '1', ACCELERATE_TORCH_DEVICE: cpu, \
-             HF_HUB_OFFLINE: '1', HF_HUB_DISABLE_TELEMETRY: '1', {variable}: '1' }}\n\
-             command: {interpreter} {program} {directory} {event} {rank} {length_s}\n{fields}\n",
+             HF_HUB_OFFLINE: '1', HF_HUB_DISABLE_TELEMETRY: '1', {env_variable}: '1' }}\n\
+             command: {interpreter} {program} {directory} {event} {rank} {length_s}\n\
+             {extra_job_fields}\n",
             memory = if trial.program == Program::Mpi { "128MiB" } else { "800MiB" },
             python_bin_dir = python_bin_dir().display(),
             program = program.display(),
@@ -237,6 +243,7 @@ impl Bench {
     }
 }
 
+/// Whether `trial` can start without exceeding the limits on Python ranks.
 fn has_capacity(runs: &BTreeMap<u64, Run<'_>>, trial: &Trial) -> bool {
     let rank_count = |run: &Run<'_>| run.trial.python_rank_count();
     let running_count: u32 = runs.values().map(rank_count).sum();
