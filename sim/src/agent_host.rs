@@ -1,8 +1,7 @@
 //! The simulated agent daemon around the real automaton: its lease, its control stream to the
 //! leader, its disk, and its calls to shims.
 //!
-//! In the simulator, a *machine* is any node's computer, a *host* is the agent daemon
-//! ([`AgentHost`]), and a *member* is a coordinator.
+//! In the simulator, a *machine* is any node's computer, and a *member* is a coordinator.
 
 use crate::clock::{Micros, US_PER_MS};
 use crate::machine::PowerState;
@@ -211,8 +210,8 @@ impl World {
     fn renew_lease(&mut self, machine_index: usize) {
         self.update_routes(machine_index);
         let now_ms = self.machines[machine_index].clock.boot_ms(self.now_us);
-        let Some(host) = &mut self.machines[machine_index].agent else { return };
-        let renewal = host.lease_holder.create_renewal(now_ms);
+        let Some(agent) = &mut self.machines[machine_index].agent else { return };
+        let renewal = agent.lease_holder.create_renewal(now_ms);
         for member_index in 0..self.members.len() {
             if self.members[member_index].is_in_cluster {
                 self.send(
@@ -226,9 +225,9 @@ impl World {
 
     /// Handles a coordinator's acknowledgment of a lease renewal.
     pub fn on_lease_ack(&mut self, machine_index: usize, ack: &RenewalAck) {
-        let Some(host) = &mut self.machines[machine_index].agent else { return };
-        if host.lease_holder.on_ack(ack) {
-            let deadlines = host.lease_holder.deadlines();
+        let Some(agent) = &mut self.machines[machine_index].agent else { return };
+        if agent.lease_holder.on_ack(ack) {
+            let deadlines = agent.lease_holder.deadlines();
             self.ground_truth.record_lease_ack(machine_index, ack);
             self.publish_lease_deadlines(machine_index, deadlines);
         }
@@ -239,14 +238,14 @@ impl World {
     fn on_hello_timer(&mut self, machine_index: usize) {
         let now_us = self.now_us;
         let member_count = self.members.len();
-        let Some(host) = &mut self.machines[machine_index].agent else { return };
-        if now_us > host.timeout_started_at_us + STREAM_TIMEOUT_US {
+        let Some(agent) = &mut self.machines[machine_index].agent else { return };
+        if now_us > agent.timeout_started_at_us + STREAM_TIMEOUT_US {
             self.opened_stream_count += 1;
-            host.reset_stream(self.opened_stream_count);
-            host.target_member_index = (host.target_member_index + 1) % member_count;
+            agent.reset_stream(self.opened_stream_count);
+            agent.target_member_index = (agent.target_member_index + 1) % member_count;
             // The new stream times out after only one hello interval, so that the agent finds the
             // leader quickly.
-            host.timeout_started_at_us = now_us - STREAM_TIMEOUT_US + HELLO_INTERVAL_US;
+            agent.timeout_started_at_us = now_us - STREAM_TIMEOUT_US + HELLO_INTERVAL_US;
         }
         self.send_hello(machine_index, None);
         self.report_return_from_maintenance(machine_index);
@@ -259,22 +258,22 @@ impl World {
     /// The hello that a machine's agent would send now, and its recipient.
     pub(crate) fn build_hello(&self, machine_index: usize) -> Option<(Party, Hello)> {
         let machine = &self.machines[machine_index];
-        let host = machine.agent.as_ref()?;
-        let held_lease = match host.lease_holder.state(machine.clock.boot_ms(self.now_us)) {
-            LeaseState::Held { .. } => Some(host.lease_holder.lease()),
+        let agent = machine.agent.as_ref()?;
+        let held_lease = match agent.lease_holder.state(machine.clock.boot_ms(self.now_us)) {
+            LeaseState::Held { .. } => Some(agent.lease_holder.lease()),
             LeaseState::Expired => None,
         };
         let hello = Hello {
-            sent_batch_count: host.next_batch_number,
-            stream_id: host.stream_id,
+            sent_batch_count: agent.next_batch_number,
+            stream_id: agent.stream_id,
             confirmed_session_id: None,
-            inventory: Rc::clone(&host.inventory),
-            fence: host.automaton.persistent_state().fence,
+            inventory: Rc::clone(&agent.inventory),
+            fence: agent.automaton.persistent_state().fence,
             held_lease,
             cached_inputs: machine.cached_inputs.clone(),
-            arbiter_terms_ack: host.arbiter_terms_ack.clone(),
+            arbiter_terms_ack: agent.arbiter_terms_ack.clone(),
         };
-        Some((Party::Member(host.target_member_index), hello))
+        Some((Party::Member(agent.target_member_index), hello))
     }
 
     fn send_hello(&mut self, machine_index: usize, confirmed_session_id: Option<u64>) {
@@ -292,20 +291,22 @@ impl World {
     /// simulated leader requests one only if the inventory has changed, the only case in which it
     /// needs that proof.
     pub fn on_session_opened(&mut self, machine_index: usize, stream_id: u64, session_id: u64) {
-        let Some(host) =
-            self.machines[machine_index].agent.as_mut().filter(|host| host.stream_id == stream_id)
+        let Some(agent) = self.machines[machine_index]
+            .agent
+            .as_mut()
+            .filter(|agent| agent.stream_id == stream_id)
         else {
             return;
         };
-        host.timeout_started_at_us = self.now_us;
+        agent.timeout_started_at_us = self.now_us;
         self.send_hello(machine_index, Some(session_id));
     }
 
     /// Occasionally reports to the automaton that a running assignment has stalled, or has resumed.
     /// Some of these reports are stale: they name the previous task of the chain.
     fn report_random_stall(&mut self, machine_index: usize) {
-        let Some(host) = &self.machines[machine_index].agent else { return };
-        let records = host.automaton.persistent_state().records.values();
+        let Some(agent) = &self.machines[machine_index].agent else { return };
+        let records = agent.automaton.persistent_state().records.values();
         let running_assignments: Vec<_> = records
             .filter(|record| record.state == AssignmentState::Running)
             .map(|record| (record.id(), record.exited_count, record.is_stalled))
@@ -333,14 +334,16 @@ impl World {
         desired: Option<&DesiredSet>,
     ) {
         let now_us = self.now_us;
-        let Some(host) =
-            self.machines[machine_index].agent.as_mut().filter(|host| host.stream_id == stream_id)
+        let Some(agent) = self.machines[machine_index]
+            .agent
+            .as_mut()
+            .filter(|agent| agent.stream_id == stream_id)
         else {
             return;
         };
-        host.timeout_started_at_us = now_us;
-        let is_first_welcome = !host.is_connected;
-        host.is_connected = true;
+        agent.timeout_started_at_us = now_us;
+        let is_first_welcome = !agent.is_connected;
+        agent.is_connected = true;
         if is_first_welcome {
             self.write_trace(|_| format!("agent {machine_index} connects"));
             self.step_agent(machine_index, Input::Connected(last_committed_report));
@@ -354,23 +357,23 @@ impl World {
             health_checks.requested_number.max(desired.health_check_number);
         // Passing `Input::Connected` above may have reset the agent's state and restarted the
         // agent, with a new stream.
-        let is_same_stream = |host: &&mut AgentHost| host.stream_id == stream_id;
-        let Some(host) = self.machines[machine_index].agent.as_mut().filter(is_same_stream) else {
+        let is_same_stream = |agent: &&mut AgentHost| agent.stream_id == stream_id;
+        let Some(agent) = self.machines[machine_index].agent.as_mut().filter(is_same_stream) else {
             return;
         };
-        let is_newer_set = desired.fence > host.automaton.persistent_state().fence;
+        let is_newer_set = desired.fence > agent.automaton.persistent_state().fence;
         self.step_agent(machine_index, Input::Desired(desired.clone()));
-        let Some(host) = self.machines[machine_index].agent.as_mut().filter(|_| is_newer_set)
+        let Some(agent) = self.machines[machine_index].agent.as_mut().filter(|_| is_newer_set)
         else {
             return;
         };
-        if lease_id > host.lease_holder.lease() {
-            if is_first_welcome && host.lease_holder.state(now_ms) == LeaseState::Expired {
+        if lease_id > agent.lease_holder.lease() {
+            if is_first_welcome && agent.lease_holder.state(now_ms) == LeaseState::Expired {
                 let kind = MachineFaultKind::LeaseReplacedWhileDisconnected;
                 self.ground_truth.record_momentary_fault(machine_index, kind);
             }
-            host.lease_holder.switch_lease(lease_id, LeaseTimes::DEFAULT);
-            let deadlines = host.lease_holder.deadlines();
+            agent.lease_holder.switch_lease(lease_id, LeaseTimes::DEFAULT);
+            let deadlines = agent.lease_holder.deadlines();
             self.publish_lease_deadlines(machine_index, deadlines);
             self.renew_lease(machine_index);
             self.record_coverage("node switched to new lease terms");
@@ -387,16 +390,18 @@ impl World {
     ) {
         let now_us = self.now_us;
         let member_count = self.members.len();
-        let Some(host) =
-            self.machines[machine_index].agent.as_mut().filter(|host| host.stream_id == stream_id)
+        let Some(agent) = self.machines[machine_index]
+            .agent
+            .as_mut()
+            .filter(|agent| agent.stream_id == stream_id)
         else {
             return;
         };
         self.opened_stream_count += 1;
-        host.reset_stream(self.opened_stream_count);
-        host.target_member_index =
-            leader_hint.unwrap_or((host.target_member_index + 1) % member_count);
-        host.timeout_started_at_us = now_us;
+        agent.reset_stream(self.opened_stream_count);
+        agent.target_member_index =
+            leader_hint.unwrap_or((agent.target_member_index + 1) % member_count);
+        agent.timeout_started_at_us = now_us;
         self.write_trace(|_| format!("agent {machine_index} loses its stream"));
     }
 
@@ -407,7 +412,7 @@ impl World {
         stream_id: u64,
         last_sequence: Sequence,
     ) {
-        let is_same_stream = |host: &&AgentHost| host.stream_id == stream_id;
+        let is_same_stream = |agent: &&AgentHost| agent.stream_id == stream_id;
         if self.machines[machine_index].agent.as_ref().filter(is_same_stream).is_some() {
             self.step_agent(machine_index, Input::Acknowledged(last_sequence));
         }
@@ -420,8 +425,8 @@ impl World {
         if machine.power != PowerState::On {
             return;
         }
-        let Some(host) = &mut machine.agent else { return };
-        let actions = host.automaton.step(input, now_ms);
+        let Some(agent) = &mut machine.agent else { return };
+        let actions = agent.automaton.step(input, now_ms);
         self.perform_actions(machine_index, actions);
     }
 
@@ -433,7 +438,7 @@ impl World {
                 return;
             }
             let machine = &mut self.machines[machine_index];
-            let Some(host) = &machine.agent else { return };
+            let Some(agent) = &machine.agent else { return };
             match action {
                 Action::WriteAndFlush(changes) => {
                     if !self.persist_changes(machine_index, changes) {
@@ -444,7 +449,7 @@ impl World {
                     self.machines[machine_index].unflushed_changes.extend(changes)
                 }
                 Action::Prepare(id) => {
-                    let record = host.automaton.persistent_state().records.get(&id);
+                    let record = agent.automaton.persistent_state().records.get(&id);
                     if let Some(assignment) = record.map(|record| record.assignment.clone()) {
                         self.prepare_shim(machine_index, &assignment);
                     }
@@ -468,12 +473,12 @@ impl World {
             }
         }
         self.update_time_limits(machine_index);
-        let Some(host) = &mut self.machines[machine_index].agent else { return };
-        if !reports.is_empty() && host.is_connected {
-            let stream_id = host.stream_id;
-            let batch_number = host.next_batch_number;
-            let recipient = Party::Member(host.target_member_index);
-            host.next_batch_number += 1;
+        let Some(agent) = &mut self.machines[machine_index].agent else { return };
+        if !reports.is_empty() && agent.is_connected {
+            let stream_id = agent.stream_id;
+            let batch_number = agent.next_batch_number;
+            let recipient = Party::Member(agent.target_member_index);
+            agent.next_batch_number += 1;
             let message = Message::Reports { stream_id, batch_number, reports };
             self.send(Party::Machine(machine_index), recipient, message);
         }
@@ -482,8 +487,8 @@ impl World {
     /// Counts down to an injected crash, and crashes the agent if it is due before this action.
     /// Returns whether the agent is down.
     fn crash_if_due(&mut self, machine_index: usize, action: &Action) -> bool {
-        let Some(host) = &mut self.machines[machine_index].agent else { return true };
-        let Some(remaining_actions) = &mut host.actions_until_crash else { return false };
+        let Some(agent) = &mut self.machines[machine_index].agent else { return true };
+        let Some(remaining_actions) = &mut agent.actions_until_crash else { return false };
         if *remaining_actions > 0 {
             *remaining_actions -= 1;
             return false;
@@ -498,8 +503,10 @@ impl World {
     /// Writes changes to the agent's disk and flushes them. Returns `false` if the flush failed,
     /// which crashes the agent.
     fn persist_changes(&mut self, machine_index: usize, changes: Vec<StateChange>) -> bool {
-        let should_fail_flush =
-            self.machines[machine_index].agent.as_ref().is_some_and(|host| host.should_fail_flush);
+        let should_fail_flush = self.machines[machine_index]
+            .agent
+            .as_ref()
+            .is_some_and(|agent| agent.should_fail_flush);
         if should_fail_flush && self.rng.chance_permille(500) {
             // In half of the failures, the kernel drops the writes. In the other half they reach
             // the disk, and the restarted agent finds changes on which it has not acted.

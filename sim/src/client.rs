@@ -8,6 +8,7 @@ use crate::rng::hash_words;
 use crate::world::{Phase, World};
 use std::collections::BTreeSet;
 use std::rc::Rc;
+use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_common::id::{JobId, NodeId, PrincipalId, QueueId, RequestId};
 use yard_core::command::{
     AccessCommand, Actor, Command, ConfigCommand, JobCommand, NodeCommand, QueueConfig,
@@ -287,7 +288,8 @@ impl World {
                     _ => QuotaScope::EachOwnerInQueue(QueueId(0)),
                 };
                 let tasks = Some(1 + self.workload.draw_below(8));
-                let gpu_parts = Some(10_000 * (3 + self.workload.draw_below(8)));
+                let gpu_count = 3 + self.workload.draw_below(8);
+                let gpu_parts = Some(u64::from(WHOLE_GPU_PARTS) * gpu_count);
                 let limits = QuotaLimits { tasks, gpu_parts, ..QuotaLimits::default() };
                 let limits = (self.workload.draw_below(2) > 0).then_some(limits);
                 Command::Config(ConfigCommand::SetQuota(scope, limits))

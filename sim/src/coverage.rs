@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 /// The names of the coverage points that any seed can reach. [`Coverage::missing_points`] decides
 /// which ones a set of seeds must reach.
-pub const ALL_POINTS: &[&str] = &[
+pub const GENERAL_POINTS: &[&str] = &[
     "agent returned from maintenance",
     "agent died between writing and starting",
     "agent detected a rolled-back disk",
@@ -117,16 +117,16 @@ pub const COMMON_POINTS: &[&str] = &[
 /// cover them.
 pub const RARE_POINTS: &[&str] = &[];
 
-/// CI runs the seeds from 1 to this number. They must reach every point that is not in
-/// [`RARE_POINTS`].
+/// CI runs the seeds from 1 to this number. They must reach all [`GENERAL_POINTS`] except
+/// the [`RARE_POINTS`].
 pub const CI_SEED_COUNT: u64 = 400;
 
-/// Any set of this many seeds must reach every point.
+/// Any set of this many seeds must reach all [`GENERAL_POINTS`].
 pub const FULL_COVERAGE_SEED_COUNT: u64 = 1_000;
 
 /// The points of all kinds of seeds.
 pub fn listed_points() -> impl Iterator<Item = &'static str> {
-    [ALL_POINTS, CHECKPOINT_POINTS, WATCHDOG_POINTS, PREEMPTION_POINTS]
+    [GENERAL_POINTS, CHECKPOINT_POINTS, WATCHDOG_POINTS, PREEMPTION_POINTS]
         .into_iter()
         .flatten()
         .copied()
@@ -184,7 +184,7 @@ impl Coverage {
         let has_checkpoint_seeds = has_seeds(FIRST_CHECKPOINT_SEED, CI_CHECKPOINT_SEED_COUNT);
         let has_watchdog_seeds = has_seeds(FIRST_WATCHDOG_SEED, CI_WATCHDOG_SEED_COUNT);
         let has_preemption_seeds = has_seeds(FIRST_PREEMPTION_SEED, CI_PREEMPTION_SEED_COUNT);
-        let general_points = ALL_POINTS.iter().filter(|point| is_required(point));
+        let general_points = GENERAL_POINTS.iter().filter(|point| is_required(point));
         let checkpoint_points = CHECKPOINT_POINTS.iter().filter(|_| has_checkpoint_seeds);
         general_points
             .chain(checkpoint_points)
@@ -207,8 +207,8 @@ mod tests {
                 .missing_points(&(first_seed..first_seed + seed_count).collect::<Vec<_>>())
                 .len()
         };
-        assert_eq!(missing_count(1, CI_SEED_COUNT), ALL_POINTS.len() - RARE_POINTS.len());
-        assert_eq!(missing_count(5_000, FULL_COVERAGE_SEED_COUNT), ALL_POINTS.len());
+        assert_eq!(missing_count(1, CI_SEED_COUNT), GENERAL_POINTS.len() - RARE_POINTS.len());
+        assert_eq!(missing_count(5_000, FULL_COVERAGE_SEED_COUNT), GENERAL_POINTS.len());
         assert_eq!(
             missing_count(FIRST_CHECKPOINT_SEED, CI_CHECKPOINT_SEED_COUNT),
             CHECKPOINT_POINTS.len()
@@ -227,7 +227,7 @@ mod tests {
     fn common_points_need_more_than_a_third_of_the_seeds() {
         let seeds: Vec<u64> = (1..=CI_SEED_COUNT).collect();
         let coverage_with =
-            |run_count| Coverage(ALL_POINTS.iter().map(|point| (*point, run_count)).collect());
+            |run_count| Coverage(GENERAL_POINTS.iter().map(|point| (*point, run_count)).collect());
         assert_eq!(
             coverage_with(CI_SEED_COUNT / 3).missing_points(&seeds).len(),
             COMMON_POINTS.len()

@@ -1,11 +1,11 @@
 //! A fault: an agent's hello, the first message of a control stream, stays in the network while its
-//! machine reboots, and arrives after the next agent has started.
+//! machine reboots or the agent resets its state, and arrives after the next agent has started.
 
 use crate::clock::US_PER_MS;
 use crate::message::{Event, Hello, Message, Party};
 use crate::world::World;
 
-/// The probability that a reboot leaves a hello in the network.
+/// The probability that a reboot or a reset leaves a hello in the network.
 const DELAYED_PERMILLE: u64 = 300;
 /// The range of the delay from the next agent's start until that hello arrives.
 const DELAY_MIN_MS: u64 = 200;
@@ -22,7 +22,6 @@ impl World {
             let hello = Hello {
                 stream_id: self.opened_stream_count,
                 sent_batch_count: 0,
-                // Acknowledges no arbiter settings. These "terms" are unrelated to Raft's.
                 arbiter_terms_ack: None,
                 ..hello
             };

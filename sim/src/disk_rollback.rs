@@ -8,14 +8,14 @@ use crate::world::World;
 use yard_common::id::{BootId, Sequence};
 use yard_core::agent::PersistentState;
 
-/// The average number of an agent's writes between two copies of its disk.
-const WRITES_PER_COPY: u64 = 40;
+/// The average number of an agent's flushes between two copies of its disk.
+const FLUSHES_PER_COPY: u64 = 40;
 
 impl World {
     /// Occasionally copies an agent's disk for a later rollback. The copy is taken after the agent
     /// has recorded its next actions, and before it performs them.
     pub fn maybe_copy_disk(&mut self, machine_index: usize) {
-        if self.fault_rng.below(WRITES_PER_COPY) == 0 {
+        if self.fault_rng.below(FLUSHES_PER_COPY) == 0 {
             let machine = &mut self.machines[machine_index];
             machine.earlier_flushed_state = Some(machine.flushed_state.clone());
         }

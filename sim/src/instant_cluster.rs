@@ -39,13 +39,14 @@ impl InstantCluster {
         InstantCluster::at_level(feature::FEATURE_LEVEL_MAX)
     }
 
+    /// An empty cluster at this feature level.
     pub(crate) fn at_level(level: FeatureLevel) -> InstantCluster {
         let mut cluster = InstantCluster { state: State::default(), now_ms: 1_000 };
         cluster.initialize(level);
         cluster
     }
 
-    fn initialize(&mut self, last_level: FeatureLevel) {
+    fn initialize(&mut self, target_level: FeatureLevel) {
         let cluster_id = ClusterId::from_u128(1);
         let admin_name = "admin".into();
         let initialize = command::ClusterCommand::Initialize {
@@ -63,7 +64,7 @@ impl InstantCluster {
             command::ClusterCommand::RaiseFeatureLevel(raise)
         };
         let first_commands = [command::ClusterCommand::LeaderStarted, initialize].into_iter();
-        let levels = feature::LEVELS[1..].iter().filter(|level| level.number <= last_level);
+        let levels = feature::LEVELS[1..].iter().filter(|level| level.number <= target_level);
         for command in first_commands.chain(levels.map(raise_command)) {
             self.apply(Actor::Leader, &Command::Cluster(command));
         }
@@ -106,13 +107,13 @@ impl InstantCluster {
             lifetime_ms: 60_000,
         };
         self.apply(ADMIN, &Command::Access(add_token));
-        let available = |name: &&str| Capability {
+        let available_capability = |name: &&str| Capability {
             name: (*name).into(),
             details: "".into(),
             unavailable_reason: None,
         };
         let inventory = Inventory {
-            capabilities: Some(capabilities.iter().map(available).collect()),
+            capabilities: Some(capabilities.iter().map(available_capability).collect()),
             ..build_inventory(resources, &name, node_number.into())
         };
         let join = NodeCommand::Join { token, secret_sha256: SECRET_SHA256, name, inventory };

@@ -117,7 +117,7 @@ async fn both_sides_authenticate() {
 }
 
 #[tokio::test]
-async fn a_policy_refuses_only_deferrable_connections() {
+async fn a_deferral_policy_refuses_only_deferrable_connections() {
     let authority = new_authority();
     let server_tls =
         ServerTls::new(&issue_identity(&authority, COORDINATOR), ClientPolicy::AuthenticatedOnly)

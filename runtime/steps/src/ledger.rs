@@ -75,7 +75,7 @@ pub enum Unsatisfiable {
         /// The job's nodes that are not excluded.
         usable: usize,
     },
-    /// The required nodes are more than the step has, excluded, or not in the job.
+    /// The step requires more nodes than it uses, or one that is excluded or not in the job.
     #[error("the step's nodes contradict each other, or do not belong to the job")]
     NodeSelection,
     /// The number of ranks on a node is out of range.
@@ -105,11 +105,12 @@ struct FreeResources {
     cpus: BTreeSet<u32>,
     gpus: BTreeSet<u32>,
     memory_bytes: u64,
+    /// The number of steps that have a share of the node.
     step_count: u32,
 }
 
 impl Ledger {
-    /// The ledger of a job without steps.
+    /// A ledger in which all resources are free. Each node has the same `capacity`.
     #[must_use]
     pub fn new(node_count: usize, capacity: NodeCapacity) -> Ledger {
         let idle_node = FreeResources {

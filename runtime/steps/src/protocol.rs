@@ -111,7 +111,7 @@ pub enum Event {
     /// The request has failed, for this reason.
     #[n(7)]
     Failed(#[n(0)] String),
-    /// The next bytes of a rank's stream.
+    /// A rank's number, one of its streams, and the next bytes of that stream.
     #[n(8)]
     Output(#[n(0)] u32, #[n(1)] Stream, #[n(2)] ByteVec),
     /// The node's ranks have received all input so far.
@@ -126,8 +126,8 @@ pub enum Event {
     /// A message for the user.
     #[n(12)]
     Note(#[n(0)] String),
-    /// The step cannot continue, because a rank has aborted or left its MPI program. Contains the
-    /// reason, and the exit code of an abort.
+    /// A rank has called `MPI_Abort`, or has exited without `MPI_Finalize` while others waited for
+    /// it. Contains the reason and, in the first case, the exit code.
     #[n(13)]
     Aborted(#[n(0)] String, #[n(1)] Option<i32>),
     /// The node has sent the stop signal to the ranks, because the attempt is being stopped.
@@ -224,13 +224,14 @@ pub struct NodeLaunch {
     /// The ranks' root file system; `None` for the node's.
     #[n(7)]
     pub image: Option<Image>,
-    /// The output that the node may send before the client has written it.
+    /// How much output the node may send ahead of the client's [`Request::OutputWritten`].
     #[n(8)]
     pub output_window_bytes: u64,
     /// The umask; `None` for the job's.
     #[n(9)]
     pub umask: Option<u32>,
-    /// The limit on the stack size; `None` for the job's.
+    /// The client's limit on the stack size. It can only raise the ranks' limit, and only if the
+    /// job sets none.
     #[n(10)]
     pub stack_bytes: Option<u64>,
     /// Variables of the node that the ranks do not get.
@@ -319,8 +320,8 @@ pub enum MpiMessage {
     /// The parts of all nodes.
     #[n(1)]
     Round(#[n(0)] Vec<ByteVec>),
-    /// A request with an id. The position is the recipient's, until the client replaces it with the
-    /// sender's.
+    /// A request: a position, an id and a body. The position is the recipient's, until the client
+    /// replaces it with the sender's.
     #[n(2)]
     Request(#[n(0)] u32, #[n(1)] u64, #[n(2)] ByteVec),
     /// The reply to a request, with the same fields.

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 /// The name of the file.
 pub const RECORDS_FILE: &str = "steps";
-/// In a request for a node's prepare log, this local rank selects the file instead.
+/// A request for a node's prepare log returns [`RECORDS_FILE`] instead if it has this local rank.
 pub const RECORDS_LOCAL_RANK: u32 = 3;
 
 /// The state of one step.
@@ -23,9 +23,9 @@ pub struct StepRecord {
     pub nodes: Vec<String>,
     /// The number of its ranks.
     pub ranks: u32,
-    /// The CPUs that it reserves on all nodes.
+    /// The CPUs that it reserves, summed over its nodes.
     pub cpus: u32,
-    /// The GPUs that it reserves on all nodes.
+    /// The GPUs that it reserves, summed over its nodes.
     pub gpus: u32,
     /// When it got its resources, in Unix milliseconds.
     pub started_wall_ms: Option<u64>,
@@ -43,8 +43,8 @@ impl StepRecord {
     }
 }
 
-/// The steps in a file of records: those that have started by number, and then those that wait. A
-/// step that was withdrawn while it waited is omitted, and so is an incomplete line.
+/// The steps in a file of records: first the started ones, sorted by number, and then those that
+/// wait. A step that was withdrawn while it waited is omitted, and so is an incomplete line.
 #[must_use]
 pub fn parse_records(file: &[u8]) -> Vec<StepRecord> {
     let lines = file.split(|byte| *byte == b'\n');

@@ -88,7 +88,8 @@ impl FaultyCluster {
         self.outages.get(&node).is_none_or(|outage| outage.symptom != Symptom::NodeLost)
     }
 
-    /// Breaks a node, without any command. Returns whether it worked before.
+    /// Adds a fault to a node, which the cluster does not notice yet. Returns whether the node was
+    /// healthy until now.
     pub(super) fn break_node(&mut self, node: NodeId, symptom: Symptom) -> bool {
         let outage = self.outages.entry(node).or_insert(Outage { symptom, fault_count: 0 });
         outage.fault_count += 1;
@@ -190,7 +191,8 @@ impl FaultyCluster {
         timer_at_ms.into_iter().chain(self.scheduler_wake_at_ms).min()
     }
 
-    /// Fires the timers that are due. Working nodes pass the health checks that those request.
+    /// Fires the timers that are due. Then each cordoned node that is not broken passes its health
+    /// check, if one is requested.
     pub(super) fn fire_timers(&mut self) {
         self.instant.apply(Actor::Leader, &Command::Cluster(ClusterCommand::Tick));
         let nodes_to_check = self.instant.state.nodes.iter().filter(|(id, node)| {
@@ -223,8 +225,8 @@ impl FaultyCluster {
         started_allocations
     }
 
-    /// Whether a node is idle and has all of its GPUs. Without one, a round is slow and places
-    /// nothing, since all jobs use whole nodes and none preempts another.
+    /// Whether any node is up and idle, with all GPUs healthy. Otherwise a slow scheduling round
+    /// can be skipped: it would place nothing, since all jobs use whole nodes and none preempts.
     fn has_free_node(&self) -> bool {
         self.instant.state.nodes.iter().any(|(_, node)| {
             node.is_idle()

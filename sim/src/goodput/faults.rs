@@ -39,7 +39,7 @@ pub(super) enum FaultKind {
     Hang,
 }
 
-/// How an outage shows.
+/// How the cluster notices an outage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Symptom {
     /// The node stops responding.
@@ -76,9 +76,9 @@ impl PoissonFaults {
 
     /// Draws the faults of one run by *stratified sampling*: the exponential distribution is
     /// divided into as many equally likely ranges as there are failures, and each range gives one
-    /// gap. The kinds have exactly their shares. Both are shuffled. So each gap is still
-    /// exponential, but the error of the goodput shrinks with the number of failures, instead of
-    /// with its square root.
+    /// gap between failures. Each kind of fault occurs with exactly its percentage. The gaps and
+    /// the kinds are then shuffled. So each gap is still exponential, but the error of the goodput
+    /// shrinks with the number of failures, instead of with its square root.
     pub(super) fn draw(&self, seed: u64) -> FaultSchedule {
         let rng_stream = 1;
         let mut rng = Rng::new(seed, rng_stream);
@@ -99,7 +99,7 @@ impl PoissonFaults {
         FaultSchedule { faults, duration_ms: at_ms }
     }
 
-    /// The kind of each failure, sorted.
+    /// The kind of each failure: first the hangs, then the GPU errors, and then the lost nodes.
     fn kinds(&self) -> Vec<FaultKind> {
         let hang_count = (self.failure_count * self.hang_percent).div_ceil(100);
         let gpu_fault_count = (self.failure_count - hang_count) * self.gpu_fault_percent / 100;

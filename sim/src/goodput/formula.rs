@@ -18,6 +18,7 @@ pub(super) struct ReferenceCase {
 /// Small and large jobs, with slow and fast restarts and saves. Each interval is the best one for
 /// 6.5 failures per 1,000 node-days.
 pub(super) const REFERENCE_CASES: [ReferenceCase; 6] = [
+    // Nodes, and the seconds of a restart, a save and the interval.
     case(128, 600, 60, 3_530),
     case(512, 300, 300, 3_947),
     case(2_048, 600, 60, 883),

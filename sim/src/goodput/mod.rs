@@ -55,7 +55,8 @@ struct Runner<'a> {
 }
 
 impl Runner<'_> {
-    /// One case of the formula: every fault is a lost node, so every restart takes equally long.
+    /// Simulates a reference case, and adds its exact goodput. Every fault is a lost node, because
+    /// the formula assumes that all restarts take equally long.
     fn reference_row(&mut self, case: &ReferenceCase) -> Row {
         let faults = faults::PoissonFaults {
             hang_percent: 0,
@@ -106,8 +107,8 @@ impl Runner<'_> {
         Ok(self.compare_mechanisms(&scenario, &draw_faults))
     }
 
-    /// Adds the mechanisms one by one. Each row has the same faults, so that their differences are
-    /// much more precise than the rows themselves.
+    /// Adds the mechanisms one by one, with a row for each. All rows have the same faults, so the
+    /// difference between two rows has a much smaller error than the goodput of either.
     fn compare_mechanisms(
         &mut self,
         scenario: &Scenario,

@@ -83,7 +83,7 @@ impl Program {
         matches!(self.activity, Activity::Starting | Activity::Training)
     }
 
-    /// When the program finishes starting, or its next save; `None` unless it is healthy.
+    /// When the program finishes its startup or its next save; `None` unless it is healthy.
     pub(super) fn next_milestone_at_ms(&self) -> Option<u64> {
         let ProgramTiming { start_ms, save_ms, interval_ms } = self.timing;
         let is_starting = self.activity == Activity::Starting;
@@ -111,7 +111,8 @@ impl Program {
         Some(self.step)
     }
 
-    /// Ends the current activity. Training since the last save is lost.
+    /// Ends the current activity, and begins `activity`. Training since the last save is lost, and
+    /// counts as `Repeated`.
     pub(super) fn switch_to(&mut self, activity: Activity, now_ms: u64) {
         let duration_ms = now_ms - self.since_ms;
         if self.activity == Activity::Training {

@@ -7,7 +7,7 @@ use super::program::{Activity, Program, ProgramTiming};
 use crate::instant_cluster::Tenant;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::ExitCause;
-use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, QueueId};
+use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, QueueId, TaskIndex};
 use yard_core::feature;
 use yard_core::job::CompiledJob;
 use yard_core::limits::REPAIR_GRACE_MS;
@@ -21,6 +21,8 @@ const OUTAGE_DETECTION_MS: u64 = 3_000;
 pub(super) const NODE_LOSS_RESTART_MS: u64 = OUTAGE_DETECTION_MS + REPAIR_GRACE_MS;
 /// From the end of a failed attempt to its diagnosis.
 const DIAGNOSIS_MS: u64 = 5_000;
+/// The training job's only task.
+const TRAINING_TASK: TaskIndex = 0;
 
 /// The mechanisms that a comparison adds, in that order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -30,7 +32,7 @@ pub(super) enum Mechanism {
     /// The job field `spares`.
     Spares,
     /// The feature level `AUTO_RESUME`, from which nodes remember their incidents.
-    NodeMemory,
+    NodeIncidents,
     /// The job field `auto_resume`, and the diagnosis of failed attempts.
     AutoResume,
     /// The watchdog's commands about running attempts.
@@ -41,7 +43,7 @@ impl Mechanism {
     pub(super) const ALL: [Mechanism; 5] = [
         Mechanism::Repair,
         Mechanism::Spares,
-        Mechanism::NodeMemory,
+        Mechanism::NodeIncidents,
         Mechanism::AutoResume,
         Mechanism::HangDetection,
     ];
@@ -50,7 +52,7 @@ impl Mechanism {
         match self {
             Mechanism::Repair => "gang repair",
             Mechanism::Spares => "+ spares",
-            Mechanism::NodeMemory => "+ memory of bad nodes",
+            Mechanism::NodeIncidents => "+ memory of bad nodes",
             Mechanism::AutoResume => "+ auto_resume",
             Mechanism::HangDetection => "+ hang detection",
         }
@@ -130,7 +132,7 @@ enum Event {
     Repaired(NodeId),
     /// An attempt's ranks finish their work, or their grace period.
     RanksExit(AllocationId),
-    HangRestarted(HungAttempt),
+    HangRestartDue(HungAttempt),
     CollectiveTimedOut(HungAttempt),
     Diagnosed(HungAttempt),
     Resubmitted,
@@ -152,7 +154,14 @@ struct HungAttempt {
 impl HungAttempt {
     fn command(self, conclusion: Conclusion) -> WatchdogCommand {
         let HungAttempt { job, attempt, allocation, .. } = self;
-        WatchdogCommand { job, task: 0, attempt, allocation, conclusion, evidence: None }
+        WatchdogCommand {
+            job,
+            task: TRAINING_TASK,
+            attempt,
+            allocation,
+            conclusion,
+            evidence: None,
+        }
     }
 
     fn culprit(self) -> Option<Culprit> {
@@ -160,7 +169,7 @@ impl HungAttempt {
         Some(Culprit { rank, node, function: "".into(), file: "".into(), line: 0 })
     }
 
-    fn report(self, restart_at_ms: u64) -> WatchdogCommand {
+    fn hung_conclusion(self, restart_at_ms: u64) -> WatchdogCommand {
         let HungAttempt { since_ms, step, .. } = self;
         let restart_at_ms = Some(restart_at_ms);
         self.command(Conclusion::Hung(Hang {
@@ -201,8 +210,10 @@ struct Run<'a> {
 
 impl Run<'_> {
     fn new(scenario: &Scenario, seed: u64) -> Run<'_> {
-        let has_node_memory = scenario.has(Mechanism::NodeMemory);
-        let level = if has_node_memory { feature::FEATURE_LEVEL_MAX } else { feature::EXPERIMENTS };
+        let records_incidents = scenario.has(Mechanism::NodeIncidents);
+        // `EXPERIMENTS` is the last level at which nodes have no incidents.
+        let level =
+            if records_incidents { feature::FEATURE_LEVEL_MAX } else { feature::EXPERIMENTS };
         let mut cluster = FaultyCluster::new(scenario.cluster_node_count, level);
         let tenant = cluster.instant.add_tenant();
         let job = cluster.instant.submit(tenant, QueueId(0), scenario.compile_training_job());
@@ -236,7 +247,7 @@ impl Run<'_> {
 
     /// The step from which the next attempt resumes.
     fn saved_step(&self) -> u64 {
-        let checkpoint = self.job().and_then(|job| job.checkpoint_of(0));
+        let checkpoint = self.job().and_then(|job| job.checkpoint_of(TRAINING_TASK));
         checkpoint.map_or(self.inherited_step, |checkpoint| checkpoint.step)
     }
 
@@ -244,7 +255,8 @@ impl Run<'_> {
         self.events.insert((self.now_ms() + delay_ms, event));
     }
 
-    /// Handles the next occurrence. Returns false if there is none until `ends_at_ms`.
+    /// Advances the clock to the next milestone, event, timer or morning, and handles that. Returns
+    /// `false` if none is due by `ends_at_ms`.
     fn advance(&mut self, ends_at_ms: u64) -> bool {
         let milestone_at_ms = self.program.next_milestone_at_ms();
         let event_at_ms = self.events.first().map(|(at_ms, _)| *at_ms);
@@ -280,9 +292,9 @@ impl Run<'_> {
             Event::Repaired(node) => self.cluster.repair(node),
             Event::RanksExit(id) => self.cluster.report_exit(id),
             Event::Diagnosed(hang) => self.cluster.commit_conclusion(hang.timeout_diagnosis()),
-            Event::HangRestarted(hang) => {
+            Event::HangRestartDue(hang) => {
                 // The state machine ignores these if the attempt has ended meanwhile.
-                self.cluster.commit_conclusion(hang.report(self.now_ms()));
+                self.cluster.commit_conclusion(hang.hung_conclusion(self.now_ms()));
                 self.cluster.commit_conclusion(hang.command(Conclusion::Restart));
                 self.start_grace_periods();
             }
@@ -345,7 +357,7 @@ impl Run<'_> {
         };
         // Before the first step, the watchdog cannot distinguish a hang from a slow start.
         if has_rhythm && self.scenario.has(Mechanism::HangDetection) {
-            self.schedule_after(self.scenario.hang_restart_ms, Event::HangRestarted(hang));
+            self.schedule_after(self.scenario.hang_restart_ms, Event::HangRestartDue(hang));
         }
         self.schedule_after(self.scenario.collective_timeout_ms, Event::CollectiveTimedOut(hang));
     }
@@ -361,7 +373,8 @@ impl Run<'_> {
         }
     }
 
-    /// Schedules the exit of each attempt that is being stopped. An earlier exit takes precedence.
+    /// Schedules the exit of each attempt that is being stopped, at the end of its grace period. If
+    /// an earlier exit is already scheduled, the later event has no effect.
     fn start_grace_periods(&mut self) {
         let state = &self.cluster.instant.state;
         for (id, allocation) in state.allocations.iter() {
@@ -372,7 +385,8 @@ impl Run<'_> {
         }
     }
 
-    /// Follows the end of the training job's attempt, runs the scheduler, and starts its attempts.
+    /// Handles the end of the training job's attempt and the job's failure, if either has occurred.
+    /// Then runs the scheduler, and starts the attempts that it has placed.
     fn react_to_state(&mut self) {
         let now_ms = self.now_ms();
         let allocations = &self.cluster.instant.state.allocations;

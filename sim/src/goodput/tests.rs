@@ -20,7 +20,7 @@ fn simulate_with(arguments: &str) -> Report {
     simulate(&parse_options(arguments), &mut |_| {}).unwrap()
 }
 
-/// Runs a job on 4 of 6 nodes for ten hours. `kinds` hit it every two hours.
+/// Runs a job on 4 of 6 nodes for ten hours. Every two hours, the next fault in `kinds` hits it.
 fn run_with_faults(arguments: &str, last_mechanism: Mechanism, kinds: &[FaultKind]) -> Outcome {
     let options = parse_options(&format!("--spares 1 {arguments}"));
     let scenario = Scenario { last_mechanism, ..options.scenario(4, 6, TIMING) };
@@ -51,7 +51,7 @@ fn a_hang_costs_less_with_each_mechanism() {
         let outcome = run_with_faults("", last_mechanism, &[FaultKind::Hang]);
         seconds_of(&outcome, [Activity::Hung, Activity::Waiting, Activity::Failed])
     };
-    assert_eq!(costs_s(Mechanism::NodeMemory), [630, 0, 1_800]);
+    assert_eq!(costs_s(Mechanism::NodeIncidents), [630, 0, 1_800]);
     assert_eq!(costs_s(Mechanism::AutoResume), [630, 5, 0]);
     assert_eq!(costs_s(Mechanism::HangDetection), [210, 0, 0]);
 }
@@ -111,8 +111,8 @@ fn trace_event(node: &str, day: f64, event_type: &str, class: &str) -> serde_jso
     })
 }
 
-/// Ten days in which one node fails twice a day, and another node once a day. The two faults of
-/// the second node overlap.
+/// Ten days in which two nodes each have two faults a day. Those of the node `other` overlap, and
+/// so form one outage.
 fn generated_trace() -> FaultTrace {
     let faults_of_day = [
         ("flaky", "GPU", 0.1, 0.2),

@@ -43,7 +43,6 @@ impl Invariant for CancelIsFinal {
                 }
                 for event in &step.result.events {
                     match event {
-                        // The tasks were granted an allocation for a new attempt.
                         Event::AllocationGranted { job, tasks, .. } => {
                             for task in tasks.indices() {
                                 if self.cancelled_tasks.contains(&(*job, task)) {
@@ -53,7 +52,6 @@ impl Invariant for CancelIsFinal {
                                 }
                             }
                         }
-                        // The tasks changed to `state`.
                         Event::TaskStateChanged { job, tasks, state, .. }
                             if state.is_terminal() =>
                         {

@@ -2,9 +2,9 @@
 //! sends the work only then, so any other change would never reach the node. Part of property P10
 //! (see the parent module).
 //!
-//! There is one exception. An attempt can lose its success while its last capture is pending, for
-//! example if another of its nodes is lost. A node that does not learn of this captures the same
-//! files as if it had been a moment faster.
+//! There is one exception: the `has_succeeded` flag of a pending capture may become false, for
+//! example if another node of the attempt is lost. That is harmless. A node that does not learn of
+//! the change captures the same files as if it had started just before the change.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

@@ -154,8 +154,9 @@ impl GangsRepaired {
 }
 
 /// Checks a plan against a task that waits for its repair. Unless the plan starts the task, only
-/// other repairs may take the resources that the task needs on its surviving nodes. A task that may
-/// be blocked by its queue, its array's throttle or a quota is exempt, and so is a contested node.
+/// other repairs and preempting jobs may take the resources that the task needs on its surviving
+/// nodes. A task that may be blocked by its queue, its array's throttle or a quota is exempt. So is
+/// a node that no longer suits the task, has a drain time, or is contested (see `is_contested`).
 fn check_survivors_are_reserved(
     state: &State,
     plan: &Plan,
@@ -212,6 +213,7 @@ fn check_survivors_are_reserved(
             free.remaining_after(&own_demand.amounts_on(node), own_demand.is_exclusive).is_ok()
                 && usable_gpus.count() as u64 * parts_per_gpu >= own_demand.gpus.parts()
         };
+        // Also subtracts the placement from `free`, so the placements must be passed in order.
         let takes_reserved_capacity = |placement: &&Placement| {
             let had_capacity = has_capacity(&free);
             for assignment in
@@ -235,8 +237,8 @@ fn check_survivors_are_reserved(
 }
 
 /// Whether another repair or a preempting task also needs a surviving node of `task`, and the
-/// node's free resources do not suffice for all of them. The first one then holds its resources
-/// there. The others cannot use the node, so they do not keep its remaining resources idle.
+/// node's free resources do not suffice for all of them. The first of these tasks then holds its
+/// resources there. The others cannot use the node, so they do not keep the rest of it idle.
 fn is_contested(state: &State, task: TaskId, id: NodeId) -> bool {
     // The job and the group of each assignment that waits for the node.
     let mut claims: Vec<(JobId, u8)> = Vec::new();

@@ -1,6 +1,9 @@
 //! Every attempt that ends with an infrastructure fault is explained by an actual fault of one of
 //! its machines, and each such fault may cost a task only a limited number of attempts. Part of
 //! property P9 in the parent module: a machine's fault is never charged to a job.
+//!
+//! Two losses are always violations: a node that is marked `Lost` only because the coordinators are
+//! overloaded, and an attempt that is killed because its shim was created after the kill deadline.
 
 use super::{Invariant, Observation};
 use crate::clock::{Micros, US_PER_SECOND};
@@ -40,7 +43,7 @@ pub struct LossesExplained {
 /// longest retry backoff.
 const REPEATED_LOSS_INTERVAL_US: Micros = 4 * US_PER_SECOND;
 
-/// The number of attempts that a fault may have cost one task by now.
+/// The largest number of attempts that a fault is allowed to have cost one task by now.
 fn lost_attempts_max(fault: &MachineFault, now_us: Micros) -> usize {
     // Faults of one kind that follow each other closely form a series, and count as one long fault.
     let lasted_us = fault.ended_at_us.min(now_us).saturating_sub(fault.series_started_at_us);

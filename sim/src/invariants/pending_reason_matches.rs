@@ -291,9 +291,9 @@ impl Oracle<'_> {
         let promises = self.state.sharing.promises();
         let has_firm_promise = promises.iter().any(|promise| promise.job == id && promise.is_firm);
         if preemption_count + usize::from(has_firm_promise) > 1 {
-            // Each of these tasks keeps the nodes that were freed for it or promised to it, even if
-            // the nodes of two tasks together would be enough for one. All of them wait for
-            // resources.
+            // Several tasks of the job have a preemption or a firm promise. Each keeps the nodes
+            // that were freed for it or promised to it. So all of them wait for resources, even if
+            // the nodes of two tasks together would be enough for one.
             return Ok(());
         }
         // Free resources may be under a hold for a job ahead. The oracle cannot tell without trying
@@ -318,7 +318,7 @@ impl Oracle<'_> {
         expect_outlook(Outlook::Waits(reason), Outlook::Waits(expected))
     }
 
-    /// Whether a job with higher precedence still has waiting tasks after the plan.
+    /// Whether a job that may be served before the job `id` still has waiting tasks after the plan.
     fn has_waiting_job_ahead(&self, id: JobId) -> bool {
         self.state.jobs.iter().any(|(other, job)| {
             let placed_ranges = self.placements(other).flat_map(|placement| &placement.tasks);

@@ -16,20 +16,21 @@ use tokio::time::timeout;
 
 /// The time limit of an `ssh` that does not use the network.
 pub(super) const LOCAL_TIMEOUT: Duration = Duration::from_secs(10);
-/// The longest directory for sockets. A socket's path has at most 103 bytes on macOS, of which its
-/// name takes 17, and the suffix of OpenSSH's temporary name another 17.
+/// The longest path of the directory for sockets. On macOS, a socket's path has at most 103 bytes.
+/// The socket's name takes 17 of them, and the suffix of OpenSSH's temporary name another 17.
 const DIRECTORY_BYTES_MAX: usize = 68;
 
-/// Starts `ssh` with the terminal's signals ignored. A master's connection to its jump host stays
-/// in the process group of the first command, whose Ctrl-C would otherwise disconnect all others.
-/// In a process group of its own, `ssh` could not ask for a password.
+/// Starts `ssh` with the terminal's signals ignored. The process that connects a master to its jump
+/// host stays in the process group of the first `yard` command. If it handled those signals, a
+/// Ctrl-C for that command would disconnect all others. A separate process group is no alternative,
+/// because `ssh` could not ask for a password there.
 const START_SCRIPT: &str = "trap '' HUP INT QUIT TSTP; exec ssh \"$@\"";
 
 /// Options that a tunnel needs, whatever the user's configuration sets for interactive sessions.
 const FIXED_OPTIONS: [&str; 4] =
     ["-oForwardAgent=no", "-oForwardX11=no", "-oPermitLocalCommand=no", "-oLogLevel=INFO"];
-/// With these, a master exits 6 s after its connection has broken, before a new connection through
-/// it times out.
+/// Options that create or use a shared login. A master exits 6 s after its connection has broken,
+/// which is before a new connection through that master would time out.
 const MASTER_OPTIONS: [&str; 4] = [
     "-oControlMaster=auto",
     "-oControlPersist=300",
@@ -57,7 +58,7 @@ pub(super) async fn forward(
     let configured_control_path = setting(&config, "controlpath").map(PathBuf::from);
 
     let mut command = Command::new("/bin/sh");
-    // `ssh` uses the first value of each option.
+    // `ssh` uses the first value of each option, so the route's arguments override the rest.
     command.args(["-c", START_SCRIPT, "ssh"]).args(&route.arguments).args(FIXED_OPTIONS);
     if let (None, Some(path)) = (&configured_control_path, &own_control_path) {
         command.arg(format!("-oControlPath={}", path.display())).args(MASTER_OPTIONS);
@@ -75,6 +76,7 @@ pub(super) fn is_logged_in(route: &SshRoute) -> bool {
 pub(super) async fn close_shared_login(route: &SshRoute) {
     let Some(path) = control_path(route).filter(|path| path.exists()) else { return };
     let mut command = Command::new("ssh");
+    // `ssh` requires a destination, even though the socket identifies the master.
     command.args(["-F", "/dev/null", "-O", "stop", "-S"]).arg(path).arg("unused");
     // Errors are ignored, because an idle master exits anyway.
     let _ = timeout(LOCAL_TIMEOUT, command.stdin(Stdio::null()).kill_on_drop(true).output()).await;
@@ -90,12 +92,13 @@ async fn read_config(route: &SshRoute) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
+/// The value of `keyword` in the output of `ssh -G`; `None` if the setting is absent or disabled.
 fn setting<'a>(config: &'a str, keyword: &str) -> Option<&'a str> {
     let value = config.lines().find_map(|line| line.strip_prefix(keyword)?.strip_prefix(' '));
     value.filter(|value| !matches!(*value, "none" | "0"))
 }
 
-/// The timeouts that the user's configuration does not set.
+/// Options with defaults for the timeouts that the user's configuration does not set.
 fn default_options(config: &str) -> Vec<&'static str> {
     let mut options = Vec::new();
     if setting(config, "connecttimeout").is_none() {

@@ -73,11 +73,11 @@ impl ConnectRequest {
         let handshake_result = tokio::select! {
             biased;
             result = connector.connect(self.server_name.clone(), pipes) => result,
-            failure = time_out(control_path.as_deref()) => return Err(failure),
+            failure = wait_for_timeout(control_path.as_deref()) => return Err(failure),
         };
         let error = match handshake_result {
             Ok(stream) => {
-                // Tokio reaps the process when it exits.
+                // Disarm the guard, so that `ssh` keeps running. Tokio reaps it when it exits.
                 kill_guard.0 = None;
                 return Ok(stream);
             }
@@ -88,7 +88,7 @@ impl ConnectRequest {
             return Err(Failure::new(FailureKind::Tls(error.clone()), error.to_string()));
         }
         let duration = started_at.elapsed();
-        // The channel closes at the end of stderr.
+        // Wait for the rest of stderr. The channel closes at its end.
         let _ = timeout(STDERR_TIMEOUT, async { while stderr_rx.changed().await.is_ok() {} }).await;
         let stderr = String::from_utf8_lossy(&stderr_rx.borrow()).into_owned();
         Err(Failure::from_stderr(&stderr, duration))
@@ -124,10 +124,11 @@ fn collect_stderr(mut stderr: ChildStderr) -> watch::Receiver<Vec<u8>> {
 
 /// Completes when connecting has taken too long. A shared login reveals when `ssh` has logged in,
 /// so that a coordinator that is down is skipped almost as quickly as without a tunnel.
-async fn time_out(control_path: Option<&Path>) -> Failure {
+async fn wait_for_timeout(control_path: Option<&Path>) -> Failure {
     let login_deadline = Instant::now() + LOGIN_TIMEOUT;
     loop {
-        // `ssh` deletes the socket of a killed master before the first check.
+        // Sleep before the first check, so that `ssh` has time to delete the stale socket of a
+        // killed master.
         sleep(LOGIN_POLL_INTERVAL).await;
         if control_path.is_some_and(Path::exists) {
             sleep(ANSWER_TIMEOUT - LOGIN_POLL_INTERVAL).await;

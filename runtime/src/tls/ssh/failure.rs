@@ -7,7 +7,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long a route is skipped after a timeout or a refused login. Retries would delay the error,
 /// and a server may ban a client that keeps failing to log in.
 const LONG_RETRY_DELAY: Duration = Duration::from_secs(30);
-/// A failure after this time counts as a timeout.
+/// If `ssh` takes at least this long to fail, the failure counts as a timeout.
 const SLOW_FAILURE_DURATION: Duration = Duration::from_secs(2);
 /// How many of the last lines of stderr are shown. A server's banner may precede them.
 const SHOWN_LINES_MAX: usize = 4;
@@ -55,12 +55,12 @@ impl Failure {
     /// The failure of an `ssh` that has closed the connection after `duration`.
     pub(super) fn from_stderr(stderr: &str, duration: Duration) -> Failure {
         let last_line = stderr.trim_end().lines().last().unwrap_or_default().to_lowercase();
-        // An earlier line about forwarding is from a jump host.
-        let is_forwarding = last_line.contains("stdio forwarding");
+        // Only the last line counts: an earlier line about forwarding is from a jump host.
+        let has_forwarding_failed = last_line.contains("stdio forwarding");
         let is_login_refused = ["Permission denied", "Host key verification", "Too many auth"]
             .iter()
             .any(|message| stderr.contains(message));
-        let kind = match (is_forwarding, duration >= SLOW_FAILURE_DURATION) {
+        let kind = match (has_forwarding_failed, duration >= SLOW_FAILURE_DURATION) {
             (true, true) if stderr.contains("timed out") || stderr.contains("No route") => {
                 FailureKind::NoAnswer
             }
@@ -94,7 +94,8 @@ impl Failure {
     }
 }
 
-/// The end of `stderr` as one line. The server controls part of it, so it may contain escapes.
+/// The end of `stderr` as one line. Control characters are replaced, because the server supplies
+/// part of the text, and could otherwise control the user's terminal.
 fn last_lines(stderr: &str) -> String {
     let lines: Vec<&str> = stderr.lines().map(str::trim).filter(|line| !line.is_empty()).collect();
     lines[lines.len().saturating_sub(SHOWN_LINES_MAX)..].join("; ").replace(char::is_control, "?")

@@ -112,7 +112,8 @@ impl SshTunnel {
         indices
     }
 
-    /// Tries one route, unless it has just failed.
+    /// Tries one route. If the retry delay of its last failure has not passed, returns that failure
+    /// without running `ssh`.
     async fn try_route(
         &self,
         index: usize,

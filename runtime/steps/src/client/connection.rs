@@ -17,7 +17,7 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::task::JoinSet;
 
-/// The flag of `open` on Linux, where jobs run.
+/// The value of this `open` flag on Linux, the only system on which jobs run.
 const O_PATH: i32 = 0o10_000_000;
 
 /// A connection to a shim. Dropping it kills the step's ranks, and releases its resources.
@@ -57,10 +57,10 @@ impl Connection {
         Connection { requests: request_tx, events: event_rx, _io_tasks: io_tasks }
     }
 
-    /// Describes the attempt.
+    /// Asks the shim to describe the attempt.
     ///
     /// # Errors
-    /// If the connection closes.
+    /// If the shim refuses the request, or the connection closes.
     pub async fn describe(&mut self) -> Result<JobInfo, StepError> {
         // A failure shows as a closed connection below.
         let _ = self.requests.send(ToNode { node: None, request: Request::Describe });
@@ -105,7 +105,7 @@ impl Connection {
     /// steps have received it.
     ///
     /// # Errors
-    /// If the connection closes.
+    /// If the shim refuses the request, or the connection closes.
     pub async fn control(
         &mut self,
         step: Option<u32>,
@@ -135,7 +135,8 @@ impl Connection {
 /// Connects to a Unix socket on a node, however long its path is.
 fn connect_socket(path: &Path) -> io::Result<UnixStream> {
     let (directory, name) = path.parent().zip(path.file_name()).ok_or(io::ErrorKind::NotFound)?;
-    // A socket address holds only 108 bytes. The job may traverse the directory, but not read it.
+    // A socket address holds only 108 bytes, so reach the directory through a file descriptor. That
+    // needs `O_PATH`, because the job may traverse the directory, but not read it.
     let directory = OpenOptions::new().read(true).custom_flags(O_PATH).open(directory)?;
     UnixStream::connect(format!("/proc/self/fd/{}/{}", directory.as_raw_fd(), name.display()))
 }

@@ -44,7 +44,7 @@ impl Input {
             let is_terminal = source.is_terminal();
             loop {
                 if is_terminal {
-                    wait_for_own_input(&source);
+                    wait_for_foreground_input(&source);
                 }
                 let len = match source.read(&mut buffer) {
                     Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
@@ -60,11 +60,11 @@ impl Input {
     }
 }
 
-/// Waits until a terminal has input for this process. A read by a background process would suspend
-/// it, and with it the step, which holds its resources meanwhile.
-fn wait_for_own_input(terminal: &File) {
+/// Waits until the terminal has input and this process is in the foreground. Reading in the
+/// background would suspend the client, and its step would stall while it holds its resources.
+fn wait_for_foreground_input(terminal: &File) {
     loop {
-        // After an error, the read reports it.
+        // An error is ignored here, because the following read reports it.
         let _ = poll(&mut [PollFd::new(terminal, PollFlags::IN)], None);
         if !tcgetpgrp(terminal).is_ok_and(|foreground| foreground != getpgrp()) {
             return;

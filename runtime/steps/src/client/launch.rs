@@ -32,7 +32,8 @@ pub struct Launch {
     pub program_aliases: Vec<String>,
     /// The ranks, by their number.
     pub ranks: Vec<RankPlan>,
-    /// The names of further variables for the port at which the first node may listen.
+    /// The variables that are set to a free port of the step's first node, in addition to
+    /// `YARD_MASTER_PORT`.
     pub port_variables: Vec<String>,
     /// The MPI protocol to serve. The ranks of each node must then be consecutive.
     pub mpi: Option<MpiProtocol>,
@@ -81,8 +82,8 @@ pub fn consecutive_ranks(grant: &Grant) -> Vec<RankPlan> {
     ranks
 }
 
-/// Parses `SOURCE[:TARGET[:FLAGS]]`. The flags `ro` and `rw` are separated by `+`. A relative
-/// source starts at `directory`.
+/// Parses `SOURCE[:TARGET[:FLAGS]]`, `SOURCE:ro` or `SOURCE:rw`. Flags are separated by `+`, and
+/// only `ro` has an effect. A relative source starts at `directory`.
 ///
 /// # Errors
 /// A description of the problem.
@@ -95,7 +96,7 @@ pub fn parse_mount(text: &str, directory: &Path) -> Result<ImageMount, String> {
         [source, target, flags] => (source, Some(target), flags),
         _ => return Err(format!("the mount {text} is not SOURCE[:TARGET][:ro]")),
     };
-    // Every mount is recursive and private.
+    // `rbind`, `bind` and `rprivate` are ignored, since every mount is recursive and private.
     let is_supported = |flag: &&str| ["ro", "rw", "rbind", "bind", "rprivate"].contains(flag);
     if let Some(flag) = flags.split('+').find(|flag| !is_supported(flag)) {
         return Err(format!("the mount {text} has the unsupported flag {flag}; use ro or rw"));

@@ -34,7 +34,7 @@ pub struct RankOutput {
 
 /// Work for the thread.
 #[derive(Debug)]
-pub(super) enum OutputJob {
+pub(super) enum OutputWork {
     /// Output of a rank on a node.
     Write { node: u32, rank: u32, stream: Stream, bytes: Vec<u8> },
     /// A rank has exited, so its incomplete lines are written.
@@ -77,24 +77,24 @@ impl Output {
         self,
         requests: mpsc::UnboundedSender<ToNode>,
         errors: mpsc::UnboundedSender<io::Error>,
-    ) -> std::sync::mpsc::Sender<OutputJob> {
-        let (job_tx, job_rx) = std::sync::mpsc::channel();
+    ) -> std::sync::mpsc::Sender<OutputWork> {
+        let (work_tx, work_rx) = std::sync::mpsc::channel();
         let mut writer = Writer { output: self, lines: BTreeMap::new(), errors };
         std::thread::spawn(move || {
-            for job in job_rx {
-                match job {
-                    OutputJob::Write { node, rank, stream, bytes } => {
+            for work in work_rx {
+                match work {
+                    OutputWork::Write { node, rank, stream, bytes } => {
                         writer.write_chunk(rank, stream, &bytes);
                         let request = Request::OutputWritten(bytes.len() as u64);
                         let _ = requests.send(ToNode { node: Some(node), request });
                     }
-                    OutputJob::Flush { rank } => writer.flush(rank),
-                    OutputJob::Message(line) => writer.write(Output::STDERR, line.as_bytes()),
-                    OutputJob::Synchronize(done) => drop(done.send(())),
+                    OutputWork::Flush { rank } => writer.flush(rank),
+                    OutputWork::Message(line) => writer.write(Output::STDERR, line.as_bytes()),
+                    OutputWork::Synchronize(done) => drop(done.send(())),
                 }
             }
         });
-        job_tx
+        work_tx
     }
 }
 
@@ -168,7 +168,8 @@ impl LineBuffer {
         self.add_labels(&complete, label)
     }
 
-    /// The rest of the stream. A labeled line gets a line break, so that the next label starts one.
+    /// The rest of the stream. An incomplete line with a label gets a line break, so that the next
+    /// label starts a new line.
     fn finish(mut self, label: &str) -> Vec<u8> {
         let rest = std::mem::take(&mut self.pending);
         let mut text = self.add_labels(&rest, label);

@@ -3,7 +3,7 @@
 
 use super::input::RawMode;
 use super::mpi::MpiRouter;
-use super::output::OutputJob;
+use super::output::OutputWork;
 use super::{Connection, Launch, Output, StepError, terminal_size};
 use crate::protocol::{
     Event, Exit, FIRST_NODE, FromNode, Grant, JobInfo, Outcome, Prepared, Request, StepCommand,
@@ -18,8 +18,8 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 
-/// How long the other ranks may keep running after one has left its MPI program. Some programs
-/// never call `MPI_Finalize`, and succeed anyway.
+/// How long the other ranks may keep running after one has exited without calling `MPI_Finalize`.
+/// Some programs never call it, and succeed anyway.
 const UNFINALIZED_GRACE: Duration = Duration::from_secs(2);
 /// How long a node may take to confirm a termination. After that, the step does not wait for the
 /// node's ranks, so that a lost node does not delay the job's restart by the whole grace period.
@@ -48,7 +48,7 @@ pub enum Notice<'a> {
     },
     /// The step has reached its time limit.
     TimedOut,
-    /// The remaining ranks are killed, since they outlived the first one for too long.
+    /// The remaining ranks are killed, since [`Launch::wait_after_first_exit`] has passed.
     WaitExpired {
         /// How each rank has exited so far.
         exits: &'a [Option<Exit>],
@@ -60,8 +60,9 @@ pub enum Notice<'a> {
 pub struct StepResult {
     /// How each rank exited.
     pub exits: Vec<Exit>,
-    /// The outcome that was recorded. Its exit is that of the first rank that failed if the step
-    /// stops on a failure, and otherwise the worst one.
+    /// The outcome that was recorded. If a failure has terminated the step, the exit is that of the
+    /// failure. Otherwise it is the exit with the highest code, where a signal counts as 128 plus
+    /// its number.
     pub outcome: Outcome,
 }
 
@@ -91,11 +92,11 @@ pub async fn run(
         first_failure: None,
         is_canceled: false,
         output_error: None,
-        unwritten_input: BTreeSet::new(),
+        nodes_writing_input: BTreeSet::new(),
         unconfirmed_terminations: None,
         deadlines: BTreeSet::new(),
     };
-    let run_result = step.prepare_and_follow(grant, launch).await;
+    let run_result = step.prepare_start_and_follow(grant, launch).await;
     let outcome = match &run_result {
         Ok(exit) => Outcome { exit: Some(*exit), is_canceled: step.is_canceled },
         Err(error) => Outcome { exit: None, is_canceled: matches!(error, StepError::Canceled) },
@@ -118,7 +119,7 @@ struct Step<'a> {
     nodes: Vec<u32>,
     describe: &'a dyn Fn(Notice<'_>) -> Option<String>,
     signals: Signals,
-    output: std::sync::mpsc::Sender<OutputJob>,
+    output: std::sync::mpsc::Sender<OutputWork>,
     output_errors: mpsc::UnboundedReceiver<io::Error>,
     mpi: MpiRouter,
     exits: Vec<Option<Exit>>,
@@ -126,8 +127,8 @@ struct Step<'a> {
     first_failure: Option<Exit>,
     is_canceled: bool,
     output_error: Option<io::Error>,
-    /// The nodes that have not confirmed the last chunk of stdin.
-    unwritten_input: BTreeSet<u32>,
+    /// The nodes that have not yet confirmed the last chunk of stdin with `Event::InputWritten`.
+    nodes_writing_input: BTreeSet<u32>,
     /// The nodes that have not confirmed the termination; `None` until it is requested.
     unconfirmed_terminations: Option<BTreeSet<u32>>,
     deadlines: BTreeSet<(Instant, Deadline)>,
@@ -138,12 +139,12 @@ enum Deadline {
     TimeLimit,
     WaitAfterFirstExit,
     TerminationReply,
-    /// A rank on this node has left its MPI program; the text describes that.
+    /// A rank on this node has exited without `MPI_Finalize`. The text is the node's message.
     Unfinalized(u32, String),
 }
 
 impl Step<'_> {
-    async fn prepare_and_follow(
+    async fn prepare_start_and_follow(
         &mut self,
         grant: &Grant,
         launch: Launch,
@@ -204,7 +205,7 @@ impl Step<'_> {
         let mut input = std::mem::take(&mut launch.input).into_chunks();
         self.set_deadline(launch.time_limit, Deadline::TimeLimit);
         while self.exits.contains(&None) {
-            let wants_input = !input_nodes.is_empty() && self.unwritten_input.is_empty();
+            let wants_input = !input_nodes.is_empty() && self.nodes_writing_input.is_empty();
             let deadline = self.deadlines.first().map(|(at, _)| *at);
             tokio::select! {
                 message = self.connection.receive() => self.on_event(message?, &launch)?,
@@ -227,9 +228,9 @@ impl Step<'_> {
         let FromNode { node, event } = message;
         match event {
             Event::Output(rank, stream, bytes) => {
-                self.queue_output(OutputJob::Write { node, rank, stream, bytes: bytes.into() });
+                self.queue_output(OutputWork::Write { node, rank, stream, bytes: bytes.into() });
             }
-            Event::InputWritten => drop(self.unwritten_input.remove(&node)),
+            Event::InputWritten => drop(self.nodes_writing_input.remove(&node)),
             Event::Exited(rank, exit) => self.on_exit(node, rank, exit, launch),
             Event::Command(StepCommand::Signal(signal)) => self.broadcast(&Request::Signal(signal)),
             Event::Command(StepCommand::Cancel) => self.cancel(),
@@ -270,7 +271,7 @@ impl Step<'_> {
         }
         let Some(slot) = self.exits.get_mut(rank as usize) else { return };
         *slot = Some(exit);
-        self.queue_output(OutputJob::Flush { rank });
+        self.queue_output(OutputWork::Flush { rank });
         self.notify(Notice::Exited { rank, node: self.node_name(node), exit });
         // The other ranks of an MPI program would wait forever.
         if !exit.is_success() && (launch.stops_on_failure || launch.mpi.is_some()) {
@@ -341,7 +342,7 @@ impl Step<'_> {
         for node in input_nodes.iter() {
             self.connection.send(*node, Request::Input(chunk.clone().into()));
         }
-        self.unwritten_input.clone_from(input_nodes);
+        self.nodes_writing_input.clone_from(input_nodes);
     }
 
     /// Terminates the ranks because of a failure, unless they are being terminated already.
@@ -378,7 +379,7 @@ impl Step<'_> {
 
     async fn synchronize_output(&mut self) {
         let (done_tx, done_rx) = oneshot::channel();
-        self.queue_output(OutputJob::Synchronize(done_tx));
+        self.queue_output(OutputWork::Synchronize(done_tx));
         let _ = done_rx.await;
         self.output_error = self.output_error.take().or(self.output_errors.try_recv().ok());
     }
@@ -394,14 +395,14 @@ impl Step<'_> {
         }
     }
 
-    fn queue_output(&self, job: OutputJob) {
+    fn queue_output(&self, work: OutputWork) {
         // The thread runs for as long as this sender exists.
-        let _ = self.output.send(job);
+        let _ = self.output.send(work);
     }
 
     fn notify(&self, notice: Notice<'_>) {
         if let Some(line) = (self.describe)(notice) {
-            self.queue_output(OutputJob::Message(line + "\n"));
+            self.queue_output(OutputWork::Message(line + "\n"));
         }
     }
 
