@@ -97,6 +97,14 @@ impl LockedState {
         self.record_for_consistency_check();
     }
 
+    /// Like [`LockedState::record_applied`], for an entry that was applied again after a rollback.
+    /// A later rollback starts from the state after that entry. It must not replay the entry,
+    /// because a plain `apply` would not reject the offending commands.
+    pub(super) fn record_reapplied(&mut self) {
+        self.rollback.reset_to(&self.state);
+        self.record_for_consistency_check();
+    }
+
     /// Stores the current state's hashes, and clones the state if a pending scan names this entry.
     fn record_for_consistency_check(&mut self) {
         let Some(last_applied) = self.last_applied else { return };

@@ -189,9 +189,6 @@ impl StateMachine {
             }
             result
         });
-        // A later rollback must not replay this entry, because a plain `apply` would not reject the
-        // offending commands.
-        locked_state.rollback.reset_to(&locked_state.state);
         Ok(results)
     }
 
@@ -218,7 +215,9 @@ impl StateMachine {
         });
         // A command that violates an invariant panics. Catch that, and apply the entry again, this
         // time rejecting the offending commands.
-        let (replies, outcomes) = match catch_unwind(apply) {
+        let first_try = catch_unwind(apply);
+        let is_reapplied = first_try.is_err();
+        let (replies, outcomes) = match first_try {
             Ok(results) => results,
             Err(_) => {
                 let recover = AssertUnwindSafe(|| {
@@ -231,7 +230,11 @@ impl StateMachine {
         // this program may have applied the entry incompletely.
         check_feature_level(&self.build, &locked_state.state)?;
         locked_state.last_applied = Some(position);
-        locked_state.record_applied(entry);
+        if is_reapplied {
+            locked_state.record_reapplied();
+        } else {
+            locked_state.record_applied(entry);
+        }
         self.shared_state
             .observe_applied_time(locked_state.state.now_ms(), self.snapshots.env().monotonic_ms());
         self.shared_state.publish_entry(

@@ -142,41 +142,86 @@ fn entry_with_commands(index: u64, commands: Vec<(Actor, Command)>) -> types::Ra
     types::entry_to_raft(Entry { position, payload: Payload::Commands(bytes.into()) })
 }
 
-#[tokio::test]
-async fn invariant_violation_rejects_only_the_offending_command() {
-    let (_lock, _, state_machine) = TestStoreBuilder.build().await.unwrap();
-    let cluster = ClusterId::from_u128(7);
-    let admin_name = "ann".to_string();
-    let user = Actor::User(PrincipalId(0));
-    let add_workspace =
-        |name: &str| (user, Command::Config(ConfigCommand::AddWorkspace(name.into())));
-    let leader_command = |command| (Actor::Leader, Command::Cluster(command));
-    let initialize =
-        leader_command(ClusterCommand::Initialize { cluster, admin_name, unix_login: None });
-    let first_entry = entry_with_commands(
-        1,
-        vec![
+fn add_workspace(name: &str) -> (Actor, Command) {
+    (Actor::User(PrincipalId(0)), Command::Config(ConfigCommand::AddWorkspace(name.into())))
+}
+
+fn remove_workspace(id: WorkspaceId) -> (Actor, Command) {
+    (Actor::User(PrincipalId(0)), Command::Config(ConfigCommand::RemoveWorkspace(id)))
+}
+
+/// Appends and applies entry 1, which adds two workspaces. Then corrupts the state, so that the
+/// removal of workspace 1 violates an invariant.
+async fn initialize_corrupt_state(store: &mut LogStore, state_machine: &StateMachine) {
+    let first_entry = || {
+        let cluster = ClusterId::from_u128(7);
+        let admin_name = "ann".to_string();
+        let leader_command = |command| (Actor::Leader, Command::Cluster(command));
+        let commands = vec![
             leader_command(ClusterCommand::LeaderStarted),
-            initialize,
+            leader_command(ClusterCommand::Initialize { cluster, admin_name, unix_login: None }),
             add_workspace("a"),
             add_workspace("b"),
-        ],
-    );
-    assert!(state_machine.apply_entry(first_entry).unwrap().iter().all(Result::is_ok));
-    {
-        // Corrupt the state: rename a workspace without updating the name index.
-        let mut locked_state = state_machine.shared_state.lock();
-        locked_state.state.workspaces[WorkspaceId(1)].name = "c".into();
-        let state = locked_state.state.clone();
-        locked_state.rollback.reset_to(&state);
+        ];
+        entry_with_commands(1, commands)
+    };
+    store.blocking_append([first_entry()]).await.unwrap();
+    assert!(state_machine.apply_entry(first_entry()).unwrap().iter().all(Result::is_ok));
+    // Rename a workspace without updating the name index.
+    let mut locked_state = state_machine.shared_state.lock();
+    locked_state.state.workspaces[WorkspaceId(1)].name = "c".into();
+    let state = locked_state.state.clone();
+    locked_state.rollback.reset_to(&state);
+}
+
+#[tokio::test]
+async fn repeated_invariant_violations_are_rejected_as_in_a_replay() {
+    let (_lock, mut store, state_machine) = TestStoreBuilder.build().await.unwrap();
+    initialize_corrupt_state(&mut store, &state_machine).await;
+    let corrupt_state = Arc::new(state_machine.shared_state.lock().state.clone());
+    let mut replay = Replay::new(store.log.view(), Arc::default(), state_machine.build);
+    replay.seek(LogIndex(1), corrupt_state);
+    let offending_command = || remove_workspace(WorkspaceId(1));
+    // A violation follows another one directly (entry 3), and after a valid entry (entry 5).
+    let commands_by_entry = [
+        vec![offending_command(), add_workspace("d")],
+        vec![offending_command()],
+        vec![add_workspace("e")],
+        vec![add_workspace("f"), offending_command()],
+        vec![add_workspace("g")],
+    ];
+    for (index, commands) in (2..).zip(commands_by_entry) {
+        let entry = || entry_with_commands(index, commands.clone());
+        store.blocking_append([entry()]).await.unwrap();
+        let replies = state_machine.apply_entry(entry()).unwrap();
+        assert_eq!(replies.len(), commands.len());
+        for (command, reply) in commands.iter().zip(replies) {
+            let rejection = (*command == offending_command()).then_some(Rejection::BreaksInvariant);
+            assert_eq!(reply.err(), rejection, "entry {index}");
+        }
+        replay.advance(LogIndex(index)).unwrap();
+        let (_, state) = state_machine.shared_state.state();
+        assert_eq!(state.to_bytes(), replay.state().to_bytes(), "entry {index}");
     }
+    // The consistency check has the hashes of every entry, rolled back or not.
+    for index in (1..=6).map(LogIndex) {
+        assert_eq!(state_machine.shared_state.hashes_at(index).unwrap().index, index);
+    }
+}
+
+#[tokio::test]
+async fn invariant_violation_rejects_only_the_offending_command() {
+    let (_lock, mut store, state_machine) = TestStoreBuilder.build().await.unwrap();
+    initialize_corrupt_state(&mut store, &state_machine).await;
     state_machine.apply_entry(entry_with_commands(2, vec![add_workspace("d")])).unwrap();
-    let remove_workspace =
-        |id| (user, Command::Config(ConfigCommand::RemoveWorkspace(WorkspaceId(id))));
     let replies = state_machine
         .apply_entry(entry_with_commands(
             3,
-            vec![remove_workspace(1), remove_workspace(2), add_workspace("e")],
+            vec![
+                remove_workspace(WorkspaceId(1)),
+                remove_workspace(WorkspaceId(2)),
+                add_workspace("e"),
+            ],
         ))
         .unwrap();
     assert_eq!(replies[0], Err(Rejection::BreaksInvariant));
