@@ -32,7 +32,7 @@ impl ItemKey {
     pub fn data_kind(&self) -> DataKind {
         match self {
             ItemKey::Code(..) => DataKind::Code,
-            ItemKey::Copy(label) if label.is_output() => DataKind::Outputs,
+            ItemKey::Copy(label) if label.is_output() || label.is_batch_copy() => DataKind::Outputs,
             ItemKey::Copy(label) if label.checkpoint_part().is_some() => DataKind::Checkpoints,
             ItemKey::Copy(_) | ItemKey::Log(..) => DataKind::Logs,
         }

@@ -12,7 +12,7 @@ pub enum DataKind {
     /// Uploaded code.
     #[n(0)]
     Code,
-    /// Output copies.
+    /// Output copies, and the item lists and finished batches of batch scoring jobs.
     #[n(1)]
     Outputs,
     /// Log replicas and evacuated logs.

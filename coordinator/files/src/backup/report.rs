@@ -165,8 +165,12 @@ impl Report {
         let mut is_fully_recovered: BTreeMap<(DataKind, JobId), bool> = BTreeMap::new();
         for key in &summary.unreadable_items {
             let Some(job) = key.job() else { continue };
-            *is_fully_recovered.entry((key.data_kind(), job)).or_insert(true) &=
-                outcomes.intact_items.contains(key);
+            let is_recovered = outcomes.intact_items.contains(key);
+            *is_fully_recovered.entry((key.data_kind(), job)).or_insert(true) &= is_recovered;
+            // The backups of earlier versions list the loss of batch scoring data as logs.
+            if matches!(key, ItemKey::Copy(label) if label.is_batch_copy()) {
+                *is_fully_recovered.entry((DataKind::Logs, job)).or_insert(true) &= is_recovered;
+            }
         }
         for kind in [DataKind::Outputs, DataKind::Checkpoints, DataKind::Logs] {
             self.missing

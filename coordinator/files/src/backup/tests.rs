@@ -363,3 +363,35 @@ fn backup_limited_by_an_older_version_is_intact_but_not_complete() {
         loss_lines(&older_format_report.omitted)[0].contains("no outputs, logs or attempt history")
     );
 }
+
+#[test]
+fn batch_scoring_data_is_reported_as_output_copies() {
+    let job = JobId(5);
+    let batch_key = |name: &str| ItemKey::Copy(CopyLabel::of_batch_copy(job, name.into()));
+    let batch = batch_key(".batch-1-0");
+    let report_for =
+        |outcomes: ItemOutcomes| Report::new(None, &SourceReadResult::default(), &outcomes);
+    let report = report_for(ItemOutcomes {
+        intact_items: [batch_key(".batch-1-items")].into(),
+        failed_items: [(batch.clone(), "damaged".to_string())].into(),
+        ..ItemOutcomes::default()
+    });
+    assert_eq!((report.output_count, report.log_count), (1, 0));
+    assert_eq!(loss_lines(&report.missing), ["output copies of job 5: damaged"]);
+
+    // The backups of earlier versions list an unreadable batch as logs. With either kind, the loss
+    // remains until a data directory has supplied the batch.
+    let log = ItemKey::Log(job, log_stream(5).to_string());
+    for batch_kind in [DataKind::Outputs, DataKind::Logs] {
+        let unreadable_items = BTreeSet::from([batch.clone(), log.clone()]);
+        let mut summary = BackupSummary { unreadable_items, ..BackupSummary::default() };
+        summary.unreadable.add(batch_kind, "damaged", [job]);
+        summary.unreadable.add(DataKind::Logs, "damaged", [job]);
+        let losses_with = |intact_items: BTreeSet<ItemKey>| {
+            let summary = Some(summary.clone());
+            report_for(ItemOutcomes { intact_items, summary, ..ItemOutcomes::default() }).missing
+        };
+        assert!(losses_with([log.clone()].into()).contains(batch_kind, job), "{batch_kind:?}");
+        assert!(losses_with([log.clone(), batch.clone()].into()).is_empty(), "{batch_kind:?}");
+    }
+}
