@@ -80,7 +80,7 @@ pub(super) fn judge(
         |id: MemberId| id == own_id || comparisons.get(&id) == Some(&Comparison::Same);
     if tie_breaker.is_some_and(is_in_own_group) {
         Verdict::OthersDiverged
-    } else if comparisons.len() + 1 < voters.len() {
+    } else if voters.iter().any(|id| *id != own_id && !comparisons.contains_key(id)) {
         Verdict::Undecided
     } else {
         Verdict::SelfDiverged
@@ -174,5 +174,19 @@ mod tests {
         let comparisons =
             BTreeMap::from([(MemberId(1), Different(1)), (MemberId(2), Different(1))]);
         assert_eq!(judge(MemberId(9), None, &member_ids(&[1, 2]), &comparisons), SelfDiverged);
+    }
+
+    #[test]
+    fn learners_do_not_replace_an_unreachable_voter_in_a_tie() {
+        let verdict_of = |own_id, peer_id, voter_ids: &[u64]| {
+            let comparisons =
+                BTreeMap::from([(MemberId(1), Different(1)), (MemberId(peer_id), Same)]);
+            judge(MemberId(own_id), Some(MemberId(1)), &member_ids(voter_ids), &comparisons)
+        };
+        // Voter 2 and learner 9 agree with each other, and differ from the leader.
+        for (own_id, peer_id) in [(2, 9), (9, 2)] {
+            assert_eq!(verdict_of(own_id, peer_id, &[1, 2, 3]), Undecided);
+            assert_eq!(verdict_of(own_id, peer_id, &[1, 2]), SelfDiverged);
+        }
     }
 }
