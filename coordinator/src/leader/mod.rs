@@ -19,6 +19,7 @@ mod watchdog;
 
 use crate::member::LocalCoordinator;
 use crate::proposer::Leadership;
+use futures_util::future::maybe_done;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -87,24 +88,44 @@ async fn lead(coordinator: &Arc<LocalCoordinator>, leader_id: LeaderId, stop: &C
                 tracing::warn!(ended = ?task_exit, "a leader task did not stop cleanly");
             }
         };
-        tokio::pin!(stop_tasks);
-        if has_task_failed {
-            let restart = async {
-                stop_tasks.as_mut().await;
-                tokio::time::sleep(RESTART_DELAY).await;
-            };
-            tokio::select! {
-                // Leadership may be lost while the Tokio tasks are stopping.
-                () = wait_for_leadership_end(&mut leadership_rx, leader_id, stop) => {}
-                () = restart => continue,
-            }
+        let leadership_end = wait_for_leadership_end(&mut leadership_rx, leader_id, stop);
+        let close_streams = || {
+            coordinator.sessions.close_all();
+            coordinator.service_instances.set_accepting(false);
+        };
+        if !stop_or_restart(has_task_failed, stop_tasks, leadership_end, close_streams).await {
+            return;
         }
-        // Close the streams first, so that agents find the new leader immediately, however long the
-        // Tokio tasks take to stop.
-        coordinator.sessions.close_all();
-        coordinator.service_instances.set_accepting(false);
-        return stop_tasks.await;
     }
+}
+
+/// Runs `stop_tasks` to completion. Returns true if the Tokio tasks must be restarted: one has
+/// failed, and the leadership has outlasted the restart delay. Otherwise, calls `close_streams`.
+async fn stop_or_restart(
+    has_task_failed: bool,
+    stop_tasks: impl Future<Output = ()>,
+    leadership_end: impl Future<Output = ()>,
+    close_streams: impl FnOnce(),
+) -> bool {
+    // If the leadership ends during the restart delay, this is awaited again after completion.
+    let stop_tasks = maybe_done(stop_tasks);
+    tokio::pin!(stop_tasks);
+    if has_task_failed {
+        let restart = async {
+            stop_tasks.as_mut().await;
+            tokio::time::sleep(RESTART_DELAY).await;
+        };
+        tokio::select! {
+            // Leadership may be lost while the Tokio tasks are stopping.
+            () = leadership_end => {}
+            () = restart => return true,
+        }
+    }
+    // Close the streams first, so that agents find the new leader immediately, however long the
+    // Tokio tasks take to stop.
+    close_streams();
+    stop_tasks.await;
+    false
 }
 
 /// Paces a periodic loop, until `stop` is cancelled.
@@ -156,5 +177,37 @@ async fn wait_for_leadership_end(
         () = stop.cancelled() => {}
         // An error means that Raft has stopped, which also ends the leadership.
         _ = leadership_rx.wait_for(|current| !is_same_leader(current)) => {}
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::cell::RefCell;
+    use tokio::time::sleep;
+
+    #[tokio::test(start_paused = true)]
+    async fn leadership_may_end_at_any_time_after_a_task_has_failed() {
+        let stop_duration = Duration::from_secs(2);
+        // The leadership ends while the Tokio tasks stop, during the restart delay, and after it.
+        let cases: [(Duration, bool, &[&str]); 3] = [
+            (stop_duration / 2, false, &["closed", "stopped"]),
+            (stop_duration + RESTART_DELAY / 2, false, &["stopped", "closed"]),
+            (stop_duration + RESTART_DELAY * 2, true, &["stopped"]),
+        ];
+        for (leadership_duration, should_restart, expected_events) in cases {
+            let events = RefCell::new(Vec::new());
+            let stop_tasks = async {
+                sleep(stop_duration).await;
+                events.borrow_mut().push("stopped");
+            };
+            let close_streams = || events.borrow_mut().push("closed");
+            let has_task_failed = true;
+            let leadership_end = sleep(leadership_duration);
+            let is_restarted =
+                stop_or_restart(has_task_failed, stop_tasks, leadership_end, close_streams).await;
+            assert_eq!(is_restarted, should_restart);
+            assert_eq!(events.take(), expected_events);
+        }
     }
 }
