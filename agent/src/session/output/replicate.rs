@@ -317,7 +317,10 @@ fn read_unsent(
             }
             // The stream may have been removed meanwhile.
             let Ok(reader) = logs.open(stream.writer, stream.kind) else { continue };
-            for (start, end) in ranges_to_send(sent_offset, stream.size, budget_bytes) {
+            let ranges = ranges_to_send(sent_offset, stream.size, budget_bytes);
+            // The head may use up the budget, which leaves the end for the next round.
+            is_up_to_date &= ranges.last().is_some_and(|(_, end)| *end == stream.size);
+            for (start, end) in ranges {
                 budget_bytes = budget_bytes.saturating_sub(end - start);
                 read_range(&reader, stream_id, (start, end), &mut unsent_logs);
             }
@@ -447,6 +450,33 @@ mod tests {
                 "{sent_offset} {size} {budget_bytes}"
             );
         }
+    }
+
+    #[test]
+    fn an_attempt_is_not_up_to_date_if_the_budget_ends_within_a_head() {
+        let directory = tempfile::tempdir().unwrap();
+        let paths = Paths::new(directory.path());
+        let attempt = TaskAttempt { job: JobId(8), task: 0, number: AttemptNumber(1) };
+        let log_dir = paths.attempt_logs(attempt.job, attempt.task, attempt.number);
+        std::fs::create_dir_all(&log_dir).unwrap();
+        // The budget suffices for only a part of the last rank's stream.
+        let size = 250 * 1024;
+        let last_rank = BUDGET_BYTES / size;
+        assert!((PARTIAL_SEND_BYTES_MIN..HEAD_BYTES).contains(&(BUDGET_BYTES % size)));
+        for rank in 0..=last_rank {
+            std::fs::write(log_dir.join(format!("{rank}.out")), vec![b'x'; size as usize]).unwrap();
+        }
+        let finished_attempts = BTreeSet::from([attempt]);
+        let mut sent_offsets = BTreeMap::new();
+        let first_round = read_unsent(&paths, &sent_offsets, &[attempt], &finished_attempts);
+        assert!(first_round.up_to_date_attempts.is_empty());
+        assert!(first_round.messages.iter().flatten().all(|chunk| !chunk.is_end));
+        sent_offsets.extend(first_round.messages.iter().flatten().map(stream_and_end));
+        let second_round = read_unsent(&paths, &sent_offsets, &[attempt], &finished_attempts);
+        assert_eq!(second_round.up_to_date_attempts, finished_attempts);
+        let chunks = [first_round.messages, second_round.messages].into_iter().flatten().flatten();
+        let sent_bytes: usize = chunks.map(|chunk| chunk.data.len()).sum();
+        assert_eq!(sent_bytes as u64, (last_rank + 1) * size);
     }
 
     #[test]
