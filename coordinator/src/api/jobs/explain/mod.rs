@@ -349,12 +349,8 @@ impl Api {
             .into_iter()
             .flatten()
             .filter_map(|assignment| self.sessions.node_details(assignment.node));
-        let mut entries: Vec<T> =
-            reports.flat_map(select).filter(|entry| allocation_id_of(entry) == id.0).collect();
-        // Several groups of one gang may be on the same node, which yields duplicates.
-        entries.dedup();
-        entries.truncate(REPORTED_STUCK_ASSIGNMENTS_MAX);
-        entries
+        let entries = reports.flat_map(select).filter(|entry| allocation_id_of(entry) == id.0);
+        distinct_entries(entries, REPORTED_STUCK_ASSIGNMENTS_MAX)
     }
 
     /// The log exports of the current attempt that are behind, from the reports of its nodes. Only
@@ -371,14 +367,11 @@ impl Api {
             .into_iter()
             .flatten()
             .filter_map(|assignment| self.sessions.node_details(assignment.node));
-        let mut delayed_exports: Vec<_> = reports.flat_map(|report| report.late).collect();
-        delayed_exports.retain(|export| {
+        let delayed_exports = reports.flat_map(|report| report.late).filter(|export| {
             let export_attempt = (export.job_id, export.task_index, export.attempt);
             export_attempt == (job.0, task, status.attempt.0)
         });
-        delayed_exports.dedup();
-        delayed_exports.truncate(REPORTED_DELAYED_EXPORTS_MAX);
-        delayed_exports
+        distinct_entries(delayed_exports, REPORTED_DELAYED_EXPORTS_MAX)
     }
 
     /// How the last finished attempt of a task ended. `None` if there is none, or if it succeeded.
@@ -459,6 +452,18 @@ impl Api {
         }
         Some(report)
     }
+}
+
+/// The first `len_max` distinct entries from the reports of a gang's nodes. Several groups of the
+/// gang may be on the same node, which repeats that node's report.
+fn distinct_entries<T: PartialEq>(entries: impl Iterator<Item = T>, len_max: usize) -> Vec<T> {
+    let mut distinct = Vec::new();
+    for entry in entries {
+        if distinct.len() < len_max && !distinct.contains(&entry) {
+            distinct.push(entry);
+        }
+    }
+    distinct
 }
 
 /// The task to explain if the request names none: a failed one, else a waiting one, else a running
@@ -639,4 +644,15 @@ pub(crate) fn ended_attempts(
         }
     }
     attempts
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn entries_of_a_repeated_node_report_are_listed_once() {
+        let entries = ["n1 g0", "n1 g1", "n1 g0", "n1 g1", "n2 g1", "n3 g1"];
+        assert_eq!(distinct_entries(entries.into_iter(), 3), ["n1 g0", "n1 g1", "n2 g1"]);
+    }
 }
