@@ -8,6 +8,7 @@ use crate::assignment_location::{AssignmentLocation, assignment_locations};
 use crate::attempts::NodeNames;
 use crate::sessions::{QueryError, agent_error_message};
 use yard_common::id::{AttemptNumber, JobId, NodeId, TaskIndex};
+use yard_convert::TaskIndices;
 use yard_core::state::{Job, State};
 use yard_proto::convert::error::ErrorStatus;
 use yard_proto::internal::DataErrorKind;
@@ -42,12 +43,13 @@ impl Api {
         attempt: AttemptNumber,
     ) -> Result<AttemptLocation, Refusal> {
         let status = job.tasks.get(task).ok_or_else(|| Refusal::not_found("task", task))?;
+        let user_index = TaskIndices::for_job(&job.compiled).to_user_index(task);
         let attempt_number = if attempt.0 == 0 { status.attempt } else { attempt };
         if attempt_number.0 == 0 {
             return Err(Refusal::new(
                 tonic::Code::FailedPrecondition,
                 yard_common::ErrorCode::WrongState,
-                format!("task {task} of job {job_id} has had no attempt yet"),
+                format!("task {user_index} of job {job_id} has had no attempt yet"),
             ));
         }
         // A running attempt is in the state; a finished one is in the attempt history.
@@ -67,7 +69,7 @@ impl Api {
             None => {
                 let (allocation_id, record) =
                     self.attempts.find_attempt(job_id, task, attempt_number).ok_or_else(|| {
-                        unknown_attempt_error(job_id, task, attempt_number, status.attempt)
+                        unknown_attempt_error(job_id, user_index, attempt_number, status.attempt)
                     })?;
                 (allocation_id, record.assignments, record.node_names)
             }
@@ -88,11 +90,11 @@ impl Api {
 /// The error for an attempt that this coordinator has no record of.
 fn unknown_attempt_error(
     job_id: JobId,
-    task: TaskIndex,
+    user_index: TaskIndex,
     requested_attempt: AttemptNumber,
     latest_attempt: AttemptNumber,
 ) -> Refusal {
-    let name = format!("{job_id}[{task}]#{requested_attempt}");
+    let name = format!("{job_id}[{user_index}]#{requested_attempt}");
     let message = if requested_attempt.0 > latest_attempt.0 {
         format!("there is no attempt {name}: the task's latest attempt is {latest_attempt}")
     } else {

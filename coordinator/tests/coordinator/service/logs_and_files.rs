@@ -238,6 +238,23 @@ async fn job_without_an_attempt_has_no_logs() {
 }
 
 #[tokio::test]
+async fn missing_attempt_errors_name_the_array_index() {
+    let cluster = TestCluster::start().await;
+    let mut admin = cluster.admin();
+    let spec = "name: h\nhold: true\narray: '4,6,9'\ncommand: x\n";
+    let job_id = admin.submit(spec).await.unwrap().job_id;
+    for (attempt, expected_text) in [
+        (0, format!("task 6 of job {job_id} has had no attempt yet")),
+        (9, format!("there is no attempt {job_id}[6]#9")),
+    ] {
+        let request = v1::LogsRequest { job_id, task: Some(6), attempt, ..Default::default() };
+        let status = admin.jobs.logs(request).await.unwrap_err();
+        assert!(status.message().contains(&expected_text), "{status}");
+    }
+    cluster.stop().await;
+}
+
+#[tokio::test]
 async fn coordinator_restarted_from_a_snapshot_knows_the_running_attempts() {
     let cluster = TestCluster::start().await;
     let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
