@@ -24,7 +24,7 @@ use yard_proto::v1::{ExecInput, ExecStart, FileRoot, LogStream, exec_input};
 /// A request for the stdout of the job's first rank, from `offset`.
 fn stdout_request(offset: u64) -> ReadLogsRequest {
     let stream = LogStream::Stdout.into();
-    let sources = vec![LogSource { local_rank: 0, stream, offset }];
+    let sources = vec![LogSource { local_rank: 0, stream, offset, is_resumed: false }];
     ReadLogsRequest {
         assignment: assignment_ref(ALLOCATION),
         sources,
@@ -97,6 +97,12 @@ async fn logs_are_followed_to_the_end_and_read_again_later() {
     let responses = cluster.request_data(leader_id, DataRequest::Log(last_line_request)).await;
     let (log, _) = assemble_log(&responses, 2 * line_len);
     assert_eq!(log, "line 3\n");
+    // The tail's line limit does not apply to a resumed stream.
+    let mut resumed_request = ReadLogsRequest { tail_lines: 1, ..stdout_request(line_len) };
+    resumed_request.sources[0].is_resumed = true;
+    let responses = cluster.request_data(leader_id, DataRequest::Log(resumed_request)).await;
+    let (log, _) = assemble_log(&responses, line_len);
+    assert_eq!(log, "line 2\nline 3\n");
     let unknown_allocation = 99;
     let request =
         ReadLogsRequest { assignment: assignment_ref(unknown_allocation), ..stdout_request(0) };

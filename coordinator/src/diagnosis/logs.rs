@@ -104,7 +104,11 @@ pub(super) async fn read_failure_stacks(
     // stacks.
     let stream = LogStream::Stderr.into();
     let request = ReadLogsRequest {
-        sources: vec![LogSource { local_rank: FAILURE_STACKS_LOCAL_RANK, stream, offset: 0 }],
+        sources: vec![LogSource {
+            local_rank: FAILURE_STACKS_LOCAL_RANK,
+            stream,
+            ..LogSource::default()
+        }],
         read_prepare_log: true,
         ..ReadLogsRequest::default()
     };

@@ -24,6 +24,8 @@ pub(super) struct LogCursor {
     pub(super) local_rank: u32,
     pub(super) kind: StreamKind,
     pub(super) offset: u64,
+    /// Whether the client has already received the stream up to the requested offset.
+    pub(super) is_resumed: bool,
     /// `None` until the file exists.
     pub(super) reader: Option<Arc<LogStreamReader>>,
     /// The stream's marks, as last read from disk.
@@ -43,7 +45,14 @@ pub(super) struct NextPiece {
 
 impl LogCursor {
     pub(super) fn new(local_rank: u32, kind: StreamKind, offset: u64) -> LogCursor {
-        LogCursor { local_rank, kind, offset, reader: None, marks: StreamTimestamps::default() }
+        LogCursor {
+            local_rank,
+            kind,
+            offset,
+            is_resumed: false,
+            reader: None,
+            marks: StreamTimestamps::default(),
+        }
     }
 }
 

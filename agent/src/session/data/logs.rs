@@ -60,9 +60,11 @@ fn cursors_for_sources(sources: &[LogSource]) -> Result<Vec<LogCursor>, DataErro
             LogStream::Stderr => &[StreamKind::Stderr],
             LogStream::Unspecified => &[StreamKind::Stdout, StreamKind::Stderr],
         };
-        cursors.extend(
-            kinds.iter().map(|kind| LogCursor::new(source.local_rank, *kind, source.offset)),
-        );
+        for kind in kinds {
+            let mut cursor = LogCursor::new(source.local_rank, *kind, source.offset);
+            cursor.is_resumed = source.is_resumed;
+            cursors.push(cursor);
+        }
         if cursors.len() > LOG_STREAMS_MAX {
             return Err(DataError::limit_exceeded(format!(
                 "the request has more than {LOG_STREAMS_MAX} streams"
@@ -192,7 +194,7 @@ impl LogFiles {
         cursor_index: usize,
         has_attempt_finished: bool,
     ) -> Result<(), DataError> {
-        let LogCursor { local_rank, kind, offset, .. } = self.cursors[cursor_index];
+        let LogCursor { local_rank, kind, offset, is_resumed, .. } = self.cursors[cursor_index];
         let requested_log = self.open_requested_log(local_rank, kind)?;
         let fallback = if self.is_prepare_log {
             None
@@ -204,7 +206,9 @@ impl LogFiles {
         // All of such a file is new to the client, so the start filter does not apply.
         let is_new_file = self.has_opened_existing_files && fallback.is_none();
         let Some(reader) = fallback.or(requested_log) else { return Ok(()) };
-        let start_offset = if is_new_file { 0 } else { self.start_filter.start_offset(&reader)? };
+        let tail_lines = if is_resumed { 0 } else { self.start_filter.tail_lines };
+        let start_filter = StartFilter { tail_lines, ..self.start_filter };
+        let start_offset = if is_new_file { 0 } else { start_filter.start_offset(&reader)? };
         // The reader takes an offset beyond the end as proof that the job has truncated its log,
         // and records that for all readers. A client's offset proves nothing, so limit it to the
         // size.

@@ -76,7 +76,11 @@ impl Api {
         let stream = v1::LogStream::Stderr.into();
         let request = ReadLogsRequest {
             assignment: Some(first.assignment),
-            sources: vec![LogSource { local_rank: RECORDS_LOCAL_RANK, stream, offset: 0 }],
+            sources: vec![LogSource {
+                local_rank: RECORDS_LOCAL_RANK,
+                stream,
+                ..LogSource::default()
+            }],
             read_prepare_log: true,
             ..ReadLogsRequest::default()
         };

@@ -70,7 +70,8 @@ impl EvacuatedLogs {
                 .unwrap_or_default();
             let file_offset = files.byte_range(&log.name).map_or(0, |file| file.start);
             let mut cursor = Cursor { source: *source, log, file_offset, buffer: Bytes::new() };
-            let tail_start = cursor.tail_offset(&mut reader, log_request.tail_lines).await?;
+            let tail_lines = if source.is_resumed { 0 } else { log_request.tail_lines };
+            let tail_start = cursor.tail_offset(&mut reader, tail_lines).await?;
             let since_start = since_offset(&cursor.log, log_request.since_wall_ms);
             cursor.source.offset = source.offset.max(tail_start).max(since_start);
             cursors.push(cursor);
@@ -90,7 +91,7 @@ impl EvacuatedLogs {
             return Ok(None);
         };
         let cursor = &mut self.cursors[cursor_index];
-        let LogSource { local_rank, stream, offset } = cursor.source;
+        let LogSource { local_rank, stream, offset, .. } = cursor.source;
         if offset >= cursor.log.size_bytes {
             self.cursors.remove(cursor_index);
             return Ok(Some(AgentPayload::LogEnd(LogEnd {
@@ -261,7 +262,7 @@ mod tests {
             EvacuatedLogIndex { logs: logs.map(|(name, size)| indexed_log(name, size)).into() };
         let first_rank = 4;
         let selected_name = |local_rank, stream: LogStream, is_prepare_log| {
-            let source = LogSource { local_rank, stream: stream.into(), offset: 0 };
+            let source = LogSource { local_rank, stream: stream.into(), ..LogSource::default() };
             select_log(&index, &source, first_rank, is_prepare_log).map(|log| log.name.as_str())
         };
         let rank_log = |local_rank, stream| selected_name(local_rank, stream, false);

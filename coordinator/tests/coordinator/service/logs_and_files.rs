@@ -72,6 +72,11 @@ fn log_data(local_rank: u32, stream: i32, offset: u64, text: &'static str) -> in
     internal::LogData { local_rank, stream, offset, data: text.into(), written_wall_ms: 0 }
 }
 
+/// For each source of a request, whether it is resumed, and so exempt from `tail_lines`.
+fn resumed_flags(request: &internal::ReadLogsRequest) -> Vec<bool> {
+    request.sources.iter().map(|source| source.is_resumed).collect()
+}
+
 #[tokio::test]
 async fn logs_are_read_through_a_single_use_ticket() {
     let cluster = TestCluster::start().await;
@@ -106,6 +111,7 @@ async fn logs_are_read_through_a_single_use_ticket() {
         .map(|source| (source.local_rank, source.stream, source.offset))
         .collect();
     assert_eq!(sources, [(0, STDOUT, 0), (0, STDERR, 0), (1, STDOUT, 5), (1, STDERR, 0)]);
+    assert_eq!(resumed_flags(&log_request), [false, false, true, false]);
     let log = log_data(1, STDOUT, 5, "hi\n");
     frame_tx.send(data_message(DataFrame::Log(log))).await.unwrap();
     frame_tx.send(data_message(DataFrame::End(internal::DataEnd {}))).await.unwrap();
@@ -433,6 +439,7 @@ async fn following_logs_resumes_after_a_data_stream_breaks() {
     };
     let offsets: Vec<u64> = log_request.sources.iter().map(|source| source.offset).collect();
     assert_eq!(offsets, [3, 0]);
+    assert_eq!(resumed_flags(&log_request), [true, false]);
     frame_tx.send(log_frame(3, "de")).await.unwrap();
     assert!(matches!(next_item().await, LogsItem::Chunk(chunk) if chunk.offset == 3));
     cluster.stop().await;

@@ -98,7 +98,7 @@ impl Api {
         let stream = LogStream::Stderr.into();
         let request = ReadLogsRequest {
             assignment: Some(assignment),
-            sources: vec![LogSource { local_rank, stream, offset: 0 }],
+            sources: vec![LogSource { local_rank, stream, ..LogSource::default() }],
             tail_lines: FAILURE_TAIL_LINES,
             read_prepare_log: is_prepare_log,
             ..ReadLogsRequest::default()

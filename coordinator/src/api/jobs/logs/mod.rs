@@ -133,6 +133,7 @@ fn node_requests<'a>(
                     local_rank,
                     stream: *stream as i32,
                     offset: resume_offset.unwrap_or(request.offset),
+                    is_resumed: resume_offset.is_some_and(|offset| offset > 0),
                 });
             }
         }

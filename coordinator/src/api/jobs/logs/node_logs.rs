@@ -257,7 +257,8 @@ impl NodeLogs {
         let stream = source.stream;
         let offset = source.offset;
         let rank = self.first_rank.saturating_add(source.local_rank);
-        let next_chunk = match self.request.tail_lines {
+        let tail_lines = if source.is_resumed { 0 } else { self.request.tail_lines };
+        let next_chunk = match tail_lines {
             0 => reader.read(&self.api, rank, source.stream(), offset).await,
             line_count => {
                 let tail = reader.read_tail(&self.api, rank, source.stream(), offset).await;
@@ -267,7 +268,7 @@ impl NodeLogs {
                 })
             }
         };
-        let is_tail = self.request.tail_lines > 0;
+        let is_tail = tail_lines > 0;
         let gap_message = |offset, len, reason: &str| {
             let reason = reason.to_string();
             logs_response::What::Gap(v1::LogGap { rank, stream, offset, len, reason })
@@ -360,6 +361,7 @@ impl NodeLogs {
                     self.request.sources.iter_mut().filter(|source| is_same_source(source))
                 {
                     source.offset = next_offset;
+                    source.is_resumed = true;
                 }
             }
             None => self.request.sources.retain(|source| !is_same_source(source)),
