@@ -20,6 +20,9 @@ const NETWORK_WAIT_PATHS: [&str; 3] = ["/socket.py", "/ssl.py", "/http/client.py
 /// does not show the pause.
 const DEBUGGER_PATHS: [&str; 2] = ["/bdb.py", "/pydevd"];
 
+/// A rank's job step and number. Each job step numbers its own ranks.
+pub(crate) type RankKey = (Option<String>, u32);
+
 /// What one rank is doing.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct RankSummary {
@@ -98,6 +101,10 @@ impl RankSummary {
             summary.follow_wait(main_stack, main_process, children);
         }
         summary
+    }
+
+    pub(crate) fn key(&self) -> RankKey {
+        (self.step.clone(), self.rank)
     }
 
     pub(crate) fn is_communicating(&self) -> bool {

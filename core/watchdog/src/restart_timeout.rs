@@ -4,7 +4,7 @@
 use crate::culprit::{self, Reason};
 use crate::fold::Observation;
 use crate::frames::CallKind;
-use crate::rank::{RankSummary, Status};
+use crate::rank::{RankKey, RankSummary, Status};
 use crate::stack::ThreadState;
 use std::collections::BTreeSet;
 
@@ -26,14 +26,17 @@ pub(crate) enum RestartTimeout {
 
 /// Whether the attempt cannot continue without help. `working_ranks` have stacks that show work, or
 /// transfer much data.
-pub(crate) fn is_certain_hang(observation: &Observation, working_ranks: &BTreeSet<u32>) -> bool {
+pub(crate) fn is_certain_hang(
+    observation: &Observation,
+    working_ranks: &BTreeSet<RankKey>,
+) -> bool {
     let culprit = culprit::find(observation);
     match culprit {
         Some((_, Reason::Stopped)) => true,
         Some((summary, Reason::Absent)) => {
             remaining_sleep_ms(summary)
                 .is_some_and(|remaining_ms| remaining_ms > LONG_RESTART_TIMEOUT_MS)
-                && !working_ranks.contains(&summary.rank)
+                && !working_ranks.contains(&summary.key())
         }
         Some((_, Reason::Different)) => false,
         Some((_, Reason::Exited | Reason::Mismatched)) | None => {

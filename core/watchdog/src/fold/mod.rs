@@ -7,7 +7,7 @@ use crate::culprit;
 use crate::evidence::{Culprit, Evidence, Location, StackGroup, ThreadStack};
 use crate::frames::shown_frames;
 use crate::probe::{NodeProbe, Progress};
-use crate::rank::{RankSummary, Status, typical_stack};
+use crate::rank::{RankKey, RankSummary, Status, typical_stack};
 use crate::stack::RankStacks;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +26,7 @@ const EXITED_FUNCTION: &str = "exit";
 #[derive(Clone, Debug, Default)]
 pub struct Observation {
     /// The ranks, by their job step and their number.
-    pub(crate) ranks: BTreeMap<(Option<String>, u32), RankSummary>,
+    pub(crate) ranks: BTreeMap<RankKey, RankSummary>,
     /// The progress of all nodes, combined by [`merge_progress`].
     pub(crate) progress: Option<Progress>,
     pub(crate) new_output_age_ms: Option<u64>,
@@ -132,7 +132,7 @@ impl Observation {
         // missing while another node has observed it, and the observation must win.
         let is_observed =
             |known: &RankSummary| !matches!(known.status, Status::Exited | Status::Unknown);
-        let rank_key = (summary.step.clone(), summary.rank);
+        let rank_key = summary.key();
         if self.ranks.get(&rank_key).is_some_and(is_observed) {
             return;
         }

@@ -7,7 +7,7 @@
 use super::{Attempt, Hang};
 use crate::fold::Observation;
 use crate::probe::Progress;
-use crate::rank::{RankSummary, Status};
+use crate::rank::{RankKey, RankSummary, Status};
 use crate::restart_timeout::{
     self, LONG_RESTART_TIMEOUT_MS, RestartTimeout, SHORT_RESTART_TIMEOUT_MS,
 };
@@ -70,7 +70,7 @@ pub(super) struct Pause {
     /// When stacks were sampled first and last.
     sampled_at_ms: Option<(u64, u64)>,
     /// The I/O bytes and page faults of each rank in the last probe.
-    counters: BTreeMap<u32, (u64, u64)>,
+    counters: BTreeMap<RankKey, (u64, u64)>,
     /// Where the ranks that do not communicate have been: the function and the call path.
     places: BTreeSet<(String, u64)>,
     /// Unless the hang is certain, no restart comes before this time: the end of a rank's sleep, or
@@ -186,7 +186,7 @@ impl Pause {
             |summary: &&RankSummary| summary.status != Status::Unknown || summary.page_faults > 0;
         for summary in observation.ranks.values().filter(is_observed) {
             if self.record_counters(summary, now_ms.saturating_sub(previous_at_ms)) {
-                working_ranks.insert(summary.rank);
+                working_ranks.insert(summary.key());
             }
             if summary.status == Status::NotCommunicating {
                 let is_first_probe = first_at_ms == now_ms;
@@ -262,7 +262,7 @@ impl Pause {
     fn record_counters(&mut self, summary: &RankSummary, elapsed_ms: u64) -> bool {
         let counters = (summary.io_bytes, summary.page_faults);
         let (previous_io_bytes, previous_page_faults) =
-            self.counters.insert(summary.rank, counters).unwrap_or(counters);
+            self.counters.insert(summary.key(), counters).unwrap_or(counters);
         let per_s = |count: u64, previous_count: u64| {
             count.saturating_sub(previous_count).saturating_mul(1_000) / elapsed_ms.max(1)
         };

@@ -3,8 +3,8 @@
 use super::*;
 use crate::fixtures::*;
 use crate::probe::{NodeProbe, Probe};
-use crate::stack::SampledStack;
 use crate::stack::ThreadState::{Debugged, Lock, Running, Sleeping, Socket, Stopped};
+use crate::stack::{RankStacks, SampledStack};
 
 /// When the modeled attempt makes its last step, in cluster time.
 const LAST_STEP_AT_MS: u64 = 1_000_000;
@@ -210,6 +210,22 @@ fn noise_does_not_hide_a_hang() {
         probes
     };
     assert_restarted(&watch(&ATTEMPT, prints_while_stopped), 30);
+}
+
+#[test]
+fn rank_of_another_job_step_with_the_same_number_does_not_hide_a_hang() {
+    let with_server = |culprit_stack: SampledStack, io_bytes: u64| {
+        let mut processes = frozen(own_code("serve", 8, Lock));
+        processes[0].counters.io_bytes = io_bytes;
+        let server = RankStacks { rank: 2, processes, step: Some("1 (server)".into()) };
+        let mut probes = waiting_for(frozen(culprit_stack));
+        first_probe(&mut probes).ranks.push(server);
+        probes
+    };
+    let has_idle_server = |_| with_server(own_code("load", 8, Lock), 8 << 30);
+    assert_restarted(&watch(&ATTEMPT, has_idle_server), 180);
+    let has_busy_server = |elapsed_s: u64| with_server(sleep(8, 3_600), elapsed_s << 20);
+    assert_restarted(&watch(&ATTEMPT, has_busy_server), 30);
 }
 
 #[test]
