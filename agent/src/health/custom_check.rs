@@ -10,13 +10,16 @@ use nix::unistd::Pid;
 use std::process::Stdio;
 use std::time::Duration;
 use tokio::io::AsyncReadExt;
-use tokio::process::{self, Child};
+use tokio::process::{self, Child, ChildStdout};
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::time::{Instant, timeout};
 use yard_common::format_duration;
 
 /// How long a success is cached, so that a burst of jobs does not run the check once per job.
 const SUCCESS_TTL: Duration = Duration::from_millis(HEALTH_CHECK_TTL_MS);
+/// How long stdout is still read after a failed check has exited. A process that the check left
+/// behind may keep the pipe open.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The length to which the reason for a failure is truncated.
 const REASON_CHARS_MAX: usize = 200;
 
@@ -90,28 +93,34 @@ async fn run_with_timeout(argv: &[String], time_limit: Duration) -> Result<(), S
     }
 }
 
-/// Waits until the check's stdout is closed and the check has exited. The error is the last line of
-/// its stdout, or else its exit status. Only the first `HEALTH_CHECK_STDOUT_BYTES_MAX` bytes of
-/// stdout are considered.
+/// Waits until the check has exited. The error is the last line of its stdout, or else its exit
+/// status. Only the first `HEALTH_CHECK_STDOUT_BYTES_MAX` bytes of stdout are considered.
 async fn wait_for_result(child: &mut Child) -> Result<(), String> {
+    let mut pipe = child.stdout.take().expect("the check's stdout is piped");
     let mut stdout = Vec::new();
-    if let Some(pipe) = child.stdout.take() {
-        let mut pipe = pipe.take(HEALTH_CHECK_STDOUT_BYTES_MAX as u64);
-        pipe.read_to_end(&mut stdout).await.map_err(|error| error.to_string())?;
-        // Discard further output, so that a full pipe does not block the check.
-        let mut unlimited_pipe = pipe.into_inner();
-        tokio::io::copy(&mut unlimited_pipe, &mut tokio::io::sink())
-            .await
-            .map_err(|error| error.to_string())?;
-    }
-    let status = child.wait().await.map_err(|error| error.to_string())?;
+    let wait_result = tokio::select! {
+        wait_result = child.wait() => wait_result,
+        () = read_head(&mut pipe, &mut stdout) => child.wait().await,
+    };
+    let status = wait_result.map_err(|error| error.to_string())?;
     if status.success() {
         return Ok(());
     }
+    let _ = timeout(DRAIN_TIMEOUT, read_head(&mut pipe, &mut stdout)).await;
     let stdout = String::from_utf8_lossy(&stdout);
     let last_line = stdout.lines().map(str::trim).rfind(|line| !line.is_empty());
     Err(last_line
         .map_or_else(|| status.to_string(), |line| line.chars().take(REASON_CHARS_MAX).collect()))
+}
+
+/// Reads until the pipe is closed, so that a full pipe does not block the check, and keeps the
+/// first [`HEALTH_CHECK_STDOUT_BYTES_MAX`]. Cancel-safe.
+async fn read_head(pipe: &mut ChildStdout, head: &mut Vec<u8>) {
+    let mut buffer = vec![0; HEALTH_CHECK_STDOUT_BYTES_MAX];
+    while let Ok(len @ 1..) = pipe.read(&mut buffer).await {
+        head.extend_from_slice(&buffer[..len]);
+        head.truncate(HEALTH_CHECK_STDOUT_BYTES_MAX);
+    }
 }
 
 #[cfg(test)]
@@ -175,6 +184,13 @@ mod tests {
     async fn a_check_has_no_environment_and_does_not_block_on_large_output() {
         let script = "[ -z \"$HOME$CARGO_MANIFEST_DIR\" ] || exit 9; yes | head -c 300000; exit 4";
         assert_eq!(run_once(shell_argv(script)).await.unwrap_err(), "/bin/sh: y");
+    }
+
+    #[tokio::test]
+    async fn a_background_process_that_holds_stdout_does_not_change_the_result() {
+        assert_eq!(run_once(shell_argv("sleep 1000 & exit 0")).await, Ok(()));
+        let reason = run_once(shell_argv("sleep 1000 & echo 'no link'; exit 2")).await.unwrap_err();
+        assert_eq!(reason, "/bin/sh: no link");
     }
 
     #[tokio::test]
