@@ -165,11 +165,19 @@ impl NodeCheck {
         }
     }
 
-    /// Receives messages until `is_done` holds or the deadline passes.
-    fn receive_until(&mut self, deadline: Instant, is_done: impl Fn(&NodeCheck) -> bool) {
+    /// Receives messages until `is_done` holds or the deadline passes. Any program can connect to
+    /// the port, so messages with a node rank outside the gang are ignored.
+    fn receive_until(
+        &mut self,
+        deadline: Instant,
+        node_count: usize,
+        is_done: impl Fn(&NodeCheck) -> bool,
+    ) {
         while !is_done(self) {
             let timeout = deadline.saturating_duration_since(Instant::now());
             match self.messages.recv_timeout(timeout) {
+                Ok(PeerMessage::Hello(node_rank) | PeerMessage::Bandwidth(node_rank, _))
+                    if node_rank >= node_count => {}
                 Ok(PeerMessage::Hello(node_rank)) => {
                     self.connected_peers.insert(node_rank);
                 }
@@ -193,7 +201,7 @@ impl NodeCheck {
         // Keep listening until all other nodes have connected. A timeout is not an error here: a
         // node that fails to connect reports that itself.
         let peer_count = endpoints.len() - 1;
-        self.receive_until(deadline + IO_TIMEOUT, |check| {
+        self.receive_until(deadline + IO_TIMEOUT, endpoints.len(), |check| {
             check.connected_peers.len() >= peer_count
         });
         connect_failures
@@ -219,17 +227,17 @@ impl NodeCheck {
             });
             // The check passes even if the bandwidth was not delivered to the first node.
             drop(send_result);
-            self.receive_until(deadline, |check| check.has_received_test_data);
+            self.receive_until(deadline, node_count, |check| check.has_received_test_data);
             return None;
         }
         self.bandwidths.extend(own_bandwidth.ok().map(|bytes_per_s| (own_node_rank, bytes_per_s)));
-        self.receive_until(deadline, |check| {
+        self.receive_until(deadline, node_count, |check| {
             check.has_received_test_data && check.bandwidths.len() == node_count
         });
         let (slowest_node_rank, bytes_per_s) =
             self.bandwidths.iter().min_by_key(|(_, bytes_per_s)| **bytes_per_s)?;
         let gbit_per_s = *bytes_per_s as f64 * 8.0 / 1e9;
-        let receiver = &endpoints.get(successor_of(*slowest_node_rank))?.name;
+        let receiver = &endpoints[successor_of(*slowest_node_rank)].name;
         let sender = &endpoints[*slowest_node_rank].name;
         Some(format!(
             "{node_count} nodes reach each other; {sender} to {receiver}: {gbit_per_s:.2} Gbit/s"
@@ -386,6 +394,27 @@ mod tests {
             summaries.len() == 1 && summaries[0].starts_with("5 nodes reach each other; n"),
             "{results:?}"
         );
+    }
+
+    #[test]
+    fn messages_with_a_node_rank_outside_the_gang_are_ignored() {
+        let (endpoints, mut listeners) = loopback_nodes(2);
+        let _second_node = NodeCheck::start_accepting(listeners.remove(1));
+        let (sender, messages) = mpsc::channel();
+        let mut check = NodeCheck { messages, ..NodeCheck::start_accepting(listeners.remove(0)) };
+        for message in [
+            PeerMessage::Hello(2),
+            PeerMessage::Hello(1),
+            PeerMessage::Bandwidth(2, 0),
+            PeerMessage::TestData,
+            PeerMessage::Bandwidth(1, 1),
+        ] {
+            sender.send(message).unwrap();
+        }
+        assert!(check.check_reachability(&endpoints, 0).is_empty());
+        assert_eq!(check.connected_peers, BTreeSet::from([1]));
+        let summary = check.measure_bandwidth(&endpoints, 0).unwrap();
+        assert_eq!(summary, "2 nodes reach each other; n1 to n0: 0.00 Gbit/s");
     }
 
     #[test]
