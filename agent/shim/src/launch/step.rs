@@ -226,12 +226,19 @@ impl TaskLaunch {
         container.add_cuda_compat_library_path(keeps_library_path, &mut variables);
         let helper_directory = sandbox.step_helper_directory();
         let package_directory = python_package::python_path_entry(&helper_directory);
-        for (name, directory) in [("PATH", helper_directory), ("PYTHONPATH", package_directory)] {
-            let search_path = variables.entry(name.into()).or_default();
-            *search_path += &format!(":{}", directory.display());
-        }
+        append_to_search_path("PATH", &helper_directory, &mut variables);
+        append_to_search_path("PYTHONPATH", &package_directory, &mut variables);
         variables
     }
+}
+
+fn append_to_search_path(name: &str, directory: &Path, env: &mut Variables) {
+    let search_path = env.entry(name.into()).or_default();
+    // An empty entry would mean the working directory.
+    if !search_path.is_empty() {
+        search_path.push(':');
+    }
+    search_path.push_str(&directory.to_string_lossy());
 }
 
 fn set_gpu_variables(sandbox: &Sandbox, rank: &RankLaunch, is_in_image: bool, env: &mut Variables) {
@@ -259,4 +266,18 @@ fn set_mpi_variables(mpi: &MpiLaunch, (rank, local_rank): (u32, u32), env: &mut 
     };
     mpi::skip_fabric_probing(env);
     mpi_rank.set_variables(protocol, env);
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn appending_to_a_search_path_adds_no_empty_entry() {
+        let mut env = Variables::from([("EMPTY".into(), "".into()), ("SET".into(), "/a".into())]);
+        for (name, expected) in [("UNSET", "/yard"), ("EMPTY", "/yard"), ("SET", "/a:/yard")] {
+            append_to_search_path(name, Path::new("/yard"), &mut env);
+            assert_eq!(env[name], expected, "{name}");
+        }
+    }
 }
