@@ -218,12 +218,7 @@ impl Sandbox {
         {
             let rank_count =
                 assignment.this_node().map_or(1, |node| node.rank_count.max(1)) as usize;
-            // With more ranks than GPUs, adjacent ranks share a GPU.
-            let first_gpu_of = |rank: u32| visible_gpus.len() * rank as usize / rank_count;
-            let first_gpu = first_gpu_of(local_rank);
-            visible_gpus = visible_gpus
-                .get(first_gpu..first_gpu_of(local_rank + 1).max(first_gpu + 1))
-                .unwrap_or_default();
+            visible_gpus = gpus_of_rank(visible_gpus, local_rank, rank_count);
         }
         let is_in_image = self.launch.image.is_some();
         let device_names: Vec<String> =
@@ -259,6 +254,15 @@ impl Sandbox {
     }
 }
 
+/// A rank's share of the node's GPUs. With more ranks than GPUs, adjacent ranks share a GPU.
+fn gpus_of_rank<T>(gpus: &[T], local_rank: u32, rank_count: usize) -> &[T] {
+    let first_gpu_of = |rank: u32| gpus.len() * rank as usize / rank_count;
+    let first_gpu = first_gpu_of(local_rank);
+    // The job's `metrics.rank` may name any rank, even one that the gang lacks.
+    let next_rank = local_rank.saturating_add(1);
+    gpus.get(first_gpu..first_gpu_of(next_rank).max(first_gpu + 1)).unwrap_or_default()
+}
+
 /// Adds variables whose values are templates that refer to other variables. Skips a template that
 /// refers to an unset variable.
 pub(super) fn add_expanded_variables(templates: &[Variable], env: &mut Variables) {
@@ -270,4 +274,19 @@ pub(super) fn add_expanded_variables(templates: &[Variable], env: &mut Variables
 
 fn set_variable(env: &mut Variables, name: &str, value: impl ToString) {
     env.insert(name.to_string(), value.to_string());
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rank_that_the_node_lacks_gets_no_gpus() {
+        let gpus = ['a', 'b', 'c', 'd'];
+        assert_eq!(gpus_of_rank(&gpus, 1, 2), ['c', 'd']);
+        assert_eq!(gpus_of_rank(&gpus, 7, 8), ['d']);
+        for local_rank in [2, u32::MAX] {
+            assert!(gpus_of_rank(&gpus, local_rank, 2).is_empty(), "{local_rank}");
+        }
+    }
 }
