@@ -286,9 +286,10 @@ fn select_by_name<T>(
         images.iter().filter_map(|image| names_of(image).pop()).collect();
     available_names.dedup();
     let parse_reference = |text: &str| text.parse::<Reference>().ok();
+    let reference = name.and_then(parse_reference);
     let is_selected = |image: &T| match name {
         Some(name) => names_of(image).iter().any(|candidate| {
-            candidate == name || parse_reference(candidate) == parse_reference(name)
+            candidate == name || (reference.is_some() && parse_reference(candidate) == reference)
         }),
         None => available_names.len() <= 1,
     };
@@ -455,5 +456,18 @@ mod tests {
                     .ends_with("a:1, b:2")
             );
         }
+    }
+
+    #[test]
+    fn a_name_that_is_not_a_reference_selects_only_its_own_image() {
+        let named_image = |digest_byte: u8, name: &str| {
+            let annotations = json!({"org.opencontainers.image.ref.name": name});
+            descriptor(digest_byte, json!({"annotations": annotations}))
+        };
+        let index =
+            json_bytes(&json!({"manifests": [named_image(1, "RC1"), named_image(2, "RC2")]}));
+        assert_eq!(select_in_layout(&index, Some("RC2")).unwrap(), test_digest(2));
+        let message = select_in_layout(&index, Some("RC9")).unwrap_err().message;
+        assert!(message.ends_with("RC1, RC2"), "{message}");
     }
 }
