@@ -286,7 +286,7 @@ pub(super) fn requirement_name(requirement: &str) -> String {
 
 fn parse_toml(file: &str, text: &str) -> Result<Table, PackageFailure> {
     text.parse().map_err(|error: toml::de::Error| {
-        let line = error.span().map_or(0, |span| text[..span.start].lines().count().max(1));
+        let line = error.span().map_or(0, |span| text[..span.start].matches('\n').count() + 1);
         PackageFailure::job_error(format!("{file} line {line}: {}", error.message()))
     })
 }

@@ -213,6 +213,7 @@ fn a_lock_file_that_lacks_a_dependency_is_refused() {
 fn a_project_that_cannot_be_installed_is_refused_with_the_cause() {
     for (file, text, expected_prefix) in [
         ("pyproject.toml", "[project]\nname = a\n", "pyproject.toml line 2: "),
+        ("pyproject.toml", "[project]\nname = 'a'\nname = 'b'\n", "pyproject.toml line 3: "),
         ("pyproject.toml", "[project]\n", "pyproject.toml: [project] lists no dependencies; "),
         ("uv.lock", "", "pyproject.toml cannot be read"),
     ] {
