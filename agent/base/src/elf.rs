@@ -8,9 +8,11 @@ use std::fs::{File, OpenOptions};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// The length limit of a string, such as a library name or a search path, including its final NUL.
-/// A longer string is ignored.
-const STRING_BYTES_MAX: usize = 256;
+/// The length limit of a library or section name, including its final NUL. A longer name is
+/// ignored.
+const NAME_BYTES_MAX: usize = 256;
+/// The same limit for a search path. Spack and Nix list a directory for each dependency.
+const RUN_PATH_BYTES_MAX: usize = 64 << 10;
 /// The limit on the entries that are read from a table. Only a damaged file has more.
 const TABLE_ENTRIES_MAX: u64 = 4_096;
 
@@ -30,19 +32,27 @@ const RUN_PATH_TAGS: [u64; 2] = [15, 29];
 /// The names of the libraries that a file depends on directly; empty if it is not a supported ELF
 /// file.
 pub fn needed_libraries(path: &Path) -> Vec<String> {
-    dynamic_strings(path, &[DT_NEEDED])
+    let query =
+        StringQuery { tags: &[DT_NEEDED], count_max: usize::MAX, bytes_max: NAME_BYTES_MAX };
+    dynamic_strings(path, &query)
 }
 
 /// The absolute directories in a program's `RPATH` and `RUNPATH`. `$ORIGIN` expands to the
 /// directory of `program`; `readable_path` is where this process can read the program.
 pub fn run_path_directories(program: &Path, readable_path: &Path) -> Vec<PathBuf> {
     let origin = program.parent().unwrap_or(Path::new("/")).to_string_lossy().into_owned();
-    let run_paths = dynamic_strings(readable_path, &RUN_PATH_TAGS);
     // A valid program has at most one entry per tag. Ignore any others, since thousands could
     // expand to hundreds of megabytes.
-    let directories = run_paths.iter().take(RUN_PATH_TAGS.len()).flat_map(|path| path.split(':'));
+    let query = StringQuery {
+        tags: &RUN_PATH_TAGS,
+        count_max: RUN_PATH_TAGS.len(),
+        bytes_max: RUN_PATH_BYTES_MAX,
+    };
+    let run_paths = dynamic_strings(readable_path, &query);
+    let directories = run_paths.iter().flat_map(|path| path.split(':'));
+    // Insert `origin` in one pass, so that a placeholder in its own text is not expanded again.
     let directories = directories
-        .map(|directory| directory.replace("$ORIGIN", &origin).replace("${ORIGIN}", &origin));
+        .map(|directory| directory.replace("${ORIGIN}", "$ORIGIN").replace("$ORIGIN", &origin));
     directories.filter(|directory| directory.starts_with('/')).map(PathBuf::from).collect()
 }
 
@@ -51,13 +61,23 @@ pub fn read_section(file: File, name: &str) -> Option<Vec<u8>> {
     ElfFile(file).read_section(name)
 }
 
-/// The strings of the dynamic section's entries with these tags.
-fn dynamic_strings(path: &Path, tags: &[u64]) -> Vec<String> {
+/// Selects strings of the dynamic section.
+struct StringQuery {
+    /// The tags of the entries to read.
+    tags: &'static [u64],
+    /// The limit on the number of entries. Later ones are ignored.
+    count_max: usize,
+    /// The length limit of each string, including its final NUL. A longer string is ignored.
+    bytes_max: usize,
+}
+
+/// The strings of the dynamic section's entries that match a query.
+fn dynamic_strings(path: &Path, query: &StringQuery) -> Vec<String> {
     // The path may be a FIFO, which must not block the open.
     let flags = nix::libc::O_NONBLOCK | nix::libc::O_NOCTTY;
     let file = OpenOptions::new().read(true).custom_flags(flags).open(path);
     let file = file.ok().filter(|file| file.metadata().is_ok_and(|metadata| metadata.is_file()));
-    file.and_then(|file| ElfFile(file).dynamic_strings(tags)).unwrap_or_default()
+    file.and_then(|file| ElfFile(file).dynamic_strings(query)).unwrap_or_default()
 }
 
 struct ElfFile(File);
@@ -137,8 +157,10 @@ impl ElfFile {
             self.read_field(table_offset.checked_add(index * entry_bytes)?, field)
         };
         let names_offset = section_field(self.read_header_field(E_SHSTRNDX)?, SH_OFFSET)?;
-        let name_of =
-            |index| self.string_at(names_offset.checked_add(section_field(index, SH_NAME)?)?);
+        let name_of = |index| {
+            let name_offset = names_offset.checked_add(section_field(index, SH_NAME)?)?;
+            self.string_at(name_offset, NAME_BYTES_MAX)
+        };
         let index = (0..section_count.min(TABLE_ENTRIES_MAX))
             .find(|index| name_of(*index).as_deref() == Some(name))?;
         let len = section_field(index, SH_SIZE).filter(|len| *len <= SECTION_BYTES_MAX)?;
@@ -147,7 +169,7 @@ impl ElfFile {
         Some(bytes)
     }
 
-    fn dynamic_strings(&self, tags: &[u64]) -> Option<Vec<String>> {
+    fn dynamic_strings(&self, query: &StringQuery) -> Option<Vec<String>> {
         if !self.is_supported() {
             return None;
         }
@@ -162,7 +184,7 @@ impl ElfFile {
             match self.read_field(entry_offset, D_TAG)? {
                 DT_NULL => break,
                 DT_STRTAB => string_table_address = Some(value),
-                tag if tags.contains(&tag) => string_offsets.push(value),
+                tag if query.tags.contains(&tag) => string_offsets.push(value),
                 _ => {}
             }
         }
@@ -176,8 +198,9 @@ impl ElfFile {
         let segment = segments.iter().find(contains_table)?;
         let table_offset =
             segment.file_offset.checked_add(table_address - segment.virtual_address)?;
-        let read_string = |offset: u64| self.string_at(table_offset.checked_add(offset)?);
-        Some(string_offsets.into_iter().filter_map(read_string).collect())
+        let read_string =
+            |offset: u64| self.string_at(table_offset.checked_add(offset)?, query.bytes_max);
+        Some(string_offsets.into_iter().take(query.count_max).filter_map(read_string).collect())
     }
 
     fn segments(&self) -> Option<Vec<Segment>> {
@@ -196,9 +219,9 @@ impl ElfFile {
         (0..segment_count.min(TABLE_ENTRIES_MAX)).map(read_segment).collect()
     }
 
-    /// Reads a NUL-terminated string.
-    fn string_at(&self, offset: u64) -> Option<String> {
-        let mut bytes = [0; STRING_BYTES_MAX];
+    /// Reads a NUL-terminated string; `None` if it exceeds `bytes_max`, including the NUL.
+    fn string_at(&self, offset: u64, bytes_max: usize) -> Option<String> {
+        let mut bytes = vec![0_u8; bytes_max];
         let read_len = self.0.read_at(&mut bytes, offset).ok()?;
         let len = bytes[..read_len].iter().position(|byte| *byte == 0)?;
         Some(String::from_utf8_lossy(&bytes[..len]).into_owned())

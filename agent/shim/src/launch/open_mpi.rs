@@ -242,4 +242,16 @@ mod tests {
             "Debian's Open MPI has the components; install it with apt-get install openmpi-bin"
         );
     }
+
+    #[test]
+    fn a_long_runpath_is_read_completely() {
+        const DT_RUNPATH: u64 = 29;
+        let run_path: Vec<String> =
+            (0..500).map(|index| format!("/opt/spack/package-{index}/lib")).collect();
+        let directory = tempfile::tempdir().unwrap();
+        let program = directory.path().join("solve");
+        fs::write(&program, elf_file(&[(DT_RUNPATH, run_path.join(":").as_str())])).unwrap();
+        let expected: Vec<_> = run_path.iter().map(Path::new).collect();
+        assert_eq!(elf::run_path_directories(&program, &program), expected);
+    }
 }
