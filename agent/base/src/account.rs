@@ -72,7 +72,7 @@ impl Account {
 
 /// The borrowed form of [`AccountPolicy`].
 pub struct AccountPolicyRef<'a> {
-    /// The node's name.
+    /// The node's name; empty if it is unknown.
     pub node: &'a str,
     /// Whether jobs may run as the agent's account even if that is root. A job whose owner has no
     /// login then gets that account.
@@ -190,7 +190,7 @@ pub fn identity_of(
 ) -> Result<Option<UnixIdentity>, PrepareError> {
     let policy = AccountPolicyRef {
         // The node's name appears only in error messages, and the caller does not know it.
-        node: "this",
+        node: "",
         allows_agent_account: true,
         root_logins: &[login.to_string()],
         dropped_groups,
@@ -260,6 +260,12 @@ mod tests {
         assert_eq!(error.step(), yard_common::cause::PrepareStep::Account);
         let text = error.to_string();
         assert!(text.starts_with("there is no account no-such-login on node n1;"), "{text}");
+    }
+
+    #[test]
+    fn an_error_without_the_node_name_refers_to_this_node() {
+        let text = identity_of("no-such-login", &[]).unwrap_err().to_string();
+        assert!(text.starts_with("there is no account no-such-login on this node;"), "{text}");
     }
 
     /// A policy under which jobs may run as root only with one of `root_logins`.

@@ -37,8 +37,9 @@ pub enum PrepareError {
     NoLogin,
     /// The login does not exist on this node.
     #[error(
-        "there is no account {login} on node {node}; create it, give the owner another login, \
-         or for a pool with a provider run: yard pool set POOL --create-accounts"
+        "there is no account {login} on {}; create it, give the owner another login, \
+         or for a pool with a provider run: yard pool set POOL --create-accounts",
+        describe_node(.node)
     )]
     NoAccount {
         /// The login.
@@ -48,8 +49,9 @@ pub enum PrepareError {
     },
     /// The job needs another account, but the agent is not root.
     #[error(
-        "the agent on node {node} runs as {agent_login} and cannot start processes as {login}; run \
-         the agent as root, or submit as {agent_login}"
+        "the agent on {} runs as {agent_login} and cannot start processes as {login}; run \
+         the agent as root, or submit as {agent_login}",
+        describe_node(.node)
     )]
     CannotSwitchAccount {
         /// The requested login.
@@ -61,8 +63,9 @@ pub enum PrepareError {
     },
     /// The account has root privileges.
     #[error(
-        "cannot run jobs as {login} on node {node}: the account has root privileges; give \
-         the owner another login, or add this one to root_logins in the node's agent.toml"
+        "cannot run jobs as {login} on {}: the account has root privileges; give \
+         the owner another login, or add this one to root_logins in the node's agent.toml",
+        describe_node(.node)
     )]
     RootAccount {
         /// The login.
@@ -278,3 +281,8 @@ pub enum MpiError {
 /// refers to something that is missing, or that its user may not access. Another node would fail in
 /// the same way.
 pub const EXIT_JOB_ERROR: u8 = 65;
+
+/// Refers to the node in an account error. `name` is empty if it is unknown.
+fn describe_node(name: &str) -> String {
+    if name.is_empty() { "this node".into() } else { format!("node {name}") }
+}
