@@ -1,7 +1,7 @@
 //! Runs the stages that the driver requests. Different assignments are staged concurrently, and the
 //! stages of one assignment run in sequence.
 
-use super::{StageContext, StagedAssignment, stages_of};
+use super::{StageContext, StageFuture, StagedAssignment, stages_of};
 use crate::driver::{StageRequest, StartFailure};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -165,15 +165,28 @@ async fn save(
     let Ok(staged) = load_assignment(context, id) else { return Vec::new() };
     let mut all_losses = Vec::new();
     for stage in stages_of(&staged.launch).rev() {
-        tokio::select! {
-            losses = stage.save(&staged) => all_losses.extend(losses),
-            () = wait_for_deadline(&mut deadline_rx) => {
+        match save_until_deadline(stage.save(&staged), &mut deadline_rx).await {
+            Some(losses) => all_losses.extend(losses),
+            None => {
                 stage.on_save_timeout(&staged);
                 all_losses.push(format!("{}: timed out before everything was saved", stage.name()));
             }
         }
     }
     all_losses
+}
+
+/// Runs one stage's save. Returns `None` if it was cancelled at the deadline.
+async fn save_until_deadline(
+    stage_save: StageFuture<'_, Vec<String>>,
+    deadline_rx: &mut watch::Receiver<Instant>,
+) -> Option<Vec<String>> {
+    tokio::select! {
+        // A stage with nothing to save loses nothing, even if the deadline has already passed.
+        biased;
+        losses = stage_save => Some(losses),
+        () = wait_for_deadline(deadline_rx) => None,
+    }
 }
 
 /// Waits for a deadline that may be moved earlier.
@@ -213,4 +226,23 @@ fn read_shim_input(shim_dir: &Path) -> Result<ShimInput, PrepareError> {
     ShimInput::from_bytes(
         &bytes.map_err(|error| PrepareError::UnreadableShimInput(error.to_string()))?,
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::future::{pending, ready};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_stage_with_nothing_to_save_does_not_time_out_after_the_deadline() {
+        let (_deadline_tx, mut deadline_rx) =
+            watch::channel(Instant::now() + Duration::from_secs(1));
+        let stalled_save = Box::pin(pending::<Vec<String>>());
+        assert_eq!(save_until_deadline(stalled_save, &mut deadline_rx).await, None);
+        // Repeat, since a random choice between the result and the deadline could pass by chance.
+        for _ in 0..64 {
+            let empty_save = Box::pin(ready(Vec::<String>::new()));
+            assert_eq!(save_until_deadline(empty_save, &mut deadline_rx).await, Some(Vec::new()));
+        }
+    }
 }
